@@ -9,8 +9,10 @@ use anyhow::{Context, Result, ensure};
 use hearth_tests::machines::{Machine, Machines};
 use hearth_tests::{Cmd, is_running, wait};
 
+/// Expects a running cluster in which `first` is node01 and `second` is node02.
 pub(crate) fn check_failover(machines: &Machines, first: &Machine, second: &Machine) -> Result<()> {
-    // The label first places the VM on node01, and then allows it on node02.
+    // The VM requires the label `takes=it`. Only node01 has the label at first, so the VM starts there.
+    // node02 then gets the label too, and becomes the only node to which the VM can fail over.
     first.hearth_ok("node label node01 takes=it")?;
     let create = "-o json vm create ha --image tiny --memory 96MiB --node-label takes=it --ha --wait";
     let vm = first.hearth_ok(create)?.json()?;
@@ -24,6 +26,7 @@ pub(crate) fn check_failover(machines: &Machines, first: &Machine, second: &Mach
     };
     let old_pid = guest_pids().next().context("no guest")?;
 
+    // `port1` is the first machine's port on the bridge that connects the machines.
     Cmd::new("ip").words("link set port1 down").ok()?;
     let cut_at = Instant::now();
     wait::until("the guest runs on another node", 120, || {
@@ -32,6 +35,7 @@ pub(crate) fn check_failover(machines: &Machines, first: &Machine, second: &Mach
     ensure!(!is_running(old_pid), "the guest runs twice");
     println!("elsewhere {:.1?} after the cut", cut_at.elapsed());
 
+    // Reconnect the machine and clean up. The failover has left the VM's old disks in the trash.
     Cmd::new("ip").words("link set port1 up").ok()?;
     first.wait_for_failover()?;
     first.hearth_ok("--idempotency-key ha-purged trash purge ha")?;

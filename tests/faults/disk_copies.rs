@@ -2,7 +2,7 @@
 //! guest OS boots.
 //!
 //! A snapshot freezes a disk's current qcow2 file as a layer, and deleting the snapshot merges that layer.
-//! The reserve is the space that a node keeps free on its file system.
+//! The reserve is the space (256 MiB) that a node keeps free on its file system.
 //!
 //! Covers: plasmavmc-agent::copy, plasmavmc-agent::transfer, plasmavmc-agent::blocked_merges,
 //! plasmavmc-hypervisor::layers, plasmavmc-hypervisor::space, plasmavmc-vms::migrate, plasmavmc-vms::snapshot,
@@ -14,6 +14,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result, ensure};
 use hearth_tests::{Cmd, Platform, backup_target, wait};
 
+/// Runs `hearth` commands in order, in the sandbox's directory. Each must succeed.
 fn run(platform: &Platform, commands: &[&str]) -> Result<()> {
     for command in commands {
         platform.hearth(command).dir(platform.sandbox().path()).ok()?;
@@ -21,6 +22,7 @@ fn run(platform: &Platform, commands: &[&str]) -> Result<()> {
     Ok(())
 }
 
+/// Runs a `hearth` command and returns the `id` field of its JSON output.
 fn resource_id(platform: &Platform, command: &str) -> Result<String> {
     Ok(platform.json(command)?["id"]
         .as_str()
@@ -28,11 +30,10 @@ fn resource_id(platform: &Platform, command: &str) -> Result<String> {
         .to_owned())
 }
 
+/// Returns the path of the volume's current qcow2 file, on whichever node it is.
 fn volume_file(platform: &Platform, name: &str) -> Result<PathBuf> {
-    let pattern = format!(
-        "*/{}/disk.qcow2",
-        resource_id(platform, &format!("volume show {name}"))?
-    );
+    let volume_id = resource_id(platform, &format!("volume show {name}"))?;
+    let pattern = format!("*/{volume_id}/disk.qcow2");
     let output = Cmd::new("find")
         .arg(platform.data())
         .arg("-path")
@@ -41,17 +42,17 @@ fn volume_file(platform: &Platform, name: &str) -> Result<PathBuf> {
     Ok(output.stdout.trim().into())
 }
 
-/// Runs one `qemu-io` command per line of `commands`. `write -P N` fills a range with the byte N, and `read
-/// -P N` fails unless the range holds only that byte.
+/// Runs one `qemu-io` command per line of `commands`. `write -P N OFFSET LENGTH` fills a range with the byte
+/// N, and `read -P N OFFSET LENGTH` fails unless the range holds only that byte. The flag `-r` is read-only.
 fn qemu_io(file: &Path, flags: &str, commands: &str) -> Result<()> {
-    let io = commands
-        .lines()
-        .fold(Cmd::new("qemu-io").words(flags), |io, line| {
-            io.arg("-c").arg(line)
-        });
-    io.arg(file).ok().map(drop)
+    let mut qemu_io = Cmd::new("qemu-io").words(flags);
+    for line in commands.lines() {
+        qemu_io = qemu_io.arg("-c").arg(line);
+    }
+    qemu_io.arg(file).ok().map(drop)
 }
 
+/// Counts the frozen layers beside a volume's current `file`.
 fn count_layers(file: &Path) -> Result<usize> {
     let entries = fs::read_dir(file.parent().context("no directory")?)?.flatten();
     Ok(entries
@@ -70,8 +71,8 @@ fn migrations_and_backups_keep_disks_and_guests_intact() -> Result<()> {
     })
 }
 
-/// Restores a blank disk over a VM whose image is not blank. If a migration skipped the zeros, the image's
-/// bytes would show through.
+/// Restores the backup of a blank VM over the VM `z`, whose disk is based on an image that is not blank. If a
+/// migration skipped the zeros, the image's bytes would show through.
 fn a_restored_disk_keeps_its_zeros_in_a_live_migration(platform: &Platform) -> Result<()> {
     let dir = platform.sandbox().path();
     fs::write(dir.join("image.raw"), vec![b'i'; 4 << 20])?;
@@ -93,21 +94,23 @@ fn a_restored_disk_keeps_its_zeros_in_a_live_migration(platform: &Platform) -> R
             "vm start z --wait-for running",
         ],
     )?;
-    // Migrate the disk without a snapshot, with one, and after the snapshot is deleted.
-    for (round, change) in [
+
+    // Migrate the disk without a snapshot (`vm show` changes nothing), with a snapshot, and after the
+    // snapshot is deleted.
+    let changes = [
         "vm show z",
         "vm snapshot create z s --wait",
         "vm snapshot delete z s --wait",
-    ]
-    .iter()
-    .enumerate()
-    {
+    ];
+    for (round, change) in changes.into_iter().enumerate() {
         run(platform, &[change, "vm migrate z --wait"])?;
-        let copy = platform
+        // `vm backup` copies the disk and prints the copy's path. The copy must hold only zeros.
+        let output = platform
             .hearth(&format!("vm backup z copy-{round}"))
             .dir(dir)
             .ok()?;
-        qemu_io(&dir.join(copy.stdout.trim()), "-r", "read -P 0 0 4M").context(*change)?;
+        let copy = dir.join(output.stdout.trim());
+        qemu_io(&copy, "-r", "read -P 0 0 4M").context(change)?;
     }
     run(
         platform,
@@ -115,6 +118,8 @@ fn a_restored_disk_keeps_its_zeros_in_a_live_migration(platform: &Platform) -> R
     )
 }
 
+/// Migrates a paused VM before each of several changes to its disks, once on shared and once on local
+/// storage. No change may resume or restart the guest.
 fn a_paused_guest_survives_migrations_and_changes_of_its_disks(platform: &Platform) -> Result<()> {
     for (vm, class) in [("shared", "--volume-class shared"), ("local", "")] {
         run(
@@ -128,7 +133,7 @@ fn a_paused_guest_survives_migrations_and_changes_of_its_disks(platform: &Platfo
         )?;
         let vm_id = resource_id(platform, &format!("vm show {vm}"))?;
         for change in [
-            // The first round changes nothing, and so tests the migration alone.
+            // `VM` stands for the VM's name. The first round changes nothing, so it tests the migration alone.
             "vm show VM",
             "vm update VM --disk 1GiB --wait",
             "vm snapshot create VM s --wait",
@@ -136,6 +141,7 @@ fn a_paused_guest_survives_migrations_and_changes_of_its_disks(platform: &Platfo
             "backup create VM --wait",
         ] {
             run(platform, &[&format!("vm migrate {vm} --wait")])?;
+            // `guest_pid` fails while both the source's and the destination's QEMU exist.
             let pid = wait::until("the source's exit", 60, || Ok(platform.guest_pid(&vm_id).ok()))?;
             run(platform, &[&change.replace("VM", vm)])?;
             platform.wait_until_settled(vm, "running", 60)?;
@@ -159,6 +165,8 @@ fn a_paused_guest_survives_migrations_and_changes_of_its_disks(platform: &Platfo
 #[test]
 fn merges_use_minimal_space_and_respect_the_reserve() -> Result<()> {
     Platform::light_scenario(&[], |platform| {
+        // The node keeps its volumes on a file system of 600 MiB. The test writes to the volume `data` with
+        // `qemu-io` while its VM `m` is stopped.
         platform.hearth("cluster init --nodes 1").ok()?;
         let volumes = platform.data().join("agent-node01/volumes");
         platform.sandbox().mount_tmpfs(&volumes, 600 << 20)?;
@@ -166,7 +174,7 @@ fn merges_use_minimal_space_and_respect_the_reserve() -> Result<()> {
         let stop = "vm stop m --force --wait";
         let start = "vm start m --wait-for running";
         let snapshot = "vm snapshot create m s --wait";
-        let delete = "vm snapshot delete m s --wait";
+        let delete_snapshot = "vm snapshot delete m s --wait";
         run(
             platform,
             &[
@@ -178,28 +186,31 @@ fn merges_use_minimal_space_and_respect_the_reserve() -> Result<()> {
         )?;
         let file = volume_file(platform, "data")?;
 
-        // A second copy of this data would not fit on the file system.
+        // A second copy of these 320 MiB would not fit, so the merge must not copy the frozen layer.
         qemu_io(&file, "", "write -P 1 0 320M")?;
-        run(platform, &[start, snapshot, delete, stop])?;
+        run(platform, &[start, snapshot, delete_snapshot, stop])?;
         ensure!(count_layers(&file)? == 0, "the empty layer was not merged");
 
-        // Free space is now below the reserve, but this merge is allowed because it only overwrites data and
-        // frees space.
+        // Another 100 MiB in a new layer take the free space below the reserve. The merge is still allowed,
+        // because it only overwrites existing data and then frees space.
         run(platform, &[snapshot])?;
         qemu_io(&file, "", "write -P 2 0 100M")?;
-        run(platform, &[start, delete, stop])?;
+        run(platform, &[start, delete_snapshot, stop])?;
         ensure!(count_layers(&file)? == 0, "the overwritten data was not merged");
 
-        // This merge would fit only by using the reserve, so it must be postponed.
+        // These 100 MiB go to a new range, so the merge needs space. It would fit only by using the reserve,
+        // and must be postponed.
         run(platform, &[snapshot])?;
         qemu_io(&file, "", "write -P 3 320M 100M")?;
-        run(platform, &[start, delete])?;
+        run(platform, &[start, delete_snapshot])?;
         ensure!(count_layers(&file)? == 1, "the merge took from the reserve");
         let is_reported = || -> Result<bool> {
             let status = platform.hearth("-o json status").run()?;
             Ok(status.expect_text(&["merge-blocked", "not enough space"]).is_ok())
         };
         wait::until_true("the blocked merge is reported", 60, is_reported)?;
+
+        // Copying the volume fails for lack of space too.
         platform
             .hearth("volume create copy --from data --wait")
             .expect_failure()?
@@ -220,9 +231,15 @@ fn merges_use_minimal_space_and_respect_the_reserve() -> Result<()> {
     })
 }
 
+/// Backs up a large sparse volume with four layers, each of which has 32 MiB of qcow2 L2 tables. QEMU's
+/// memory must grow by less than the tables of one layer.
 fn a_backup_of_many_layers_takes_little_memory(platform: &Platform) -> Result<()> {
+    /// The range of the disk that one L2 table maps.
     const BYTES_PER_TABLE: u64 = 512 << 20;
     const CLUSTER_BYTES: u64 = 64 << 10;
+    /// The number of L2 tables of the 256 GiB volume. Each table takes one cluster.
+    const TABLES: u64 = 512;
+    const LAYERS: u64 = 4;
     run(
         platform,
         &[
@@ -233,28 +250,28 @@ fn a_backup_of_many_layers_takes_little_memory(platform: &Platform) -> Result<()
         ],
     )?;
     let file = volume_file(platform, "huge")?;
-    for day in 1..=4_u64 {
-        // Touch one cluster in each L2 table, which allocates 32 MiB of tables.
-        let writes: Vec<_> = (0..512_u64)
+    for layer in 1..=LAYERS {
+        // Mark one cluster in each L2 table as zero (`-z`). That allocates all tables, but no data.
+        let writes: Vec<_> = (0..TABLES)
             .map(|table| {
-                format!(
-                    "write -q -z {} 64k",
-                    table * BYTES_PER_TABLE + day * CLUSTER_BYTES
-                )
+                let offset = table * BYTES_PER_TABLE + layer * CLUSTER_BYTES;
+                format!("write -q -z {offset} 64k")
             })
             .collect();
         qemu_io(&file, "-t unsafe", &writes.join("\n"))?;
-        if day == 4 {
+        if layer == LAYERS {
             // The last layer is frozen while QEMU has it open.
             run(platform, &["vm start m --wait-for running"])?;
         }
-        run(platform, &[&format!("vm snapshot create m s{day} --wait")])?;
+        run(platform, &[&format!("vm snapshot create m s{layer} --wait")])?;
     }
+
     let pid = platform.guest_pid(&resource_id(platform, "vm show m")?)?;
     let resident_mib = || -> Result<u64> {
         let status = fs::read_to_string(format!("/proc/{pid}/status"))?;
         let mut words = status.split_whitespace().skip_while(|word| *word != "RssAnon:");
-        Ok(words.nth(1).context("no RssAnon")?.parse::<u64>()? >> 10)
+        let kib: u64 = words.nth(1).context("no RssAnon")?.parse()?;
+        Ok(kib / 1024)
     };
     run(platform, &["vm pause m --wait"])?;
     let before = resident_mib()?;

@@ -2,6 +2,9 @@
 //! with the same idempotency keys. Each VM must exist exactly once, and nothing may be left after its
 //! deletion.
 //!
+//! A *fail point* is a named place between two steps of a service, at which a test can make the service exit.
+//! The server is PlasmaVMC's control plane, and the agent runs the VMs of one node.
+//!
 //! Covers: plasmavmc-agent::vm, plasmavmc-agent::journal, plasmavmc-hypervisor::intent,
 //! plasmavmc-vms::vm::create, plasmavmc-store::vm, plasmavmc-store::idempotency, plasmavmc-store::retention,
 //! plasmavmc-vms::idempotency, hearth-service
@@ -24,6 +27,7 @@ struct Cycle {
     deletion: FailPoints,
 }
 
+/// Each cycle crashes the agent one step later than the cycle before. The first also crashes the server.
 const CYCLES: [Cycle; 4] = [
     Cycle {
         creation: &[(SERVER, "create.written"), (AGENT, "agent.start.journaled")],
@@ -55,10 +59,9 @@ fn crashes_at_fail_points_neither_duplicate_nor_leak_vms() -> Result<()> {
         let baseline = leaks::VmResources::capture(platform)?;
         let mut ids = vec![];
         for (number, Cycle { creation, deletion }) in CYCLES.into_iter().enumerate() {
-            ids.push(
-                create_through_crashes(platform, number, creation)
-                    .with_context(|| format!("{creation:?}"))?,
-            );
+            let id = create_through_crashes(platform, number, creation)
+                .with_context(|| format!("{creation:?}"))?;
+            ids.push(id);
             delete_through_crashes(platform, number, deletion).with_context(|| format!("{deletion:?}"))?;
             baseline
                 .wait_until_restored(platform, 30)
@@ -91,17 +94,20 @@ fn arm(platform: &Platform, points: FailPoints) -> Result<impl Fn() -> Result<()
     })
 }
 
+/// Creates the VM `vm{number}` while the services crash at `points`, and returns its id.
 fn create_through_crashes(platform: &Platform, number: usize, points: FailPoints) -> Result<String> {
     let ensure_reached = arm(platform, points)?;
     let create = format!(
         "--idempotency-key create-{number} vm create vm{number} --image tiny --cpus 1 --memory 96MiB --wait"
     );
-    retry_transient(|| platform.hearth(&create), |_| false)?;
+    retry_until_success(platform, &create)?;
     ensure_reached()?;
+
     let id = platform.vm(&format!("vm{number}"))?["id"]
         .as_str()
         .context("no id")?
         .to_owned();
+    // `guest_pid` fails unless exactly one QEMU runs the VM.
     platform.guest_pid(&id)?;
     let vms = platform.json("vm list")?;
     ensure!(vms.as_array().map(Vec::len) == Some(1), "{vms}");
@@ -111,11 +117,15 @@ fn create_through_crashes(platform: &Platform, number: usize, points: FailPoints
     Ok(id)
 }
 
+/// Deletes the VM `vm{number}` while the services crash at `points`.
 fn delete_through_crashes(platform: &Platform, number: usize, points: FailPoints) -> Result<()> {
     let ensure_reached = arm(platform, points)?;
     let delete = format!("--idempotency-key delete-{number} vm delete vm{number} --wait");
-    retry_transient(|| platform.hearth(&delete), |_| false)?;
+    retry_until_success(platform, &delete)?;
     ensure_reached()?;
+
+    // Repeating the command with the same key succeeds. The retries must have left only one operation each
+    // for the creation and the deletion.
     platform.hearth(&delete).ok()?;
     let operations = platform.json(&format!("op list --vm vm{number}"))?;
     let states: Vec<_> = operations
@@ -126,5 +136,12 @@ fn delete_through_crashes(platform: &Platform, number: usize, points: FailPoints
         .collect();
     let done = |kind: &str| (kind.into(), "done".into());
     ensure!(states == [done("create"), done("delete")], "{operations}");
+    Ok(())
+}
+
+/// Repeats a `hearth` command while it fails transiently.
+fn retry_until_success(platform: &Platform, command: &str) -> Result<()> {
+    // The command has an idempotency key, so no failure has to be read as an earlier attempt's success.
+    retry_transient(|| platform.hearth(command), |_| false)?;
     Ok(())
 }

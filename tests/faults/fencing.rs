@@ -1,6 +1,9 @@
 //! Partitions a node that runs an HA guest. The guest must never run twice and must restart elsewhere in
 //! time, while a guest on the node's local disk keeps running. When Chainfire loses its quorum, no guest may
-//! be affected. Each node has a guard, the fencing agent that stops HA guests when it loses its lease.
+//! be affected.
+//!
+//! Each node has an *agent*, which runs its VMs, and a *guard*, which stops the node's HA guests when the
+//! guard loses its lease in Chainfire.
 //!
 //! `./test --full` repeats the partition 20 times, stops Chainfire and then the servers for 300 s, and
 //! freezes a whole node. `size(a, b)` is `b` under `--full`, and otherwise `a`.
@@ -38,19 +41,21 @@ const PROXY_BUFFER_BYTES: usize = 16 << 10;
 /// A TCP proxy between a node and the rest of the cluster. While it is cut, traffic stalls and neither side
 /// gets an error.
 #[derive(Clone, Default)]
-struct PartitionProxy(Arc<AtomicBool>);
+struct PartitionProxy {
+    is_cut: Arc<AtomicBool>,
+}
 
 impl PartitionProxy {
     fn is_cut(&self) -> bool {
-        self.0.load(Ordering::SeqCst)
+        self.is_cut.load(Ordering::SeqCst)
     }
 
     fn cut(&self) {
-        self.0.store(true, Ordering::SeqCst);
+        self.is_cut.store(true, Ordering::SeqCst);
     }
 
     fn heal(&self) {
-        self.0.store(false, Ordering::SeqCst);
+        self.is_cut.store(false, Ordering::SeqCst);
     }
 
     /// Returns a new local port that forwards to `port`. The forwarding threads run until the test ends.
@@ -132,7 +137,7 @@ fn install_proxy(platform: &Platform, node: &str) -> Result<PartitionProxy> {
 /// Watches the host's process table to detect a VM that runs twice.
 struct Observer<'a> {
     platform: &'a Platform,
-    vm: String,
+    vm_id: String,
     /// The files of the VM's root disk and data volume.
     files: Vec<PathBuf>,
     /// The highest number of QEMU processes that ran the VM, or had one of its files open, at the same time.
@@ -149,7 +154,9 @@ impl Observer<'_> {
     /// Takes one sample and returns the pids of the VM's QEMU processes.
     fn sample(&mut self) -> Vec<u32> {
         let guests = self.platform.guests();
-        let vm_guests = guests.iter().filter(|(_, line)| line.contains(&self.vm));
+        let vm_guests = guests
+            .iter()
+            .filter(|(_, command_line)| command_line.contains(&self.vm_id));
         let pids: Vec<u32> = vm_guests.map(|(pid, _)| *pid).collect();
         self.max_concurrent = self.max_concurrent.max(pids.len());
         for file in &self.files {
@@ -166,19 +173,21 @@ fn count_openers(guests: &[(u32, String)], file: &Path) -> usize {
 }
 
 fn has_open(pid: u32, file: &Path) -> bool {
-    let files = fs::read_dir(format!("/proc/{pid}/fd"));
-    let files = files.into_iter().flatten().flatten();
-    files
+    let Ok(descriptors) = fs::read_dir(format!("/proc/{pid}/fd")) else {
+        return false;
+    };
+    descriptors
+        .flatten()
         .filter_map(|entry| fs::read_link(entry.path()).ok())
         .any(|open| open == file)
 }
 
 /// Creates a VM on `node` by cordoning the other nodes, and returns its id.
 fn create_on(platform: &Platform, vm: &str, node: &str, extra_args: &str) -> Result<String> {
-    let others = ["node01", "node02", "node03"]
+    let others: Vec<_> = ["node01", "node02", "node03"]
         .into_iter()
-        .filter(|other| *other != node);
-    let others: Vec<_> = others.collect();
+        .filter(|other| *other != node)
+        .collect();
     for other in &others {
         platform.hearth(&format!("node cordon {other}")).ok()?;
     }
@@ -205,25 +214,29 @@ fn a_cut_off_node_never_runs_a_guest_twice() -> Result<()> {
         let proxy = install_proxy(platform, "node01")?;
         platform.up("--no-first-vm")?;
         platform.import_light_image()?;
-        let local_vm = create_on(platform, "own", "node01", "--image light")?;
-        let local_pid = platform.guest_pid(&local_vm)?;
+
+        // This VM has a local disk and no HA, so no partition may restart it.
+        let local_vm_id = create_on(platform, "own", "node01", "--image light")?;
+        let local_pid = platform.guest_pid(&local_vm_id)?;
         for run in 1..=size(1, 20) {
             check_partition(platform, &proxy, run)?;
             ensure!(
-                platform.guest_pid(&local_vm)? == local_pid,
+                platform.guest_pid(&local_vm_id)? == local_pid,
                 "the guest with a local disk was restarted"
             );
         }
-        // A guard has only a few seconds to distinguish these outages from a partition. A host that is shared
-        // with other tests may be too slow for that.
+
+        // These checks run only under `--full`. A guard has only a few seconds to tell an outage from a
+        // partition, and a host that is shared with other tests may be too slow for that.
         if test_env::is_full() {
             check_frozen_node(platform)?;
-            let vm = create_on(platform, "web", "node02", "--image light --ha")?;
-            check_outage(platform, &vm, &["chainfire-2", "chainfire-3"], OUTAGE_S)?;
-            check_outage(platform, &vm, &["plasmavmc", "aegis"], OUTAGE_S)?;
+            let vm_id = create_on(platform, "web", "node02", "--image light --ha")?;
+            // First Chainfire loses its quorum, and then the control plane is down.
+            check_outage(platform, &vm_id, &["chainfire-2", "chainfire-3"], OUTAGE_S)?;
+            check_outage(platform, &vm_id, &["plasmavmc", "aegis"], OUTAGE_S)?;
         }
         ensure!(
-            platform.guest_pid(&local_vm)? == local_pid,
+            platform.guest_pid(&local_vm_id)? == local_pid,
             "the guest with a local disk was restarted"
         );
         Ok(())
@@ -233,7 +246,8 @@ fn a_cut_off_node_never_runs_a_guest_twice() -> Result<()> {
 /// Cuts node01 off while it runs an HA VM, checks the failover, and heals the partition. `run` numbers the
 /// repetition.
 fn check_partition(platform: &Platform, proxy: &PartitionProxy, run: u32) -> Result<()> {
-    let vm = create_on(
+    // Create the HA VM `web` with a data volume, and write a mark to both of its disks.
+    let vm_id = create_on(
         platform,
         "web",
         "node01",
@@ -243,19 +257,22 @@ fn check_partition(platform: &Platform, proxy: &PartitionProxy, run: u32) -> Res
         .hearth("vm explain web")
         .ok()?
         .expect_text(&["holds its lease"])?;
-    let data = format!("data-{run}");
+    let data_volume = format!("data-{run}");
     platform
-        .hearth(&format!("volume create {data} --size 8MiB --class shared --wait"))
+        .hearth(&format!(
+            "volume create {data_volume} --size 8MiB --class shared --wait"
+        ))
         .ok()?;
     platform
-        .hearth(&format!("volume attach {data} web --wait"))
+        .hearth(&format!("volume attach {data_volume} web --wait"))
         .ok()?;
     write_marks(platform, run)?;
-    let files = volume_files(platform, &["web", &data])?;
-    let old_pid = platform.guest_pid(&vm)?;
+    // The root disk is a volume with the VM's name.
+    let files = volume_files(platform, &["web", &data_volume])?;
+    let old_pid = platform.guest_pid(&vm_id)?;
     let mut observer = Observer {
         platform,
-        vm,
+        vm_id,
         files,
         max_concurrent: 0,
         sample_count: 0,
@@ -307,10 +324,11 @@ fn check_partition(platform: &Platform, proxy: &PartitionProxy, run: u32) -> Res
         observer.max_concurrent
     );
 
-    delete_vm_and_volume(platform, &data)
+    delete_vm_and_volume(platform, &data_volume)
 }
 
-/// When the partition heals, the old node must not start the guest again.
+/// Heals the partition, and keeps sampling for a while so that `observer` would see the old node start the
+/// guest again.
 fn heal_partition(platform: &Platform, proxy: &PartitionProxy, observer: &mut Observer<'_>) -> Result<()> {
     proxy.heal();
     wait::until_ok("the node is healthy again", 60, || {
@@ -328,7 +346,7 @@ fn heal_partition(platform: &Platform, proxy: &PartitionProxy, observer: &mut Ob
     Ok(())
 }
 
-fn delete_vm_and_volume(platform: &Platform, data: &str) -> Result<()> {
+fn delete_vm_and_volume(platform: &Platform, data_volume: &str) -> Result<()> {
     platform.hearth("vm delete web --wait").ok()?;
     wait::until_ok("the VM's root disk is deleted", 30, || {
         ensure!(
@@ -354,33 +372,37 @@ fn volume_files(platform: &Platform, names: &[&str]) -> Result<Vec<PathBuf>> {
     names.iter().map(file).collect()
 }
 
-/// Shell expression for the guest's device of the data volume, which it finds by size.
-/// The volume's 8 MiB are 16384 sectors.
-const SECOND_DISK: &str =
+/// Shell expression for the data volume's device in the guest, such as `/dev/vdb`. It finds the device by its
+/// size: the volume's 8 MiB are 16384 sectors.
+const DATA_DEVICE: &str =
     "$(for d in /sys/block/vd*; do [ $(cat $d/size) = 16384 ] && echo /dev/${d##*/}; done)";
 
-/// Shell command that waits for `/data`, which the tiny guest mounts in the background.
+/// Shell command that waits for `/data`, a part of the root disk that the guest mounts in the background.
 pub(super) const WAIT_FOR_MOUNT: &str = "while ! grep -q ' /data ' /proc/mounts; do sleep 1; done";
 
 /// Makes the guest write a mark to its root disk and another to its volume.
 fn write_marks(platform: &Platform, run: u32) -> Result<()> {
     let mut console = Console::open(platform.hearth("vm console web"))?;
     console.log_in("web")?;
+    let write_to_root_disk = format!("echo mark {run} >/data/mark; sync");
+    // The volume has no file system, so its mark goes directly into sector 3.
+    let write_to_volume =
+        format!("echo mark {run} | dd of={DATA_DEVICE} bs=512 seek=3 conv=sync,fsync 2>/dev/null");
     let written = console.run(&format!(
-        "{WAIT_FOR_MOUNT}; echo mark {run} >/data/mark; sync; echo mark {run} | dd of={SECOND_DISK} bs=512 seek=3 conv=sync,fsync 2>/dev/null && cat /data/mark"
+        "{WAIT_FOR_MOUNT}; {write_to_root_disk}; {write_to_volume} && cat /data/mark"
     ))?;
     ensure!(written == format!("mark {run}"), "the guest wrote `{written}`");
     Ok(())
 }
 
+/// Checks that the guest reads both marks of [`write_marks`]. `observer` samples between the slow steps.
 fn verify_marks(platform: &Platform, run: u32, observer: &mut Observer<'_>) -> Result<()> {
     let mut console = Console::open(platform.hearth("vm console web"))?;
     observer.sample();
     console.log_in("web")?;
     observer.sample();
-    let output = console.run(&format!(
-        "{WAIT_FOR_MOUNT}; cat /data/mark; dd if={SECOND_DISK} bs=512 skip=3 count=1 2>/dev/null | head -n 1"
-    ))?;
+    let read_from_volume = format!("dd if={DATA_DEVICE} bs=512 skip=3 count=1 2>/dev/null | head -n 1");
+    let output = console.run(&format!("{WAIT_FOR_MOUNT}; cat /data/mark; {read_from_volume}"))?;
     let lines: Vec<&str> = output.lines().map(str::trim).collect();
     let mark = format!("mark {run}");
     ensure!(lines == [&mark, &mark], "the guest reads {lines:?}");
@@ -391,13 +413,13 @@ fn verify_marks(platform: &Platform, run: u32, observer: &mut Observer<'_>) -> R
 /// disk lock then prevents a second copy: the guest may start elsewhere only after the old process has
 /// exited.
 fn check_frozen_node(platform: &Platform) -> Result<()> {
-    let vm = create_on(
+    let vm_id = create_on(
         platform,
         "web",
         "node03",
         "--image tiny --ha --volume-class shared",
     )?;
-    let old_pid = platform.guest_pid(&vm)?;
+    let old_pid = platform.guest_pid(&vm_id)?;
     let node_pids = [
         old_pid,
         platform.pid("agent-node03")?,
@@ -406,11 +428,14 @@ fn check_frozen_node(platform: &Platform) -> Result<()> {
     for pid in node_pids {
         send_signal(pid, Signal::SIGSTOP);
     }
+    // The VM is reassigned (epoch 2), but fails to start, because the frozen QEMU still locks its disk.
     let failed_vm = wait::until("another node is refused the disk", 90, || {
         let vm_json = platform.vm("web")?;
-        Ok((vm_json["epoch"] == 2 && vm_json["state"] == "failed").then_some(vm_json))
+        let was_refused = vm_json["epoch"] == 2 && vm_json["state"] == "failed";
+        Ok(if was_refused { Some(vm_json) } else { None })
     })?;
 
+    // Once the node resumes, its guard must stop the old guest, which lets the new one start.
     let resumed_at = Instant::now();
     for pid in node_pids {
         send_signal(pid, Signal::SIGCONT);
@@ -430,21 +455,21 @@ fn check_frozen_node(platform: &Platform) -> Result<()> {
 
 /// Keeps `services` down for `seconds`. No guest can be reassigned during such an outage, so the guest must
 /// keep running.
-fn check_outage(platform: &Platform, vm: &str, services: &[&str], seconds: u32) -> Result<()> {
-    let guest_pid = platform.guest_pid(vm)?;
+fn check_outage(platform: &Platform, vm_id: &str, services: &[&str], seconds: u32) -> Result<()> {
+    let guest_pid = platform.guest_pid(vm_id)?;
     let supervisor = platform.pid("supervisor")?;
-    // Otherwise the supervisor would restart the services.
+    // Pause the supervisor, which would otherwise restart the killed services at once.
     send_signal(supervisor, Signal::SIGSTOP);
     for service in services {
         send_signal(platform.pid(service)?, Signal::SIGKILL);
     }
     let started_at = Instant::now();
     while started_at.elapsed().as_secs() < seconds.into() {
-        ensure!(platform.guest_pid(vm)? == guest_pid, "the guest was restarted");
+        ensure!(platform.guest_pid(vm_id)? == guest_pid, "the guest was restarted");
         thread::sleep(Duration::from_millis(100));
     }
     send_signal(supervisor, Signal::SIGCONT);
     platform.wait_until_healthy(90)?;
-    ensure!(platform.guest_pid(vm)? == guest_pid, "the guest was restarted");
+    ensure!(platform.guest_pid(vm_id)? == guest_pid, "the guest was restarted");
     Ok(())
 }

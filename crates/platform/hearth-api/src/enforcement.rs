@@ -1,5 +1,5 @@
 //! Enforces a route's [`crate::rules::Rules`] on a request: its body size limit, audit record and stream
-//! limits.
+//! limits. A *stream* is a long-lived request, such as a WebSocket or a download.
 
 use std::net::SocketAddr;
 
@@ -28,14 +28,12 @@ pub(crate) fn body_too_large_response(route: &Route) -> Response {
         let body = serde_json::json!({"error": too_large_message(limit)});
         return (StatusCode::PAYLOAD_TOO_LARGE, Json(body)).into_response();
     }
-    too_large(
-        limit,
-        if route.is_upload {
-            "send a smaller file"
-        } else {
-            "send less in one request"
-        },
-    )
+    let hint = if route.is_upload {
+        "send a smaller file"
+    } else {
+        "send less in one request"
+    };
+    too_large(limit, hint)
 }
 
 pub(crate) fn request_metadata(
@@ -77,9 +75,13 @@ fn audit_failure_error(route: &Route) -> ApiError {
 /// if the request is refused. Large bodies and unauthenticated requests are skipped.
 async fn record_name_from_request(request: Request) -> Result<Request, ApiError> {
     let is_small = declared_length(&request).is_some_and(|bytes| bytes <= MAX_SMALL_BODY_BYTES);
-    let Some(call) = audit::current().filter(|call| is_small && call.access().actor().is_some()) else {
+    let Some(call) = audit::current() else {
         return Ok(request);
     };
+    if !is_small || call.access().actor().is_none() {
+        return Ok(request);
+    }
+
     let (parts, body) = request.into_parts();
     let body = axum::body::to_bytes(body, usize::MAX)
         .await
@@ -103,14 +105,16 @@ async fn record_name_from_response(call: &AuditedCall, response: Response) -> Re
 }
 
 impl ApiMiddleware {
-    /// Authenticates the caller. If the policy snapshot does not know the credential or the project in the
-    /// path yet, it is refreshed and authentication is repeated. A failure is ignored here, because the
-    /// handler reports it.
+    /// Authenticates the caller. This process's copy of the authorization policy may lag, so if the copy does
+    /// not know the credential or the project in the path, it is refreshed and authentication is repeated. A
+    /// failure is ignored here, because the handler reports it.
     pub(crate) async fn authenticate(&self, route: &Route, request: Request) -> (RequestAccess, Request) {
         let (parts, body) = request.into_parts();
         let attempt = || async {
             let access = RequestAccess::default();
-            if !(route.is_foreign_protocol || route.is_public) {
+            let needs_bearer_token = !route.is_foreign_protocol && !route.is_public;
+            if needs_bearer_token {
+                // `observe` records the authenticated caller in `access`, so the result is not needed.
                 let _ = access
                     .observe(async { (self.requests.authenticate)(&parts) })
                     .await;
@@ -132,8 +136,9 @@ impl ApiMiddleware {
         let (access, request) = self.authenticate(route, request).await;
         let project = target::project(&route.template, request.uri().path())
             .and_then(|name| access.project_named(&name));
+        // The outbox queues audit records for the audit log. Only an audited route has an outbox.
         let outbox = self.requests.outbox_for(route);
-        let call = outbox.map(|outbox| {
+        let audited_call = outbox.map(|outbox| {
             AuditedCall::new(
                 outbox,
                 access.clone(),
@@ -147,13 +152,14 @@ impl ApiMiddleware {
             let response = self
                 .admit_and_serve(route, request, &access, project.as_ref())
                 .await;
+            // The handler sees an aborted body only as a read error, so report the real reason instead.
             match abort_reason.get() {
                 Some(AbortReason::TooLarge) => body_too_large_response(route),
                 Some(AbortReason::Revoked(error)) => error.clone().into_response(),
                 None => response.into_response(),
             }
         });
-        let Some(call) = call else {
+        let Some(call) = audited_call else {
             return access.observe(work).await;
         };
 
@@ -167,7 +173,8 @@ impl ApiMiddleware {
         if route.is_create && status == StatusCode::CREATED && call.created_name().get().is_none() {
             response = record_name_from_response(&call, response).await;
         }
-        if call.finish(status).await {
+        let may_send_response = call.finish(status).await;
+        if may_send_response {
             response
         } else {
             audit_failure_error(route).into_response()

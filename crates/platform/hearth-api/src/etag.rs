@@ -36,6 +36,7 @@ pub fn etag_of(settings: &impl Serialize) -> HeaderValue {
 }
 
 pub(crate) fn etag_from_bytes(bytes: &[u8]) -> HeaderValue {
+    // The tag is the first 32 hexadecimal digits of the digest, in quotes.
     let tag = format!("\"{:.32}\"", hex::encode(digest(&SHA256, bytes)));
     HeaderValue::try_from(tag).unwrap_or_else(|_| unreachable!("hexadecimal digits are a valid header value"))
 }
@@ -45,32 +46,33 @@ pub(crate) fn etag_from_bytes(bytes: &[u8]) -> HeaderValue {
 pub(crate) fn precondition_failure(request: &Parts, current: Response) -> Option<Response> {
     let mismatch = |message| {
         let error = ApiError::new(ErrorKind::FailedPrecondition, message).reason(ErrorReason::EtagMismatch);
-        Some(
-            error
-                .hint("read the resource again, then retry with its new `ETag`")
-                .into_response(),
-        )
+        error
+            .hint("read the resource again, then retry with its new `ETag`")
+            .into_response()
     };
     // A PUT could create the resource, so its absence is a mismatch. Other methods get the read's own error.
     if current.status() == StatusCode::NOT_FOUND && request.method == Method::PUT {
-        return mismatch("`If-Match` failed: the resource does not exist");
+        return Some(mismatch("`If-Match` failed: the resource does not exist"));
     }
     if !current.status().is_success() {
         return Some(current);
     }
-    let tag = current.headers().get(header::ETAG);
-    let lists = request
+
+    let current_tag = current.headers().get(header::ETAG);
+    // The header may be repeated, and each value is a comma-separated list of tags.
+    let tag_lists = request
         .headers
         .get_all(header::IF_MATCH)
         .iter()
         .filter_map(|value| value.to_str().ok());
-    let mut expected = lists.flat_map(|list| list.split(',')).map(str::trim);
-    // A reverse proxy that compresses responses marks their ETags as weak.
-    let is_current = |candidate: &str| tag.is_some_and(|tag| tag == candidate.trim_start_matches("W/"));
-    if expected.any(|candidate| candidate == "*" || is_current(candidate)) {
+    let mut candidates = tag_lists.flat_map(|list| list.split(',')).map(str::trim);
+    // Ignore the `W/` prefix, because a reverse proxy that compresses responses marks their ETags as weak.
+    let is_current =
+        |candidate: &str| current_tag.is_some_and(|tag| tag == candidate.trim_start_matches("W/"));
+    if candidates.any(|candidate| candidate == "*" || is_current(candidate)) {
         return None;
     }
-    mismatch("`If-Match` failed: the resource has changed")
+    Some(mismatch("`If-Match` failed: the resource has changed"))
 }
 
 /// A lock in Chainfire that serializes the conditional updates of one resource.

@@ -8,6 +8,8 @@
 //!
 //! If a server crashes during a request, its record stays `Running`. A retry waits for it, and then treats it
 //! as `Unknown`.
+//!
+//! Records are stored in Chainfire. A stored response is *sealed* (encrypted), because it may hold secrets.
 
 use std::time::Duration;
 
@@ -51,21 +53,24 @@ pub struct IdempotencyKey(pub Option<String>);
 
 impl IdempotencyKey {
     fn parse(headers: &HeaderMap) -> Result<Self, ApiError> {
-        let is_valid = |key: &&str| {
-            let allowed = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_');
-            (1..=MAX_KEY_LENGTH).contains(&key.len()) && key.bytes().all(allowed)
-        };
         let mut values = headers.get_all(IDEMPOTENCY_KEY).iter();
-        let key = match (values.next(), values.next()) {
-            (None, _) => return Ok(Self(None)),
-            (Some(value), None) => value.to_str().ok().filter(is_valid),
-            (Some(_), Some(_)) => None,
+        let Some(value) = values.next() else {
+            return Ok(Self(None));
         };
-        key.map(|key| Self(Some(key.to_owned()))).ok_or_else(|| {
-            ApiError::new(ErrorKind::InvalidArgument, "invalid Idempotency-Key header")
-                .hint("send it once, with 1 to 128 of a-z, A-Z, 0-9, - and _")
-        })
+        let is_repeated = values.next().is_some();
+        match value.to_str() {
+            Ok(key) if !is_repeated && is_valid_key(key) => Ok(Self(Some(key.to_owned()))),
+            _ => Err(
+                ApiError::new(ErrorKind::InvalidArgument, "invalid Idempotency-Key header")
+                    .hint("send it once, with 1 to 128 of a-z, A-Z, 0-9, - and _"),
+            ),
+        }
     }
+}
+
+fn is_valid_key(key: &str) -> bool {
+    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_');
+    (1..=MAX_KEY_LENGTH).contains(&key.len()) && key.bytes().all(is_allowed)
 }
 
 impl<S: Send + Sync> FromRequestParts<S> for IdempotencyKey {
@@ -103,14 +108,15 @@ struct StoredResponse {
     body: String,
 }
 
-/// A key derived from the seal key, the caller and the idempotency key. The record's name, the request digest
-/// and the response's encryption key are derived from it. The idempotency key itself is never stored.
+/// A secret that is derived from the service's seal key, the caller and the idempotency key. The record's
+/// name, the request digest and the response's encryption key are in turn derived from this secret. The
+/// idempotency key itself is never stored.
 struct RecordSecret(hmac::Key);
 
 impl RecordSecret {
     fn new(seal_key: &[u8], caller: &str, key: &str) -> Self {
-        let seal = Self(hmac::Key::new(HMAC_SHA256, seal_key));
-        let secret = seal.derive(&[b"idempotency", caller.as_bytes(), key.as_bytes()]);
+        let service_secret = Self(hmac::Key::new(HMAC_SHA256, seal_key));
+        let secret = service_secret.derive(&[b"idempotency", caller.as_bytes(), key.as_bytes()]);
         Self(hmac::Key::new(HMAC_SHA256, secret.as_ref()))
     }
 
@@ -126,16 +132,21 @@ impl RecordSecret {
     }
 
     fn sealer(&self) -> Option<Sealer> {
-        Some(Sealer::new(self.derive(&[b"response"]).as_ref().try_into().ok()?))
+        let encryption_key = self.derive(&[b"response"]);
+        Some(Sealer::new(encryption_key.as_ref().try_into().ok()?))
     }
 
+    /// Encrypts a response into a [`State::Done`]. Headers whose values are not text are left out.
     fn seal(&self, head: &axum::http::response::Parts, body: &[u8]) -> Option<State> {
-        let headers = head.headers.iter();
-        let headers =
-            headers.filter_map(|(name, value)| Some((name.to_string(), value.to_str().ok()?.to_owned())));
+        let mut headers = Vec::new();
+        for (name, value) in &head.headers {
+            if let Ok(text) = value.to_str() {
+                headers.push((name.to_string(), text.to_owned()));
+            }
+        }
         let response = StoredResponse {
             status: head.status.as_u16(),
-            headers: headers.collect(),
+            headers,
             body: BASE64.encode(body),
         };
         let plaintext = serde_json::to_vec(&response).ok()?;
@@ -143,11 +154,14 @@ impl RecordSecret {
         Some(State::Done(BASE64.encode(nonce), BASE64.encode(sealed)))
     }
 
+    /// Decrypts a stored response and marks it as replayed. Returns `None` if the response is damaged or was
+    /// sealed with another secret.
     fn open(&self, nonce: &str, sealed: &str) -> Option<Response> {
         let nonce = BASE64.decode(nonce).ok()?;
         let sealed = BASE64.decode(sealed).ok()?;
         let plaintext = self.sealer()?.open_detached(&[], &nonce, sealed)?;
         let stored: StoredResponse = serde_json::from_slice(&plaintext).ok()?;
+
         let mut response = Response::new(Body::from(BASE64.decode(stored.body).ok()?));
         *response.status_mut() = StatusCode::from_u16(stored.status).ok()?;
         for (name, value) in stored.headers {
@@ -178,12 +192,16 @@ pub(crate) struct Claim {
     secret: RecordSecret,
     /// The lease with which the record expires. It is set once this request has created the record.
     lease: Option<Lease>,
-    /// Whose share of `budget` the stored response counts against.
+    /// The tenant whose share of `budget` the stored response counts against. A tenant is one caller, or all
+    /// service accounts of a project together.
     tenant: String,
     budget: RecordBudget,
 }
 
 /// Authenticates the caller, and either claims the request's idempotency key or returns the stored response.
+///
+/// `body_limit` bounds how much of the body is read to identify the request. If `tenant` is `None`, the
+/// caller counts as its own tenant.
 pub(crate) async fn begin(
     store: &RequestStore,
     is_upload: bool,
@@ -194,9 +212,11 @@ pub(crate) async fn begin(
     let (parts, body) = request.into_parts();
     let caller = (store.authenticate)(&parts)?;
     let key = IdempotencyKey::parse(&parts.headers)?.0.unwrap_or_default();
+
     let size = body.size_hint().exact();
     // A large upload is identified by its length alone, so that it is never held in memory.
-    let (content, body) = if is_upload && size.is_none_or(|size| size > body_limit) {
+    let is_large_upload = is_upload && size.is_none_or(|size| size > body_limit);
+    let (body_fingerprint, body) = if is_large_upload {
         (format!("{size:?}").into(), body)
     } else {
         let limit = usize::try_from(body_limit).unwrap_or(usize::MAX);
@@ -205,20 +225,22 @@ pub(crate) async fn begin(
 
     let secret = RecordSecret::new(&store.seal_key, &caller, &key);
     let target = parts.uri.path_and_query().map_or("", |target| target.as_str());
+    let request_digest = secret.derive(&[
+        parts.method.as_str().as_bytes(),
+        target.as_bytes(),
+        &body_fingerprint,
+    ]);
     let mut claim = Box::new(Claim {
         table: Table::new(&store.client, &format!("{}keys/", store.prefix)).versioned(FORMAT, "version"),
         name: hex::encode(secret.derive(&[b"name"])),
-        request_digest: hex::encode(secret.derive(&[
-            parts.method.as_str().as_bytes(),
-            target.as_bytes(),
-            &content,
-        ])),
+        request_digest: hex::encode(request_digest),
         secret,
         lease: None,
         tenant: tenant.unwrap_or(caller),
         budget: store.budget.clone(),
     });
-    Ok(match claim.acquire().await? {
+    let earlier_response = claim.acquire().await?;
+    Ok(match earlier_response {
         Some(response) => ClaimOutcome::Replay(response),
         None => ClaimOutcome::First(claim, Box::new(Request::from_parts(parts, body))),
     })
@@ -235,11 +257,17 @@ async fn fingerprint(body: Body, limit: usize) -> Result<(Bytes, Body), ApiError
             let whole = Bytes::from(head);
             return Ok((whole.clone(), Body::from(whole)));
         };
-        head.extend_from_slice(&chunk.map_err(|error| invalid_input("request body", &error.to_string()))?);
+        let chunk = chunk.map_err(|error| invalid_input("request body", &error.to_string()))?;
+        head.extend_from_slice(&chunk);
     }
-    let content = [&head[..limit], format!("{size:?}").as_bytes()].concat();
-    let head = futures::stream::iter([Ok(Bytes::from(head))]);
-    Ok((content.into(), Body::from_stream(head.chain(rest))))
+
+    // The body exceeds the limit. The handler gets the part that has been read, followed by the rest.
+    let body_fingerprint = [&head[..limit], format!("{size:?}").as_bytes()].concat();
+    let already_read = futures::stream::iter([Ok(Bytes::from(head))]);
+    Ok((
+        body_fingerprint.into(),
+        Body::from_stream(already_read.chain(rest)),
+    ))
 }
 
 impl Claim {
@@ -255,30 +283,26 @@ impl Claim {
         };
         let deadline = Instant::now() + FIRST_REQUEST_TIMEOUT;
         while Instant::now() < deadline {
-            match self.table.get(&self.name).await?.map(|stored| stored.value) {
-                None => {
-                    if self.create().await? {
-                        return Ok(None);
-                    }
-                    // Another request created the record first, so read it again.
+            let Some(record) = self.table.get(&self.name).await?.map(|stored| stored.value) else {
+                if self.create().await? {
+                    return Ok(None);
                 }
-                Some(record) if record.request_digest != self.request_digest => {
-                    return Err(conflict(
-                        "this idempotency key was used for another request",
-                        "use a new key for a new request",
-                    ));
+                // Another request created the record first, so read it again.
+                continue;
+            };
+            if record.request_digest != self.request_digest {
+                return Err(conflict(
+                    "this idempotency key was used for another request",
+                    "use a new key for a new request",
+                ));
+            }
+            match record.state {
+                State::Running => tokio::time::sleep(POLL_INTERVAL).await,
+                State::Done(nonce, sealed) => {
+                    let response = self.secret.open(&nonce, &sealed).ok_or_else(outcome_unknown)?;
+                    return Ok(Some(response));
                 }
-                Some(record) => match record.state {
-                    State::Running => tokio::time::sleep(POLL_INTERVAL).await,
-                    State::Done(nonce, sealed) => {
-                        return self
-                            .secret
-                            .open(&nonce, &sealed)
-                            .map(Some)
-                            .ok_or_else(outcome_unknown);
-                    }
-                    State::Unknown => break,
-                },
+                State::Unknown => break,
             }
         }
         Err(outcome_unknown())
@@ -302,7 +326,8 @@ impl Claim {
         // Revoking the lease also deletes the record if it was written but the acknowledgement was lost. If
         // the revocation fails, the lease expires by itself.
         let _ = lease.revoke().await;
-        Ok(outcome?.succeeded)
+        outcome?;
+        Ok(false)
     }
 
     fn record(&self, state: State) -> Record {
@@ -316,14 +341,14 @@ impl Claim {
     /// Stores the request's outcome. Returns the response even if storing fails.
     pub(crate) async fn finish(self, response: Response) -> Response {
         let status = response.status();
-        // A 4xx changed nothing, so it gets no state and its record is deleted.
-        let (state, response) = if status.is_client_error() {
-            (None, response)
+        let (outcome, response) = if status.is_client_error() {
+            // A 4xx changed nothing, so a retry may run again.
+            (self.delete_record().await, response)
         } else {
             let (state, response) = self.final_state(response).await;
-            (Some(state), response)
+            (self.store_state(state).await, response)
         };
-        if let Err(error) = self.store_outcome(state).await {
+        if let Err(error) = outcome {
             tracing::warn!(%error, "cannot store the response to an idempotent request");
         }
         response
@@ -345,27 +370,33 @@ impl Claim {
         (state, Response::from_parts(head, Body::from(body)))
     }
 
-    /// Writes the record's final state, or deletes the record if `state` is `None`.
-    async fn store_outcome(&self, state: Option<State>) -> Result<(), TableError> {
-        // The request that created the record always has its lease. Revoking a lease deletes its record.
-        let lease = self.lease.as_ref().map_or(0, Lease::id);
+    /// Returns the ID of the record's lease. Only the request that created the record gets here, and that
+    /// request always has the lease.
+    fn lease_id(&self) -> i64 {
+        self.lease.as_ref().map_or(0, Lease::id)
+    }
+
+    /// Deletes the record by revoking its lease.
+    async fn delete_record(&self) -> Result<(), TableError> {
+        self.table.client().lease_revoke(self.lease_id()).await?;
+        Ok(())
+    }
+
+    /// Writes the record's final state. If the tenant's records then exceed their size limit, the oldest are
+    /// deleted before they expire.
+    async fn store_state(&self, state: State) -> Result<(), TableError> {
+        let lease = self.lease_id();
         let client = self.table.client();
-        match state {
-            Some(state) => {
-                let bytes = if let State::Done(_, sealed) = &state {
-                    sealed.len()
-                } else {
-                    0
-                };
-                // Each tenant's records have a size limit. Above it, the oldest are deleted early.
-                let evicted = self.budget.add(&self.tenant, lease, bytes);
-                let put = self.table.put_op(&self.name, &self.record(state), lease)?;
-                client.txn(Txn::new().then([put])).await?;
-                // Ignore errors, because the evicted leases may have expired already.
-                futures::future::join_all(evicted.into_iter().map(|lease| client.lease_revoke(lease))).await;
-            }
-            None => client.lease_revoke(lease).await?,
-        }
+        let response_bytes = match &state {
+            State::Done(_, sealed) => sealed.len(),
+            State::Running | State::Unknown => 0,
+        };
+        let evicted_leases = self.budget.add(&self.tenant, lease, response_bytes);
+        let put = self.table.put_op(&self.name, &self.record(state), lease)?;
+        client.txn(Txn::new().then([put])).await?;
+
+        // Ignore errors, because the evicted leases may have expired already.
+        futures::future::join_all(evicted_leases.into_iter().map(|lease| client.lease_revoke(lease))).await;
         Ok(())
     }
 }
@@ -387,15 +418,16 @@ mod tests {
         sender.try_send(Ok("abcde")).unwrap();
         let body = Body::from_stream(futures::stream::poll_fn(move |context| chunks.poll_recv(context)));
         let (content, body) = fingerprint(body, 4).await.unwrap();
-        // The first four bytes, followed by the length, which a stream does not declare.
+        // The fingerprint is the first four bytes and the declared length, which is `None` for a stream.
         assert_eq!(content, "abcdNone");
         sender.try_send(Ok("fg")).unwrap();
         drop(sender);
         assert_eq!(axum::body::to_bytes(body, 100).await.unwrap(), "abcdefg");
 
-        let content = async |text: &'static str| fingerprint(Body::from(text), 4).await.unwrap().0;
-        assert_eq!(content("abcd").await, "abcd");
-        assert_ne!(content("abcdef").await, content("abcdefg").await);
+        // A body within the limit is its own fingerprint. Larger bodies with the same start differ by length.
+        let fingerprint_of = async |text: &'static str| fingerprint(Body::from(text), 4).await.unwrap().0;
+        assert_eq!(fingerprint_of("abcd").await, "abcd");
+        assert_ne!(fingerprint_of("abcdef").await, fingerprint_of("abcdefg").await);
     }
 
     #[test]

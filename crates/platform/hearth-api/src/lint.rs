@@ -23,10 +23,8 @@ pub fn lint(document: &Value) -> Vec<String> {
         };
 
         let id = operation["operationId"].as_str();
-        require(
-            id.is_some_and(|id| ids.insert(id)),
-            "the operation id is missing or not unique",
-        );
+        let has_unique_id = id.is_some_and(|id| ids.insert(id));
+        require(has_unique_id, "the operation id is missing or not unique");
 
         let summary = operation["summary"].as_str().unwrap_or_default();
         let is_title = (1..=MAX_SUMMARY_LENGTH).contains(&summary.len()) && !summary.contains('\n');
@@ -43,9 +41,10 @@ pub fn lint(document: &Value) -> Vec<String> {
             .filter(|parameter| parameter["in"] == "path" && parameter["required"] == true)
             .filter_map(|parameter| parameter["name"].as_str())
             .collect();
-        let used = path.split('{').skip(1).filter_map(|rest| rest.split('}').next());
+        // The names between braces, such as `id` in `/v1/{id}`.
+        let in_path = path.split('{').skip(1).filter_map(|rest| rest.split('}').next());
         require(
-            declared == used.collect(),
+            declared == in_path.collect(),
             "the path parameters differ from the path",
         );
 
@@ -68,7 +67,8 @@ fn find_dangling_references(document: &Value, value: &Value, defects: &mut Vec<S
         defects.push(format!("`{target}` does not exist"));
     }
     let fields = value.as_object().into_iter().flat_map(|object| object.values());
-    for inner in fields.chain(value.as_array().into_iter().flatten()) {
+    let elements = value.as_array().into_iter().flatten();
+    for inner in fields.chain(elements) {
         find_dangling_references(document, inner, defects);
     }
 }

@@ -1,6 +1,9 @@
 //! The middleware that every REST request passes through. In order, it applies the body size limit, the audit
 //! record, the stream limits, the idempotency key and the `If-Match` precondition. It then calls the handler,
-//! and adds derived fields and the ETag to the response.
+//! and adds the ETag and derived fields, such as RFC 3339 timestamps, to the response.
+//!
+//! A *stream* is a long-lived request, such as a WebSocket or a download. A *route* is an operation of the
+//! service's OpenAPI document.
 
 use std::sync::Arc;
 
@@ -36,6 +39,7 @@ pub(crate) struct ApiMiddleware {
     pub(crate) handlers: Router,
     pub(crate) routes: Routes,
     pub(crate) requests: RequestStore,
+    /// The body limit of routes that have no override.
     pub(crate) body_limit: u64,
     /// Body limit overrides. They are looked up here only for paths that are not in the OpenAPI document.
     pub(crate) limit_overrides: Vec<(Selectors, u64)>,
@@ -73,27 +77,28 @@ impl ApiMiddleware {
             request.extensions_mut().insert(self.requests.clone());
         }
 
-        if !has_idempotency_key(route, request.headers())
-            && resource_to_check(route, request.headers()).is_none()
-        {
-            // Fast path for a request that needs no body guard, audit record or stream permit.
-            let is_small = length.is_some_and(|bytes| bytes <= MAX_SMALL_BODY_BYTES);
-            if is_small && !(route.rules.is_audited || route.rules.is_stream) {
-                let (access, request) = self.authenticate(route, request).await;
-                return access.observe(self.handle(route, request)).await;
-            }
-            return self.serve_with_rules(route, request).await;
+        let writes_record_or_lock = has_idempotency_key(route, request.headers())
+            || precondition_to_check(route, request.headers()).is_some();
+        if writes_record_or_lock {
+            // Run the request in its own task, so that a client disconnect cannot cancel it and leave the
+            // idempotency record unfinished or the resource locked.
+            return self.serve_in_own_task(request).await;
         }
 
-        // The request takes a lock or creates an idempotency record. Run it in its own task, so that a client
-        // disconnect cannot cancel it and leave the lock held or the record unfinished.
-        self.serve_in_own_task(request).await
+        let is_small = length.is_some_and(|bytes| bytes <= MAX_SMALL_BODY_BYTES);
+        if is_small && !route.rules.is_audited && !route.rules.is_stream {
+            // Fast path for a request that needs no body guard, audit record or stream permit.
+            let (access, request) = self.authenticate(route, request).await;
+            return access.observe(self.handle(route, request)).await;
+        }
+        self.serve_with_rules(route, request).await
     }
 
     async fn serve_in_own_task(self: &Arc<Self>, request: Request) -> Response {
         let (sender, receiver) = tokio::sync::oneshot::channel();
         let middleware = self.clone();
         let work = async move {
+            // The task cannot borrow the route that `serve` has found, so it looks the route up again.
             if let Some(route) = middleware.find_route(&request) {
                 let _ = sender.send(middleware.serve_with_rules(route, request).await);
             }
@@ -127,17 +132,18 @@ impl ApiMiddleware {
         if !has_idempotency_key(route, request.headers()) {
             return self.serve_conditionally(route, request).await;
         }
-        // The limit on how much of the body identifies the request. An upload's own limit is too large to buffer.
-        let limit = if route.is_upload {
+        // The start of the body is buffered to tell a retry from a different request. An upload's own limit
+        // is too large to buffer, so the default limit is used for uploads.
+        let buffer_limit = if route.is_upload {
             self.body_limit
         } else {
             route.rules.body_limit
         };
-        match idempotency::begin(&self.requests, route.is_upload, limit, access.tenant(), request).await {
+        let tenant = access.tenant();
+        match idempotency::begin(&self.requests, route.is_upload, buffer_limit, tenant, request).await {
             Ok(idempotency::ClaimOutcome::First(claim, request)) => {
-                claim
-                    .finish(self.serve_conditionally(route, *request).await)
-                    .await
+                let response = self.serve_conditionally(route, *request).await;
+                claim.finish(response).await
             }
             Ok(idempotency::ClaimOutcome::Replay(response)) => response,
             Err(error) => error.into_response(),
@@ -146,7 +152,7 @@ impl ApiMiddleware {
 
     /// Serves the request if its `If-Match` header, when present, matches the resource's current ETag.
     async fn serve_conditionally(&self, route: &Route, request: Request) -> Response {
-        let Some(resource) = resource_to_check(route, request.headers()) else {
+        let Some(precondition) = precondition_to_check(route, request.headers()) else {
             return self.handle(route, request).await;
         };
         let (parts, body) = request.into_parts();
@@ -154,7 +160,9 @@ impl ApiMiddleware {
             Some(route) => self.handle(route, request).await,
             None => self.call_handlers(request).await,
         };
-        let lock = match etag::ResourceLock::acquire(&self.requests, &parts, resource).await {
+
+        // Under the lock, GET the resource to learn its current ETag, and run the handler if that matches.
+        let lock = match etag::ResourceLock::acquire(&self.requests, &parts, precondition).await {
             Ok(lock) => lock,
             Err(error) => return error.into_response(),
         };
@@ -170,17 +178,17 @@ impl ApiMiddleware {
     /// Runs the handler, and adds the ETag and derived fields to a successful JSON response.
     async fn handle(&self, route: &Route, request: Request) -> Response {
         // The methods differ only for a HEAD request that uses the GET route. Its response has no body.
-        let is_verbatim = route.is_foreign_protocol || request.method() != route.method;
+        let is_head_request = request.method() != route.method;
         // A stream's handler is cancelled when the caller's access is revoked. POST handlers are exempt,
         // because they start work that they must get the chance to clean up.
-        let stream = if route.method == Method::POST {
+        let cancelling_stream = if route.method == Method::POST {
             None
         } else {
             request.extensions().get::<OpenStream>().cloned()
         };
         // An essential operation may write to the space that Chainfire reserves when it is nearly full.
         let call = chainfire_client::with_reserve(route.rules.is_essential, self.call_handlers(request));
-        let response = match stream {
+        let response = match cancelling_stream {
             None => call.await,
             Some(stream) => tokio::select! {
                 biased;
@@ -188,7 +196,8 @@ impl ApiMiddleware {
                 error = stream.revoked() => error.into_response(),
             },
         };
-        if is_verbatim {
+        // The responses of a foreign protocol, such as OAuth, stay as the handler wrote them.
+        if route.is_foreign_protocol || is_head_request {
             return response;
         }
 
@@ -238,7 +247,7 @@ fn has_idempotency_key(route: &Route, headers: &HeaderMap) -> bool {
 
 /// Returns the precondition that the middleware must check, or `None` if the request has no `If-Match` or the
 /// handler checks it.
-fn resource_to_check(route: &Route, headers: &HeaderMap) -> Option<Precondition> {
+fn precondition_to_check(route: &Route, headers: &HeaderMap) -> Option<Precondition> {
     if route.precondition == Precondition::Handler || !headers.contains_key(header::IF_MATCH) {
         return None;
     }

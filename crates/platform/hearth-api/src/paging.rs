@@ -79,12 +79,16 @@ impl Pagination {
         let mut rest = form_urlencoded::Serializer::for_suffix("/?".to_owned(), "/?".len());
         for (name, value) in form_urlencoded::parse(query.as_bytes()) {
             let is_duplicate = match &*name {
-                "limit" | "page_size" => page.limit.replace(parse_limit(&name, &value)?).is_some(),
+                "limit" | "page_size" => {
+                    let earlier_limit = page.limit.replace(parse_limit(&name, &value)?);
+                    earlier_limit.is_some()
+                }
                 "page_token" | "page" => {
                     let token = value.parse::<PageToken>();
                     let token = token
                         .map_err(|error| ApiError::new(ErrorKind::InvalidArgument, error.to_string()))?;
-                    page.page_token.replace(token).is_some()
+                    let earlier_token = page.page_token.replace(token);
+                    earlier_token.is_some()
                 }
                 _ => {
                     rest.append_pair(&name, &value);
@@ -98,11 +102,11 @@ impl Pagination {
                 ));
             }
         }
-        let rest = rest.finish().parse::<Uri>();
-        Ok((
-            page,
-            rest.map_err(|error| invalid_input("query string", &error.to_string()))?,
-        ))
+        let rest = rest
+            .finish()
+            .parse::<Uri>()
+            .map_err(|error| invalid_input("query string", &error.to_string()))?;
+        Ok((page, rest))
     }
 }
 

@@ -17,13 +17,13 @@ use hearth_service::tasks::{Kind, Tasks};
 use hyper::body::{Frame, SizeHint};
 use iam_client::access::RequestAccess;
 
-/// Maximum size of an unread body that the listener drains by itself before it responds.
+/// Maximum size of an unread body that the HTTP listener (in `hearth_service`) drains before it responds.
 pub(crate) const MAX_SMALL_BODY_BYTES: u64 = 64 << 10;
 /// How long the server keeps reading and discarding a rejected body. Closing the connection at once would
 /// reset it, and a client that is still sending would lose the response.
 const DISCARD_TIMEOUT: Duration = Duration::from_secs(3);
-/// Delay before discarding starts, so that the response is sent first. Reading earlier would send `100
-/// Continue`.
+/// Delay before discarding starts, so that the response is sent first. Reading the body earlier would send
+/// `100 Continue`, which asks a waiting client to start its upload.
 const DISCARD_DELAY: Duration = Duration::from_millis(50);
 
 /// Returns a 413 response. `hint` tells the client what to do.
@@ -37,17 +37,13 @@ pub(crate) fn too_large_message(limit: u64) -> String {
     format!("the request body is larger than {limit} bytes, the limit of this operation")
 }
 
+/// Returns the body's length in bytes, if it is known before the body is read.
 pub(crate) fn declared_length(request: &Request) -> Option<u64> {
-    let header = || {
-        request
-            .headers()
-            .get(header::CONTENT_LENGTH)?
-            .to_str()
-            .ok()?
-            .parse()
-            .ok()
-    };
-    request.body().size_hint().exact().or_else(header)
+    if let Some(length) = request.body().size_hint().exact() {
+        return Some(length);
+    }
+    let content_length = request.headers().get(header::CONTENT_LENGTH)?;
+    content_length.to_str().ok()?.parse().ok()
 }
 
 /// Reads and discards a rejected body in the background, for at most `DISCARD_TIMEOUT`.
@@ -81,7 +77,8 @@ pub(crate) struct GuardedBody {
     remaining_bytes: u64,
     /// Completes when the caller's access is revoked. `None` once the body has been aborted.
     revoked: Option<BoxFuture<'static, ApiError>>,
-    /// Whether the inner body has ever returned `Pending`. Revocation is checked only from then on.
+    /// Whether the inner body has ever returned `Pending`. Revocation is checked only from then on, so a body
+    /// that has already arrived in full is read without the check.
     has_waited: bool,
     has_ended: bool,
     abort_reason: Arc<OnceLock<AbortReason>>,
@@ -132,11 +129,13 @@ impl HttpBody for GuardedBody {
     ) -> Poll<Option<Result<Frame<Bytes>, axum::Error>>> {
         let this = &mut *self;
         let frame = if this.is_aborted() {
-            // Read no further. The error is returned below.
+            // Stop polling the inner body. `Pending` is a placeholder: the abort error is returned below.
             Poll::Pending
         } else {
             Pin::new(&mut this.body).poll_frame(context)
         };
+
+        // Abort if the caller's access has been revoked.
         this.has_waited |= frame.is_pending();
         if this.has_waited
             && let Some(revoked) = &mut this.revoked
@@ -144,6 +143,8 @@ impl HttpBody for GuardedBody {
         {
             this.abort(AbortReason::Revoked(error));
         }
+
+        // Abort if this frame exceeds the size limit.
         if let Poll::Ready(Some(Ok(frame))) = &frame {
             let frame_bytes = frame.data_ref().map_or(0, |data| data.len() as u64);
             match this.remaining_bytes.checked_sub(frame_bytes) {
@@ -151,6 +152,7 @@ impl HttpBody for GuardedBody {
                 None => this.abort(AbortReason::TooLarge),
             }
         }
+
         if this.is_aborted() {
             return Poll::Ready(Some(Err(axum::Error::new("the server ended the request"))));
         }

@@ -1,6 +1,6 @@
-//! Per-operation rules: the body size limit, and whether the operation is audited, is a stream, or is
-//! essential (may still write when Chainfire is nearly full). All but the last are published in the OpenAPI
-//! document.
+//! Per-operation rules: the body size limit, and whether the operation is audited, is a stream (a long-lived
+//! request, whose number is limited), or is essential (may still write when Chainfire is nearly full). All
+//! but the last are published in the OpenAPI document.
 
 use axum::http::Method;
 use serde_json::Value;
@@ -19,11 +19,17 @@ pub(crate) type Selectors = &'static [&'static str];
 /// wins.
 #[derive(Debug, Default)]
 pub(crate) struct RuleOverrides {
+    /// The default body limit in bytes, if the service has set its own.
     pub(crate) body_limit: Option<u64>,
+    /// The body limits of selected operations, in bytes.
     pub(crate) limits: Vec<(Selectors, u64)>,
+    /// Operations that get no audit record, each with the reason to publish.
     pub(crate) unaudited: Vec<(Selectors, &'static str)>,
+    /// Operations that are (`true`) or are not (`false`) streams, whatever their media types suggest.
     pub(crate) streams: Vec<(Selectors, bool)>,
+    /// Operations that are essential (`true`), and exceptions to earlier entries (`false`).
     pub(crate) essential: Vec<(Selectors, bool)>,
+    /// The IDs of the operations that can be tried in a dry run.
     pub(crate) dry_runs: Selectors,
 }
 
@@ -51,14 +57,15 @@ fn selector_matches(selector: &str, id: &str, path: &str) -> bool {
 
 /// Returns the value of the last entry that selects the operation.
 pub(crate) fn find_override<T: Copy>(entries: &[(Selectors, T)], id: &str, path: &str) -> Option<T> {
-    entries
+    let selects_operation = |selectors: Selectors| {
+        selectors
+            .iter()
+            .any(|selector| selector_matches(selector, id, path))
+    };
+    let (_, value) = entries
         .iter()
-        .rfind(|(selection, _)| {
-            selection
-                .iter()
-                .any(|selector| selector_matches(selector, id, path))
-        })
-        .map(|(_, value)| *value)
+        .rfind(|(selectors, _)| selects_operation(selectors))?;
+    Some(*value)
 }
 
 impl RuleOverrides {
@@ -73,8 +80,7 @@ impl RuleOverrides {
             .fold(self.default_limit(), u64::max)
     }
 
-    /// Returns a selector of essential operations or dry runs that matches no operation in `document`, if
-    /// there is one.
+    /// Finds a selector in `essential` or `dry_runs` that matches no operation in `document`.
     pub(crate) fn unused_selector(&self, document: &Value) -> Option<&'static str> {
         let is_used = |selector: &str| {
             for (path, item) in document["paths"].as_object().into_iter().flatten() {
@@ -90,7 +96,7 @@ impl RuleOverrides {
         let mut selectors = self
             .essential
             .iter()
-            .flat_map(|(selection, _)| selection.iter().copied())
+            .flat_map(|(selectors, _)| selectors.iter().copied())
             .chain(self.dry_runs.iter().copied());
         selectors.find(|selector| !is_used(selector))
     }
@@ -109,17 +115,24 @@ impl RuleOverrides {
             || body_limit > MAX_NON_STREAM_BYTES;
         let is_stream = find_override(&self.streams, &id, path).unwrap_or(is_long_lived);
 
-        let error = responses["4XX"]["content"]["application/json"]["schema"]["$ref"].as_str();
-        let has_foreign_errors = error.is_some_and(|schema| !schema.ends_with("/ErrorBody"));
+        let error_schema = responses["4XX"]["content"]["application/json"]["schema"]["$ref"].as_str();
+        let has_foreign_errors = error_schema.is_some_and(|schema| !schema.ends_with("/ErrorBody"));
 
-        let needs_record = is_download_or_websocket || !method.is_safe();
-        let exemption = if needs_record {
+        let is_audited_by_default = is_download_or_websocket || !method.is_safe();
+        let exemption_reason = if is_audited_by_default {
             find_override(&self.unaudited, &id, path)
         } else {
             None
         };
+        // `Api::dry_runs` exempts only the dry-run endpoint with this reason, which thus identifies it.
+        let is_dry_run_endpoint = exemption_reason == Some(DRY_RUN_AUDIT_EXEMPTION);
+        let supports_dry_run = self.dry_runs.contains(&id.as_str());
+        let is_essential = method.is_safe()
+            || method == Method::DELETE
+            || find_override(&self.essential, &id, path) == Some(true);
 
-        if let Some(reason) = exemption {
+        // Publish the rules.
+        if let Some(reason) = exemption_reason {
             operation["x-audit-exempt"] = reason.into();
         }
         if is_stream {
@@ -128,20 +141,19 @@ impl RuleOverrides {
         if operation.get("requestBody").is_some() {
             operation["x-max-body-bytes"] = body_limit.into();
         }
-        let dry_run = self.dry_runs.contains(&id.as_str());
-        if dry_run {
+        if supports_dry_run {
             operation["x-dry-run"] = true.into();
         }
+
         Rules {
-            supports_dry_run: dry_run,
-            is_dry_run_endpoint: exemption == Some(DRY_RUN_AUDIT_EXEMPTION),
-            is_essential: method.is_safe()
-                || method == Method::DELETE
-                || find_override(&self.essential, &id, path) == Some(true),
+            supports_dry_run,
+            is_dry_run_endpoint,
+            is_essential,
             operation_id: id,
             body_limit,
-            is_audited: needs_record && exemption.is_none(),
+            is_audited: is_audited_by_default && exemption_reason.is_none(),
             is_stream,
+            // An operation that is a stream only by an override counts towards no project's limit.
             has_project_limit: is_long_lived,
             has_foreign_errors,
         }

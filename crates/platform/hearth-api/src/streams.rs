@@ -24,8 +24,8 @@ use tokio::sync::oneshot;
 const MAX_PER_PROJECT: usize = 100;
 /// Maximum number of open streams per tenant and server.
 const MAX_PER_TENANT: usize = 256;
-/// Large bodies are passed to the connection in chunks of at most this size, because data that it has
-/// accepted cannot be withdrawn when access is revoked.
+/// Large bodies are passed to the connection in chunks of at most this size. Data that the connection has
+/// accepted cannot be withdrawn, so the chunk size bounds what is still sent after a revocation.
 const MAX_CHUNK_BYTES: usize = 256 << 10;
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
@@ -56,7 +56,8 @@ impl Drop for Slot {
 }
 
 impl StreamLimiter {
-    /// Counts a stream under `key`, or fails if `limit` is reached. `holder` begins the error message.
+    /// Counts a stream under `key`, or fails if `limit` is reached. `holder` is the start of the error
+    /// message, such as "you have".
     fn acquire_slot(&self, key: String, limit: usize, holder: &str) -> Result<Slot, ApiError> {
         let mut counts = lock(&self.0);
         let count = counts.entry(key.clone()).or_default();
@@ -72,6 +73,7 @@ impl StreamLimiter {
         })
     }
 
+    /// Counts a new stream towards the caller's tenant, and towards `project` if one is given.
     pub(crate) fn open(
         &self,
         operation: &str,
@@ -86,13 +88,12 @@ impl StreamLimiter {
         {
             slots.push(self.acquire_slot(tenant, MAX_PER_TENANT, "you have")?);
             // Only members count, so that an outsider cannot use up a project's slots.
-            if let Some(project) = project.filter(|project| access.can_see_project(project.id)) {
+            if let Some(project) = project
+                && access.can_see_project(project.id)
+            {
+                let key = format!("{}/{operation}", project.id);
                 let holder = format!("project `{}` has", project.name);
-                slots.push(self.acquire_slot(
-                    format!("{}/{operation}", project.id),
-                    MAX_PER_PROJECT,
-                    &holder,
-                )?);
+                slots.push(self.acquire_slot(key, MAX_PER_PROJECT, &holder)?);
             }
         }
         Ok(OpenStream {
@@ -137,7 +138,8 @@ impl OpenStream {
     pub(crate) fn abort_on_revocation(self, response: Response, tasks: &Tasks) -> Response {
         // A WebSocket outlives its response. If the handler kept no clone of the permit, nothing would close
         // the socket on revocation.
-        if response.status() == StatusCode::SWITCHING_PROTOCOLS && Arc::strong_count(&self.slots) == 1 {
+        let handler_holds_permit = Arc::strong_count(&self.slots) > 1;
+        if response.status() == StatusCode::SWITCHING_PROTOCOLS && !handler_holds_permit {
             return ApiError::new(
                 ErrorKind::Internal,
                 "this WebSocket would not end at a revocation",
@@ -145,39 +147,40 @@ impl OpenStream {
             .into_response();
         }
         // A body of one chunk goes to the connection at once, which leaves nothing to abort.
-        if response
-            .body()
-            .size_hint()
-            .upper()
-            .is_some_and(|bytes| bytes <= MAX_CHUNK_BYTES as u64)
-        {
+        let max_body_bytes = response.body().size_hint().upper();
+        if max_body_bytes.is_some_and(|bytes| bytes <= MAX_CHUNK_BYTES as u64) {
             return response;
         }
-        response.map(|body| {
-            let source = Arc::new(Mutex::new(Some(BodyState {
-                body,
-                unsent: Bytes::new(),
-                waker: None,
-            })));
-            let (alive, dropped) = oneshot::channel::<()>();
-            let shared = source.clone();
-            // Wait for the revocation in a separate task, because the body is not polled while the client is
-            // not reading.
-            tasks.spawn("stream", Kind::Background, async move {
-                tokio::select! {
-                    _ = dropped => {}
-                    error = self.revoked() => tracing::info!(reason = error.message, "a stream was revoked"),
-                }
-                let source = lock(&shared).take();
-                if let Some(waker) = source.and_then(|source| source.waker) {
-                    waker.wake();
-                }
-                Ok(())
-            });
-            Body::new(RevocableBody {
-                source,
-                _alive: alive,
-            })
+        response.map(|body| self.revocable_body(body, tasks))
+    }
+
+    /// Wraps `body` so that it fails once the caller's access is revoked. The permit is held until then, or
+    /// until the returned body is dropped.
+    fn revocable_body(self, body: Body, tasks: &Tasks) -> Body {
+        let state = Arc::new(Mutex::new(Some(BodyState {
+            body,
+            unsent: Bytes::new(),
+            waker: None,
+        })));
+        let (body_alive, body_dropped) = oneshot::channel::<()>();
+        let shared_state = state.clone();
+        // Wait for the revocation in a separate task, because the body is not polled while the client is not
+        // reading.
+        tasks.spawn("stream", Kind::Background, async move {
+            tokio::select! {
+                _ = body_dropped => {}
+                error = self.revoked() => tracing::info!(reason = error.message, "a stream was revoked"),
+            }
+            // Without its state, the body fails at the next poll. Wake the connection so that it polls.
+            let removed_state = lock(&shared_state).take();
+            if let Some(waker) = removed_state.and_then(|state| state.waker) {
+                waker.wake();
+            }
+            Ok(())
+        });
+        Body::new(RevocableBody {
+            state,
+            _alive: body_alive,
         })
     }
 }
@@ -191,7 +194,8 @@ struct BodyState {
 }
 
 struct RevocableBody {
-    source: Arc<Mutex<Option<BodyState>>>,
+    /// `None` once access has been revoked.
+    state: Arc<Mutex<Option<BodyState>>>,
     /// Dropped with the body, which stops the task that waits for the revocation.
     _alive: oneshot::Sender<()>,
 }
@@ -204,28 +208,31 @@ impl HttpBody for RevocableBody {
         self: Pin<&mut Self>,
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, axum::Error>>> {
-        let mut source = lock(&self.source);
+        let mut state = lock(&self.state);
         // Return an error rather than the end of the body, so that the client cannot mistake the response for
         // a complete one.
-        let Some(source) = source.as_mut() else {
+        let Some(state) = state.as_mut() else {
             return Poll::Ready(Some(Err(axum::Error::new("access was revoked"))));
         };
-        source.waker = Some(context.waker().clone());
-        if source.unsent.is_empty() {
-            match ready!(Pin::new(&mut source.body).poll_frame(context)) {
-                Some(Ok(frame)) if frame.is_data() => source.unsent = frame.into_data().unwrap_or_default(),
+        state.waker = Some(context.waker().clone());
+        if state.unsent.is_empty() {
+            match ready!(Pin::new(&mut state.body).poll_frame(context)) {
+                Some(Ok(frame)) if frame.is_data() => state.unsent = frame.into_data().unwrap_or_default(),
                 other => return Poll::Ready(other),
             }
         }
-        let length = source.unsent.len().min(MAX_CHUNK_BYTES);
-        Poll::Ready(Some(Ok(Frame::data(source.unsent.split_to(length)))))
+        let length = state.unsent.len().min(MAX_CHUNK_BYTES);
+        Poll::Ready(Some(Ok(Frame::data(state.unsent.split_to(length)))))
     }
 
     fn size_hint(&self) -> SizeHint {
-        let exact = lock(&self.source)
-            .as_ref()
-            .and_then(|source| Some(source.body.size_hint().exact()? + source.unsent.len() as u64));
-        exact.map(SizeHint::with_exact).unwrap_or_default()
+        let guard = lock(&self.state);
+        if let Some(state) = guard.as_ref()
+            && let Some(unread_bytes) = state.body.size_hint().exact()
+        {
+            return SizeHint::with_exact(unread_bytes + state.unsent.len() as u64);
+        }
+        SizeHint::default()
     }
 }
 

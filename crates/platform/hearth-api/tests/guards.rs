@@ -1,6 +1,7 @@
 //! Tests of the limits on the audit outbox and on idempotency records, and of requests that are interrupted
 //! by a revocation or a disconnect.
 //!
+//! The *outbox* is the key prefix in Chainfire where audit records wait until Aegis collects them.
 //! A *tenant* is whoever a limit applies to: one caller, or all service accounts of a project together.
 
 mod refusals;
@@ -22,6 +23,7 @@ use utoipa_axum::router::OpenApiRouter;
 
 use crate::fixture::Chainfire;
 
+// Updates a thing in `project`. The request body is the size of the response in bytes.
 /// Responds with so many bytes.
 #[utoipa::path(put, path = "/v1/projects/{project}/things/{thing}")]
 async fn change(
@@ -56,14 +58,16 @@ struct User {
     authorization: String,
 }
 
-/// Indexes into `Service::users`.
+// Indexes into `Service::users`. Ada and Bob administer the project `shop`, and Root the whole cluster.
 const ADA: usize = 0;
 const BOB: usize = 1;
 const ROOT: usize = 2;
 const PUT_THING: &str = "PUT /v1/projects/shop/things/a";
-/// Bodies for [`PUT_THING`], which give the size of its response in bytes.
+// Bodies for `PUT_THING`, which give the size of its response in bytes.
 const EMPTY_RESPONSE: &str = "0";
 const LARGE_RESPONSE: &str = "400000";
+/// The outbox records at most this many refused requests per tenant in ten minutes.
+const MAX_RECORDED_REFUSALS: usize = 600;
 
 impl Service {
     async fn start() -> Self {
@@ -96,7 +100,7 @@ impl Service {
         }
     }
 
-    /// Sends a request with the idempotency key `key`. The body of [`PUT_THING`] is the size of its response.
+    /// Sends a request as `user`, with the idempotency key `key` if there is one.
     async fn send(
         &self,
         user: usize,
@@ -128,6 +132,7 @@ impl Service {
             .await
     }
 
+    /// Returns all audit events in the outbox.
     async fn events(&self) -> Vec<Event> {
         let stored = self.chainfire.client.list("/test/audit/").await.unwrap().kvs;
         stored
@@ -141,16 +146,17 @@ impl Service {
 async fn request_flood_fills_only_its_own_tenants_outbox() {
     let service = Service::start().await;
 
-    // These requests are refused, and only the first 600 refusals are recorded.
+    // Ada has no access to the project `other`, so these requests are refused. Not all are recorded.
     service.flood("PUT /v1/projects/other/things/a", 700).await;
 
-    // Long names fill Ada's outbox.
-    let statuses = service
-        .flood(&format!("{PUT_THING}{}", "a".repeat(250)), 4000)
-        .await;
+    // Nothing collects the records, so accepted requests with a long resource name fill Ada's outbox.
+    let put_long_name = format!("{PUT_THING}{}", "a".repeat(250));
+    let statuses = service.flood(&put_long_name, 4000).await;
     assert_eq!(statuses.last(), Some(&429));
     let accepted = statuses.iter().filter(|status| **status == 200).count();
-    assert_eq!(service.events().await.len(), 600 + accepted);
+    assert_eq!(service.events().await.len(), MAX_RECORDED_REFUSALS + accepted);
+
+    // Other tenants are still served.
     for user in [BOB, ROOT] {
         assert_eq!(
             service.send(user, PUT_THING, None, EMPTY_RESPONSE).await.status(),
@@ -158,7 +164,7 @@ async fn request_flood_fills_only_its_own_tenants_outbox() {
         );
     }
 
-    // Empty the outbox as Aegis would, and wait until the server measures it again.
+    // Empty the outbox as Aegis would. The server measures a full outbox at most once per second.
     service
         .chainfire
         .client
@@ -172,6 +178,7 @@ async fn request_flood_fills_only_its_own_tenants_outbox() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_tenant_evicts_only_its_own_idempotency_records() {
     let service = Service::start().await;
+    // Sends a request with the idempotency key `key`, and returns whether it got a stored response.
     let is_replayed = async |user, key: usize| {
         let response = service
             .send(user, PUT_THING, Some(&key.to_string()), LARGE_RESPONSE)
@@ -183,7 +190,8 @@ async fn a_tenant_evicts_only_its_own_idempotency_records() {
     let recent_key = 7;
     assert!(!is_replayed(BOB, oldest_key).await);
 
-    // These responses exceed Ada's size limit, which evicts her oldest record.
+    // Encoded, each response takes about 700 kB. Thirteen exceed Ada's limit of 8 MiB, which evicts her
+    // oldest records.
     for key in 0..13 {
         assert!(!is_replayed(ADA, key).await);
     }
@@ -197,7 +205,7 @@ async fn interrupted_requests_fail_and_are_recorded() {
     let service = Service::start().await;
     let stalled_body = || Body::from_stream(stream::pending::<std::io::Result<Bytes>>());
 
-    // The client disconnects during its upload.
+    // The client disconnects during its upload: `now_or_never` polls the request once and then drops it.
     assert!(
         service
             .send(ADA, PUT_THING, None, stalled_body())
@@ -206,23 +214,25 @@ async fn interrupted_requests_fail_and_are_recorded() {
     );
 
     // An upload and a download are in progress when their user is disabled.
-    let mut pending_request = Box::pin(service.send(ADA, PUT_THING, None, stalled_body()));
-    assert!((&mut pending_request).now_or_never().is_none());
-    let mut file = service
+    let mut upload = Box::pin(service.send(ADA, PUT_THING, None, stalled_body()));
+    assert!((&mut upload).now_or_never().is_none());
+    let mut download_chunks = service
         .send(ADA, "GET /v1/file", None, "")
         .await
         .into_body()
         .into_data_stream();
-    assert!(file.next().await.unwrap().is_ok());
+    assert!(download_chunks.next().await.unwrap().is_ok());
 
     service.world.disable(service.users[ADA].id, "ada").unwrap();
-    assert_eq!(pending_request.await.status(), 401);
-    // The download must fail before it ends. The pause gives the revocation time to take effect.
-    while file.next().await.unwrap().is_ok() {
+    assert_eq!(upload.await.status(), 401);
+    // The loop must end on an error; if the download completed instead, `unwrap` would panic. The pause gives
+    // the revocation time to take effect.
+    while download_chunks.next().await.unwrap().is_ok() {
         tokio::time::sleep(std::time::Duration::from_secs(1)).await;
     }
-    // Records are written in order, so Ada's are stored once this request returns. They are those of the
-    // disconnected upload, the download, and the revoked upload.
+
+    // Records are written in order, so Ada's are stored once Bob's request returns. She has three: the
+    // disconnected upload (`Unknown`), the download (`Success`) and the revoked upload (`Denied`).
     service.send(BOB, PUT_THING, None, EMPTY_RESPONSE).await;
     let events = service
         .events()

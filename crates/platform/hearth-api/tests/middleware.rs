@@ -1,4 +1,5 @@
-//! Tests of idempotency keys, `If-Match` and derived fields, using a small counter API.
+//! Tests of idempotency keys, `If-Match` and derived response fields, using a small counter API. All counter
+//! names share one total, so that a test can see how often the handler has run.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
@@ -53,6 +54,7 @@ async fn add(
 ) -> Result<Json<Counter>, ApiError> {
     tokio::task::yield_now().await;
     let sum = total.fetch_add(amount, SeqCst) + amount;
+    // The counter `flaky` makes its change and then reports a server error.
     if name == "flaky" {
         return Err(ApiError::new(
             ErrorKind::Unavailable,
@@ -62,6 +64,7 @@ async fn add(
     Ok(counter(sum))
 }
 
+/// Builds the API with two derived fields: `time` is `when_s` in RFC 3339, and `sum` is a copy of `total`.
 fn api() -> Api<Total> {
     Api::new(
         "Test",
@@ -72,7 +75,8 @@ fn api() -> Api<Total> {
     .alias("total", "sum")
 }
 
-/// Returns the routers of two servers that belong to the same service.
+/// Returns the routers of two servers that belong to the same service. They take the caller's name from the
+/// `user` header.
 fn servers(chainfire: &Chainfire, total: &Total) -> [Router; 2] {
     let requests = RequestStore::new(&chainfire.client, "/test/", &chainfire.tasks, |parts| {
         let user = parts
@@ -99,13 +103,13 @@ struct Reply {
 
 async fn call(server: &Router, request_line: &str, headers: &[(&str, &str)], body: &str) -> Reply {
     let (method, path) = request_line.split_once(' ').unwrap();
-    let request = Request::builder()
+    let mut request = Request::builder()
         .method(method)
         .uri(path)
         .header("content-type", "application/json");
-    let request = headers
-        .iter()
-        .fold(request, |request, (name, value)| request.header(*name, *value));
+    for (name, value) in headers {
+        request = request.header(*name, *value);
+    }
     let response = server
         .clone()
         .oneshot(request.body(Body::from(body.to_owned())).unwrap())
@@ -182,6 +186,7 @@ async fn a_request_with_an_idempotency_key_runs_at_most_once() {
     assert_eq!(reply.status, 503);
     let reply = call(server_b, flaky, &headers_with_key("ada", "f"), "1").await;
     assert_eq!(reply.status, 409);
+    // Three requests have run: Ada's 5, Bob's 5 and the first flaky 1.
     assert_eq!(total.load(SeqCst), 11);
     // Ada's keys `k` and `f` and Bob's key `k` each have a record that expires.
     let records = chainfire.client.list("/test/").await.unwrap().kvs;
@@ -205,6 +210,8 @@ async fn only_one_of_concurrent_updates_with_the_same_etag_succeeds() {
     statuses.sort_unstable();
     assert_eq!(statuses, vec![200, 412, 412, 412]);
     assert_eq!(total.load(SeqCst), 1);
+
+    // A list of tags that includes `*` matches any ETag.
     let reply = call(
         server_a,
         ADD_TO_COUNTER,
@@ -213,6 +220,7 @@ async fn only_one_of_concurrent_updates_with_the_same_etag_succeeds() {
     )
     .await;
     assert_eq!(reply.status, 200);
+    // No lock is left behind.
     assert!(chainfire.client.list("/test/").await.unwrap().kvs.is_empty());
 }
 
@@ -220,6 +228,8 @@ async fn only_one_of_concurrent_updates_with_the_same_etag_succeeds() {
 async fn responses_and_errors_match_the_served_document() {
     let chainfire = Chainfire::start().await;
     let [server, _] = &servers(&chainfire, &Total::default());
+
+    // Derived fields are added where the schema has their source, so the free-form `user_data` gets none.
     let expected = json!({
         "total": 0,
         "sum": 0,
@@ -228,6 +238,8 @@ async fn responses_and_errors_match_the_served_document() {
     });
     let reply = call(server, GET_COUNTER, &[], "").await;
     assert_eq!(reply.body, expected);
+
+    // The router's own errors have the standard error body.
     let Reply {
         status,
         body,
@@ -239,9 +251,10 @@ async fn responses_and_errors_match_the_served_document() {
     let reply = call(server, "GET /v1/nothing", &[], "").await;
     assert_eq!(reply.body["error"]["kind"], "not_found");
 
+    // The document includes the derived field and the headers that the middleware handles.
     let document = call(server, "GET /openapi.json", &[], "").await.body;
     assert_eq!(document, api().into_document());
-    assert_eq!(hearth_api::lint(&document), [""; 0]);
+    assert_eq!(hearth_api::lint(&document), Vec::<String>::new());
     assert_eq!(
         document["components"]["schemas"]["Event"]["properties"]["time"]["format"],
         "date-time"

@@ -1,4 +1,7 @@
 //! Tests of requests that reach a service before its watch has delivered a new project or credential.
+//!
+//! A service follows the authorization policy through a watch on Chainfire. Here, that connection passes
+//! through a proxy with a *gate*, which the test closes to hold the watch's events back.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -94,8 +97,8 @@ impl Service {
         }
     }
 
-    /// Commits `changes`, sends a request before the service has received them, and returns the response's
-    /// status.
+    /// Commits `changes` and, before the service has received them, requests the thing in `project` with the
+    /// API key `secret`. Returns the response's status.
     async fn status_after(&self, changes: &[(String, Value)], secret: &str, project: &str) -> u16 {
         let config = ClientConfig::new([self.chainfire.address.clone()]);
         let writer = Client::connect(&config, Some(self.chainfire.identity.clone())).unwrap();
@@ -132,6 +135,7 @@ fn project(organisation: OrganisationId, name: &str) -> Project {
     }
 }
 
+/// Returns the key and value of a record that makes `user` an admin of `node`.
 fn binding(user: PrincipalId, node: Node) -> (String, Value) {
     let subject = Subject::User(user);
     let role = RoleRef::from(Role::Admin);
@@ -142,6 +146,7 @@ fn binding(user: PrincipalId, node: Node) -> (String, Value) {
 #[tokio::test(flavor = "multi_thread")]
 async fn new_key_project_and_membership_take_effect_immediately() {
     let service = Service::start().await;
+    // `world` only generates IDs and API keys. The service knows nothing until it is written to Chainfire.
     let world = TestWorld::new().unwrap();
     let user = world.user("ada").unwrap();
     let new_api_key = || world.api_key(user, None, u64::MAX).unwrap();
@@ -151,7 +156,9 @@ async fn new_key_project_and_membership_take_effect_immediately() {
     let organisation = OrganisationId::from_uuid(Uuid::now_v7());
     let [shop, blog, foreign] = ["shop", "blog", "foreign"].map(|name| project(organisation, name));
     let v = records::VERSION;
-    let new_key = [
+
+    // A new user with a new key can use the key at once.
+    let new_user_and_key = [
         (
             records::organisation_key(organisation),
             json!({"v": v, "name": "default"}),
@@ -167,16 +174,24 @@ async fn new_key_project_and_membership_take_effect_immediately() {
         shop.record,
         binding(user, Node::Project(shop.id)),
     ];
+    assert_eq!(
+        service.status_after(&new_user_and_key, &secret, "shop").await,
+        200
+    );
+
+    // A new project can be used at once.
     let new_project = [blog.record, binding(user, Node::Project(blog.id))];
-    let new_member = [binding(user, Node::Project(foreign.id))];
-    assert_eq!(service.status_after(&new_key, &secret, "shop").await, 200);
     assert_eq!(service.status_after(&new_project, &secret, "blog").await, 200);
+
+    let new_member = [binding(user, Node::Project(foreign.id))];
     // A project stays hidden until the user is a member.
     assert_eq!(
         service.status_after(&[foreign.record], &secret, "foreign").await,
         404
     );
     assert_eq!(service.status_after(&new_member, &secret, "foreign").await, 200);
+
+    // A project or key that is not in Chainfire is still refused.
     assert_eq!(service.status_after(&[], &secret, "missing").await, 404);
     assert_eq!(service.status_after(&[], &unknown_secret, "shop").await, 401);
 }

@@ -9,13 +9,15 @@ use crate::fixture::Chainfire;
 /// Increments a counter, and returns the revision of the write.
 async fn increment(table: &Table<u32>, name: &str) -> i64 {
     let change = |old: Option<u32>| Ok::<_, TableError>((Update::Put(old.unwrap_or(0) + 1), ()));
-    table.update(name, change).await.unwrap().1
+    let ((), revision) = table.update(name, change).await.unwrap();
+    revision
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn concurrent_updates_are_not_lost_and_pages_are_contiguous() {
     let chainfire = Chainfire::start().await;
     let table = Table::<u32>::new(&chainfire.client, "/counters/");
+    // Increment `a` twelve times, and `ab` and `b` once each, all concurrently.
     futures::future::join_all(
         ["a"; 12]
             .into_iter()
@@ -41,6 +43,7 @@ async fn a_cache_follows_changes_across_a_compaction_and_a_damaged_record() {
     let client = &chainfire.client;
     let table = Table::<u32>::new(client, "/counters/");
     let mut cache = WatchCache::new(table.clone());
+    // Renders each cached record as its name followed by its value, such as `a1`.
     let contents = |cache: &WatchCache<u32>| {
         let records = cache.records().iter();
         records

@@ -102,13 +102,15 @@ impl SmtpServer {
     /// Returns `InvalidArgument` for the first invalid setting.
     pub fn new(settings: &SmtpSettings) -> Result<Self, ApiError> {
         let host = settings.host.trim().to_owned();
-        if host.parse::<std::net::IpAddr>().is_err()
-            && !matches!(url::Host::parse(&host), Ok(url::Host::Domain(_)))
-        {
+        let is_ip_address = host.parse::<std::net::IpAddr>().is_ok();
+        let is_host_name = matches!(url::Host::parse(&host), Ok(url::Host::Domain(_)));
+        if !is_ip_address && !is_host_name {
             return Err(invalid(
                 "the SMTP host must be a host name or an IP address, without a scheme or a port",
             ));
         }
+
+        // If only one of the security mode and the port is given, the other follows from it.
         let security = settings.security.unwrap_or(match settings.port {
             Some(TLS_PORT) => SmtpSecurity::Tls,
             _ => SmtpSecurity::Starttls,
@@ -118,6 +120,7 @@ impl SmtpServer {
             SmtpSecurity::Tls => TLS_PORT,
             _ => STARTTLS_PORT,
         });
+
         let from = settings.from.trim().to_owned();
         if from.len() > MAX_SENDER_BYTES
             || from.contains(char::is_control)
@@ -127,6 +130,7 @@ impl SmtpServer {
                 "the sender must be an address, such as `Example <id@example.org>`",
             ));
         }
+
         let username = settings.username.clone().filter(|text| !text.is_empty());
         let password = settings.password.clone().filter(|text| !text.is_empty());
         let login = match (username, password) {
@@ -170,7 +174,7 @@ impl SmtpServer {
         &self,
         client_host: Option<&str>,
     ) -> Result<AsyncSmtpTransport<Tokio1Executor>, lettre::transport::smtp::Error> {
-        let parameters = || {
+        let tls_parameters = || {
             install_tls_provider();
             let mut builder = TlsParameters::builder(self.host.clone());
             if let Some(ca) = &self.ca {
@@ -182,11 +186,11 @@ impl SmtpServer {
         };
         let tls = match self.security {
             SmtpSecurity::Plaintext => Tls::None,
-            SmtpSecurity::Tls => Tls::Wrapper(parameters()?),
+            SmtpSecurity::Tls => Tls::Wrapper(tls_parameters()?),
             // STARTTLS, without a fallback to plain text.
-            _ => Tls::Required(parameters()?),
+            _ => Tls::Required(tls_parameters()?),
         };
-        // "Dangerous" only means that the builder starts without TLS, which is set here.
+        // The builder is called "dangerous" only because it starts without TLS. `.tls` sets the mode.
         let mut builder = AsyncSmtpTransport::<Tokio1Executor>::builder_dangerous(&self.host)
             .port(self.port)
             .tls(tls);
@@ -205,10 +209,13 @@ impl SmtpServer {
     /// Returns a single-line description of the failure, cut to 300 characters.
     #[hearth_service::boxed]
     pub async fn send(&self, mail: Mail<'_>) -> Result<(), String> {
-        let result = tokio::time::timeout(SEND_TIMEOUT, self.submit(mail)).await;
-        result
-            .map_err(|_| "the SMTP server did not respond in time")?
-            .map_err(|error| truncate(&error.to_string(), MAX_ERROR_CHARS).replace(char::is_control, ""))
+        match tokio::time::timeout(SEND_TIMEOUT, self.submit(mail)).await {
+            Ok(Ok(())) => Ok(()),
+            Ok(Err(error)) => {
+                Err(truncate(&error.to_string(), MAX_ERROR_CHARS).replace(char::is_control, ""))
+            }
+            Err(_) => Err("the SMTP server did not respond in time".to_owned()),
+        }
     }
 
     async fn submit(&self, mail: Mail<'_>) -> Result<(), Box<dyn Error + Send + Sync>> {

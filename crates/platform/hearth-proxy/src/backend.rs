@@ -44,6 +44,7 @@ pub(crate) enum BackendError {
     Timeout,
 }
 
+/// One service on this node, with a pool of connections to it.
 #[derive(Debug)]
 pub(crate) struct Backend {
     pub(crate) name: String,
@@ -80,6 +81,7 @@ impl Backend {
                     return Ok(response);
                 }
                 Err(mut error) => match error.take_message() {
+                    // The pooled connection had closed before anything was sent, so try another.
                     Some(unsent) if is_reused => request = unsent,
                     _ => return Err(BackendError::Broken(error.into_error().into())),
                 },
@@ -112,15 +114,14 @@ impl Backend {
     ) -> Result<(StatusCode, Bytes), BackendError> {
         let host = http::HeaderValue::from_static("localhost");
         request.headers_mut().insert(header::HOST, host);
-        let fetch = async {
+        let exchange = async {
             let (head, body) = self.send(request).await?.into_parts();
-            let body = axum::body::to_bytes(Body::new(body), MAX_FETCH_BYTES).await;
-            Ok((
-                head.status,
-                body.map_err(|error| BackendError::Broken(error.into()))?,
-            ))
+            let body = axum::body::to_bytes(Body::new(body), MAX_FETCH_BYTES)
+                .await
+                .map_err(|error| BackendError::Broken(error.into()))?;
+            Ok((head.status, body))
         };
-        let result = tokio::time::timeout(timeout, fetch).await;
+        let result = tokio::time::timeout(timeout, exchange).await;
         result.unwrap_or(Err(BackendError::Timeout))
     }
 
@@ -133,6 +134,7 @@ impl Backend {
         self.pool.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// Drops closed and expired connections from the pool, and takes the most recently used ready one.
     fn take_idle(&self) -> Option<SendRequest<Body>> {
         let mut pool = self.pool();
         pool.retain(|(connection, last_used)| !connection.is_closed() && last_used.elapsed() < IDLE_TIMEOUT);
@@ -159,10 +161,12 @@ impl Backend {
         };
         let stream = tokio::time::timeout(CONNECT_TIMEOUT, handshake).await;
         let stream = stream.map_err(std::io::Error::from)??;
+
         // Check the peer's identity before sending users' tokens. The TLS handshake is not enough, because
         // every certificate in the cluster is valid for 127.0.0.1.
         let (_, session) = stream.get_ref();
-        let leaf = session.peer_certificates().and_then(<[_]>::first);
+        let leaf = session.peer_certificates().and_then(|chain| chain.first());
+        // A cluster certificate names its holder by a path, such as `service/aegis`.
         let peer_path = leaf
             .and_then(peer_identity)
             .map(|peer| peer.path)
@@ -170,6 +174,7 @@ impl Backend {
         if peer_path.strip_prefix("service/") != Some(&self.name) {
             return Err(BackendError::Identity(peer_path));
         }
+
         let (sender, connection) = http1::handshake(TokioIo::new(stream))
             .await
             .map_err(std::io::Error::other)?;

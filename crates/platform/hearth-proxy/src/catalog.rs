@@ -1,5 +1,5 @@
-//! The services' OpenAPI documents and the routes derived from them. They are fetched on demand, so an idle proxy does
-//! no work.
+//! The services' OpenAPI documents and the routes derived from them. The documents are fetched on demand, so
+//! an idle proxy does no work.
 
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
@@ -61,10 +61,11 @@ impl Catalog {
         if refreshed_at.is_some_and(|at| at.elapsed() < max_age) {
             return old;
         }
-        let fetched = join_all(backends.iter().map(fetch)).await;
+
+        let results = join_all(backends.iter().map(fetch)).await;
         let mut new = Snapshot::default();
-        for (index, (backend, fetched)) in backends.iter().zip(fetched).enumerate() {
-            let document = match fetched {
+        for (index, (backend, result)) in backends.iter().zip(results).enumerate() {
+            let document = match result {
                 Ok(document) => Some(Arc::new(document)),
                 Err(error) => {
                     tracing::debug!(
@@ -72,6 +73,7 @@ impl Catalog {
                         error = chain(&*error),
                         "no OpenAPI document"
                     );
+                    // Keep the previous document, if there is one.
                     old.documents.get(index).cloned().flatten()
                 }
             };

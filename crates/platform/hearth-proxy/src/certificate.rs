@@ -1,4 +1,4 @@
-//! Parsing and checking the operator's certificate and key.
+//! Parsing and checking the certificate and key that the operator supplies for the cluster's public name.
 
 use std::path::{Path, PathBuf};
 
@@ -36,28 +36,34 @@ pub(crate) struct CertificateFiles {
 }
 
 impl CertificateFiles {
+    /// Reads and checks both files. Returns the key with its chain, leaf first.
     pub(crate) fn load(&self) -> Result<CertifiedKey, CertificateError> {
         let invalid = |problem: String| error(&self.certificate, problem);
-        let chain: Result<Vec<_>, _> =
-            CertificateDer::pem_slice_iter(read_pem(&self.certificate)?.as_bytes()).collect();
+        let pem = read_pem(&self.certificate)?;
+        let chain: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(pem.as_bytes()).collect();
         let mut chain = chain.map_err(|cause| invalid(format!("is truncated or damaged ({cause})")))?;
         if chain.is_empty() {
             return Err(invalid("contains no PEM certificate".to_owned()));
         }
         let key = self.load_key()?;
-        // Some CAs deliver the chain with the root first.
-        let is_leaf =
-            |cert: &CertificateDer<'static>| CertifiedKey::new(vec![cert.clone()], key.clone()).keys_match();
-        let Some(index) = chain.iter().position(|cert| is_leaf(cert).is_ok()) else {
+
+        // Some CAs deliver the chain with the root first, so the leaf is found by its key, not its position.
+        let matches_key = |cert: &CertificateDer<'static>| {
+            CertifiedKey::new(vec![cert.clone()], key.clone())
+                .keys_match()
+                .is_ok()
+        };
+        let Some(leaf_index) = chain.iter().position(matches_key) else {
             return Err(invalid(format!(
                 "has no certificate that matches the key `{}`",
                 self.key.display()
             )));
         };
-        let leaf = chain.remove(index);
+        let leaf_was_last = leaf_index + 1 == chain.len();
+        let leaf = chain.remove(leaf_index);
         self.check_leaf(&leaf).map_err(invalid)?;
         // If the leaf came last, the rest of the chain is in reverse order too.
-        if index == chain.len() {
+        if leaf_was_last {
             chain.reverse();
         }
         chain.insert(0, leaf);
@@ -81,6 +87,7 @@ impl CertificateFiles {
         })
     }
 
+    /// Checks the leaf's validity period and name. The error continues a sentence that starts with the path.
     fn check_leaf(&self, leaf: &CertificateDer<'_>) -> Result<(), String> {
         let (_, parsed) = X509Certificate::from_der(leaf).map_err(|cause| format!("is damaged ({cause})"))?;
         let validity = parsed.validity();
@@ -121,9 +128,9 @@ fn read_pem(path: &Path) -> Result<String, CertificateError> {
         let problem = "is binary (DER or PKCS#12) or UTF-16; convert it to a plain-text PEM file";
         return Err(error(path, problem));
     }
-    // `cat` joins two blocks on one line if the first file has no final newline.
     let text = String::from_utf8_lossy(&bytes)
         .replace('\u{feff}', "")
+        // `cat` joins two blocks on one line if the first file has no final newline.
         .replace("-----BEGIN", "\n-----BEGIN");
     let lines = text.split(['\r', '\n']).map(str::trim);
     Ok(lines.flat_map(|line| [line, "\n"]).collect())
@@ -182,12 +189,16 @@ pub(crate) mod tests {
         let expected = load(&chain, &key).unwrap();
         assert_eq!(expected.len(), 3);
         for text in [
+            // A byte order mark and CRLF line endings.
             format!("\u{feff}{}", chain.replace('\n', "\r\n")),
+            // Text before the first block, and indented lines.
             format!(
                 "Bag Attributes\n  friendlyName: é\n{}",
                 chain.replace('\n', " \n    ")
             ),
+            // No newline between the blocks.
             format!("{}{}{root}", leaf.trim(), middle.trim()),
+            // The root first.
             format!("{root}{middle}{leaf}"),
         ] {
             assert_eq!(load(&text, &key).as_ref(), Ok(&expected), "{text}");
@@ -203,6 +214,7 @@ pub(crate) mod tests {
             "genrsa 2048",
             "ecparam -genkey -name secp384r1",
         ] {
+            // The script prints a new key, followed by a self-signed certificate for that key.
             let script = format!(
                 "openssl {generate} | tee key && openssl req -x509 -key key -subj /CN=x -addext subjectAltName=DNS:{NAME}"
             );
@@ -213,6 +225,7 @@ pub(crate) mod tests {
                 .current_dir(&directory)
                 .output()
                 .unwrap();
+            // The shell exits with 127 if a command is not found.
             if output.status.code() == Some(127) {
                 return test_env::skip("openssl is not installed (apt install openssl)");
             }

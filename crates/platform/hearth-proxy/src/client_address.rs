@@ -16,6 +16,7 @@ pub(crate) fn resolve(
     headers: &HeaderMap,
     trusted: &[TrustedProxy],
 ) -> Result<IpAddr, ApiError> {
+    // The hops from right to left, which is from the nearest to the farthest.
     let values = headers.get_all(FORWARDED_FOR).iter().rev();
     let mut hops = values
         .flat_map(|value| value.as_bytes().rsplit(|byte| *byte == b','))
@@ -33,20 +34,24 @@ pub(crate) fn resolve(
 
 /// Parses an `X-Forwarded-For` entry, to which some load balancers add a port.
 fn parse(hop: &str) -> Result<IpAddr, ApiError> {
-    let bare = hop.trim_matches(['[', ']']).parse();
-    bare.or_else(|_| hop.parse::<SocketAddr>().map(|address| address.ip()))
-        .map_err(|_| {
-            let message = format!("`{hop:.60}` in the X-Forwarded-For header is not an IP address");
-            ApiError::new(ErrorKind::InvalidArgument, message)
-                .hint("configure the reverse proxy to append the client's address")
-        })
+    if let Ok(ip) = hop.trim_matches(['[', ']']).parse::<IpAddr>() {
+        return Ok(ip);
+    }
+    if let Ok(address) = hop.parse::<SocketAddr>() {
+        return Ok(address.ip());
+    }
+    let message = format!("`{hop:.60}` in the X-Forwarded-For header is not an IP address");
+    Err(ApiError::new(ErrorKind::InvalidArgument, message)
+        .hint("configure the reverse proxy to append the client's address"))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn check(peer: &str, values: &[&str]) -> String {
+    /// Returns the client's address, or the error message, for a request from `peer` with these
+    /// `X-Forwarded-For` values.
+    fn client_of(peer: &str, values: &[&str]) -> String {
         let trusted = ["10.0.0.0/24", "192.0.2.7"].map(|text| text.to_owned().try_into().unwrap());
         let mut headers = HeaderMap::new();
         for value in values {
@@ -58,20 +63,20 @@ mod tests {
 
     #[test]
     fn forwarded_addresses_are_accepted_only_from_trusted_proxies() {
-        assert_eq!(check("198.51.100.1", &["10.0.0.9"]), "198.51.100.1");
-        assert_eq!(check("198.51.100.1", &["junk"]), "198.51.100.1");
-        assert_eq!(check("10.0.0.1", &[]), "10.0.0.1");
-        assert_eq!(check("::ffff:10.0.0.1", &["198.51.100.1"]), "198.51.100.1");
+        assert_eq!(client_of("198.51.100.1", &["10.0.0.9"]), "198.51.100.1");
+        assert_eq!(client_of("198.51.100.1", &["junk"]), "198.51.100.1");
+        assert_eq!(client_of("10.0.0.1", &[]), "10.0.0.1");
+        assert_eq!(client_of("::ffff:10.0.0.1", &["198.51.100.1"]), "198.51.100.1");
         assert_eq!(
-            check("10.0.0.1", &["junk, 198.51.100.1, 192.0.2.7"]),
+            client_of("10.0.0.1", &["junk, 198.51.100.1, 192.0.2.7"]),
             "198.51.100.1"
         );
         assert_eq!(
-            check("10.0.0.1", &["203.0.113.5", "198.51.100.1:4711,"]),
+            client_of("10.0.0.1", &["203.0.113.5", "198.51.100.1:4711,"]),
             "198.51.100.1"
         );
-        assert_eq!(check("10.0.0.1", &["[2001:db8::1]:443"]), "2001:db8::1");
-        assert!(check("10.0.0.1", &["unknown"]).contains("not an IP address"));
+        assert_eq!(client_of("10.0.0.1", &["[2001:db8::1]:443"]), "2001:db8::1");
+        assert!(client_of("10.0.0.1", &["unknown"]).contains("not an IP address"));
     }
 
     #[test]

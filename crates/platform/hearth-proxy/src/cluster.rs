@@ -27,7 +27,8 @@ pub(crate) struct Cluster {
 pub(crate) struct Status {
     /// The reasons why this node is not ready. Empty if it is ready.
     pub(crate) problems: Vec<String>,
-    /// The machine-readable form of `problems`; see [`hearth_service::health::WAITING_FOR`].
+    /// The machine-readable form of `problems`: the names of the services that are not ready, and `quorum`.
+    /// See [`hearth_service::health::WAITING_FOR`].
     pub(crate) waiting_for: Vec<String>,
     /// The last known addresses of the control-plane nodes, excluding loopback addresses.
     pub(crate) nodes: Option<BTreeSet<IpAddr>>,
@@ -42,22 +43,28 @@ impl Cluster {
     }
 
     pub(crate) async fn status(&self, backends: &[Backend]) -> Status {
-        let (checked_at, status) = &mut *self.last_check.lock().await;
+        let mut last_check = self.last_check.lock().await;
+        let (checked_at, status) = &mut *last_check;
         if checked_at.is_some_and(|at| at.elapsed() < MAX_AGE) {
             return status.clone();
         }
-        let (problems, members) =
-            join(join_all(backends.iter().map(readiness_problem)), self.members()).await;
-        let not_ready = backends
-            .iter()
-            .zip(&problems)
-            .filter(|(_, problem)| problem.is_some());
-        status.waiting_for = not_ready.map(|(backend, _)| backend.name.clone()).collect();
-        status.problems = problems.into_iter().flatten().collect();
+
+        let service_checks = join_all(backends.iter().map(readiness_problem));
+        let (service_problems, members) = join(service_checks, self.members()).await;
+
+        // The problems are replaced. `nodes` keeps its last value unless the members could be listed.
+        status.problems.clear();
+        status.waiting_for.clear();
+        for (backend, problem) in backends.iter().zip(service_problems) {
+            if let Some(problem) = problem {
+                status.problems.push(problem);
+                status.waiting_for.push(backend.name.clone());
+            }
+        }
         match members {
             Ok(members) => status.nodes = Some(members.iter().filter_map(member_ip).collect()),
-            // Members that run the first release deny the proxy's role, which they do not know. That does not
-            // mean that the quorum is lost.
+            // Chainfire members that still run Hearth's first release do not know the proxy's role, and deny
+            // the request. That does not mean that the quorum is lost.
             Err(ErrorKind::PermissionDenied) => {}
             Err(_) => {
                 status.problems.push("Chainfire has no quorum".to_owned());
@@ -81,9 +88,11 @@ impl Cluster {
     }
 }
 
+/// Returns the IP address on which `member` serves clients, unless it is a loopback address.
 fn member_ip(member: &Member) -> Option<IpAddr> {
     let address: SocketAddr = member.client_address()?.parse().ok()?;
-    Some(address.ip()).filter(|ip| !ip.is_loopback())
+    let ip = address.ip();
+    if ip.is_loopback() { None } else { Some(ip) }
 }
 
 async fn readiness_problem(backend: &Backend) -> Option<String> {

@@ -29,9 +29,11 @@ pub(crate) fn serve(assets: &[Asset], method: &Method, path: &str, headers: &Hea
     if assets.is_empty() || !matches!(*method, Method::GET | Method::HEAD) {
         return None;
     }
-    if path == "/console" || (path == "/" && accepts(headers, &header::ACCEPT, "text/html")) {
+    let is_browser_at_root = path == "/" && accepts(headers, &header::ACCEPT, "text/html");
+    if path == "/console" || is_browser_at_root {
         return Some(Redirect::to(PREFIX).into_response());
     }
+
     let path = path.strip_prefix(PREFIX)?;
     let find = |path: &str| assets.iter().find(|asset| asset.path == path);
     let is_hashed = path.starts_with(HASHED_ASSETS_DIR);
@@ -40,6 +42,7 @@ pub(crate) fn serve(assets: &[Asset], method: &Method, path: &str, headers: &Hea
     let Some(asset) = find(path).or_else(fallback) else {
         return Some(StatusCode::NOT_FOUND.into_response());
     };
+
     let caching = if is_hashed {
         "public, max-age=31536000, immutable"
     } else {
@@ -70,6 +73,7 @@ fn accepts(headers: &HeaderMap, name: &header::HeaderName, token: &str) -> bool 
     values.flat_map(|value| value.split(',')).any(|item| {
         let (value, parameter) = item.split_once(';').unwrap_or((item, ""));
         let weight = parameter.trim().strip_prefix("q=");
+        // A zero weight is written with only zeros and a dot, such as `0` or `0.000`.
         let is_zero = weight.is_some_and(|weight| weight.trim_matches(['0', '.']).is_empty());
         value.trim() == token && !is_zero
     })

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::env::consts::{ARCH, OS};
 use std::hash::{BuildHasher as _, RandomState};
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::sync::Arc;
 
@@ -17,22 +17,24 @@ use hearth_service::error::{ApiError, ErrorKind};
 use http::header;
 use serde_json::{Value, json};
 use tokio::fs;
-use tokio::sync::Semaphore;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio_util::io::ReaderStream;
 
 /// Downloads are unauthenticated, so only files with these prefixes are served.
 const PUBLIC_PREFIXES: [&str; 3] = ["hearth-cli-", "terraform-provider-hearth_", "SHA256SUMS"];
-/// The path of the packaged CLI. It is the fallback after a rolling upgrade, which leaves no CLI next to
-/// `hearthd`.
+/// Where the package installs the CLI. This path is used if there is no CLI next to the running `hearthd`,
+/// as after a rolling upgrade.
 const PACKAGED_CLI: &str = "/usr/bin/hearth";
 const MAX_FILES: usize = 200;
-/// Each client address hashes to one of these groups, so a client with stalled downloads blocks few others.
+/// Downloads are limited per group of clients. Each client address hashes to one group, so a client with
+/// stalled downloads blocks few others.
 const CLIENT_GROUPS: usize = 64;
 const MAX_TRANSFERS_PER_GROUP: usize = 4;
 const CHUNK_BYTES: usize = 64 << 10;
 
 #[derive(Clone)]
 struct Downloads {
+    /// The directory with the release's files, if one is configured.
     directory: Option<PathBuf>,
     /// The transfer slots of each client group.
     transfers: Arc<[Arc<Semaphore>]>,
@@ -57,13 +59,15 @@ impl Downloads {
     /// Returns the path and size of each download, by name. A requested name is only looked up in this map
     /// and never joined to a path, which rules out path traversal.
     async fn files(&self) -> BTreeMap<String, (PathBuf, u64)> {
-        let sibling_cli = std::env::current_exe()
-            .ok()
-            .map(|exe| exe.with_file_name("hearth"));
-        let cli_paths = sibling_cli.into_iter().chain([PathBuf::from(PACKAGED_CLI)]);
-        let mut candidates: Vec<_> = cli_paths
-            .map(|path| (format!("hearth-{OS}-{ARCH}"), path))
-            .collect();
+        // This node's own CLI, from either of two paths.
+        let cli_name = format!("hearth-{OS}-{ARCH}");
+        let mut candidates = Vec::new();
+        if let Ok(hearthd) = std::env::current_exe() {
+            candidates.push((cli_name.clone(), hearthd.with_file_name("hearth")));
+        }
+        candidates.push((cli_name, PathBuf::from(PACKAGED_CLI)));
+
+        // The public files of the release.
         if let Some(directory) = &self.directory
             && let Ok(mut entries) = fs::read_dir(directory).await
         {
@@ -76,6 +80,7 @@ impl Downloads {
                 }
             }
         }
+
         let mut files = BTreeMap::new();
         for (name, path) in candidates {
             if let Ok(metadata) = fs::metadata(&path).await
@@ -86,6 +91,13 @@ impl Downloads {
             }
         }
         files
+    }
+
+    /// Takes a transfer slot in the group of `client`. Returns `None` if all of the group's slots are in use.
+    fn try_acquire_transfer(&self, client: IpAddr) -> Option<OwnedSemaphorePermit> {
+        let [low_byte, ..] = self.hasher.hash_one(client).to_le_bytes();
+        let group = self.transfers.get(usize::from(low_byte) % CLIENT_GROUPS)?;
+        Arc::clone(group).try_acquire_owned().ok()
     }
 }
 
@@ -107,17 +119,9 @@ async fn download(
         ApiError::new(ErrorKind::NotFound, format!("there is no download `{name:.100}`"))
             .hint("`/console/downloads` lists them")
     })?;
-    let [hash, ..] = downloads.hasher.hash_one(peer.ip()).to_le_bytes();
-    let group = downloads
-        .transfers
-        .get(usize::from(hash) % CLIENT_GROUPS)
-        .cloned();
-    let permit = group
-        .and_then(|group| group.try_acquire_owned().ok())
-        .ok_or_else(|| {
-            ApiError::new(ErrorKind::ResourceExhausted, "too many downloads are in progress")
-                .hint("retry later")
-        })?;
+    let permit = downloads.try_acquire_transfer(peer.ip()).ok_or_else(|| {
+        ApiError::new(ErrorKind::ResourceExhausted, "too many downloads are in progress").hint("retry later")
+    })?;
     let file = fs::File::open(path)
         .await
         .map_err(|error| ApiError::internal("opening a download", error))?;
@@ -130,12 +134,8 @@ async fn download(
         (header::CONTENT_DISPOSITION, "attachment"),
         (header::X_CONTENT_TYPE_OPTIONS, "nosniff"),
     ];
-    Ok((
-        headers,
-        [(header::CONTENT_LENGTH, size)],
-        Body::from_stream(chunks),
-    )
-        .into_response())
+    let content_length = [(header::CONTENT_LENGTH, size)];
+    Ok((headers, content_length, Body::from_stream(chunks)).into_response())
 }
 
 #[cfg(test)]
@@ -155,6 +155,7 @@ mod tests {
             hasher: RandomState::new(),
         };
         let mut files = downloads.files().await;
+        // The CLI is listed only on a machine that has one.
         files.remove(&format!("hearth-{OS}-{ARCH}"));
         assert_eq!(Vec::from_iter(files.into_keys()), ["hearth-cli-1.zip"]);
     }

@@ -72,19 +72,24 @@ impl Forwarder {
         let protocol = head.headers.get(header::UPGRADE);
         let is_websocket = protocol.is_some_and(|name| name.as_bytes().eq_ignore_ascii_case(b"websocket"));
         let upgrade = head.extensions.remove::<OnUpgrade>();
-        rewrite(&mut head, target, client);
+        rewrite_for_service(&mut head, target, client);
         if is_websocket && let Some(upgrade) = upgrade {
             return self.websocket(backend, head, upgrade).await;
         }
-        let response = backend.send(Request::from_parts(head, body)).await;
-        Ok(relay(response.map_err(|error| to_api_error(backend, error))?))
+        let response = backend
+            .send(Request::from_parts(head, body))
+            .await
+            .map_err(|error| to_api_error(backend, error))?;
+        Ok(response_for_client(response))
     }
 
+    /// Sends a WebSocket handshake to the service. If the service accepts it, spawns a tunnel between the two
+    /// connections.
     async fn websocket(
         &self,
         backend: &Backend,
         mut head: Parts,
-        client: OnUpgrade,
+        client_upgrade: OnUpgrade,
     ) -> Result<Response, ApiError> {
         let permit = self.websockets.clone().try_acquire_owned().map_err(|_| {
             let message = format!("this node already has {MAX_WEBSOCKETS} open WebSockets");
@@ -94,18 +99,19 @@ impl Forwarder {
         let request = || Request::from_parts(head.clone(), Body::empty());
         let map_error = |error| to_api_error(backend, error);
         let mut response = backend.send(request()).await.map_err(map_error)?;
-        // PlasmaVMC redirects a VM console to the server that the VM's node is connected to. Follow the
-        // redirect here, because the client may only be able to reach the cluster's public address.
+        // PlasmaVMC redirects a VM's console to the server that holds the connection to the VM's node.
+        // Follow the redirect here, because the client may reach only the cluster's public address.
         if let Some(address) = redirect_address(&response) {
             response = backend.send_to(address, request()).await.map_err(map_error)?;
         }
         if response.status() != StatusCode::SWITCHING_PROTOCOLS {
-            return Ok(relay(response));
+            return Ok(response_for_client(response));
         }
-        let service = hyper::upgrade::on(&mut response);
-        let tunnel = tunnel(client, service, permit, self.tasks.clone());
+
+        let service_upgrade = hyper::upgrade::on(&mut response);
+        let tunnel = tunnel(client_upgrade, service_upgrade, permit, self.tasks.clone());
         self.tasks.spawn("websocket", Kind::Background, tunnel);
-        let mut response = relay(response);
+        let mut response = response_for_client(response);
         set_upgrade(response.headers_mut());
         Ok(response)
     }
@@ -122,20 +128,22 @@ async fn tunnel(
     let copy = async {
         let (mut from_client, mut to_client) = tokio::io::split(TokioIo::new(client.await?));
         let (mut from_service, mut to_service) = tokio::io::split(TokioIo::new(service.await?));
-        let up = async {
+        let client_to_service = async {
             // Errors in this direction are ignored, so that the service's last bytes still reach the client.
             let _ = tokio::io::copy(&mut from_client, &mut to_service).await;
             let _ = to_service.shutdown().await;
         };
-        let down = async {
+        let service_to_client = async {
             let copied = tokio::io::copy(&mut from_service, &mut to_client).await;
             to_client.shutdown().await.and(copied)
         };
-        tokio::pin!(up, down);
+        tokio::pin!(client_to_service, service_to_client);
         let copied = tokio::select! {
-            () = &mut up => down.await,
-            copied = &mut down => {
-                let _ = tokio::time::timeout(CLOSE_TIMEOUT, up).await;
+            // The client has closed first. The service may go on sending until it closes too.
+            () = &mut client_to_service => service_to_client.await,
+            // The service has closed first. The client gets a short time to close too.
+            copied = &mut service_to_client => {
+                let _ = tokio::time::timeout(CLOSE_TIMEOUT, client_to_service).await;
                 copied
             }
         };
@@ -148,6 +156,7 @@ async fn tunnel(
     Ok(())
 }
 
+/// Returns the IP address and port to which a 307 response redirects.
 fn redirect_address(response: &http::Response<Incoming>) -> Option<std::net::SocketAddr> {
     if response.status() != StatusCode::TEMPORARY_REDIRECT {
         return None;
@@ -163,7 +172,7 @@ fn set_upgrade(headers: &mut HeaderMap) {
 }
 
 /// Turns the client's request, HTTP/1 or HTTP/2, into the HTTP/1.1 request for the service.
-fn rewrite(head: &mut Parts, target: Uri, client: IpAddr) {
+fn rewrite_for_service(head: &mut Parts, target: Uri, client: IpAddr) {
     let headers = &mut head.headers;
     remove_hop_by_hop(headers);
     for name in FORWARDING_HEADERS {
@@ -198,17 +207,18 @@ fn set_if_valid(headers: &mut HeaderMap, name: header::HeaderName, value: impl T
     }
 }
 
+/// Removes the standard hop-by-hop headers, and those that the `Connection` header names.
 fn remove_hop_by_hop(headers: &mut HeaderMap) {
-    let listed: Vec<HeaderValue> = headers.get_all(header::CONNECTION).iter().cloned().collect();
-    let listed = listed
+    let connection_values: Vec<HeaderValue> = headers.get_all(header::CONNECTION).iter().cloned().collect();
+    let named_headers = connection_values
         .iter()
         .flat_map(|value| value.to_str().unwrap_or_default().split(','));
-    for name in listed.chain(HOP_BY_HOP) {
+    for name in named_headers.chain(HOP_BY_HOP) {
         headers.remove(name.trim());
     }
 }
 
-fn relay(response: http::Response<Incoming>) -> Response {
+fn response_for_client(response: http::Response<Incoming>) -> Response {
     let mut response = response.map(Body::new);
     remove_hop_by_hop(response.headers_mut());
     response

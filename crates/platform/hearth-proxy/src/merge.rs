@@ -22,9 +22,9 @@ const METHODS: [&str; 8] = [
 ];
 const COMPONENT_REF_PREFIX: &str = "#/components/";
 
-/// Components by `SECTION/NAME`.
+/// Components by their key `SECTION/NAME`, such as `schemas/Error`.
 type Components = BTreeMap<String, Value>;
-/// New names of components, by `SECTION/NAME`.
+/// Maps the old key of each renamed component to its new key.
 type Renames = BTreeMap<String, String>;
 
 /// Merges the documents of the named services. If names or paths collide, the earlier service keeps them and
@@ -35,7 +35,9 @@ pub(crate) fn merge(documents: &[(&str, &Value)]) -> Value {
     for (service, document) in documents {
         merged.add(service, document, &PROXY_PATHS);
     }
+    // The proxy's own document supplies the paths that were skipped above, and the top-level fields.
     merged.add("api", &proxy_document, &[]);
+
     let mut document = proxy_document;
     document["info"]["version"] = hearth_service::VERSION.into();
     document["paths"] = merged.paths.into();
@@ -52,7 +54,8 @@ pub(crate) fn merge(documents: &[(&str, &Value)]) -> Value {
 #[derive(Default)]
 struct MergedDocument {
     paths: Map<String, Value>,
-    /// The path templates without their parameter names, which detect colliding paths.
+    /// The shape of each path that is in use: its segments, with `None` for a parameter. Two paths with the
+    /// same shape collide.
     shapes: BTreeSet<Vec<Option<String>>>,
     operation_ids: BTreeSet<String>,
     components: Components,
@@ -62,15 +65,18 @@ struct MergedDocument {
 impl MergedDocument {
     /// Adds a service's components, tags and paths, except for the paths in `skipped`.
     fn add(&mut self, service: &str, document: &Value, skipped: &[&str]) {
-        let components = components(document);
-        let renames = self.renames(service, &components);
+        let components = flatten_components(document);
+        let renames = self.choose_renames(service, &components);
         for (key, component) in &components {
             let key = renames.get(key).unwrap_or(key);
             self.components
                 .insert(key.clone(), apply_renames(component, &renames));
         }
-        for (path, item) in entries(&document["paths"]).filter(|(path, _)| !skipped.contains(&path.as_str()))
-        {
+
+        for (path, item) in entries(&document["paths"]) {
+            if skipped.contains(&path.as_str()) {
+                continue;
+            }
             let mut item = apply_renames(item, &renames);
             for method in METHODS {
                 if let Some(Value::Object(operation)) = item.get_mut(method) {
@@ -82,10 +88,12 @@ impl MergedDocument {
             if is_unclaimed {
                 self.paths.insert(path.clone(), item);
             } else {
+                // An earlier service has this path, so publish it as `/services/SERVICE/PATH`.
                 self.paths
                     .insert(format!("{SERVICE_PREFIX}{service}{path}"), item);
             }
         }
+
         for tag in document["tags"].as_array().into_iter().flatten() {
             if !self.tags.iter().any(|existing| existing["name"] == tag["name"]) {
                 self.tags.push(tag.clone());
@@ -97,7 +105,8 @@ impl MergedDocument {
     /// name. Identical components are shared.
     ///
     /// Renaming a component changes those that refer to it, so this repeats until no collision is left.
-    fn renames(&self, service: &str, components: &Components) -> Renames {
+    fn choose_renames(&self, service: &str, components: &Components) -> Renames {
+        // For example, `Key` of the service `flashdns` becomes `FlashdnsKey`.
         let prefix: String = service.split('-').map(capitalize).collect();
         let mut renames = Renames::new();
         loop {
@@ -112,10 +121,11 @@ impl MergedDocument {
                 return renames;
             };
             let (section, name) = key.split_once('/').unwrap_or_default();
-            let new = unique_name(&format!("{section}/{prefix}{}", capitalize(name)), &|new| {
-                self.components.contains_key(new) || components.contains_key(new)
-            });
-            renames.insert(key.clone(), new);
+            let preferred_key = format!("{section}/{prefix}{}", capitalize(name));
+            let is_taken = |candidate: &str| {
+                self.components.contains_key(candidate) || components.contains_key(candidate)
+            };
+            renames.insert(key.clone(), unique_name(&preferred_key, &is_taken));
         }
     }
 
@@ -131,34 +141,42 @@ impl MergedDocument {
     }
 }
 
-/// Copies a document's default security into an operation, because the default must not apply to other
-/// services' operations after the merge.
+/// Gives an operation its own `security` field, which is the document's default unless the operation has
+/// one already. The default cannot stay at the top level, where it would apply to other services too.
 fn inline_security(operation: &mut Map<String, Value>, document: &Value, renames: &Renames) {
     let security = operation.get("security").or_else(|| document.get("security"));
     let Some(Value::Array(requirements)) = security else {
         return;
     };
-    let rename = |(scheme, scopes): (&String, &Value)| {
-        let new = renames.get(&format!("securitySchemes/{scheme}"));
-        let name = new.and_then(|key| key.strip_prefix("securitySchemes/"));
-        (name.unwrap_or(scheme).to_owned(), scopes.clone())
-    };
-    let requirements = requirements
-        .iter()
-        .map(|requirement| Value::Object(entries(requirement).map(rename).collect()));
-    let requirements = requirements.collect();
-    operation.insert("security".to_owned(), requirements);
+    // Each requirement maps the names of security schemes to scopes, and a scheme may have been renamed.
+    let mut renamed_requirements = Vec::new();
+    for requirement in requirements {
+        let mut schemes = Map::new();
+        for (scheme, scopes) in entries(requirement) {
+            schemes.insert(merged_scheme_name(scheme, renames).to_owned(), scopes.clone());
+        }
+        renamed_requirements.push(Value::Object(schemes));
+    }
+    operation.insert("security".to_owned(), Value::Array(renamed_requirements));
+}
+
+/// Returns the name that a service's security scheme has in the merged document.
+fn merged_scheme_name<'a>(scheme: &'a str, renames: &'a Renames) -> &'a str {
+    let new_key = renames.get(&format!("securitySchemes/{scheme}"));
+    let new_name = new_key.and_then(|key| key.strip_prefix("securitySchemes/"));
+    new_name.unwrap_or(scheme)
 }
 
 fn entries(object: &Value) -> impl Iterator<Item = (&String, &Value)> {
     object.as_object().into_iter().flatten()
 }
 
-fn components(document: &Value) -> Components {
+fn flatten_components(document: &Value) -> Components {
     let mut flattened = Components::new();
     for (section, components) in entries(&document["components"]) {
-        flattened
-            .extend(entries(components).map(|(name, value)| (format!("{section}/{name}"), value.clone())));
+        for (name, component) in entries(components) {
+            flattened.insert(format!("{section}/{name}"), component.clone());
+        }
     }
     flattened
 }
@@ -167,13 +185,13 @@ fn components(document: &Value) -> Components {
 /// in discriminator mappings as well as in `$ref`.
 fn apply_renames(value: &Value, renames: &Renames) -> Value {
     match value {
-        Value::String(text) => match text
-            .strip_prefix(COMPONENT_REF_PREFIX)
-            .and_then(|key| renames.get(key))
-        {
-            Some(key) => format!("{COMPONENT_REF_PREFIX}{key}").into(),
-            None => value.clone(),
-        },
+        Value::String(text) => {
+            let old_key = text.strip_prefix(COMPONENT_REF_PREFIX);
+            match old_key.and_then(|key| renames.get(key)) {
+                Some(new_key) => format!("{COMPONENT_REF_PREFIX}{new_key}").into(),
+                None => value.clone(),
+            }
+        }
         Value::Array(items) => items.iter().map(|item| apply_renames(item, renames)).collect(),
         Value::Object(fields) => {
             let fields = fields
@@ -205,16 +223,21 @@ fn capitalize(word: &str) -> String {
 mod tests {
     use super::*;
 
+    /// How many levels of references are compared. A limit is needed, because a schema may be recursive.
+    const REF_DEPTH: u8 = 5;
+
     /// Returns `value` with its references replaced by their targets, up to `depth` levels.
     fn resolve_refs(value: &Value, document: &Value, depth: u8) -> Value {
         match value {
             Value::String(text) if text.starts_with(COMPONENT_REF_PREFIX) => {
+                // Without its leading `#`, a reference is a JSON pointer.
                 let target = document
                     .pointer(&text[1..])
                     .unwrap_or_else(|| panic!("{text} is missing"));
-                depth
-                    .checked_sub(1)
-                    .map_or(Value::Null, |depth| resolve_refs(target, document, depth))
+                if depth == 0 {
+                    return Value::Null;
+                }
+                resolve_refs(target, document, depth - 1)
             }
             Value::Array(items) => items
                 .iter()
@@ -238,9 +261,11 @@ mod tests {
         let merged = merge(&named);
         let mut ids = BTreeSet::new();
         for (service, document) in named {
-            for (path, item) in
-                entries(&document["paths"]).filter(|(path, _)| !PROXY_PATHS.contains(&path.as_str()))
-            {
+            for (path, item) in entries(&document["paths"]) {
+                if PROXY_PATHS.contains(&path.as_str()) {
+                    continue;
+                }
+                // A path that collides has moved below its service's prefix.
                 let moved = merged["paths"].get(format!("{SERVICE_PREFIX}{service}{path}"));
                 let merged_item = moved.unwrap_or_else(|| &merged["paths"][path]);
                 for method in METHODS.into_iter().filter(|method| item.get(method).is_some()) {
@@ -249,22 +274,22 @@ mod tests {
                         "{path}"
                     );
                     for part in ["parameters", "requestBody", "responses"] {
-                        let before = resolve_refs(&item[method][part], document, 5);
-                        assert_eq!(
-                            resolve_refs(&merged_item[method][part], &merged, 5),
-                            before,
-                            "{method} {path}"
-                        );
+                        let before = resolve_refs(&item[method][part], document, REF_DEPTH);
+                        let after = resolve_refs(&merged_item[method][part], &merged, REF_DEPTH);
+                        assert_eq!(after, before, "{method} {path}");
                     }
                 }
             }
         }
+        // Guard against a loop that has compared almost nothing.
         assert!(ids.len() > 150, "{}", ids.len());
         assert!(merged["paths"]["/.well-known/hearth"]["get"].is_object());
     }
 
     #[test]
     fn collisions_are_renamed_and_equal_components_are_shared() {
+        // The services `a` and `b-c` use the same names, but differ in the schema `Key` and the security
+        // scheme. The operation's field `x` stands for any place that refers to a schema.
         let document = |key_type: &str, scheme: &str| {
             json!({
                 "security": [{"token": []}],

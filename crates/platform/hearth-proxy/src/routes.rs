@@ -64,7 +64,14 @@ pub(crate) struct Match {
 pub(crate) fn shape(template: &str) -> Vec<Option<String>> {
     let segments = template.split('/').skip(1);
     segments
-        .map(|segment| (!segment.contains('{')).then(|| segment.to_owned()))
+        .map(|segment| {
+            let is_parameter = segment.contains('{');
+            if is_parameter {
+                None
+            } else {
+                Some(segment.to_owned())
+            }
+        })
         .collect()
 }
 

@@ -1,4 +1,5 @@
-//! Startup, the proxy's own endpoints, and the dispatch of all other requests.
+//! The API proxy's startup, its own endpoints, and the dispatch of all other requests to the services on this
+//! node (the *backends*).
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -39,8 +40,8 @@ pub enum ServerError {
     /// The cluster certificate cannot be used.
     #[error(transparent)]
     Tls(#[from] TlsError),
-    /// The certificate does not have the proxy's identity. Services would apply its permissions to every
-    /// forwarded request.
+    /// The certificate does not have the proxy's identity. Services treat only that identity as anonymous, so
+    /// with any other they would grant the certificate's permissions to every forwarded request.
     #[error("the certificate has the identity `{0}`; the API proxy needs one for `{PROXY_IDENTITY}`")]
     Identity(String),
     /// The port is in use.
@@ -55,7 +56,7 @@ struct Proxy {
     api: Api,
     identity: Identity,
     /// The operator's own certificate for the cluster's public name.
-    public: Option<Arc<PublicCertificate>>,
+    public_certificate: Option<Arc<PublicCertificate>>,
     backends: Vec<Backend>,
     console: &'static [Asset],
     /// The services' OpenAPI documents, from which the routes are learned.
@@ -63,6 +64,7 @@ struct Proxy {
     cluster: Cluster,
     forwarder: Forwarder,
     health: Health,
+    /// Counts forwarded requests by the labels `service` and `code`.
     requests: Family<[(&'static str, String); 2], Counter>,
 }
 
@@ -70,7 +72,8 @@ struct Proxy {
 struct Destination<'a> {
     /// The index in `Proxy::backends`.
     index: usize,
-    /// For an undocumented path, a service that may own it because its document is missing.
+    /// Set if no known route matches the path exactly while this service's OpenAPI document has not been
+    /// fetched yet. The path may then belong to this service.
     missing_service: Option<&'a str>,
 }
 
@@ -96,21 +99,28 @@ pub fn run_with_console(config: Config, tasks: Tasks, console: &'static [Asset])
             return Err(ServerError::Config("`backends` is empty"));
         }
 
-        let public = public_certificate(&api)?;
-        let tls = server_config(identity.clone(), public.clone()).map_err(TlsError::Setup)?;
+        let public_certificate = load_public_certificate(&api)?;
+        let tls = server_config(identity.clone(), public_certificate.clone()).map_err(TlsError::Setup)?;
         let listener = Listener::bind_with(api.listen, config.service.address).await?;
-        let connect = |endpoints| chainfire_client::Client::connect(endpoints, Some(identity.clone()));
-        let backend = |config| Backend::new(config, &identity, &tasks);
+        let new_backend = |config| Backend::new(config, &identity, &tasks);
+        let backends = api.backends.iter().map(new_backend).collect();
+        let chainfire = match &config.chainfire_client {
+            Some(client_config) => Some(chainfire_client::Client::connect(
+                client_config,
+                Some(identity.clone()),
+            )?),
+            None => None,
+        };
         let proxy = Arc::new(Proxy {
-            backends: api.backends.iter().map(backend).collect(),
+            backends,
             catalog: Catalog::default(),
-            cluster: Cluster::new(config.chainfire_client.as_ref().map(connect).transpose()?),
+            cluster: Cluster::new(chainfire),
             forwarder: Forwarder::new(&tasks),
             health: Health::new(&config.service.name),
             requests: Family::default(),
             identity: identity.clone(),
             console,
-            public,
+            public_certificate,
             api,
         });
         proxy.health.register(|registry| {
@@ -145,16 +155,21 @@ fn router(proxy: &Arc<Proxy>) -> Router {
         .with_state(proxy.clone())
 }
 
-fn public_certificate(api: &Api) -> Result<Option<Arc<PublicCertificate>>, ServerError> {
-    match (&api.certificate, &api.key) {
-        (None, None) => Ok(None),
-        (None, Some(_)) => Err(ServerError::Config("`key` is set without `certificate`")),
-        (Some(certificate), key) => Ok(Some(Arc::new(PublicCertificate::new(CertificateFiles {
-            certificate: certificate.clone(),
-            key: key.as_ref().unwrap_or(certificate).clone(),
-            name: api.public_name.clone(),
-        })))),
-    }
+/// Loads the operator's certificate, if one is configured.
+fn load_public_certificate(api: &Api) -> Result<Option<Arc<PublicCertificate>>, ServerError> {
+    let Some(certificate) = &api.certificate else {
+        if api.key.is_some() {
+            return Err(ServerError::Config("`key` is set without `certificate`"));
+        }
+        return Ok(None);
+    };
+    let files = CertificateFiles {
+        certificate: certificate.clone(),
+        // By default, the key is in the certificate's file.
+        key: api.key.as_ref().unwrap_or(certificate).clone(),
+        name: api.public_name.clone(),
+    };
+    Ok(Some(Arc::new(PublicCertificate::new(files))))
 }
 
 async fn livez() -> &'static str {
@@ -201,11 +216,14 @@ fn no_metrics() -> ApiError {
 async fn discovery(State(proxy): ProxyState) -> Result<Json<Value>, ApiError> {
     let status = proxy.status().await;
     let port = proxy.api.listen.port();
-    let ca = tokio::fs::read_to_string(&proxy.identity.files().ca).await;
+    let ca = tokio::fs::read_to_string(&proxy.identity.files().ca)
+        .await
+        .map_err(|error| ApiError::internal("reading the CA certificate", error))?;
+    let services: Vec<_> = proxy.backends.iter().map(|backend| &backend.name).collect();
     let mut body = json!({
         "ready": status.problems.is_empty(),
-        "services": proxy.backends.iter().map(|backend| &backend.name).collect::<Vec<_>>(),
-        "ca": ca.map_err(|error| ApiError::internal("reading the CA certificate", error))?,
+        "services": services,
+        "ca": ca,
     });
     let default_url = proxy
         .api
@@ -252,7 +270,7 @@ async fn dispatch(
         return Ok(file);
     }
 
-    // gRPC is never forwarded.
+    // Neither gRPC nor a request without a path, such as `OPTIONS *`, is forwarded.
     let content_type = request.headers().get(header::CONTENT_TYPE);
     let is_grpc = content_type.is_some_and(|value| value.as_bytes().starts_with(b"application/grpc"));
     let target = request
@@ -264,12 +282,13 @@ async fn dispatch(
     }
     let client = client_address::resolve(peer.ip(), request.headers(), &proxy.api.trusted_proxies)?;
 
-    // Choose the backend by its name in the path, or else by the documented routes.
+    // `/services/NAME/PATH` goes to `/PATH` on the backend `NAME`. Other paths use the documented routes.
     let (destination, target) = match target.strip_prefix(SERVICE_PREFIX) {
         Some(rest) => {
-            let (name, target) = rest.split_at(rest.find('/').unwrap_or(rest.len()));
+            let name_end = rest.find('/').unwrap_or(rest.len());
+            let (name, target) = rest.split_at(name_end);
             let destination = Destination {
-                index: proxy.backend_named(name)?,
+                index: proxy.backend_index(name)?,
                 missing_service: None,
             };
             (destination, target)
@@ -283,6 +302,8 @@ async fn dispatch(
     let (Some(backend), Ok(target)) = (proxy.backends.get(index), target.parse::<Uri>()) else {
         return Ok(StatusCode::NOT_FOUND.into_response());
     };
+
+    // Two of a service's own paths are not forwarded.
     match target.path() {
         "/metrics" => return Err(no_metrics()),
         "/openapi.json" => return proxy.service_document(index, &backend.name).await,
@@ -335,9 +356,11 @@ impl Proxy {
 
     async fn status(&self) -> Status {
         let mut status = self.cluster.status(&self.backends).await;
-        status
-            .problems
-            .extend(self.public.as_ref().and_then(|public| public.problem()));
+        if let Some(certificate) = &self.public_certificate
+            && let Some(problem) = certificate.problem()
+        {
+            status.problems.push(problem);
+        }
         status
     }
 
@@ -345,7 +368,7 @@ impl Proxy {
         self.backends.get(backend).map_or("", |backend| &backend.name)
     }
 
-    fn backend_named(&self, name: &str) -> Result<usize, ApiError> {
+    fn backend_index(&self, name: &str) -> Result<usize, ApiError> {
         let index = self.backends.iter().position(|backend| backend.name == name);
         index.ok_or_else(|| {
             ApiError::new(
@@ -359,10 +382,12 @@ impl Proxy {
     /// Chooses the backend for `path` from the services' documents.
     async fn route(&self, path: &str) -> Result<Destination<'_>, ApiError> {
         let mut snapshot = self.catalog.current();
+        // Documents are fetched on demand, so refresh them unless the cached ones settle the route.
         if snapshot.document(DEFAULT_BACKEND).is_none() || !snapshot.routes.find(path).exact {
             snapshot = self.catalog.refresh_if_stale(&self.backends).await;
         }
-        // The first service takes precedence on shared paths, so no route is certain without its document.
+        // The default backend wins paths that several services have, so no route is certain without its
+        // document.
         if snapshot.document(DEFAULT_BACKEND).is_none() {
             return Err(unavailable(self.backend_name(DEFAULT_BACKEND)));
         }
@@ -378,6 +403,7 @@ impl Proxy {
         })
     }
 
+    /// Serves one service's OpenAPI document, with the base URL at which the proxy offers that service.
     async fn service_document(&self, index: usize, name: &str) -> Result<Response, ApiError> {
         let snapshot = self.catalog.refresh_if_stale(&self.backends).await;
         let mut document = snapshot.document(index).ok_or_else(|| unavailable(name))?.clone();

@@ -1,4 +1,5 @@
-//! Browser sessions on the REST API: Aegis's session cookie is exchanged for an access token on every request.
+//! Browser sessions on the REST API. On every request, the proxy asks Aegis, the identity service, to
+//! exchange the session cookie for an access token.
 //!
 //! Nothing is cached, so a session works on every node, survives restarts, and ends at once when it is revoked.
 
@@ -22,14 +23,15 @@ const SESSION_HEADER: &str = "hearth-session";
 /// The exchange reads from Chainfire, so the timeout must allow for a busy node or a leader election.
 const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(15);
 const API_PREFIX: &str = "/v1/";
-/// This endpoint returns an access token, which scripts could then read. Sessions may not use it.
+/// This endpoint returns an access token. Sessions may not use it, because page scripts could read the token.
 const TOKENS_PATH: &str = "/v1/whoami/tokens";
 
 /// The session cookie of a request that has no other credentials.
 pub(crate) struct Session(HeaderValue);
 
 impl Session {
-    /// Extracts the session from a request for `path` of a service.
+    /// Extracts the session from a request for `path` of a service. Returns `None` if the request is not for
+    /// the REST API, has its own `Authorization` header, or has no single session cookie.
     ///
     /// # Errors
     /// Returns 403 for a cross-origin request, or a request for an access token.
@@ -73,27 +75,24 @@ impl Session {
     ) -> Result<(), ApiError> {
         let mut exchange = Request::new(Body::empty());
         *exchange.method_mut() = Method::POST;
-        // Aegis itself and the creation of a TSIG key need more privileged tokens. Everything else gets an
-        // ordinary one.
-        *exchange.uri_mut() = Uri::from_static(match (service, method.as_str(), path) {
-            (AEGIS, ..) => "/session/token?for_aegis=true",
-            ("flashdns", "POST", "/v1/keys") => "/session/token?for_dns_keys=true",
-            _ => "/session/token",
-        });
+        *exchange.uri_mut() = Uri::from_static(exchange_path(service, method, path));
         exchange.headers_mut().insert(SESSION_HEADER, self.0);
         if let Ok(address) = HeaderValue::try_from(client.to_string()) {
             exchange.headers_mut().insert(CLIENT_ADDRESS, address);
         }
 
-        let response = aegis.call(exchange, EXCHANGE_TIMEOUT).await;
-        let token = match response.map_err(|error| unavailable(AEGIS).source(error))? {
-            (StatusCode::OK, token) => token,
-            (StatusCode::UNAUTHORIZED, _) => {
+        let (status, body) = aegis
+            .call(exchange, EXCHANGE_TIMEOUT)
+            .await
+            .map_err(|error| unavailable(AEGIS).source(error))?;
+        let token = match status {
+            StatusCode::OK => body,
+            StatusCode::UNAUTHORIZED => {
                 return Err(
                     ApiError::new(ErrorKind::Unauthenticated, "your session has ended").hint("sign in again"),
                 );
             }
-            (status, _) => {
+            _ => {
                 let message = format!("Aegis cannot check your session ({status})");
                 return Err(ApiError::new(ErrorKind::Unavailable, message).hint("retry, or use another node"));
             }
@@ -105,6 +104,19 @@ impl Session {
         headers.insert(header::AUTHORIZATION, bearer);
         headers.remove(header::COOKIE);
         Ok(())
+    }
+}
+
+/// Returns the Aegis endpoint that issues the right token for a request. Requests to Aegis itself and the
+/// creation of a TSIG key in FlashDNS need more privileged tokens than everything else.
+fn exchange_path(service: &str, method: &Method, path: &str) -> &'static str {
+    let creates_tsig_key = service == "flashdns" && method == Method::POST && path == "/v1/keys";
+    if service == AEGIS {
+        "/session/token?for_aegis=true"
+    } else if creates_tsig_key {
+        "/session/token?for_dns_keys=true"
+    } else {
+        "/session/token"
     }
 }
 
@@ -154,19 +166,24 @@ fn is_same_origin(request: &Request, public_url: Option<&str>) -> bool {
         // `none` means that the user started the request, for example from the address bar.
         return is_read && site.is_none_or(|site| site == "same-origin" || site == "none");
     };
-    // HTTP/2 has the host in the URI, and HTTP/1 in a header.
-    let host = request.uri().authority().map(http::uri::Authority::as_str);
-    let host = host.or_else(|| headers.get(header::HOST)?.to_str().ok());
-    let public = public_url.and_then(|url| url.trim_end_matches('/').strip_prefix("https://"));
-    let origin = origin
+    let Some(origin_host) = origin
         .to_str()
         .ok()
-        .and_then(|origin| origin.strip_prefix("https://"));
-    let mut allowed_hosts = host.into_iter().chain(public);
+        .and_then(|origin| origin.strip_prefix("https://"))
+    else {
+        return false;
+    };
+
+    // The origin must be the host that the request was sent to, or the cluster's public URL. HTTP/2 has the
+    // request's host in the URI, and HTTP/1 in a header.
+    let request_host = match request.uri().authority() {
+        Some(authority) => Some(authority.as_str()),
+        None => headers.get(header::HOST).and_then(|host| host.to_str().ok()),
+    };
+    let public_host = public_url.and_then(|url| url.trim_end_matches('/').strip_prefix("https://"));
     // Browsers omit the default port from `Origin`.
-    origin.is_some_and(|origin| {
-        allowed_hosts.any(|allowed| allowed.trim_end_matches(":443").eq_ignore_ascii_case(origin))
-    })
+    let is_origin = |host: &str| host.trim_end_matches(":443").eq_ignore_ascii_case(origin_host);
+    request_host.is_some_and(is_origin) || public_host.is_some_and(is_origin)
 }
 
 #[cfg(test)]

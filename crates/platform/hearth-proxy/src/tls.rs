@@ -33,20 +33,21 @@ impl PublicCertificate {
             state: Mutex::default(),
         };
         // The first access loads the files, so that an error is logged at startup.
-        drop(certificate.state());
+        drop(certificate.fresh_state());
         certificate
     }
 
     /// Returns the load error if no certificate has been loaded since startup.
     pub(crate) fn problem(&self) -> Option<String> {
-        let state = self.state();
+        let state = self.fresh_state();
         if state.current.is_some() {
             return None;
         }
         state.error.clone()
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
+    /// Locks the state, and first reloads the files if the last check is too old.
+    fn fresh_state(&self) -> MutexGuard<'_, State> {
         let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
         if state
             .checked_at
@@ -90,11 +91,12 @@ struct Resolver {
 impl ResolvesServerCert for Resolver {
     fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
         if let (Some(public), Some(name)) = (&self.public, hello.server_name())
-            && let Some(pair) = public.state().current.clone()
+            && let Some(pair) = public.fresh_state().current.clone()
             && pair.cert.first().is_some_and(|leaf| covers(leaf, name))
         {
             return Some(pair);
         }
+        // Only the cluster certificate's resolver is used here, so the `ClientAuth` mode has no effect.
         self.identity
             .server_config(ClientAuth::Optional)
             .cert_resolver
@@ -127,15 +129,19 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let first = issue(NAME, 3000);
         let second = issue(NAME, 3000);
+        // The certificate file is empty at startup.
         let public = PublicCertificate::new(write(directory.path(), "", &first.key));
         assert!(public.problem().unwrap().contains("no PEM certificate"));
+
+        // Writes the files, makes the reload due, and returns the chain that is then served.
         let served_after = |certificate: &str, key: &str| {
             write(directory.path(), certificate, key);
             public.state.lock().unwrap().checked_at = Instant::now().checked_sub(RELOAD_CHECK_INTERVAL);
             assert_eq!(public.problem(), None);
-            public.state().current.clone().unwrap().cert.clone()
+            public.fresh_state().current.clone().unwrap().cert.clone()
         };
         let old = served_after(&first.certificate, &first.key);
+        // The new certificate does not match the old key, so the old pair stays in use.
         assert_eq!(served_after(&second.certificate, &first.key), old);
         assert_ne!(served_after(&second.certificate, &second.key), old);
     }

@@ -1,4 +1,5 @@
-//! Tests of request forwarding, as seen by clients and services.
+//! Tests of the API proxy's request forwarding, as seen by clients and services. The services are mocks that
+//! only borrow real names, such as `aegis` and `flashdns`.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -27,6 +28,7 @@ fn echo_router(name: &'static str, path: &str) -> Router {
     )
 }
 
+/// Opens a TLS connection to the proxy that offers only the ALPN `protocol`.
 async fn connect(fixture: &Fixture, protocol: &[u8]) -> TlsStream<TcpStream> {
     let mut tls = rustls::ClientConfig::clone(&fixture.tls("ca.crt"));
     tls.alpn_protocols = vec![protocol.to_vec()];
@@ -48,6 +50,7 @@ async fn routes_are_learned_from_services_that_start_later() {
         .await;
 
     check_routes_without_flashdns(&fixture).await;
+
     let router = echo_router("dns", "/v1/keys").merge(echo_router("dns", "/v1/zones/{zone}"));
     fixture
         .start_service("flashdns", dns, &["/v1/keys", "/v1/zones/{zone}"], router)
@@ -57,6 +60,8 @@ async fn routes_are_learned_from_services_that_start_later() {
     })
     .await;
     check_routes_with_flashdns(&fixture).await;
+
+    // Each of the two checks above has sent one successful request to Aegis's `/v1/keys`.
     let metrics = fixture.get_body("/metrics").await;
     assert!(
         metrics.contains(r#"api_requests_total{service="aegis",code="200"} 2"#),
@@ -117,11 +122,13 @@ async fn check_routes_with_flashdns(fixture: &Fixture) {
 
 #[tokio::test]
 async fn a_service_sees_the_clients_address_and_not_the_proxys_identity() {
+    // The service responds with what it sees: the client's address, the peer's identity and the cookies.
     let report = async |ConnectInfo(client): ConnectInfo<SocketAddr>, request: Request| {
         let identity = request.extensions().get::<PeerIdentity>();
         format!("{} {identity:?} {:?}", client.ip(), request.headers()["cookie"])
     };
-    for (trusted, client) in [(json!([]), "127.0.0.1"), (json!(["127.0.0.0/8"]), "198.51.100.7")] {
+    // `X-Forwarded-For` counts only if the test's own loopback address is a trusted proxy.
+    for (trusted, expected_client) in [(json!([]), "127.0.0.1"), (json!(["127.0.0.0/8"]), "198.51.100.7")] {
         let fixture = Fixture::new();
         let aegis = free_address();
         fixture
@@ -140,6 +147,7 @@ async fn a_service_sees_the_clients_address_and_not_the_proxys_identity() {
         let (mut sender, connection) = hyper::client::conn::http2::handshake(TokioExecutor::new(), stream)
             .await
             .unwrap();
+        // The request forges the header in which the proxy passes on the client's address.
         let request = |content_type| {
             http::Request::post(fixture.url("/who"))
                 .header("content-type", content_type)
@@ -151,7 +159,7 @@ async fn a_service_sees_the_clients_address_and_not_the_proxys_identity() {
                 .unwrap()
         };
         let calls = async move {
-            // Status 12 is `UNIMPLEMENTED`.
+            // gRPC is not forwarded. Status 12 is `UNIMPLEMENTED`.
             let grpc = sender.send_request(request("application/grpc")).await.unwrap();
             assert_eq!(grpc.headers()["grpc-status"], "12");
             let response = sender.send_request(request("text/plain")).await.unwrap();
@@ -159,9 +167,10 @@ async fn a_service_sees_the_clients_address_and_not_the_proxys_identity() {
                 .await
                 .unwrap()
         };
+        // `connection` must be polled for the calls to make progress.
         let (body, _) = tokio::join!(calls, connection);
-        // The service reports the client's address, no peer identity, and the cookies joined into one header.
-        assert_eq!(body, format!("{client} None \"a=1; b=2\""));
+        // The service sees no peer identity, and the cookies joined into one header.
+        assert_eq!(body, format!("{expected_client} None \"a=1; b=2\""));
     }
 }
 
@@ -169,6 +178,8 @@ async fn a_service_sees_the_clients_address_and_not_the_proxys_identity() {
 async fn identities_are_checked_on_both_sides() {
     let fixture = Fixture::new();
     let aegis = free_address();
+
+    // The proxy refuses to start with another service's certificate.
     let wrong_identity = fixture.config("kindling", &[("aegis", aegis)], json!({}));
     let error = hearth_proxy::run(wrong_identity, fixture.tasks.clone())
         .await
@@ -178,7 +189,7 @@ async fn identities_are_checked_on_both_sides() {
         "{error}"
     );
 
-    // Another service listens at Aegis's address.
+    // The proxy does not forward to another service that listens at Aegis's address.
     fixture
         .start_service("metrics", aegis, &["/a"], echo_router("metrics", "/a"))
         .await;
@@ -203,6 +214,8 @@ async fn bodies_are_streamed_in_both_directions() {
         .start_service("plasmavmc", service, &["/echo"], echo)
         .await;
     fixture.start_proxy(&[("plasmavmc", service)], json!({})).await;
+
+    // Each chunk is filled with the number of its round.
     let (mut chunks, body) = futures::channel::mpsc::channel::<std::io::Result<Vec<u8>>>(1);
     chunks.send(Ok(vec![0; CHUNK_BYTES])).await.unwrap();
     let request = fixture.client("ca.crt").put(fixture.url("/echo"));
@@ -233,6 +246,7 @@ async fn a_websocket_follows_a_redirect_to_another_node() {
             }
         })
     };
+    // The local service echoes at `/here`, and redirects `/there` to the same service on another node.
     let redirect = Redirect::temporary(&format!("https://{remote}/there"));
     let router = Router::new()
         .route("/here", get(echo))
@@ -264,6 +278,7 @@ async fn the_operator_certificate_is_served_only_for_the_public_name() {
     let api = json!({"public_name": "cloud.example.com", "certificate": file});
     fixture.start_proxy(&[("aegis", aegis)], api).await;
 
+    // A client that trusts only the operator's certificate can connect by the public name.
     let url = format!("https://cloud.example.com:{}", fixture.address.port());
     let request = fixture
         .client("public.pem")
@@ -272,5 +287,7 @@ async fn the_operator_certificate_is_served_only_for_the_public_name() {
     let ca = std::fs::read_to_string(fixture.directory.path().join("ca.crt")).unwrap();
     let expected = json!({"url": url, "ready": true, "nodes": [], "services": ["aegis"], "ca": ca});
     assert_eq!(discovery, expected);
+
+    // A client that connects by IP address gets the certificate from the cluster's CA.
     assert_eq!(fixture.get_status("/readyz").await, 200);
 }

@@ -26,6 +26,7 @@ async fn exchange(uri: Uri, headers: HeaderMap) -> (StatusCode, String) {
     (status, uri.query().unwrap_or("ordinary").to_owned())
 }
 
+/// Responds with the credentials and forwarding headers that reached the service.
 async fn echo(headers: HeaderMap) -> String {
     let names = ["authorization", "cookie"].into_iter().chain(FORWARDING_HEADERS);
     let values = names.filter_map(|name| headers.get(name)?.to_str().ok());
@@ -69,6 +70,7 @@ async fn a_session_is_exchanged_for_the_least_privileged_token() {
     };
     let own_origin = fixture.url("");
 
+    // The echo is the token alone, so the cookie and the forwarding headers have been removed.
     for (request_line, token) in [
         ("POST /services/aegis/v1/users", "Bearer for_aegis=true"),
         ("POST /services/flashdns/v1/keys", "Bearer for_dns_keys=true"),
@@ -85,6 +87,8 @@ async fn a_session_is_exchanged_for_the_least_privileged_token() {
             "{request_line}"
         );
     }
+
+    // These requests are refused.
     for (request_line, session, origin, status) in [
         ("POST /services/aegis/v1/users", "ended", own_origin.as_str(), 401),
         // The mock answers 429 for this session, so the proxy cannot check it.

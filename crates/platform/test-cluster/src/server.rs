@@ -52,13 +52,17 @@ impl Server {
     /// Starts the process without waiting until it serves requests.
     pub fn start(&mut self) {
         assert!(!self.is_running(), "{} is already running", self.name);
-        let hearthd = self.release.clone().map(PathBuf::into_os_string);
-        let mut command = match hearthd.or_else(|| std::env::var_os(HEARTHD_ENV_VAR)) {
+        let hearthd = match &self.release {
+            Some(release) => Some(release.clone()),
+            None => std::env::var_os(HEARTHD_ENV_VAR).map(PathBuf::from),
+        };
+        let mut command = match hearthd {
             Some(hearthd) => {
                 let mut command = Command::new(hearthd);
                 command.args([self.role, "--config"]).arg(&self.config);
                 command
             }
+            // By default, the test binary itself is started again in the server's role.
             None => child::command(self.role, &self.config),
         };
         command.envs(self.environment.iter().cloned()).gid(self.group);
@@ -75,6 +79,7 @@ impl Server {
 
     /// Sends SIGKILL and waits for the process to exit.
     pub fn kill(&mut self) {
+        // Dropping a `Process` kills it.
         self.process = None;
     }
 
@@ -134,8 +139,9 @@ impl Server {
         let Some(stat) = self.proc_file("stat") else {
             return Duration::ZERO;
         };
+        // Skip the command name, which is in parentheses and may contain spaces. The twelfth and thirteenth
+        // fields after it are `utime` and `stime`, in hundredths of a second.
         let (_, fields) = stat.rsplit_once(')').unwrap();
-        // `utime` and `stime`, in hundredths of a second.
         let times = fields.split_whitespace().skip(11).take(2);
         let hundredths: u64 = times.map(|time| time.parse::<u64>().unwrap()).sum();
         Duration::from_millis(hundredths * 10)

@@ -7,8 +7,8 @@ use crate::key;
 
 pub(crate) async fn lock(client: &mut Client) -> Result<()> {
     let name = key("lock");
-    let held = client.lock(name.clone(), None).await?;
-    let held_key = held.key().to_vec();
+    let first_lock = client.lock(name.clone(), None).await?;
+    let held_key = first_lock.key().to_vec();
     ensure!(
         held_key.starts_with(format!("{name}/").as_bytes()),
         "{held_key:?}"
@@ -25,8 +25,8 @@ pub(crate) async fn lock(client: &mut Client) -> Result<()> {
     tokio::time::sleep(std::time::Duration::from_millis(300)).await;
     ensure!(!waiting.is_finished(), "two clients hold the same lock");
     client.unlock(held_key).await?;
-    let second = waiting.await??;
-    client.unlock(second.key()).await?;
+    let second_lock = waiting.await??;
+    client.unlock(second_lock.key()).await?;
     client.lease_revoke(lease).await?;
     Ok(())
 }
@@ -34,6 +34,7 @@ pub(crate) async fn lock(client: &mut Client) -> Result<()> {
 pub(crate) async fn election(client: &mut Client) -> Result<()> {
     let name = key("election");
     let lease = client.lease_grant(30, None).await?.id();
+    // The only candidate wins at once, with the value "123".
     let campaign = client.campaign(name.clone(), "123", lease).await?;
     let leader = campaign.leader().context("no leader")?.clone();
     ensure!(leader.name() == name.as_bytes() && leader.lease() == lease);
@@ -50,6 +51,7 @@ pub(crate) async fn election(client: &mut Client) -> Result<()> {
     let kv = current.kv().context("no pair")?;
     ensure!(kv.value() == b"456" && kv.key() == leader.key());
 
+    // After the leader has resigned, the election has no leader.
     client
         .resign(Some(ResignOptions::new().with_leader(leader)))
         .await?;

@@ -5,8 +5,8 @@
 //! under `/compat/etcd-client/`, and removes them.
 //!
 //! With `all`, it also changes the membership, creates users, and enables and disables authentication, so use
-//! that only on servers that the test owns. Their tokens must expire after three seconds. With certificate
-//! files, all connections use TLS and authentication is enabled from the start.
+//! that only on servers that the test owns. The servers must be configured to expire auth tokens after three
+//! seconds. With certificate files, all connections use TLS and authentication is enabled from the start.
 
 mod concurrency;
 mod maintenance;
@@ -32,10 +32,10 @@ async fn main() -> Result<()> {
         .first()
         .context("give the endpoints: HOST:PORT[,HOST:PORT...]")?;
     let run_all_steps = arguments.get(1).is_some_and(|word| word == "all");
-    let files = arguments.get(2..).unwrap_or_default();
-    let mut servers = Servers::new(endpoints, files)?;
-    let secure = !files.is_empty();
-    if secure {
+    let tls_files = arguments.get(2..).unwrap_or_default();
+    let mut servers = Servers::new(endpoints, tls_files)?;
+    let uses_tls = !tls_files.is_empty();
+    if uses_tls {
         step("authentication on", users::enable_authentication(&mut servers)).await?;
     }
     let mut client = servers.connect().await.context("connect")?;
@@ -71,10 +71,11 @@ async fn main() -> Result<()> {
         step("add, update and remove a member", maintenance::members(&servers)).await?;
         step("roles", users::roles(&mut client)).await?;
         step("users", users::users(&mut client)).await?;
-        if !secure {
+        if !uses_tls {
             step("authentication on", users::enable_authentication(&mut servers)).await?;
         }
         step("authentication", users::authentication(&mut servers)).await?;
+        // Reconnect without credentials, because the last step has disabled authentication.
         client = servers.connect().await?;
     }
 
@@ -98,17 +99,24 @@ fn key(name: &str) -> String {
     format!("{PREFIX}{name}")
 }
 
+/// Writes `value` to the key `name` below `PREFIX`, and returns the revision of the write.
+async fn put_and_get_revision(client: &mut Client, name: &str, value: &str) -> Result<i64> {
+    let response = client.put(key(name), value, None).await?;
+    Ok(response.header().context("no header")?.revision())
+}
+
 async fn put_and_get(client: &mut Client) -> Result<()> {
-    let put = client.put(key("a"), "1", None).await?;
-    let revision = put.header().context("no header")?.revision();
+    let revision = put_and_get_revision(client, "a", "1").await?;
     let previous = client
         .put(key("a"), "2", Some(PutOptions::new().with_prev_key()))
         .await?;
     ensure!(previous.prev_key().context("no previous value")?.value() == b"1");
+
     let received = client.get(key("a"), None).await?;
     let kv = received.kvs().first().context("the key does not exist")?;
     ensure!(kv.value() == b"2" && kv.create_revision() == revision && kv.mod_revision() == revision + 1);
     ensure!(kv.version() == 2, "version is {}", kv.version());
+
     let deleted = client
         .delete(key("a"), Some(DeleteOptions::new().with_prev_key()))
         .await?;
@@ -118,16 +126,13 @@ async fn put_and_get(client: &mut Client) -> Result<()> {
 }
 
 async fn ranges(client: &mut Client) -> Result<()> {
-    let mut before = 0;
+    let mut revision_before_update = 0;
     for name in ["r/1", "r/2", "r/3"] {
-        before = client
-            .put(key(name), "old", None)
-            .await?
-            .header()
-            .context("no header")?
-            .revision();
+        revision_before_update = put_and_get_revision(client, name, "old").await?;
     }
     client.put(key("r/2"), "new", None).await?;
+
+    // A limit or `count_only` leaves out keys, but the count is still the total.
     let page = client
         .get(key("r/"), Some(GetOptions::new().with_prefix().with_limit(2)))
         .await?;
@@ -136,14 +141,19 @@ async fn ranges(client: &mut Client) -> Result<()> {
         .get(key("r/"), Some(GetOptions::new().with_prefix().with_count_only()))
         .await?;
     ensure!(count.count() == 3 && count.kvs().is_empty());
+
+    // A past revision can be read, and a future one cannot.
     let old = client
-        .get(key("r/2"), Some(GetOptions::new().with_revision(before)))
+        .get(
+            key("r/2"),
+            Some(GetOptions::new().with_revision(revision_before_update)),
+        )
         .await?;
     ensure!(old.kvs().first().context("no old value")?.value() == b"old");
-    let future = client
+    let future_read = client
         .get(key("r/2"), Some(GetOptions::new().with_revision(i64::MAX)))
         .await;
-    let Err(error) = future else {
+    let Err(error) = future_read else {
         bail!("a future revision was answered")
     };
     ensure!(
@@ -156,6 +166,7 @@ async fn ranges(client: &mut Client) -> Result<()> {
 }
 
 async fn transaction(client: &mut Client) -> Result<()> {
+    // A creation revision of 0 means that the key does not exist.
     let create = || {
         Txn::new()
             .when([Compare::create_revision(key("t"), CompareOp::Equal, 0)])
@@ -167,6 +178,7 @@ async fn transaction(client: &mut Client) -> Result<()> {
         !client.txn(create()).await?.succeeded(),
         "the second create succeeded"
     );
+
     let twice = Txn::new().and_then([TxnOp::put(key("t"), "a", None), TxnOp::put(key("t"), "b", None)]);
     let Err(error) = client.txn(twice).await else {
         bail!("a key was put twice in one transaction")
@@ -179,18 +191,15 @@ async fn transaction(client: &mut Client) -> Result<()> {
 }
 
 async fn watch(client: &mut Client) -> Result<()> {
-    let first = client
-        .put(key("w/a"), "1", None)
-        .await?
-        .header()
-        .context("no header")?
-        .revision();
+    let first_revision = put_and_get_revision(client, "w/a", "1").await?;
     client.put(key("w/a"), "2", None).await?;
     client.delete(key("w/a"), None).await?;
+
+    // A watch from the first revision replays all three changes, each with the previous value.
     let options = WatchOptions::new()
         .with_prefix()
         .with_prev_key()
-        .with_start_revision(first);
+        .with_start_revision(first_revision);
     let mut stream = client.watch(key("w/"), Some(options)).await?;
     let mut events = Vec::new();
     while events.len() < 3 {
@@ -222,31 +231,23 @@ async fn lease(client: &mut Client) -> Result<()> {
     ensure!(responses.message().await?.context("no answer")?.ttl() == 60);
     let remaining = client.lease_time_to_live(id, None).await?;
     ensure!((50..=60).contains(&remaining.ttl()), "{} s left", remaining.ttl());
+
     client.lease_revoke(id).await?;
     ensure!(
         client.get(key("l"), None).await?.kvs().is_empty(),
         "the key outlived its lease"
     );
+    // etcd reports a TTL of -1 for a lease that does not exist.
     ensure!(client.lease_time_to_live(id, None).await?.ttl() == -1);
     Ok(())
 }
 
 async fn compaction(client: &mut Client) -> Result<()> {
-    let old = client
-        .put(key("c"), "1", None)
-        .await?
-        .header()
-        .context("no header")?
-        .revision();
-    let new = client
-        .put(key("c"), "2", None)
-        .await?
-        .header()
-        .context("no header")?
-        .revision();
-    client.compact(new, None).await?;
+    let old_revision = put_and_get_revision(client, "c", "1").await?;
+    let new_revision = put_and_get_revision(client, "c", "2").await?;
+    client.compact(new_revision, None).await?;
     let Err(error) = client
-        .get(key("c"), Some(GetOptions::new().with_revision(old)))
+        .get(key("c"), Some(GetOptions::new().with_revision(old_revision)))
         .await
     else {
         bail!("a compacted revision was answered")
@@ -255,7 +256,9 @@ async fn compaction(client: &mut Client) -> Result<()> {
         error.to_string().contains("required revision has been compacted"),
         "{error}"
     );
-    let options = WatchOptions::new().with_start_revision(old);
+
+    // A watch from the compacted revision is cancelled without any event.
+    let options = WatchOptions::new().with_start_revision(old_revision);
     let mut stream = client.watch(key("c"), Some(options)).await?;
     loop {
         let message = stream
@@ -265,7 +268,7 @@ async fn compaction(client: &mut Client) -> Result<()> {
         ensure!(message.events().is_empty(), "an event from before the compaction");
         if message.canceled() {
             ensure!(
-                message.compact_revision() >= new,
+                message.compact_revision() >= new_revision,
                 "compacted at {}",
                 message.compact_revision()
             );
@@ -288,6 +291,7 @@ async fn members(client: &mut Client, expected: usize) -> Result<()> {
     Ok(())
 }
 
+/// Reads 20 of 30 large values as a stream, which must arrive in several responses.
 async fn streamed_range(client: &mut Client) -> Result<()> {
     for n in 0..30 {
         client
@@ -298,16 +302,17 @@ async fn streamed_range(client: &mut Client) -> Result<()> {
     let mut stream = client.kv_client().get_stream(key("p/"), Some(options)).await?;
     let mut received = 0;
     let mut responses = 0;
-    let mut last = None;
+    let mut last_count_and_more = None;
     while let Some(response) = stream.message().await? {
         received += response.kvs().len();
         responses += 1;
-        last = Some((response.count(), response.more()));
+        last_count_and_more = Some((response.count(), response.more()));
     }
     ensure!(
         received == 20 && responses > 1,
         "{received} keys in {responses} answers"
     );
-    ensure!(last == Some((30, true)), "{last:?}");
+    // The last response reports the total of 30 keys, and that the limit has left some out.
+    ensure!(last_count_and_more == Some((30, true)), "{last_count_and_more:?}");
     Ok(())
 }

@@ -107,23 +107,25 @@ pub(crate) async fn enable_authentication(servers: &mut Servers) -> Result<()> {
 /// Tests wrong passwords, token expiry and token refresh, and then disables authentication.
 pub(crate) async fn authentication(servers: &mut Servers) -> Result<()> {
     let endpoints = &servers.endpoints;
-    let wrong = servers.options().with_user("root", "guessed");
-    let Err(error) = Client::connect(endpoints, Some(wrong)).await else {
+    let wrong_password = servers.options().with_user("root", "guessed");
+    let Err(error) = Client::connect(endpoints, Some(wrong_password)).await else {
         bail!("a wrong password was accepted")
     };
     ensure!(error.to_string().contains("authentication failed"), "{error}");
 
-    let user = servers.options().with_user("root", "rootpwd");
-    let mut stale = Client::connect(endpoints, Some(user)).await?;
-    stale.put(key("auth"), "2", None).await?;
+    // A client without automatic token refresh fails once its token has expired.
+    let credentials = servers.options().with_user("root", "rootpwd");
+    let mut without_refresh = Client::connect(endpoints, Some(credentials)).await?;
+    without_refresh.put(key("auth"), "2", None).await?;
     tokio::time::sleep(TOKEN_EXPIRY_WAIT).await;
-    let Err(error) = stale.get(key("auth"), None).await else {
+    let Err(error) = without_refresh.get(key("auth"), None).await else {
         bail!("an expired token was accepted")
     };
     ensure!(error.to_string().contains("invalid auth token"), "{error}");
 
-    // The crate authenticates again when it recognises the expired-token error. The lock API reports that
-    // error differently from the other APIs.
+    // `Servers::connect` enables automatic refresh: the crate authenticates again when it recognises the
+    // expired-token error. The lock API reports that error differently from the others, so the key-value,
+    // lock and auth APIs are each tried with an expired token.
     let mut root = servers.connect().await?;
     tokio::time::sleep(TOKEN_EXPIRY_WAIT).await;
     ensure!(root.get(key("auth"), None).await?.kvs().len() == 1);

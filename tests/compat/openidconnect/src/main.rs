@@ -24,19 +24,10 @@ const CALLBACK: &str = "https://wiki.example/cb";
 /// Sends an HTTP request with `curl`.
 fn curl(ca: &str, request: HttpRequest) -> Result<HttpResponse, std::io::Error> {
     let mut command = Command::new("curl");
-    command.args([
-        "-sS",
-        "-i",
-        "--http1.1",
-        "--max-time",
-        "60",
-        "--noproxy",
-        "*",
-        "-H",
-        "Expect:",
-        "--cacert",
-        ca,
-    ]);
+    // `-i` includes the status line and the headers in the output.
+    command.args(["-sS", "-i", "--http1.1", "--max-time", "60", "--noproxy", "*"]);
+    // The empty `Expect` header prevents an interim `100 Continue` response in that output.
+    command.args(["-H", "Expect:", "--cacert", ca]);
     command.args(["-X", request.method().as_str(), "--data-binary", "@-"]);
     for (name, value) in request.headers() {
         command
@@ -48,21 +39,24 @@ fn curl(ca: &str, request: HttpRequest) -> Result<HttpResponse, std::io::Error> 
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
         .spawn()?;
-    child
-        .stdin
-        .take()
-        .map(|mut input| input.write_all(request.body()))
-        .transpose()?;
+    if let Some(mut stdin) = child.stdin.take() {
+        stdin.write_all(request.body())?;
+    }
     let output = child.wait_with_output()?;
+    parse_response(&output.stdout)
+}
 
-    // Split the output into the status line, the headers and the body.
+/// Splits the output of `curl -i` into the status line, the headers and the body.
+fn parse_response(output: &[u8]) -> Result<HttpResponse, std::io::Error> {
+    const BLANK_LINE: &[u8] = b"\r\n\r\n";
     let no_response = || std::io::Error::other("curl got no answer");
-    let end = output
-        .stdout
-        .windows(4)
-        .position(|four| four == b"\r\n\r\n")
+    let head_length = output
+        .windows(BLANK_LINE.len())
+        .position(|window| window == BLANK_LINE)
         .ok_or_else(no_response)?;
-    let head = String::from_utf8_lossy(&output.stdout[..end]).into_owned();
+    let head = String::from_utf8_lossy(&output[..head_length]).into_owned();
+    let body = output[head_length + BLANK_LINE.len()..].to_vec();
+
     let mut lines = head.lines();
     let status = lines
         .next()
@@ -72,9 +66,15 @@ fn curl(ca: &str, request: HttpRequest) -> Result<HttpResponse, std::io::Error> 
     for (name, value) in lines.filter_map(|line| line.split_once(": ")) {
         response = response.header(name, value);
     }
-    response
-        .body(output.stdout[end + 4..].to_vec())
-        .map_err(std::io::Error::other)
+    response.body(body).map_err(std::io::Error::other)
+}
+
+/// Returns the value of the first query parameter called `name`, without decoding it.
+fn query_parameter(url: &http::Uri, name: &str) -> Option<String> {
+    let query = url.query()?;
+    let mut pairs = query.split('&').filter_map(|pair| pair.split_once('='));
+    let (_, value) = pairs.find(|(key, _)| *key == name)?;
+    Some(value.to_owned())
 }
 
 /// Prints a URL for the user to open, and reads the URL at which the browser ended up.
@@ -90,11 +90,10 @@ fn main() -> Result<()> {
     let [issuer, ca, secret, account_id, account_secret] = arguments.as_slice() else {
         return Err(anyhow!("five arguments"));
     };
-    let http = |request: HttpRequest| curl(ca, request);
-    let provider = CoreProviderMetadata::discover(&IssuerUrl::new(issuer.clone())?, &http)?;
+    let http_client = |request: HttpRequest| curl(ca, request);
+    let provider = CoreProviderMetadata::discover(&IssuerUrl::new(issuer.clone())?, &http_client)?;
 
-    // Authorization code flow with PKCE. Verify the ID token's nonce and access token hash, fetch the user
-    // info, and refresh the tokens.
+    // Authorization code flow with PKCE. First, the user signs in and is sent back with a code.
     let client = CoreClient::from_provider_metadata(
         provider.clone(),
         ClientId::new("wiki".to_owned()),
@@ -112,27 +111,17 @@ fn main() -> Result<()> {
         .set_pkce_challenge(challenge)
         .url();
     let callback: http::Uri = open_in_browser(url.as_str())?.parse()?;
-    let value = |name: &str| {
-        let pairs = callback
-            .query()
-            .unwrap_or_default()
-            .split('&')
-            .filter_map(|pair| pair.split_once('='));
-        pairs
-            .into_iter()
-            .find(|(key, _)| *key == name)
-            .map(|(_, value)| value.to_owned())
-    };
     ensure!(
-        value("state").as_ref() == Some(state.secret()),
+        query_parameter(&callback, "state").as_ref() == Some(state.secret()),
         "wrong state: {callback}"
     );
 
-    let code = AuthorizationCode::new(value("code").context("no code")?);
+    // Exchange the code for tokens, and verify the ID token's nonce and access token hash.
+    let code = AuthorizationCode::new(query_parameter(&callback, "code").context("no code")?);
     let tokens = client
         .exchange_code(code)?
         .set_pkce_verifier(verifier)
-        .request(&http)?;
+        .request(&http_client)?;
     let id_token = tokens.id_token().context("no ID token")?;
     let token_verifier = client.id_token_verifier();
     let claims = id_token.claims(&token_verifier, &nonce)?;
@@ -146,35 +135,46 @@ fn main() -> Result<()> {
         "wrong access token hash"
     );
 
+    // The test that drives this program signs in as `root`.
     let user_info: CoreUserInfoClaims = client
         .user_info(tokens.access_token().clone(), Some(claims.subject().clone()))?
-        .request(&http)?;
+        .request(&http_client)?;
     ensure!(
         user_info.preferred_username().map(|name| name.as_str()) == Some("root"),
         "{user_info:?}"
     );
 
-    let refresh = tokens.refresh_token().context("no refresh token")?;
-    let refreshed = client.exchange_refresh_token(refresh)?.request(&http)?;
+    // A refresh keeps the subject. The nonce is checked only in the first ID token.
+    let first_refresh_token = tokens.refresh_token().context("no refresh token")?;
+    let refreshed = client
+        .exchange_refresh_token(first_refresh_token)?
+        .request(&http_client)?;
+    let accept_any_nonce = |_: Option<&Nonce>| Ok::<(), String>(());
     let refreshed_claims = refreshed
         .id_token()
         .context("no ID token")?
-        .claims(&token_verifier, |_: Option<&Nonce>| Ok(()))?;
+        .claims(&token_verifier, accept_any_nonce)?;
     ensure!(
         refreshed_claims.subject() == claims.subject(),
         "the subject changed"
     );
 
-    // A client that lost the response may repeat the request, until it has used the successor.
-    let retried = client.exchange_refresh_token(refresh)?.request(&http)?;
+    // Each refresh replaces the refresh token with a successor. A client that lost the response may use the
+    // old token again, but only until it has used the successor.
+    let retried = client
+        .exchange_refresh_token(first_refresh_token)?
+        .request(&http_client)?;
     let successor = retried.refresh_token().context("no refresh token")?;
-    let last = client.exchange_refresh_token(successor)?.request(&http)?;
-    let last = last.refresh_token().context("no refresh token")?;
+    let newest_tokens = client.exchange_refresh_token(successor)?.request(&http_client)?;
+    let newest_refresh_token = newest_tokens.refresh_token().context("no refresh token")?;
+
+    // The successor has now been used. Using the first token again revokes its whole family, which is all
+    // the tokens that descend from the same sign-in.
     for (token, what) in [
-        (refresh, "a reused refresh token"),
-        (last, "the newest token of a revoked family"),
+        (first_refresh_token, "a reused refresh token"),
+        (newest_refresh_token, "the newest token of a revoked family"),
     ] {
-        let result = client.exchange_refresh_token(token)?.request(&http);
+        let result = client.exchange_refresh_token(token)?.request(&http_client);
         let refused = matches!(&result, Err(RequestTokenError::ServerResponse(error))
             if *error.error() == CoreErrorResponseType::InvalidGrant);
         ensure!(refused, "{what} was not refused with invalid_grant: {result:?}");
@@ -186,29 +186,26 @@ fn main() -> Result<()> {
         ClientId::new(account_id.clone()),
         Some(ClientSecret::new(account_secret.clone())),
     );
-    let tokens = account.exchange_client_credentials()?.request(&http)?;
+    let tokens = account.exchange_client_credentials()?.request(&http_client)?;
     ensure!(
         tokens.expires_in().is_some_and(|ttl| ttl.as_secs() <= 600),
         "the token lives too long"
     );
 
     // Device authorization flow, approved by the user.
+    let device_url = DeviceAuthorizationUrl::new(format!("{issuer}/oauth2/device_authorization"))?;
     let device = CoreClient::from_provider_metadata(provider, ClientId::new("hearth-cli".to_owned()), None)
-        .set_device_authorization_url(DeviceAuthorizationUrl::new(format!(
-            "{issuer}/oauth2/device_authorization"
-        ))?);
+        .set_device_authorization_url(device_url);
     let authorization: openidconnect::core::CoreDeviceAuthorizationResponse =
-        device.exchange_device_code().request(&http)?;
-    open_in_browser(
-        authorization
-            .verification_uri_complete()
-            .context("no address")?
-            .secret(),
+        device.exchange_device_code().request(&http_client)?;
+    let approval_url = authorization.verification_uri_complete().context("no address")?;
+    open_in_browser(approval_url.secret())?;
+    let timeout = None;
+    let tokens = device.exchange_device_access_token(&authorization)?.request(
+        &http_client,
+        std::thread::sleep,
+        timeout,
     )?;
-    let tokens =
-        device
-            .exchange_device_access_token(&authorization)?
-            .request(&http, std::thread::sleep, None)?;
     ensure!(tokens.refresh_token().is_some(), "no refresh token");
     println!("done");
     Ok(())

@@ -65,6 +65,7 @@ async fn large_body_is_sent_in_chunks_and_stops_when_access_is_revoked() {
     assert_eq!(chunks.next().await.unwrap().unwrap().len(), MAX_CHUNK_BYTES);
 
     world.disable(user, "ada").unwrap();
+    // Let the task that waits for the revocation run.
     for _ in 0..10 {
         tokio::task::yield_now().await;
     }
@@ -77,10 +78,12 @@ async fn a_websocket_is_refused_unless_its_handler_holds_the_stream() {
     let tasks = Tasks::new();
     let permit = open_stream(&world, world.user("ada").unwrap()).await;
     let upgrade = || StatusCode::SWITCHING_PROTOCOLS.into_response();
+    // While `permit` exists beside its clone, it stands for the copy that a handler holds.
     assert_eq!(
         permit.clone().abort_on_revocation(upgrade(), &tasks).status(),
         101
     );
+    // Now the only copy is passed in, as if the handler had kept none.
     assert_eq!(permit.abort_on_revocation(upgrade(), &tasks).status(), 500);
 }
 
@@ -96,10 +99,14 @@ async fn only_members_count_towards_a_projects_stream_limit() {
     let streams = StreamLimiter::default();
     let watch = |access: &RequestAccess| streams.open("watch", access, Some(&project));
 
+    // The outsider's stream takes no slot, so the member can still open the full number.
     let _outsider_stream = watch(&outsider).unwrap();
     let mut permits = Vec::from_iter((0..MAX_PER_PROJECT).map(|_| watch(&member).unwrap()));
     assert_eq!(watch(&member).err().unwrap().kind, ErrorKind::ResourceExhausted);
+    // The limit is per operation.
     assert!(streams.open("console", &member, Some(&project)).is_ok());
+
+    // Closing a stream frees exactly one slot.
     permits.pop();
     permits.push(watch(&member).unwrap());
     assert!(watch(&member).is_err());

@@ -5,6 +5,7 @@ use super::{ADA, BOB, PUT_THING, ROOT, Service};
 #[tokio::test(flavor = "multi_thread")]
 async fn a_response_is_replayed_only_for_the_same_request_of_a_valid_caller() {
     let service = Service::start().await;
+    // Every request carries the same idempotency key.
     let send = async |request_line: &str| service.send(ADA, request_line, Some("k"), "1").await;
     assert_eq!(send(PUT_THING).await.status(), 200);
     assert!(
@@ -13,6 +14,7 @@ async fn a_response_is_replayed_only_for_the_same_request_of_a_valid_caller() {
             .headers()
             .contains_key("idempotent-replayed")
     );
+    // The key cannot be reused for another path.
     assert_eq!(send("PUT /v1/projects/shop/things/b").await.status(), 409);
     assert_eq!(send("PUT /v1/projects/other/things/a").await.status(), 409);
 
