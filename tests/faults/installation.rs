@@ -1,5 +1,8 @@
 //! Faults during a bare-metal installation, on a network that has a third-party DHCP server.
 //!
+//! `first` runs the cluster, including Kindling, the netboot service. A second machine runs the DHCP server.
+//! `metal` is an emulated machine that is installed as node07, on the disk with the serial number `DISK7`.
+//!
 //! Covers: kindling-installer, kindling-server::metal
 
 use std::fs;
@@ -13,6 +16,10 @@ use hearth_tests::metal::{self, Firmware, MetalMachine};
 use hearth_tests::{metal_image, send_signal};
 use nix::sys::signal::Signal;
 
+/// The installed system prints this on its console early in its boot.
+const SYSTEM_BOOTING: &str = "node07 at";
+const AWAITING_APPROVAL: &str = "waiting for `hearth metal approve";
+
 /// When to cut the power: a console message, and the maximum delay after it in milliseconds.
 const CUT_POINTS: [(&str, u32); 9] = [
     ("verify begun", 2000),
@@ -22,9 +29,8 @@ const CUT_POINTS: [(&str, u32); 9] = [
     ("copy begun", 3000),
     ("configure begun", 200),
     ("boot begun", 400),
-    // The installed system prints this when it boots.
-    ("node07 at", 3000),
-    ("node07 at", 8000),
+    (SYSTEM_BOOTING, 3000),
+    (SYSTEM_BOOTING, 8000),
 ];
 
 #[test]
@@ -32,8 +38,8 @@ fn installation_faults_never_touch_other_disks_or_lock_a_machine_out() -> Result
     if test_env::requires_full("installing through 20 power cuts") {
         return Ok(());
     }
-    let cuts = 20_u32;
-    let files = metal_image()?;
+    let cuts = 20;
+    let image_dir = metal_image()?;
     Machines::scenario(2, &[metal::NEEDS_DNSMASQ], |machines| {
         let first = machines.get(1)?;
         let leases = machines.path().join("foreign.leases");
@@ -42,16 +48,19 @@ fn installation_faults_never_touch_other_disks_or_lock_a_machine_out() -> Result
             .arg("--dhcp-range=10.90.0.207,10.90.0.207,infinite")
             .arg(format!("--dhcp-leasefile={}", leases.display()));
         foreign_dhcp.into_command().stdin(Stdio::null()).spawn()?;
-        metal::start_netboot_cluster(first, &files, "--proxy")?;
-        let mut metal = MetalMachine::new(machines, 7, Firmware::Bios, 1)?;
+        metal::start_netboot_cluster(first, &image_dir, "--proxy")?;
+        let machine_number = 7;
+        let cpus = 1;
+        let mut metal = MetalMachine::new(machines, machine_number, Firmware::Bios, cpus)?;
         check_refused_installations(first, &mut metal)?;
         check_power_cuts(first, &mut metal, cuts)?;
 
+        // The machine has joined the cluster once, with the address from the third-party DHCP server.
         let machine_list = first.hearth_ok("-o json node machines")?.json()?;
         ensure!(machine_list.as_array().map(Vec::len) == Some(2), "{machine_list}");
         ensure!(machine_list[1]["address"] == "10.90.0.207", "{machine_list}");
 
-        // An installed machine boots without Kindling.
+        // An installed machine boots without Kindling. The suspended supervisor cannot restart Kindling.
         send_signal(first.pid("supervisor")?, Signal::SIGSTOP);
         send_signal(first.pid("kindling")?, Signal::SIGKILL);
         metal.power_on(&["DISK7"])?;
@@ -73,6 +82,7 @@ fn approve(first: &Machine, metal: &MetalMachine) -> Result<()> {
 /// Checks that no disk is written in three cases: the machine is not approved, the approved disk is missing,
 /// and one byte of the system image is corrupt.
 fn check_refused_installations(first: &Machine, metal: &mut MetalMachine) -> Result<()> {
+    // The machine is not approved, and its disk holds somebody's data.
     let disk = fs::File::options().write(true).open(metal.disk("DISK7")?)?;
     disk.write_all_at(b"somebody's", 4096)?;
     let modified_at = disk.metadata()?.modified()?;
@@ -80,6 +90,7 @@ fn check_refused_installations(first: &Machine, metal: &mut MetalMachine) -> Res
     metal.wait_for_console_text("booting from the local disk")?;
     metal.cut_power();
 
+    // The machine is approved, but has two other disks in place of `DISK7`.
     approve(first, metal)?;
     metal.power_on(&["EXTRA", "SWAPPED"])?;
     metal.wait_for_console_text("there is no disk with the serial number `DISK7`")?;
@@ -99,8 +110,11 @@ fn check_refused_installations(first: &Machine, metal: &mut MetalMachine) -> Res
     system.write_all_at(&[byte[0] ^ 1], middle)?;
     boot_machine(first, metal)?;
     metal.wait_for_console_text("does not match the signed manifest")?;
-    let last = &metal.inventory_record(first)?["last"];
-    ensure!(last["step"] == "verify" && last["outcome"] == "failed", "{last}");
+    let last_report = &metal.inventory_record(first)?["last"];
+    ensure!(
+        last_report["step"] == "verify" && last_report["outcome"] == "failed",
+        "{last_report}"
+    );
     metal.cut_power();
     ensure!(
         disk.metadata()?.modified()? == modified_at,
@@ -110,36 +124,40 @@ fn check_refused_installations(first: &Machine, metal: &mut MetalMachine) -> Res
 }
 
 /// Powers the machine on and returns whether it starts an installation, as opposed to booting from its disk.
-/// If it lost power before its secret reached the disk, it needs approval again, which this function gives.
+///
+/// An approved machine proves its identity with a secret. If it lost power before the secret reached its
+/// disk, it registers with a new secret and becomes `doubted`. This function then approves it again.
 fn boot_machine(first: &Machine, metal: &mut MetalMachine) -> Result<bool> {
     metal.power_on(&["DISK7"])?;
     let console_contains = |words: &str| metal.console().contains(words);
     metal.wait_until("the machine has started", || {
-        Ok(["waiting for `hearth metal approve", "verify begun", "node07 at"]
+        Ok([AWAITING_APPROVAL, "verify begun", SYSTEM_BOOTING]
             .into_iter()
             .any(console_contains))
     })?;
-    if console_contains("waiting for `hearth metal approve") {
+    if console_contains(AWAITING_APPROVAL) {
         let machine = metal.inventory_record(first)?;
         ensure!(machine["state"] == "doubted", "{machine}");
         println!("approved again after {}", machine["last"]["step"]);
         approve(first, metal)?;
     }
-    Ok(!console_contains("node07 at"))
+    Ok(!console_contains(SYSTEM_BOOTING))
 }
 
-fn check_power_cuts(first: &Machine, metal: &mut MetalMachine, cuts: u32) -> Result<()> {
+/// Cuts the power `cuts` times. Once the installed system has booted, no installation may start again.
+fn check_power_cuts(first: &Machine, metal: &mut MetalMachine, cuts: usize) -> Result<()> {
     let mut has_system = false;
-    for cut in 0..cuts as usize {
+    for cut in 0..cuts {
         let is_installing = boot_machine(first, metal)?;
         ensure!(
             !(is_installing && has_system),
             "the machine is being installed a second time"
         );
 
-        // Spread the cuts evenly over the steps of the installation.
+        // Spread the cuts evenly over the steps of the installation. An installed system is cut while it
+        // boots.
         let (message, max_delay_ms) = if is_installing {
-            CUT_POINTS[cut * CUT_POINTS.len() / cuts as usize]
+            CUT_POINTS[cut * CUT_POINTS.len() / cuts]
         } else {
             CUT_POINTS[CUT_POINTS.len() - 1]
         };
@@ -149,7 +167,7 @@ fn check_power_cuts(first: &Machine, metal: &mut MetalMachine, cuts: u32) -> Res
         std::thread::sleep(Duration::from_millis(delay_ms.into()));
         metal.cut_power();
         let console = metal.console();
-        has_system |= console.contains("node07 at");
+        has_system |= console.contains(SYSTEM_BOOTING);
         println!(
             "cut {cut}: {delay_ms} ms after `{message}`, at `{}`",
             console.lines().last().unwrap_or_default().trim()

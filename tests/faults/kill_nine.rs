@@ -1,8 +1,7 @@
 //! Sends SIGKILL to each service in turn while VMs are created and deleted. No guest may die, and nothing may
 //! be lost or leaked.
 //!
-//! `./test` runs one node, and `./test --full` runs three. The `compute_only` scenario kills the services
-//! that exist only on a compute-only node.
+//! `./test` runs one node, and `./test --full` runs three.
 //!
 //! Covers: chainfire-member, chainfire-client, kv-engine, raft-host, iam-app, flashdns-nameserver, plasmavmc-hub,
 //! plasmavmc-agent::journal, plasmavmc-agent::session, plasmavmc-agent::supervisor, plasmavmc-store::observe,
@@ -24,13 +23,12 @@ const SUPERVISOR: &str = "supervisor";
 #[test]
 fn killing_services_leaves_guests_running_and_state_converges() -> Result<()> {
     Platform::scenario(&[store::NEEDS_ETCDCTL], |platform| {
-        // Kindling runs only on a node with an address.
+        // Kindling, the netboot service, runs only on a node that has a LAN address. The one-node run gets
+        // such an address, so that Kindling is killed too.
         Cmd::new("ip").words("link add lan up type bridge").ok()?;
         Cmd::new("ip").words("address add 10.90.0.1/24 dev lan").ok()?;
-        platform.up(&format!(
-            "--no-first-vm {}",
-            size("--address 10.90.0.1", "--nodes 3")
-        ))?;
+        let cluster_args = size("--address 10.90.0.1", "--nodes 3");
+        platform.up(&format!("--no-first-vm {cluster_args}"))?;
         platform.import_light_image()?;
         platform
             .hearth("vm create steady --image tiny --cpus 1 --memory 128MiB --wait")
@@ -39,8 +37,12 @@ fn killing_services_leaves_guests_running_and_state_converges() -> Result<()> {
         let baseline = leaks::VmResources::capture(platform)?;
         platform.hearth("db put DEFAULT key kept --mode txn").ok()?;
 
-        let (id_sender, ids) = mpsc::channel();
-        let churn = |number| Ok(id_sender.send(create_and_delete(platform, number)?)?);
+        // Kill each service while another thread keeps creating and deleting VMs.
+        let (id_sender, id_receiver) = mpsc::channel();
+        let churn = |number| {
+            let id = create_and_delete(platform, number)?;
+            Ok(id_sender.send(id)?)
+        };
         let [count] = Workload::run_during([&churn], |workload| {
             for service in services(platform)? {
                 platform.restart(&service, Signal::SIGKILL)?;
@@ -51,13 +53,15 @@ fn killing_services_leaves_guests_running_and_state_converges() -> Result<()> {
         })?;
         println!("{count} VMs created and deleted meanwhile");
 
+        // The database key has survived, and the deleted VMs have left nothing behind.
         platform.wait_until_healthy(60)?;
         platform
             .hearth("db get DEFAULT key --mode txn")
             .ok()?
             .expect_text(&["kept"])?;
         baseline.wait_until_restored(platform, 60)?;
-        leaks::assert_no_vm_files(platform, &Vec::from_iter(ids.try_iter()))?;
+        let deleted_ids: Vec<String> = id_receiver.try_iter().collect();
+        leaks::assert_no_vm_files(platform, &deleted_ids)?;
         steady.check_unaffected(platform)
     })
 }
@@ -109,8 +113,10 @@ impl SteadyGuest {
 fn services(platform: &Platform) -> Result<Vec<String>> {
     let mut names = vec![];
     for file in fs::read_dir(platform.data().join("run"))? {
-        let name = file?.file_name().to_string_lossy().into_owned();
-        names.extend(name.strip_suffix(".pid").map(str::to_owned));
+        let file_name = file?.file_name().to_string_lossy().into_owned();
+        if let Some(service) = file_name.strip_suffix(".pid") {
+            names.push(service.to_owned());
+        }
     }
     names.retain(|name| name != SUPERVISOR);
     names.sort();
@@ -148,6 +154,7 @@ fn create_and_delete(platform: &Platform, number: usize) -> Result<String> {
         Ok(vm["id"].as_str().map(str::to_owned))
     })?;
     let delete = format!("vm delete {name} --wait");
+    // Likewise, the retry of a successful delete finds no VM.
     retry_transient(
         || platform.hearth(&delete),
         |output| output.code == Some(exit_code::NOT_FOUND),

@@ -2,7 +2,11 @@
 //! server crash at fail points, and QEMU is killed. No disk may ever be open for writing twice, exactly one
 //! copy of the guest must run afterwards, the guest must lose no synced write, and nothing may leak.
 //!
-//! `./test` runs the first two migrations of [`SHARED_DISK_ROUND`] and of [`LOCAL_DISK_ROUND`]; `./test --full` runs all of them four times.
+//! A *fail point* is a named place in a service's code. The service exits there if a file of that name
+//! exists.
+//!
+//! `./test` runs the first two migrations of [`SHARED_DISK_ROUND`] and of [`LOCAL_DISK_ROUND`];
+//! `./test --full` runs all of them four times.
 //!
 //! Covers: plasmavmc-agent::copy, plasmavmc-agent::vm, plasmavmc-hypervisor::kvm, plasmavmc-vms::migrate,
 //! plasmavmc-store::migration, plasmavmc-core::migration
@@ -23,8 +27,9 @@ use test_env::size;
 use super::fencing::WAIT_FOR_MOUNT;
 
 const SERVER: &str = "plasmavmc";
-/// Guest script that increments a counter in memory and on disk, and runs `$pause` between steps.
-/// `/data/all` lists every number so far, and `/tmp/count` holds the last number that was synced.
+/// Guest script that counts upwards in the background. Each step appends the number to `/data/all` on the
+/// disk, syncs, and only then publishes the number in `/tmp/count`. Files are replaced with `mv`, so that a
+/// reader never sees an empty file. `$pause` runs between steps.
 const COUNTER_SCRIPT: &str = "{ (i=0; : >/data/all; while :; do i=$((i+1)); echo $i >>/data/all; echo $i >/data/n; \
     mv /data/n /data/count; sync; echo $i >/tmp/n; mv /tmp/n /tmp/count; $pause; done) & }";
 
@@ -68,9 +73,9 @@ const LOCAL_DISK_ROUND: [&[(Victim, &str)]; 4] = [
     SHARED_DISK_ROUND[0],
     // The source crashes while it sends.
     SHARED_DISK_ROUND[4],
-    // The source crashes after the handover.
+    // The source crashes after it has handed the guest over to the target, and the server crashes too.
     SHARED_DISK_ROUND[1],
-    // The target crashes after it has claimed the guest.
+    // The target crashes after it has claimed the guest, and the server crashes too.
     SHARED_DISK_ROUND[3],
 ];
 
@@ -83,18 +88,20 @@ fn a_migrating_guest_ends_up_on_one_node_despite_crashes() -> Result<()> {
         }
         platform.up("--no-first-vm --nodes 2")?;
         let baseline = leaks::VmResources::capture(platform)?;
+
+        // First a guest on shared storage, whose disk file both nodes can open.
         platform
             .hearth("vm create web --image tiny --cpus 1 --memory 96MiB --volume-class shared --wait")
             .ok()?;
         let id = platform.vm("web")?["id"].as_str().context("no id")?.to_owned();
-        let volume = platform.json("volume show web")?["id"]
+        let volume_id = platform.json("volume show web")?["id"]
             .as_str()
             .context("no id")?
             .to_owned();
         let disk = platform
             .data()
             .join("shared/volumes")
-            .join(volume)
+            .join(volume_id)
             .join("disk.qcow2")
             .canonicalize()?;
         let max_writers =
@@ -108,12 +115,14 @@ fn a_migrating_guest_ends_up_on_one_node_despite_crashes() -> Result<()> {
             .expect_failure()?
             .expect_text(&["node `ghost` not found"])?;
         platform.hearth("vm delete web --wait").ok()?;
+
         let local_id = check_local_disk_migration(platform).context("a guest with a local disk")?;
         baseline.wait_until_restored(platform, 60)?;
         leaks::assert_no_vm_files(platform, &[id, local_id])
     })
 }
 
+/// Starts the counter in the VM `web`, whose id is `id`, and migrates the VM once for each entry of `round`.
 fn run_rounds(platform: &Platform, id: &str, round: &[&[(Victim, &str)]]) -> Result<()> {
     start_counter(&mut log_in(platform)?)?;
     let migrations = size(round[..2].to_vec(), round.repeat(4));
@@ -131,6 +140,7 @@ fn log_in(platform: &Platform) -> Result<Console> {
 }
 
 fn start_counter(console: &mut Console) -> Result<()> {
+    // Under `--full`, the guest writes without a pause: `:` is the shell's no-op.
     console.run(size("pause='sleep 0.3'", "pause=:"))?;
     console.run(COUNTER_SCRIPT)?;
     console
@@ -142,6 +152,7 @@ fn start_counter(console: &mut Console) -> Result<()> {
 struct Counters {
     /// The last number that [`COUNTER_SCRIPT`] has synced to the disk.
     writes: u64,
+    /// How often the guest has booted. The image counts this in `/data/boots`.
     boots: u64,
 }
 
@@ -156,15 +167,13 @@ fn try_read_counters(platform: &Platform) -> Result<Counters> {
     // The shell that started the counter is still logged in. Its earlier output stayed on the previous node.
     let mut console = Console::open(platform.hearth("vm console web"))?;
     let output = console.run("cat /tmp/count /data/boots")?;
-    let mut numbers = output.split_whitespace().map(str::parse);
-    let mut next = || {
-        numbers
-            .next()
-            .with_context(|| format!("the guest printed `{output}`"))
+    let numbers: Vec<&str> = output.split_whitespace().collect();
+    let [writes, boots, ..] = numbers[..] else {
+        anyhow::bail!("the guest printed `{output}`");
     };
     Ok(Counters {
-        writes: next()??,
-        boots: next()??,
+        writes: writes.parse()?,
+        boots: boots.parse()?,
     })
 }
 
@@ -190,7 +199,9 @@ fn migrate(platform: &Platform, id: &str, number: usize, points: &[(Victim, &str
         })?;
         send_signal(old_pid, Signal::SIGKILL);
     } else {
-        retry_transient(|| platform.hearth(&command), |_| false)?;
+        // The idempotency key makes a retry succeed, so no failure has to be accepted as a success.
+        let is_already_applied = false;
+        retry_transient(|| platform.hearth(&command), |_| is_already_applied)?;
     }
     let operation = wait_until_migration_ends(platform)?;
     println!(
@@ -223,26 +234,25 @@ fn arm_fail_points(
     source: &str,
     target: &str,
 ) -> Result<Vec<PathBuf>> {
-    let armed: Vec<PathBuf> = points
-        .iter()
-        .filter_map(|(victim, point)| {
-            let service = match victim {
-                Victim::Source => format!("agent-{source}"),
-                Victim::Target => format!("agent-{target}"),
-                Victim::Server => SERVER.to_owned(),
-                Victim::Guest => return None,
-            };
-            Some(platform.data().join(service).join("fail-points").join(point))
-        })
-        .collect();
+    let mut armed = Vec::new();
+    for (victim, point) in points {
+        let service = match victim {
+            Victim::Source => format!("agent-{source}"),
+            Victim::Target => format!("agent-{target}"),
+            Victim::Server => SERVER.to_owned(),
+            Victim::Guest => continue,
+        };
+        armed.push(platform.data().join(service).join("fail-points").join(point));
+    }
     for file in &armed {
         fs::write(file, "")?;
     }
     Ok(armed)
 }
 
+/// Returns the operation of the latest migration, once it is done or has failed.
 fn wait_until_migration_ends(platform: &Platform) -> Result<serde_json::Value> {
-    let operation = wait::until("the migration has ended", 120, || {
+    wait::until("the migration has ended", 120, || {
         // The server may be down at this moment.
         let Ok(operations) = platform.json("op list --vm web") else {
             return Ok(None);
@@ -250,12 +260,12 @@ fn wait_until_migration_ends(platform: &Platform) -> Result<serde_json::Value> {
         let operations = operations.as_array().context("no list")?.clone();
         let last = operations.into_iter().rfind(|entry| entry["kind"] == "migrate");
         Ok(last.filter(|entry| entry["state"] == "done" || entry["state"] == "failed"))
-    })?;
-    Ok(operation)
+    })
 }
 
+/// Waits until the VM is running in a single QEMU process, on the node in its record. Returns that node.
 fn wait_for_node_of_only_copy(platform: &Platform) -> Result<String> {
-    let node = wait::until("one copy is left", 90, || {
+    wait::until("one copy is left", 90, || {
         let Ok(vm) = platform.vm("web") else {
             return Ok(None);
         };
@@ -264,10 +274,10 @@ fn wait_for_node_of_only_copy(platform: &Platform) -> Result<String> {
         let is_on_node = platform
             .guests()
             .iter()
-            .any(|(_, line)| line.contains(&format!("agent-{node}/")));
-        Ok((vm["state"] == "running" && is_only_copy && is_on_node).then_some(node))
-    })?;
-    Ok(node)
+            .any(|(_, command_line)| command_line.contains(&format!("agent-{node}/")));
+        let is_settled = vm["state"] == "running" && is_only_copy && is_on_node;
+        Ok(is_settled.then_some(node))
+    })
 }
 
 /// Checks that the guest is reachable after a migration, and has lost no write.
@@ -285,6 +295,8 @@ fn check_guest_survived(platform: &Platform, before: &Counters, was_killed: bool
         ensure!(output.ends_with("whole"), "a synced write is lost: {output}");
         return start_counter(&mut console);
     }
+
+    // The guest has kept counting, without a reboot.
     let after = read_counters(platform)?;
     ensure!(
         after.writes > before.writes && after.boots == before.boots,
@@ -362,24 +374,27 @@ fn max_concurrent_writers(
 
 /// Returns whether the process has `file` open for writing, according to `/proc`.
 fn has_open_for_writing(pid: u32, file: &Path) -> bool {
-    let handles = fs::read_dir(format!("/proc/{pid}/fd"))
-        .into_iter()
-        .flatten()
-        .flatten();
-    let mut file_handles =
-        handles.filter(|handle| fs::read_link(handle.path()).is_ok_and(|open| open == file));
-    let open = file_handles.any(|handle| {
-        let info = Path::new("/proc")
-            .join(pid.to_string())
-            .join("fdinfo")
-            .join(handle.file_name());
-        let info = fs::read_to_string(info).unwrap_or_default();
-
-        // The two lowest bits of the octal flags are the access mode, and 0 is read-only.
-        let flags = info.lines().find_map(|line| line.strip_prefix("flags:"));
-        flags
-            .and_then(|flags| u32::from_str_radix(flags.trim(), 8).ok())
-            .is_some_and(|flags| flags & 3 != 0)
+    let Ok(descriptors) = fs::read_dir(format!("/proc/{pid}/fd")) else {
+        return false;
+    };
+    let is_open_for_writing = descriptors.flatten().any(|descriptor| {
+        let is_file = fs::read_link(descriptor.path()).is_ok_and(|target| target == file);
+        is_file && is_writable(pid, &descriptor)
     });
-    open && is_running(pid)
+    is_open_for_writing && is_running(pid)
+}
+
+/// Returns whether `descriptor`, an entry of `/proc/PID/fd`, was opened for writing.
+fn is_writable(pid: u32, descriptor: &fs::DirEntry) -> bool {
+    let info_path = Path::new("/proc")
+        .join(pid.to_string())
+        .join("fdinfo")
+        .join(descriptor.file_name());
+    let info = fs::read_to_string(info_path).unwrap_or_default();
+
+    // The two lowest bits of the octal flags are the access mode, and 0 is read-only.
+    let flags = info.lines().find_map(|line| line.strip_prefix("flags:"));
+    flags
+        .and_then(|flags| u32::from_str_radix(flags.trim(), 8).ok())
+        .is_some_and(|flags| flags & 3 != 0)
 }

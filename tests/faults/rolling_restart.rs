@@ -18,6 +18,8 @@ fn no_call_fails_and_no_write_is_lost() -> Result<()> {
     Platform::light_scenario(&[], |platform| {
         platform.up("--only database --nodes 3")?;
         wait_for_replicas(platform)?;
+
+        // Two clients write `item-0`, `item-1` and so on: one as IAM projects, the other as FlareDB values.
         let run = |command: String| {
             std::thread::sleep(Duration::from_millis(size(100, 0)));
             platform.hearth(&command).ok().map(drop)
@@ -25,7 +27,8 @@ fn no_call_fails_and_no_write_is_lost() -> Result<()> {
         let create_project = |n| run(format!("iam project create item-{n}"));
         let put_key = |n| run(format!("db put DEFAULT k{n} item-{n} --mode txn"));
         let [projects, keys] = Workload::run_during([&create_project, &put_key], |workload| {
-            for node in [1, 2, 3].repeat(size(1, 5)) {
+            let rounds = size(1, 5);
+            for node in [1, 2, 3].repeat(rounds) {
                 for service in [format!("chainfire-{node}"), format!("flaredb-{node}")] {
                     platform.restart(&service, Signal::SIGTERM)?;
                     workload.wait_for_progress().context(service)?;
@@ -47,8 +50,9 @@ fn wait_for_replicas(platform: &Platform) -> Result<()> {
     wait::until_ok("every region has three replicas", 180, || {
         let status = platform.json("db status")?;
         let regions = status["regions"].as_array().context("no regions")?;
-        let is_placed = regions.iter().all(|region| !region["stores"][2].is_null());
-        ensure!(is_placed, "{status}");
+        let has_three_replicas = regions.iter().all(|region| !region["stores"][2].is_null());
+        ensure!(has_three_replicas, "{status}");
+        // The regions cover the whole key space, and the placement driver plans no further change.
         ensure!(status["covered"] == true, "{status}");
         ensure!(status["planned"][0].is_null(), "{status}");
         Ok(())

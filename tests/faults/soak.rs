@@ -1,5 +1,6 @@
-//! Runs the soak (`docs/guides/soak.md`). Every test run replays a fixed script; `--full` adds all pairs of
-//! actions and new random seeds.
+//! Runs the soak test, which combines requests and faults on a real cluster and checks the results against a
+//! model (`docs/guides/soak.md`). Every test run replays a fixed script; `--full` adds all pairs of actions
+//! and new random seeds.
 //!
 //! Covers: plasmavmc-agent, plasmavmc-hypervisor, plasmavmc-core, plasmavmc-store, plasmavmc-vms, plasmavmc-hub,
 //! plasmavmc-backups

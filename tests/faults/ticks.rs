@@ -11,6 +11,7 @@ use hearth_tests::machines::Machines;
 use hearth_tests::{send_signal, wait};
 use nix::sys::signal::Signal;
 
+/// User data that prints a tick, `<1>`, `<2>` and so on, to the serial console every two seconds.
 const COUNTER_SCRIPT: &str =
     "#!/bin/sh\ni=0\nwhile sleep 2; do i=$((i+1)); echo \"<$i>\" >/dev/ttyS0; done &\n";
 /// Step between the permutation indices that are tested. It is coprime with 720, so its multiples reach every
@@ -44,16 +45,17 @@ fn no_guest_misses_a_tick() -> Result<()> {
                 script.display()
             ))?;
             wait::until_true("every guest is counting", 240, || {
-                Ok(ticks(machines)?.iter().all(|(_, count)| *count > 0))
+                Ok(read_tick_counts(machines)?.iter().all(|(_, count)| *count > 0))
             })?;
         }
 
-        let before = ticks(machines)?;
+        // Every guest must keep its QEMU process and keep counting. `read_tick_counts` checks for gaps.
+        let before = read_tick_counts(machines)?;
         ensure!(before.len() == guests, "{before:?}");
         for order in 0..24 {
             kill_all(machines, order * STRIDE)?;
         }
-        let after = ticks(machines)?;
+        let after = read_tick_counts(machines)?;
         let all_advanced = before
             .iter()
             .zip(&after)
@@ -70,34 +72,44 @@ fn no_guest_misses_a_tick() -> Result<()> {
         for n in 0..guests {
             first.hearth_ok(&format!("vm delete g{n} --wait"))?;
         }
-        ensure!(ticks(machines)?.is_empty(), "guests are left");
+        ensure!(read_tick_counts(machines)?.is_empty(), "guests are left");
         Ok(())
     })
 }
 
 /// Returns each guest's pid and tick count, and fails if a console log has a gap.
-fn ticks(machines: &Machines) -> Result<Vec<(u32, usize)>> {
+fn read_tick_counts(machines: &Machines) -> Result<Vec<(u32, usize)>> {
     let mut tick_counts = vec![];
-    for (pid, line) in machines
-        .processes()
-        .iter()
-        .filter(|(_, line)| line.contains("guest=g"))
-    {
-        let log = line.split(',').find_map(|option| option.strip_prefix("logfile="));
+    for (pid, command_line) in machines.processes() {
+        // The test's guests are named `g0`, `g1` and so on.
+        if !command_line.contains("guest=g") {
+            continue;
+        }
+        let log = command_line
+            .split(',')
+            .find_map(|option| option.strip_prefix("logfile="));
         let console = fs::read(log.context("QEMU has no console log")?)?;
         let console = String::from_utf8_lossy(&console);
-        let numbers: Vec<usize> = console
-            .split('<')
-            .filter_map(|rest| rest.split_once('>')?.0.parse().ok())
-            .collect();
+        let numbers = parse_ticks(&console);
         ensure!(
             numbers.iter().copied().eq(1..=numbers.len()),
             "a tick is missing: {numbers:?}"
         );
-        tick_counts.push((*pid, numbers.len()));
+        tick_counts.push((pid, numbers.len()));
     }
     tick_counts.sort_unstable();
     Ok(tick_counts)
+}
+
+/// Returns the number of each `<N>` in a console log.
+fn parse_ticks(console: &str) -> Vec<usize> {
+    console
+        .split('<')
+        .filter_map(|rest| {
+            let (number, _) = rest.split_once('>')?;
+            number.parse().ok()
+        })
+        .collect()
 }
 
 /// Kills the six servers and agents in the permutation with index `order`. The supervisors are killed first,
@@ -123,13 +135,8 @@ fn kill_all(machines: &Machines, mut order: usize) -> Result<()> {
     }
     wait::until_ok("all VMs are reported as running", 120, || {
         let vms = machines.get(1)?.hearth_ok("-o json vm list")?.json()?;
-        ensure!(
-            vms.as_array()
-                .context("no list")?
-                .iter()
-                .all(|vm| vm["state"] == "running"),
-            "{vms}"
-        );
+        let vm_list = vms.as_array().context("no list")?;
+        ensure!(vm_list.iter().all(|vm| vm["state"] == "running"), "{vms}");
         Ok(())
     })
 }

@@ -1,6 +1,10 @@
 //! Kills the agent and the server during snapshots, rollbacks, backups and restores. Nothing may be lost or
 //! leaked.
 //!
+//! Each round writes new contents to the root disk and the volume of the VM `web`, and then runs one step
+//! while a service is killed. At the end, every snapshot and backup must still have the contents that it was
+//! taken of.
+//!
 //! Covers: plasmavmc-backups, hearth-backup, plasmavmc-agent::transfer, plasmavmc-hypervisor::layers,
 //! plasmavmc-vms::snapshot
 
@@ -17,7 +21,7 @@ use self::Kill::{After, At};
 use self::Step::{Backup, DeleteSnapshot, Overwrite, Restore, Rollback, Snapshot};
 use super::fail_points::{AGENT, SERVER, fail_point_dir};
 
-const LIMIT_S: u64 = 300;
+const STEP_TIMEOUT_S: u64 = 300;
 /// Guest command that prints the contents, or their checksums, of the root disk and the volume.
 const READ_CONTENTS: &str = "cat /data/text; md5sum </data/noise; head -c 8388608 /dev/vdb | md5sum";
 
@@ -27,18 +31,21 @@ enum Step {
     Rollback,
     DeleteSnapshot,
     Backup,
+    /// Restores the newest backup as a second VM, `copy`.
     Restore,
+    /// Restores the newest backup over `web`.
     Overwrite,
 }
 
 #[derive(Clone, Copy, Debug)]
 enum Kill {
-    /// Crashes the service at this fail point.
+    /// Makes the service exit at this fail point, a named place in its code.
     At(&'static str),
     /// Sends SIGKILL this many milliseconds after the command has started.
     After(u64),
 }
 
+/// The step of each round, the service that is killed, and when.
 const KILLS: [(Step, &str, Kill); 20] = [
     (Snapshot, AGENT, At("agent.snapshot.frozen")),
     (Backup, AGENT, At("agent.export.sent")),
@@ -75,7 +82,7 @@ fn twenty_kills_lose_nothing_and_leak_nothing() -> Result<()> {
         platform.up("--no-first-vm --nodes 1")?;
         let repository = backup_target::directory(platform, "vault")?;
         let baseline = leaks::VmResources::capture(platform)?;
-        let quota = platform.allocations()?;
+        let allocations_before = platform.allocations()?;
         let mut history = History::begin(platform)?;
         for (round, (step, victim, kill)) in KILLS.into_iter().enumerate() {
             println!("{round}: {step:?}, {victim} killed {kill:?}");
@@ -86,14 +93,17 @@ fn twenty_kills_lose_nothing_and_leak_nothing() -> Result<()> {
         history.delete_everything()?;
 
         baseline.wait_until_restored(platform, 60)?;
-        ensure!(platform.allocations()? == quota, "quota is still in use");
+        ensure!(
+            platform.allocations()? == allocations_before,
+            "quota is still in use"
+        );
         let ids: Vec<String> = history.ids.into_iter().collect();
         leaks::assert_no_vm_files(platform, &ids)?;
         let files = Cmd::new("find").words(". -type f").dir(&repository).ok()?.stdout;
         ensure!(files == "./repository.json\n", "the repository holds {files}");
-        let mut helpers = platform.sandbox().processes();
-        helpers.retain(|(_, line)| line.contains("qemu"));
-        ensure!(helpers.is_empty(), "{helpers:?}");
+        let mut qemu_processes = platform.sandbox().processes();
+        qemu_processes.retain(|(_, line)| line.contains("qemu"));
+        ensure!(qemu_processes.is_empty(), "{qemu_processes:?}");
         Ok(())
     })
 }
@@ -109,6 +119,7 @@ struct History<'a> {
     ids: BTreeSet<String>,
 }
 
+/// Returns one string field of each object in a JSON array.
 fn column(list: &Value, field: &str) -> Vec<String> {
     let rows = list.as_array().into_iter().flatten();
     rows.filter_map(|row| Some(row[field].as_str()?.to_owned()))
@@ -126,14 +137,14 @@ impl<'a> History<'a> {
         history.run("vm create web --image tiny --memory 192MiB --wait-for guest")?;
         history.run("volume create data --size 64MiB")?;
         history.run("volume attach data web")?;
-        exec::eventually(platform, "web", "ls /dev/vdb", "/dev/vdb", LIMIT_S)?;
+        exec::eventually(platform, "web", "ls /dev/vdb", "/dev/vdb", STEP_TIMEOUT_S)?;
         Ok(history)
     }
 
     fn command(&self, args: &str) -> Cmd {
         self.platform
             .hearth(&format!("-o json {args} --wait"))
-            .timeout_s(LIMIT_S + 30)
+            .timeout_s(STEP_TIMEOUT_S + 30)
     }
 
     fn run(&self, args: &str) -> Result<()> {
@@ -154,6 +165,7 @@ impl<'a> History<'a> {
                     send_signal(old_pid, Signal::SIGKILL);
                 });
             }
+            // With the idempotency key, a retry succeeds, so no error counts as "already applied".
             retry_transient(command, |_| false)
         })?;
         wait::until_ok(&format!("{victim} has died and is back"), 60, || {
@@ -173,17 +185,18 @@ impl<'a> History<'a> {
         exec::eventually(self.platform, vm, READ_CONTENTS, contents, 120)
     }
 
-    /// Restores into a second VM, checks it and deletes it.
+    /// Runs `restore`, which must create the VM `copy`. Checks that VM's contents and deletes it.
     fn check_copy(&mut self, contents: &str, restore: impl FnOnce(&Self) -> Result<()>) -> Result<()> {
         restore(self)?;
         self.expect_contents("copy", contents)?;
         self.delete_vm("copy")
     }
 
+    /// Deletes `web` or `copy`, and its volume. First records all ids for the leak check.
     fn delete_vm(&mut self, vm: &str) -> Result<()> {
         for kind in ["vm", "volume"] {
-            self.ids
-                .extend(column(&self.platform.json(&format!("{kind} list"))?, "id"));
+            let list = self.platform.json(&format!("{kind} list"))?;
+            self.ids.extend(column(&list, "id"));
         }
         self.run(&format!("vm delete {vm}"))?;
         let volume = if vm == "web" { "data" } else { "copy-data" };
@@ -192,7 +205,9 @@ impl<'a> History<'a> {
 
     /// Writes new contents, runs `step` while `victim` is killed, and checks what the guest reads afterwards.
     fn run_round(&mut self, round: usize, step: Step, victim: &str, kill: Kill) -> Result<()> {
-        // Writing also shows that no earlier kill has left the guest frozen.
+        // Write 2 MiB of random data to the root disk, and to the volume at an offset of 0 to 6 MiB. That
+        // stays within the 8 MiB that `READ_CONTENTS` reads. The write also shows that no earlier kill has
+        // left the guest frozen.
         let write = format!(
             "echo {round} >/data/text; head -c 2097152 /dev/urandom >/data/noise; \
              dd if=/data/noise of=/dev/vdb bs=1M seek={} conv=fsync; sync; {READ_CONTENTS}",
@@ -200,7 +215,7 @@ impl<'a> History<'a> {
         );
         let mut contents = exec::shell(self.platform, "web", &write)?;
         let run_with_kill = |history: &Self, args: String| history.run_killed(round, &args, victim, kill);
-        // This is an error only for the steps that need a backup.
+        // The error is raised only by the steps that need a backup.
         let newest_backup = self.backups.last().cloned().context("no backup yet");
         match step {
             Snapshot => {

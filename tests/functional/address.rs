@@ -38,9 +38,14 @@ fn clients_outlive_the_first_machine_through_the_cluster_name() -> Result<()> {
         start_cluster(machines.path(), &nodes).context("a cluster with a public certificate")?;
         let password = nodes[0].password()?;
         sign_in(&laptop, nodes[0], &password).context("signing in")?;
-        let secret = check_idempotency_keys(&laptop).context("idempotency keys")?;
-        let mut oidc = json!({"issuer": URL, "secret": secret, "password": password});
-        oidc["refresh_token"] = laptop.oidc(&oidc)?["refresh_token"].clone();
+        check_idempotency_keys(&laptop).context("idempotency keys")?;
+        let secret = create_oauth_client(&laptop)?;
+
+        // The OIDC client gets a refresh token now, and must be able to use it after the first machine has
+        // died.
+        let mut oidc_input = json!({"issuer": URL, "secret": secret, "password": password});
+        let first_sign_in = laptop.run_oidc_client(&oidc_input)?;
+        oidc_input["refresh_token"] = first_sign_in["refresh_token"].clone();
 
         nodes[0].cut_power(machines)?;
         wait::until_ok("the remaining nodes have a quorum", 90, || {
@@ -48,6 +53,7 @@ fn clients_outlive_the_first_machine_through_the_cluster_name() -> Result<()> {
         })?;
         wait_for_failover(|args| laptop.hearth(args))?;
         laptop.run_ok("project create after")?;
+        // One command for each service behind the cluster's name.
         for command in [
             "project list",
             "vm list",
@@ -57,12 +63,12 @@ fn clients_outlive_the_first_machine_through_the_cluster_name() -> Result<()> {
         ] {
             laptop.run_ok(command)?;
         }
-        let result = laptop.oidc(&oidc).context("the OIDC client")?;
+        let result = laptop.run_oidc_client(&oidc_input).context("the OIDC client")?;
         ensure!(result["user"] == "admin", "{result}");
         ensure!(result["refreshed"] == true, "{result}");
 
         // Even if DNS returns only the dead node, the CLI fails over to the node addresses that it has
-        // learned.
+        // learned. `sign_in` has created both contexts.
         laptop.resolve_to(&nodes[..1])?;
         for context in ["name", "old"] {
             let projects = laptop.run_ok(&format!("--context {context} project list"))?;
@@ -75,6 +81,8 @@ fn clients_outlive_the_first_machine_through_the_cluster_name() -> Result<()> {
     })
 }
 
+/// Starts three control-plane nodes that serve a certificate for [`NAME`]. Its CA, `trust.pem`, stands in for
+/// a public CA.
 fn start_cluster(directory: &Path, nodes: &[&Machine; 3]) -> Result<()> {
     let openssl = |args: &str| Cmd::new("openssl").dir(directory).words(args).ok();
     openssl(
@@ -84,6 +92,7 @@ fn start_cluster(directory: &Path, nodes: &[&Machine; 3]) -> Result<()> {
         "req -x509 -newkey rsa:2048 -noenc -keyout public.key -out public.pem -subj /CN={NAME} -CA trust.pem -CAkey trust.key \
          -addext subjectAltName=DNS:{NAME} -addext basicConstraints=CA:FALSE"
     ))?;
+
     let [first, others @ ..] = nodes;
     let address = &first.address;
     first
@@ -95,6 +104,7 @@ fn start_cluster(directory: &Path, nodes: &[&Machine; 3]) -> Result<()> {
         let token = create_join_token(first, "--roles control-plane")?;
         node.hearth(&format!("join {address} --token {token}")).ok()?;
     }
+
     let path = directory.display();
     for node in nodes {
         let settings = format!("public.certificate {path}/public.pem public.key {path}/public.key");
@@ -112,23 +122,25 @@ fn start_cluster(directory: &Path, nodes: &[&Machine; 3]) -> Result<()> {
     })
 }
 
-/// Creates two CLI contexts: `name` from the cluster's name alone, and `old` from the first node's Aegis
-/// port.
+/// Creates two CLI contexts. `name` uses only the cluster's name. `old` connects directly to the identity
+/// service on the first node (port 8443), and therefore needs the cluster's own CA.
 fn sign_in(laptop: &Laptop, first: &Machine, password: &str) -> Result<()> {
     let login = |args: &str| {
         let command = laptop.hearth(&format!("login --username admin --password-stdin {args}"));
         command.stdin(password)
     };
     login(&format!("--context name --url {URL}")).ok()?;
-    let old = format!("--context old --url https://{}:8443", first.address);
-    login(&old)
+    let old_context_args = format!("--context old --url https://{}:8443", first.address);
+    login(&old_context_args)
         .expect_failure()?
         .expect_text(&["not from a trusted CA", "--ca"])?;
     login(&format!(
-        "{old} --ca {}",
+        "{old_context_args} --ca {}",
         first.data().join("pki/ca.crt").display()
     ))
     .ok()?;
+
+    // The cluster's name serves one OpenAPI document, merged from those of all services.
     let paths = &laptop.curl("/openapi.json")?.json()?["paths"];
     for path in [
         "/v1/whoami",
@@ -142,21 +154,23 @@ fn sign_in(laptop: &Laptop, first: &Machine, password: &str) -> Result<()> {
     Ok(())
 }
 
-/// Runs commands twice that would fail the second time without their idempotency key. Then creates the OAuth
-/// client `wiki` and returns its secret.
-fn check_idempotency_keys(laptop: &Laptop) -> Result<Value> {
-    for (key, command) in [
+/// Runs each command twice. Without its idempotency key, the second run would fail.
+fn check_idempotency_keys(laptop: &Laptop) -> Result<()> {
+    let commands = [
         "project create before",
         "dns key create tsig",
         "network create lan --subnet 10.5.0.0/24",
-    ]
-    .iter()
-    .enumerate()
-    {
+    ];
+    for (index, command) in commands.iter().enumerate() {
         for _ in 0..2 {
-            laptop.run_ok(&format!("--idempotency-key key-{key} {command}"))?;
+            laptop.run_ok(&format!("--idempotency-key key-{index} {command}"))?;
         }
     }
+    Ok(())
+}
+
+/// Creates the OAuth client `wiki` and returns its secret.
+fn create_oauth_client(laptop: &Laptop) -> Result<Value> {
     let client = laptop.run_ok("-o json iam client create wiki --redirect-uri https://wiki.example/cb")?;
     Ok(client.json()?["client_secret"].clone())
 }
@@ -164,7 +178,9 @@ fn check_idempotency_keys(laptop: &Laptop) -> Result<Value> {
 /// A machine outside the cluster that trusts only the public CA.
 struct Laptop<'a> {
     machine: &'a Machine,
+    /// The file that is mounted over the laptop's `/etc/hosts`.
     hosts: PathBuf,
+    /// The public CA's certificate.
     trust: PathBuf,
 }
 
@@ -181,6 +197,7 @@ impl<'a> Laptop<'a> {
         Ok(laptop)
     }
 
+    /// Makes the cluster's name resolve to exactly these nodes.
     fn resolve_to(&self, nodes: &[&Machine]) -> Result<()> {
         let lines: Vec<String> = nodes
             .iter()
@@ -205,7 +222,9 @@ impl<'a> Laptop<'a> {
         curl.arg(&self.trust).arg(format!("{URL}{path}")).ok()
     }
 
-    fn oidc(&self, input: &Value) -> Result<Value> {
+    /// Runs `oidc_client.py`, which signs in through OIDC. It also redeems the `refresh_token` of `input`, if
+    /// there is one.
+    fn run_oidc_client(&self, input: &Value) -> Result<Value> {
         let python = self
             .machine
             .run(PYTHON)

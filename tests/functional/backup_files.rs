@@ -40,19 +40,21 @@ fn files_are_extracted_from_ext4_xfs_on_lvm_and_ntfs() -> Result<()> {
     if test_env::requires_full("reading single files from a backup") {
         return Ok(());
     }
-    // Download a kernel for libguestfs, because the host may have none in /boot.
+    // libguestfs needs a kernel, and the host may have none in /boot. Without a command, the script only
+    // downloads one.
     let downloads = tempfile::tempdir()?;
     Cmd::new(root().join("images/run-in-guest.sh"))
         .env("HEARTH_GUEST_KERNEL", downloads.path())
         .timeout_s(900)
         .ok()?;
     let kernel = downloads.path().join("pkg");
-    let modules = fs::read_dir(kernel.join("lib/modules"))?
-        .next()
-        .context("no modules")??;
-    let version = modules.file_name().to_string_lossy().into_owned();
+    // The only directory in `lib/modules` is named after the kernel's version.
+    let mut module_dirs = fs::read_dir(kernel.join("lib/modules"))?;
+    let module_dir = module_dirs.next().context("no modules")??;
+    let version = module_dir.file_name().to_string_lossy().into_owned();
     Platform::light_scenario(&[Requirement::Program("guestfish", "guestfish")], |platform| {
-        // supermin needs kmod's index, and the modules in /lib. The mount is private to the sandbox.
+        // libguestfs builds its appliance with supermin, which needs the modules in /lib and their index. The
+        // overlay mount adds them, and is private to the sandbox.
         Cmd::new("/sbin/depmod")
             .arg("-b")
             .arg(&kernel)
@@ -63,7 +65,7 @@ fn files_are_extracted_from_ext4_xfs_on_lvm_and_ntfs() -> Result<()> {
             .arg(format!("lowerdir={}/lib:/usr/lib", kernel.display()))
             .ok()?;
         let work_dir = platform.sandbox().path();
-        let libguestfs = |command: Cmd| {
+        let with_libguestfs_env = |command: Cmd| {
             command
                 .env("SUPERMIN_KERNEL", kernel.join(format!("boot/vmlinuz-{version}")))
                 .env("SUPERMIN_MODULES", format!("/lib/modules/{version}"))
@@ -72,14 +74,16 @@ fn files_are_extracted_from_ext4_xfs_on_lvm_and_ntfs() -> Result<()> {
                 .dir(work_dir)
                 .timeout_s(900)
         };
-        let hearth = |args: &str| libguestfs(platform.hearth(args));
+        let hearth = |args: &str| with_libguestfs_env(platform.hearth(args));
 
         // Build the disks, and back up a VM that has them.
         Cmd::new("dd")
             .words("if=/dev/urandom of=noise bs=1000000 count=30")
             .dir(work_dir)
             .ok()?;
-        libguestfs(Cmd::new("guestfish")).stdin(MAKE_DISKS).ok()?;
+        with_libguestfs_env(Cmd::new("guestfish"))
+            .stdin(MAKE_DISKS)
+            .ok()?;
         platform.up("--no-first-vm --nodes 1")?;
         backup_target::directory(platform, "nas")?;
         for args in [
@@ -103,7 +107,7 @@ fn files_are_extracted_from_ext4_xfs_on_lvm_and_ntfs() -> Result<()> {
             .ok()?
             .expect_text(&["30000000", "noise"])?;
 
-        // A directory is downloaded as an archive that keeps the owners.
+        // A directory is downloaded as an archive. It keeps the owner 33:44 that `MAKE_DISKS` has set.
         hearth(&format!("backup download {id} srv.tar --path /srv"))
             .expect_failure()?
             .expect_text(&["--tar"])?;

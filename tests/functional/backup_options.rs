@@ -1,6 +1,9 @@
 //! Backup options: excluded volumes, downloads, restoring one VM from a cluster backup, schedules for
 //! snapshots and databases, and preserving a guest's identity.
 //!
+//! The test starts with the VM `web` and its volumes `data` and `cache`. The checks run in order, and each
+//! uses what the previous ones left.
+//!
 //! Covers: plasmavmc-backups, hearth-backup, plasmavmc-store::backups, hearth::backup, hearth::local_backup,
 //! plasmavmc-agent::transfer, plasmavmc-hypervisor::export
 
@@ -31,6 +34,7 @@ fn id(value: &Value) -> Result<String> {
         .to_owned())
 }
 
+/// Returns one string field of each object in a JSON array.
 fn column(list: &Value, field: &str) -> Vec<String> {
     list.as_array()
         .into_iter()
@@ -45,6 +49,7 @@ fn fill(platform: &Platform, volume: &str, letter: u8) -> Result<()> {
     run(platform, &[&format!("volume upload {volume} disk --raw")])
 }
 
+/// Runs the command `download`, and checks that it writes a file of 1 MiB that is filled with `letter`.
 fn expect_download(platform: &Platform, download: &str, letter: u8) -> Result<()> {
     run(platform, &[&format!("{download} disk --force")])?;
     ensure!(
@@ -62,7 +67,8 @@ fn check_excluded_volumes(platform: &Platform) -> Result<()> {
     run(platform, &["vm start web --wait"])?;
     let partial = platform.json("backup create web --exclude-volume cache --wait")?;
     ensure!(column(&partial["disks"], "name") == ["root", "data"], "{partial}");
-    // The base of this backup lacks `cache`, but the backup must contain all of that volume.
+    // The next backup is incremental, and its predecessor lacks `cache`. It must still contain all of
+    // `cache`.
     let complete_backup = id(&platform.json("backup create web --wait")?)?;
     expect_download(
         platform,
@@ -82,7 +88,8 @@ fn check_excluded_volumes(platform: &Platform) -> Result<()> {
     expect_download(platform, "volume download cache", LATER_CACHE_FILL)
 }
 
-/// Returns the CLI arguments that select `web` in the cluster backup.
+/// Deletes `web` and restores it from a backup of the whole cluster. Returns the CLI arguments that select
+/// `web` in that backup.
 fn check_restore_from_cluster_backup(platform: &Platform) -> Result<String> {
     run(platform, &["cluster backup create --disks --wait"])?;
     let before = platform.vm("web")?;
@@ -108,6 +115,7 @@ fn check_restore_from_cluster_backup(platform: &Platform) -> Result<String> {
     )?;
     ensure!(platform.vm("web")?["address"] == before["address"]);
     expect_download(platform, "volume download data", DATA_FILL)?;
+    // The restore has not changed the backup.
     ensure!(platform.json("cluster backup list")?[0] == backup);
     Ok(source_args)
 }
@@ -132,7 +140,8 @@ fn check_scheduled_snapshots(platform: &Platform) -> Result<()> {
     let before = snapshot_ids()?;
     run(platform, &["backup schedule run snap --wait"])?;
     let after = until("the expired snapshot is deleted", 60, || {
-        Ok(Some(snapshot_ids()?).filter(|ids| ids.len() == 2))
+        let ids = snapshot_ids()?;
+        Ok((ids.len() == 2).then_some(ids))
     })?;
     let [manual, scheduled] = before.as_slice() else {
         anyhow::bail!("expected two snapshots: {before:?}");
@@ -158,16 +167,14 @@ fn check_scheduled_databases(platform: &Platform) -> Result<String> {
             "backup schedule run dbs --wait",
         ],
     )?;
+    // Retention has kept one backup of each database.
     let list = platform.json("backup list")?;
     ensure!(column(&list, "database") == ["orders", "stock"], "{list}");
-    let orders = list
-        .as_array()
-        .into_iter()
-        .flatten()
-        .find(|backup| backup["database"] == "orders");
-    let orders = id(orders.context("no backup")?)?;
+    let backups = list.as_array().context("no backup")?;
+    let orders_backup = backups.iter().find(|backup| backup["database"] == "orders");
+    let orders_backup_id = id(orders_backup.context("no backup")?)?;
     platform
-        .hearth(&format!("vm restore {orders}"))
+        .hearth(&format!("vm restore {orders_backup_id}"))
         .expect_failure()?
         .expect_text(&["hearth db restore"])?;
 
@@ -180,27 +187,30 @@ fn check_scheduled_databases(platform: &Platform) -> Result<String> {
     run(
         platform,
         &[
-            &format!("backup download {orders} orders.bak"),
+            &format!("backup download {orders_backup_id} orders.bak"),
             "db restore copy orders.bak",
         ],
     )?;
     platform.hearth("db get copy key").ok()?.expect_text(&["value"])?;
-    Ok(orders)
+    Ok(orders_backup_id)
 }
 
-/// `from_cluster` holds the arguments that select a VM in a cluster backup, and `database` is the id of a
-/// database backup.
-fn check_tenant_isolation(platform: &Platform, from_cluster: &str, database: &str) -> Result<()> {
+/// `from_cluster` holds the arguments that select a VM in a cluster backup.
+fn check_tenant_isolation(platform: &Platform, from_cluster: &str, database_backup_id: &str) -> Result<()> {
     sign_in_eve_as_admin_of_another_project(platform)?;
 
-    // The administrator of another project reaches none of this project's backups.
+    // The administrator of another project reaches none of this project's backups. Reading a cluster backup
+    // takes `vmc.backuptarget.set`, the permission to manage backup targets.
     for (args, message) in [
         (format!("vm restore {from_cluster}"), "vmc.backuptarget.set"),
         (
             format!("backup download {from_cluster} stolen"),
             "vmc.backuptarget.set",
         ),
-        (format!("backup download {database} stolen"), "not found"),
+        (
+            format!("backup download {database_backup_id} stolen"),
+            "not found",
+        ),
         ("backup create --database stock".to_owned(), "not found"),
         (
             "backup schedule create s --database stock --schedule daily".to_owned(),
@@ -214,12 +224,13 @@ fn check_tenant_isolation(platform: &Platform, from_cluster: &str, database: &st
             .expect_failure()?
             .expect_text(&[message])?;
     }
+    // Even the cluster's administrator cannot overwrite the VM from another project.
     platform
         .hearth(&format!("--project other vm restore {from_cluster} --overwrite"))
         .expect_failure()?
         .expect_text(&["--project default"])?;
 
-    check_backup_permissions_grant_no_data(platform, database)
+    check_backup_permissions_grant_no_data(platform, database_backup_id)
 }
 
 fn sign_in_eve_as_admin_of_another_project(platform: &Platform) -> Result<()> {
@@ -245,7 +256,7 @@ fn sign_in_eve_as_admin_of_another_project(platform: &Platform) -> Result<()> {
 }
 
 /// Permissions on backups do not include reading the data in them.
-fn check_backup_permissions_grant_no_data(platform: &Platform, database: &str) -> Result<()> {
+fn check_backup_permissions_grant_no_data(platform: &Platform, database_backup_id: &str) -> Result<()> {
     run(
         platform,
         &[
@@ -260,12 +271,10 @@ fn check_backup_permissions_grant_no_data(platform: &Platform, database: &str) -
         let backup = platform.hearth_as("eve", "--project default").words(args);
         backup.expect_failure()?.expect_text(&["db.key.read"])?;
     }
+    let vm_backup_id = id(&platform.json("backup list --vm web")?[0])?;
     for (backup, permission) in [
-        (database, "db.key.read"),
-        (
-            &id(&platform.json("backup list --vm web")?[0])?,
-            "vmc.volume.download",
-        ),
+        (database_backup_id, "db.key.read"),
+        (vm_backup_id.as_str(), "vmc.volume.download"),
     ] {
         let download = platform.hearth_as(
             "eve",
@@ -284,6 +293,8 @@ fn partial_backups_are_restored_only_for_authorized_users() -> Result<()> {
     Platform::light_scenario(&[], |platform| {
         platform.up("--no-first-vm --nodes 1")?;
         backup_target::directory(platform, "nas")?;
+
+        // A bandwidth limit has a minimum, and 0 means no limit.
         platform
             .hearth("backup target update nas --upload-limit 1KiB")
             .expect_failure()?
@@ -291,6 +302,7 @@ fn partial_backups_are_restored_only_for_authorized_users() -> Result<()> {
         let target = platform.json("backup target update nas --upload-limit 50MiB --download-limit 0")?;
         ensure!(target["upload_limit"] == 50 << 20, "{target}");
         ensure!(target["download_limit"].is_null(), "{target}");
+
         run(
             platform,
             &[
@@ -308,12 +320,12 @@ fn partial_backups_are_restored_only_for_authorized_users() -> Result<()> {
             )?;
             fill(platform, volume, letter)?;
         }
+
         check_excluded_volumes(platform)?;
         let from_cluster = check_restore_from_cluster_backup(platform)?;
         check_scheduled_snapshots(platform)?;
-        let database = check_scheduled_databases(platform)?;
-        check_tenant_isolation(platform, &from_cluster, &database)?;
-        super::backups::a_guest_keeps_its_identity_through_rollback_and_restore(platform)
-            .context("a guest's identity")
+        let database_backup_id = check_scheduled_databases(platform)?;
+        check_tenant_isolation(platform, &from_cluster, &database_backup_id)?;
+        super::backups::check_identity_survives_rollback_and_restore(platform).context("a guest's identity")
     })
 }

@@ -15,6 +15,7 @@ fn text(value: &Value) -> Result<&str> {
 
 const BOOT_LIMIT_S: u64 = 180;
 
+/// Writes `word` to the root disk and to the volume of the VM `web`.
 fn write_markers(platform: &Platform, word: &str) -> Result<()> {
     exec::eventually(platform, "web", "ls /dev/vdb", "/dev/vdb", BOOT_LIMIT_S)?;
     let script = format!("echo {word}-root > /data/f; echo {word}-volume > /dev/vdb; sync");
@@ -31,6 +32,7 @@ fn back_up(platform: &Platform, vm: &str) -> Result<Value> {
     platform.json(&format!("backup create {vm} --wait"))
 }
 
+/// `backup verify --boot` boots a temporary VM from a backup, and must leave nothing behind.
 fn check_boot_tests(platform: &Platform, bootable_backup: &str) -> Result<()> {
     let before = platform.allocations()?;
     let verify = platform
@@ -132,32 +134,33 @@ fn identity(platform: &Platform) -> Result<Vec<String>> {
         .find(|(_, line)| line.contains("guest=app"))
         .context("no guest runs")?;
     let vm = platform.json("vm show app")?;
-    let seed = fs::read(
-        platform
-            .data()
-            .join(format!("agent-node01/seeds/{}.iso", text(&vm["id"])?)),
-    )?;
-    let combined = format!("{qemu} {}", String::from_utf8_lossy(&seed));
+    let seed_path = format!("agent-node01/seeds/{}.iso", text(&vm["id"])?);
+    let seed = fs::read(platform.data().join(seed_path))?;
+    let command_line_and_seed = format!("{qemu} {}", String::from_utf8_lossy(&seed));
     let mut values = vec![
         vm["address"].to_string(),
         platform.json("volume show state")?["serial"].to_string(),
     ];
-    // Collect the word after each of these prefixes. `52:54:` begins a MAC address.
-    for key in ["-uuid ", "52:54:", "\"serial\":\"", "\"instance-id\": \""] {
-        ensure!(combined.contains(key), "no {key} in {qemu}");
-        values.extend(
-            combined
-                .split(key)
-                .skip(1)
-                .filter_map(|rest| rest.split([' ', ',', '"']).next())
-                .map(str::to_owned),
-        );
+    // `52:54:` begins a MAC address.
+    for prefix in ["-uuid ", "52:54:", "\"serial\":\"", "\"instance-id\": \""] {
+        ensure!(command_line_and_seed.contains(prefix), "no {prefix} in {qemu}");
+        values.extend(words_after(prefix, &command_line_and_seed));
     }
     Ok(values)
 }
 
-/// Requires a cluster with one backup target, and adds a second.
-pub(super) fn a_guest_keeps_its_identity_through_rollback_and_restore(platform: &Platform) -> Result<()> {
+/// Returns the word that follows each occurrence of `prefix`.
+fn words_after(prefix: &str, haystack: &str) -> Vec<String> {
+    haystack
+        .split(prefix)
+        .skip(1)
+        .filter_map(|rest| rest.split([' ', ',', '"']).next())
+        .map(str::to_owned)
+        .collect()
+}
+
+/// Called by the test in `backup_options.rs`. Requires a cluster with one backup target, and adds a second.
+pub(super) fn check_identity_survives_rollback_and_restore(platform: &Platform) -> Result<()> {
     let run = |commands: &[&str]| {
         commands
             .iter()
@@ -183,6 +186,7 @@ pub(super) fn a_guest_keeps_its_identity_through_rollback_and_restore(platform: 
         Ok(())
     };
 
+    // New user data would change the instance id. The rollback must bring the original back.
     let user_data = platform.sandbox().path().join("user-data");
     fs::write(&user_data, "#!/bin/sh\n")?;
     run(&[
@@ -192,32 +196,36 @@ pub(super) fn a_guest_keeps_its_identity_through_rollback_and_restore(platform: 
     ])?;
     expect_original_identity("a rollback")?;
 
+    // Restore the deleted VM, to another storage class.
     let restore = format!("vm restore {}", text(&backup["id"])?);
     run(&delete)?;
     run(&[&format!("{restore} --volume-class local"), "vm start app"])?;
     expect_original_identity("a restore")?;
 
+    // Restore over a new VM that has the same name but its own identity.
     run(&delete)?;
     run(&create_stopped)?;
     run(&[&format!("{restore} --overwrite"), "vm start app"])?;
     expect_original_identity("a restore into another VM")?;
-    a_backup_stops_at_the_reserve(platform)
+    check_backup_stops_at_reserve(platform)
 }
 
 /// A backup fails rather than use the reserve, the space that is kept free on the target's file system.
-fn a_backup_stops_at_the_reserve(platform: &Platform) -> Result<()> {
+fn check_backup_stops_at_reserve(platform: &Platform) -> Result<()> {
     let shell = |script: &str| {
         Cmd::new("sh")
             .arg("-ec")
             .arg(script)
             .dir(platform.sandbox().path())
     };
+    // The target is a 16 MiB file system, of which another file takes 11 MiB.
     let mount =
         "truncate -s 16M small.img; mkfs.ext4 -q -m 0 small.img; mkdir small; mount -o loop small.img small";
     if shell(mount).run()?.code != Some(0) {
         test_env::unsupported("cannot mount a loop device");
         return Ok(());
     }
+    // The file system is unmounted even if the check fails.
     let result = backup_target::directory(platform, "small").and_then(|_| {
         shell("fallocate -l 11M small/other").ok()?;
         platform

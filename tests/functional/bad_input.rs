@@ -17,9 +17,11 @@ const MIB: u64 = 1 << 20;
 const IMAGE_FS_BYTES: u64 = 41 * MIB;
 /// Size of the agent's image cache, which is too small for the tiny image.
 const CACHE_FS_BYTES: u64 = 4 * MIB;
-/// A key that occurs exactly once in Chainfire's Raft log.
+/// The key that `check_chainfire_disk_full` writes. It occurs exactly once in Chainfire's Raft log.
 const UNIQUE_KEY: &[u8] = b"/full/and/again";
+/// Number of bytes that [`corrupt_log`] inverts.
 const DAMAGED_BYTES: usize = 512;
+/// Size of the file system of Chainfire, the cluster's etcd-compatible store.
 const CHAINFIRE_FS_BYTES: u64 = 512 * MIB;
 
 #[test]
@@ -27,6 +29,8 @@ fn each_mistake_is_explained_and_leaves_no_partial_state() -> Result<()> {
     Platform::scenario(&[store::NEEDS_ETCDCTL], |platform| {
         let images = platform.data().join("plasmavmc/images");
         check_port_in_use(platform).context("a port in use")?;
+
+        // Small file systems let the checks fill each disk.
         platform.sandbox().mount_tmpfs(&images, IMAGE_FS_BYTES)?;
         platform
             .sandbox()
@@ -100,8 +104,9 @@ fn check_bad_requests(platform: &Platform) -> Result<()> {
     Ok(())
 }
 
+/// No failed import may leave a record, or a file in the image directory `dir`.
 fn check_bad_images(platform: &Platform, dir: &Path) -> Result<()> {
-    let before = (platform.json("image list")?, files(dir)?);
+    let before = (platform.json("image list")?, image_file_names(dir)?);
     let tiny = platform.image().display().to_string();
     let wrong_checksum = "0".repeat(64);
     platform
@@ -114,15 +119,15 @@ fn check_bad_images(platform: &Platform, dir: &Path) -> Result<()> {
         .hearth("image import /nowhere/disk.qcow2 --name wrong")
         .expect_failure()?
         .expect_text(&["/nowhere/disk.qcow2", "no such file"])?;
-    let text = platform.sandbox().path().join("text.qcow2");
+    let not_an_image = platform.sandbox().path().join("text.qcow2");
     fs::write(
-        &text,
+        &not_an_image,
         "this is no disk image, whatever its name says\n".repeat(100),
     )?;
     platform
         .hearth(&format!(
             "image import {} --name wrong --format qcow2",
-            text.display()
+            not_an_image.display()
         ))
         .expect_failure()?
         .expect_text(&["qcow2"])?;
@@ -133,12 +138,12 @@ fn check_bad_images(platform: &Platform, dir: &Path) -> Result<()> {
         .hearth(&format!("image import {} --name wrong", large.display()))
         .expect_failure()?
         .expect_text(&["the disk for images is full", "delete images"])?;
-    let after = (platform.json("image list")?, files(dir)?);
+    let after = (platform.json("image list")?, image_file_names(dir)?);
     ensure!(before == after, "{before:?} became {after:?}");
     platform.wait_until_healthy(10)
 }
 
-fn files(dir: &Path) -> Result<Vec<String>> {
+fn image_file_names(dir: &Path) -> Result<Vec<String>> {
     let mut names = vec![];
     for entry in fs::read_dir(dir)?.chain(fs::read_dir(dir.join("incoming"))?) {
         names.push(entry?.file_name().to_string_lossy().into_owned());
@@ -147,6 +152,7 @@ fn files(dir: &Path) -> Result<Vec<String>> {
     Ok(names)
 }
 
+/// The agent cannot download the image, because its cache has only [`CACHE_FS_BYTES`].
 fn check_node_disk_full(platform: &Platform, baseline: &leaks::VmResources) -> Result<()> {
     platform
         .hearth("vm create stuck --image tiny --memory 96MiB --wait --timeout 60")
@@ -169,22 +175,24 @@ fn check_chainfire_disk_full(platform: &Platform) -> Result<()> {
     let free = space.blocks_available() * space.fragment_size();
     // Leave 4 MiB free: the member must refuse writes before the file system does.
     fs::write(&filler, vec![0; usize::try_from(free.saturating_sub(4 * MIB))?])?;
-    let put = || store::etcdctl_for(&store::MEMBERS[..1]).words("put /full/and/again x");
+    // The test cluster has one Chainfire member.
+    let etcdctl = || store::etcdctl_for(&store::MEMBERS[..1]);
+    let put = || etcdctl().words("put /full/and/again x");
     wait::until_ok("writes are refused", 20, || {
         put()
             .expect_failure()?
             .expect_text(&["database space exceeded"])
             .map(drop)
     })?;
+
     // Reads still work, and `hearth status` explains the problem.
-    store::etcdctl_for(&store::MEMBERS[..1])
-        .words("get /full/and/again")
-        .ok()?;
+    etcdctl().words("get /full/and/again").ok()?;
     platform.hearth("vm list").ok()?;
     platform
         .hearth("status")
         .expect_failure()?
         .expect_text(&["disk-full", "chainfire-nospace"])?;
+
     // Hearth's own services can still write, so that a user can sign in and delete resources.
     let credentials = fs::read_to_string(platform.data().join("admin-credentials"))?;
     let password = credentials
@@ -193,6 +201,8 @@ fn check_chainfire_disk_full(platform: &Platform) -> Result<()> {
     let login = platform.hearth("login --username admin --password-stdin");
     login.stdin(password.context("no password")?).ok()?;
     platform.hearth("image delete tiny").ok()?;
+
+    // The member recovers by itself once there is space.
     fs::remove_file(&filler)?;
     wait::until_ok("writes are accepted again", 20, || put().ok().map(drop))?;
     platform.wait_until_healthy(10)
@@ -216,9 +226,11 @@ fn check_damaged_log(platform: &Platform) -> Result<()> {
     Ok(())
 }
 
-/// Corrupts the middle of the Raft log by inverting the bytes from [`UNIQUE_KEY`] to beyond the end of its batch.
-/// Damage to the entry alone would be detected only when the entry is read, and an applied entry may never be
-/// read again.
+/// Corrupts the middle of the Raft log by inverting the bytes from [`UNIQUE_KEY`] onwards.
+///
+/// Entries are written in batches, and the damage extends beyond the end of the key's batch. Damage to the
+/// entry alone might go unnoticed: it is detected only when the entry is read, and an applied entry may never
+/// be read again.
 fn corrupt_log(dir: &Path) -> Result<()> {
     for entry in fs::read_dir(dir)? {
         let path = entry?.path();

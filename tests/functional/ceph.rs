@@ -1,7 +1,10 @@
 //! The storage class `rbd` against a real Ceph cluster: one monitor and one OSD in the test's network namespace.
 //!
-//! The RADOS object `hearth_owners` holds owner records, which say which node opened a volume in which epoch.
-//! A node must not open a volume that has a record from a later epoch than its own.
+//! A volume's *epoch* rises each time the volume is handed to a node. The RADOS object `hearth_owners` holds
+//! owner records, which say which node opened a volume in which epoch. A node must not open a volume that has
+//! a record from a later epoch than its own.
+//!
+//! `run_with_crashes` runs a command while a service exits at a *fail point*, a named place in its code.
 //!
 //! Covers: plasmavmc-agent::ceph, plasmavmc-hypervisor::rbd
 
@@ -32,6 +35,7 @@ const WAIT_FOR_DATA_DISK: &str = "until [ -e /data/boots ]; do sleep 1; done";
 struct Fixture<'a> {
     platform: &'a Platform,
     directory: PathBuf,
+    /// The script that runs the Ceph daemons.
     cluster: Child,
 }
 
@@ -42,6 +46,7 @@ impl Drop for Fixture<'_> {
     }
 }
 
+/// Runs `test` on a platform of `nodes` nodes that are configured for a new Ceph cluster.
 fn scenario(nodes: u32, test: impl FnOnce(&Fixture<'_>) -> Result<()>) -> Result<()> {
     if test_env::requires_full("a real Ceph cluster") {
         return Ok(());
@@ -55,7 +60,8 @@ fn scenario(nodes: u32, test: impl FnOnce(&Fixture<'_>) -> Result<()>) -> Result
             "\n[overrides.agent.ceph]\nmonitors = [\"127.0.0.1:3300\"]\npool = \"vms\"\nnamespace = \"hearth\"\n\
              user = \"hearth\"\nkeyring = \"{ceph}/hearth.keyring\"\n"
         );
-        fs::write(&spec, fs::read_to_string(&spec)? + &settings)?;
+        let original = fs::read_to_string(&spec)?;
+        fs::write(&spec, original + &settings)?;
         fs::create_dir_all(platform.data().join("agent-node01/fail-points"))?;
         platform.up(&format!("--no-first-vm --nodes {nodes}"))?;
         test(&fixture)
@@ -114,6 +120,7 @@ impl<'a> Fixture<'a> {
         Ok(contents.split(['\n', '\0']).next().unwrap_or_default().to_owned())
     }
 
+    /// Waits until the guest has booted, and returns its console after logging in.
     fn console(&self, vm: &str) -> Result<Console> {
         // Until the guest is up, the console's history may end with the prompt of an earlier boot.
         wait_for_echo(self.platform.address(vm)?, 600)?;
@@ -127,12 +134,15 @@ impl<'a> Fixture<'a> {
     /// Returns the volume's device name in the guest, such as `vdb`.
     fn device(&self, console: &mut Console, volume: &str) -> Result<String> {
         let serial = self.field(&format!("volume show {volume}"), "serial")?;
+        // Prints the block device that has this serial number, or nothing.
         let find = format!("cd /sys/block; grep -l {serial} vd*/serial | cut -d/ -f1; cd");
         wait::until("the guest sees the volume", 60, || {
-            Ok(Some(console.run(&find)?).filter(|name| !name.is_empty()))
+            let name = console.run(&find)?;
+            Ok((!name.is_empty()).then_some(name))
         })
     }
 
+    /// Logs in to `vm` and calls [`Self::write_on`].
     fn write(&self, vm: &str, volume: &str, line: &str) -> Result<()> {
         self.write_on(&mut self.console(vm)?, volume, line)
     }
@@ -146,14 +156,14 @@ impl<'a> Fixture<'a> {
         Ok(())
     }
 
-    /// Writes a file on the root disk.
+    /// Writes a file on the root disk, which [`Self::expect_note`] reads back.
     fn write_note(&self, vm: &str, text: &str) -> Result<()> {
         self.console(vm)?
             .run(&format!("echo {text} > /data/note; sync"))
             .map(drop)
     }
 
-    fn assert_note(&self, vm: &str, expected: &str) -> Result<()> {
+    fn expect_note(&self, vm: &str, expected: &str) -> Result<()> {
         self.platform.wait_until_settled(vm, "running", 180)?;
         let actual = self.console(vm)?.run("cat /data/note")?;
         ensure!(
@@ -164,7 +174,7 @@ impl<'a> Fixture<'a> {
     }
 
     /// Empties the trash and checks that Ceph holds no image, trash entry, data object or owner record.
-    fn assert_empty(&self) -> Result<()> {
+    fn expect_empty_pool(&self) -> Result<()> {
         hearth_tests::leaks::empty_trash(self.platform)?;
         wait::until_ok("the pool is empty", 120, || {
             let objects = self.rados("ls").ok()?.stdout;
@@ -194,6 +204,7 @@ fn a_volume_is_created_used_copied_and_deleted_through_crashes() -> Result<()> {
         ceph.write("web", "data", "first")?;
         check_key_is_not_exposed(ceph)?;
 
+        // `monday` is a copy that keeps "first". The volume itself changes, and grows while it is attached.
         run_with_crash("volume snapshot data --as monday --wait", "agent.volume.copied")?;
         ceph.write("web", "data", "second")?;
         ceph.hearth("volume resize data 12MiB --wait")?;
@@ -204,6 +215,7 @@ fn a_volume_is_created_used_copied_and_deleted_through_crashes() -> Result<()> {
         ensure!(sectors == "24576", "the guest sees {sectors} sectors");
         drop(console);
         ceph.hearth("volume detach data --wait")?;
+
         // A clone survives the deletion of its source, and its data survives a copy to a local file and back.
         for command in [
             "create clone --from monday --size 16MiB",
@@ -219,11 +231,11 @@ fn a_volume_is_created_used_copied_and_deleted_through_crashes() -> Result<()> {
         ensure!(ceph.first_line("clone")? == "first");
         ensure!(ceph.first_line("back")? == "first");
 
-        a_stale_or_missing_volume_is_not_opened(ceph, "back")?;
+        check_stale_or_missing_volume_is_not_opened(ceph, "back")?;
         for volume in ["clone", "file", "back"] {
             ceph.hearth(&format!("volume delete {volume} --wait"))?;
         }
-        ceph.assert_empty()
+        ceph.expect_empty_pool()
     })
 }
 
@@ -241,6 +253,8 @@ fn rbd_volumes_are_restored_from_the_trash_and_missing_ones_are_reported() -> Re
                 Ok(())
             })
         };
+
+        // Undo a deletion, and then an upload.
         ceph.hearth("volume create data --size 8MiB --class rbd --wait")?;
         upload("first")?;
         ceph.hearth("volume delete data --wait")?;
@@ -250,6 +264,7 @@ fn rbd_volumes_are_restored_from_the_trash_and_missing_ones_are_reported() -> Re
         ceph.hearth("trash restore data --overwrite")?;
         wait_for_contents("first")?;
 
+        // An image that has vanished from Ceph is reported, and an upload replaces it.
         let id = ceph.field("volume show data", "id")?;
         ceph.admin("rbd", &format!("rm {POOL}/hearth-{id}")).ok()?;
         wait::until_ok("the missing image is reported", 60, || {
@@ -262,7 +277,7 @@ fn rbd_volumes_are_restored_from_the_trash_and_missing_ones_are_reported() -> Re
         upload("third")?;
         wait_for_contents("third")?;
         ceph.hearth("volume delete data --wait")?;
-        ceph.assert_empty()
+        ceph.expect_empty_pool()
     })
 }
 
@@ -283,7 +298,8 @@ fn check_key_is_not_exposed(ceph: &Fixture<'_>) -> Result<()> {
     Ok(())
 }
 
-fn a_stale_or_missing_volume_is_not_opened(ceph: &Fixture<'_>, volume: &str) -> Result<()> {
+/// Attaches `volume` to the running VM `web`, which it deletes at the end.
+fn check_stale_or_missing_volume_is_not_opened(ceph: &Fixture<'_>, volume: &str) -> Result<()> {
     let show = format!("volume show {volume}");
     let id = ceph.field(&show, "id")?;
     let wait_for_reason = |expected: &str| {
@@ -296,8 +312,10 @@ fn a_stale_or_missing_volume_is_not_opened(ceph: &Fixture<'_>, volume: &str) -> 
         })
     };
 
-    // Pretend that another node has opened the volume in a later epoch.
-    let newer_owner_record = format!("{id} {:020} elsewhere", 99);
+    // Pretend that another node has opened the volume in a later epoch. A record's key is
+    // `VOLUME EPOCH NODE`.
+    let later_epoch = 99;
+    let newer_owner_record = format!("{id} {later_epoch:020} elsewhere");
     ceph.rados("setomapval hearth_owners")
         .arg(&newer_owner_record)
         .arg("1")
@@ -305,13 +323,15 @@ fn a_stale_or_missing_volume_is_not_opened(ceph: &Fixture<'_>, volume: &str) -> 
     ceph.hearth(&format!("volume attach {volume} web"))?;
     wait_for_reason("node `elsewhere` opened the volume in epoch 99")?;
 
-    // Hide the image before removing that record.
+    // Hide the image before removing that record, so that the agent's next attempt finds no image.
     ceph.admin("rbd", &format!("rename {POOL}/hearth-{id} {POOL}/away"))
         .ok()?;
     ceph.rados("rmomapkey hearth_owners")
         .arg(&newer_owner_record)
         .ok()?;
     wait_for_reason("does not exist; check that all agents use the same Ceph cluster")?;
+
+    // Once the image is back, the attach completes.
     ceph.admin("rbd", &format!("rename {POOL}/away {POOL}/hearth-{id}"))
         .ok()?;
     ceph.write("web", volume, "third")?;
@@ -325,6 +345,7 @@ fn a_guest_migrates_and_fails_over_and_its_old_qemu_cannot_write() -> Result<()>
         ceph.hearth("volume create data --size 4MiB --class rbd --wait")?;
         ceph.hearth("volume attach data web --wait")?;
         ceph.write("web", "data", "before")?;
+
         let source_node = ceph.field("vm show web", "node")?;
         ceph.hearth("vm migrate web --wait")?;
         let target_node = ceph.field("vm show web", "node")?;
@@ -334,14 +355,17 @@ fn a_guest_migrates_and_fails_over_and_its_old_qemu_cannot_write() -> Result<()>
         ceph.write_on(&mut console, "data", "migrated")?;
 
         console.run("echo kept > /data/note; sync")?;
+        // Keep the guest writing the current time to the start of the volume, in the background.
         let device = ceph.device(&mut console, "data")?;
         console.run(&format!(
             "(while :; do date +%s | dd of=/dev/{device} conv=sync,fsync; sleep 0.2; done >/dev/null 2>&1 &)"
         ))?;
         drop(console);
 
-        // With its node's agent and guard frozen, only Ceph can stop the old guest from writing.
-        let old_qemu = ceph.platform.guest_pid(&ceph.field("vm show web", "id")?)?;
+        // Freeze the node's agent and its guard, the process that fences HA guests. Now only Ceph can stop
+        // the old guest from writing.
+        let vm_id = ceph.field("vm show web", "id")?;
+        let old_qemu = ceph.platform.guest_pid(&vm_id)?;
         let pid = |role| ceph.platform.pid(&format!("{role}-{target_node}"));
         let frozen = [pid("agent")?, pid("guard")?];
         for pid in frozen {
@@ -351,24 +375,27 @@ fn a_guest_migrates_and_fails_over_and_its_old_qemu_cannot_write() -> Result<()>
         wait::until_true("the old guest keeps writing", 60, || {
             Ok(ceph.first_line("data")? != stored)
         })?;
+
+        // After the failover, the new guest's write must stay, although the old guest is still running.
         wait::until_true("the VM restarts on the other node", 300, || {
             let vm = ceph.platform.vm("web")?;
             Ok(vm["node"] == source_node.as_str() && vm["state"] == "running")
         })?;
-        ceph.assert_note("web", "kept")?;
+        ceph.expect_note("web", "kept")?;
         ceph.write("web", "data", "restarted")?;
         // Give the old guest time to overwrite the line, if it still can.
         ceph.console("web")?.run("sleep 3")?;
         ensure!(is_running(old_qemu));
         ensure!(ceph.first_line("data")? == "restarted");
 
+        // The resumed node kills the old guest.
         for pid in frozen {
             send_signal(pid, Signal::SIGCONT);
         }
         wait::until_true("the old guest is killed", 120, || Ok(!is_running(old_qemu)))?;
         ceph.hearth("vm delete web --wait")?;
         ceph.hearth("volume delete data --wait")?;
-        ceph.assert_empty()
+        ceph.expect_empty_pool()
     })
 }
 
@@ -400,9 +427,10 @@ fn an_outage_is_reported_and_does_not_block_other_vms() -> Result<()> {
         ensure!(ceph.platform.vm("web")?["state"] == "running");
         ceph.hearth("vm stop web --force --wait")?;
 
+        // Once the OSD is back, everything recovers.
         send_signal(osd, Signal::SIGCONT);
         ceph.hearth("vm start web --wait")?;
-        ceph.assert_note("web", "kept")?;
+        ceph.expect_note("web", "kept")?;
         wait::until_true("the volumes are created", 180, || {
             let volumes = ceph.platform.json("volume list")?;
             let is_created = |volume: &Value| volume["state"] != "creating";
@@ -416,6 +444,8 @@ fn volumes_are_found_again_after_a_restore_of_chainfire() -> Result<()> {
     scenario(1, |ceph| {
         let platform = ceph.platform;
         let data = ceph.platform.data();
+
+        // After the backup, the resizes raise the epoch of `known`, and `newer` is created.
         ceph.hearth("volume create known --size 4MiB --class rbd --wait")?;
         platform
             .hearth("chainfire backup")
@@ -430,6 +460,7 @@ fn volumes_are_found_again_after_a_restore_of_chainfire() -> Result<()> {
         }
         let newer = ceph.field("volume show newer", "id")?;
 
+        // The restored control plane does not know `newer`, so it lists the image as an orphan.
         ceph.hearth("down")?;
         fs::rename(data.join("chainfire-1"), platform.sandbox().path().join("old"))?;
         platform
@@ -445,11 +476,11 @@ fn volumes_are_found_again_after_a_restore_of_chainfire() -> Result<()> {
                 .map(drop)
         })?;
         ceph.hearth(&format!("orphan adopt {newer} --name newer --project default"))?;
-        // Both are refused unless their records have caught up with the epochs in Ceph.
+        // The deletions succeed only if the control plane has caught up with the volumes' epochs in Ceph.
         for volume in ["known", "newer"] {
             ceph.hearth(&format!("volume delete {volume} --wait"))?;
         }
-        ceph.assert_empty()
+        ceph.expect_empty_pool()
     })
 }
 
@@ -467,12 +498,12 @@ fn a_vm_is_snapshotted_rolled_back_and_cloned() -> Result<()> {
             rollback,
             &[("agent-node01", "agent.rollback.disk")],
         )?;
-        ceph.assert_note("web", "first")?;
+        ceph.expect_note("web", "first")?;
         ceph.hearth("vm snapshot delete web monday --wait")?;
         ceph.hearth("vm delete web --wait")?;
-        ceph.assert_note("copy", "second")?;
+        ceph.expect_note("copy", "second")?;
         ceph.hearth("vm delete copy --wait")?;
-        ceph.assert_empty()
+        ceph.expect_empty_pool()
     })
 }
 
@@ -504,7 +535,7 @@ fn a_volume_is_uploaded_and_downloaded_and_a_vm_is_backed_up() -> Result<()> {
         ceph.hearth(&format!(
             "vm restore {backup} --target nas --name back --start --wait"
         ))?;
-        ceph.assert_note("back", "saved")?;
+        ceph.expect_note("back", "saved")?;
         ensure!(ceph.field("volume show back", "class")? == "rbd");
         Ok(())
     })
@@ -522,6 +553,7 @@ fn the_disks_of_a_stopped_vm_move_to_ceph_and_back() -> Result<()> {
             .hearth("volume move data --class rbd")
             .expect_failure()?
             .expect_text(&["stopped"])?;
+        // Successive fill values differ, so that a stale copy would be noticed.
         for (class, fill_value) in [("rbd", 9), ("local", 7), ("rbd", 9), ("shared", 7)] {
             // On Ceph, the root disk and `data` have one image each.
             let expected_images = if class == "rbd" { 2 } else { 0 };

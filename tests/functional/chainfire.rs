@@ -2,6 +2,8 @@
 //! member, restoring a backup, and recovering from the loss of two of three disks as docs/guides/chainfire.md
 //! describes.
 //!
+//! Chainfire is the cluster's etcd-compatible store. The checks run in order on one cluster of three members.
+//!
 //! Covers: chainfire-server, chainfire-member, chainfire-core, hearth::chainfire, hearthd::chainfire_tool
 
 use std::collections::BTreeSet;
@@ -30,8 +32,10 @@ fn commands_backup_and_disaster_recovery_work() -> Result<()> {
         check_read_only_commands(platform).context("read-only commands")?;
         check_maintenance_commands(platform).context("maintenance commands")?;
         check_fourth_member(platform).context("a fourth member")?;
-        let backup = backup(platform).context("backup")?;
+        let backup = check_backup_commands(platform).context("backup")?;
         check_standalone_member(platform, &backup).context("a standalone member")?;
+
+        // A recovery keeps all records.
         create_records(platform, "before").context("records")?;
         check_loss_of_two_disks(platform).context("two of three disks are lost")?;
         let recovered = Records {
@@ -39,9 +43,12 @@ fn commands_backup_and_disaster_recovery_work() -> Result<()> {
             users: &["before"],
         };
         expect_records(platform, &recovered).context("after the recovery")?;
+
+        // The backup predates all records, so its restore loses the VMs.
         create_records(platform, "between")?;
         restore_backup(platform, &backup).context("restore")?;
-        // Permissions and credentials are not rolled back by a Chainfire restore (docs/guides/identity.md).
+        // The users remain, because a Chainfire restore does not roll back permissions and credentials
+        // (docs/guides/identity.md).
         let restored = Records {
             vms: &[],
             users: &["before", "between"],
@@ -54,7 +61,7 @@ fn chainfire(platform: &Platform, args: &str) -> Result<Output> {
     platform.hearth("chainfire").words(args).ok()
 }
 
-fn json(platform: &Platform, args: &str) -> Result<Value> {
+fn chainfire_json(platform: &Platform, args: &str) -> Result<Value> {
     chainfire(platform, &format!("{args} -o json"))?.json()
 }
 
@@ -66,6 +73,7 @@ fn expect_refused(platform: &Platform, args: &str, code: i32, fragments: &[&str]
     Ok(())
 }
 
+/// Returns the sorted `name` fields of a JSON array.
 fn names(list: &Value) -> Result<Vec<&str>> {
     let entries = list.as_array().with_context(|| format!("no list: {list}"))?;
     let mut names: Vec<&str> = entries
@@ -76,6 +84,7 @@ fn names(list: &Value) -> Result<Vec<&str>> {
     Ok(names)
 }
 
+/// Returns the leader's name, and fails unless there is exactly one leader.
 fn leader(status: &Value) -> Result<String> {
     let entries = status.as_array().context("no list")?;
     let leaders: Vec<&Value> = entries.iter().filter(|entry| entry["role"] == "leader").collect();
@@ -86,7 +95,7 @@ fn leader(status: &Value) -> Result<String> {
 }
 
 fn check_read_only_commands(platform: &Platform) -> Result<()> {
-    let status = json(platform, "status")?;
+    let status = chainfire_json(platform, "status")?;
     ensure!(names(&status)? == MEMBERS, "{status}");
     leader(&status)?;
     for entry in status.as_array().context("no list")? {
@@ -96,11 +105,12 @@ fn check_read_only_commands(platform: &Platform) -> Result<()> {
     }
     chainfire(platform, "status")?.expect_text(&["member", "role", "leader", "follower", "fsync"])?;
 
-    let list = json(platform, "member list")?;
+    let list = chainfire_json(platform, "member list")?;
     ensure!(names(&list)? == MEMBERS, "{list}");
     chainfire(platform, "member list")?.expect_text(&["chainfire-3", "voter", "https://127.0.0.1:"])?;
 
-    let hashes = json(platform, "hash")?;
+    // Three different members report the same hash at the same revision.
+    let hashes = chainfire_json(platform, "hash")?;
     let distinct_values = |name: &str| -> BTreeSet<String> {
         let entries = hashes.as_array().into_iter().flatten();
         entries.map(|entry| entry[name].to_string()).collect()
@@ -109,16 +119,16 @@ fn check_read_only_commands(platform: &Platform) -> Result<()> {
     ensure!(distinct_values("hash").len() == 1, "{hashes}");
     ensure!(distinct_values("revision").len() == 1, "{hashes}");
     chainfire(platform, "hash")?.expect_text(&["all members have the same state"])?;
-    ensure!(json(platform, "alarm list")? == Value::Array(vec![]));
+    ensure!(chainfire_json(platform, "alarm list")? == Value::Array(vec![]));
     chainfire(platform, "alarm list").map(drop)
 }
 
 fn check_maintenance_commands(platform: &Platform) -> Result<()> {
-    let first = leader(&json(platform, "status")?)?;
+    let first = leader(&chainfire_json(platform, "status")?)?;
     let next = MEMBERS.iter().find(|name| **name != first).context("no other")?;
     chainfire(platform, &format!("move-leader {next}"))?.expect_text(&[next, "is now the leader"])?;
     wait::until_ok("the leadership has moved", 20, || {
-        let current = leader(&json(platform, "status")?)?;
+        let current = leader(&chainfire_json(platform, "status")?)?;
         ensure!(current == *next, "the leader is {current}");
         Ok(())
     })?;
@@ -160,15 +170,18 @@ impl Drop for KillOnDrop {
 /// Starts a fourth member. Its configuration is the first member's, with a different name and ports.
 fn start_fourth(platform: &Platform) -> Result<KillOnDrop> {
     let first = fs::read_to_string(platform.data().join("conf/chainfire-1.toml"))?;
+    // The file has the member's own settings first, and then the list of all members.
     let (settings, members) = first
         .split_once("\n[[chainfire.members]]")
         .context("no members in the file")?;
+    // Reuse the first member's certificate: every member presents the same identity, `service/chainfire`. The
+    // first replacement also changes the certificate's path, so the second changes that path back.
     let pki = platform.data().join("pki/chainfire-1");
     let pki = pki.to_str().context("the path is not UTF-8")?;
-    // Reuse the first member's certificate: every member presents the same identity, `service/chainfire`.
+    let renamed_pki = pki.replace("chainfire-1", "chainfire-4");
     let settings = settings
         .replace("chainfire-1", "chainfire-4")
-        .replace(&pki.replace("chainfire-1", "chainfire-4"), pki)
+        .replace(&renamed_pki, pki)
         .replace("127.0.0.1:2379", CLIENT_ADDRESS)
         .replace("127.0.0.1:2380", PEER_ADDRESS);
     let text = format!(
@@ -195,10 +208,8 @@ fn check_fourth_member(platform: &Platform) -> Result<()> {
         chainfire(platform, "member promote chainfire-4")?.expect_text(&["to a voting member"])?;
         Ok(())
     })?;
-    let list = json(platform, "member list")?;
-    let learners = list.as_array().into_iter().flatten();
-    let learners = learners.filter(|entry| entry["learner"] == true).count();
-    ensure!(names(&list)?.len() == 4 && learners == 0, "{list}");
+    let list = chainfire_json(platform, "member list")?;
+    ensure!(names(&list)?.len() == 4 && learners(&list).is_empty(), "{list}");
     wait::until_ok("the new member knows of its promotion", 30, || {
         let status = chainfire(platform, &format!("status --endpoint {CLIENT_ADDRESS}"))?;
         status.expect_text(&["chainfire-4", "follower"])?;
@@ -223,14 +234,19 @@ fn check_fourth_member(platform: &Platform) -> Result<()> {
     check_read_only_commands(platform)
 }
 
-/// The member is added with the wrong peer URL, which `member update` corrects below.
+fn learners(member_list: &Value) -> Vec<&Value> {
+    let entries = member_list.as_array().into_iter().flatten();
+    entries.filter(|entry| entry["learner"] == true).collect()
+}
+
+/// Adds the fourth member with a wrong peer URL, and corrects the URL with `member update`. The member does
+/// not run yet, so it cannot be promoted.
 fn add_learner(platform: &Platform) -> Result<()> {
     let add_output = chainfire(platform, "member add https://127.0.0.1:2397 --learner")?;
     add_output.expect_text(&["start its process now", "member promote"])?;
-    let list = json(platform, "member list")?;
-    let learners = list.as_array().into_iter().flatten();
-    let mut learners = learners.filter(|entry| entry["learner"] == true);
-    let id = learners.next().and_then(|entry| entry["id"].as_str());
+    let list = chainfire_json(platform, "member list")?;
+    let learners = learners(&list);
+    let id = learners.first().and_then(|entry| entry["id"].as_str());
     let id = id.with_context(|| format!("no learner: {list}"))?;
     expect_refused(
         platform,
@@ -250,7 +266,7 @@ fn add_learner(platform: &Platform) -> Result<()> {
 }
 
 /// Checks the backup commands, and returns the path of an intact backup.
-fn backup(platform: &Platform) -> Result<std::path::PathBuf> {
+fn check_backup_commands(platform: &Platform) -> Result<std::path::PathBuf> {
     let dir = platform.sandbox().path();
     let file = dir.join("backup");
     let backup_output = platform.hearth("chainfire backup").arg(&file).ok()?;
@@ -309,13 +325,13 @@ fn create_records(platform: &Platform, name: &str) -> Result<()> {
         .map(drop)
 }
 
+/// The names, of those given to [`create_records`], that must exist.
 struct Records {
     vms: &'static [&'static str],
     users: &'static [&'static str],
 }
 
-/// Checks that exactly the given VMs and users from [`create_records`] exist, that these users can sign in, and that
-/// the VMs run.
+/// Checks that exactly the expected VMs and users exist, that these users can sign in, and that the VMs run.
 fn expect_records(platform: &Platform, expected: &Records) -> Result<()> {
     platform.wait_until_healthy(90)?;
     let vms = platform.json("vm list")?;
@@ -342,8 +358,11 @@ fn expect_records(platform: &Platform, expected: &Records) -> Result<()> {
 fn check_standalone_member(platform: &Platform, backup: &std::path::Path) -> Result<()> {
     let dir = platform.sandbox().path();
     let export = |args: &str| platform.hearth("-o json chainfire export").dir(dir).words(args);
-    let revision = export("converted.db --backup").arg(backup).ok()?.json()?["revision"].clone();
-    ensure!(export("live.db").ok()?.json()?["revision"].as_i64() >= revision.as_i64());
+    // Export both the backup file and the running cluster, which is at least as recent.
+    let converted = export("converted.db --backup").arg(backup).ok()?.json()?;
+    let backup_revision = converted["revision"].as_i64();
+    let live = export("live.db").ok()?.json()?;
+    ensure!(live["revision"].as_i64() >= backup_revision);
     store::etcdctl().dir(dir).words("snapshot status live.db").ok()?;
 
     std::os::unix::fs::symlink(program("hearthd")?, dir.join("etcd"))?;
@@ -356,8 +375,8 @@ fn check_standalone_member(platform: &Platform, backup: &std::path::Path) -> Res
     let _member = KillOnDrop(etcd().words("--log-level error").into_command().spawn()?);
     let endpoint = format!("--endpoint http://{CLIENT_ADDRESS}");
     wait::until_ok("the standalone member serves", 60, || {
-        let status = json(platform, &format!("status {endpoint}"))?;
-        ensure!(status[0]["revision"].as_i64() >= revision.as_i64(), "{status}");
+        let status = chainfire_json(platform, &format!("status {endpoint}"))?;
+        ensure!(status[0]["revision"].as_i64() >= backup_revision, "{status}");
         Ok(())
     })?;
     expect_refused(
@@ -375,20 +394,25 @@ fn guide_commands(chapter: &str) -> Result<Vec<String>> {
         .split_once(&format!("\n## {chapter}\n"))
         .context("no such chapter")?;
     let block = part.split("```").nth(1).context("no block of commands")?;
-    let lines = block
+    let without_comments = block
         .lines()
         .map(|line| line.split('#').next().unwrap_or_default().trim());
-    Ok(lines.filter(|line| !line.is_empty()).map(str::to_owned).collect())
+    Ok(without_comments
+        .filter(|line| !line.is_empty())
+        .map(str::to_owned)
+        .collect())
 }
 
-/// Runs a chapter's commands verbatim and returns their outputs. `FILE` and `DATA` are replaced by a backup
-/// file and the data directory. `after_down` runs after the first command, which must be `hearth down`.
+/// Runs a chapter's commands verbatim and returns their outputs. `FILE` and `DATA` are replaced by
+/// `backup_file` and the data directory. `after_down` runs after the first command, which must be
+/// `hearth down`.
 fn run_guide_chapter(
     platform: &Platform,
     chapter: &str,
-    file: &str,
+    backup_file: &str,
     after_down: impl FnOnce() -> Result<()>,
 ) -> Result<Vec<Output>> {
+    // This is `Some` only until the first command has run.
     let mut after_down = Some(after_down);
     let mut outputs = vec![];
     let data = platform
@@ -397,7 +421,7 @@ fn run_guide_chapter(
         .context("the path is not UTF-8")?
         .to_owned();
     for line in guide_commands(chapter)? {
-        let line = line.replace("FILE", file).replace("DATA", &data);
+        let line = line.replace("FILE", backup_file).replace("DATA", &data);
         let command = match line.strip_prefix("hearth ") {
             // The test has no terminal for the confirmation prompt.
             Some("chainfire recover") => platform.hearth("chainfire recover --yes"),
@@ -417,10 +441,10 @@ fn run_guide_chapter(
 }
 
 fn check_loss_of_two_disks(platform: &Platform) -> Result<()> {
-    let before = json(platform, "status")?;
+    let before = chainfire_json(platform, "status")?;
     let old_ids: BTreeSet<String> = ids(&before);
-    // This chapter uses no backup file.
-    let outputs = run_guide_chapter(platform, "Two of three disks are lost", "", || {
+    let no_backup_file = "";
+    let outputs = run_guide_chapter(platform, "Two of three disks are lost", no_backup_file, || {
         expect_refused(
             platform,
             "status",
@@ -434,11 +458,13 @@ fn check_loss_of_two_disks(platform: &Platform) -> Result<()> {
             exit_code::FAILED_PRECONDITION,
             &["majority"],
         )?;
+
+        // Lose two disks. Only `chainfire-2` is left with sound data.
         for lost in ["chainfire-1", "chainfire-3"] {
             fs::remove_dir_all(platform.data().join(lost))?;
         }
         expect_refused(platform, "recover", exit_code::INVALID_ARGUMENT, &["--yes"])?;
-        let inspection = json(platform, "inspect")?;
+        let inspection = chainfire_json(platform, "inspect")?;
         let sound: Vec<&Value> = inspection
             .as_array()
             .context("no list")?
@@ -449,13 +475,16 @@ fn check_loss_of_two_disks(platform: &Platform) -> Result<()> {
         ensure!(sound[0]["member"] == "chainfire-2", "{inspection}");
         Ok(())
     })?;
-    // The chapter's second command is the recovery.
+    // The chapter's second command is the recovery. It names the surviving member, the new members, and where
+    // the old data is kept.
     outputs[1].expect_text(&[
         "chainfire-2",
         "chainfire-1, chainfire-2, chainfire-3",
         "before-recovery-",
     ])?;
-    let after = json(platform, "status")?;
+
+    // The members have new ids, and the revisions have jumped ahead.
+    let after = chainfire_json(platform, "status")?;
     ensure!(ids(&after).is_disjoint(&old_ids), "old ids: {before} and {after}");
     let old = newest_revision(&before);
     let new = newest_revision(&after);

@@ -12,6 +12,7 @@ use hearth_tests::{Cmd, Platform, Requirement, cloud_image, wait};
 
 const BOOT_TIMEOUT_S: u64 = 600;
 
+/// `runcmd` runs once per instance, so `/var/lib/first-boots` must have one line even after the second boot.
 const USER_DATA: &str = "#cloud-config
 ssh_genkeytypes: [ed25519]
 write_files:
@@ -80,19 +81,19 @@ fn import_and_boot_twice(suite: &str, file: &str, publish: &str) -> Result<()> {
         import(platform, &published).context("import")?;
 
         let key = dir.join("key");
-        let data = dir.join("user-data");
+        let user_data_file = dir.join("user-data");
         Cmd::new("ssh-keygen")
             .words("-q -t ed25519 -N")
             .arg("")
             .arg("-f")
             .arg(&key)
             .ok()?;
-        fs::write(&data, USER_DATA)?;
+        fs::write(&user_data_file, USER_DATA)?;
         let create_command = platform
             .hearth("vm create web --image debian --cpus 2 --memory 1GiB --disk 4GiB --wait --ssh-key")
             .arg(key.with_extension("pub"))
             .arg("--user-data")
-            .arg(&data);
+            .arg(&user_data_file);
         create_command.ok()?;
         check_first_boot(platform, &key).context("first boot")?;
 
@@ -150,28 +151,39 @@ fn wait_for_cloud_init(platform: &Platform, key: &Path) -> Result<()> {
     let output = ssh(platform, key, "sudo cloud-init status --wait --format json")?.ok()?;
     println!("cloud-init done after {:.1?}", started_at.elapsed());
     let status = output.json()?;
-    let errors = [&status["errors"], &status["recoverable_errors"]];
-    let is_empty = |errors: &serde_json::Value| {
-        errors.as_array().is_none_or(Vec::is_empty)
-            && errors.as_object().is_none_or(serde_json::Map::is_empty)
-    };
     ensure!(status["status"] == "done", "{status:#}");
-    ensure!(errors.into_iter().all(is_empty), "{status:#}");
+    for field in ["errors", "recoverable_errors"] {
+        ensure!(has_no_entries(&status[field]), "{status:#}");
+    }
     Ok(())
+}
+
+/// cloud-init reports errors as an array or as an object, and may omit the field.
+fn has_no_entries(errors: &serde_json::Value) -> bool {
+    match errors {
+        serde_json::Value::Array(list) => list.is_empty(),
+        serde_json::Value::Object(map) => map.is_empty(),
+        _ => true,
+    }
 }
 
 fn check_first_boot(platform: &Platform, key: &Path) -> Result<()> {
     wait_for_cloud_init(platform, key)?;
-    let run = |command: &str| anyhow::Ok(ssh(platform, key, command)?.ok()?.stdout.trim().to_owned());
+    let run = |command: &str| {
+        let output = ssh(platform, key, command)?.ok()?;
+        anyhow::Ok(output.stdout.trim().to_owned())
+    };
     ensure!(run("hostname")? == "web");
     let user_data = platform.hearth("vm exec web -- cat /etc/from-user-data");
     user_data.ok()?.expect_text(&["it came"])?;
     // The guest agent reports the distribution, from which `vm ssh` derives the user name.
-    let whoami = "vm ssh web -- -o StrictHostKeyChecking=no -o UserKnownHostsFile=/dev/null -i";
-    ensure!(platform.hearth(whoami).arg(key).arg("whoami").ok()?.stdout == "debian\n");
+    let vm_ssh = "vm ssh web -- -o StrictHostKeyChecking=no -o UserKnownHostsFile=/dev/null -i";
+    let whoami = platform.hearth(vm_ssh).arg(key).arg("whoami").ok()?;
+    ensure!(whoami.stdout == "debian\n");
     ensure!(run("cat /etc/from-user-data")? == "it came");
     let names = run("getent hosts web.default.hearth.internal")?;
     ensure!(names.contains(&platform.address("web")?.to_string()), "{names}");
+    // cloud-init has grown the root file system to more than 3 GiB of the 4 GiB disk.
     let root_kib: u64 = run("df --output=size / | tail -n 1")?.parse()?;
     ensure!(
         root_kib > 3 << 20,

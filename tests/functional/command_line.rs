@@ -1,4 +1,7 @@
 //! The CLI as a project member uses it on a laptop, and as scripts use it.
+//!
+//! The checks run in order on four stopped VMs: `a`, `b` and `d` in the default project, and `c` in `team`.
+//! The user `ada` is an administrator of `team` only. A *context* is a saved cluster URL, login and project.
 
 use std::fs;
 
@@ -43,12 +46,11 @@ pub(super) fn check_remote_and_scripted_use(platform: &Platform) -> Result<()> {
 /// Compares a listing's rows with `expected`, in which one space separates the columns.
 fn expect_rows(command: Cmd, expected: &[&str]) -> Result<()> {
     let output = command.arg("--no-header").ok()?;
-    let rows = Vec::from_iter(
-        output
-            .stdout
-            .lines()
-            .map(|line| Vec::from_iter(line.split_whitespace()).join(" ")),
-    );
+    let mut rows = Vec::new();
+    for line in output.stdout.lines() {
+        let columns: Vec<&str> = line.split_whitespace().collect();
+        rows.push(columns.join(" "));
+    }
     ensure!(rows == expected, "{} printed {rows:?}", output.command_line);
     Ok(())
 }
@@ -56,6 +58,7 @@ fn expect_rows(command: Cmd, expected: &[&str]) -> Result<()> {
 /// Checks that the CLI exits successfully and silently when its standard output is a closed pipe.
 pub(super) fn check_closed_pipe(platform: &Platform) -> Result<()> {
     for args in ["completion bash", "context list", "--help"] {
+        // The pipe's read end is dropped at once.
         let (_, writer) = std::io::pipe()?;
         let output = platform.hearth(args).into_command().stdout(writer).output()?;
         ensure!(
@@ -77,6 +80,9 @@ fn check_contexts(platform: &Platform) -> Result<()> {
             .stdin(PASSWORD)
             .ok()
     };
+
+    // Each URL gets a context of its own: `local`, and then `local-2`. The second starts in the default
+    // project, where `ada` may list nothing.
     login("--url https://127.0.0.1:8440 --project team")?;
     expect_rows(laptop("vm list -c name"), &["c"])?;
     login("--url https://127.0.0.1:8443")?.expect_text(&["set-project team"])?;
@@ -95,6 +101,7 @@ fn check_contexts(platform: &Platform) -> Result<()> {
     laptop("context rename local-2 work").ok()?;
     expect_rows(laptop("vm list -c name"), &["c"])?;
 
+    // Deleting a context also ends its session, so only the session of `local` remains.
     laptop("context delete work").ok()?;
     laptop("vm list")
         .expect_failure()?
@@ -126,6 +133,7 @@ fn check_lists(platform: &Platform) -> Result<()> {
         platform.hearth_as("ada", "vm list -A -c project,name"),
         &["team c"],
     )?;
+    // A misspelled column is reported, together with the valid columns.
     platform
         .hearth("vm list -c nmae")
         .ok()?
@@ -134,14 +142,18 @@ fn check_lists(platform: &Platform) -> Result<()> {
 }
 
 fn check_bulk_commands(platform: &Platform) -> Result<()> {
+    // The selector matches exactly `a` and `b`.
     let started = platform.json("--idempotency-key once vm start -l env=prod --wait-for running")?;
     ensure!(started[0]["state"] == "running", "{started}");
     ensure!(started[1]["name"] == "b", "{started}");
     ensure!(started[2].is_null(), "{started}");
+
+    // One missing VM fails the command, but the others are still stopped.
     let stopped = platform
         .hearth("vm stop a missing b --force --wait")
         .expect_failure()?;
-    ensure!(stopped.expect_text(&["1 of 3 VMs failed: missing"])?.code == Some(exit_code::NOT_FOUND));
+    stopped.expect_text(&["1 of 3 VMs failed: missing"])?;
+    ensure!(stopped.code == Some(exit_code::NOT_FOUND));
 
     // A repeated idempotency key does not start the VMs again.
     platform.json("--idempotency-key once vm start a b")?;
@@ -150,6 +162,7 @@ fn check_bulk_commands(platform: &Platform) -> Result<()> {
         &["off", "off", "off"],
     )?;
 
+    // A missing, empty, ambiguous or invalid selection is refused, and deletes nothing.
     for args in [
         "vm delete",
         "vm delete --selector=",
@@ -162,6 +175,7 @@ fn check_bulk_commands(platform: &Platform) -> Result<()> {
     expect_rows(platform.hearth("vm list -A -c name"), &["d", "c"])
 }
 
+/// With `-o json`, an error is printed as JSON on standard error.
 fn check_errors(platform: &Platform) -> Result<()> {
     for (args, code, kind) in [
         ("vm show missing", exit_code::NOT_FOUND, "not_found"),

@@ -17,6 +17,7 @@ const NEEDS: &[Requirement] = &[
     Requirement::Program("node", "nodejs"),
 ];
 
+/// Returns whether the browser tests' packages are installed, and reports a skip if not.
 fn has_playwright() -> bool {
     let is_installed = root().join("console/node_modules/playwright-core").exists();
     if !is_installed {
@@ -25,10 +26,10 @@ fn has_playwright() -> bool {
     is_installed
 }
 
-/// Runs a scenario of console/tests/main.mjs. `node` is a Node.js command whose environment already has the
-/// console's URL and the CLI's settings.
-fn run(node: Cmd, scratch: &Path, scenario: &str, limit_s: u64) -> Result<()> {
-    let output = node
+/// Runs a scenario of console/tests/main.mjs. `node_js` is a Node.js command whose environment already has
+/// the console's URL and the CLI's settings.
+fn run_node_scenario(node_js: Cmd, scratch: &Path, scenario: &str, limit_s: u64) -> Result<()> {
+    let output = node_js
         .arg(root().join("console/tests/main.mjs"))
         .arg(scenario)
         .env("CONSOLE_HEARTH", program("hearth")?)
@@ -54,10 +55,11 @@ fn add_lan() -> Result<()> {
         .map(drop)
 }
 
-/// Runs a browser scenario against the platform. `mirror` is the directory with the Terraform provider.
+/// Runs a browser scenario against the platform. `mirror` is the directory with the Terraform provider, or
+/// `None` if the scenario is to do without Terraform.
 fn browse(platform: &Platform, scenario: &str, limit_s: u64, mirror: Option<&Path>) -> Result<()> {
     let scratch = platform.sandbox().path();
-    let node = super::terraform::tofu::with_plugin_settings(Cmd::new("node"))
+    let node_js = super::terraform::tofu::with_plugin_settings(Cmd::new("node"))
         .env("CONSOLE_URL", "https://127.0.0.1:8440")
         .env("HEARTH_CONFIG", scratch.join("root.toml"))
         .env("HEARTH_DATA_DIR", platform.data())
@@ -67,7 +69,7 @@ fn browse(platform: &Platform, scenario: &str, limit_s: u64, mirror: Option<&Pat
             mirror.map(Path::as_os_str).unwrap_or_default(),
         )
         .env("HOME", scratch);
-    run(node, scratch, scenario, limit_s)
+    run_node_scenario(node_js, scratch, scenario, limit_s)
 }
 
 #[test]
@@ -79,12 +81,8 @@ fn the_console_works_in_a_browser() -> Result<()> {
     Platform::scenario(NEEDS, |platform| {
         add_lan()?;
         platform.up("--nodes 2 --no-first-vm")?;
-        browse(
-            platform,
-            "acceptance",
-            test_env::size(1100, 3600),
-            mirror.as_deref(),
-        )
+        let limit_s = test_env::size(1100, 3600);
+        browse(platform, "acceptance", limit_s, mirror.as_deref())
     })
 }
 
@@ -102,6 +100,8 @@ fn each_form_is_equivalent_to_its_command_and_terraform_block() -> Result<()> {
     Platform::scenario(&[NEEDS, &servers].concat(), |platform| {
         add_lan()?;
         platform.up("--nodes 2 --no-first-vm")?;
+
+        // Add the storage pool `fast`. An agent uses a directory as a pool only if it has the marker file.
         let pool = platform.sandbox().path().join("fast");
         std::fs::create_dir(&pool)?;
         std::fs::write(pool.join(".hearth-pool"), "")?;
@@ -125,8 +125,8 @@ fn a_list_of_5000_vms_stays_usable() -> Result<()> {
     })
 }
 
-/// Returns the command and environment with which the browser test runs a script on `machine`. The script is
-/// passed as an additional argument.
+/// Describes, for the browser test, a command that runs a shell script on `machine`. The test appends the
+/// script as one more argument, which the shell receives as `$0` and evaluates.
 fn shell_command_json(machine: &Machine) -> Value {
     let shell = machine.shell("eval \"$0\"").into_command();
     let arguments: Vec<_> = shell.get_args().map(OsStr::to_str).collect();
@@ -149,12 +149,13 @@ fn the_console_joins_installs_and_upgrades_machines() -> Result<()> {
             .hearth("up --no-first-vm --address")
             .arg(&first.address)
             .ok()?;
-        // The argument `bash` fills `$0`, so that all later arguments reach Node.js.
-        let node = first
+        // Node.js runs on the first machine. The shell takes its first argument as `$0`, so the placeholder
+        // `bash` comes first, and all later arguments reach Node.js through `$@`.
+        let node_js = first
             .shell("exec node \"$@\"")
             .arg("bash")
             .env("CONSOLE_URL", format!("https://{}:8440", first.address))
             .env("CONSOLE_SECOND_MACHINE", shell_command_json(second).to_string());
-        run(node, machines.path(), "machines", 1800)
+        run_node_scenario(node_js, machines.path(), "machines", 1800)
     })
 }

@@ -24,21 +24,22 @@ fn etcdctl_and_etcd_client_work_unchanged() -> Result<()> {
     };
     Platform::scenario(&[store::NEEDS_ETCDCTL], |platform| {
         platform.up("--only store --nodes 3")?;
-        put_get_delete()?;
-        transaction()?;
-        watch()?;
-        lease()?;
-        members()?;
-        reserved_prefixes_are_refused()?;
+        check_put_get_delete()?;
+        check_transaction()?;
+        check_watch()?;
+        check_leases()?;
+        check_members()?;
+        check_reserved_prefixes_are_refused()?;
         if let Some(client) = &client {
             let output = Cmd::new(client).arg(MEMBERS.join(",")).timeout_s(90).ok()?;
+            // The client prints one line for each of its 13 checks that has passed.
             ensure!(output.stdout.lines().count() == 13, "{output}");
         }
         platform.wait_until_healthy(30)
     })
 }
 
-fn put_get_delete() -> Result<()> {
+fn check_put_get_delete() -> Result<()> {
     etcdctl().words("put /tour/a one").ok()?.expect_text(&["OK"])?;
     let revision = revision_of("/tour/a")?;
     etcdctl().words("put /tour/a two").ok()?;
@@ -79,7 +80,7 @@ fn revision_of(key: &str) -> Result<i64> {
         .context("no mod_revision")
 }
 
-fn transaction() -> Result<()> {
+fn check_transaction() -> Result<()> {
     etcdctl().words("put /tour/t old").ok()?;
     // Empty lines separate the condition, the operations on success and those on failure.
     let guarded = "value(\"/tour/t\") = \"old\"\n\nput /tour/t new\nget /tour/t\n\nget /tour/none\n\n";
@@ -91,7 +92,7 @@ fn transaction() -> Result<()> {
     etcdctl().words("del /tour/t").ok().map(drop)
 }
 
-fn watch() -> Result<()> {
+fn check_watch() -> Result<()> {
     etcdctl().words("put /tour/w 1").ok()?;
     let start_revision = revision_of("/tour/w")?;
     let mut watch =
@@ -107,8 +108,8 @@ fn watch() -> Result<()> {
     Ok(())
 }
 
-fn lease() -> Result<()> {
-    let id = grant(60)?;
+fn check_leases() -> Result<()> {
+    let id = grant_lease(60)?;
     etcdctl().words(&format!("put /tour/l x --lease={id}")).ok()?;
     let keep_alive = etcdctl().words(&format!("lease keep-alive --once {id}")).ok()?;
     keep_alive.expect_text(&["keepalived with TTL(60)"])?;
@@ -122,7 +123,7 @@ fn lease() -> Result<()> {
         .expect_text(&["revoked"])?;
     ensure!(store::keys("/tour/l")?.is_empty(), "a revoked lease left its key");
 
-    let short = grant(2)?;
+    let short = grant_lease(2)?;
     etcdctl().words(&format!("put /tour/l y --lease={short}")).ok()?;
     wait::until_ok("the key of an expired lease is deleted", 15, || {
         ensure!(store::keys("/tour/l")?.is_empty(), "the key is still there");
@@ -130,13 +131,14 @@ fn lease() -> Result<()> {
     })
 }
 
-fn grant(seconds: u32) -> Result<String> {
+/// Returns the id of a new lease. `etcdctl` prints `lease ID granted with TTL(...)`.
+fn grant_lease(seconds: u32) -> Result<String> {
     let output = etcdctl().words(&format!("lease grant {seconds}")).ok()?;
     let id = output.stdout.split_whitespace().nth(1);
     Ok(id.with_context(|| format!("no lease id: {output}"))?.to_owned())
 }
 
-fn members() -> Result<()> {
+fn check_members() -> Result<()> {
     let list = etcdctl().words("member list -w json").ok()?.json()?;
     let members = list["members"].as_array().context("no members")?;
     ensure!(members.len() == 3, "{list}");
@@ -155,7 +157,7 @@ fn members() -> Result<()> {
 
 /// An unauthenticated plaintext client on loopback may read everything, but may not write keys that a service
 /// owns.
-fn reserved_prefixes_are_refused() -> Result<()> {
+fn check_reserved_prefixes_are_refused() -> Result<()> {
     for key in [
         "/plasmavmc/v1/x",
         "/aegis/v1/x",
@@ -168,7 +170,8 @@ fn reserved_prefixes_are_refused() -> Result<()> {
     Ok(())
 }
 
-/// Builds `tests/compat/etcd-client`, which is a separate workspace because that crate needs protoc.
+/// Builds `tests/compat/etcd-client` and returns the program's path, or `None` if protoc is missing. It is a
+/// separate workspace, because that crate needs protoc.
 fn build_rust_client() -> Result<Option<std::path::PathBuf>> {
     let has_protoc = std::env::var_os("PATH")
         .is_some_and(|path| std::env::split_paths(&path).any(|dir| dir.join("protoc").is_file()));
@@ -180,6 +183,7 @@ fn build_rust_client() -> Result<Option<std::path::PathBuf>> {
         );
         return Ok(None);
     }
+    // The test binary is `target/PROFILE/deps/NAME`.
     let test_binary = std::env::current_exe()?;
     let target = test_binary
         .ancestors()

@@ -47,22 +47,23 @@ fn check_first_start(platform: &Platform) -> Result<()> {
     Ok(())
 }
 
+/// The README's commands list the images, and then create, resolve, log in to and delete the VM `web`.
 fn check_readme(platform: &Platform) -> Result<()> {
     let text = fs::read_to_string(root().join("README.md"))?;
     let (_, part) = text
         .split_once("First VM in five commands")
         .context("no such chapter")?;
     let block = part.split("```").nth(1).context("no block of commands")?;
-    let lines: Vec<&str> = block.lines().filter(|l| !l.trim().is_empty()).collect();
+    let lines: Vec<&str> = block.lines().filter(|line| !line.trim().is_empty()).collect();
     ensure!(lines.len() == 5, "not five commands: {lines:?}");
     for line in lines {
         let command = line.split('#').next().unwrap_or_default().trim();
         let output = match command.strip_prefix("./hearth ") {
-            Some(command) if command.contains("console") => {
-                Console::open(platform.hearth(command))?.log_in("web")?;
+            Some(args) if args.contains("console") => {
+                Console::open(platform.hearth(args))?.log_in("web")?;
                 continue;
             }
-            Some(command) => platform.hearth(command).ok()?,
+            Some(args) => platform.hearth(args).ok()?,
             None => Cmd::new("sh").arg("-c").arg(command).ok()?,
         };
         if command.contains("image list") {

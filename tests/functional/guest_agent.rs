@@ -1,5 +1,7 @@
 //! Tests Debian's qemu-guest-agent in the tiny guest, boot failure reports and metrics through the CLI.
 //!
+//! The *guest agent* runs inside the VM. The *node agent* is Hearth's process on the host, which talks to it.
+//!
 //! Covers: plasmavmc-agent::guest, plasmavmc-hypervisor::guest_agent, plasmavmc-vms::guest, hearth::guest
 
 use std::fs;
@@ -21,6 +23,7 @@ for family in parse(sys.stdin.read()):
         print(sample.name, sample.labels.get('name', ''))
 ";
 
+/// Builds a command that runs `script` in a guest. `options` are passed to `vm exec`.
 fn shell(platform: &Platform, vm: &str, options: &str, script: &str) -> Cmd {
     platform
         .hearth(&format!("vm exec {vm} {options} -- sh -c"))
@@ -34,6 +37,7 @@ fn run_in_web(platform: &Platform, script: &str) -> Result<String> {
 /// Runs the quick checks on a VM that another test has booted.
 pub(crate) fn check_basics(platform: &Platform, vm: &str) -> Result<()> {
     let vm_json = platform.json(&format!("vm start {vm} --wait-for guest"))?;
+    // The guest reports its address in CIDR notation, so the JSON contains `"ADDRESS/`.
     let address = format!("\"{}/", platform.address(vm)?);
     ensure!(
         vm_json["guest"]["interfaces"].to_string().contains(&address),
@@ -58,10 +62,9 @@ pub(crate) fn check_basics(platform: &Platform, vm: &str) -> Result<()> {
         let history = platform.json(&format!("vm metrics {vm}"))?;
         let has_usage =
             |point: &Value| point["cpus_used"].is_f64() && point["memory_used_bytes"].as_f64() > Some(1e6);
+        let points = history["points"].as_array();
         ensure!(
-            history["points"]
-                .as_array()
-                .is_some_and(|points| points.iter().any(has_usage)),
+            points.is_some_and(|points| points.iter().any(has_usage)),
             "{history}"
         );
         Ok(())
@@ -70,6 +73,7 @@ pub(crate) fn check_basics(platform: &Platform, vm: &str) -> Result<()> {
 
 /// Copies a file of `bytes` bytes to the guest and back, and compares its contents and mode.
 fn check_copy(platform: &Platform, vm: &str, bytes: u32) -> Result<()> {
+    // The file's name has characters that a shell would interpret.
     let [original, copy] = ["a b'$x.bin", "copy"].map(|name| platform.sandbox().path().join(name));
 
     // Pseudo-random bytes from a multiplicative hash.
@@ -81,16 +85,14 @@ fn check_copy(platform: &Platform, vm: &str, bytes: u32) -> Result<()> {
         .arg(format!("{vm}:/data/"))
         .timeout_s(600)
         .ok()?;
-    let sum = Cmd::new("sha256sum").arg(&original).ok()?.stdout;
+
+    let sha256sum_output = Cmd::new("sha256sum").arg(&original).ok()?.stdout;
+    let hex_digest = &sha256sum_output[..64];
     let mode = Cmd::new("stat").words("-c %a").arg(&original).ok()?.stdout;
-    let stored = shell(
-        platform,
-        vm,
-        "",
-        "sha256sum /data/*.bin; stat -c mode=%a /data/*.bin",
-    )
-    .ok()?;
-    stored.expect_text(&[&sum[..64], &format!("mode={mode}")])?;
+    let describe_file = "sha256sum /data/*.bin; stat -c mode=%a /data/*.bin";
+    let stored = shell(platform, vm, "", describe_file).ok()?;
+    stored.expect_text(&[hex_digest, &format!("mode={mode}")])?;
+
     platform
         .hearth("vm cp")
         .arg(format!("{vm}:/data/a b'$x.bin"))
@@ -200,11 +202,14 @@ fn check_commands(platform: &Platform) -> Result<()> {
     // As in a shell, a signal is reported as 128 plus its number.
     expect_exit_code(shell(platform, "web", "", "kill -9 $$"), 137, &[])?;
 
-    // The limits on time, output and input.
+    // A command that times out is killed with its children. The final `true` keeps the shell from replacing
+    // itself with `sleep`.
     let slow = shell(platform, "web", "--timeout 5", "echo begun; sleep 987; true");
     expect_exit_code(slow, exit_code::DEADLINE_EXCEEDED, &["begun", "killed after 5 s"])?;
     // The brackets keep grep from matching its own command line.
     ensure!(run_in_web(platform, "ps | grep -c 'sleep 98[7]' || true")? == "0");
+
+    // Output is limited to 4 MiB, and input to 512 KiB.
     let truncated = expect_exit_code(
         shell(platform, "web", "", "head -c 5000000 /dev/zero"),
         exit_code::RESOURCE_EXHAUSTED,
@@ -229,8 +234,8 @@ fn check_commands(platform: &Platform) -> Result<()> {
 }
 
 fn check_prometheus_metrics(platform: &Platform) -> Result<()> {
-    let key = platform.hearth("iam key create scraper").ok()?.stdout;
-    let key = key
+    let created_key = platform.hearth("iam key create scraper").ok()?.stdout;
+    let key = created_key
         .split_whitespace()
         .find(|word| word.starts_with("hearth-ak"))
         .context("no key")?;
@@ -253,13 +258,10 @@ fn check_prometheus_metrics(platform: &Platform) -> Result<()> {
         "hearth_vm_disk_written_bytes_total web",
         "hearth_vm_network_transmit_bytes_total web",
     ];
+    // A project's endpoint has only its VMs' metrics. The cluster's endpoint adds those of the nodes.
     let project = scrape("/v1/projects/default/metrics")?;
-    ensure!(
-        !project
-            .expect_text(&vm_samples)?
-            .stdout
-            .contains("hearth_node_cpu")
-    );
+    project.expect_text(&vm_samples)?;
+    ensure!(!project.stdout.contains("hearth_node_cpu"));
     scrape("/v1/metrics")?
         .expect_text(&vm_samples)?
         .expect_text(&["hearth_node_cpu_seconds_total", "hearth_node_up"])?;
@@ -267,10 +269,8 @@ fn check_prometheus_metrics(platform: &Platform) -> Result<()> {
     for command in ["node metrics node01", "vm metrics web"] {
         let output = platform.hearth(command).ok()?;
         let is_memory = |row: &str| row.starts_with("memory") && (row.contains("MiB") || row.contains("GiB"));
-        ensure!(
-            output.expect_text(&["cpu"])?.stdout.lines().any(is_memory),
-            "{output}"
-        );
+        output.expect_text(&["cpu"])?;
+        ensure!(output.stdout.lines().any(is_memory), "{output}");
         println!("{}", output.stdout);
     }
     Ok(())
@@ -278,9 +278,11 @@ fn check_prometheus_metrics(platform: &Platform) -> Result<()> {
 
 /// After a resume or a migration, the guest's clock must be corrected and its metrics history kept.
 fn check_clock_and_migration(platform: &Platform) -> Result<()> {
-    let first_point = || anyhow::Ok(platform.json("vm metrics web")?["points"][0].take());
-    let history = first_point()?;
-    for interruption in [&["pause", "resume"][..], &["migrate"]] {
+    let oldest_point = || anyhow::Ok(platform.json("vm metrics web")?["points"][0].take());
+    let oldest_point_before = oldest_point()?;
+    let interruptions: [&[&str]; 2] = [&["pause", "resume"], &["migrate"]];
+    for interruption in interruptions {
+        // Set a wrong date, which the interruption must correct.
         ensure!(run_in_web(platform, "date -s 2001-01-01 >/dev/null; date +%Y")? == "2001");
         for action in interruption {
             platform
@@ -297,7 +299,7 @@ fn check_clock_and_migration(platform: &Platform) -> Result<()> {
         })?;
     }
     ensure!(
-        history.is_object() && first_point()? == history,
+        oldest_point_before.is_object() && oldest_point()? == oldest_point_before,
         "the history was lost"
     );
     Ok(())
@@ -311,8 +313,11 @@ fn take_snapshot(platform: &Platform, name: &str) -> Result<Value> {
     platform.json(&format!("vm snapshot show web {name}"))
 }
 
+/// A node agent that crashes between freezing and thawing a guest's file systems must thaw them when it
+/// restarts.
 fn check_thaw_after_crash(platform: &Platform) -> Result<()> {
-    // Reproduce the state in which a crash between freeze and thaw leaves the guest and its agent.
+    // Reproduce the state that such a crash leaves: the file system is frozen, and the guest agent refuses
+    // commands. The guest agent enters that state when it restarts and finds the `isfrozen` file.
     let mut console = Console::open(platform.hearth("vm console web"))?;
     // The tiny image runs the guest agent through the dynamic loader, so the process has the loader's name.
     console.run(
@@ -335,8 +340,10 @@ fn check_thaw_after_crash(platform: &Platform) -> Result<()> {
     })
 }
 
+/// Without a responsive guest agent, a snapshot is only crash-consistent, but the VM can still be controlled.
 fn check_hung_agent(platform: &Platform) -> Result<()> {
     let mut console = Console::open(platform.hearth("vm console web"))?;
+    // Suspend the guest agent, which runs under the dynamic loader's name.
     console.run("kill -STOP $(pidof ld-linux-x86-64.so.2)")?;
     wait::until_ok("the guest agent hangs", 120, || {
         platform

@@ -1,5 +1,9 @@
 //! Disks that are missing on their node, for example because their file system is not mounted.
 //!
+//! The test creates the VM `web` with the volume `data` attached, the stopped VM `old`, and the detached
+//! volume `spare`. The checks run in order, and each uses what the previous ones left. A *finding* is a
+//! problem that `hearth status` reports; the command fails while a disk is missing.
+//!
 //! Covers: plasmavmc-agent::disks, plasmavmc-agent::presence, plasmavmc-agent::holdings, plasmavmc-store::disks
 
 use std::fs;
@@ -93,6 +97,7 @@ fn check_late_mount(disks: &DiskFixture<'_>) -> Result<()> {
     disks.expect_volume_contents("spare", VOLUME_MARK)
 }
 
+/// Files are lost for good. A backup brings back `web` and `data`; `old` and `spare` can still be deleted.
 fn check_lost_files(disks: &DiskFixture<'_>, backup: &str) -> Result<()> {
     disks.run(&[
         "vm stop web --force --wait",
@@ -100,19 +105,19 @@ fn check_lost_files(disks: &DiskFixture<'_>, backup: &str) -> Result<()> {
         "vm snapshot create old kept --wait",
     ])?;
     let volumes = disks.platform.data().join("agent-node01/volumes");
-    let volume = |name| {
-        anyhow::Ok(volumes.join(super::text(
-            &disks.platform.json(&format!("volume show {name}"))?,
-            "id",
-        )?))
+    let volume_dir = |name| {
+        let volume = disks.platform.json(&format!("volume show {name}"))?;
+        anyhow::Ok(volumes.join(super::text(&volume, "id")?))
     };
 
     // Damage each of the four disks in a different way.
-    fs::remove_dir_all(volume("data")?)?;
-    fs::write(volume("spare")?.join("disk.qcow2"), "")?;
+    fs::remove_dir_all(volume_dir("data")?)?;
+    fs::write(volume_dir("spare")?.join("disk.qcow2"), "")?;
     fs::remove_file(disks.root_disk_path("web")?)?;
+    // `old` loses the layer below its active one, which holds the snapshot.
+    let old_vm_dir = disks.root_disk_path("old")?.with_file_name("");
     Cmd::new("find")
-        .arg(disks.root_disk_path("old")?.with_file_name(""))
+        .arg(old_vm_dir)
         .words("-name layer-* -delete")
         .ok()?;
     disks.wait_for_status(&["default/web lacks", "/layer-", "no valid qcow2 header"])?;
@@ -139,22 +144,27 @@ fn check_loss_during_resize(disks: &DiskFixture<'_>) -> Result<()> {
     disks.expect_refused("volume download grown got", "is missing")?;
     disks.upload("grown", REPLACEMENT_MARK)?;
     disks.expect_volume_contents("grown", REPLACEMENT_MARK)?;
-    ensure!(fs::metadata(disks.platform.sandbox().path().join("download"))?.len() == 16 << 20);
+    // `expect_volume_contents` has left the volume in the file `download`. It has the new size.
+    let download = disks.platform.sandbox().path().join("download");
+    ensure!(fs::metadata(download)?.len() == 16 << 20);
     Ok(())
 }
 
+/// A VM that has lost its UEFI variables does not start until the operator accepts the loss.
 fn check_lost_firmware_state(disks: &DiskFixture<'_>) -> Result<()> {
-    let boot = [
+    let boot_once_with_uefi = [
         "vm update web --firmware uefi",
         "vm start web --wait",
         "vm stop web --force --wait",
     ];
     disks.run(&["vm stop web --force --wait", "vm snapshot create web bios --wait"])?;
-    disks.run(&boot)?;
+    disks.run(&boot_once_with_uefi)?;
     // A rollback to the BIOS snapshot removes the UEFI variables deliberately, so this does not count as a
     // loss.
     disks.run(&["vm snapshot rollback web bios --wait"])?;
-    disks.run(&boot)?;
+    disks.run(&boot_once_with_uefi)?;
+
+    // Deleting the file does count. The loss is reported, and the file is not recreated.
     let variables = disks.root_disk_path("web")?.with_file_name("efivars.fd");
     fs::remove_file(&variables)?;
     disks.run(&["vm start web"])?;

@@ -22,6 +22,7 @@ struct DiskFixture<'a> {
     platform: &'a Platform,
 }
 
+/// Returns a string field of a JSON object.
 fn text(value: &Value, field: &str) -> Result<String> {
     Ok(value[field]
         .as_str()
@@ -51,10 +52,10 @@ impl DiskFixture<'_> {
     fn root_disk_path(&self, vm: &str) -> Result<PathBuf> {
         let vm = self.platform.vm(vm)?;
         let directory = match vm["boot_volume"].as_str() {
-            Some(volume) => format!(
-                "shared/volumes/{}",
-                text(&self.platform.json(&format!("volume show {volume}"))?, "id")?
-            ),
+            Some(name) => {
+                let volume = self.platform.json(&format!("volume show {name}"))?;
+                format!("shared/volumes/{}", text(&volume, "id")?)
+            }
             None => format!("agent-{}/vms/{}", text(&vm, "node")?, text(&vm, "id")?),
         };
         Ok(self.platform.data().join(directory).join("disk.qcow2"))
@@ -74,6 +75,7 @@ impl DiskFixture<'_> {
     /// Starts a VM and checks that its root disk is marked with `byte`.
     fn start_and_expect_mark(&self, vm: &str, byte: u8) -> Result<()> {
         self.run(&[&format!("vm start {vm} --wait")])?;
+        // `-r -U` opens the disk read-only, despite the lock that the running QEMU holds.
         Cmd::new("qemu-io")
             .words("-r -U -c")
             .arg(format!("read -P {byte} {MARK_RANGE}"))
@@ -82,11 +84,13 @@ impl DiskFixture<'_> {
             .map(drop)
     }
 
+    /// Replaces a volume's contents with 1 MiB of `byte`.
     fn upload(&self, volume: &str, byte: u8) -> Result<()> {
         fs::write(self.platform.sandbox().path().join("upload"), vec![byte; 1 << 20])?;
         self.run(&[&format!("volume upload {volume} upload --raw")])
     }
 
+    /// Downloads a volume to the file `download`, and checks that it begins with 1 MiB of `byte`.
     fn expect_volume_contents(&self, volume: &str, byte: u8) -> Result<()> {
         self.run(&[&format!("volume download {volume} download --force")])?;
         let bytes = fs::read(self.platform.sandbox().path().join("download"))?;
@@ -98,6 +102,7 @@ impl DiskFixture<'_> {
         Ok(())
     }
 
+    /// Backs up a VM and returns the backup's id.
     fn back_up(&self, vm: &str) -> Result<String> {
         self.run(&[&format!("backup create {vm} --wait")])?;
         text(&self.platform.json("backup list")?[0], "id")

@@ -3,6 +3,8 @@
 //! Each version of a disk is marked with its own byte, which shows which version a restore has
 //! brought back. The checks run in order, and each uses what the previous ones left.
 //!
+//! `trash restore --overwrite` swaps disks: the disks that it replaces go into the trash in turn.
+//!
 //! Covers: plasmavmc-agent::trash, plasmavmc-vms::trash, plasmavmc-store::trash, hearth::trash
 
 use std::fs;
@@ -23,6 +25,7 @@ const UPLOADED: u8 = 5;
 fn deleted_and_replaced_disks_are_restored_from_the_trash() -> Result<()> {
     Platform::light_scenario(&[store::NEEDS_ETCDCTL], |platform| {
         platform.hearth("cluster init --nodes 1").ok()?;
+        // The volumes get a small file system, which `check_low_disk_space` fills.
         platform
             .sandbox()
             .mount_tmpfs(&platform.data().join("agent-node01/volumes"), 400 << 20)?;
@@ -37,6 +40,7 @@ fn deleted_and_replaced_disks_are_restored_from_the_trash() -> Result<()> {
     })
 }
 
+/// Leaves the VM `web` with two NICs, the volume `data` and the snapshot `first`. Both disks are `ORIGINAL`.
 fn check_deleted_vm(disks: &DiskFixture<'_>) -> Result<()> {
     disks.run(&[
         "network create back --subnet 10.9.0.0/24",
@@ -64,7 +68,7 @@ fn check_deleted_vm(disks: &DiskFixture<'_>) -> Result<()> {
     disks.expect_refused("trash restore web", "--name")?;
     disks.expect_refused("trash restore web --name www", "quota")?;
 
-    // Once both are free, the VM returns with its identity, disk and snapshot.
+    // Once the name and the quota are free, the VM returns with its identity, disk and snapshot.
     disks.run(&[
         "quota set --vms 9",
         "vm delete web --purge --wait",
@@ -83,10 +87,13 @@ fn check_deleted_vm(disks: &DiskFixture<'_>) -> Result<()> {
     disks.start_and_expect_mark("web", ORIGINAL)
 }
 
+/// Restoring a backup over `web` puts its disks into the trash, so the overwrite can be undone.
 fn check_overwritten_vm(disks: &DiskFixture<'_>) -> Result<()> {
     let backup = disks.back_up("web")?;
     disks.mark("web", AFTER_BACKUP)?;
     disks.upload("data", AFTER_BACKUP)?;
+    // The upload has put the volume's old contents into the trash, so they are purged first. The restore as
+    // a new VM overwrites nothing, and so adds nothing to the trash.
     disks.run(&[
         "trash purge data",
         &format!("vm restore {backup} --overwrite --wait"),
@@ -104,7 +111,7 @@ fn check_overwritten_vm(disks: &DiskFixture<'_>) -> Result<()> {
     disks.start_and_expect_mark("web", AFTER_BACKUP)?;
     disks.expect_volume_contents("data", AFTER_BACKUP)?;
 
-    // The disks that the undo replaced can be restored as another VM.
+    // The disks that the undo replaced hold the backup's contents. They can be restored as another VM.
     wait::until_ok("the swapped disks are in the trash", 30, || {
         ensure!(disks.platform.json("trash show web")?["volumes"][0] == "data");
         Ok(())
@@ -113,7 +120,8 @@ fn check_overwritten_vm(disks: &DiskFixture<'_>) -> Result<()> {
     disks.start_and_expect_mark("copy", ORIGINAL)?;
     let copy = disks.platform.vm("copy")?;
     ensure!(copy["nics"].as_array().map(Vec::len) == Some(2), "{copy}");
-    disks.expect_volume_contents(copy["volumes"][0].as_str().context("no volume")?, ORIGINAL)?;
+    let copied_volume = copy["volumes"][0].as_str().context("no volume")?;
+    disks.expect_volume_contents(copied_volume, ORIGINAL)?;
 
     // Once the VMs are deleted, nothing is left of them. That includes `pin.json`, which records that a
     // snapshot needs a volume's layers.
@@ -133,6 +141,8 @@ fn check_overwritten_vm(disks: &DiskFixture<'_>) -> Result<()> {
     Ok(())
 }
 
+/// A VM whose root disk is a shared volume returns with its disk and MAC address, even if its IP address is
+/// taken.
 fn check_shared_root(disks: &DiskFixture<'_>) -> Result<()> {
     disks.run(&[&format!("vm create db {SMALL_VM_ARGS} --volume-class shared")])?;
     disks.mark("db", SHARED_ROOT)?;
@@ -152,7 +162,9 @@ fn check_shared_root(disks: &DiskFixture<'_>) -> Result<()> {
     leaks::assert_no_vm_files(disks.platform, &[id])
 }
 
+/// A volume is restored after a deletion, and after an upload. `data` holds `AFTER_BACKUP` at the start.
 fn check_volumes(disks: &DiskFixture<'_>) -> Result<()> {
+    // A new volume takes the name, so the deleted volume returns as `former`.
     let id = text(&disks.platform.json("volume show data")?, "id")?;
     disks.run(&[
         "volume delete data --wait",
@@ -160,6 +172,8 @@ fn check_volumes(disks: &DiskFixture<'_>) -> Result<()> {
     ])?;
     ensure!(disks.platform.json("trash restore data --name former")?["id"] == id);
     disks.expect_volume_contents("former", AFTER_BACKUP)?;
+
+    // Undo an upload.
     disks.upload("former", UPLOADED)?;
     disks.run(&["trash restore former --overwrite"])?;
     disks.expect_volume_contents("former", AFTER_BACKUP)?;
@@ -172,8 +186,12 @@ fn check_volumes(disks: &DiskFixture<'_>) -> Result<()> {
 fn check_low_disk_space(disks: &DiskFixture<'_>) -> Result<()> {
     disks.run(&["volume delete former --wait"])?;
     let filler = disks.platform.data().join("agent-node01/volumes/filler");
+    // The agent purges the trash to keep 384 MiB free. The file system has 400 MiB, so 32 MiB trigger a
+    // purge.
     fs::write(&filler, vec![1; 32 << 20])?;
     wait::until_ok("the trash is emptied", 30, || disks.expect_trash(&[]))?;
+
+    // `dd` fails when it has filled the file system.
     Cmd::new("dd")
         .words("if=/dev/zero bs=1M")
         .arg(format!("of={}", filler.display()))

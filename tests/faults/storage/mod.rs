@@ -1,4 +1,6 @@
 //! Migration, moves and replication of local disks while the guest writes, with crashes and full disks.
+//!
+//! A [`Writer`] makes the guest write to its disks, and keeps the contents that they should have.
 
 mod moves;
 mod replication;
@@ -14,7 +16,8 @@ use super::fail_points::fail_point_dir;
 
 const UUID_LENGTH: usize = 36;
 
-/// A two-node cluster with the storage pool `fast`, which is a small file system on each node.
+/// A two-node cluster with the storage pool `fast`, which is a small file system on each node. Its only VM is
+/// named `vm`.
 struct TwoNodeCluster<'a> {
     platform: &'a Platform,
 }
@@ -45,13 +48,13 @@ impl<'a> TwoNodeCluster<'a> {
         for node in ["node01", "node02"] {
             platform
                 .sandbox()
-                .mount_tmpfs(&nodes.pool().join(node), 1 << 30)?;
+                .mount_tmpfs(&nodes.fast_pool_dir().join(node), 1 << 30)?;
         }
         // An agent uses a directory as a pool only if it has this marker.
-        fs::write(nodes.pool().join(".hearth-pool"), "")?;
+        fs::write(nodes.fast_pool_dir().join(".hearth-pool"), "")?;
         platform
             .hearth("config set agent.pools.fast")
-            .arg(nodes.pool())
+            .arg(nodes.fast_pool_dir())
             .ok()?;
         platform.up("--no-first-vm --nodes 2")?;
         Writer::import_image(platform)?;
@@ -63,7 +66,8 @@ impl<'a> TwoNodeCluster<'a> {
         Ok(nodes)
     }
 
-    fn pool(&self) -> PathBuf {
+    /// Returns the directory of the pool `fast`, which has a subdirectory for each node.
+    fn fast_pool_dir(&self) -> PathBuf {
         self.platform.data().join("fast")
     }
 
@@ -90,7 +94,7 @@ impl<'a> TwoNodeCluster<'a> {
 
     /// Runs `work` while a node's pool has 1 MiB free.
     fn with_full_pool(&self, node: &str, work: impl FnOnce() -> Result<()>) -> Result<()> {
-        let pool = self.pool().join(node);
+        let pool = self.fast_pool_dir().join(node);
         let used = Cmd::new("df").words("--output=used -k").arg(&pool).ok()?.stdout;
         let used_kib: u64 = used.lines().last().context("no output")?.trim().parse()?;
 
@@ -109,35 +113,29 @@ impl<'a> TwoNodeCluster<'a> {
     /// Runs `work`, during which `service` must exit at the fail point `point`. Returns once the service has
     /// restarted and all operations have finished.
     fn with_crash(&self, service: &str, point: &str, work: impl FnOnce() -> Result<()>) -> Result<()> {
+        // Creating this file arms the fail point. The service deletes the file when it gets there, and exits.
         let file = fail_point_dir(self.platform, service).join(point);
         fs::write(&file, "")?;
         work()?;
         wait::until_true(point, 90, || Ok(!file.exists()))?;
         wait::until_ok(point, 120, || {
             let pools = self.platform.json("node pools")?;
-            ensure!(
-                pools
-                    .as_array()
-                    .context("no list")?
-                    .iter()
-                    .all(|pool| pool["error"].is_null()),
-                "{pools}"
-            );
+            let pool_list = pools.as_array().context("no list")?;
+            ensure!(pool_list.iter().all(|pool| pool["error"].is_null()), "{pools}");
+
             let operations = self.platform.json("op list")?;
-            ensure!(
-                operations
-                    .as_array()
-                    .context("no list")?
-                    .iter()
-                    .all(|operation| !operation["ended_at"].is_null()),
-                "{operations}"
-            );
+            let operation_list = operations.as_array().context("no list")?;
+            let have_all_ended = operation_list
+                .iter()
+                .all(|operation| !operation["ended_at"].is_null());
+            ensure!(have_all_ended, "{operations}");
             Ok(())
         })
     }
 
-    /// Waits until the active layers are in exactly the `expected` directories. Each path is truncated before
-    /// its UUID.
+    /// Waits until the disks are in exactly the `expected` directories. `expected` is sorted, and has one
+    /// entry for each `disk.qcow2`. Its paths are relative to the data directory, and end before the disk's
+    /// UUID.
     fn wait_for_disk_dirs(&self, expected: &[&str]) -> Result<()> {
         wait::until_ok("the old copies are gone", 90, || {
             let paths = Cmd::new("find")
@@ -145,15 +143,20 @@ impl<'a> TwoNodeCluster<'a> {
                 .words("-name disk.qcow2 -printf %P\\n")
                 .ok()?
                 .stdout;
-            let mut paths: Vec<_> = paths
-                .lines()
-                .map(|path| {
-                    Vec::from_iter(path.split('/').take_while(|part| part.len() < UUID_LENGTH)).join("/")
-                })
-                .collect();
+            let mut paths: Vec<_> = paths.lines().map(truncate_before_uuid).collect();
             paths.sort();
             ensure!(paths == expected, "{paths:?}");
             Ok(())
         })
     }
+}
+
+/// Turns `agent-node01/vms/UUID/disk.qcow2` into `agent-node01/vms`. Only a component that contains a UUID is
+/// as long as a UUID.
+fn truncate_before_uuid(path: &str) -> String {
+    let components: Vec<&str> = path
+        .split('/')
+        .take_while(|part| part.len() < UUID_LENGTH)
+        .collect();
+    components.join("/")
 }

@@ -1,5 +1,9 @@
 //! Moves local disks between nodes, pools and storage classes while the guest writes to them.
 //!
+//! Each test starts with a VM named `vm` on node01. Its root disk and its volume `data` are in the default
+//! pool, and its volume `log` is in the pool `fast`. `writer.check()` compares what the guest reads with
+//! `writer.expected`. `vm migrate` without a target moves the VM to the other node.
+//!
 //! Covers: plasmavmc-agent::storage, plasmavmc-agent::copy, plasmavmc-vms::disk_move, plasmavmc-vms::pools,
 //! plasmavmc-store::storage, plasmavmc-core::storage, hearth::storage, hearth::local_disk, hearth::pools
 
@@ -19,11 +23,11 @@ fn a_node_drains_while_its_guest_writes_to_local_volumes() -> Result<()> {
         let (nodes, mut writer) = TwoNodeCluster::start(platform)?;
 
         nodes.run(&["vm snapshot create vm first --wait"])?;
-        let snapshot = writer.expected.clone();
+        let contents_at_snapshot = writer.expected.clone();
         writer.write_during(|| nodes.run(&["node drain node01 --wait", "node uncordon node01"]))?;
         nodes.wait_for_disk_dirs(&ON_NODE02)?;
 
-        // A migration to a full pool fails, and leaves neither files nor claims behind.
+        // A migration to a full pool fails, and leaves no files behind.
         nodes.with_full_pool("node01", || {
             nodes.expect_refused("vm migrate vm --wait", "failed")
         })?;
@@ -32,6 +36,7 @@ fn a_node_drains_while_its_guest_writes_to_local_volumes() -> Result<()> {
         let pools = platform.json("node pools node02")?;
         ensure!(pools[1]["allocated_bytes"] == 8 << 20, "{pools}");
         ensure!(pools[1]["used_bytes"].as_u64() > Some(8 << 20), "{pools}");
+        // node01 has released the space that it reserved for the failed migration.
         ensure!(platform.json("node show node01")?["disk_bytes_claimed"] == 0);
 
         // The snapshot survives both the live and an offline migration.
@@ -42,15 +47,17 @@ fn a_node_drains_while_its_guest_writes_to_local_volumes() -> Result<()> {
         ])?;
         writer.check()?;
         nodes.run(&["vm snapshot rollback vm first --wait"])?;
-        writer.expected = snapshot;
+        writer.expected = contents_at_snapshot;
         writer.check()?;
         nodes.wait_for_disk_dirs(&ON_NODE01)?;
-        a_restore_keeps_pools(&nodes)
+        check_restore_keeps_pools(&nodes)
     })
 }
 
-fn a_restore_keeps_pools(nodes: &TwoNodeCluster<'_>) -> Result<()> {
+/// A restored VM's disks return to the pool that they were backed up from, unless `--pool` names another.
+fn check_restore_keeps_pools(nodes: &TwoNodeCluster<'_>) -> Result<()> {
     hearth_tests::backup_target::directory(nodes.platform, "nas")?;
+    // An export and import make a copy of the VM, `pooled`, with all three disks in `fast`.
     for args in ["vm export vm", "vm import vm.ova --name pooled --pool fast"] {
         nodes
             .platform
@@ -60,7 +67,7 @@ fn a_restore_keeps_pools(nodes: &TwoNodeCluster<'_>) -> Result<()> {
     }
     let backup = nodes.platform.json("backup create pooled --wait")?;
     let restore = format!("vm restore {} --wait", backup["id"].as_str().context("no id")?);
-    let volumes = || -> Result<Vec<String>> {
+    let pooled_volumes = || -> Result<Vec<String>> {
         let volumes = nodes.platform.json("volume list")?;
         let names = volumes
             .as_array()
@@ -72,13 +79,15 @@ fn a_restore_keeps_pools(nodes: &TwoNodeCluster<'_>) -> Result<()> {
             .map(str::to_owned)
             .collect())
     };
-    // In the default pool, the root disk is not a separate volume.
+    // In `fast`, the root disk is a third volume. In the default pool, it is not a separate volume.
     for (option, pool, volume_count) in [("", "fast", 3), ("--pool default", "default", 2)] {
         nodes.run(&["vm delete pooled --purge --wait"])?;
-        hearth_tests::wait::until_true("the VM's volumes are deleted", 60, || Ok(volumes()?.is_empty()))?;
+        hearth_tests::wait::until_true("the VM's volumes are deleted", 60, || {
+            Ok(pooled_volumes()?.is_empty())
+        })?;
         nodes.run(&[&format!("{restore} {option}")])?;
-        ensure!(volumes()?.len() == volume_count);
-        for name in volumes()? {
+        ensure!(pooled_volumes()?.len() == volume_count);
+        for name in pooled_volumes()? {
             let volume = nodes.platform.json(&format!("volume show {name}"))?;
             ensure!(volume["pool"] == pool, "{volume}");
         }
@@ -119,15 +128,18 @@ fn check_refused_moves(nodes: &TwoNodeCluster<'_>) -> Result<()> {
     Ok(())
 }
 
+/// Leaves the VM on node02, with its root disk on shared storage, `data` in `fast` and `log` in the default
+/// pool.
 fn check_live_and_offline_moves(nodes: &TwoNodeCluster<'_>, writer: &mut Writer) -> Result<()> {
     // Move the disks while the guest writes.
     nodes.run(&["vm snapshot create vm first --wait"])?;
-    let snapshot = writer.expected.clone();
+    let contents_at_snapshot = writer.expected.clone();
     writer.write_during(|| {
         nodes.run(&[
             "volume move data --pool fast",
             "volume move log --class shared --wait",
         ])?;
+        // The agent crashes during the move of the root disk, so the request is repeated afterwards.
         nodes.with_crash("agent-node01", "agent.move.held", || {
             nodes.run(&["vm move-disk vm --pool fast"])
         })?;
@@ -149,11 +161,12 @@ fn check_live_and_offline_moves(nodes: &TwoNodeCluster<'_>, writer: &mut Writer)
     ])?;
     writer.check()?;
     nodes.run(&["vm snapshot rollback vm first --wait"])?;
-    writer.expected = snapshot;
+    writer.expected = contents_at_snapshot;
     writer.check()?;
     Ok(())
 }
 
+/// `data` moves to shared storage and on to node01 while it is detached, and keeps its contents.
 fn check_move_of_detached_volume(nodes: &TwoNodeCluster<'_>, writer: &mut Writer) -> Result<()> {
     nodes.run(&[
         "vm snapshot delete vm first --wait",
@@ -168,6 +181,7 @@ fn check_move_of_detached_volume(nodes: &TwoNodeCluster<'_>, writer: &mut Writer
     Ok(())
 }
 
+/// `data` moves while its VM is in the trash. The restore says so, and the volume can be attached again.
 fn check_move_while_vm_is_in_trash(
     platform: &Platform,
     nodes: &TwoNodeCluster<'_>,
@@ -178,6 +192,7 @@ fn check_move_while_vm_is_in_trash(
     restored.expect_text(&["the volume `data`", "has moved"])?;
     nodes.run(&["volume attach data vm", "vm start vm --wait-for running"])?;
     writer.check()?;
+    // The attach has brought `data` to node02, where `log` is. The root disk is still on shared storage.
     nodes.wait_for_disk_dirs(&["agent-node02/volumes", "agent-node02/volumes", "shared/volumes"])?;
     Ok(())
 }
@@ -192,6 +207,7 @@ fn check_clone_and_trash_keep_pool(nodes: &TwoNodeCluster<'_>) -> Result<()> {
         "vm clone new twin --wait",
         "vm delete new --wait",
     ])?;
+    // `data` and `log` have outlived `vm`. The clone and the trashed disk of `new` are both in `fast`.
     nodes.wait_for_disk_dirs(&[
         "agent-node02/volumes",
         "agent-node02/volumes",
@@ -225,14 +241,20 @@ fn a_crash_at_any_step_of_a_move_loses_nothing() -> Result<()> {
     })
 }
 
+/// Crashes the agent or the server at each fail point of a move to `fast`, and moves the volume back each
+/// time.
 fn crash_during_pool_moves(nodes: &TwoNodeCluster<'_>, writer: &mut Writer) -> Result<()> {
-    let agent = ["mirrored", "copied", "held", "switched"]
-        .map(|point| ("agent-node01", format!("agent.move.{point}")));
-    let server = ["move.copied", "move.committed"].map(|point| ("plasmavmc", point.to_owned()));
-    for (service, point) in agent.into_iter().chain(server) {
+    for (service, point) in [
+        ("agent-node01", "agent.move.mirrored"),
+        ("agent-node01", "agent.move.copied"),
+        ("agent-node01", "agent.move.held"),
+        ("agent-node01", "agent.move.switched"),
+        ("plasmavmc", "move.copied"),
+        ("plasmavmc", "move.committed"),
+    ] {
         writer
             .write_during(|| {
-                nodes.with_crash(service, &point, || nodes.run(&["volume move data --pool fast"]))?;
+                nodes.with_crash(service, point, || nodes.run(&["volume move data --pool fast"]))?;
                 nodes.run(&["volume move data --pool default --wait"])
             })
             .context(point)?;
@@ -257,6 +279,7 @@ fn crash_during_live_migrations(
         writer
             .write_during(|| {
                 nodes.with_crash(service, point, || nodes.run(&["vm migrate vm"]))?;
+                // The migration may have succeeded despite the crash. The next one must start on node01.
                 if platform.vm("vm")?["node"] == "node02" {
                     nodes.run(&["vm migrate vm --wait"])?;
                 }

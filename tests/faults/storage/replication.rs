@@ -1,8 +1,11 @@
 //! Replication of VMs with local disks: incremental runs, failover, and protection of the last copy.
 //!
-//! `writer.fill(blocks, value)` makes the guest write to a range of 16 KiB blocks on both of its volumes.
-//! `writer.check()` compares the volumes with `writer.expected`. The VM has 17 MiB of disks: a 1 MiB root
-//! disk and two 8 MiB volumes.
+//! The VM, named `vm`, starts on node01. It has 17 MiB of disks: a 1 MiB root disk and the 8 MiB volumes
+//! `data` and `log`. Only `log` is in the storage pool `fast`. After a failover, the disks that stay behind
+//! on the old node are *superseded*, and go into the trash.
+//!
+//! `writer.fill(blocks, value)` makes the guest write to a range of 16 KiB blocks on both volumes, and
+//! `writer.write()` to random ranges. `writer.check()` compares the disks with `writer.expected`.
 //!
 //! Covers: plasmavmc-agent::storage, plasmavmc-vms::replication, plasmavmc-store::storage, plasmavmc-core::storage,
 //! hearth::replication, hearth::storage
@@ -32,11 +35,11 @@ impl TwoNodeCluster<'_> {
         run["transferred_bytes"].as_u64().context("no bytes")
     }
 
-    /// Simulates a power cut: kills the node's agent and guard and all guests, and keeps them down during
-    /// `work`.
+    /// Simulates a power cut: kills the node's agent, its guard (the fencing process) and all guests, and
+    /// keeps them down during `work`.
     fn with_power_cut(&self, node: &str, work: impl FnOnce() -> Result<()>) -> Result<()> {
         let platform = self.platform;
-        let supervisor = self.platform.pid("supervisor")?;
+        let supervisor = platform.pid("supervisor")?;
         let pids = [
             platform.pid(&format!("agent-{node}"))?,
             platform.pid(&format!("guard-{node}"))?,
@@ -63,6 +66,11 @@ fn wait_until_caught_up(platform: &Platform) -> Result<()> {
     })
 }
 
+/// Returns the size of the first item in the trash, or `None` if the trash lists no size yet.
+fn trashed_bytes(platform: &Platform) -> Result<Option<u64>> {
+    Ok(platform.json("trash list")?[0]["used_bytes"].as_u64())
+}
+
 #[test]
 fn a_power_cut_loses_only_the_writes_since_the_last_replication() -> Result<()> {
     Platform::light_scenario(&[], |platform| {
@@ -72,6 +80,8 @@ fn a_power_cut_loses_only_the_writes_since_the_last_replication() -> Result<()> 
         nodes.expect_refused("vm replication run vm", "not replicated")?;
 
         check_transferred_bytes(platform, &nodes, &mut writer)?;
+
+        // Replicate and take a snapshot while the guest writes. A last run brings the replica up to date.
         writer.write_during(|| {
             nodes.run(&["vm replication run vm", "vm snapshot create vm first --wait"])?;
             nodes.replicate().map(drop)
@@ -79,17 +89,17 @@ fn a_power_cut_loses_only_the_writes_since_the_last_replication() -> Result<()> 
         nodes.replicate()?;
         let replicated_contents = writer.expected.clone();
 
-        // This run transfers the root disk and `data` but fails on `log`, so the replica must not include any
-        // of it.
+        // The guest writes again, but the next run fails and the power is cut, so these writes are lost.
         writer.write()?;
         writer.fill(0..256, UNREPLICATED_FILL)?;
         // The guest must read the replica's contents after the failover.
         let latest_contents = std::mem::replace(&mut writer.expected, replicated_contents);
         fail_a_run_and_cut_power(platform, &nodes)?;
         writer.check()?;
-        // The direction is now reversed. The replica was at least as old as the 15 s lease that had to
-        // expire.
-        let after = platform.json("vm replication show vm")?;
+
+        // Replication now runs from node02 to node01. The failover had to wait for node01's 15 s lease to
+        // expire, so the replica was at least that old.
+        let after = show_replication(platform)?;
         ensure!(after["node"] == "node01", "{after}");
         ensure!(
             after["last_failover"]["replica_age_s"].as_u64() >= Some(15),
@@ -101,10 +111,11 @@ fn a_power_cut_loses_only_the_writes_since_the_last_replication() -> Result<()> 
         writer.expected = latest_contents;
         writer.check()?;
 
-        // The replica's disks, which are in the trash now, never had the snapshot.
+        // The restore has swapped the disks: the original disks are back with their snapshot, and the
+        // replica's disks are in the trash. Those never had the snapshot, so a second swap is refused.
         wait::until_true("the snapshot is back, and the swap is reported", 60, || {
-            let is_back = platform.json("vm snapshot list vm")?[0]["state"] == "ready";
-            Ok(is_back && platform.json("trash list")?[0]["used_bytes"].as_u64() > Some(8 * MIB))
+            let is_snapshot_back = platform.json("vm snapshot list vm")?[0]["state"] == "ready";
+            Ok(is_snapshot_back && trashed_bytes(platform)? > Some(8 * MIB))
         })?;
         nodes.run(&["vm stop vm --force --wait"])?;
         nodes.expect_refused("trash restore vm --overwrite", "would lose its snapshot `first`")
@@ -131,8 +142,8 @@ fn check_transferred_bytes(
         ensure!(nodes.replicate()? == 2 * blocks as u64 * BLOCK_BYTES);
     }
 
-    // The restart drops the dirty bitmaps, so 4 MiB chunks are compared. In each volume one chunk has
-    // changed and the other is now all zeros.
+    // The restart drops the dirty bitmaps, so the next run compares 4 MiB chunks. In each volume, the first
+    // chunk has changed and is transferred. The second chunk is now all zeros, and needs no transfer.
     writer.fill(0..1, SECOND_FILL)?;
     writer.fill(256..512, 0)?;
     nodes.restart_and_verify(writer)?;
@@ -140,6 +151,8 @@ fn check_transferred_bytes(
     Ok(())
 }
 
+/// Fills the pool `fast` on node02, so that a run transfers the root disk and `data` but fails on `log`. The
+/// replica must not include any part of that run. Then cuts node01's power, and waits for the HA failover.
 fn fail_a_run_and_cut_power(platform: &Platform, nodes: &TwoNodeCluster<'_>) -> Result<()> {
     nodes.with_full_pool("node02", || {
         nodes.expect_refused("vm replication run vm --wait", "space")?;
@@ -149,7 +162,7 @@ fn fail_a_run_and_cut_power(platform: &Platform, nodes: &TwoNodeCluster<'_>) -> 
                 ensure!(platform.vm("vm")?["node"] == "node02");
                 Ok(())
             })?;
-            platform.wait_until_settled("vm", "running", 90).map(drop)
+            platform.wait_until_settled("vm", "running", 90)
         })
     })?;
     Ok(())
@@ -158,9 +171,10 @@ fn fail_a_run_and_cut_power(platform: &Platform, nodes: &TwoNodeCluster<'_>) -> 
 fn check_replica_on_returned_node(platform: &Platform, nodes: &TwoNodeCluster<'_>) -> Result<()> {
     // When the old node returns, it receives the new replica and keeps the superseded disks.
     wait::until_true("the new replica", 120, || {
-        Ok(platform.json("vm replication show vm")?["ready"] == true)
+        Ok(show_replication(platform)?["ready"] == true)
     })?;
-    // `node remove` relies on the claimed bytes, so they must be current without waiting for a sweep.
+    // A replica claims disk space on its node, and `node remove` checks that claim. The claim must therefore
+    // be correct at once, without waiting for a periodic recount.
     let claimed_bytes = cordon_and_read_claimed_bytes(platform)?;
     ensure!(
         claimed_bytes >= Some(ALL_DISKS_BYTES),
@@ -182,7 +196,8 @@ fn cordon_and_read_claimed_bytes(platform: &Platform) -> Result<Option<u64>> {
     Ok(node["disk_bytes_claimed"].as_u64())
 }
 
-/// The superseded disks hold the writes that the failover lost.
+/// Moves the VM back to node01 and restores the superseded disks, which hold the writes that the failover
+/// lost.
 fn restore_superseded_disks(platform: &Platform, nodes: &TwoNodeCluster<'_>) -> Result<()> {
     nodes.run(&["vm stop vm --force --wait", "vm migrate vm --wait"])?;
     nodes.wait_for_disk_dirs(&[
@@ -194,7 +209,7 @@ fn restore_superseded_disks(platform: &Platform, nodes: &TwoNodeCluster<'_>) -> 
         "fast/node01/fast/.trash",
     ])?;
     wait::until_ok("the trash is reported", 60, || {
-        ensure!(platform.json("trash list")?[0]["used_bytes"].as_u64() > Some(16 * MIB));
+        ensure!(trashed_bytes(platform)? > Some(16 * MIB));
         Ok(())
     })?;
     nodes.run(&["trash restore vm --overwrite", "vm start vm --wait-for running"])?;
@@ -205,6 +220,8 @@ fn restore_superseded_disks(platform: &Platform, nodes: &TwoNodeCluster<'_>) -> 
 fn no_request_destroys_the_replica_of_a_lost_volume() -> Result<()> {
     Platform::light_scenario(&[], |platform| {
         let (nodes, mut writer) = TwoNodeCluster::start(platform)?;
+
+        // Restore a backup over the VM. This leaves an item in the trash for `trash restore` below.
         backup_target::directory(platform, "backups")?;
         nodes.run(&["backup create vm --wait"])?;
         let backup = platform.json("backup list")?[0]["id"].take();
@@ -223,18 +240,19 @@ fn no_request_destroys_the_replica_of_a_lost_volume() -> Result<()> {
 
         // The volume's directory disappears while the guest runs, and later reappears.
         let log_id = platform.json("volume show log")?["id"].take();
-        let log = nodes
-            .pool()
+        let log_dir = nodes
+            .fast_pool_dir()
             .join("node01/fast")
             .join(log_id.as_str().context("no ID")?);
-        let hidden_dir = nodes.pool().join("node01/away");
+        let hidden_dir = nodes.fast_pool_dir().join("node01/away");
         let status = || platform.hearth("-o json status").run();
-        std::fs::rename(&log, &hidden_dir)?;
+        std::fs::rename(&log_dir, &hidden_dir)?;
         wait::until_ok("the missing disk is reported", 60, || {
             status()?
                 .expect_text(&["disk-missing", "default/vm lacks"])
                 .map(drop)
         })?;
+        // The replica is now the only copy of `log`, and each of these requests would destroy it.
         for request in [
             &restore,
             "volume detach log",
@@ -246,15 +264,15 @@ fn no_request_destroys_the_replica_of_a_lost_volume() -> Result<()> {
         // The guest still has the file open, so its latest writes can be replicated and backed up.
         writer.fill(0..32, SECOND_FILL)?;
         nodes.run(&["vm replication run vm --wait", "backup create vm --wait"])?;
-        std::fs::rename(&hidden_dir, &log)?;
+        std::fs::rename(&hidden_dir, &log_dir)?;
         wait::until_ok("the finding is gone", 60, || {
             ensure!(!status()?.stdout.contains("disk-missing"));
             Ok(())
         })?;
 
-        // If the request arrives before the node has reported the loss, the restore job itself must refuse
-        // it.
-        std::fs::remove_dir_all(&log)?;
+        // Now the directory is lost for good. The restore request arrives before the node has reported the
+        // loss, so the restore job itself must refuse it.
+        std::fs::remove_dir_all(&log_dir)?;
         nodes.expect_refused(&restore, "only copy")?;
         nodes.run(&["vm stop vm --force --wait"])?;
         for request in [
@@ -264,6 +282,8 @@ fn no_request_destroys_the_replica_of_a_lost_volume() -> Result<()> {
         ] {
             nodes.expect_refused(request, "only copy")?;
         }
+
+        // A failover to the replica brings the volume back.
         nodes.with_power_cut("node01", || {
             wait::until_ok("the node's leases have expired", 120, || {
                 nodes.run(&["vm replication failover vm"])
@@ -288,6 +308,8 @@ fn a_replica_keeps_the_uefi_variables_that_a_running_guest_has_lost() -> Result<
         let id = platform.vm("vm")?["id"].take();
         let file = format!("vms/{}/efivars.fd", id.as_str().context("no ID")?);
         let variables = |agent: &str| platform.data().join(agent).join(&file);
+
+        // A run after the loss must fail, so that the replica keeps its copy of the file.
         let before = std::fs::read(variables("agent-node01"))?;
         std::fs::remove_file(variables("agent-node01"))?;
         nodes.expect_refused("vm replication run vm --wait", "efivars.fd` is missing")?;
@@ -325,6 +347,8 @@ fn replication_survives_crashes_and_follows_its_schedule() -> Result<()> {
         ensure!(show_replication(platform)?["node"] == "node02");
 
         check_claim_while_nodes_are_down(platform, &nodes)?;
+
+        // Only the volumes remain, and the disks that the failover superseded.
         nodes.run(&["vm delete vm --purge --wait"])?;
         nodes.wait_for_disk_dirs(&[
             "agent-node01/vms/.trash",
@@ -358,7 +382,7 @@ fn check_crashes_during_runs(
     Ok(())
 }
 
-/// A damaged replica is replaced.
+/// A damaged replica is replaced by the next run, so the run after that has nothing to transfer.
 fn check_damaged_replica(platform: &Platform, nodes: &TwoNodeCluster<'_>) -> Result<()> {
     let replica = std::fs::read_dir(platform.data().join("agent-node02/vms/.replicas"))?
         .flatten()
@@ -381,6 +405,7 @@ fn check_scheduled_run(platform: &Platform) -> Result<()> {
     Ok(())
 }
 
+/// node02's agent crashes while it promotes the replica in a manual failover. The VM must lose no data.
 fn check_crash_during_failover(
     platform: &Platform,
     nodes: &TwoNodeCluster<'_>,

@@ -1,6 +1,13 @@
-//! Upgrade fixtures that depend on servers or firmware outside the cluster: an LDAP directory, an identity
-//! provider, a bridged VM, an HA VM on Ceph, and a VM with UEFI and a TPM. The baseline is the earlier release
-//! from which the cluster is upgraded.
+//! Upgrade fixtures that depend on servers or firmware outside the cluster. The *baseline* is the earlier
+//! release from which the cluster is upgraded.
+//!
+//! The fixtures are an LDAP directory, an identity provider and three VMs:
+//!
+//! - `bridged` is on a network that is bridged to the machines' LAN.
+//! - `ha` has HA and a disk on Ceph, and writes a counter throughout the upgrade.
+//! - `pc` has UEFI and a TPM. Its guest has the command `marker`, which stores a word in both.
+//!
+//! `external.sh` holds the shell steps. The cluster also runs the guests of the soak test (`soak.rs`).
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -17,7 +24,8 @@ const BRIDGED_VM_ADDRESS: [u8; 4] = [10, 90, 0, 120];
 const BOOT_LIMIT_S: u64 = 600;
 const BOOT_MESSAGE: &str = "hearth-installer: booted from disk";
 /// Guest script that appends increasing numbers to a file on the root disk until `/tmp/stop` exists. Each
-/// number is synced before the next is written.
+/// number is synced before the next is written. It creates `/tmp/failed` if a write fails, and `/tmp/stopped`
+/// when it has ended.
 const COUNTER_SCRIPT: &str = "(n=0; until [ -e /tmp/stop ]; do n=$((n + 1)); echo $n >>/data/count && sync /data/count || touch /tmp/failed; sleep 1; done; \
     touch /tmp/stopped) </dev/null >/dev/null 2>&1 &";
 
@@ -60,12 +68,12 @@ impl<'a> ExternalFixtures<'a> {
         console.expect(BOOT_MESSAGE, BOOT_LIMIT_S)?;
         console.run("marker write survives")?;
         drop(console);
-        wait_for_agent(machine)?;
+        wait_for_ha_guest(machine)?;
         in_ha_guest(machine, COUNTER_SCRIPT)?;
-        self.guest_pids = ["bridged", "ha", "pc"]
-            .into_iter()
-            .map(|vm| self.qemu_pid(vm))
-            .collect::<Result<_>>()?;
+        for vm in ["bridged", "ha", "pc"] {
+            let pid = self.qemu_pid(vm)?;
+            self.guest_pids.push(pid);
+        }
         self.check(machine)
     }
 
@@ -93,7 +101,7 @@ impl<'a> ExternalFixtures<'a> {
         }
         self.check(machine)?;
         self.fail_over()?;
-        wait_for_agent(machine)?;
+        wait_for_ha_guest(machine)?;
         ensure!(
             in_ha_guest(machine, "cat /data/count")?.stdout == counter_before,
             "writes were lost"
@@ -110,40 +118,45 @@ impl<'a> ExternalFixtures<'a> {
     /// fixtures. Requires this build's CLI.
     pub(super) fn delete(&self) -> Result<()> {
         let first = self.machines.get(1)?;
-        wait_for_agent(first)?;
-        check_tiny_guests(first)?;
+        wait_for_ha_guest(first)?;
+        check_bridged_and_ha_guests(first)?;
         self.run(first, "delete")?;
-        // The baseline release moved each machine's address to a bridge. It must return to the uplink.
-        (1..=3).try_for_each(|number| {
+        // For the bridged network, the baseline release moved each machine's address from `eth0` to a bridge.
+        // Now that the network is deleted, the address must return.
+        for number in 1..=3 {
             let machine = self.machines.get(number)?;
             wait::until_ok("the uplink has its address again", 60, || {
                 let addresses = machine.run("ip").words("address show eth0").ok()?;
                 addresses.expect_text(&[&machine.address]).map(drop)
-            })
-        })
+            })?;
+        }
+        Ok(())
     }
 
+    /// Signs in through the LDAP directory and through the identity provider.
     pub(super) fn sign_in(&self, machine: &Machine) -> Result<()> {
         self.run(machine, "sign_in").map(drop)
     }
 
+    /// Checks that all fixtures work.
     fn check(&self, machine: &Machine) -> Result<()> {
         self.sign_in(machine)?;
-        check_tiny_guests(machine)?;
+        check_bridged_and_ha_guests(machine)?;
         let markers = Console::open(machine.hearth("vm console pc"))?.run("marker read")?;
         ensure!(markers.contains("uefi=survives tpm=survives"), "{markers}");
         Ok(())
     }
 
-    /// Triggers a failover by suspending the agent and the guard on the HA VM's node. Unlike a power cut,
-    /// this leaves the soak's guests on that node running.
+    /// Triggers a failover by suspending the agent and the guard (the fencing process) on the HA VM's node.
+    /// Unlike a power cut, this leaves the soak test's guests on that node running.
     fn fail_over(&self) -> Result<()> {
         let node = self.vm_field("ha", "node")?;
         let old_qemu_pid = self.qemu_pid("ha")?;
-        let machine = self.machines.get(node.trim_start_matches("node").parse()?)?;
+        let machine_number = node.trim_start_matches("node").parse()?;
+        let machine = self.machines.get(machine_number)?;
         let pid = |role: &str| machine.pid(&format!("{role}-{node}"));
-        let agents = [pid("agent")?, pid("guard")?];
-        for pid in agents {
+        let suspended_pids = [pid("agent")?, pid("guard")?];
+        for pid in suspended_pids {
             send_signal(pid, Signal::SIGSTOP);
         }
         let failover_result = wait::until_ok("the HA VM runs on another node", 300, || {
@@ -151,7 +164,7 @@ impl<'a> ExternalFixtures<'a> {
             ensure!(self.vm_field("ha", "state")? == "running");
             Ok(())
         });
-        for pid in agents {
+        for pid in suspended_pids {
             send_signal(pid, Signal::SIGCONT);
         }
         failover_result?;
@@ -186,6 +199,7 @@ impl<'a> ExternalFixtures<'a> {
         self.with_script(machine.shell(&source_and_call(function))).ok()
     }
 
+    /// Passes `external.sh` to a shell as `$0`, with the variables that the script expects.
     fn with_script(&self, shell: Cmd) -> Cmd {
         shell
             .arg(root().join("tests/functional/baseline/external.sh"))
@@ -204,8 +218,9 @@ fn in_ha_guest(machine: &Machine, script: &str) -> Result<Output> {
 }
 
 /// Checks that the bridged guest answers pings and that the HA guest's counter file has no gaps.
-fn check_tiny_guests(machine: &Machine) -> Result<()> {
+fn check_bridged_and_ha_guests(machine: &Machine) -> Result<()> {
     wait_for_echo(BRIDGED_VM_ADDRESS.into(), BOOT_LIMIT_S)?;
+    // A copy of the file must be equal to the numbers from 1 to its line count, and must not be empty.
     in_ha_guest(
         machine,
         "cp /data/count /tmp/count; seq $(wc -l </tmp/count) | cmp - /tmp/count; test -s /tmp/count",
@@ -213,7 +228,7 @@ fn check_tiny_guests(machine: &Machine) -> Result<()> {
     .map(drop)
 }
 
-fn wait_for_agent(machine: &Machine) -> Result<()> {
+fn wait_for_ha_guest(machine: &Machine) -> Result<()> {
     wait::until_ok("the HA guest has booted", BOOT_LIMIT_S, || {
         in_ha_guest(machine, "test -e /data/boots").map(drop)
     })

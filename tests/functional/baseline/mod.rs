@@ -1,5 +1,5 @@
 //! Compatibility with earlier releases (baselines): their configuration files are accepted, their clusters
-//! can be upgraded, and their CLIs still work afterwards.
+//! can be upgraded, and their CLIs still work afterwards. A release is named by its commit hash.
 //!
 //! Covers: hearth-node, kindling-server::release, hearthd::supervise, hearthd::data_format, hearth::upgrade,
 //! hearth::metal::os, hearth::os_image
@@ -18,17 +18,20 @@ use hearth_tests::{Cmd, Requirement, program, store, tiny_image, wait};
 /// Environment variable that names a directory with one subdirectory per release, each holding that release's
 /// `hearth` and `hearthd`.
 const BASELINE_PROGRAMS_ENV: &str = "HEARTH_BASELINE_PROGRAMS";
+/// A lower bound, so that [`check_all_servers_run`] cannot pass by finding no process.
 const MIN_SERVERS_PER_MACHINE: usize = 11;
 const ZONE: &str = "default.hearth.internal";
 
 #[test]
 fn configuration_keys_are_backward_compatible() -> Result<()> {
     let programs = program("hearthd")?.with_file_name("");
-    // No key is ever removed, so the previous release's files have the keys of all releases.
+    // The previous release's files serve as input. No key is ever removed, so they have the keys of all
+    // releases.
     let current = api_baseline::config::describe(api_baseline::PREVIOUS_RELEASE, &programs)?;
     for release in api_baseline::RELEASES {
         api_baseline::config::check_samples(release, &programs)?;
-        api_baseline::assert_compatible(&api_baseline::baseline(release, "config")?.breaks(&current));
+        let baseline = api_baseline::baseline(release, "config")?;
+        api_baseline::assert_compatible(&baseline.breaks(&current));
     }
     Ok(())
 }
@@ -88,7 +91,7 @@ fn with_release_cluster(release: &str, upgrade: fn(&Cluster<'_>, &str) -> Result
             .json()?;
         let api_key = key["secret"].as_str().context("no API key")?;
         cluster
-            .write("before", api_key)
+            .create_resources("before", api_key)
             .context("writing with the baseline")?;
         upgrade(&cluster, api_key)
     })
@@ -97,6 +100,8 @@ fn with_release_cluster(release: &str, upgrade: fn(&Cluster<'_>, &str) -> Result
 fn upgrade_live(cluster: &Cluster<'_>, api_key: &str) -> Result<()> {
     let machines = cluster.machines;
     let first = machines.get(1)?;
+
+    // The guest `web` must run throughout. It keeps a file in memory, which a reboot would lose.
     let create = "vm create web --image tiny --memory 96MiB --node-label place=second --wait";
     cluster.baseline_cli(first, create).ok()?;
     let mut console = Console::open(cluster.baseline_cli(first, "vm console web"))?;
@@ -110,7 +115,8 @@ fn upgrade_live(cluster: &Cluster<'_>, api_key: &str) -> Result<()> {
         .baseline_cli(first, "cluster upgrade")
         .arg(program("hearthd")?);
     upgrade.timeout_s(1200).ok()?;
-    // The supervisors still run the baseline release. The status must include the roles that this build adds.
+    // The upgrade does not replace the supervisors, which still run the baseline release. They must
+    // nevertheless report every process as ready, including those of roles that this build adds.
     for number in 1..=3 {
         wait::until_ok("every process of this build is ready", 120, || {
             machines.get(number)?.hearth("status --local").ok().map(drop)
@@ -118,11 +124,12 @@ fn upgrade_live(cluster: &Cluster<'_>, api_key: &str) -> Result<()> {
     }
     check_all_servers_run(machines, &program("hearthd")?)?;
     cluster
-        .check(&["before"], api_key, guest_pid)
+        .check_data_and_guest(&["before"], api_key, guest_pid)
         .context("after the upgrade")?;
     cluster
-        .write("after", api_key)
+        .create_resources("after", api_key)
         .context("writing after the upgrade")?;
+    // This build creates a VM, which must survive the rollback.
     first.hearth_ok("vm create second --image tiny --memory 96MiB --wait")?;
     Console::open(first.hearth("vm console second"))?.log_in("second")?;
 
@@ -139,7 +146,7 @@ fn roll_back(cluster: &Cluster<'_>, first: &Machine, api_key: &str, guest_pid: u
     first.hearth("cluster rollback").timeout_s(1200).ok()?;
     check_all_servers_run(cluster.machines, &cluster.programs.join("hearthd"))?;
     cluster
-        .check(&["before", "after"], api_key, guest_pid)
+        .check_data_and_guest(&["before", "after"], api_key, guest_pid)
         .context("after the rollback")?;
     let vm = cluster
         .baseline_cli(first, "-o json vm show second")
@@ -149,7 +156,8 @@ fn roll_back(cluster: &Cluster<'_>, first: &Machine, api_key: &str, guest_pid: u
     Ok(())
 }
 
-/// After finalizing, there is no rollback.
+/// Finalizing is refused while the baseline runs. After a second upgrade it succeeds, and rules out a
+/// rollback.
 fn finalize(cluster: &Cluster<'_>, first: &Machine, api_key: &str, guest_pid: u32) -> Result<()> {
     first
         .hearth("cluster upgrade --finalize")
@@ -165,7 +173,7 @@ fn finalize(cluster: &Cluster<'_>, first: &Machine, api_key: &str, guest_pid: u3
         .expect_failure()?
         .expect_text(&["feature-level"])?;
     cluster
-        .check(&["before", "after"], api_key, guest_pid)
+        .check_data_and_guest(&["before", "after"], api_key, guest_pid)
         .context("after finalizing")
 }
 
@@ -182,13 +190,14 @@ fn upgrade_stopped(cluster: &Cluster<'_>, api_key: &str) -> Result<()> {
     std::thread::scope(|scope| {
         let starts =
             machines.map(|machine| scope.spawn(|| machine.hearth("up --no-first-vm").timeout_s(300).ok()));
-        starts
-            .into_iter()
-            .try_for_each(|start| start.join().unwrap().map(drop))
+        for start in starts {
+            start.join().unwrap()?;
+        }
+        anyhow::Ok(())
     })?;
     check_all_servers_run(cluster.machines, &program("hearthd")?)?;
     cluster
-        .write("after", api_key)
+        .create_resources("after", api_key)
         .context("writing after the upgrade")?;
     cluster.check_data(&["before", "after"], api_key)?;
     let first = machines[0];
@@ -236,14 +245,17 @@ impl Cluster<'_> {
         wait::until_ok("every region has three replicas", 300, || {
             let status = self.baseline_cli(first, "-o json db status").ok()?.json()?;
             let regions = status["regions"].as_array().context("no regions")?;
-            let is_full = |region: &serde_json::Value| region["stores"].get(2).is_some();
-            ensure!(!regions.is_empty() && regions.iter().all(is_full), "{status}");
+            let has_three_replicas = |region: &serde_json::Value| region["stores"].get(2).is_some();
+            ensure!(
+                !regions.is_empty() && regions.iter().all(has_three_replicas),
+                "{status}"
+            );
             Ok(())
         })
     }
 
     /// Creates a resource called `name` in every service, using the baseline's CLI.
-    fn write(&self, name: &str, api_key: &str) -> Result<()> {
+    fn create_resources(&self, name: &str, api_key: &str) -> Result<()> {
         let first = self.machines.get(1)?;
         first
             .run("etcdctl")
@@ -272,7 +284,7 @@ impl Cluster<'_> {
         })
     }
 
-    /// Checks that every machine serves the data that `write` stored under each of `names`.
+    /// Checks that every machine serves the data that `create_resources` stored under each of `names`.
     fn check_data(&self, names: &[&str], api_key: &str) -> Result<()> {
         let first = self.machines.get(1)?;
         for name in names {
@@ -302,7 +314,7 @@ impl Cluster<'_> {
     }
 
     /// Checks the stored data, and that the guest is still running without a restart.
-    fn check(&self, names: &[&str], api_key: &str, guest_pid: u32) -> Result<()> {
+    fn check_data_and_guest(&self, names: &[&str], api_key: &str, guest_pid: u32) -> Result<()> {
         self.check_data(names, api_key)?;
         let first = self.machines.get(1)?;
         ensure!(self.guest_pid()? == guest_pid, "the guest was restarted");
@@ -328,10 +340,12 @@ impl Cluster<'_> {
     }
 }
 
-/// Checks that every server process on every machine runs a copy of `hearthd`, by comparing executable sizes.
+/// Checks that every server process on every machine runs the build `hearthd`. The machines may run copies of
+/// that file, so the sizes of the executables are compared.
 fn check_all_servers_run(machines: &Machines, hearthd: &Path) -> Result<()> {
     let size = fs::metadata(hearthd)?.len();
     let mut servers = machines.processes();
+    // The supervisor passes this flag to every server that it starts.
     servers.retain(|(_, line)| line.contains("--own-session"));
     ensure!(
         servers.len() >= 3 * MIN_SERVERS_PER_MACHINE,

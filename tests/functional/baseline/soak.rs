@@ -1,6 +1,10 @@
 //! Upgrades a cluster of the previous release that has a resource of every kind while its guests are writing,
 //! then runs the soak test on it.
 //!
+//! `soak.run` takes a script of the soak test (`docs/guides/soak.md`). In `drill 1` and `upgrade 1`, the
+//! number is the machine that runs the command. An `Inventory` is a set of resources that can be checked
+//! later.
+//!
 //! Covers: kindling-server::release, feature-tables, plasmavmc-store, plasmavmc-vms, plasmavmc-hub, plasmavmc-agent,
 //! plasmavmc-guard, plasmavmc-backups, plasmavmc-client, iam-app, flashdns-nameserver, flaredb-pd
 
@@ -24,6 +28,8 @@ fn previous_release_upgrades_under_load_and_passes_soak() -> Result<()> {
     soak::run_from(&programs, |soak| {
         let machines = soak.machines();
         let first = machines.get(1)?;
+
+        // The previous release forms the cluster and creates the resources.
         soak.run(&read_soak_script("before.txt")?)?;
         let mut external = ExternalFixtures::start(machines)?;
         wait_for_replicas(first, 3)?;
@@ -33,7 +39,8 @@ fn previous_release_upgrades_under_load_and_passes_soak() -> Result<()> {
         let mut inventory = Inventory::create(first, "node01")?;
         run_resources_script(first, "publish")?;
         probe(machines)?;
-        // The previous release takes the cluster backup that this build restores at the end.
+        // A restore drill takes a cluster backup and tries it on a spare machine. The previous release thus
+        // takes the backup that this build restores at the end.
         soak.run("drill 1")?;
         let backups = first.hearth_ok("-o json cluster backup list")?.json()?;
         let backup = backups[0]["id"].as_str().context("no cluster backup")?;
@@ -41,8 +48,8 @@ fn previous_release_upgrades_under_load_and_passes_soak() -> Result<()> {
 
         soak.run("upgrade 1")?;
         check_all_servers_run(machines, &program("hearthd")?)?;
-        // Until the soak's `install` step, every command runs the previous release's CLI with its saved
-        // login.
+        // The servers are new. The commands still use the previous release's CLI and its saved login, until
+        // the `install` step of `after.txt` replaces the CLI.
         inventory.check(first).context("after the upgrade")?;
         let resources_after = run_resources_script(first, "show")?;
         ensure!(
@@ -55,6 +62,8 @@ fn previous_release_upgrades_under_load_and_passes_soak() -> Result<()> {
         external.move_guests()?;
         soak.run(&read_soak_script("after.txt")?)?;
         check_all_servers_run(machines, &program("hearthd")?)?;
+
+        // With this build's CLI, delete the resources and run the soak test's fixed script.
         inventory.reread_lists(first)?;
         external.delete()?;
         run_resources_script(first, "delete")?;
@@ -62,10 +71,9 @@ fn previous_release_upgrades_under_load_and_passes_soak() -> Result<()> {
         soak.finish()?;
 
         let restored = restore(machines, backup)?;
-        inventory
-            .check(restored)
-            .and_then(|()| external.sign_in(restored))
-            .context("after restoring the release's cluster backup")
+        let context = "after restoring the release's cluster backup";
+        inventory.check(restored).context(context)?;
+        external.sign_in(restored).context(context)
     })
 }
 
@@ -75,14 +83,12 @@ fn read_soak_script(file: &str) -> Result<String> {
     )?)
 }
 
-/// Runs a function of `resources.sh`.
+/// Runs a function of `resources.sh` and returns its output.
 fn run_resources_script(machine: &Machine, function: &str) -> Result<String> {
     let script = root().join("tests/functional/baseline/resources.sh");
-    Ok(machine
-        .shell(&format!(r#". "$0"; {function}"#))
-        .arg(script)
-        .ok()?
-        .stdout)
+    // The shell gets the script's path as `$0`, sources it and calls the function.
+    let shell = machine.shell(&format!(r#". "$0"; {function}"#)).arg(script);
+    Ok(shell.ok()?.stdout)
 }
 
 /// Probes the public addresses from the fourth machine, which is outside the cluster.
@@ -98,6 +104,7 @@ fn restore<'a>(machines: &'a Machines, backup: &str) -> Result<&'a Machine> {
         machines.get(number)?.cut_power(machines)?;
     }
     let spare = machines.get(4)?;
+    // Saves the spare machine the slow check of whether KVM works.
     machines.share_kvm_verdict()?;
     spare.hearth_ok(&format!(
         "cluster restore {backup} --directory {0}/nas --passphrase-file {0}/passphrase --shared-volumes restore --address {1}",

@@ -1,5 +1,8 @@
 //! Tests the lifecycle of a BMC record and the quirks of real BMCs against `mock.py`.
 //!
+//! Kindling is the service that talks to BMCs. The mock BMC manages two systems, of which the test registers
+//! `Blade2`. The checks run in order, and each uses the state that the previous ones left.
+//!
 //! Covers: kindling-server::bmc, kindling-client, hearth::bmc
 
 use std::fs;
@@ -20,9 +23,10 @@ fn a_bmc_is_registered_and_controls_power_and_boot() -> Result<()> {
     Platform::scenario(&NEEDS, |platform| {
         start_cluster(platform)?;
         let mock = Mock::new(platform)?;
-        let factory = Certificate::create(platform, "factory", EC_KEY)?;
-        let server = mock.serve(&factory)?;
-        mock.check_registration(&factory).context("registering")?;
+        let factory_certificate = Certificate::create(platform, "factory", EC_KEY)?;
+        let server = mock.serve(&factory_certificate)?;
+        mock.check_registration(&factory_certificate)
+            .context("registering")?;
         mock.check_power_and_boot().context("power and boot")?;
         mock.check_vendor_quirks().context("vendor quirks")?;
         mock.check_authentication().context("authentication")?;
@@ -49,6 +53,7 @@ struct Mock<'a> {
 
 impl<'a> Mock<'a> {
     fn new(platform: &'a Platform) -> Result<Self> {
+        // `resets` are the reset types that a system allows. `boots` records the source of each boot.
         let system = json!({
             "power": "Off",
             "resets": ["On", "ForceOff", "GracefulShutdown", "ForceRestart"],
@@ -77,6 +82,7 @@ impl<'a> Mock<'a> {
         Ok(serde_json::from_slice(&fs::read(&self.state_file)?)?)
     }
 
+    /// Sets a top-level key of the state file.
     fn set(&self, key: &str, value: Value) -> Result<()> {
         let mut state = self.state()?;
         state[key] = value;
@@ -111,6 +117,8 @@ impl<'a> Mock<'a> {
             let words = format!("add {machine} --address 127.0.0.1:{PORT} --username operator {options}");
             with_password(self.platform, &words, password)
         };
+
+        // The certificate is not trusted, so no request is sent. The error shows the fingerprint to pin.
         let fingerprint = certificate.fingerprint.replace(':', "");
         add(MACHINE, "", PASSWORD)
             .expect_failure()?
@@ -124,6 +132,7 @@ impl<'a> Mock<'a> {
         // With a pinned certificate, the password and the system must still be right.
         let pin = format!("--fingerprint {}", certificate.fingerprint);
         let wrong_password = add(MACHINE, &pin, "wrong-password").expect_failure()?;
+        // The mock repeats the password in its error, and Kindling must mask it.
         wrong_password.expect_text(&["HTTP 401", "The value *** is not valid. Correct the request."])?;
         ensure!(
             wrong_password.code == Some(exit_code::FAILED_PRECONDITION),
@@ -136,6 +145,7 @@ impl<'a> Mock<'a> {
         let ambiguous_system = add(MACHINE, &pin, PASSWORD).expect_failure()?;
         ambiguous_system.expect_text(&["several systems: `Blade1`, `Blade2`", "--system"])?;
 
+        // A machine has one BMC record, and a system belongs to one machine.
         let options = format!("{pin} --system Blade2");
         add(MACHINE, &options, PASSWORD).ok()?;
         add(MACHINE, &options, PASSWORD)
@@ -164,9 +174,12 @@ impl<'a> Mock<'a> {
         self.metal("power status")
             .ok()?
             .expect_text(&["powering off", "Hdd, once"])?;
+        // The machine is off by now, so a power cycle only turns it on.
         self.check_reset_types("cycle", &["On"])?;
         let off = self.metal("power off --wait -o json").ok()?.json()?;
         ensure!(off == json!({"state": "off", "boot_override": null}), "{off}");
+
+        // The machine booted three times. The PXE override applied only to the first boot.
         let state = self.state()?;
         ensure!(
             state["systems"]["Blade2"]["boots"] == json!(["Pxe", "default", "Hdd"]),
@@ -178,7 +191,8 @@ impl<'a> Mock<'a> {
     }
 
     fn check_vendor_quirks(&self) -> Result<()> {
-        // A BMC without `ForceRestart` or a graceful shutdown.
+        // A BMC without `ForceRestart` or a graceful shutdown. It lists its reset types in a separate
+        // resource.
         self.set_system("power", json!("On"))?;
         self.set_system("resets", json!(["ForceOn", "ForceOff"]))?;
         self.set_system("action_info", json!(true))?;
@@ -186,16 +200,19 @@ impl<'a> Mock<'a> {
         let graceful = self.metal("power off --graceful").expect_failure()?;
         graceful.expect_text(&["only ForceOn, ForceOff"])?;
 
-        // BMCs that differ in how they accept a boot override.
+        // A BMC that issues weak ETags, and accepts a boot override only in a settings resource.
         self.set_system("weak_etag", json!(true))?;
         self.set_system("settings", json!(true))?;
         self.boot("pxe").ok()?.expect_text(&["Pxe, once"])?;
+        // A BMC whose ETag has changed by the time of each PATCH.
         self.set_system("racing_etag", json!(true))?;
         self.boot("none").ok()?.expect_text(&["none"])?;
+        // A BMC that acknowledges a PATCH without applying it.
         self.set_system("ignore_patch", json!(true))?;
         self.boot("pxe")
             .expect_failure()?
             .expect_text(&["reports the boot override None"])?;
+        // A BMC that cannot boot from the network.
         self.set_system("sources", json!(["None", "Hdd"]))?;
         self.boot("pxe")
             .expect_failure()?
@@ -203,7 +220,7 @@ impl<'a> Mock<'a> {
 
         // A different origin that reaches the same mock.
         let other_origin = format!("https://localhost:{PORT}/redfish/v1/");
-        // Each response is `[status, headers, body]`.
+        // `override` makes the mock answer with a fixed `[status, headers, body]`.
         for (response, message) in [
             (
                 json!([307, {"Location": other_origin}, null]),
@@ -233,9 +250,13 @@ impl<'a> Mock<'a> {
         self.set("max_sessions", json!(0))?;
         self.set("basic", json!(true))?;
         self.metal("power status").ok()?;
+
+        // An update to a mode that does not work is refused, and the record keeps `auto`.
         let session = self.metal("bmc update --auth session").expect_failure()?;
         session.expect_text(&["HTTP 503", "session limit"])?;
         self.metal("bmc show").ok()?.expect_text(&["auto"])?;
+
+        // The mode `basic` does not try to open a session.
         self.set("requests", json!([]))?;
         self.metal("bmc update --auth basic").ok()?;
         let requests = self.state()?["requests"].to_string();
@@ -268,6 +289,7 @@ impl<'a> Mock<'a> {
         update(&new_address, &ca)
             .expect_failure()?
             .expect_text(&["not valid for name"])?;
+        // A new address or pin could send the stored password elsewhere, so the password must be given again.
         for option in [new_address, format!("--fingerprint {}", issued.fingerprint)] {
             let output = self.metal(&format!("bmc update {option}")).expect_failure()?;
             output.expect_text(&["requires the password"])?;

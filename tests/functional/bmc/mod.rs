@@ -11,6 +11,7 @@ use std::process::{Child, Stdio};
 use anyhow::{Context, Result};
 use hearth_tests::{Cmd, Platform, Requirement, wait};
 
+/// The machine whose BMC is registered, named by its MAC address.
 const MACHINE: &str = "52-54-00-00-00-07";
 const PORT: u16 = 9443;
 const PASSWORD: &str = "correct horse: bättery";
@@ -19,7 +20,7 @@ const NEEDS: [Requirement; 2] = [
     Requirement::Program("python3", "python3"),
 ];
 
-/// Starts a control plane. It is given an address because Kindling runs only on a node that has one.
+/// Starts a control plane. Kindling, the service that talks to BMCs, runs only on a node with a LAN address.
 fn start_cluster(platform: &Platform) -> Result<()> {
     Cmd::new("ip").words("address add 10.90.0.1/24 dev lo").ok()?;
     platform.up("--only control-plane --no-first-vm --address 10.90.0.1")
@@ -49,15 +50,11 @@ impl Certificate {
             "req -x509 -noenc -days 2 -subj /CN={name} -keyout {name}.key -out {name}.crt {options}"
         ))?;
         let output = openssl(&format!("x509 -noout -fingerprint -sha256 -in {name}.crt"))?.stdout;
+        let (_label, fingerprint) = output.trim().split_once('=').context("no fingerprint")?;
         Ok(Self {
             file: directory.join(format!("{name}.crt")),
             key: directory.join(format!("{name}.key")),
-            fingerprint: output
-                .trim()
-                .split_once('=')
-                .context("no fingerprint")?
-                .1
-                .to_owned(),
+            fingerprint: fingerprint.to_owned(),
         })
     }
 }

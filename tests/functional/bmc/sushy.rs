@@ -47,6 +47,7 @@ fn sushy_emulator_is_powered_and_booted() -> Result<()> {
 }
 
 fn check_power_and_boot(platform: &Platform) -> Result<()> {
+    // Each command, and the power state and boot override that the emulator must report after it.
     for (words, power, boot) in [
         ("boot MACHINE pxe", "Off", "Pxe"),
         ("power on MACHINE --wait", "On", "Pxe"),
@@ -60,7 +61,7 @@ fn check_power_and_boot(platform: &Platform) -> Result<()> {
             .hearth("metal")
             .words(&words.replace("MACHINE", MACHINE))
             .ok()?;
-        // The emulator ignores `Once`.
+        // Hearth asks for a one-time boot override, but the emulator makes every override permanent.
         output.expect_text(&[&format!("{boot}, every boot")])?;
         let other_system = read_system(OTHER_SYSTEM)?;
         let registered_system = read_system(REGISTERED_SYSTEM)?;

@@ -45,6 +45,8 @@ pub(super) fn fill_project(platform: &Platform, count: u32) -> Result<()> {
     platform.hearth(&create).ok()?;
     platform.hearth("vm stop --force --wait").arg(&name).ok()?;
     let id = platform.vm(&name)?["id"].as_str().context("no id")?.to_owned();
+    // It is the only VM, so each prefix has one key. `etcdctl` prints the key and its value on separate
+    // lines.
     let mut records = vec![];
     for kind in ["vms", "vmnames", "observed"] {
         let prefix = format!("/plasmavmc/v1/{kind}/");
@@ -66,9 +68,12 @@ pub(super) fn fill_project(platform: &Platform, count: u32) -> Result<()> {
                 let mut record: Value = serde_json::from_str(&rename(value))?;
                 if key.contains("/vms/") {
                     record["labels"]["shard"] = json!(shard_of(*number));
-                    record["placed"]["address"] = json!(Ipv4Addr::from(FIRST_ADDRESS.to_bits() + number));
+                    let address = Ipv4Addr::from(FIRST_ADDRESS.to_bits() + number);
+                    record["placed"]["address"] = json!(address);
                 }
-                writeln!(puts, "put {} {}", rename(key), json!(record.to_string()))?;
+                // Encoding the record's text as a JSON string quotes and escapes it for `etcdctl`.
+                let quoted_record = json!(record.to_string());
+                writeln!(puts, "put {} {quoted_record}", rename(key))?;
             }
         }
         // `etcdctl txn` reads conditions, success operations and failure operations, each ended by an empty

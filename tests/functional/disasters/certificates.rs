@@ -1,6 +1,10 @@
 //! Tests recovery after machines were powered off until their certificates expired, and after the clock was
 //! wrong.
 //!
+//! `clock` is the path of a file that holds the offset of the machines' clocks, such as `+40d`. A
+//! compute-only node reaches the control plane through its local relay process, whose certificate is
+//! `relay.crt`.
+//!
 //! Covers: hearth-node, iam-client, kindling-server
 
 use std::fs;
@@ -25,26 +29,28 @@ fn with_clock(command: Cmd, file: &Path) -> Cmd {
         .env("NO_FAKE_STAT", "1")
 }
 
+/// Starts the machines in parallel, because each control-plane node waits for a quorum.
 fn start_together(runbook: &Runbook, machines: &[&Machine], clock: &Path) -> Result<()> {
-    let commands = machines.iter().map(|machine| {
-        Ok(with_clock(
-            runbook.command("Start the machines", machine, &[])?,
-            clock,
-        ))
-    });
-    let commands = commands.collect::<Result<Vec<_>>>()?;
+    let mut commands = Vec::new();
+    for machine in machines {
+        let command = runbook.command("Start the machines", machine, &[])?;
+        commands.push(with_clock(command, clock));
+    }
     std::thread::scope(|scope| {
         let threads: Vec<_> = commands
             .into_iter()
             .map(|command| scope.spawn(|| command.ok()))
             .collect();
-        threads
-            .into_iter()
-            .try_for_each(|thread| thread.join().ok().context("a thread panicked")?.map(drop))
+        for thread in threads {
+            let start_result = thread.join().ok().context("a thread panicked")?;
+            start_result?;
+        }
+        Ok(())
     })
 }
 
-/// Checks that the cluster accepts a sign-in and a write, and that the compute-only node is ready.
+/// Checks that the cluster accepts a sign-in and a write, and that the compute-only node is ready. The write
+/// creates a security group named `group`, and can be repeated.
 fn check_cluster_works(machine: &Machine, password: &str, clock: &Path, group: &str) -> Result<()> {
     let script = format!(
         "hearth login --username admin --password-stdin; hearth --idempotency-key {group} security-group create {group}; hearth -o json node show worker"
@@ -89,6 +95,8 @@ fn majority_starts_after_40_days_and_2_years_and_recovers_from_wrong_clock() -> 
             start_together(&runbook, &[worker], &clock).context(name)?;
             check_cluster_works(second, &password, &clock, name).context(name)?;
         }
+
+        // The first machine has stayed off, and is now removed.
         with_clock(second.hearth("node remove node01"), &clock).ok()?;
         check_removed_machine_is_rejected(first, second, &clock)?;
 
@@ -97,8 +105,8 @@ fn majority_starts_after_40_days_and_2_years_and_recovers_from_wrong_clock() -> 
         wait::until_ok("the cluster has noticed the corrected clock", 180, || {
             check_cluster_works(second, &password, &clock, "corrected")
         })?;
-        // The worker's open connections keep it ready until each process has noticed the new time, so check
-        // its certificates too.
+        // The worker stays ready through its open connections, even while its certificates still date from
+        // the future. Readiness therefore proves nothing, and the certificates are checked directly.
         wait::until_ok("the compute-only node's certificates are valid now", 60, || {
             let verify = "cd $HEARTH_DATA_DIR/pki; openssl verify -CAfile ca.crt relay.crt agent-worker.crt guard-worker.crt";
             worker.shell(verify).ok().map(drop)
@@ -108,8 +116,11 @@ fn majority_starts_after_40_days_and_2_years_and_recovers_from_wrong_clock() -> 
     })
 }
 
+/// A node gets a new certificate only if it signs the request with the old certificate's key, and only while
+/// it is a member of the cluster.
 fn check_reissue_requires_key_and_membership(worker: &Machine, control: &Machine) -> Result<()> {
     let pki = worker.data().join("pki");
+    // Asks for a new `relay.crt`, with a request that is signed with `key`.
     let reissue = |key: &str| {
         let csr = worker
             .run("openssl")
@@ -118,7 +129,8 @@ fn check_reissue_requires_key_and_membership(worker: &Machine, control: &Machine
             .ok()?
             .stdout;
         let certificate = fs::read_to_string(pki.join("relay.crt"))?;
-        let body = serde_json::json!({"certificate": certificate, "valid_at": hearth_service::clock::now_s(), "csr": csr});
+        let valid_at = hearth_service::clock::now_s();
+        let body = serde_json::json!({"certificate": certificate, "valid_at": valid_at, "csr": csr});
         let curl = worker
             .run("curl")
             .words("--silent --noproxy * --json @- --cacert")
@@ -136,6 +148,7 @@ fn check_reissue_requires_key_and_membership(worker: &Machine, control: &Machine
 /// Checks that the cluster rejects a removed machine, although that machine still has the CA key and issues
 /// itself valid certificates.
 fn check_removed_machine_is_rejected(removed: &Machine, member: &Machine, clock: &Path) -> Result<()> {
+    // `cluster init` makes the removed machine renew its own certificates.
     with_clock(removed.hearth("cluster init"), clock).ok()?;
     let whoami = |client: &Machine| {
         let script = format!(
@@ -148,6 +161,7 @@ fn check_removed_machine_is_rejected(removed: &Machine, member: &Machine, clock:
     wait::until_ok("the removed machine is refused", 60, || {
         let output = whoami(removed)?;
         ensure!(output.code != Some(0), "{output}");
+        // The refusal must be due to the removal, not to an expired certificate.
         ensure!(!output.stderr.contains("expired"), "{output}");
         Ok(())
     })
@@ -161,6 +175,8 @@ fn machine_restarts_after_running_with_clock_ahead() -> Result<()> {
     scenario(1, |machines| {
         let machine = machines.get(1)?;
         let clock = machines.path().join("clock");
+
+        // Run at the real time, then 40 days ahead, and then at the real time again.
         machine
             .shell("hearth up --no-first-vm --nodes 1; hearth down")
             .ok()?;

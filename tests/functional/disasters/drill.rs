@@ -2,6 +2,7 @@
 //! is a trial restore, which must not affect anything outside its own machines.
 //!
 //! `live` is the machine of the original cluster, and `spare` the machine on which its backup is restored.
+//! The scripts run in `$HOME/..`, a directory that all machines share.
 //!
 //! Covers: plasmavmc-backups, hearth-service, hearth-node, hearth::cluster::restore
 
@@ -16,6 +17,8 @@ use super::{join, scenario, with_light_image};
 /// TLS ports of the services on a control-plane node.
 const SERVICE_PORTS: [u16; 10] = [2379, 2380, 2389, 8081, 8443, 8444, 8445, 8448, 8450, 20160];
 
+/// Gives the original cluster things that a drill could disturb: shared storage, a DNS secondary to notify,
+/// and a backup target.
 const LIVE_SETUP_SCRIPT: &str = r#"
 cd "$HOME/.."
 echo a-long-passphrase > passphrase
@@ -35,14 +38,17 @@ hearth backup target create nas --directory "$PWD/nas" --passphrase-file passphr
 hearth cluster backup create --disks --wait
 "#;
 const RESTORE_SCRIPT: &str = r#"cd "$HOME/.."; hearth cluster restore --directory nas --passphrase-file passphrase --address 10.90.0.2"#;
+/// Prints the path, size and modification time of every file in the backup target and the shared storage.
 const LIST_STORAGE_SCRIPT: &str = r#"cd "$HOME/.."; find nas shared -printf '%p %s %T@\n' | sort"#;
+/// Starts to count the IP packets that leave the machine, for [`check_no_packets_sent`].
 const COUNT_PACKETS_SCRIPT: &str = "nft 'add table ip watch; add chain ip watch out { type filter hook postrouting priority 0; }; \
     add rule ip watch out oifname eth0 counter'";
 
 /// Returns [`LIVE_SETUP_SCRIPT`] without the lines that contain one of `commands`.
 fn setup_script_without(commands: &[&str]) -> String {
     let is_needed = |line: &&str| !commands.iter().any(|command| line.contains(*command));
-    Vec::from_iter(LIVE_SETUP_SCRIPT.lines().filter(is_needed)).join("\n")
+    let lines: Vec<&str> = LIVE_SETUP_SCRIPT.lines().filter(is_needed).collect();
+    lines.join("\n")
 }
 
 fn check_no_packets_sent(spare: &Machine) -> Result<()> {
@@ -89,19 +95,23 @@ fn a_drill_changes_nothing_outside_its_machines() -> Result<()> {
     scenario(3, |machines| {
         let live = machines.get(1)?;
         let spare = machines.get(2)?;
+
+        // The first backup has the disks. A second, newer one has none.
         with_light_image(live.shell(LIVE_SETUP_SCRIPT))?.ok()?;
         let backups = live.hearth_ok("-o json cluster backup list")?.json()?;
         let backup = backups[0]["id"].as_str().context("no id")?;
         live.hearth_ok("cluster backup create --wait")?;
         let storage_before = live.shell(LIST_STORAGE_SCRIPT).ok()?.stdout;
 
-        // The newest backup has no disks, so the drill must name the earlier one.
+        // A restore of the newest backup is refused, and the error names the earlier one. The drill uses
+        // that.
         spare.shell(COUNT_PACKETS_SCRIPT).ok()?;
         spare
             .shell(RESTORE_SCRIPT)
             .expect_failure()?
             .expect_text(&["holds no disks", backup])?;
         spare.shell(&format!("{RESTORE_SCRIPT} --drill {backup}")).ok()?;
+        // A real restore cannot follow on the same machine.
         spare
             .shell(RESTORE_SCRIPT)
             .expect_failure()?
@@ -111,6 +121,7 @@ fn a_drill_changes_nothing_outside_its_machines() -> Result<()> {
         check_drill_has_no_side_effects(live, spare, backup, &storage_before)?;
         check_clusters_are_isolated(live, spare)?;
 
+        // A node that joins the drill is isolated too: its guests get only user-mode networking.
         join(machines.get(3)?, spare, "--roles compute")?;
         wait::until_ok("the joined node is part of the drill", 60, || {
             let nodes = spare.hearth_ok("-o json node list")?.json()?;
@@ -190,9 +201,16 @@ fn a_restored_cluster_never_contacts_its_original() -> Result<()> {
         check_clusters_are_isolated(live, spare)?;
         check_delete_and_cancel_during_backup(live)?;
 
-        // Files left on a machine by an earlier restore must not affect the cluster that it joins.
-        // One of them is named after the incarnation, the id that tells a restored cluster from its original.
-        spare.shell("cd $HEARTH_DATA_DIR; old=$(cat pki/incarnation); cd; hearth reset --yes; mkdir -p d/kindling; touch d/kindling/{restored,$old}").ok()?;
+        // Files left on a machine by an earlier restore must not affect the cluster that it joins. Reset the
+        // machine, and plant both forms of the marker that a restore leaves in the data directory `d`: the
+        // file `restored`, and a file named after the incarnation, which is the restore's unique id.
+        spare
+            .shell(
+                "cd $HEARTH_DATA_DIR; old=$(cat pki/incarnation); cd; hearth reset --yes; \
+                 mkdir -p d/kindling; touch d/kindling/{restored,$old}",
+            )
+            .ok()?;
+        // The reset has removed the cached result of the slow KVM probe.
         machines.share_kvm_verdict()?;
         join(spare, live, "")?;
         live.hearth_ok("node machines")?
@@ -216,12 +234,14 @@ fn a_restored_vm_does_not_rely_on_the_originals_replica() -> Result<()> {
         live.hearth_ok("vm replication set web --wait")?;
         live.hearth_ok("cluster backup create --disks --wait")?;
 
+        // The restored VM must not count the replica on the original cluster's node as its own.
         spare.shell(COUNT_PACKETS_SCRIPT).ok()?;
         spare.shell(RESTORE_SCRIPT).ok()?;
         let replication = spare.hearth_ok("-o json vm replication show web")?.json()?;
         ensure!(replication["ready"] == false, "{replication}");
         check_no_packets_sent(spare)?;
 
+        // A restore onto a single node reports that it cannot keep the replication.
         spare.hearth_ok("reset --yes")?;
         machines.share_kvm_verdict()?;
         let output = spare.shell(&format!("{RESTORE_SCRIPT} --single-node")).ok()?;
@@ -236,8 +256,12 @@ fn check_delete_and_cancel_during_backup(machine: &Machine) -> Result<()> {
         .shell("for name in first second; do hearth volume create $name --size 1MiB --wait; done")
         .ok()?;
     let agent = machine.pid("agent-node01")?;
-    let last_run =
-        || anyhow::Ok(machine.hearth_ok("-o json cluster backup status")?.json()?["runs"][0].take());
+    let last_run = || {
+        let mut status = machine.hearth_ok("-o json cluster backup status")?.json()?;
+        anyhow::Ok(status["runs"][0].take())
+    };
+
+    // The backup succeeds although `second` is deleted before its turn.
     machine
         .shell(&format!(
             "kill -STOP {agent}; hearth cluster backup create --disks"
@@ -250,13 +274,15 @@ fn check_delete_and_cancel_during_backup(machine: &Machine) -> Result<()> {
         .shell(&format!("hearth volume delete second; kill -CONT {agent}"))
         .ok()?;
     let run = wait::until("the backup ends", 120, || {
-        Ok(Some(last_run()?).filter(|run| run["state"] != "running"))
+        let run = last_run()?;
+        Ok((run["state"] != "running").then_some(run))
     })?;
     ensure!(run["state"] == "succeeded", "{run}");
     machine
         .hearth_ok(&format!("op wait {}", run["id"].as_str().unwrap_or_default()))?
         .expect_text(&["cluster_backup", "is intact"])?;
 
+    // A cancelled backup counts as failed.
     machine
         .shell(&format!(
             "kill -STOP {agent}; hearth cluster backup create --disks"

@@ -10,6 +10,8 @@ use serde_json::Value;
 const BOOT_LIMIT_S: u64 = 300;
 const ZONE: &str = "default.hearth.internal";
 
+/// Creates the resources other than the VM. `own.raw` is a disk with a hole, from which the script makes the
+/// image `own`, the volume `spare` and that volume's snapshot `monday`.
 const CREATE_SCRIPT: &str = r#"
 hearth iam project create blue
 echo a-long-password | hearth iam user create ada --password-stdin
@@ -45,9 +47,12 @@ const LIST_COMMANDS: [&str; 8] = [
 
 /// The state recorded after creating the resources, which later checks compare against.
 pub(crate) struct Inventory {
+    /// The output of each of [`LIST_COMMANDS`].
     lists: Vec<Value>,
     api_key: String,
+    /// The output of `vm show web`.
     vm: Value,
+    /// The contents of `own.raw`.
     disk: Vec<u8>,
     audit_records: Vec<String>,
 }
@@ -65,6 +70,7 @@ fn lists(machine: &Machine) -> Result<Vec<Value>> {
 fn in_guest(machine: &Machine, script: &str) -> Result<String> {
     let exec = |script| machine.hearth("vm exec web -- sh -ec").arg(script).ok();
     wait::until_ok("the guest has its disks", BOOT_LIMIT_S, || {
+        // The guest creates `/data/boots` once it has mounted its root disk.
         exec("test -e /data/boots -a -b /dev/vdb").map(drop)
     })?;
     Ok(exec(script)?.stdout.trim().to_owned())
@@ -83,11 +89,11 @@ pub(super) fn database_key_request(machine: &Machine, api_key: &str, database: &
         ))
 }
 
-/// Creates an API key for the project `blue`, and writes `42` to its database `shop`.
+/// Creates an API key for the project `blue`, and writes `42` to its database `shop`. Returns the API key.
 pub(super) fn fill_database(machine: &Machine) -> Result<String> {
     let key = json(machine, "iam key create app --role operator --on project/blue")?;
     let key = key["secret"].as_str().context("no secret")?.to_owned();
-    // The upgrade test runs this against release 2da93797, which can reject a new API key at first.
+    // The upgrade test runs this against an earlier release, which can reject a new API key at first.
     wait::until_ok("the database accepts a write", 60, || {
         database_key_request(machine, &key, "shop")
             .words("--request PUT --data-binary 42")
@@ -97,12 +103,14 @@ pub(super) fn fill_database(machine: &Machine) -> Result<String> {
     Ok(key)
 }
 
+/// Checks that the value from [`fill_database`] is still there.
 pub(super) fn check_database(machine: &Machine, api_key: &str) -> Result<()> {
     let output = database_key_request(machine, api_key, "shop").ok()?;
     ensure!(output.stdout == "42", "{output}");
     Ok(())
 }
 
+/// Returns the audit log's records of project creations.
 fn audit_records(machine: &Machine) -> Result<Vec<String>> {
     let file = machine.data().with_file_name("audit");
     machine.hearth("audit export").arg(&file).ok()?;
@@ -150,7 +158,8 @@ impl Inventory {
             ensure!(after == *before, "`hearth {words}` was {before} and is {after}");
         }
 
-        // Databases, DNS, Chainfire, settings, the audit log and passwords.
+        // What `CREATE_SCRIPT` put into the database, DNS, Chainfire, the settings and the audit log is still
+        // there, and so is the password of `ada`.
         check_database(machine, &self.api_key)?;
         machine
             .run("dig")
@@ -168,9 +177,9 @@ impl Inventory {
             !self.audit_records.is_empty() && audit_records(machine)? == self.audit_records,
             "the audit log differs"
         );
-        machine.shell("HEARTH_CONFIG=$HOME/ada.toml hearth login --url https://127.0.0.1:8440 --ca $HEARTH_DATA_DIR/pki/ca.crt --username ada --password-stdin")
-            .stdin("a-long-password")
-            .ok()?;
+        let login = "HEARTH_CONFIG=$HOME/ada.toml hearth login --url https://127.0.0.1:8440 \
+                     --ca $HEARTH_DATA_DIR/pki/ca.crt --username ada --password-stdin";
+        machine.shell(login).stdin("a-long-password").ok()?;
 
         // The volume, its snapshot and the image all hold the uploaded disk.
         machine.hearth_ok("volume create from-image --project blue --image own --wait")?;
@@ -183,6 +192,7 @@ impl Inventory {
             ensure!(fs::read(&file)? == self.disk, "volume {volume} differs");
             fs::remove_file(file)?;
         }
+        // The snapshot is still read-only.
         machine
             .hearth("volume attach monday web")
             .expect_failure()?
@@ -195,12 +205,9 @@ impl Inventory {
             "the guest reads `{contents}`"
         );
         let vm = json(machine, "vm show web")?;
-        ensure!(
-            ["id", "address", "node"]
-                .iter()
-                .all(|field| vm[field] == self.vm[field]),
-            "{vm}"
-        );
+        for field in ["id", "address", "node"] {
+            ensure!(vm[field] == self.vm[field], "{vm}");
+        }
         Ok(())
     }
 }

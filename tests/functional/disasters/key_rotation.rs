@@ -2,6 +2,7 @@
 //! still decrypt all of its data.
 //!
 //! A seal key encrypts a service's stored secrets. A keyring holds the current seal key and earlier ones.
+//! Aegis is the identity service, and runs the rotation.
 //!
 //! Covers: hearth-seal, iam-app::rotation, kindling-server, hearth::rotate_keys
 
@@ -16,8 +17,9 @@ use nix::sys::signal::Signal;
 use super::runbook::Runbook;
 use super::{destroy, join, scenario, sign_in, with_light_image};
 
-/// Starts without an address, and waits until Aegis has recorded itself as a certificate holder under the
-/// machine name `local`. That record is stale once the machine has an address, and must not block a rotation.
+/// Starts a single machine without a LAN address, and then gives it one. Before that, the script waits until
+/// Aegis has recorded itself as a certificate holder under the placeholder machine name `local`. That record
+/// is stale once the machine has an address, and must not block a rotation.
 const SETUP_SCRIPT: &str = r#"
 cd "$HOME/.."
 echo a-long-passphrase > passphrase
@@ -44,7 +46,8 @@ struct BackedUpKey {
     backup: String,
 }
 
-/// `previous_backup_id` is the only earlier backup, if there is one. It must still be listed afterwards.
+/// Creates a TSIG key and then a cluster backup. `previous_backup_id` is the only earlier backup, if there is
+/// one. It must still be listed afterwards.
 fn create_key_and_backup(
     machine: &Machine,
     name: &str,
@@ -52,10 +55,11 @@ fn create_key_and_backup(
 ) -> Result<BackedUpKey> {
     let secret = json_field(machine, &format!("dns key create {name} --transfer"), "/secret")?;
     machine.hearth_ok("cluster backup create --wait")?;
-    let backups = machine
-        .hearth_ok("-o json cluster backup list")?
-        .expect_text(previous_backup_id.as_slice())?
-        .json()?;
+    let listing = machine.hearth_ok("-o json cluster backup list")?;
+    if let Some(previous) = previous_backup_id {
+        listing.expect_text(&[previous])?;
+    }
+    let backups = listing.json()?;
     let new_id = backups
         .as_array()
         .into_iter()
@@ -94,6 +98,7 @@ fn count_decryptable_records(sealer: &Sealer, machine: &Machine) -> Result<usize
         .words("--command-timeout 30s get --hex --prefix /aegis/v1/secret/")
         .ok()?
         .stdout;
+    // `--hex` prints each byte as `\xNN`.
     let unhex = |line: &str| {
         line.split("\\x")
             .filter_map(|byte| u8::from_str_radix(byte, 16).ok())
@@ -101,9 +106,10 @@ fn count_decryptable_records(sealer: &Sealer, machine: &Machine) -> Result<usize
     };
     // The lines alternate between keys and values.
     let lines: Vec<Vec<u8>> = listing.lines().map(unhex).collect();
-    Ok(lines
-        .chunks(2)
-        .filter(|record| matches!(record, [key, value] if sealer.open(key, value).is_some()))
+    let (records, _) = lines.as_chunks::<2>();
+    Ok(records
+        .iter()
+        .filter(|[key, value]| sealer.open(key, value).is_some())
         .count())
 }
 
@@ -116,6 +122,7 @@ fn keyrings(machine: &Machine) -> Result<[Keyring; 2]> {
 /// Starts a rotation while one Aegis server is suspended, kills both servers mid-rotation, and waits until
 /// the rotation resumes.
 fn interrupt_rotation(first: &Machine, second: &Machine, api_key: &str) -> Result<()> {
+    // A plain request returns the rotation's status. With a JSON body, it starts a rotation.
     let rotation = |machine| {
         aegis_request(machine, "/v1/key-rotation")
             .arg("--oauth2-bearer")
@@ -123,6 +130,8 @@ fn interrupt_rotation(first: &Machine, second: &Machine, api_key: &str) -> Resul
     };
     let first_aegis = first.pid("aegis")?;
     let second_aegis = second.pid("aegis")?;
+
+    // The rotation waits for the suspended server to receive the new key.
     send_signal(second_aegis, Signal::SIGSTOP);
     rotation(first).words("--json {}").ok()?;
     wait::until_true("the first node has the new key", 60, || {
@@ -132,12 +141,12 @@ fn interrupt_rotation(first: &Machine, second: &Machine, api_key: &str) -> Resul
     rotation(first)
         .ok()?
         .expect_text(&["distributing_seal_key", "node02"])?;
-    ensure!(
-        keyrings(first)?
-            .iter()
-            .all(|keyring| keyring.current() == keyring.first()),
-        "a key that one node lacks is in use"
-    );
+    let still_uses_original_keys = keyrings(first)?
+        .iter()
+        .all(|keyring| keyring.current() == keyring.first());
+    ensure!(still_uses_original_keys, "a key that one node lacks is in use");
+
+    // The restarted servers continue with the next phase.
     for server in [first_aegis, second_aegis] {
         send_signal(server, Signal::SIGKILL);
     }
@@ -164,8 +173,9 @@ fn a_removed_machines_keys_are_replaced_despite_a_crash() -> Result<()> {
         first
             .hearth_ok("node remove node03")?
             .expect_text(&[ROTATION_HINT])?;
-        let old_keys = keyrings(third)?;
-        let old_sealer = Sealer::new(*keyrings(third)?[0].current());
+        let old_keyrings = keyrings(third)?;
+        let [old_aegis_keyring, _] = &old_keyrings;
+        let old_sealer = Sealer::new(*old_aegis_keyring.current());
         destroy(third, machines)?;
         wait::until_ok("status warns", 60, || {
             second
@@ -177,20 +187,23 @@ fn a_removed_machines_keys_are_replaced_despite_a_crash() -> Result<()> {
 
         rotate_and_check_old_credentials(machines, first, second, &old_sealer)?;
         ensure!(keyrings(first)? == keyrings(second)?);
-        for (new, old) in keyrings(first)?.iter().zip(&old_keys) {
+        for (new, old) in keyrings(first)?.iter().zip(&old_keyrings) {
             ensure!(new.current() != old.current(), "a seal key was not replaced");
             ensure!(new.keys().count() == 2, "expected the old key and the new one");
         }
 
         wait::until_ok("status no longer warns", 60, || {
             let status = second.hearth("status").ok()?;
+            // The fragment matches both "rotate" and "rotation".
             ensure!(!status.to_string().contains("rotat"), "{status}");
             Ok(())
         })?;
         sign_in(second, &first.password()?)?;
         let after = create_key_and_backup(second, "after", Some(&before.backup))?;
 
-        // Backups from both before and after the rotation can be restored.
+        // Backups from both before and after the rotation can be restored. The third machine does so in a
+        // drill, a trial restore beside the running cluster. The TSIG key is a sealed secret, so a zone
+        // transfer proves that a machine can decrypt it.
         for BackedUpKey { key, backup } in [&before, &after] {
             third.shell(&format!("{RESTORE_SCRIPT} {backup}")).ok()?;
             for machine in [first, second, third] {
@@ -212,10 +225,9 @@ fn rotate_and_check_old_credentials(
     // Collect credentials that depend on the old keys, and show that they work.
     let pki = first.data().join("pki");
     let certificate = machines.path().join("old.pem");
-    fs::write(
-        &certificate,
-        [fs::read(pki.join("root.crt"))?, fs::read(pki.join("root.key"))?].concat(),
-    )?;
+    let certificate_and_key = [fs::read(pki.join("root.crt"))?, fs::read(pki.join("root.key"))?].concat();
+    fs::write(&certificate, certificate_and_key)?;
+    // `iam narrow` issues an access token.
     let token = json_field(first, "iam narrow admin --on root", "/access_token")?;
     let api_key = json_field(first, "iam key create ci", "/secret")?;
     let whoami = || aegis_request(second, "/v1/whoami");

@@ -1,5 +1,8 @@
 //! Tests restoring a cluster when only its backup and the passphrase survive.
 //!
+//! `runbook.run` runs the commands under a heading of a page in `docs/runbooks`. An `Inventory` creates a
+//! resource of every kind, and checks them all after the restore.
+//!
 //! Covers: plasmavmc-backups, hearth-backup, chainfire-server::offline, flaredb-client, plasmavmc-store::recovery,
 //! hearth::cluster::restore, hearth::cluster::backup
 
@@ -13,6 +16,9 @@ use test_env::S3Server;
 use super::inventory::Inventory;
 use super::runbook::Runbook;
 use super::{destroy, join, scenario, sign_in, wait_for_replicas};
+
+/// The MAC address of a bare-metal machine that exists only as a record.
+const METAL_MACHINE: &str = "52-54-00-00-00-07";
 
 /// All that survives the loss of the cluster.
 struct OffsiteRepository {
@@ -64,11 +70,13 @@ fn cluster_is_restored_on_another_machine() -> Result<()> {
         let new = machines.get(2)?;
         let runbook = Runbook::open("lost-cluster")?;
         let offsite = OffsiteRepository::new(machines)?;
+
         old.hearth(&format!("up --no-first-vm --address {}", old.address))
             .ok()?;
         let inventory = Inventory::create(old, "node01")?;
         schedule_wipe(old)?;
         runbook.run("Before the disaster", old, &offsite.runbook_variables(old))?;
+        // The backup target is now in use, and a live cluster cannot be restored over.
         old.hearth("backup target delete offsite")
             .expect_failure()?
             .expect_text(&["cluster backups use"])?;
@@ -80,6 +88,7 @@ fn cluster_is_restored_on_another_machine() -> Result<()> {
         let offsite = offsite.relocate()?;
         check_invalid_restores(new, &offsite, machines)?;
         let output = runbook.run("Restore the first machine", new, &offsite.runbook_variables(new))?;
+        // The restore lists what it could not bring back unchanged.
         output.expect_text(&[
             "snapshot tuesday of VM default/web",
             "stored metrics",
@@ -91,21 +100,22 @@ fn cluster_is_restored_on_another_machine() -> Result<()> {
             .expect_text(&["daily 02:30"])?;
         inventory.check(new)?;
 
-        // The restored cluster has dropped the pending wipe, and refuses the old machine.
+        // The restore has cancelled the pending wipe, so the bare-metal machine is merely `discovered`.
         for words in ["metal list", &format!("metal show {METAL_MACHINE}")] {
             new.hearth_ok(words)?
                 .expect_text(&["discovered"])
                 .context("the backup's wipe is still pending")?;
         }
+
+        // The old machine is no longer a member, and is refused. Its machine name was `node01-first`.
         let machine_list = new.hearth_ok("-o json node machines")?.stdout;
         ensure!(machine_list.contains(&new.address), "{machine_list}");
         ensure!(!machine_list.contains(&old.address), "{machine_list}");
-        ensure!(fs::read_to_string(new.data().join("pki/refused-machines"))?.contains("node01-first"));
+        let refused_machines = fs::read_to_string(new.data().join("pki/refused-machines"))?;
+        ensure!(refused_machines.contains("node01-first"));
         check_backup_lifecycle(new, &offsite)
     })
 }
-
-const METAL_MACHINE: &str = "52-54-00-00-00-07";
 
 /// Stores a record of an installed bare-metal machine and schedules it to be erased at its next network boot.
 fn schedule_wipe(machine: &Machine) -> Result<()> {
@@ -198,7 +208,9 @@ fn three_machines_are_restored_at_new_addresses() -> Result<()> {
         old.hearth_ok("vm create idle --disk 16MiB --memory 96MiB --node-label place=here --wait")?;
         runbook.run("Before the disaster", old, &offsite.runbook_variables(old))?;
 
-        (1..=3).try_for_each(|number| destroy(machines.get(number)?, machines))?;
+        for number in 1..=3 {
+            destroy(machines.get(number)?, machines)?;
+        }
 
         // VMs of the other nodes wait for their disks until those nodes have joined.
         let output = runbook.run("Restore the first machine", new, &offsite.runbook_variables(new))?;
@@ -210,6 +222,7 @@ fn three_machines_are_restored_at_new_addresses() -> Result<()> {
         new.hearth("backup create web --wait")
             .expect_failure()?
             .expect_text(&["waiting for its disks"])?;
+        // This stop must still hold once the VM's disk has been restored.
         new.hearth_ok("vm stop idle")?;
 
         for (node, number) in [("node02", 5), ("node03", 6)] {
@@ -244,6 +257,7 @@ fn a_scheduled_backup_without_disks_restores_onto_one_node() -> Result<()> {
         let new = machines.get(2)?;
         let offsite = OffsiteRepository::new(machines)?;
         old.hearth("up --no-first-vm --nodes 2").ok()?;
+        // A cluster of two nodes on one machine can get a LAN address only through a restore.
         old.hearth(&format!("up --address {}", old.address))
             .expect_failure()?
             .expect_text(&["hearth cluster restore --address"])?;
@@ -282,15 +296,16 @@ fn take_two_scheduled_backups(old: &Machine) -> Result<()> {
         .arg("* * * * *")
         .ok()?;
     wait::until_ok("the second scheduled backup has replaced the first", 300, || {
-        let runs = old.hearth_ok("-o json cluster backup status")?.json()?["runs"].take();
+        let mut status = old.hearth_ok("-o json cluster backup status")?.json()?;
+        // The newest run is first.
+        let runs = status["runs"].take();
         let backups = old.hearth_ok("-o json cluster backup list")?.json()?;
         ensure!(runs[0]["state"] == "succeeded", "{runs}");
         ensure!(runs[1]["state"] == "succeeded", "{runs}");
         ensure!(backups[0]["id"] == runs[0]["backup"], "{backups}");
         ensure!(backups[1].is_null(), "{backups}");
         Ok(())
-    })?;
-    Ok(())
+    })
 }
 
 /// An interrupted restore can be repeated.
@@ -304,44 +319,50 @@ fn restore_with_interruption(new: &Machine, offsite: &OffsiteRepository) -> Resu
         .timeout_s(600)
         .ok()?
         .expect_text(&["the disks of VM default/blank", "backup schedule nightly"])?;
-    ensure!(new.hearth_ok("-o json backup schedule show nightly")?.json()?["enabled"] == false);
+    // The restore disables the VM backup schedule.
+    let schedule = new.hearth_ok("-o json backup schedule show nightly")?.json()?;
+    ensure!(schedule["enabled"] == false);
     Ok(())
 }
 
 /// Checks that the restored schedule (keep one backup, run every minute) prunes pre-restore backups only
 /// after the schedule has been set again.
 fn check_restored_retention(new: &Machine) -> Result<()> {
-    // `source` is the backup from which the cluster was restored.
-    let source = new.hearth_ok("-o json cluster restore-status")?.json()?["backup"].take();
-    let newest_run = || anyhow::Ok(new.hearth_ok("-o json cluster backup status")?.json()?["runs"][0].take());
-    let source_survives_next_run = || {
-        let before = newest_run()?;
-        wait::until_ok("a scheduled backup succeeds", 300, || {
-            let run = newest_run()?;
-            ensure!(run["backup"] != before["backup"], "{run}");
-            ensure!(run["state"] == "succeeded", "{run}");
-            Ok(())
-        })?;
-        let backups = new.hearth_ok("-o json cluster backup list")?.json()?;
-        anyhow::Ok(
-            backups
-                .as_array()
-                .context("no list")?
-                .iter()
-                .any(|backup| backup["id"] == source),
-        )
-    };
-    ensure!(
-        source_survives_next_run()?,
-        "the restored schedule pruned {source}"
-    );
+    let mut restore_status = new.hearth_ok("-o json cluster restore-status")?.json()?;
+    // The id of the backup from which the cluster was restored.
+    let source = restore_status["backup"].take();
+
+    wait_for_next_scheduled_backup(new)?;
+    ensure!(has_backup(new, &source)?, "the restored schedule pruned {source}");
     new.hearth_ok("cluster backup status")?
         .expect_text(&["all before the restore"])?;
+
     new.hearth("cluster backup schedule set --keep-last 1 --schedule")
         .arg("* * * * *")
         .ok()?;
-    ensure!(!source_survives_next_run()?, "{source} is still kept");
+    wait_for_next_scheduled_backup(new)?;
+    ensure!(!has_backup(new, &source)?, "{source} is still kept");
     Ok(())
+}
+
+fn wait_for_next_scheduled_backup(machine: &Machine) -> Result<()> {
+    let newest_run = || {
+        let mut status = machine.hearth_ok("-o json cluster backup status")?.json()?;
+        anyhow::Ok(status["runs"][0].take())
+    };
+    let before = newest_run()?;
+    wait::until_ok("a scheduled backup succeeds", 300, || {
+        let run = newest_run()?;
+        ensure!(run["backup"] != before["backup"], "{run}");
+        ensure!(run["state"] == "succeeded", "{run}");
+        Ok(())
+    })
+}
+
+fn has_backup(machine: &Machine, id: &serde_json::Value) -> Result<bool> {
+    let listing = machine.hearth_ok("-o json cluster backup list")?.json()?;
+    let backups = listing.as_array().context("no list")?;
+    Ok(backups.iter().any(|backup| backup["id"] == *id))
 }
 
 /// Starts the restore command and kills it once it has started the first services.
@@ -364,6 +385,7 @@ fn backup_survives_server_crash_and_restores_from_s3() -> Result<()> {
         let fail_point = platform.data().join("plasmavmc/fail-points/clusterbackup.copied");
         fs::create_dir_all(platform.data().join("plasmavmc/fail-points"))?;
         platform.up("--no-first-vm --nodes 1")?;
+        // Without an S3 server, the target is a directory, and there is nothing to test.
         let Some(server) = backup_target::s3_or_directory(platform, "offsite")? else {
             return Ok(());
         };
@@ -379,6 +401,7 @@ fn backup_survives_server_crash_and_restores_from_s3() -> Result<()> {
         platform.hearth("down").ok()?;
         fs::remove_dir_all(platform.data())?;
 
+        // `s3_or_directory` has left the files `s3-secret` and `passphrase` in the sandbox.
         let sandbox = platform.sandbox().path();
         let endpoint = server.endpoint();
         let key = S3Server::ACCESS_KEY;

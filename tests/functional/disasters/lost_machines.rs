@@ -1,6 +1,9 @@
 //! Tests escalating failures in one cluster: machines change address, one machine is lost, then a majority,
 //! then every database replica.
 //!
+//! `runbook.run` runs the commands under a heading of a page in `docs/runbooks`. Throughout, the database
+//! `shop` holds the value `42`, which `check_database` reads.
+//!
 //! Covers: kindling-server, chainfire-server::offline, flaredb-pd, hearth::db::recover
 
 use std::fs;
@@ -22,6 +25,7 @@ fn cluster_recovers_from_address_changes_and_machine_losses() -> Result<()> {
         let first = machines.get(1)?;
         let second = machines.get(2)?;
         let third = machines.get(3)?;
+        let replacement = machines.get(4)?;
         let worker = machines.get(5)?;
         first
             .hearth(&format!("up --no-first-vm --address {}", first.address))
@@ -36,11 +40,13 @@ fn cluster_recovers_from_address_changes_and_machine_losses() -> Result<()> {
         wait_for_replicas(first, 3)?;
         join(worker, first, "--name worker --roles compute")?;
 
+        // A compute-only node and a control-plane node move to new addresses.
         for (machine, address) in [(worker, "10.90.0.105"), (first, "10.90.0.101")] {
             change_address(machine, address, first).with_context(|| format!("moving to {address}"))?;
         }
 
-        // Lose the first machine. A survivor can recover an administrator without the operator's key.
+        // Lose the first machine, and with it the operator's key, `root.key`. Signing in still works, and a
+        // survivor can create a new administrator without that key.
         sign_in(second, &password)?;
         destroy(first, machines)?;
         second.wait_for_failover()?;
@@ -54,12 +60,12 @@ fn cluster_recovers_from_address_changes_and_machine_losses() -> Result<()> {
         }
         ensure!(!second.data().join("pki/root.key").exists());
         check_advertises_own_address(second)?;
-        replace_lost_machine(machines.get(4)?, second).context("a lost machine")?;
+        replace_lost_machine(replacement, second).context("a lost machine")?;
 
         // Lose all machines but one, and with them the quorum.
         destroy(worker, machines)?;
         destroy(third, machines)?;
-        destroy(machines.get(4)?, machines)?;
+        destroy(replacement, machines)?;
         recover_quorum(second, &password)?;
         check_database(second, &api_key)?;
 
@@ -97,14 +103,8 @@ fn change_address(machine: &Machine, address: &str, admin_machine: &Machine) -> 
             .hearth_ok("node machines")?
             .expect_text(&[address])?;
         let nodes = admin_machine.hearth_ok("-o json node list")?.json()?;
-        ensure!(
-            nodes
-                .as_array()
-                .into_iter()
-                .flatten()
-                .all(|node| node["state"] == "ready"),
-            "{nodes}"
-        );
+        let mut node_list = nodes.as_array().into_iter().flatten();
+        ensure!(node_list.all(|node| node["state"] == "ready"), "{nodes}");
         Ok(())
     })
 }
@@ -121,6 +121,8 @@ fn check_advertises_own_address(node: &Machine) -> Result<()> {
         .arg(format!("{base}/.well-known/openid-configuration"))
         .ok()?;
     discovery.expect_text(&[&format!("{base}/oauth2/token"), &format!("{base}/jwks.json")])?;
+
+    // The device flow, with which the CLI signs in, also sends the browser to this node.
     let endpoint = discovery.json()?["device_authorization_endpoint"].take();
     let device = curl()
         .words("--data client_id=hearth-cli")
@@ -147,6 +149,7 @@ fn replace_lost_machine(replacement: &Machine, survivor: &Machine) -> Result<()>
     runbook.finish()
 }
 
+/// Deletes the only remaining FlareDB store. The recovery loses the data, but leaves the databases usable.
 fn lose_all_replicas(machine: &Machine, machines: &Machines, api_key: &str) -> Result<()> {
     machine.cut_power(machines)?;
     fs::remove_dir_all(machine.data().join("flaredb-1"))?;
@@ -156,12 +159,10 @@ fn lose_all_replicas(machine: &Machine, machines: &Machines, api_key: &str) -> R
         .run("See what would be lost", machine, &[])?
         .expect_text(&["shop", "nothing was changed"])?;
     runbook.run("Recover", machine, &[])?.expect_text(&["are lost"])?;
-    ensure!(
-        database_key_request(machine, api_key, "shop")
-            .run()?
-            .stdout
-            .contains("not_found")
-    );
+
+    // `shop` is empty, and accepts writes again.
+    let read = database_key_request(machine, api_key, "shop").run()?;
+    ensure!(read.stdout.contains("not_found"));
     database_key_request(machine, api_key, "shop")
         .words("--request PUT --data-binary 42")
         .ok()?;

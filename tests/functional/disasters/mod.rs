@@ -41,6 +41,7 @@ pub(super) fn with_light_image(command: Cmd) -> Result<Cmd> {
     Ok(command.env("HEARTH_TINY_IMAGE", light_image()?))
 }
 
+/// Joins `machine` to the cluster of `first`. `options` are passed to `node token create`.
 fn join(machine: &Machine, first: &Machine, options: &str) -> Result<()> {
     let token = create_join_token(first, options)?;
     machine
@@ -73,6 +74,7 @@ pub(super) fn wait_for_replicas(machine: &Machine, count: usize) -> Result<()> {
     })
 }
 
+/// Cuts a machine's power and deletes its data.
 fn destroy(machine: &Machine, machines: &Machines) -> Result<()> {
     machine.cut_power(machines)?;
     Ok(fs::remove_dir_all(machine.data())?)

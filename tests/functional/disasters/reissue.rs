@@ -1,5 +1,5 @@
-//! Tests which certificates Kindling reissues without a valid client certificate, and who may change a node's
-//! address.
+//! Tests which certificates Kindling, the service that joins machines, reissues without a valid client
+//! certificate, and who may change a node's address.
 
 use std::fs;
 
@@ -9,7 +9,7 @@ use hearth_tests::{Cmd, wait};
 
 /// Builds the reissue request that `owner` would send for one of its certificates, to be sent from `sender`
 /// to `server`.
-fn request(owner: &Machine, certificate: &str, sender: &Machine, server: &Machine) -> Result<Cmd> {
+fn reissue_request(owner: &Machine, certificate: &str, sender: &Machine, server: &Machine) -> Result<Cmd> {
     let file = |extension| {
         owner
             .data()
@@ -22,7 +22,9 @@ fn request(owner: &Machine, certificate: &str, sender: &Machine, server: &Machin
         .arg(file("key"))
         .ok()?
         .stdout;
-    let body = serde_json::json!({"certificate": fs::read_to_string(file("crt"))?, "valid_at": hearth_service::clock::now_s(), "csr": csr});
+    let certificate_pem = fs::read_to_string(file("crt"))?;
+    let valid_at = hearth_service::clock::now_s();
+    let body = serde_json::json!({"certificate": certificate_pem, "valid_at": valid_at, "csr": csr});
     Ok(sender
         .run("curl")
         .words("--silent --noproxy * --json @- --cacert")
@@ -38,16 +40,20 @@ pub(super) fn check_only_node_can_change_its_address(
     worker: &Machine,
     outsider: &Machine,
 ) -> Result<()> {
-    request(worker, "relay", outsider, control)?
+    // `relay.crt` is a compute-only node's own certificate. A request for it from another address is refused,
+    // even with the right key. The same request from the node's own address succeeds.
+    reissue_request(worker, "relay", outsider, control)?
         .ok()?
         .expect_text(&["requires the node's client certificate"])?;
-    request(worker, "relay", worker, control)?
+    reissue_request(worker, "relay", worker, control)?
         .ok()?
         .expect_text(&["BEGIN CERTIFICATE"])?;
-    request(control, "aegis", control, control)?
+    // A service's certificate is not reissued this way.
+    reissue_request(control, "aegis", control, control)?
         .ok()?
         .expect_text(&["not this machine's node certificate"])?;
 
+    // The node itself can move to a new address.
     let old = &worker.address;
     let new = "10.90.0.102";
     let change = format!(

@@ -46,24 +46,29 @@ fn the_vms_of_the_first_machine_are_recovered() -> Result<()> {
     })
 }
 
-fn run_step(machine: &Machine, name: &str) -> Result<()> {
+/// Runs `step`, which is a function of `replacement.sh` or a plain command, and traces it in the output.
+fn run_step(machine: &Machine, step: &str) -> Result<()> {
     let steps = hearth_tests::root().join("tests/functional/disasters/replacement.sh");
-    let command = machine.shell(&format!(r#". "$STEPS"; set -x; {name}"#));
+    let command = machine.shell(&format!(r#". "$STEPS"; set -x; {step}"#));
     command
         .env("STEPS", steps)
         .ok()
         .map(drop)
-        .with_context(|| name.to_owned())
+        .with_context(|| step.to_owned())
 }
 
 /// Destroys `lost`, joins the third machine under its name, and recovers its VMs.
 fn replace(machines: &Machines, lost: &Machine, survivor: &Machine, roles: &str) -> Result<()> {
     let runbook = Runbook::open("lost-machine")?;
     let replacement = machines.get(3)?;
+
+    // All VMs but one run on `lost`. Some have a backup, some a replica on `survivor`, and some neither.
     run_step(survivor, "set_storage")?;
     run_step(lost, "set_storage")?;
     run_step(survivor, "create_vms")?;
 
+    // Lose the machine with its storage pool. One replicated VM fails over, and one backup is restored as a
+    // copy.
     destroy(lost, machines)?;
     run_step(lost, "lose_pool")?;
     survivor.wait_for_failover()?;
@@ -75,6 +80,7 @@ fn replace(machines: &Machines, lost: &Machine, survivor: &Machine, roles: &str)
     }
     run_step(survivor, "restore_elsewhere")?;
 
+    // The replacement has the name `lost`, but none of the disks. A VM is restored in place.
     let token = create_join_token(survivor, &format!("--name lost --roles {roles}"))?;
     runbook.run(
         "Join the replacement",
@@ -84,6 +90,8 @@ fn replace(machines: &Machines, lost: &Machine, survivor: &Machine, roles: &str)
     run_step(replacement, "set_storage")?;
     run_step(survivor, "restore_in_place")?;
 
+    // The VM `forgotten` was not failed over. Its replica must have survived the replacement, so that it can
+    // still fail over while the new node is down.
     run_step(replacement, "hearth down --guest-timeout 1")?;
     survivor.wait_for_failover()?;
     run_step(survivor, "fail_over_late")?;

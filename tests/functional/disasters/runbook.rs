@@ -18,12 +18,10 @@ impl Runbook {
         let text = std::fs::read_to_string(hearth_tests::root().join(format!("docs/runbooks/{name}.md")))?;
         let mut sections = BTreeMap::new();
         for section in text.split("\n## ") {
-            let blocks = section.split("```sh\n").skip(1);
-            let script: String = blocks
-                .filter_map(|block| Some(block.split_once("```")?.0))
-                .collect();
+            let script = concatenate_sh_blocks(section);
             if !script.is_empty() {
-                sections.insert(section.lines().next().unwrap_or_default().to_owned(), script);
+                let heading = section.lines().next().unwrap_or_default();
+                sections.insert(heading.to_owned(), script);
             }
         }
         Ok(Self {
@@ -32,6 +30,8 @@ impl Runbook {
         })
     }
 
+    /// Returns a command that runs a section's script with `variables` in its environment. The section then
+    /// counts as executed.
     pub(super) fn command(
         &self,
         heading: &str,
@@ -43,11 +43,11 @@ impl Runbook {
             .get(heading)
             .with_context(|| format!("the runbook has no commands under `{heading}`"))?;
         self.executed_headings.borrow_mut().insert(heading.to_owned());
-        Ok(variables
-            .iter()
-            .fold(machine.shell(script), |command, (name, value)| {
-                command.env(name, value)
-            }))
+        let mut command = machine.shell(script);
+        for (name, value) in variables {
+            command = command.env(name, value);
+        }
+        Ok(command)
     }
 
     pub(super) fn run(&self, heading: &str, machine: &Machine, variables: &[(&str, &str)]) -> Result<Output> {
@@ -67,4 +67,15 @@ impl Runbook {
         ensure!(unused.is_empty(), "no test runs the sections {unused:?}");
         Ok(())
     }
+}
+
+/// Returns the contents of all `sh` code blocks in a piece of Markdown.
+fn concatenate_sh_blocks(markdown: &str) -> String {
+    let mut script = String::new();
+    for after_fence in markdown.split("```sh\n").skip(1) {
+        if let Some((block, _)) = after_fence.split_once("```") {
+            script.push_str(block);
+        }
+    }
+    script
 }
