@@ -1,5 +1,8 @@
-//! Replication of a VM's local disks to another node. The VM's node runs the schedule, and the replica's node
-//! reports the replica's contents.
+//! Replication of a VM's local disks to another node. The VM's node (the sender) runs the schedule, and the
+//! replica's node (the receiver) reports the replica's contents. A replica holds the VM's local volumes and,
+//! unless the VM boots from a volume, its root disk file.
+
+use std::collections::BTreeSet;
 
 use chainfire_client::Op;
 use hearth_text::format::truncate;
@@ -51,13 +54,15 @@ impl VmRecord {
 
     /// Returns the VM's replication if the replica contains every local disk that is not being detached.
     pub fn complete_replica(&self) -> Option<&Replication> {
-        self.bootable_replica().filter(|replica| {
-            self.local_volumes()
-                .all(|volume| volume.detaching || replica.contains_volume(volume))
-        })
+        let replica = self.bootable_replica()?;
+        let is_complete = self
+            .local_volumes()
+            .all(|volume| volume.detaching || replica.contains_volume(volume));
+        is_complete.then_some(replica)
     }
 
-    /// Returns the pool, ID and size of each disk that a replica claims. The root disk uses the VM's ID.
+    /// Returns the pool, ID and size of each disk for which a replica claims space. The root disk uses the
+    /// VM's ID and the default pool, which is `None`.
     pub fn replica_claims(&self) -> impl Iterator<Item = (Option<&str>, VolumeId, u64)> {
         let root_id = VolumeId::from_uuid(*self.id.as_uuid());
         let root_bytes = self.resources.disk_bytes;
@@ -83,14 +88,22 @@ impl VmRecord {
         Ok(writes)
     }
 
-    /// Promotes the replica to be the VM's disks, and reverses the direction of replication.
+    /// Promotes the replica of `old` to be the VM's disks, and reverses the direction of replication: `from`,
+    /// the node that the VM leaves, gets the new replica.
     pub(crate) fn promote(&mut self, old: &Replication, from: &Name) -> Result<Vec<Op>, StoreError> {
         let reversed = Replication::new(from.clone(), old.interval_s);
-        let writes = vec![
-            Op::delete(key(old.node.as_str(), &old.id)),
-            reversed.keep_replica_op(self)?,
-        ];
-        let root = self.boot_volume().is_none().then(|| ROOT_FILE.to_owned());
+        let cancel_old_task = Op::delete(key(old.node.as_str(), &old.id));
+        let writes = vec![cancel_old_task, reversed.keep_replica_op(self)?];
+
+        // The VM now has the replica's firmware state files, and its root disk unless it boots from a volume.
+        let mut files = match &old.last {
+            Some(last_run) => last_run.state_files.clone(),
+            None => BTreeSet::new(),
+        };
+        if self.boot_volume().is_none() {
+            files.insert(ROOT_FILE.to_owned());
+        }
+
         let volumes = self
             .local_volumes()
             .map(|volume| VolumeCopy {
@@ -105,13 +118,7 @@ impl VmRecord {
             })
             .collect();
         self.disks = DiskState {
-            files: Some(
-                old.last
-                    .iter()
-                    .flat_map(|last| last.state_files.clone())
-                    .chain(root)
-                    .collect(),
-            ),
+            files: Some(files),
             replication: Some(Box::new(reversed)),
             promotion: Some(Box::new(Promotion {
                 replica: old.id.clone(),
@@ -142,14 +149,15 @@ impl Store {
             .as_mut()
             .filter(|replication| replication.id == report.id)
         else {
+            // The report is about a replica that the VM no longer has, so there is nothing to record.
             return Ok(true);
         };
 
         let error = (!report.error.is_empty()).then(|| truncate(&report.error, MAX_ERROR_CHARS));
         let is_receiver = replication.node == *node;
         let has_new_address = is_receiver && error.is_none() && replication.address != report.address;
-        // The receiver reports the replica's contents. The sender only sets or clears the error, and only for
-        // the latest requested run.
+        // A successful report from the receiver gives the replica's contents. A failed one sets the error.
+        // The sender only sets or clears the error, and only for the latest requested run.
         if is_receiver && error.is_none() {
             replication.address.clone_from(&report.address);
             replication.last = report.replica.as_ref().map(Into::into);
@@ -157,14 +165,15 @@ impl Store {
             replication.error = error;
         }
 
-        // The VM's node needs a new assignment only to learn the receiver's new address.
-        let key = keys::vm(after.project_id, after.id);
+        // `vm_rewrite` also rewrites the assignment, which sends the VM's record to its node again. The node
+        // needs that only to learn the receiver's new address.
+        let vm_key = keys::vm(after.project_id, after.id);
         let change = if has_new_address {
             vm_rewrite(vm, &after)?
         } else {
             WriteSet {
-                guards: vec![unchanged(&key, vm.revision)],
-                writes: vec![encode(&key, &after)?],
+                guards: vec![unchanged(&vm_key, vm.revision)],
+                writes: vec![encode(&vm_key, &after)?],
             }
         };
         if after == vm.value {

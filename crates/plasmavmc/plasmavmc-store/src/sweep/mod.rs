@@ -5,10 +5,11 @@
 //! will never have one. Each deletion is guarded by the revision that was read and by the sweeping server's
 //! leadership.
 //!
-//! The sweep also *nudges* a node that is slow to act: it rewrites the VM's assignment, which sends it again.
+//! An *assignment* tells a node to run a VM. The sweep *nudges* a node that is slow to act: it rewrites the
+//! VM's assignment, so that the node receives it again.
 //!
-//! An *assignment* tells a node to run a VM. A node's *alloc* record lists the capacity that VMs and volumes
-//! have claimed on it.
+//! A node's *alloc* record lists the capacity that VMs and volumes have claimed on it. An *orphan* is a VM or
+//! volume that a node reports but no project has a record of.
 
 mod operations;
 pub mod volumes;
@@ -38,12 +39,15 @@ const MIGRATION_STALL_MS: i64 = 40 * 60_000;
 pub struct SweepSnapshot {
     /// Keys that belong to a VM, each with that VM's ID.
     vm_keys: Vec<(KeyValue, VmId)>,
-    /// Each node's claims. Here and below, a `String` is the record's key.
+    /// Each node's claims, with the record's key.
     allocs: Vec<(String, Stored<AllocRecord>)>,
+    /// The placement groups, each with its record's key.
     groups: Vec<(String, Stored<GroupRecord>)>,
     /// The stored usage of each project that has a quota record.
-    projects: BTreeMap<ProjectId, Usage>,
-    assigned: BTreeMap<String, Stored<AssignRecord>>,
+    stored_usage: BTreeMap<ProjectId, Usage>,
+    /// The assignments, by record key.
+    assignments: BTreeMap<String, Stored<AssignRecord>>,
+    /// The last report on each VM from its node.
     observed: BTreeMap<VmId, Stored<ObservedRecord>>,
     pub vms: Vec<Stored<VmRecord>>,
     /// Orphaned VMs, which keep their claims although they belong to no project.
@@ -78,7 +82,8 @@ fn decode_allocs(node_kvs: &[KeyValue]) -> Result<Vec<(String, Stored<AllocRecor
             // Keys are sorted, so a node's `/alloc` comes directly before its `/info`.
             let key = keys::node_alloc(&name);
             let has_alloc = allocs.last().is_some_and(|(last, _)| *last == key);
-            // Include nodes without an alloc record, because they may be missing replica claims.
+            // A node without an alloc record gets an empty record, so that the sweep can add the claims
+            // of any replicas on that node.
             if !has_alloc {
                 allocs.push((key, Stored::absent(node::empty_alloc_record())));
             }
@@ -96,13 +101,19 @@ impl Store {
         retry("correcting volume claims", || async {
             let snapshot = self.sweep_snapshot().await?;
             let Some((_, alloc)) = snapshot.allocs.iter().find(|(other, _)| *other == key) else {
+                // The node does not exist, so it has no claims to correct.
                 return Ok(Some(()));
             };
             let incoming = snapshot.incoming_claims(&key);
             let leader_guard = None;
-            let trimmed = self.trim_volume_claims(&key, alloc, &snapshot.volumes, incoming, leader_guard);
-            // `None` means that the snapshot was outdated, so `retry` takes a new one.
-            Ok(trimmed.await?.map(drop))
+            let rewritten = self
+                .trim_volume_claims(&key, alloc, &snapshot.volumes, incoming, leader_guard)
+                .await?;
+            if rewritten.is_none() {
+                // The snapshot was outdated. `None` makes `retry` try again with a new snapshot.
+                return Ok(None);
+            }
+            Ok(Some(()))
         })
         .await
     }
@@ -117,7 +128,7 @@ impl Store {
                 .map_err(while_doing("reading for a sweep"))
         };
 
-        // Keys that belong to one VM.
+        // Keys that belong to one VM: its claims on names and addresses, its assignments and its last report.
         let mut vm_keys = Vec::new();
         for prefix in [
             keys::VM_NAMES,
@@ -139,12 +150,12 @@ impl Store {
                 vm_keys.push((kv, name.vm));
             }
         }
-        let mut assigned = BTreeMap::new();
+        let mut assignments = BTreeMap::new();
         for kv in list(keys::ASSIGN).await? {
             let Some(vm) = keys::parse_last_segment(&kv.key) else {
                 continue;
             };
-            assigned.insert(kv.key_text().into_owned(), decode(&kv)?);
+            assignments.insert(kv.key_text().into_owned(), decode(&kv)?);
             vm_keys.push((kv, vm));
         }
         let mut observed = BTreeMap::new();
@@ -162,12 +173,12 @@ impl Store {
         for kv in list(keys::GROUPS).await? {
             groups.push((kv.key_text().into_owned(), decode(&kv)?));
         }
-        let mut projects = BTreeMap::new();
+        let mut stored_usage = BTreeMap::new();
         for kv in list(keys::QUOTAS).await? {
             let Some(project) = keys::parse_last_segment(&kv.key) else {
                 continue;
             };
-            projects.insert(project, decode::<QuotaRecord>(&kv)?.value.used);
+            stored_usage.insert(project, decode::<QuotaRecord>(&kv)?.value.used);
         }
         let sessions = list(keys::SESSIONS).await?;
         let session_keys = sessions.iter().map(|kv| kv.key_text().into_owned()).collect();
@@ -186,8 +197,8 @@ impl Store {
             vm_keys,
             allocs,
             groups,
-            projects,
-            assigned,
+            stored_usage,
+            assignments,
             observed,
             vms,
             orphans,
@@ -197,15 +208,17 @@ impl Store {
     }
 
     /// Runs one sweep. This is idempotent and safe to interrupt at any point.
-    /// A node is first nudged after `stuck_ms` without a report.
+    ///
+    /// `leader` is the guard that holds while this server is the leader. A node is first nudged after
+    /// `stuck_ms` without a report.
     pub async fn sweep(
         &self,
         leader: &Compare,
         now_ms: i64,
         stuck_ms: i64,
     ) -> Result<SweepStats, StoreError> {
-        // Reading the cluster record detects a restore of Chainfire. Do that first, while the sessions from
-        // the backup still exist.
+        // Reading the cluster record detects that the database (Chainfire) has been restored from a backup.
+        // This must happen first, while the nodes' session keys from the backup still exist.
         self.cluster_record().await?;
         let snapshot = self.sweep_snapshot().await?;
         let mut stats = self.advance_vms(&snapshot, leader, now_ms, stuck_ms).await?;
@@ -218,10 +231,11 @@ impl Store {
         let vms_by_id: BTreeMap<VmId, &VmRecord> = all_vms.map(|vm| (vm.id, vm)).collect();
         stats.leftovers += self.delete_leftover_keys(&snapshot, &vms_by_id, leader).await?;
         for (key, alloc) in &snapshot.allocs {
-            let trimmed = self.trim_alloc(key, alloc, &vms_by_id, leader).await?;
-            stats.leftovers += trimmed;
-            // After a write, the snapshot of this record is outdated. The next sweep checks its volumes.
-            if trimmed == 0 {
+            let removed_claims = self.trim_alloc(key, alloc, &vms_by_id, leader).await?;
+            stats.leftovers += removed_claims;
+            // If `trim_alloc` has rewritten the record, the snapshot of it is outdated. The node's volume
+            // claims are then left to the next sweep.
+            if removed_claims == 0 {
                 let incoming = snapshot.incoming_claims(key);
                 let corrected = self
                     .trim_volume_claims(key, alloc, &snapshot.volumes, incoming, Some(leader))
@@ -229,11 +243,12 @@ impl Store {
                 stats.leftovers += corrected.unwrap_or(0);
             }
         }
-        self.sweep_idle(&snapshot).await?;
+        self.update_idle_claims(&snapshot).await?;
         for (key, group) in &snapshot.groups {
             stats.leftovers += self.trim_group(key, group, &vms_by_id, leader).await?;
         }
 
+        // Repair disk moves, storage tasks and volumes.
         stats.aborted += self.abort_moves_on_lost_nodes(&snapshot).await?;
         self.sweep_storage_tasks(leader).await?;
         let (leftovers, reassigned) = self.sweep_volumes(&snapshot.volumes, leader).await?;
@@ -259,17 +274,21 @@ impl Store {
         let mut stats = SweepStats::default();
         for vm in &snapshot.vms {
             if let Some(reason) = snapshot.migration_abort_reason(&vm.value, now_ms) {
-                if self
+                let is_aborted = self
                     .abort_migration(vm, &reason, Some(leader.clone()), now_ms)
-                    .await?
-                {
+                    .await?;
+                if is_aborted {
                     stats.aborted += 1;
                 }
                 continue;
             }
             let needs_node_action = match next_step(vm.value.desired, snapshot.phase_of(&vm.value)) {
                 Step::Release => {
-                    if self.release_vm(vm, Some(leader.clone()), None, now_ms).await? {
+                    let last_meter_reading = None;
+                    let is_released = self
+                        .release_vm(vm, Some(leader.clone()), last_meter_reading, now_ms)
+                        .await?;
+                    if is_released {
                         stats.released += 1;
                     }
                     continue;
@@ -300,7 +319,9 @@ impl Store {
             let is_leftover = match vms_by_id.get(vm) {
                 None => true,
                 Some(record) if kv.key.starts_with(keys::ASSIGN.as_bytes()) => {
-                    claimed_nodes(record).all(|node| kv.key != keys::assign(node, *vm).as_bytes())
+                    let is_current =
+                        claimed_nodes(record).any(|node| kv.key == keys::assign(node, *vm).as_bytes());
+                    !is_current
                 }
                 Some(_) => false,
             };
@@ -311,7 +332,8 @@ impl Store {
         Ok(deleted)
     }
 
-    /// Deletes a key. Returns false if it has changed since it was read, or the leader has.
+    /// Deletes a key. Returns false if the key has changed since it was read, or this server is no longer the
+    /// leader.
     async fn delete_leftover(&self, kv: &KeyValue, leader: &Compare) -> Result<bool, StoreError> {
         let guards = [unchanged(&kv.key_text(), kv.mod_revision), leader.clone()];
         let txn = Txn::new().when(guards).then([Op::delete(&kv.key)]);
@@ -348,7 +370,7 @@ impl Store {
     ) -> Result<bool, StoreError> {
         let record = &vm.value;
         let key = keys::assign(&record.placement.node, record.id);
-        let existing = snapshot.assigned.get(&key);
+        let existing = snapshot.assignments.get(&key);
         let assign = match (existing, nudge_at_ms) {
             (None, _) => assignment_of(record),
             (Some(_), None) => return Ok(false),
@@ -367,25 +389,26 @@ impl Store {
         Ok(self.txn("assigning a VM again", txn).await?.succeeded)
     }
 
-    /// Applies a change of `release_stopped_vms` to the existing VMs.
-    async fn sweep_idle(&self, snapshot: &SweepSnapshot) -> Result<(), StoreError> {
+    /// Brings the VMs' claims in line with the setting `release_stopped_vms`, which may have changed. With
+    /// that setting, a stopped VM is *idle*: it claims only disk space.
+    async fn update_idle_claims(&self, snapshot: &SweepSnapshot) -> Result<(), StoreError> {
         let mut allocs = BTreeMap::from_iter(snapshot.allocs.iter().cloned());
         for vm in &snapshot.vms {
             let observed = snapshot
                 .observed
                 .get(&vm.value.id)
                 .map(|observed| &observed.value);
-            // An idle VM claims only disk space. `set_idle` acts on a copy here, to find the claims that must
-            // change.
-            if let Some(idle) = self.should_idle(&vm.value, observed)
-                && let Some(claims) = allocs.get_mut(&keys::node_alloc(&vm.value.placement.node))
-                && claims.value.alloc.set_idle(vm.value.id, idle)
-            {
-                self.commit(
-                    "updating a VM's claim",
-                    self.idle_claim_writes(vm, observed).await?,
-                )
-                .await?;
+            let Some(idle) = self.should_idle(&vm.value, observed) else {
+                continue;
+            };
+            let Some(claims) = allocs.get_mut(&keys::node_alloc(&vm.value.placement.node)) else {
+                continue;
+            };
+            // `claims` is a copy from the snapshot. It only serves to find out whether a write is needed.
+            let must_change = claims.value.alloc.set_idle(vm.value.id, idle);
+            if must_change {
+                let writes = self.idle_claim_writes(vm, observed).await?;
+                self.commit("updating a VM's claim", writes).await?;
             }
         }
         Ok(())
@@ -401,15 +424,15 @@ impl Store {
         leader: &Compare,
     ) -> Result<u64, StoreError> {
         let mut trimmed = alloc.value.clone();
-        let stale: Vec<VmId> = trimmed
-            .alloc
-            .vms()
-            .filter(|vm| {
-                vms_by_id
-                    .get(vm)
-                    .is_none_or(|record| claimed_nodes(record).all(|node| keys::node_alloc(node) != key))
-            })
-            .collect();
+        let mut stale: Vec<VmId> = Vec::new();
+        for vm in trimmed.alloc.vms() {
+            let is_on_node = vms_by_id
+                .get(&vm)
+                .is_some_and(|record| claimed_nodes(record).any(|node| keys::node_alloc(node) == key));
+            if !is_on_node {
+                stale.push(vm);
+            }
+        }
         if stale.is_empty() {
             return Ok(0);
         }
@@ -473,15 +496,15 @@ impl SweepSnapshot {
         self.session_keys.contains(&format!("{}{node}", keys::SESSIONS))
     }
 
-    /// Returns the claims of migrations and replicas on a node's pools. A replica blocks the removal of an
-    /// unreachable node only if it may be the last copy.
+    /// Returns the pool, ID and size of each disk copy that a migration or a replica keeps on a node.
+    ///
+    /// A claim blocks the removal of its node. A replica on an unreachable node therefore keeps its claim
+    /// only if the VM's node is unreachable too, because the replica may then be the last copy.
     fn incoming_claims(&self, alloc_key: &str) -> Vec<(Option<&str>, VolumeId, u64)> {
         let mut claims = Vec::new();
         for vm in self.vms.iter().map(|vm| &vm.value) {
-            if let Some(migration) = vm
-                .migration
-                .as_ref()
-                .filter(|migration| keys::node_alloc(&migration.to) == alloc_key)
+            if let Some(migration) = &vm.migration
+                && keys::node_alloc(&migration.to) == alloc_key
             {
                 claims.extend(
                     migration
@@ -506,7 +529,7 @@ impl SweepSnapshot {
     /// the caller must recount these projects exactly.
     fn miscounted_projects(&self) -> Vec<ProjectId> {
         let mut counted: BTreeMap<ProjectId, Usage> = self
-            .projects
+            .stored_usage
             .keys()
             .map(|project| (*project, Usage::default()))
             .collect();
@@ -518,22 +541,26 @@ impl SweepSnapshot {
             let used = counted.entry(volume.value.project_id).or_default();
             *used = used.with_volume(volume.value.volume.size_bytes);
         }
-        counted
-            .into_iter()
-            .filter(|(project, used)| self.projects.get(project).copied().unwrap_or_default() != *used)
-            .map(|(project, _)| project)
-            .collect()
+
+        let mut miscounted = Vec::new();
+        for (project, used) in counted {
+            let stored = self.stored_usage.get(&project).copied().unwrap_or_default();
+            if stored != used {
+                miscounted.push(project);
+            }
+        }
+        miscounted
     }
 
-    /// Whether a live node has not reported on a VM for too long. Each nudge doubles the wait, because a
-    /// guest that has powered itself off legitimately stays in that state forever.
+    /// Whether a live node has not reported on a VM for too long. Each nudge doubles the wait, because some
+    /// VMs never reach their desired state: a guest that has powered itself off stays off.
     fn is_report_overdue(&self, vm: &VmRecord, now_ms: i64, stuck_ms: i64) -> bool {
         let last_report_ms = self
             .observed
             .get(&vm.id)
             .map_or(vm.created_at_ms, |observed| observed.value.accepted_at_ms);
         let (nudges, nudged_at_ms) = self
-            .assigned
+            .assignments
             .get(&keys::assign(&vm.placement.node, vm.id))
             .map_or((0, 0), |assign| (assign.value.nudges, assign.value.nudged_at_ms));
         let initial_wait = Duration::from_millis(stuck_ms.unsigned_abs());
@@ -554,6 +581,8 @@ impl SweepSnapshot {
         })
     }
 
+    /// Returns the phase that the VM's node last reported. A report from an earlier placement of the VM,
+    /// which has a different epoch, does not count.
     fn phase_of(&self, vm: &VmRecord) -> Phase {
         self.observed
             .get(&vm.id)

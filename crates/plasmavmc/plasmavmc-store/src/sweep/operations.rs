@@ -1,4 +1,8 @@
-//! Ends the operations that no report has ended, and times out those that take too long.
+//! The operations part of the background sweep.
+//!
+//! An *operation* is the record that tracks a user's request on a VM or volume. Normally a report from the
+//! node ends it. The sweep *settles* the operations that are still open: it ends those that are finished or
+//! superseded, and fails those that take too long.
 
 use chainfire_client::Compare;
 use plasmavmc_core::{Desired, VolumeGoal};
@@ -9,10 +13,12 @@ use crate::records::OperationRecord;
 use crate::vm::VmView;
 use crate::{Store, StoreError, Stored, keys};
 
-/// Minimum age at which the reconciler examines an open operation. Younger ones are left to the observations
-/// that they are waiting for. (Open operations do not outnumber VMs.)
+/// Minimum age at which the sweep examines an open operation. A younger operation is probably about to be
+/// ended by its node's report.
 const SETTLE_AFTER_MS: i64 = 3000;
 
+/// Returns the error of an operation that has timed out. Only the operation fails: the desired state stays,
+/// so the node keeps trying to reach it.
 fn timeout_message(limit_ms: i64, reason: &str) -> String {
     let minutes = limit_ms / 60_000;
     format!("timed out after {minutes} minutes ({reason}); still retrying")
@@ -59,7 +65,7 @@ impl Store {
     /// This is idempotent and safe to interrupt at any point.
     pub async fn settle_operations(
         &self,
-        times: &mut EndTimes,
+        end_times: &mut EndTimes,
         leader: &Compare,
         now_ms: i64,
         limit_ms: i64,
@@ -67,22 +73,28 @@ impl Store {
         self.read_end_times(
             keys::OPERATIONS,
             |operation: &OperationRecord| operation.ended_at_ms,
-            times,
+            end_times,
         )
         .await?;
         let mut settled = 0;
-        for (key, ended_at_ms) in &times.by_key {
-            if ended_at_ms.is_none()
-                && let Some(operation) = self.get::<OperationRecord>(&String::from_utf8_lossy(key)).await?
-                && operation.value.is_open()
-                && now_ms - operation.value.created_at_ms >= SETTLE_AFTER_MS
-            {
-                let changed = self
-                    .settle_operation(&operation, leader, now_ms, limit_ms)
-                    .await?;
-                if changed {
-                    settled += 1;
-                }
+        for (key, ended_at_ms) in &end_times.by_key {
+            if ended_at_ms.is_some() {
+                continue;
+            }
+            let Some(operation) = self.get::<OperationRecord>(&String::from_utf8_lossy(key)).await? else {
+                continue;
+            };
+            // The operation may have ended since the end times were read.
+            let is_due =
+                operation.value.is_open() && now_ms - operation.value.created_at_ms >= SETTLE_AFTER_MS;
+            if !is_due {
+                continue;
+            }
+            let changed = self
+                .settle_operation(&operation, leader, now_ms, limit_ms)
+                .await?;
+            if changed {
+                settled += 1;
             }
         }
         Ok(settled)
@@ -97,37 +109,29 @@ impl Store {
         limit_ms: i64,
     ) -> Result<bool, StoreError> {
         let operation = &open.value;
-        // A job ends its operation itself.
+        // An operation that is carried out by a job, such as a backup, is ended by that job.
         if self.job_of(operation).await?.is_some() {
             return Ok(false);
         }
         if operation.volume.is_some() {
-            return self.settle_volume(open, leader, now_ms, limit_ms).await;
+            return self.settle_volume_operation(open, leader, now_ms, limit_ms).await;
         }
-        let view = self.vm(operation.project_id, operation.vm).await?;
-        let next = match &view {
-            // The VM is gone with its snapshots, which is what these operations wanted.
-            None if operation.goal.desired == Desired::Deleted
-                || operation.kind_name() == "delete_snapshot" =>
-            {
-                operation.clone().end(None, now_ms)
-            }
-            None => operation
-                .clone()
-                .end(Some("the VM no longer exists".to_owned()), now_ms),
-            Some(view) => {
-                let vm = &view.record.value;
-                if vm
-                    .migration
-                    .as_ref()
-                    .is_some_and(|migration| migration.operation == operation.id)
-                {
-                    // The migration ends this operation when it finishes.
-                    return Ok(false);
-                }
-                next_vm_operation_state(operation, view, now_ms, limit_ms)
-            }
+
+        let Some(view) = self.vm(operation.project_id, operation.vm).await? else {
+            // The VM is gone with its snapshots. For a deletion of either, that is success.
+            let is_deletion =
+                operation.goal.desired == Desired::Deleted || operation.kind_name() == "delete_snapshot";
+            let failure = (!is_deletion).then(|| "the VM no longer exists".to_owned());
+            let next = operation.clone().end(failure, now_ms);
+            return self.commit_settled_operation(open, &next, leader).await;
         };
+        if let Some(migration) = &view.record.value.migration
+            && migration.operation == operation.id
+        {
+            // The migration ends this operation when it finishes.
+            return Ok(false);
+        }
+        let next = next_vm_operation_state(operation, &view, now_ms, limit_ms);
         self.commit_settled_operation(open, &next, leader).await
     }
 
@@ -148,7 +152,7 @@ impl Store {
 
     /// Reconciles an open operation with its volume, or times it out. Returns true if the operation was
     /// changed.
-    pub(crate) async fn settle_volume(
+    pub(crate) async fn settle_volume_operation(
         &self,
         open: &Stored<OperationRecord>,
         leader: &Compare,
@@ -159,23 +163,24 @@ impl Store {
         let Some(target) = &operation.volume else {
             return Ok(false);
         };
-        let next = match self.volume(operation.project_id, target.id).await? {
-            None if target.goal == VolumeGoal::Gone => operation.clone().end(None, now_ms),
-            None => operation
-                .clone()
-                .end(Some("the volume no longer exists".to_owned()), now_ms),
-            // Copying a disk has no time limit.
-            Some(record) if record.value.volume.moving.is_some() => return Ok(false),
-            Some(record) => {
-                let next = operation.after_volume(&record.value.volume, now_ms);
-                if next.is_open() && now_ms - operation.started_at_ms() >= limit_ms {
-                    let reason = next.error.clone().unwrap_or_else(|| "no progress".to_owned());
-                    next.end(Some(timeout_message(limit_ms, &reason)), now_ms)
-                } else {
-                    next
-                }
-            }
+        let Some(record) = self.volume(operation.project_id, target.id).await? else {
+            // The volume is gone. For a deletion, that is success.
+            let is_deletion = target.goal == VolumeGoal::Gone;
+            let failure = (!is_deletion).then(|| "the volume no longer exists".to_owned());
+            let next = operation.clone().end(failure, now_ms);
+            return self.commit_settled_operation(open, &next, leader).await;
         };
+        // Moving a volume copies its data, which has no time limit.
+        if record.value.volume.moving.is_some() {
+            return Ok(false);
+        }
+
+        let mut next = operation.after_volume(&record.value.volume, now_ms);
+        let has_timed_out = next.is_open() && now_ms - operation.started_at_ms() >= limit_ms;
+        if has_timed_out {
+            let reason = next.error.clone().unwrap_or_else(|| "no progress".to_owned());
+            next = next.end(Some(timeout_message(limit_ms, &reason)), now_ms);
+        }
         self.commit_settled_operation(open, &next, leader).await
     }
 }

@@ -5,7 +5,8 @@
 //! has a lower epoch, and the epoch recorded next to the volume's file locks it out. If it still holds the
 //! file's lock, the new reconciler waits.
 //!
-//! A *work entry* is the key that tells a reconciler about its volume.
+//! A *work entry* is the key that tells a reconciler about its volume. A *name claim* is the key that
+//! reserves a volume's name. A node's *alloc* record lists the space that volumes have claimed on it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -30,8 +31,24 @@ pub struct VolumeSnapshot {
     names: Vec<(KeyValue, VolumeId)>,
     /// The work entries by key, each with its volume.
     work: BTreeMap<String, (KeyValue, VolumeId)>,
+    /// Volumes that a node reports but no project has a record of. They claim space too.
     orphans: Vec<Stored<OrphanVolume>>,
     pub volumes: Vec<Stored<VolumeRecord>>,
+}
+
+impl VolumeSnapshot {
+    /// If `record` is a shared volume that is still to be copied from another volume, returns the node that
+    /// holds the source. Only that node can make the copy.
+    fn pending_copy_node(&self, record: &VolumeRecord) -> Option<&str> {
+        let source = record.source.as_ref()?;
+        let volume = &record.volume;
+        // Only a local volume has a `node`.
+        if volume.provisioned || volume.deleting || volume.node.is_some() {
+            return None;
+        }
+        let stored_source = self.volumes.iter().find(|other| other.value.id == source.id)?;
+        stored_source.value.volume.holder_node()
+    }
 }
 
 impl Store {
@@ -86,12 +103,16 @@ impl Store {
             .map(|stored| (stored.value.id, &stored.value))
             .collect();
         for (kv, id) in snapshot.names.iter().chain(snapshot.work.values()) {
-            let is_work = kv.key.starts_with(keys::VOLUME_WORK.as_bytes());
+            let is_work_entry = kv.key.starts_with(keys::VOLUME_WORK.as_bytes());
             // A name claim only needs its volume. A work entry must also be that of the current reconciler.
-            let is_valid = volumes_by_id.get(id).is_some_and(|record| {
-                let reconciler = record.volume.reconciler();
-                !is_work || reconciler.is_some_and(|node| kv.key == keys::volume_work(node, *id).as_bytes())
-            });
+            let is_valid = match volumes_by_id.get(id) {
+                None => false,
+                Some(record) if is_work_entry => {
+                    let reconciler = record.volume.reconciler();
+                    reconciler.is_some_and(|node| kv.key == keys::volume_work(node, *id).as_bytes())
+                }
+                Some(_) => true,
+            };
             if !is_valid && self.delete_leftover(kv, leader).await? {
                 leftovers += 1;
             }
@@ -108,16 +129,16 @@ impl Store {
     ) -> Result<u64, StoreError> {
         let mut assigned = 0;
         // The nodes are read only if a volume has pending work.
-        let mut nodes = None;
+        let mut cached_nodes = None;
         for stored in &snapshot.volumes {
             let volume = &stored.value.volume;
             let has_pending_work = volume.needs_reconciler() || volume.reconciler().is_some();
             if !has_pending_work {
                 continue;
             }
-            let nodes = match &mut nodes {
+            let nodes = match &mut cached_nodes {
                 Some(nodes) => nodes,
-                none => none.insert(self.nodes().await?),
+                empty_cache => empty_cache.insert(self.nodes().await?),
             };
             if self.ensure_reconciler(stored, snapshot, nodes, leader).await? {
                 assigned += 1;
@@ -136,46 +157,39 @@ impl Store {
         leader: &Compare,
     ) -> Result<bool, StoreError> {
         let record = &stored.value;
-        let is_reconciler_lost = record.volume.reconciler().is_some_and(|reconciler| {
-            let reconciler = nodes.iter().find(|node| node.name.as_str() == reconciler);
+        // Only a shared volume can be handed to another node when its reconciler is gone or unable to work.
+        let is_reconciler_lost = record.volume.reconciler().is_some_and(|name| {
+            let reconciler = nodes.iter().find(|node| node.name.as_str() == name);
             record.volume.class.is_shared()
                 && reconciler.is_none_or(|node| !can_work_on_class(node, record.volume.class))
         });
-        // A shared copy that has not been created yet must be handled by the node that holds its source.
-        let source_node = match &record.source {
-            Some(source)
-                if !record.volume.provisioned && !record.volume.deleting && record.volume.node.is_none() =>
-            {
-                let source = snapshot.volumes.iter().find(|other| other.value.id == source.id);
-                source.and_then(|source| source.value.volume.holder_node())
-            }
-            _ => None,
-        };
-        let is_on_wrong_node = source_node.is_some_and(|node| record.volume.reconciler() != Some(node));
-        if record.volume.needs_reconciler() || is_reconciler_lost || is_on_wrong_node {
-            let source_node = source_node.map(str::to_owned);
-            let Some(node) = source_node.or_else(|| choose_reconciler(record, nodes)) else {
-                return Ok(false);
-            };
-            if record.volume.reconciler() == Some(&node) {
-                return Ok(false);
-            }
-            let after = VolumeRecord {
-                volume: record.volume.assign_reconciler(&node),
-                ..record.clone()
-            };
-            let change = VolumeChange {
-                before: Some(stored),
-                after: Some(&after),
-                vm: None,
-                quota: None,
-                alloc: None,
-                write_set: WriteSet::from_guards(vec![leader.clone()]),
-            };
-            return self.change_volume(change).await;
+        let required_node = snapshot.pending_copy_node(record);
+        let is_on_wrong_node = required_node.is_some_and(|node| record.volume.reconciler() != Some(node));
+        let needs_new_reconciler = record.volume.needs_reconciler() || is_reconciler_lost || is_on_wrong_node;
+        if !needs_new_reconciler {
+            return self.recreate_work_entry(stored, snapshot, leader).await;
         }
 
-        self.recreate_work_entry(stored, snapshot, leader).await
+        let required_node = required_node.map(str::to_owned);
+        let Some(node) = required_node.or_else(|| choose_reconciler(record, nodes)) else {
+            return Ok(false);
+        };
+        if record.volume.reconciler() == Some(&node) {
+            return Ok(false);
+        }
+        let after = VolumeRecord {
+            volume: record.volume.assign_reconciler(&node),
+            ..record.clone()
+        };
+        let change = VolumeChange {
+            before: Some(stored),
+            after: Some(&after),
+            vm: None,
+            quota: None,
+            alloc: None,
+            write_set: WriteSet::from_guards(vec![leader.clone()]),
+        };
+        self.change_volume(change).await
     }
 
     /// Recreates the current reconciler's work entry if it is missing. Returns true if it did.
@@ -204,36 +218,41 @@ impl Store {
         Ok(self.txn("giving out work on a volume", txn).await?.succeeded)
     }
 
-    /// Corrects a node's volume claims and returns the number of records rewritten. Returns `None` if the
-    /// snapshot is outdated.
+    /// Corrects the volume claims in a node's alloc record. Returns the number of records rewritten, which is
+    /// 0 or 1. Returns `None` if the write failed because the snapshot is outdated.
+    ///
     /// `incoming` has the pool, ID and size of each copy that a migration or replica keeps on the node.
     pub(crate) async fn trim_volume_claims(
         &self,
-        key: &str,
+        alloc_key: &str,
         alloc: &Stored<AllocRecord>,
         snapshot: &VolumeSnapshot,
         incoming: Vec<(Option<&str>, VolumeId, u64)>,
         leader: Option<&Compare>,
     ) -> Result<Option<u64>, StoreError> {
+        // Work out which claims the node should have.
         let volumes = &snapshot.volumes;
-        let orphans = snapshot.orphans.iter().map(|orphan| &orphan.value);
-        let orphans = orphans
-            .filter(|orphan| orphan.class == StorageClass::Local && keys::node_alloc(&orphan.node) == key);
-        let name = node::node_name_from_key(key.as_bytes(), "/alloc").map(String::from);
+        let node_name = node::node_name_from_key(alloc_key.as_bytes(), "/alloc").map(String::from);
         let mut expected = BTreeSet::from_iter(incoming);
-        expected.extend(orphans.map(|orphan| (orphan.pool.as_deref(), orphan.id, orphan.size_bytes)));
+        for stored in &snapshot.orphans {
+            let orphan = &stored.value;
+            if orphan.class == StorageClass::Local && keys::node_alloc(&orphan.node) == alloc_key {
+                expected.insert((orphan.pool.as_deref(), orphan.id, orphan.size_bytes));
+            }
+        }
         for VolumeRecord { id, volume, .. } in volumes.iter().map(|stored| &stored.value) {
             // A volume that is being moved claims space at both locations.
             if let Some(moving) = &volume.moving
-                && moving.to.node == name
+                && moving.to.node == node_name
             {
                 expected.insert((moving.to.pool.as_deref(), *id, volume.size_bytes));
             }
-            if volume.node == name {
+            if volume.node == node_name {
                 expected.insert((volume.pool.as_deref(), *id, volume.size_bytes));
             }
         }
 
+        // Remove the surplus claims and set the expected ones.
         let actual: BTreeSet<_> = alloc.value.alloc.volumes().collect();
         if expected == actual {
             return Ok(Some(0));
@@ -253,16 +272,14 @@ impl Store {
             .iter()
             .filter(|stored| volume_ids.contains(&stored.value.id))
             .map(|stored| {
-                unchanged(
-                    &keys::volume(stored.value.project_id, stored.value.id),
-                    stored.revision,
-                )
+                let volume_key = keys::volume(stored.value.project_id, stored.value.id);
+                unchanged(&volume_key, stored.revision)
             })
             .take(MAX_COMPARES)
             .collect();
-        compares.push(unchanged(key, alloc.revision));
+        compares.push(unchanged(alloc_key, alloc.revision));
         compares.extend(leader.cloned());
-        let txn = Txn::new().when(compares).then([alloc_op(key, &corrected)?]);
+        let txn = Txn::new().when(compares).then([alloc_op(alloc_key, &corrected)?]);
         let committed = self.txn("correcting volume claims", txn).await?.succeeded;
         Ok(committed.then_some(1))
     }

@@ -1,15 +1,17 @@
 //! Records of the trash.
 //!
-//! An item holds the last records of a VM or of volumes, and names the entries on the nodes that hold their
-//! data. It claims no name, address or capacity, and counts only against the quota of trash items. A
-//! deletion, an HA restart or a node's report creates an item.
+//! An *item* is what users see in the trash. It holds the last records of a VM or of volumes. It has one
+//! *part* for each VM or volume, whose data a node keeps as one *entry* in its own trash. An item claims no
+//! name, address or capacity, and counts only against the quota of trash items. A deletion, a failover or a
+//! node's report creates an item.
 //!
 //! ```text
 //! Retained ──purged, expired, or evicted for space──> Purging ──entries purged──> (deleted)
 //!    └──restored──> Restoring ──entries have left the trash──> (deleted)
 //! ```
 //!
-//! Restoring an item works like adopting an orphan; see `plasmavmc_vms::adopt::from_trash`.
+//! Restoring an item works like adopting an *orphan*, a VM or volume that a node has but no project has a
+//! record of; see `plasmavmc_vms::adopt::from_trash`.
 
 mod sync;
 
@@ -43,7 +45,7 @@ pub enum TrashItemState {
     Purging,
 }
 
-/// One entry of an item: the data of a single VM or volume.
+/// The part of an item that stands for one entry: the data of a single VM or volume.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TrashPart {
     /// The ID of the VM or volume.
@@ -76,6 +78,11 @@ fn key(project: ProjectId, id: Uuid) -> String {
     format!("{PREFIX}{project}/{id}")
 }
 
+/// Returns the write that makes all nodes report their trash and receive the entries to purge.
+fn signal_trash_sync_op() -> Op {
+    Op::put(TRASH_SYNC_SIGNAL, "")
+}
+
 impl TrashRecord {
     fn new(id: Uuid, project_id: ProjectId, reason: TrashReason) -> Self {
         Self {
@@ -93,20 +100,23 @@ impl TrashRecord {
 
     /// Returns the item for the disks that a failover leaves on the old node, or `None` if there are none.
     pub fn for_superseded_vm(vm: &VmRecord, volumes: &[Stored<VolumeRecord>]) -> Option<Self> {
-        // The item always keeps the VM's record, but has an entry for it only if its directory holds data.
+        // The item always keeps the VM's record. The part that `add_vm` adds is kept only if the VM's
+        // directory holds data.
         let mut item = Self::new(Uuid::now_v7(), vm.project_id, TrashReason::Superseded);
         item.add_vm(vm, &vm.placement.node);
         let has_files = vm.boot_volume().is_none() || vm.has_firmware_state();
         if !has_files {
             item.parts.clear();
         }
-        for local in volumes
-            .iter()
-            .filter(|stored| stored.value.volume.class == StorageClass::Local)
-        {
-            item.add_volume(&local.value);
+        for stored in volumes {
+            if stored.value.volume.class == StorageClass::Local {
+                item.add_volume(&stored.value);
+            }
         }
-        (!item.parts.is_empty()).then_some(item)
+        if item.parts.is_empty() {
+            return None;
+        }
+        Some(item)
     }
 
     fn add_vm(&mut self, vm: &VmRecord, node: &Name) {
@@ -148,8 +158,10 @@ impl TrashRecord {
         .to_string()
     }
 
-    /// Returns the name of an entry that its node does not list. An entry from a deletion that has never been
-    /// listed does not count: it may not have been reported yet, or may never have had data.
+    /// Returns the name of an entry that its node does not list.
+    ///
+    /// If the item comes from a deletion, an entry that has never been listed does not count as missing: the
+    /// node may not have reported it yet, or the disk may never have had data.
     pub fn missing_entry(&self) -> Option<String> {
         let missing = self.parts.iter().find(|part| match part.listed {
             Some(is_listed) => !is_listed,
@@ -165,7 +177,10 @@ impl TrashRecord {
 
     /// Returns `None` for disks that a failover left behind, which never expire.
     fn expires_at_ms(&self, retention_ms: i64) -> Option<i64> {
-        (self.reason != TrashReason::Superseded).then(|| self.created_at_ms.saturating_add(retention_ms))
+        if self.reason == TrashReason::Superseded {
+            return None;
+        }
+        Some(self.created_at_ms.saturating_add(retention_ms))
     }
 
     fn has_expired(&self, retention_ms: i64) -> bool {
@@ -180,14 +195,16 @@ impl TrashRecord {
         if self.state != TrashItemState::Retained {
             return None;
         }
+        // An item without a VM is shown under the name and ID of its first volume.
         let (kind, name, id) = match &self.vm {
             Some(vm) => (OrphanKind::Vm, &vm.name, vm.id.as_uuid()),
-            None => self
-                .volumes
-                .first()
-                .map(|first| (OrphanKind::Volume, &first.name, first.id.as_uuid()))?,
+            None => {
+                let first = self.volumes.first()?;
+                (OrphanKind::Volume, &first.name, first.id.as_uuid())
+            }
         };
-        let sizes = self.volumes.iter().map(|record| record.volume.size_bytes);
+        let root_disk_bytes = self.vm.as_ref().map_or(0, |vm| vm.resources.disk_bytes);
+        let volume_bytes: u64 = self.volumes.iter().map(|record| record.volume.size_bytes).sum();
         Some(TrashItem {
             id: self.id.to_string(),
             kind,
@@ -206,9 +223,7 @@ impl TrashRecord {
                 .flat_map(|vm| &vm.snapshots.entries)
                 .map(|entry| entry.name.to_string())
                 .collect(),
-            size_bytes: sizes
-                .chain(self.vm.as_ref().map(|vm| vm.resources.disk_bytes))
-                .sum(),
+            size_bytes: volume_bytes + root_disk_bytes,
             used_bytes: self
                 .parts
                 .iter()
@@ -222,8 +237,11 @@ impl TrashRecord {
 impl Store {
     /// Returns the items of one project or of all projects, oldest first within each project.
     pub async fn trash(&self, project: Option<ProjectId>) -> Result<Vec<Stored<TrashRecord>>, StoreError> {
-        self.list_all(&project.map_or_else(|| PREFIX.to_owned(), |project| format!("{PREFIX}{project}/")))
-            .await
+        let prefix = match project {
+            Some(project) => format!("{PREFIX}{project}/"),
+            None => PREFIX.to_owned(),
+        };
+        self.list_all(&prefix).await
     }
 
     pub async fn trash_item(
@@ -238,22 +256,24 @@ impl Store {
     #[hearth_service::boxed]
     pub async fn admit_trash_item(&self, project: ProjectId) -> Result<(), ApiError> {
         let limits = self.limits(project).await?;
-        let admit = |used: usize| limits.admit(ResourceKind::TrashItems, used as u64, 1);
+        let admit_one_more = |used: usize| limits.admit(ResourceKind::TrashItems, used as u64, 1);
+
+        // Only retained items count against the quota, but telling them apart means reading every record.
+        // Counting keys is cheap, so the records are read only if the number of keys would exceed the quota.
         let read = Txn::new().then([Op::list_keys(format!("{PREFIX}{project}/"))]);
-        // Counting keys is cheap. Read the items only if the keys alone would exceed the quota.
         let outcome = self.txn("counting the trash", read).await?;
         let [item_keys] = listings(&outcome);
-        if admit(item_keys.len()).is_ok() {
+        if admit_one_more(item_keys.len()).is_ok() {
             return Ok(());
         }
+
         let items = self.trash(Some(project)).await?;
-        admit(
-            items
-                .iter()
-                .filter(|item| item.value.state == TrashItemState::Retained)
-                .count(),
-        )
-        .map_err(|error| error.hint("make room with `hearth trash purge`, or delete with `--purge`"))
+        let retained = items
+            .iter()
+            .filter(|item| item.value.state == TrashItemState::Retained)
+            .count();
+        admit_one_more(retained)
+            .map_err(|error| error.hint("make room with `hearth trash purge`, or delete with `--purge`"))
     }
 
     /// Returns the write that creates the item for a deleted VM and its root volume, or `None` if the data
@@ -277,18 +297,19 @@ impl Store {
     pub(crate) async fn trash_volume_writes(&self, record: &VolumeRecord) -> Result<WriteSet, StoreError> {
         let volume = &record.volume;
         let mut change = WriteSet::default();
-        let id = volume.trash_item.as_ref().and_then(|id| id.parse().ok());
-        let Some(id) = id else {
+        let item_id = volume.trash_item.as_ref().and_then(|id| id.parse().ok());
+        let Some(item_id) = item_id else {
             return Ok(change);
         };
-        // No node worked on this deletion, so none has moved data into the trash.
+        // The reconciler is the node that works on a detached volume. Without one, no node has moved data
+        // into the trash.
         if volume.reconciler().is_none() {
             return Ok(change);
         }
-        change.writes.push(Op::put(TRASH_SYNC_SIGNAL, ""));
-        // A VM's root volume is already part of that VM's item.
-        if volume.provisioned && self.trash_item(record.project_id, id).await?.is_none() {
-            let mut item = TrashRecord::new(id, record.project_id, TrashReason::Deleted);
+        change.writes.push(signal_trash_sync_op());
+        // If the item exists already, this is a VM's root volume, which is part of that VM's item.
+        if volume.provisioned && self.trash_item(record.project_id, item_id).await?.is_none() {
+            let mut item = TrashRecord::new(item_id, record.project_id, TrashReason::Deleted);
             item.add_volume(record);
             change.writes.push(item.put()?);
         }
@@ -297,21 +318,18 @@ impl Store {
 
     /// Whether all disks of an item have been moved into the trash.
     pub async fn is_in_trash(&self, item: &TrashRecord) -> Result<bool, StoreError> {
-        // The eviction record, like each volume's record below, names the item until the node has moved the
-        // data.
+        // After a failover, an eviction record tells the VM's old node to move its copy into this item. The
+        // record exists until the node has done so.
         if let Some(vm) = &item.vm
-            && self
-                .evicted(&vm.placement.node, vm.id)
-                .await?
-                .is_some_and(|evicted| evicted.trash_item == Some(item.id))
+            && let Some(evicted) = self.evicted(&vm.placement.node, vm.id).await?
+            && evicted.trash_item == Some(item.id)
         {
             return Ok(false);
         }
+        // Likewise, the record of a volume names this item until the volume's data has been moved.
         for volume in &item.volumes {
-            if self
-                .volume(item.project_id, volume.id)
-                .await?
-                .is_some_and(|current| current.value.volume.trash_item == Some(item.id.to_string()))
+            if let Some(current) = self.volume(item.project_id, volume.id).await?
+                && current.value.volume.trash_item == Some(item.id.to_string())
             {
                 return Ok(false);
             }
@@ -331,11 +349,13 @@ impl Store {
         let Some(vm) = item.vm.as_deref() else {
             return Ok(None);
         };
-        // Read the orphan first, so that a concurrent adoption is not missed. The VM may be adopted into
-        // another project, so search all projects if it has snapshots.
+        // Adoption turns an orphan into a VM. Reading the orphan first ensures that a VM that is adopted
+        // meanwhile is seen in one of the two reads.
         if self.orphan(*vm.id.as_uuid()).await?.is_some() {
             return Ok(None);
         }
+        // The VM may have been adopted into another project. That matters only if it has snapshots, so only
+        // then are all projects searched.
         let prefix = if vm.snapshots.entries.is_empty() {
             keys::vm(vm.project_id, vm.id)
         } else {
@@ -346,33 +366,38 @@ impl Store {
         let exists = response_kvs(&outcome, 0)
             .iter()
             .any(|kv| keys::parse_last_segment(&kv.key) == Some(vm.id));
-        Ok((!exists).then_some(vm))
+        if exists {
+            return Ok(None);
+        }
+        Ok(Some(vm))
     }
 
-    /// Returns the guarded writes that replace an item. An item without entries is deleted.
+    /// Returns the guarded writes that replace an item. An item without parts is deleted.
     pub(crate) async fn update_trash_item_writes(
         &self,
         before: &Stored<TrashRecord>,
         after: &TrashRecord,
     ) -> Result<WriteSet, StoreError> {
-        let key = key(after.project_id, after.id);
+        let item_key = key(after.project_id, after.id);
+        let item_write = if after.parts.is_empty() {
+            Op::delete(&item_key)
+        } else {
+            after.put()?
+        };
         let mut change = WriteSet {
-            guards: vec![unchanged(&key, before.revision)],
-            writes: vec![if after.parts.is_empty() {
-                Op::delete(&key)
-            } else {
-                after.put()?
-            }],
+            guards: vec![unchanged(&item_key, before.revision)],
+            writes: vec![item_write],
         };
         let begins_purge =
             after.state == TrashItemState::Purging && before.value.state != TrashItemState::Purging;
         if begins_purge {
-            change.writes.push(Op::put(TRASH_SYNC_SIGNAL, ""));
+            change.writes.push(signal_trash_sync_op());
         }
         let ends_purge = after.state == TrashItemState::Purging && after.parts.is_empty();
 
-        // A node that has not reported since a restore may still have the VM. In that case the snapshot
-        // records are kept until the item itself is deleted.
+        // A deleted VM's snapshot records are normally deleted when the purge begins. But after the database
+        // has been restored from a backup, an awaited node (one that has not reported since) may still have
+        // the VM. The snapshot records are then kept until the purge ends.
         let deletes_snapshots = (begins_purge && self.awaited_nodes().await?.is_empty()) || ends_purge;
         if deletes_snapshots && let Some(vm) = self.deleted_vm_of_item(after).await? {
             change
@@ -390,14 +415,11 @@ impl Store {
         item: &Stored<TrashRecord>,
         state: TrashItemState,
     ) -> Result<WriteSet, StoreError> {
-        self.update_trash_item_writes(
-            item,
-            &TrashRecord {
-                state,
-                ..item.value.clone()
-            },
-        )
-        .await
+        let after = TrashRecord {
+            state,
+            ..item.value.clone()
+        };
+        self.update_trash_item_writes(item, &after).await
     }
 
     /// Starts purging expired items, and stops waiting for entries on nodes that were removed.
@@ -407,6 +429,8 @@ impl Store {
             if after.has_expired(retention_ms) {
                 after.state = TrashItemState::Purging;
             }
+            // A removed node will never report that it has purged or restored its entries. Only the parts on
+            // shared storage, which have no node, are still waited for.
             if after.state != TrashItemState::Retained
                 && let Some(node) = before.value.node()
                 && self.node(node).await?.is_none()

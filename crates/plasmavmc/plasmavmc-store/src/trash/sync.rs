@@ -4,7 +4,7 @@
 //! explicitly which entries it has purged.
 //!
 //! An *item* is the record that users see. It has one *part* for each VM or volume, whose data a node keeps
-//! as one *entry*.
+//! as one *entry*. The data of a VM or volume is called its *disk* here.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,6 +19,7 @@ use crate::records::{VmRecord, VolumeRecord};
 use crate::time::{created_at_ms, now_ms};
 use crate::{ABSENT_REVISION, Store, StoreError, Stored, keys, retry};
 
+/// Describes this work in error messages.
 const ACTION: &str = "recording a node's trash";
 /// An item whose restore has not finished after this long becomes restorable again.
 const RESTORE_TIMEOUT_MS: i64 = 3_600_000;
@@ -27,7 +28,7 @@ const RESTORE_TIMEOUT_MS: i64 = 3_600_000;
 struct Listing<'a> {
     node: &'a Name,
     class: StorageClass,
-    /// The entries by the IDs of their item and disk.
+    /// The entries, keyed by item ID and disk ID.
     entries: BTreeMap<(Uuid, Uuid), ListedEntry>,
     /// The names of the entries that the node has purged.
     purged: &'a [String],
@@ -35,7 +36,8 @@ struct Listing<'a> {
 }
 
 struct ListedEntry {
-    /// `None` if the node has purged the entry.
+    /// Why the disk is in the trash. `None` marks a tombstone: the node has purged the data, and keeps only
+    /// the entry's name.
     reason: Option<TrashReason>,
     used_bytes: u64,
 }
@@ -55,14 +57,18 @@ impl Listing<'_> {
     /// Returns `item` as updated by this report.
     fn apply_to(&self, item: &TrashRecord) -> TrashRecord {
         let mut after = item.clone();
-        // A part is dropped once its entry has been purged or restored.
+        // The closure returns whether the part is kept. A part is dropped once its entry has been purged or
+        // restored.
         after.parts.retain_mut(|part| {
             if !self.covers(part) {
                 return true;
             }
             let entry = self.entries.get(&(item.id, part.disk));
             match item.state {
-                TrashItemState::Purging => !self.purged.contains(&item.entry(&part.disk)),
+                TrashItemState::Purging => {
+                    let is_purged = self.purged.contains(&item.entry(&part.disk));
+                    !is_purged
+                }
                 TrashItemState::Restoring { at_ms } => {
                     let is_still_in_trash = entry.is_some_and(|entry| !entry.is_purged());
                     if is_still_in_trash && now_ms() - at_ms > RESTORE_TIMEOUT_MS {
@@ -81,6 +87,7 @@ impl Listing<'_> {
                             after.state = TrashItemState::Purging;
                         }
                     } else if part.listed.is_some() {
+                        // An earlier report listed the entry, but this report does not.
                         part.listed = Some(false);
                     }
                     true
@@ -103,19 +110,25 @@ impl Store {
         report: &TrashReport,
         retention_ms: i64,
     ) -> Result<Vec<Purge>, StoreError> {
-        let entries = report.entries.iter().filter_map(|entry| {
-            let name = EntryName::parse(&entry.name)?;
-            let key = (name.item, name.disk.parse().ok()?);
+        // Entries whose names cannot be parsed are ignored.
+        let mut entries = BTreeMap::new();
+        for entry in &report.entries {
+            let Some(name) = EntryName::parse(&entry.name) else {
+                continue;
+            };
+            let Ok(disk_id) = name.disk.parse::<Uuid>() else {
+                continue;
+            };
             let listed = ListedEntry {
                 reason: name.reason,
                 used_bytes: entry.used_bytes,
             };
-            Some((key, listed))
-        });
+            entries.insert((name.item, disk_id), listed);
+        }
         let listing = Listing {
             node,
             class,
-            entries: entries.collect(),
+            entries,
             purged: &report.purged,
             retention_ms,
         };
@@ -124,13 +137,14 @@ impl Store {
 
     /// Makes one attempt to apply a report. Returns `None` after a conflict, which makes `retry` start over.
     async fn try_sync_trash(&self, listing: &Listing<'_>) -> Result<Option<Vec<Purge>>, StoreError> {
-        let stored: BTreeMap<_, _> = self
+        let stored_items: BTreeMap<_, _> = self
             .trash(None)
             .await?
             .into_iter()
             .map(|item| (item.value.id, item))
             .collect();
-        let mut items: BTreeMap<_, _> = stored
+        // `items` starts as a copy of the stored items, and gains the items of entries that have no record.
+        let mut items: BTreeMap<_, _> = stored_items
             .iter()
             .map(|(id, item)| (*id, item.value.clone()))
             .collect();
@@ -139,7 +153,7 @@ impl Store {
         let mut all_committed = true;
         for (id, item) in items {
             let after = listing.apply_to(&item);
-            let before = stored.get(&id).cloned().unwrap_or(Stored::absent(item));
+            let before = stored_items.get(&id).cloned().unwrap_or(Stored::absent(item));
             let is_new = before.revision == ABSENT_REVISION;
             if is_new || after != before.value {
                 let write_set = self.update_trash_item_writes(&before, &after).await?;
@@ -147,7 +161,10 @@ impl Store {
             }
             purges.extend(self.purges_for_item(listing, &after).await?);
         }
-        Ok(all_committed.then_some(purges))
+        if !all_committed {
+            return Ok(None);
+        }
+        Ok(Some(purges))
     }
 
     /// Returns the entries of `item` that the reporting node must purge now.
@@ -161,12 +178,13 @@ impl Store {
             return Ok(purges);
         }
         for part in item.parts.iter().filter(|part| listing.covers(part)) {
-            // The disk is still on its way to the trash.
-            if !listing.entries.contains_key(&(item.id, part.disk)) && !self.is_in_trash(item).await? {
+            // An entry that is not listed may still be on its way to the trash. Its purge must then wait.
+            let is_listed = listing.entries.contains_key(&(item.id, part.disk));
+            if !is_listed && !self.is_in_trash(item).await? {
                 continue;
             }
-            // After a restore of Chainfire, a node that has not reported yet may have the VM and still need
-            // its snapshots.
+            // After the database has been restored from a backup, an awaited node (one that has not reported
+            // since) may still have the VM and need its snapshots.
             let has_snapshots = item.vm.iter().any(|vm| !vm.snapshots.entries.is_empty());
             if has_snapshots && item.reason == TrashReason::Deleted && !self.awaited_nodes().await?.is_empty()
             {
@@ -177,10 +195,9 @@ impl Store {
                 ..Purge::default()
             };
             // A deleted VM's snapshots are also stored in its volumes, so the node must remove them there.
-            if let Some(vm) = self
-                .deleted_vm_of_item(item)
-                .await?
-                .filter(|vm| *vm.id.as_uuid() == part.disk && !vm.snapshots.entries.is_empty())
+            if let Some(vm) = self.deleted_vm_of_item(item).await?
+                && *vm.id.as_uuid() == part.disk
+                && !vm.snapshots.entries.is_empty()
             {
                 purge.snapshot_ids = vm
                     .snapshots
@@ -214,8 +231,9 @@ impl Store {
         Ok((vms, volumes))
     }
 
-    /// Adds entries that have no record to `items`, in the project that owns their VM or volume. Such entries
-    /// hold disks that were overwritten, or are newer than a restored backup.
+    /// Adds entries that have no record to `items`, in the project that owns their VM or volume. Such an
+    /// entry holds a disk that was overwritten, or is newer than the backup that the database was restored
+    /// from.
     ///
     /// Returns purge requests for expired entries that have no owner.
     async fn add_unknown_entries(
@@ -238,36 +256,41 @@ impl Store {
         }
 
         let (vms, volumes) = self.possible_entry_owners(items).await?;
-        let restores = vms
-            .iter()
-            .map(|vm| &vm.disks.restore)
-            .chain(volumes.iter().map(|record| &record.volume.restore));
-        let restores: Vec<&TrashSource> = restores.filter_map(Option::as_deref).collect();
+        // The entries that a VM or volume is being restored from, or has been. They get no new item.
+        let vm_sources = vms.iter().map(|vm| &vm.disks.restore);
+        let volume_sources = volumes.iter().map(|record| &record.volume.restore);
+        let restore_sources: Vec<&TrashSource> = vm_sources
+            .chain(volume_sources)
+            .filter_map(Option::as_deref)
+            .collect();
 
-        for (&(id, disk), listed) in unknown {
-            let reason = listed.reason;
+        for (&(item_id, disk_id), listed) in unknown {
             let entry = EntryName {
-                item: id,
-                disk: disk.to_string(),
-                reason,
+                item: item_id,
+                disk: disk_id.to_string(),
+                reason: listed.reason,
             }
             .to_string();
-            let vm = vms.iter().find(|vm| *vm.id.as_uuid() == disk);
-            let volume = volumes.iter().find(|record| *record.id.as_uuid() == disk);
+            let vm = vms.iter().find(|vm| *vm.id.as_uuid() == disk_id);
+            let volume = volumes.iter().find(|record| *record.id.as_uuid() == disk_id);
             // A deletion in progress creates the item itself when it finishes.
-            let is_deleting = vm.is_some_and(|vm| vm.disks.trash_item == Some(id))
-                || volume.is_some_and(|record| record.volume.trash_item == Some(id.to_string()));
-            if is_deleting || restores.iter().any(|source| source.entry == entry) {
+            let is_deleting = vm.is_some_and(|vm| vm.disks.trash_item == Some(item_id))
+                || volume.is_some_and(|record| record.volume.trash_item == Some(item_id.to_string()));
+            let is_restore_source = restore_sources.iter().any(|source| source.entry == entry);
+            if is_deleting || is_restore_source {
                 continue;
             }
 
-            let project = vm
+            // An entry that has an owner and is not a tombstone becomes a part of its item.
+            let owning_project = vm
                 .map(|vm| vm.project_id)
                 .or_else(|| volume.map(|record| record.project_id));
-            if let Some((project, reason)) = project.zip(reason) {
+            if let Some(project) = owning_project
+                && let Some(reason) = listed.reason
+            {
                 let item = items
-                    .entry(id)
-                    .or_insert_with(|| TrashRecord::new(id, project, reason));
+                    .entry(item_id)
+                    .or_insert_with(|| TrashRecord::new(item_id, project, reason));
                 if item.project_id != project {
                     continue;
                 }
@@ -276,17 +299,27 @@ impl Store {
                 } else if let Some(volume) = volume {
                     item.add_volume(volume);
                 }
-            } else if reason == Some(TrashReason::Superseded) {
-                // A disk that a failover left behind may have the newest data, so it never expires.
+                continue;
+            }
+
+            // A disk that a failover left behind may have the newest data, so it never expires.
+            if listed.reason == Some(TrashReason::Superseded) {
                 tracing::warn!(
                     node = %listing.node,
                     entry,
                     "the trash has the superseded disk of an unknown VM"
                 );
-            } else if now_ms() - created_at_ms(&id) > listing.retention_ms
-                && !self.trash(None).await?.iter().any(|item| item.value.id == id)
-            {
-                // The second read of the trash catches a deletion that finished after the first.
+                continue;
+            }
+
+            // Any other entry is purged when it expires. An item's ID contains its creation time.
+            let has_expired = now_ms() - created_at_ms(&item_id) > listing.retention_ms;
+            if !has_expired {
+                continue;
+            }
+            // A deletion may have created the item since the trash was read, so read the trash again.
+            let current_items = self.trash(None).await?;
+            if !current_items.iter().any(|item| item.value.id == item_id) {
                 purges.push(Purge {
                     entry,
                     ..Purge::default()

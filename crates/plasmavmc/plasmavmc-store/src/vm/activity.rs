@@ -1,7 +1,8 @@
 //! The unfinished activities of a VM, as derived from its record.
 //!
 //! An activity is work in progress, such as a migration or a snapshot, that later requests may have to wait
-//! for.
+//! for. A *hold* is the activity of a job that replaces the VM's disks, such as a restore. The VM must not
+//! start until the job is done.
 
 use hearth_service::error::{ApiError, ErrorKind};
 use plasmavmc_client::snapshots::VmSnapshotState;
@@ -68,6 +69,7 @@ impl VmRecord {
             });
         }
         if snapshots.clone_source.is_some() {
+            // This VM is a clone whose disks do not exist yet.
             activities.push(ongoing(Activity::Provision, None));
         }
         if let Some(rollback) = snapshots.rollback {
@@ -76,10 +78,12 @@ impl VmRecord {
         if let Some(disk_move) = &self.disks.current_move {
             activities.push(OngoingActivity {
                 message: format!("{subject} is moving a disk to {}", disk_move.to.location),
+                // A move has the ID of its operation.
                 ..ongoing(Activity::Move, disk_move.id.parse().ok())
             });
         }
         if !snapshots.clones.is_empty() {
+            // Clones of this VM are waiting for their disks.
             activities.push(ongoing(Activity::Clone, None));
         }
         for entry in &snapshots.entries {

@@ -37,8 +37,9 @@ impl VmRecord {
     /// `boot_volume` names a boot volume that the VM does not own. The description is omitted too, because
     /// snapshots and backups store this value and older builds reject that field.
     pub fn config(&self) -> VmConfig {
-        let names = |names: &BTreeSet<hearth_types::Name>| names.iter().map(ToString::to_string).collect();
-        let mut vm = VmCreate {
+        let to_strings =
+            |names: &BTreeSet<hearth_types::Name>| names.iter().map(ToString::to_string).collect();
+        let mut request = VmCreate {
             vcpus: self.resources.vcpus,
             memory_bytes: self.resources.memory_bytes,
             disk_bytes: self.resources.disk_bytes,
@@ -54,9 +55,9 @@ impl VmRecord {
             architecture: self.node_requirements.architecture.clone(),
             features: self.node_requirements.features.iter().cloned().collect(),
             one_numa_cell: self.node_requirements.one_cell,
-            groups: names(&self.groups),
+            groups: to_strings(&self.groups),
             network: self.network.as_ref().map(|network| network.name.to_string()),
-            security_groups: names(&self.security_groups),
+            security_groups: to_strings(&self.security_groups),
             ha: self.ha,
             restart: Some(self.restart),
             start: self.desired == Desired::Running,
@@ -64,20 +65,22 @@ impl VmRecord {
         };
         match self.boot_volume() {
             Some(volume) if volume.is_root_disk => {
-                vm.volume_class = Some(volume.class.as_str().to_owned());
-                vm.disk_bytes = volume.size_bytes;
+                request.volume_class = Some(volume.class.as_str().to_owned());
+                request.disk_bytes = volume.size_bytes;
             }
             Some(volume) => {
-                vm.boot_volume = Some(volume.name.to_string());
-                vm.image.clear();
+                request.boot_volume = Some(volume.name.to_string());
+                request.image.clear();
             }
             None => {}
         }
-        let mut config = VmConfig::from(vm);
+        let mut config = VmConfig::from(request);
         config.settings = self.settings.clone();
         config.nics = self.nic_requests();
         // A local root volume is recreated as a plain root disk, since its pool may be gone.
-        config.volume_class.take_if(|class| class == "local");
+        if config.volume_class.as_deref() == Some("local") {
+            config.volume_class = None;
+        }
         config
     }
 }

@@ -38,7 +38,8 @@ pub struct VmCreation<'a> {
 /// The result of a transaction that creates a VM.
 #[derive(Debug)]
 pub enum CreateVmOutcome {
-    /// The VM was created. Holds the transaction's revision, or 0 if the response was lost.
+    /// The VM was created. Holds the transaction's revision, or 0 (`UNKNOWN_REVISION`) if the response was
+    /// lost.
     Done(i64),
     /// The name is already in use by the given VM.
     NameTaken(VmId),
@@ -60,7 +61,9 @@ pub enum CreateVmOutcome {
 impl Store {
     /// Atomically creates a VM with its node claim, address, name and assignment.
     pub async fn create_vm(&self, creation: &VmCreation<'_>) -> Result<CreateVmOutcome, StoreError> {
-        match self.commit_creation(creation_txn(creation)?, creation.vm).await? {
+        let txn = creation_txn(creation)?;
+        match self.commit_creation(txn, creation.vm).await? {
+            // The response was lost, but the VM exists.
             None => Ok(CreateVmOutcome::Done(UNKNOWN_REVISION)),
             Some(outcome) if outcome.succeeded => Ok(CreateVmOutcome::Done(outcome.revision)),
             Some(outcome) => find_conflict(&outcome, &creation.vm.placement.node),
@@ -73,11 +76,13 @@ impl Store {
         txn: Txn,
         vm: &VmRecord,
     ) -> Result<Option<TxnOutcome>, StoreError> {
+        // Fail points let tests interrupt the server just before and just after the write.
         self.fail_points.reach("create.decided").await;
         let outcome = self.txn("creating a VM", txn).await;
         self.fail_points.reach("create.written").await;
         match outcome {
             Err(error) if is_outcome_unknown(&error) => {
+                // The transaction may have committed nevertheless. It did if the VM's record exists.
                 let stored: Option<Stored<VmRecord>> = self.get(&keys::vm(vm.project_id, vm.id)).await?;
                 if stored.is_some() { Ok(None) } else { Err(error) }
             }
@@ -99,7 +104,8 @@ impl Store {
     }
 }
 
-/// Returns the keys of a node that guard a placement.
+/// Returns the keys of a node that guard a placement: its description, its claims (the *alloc* record), and
+/// the session key that exists while the node is alive.
 pub(crate) fn node_keys(node: &Name) -> [String; 3] {
     [keys::node_info(node), keys::node_alloc(node), keys::session(node)]
 }
@@ -121,7 +127,7 @@ pub(crate) fn node_claim(node: &NodeSnapshot, alloc: &AllocRecord) -> Result<Wri
 /// Returns the writes for a new VM's record, name claim, address claim and assignment. The guards require the
 /// name and address to be free and the security groups to exist.
 pub(crate) fn new_vm_writes(vm: &VmRecord) -> Result<WriteSet, StoreError> {
-    let claim = ClaimRecord {
+    let name_claim = ClaimRecord {
         version: VERSION,
         project_id: vm.project_id,
         vm: vm.id,
@@ -142,7 +148,7 @@ pub(crate) fn new_vm_writes(vm: &VmRecord) -> Result<WriteSet, StoreError> {
     guards.extend(groups_exist_guards(vm.project_id, &vm.security_groups));
     let mut writes = vec![
         encode(&vm_key, vm)?,
-        encode(&name_key, &claim)?,
+        encode(&name_key, &name_claim)?,
         encode(&keys::assign(&vm.placement.node, vm.id), &assign)?,
     ];
     writes.extend(claim_address(vm)?);
@@ -152,39 +158,46 @@ pub(crate) fn new_vm_writes(vm: &VmRecord) -> Result<WriteSet, StoreError> {
 /// Returns all guards and writes that create a VM.
 pub fn create_vm_writes(creation: &VmCreation<'_>) -> Result<WriteSet, StoreError> {
     let vm = creation.vm;
-    let node = &vm.placement.node;
-    let WriteSet {
-        mut guards,
-        mut writes,
-    } = new_vm_writes(vm)?.and(node_claim(creation.node, creation.alloc)?);
-    guards.extend(placement_guards(vm.project_id, creation.placement_inputs));
-    writes.extend(placement_writes(
-        vm.project_id,
-        creation.placement_inputs,
-        creation.used,
-        |members| {
-            members.insert(vm.id, node.clone());
-        },
-    )?);
-    guards.extend(creation.write_set.guards.iter().cloned());
-    writes.extend(creation.write_set.writes.iter().cloned());
-    Ok(WriteSet { guards, writes })
+    let mut change = new_vm_writes(vm)?.and(node_claim(creation.node, creation.alloc)?);
+
+    // Count the VM against the project's quota, and add it to its placement groups.
+    let inputs = creation.placement_inputs;
+    let add_to_group = |members: &mut BTreeMap<VmId, Name>| {
+        members.insert(vm.id, vm.placement.node.clone());
+    };
+    let quota_and_group_writes = placement_writes(vm.project_id, inputs, creation.used, add_to_group)?;
+    change.guards.extend(placement_guards(vm.project_id, inputs));
+    change.writes.extend(quota_and_group_writes);
+
+    change.guards.extend(creation.write_set.guards.iter().cloned());
+    change.writes.extend(creation.write_set.writes.iter().cloned());
+    Ok(change)
 }
 
 /// Determines from the reads of a failed [`creation_txn`] which guard failed.
 fn find_conflict(outcome: &TxnOutcome, node_name: &Name) -> Result<CreateVmOutcome, StoreError> {
-    let [name_claim, address_claim, info, alloc, session, request] = listings(outcome).map(<[_]>::first);
-    if request.is_some() {
+    // Each of these is `Some` if its key exists. The order is that of the reads in `creation_txn`.
+    let [
+        name_claim,
+        address_claim,
+        info,
+        alloc,
+        session,
+        idempotency_record,
+    ] = listings(outcome).map(|kvs| kvs.first());
+    if idempotency_record.is_some() {
         return Ok(CreateVmOutcome::Replay);
     }
     if let Some(kv) = name_claim {
         return Ok(CreateVmOutcome::NameTaken(decode::<ClaimRecord>(kv)?.value.vm));
     }
     if let Some(kv) = address_claim {
+        // The claim's content is not needed, but a record that cannot be decoded is an error.
         decode::<ClaimRecord>(kv)?;
         return Ok(CreateVmOutcome::AddressTaken);
     }
 
+    // Some other guard failed. Return the node's current keys, so that the caller can place the VM again.
     let mut node = Vec::new();
     let mut absent = Vec::new();
     for (key, kv) in node_keys(node_name).into_iter().zip([info, alloc, session]) {
@@ -205,13 +218,13 @@ fn creation_txn(creation: &VmCreation<'_>) -> Result<Txn, StoreError> {
     let vm = creation.vm;
     let node = &creation.vm.placement.node;
     let WriteSet { guards, writes } = create_vm_writes(creation)?;
-    let reads = [
+    let mut reads = vec![
         Op::get(keys::vm_name(vm.project_id, &vm.name)),
         Op::get(keys::address(vm.network_number(), vm.placement.address)),
     ];
-    let reads = reads
-        .into_iter()
-        .chain(node_keys(node).into_iter().map(Op::get))
-        .chain(creation.request_key.map(Op::get));
+    reads.extend(node_keys(node).map(Op::get));
+    if let Some(request_key) = creation.request_key {
+        reads.push(Op::get(request_key));
+    }
     Ok(Txn::new().when(guards).then(writes).otherwise(reads))
 }

@@ -29,12 +29,13 @@ pub struct NewVm<'a> {
 
 /// Returns the keys that must not exist yet for a new VM: its name claim, its address claim and its
 /// idempotency record.
-pub fn exclusive_keys(vm: &VmRecord, request: Option<&str>) -> Vec<String> {
+pub fn exclusive_keys(vm: &VmRecord, request_key: Option<&str>) -> Vec<String> {
     let mut exclusive = vec![keys::vm_name(vm.project_id, &vm.name)];
+    // A VM with the unspecified address gets no address from Hearth, so it claims none.
     if !vm.placement.address.is_unspecified() {
         exclusive.push(keys::address(vm.network_number(), vm.placement.address));
     }
-    if let Some(key) = request {
+    if let Some(key) = request_key {
         exclusive.push(key.to_owned());
     }
     exclusive
@@ -65,26 +66,31 @@ impl Store {
         inputs: &PlacementInputs,
         used: Usage,
     ) -> Result<BatchOutcome, StoreError> {
-        let Some(first) = vms.first().map(|new_vm| new_vm.vm) else {
+        let Some(first_vm) = vms.first().map(|new_vm| new_vm.vm) else {
             return Ok(BatchOutcome::Created(UNKNOWN_REVISION));
         };
+        // VMs in placement groups are never batched, so the closure that edits a group's members does
+        // nothing.
         let mut change = WriteSet {
             guards: placement_guards(project, inputs),
             writes: placement_writes(project, inputs, used, |_| {})?,
         };
-        let mut reads = Vec::new();
+        // If a guard fails, the transaction reads these keys instead.
+        let mut contested_keys = Vec::new();
         for node in nodes.values() {
             change = change.and(node_claim(node, &node.alloc.value)?);
-            reads.extend(node_keys(&node.name));
+            contested_keys.extend(node_keys(&node.name));
         }
         for new_vm in vms {
             change = change.and(new_vm_writes(new_vm.vm)?).and(new_vm.write_set);
-            reads.extend(exclusive_keys(new_vm.vm, new_vm.request_key));
+            contested_keys.extend(exclusive_keys(new_vm.vm, new_vm.request_key));
         }
 
         let txn = Txn::new().when(change.guards).then(change.writes);
-        let txn = txn.otherwise(reads.iter().map(Op::get));
-        let outcome = match self.commit_creation(txn, first).await? {
+        let txn = txn.otherwise(contested_keys.iter().map(Op::get));
+        // The transaction is atomic, so if its response is lost, the existence of the first VM shows that all
+        // were created. `commit_creation` then returns `None`.
+        let outcome = match self.commit_creation(txn, first_vm).await? {
             None => return Ok(BatchOutcome::Created(UNKNOWN_REVISION)),
             Some(outcome) if outcome.succeeded => return Ok(BatchOutcome::Created(outcome.revision)),
             Some(outcome) => outcome,
@@ -93,7 +99,7 @@ impl Store {
         // A guard failed. Tell the caller which of the contested keys exist.
         let mut present = Vec::new();
         let mut absent = Vec::new();
-        for (index, key) in reads.into_iter().enumerate() {
+        for (index, key) in contested_keys.into_iter().enumerate() {
             match outcome.get(index) {
                 Some(kv) => present.push(kv.clone()),
                 None => absent.push(key),

@@ -16,7 +16,7 @@ use serde::{Deserialize, Serialize};
 use crate::records::{InheritedIdentity, Port, VmRecord, VmVolume};
 use crate::{Store, keys};
 
-/// Number of leading ID characters to drop, because a disk serial number holds only the last 20.
+/// A disk serial number holds 20 characters, so the first 16 of an ID's 36 characters are dropped.
 const SERIAL_SKIPPED_CHARS: usize = 16;
 
 /// Returns a volume's serial number: the inherited one, or else the end of its ID.
@@ -31,7 +31,8 @@ pub fn serial(id: VolumeId, inherited: Option<&str>) -> String {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Identity {
     pub uuid: VmId,
-    /// The instance ID is `UUID-REVISION`, or just the UUID when the revision is 0.
+    /// How often the SSH keys or the user data have changed. cloud-init's instance ID is `UUID-REVISION`, or
+    /// just the UUID when the revision is 0.
     pub revision: u32,
     pub root_serial: Option<String>,
     /// The serial numbers of the other volumes, by name.
@@ -41,6 +42,7 @@ pub struct Identity {
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SavedNic {
+    /// NIC 0 is the primary NIC.
     pub index: u8,
     pub network: Option<Name>,
     /// `None` if the LAN's DHCP server assigns the address. The IPv6 address is derived from this one.
@@ -89,7 +91,7 @@ impl VmRecord {
     }
 
     pub fn identity(&self) -> Identity {
-        let volumes = self.volumes.iter().filter(|volume| !volume.boot);
+        let data_volumes = self.volumes.iter().filter(|volume| !volume.boot);
         let nics = self.ports().into_iter().map(|port| SavedNic {
             index: port.index,
             address: if port.uses_lan_dhcp() {
@@ -107,17 +109,19 @@ impl VmRecord {
                 .boot_volume()
                 .map(VmVolume::guest_serial)
                 .or_else(|| self.inherited.root_serial.clone()),
-            serials: volumes
+            serials: data_volumes
                 .map(|volume| (volume.name.clone(), volume.guest_serial()))
                 .collect(),
             nics: nics.collect(),
         }
     }
 
-    /// Returns the identity that the VM had with `config`, for a backup or snapshot from an older release.
+    /// Returns the identity that the VM had with `config`. This serves backups and snapshots from older
+    /// releases, which saved no identity.
     ///
-    /// If the SSH keys or user data have changed since, the first instance ID is used. This works because
-    /// cloud-init remembers every instance ID that it has run for.
+    /// If the SSH keys or user data have changed since, the revision of that time is unknown, and revision 0
+    /// is used. cloud-init remembers every instance ID that it has run for, so it does not set the guest up
+    /// again.
     pub fn identity_with(&self, config: &VmConfig) -> Identity {
         let mut identity = self.identity();
         if self.ssh_keys != config.ssh_keys || self.user_data != config.user_data {
@@ -126,17 +130,18 @@ impl VmRecord {
         identity
     }
 
-    /// Applies the parts of `identity` that involve no record other than the VM's.
+    /// Applies the parts of `identity` that are stored in the VM's record alone: the UUID, the revision and
+    /// the serial number of a root disk file.
     pub fn inherit(&mut self, identity: &Identity) {
         self.updates.guest_data_revision = identity.revision;
-        self.inherited = InheritedIdentity {
-            uuid: Some(identity.uuid).filter(|uuid| *uuid != self.id),
-            root_serial: match self.boot_volume() {
-                // A boot volume has its serial number in its own record.
-                Some(_) => None,
-                None => identity.root_serial.clone(),
-            },
+        // The VM's own ID is the default UUID, so it is not stored as inherited.
+        let uuid = (identity.uuid != self.id).then_some(identity.uuid);
+        let root_serial = match self.boot_volume() {
+            // A boot volume has its serial number in its own record.
+            Some(_) => None,
+            None => identity.root_serial.clone(),
         };
+        self.inherited = InheritedIdentity { uuid, root_serial };
     }
 
     /// Whether one of the VM's disks has this serial number.

@@ -15,9 +15,10 @@ impl Store {
         self
     }
 
-    /// Returns whether the VM should claim only its disk space, or `None` to leave the claim unchanged. The
-    /// claim is left until the stop is confirmed, and during a hold, because a restore may start the VM
-    /// again.
+    /// Returns whether the VM should claim only its disk space, or `None` to leave the claim unchanged.
+    ///
+    /// The claim stays unchanged until the node has confirmed the stop. It also stays unchanged while a job
+    /// such as a restore holds the VM, because that job may start the VM again.
     pub(crate) fn should_idle(&self, vm: &VmRecord, observed: Option<&ObservedRecord>) -> Option<bool> {
         if !self.release_stopped_vms || vm.desired == Desired::Running {
             return Some(false);
@@ -34,26 +35,31 @@ impl Store {
         }
     }
 
-    /// Returns the writes that update the VM's claim on its node to match its last report.
+    /// Returns the writes that update the VM's claim on its node to match its last report. They are empty if
+    /// the claim is already correct.
     pub(crate) async fn idle_claim_writes(
         &self,
         vm: &Stored<VmRecord>,
         observed: Option<&ObservedRecord>,
     ) -> Result<WriteSet, StoreError> {
         let record = &vm.value;
-        let key = keys::node_alloc(&vm.value.placement.node);
-        if let Some(idle) = self.should_idle(record, observed)
-            && let Some(mut claims) = self.get::<AllocRecord>(&key).await?
-            && claims.value.alloc.set_idle(record.id, idle)
-        {
-            return Ok(WriteSet {
-                guards: vec![
-                    unchanged(&key, claims.revision),
-                    unchanged(&keys::vm(record.project_id, record.id), vm.revision),
-                ],
-                writes: vec![encode(&key, &claims.value)?],
-            });
+        let Some(idle) = self.should_idle(record, observed) else {
+            return Ok(WriteSet::default());
+        };
+        let alloc_key = keys::node_alloc(&record.placement.node);
+        let Some(mut claims) = self.get::<AllocRecord>(&alloc_key).await? else {
+            return Ok(WriteSet::default());
+        };
+        let has_changed = claims.value.alloc.set_idle(record.id, idle);
+        if !has_changed {
+            return Ok(WriteSet::default());
         }
-        Ok(WriteSet::default())
+        Ok(WriteSet {
+            guards: vec![
+                unchanged(&alloc_key, claims.revision),
+                unchanged(&keys::vm(record.project_id, record.id), vm.revision),
+            ],
+            writes: vec![encode(&alloc_key, &claims.value)?],
+        })
     }
 }

@@ -2,8 +2,8 @@
 //!
 //! 1. Start: the target node gets a resource claim and an assignment in a new epoch.
 //! 2. The target reports its listening address, which is passed on to the source.
-//! 3. The source reports the handover, and the VM is placed on the target. Until then, the migration can be
-//!    aborted.
+//! 3. The source reports that it has handed the VM over, and the VM is placed on the target. Until then, the
+//!    migration can be aborted.
 //!
 //! Each step is one transaction that is guarded on the VM's revision. The VM is therefore placed on exactly
 //! one node at every moment, also after a server crash. It has a claim on both nodes for as long as it may
@@ -12,7 +12,8 @@
 //! During a migration, the VM's placement groups count it as being on the target node.
 //!
 //! An *assignment* tells a node to run the VM. The *epoch* rises with each placement, so that the reports of
-//! an earlier node can be rejected. An *eviction record* tells a node to remove its copy.
+//! an earlier node can be rejected. An *eviction record* tells a node to remove its copy. A node's *alloc*
+//! record lists the resources that VMs and volumes have claimed on it.
 
 use chainfire_client::{Compare, Op, Txn};
 use hearth_types::{Name, VmId};
@@ -30,17 +31,20 @@ use crate::{Store, StoreError, Stored, WriteSet, encode, keys, retry, revision_o
 
 const MIB: u64 = 1 << 20;
 
-/// How often progress is written to the VM's record, where the sweep uses it to detect stalled migrations.
+/// How often progress is written to the VM's record, where the background sweep uses it to detect stalled
+/// migrations.
 const PROGRESS_PERIOD_MS: i64 = 60_000;
-/// The fail points before and after the commit that starts a migration.
+/// The fail points before and after the commit that starts a migration. Tests can stop the server there.
 pub const FAIL_POINTS: [&str; 2] = ["migrate.decided", "migrate.begun"];
 
 /// The records on which the decision to start a migration was based.
 #[derive(Debug)]
 pub struct MigrationStart<'a> {
+    /// The VM's record as it was read.
     pub vm: &'a Stored<VmRecord>,
     /// The VM's new record, which includes the migration.
     pub after: &'a VmRecord,
+    /// The target node.
     pub to: &'a NodeSnapshot,
     /// The target node's resource claims, including this VM's.
     pub alloc: &'a AllocRecord,
@@ -68,12 +72,14 @@ impl MigrationStart<'_> {
             // The new, higher epoch supersedes any copy left from an earlier time on the target.
             Op::delete(keys::evicted(to, vm.id)),
         ];
-        Ok(WriteSet { guards, writes }.and(group_membership_writes(vm, self.basis, to)?))
+        let group_writes = group_membership_writes(vm, self.basis, to)?;
+        Ok(WriteSet { guards, writes }.and(group_writes))
     }
 }
 
-/// Returns the conditions that `node` can take the VM: its agent has a session and, for an HA VM, which must
-/// not run without a fencing guard, its guard has a lease.
+/// Returns the conditions under which `node` can take the VM. The node's agent must have a session. An HA VM
+/// also needs the node's fencing guard, the process that stops HA guests when the node is cut off. The guard
+/// is running if it has a lease.
 fn node_ready_conditions(node: &Name, vm: &VmRecord) -> Vec<Compare> {
     let mut conditions = vec![Compare::exists(keys::session(node))];
     if vm.ha {
@@ -135,33 +141,40 @@ impl Store {
                 return Ok(Some(false));
             };
             let Some(migration) = view.record.value.migration.clone() else {
+                // The node has the VM, but the migration has already ended.
                 return Ok(Some(true));
             };
 
-            let committed = match evaluate_migration_report(&migration.state, side, report) {
-                PassageVerdict::Unchanged
-                    if side == Side::Source && report.epoch == migration.state.epoch =>
-                {
-                    self.record_migration_progress(&view.record, &migration, report, now_ms)
-                        .await?
+            let is_done = match evaluate_migration_report(&migration.state, side, report) {
+                PassageVerdict::Unchanged => {
+                    let is_progress_report = side == Side::Source && report.epoch == migration.state.epoch;
+                    if is_progress_report {
+                        self.record_migration_progress(&view.record, &migration, report, now_ms)
+                            .await?;
+                    }
+                    true
                 }
-                PassageVerdict::Unchanged => true,
                 PassageVerdict::Reachable(address) => {
                     self.record_migration_address(&view.record, address, now_ms)
                         .await?
                 }
                 PassageVerdict::Moved => self.complete_migration(&view.record, report, now_ms).await?,
                 PassageVerdict::Aborted(reason) => {
-                    self.abort_migration(&view.record, &reason, None, now_ms).await?
+                    let leader_guard = None;
+                    self.abort_migration(&view.record, &reason, leader_guard, now_ms)
+                        .await?
                 }
             };
-            Ok(committed.then_some(true))
+            if !is_done {
+                return Ok(None);
+            }
+            Ok(Some(true))
         })
         .await
     }
 
-    /// Returns the writes that apply `change` to the migration's operation. They are empty if the operation
-    /// is no longer open.
+    /// Returns the writes that apply `change` to the migration's operation, the record in which users follow
+    /// its progress. They are empty if the operation is no longer open or `change` leaves it as it was.
     async fn migration_operation_writes(
         &self,
         vm: &VmRecord,
@@ -178,49 +191,48 @@ impl Store {
         }
     }
 
-    /// Shows the bytes sent in the migration's operation. Always returns true, because progress is not worth
-    /// a retry.
+    /// Shows the bytes sent in the migration's operation. A conflict is ignored, because the concurrent write
+    /// carries more recent state.
     async fn record_migration_progress(
         &self,
         stored: &Stored<VmRecord>,
         migration: &MigrationRecord,
         report: &MigrationReport,
         now_ms: i64,
-    ) -> Result<bool, StoreError> {
+    ) -> Result<(), StoreError> {
         if report.sent_bytes == 0 {
-            return Ok(true);
+            return Ok(());
         }
         let vm = &stored.value;
         let sent_mib = report.sent_bytes / MIB;
         let remaining_mib = report.remaining_bytes / MIB;
-        let mut operation_writes = self
+        let mut write_set = self
             .migration_operation_writes(vm, migration, |operation| {
                 operation.record_step("sending", now_ms);
                 operation.detail = Some(format!("{sent_mib} MiB sent, {remaining_mib} MiB remaining"));
             })
             .await?;
+
+        // If the operation is unchanged, the byte counts are the same as before, so there was no progress.
+        let has_progressed = !write_set.writes.is_empty();
         let last_progress_ms = migration.progress_at_ms.unwrap_or(migration.state.begun_at_ms);
-        // An unchanged operation means that the numbers are the same, which is not progress.
-        if !operation_writes.writes.is_empty() && now_ms - last_progress_ms >= PROGRESS_PERIOD_MS {
+        if has_progressed && now_ms - last_progress_ms >= PROGRESS_PERIOD_MS {
             let key = keys::vm(vm.project_id, vm.id);
             let mut after = vm.clone();
             after.migration = Some(MigrationRecord {
                 progress_at_ms: Some(now_ms),
                 ..migration.clone()
             });
-            operation_writes.guards.push(unchanged(&key, stored.revision));
-            operation_writes.writes.push(encode(&key, &after)?);
+            write_set.guards.push(unchanged(&key, stored.revision));
+            write_set.writes.push(encode(&key, &after)?);
         }
-        let txn = Txn::new()
-            .when(operation_writes.guards)
-            .then(operation_writes.writes);
-        // A conflict is ignored, because the concurrent write carries more recent state.
+        let txn = Txn::new().when(write_set.guards).then(write_set.writes);
         self.txn("noting how far a migration is", txn).await?;
-        Ok(true)
+        Ok(())
     }
 
     /// Records the address at which the target is listening, and passes it to the source through its
-    /// assignment.
+    /// assignment. Returns false on a conflict.
     async fn record_migration_address(
         &self,
         vm: &Stored<VmRecord>,
@@ -255,7 +267,7 @@ impl Store {
 
     /// Places the VM and its volumes on the target, in the migration's epoch. The same transaction removes
     /// the source's assignment and claim. Aborts the migration instead if the target is unreachable or a
-    /// volume cannot move.
+    /// volume cannot move. Returns false on a conflict.
     async fn complete_migration(
         &self,
         vm: &Stored<VmRecord>,
@@ -273,9 +285,10 @@ impl Store {
             .txn("looking whether a node is there", readiness_check)
             .await?
             .succeeded;
+        let leader_guard = None;
         if !is_target_ready {
             let reason = format!("node {to} became unreachable");
-            return self.abort_migration(vm, &reason, None, now_ms).await;
+            return self.abort_migration(vm, &reason, leader_guard, now_ms).await;
         }
 
         // Place the VM and its volumes on the target.
@@ -283,21 +296,27 @@ impl Store {
         after.placement.node = to.clone();
         after.placement.epoch = migration.state.epoch;
         after.migration = None;
-        // Count only the volumes that the source reports as copied, because an older server does not pass the
-        // list of volumes on to the source.
-        let copies: Vec<_> = migration
+        // Only the volumes that the source reports as copied can move. The source may have copied none,
+        // because a server of an older release does not send it the list of volumes.
+        let copied_volumes: Vec<_> = migration
             .volumes
             .iter()
             .map(|copy| copy.volume)
             .take(report.copied_volumes)
             .collect();
         let replication_ops = after.redirect_replication(from)?;
+        // Without a trash item, the originals of the copied volumes are destroyed.
         let trash_item = None;
-        let Some(volume_writes) = self.move_volumes_writes(&mut after, &copies, trash_item).await? else {
+        let Some(volume_writes) = self
+            .move_volumes_writes(&mut after, &copied_volumes, trash_item)
+            .await?
+        else {
             let reason = "one of its volumes cannot leave its node";
-            return self.abort_migration(vm, reason, None, now_ms).await;
+            return self.abort_migration(vm, reason, leader_guard, now_ms).await;
         };
 
+        // A later report from the target normally ends the migration's operation. Reports reach only the
+        // operations that the VM's record leads to, so any other operation is ended here.
         let open_operations = self.open_operations(before.project_id, before.operation).await?;
         let is_tracked = open_operations
             .iter()
@@ -309,7 +328,6 @@ impl Store {
                 }
                 operation.record_step("handed over", now_ms);
                 if !is_tracked {
-                    // The VM's record no longer leads to this operation, so no later report would end it.
                     *operation = operation.clone().end(None, now_ms);
                 }
             })
@@ -376,7 +394,7 @@ impl Store {
         // The target has seen this epoch, so it must never be used again.
         after.aborted_epoch = migration.state.epoch;
         let inputs = self.placement_inputs(before.project_id, &before.groups).await?;
-        let groups = group_membership_writes(before, &inputs, from)?;
+        let group_writes = group_membership_writes(before, &inputs, from)?;
         let operation_writes = self
             .migration_operation_writes(before, &migration, |operation| {
                 *operation = operation.clone().end(Some(reason.to_owned()), now_ms);
@@ -397,6 +415,7 @@ impl Store {
                 &migration_eviction_record(before, migration.state.epoch),
             )?,
         ];
+        // Without a trash item, the copies are destroyed.
         let trash_item = None;
         for copy in &migration.volumes {
             writes.push(copy.clone().discard(to.as_str(), trash_item)?);
@@ -411,11 +430,11 @@ impl Store {
                 unchanged(&vm_key, vm.revision),
                 unchanged(&alloc_key, alloc_revision),
             ])
-            .when(groups.guards)
+            .when(group_writes.guards)
             .when(operation_writes.guards)
             .when(leader)
             .then(writes)
-            .then(groups.writes)
+            .then(group_writes.writes)
             .then(operation_writes.writes);
         self.fail_points().reach("migrate.giving_up").await;
         let outcome = self.txn("giving up a migration", txn).await?;

@@ -1,4 +1,7 @@
 //! Reads VMs together with their last reported status. The submodules hold the transactions that change them.
+//!
+//! An *observation* is a node's report on a VM. A VM's *epoch* rises each time it is placed on a node, and
+//! its *generation* rises with each change that the node must apply. An observation names both.
 
 pub mod activity;
 pub mod config;
@@ -16,7 +19,7 @@ mod snapshot_plan;
 pub mod update;
 pub mod usage;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use chainfire_client::{Op, Txn};
 use hearth_types::{Name, ProjectId, VmId};
@@ -74,27 +77,31 @@ impl Store {
     /// Adds to each VM record its last observation and whether its node has a session.
     pub async fn with_observations(&self, records: Vec<Stored<VmRecord>>) -> Result<Vec<VmView>, StoreError> {
         let mut views = Vec::with_capacity(records.len());
-        let mut alive: BTreeMap<Name, bool> = BTreeMap::new();
 
         // Each VM needs up to two reads: its observation and its node's session.
         for batch in records.chunks(READ_BATCH / 2) {
-            let nodes: Vec<Name> = {
-                let mut nodes: Vec<_> = batch.iter().map(|vm| vm.value.placement.node.clone()).collect();
-                nodes.sort();
-                nodes.dedup();
-                nodes
-            };
-            let reads = batch
+            let mut nodes: Vec<Name> = batch.iter().map(|vm| vm.value.placement.node.clone()).collect();
+            nodes.sort();
+            nodes.dedup();
+
+            // The responses come in the order of the reads: first the observations, then the sessions.
+            let mut reads: Vec<Op> = batch
                 .iter()
                 .map(|vm| Op::get(keys::observed(vm.value.id)))
-                .chain(nodes.iter().map(|node| Op::get(keys::session(node))));
+                .collect();
+            reads.extend(nodes.iter().map(|node| Op::get(keys::session(node))));
             let outcome = self.txn("reading VMs", Txn::new().then(reads)).await?;
+
+            let mut alive_nodes = BTreeSet::new();
             for (index, node) in nodes.into_iter().enumerate() {
-                alive.insert(node, outcome.get(batch.len() + index).is_some());
+                let has_session = outcome.get(batch.len() + index).is_some();
+                if has_session {
+                    alive_nodes.insert(node);
+                }
             }
             for (index, record) in batch.iter().enumerate() {
                 let observed = outcome.get(index).map(decode).transpose()?;
-                let node_alive = alive.get(&record.value.placement.node).copied().unwrap_or(false);
+                let node_alive = alive_nodes.contains(&record.value.placement.node);
                 views.push(VmView {
                     record: record.clone(),
                     observed,
@@ -105,17 +112,21 @@ impl Store {
         Ok(views)
     }
 
-    /// Returns the revision of a project's quota and the project's VMs. The VMs are read second, so a guard
-    /// on that revision fails if the list misses a newly created VM.
+    /// Returns the revision of a project's quota record, and the project's VMs.
+    ///
+    /// Creating a VM rewrites the quota record, which is read first. If the list misses a newly created VM, a
+    /// guard on the returned revision therefore fails.
     pub async fn vms_of(&self, project: ProjectId) -> Result<(i64, Vec<VmRecord>), StoreError> {
         let quota = self.get::<QuotaRecord>(&keys::quota(project)).await?;
-        let vms = self
+        let listing = self
             .client()
             .list(keys::vms_of(project))
             .await
             .map_err(while_doing("reading a project's VMs"))?;
-        let vms = vms.kvs.iter().map(|kv| Ok(decode::<VmRecord>(kv)?.value));
-        let vms = vms.collect::<Result<_, StoreError>>()?;
+        let mut vms = Vec::new();
+        for kv in &listing.kvs {
+            vms.push(decode::<VmRecord>(kv)?.value);
+        }
         Ok((revision_of(quota.as_ref()), vms))
     }
 
@@ -167,13 +178,17 @@ impl VmView {
         self.current_observation()?.running.as_ref()
     }
 
-    /// Returns the settings in effect: those that the guest was started with, or else the desired ones.
+    /// Returns the settings in effect: those that the guest was started with, or else the desired ones. The
+    /// start order, start delay and shutdown timeout always come from the desired settings.
     pub fn effective_settings(&self) -> VmSettings {
         let running = self
             .running()
             .and_then(|running| VmSettings::from_wire(&running.settings_json).ok());
         let desired = &self.record.value.settings;
-        running.map_or_else(|| desired.clone(), |running| running.with_startup_of(desired))
+        match running {
+            Some(running) => running.with_startup_of(desired),
+            None => desired.clone(),
+        }
     }
 
     /// Whether the node has reported, since the last request to start or stop the VM, that no guest runs.

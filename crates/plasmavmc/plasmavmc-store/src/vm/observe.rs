@@ -1,4 +1,7 @@
 //! Applies the VM status reports (observations) that agents send, and reads the VMs assigned to a node.
+//!
+//! A VM's *epoch* rises each time it is placed on a node, so it tells which placement an observation is
+//! about. To *release* a deleted VM is to remove its records and free everything that it has claimed.
 
 use chainfire_client::{Op, Txn};
 use hearth_types::{Name, ProjectId, VmId};
@@ -63,17 +66,14 @@ impl Store {
         let Some((record, previous)) = self.vm_and_observed(assign.value.project_id, vm).await? else {
             return Ok(Some(ObservationOutcome::NotAssigned));
         };
-        let verdict = accept(
-            &tracked_state(&record.value, previous.as_ref()),
-            &to_report(observation),
-        );
-        let effects = match verdict {
+        let tracked = tracked_state(&record.value, previous.as_ref());
+        let effects = match accept(&tracked, &to_report(observation)) {
             Ok(effects) => effects,
             Err(refused) => return Ok(Some(ObservationOutcome::Refused(refused))),
         };
 
-        // Each of these returns true if it tried to change the VM's record, so that it must be read
-        // again.
+        // Commit the changes that the observation confirms. Each step returns true if it tried to write the
+        // VM's record. `record` is then outdated, so the attempt starts over.
         if self.settle_update(&record, observation).await?
             || self.settle_ports(&record, observation).await?
             || self.pin_machine_type(&record, observation).await?
@@ -82,11 +82,14 @@ impl Store {
             return Ok(None);
         }
         if self.release_stopped_vms {
-            // Update the claim before the report ends the operation, so that the capacity is already free
-            // when a stop completes.
+            // A stopped VM claims only disk space. Update the claim before the report ends the stop
+            // operation, so that the capacity is already free when the stop completes.
             let change = self.idle_claim_writes(&record, Some(observation)).await?;
-            if !change.writes.is_empty() && !self.commit("updating a VM's claim", change).await? {
-                return Ok(None);
+            if !change.writes.is_empty() {
+                let committed = self.commit("updating a VM's claim", change).await?;
+                if !committed {
+                    return Ok(None);
+                }
             }
         }
 
@@ -121,16 +124,15 @@ impl Store {
         vm: &Stored<VmRecord>,
         observation: &ObservedRecord,
     ) -> Result<bool, StoreError> {
-        let running = observation
-            .platform
-            .as_ref()
-            .map(|platform| &platform.machine_type);
-        if running.is_none() || running == vm.value.pinned_machine_type.as_ref() {
+        let Some(platform) = &observation.platform else {
+            return Ok(false);
+        };
+        if vm.value.pinned_machine_type.as_ref() == Some(&platform.machine_type) {
             return Ok(false);
         }
         let key = keys::vm(vm.value.project_id, vm.value.id);
         let pinned = VmRecord {
-            pinned_machine_type: running.cloned(),
+            pinned_machine_type: Some(platform.machine_type.clone()),
             ..vm.value.clone()
         };
         let txn = Txn::new()
@@ -163,10 +165,10 @@ impl Store {
             Publication::Put => dns::publish(record)?,
             Publication::Delete => Op::delete(record.published_name().key()),
         };
-        let operation = self
+        let operation_writes = self
             .advance_operations_writes(record, observation, observation.accepted_at_ms)
             .await?;
-        let usage = self
+        let usage_writes = self
             .meter_observation(record, previous.map(|previous| &previous.value), observation)
             .await?;
 
@@ -177,14 +179,15 @@ impl Store {
         ];
         let txn = Txn::new()
             .when(guards)
-            .when(operation.guards)
+            .when(operation_writes.guards)
             .then([encode(&observed_key, observation)?, name_op])
-            .then(operation.writes)
+            .then(operation_writes.writes)
             .when(volume_writes.guards)
             .then(volume_writes.writes)
-            .when(usage.guards)
-            .then(usage.writes);
+            .when(usage_writes.guards)
+            .then(usage_writes.writes);
         self.fail_points().reach("observe.heard").await;
+        // The transaction does not write the VM's record, but the VM must still be listed as changed.
         let changed_vm = Some((record.project_id, record.id));
         let outcome = self
             .txn_with_vm_change("accepting an observation", txn, changed_vm)
@@ -203,7 +206,9 @@ impl Store {
         let Some(record) = outcome.get(0) else {
             return Ok(None);
         };
-        Ok(Some((decode(record)?, outcome.get(1).map(decode).transpose()?)))
+        let record = decode(record)?;
+        let observed = outcome.get(1).map(decode).transpose()?;
+        Ok(Some((record, observed)))
     }
 
     /// Returns the VMs that are placed on `node` or migrating to it.
@@ -227,11 +232,13 @@ impl Store {
                 .txn("reading assigned VMs", Txn::new().then(batch.iter().map(Op::get)))
                 .await?;
             for index in 0..batch.len() {
-                let record = outcome.get(index).map(decode::<VmRecord>).transpose()?;
-                if let Some(record) = record
-                    && record.value.side_of(node).is_some()
-                {
-                    vms.push(record.value);
+                let Some(kv) = outcome.get(index) else {
+                    continue;
+                };
+                let vm = decode::<VmRecord>(kv)?.value;
+                let is_placed_or_migrating_here = vm.side_of(node).is_some();
+                if is_placed_or_migrating_here {
+                    vms.push(vm);
                 }
             }
         }
@@ -255,8 +262,8 @@ impl Store {
     }
 }
 
-/// Whether two observations differ only in sequence number, time and reporter. Storing the new one would only
-/// waste a revision.
+/// Whether two observations differ only in sequence number, time and reporter (the agent process that sent
+/// them). Storing the new observation would only waste a revision.
 fn is_same_observation(previous: &ObservedRecord, observation: &ObservedRecord) -> bool {
     let normalize = |record: &ObservedRecord| ObservedRecord {
         seq: 0,
@@ -267,6 +274,7 @@ fn is_same_observation(previous: &ObservedRecord, observation: &ObservedRecord) 
     normalize(previous) == normalize(observation)
 }
 
+/// Returns the state against which [`accept`] checks a new report.
 fn tracked_state(vm: &VmRecord, observed: Option<&Stored<ObservedRecord>>) -> TrackedVm {
     // An observation from an earlier epoch says nothing about the current instance of the VM.
     let observed = observed

@@ -1,4 +1,7 @@
 //! Changes to a VM's desired power state and boot source.
+//!
+//! Each change increments the VM's *generation*, by which its node recognizes that there is something new to
+//! apply.
 
 use plasmavmc_core::Desired;
 
@@ -12,6 +15,7 @@ pub const FAIL_POINTS: [&str; 2] = ["change.decided", "change.written"];
 #[derive(Clone, Copy, Debug)]
 pub struct DesiredState<'a> {
     pub desired: Desired,
+    /// Whether a stop cuts the power.
     pub forced: bool,
     pub stop_timeout_s: u32,
     pub paused: bool,
@@ -52,8 +56,8 @@ impl VmRecord {
 }
 
 impl Store {
-    /// Writes a VM's record and its assignment in one transaction. Returns false if the VM changed since it
-    /// was read; the caller must then read it again.
+    /// Writes a VM's record and its assignment, which sends the record to the VM's node, in one transaction.
+    /// Returns false if the VM changed since it was read; the caller must then read it again.
     pub async fn change_desired(
         &self,
         vm: &Stored<VmRecord>,

@@ -24,9 +24,11 @@ impl Store {
         now_ms: i64,
     ) -> Result<bool, StoreError> {
         let record = &vm.value;
-        // The lock only reduces conflicts, so the release can proceed without it. Its semaphores are never
-        // closed anyway.
+        // Releases in one project all write its quota record, so they take turns. The lock only reduces
+        // conflicts: if acquiring it fails, the release can proceed without it.
         let _lock = self.freeing_locks.acquire(record.project_id).await.ok();
+
+        // Read the node's claims, the quota and the placement groups, and guard on them.
         let alloc_key = keys::node_alloc(&record.placement.node);
         let alloc = self.get::<AllocRecord>(&alloc_key).await?;
         let alloc_revision = revision_of(alloc.as_ref());
@@ -54,47 +56,53 @@ impl Store {
             writes.push(replication.delete_replica_op()?);
         }
 
-        // A VM in the trash keeps its snapshot records, so that it can be restored with them.
-        if let Some(item) = self.trash_vm_op(record).await? {
-            writes.extend([item, Op::put(keys::TRASH_SYNC_SIGNAL, "")]);
-        } else if record
+        // A VM in the trash keeps its snapshot records, so that it can be restored with them. A VM that has
+        // ever had snapshots requires the snapshots feature of its node.
+        let may_have_snapshots = record
             .node_requirements
             .features
-            .contains(snapshot::SNAPSHOTS_FEATURE)
-        {
+            .contains(snapshot::SNAPSHOTS_FEATURE);
+        if let Some(create_trash_item) = self.trash_vm_op(record).await? {
+            writes.push(create_trash_item);
+            // Writing this key makes the nodes sync their trash.
+            writes.push(Op::put(keys::TRASH_SYNC_SIGNAL, ""));
+        } else if may_have_snapshots {
             writes.push(Op::delete_prefix(snapshot::keys_of(record.project_id, record.id)));
         }
 
         // Release the quota, the placement groups and the node's capacity.
         let mut used = inputs.quota.value.used.without(record.claim());
         used.volume_bytes = used.volume_bytes.saturating_sub(record.snapshots.size_bytes());
-        writes.extend(placement_writes(record.project_id, &inputs, used, |members| {
+        let quota_and_group_writes = placement_writes(record.project_id, &inputs, used, |members| {
             members.remove(&record.id);
-        })?);
+        })?;
+        writes.extend(quota_and_group_writes);
         if let Some(mut alloc) = alloc {
             alloc.value.alloc.release(record.id);
             writes.push(alloc_op(&alloc_key, &alloc.value)?);
         }
 
-        // Commit that together with the changes to operations, volumes, usage and the other NICs.
-        let operation = self.complete_operations_writes(record, now_ms).await?;
-        let volumes = self.release_volumes_writes(record, now_ms).await?;
-        let usage = self.meter_release(record, meter, now_ms).await?;
-        let ports = self
-            .claim_updates(record.id, &record.additional_claims(), &BTreeMap::new())
+        // Commit that together with the changes to operations, volumes and usage, and release the claims that
+        // the VM's NICs hold besides the primary address.
+        let operation_changes = self.complete_operations_writes(record, now_ms).await?;
+        let volume_changes = self.release_volumes_writes(record, now_ms).await?;
+        let usage_changes = self.meter_release(record, meter, now_ms).await?;
+        let remaining_claims = BTreeMap::new();
+        let nic_changes = self
+            .claim_updates(record.id, &record.additional_claims(), &remaining_claims)
             .await?;
         let txn = Txn::new()
-            .when(ports.guards)
-            .then(ports.writes)
-            .when(volumes.guards)
-            .then(volumes.writes)
+            .when(nic_changes.guards)
+            .then(nic_changes.writes)
+            .when(volume_changes.guards)
+            .then(volume_changes.writes)
             .when(guards)
-            .when(operation.guards)
+            .when(operation_changes.guards)
             .when(leader)
             .then(writes)
-            .then(operation.writes)
-            .when(usage.guards)
-            .then(usage.writes);
+            .then(operation_changes.writes)
+            .when(usage_changes.guards)
+            .then(usage_changes.writes);
         self.fail_points.reach("release.decided").await;
         let outcome = self.txn("freeing a VM", txn).await?;
         self.fail_points.reach("release.written").await;

@@ -3,7 +3,11 @@
 //!
 //! ```text
 //!   Creating ──taken──> Ready <──found / not found──> Lost
-//!      └──failed, or deleted──> Deleting <──deleted──┘ ──reclaimed──> (gone)
+//!      │                  │                            │
+//!      │ failed or        │ deleted                    │ deleted
+//!      │ deleted          v                            │
+//!      └─────────────> Deleting <──────────────────────┘
+//!                         └──the node confirms the deletion──> (gone)
 //! ```
 
 use chainfire_client::Op;
@@ -24,8 +28,8 @@ use crate::quota::quota_op;
 use crate::records::{AssignRecord, OperationRecord, Snapshots, VmRecord};
 use crate::{Store, StoreError, Stored, WriteSet, encode, keys, retry, unchanged};
 
-/// Feature in a VM's node requirements that marks its disks as possibly layered. Every agent reports this
-/// feature.
+/// Feature in a VM's node requirements that marks its disks as possibly having snapshot layers. Every agent
+/// reports this feature, so it does not restrict placement.
 pub const SNAPSHOTS_FEATURE: &str = "snapshots";
 pub(crate) const PREFIX: &str = "/plasmavmc/v1/snapshots/";
 /// Maximum stored length of an error message from a node.
@@ -53,6 +57,7 @@ pub struct SnapshotRecord {
 
 impl Record for SnapshotRecord {}
 
+/// Returns the key prefix of a VM's snapshot records.
 pub fn keys_of(project: ProjectId, vm: VmId) -> String {
     format!("{PREFIX}{project}/{vm}/")
 }
@@ -72,27 +77,30 @@ impl Snapshots {
     /// Applies a node's report. Returns the operations that the report ends.
     fn apply_report(&mut self, report: &SnapshotReport) -> Vec<EndedOperation> {
         let mut ended = Vec::new();
+        // An empty error in a report means that there is none.
         let truncate_error = |error: &str| (!error.is_empty()).then(|| truncate(error, MAX_REASON_CHARS));
-        // An entry is removed only when the node confirms its deletion.
+        // The closure returns whether the entry is kept. An entry is removed only when the node confirms its
+        // deletion.
         self.entries.retain_mut(|entry| {
             let id = entry.id.to_string();
             let Some(reported) = report.snapshots.iter().find(|reported| reported.id == id) else {
                 return true;
             };
             let error: Option<String> = truncate_error(&reported.error);
-            let mut end = |error| {
+            // Ends the operation that waits for this snapshot, as a success if `error` is `None`.
+            let mut end_operation = |error: Option<String>| {
                 if let Some(operation) = entry.operation.take() {
                     ended.push(EndedOperation { id: operation, error });
                 }
             };
             match (entry.state, reported.status()) {
                 (State::Creating, SnapshotStatus::Ready) => {
-                    end(None);
+                    end_operation(None);
                     entry.state = State::Ready;
                     entry.consistent = reported.consistent;
                 }
                 (State::Creating, SnapshotStatus::Failed) => {
-                    end(Some(error.unwrap_or_default()));
+                    end_operation(Some(error.unwrap_or_default()));
                     // The node must remove what the failed attempt has left.
                     entry.state = State::Deleting;
                 }
@@ -107,7 +115,7 @@ impl Snapshots {
                 // The node has not finished the deletion. Show its last error, if any.
                 (State::Deleting, SnapshotStatus::Pending) => entry.reason = error,
                 (State::Deleting, SnapshotStatus::Deleted) => {
-                    end(None);
+                    end_operation(None);
                     return false;
                 }
                 _ => {}
@@ -115,10 +123,11 @@ impl Snapshots {
             true
         });
 
-        if let Some(rollback) = self
-            .rollback
-            .take_if(|rollback| rollback.operation.to_string() == report.rollback_id)
+        // The report names the rollback that has finished, if there is one.
+        if let Some(rollback) = self.rollback
+            && rollback.operation.to_string() == report.rollback_id
         {
+            self.rollback = None;
             // Only a failed rollback ends the operation here. After a successful one, it ends when the VM
             // runs again.
             if let Some(error) = truncate_error(&report.rollback_error) {
@@ -160,7 +169,7 @@ impl Store {
     }
 
     /// Applies a node's report on a VM's snapshots, and updates the quota and the operations in the same
-    /// transaction. A report from another node or epoch than the VM's current one is ignored.
+    /// transaction. The report is ignored unless `node` and `epoch` are those of the VM's current placement.
     pub async fn apply_snapshot_report(
         &self,
         node: &Name,
@@ -169,59 +178,68 @@ impl Store {
         report: &SnapshotReport,
         now_ms: i64,
     ) -> Result<(), StoreError> {
-        // An attempt returns `None` after a conflict, which makes `retry` start over.
-        retry("accepting a report on snapshots", || async {
-            let Some(assign) = self.get::<AssignRecord>(&keys::assign(node, vm)).await? else {
-                return Ok(Some(()));
-            };
-            let project = assign.value.project_id;
-            let before = self.get::<VmRecord>(&keys::vm(project, vm)).await?;
-            let is_current = |vm: &VmRecord| vm.placement.node == *node && vm.placement.epoch == epoch;
-            let Some(before) = before.filter(|before| is_current(&before.value)) else {
-                return Ok(Some(()));
-            };
-
-            // Update the snapshots, and end the operations that waited for them.
-            let old = &before.value;
-            let mut write_set = WriteSet::default();
-            let mut after = old.next_generation();
-            for EndedOperation { id, error } in after.snapshots.apply_report(report) {
-                if let Some(open) = self
-                    .operation(project, id)
-                    .await?
-                    .filter(|open| open.value.is_open())
-                {
-                    write_set = write_set.and(replace_operation_writes(
-                        &open,
-                        &open.value.clone().end(error, now_ms),
-                    )?);
-                }
-            }
-
-            // Note a successful rollback in its operation.
-            if let Some(rollback) = old.snapshots.rollback
-                && after.snapshots.rollback.is_none()
-                && report.rollback_error.is_empty()
-                && let Some(operation) = self.operation(project, rollback.operation).await?
-            {
-                write_set = write_set.and(rollback_success_writes(&operation, now_ms)?);
-            }
-
-            // A clone that is being deleted no longer needs its source either.
-            let is_clone_finished = report.cloned || old.desired == Desired::Deleted;
-            if is_clone_finished && let Some(source) = after.snapshots.clone_source.take() {
-                write_set = write_set.and(self.finish_clone_writes(project, source.vm, vm).await?);
-            }
-
-            if after.snapshots == old.snapshots {
-                return Ok(Some(()));
-            }
-            write_set = write_set.and(self.release_snapshots_writes(old, &after).await?);
-            self.fail_points().reach("snapshot.heard").await;
-            let committed = self.change_desired(&before, &after, write_set).await?;
-            Ok(committed.then_some(()))
+        retry("accepting a report on snapshots", || {
+            self.try_apply_snapshot_report(node, vm, epoch, report, now_ms)
         })
         .await
+    }
+
+    /// Makes one attempt of [`Self::apply_snapshot_report`]. Returns `None` after a conflict, which makes
+    /// `retry` start over.
+    async fn try_apply_snapshot_report(
+        &self,
+        node: &Name,
+        vm: VmId,
+        epoch: u64,
+        report: &SnapshotReport,
+        now_ms: i64,
+    ) -> Result<Option<()>, StoreError> {
+        let Some(assign) = self.get::<AssignRecord>(&keys::assign(node, vm)).await? else {
+            return Ok(Some(()));
+        };
+        let project = assign.value.project_id;
+        let Some(stored) = self.get::<VmRecord>(&keys::vm(project, vm)).await? else {
+            return Ok(Some(()));
+        };
+        let before = &stored.value;
+        if before.placement.node != *node || before.placement.epoch != epoch {
+            return Ok(Some(()));
+        }
+
+        // Update the snapshots, and end the operations that waited for them.
+        let mut write_set = WriteSet::default();
+        let mut after = before.next_generation();
+        for EndedOperation { id, error } in after.snapshots.apply_report(report) {
+            if let Some(operation) = self.operation(project, id).await?
+                && operation.value.is_open()
+            {
+                let ended = operation.value.clone().end(error, now_ms);
+                write_set = write_set.and(replace_operation_writes(&operation, &ended)?);
+            }
+        }
+
+        // Note a successful rollback in its operation.
+        if let Some(rollback) = before.snapshots.rollback
+            && after.snapshots.rollback.is_none()
+            && report.rollback_error.is_empty()
+            && let Some(operation) = self.operation(project, rollback.operation).await?
+        {
+            write_set = write_set.and(rollback_success_writes(&operation, now_ms)?);
+        }
+
+        // A clone needs its source VM until its disks have been copied or the clone is being deleted.
+        let is_clone_finished = report.cloned || before.desired == Desired::Deleted;
+        if is_clone_finished && let Some(source) = after.snapshots.clone_source.take() {
+            write_set = write_set.and(self.finish_clone_writes(project, source.vm, vm).await?);
+        }
+
+        if after.snapshots == before.snapshots {
+            return Ok(Some(()));
+        }
+        write_set = write_set.and(self.release_snapshots_writes(before, &after).await?);
+        self.fail_points().reach("snapshot.heard").await;
+        let committed = self.change_desired(&stored, &after, write_set).await?;
+        Ok(committed.then_some(()))
     }
 
     /// Returns the write that removes `clone` from its source VM's pending clones.
@@ -259,9 +277,11 @@ impl Store {
         if removed.is_empty() {
             return Ok(WriteSet::default());
         }
-        let mut quota = self.placement_inputs(before.project_id, []).await?.quota;
-        let used = &mut quota.value.used.volume_bytes;
-        *used = used.saturating_sub(removed.iter().map(|entry| entry.size_bytes).sum());
+        let no_groups = [];
+        let mut quota = self.placement_inputs(before.project_id, no_groups).await?.quota;
+        let freed_bytes: u64 = removed.iter().map(|entry| entry.size_bytes).sum();
+        let used = &mut quota.value.used;
+        used.volume_bytes = used.volume_bytes.saturating_sub(freed_bytes);
         let mut writes: Vec<Op> = removed
             .iter()
             .map(|entry| Op::delete(key(before, entry.id)))
@@ -274,6 +294,7 @@ impl Store {
     }
 }
 
+/// Returns the writes that note a successful rollback in its operation.
 fn rollback_success_writes(operation: &Stored<OperationRecord>, now_ms: i64) -> Result<WriteSet, StoreError> {
     let mut next = operation.value.clone();
     next.detail = Some("the disks were rolled back".to_owned());

@@ -5,7 +5,7 @@ use plasmavmc_client::snapshots::VmSnapshotState as State;
 
 use crate::records::{SnapshotEntry, Snapshots};
 
-fn spec(entry: &SnapshotEntry) -> SnapshotSpec {
+fn to_spec(entry: &SnapshotEntry) -> SnapshotSpec {
     let goal = match entry.state {
         State::Creating => SnapshotGoal::Create,
         State::Deleting => SnapshotGoal::Delete,
@@ -24,7 +24,7 @@ impl Snapshots {
     /// Returns the plan to send to the VM's node, or `None` if it would be empty.
     pub fn plan(&self) -> Option<SnapshotPlan> {
         let plan = SnapshotPlan {
-            snapshots: self.entries.iter().map(spec).collect(),
+            snapshots: self.entries.iter().map(to_spec).collect(),
             rollback: self.rollback.map(|rollback| Rollback {
                 id: rollback.operation.to_string(),
                 snapshot_id: rollback.snapshot.to_string(),
@@ -39,43 +39,54 @@ impl Snapshots {
                     .collect(),
             }),
         };
-        (plan != SnapshotPlan::default()).then_some(plan)
+        if plan == SnapshotPlan::default() {
+            return None;
+        }
+        Some(plan)
     }
 
-    /// Rebuilds the snapshot list after a restore of Chainfire. The node's last assignment is authoritative,
-    /// because the node holds the data. Work that was pending at the time of the backup is treated as
-    /// finished.
+    /// Rebuilds the snapshot list after the database has been restored from a backup. `plan` is the last plan
+    /// that the node received. It is authoritative, because the node holds the data. Work that was pending at
+    /// the time of the backup is treated as finished.
     pub(crate) fn recover_from_plan(&self, plan: Option<&SnapshotPlan>) -> Self {
-        let entry = |spec: &SnapshotSpec| {
-            let id = spec.id.parse().ok()?;
-            Some(SnapshotEntry {
-                id,
-                name: spec.name.parse().ok()?,
-                state: match spec.goal() {
-                    SnapshotGoal::Delete => State::Deleting,
-                    SnapshotGoal::Create | SnapshotGoal::Keep => State::Ready,
-                },
-                reason: None,
-                consistent: self
-                    .entries
-                    .iter()
-                    .any(|stored| stored.id == id && stored.consistent),
-                volumes: spec
-                    .volume_ids
-                    .iter()
-                    .map(|id| id.parse().ok())
-                    .collect::<Option<_>>()?,
-                size_bytes: spec.size_bytes,
-                operation: None,
-            })
+        let Some(plan) = plan else {
+            return Self::default();
         };
         Self {
             entries: plan
+                .snapshots
                 .iter()
-                .flat_map(|plan| &plan.snapshots)
-                .filter_map(entry)
+                .filter_map(|spec| self.recover_entry(spec))
                 .collect(),
             ..Self::default()
         }
+    }
+
+    /// Returns the entry for one snapshot of a plan, or `None` if its name or an ID cannot be parsed.
+    fn recover_entry(&self, spec: &SnapshotSpec) -> Option<SnapshotEntry> {
+        let id = spec.id.parse().ok()?;
+        let name = spec.name.parse().ok()?;
+        let volumes = spec
+            .volume_ids
+            .iter()
+            .map(|id| id.parse().ok())
+            .collect::<Option<_>>()?;
+        Some(SnapshotEntry {
+            id,
+            name,
+            state: match spec.goal() {
+                SnapshotGoal::Delete => State::Deleting,
+                SnapshotGoal::Create | SnapshotGoal::Keep => State::Ready,
+            },
+            reason: None,
+            // A plan does not say whether a snapshot is consistent, so only the stored entry can tell.
+            consistent: self
+                .entries
+                .iter()
+                .any(|stored| stored.id == id && stored.consistent),
+            volumes,
+            size_bytes: spec.size_bytes,
+            operation: None,
+        })
     }
 }

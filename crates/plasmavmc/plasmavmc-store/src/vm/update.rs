@@ -21,12 +21,14 @@ impl VmRecord {
         self.updates.charged.unwrap_or(self.resources)
     }
 
-    /// Keeps the VM charged for the vCPUs and memory of `in_use`.
+    /// Keeps the VM charged for the vCPUs and memory of `in_use`, where they exceed the desired resources.
     pub fn keep_charged(&mut self, in_use: Resources) {
-        let claim = self.resources.each_max(Resources {
+        let cpu_and_memory = Resources {
             disk_bytes: 0,
             ..in_use
-        });
+        };
+        let claim = self.resources.each_max(cpu_and_memory);
+        // `charged` is set only while the claim differs from the desired resources.
         self.updates.charged = (claim != self.resources).then_some(claim);
     }
 
@@ -39,24 +41,31 @@ impl VmRecord {
     /// it confirms none.
     fn after_report(&self, observation: &ObservedRecord) -> Option<Self> {
         let is_pending = self.updates.charged.is_some() || self.updates.ha_unconfirmed;
-        if !is_pending || observation.generation < self.generation {
+        let is_report_current = observation.generation >= self.generation;
+        if !is_pending || !is_report_current {
             return None;
         }
-        // In other phases the agent may not know yet whether there is a guest.
-        let (in_use, guarded) = match &observation.running {
+        let (in_use, is_ha_confirmed) = match &observation.running {
+            // `movable` says that the guard covers the running guest.
             Some(running) => (running.resources, running.movable),
+            // A stopped VM uses nothing, and has no guest that the guard would have to cover.
             None if observation.phase == Phase::Stopped => (Resources::default(), true),
+            // In other phases the agent may not know yet whether there is a guest.
             None => return None,
         };
-        let mut after = self.clone();
+
         // Cap the usage at the current claim. A report that raised the claim would bypass the quota check.
         let excess = in_use.saturating_sub(self.claim());
         let capped = in_use.saturating_sub(excess);
+        let mut after = self.clone();
         after.keep_charged(capped);
-        if guarded {
+        if is_ha_confirmed {
             after.updates.ha_unconfirmed = false;
         }
-        (after != *self).then_some(after)
+        if after == *self {
+            return None;
+        }
+        Some(after)
     }
 }
 
@@ -84,12 +93,16 @@ impl Charges {
 }
 
 impl Store {
+    /// Reads the project's quota and the claims on the VM's node and on any migration target.
     pub async fn charges(&self, vm: &VmRecord) -> Result<Charges, StoreError> {
         let mut nodes = Vec::new();
         for name in claimed_nodes(vm) {
-            nodes.extend(self.node(name).await?);
+            if let Some(node) = self.node(name).await? {
+                nodes.push(node);
+            }
         }
-        let quota = self.placement_inputs(vm.project_id, &[]).await?.quota;
+        let no_groups = [];
+        let quota = self.placement_inputs(vm.project_id, no_groups).await?.quota;
         Ok(Charges { quota, nodes })
     }
 
@@ -110,10 +123,10 @@ impl Store {
         for node in &mut charges.nodes {
             node.alloc.value.alloc.resize(before.id, after.claim());
         }
-        let usage = self
+        let usage_writes = self
             .meter_change(before, &after, observation.accepted_at_ms)
             .await?;
-        let write_set = charges.write_set(before)?.and(usage);
+        let write_set = charges.write_set(before)?.and(usage_writes);
         let key = keys::vm(before.project_id, before.id);
         let txn = Txn::new()
             .when([unchanged(&key, vm.revision)])
@@ -129,7 +142,7 @@ impl Store {
 /// Returns the writes that move a VM's name claim and DNS record to its new name.
 pub fn rename_vm_writes(before: &VmView, after: &VmRecord) -> Result<WriteSet, StoreError> {
     let old = &before.record.value;
-    let key = keys::vm_name(after.project_id, &after.name);
+    let new_name_key = keys::vm_name(after.project_id, &after.name);
     let claim = ClaimRecord {
         version: VERSION,
         project_id: after.project_id,
@@ -141,16 +154,17 @@ pub fn rename_vm_writes(before: &VmView, after: &VmRecord) -> Result<WriteSet, S
     };
     let mut writes = vec![
         Op::delete(keys::vm_name(old.project_id, &old.name)),
-        encode(&key, &claim)?,
+        encode(&new_name_key, &claim)?,
         Op::delete(old.published_name().key()),
     ];
     if before.phase() == Phase::Running {
         writes.push(publish(after)?);
     }
+    // Whether the name is published depends on the VM's phase, so guard on the report that gave the phase.
     let observed_revision = revision_of(before.observed.as_ref());
     Ok(WriteSet {
         guards: vec![
-            Compare::absent(&key),
+            Compare::absent(&new_name_key),
             unchanged(&keys::observed(old.id), observed_revision),
         ],
         writes,

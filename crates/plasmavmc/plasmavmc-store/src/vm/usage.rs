@@ -1,12 +1,12 @@
 //! Metering of VMs' resource usage.
 //!
 //! Usage is written in the same transactions that accept a node's report or release a VM, so a crash can
-//! neither lose usage nor count it twice.
+//! neither lose usage nor count it twice. A VM's *size* is the set of resources that it is charged for.
 
 use std::collections::BTreeMap;
 
 use hearth_types::{Name, ProjectId, VmId};
-use plasmavmc_core::{Account, CounterReading, MonthlyUsage, Phase, Resources};
+use plasmavmc_core::{Account, CounterReading, Desired, MonthlyUsage, Phase, Resources};
 use serde::{Deserialize, Serialize};
 
 use crate::db::codec::{Record, VERSION, base_version, newest_version};
@@ -37,7 +37,8 @@ pub struct UsageRecord {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[serde(rename = "gone_at_ms")]
     pub deleted_at_ms: Option<i64>,
-    /// For a deleted VM: the first epoch that no node has seen. A restore from the trash uses it.
+    /// For a deleted VM: the first epoch (the counter of a VM's placements) that no node has seen. A restore
+    /// from the trash uses it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     next_epoch: Option<u64>,
 }
@@ -74,12 +75,12 @@ impl Store {
         before: Option<&ObservedRecord>,
         observation: &ObservedRecord,
     ) -> Result<WriteSet, StoreError> {
-        let same_meter = before.and_then(|before| before.meter) == observation.meter;
-        // A stopped VM also reports `Stopping` while it is deleted.
+        let has_same_counters = before.and_then(|before| before.meter) == observation.meter;
         let was_on = before.is_some_and(is_powered_on);
-        let is_on_now =
-            is_powered_on(observation) && (was_on || vm.desired != plasmavmc_core::Desired::Deleted);
-        if was_on == is_on_now && same_meter {
+        // A stopped VM also reports `Stopping` while it is deleted. That must not count as powering on.
+        let is_deleted_while_off = !was_on && vm.desired == Desired::Deleted;
+        let is_on_now = is_powered_on(observation) && !is_deleted_while_off;
+        if was_on == is_on_now && has_same_counters {
             return Ok(WriteSet::default());
         }
         self.update_usage_writes(vm, |usage| {
@@ -119,7 +120,8 @@ impl Store {
         now_ms: i64,
     ) -> Result<WriteSet, StoreError> {
         self.update_usage_writes(vm, |usage| {
-            usage.account.advance(now_ms, false);
+            let is_on_now = false;
+            usage.account.advance(now_ms, is_on_now);
             if let Some(reading) = meter {
                 usage.account.record_counters(reading);
             }
@@ -136,7 +138,9 @@ impl Store {
         let restored = &*vm;
         let write_set = self
             .update_usage_writes(restored, |usage| {
-                epoch = epoch.max(usage.next_epoch.take().unwrap_or(0));
+                if let Some(first_unseen_epoch) = usage.next_epoch.take() {
+                    epoch = epoch.max(first_unseen_epoch);
+                }
                 usage.deleted_at_ms = None;
                 usage.name = restored.name.clone();
                 usage.account.reopen(now_ms);
@@ -154,14 +158,15 @@ impl Store {
         let usage = self
             .get::<UsageRecord>(&keys::usage(vm.project_id, vm.id))
             .await?;
+        // A machine type is pinned when a node reports a running guest.
         Ok(vm.pinned_machine_type.is_some() || usage.is_some_and(|usage| usage.value.account.has_run()))
     }
 
-    /// Applies `charge` to the VM's usage record, creating it if necessary, and returns the guarded write.
+    /// Applies `update` to the VM's usage record, creating it if necessary, and returns the guarded write.
     async fn update_usage_writes(
         &self,
         vm: &VmRecord,
-        charge: impl FnOnce(&mut UsageRecord) + Send,
+        update: impl FnOnce(&mut UsageRecord) + Send,
     ) -> Result<WriteSet, StoreError> {
         let key = keys::usage(vm.project_id, vm.id);
         let stored = self.get::<UsageRecord>(&key).await?;
@@ -179,7 +184,7 @@ impl Store {
                 next_epoch: None,
             },
         };
-        charge(&mut usage);
+        update(&mut usage);
         Ok(WriteSet {
             guards: vec![unchanged(&key, revision)],
             writes: vec![encode(&key, &usage)?],

@@ -15,7 +15,7 @@ use crate::{Store, StoreError, WriteSet, encode, keys, unchanged};
 /// The volume states in a VM's status report.
 #[derive(Clone, Debug, Default)]
 pub struct ReportedVolumes {
-    /// Whether `listed` contains every volume that is open.
+    /// Whether `listed` contains every volume that the guest has open.
     pub is_complete: bool,
     pub listed: BTreeMap<VolumeId, ReportedAttachment>,
 }
@@ -26,11 +26,13 @@ impl Store {
         &self,
         vm: &VmRecord,
         observation: &ObservedRecord,
-        volumes: &ReportedVolumes,
+        reported: &ReportedVolumes,
     ) -> Result<WriteSet, StoreError> {
         let mut write_set = WriteSet::default();
         let mut after = vm.clone();
         let mut needs_new_generation = false;
+
+        // Apply the report to each volume's record.
         for stored in self.volumes_of_vm(vm).await? {
             let record = &stored.value;
             let Some(attachment) = vm.volumes.iter().find(|attachment| attachment.id == record.id) else {
@@ -39,9 +41,9 @@ impl Store {
             let vm_state = AttachmentObservation {
                 vm: vm.id,
                 up_to_date: observation.generation >= attachment.since_generation,
-                is_complete: volumes.is_complete,
+                is_complete: reported.is_complete,
                 vm_stopped: matches!(observation.phase, Phase::Stopped),
-                entry: volumes.listed.get(&record.id).cloned(),
+                entry: reported.listed.get(&record.id).cloned(),
             };
             let VolumeTransition::Changed(volume) = record.volume.apply_vm_report(&vm_state) else {
                 continue;
@@ -51,22 +53,22 @@ impl Store {
                 ..record.clone()
             };
 
+            // Mirror the result in the VM's list of volumes.
             match &next.volume.holder {
                 Holder::Vm { leaving, .. } => {
-                    if attachment.detaching && !leaving {
-                        // The guest did not release the volume, so it stays attached.
+                    // If the guest did not release a volume that was being detached, it stays attached.
+                    let has_detach_failed = attachment.detaching && !leaving;
+                    if has_detach_failed {
                         needs_new_generation = true;
                     }
-                    for attachment in after
-                        .volumes
-                        .iter_mut()
-                        .filter(|attachment| attachment.id == next.id)
-                    {
-                        *attachment = VmVolume {
-                            boot: attachment.boot,
-                            is_root_disk: attachment.is_root_disk,
-                            ..next.to_vm_volume(attachment.since_generation, *leaving)
-                        };
+                    for listed in &mut after.volumes {
+                        if listed.id == next.id {
+                            *listed = VmVolume {
+                                boot: listed.boot,
+                                is_root_disk: listed.is_root_disk,
+                                ..next.to_vm_volume(listed.since_generation, *leaving)
+                            };
+                        }
                     }
                 }
                 Holder::Nobody | Holder::Keeper { .. } => {
@@ -74,10 +76,10 @@ impl Store {
                     needs_new_generation |= settings_changed;
                 }
             }
-            write_set = write_set.and(
-                self.replace_volume_writes(&stored, &next, observation.accepted_at_ms)
-                    .await?,
-            );
+            let volume_writes = self
+                .replace_volume_writes(&stored, &next, observation.accepted_at_ms)
+                .await?;
+            write_set = write_set.and(volume_writes);
         }
 
         if after != *vm {
@@ -88,9 +90,10 @@ impl Store {
                 .writes
                 .push(encode(&keys::vm(vm.project_id, vm.id), &after)?);
 
-            // The node must learn that a volume exists, so that it never creates the volume again.
-            let created = |vm: &VmRecord| vm.volumes.iter().filter(|volume| volume.exists).count();
-            if needs_new_generation || created(&after) > created(vm) {
+            // Rewriting the assignment sends the record to the node. The node must learn that a volume
+            // exists, so that it never creates the volume again.
+            let count_existing = |vm: &VmRecord| vm.volumes.iter().filter(|volume| volume.exists).count();
+            if needs_new_generation || count_existing(&after) > count_existing(vm) {
                 let key = keys::assign(&after.placement.node, after.id);
                 write_set.writes.push(encode(&key, &assignment_of(&after))?);
             }
@@ -98,8 +101,8 @@ impl Store {
         Ok(write_set)
     }
 
-    /// Returns the volume writes for the transaction that releases a VM. Its volumes are detached, and its
-    /// root volume is deleted unless it is protected.
+    /// Returns the volume writes for the transaction that releases a VM, which is the last step of its
+    /// deletion. Its volumes are detached, and its root volume is deleted unless it is protected.
     pub(crate) async fn release_volumes_writes(
         &self,
         vm: &VmRecord,
@@ -107,28 +110,30 @@ impl Store {
     ) -> Result<WriteSet, StoreError> {
         let mut write_set = WriteSet::default();
         for stored in self.volumes_of_vm(vm).await? {
-            if stored.value.volume.vm() == Some(vm.id) {
-                let mut volume = stored.value.volume.freed();
-                let is_root_disk = vm
-                    .volumes
-                    .iter()
-                    .any(|entry| entry.id == stored.value.id && entry.is_root_disk);
-                if is_root_disk
-                    && !volume.protected
-                    && let Ok(deleting) = volume.delete()
-                {
-                    // The VM's node has just reported, so it is alive and can also remove the file.
-                    volume = deleting.assign_reconciler(vm.placement.node.as_str());
-                    volume.trash_item = vm.disks.trash_item.map(|item| item.to_string());
-                } else if volume.needs_reconciler() {
-                    volume = volume.assign_reconciler(vm.placement.node.as_str());
-                }
-                let next = VolumeRecord {
-                    volume,
-                    ..stored.value.clone()
-                };
-                write_set = write_set.and(self.replace_volume_writes(&stored, &next, now_ms).await?);
+            if stored.value.volume.vm() != Some(vm.id) {
+                continue;
             }
+            let mut volume = stored.value.volume.freed();
+            let is_root_disk = vm
+                .volumes
+                .iter()
+                .any(|entry| entry.id == stored.value.id && entry.is_root_disk);
+            // The VM's node has just reported, so it is alive and can do any remaining work on the file.
+            let node = vm.placement.node.as_str();
+            if is_root_disk
+                && !volume.protected
+                && let Ok(deleting) = volume.delete()
+            {
+                volume = deleting.assign_reconciler(node);
+                volume.trash_item = vm.disks.trash_item.map(|item| item.to_string());
+            } else if volume.needs_reconciler() {
+                volume = volume.assign_reconciler(node);
+            }
+            let next = VolumeRecord {
+                volume,
+                ..stored.value.clone()
+            };
+            write_set = write_set.and(self.replace_volume_writes(&stored, &next, now_ms).await?);
         }
         Ok(write_set)
     }
@@ -136,8 +141,8 @@ impl Store {
     /// Returns the volume writes for the transaction that moves a VM to another node. Each volume gets a
     /// higher epoch, which fences the old node. Returns `None` if a volume cannot move.
     ///
-    /// `copies` lists the local volumes that were copied to the new node. Their originals are destroyed or
-    /// moved into `trash_item`.
+    /// `vm` must already be placed on the new node. `copies` lists the local volumes that were copied there.
+    /// Their originals are moved into `trash_item`, or destroyed if it is `None`.
     pub(crate) async fn move_volumes_writes(
         &self,
         vm: &mut VmRecord,
@@ -149,19 +154,21 @@ impl Store {
             let before = &stored.value.volume;
             let to = vm.placement.node.as_str();
             // `moved` succeeds only on shared storage. A local volume can follow only as a copy.
-            let volume = match (before.moved(to), &before.node) {
-                (Some(shared), _) => shared,
-                (None, Some(from)) if copies.contains(&stored.value.id) => {
-                    let destination = Location {
-                        node: Some(to.to_owned()),
-                        ..before.location()
-                    };
-                    let (local, discard_epoch) = before.relocated(destination, to);
-                    let original = stored.value.copy_at(before.location(), discard_epoch);
-                    write_set.writes.push(original.discard(from, trash_item)?);
-                    local
-                }
-                (None, _) => return Ok(None),
+            let volume = if let Some(shared) = before.moved(to) {
+                shared
+            } else if let Some(from) = &before.node
+                && copies.contains(&stored.value.id)
+            {
+                let destination = Location {
+                    node: Some(to.to_owned()),
+                    ..before.location()
+                };
+                let (relocated, discard_epoch) = before.relocated(destination, to);
+                let original = stored.value.copy_at(before.location(), discard_epoch);
+                write_set.writes.push(original.discard(from, trash_item)?);
+                relocated
+            } else {
+                return Ok(None);
             };
             let next = VolumeRecord {
                 volume,
@@ -176,14 +183,18 @@ impl Store {
     }
 }
 
-/// Removes a detached volume from the VM. The settings list buses by position, so its bus goes too. Returns
-/// whether that changed the settings.
+/// Removes a detached volume from the VM. Returns whether that changed the VM's settings.
+///
+/// The settings list the bus of each data volume by position, so the volume's bus is removed too.
 fn remove_attachment(vm: &mut VmRecord, volume: VolumeId) -> bool {
-    let index = vm
+    let position = vm
         .volumes
         .iter()
         .filter(|attachment| !attachment.boot)
         .position(|attachment| attachment.id == volume);
     vm.volumes.retain(|attachment| attachment.id != volume);
-    index.is_some_and(|index| vm.settings.remove_volume_bus(index))
+    let Some(position) = position else {
+        return false;
+    };
+    vm.settings.remove_volume_bus(position)
 }

@@ -1,8 +1,11 @@
 //! Storage of volumes.
 //!
-//! A volume's holder, the record and epoch of its VM, and the project's usage always change in one
-//! transaction. Work on a detached volume, such as creating or deleting its file, is assigned to one node,
-//! called the volume's reconciler.
+//! A volume's *holder* is the VM or node that may open its file, and the volume's *epoch* rises with each new
+//! holder. The holder, the record and epoch of the volume's VM, and the project's usage always change in one
+//! transaction.
+//!
+//! Work on a detached volume, such as creating or deleting its file, is assigned to one node, called the
+//! volume's *reconciler*. A *work entry* is the key that tells the reconciler about the volume.
 
 pub mod attached;
 pub mod reconciler;
@@ -35,12 +38,14 @@ pub struct VolumeChange<'a> {
     pub quota: Option<(&'a Stored<QuotaRecord>, Usage)>,
     /// A node and its claims, as they were read and after the change.
     pub alloc: Option<(&'a Name, &'a Stored<AllocRecord>, &'a AllocRecord)>,
+    /// Additional guards and writes for the transaction.
     pub write_set: WriteSet,
 }
 
 /// The write that attaches a new or existing volume to a VM that is being created.
 #[derive(Debug)]
 pub struct VolumeWrite<'a> {
+    /// The record as it was read. `None` for a new volume.
     pub before: Option<&'a Stored<VolumeRecord>>,
     pub after: &'a VolumeRecord,
 }
@@ -56,27 +61,30 @@ impl VolumeWrite<'_> {
             writes: vec![encode(&key, self.after)?],
         };
         if self.before.is_none() {
-            let name = keys::volume_name(project, &self.after.name);
-            write_set.guards.push(Compare::absent(&name));
+            let name_key = keys::volume_name(project, &self.after.name);
+            write_set.guards.push(Compare::absent(&name_key));
             write_set
                 .writes
-                .push(encode(&name, &volume_name_claim(self.after))?);
+                .push(encode(&name_key, &volume_name_claim(self.after))?);
         }
-        write_set.writes.extend(work_writes(
-            self.before.map(|before| &before.value),
-            Some(self.after),
-        )?);
+        let before = self.before.map(|before| &before.value);
+        write_set
+            .writes
+            .extend(work_entry_writes(before, Some(self.after))?);
         Ok(write_set)
     }
 }
 
 impl VolumeChange<'_> {
     pub fn into_write_set(self) -> Result<WriteSet, StoreError> {
-        let Some(record) = self.after.or_else(|| self.before.map(|before| &before.value)) else {
+        let before_record = self.before.map(|before| &before.value);
+        let Some(record) = self.after.or(before_record) else {
             return Ok(WriteSet::default());
         };
         let project = record.project_id;
         let id = record.id;
+
+        // The volume's own keys: its record, its name claim and its work entry.
         let key = keys::volume(project, id);
         let mut guards = vec![unchanged(&key, revision_of(self.before))];
         let mut writes = Vec::new();
@@ -87,13 +95,14 @@ impl VolumeChange<'_> {
                 Op::delete(keys::volume_name(project, &record.name)),
             ]),
         }
-        if let (None, Some(after)) = (self.before, self.after) {
-            let name = keys::volume_name(project, &after.name);
-            guards.push(Compare::absent(&name));
-            writes.push(encode(&name, &volume_name_claim(after))?);
+        if self.before.is_none() {
+            let name_key = keys::volume_name(project, &record.name);
+            guards.push(Compare::absent(&name_key));
+            writes.push(encode(&name_key, &volume_name_claim(record))?);
         }
-        writes.extend(work_writes(self.before.map(|before| &before.value), self.after)?);
+        writes.extend(work_entry_writes(before_record, self.after)?);
 
+        // The related records. Rewriting a VM's assignment sends the VM's record to its node again.
         if let Some((before, after)) = self.vm {
             let key = keys::vm(project, after.id);
             guards.push(unchanged(&key, before.revision));
@@ -135,9 +144,12 @@ fn volume_name_claim(record: &VolumeRecord) -> ClaimRecord {
     }
 }
 
-/// Returns the writes that remove the previous reconciler's work entry and, if the epoch or generation
-/// changed, notify the current reconciler.
-fn work_writes(before: Option<&VolumeRecord>, after: Option<&VolumeRecord>) -> Result<Vec<Op>, StoreError> {
+/// Returns the writes that remove the previous reconciler's work entry and rewrite the current reconciler's.
+/// The rewrite notifies the node, so it is made only for a new holder (epoch) or a new request (generation).
+fn work_entry_writes(
+    before: Option<&VolumeRecord>,
+    after: Option<&VolumeRecord>,
+) -> Result<Vec<Op>, StoreError> {
     let old_node = before.and_then(|record| record.volume.reconciler());
     let new_node = after.and_then(|record| record.volume.reconciler());
     let mut writes = Vec::new();
@@ -196,8 +208,9 @@ impl Store {
     ) -> Result<Option<Stored<VolumeRecord>>, StoreError> {
         match self.get::<ClaimRecord>(&keys::volume_name(project, name)).await? {
             Some(claim) => {
-                self.volume(project, VolumeId::from_uuid(*claim.value.vm.as_uuid()))
-                    .await
+                // The claim's `vm` field holds the volume's ID.
+                let id = VolumeId::from_uuid(*claim.value.vm.as_uuid());
+                self.volume(project, id).await
             }
             None => Ok(None),
         }
@@ -232,8 +245,13 @@ impl Store {
             .iter()
             .map(|volume| Op::get(keys::volume(vm.project_id, volume.id)));
         let outcome = self.txn("reading a VM's volumes", Txn::new().then(reads)).await?;
-        let records = (0..vm.volumes.len()).filter_map(|index| outcome.get(index).map(decode));
-        records.collect()
+        let mut records = Vec::new();
+        for index in 0..vm.volumes.len() {
+            if let Some(kv) = outcome.get(index) {
+                records.push(decode(kv)?);
+            }
+        }
+        Ok(records)
     }
 
     /// Returns the guarded writes that replace a volume's record, notify its reconciler and advance its
@@ -245,11 +263,11 @@ impl Store {
         now_ms: i64,
     ) -> Result<WriteSet, StoreError> {
         let key = keys::volume(after.project_id, after.id);
+        let mut writes = vec![encode(&key, after)?];
+        writes.extend(work_entry_writes(Some(&before.value), Some(after))?);
         let write_set = WriteSet {
             guards: vec![unchanged(&key, before.revision)],
-            writes: std::iter::once(encode(&key, after)?)
-                .chain(work_writes(Some(&before.value), Some(after))?)
-                .collect(),
+            writes,
         };
         Ok(write_set.and(self.advance_volume_operations(after, now_ms).await?))
     }

@@ -1,5 +1,5 @@
 //! Work on a detached volume, such as creating or deleting its file. One node does that work, and is called
-//! the volume's reconciler.
+//! the volume's *reconciler*. A *work entry* is the key that tells the reconciler about the volume.
 
 use chainfire_client::KeyValue;
 use hearth_types::{Name, VolumeId};
@@ -26,12 +26,12 @@ pub fn choose_reconciler(record: &VolumeRecord, nodes: &[NodeSnapshot]) -> Optio
         .iter()
         .filter(|node| can_work_on_class(node, record.volume.class))
         .collect();
-    // Volume IDs are time-ordered, so their low bits vary the most.
-    let remainder = record
-        .id
-        .as_uuid()
-        .as_u128()
-        .checked_rem(candidates.len() as u128)?;
+    if candidates.is_empty() {
+        return None;
+    }
+    // Spread the volumes over the candidates by ID. The remainder depends on the ID's low bits, which are
+    // random.
+    let remainder = record.id.as_uuid().as_u128() % candidates.len() as u128;
     let index = usize::try_from(remainder).ok()?;
     candidates.get(index).map(|node| node.name.to_string())
 }
@@ -46,6 +46,7 @@ impl Store {
         report: &ReconcilerReport,
         now_ms: i64,
     ) -> Result<bool, StoreError> {
+        // Each attempt returns `Some(is_assigned)`, or `None` to try again after a conflict.
         retry("taking over what was done about a volume", || async {
             let work = self
                 .get::<VolumeWorkRecord>(&keys::volume_work(node.as_str(), volume))
@@ -74,13 +75,16 @@ impl Store {
                     self.change_volume(change).await?
                 }
             };
-            Ok(committed.then_some(true))
+            if !committed {
+                return Ok(None);
+            }
+            Ok(Some(true))
         })
         .await
     }
 
     /// Deletes a volume's record, name and node claim and releases its quota, after its reconciler has
-    /// released the file.
+    /// removed the file. Returns false on a conflict.
     async fn remove_volume(&self, stored: &Stored<VolumeRecord>, now_ms: i64) -> Result<bool, StoreError> {
         let record = &stored.value;
         let quota = self.get::<QuotaRecord>(&keys::quota(record.project_id)).await?;
@@ -88,19 +92,21 @@ impl Store {
         let used = quota.value.used.without_volume(record.volume.size_bytes);
 
         // Only a local volume has a claim on a node.
-        let node = record
+        let local_node = record
             .volume
             .node
             .as_deref()
             .and_then(|node| node.parse::<Name>().ok());
-        let alloc = match &node {
-            Some(node) => self.get::<AllocRecord>(&keys::node_alloc(node)).await?,
-            None => None,
-        };
-        let alloc = alloc.and_then(|alloc| {
-            let mut after = alloc.value.clone();
-            after.alloc.release_volume(record.id).then_some((alloc, after))
-        });
+        let mut alloc_change = None;
+        if let Some(node) = &local_node
+            && let Some(before) = self.get::<AllocRecord>(&keys::node_alloc(node)).await?
+        {
+            let mut after = before.value.clone();
+            let had_claim = after.alloc.release_volume(record.id);
+            if had_claim {
+                alloc_change = Some((node, before, after));
+            }
+        }
 
         // The deletion succeeds, and any other open operation fails.
         let write_set = self
@@ -109,10 +115,8 @@ impl Store {
                     .volume
                     .as_ref()
                     .is_some_and(|target| target.goal == VolumeGoal::Gone);
-                open.clone().end(
-                    (!is_deletion).then(|| "the volume no longer exists".to_owned()),
-                    now_ms,
-                )
+                let failure = (!is_deletion).then(|| "the volume no longer exists".to_owned());
+                open.clone().end(failure, now_ms)
             })
             .await?;
         let write_set = write_set.and(self.trash_volume_writes(record).await?);
@@ -121,10 +125,9 @@ impl Store {
             after: None,
             vm: None,
             quota: Some((&quota, used)),
-            alloc: node
+            alloc: alloc_change
                 .as_ref()
-                .zip(alloc.as_ref())
-                .map(|(node, (before, after))| (node, before, after)),
+                .map(|(node, before, after)| (*node, before, after)),
             write_set,
         };
         self.change_volume(change).await

@@ -5,6 +5,9 @@
 //!
 //! An *adoption* creates records for data that already exists on a node. A trash *item* has one *entry* on a
 //! node for each VM or volume. Whatever cannot be restored is explained to the user in `notes`.
+//!
+//! A VM or volume whose former id is in use is restored as a *copy* with a new id. An *orphan*, which exists
+//! on a node but has no record in a project, also keeps its id in use.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -71,43 +74,43 @@ impl AdoptionPlan<'_> {
             None => None,
         };
 
-        // The requested name goes to the VM or, without one, to the first volume. The other volumes get a
-        // generated name if theirs is taken.
+        // Restore the volumes. `volumes` is keyed by their former ids.
         let mut volumes = BTreeMap::new();
         let mut main_resource = vm.as_ref().map(|vm| (*vm.id.as_uuid(), vm.name.clone()));
         for old in &item.volumes {
             let mut record = self.restored_volume(item, old).await?;
-            record.name = name.take().unwrap_or(record.name);
-            if main_resource.is_some()
-                && self
-                    .store
-                    .volume_by_name(self.project_id, &record.name)
-                    .await?
-                    .is_some()
-            {
-                record.name = default_name("volume", record.id.as_uuid());
-                self.notes
-                    .push(format!("restored the volume `{}` as `{}`", old.name, record.name));
-            }
-            main_resource.get_or_insert_with(|| (*record.id.as_uuid(), record.name.clone()));
-            match vm
-                .as_ref()
-                .filter(|vm| vm.volumes.iter().any(|attachment| attachment.id == old.id))
-            {
-                Some(vm) => {
-                    record.volume.holder = Holder::Vm {
-                        vm: vm.id,
-                        node: vm.placement.node.to_string(),
-                        leaving: false,
-                        plugged: false,
-                    }
+            if main_resource.is_none() {
+                // Without a VM, the first volume is the main resource and gets the requested name.
+                if let Some(name) = name.take() {
+                    record.name = name;
                 }
-                None => self.assign_to_node(&mut record).await?,
+                main_resource = Some((*record.id.as_uuid(), record.name.clone()));
+            } else {
+                // Any other volume gets a generated name if its former name is taken.
+                let namesake = self.store.volume_by_name(self.project_id, &record.name).await?;
+                if namesake.is_some() {
+                    record.name = default_name("volume", record.id.as_uuid());
+                    self.notes
+                        .push(format!("restored the volume `{}` as `{}`", old.name, record.name));
+                }
+            }
+            if let Some(vm) = &vm
+                && vm.volumes.iter().any(|attachment| attachment.id == old.id)
+            {
+                record.volume.holder = Holder::Vm {
+                    vm: vm.id,
+                    node: vm.placement.node.to_string(),
+                    leaving: false,
+                    plugged: false,
+                };
+            } else {
+                self.assign_to_node(&mut record).await?;
             }
             self.add_volume(&record).await?;
             volumes.insert(old.id, record);
         }
 
+        // Connect the VM to its volumes, networks, placement groups and images again.
         if let Some(vm) = &mut vm {
             self.reattach(vm, &volumes, item.id).await?;
             let is_same_guest = item
@@ -117,6 +120,7 @@ impl AdoptionPlan<'_> {
             Box::pin(self.reconnect(vm, is_same_guest, config)).await?;
             self.rejoin_groups(vm).await?;
             self.check_images(vm).await?;
+            // An eviction record would tell the node to remove its copy of the VM.
             self.change
                 .writes
                 .push(Op::delete(keys::evicted(&vm.placement.node, vm.id)));
@@ -138,21 +142,22 @@ impl AdoptionPlan<'_> {
     ) -> Result<Box<VmRecord>, ApiError> {
         let forced = false;
         let mut vm = Box::new(DesiredState::power_change(old, Desired::Stopped, forced).apply_to(old));
-        let exists = self.store.vm(old.project_id, old.id).await?.is_some();
-        if exists && name.is_none() && old.project_id == self.project_id {
+        let still_exists = self.store.vm(old.project_id, old.id).await?.is_some();
+        if still_exists && name.is_none() && old.project_id == self.project_id {
             let message = format!("VM `{}` still exists", old.name);
             return Err(ApiError::new(ErrorKind::AlreadyExists, message)
                 .hint("put the disks back into it with `--overwrite`, or restore a copy with `--name`"));
         }
         // The old id cannot be used here, so the VM becomes a copy.
-        if exists
+        if still_exists
             || old.project_id != self.project_id
             || self.store.orphan(*old.id.as_uuid()).await?.is_some()
         {
             vm.id = VmId::from_uuid(Uuid::now_v7());
             vm.inherited.uuid = None;
             vm.created_at_ms = now_ms();
-            if !std::mem::take(&mut vm.user_data).is_empty() {
+            let user_data = std::mem::take(&mut vm.user_data);
+            if !user_data.is_empty() {
                 self.notes.push(
                     "the copy has no user data, which cloud-init would run again on the restored disks"
                         .to_owned(),
@@ -171,13 +176,12 @@ impl AdoptionPlan<'_> {
         self.reset_runtime_state(&mut vm);
 
         self.admit_vm(&vm).await?;
-        // Snapshots use volume space, but count as 0 volumes.
+        // Snapshots use volume space, but do not count as volumes.
         if !vm.snapshots.is_empty() {
-            let used =
-                self.placement_inputs
-                    .limits
-                    .admit_volume(self.quota.used, 0, vm.snapshots.size_bytes());
-            self.quota.used = used.map_err(|over| quota_exceeded_error(&over))?;
+            let added_volumes = 0;
+            let limits = &self.placement_inputs.limits;
+            let used = limits.admit_volume(self.quota.used, added_volumes, vm.snapshots.size_bytes());
+            self.quota.used = used.map_err(|excess| quota_exceeded_error(&excess))?;
         }
         let usage_writes = self.store.meter_restore(&mut vm, now_ms()).await?;
         self.add(usage_writes);
@@ -210,6 +214,7 @@ impl AdoptionPlan<'_> {
             ));
         }
 
+        // Keep the snapshots, but forget any pending rollback or clone.
         vm.snapshots = Snapshots {
             entries: std::mem::take(&mut vm.snapshots.entries),
             ..Snapshots::default()
@@ -241,19 +246,22 @@ impl AdoptionPlan<'_> {
         volume.trash_item = None;
         volume.moving = None;
         volume.restore = Some(trash_source(item, old.id.as_uuid(), Uuid::now_v7()));
-        // A volume owned by a VM is deleted in a later epoch than the recorded one, so skip past that epoch.
+        // A node refuses to open a volume in an epoch below one that it has seen. A volume that a VM owned
+        // was deleted in a later epoch than the item records, so the new epoch skips past that one too.
         volume.epoch += 2;
         volume.generation += 1;
-        if self.store.volume(old.project_id, old.id).await?.is_some()
-            || self.store.orphan(*old.id.as_uuid()).await?.is_some()
-        {
-            // The id is taken, so this is a copy. In a copied VM it keeps the serial number, by which the
-            // guest finds its disks. A standalone copy gets a new serial number, because it may be attached
-            // next to its original.
-            volume.serial = item
-                .vm
-                .is_some()
-                .then(|| identity::serial(old.id, old.volume.serial.as_deref()));
+
+        let is_id_taken = self.store.volume(old.project_id, old.id).await?.is_some()
+            || self.store.orphan(*old.id.as_uuid()).await?.is_some();
+        if is_id_taken {
+            // This is a copy. In a copied VM it keeps the serial number, by which the guest finds its disks.
+            // A standalone copy may be attached next to its original, so it gets the default serial number,
+            // which derives from its new id.
+            volume.serial = if item.vm.is_some() {
+                Some(identity::serial(old.id, old.volume.serial.as_deref()))
+            } else {
+                None
+            };
             record.id = VolumeId::from_uuid(Uuid::now_v7());
         }
         Ok(record)
@@ -279,63 +287,65 @@ impl AdoptionPlan<'_> {
         &mut self,
         vm: &mut VmRecord,
         restored: &BTreeMap<VolumeId, VolumeRecord>,
-        item: Uuid,
+        item_id: Uuid,
     ) -> Result<(), ApiError> {
         // Maps the former id to the current id of each volume that still contains its snapshots.
         let mut snapshot_volume_ids = BTreeMap::new();
         for attachment in std::mem::take(&mut vm.volumes) {
             let existing = self.store.volume(self.project_id, attachment.id).await?;
-            // A VM deletes the snapshots that it finds on a file-backed volume that it attaches, so any
-            // operation after the item was trashed may have removed them. Both ids are time-ordered.
-            let was_reused = !restored.contains_key(&attachment.id)
+            // When a VM attaches a file-backed volume, it deletes the snapshots that it finds there. So a
+            // volume that has had an operation since the item was created may have lost this VM's snapshots.
+            // The ids of operations and items are time-ordered, which makes them comparable.
+            let last_operation = existing.as_ref().and_then(|existing| existing.value.operation);
+            let may_have_lost_snapshots = !restored.contains_key(&attachment.id)
                 && attachment.class != StorageClass::Rbd
-                && existing
-                    .as_ref()
-                    .is_some_and(|existing| existing.value.operation.is_some_and(|last| last.id > item));
+                && last_operation.is_some_and(|operation| operation.id > item_id);
             let is_free =
                 existing.is_some_and(|existing| is_attachable_on(&existing.value, &vm.placement.node));
 
-            let attached = match restored.get(&attachment.id) {
-                Some(record) => Some(VmVolume {
+            let attached = if let Some(record) = restored.get(&attachment.id) {
+                Some(VmVolume {
                     boot: attachment.boot,
                     is_root_disk: attachment.is_root_disk,
                     ..record.new_attachment(vm.generation)
-                }),
-                None if attachment.detaching => None,
-                None if is_free => self.attach(vm, &attachment).await?,
-                None if attachment.boot => {
-                    let message = format!("its boot volume `{}` is deleted or in use", attachment.name);
-                    return Err(precondition_error(
-                        message,
-                        "restore or free that volume first, or use `--overwrite` if the VM still exists",
-                    ));
-                }
-                None => {
-                    self.notes.push(format!(
-                        "the volume `{}` is deleted or in use or has moved, \
-                         so the VM and its snapshots no longer include it",
-                        attachment.name
-                    ));
-                    None
-                }
+                })
+            } else if attachment.detaching {
+                None
+            } else if is_free {
+                self.attach(vm, &attachment).await?
+            } else if attachment.boot {
+                let message = format!("its boot volume `{}` is deleted or in use", attachment.name);
+                return Err(precondition_error(
+                    message,
+                    "restore or free that volume first, or use `--overwrite` if the VM still exists",
+                ));
+            } else {
+                self.notes.push(format!(
+                    "the volume `{}` is deleted or in use or has moved, \
+                     so the VM and its snapshots no longer include it",
+                    attachment.name
+                ));
+                None
+            };
+            let Some(attached) = attached else {
+                continue;
             };
 
-            if !was_reused {
-                snapshot_volume_ids.extend(attached.as_ref().map(|volume| (attachment.id, volume.id)));
-            } else if attached.is_some()
-                && vm
-                    .snapshots
-                    .entries
-                    .iter()
-                    .any(|entry| entry.volumes.contains(&attachment.id))
-            {
+            let snapshots = &vm.snapshots.entries;
+            let is_in_snapshots = snapshots
+                .iter()
+                .any(|entry| entry.volumes.contains(&attachment.id));
+            if !may_have_lost_snapshots {
+                snapshot_volume_ids.insert(attachment.id, attached.id);
+            } else if is_in_snapshots {
                 self.notes.push(format!(
                     "the volume `{}` was used meanwhile, so the snapshots no longer include it",
                     attachment.name
                 ));
             }
-            vm.volumes.extend(attached);
+            vm.volumes.push(attached);
         }
+
         for entry in &mut vm.snapshots.entries {
             entry.volumes = entry
                 .volumes
@@ -346,16 +356,17 @@ impl AdoptionPlan<'_> {
         Ok(())
     }
 
-    /// Reconnects the VM's NICs. Each keeps its former addresses if they are still free.
+    /// Reconnects the VM's NICs. Each keeps its former addresses if they are still free. `is_same_guest` says
+    /// that the guest sees the same UUID as before.
     async fn reconnect(
         &mut self,
         vm: &mut VmRecord,
         is_same_guest: bool,
         config: &PlasmaConfig,
     ) -> Result<(), ApiError> {
-        let former = vm.ports();
+        let former_ports = vm.ports();
         self.store.check_all_reported().await?;
-        // A VM in the trash holds no claims, like an orphan whose address has another owner.
+        // A VM in the trash has no claim on its former address. `join_network` calls that a conflict.
         let conflict = true;
         self.join_network(vm, conflict).await?;
         self.join_security_groups(vm).await?;
@@ -363,9 +374,9 @@ impl AdoptionPlan<'_> {
 
         self.reconnect_secondary_nics(vm, config).await?;
 
-        // The guest identifies a NIC by its MAC address, so keep that even if the IP address that it was
-        // derived from has changed.
-        for (former, mut port) in former.iter().zip(vm.ports()) {
+        // The guest identifies a NIC by its MAC address. On a routed network, the default MAC address derives
+        // from the IP address, which may have changed. Set the former MAC address explicitly in that case.
+        for (former, mut port) in former_ports.iter().zip(vm.ports()) {
             if is_same_guest
                 && vm.placement.network_mode == NetworkMode::Routed
                 && port.bridge().is_none()
@@ -377,7 +388,13 @@ impl AdoptionPlan<'_> {
                 }
             }
         }
-        let port_writes = self.store.adopt_ports(&vm.clone(), vm, &mut self.notes).await?;
+
+        // Claim the NICs' remaining addresses.
+        let before_claiming = vm.clone();
+        let port_writes = self
+            .store
+            .adopt_ports(&before_claiming, vm, &mut self.notes)
+            .await?;
         self.add(port_writes);
         Ok(())
     }
@@ -393,12 +410,13 @@ impl AdoptionPlan<'_> {
                 .network
                 .as_ref()
                 .map_or(config.routed_network, |network| network.subnet);
-            let current_network = self
-                .store
-                .network_of(self.project_id, &port)
-                .await?
-                .filter(|current_network| current_network.subnet == subnet);
-            port.network = current_network.or(port.network);
+            // The network may have been recreated. Use its current record if the subnet is still the same.
+            if let Some(network) = self.store.network_of(self.project_id, &port).await?
+                && network.subnet == subnet
+            {
+                port.network = Some(network);
+            }
+
             let taken = self.store.taken_addresses(port.network_number()).await?;
             if taken.contains(&port.address)
                 && let Some(free) = replacement_address(&port, subnet, &taken)
@@ -410,12 +428,18 @@ impl AdoptionPlan<'_> {
                 port.address = free;
                 port.derive_ipv6(port.options.ipv6.map(Subnet6::of));
             }
+
             if !self.store.can_claim_port(vm, &port).await? {
                 self.notes.push(format!(
                     "NIC {} lost its chosen MAC address and its allowed addresses",
                     port.index
                 ));
-                port.options.mac = port.bridge().map(|_| MacAddress::bridged(rand::random()));
+                // A bridged NIC needs an explicit MAC address. Other NICs fall back to the default.
+                port.options.mac = if port.bridge().is_some() {
+                    Some(MacAddress::bridged(rand::random()))
+                } else {
+                    None
+                };
                 port.options.allowed.clear();
                 if let Some(address) = port.options.bridged.static_ipv6.take() {
                     self.notes
@@ -452,16 +476,24 @@ impl AdoptionPlan<'_> {
     /// remaining images against concurrent deletion.
     async fn check_images(&mut self, vm: &mut VmRecord) -> Result<(), ApiError> {
         let images = self.store.images().await?;
-        let mut used = BTreeSet::new();
+        // The key and revision of each image that the VM keeps using.
+        let mut used_images = BTreeSet::new();
+        // Adds an image to `used_images` if it still exists, and returns whether it does.
         let mut use_if_exists = |image: &ImageReference| {
-            let record = images
+            let stored = images
                 .iter()
                 .find(|candidate| candidate.value.id == image.id && !candidate.value.deleting);
-            used.extend(record.map(|candidate| (candidate.value.key(), candidate.revision)));
-            record.is_some()
+            let Some(stored) = stored else {
+                return false;
+            };
+            used_images.insert((stored.value.key(), stored.revision));
+            true
         };
         vm.cdroms.retain(|_, image| use_if_exists(image));
-        let is_image_deleted = vm.image.as_ref().is_some_and(|image| !use_if_exists(image));
+        let is_image_deleted = match &vm.image {
+            Some(image) => !use_if_exists(image),
+            None => false,
+        };
         if is_image_deleted && vm.boot_volume().is_none() {
             vm.ha = false;
             self.notes.push(format!(
@@ -470,9 +502,11 @@ impl AdoptionPlan<'_> {
                 vm.image_name()
             ));
         }
-        self.change
-            .guards
-            .extend(used.iter().map(|(key, revision)| unchanged(key, *revision)));
+        self.change.guards.extend(
+            used_images
+                .iter()
+                .map(|(key, revision)| unchanged(key, *revision)),
+        );
         Ok(())
     }
 
@@ -485,12 +519,12 @@ impl AdoptionPlan<'_> {
         volumes: &BTreeMap<VolumeId, VolumeRecord>,
         config: &PlasmaConfig,
     ) -> Result<(), ApiError> {
-        let Some(snapshot) = self.store.node(node).await? else {
+        let Some(node_snapshot) = self.store.node(node).await? else {
             return Ok(());
         };
-        let capacity = config.policy().allocatable(snapshot.info.value.capacity);
+        let capacity = config.policy().allocatable(node_snapshot.info.value.capacity);
         let mut fits = false;
-        let claims = self
+        let claim_writes = self
             .store
             .update_claims_writes(node, |alloc| {
                 // A resource that is already overcommitted is no obstacle, as long as the restore does not
@@ -510,7 +544,7 @@ impl AdoptionPlan<'_> {
             return Err(ApiError::new(ErrorKind::ResourceExhausted, message)
                 .hint("migrate or delete another VM of that node"));
         }
-        self.add(claims);
+        self.add(claim_writes);
         Ok(())
     }
 }

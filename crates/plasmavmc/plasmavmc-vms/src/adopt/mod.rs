@@ -1,14 +1,15 @@
 //! Adopts orphans: turns each into an ordinary VM or volume record in one transaction.
 //!
-//! An orphan is a VM or volume that exists on a node but has no record, because Chainfire was restored from
-//! an older backup.
+//! An orphan is a VM or volume that exists on a node but has no record, because the database (Chainfire) was
+//! restored from an older backup.
 //!
 //! An orphan keeps its ID, epoch and claims, so its node sees an ordinary update and does not restart a
 //! running guest. To delete an orphan, it is adopted into a placeholder project and marked for deletion. It
 //! then follows the normal deletion path, even if its node is down.
 //!
 //! The *epoch* rises whenever another node may use the VM or volume. A *claim* reserves a name, an address or
-//! capacity. An orphan has a *conflict* if its address or network number now has another owner.
+//! capacity. Each network has a cluster-wide *number*, under which its addresses are claimed. An orphan has a
+//! *conflict* if its address or network number now has another owner.
 
 pub(crate) mod from_trash;
 pub(crate) mod overwrite;
@@ -27,13 +28,15 @@ use plasmavmc_store::db::codec::VERSION;
 use plasmavmc_store::db::write_set::{create_record_writes, delete_record_writes};
 use plasmavmc_store::keys::{self, NO_PROJECT};
 use plasmavmc_store::network::bridge::BRIDGES;
-use plasmavmc_store::network::security::{address_claim, claim_address};
+use plasmavmc_store::network::security::{address_claim, claim_address as address_claim_writes};
 use plasmavmc_store::quota::{PlacementInputs, quota_op};
 use plasmavmc_store::records::{
     ClaimRecord, ImageRecord, ImageReference, NetworkNumberRecord, NetworkRecord, Port, QuotaRecord,
     SecurityGroupRecord, VmNetwork, VmRecord, VmVolume, VolumeRecord, assignment_of,
 };
-use plasmavmc_store::recovery::orphan::{OrphanVm, OrphanVolume, vm_key, volume_key};
+use plasmavmc_store::recovery::orphan::{
+    OrphanVm, OrphanVolume, vm_key as orphan_vm_key, volume_key as orphan_volume_key,
+};
 use plasmavmc_store::recovery::spec::default_name;
 use plasmavmc_store::time::{created_at_ms, now_ms};
 use plasmavmc_store::volume::VolumeWrite;
@@ -48,6 +51,7 @@ pub struct AdoptionPlan<'a> {
     placement_inputs: PlacementInputs,
     /// The project's quota, including everything adopted so far.
     pub quota: QuotaRecord,
+    /// The guards and writes collected so far.
     pub change: WriteSet,
     /// Messages for the user about what had to change.
     pub notes: Vec<String>,
@@ -64,7 +68,8 @@ pub fn precondition_error(message: String, hint: &str) -> ApiError {
 
 impl<'a> AdoptionPlan<'a> {
     pub async fn new(store: &'a Store, project_id: ProjectId, project: Name) -> Result<Self, ApiError> {
-        let inputs = store.placement_inputs(project_id, &BTreeSet::new()).await?;
+        let no_groups = BTreeSet::new();
+        let inputs = store.placement_inputs(project_id, &no_groups).await?;
         Ok(Self {
             store,
             project_id,
@@ -109,7 +114,7 @@ impl<'a> AdoptionPlan<'a> {
     ) -> Result<Name, ApiError> {
         let mut record = self.volume_record(&orphan.value);
         record.name = name.unwrap_or(record.name);
-        self.create_volume(orphan, &record).await?;
+        self.replace_orphan_volume(orphan, &record).await?;
         Ok(record.name)
     }
 
@@ -117,7 +122,7 @@ impl<'a> AdoptionPlan<'a> {
         let mut record = self.volume_record(&orphan.value);
         record.volume.deleting = true;
         record.volume = record.volume.assign_reconciler(orphan.value.node.as_str());
-        self.create_volume(orphan, &record).await
+        self.replace_orphan_volume(orphan, &record).await
     }
 
     fn volume_record(&self, orphan: &OrphanVolume) -> VolumeRecord {
@@ -144,23 +149,22 @@ impl<'a> AdoptionPlan<'a> {
     }
 
     /// Replaces the orphan's record with an ordinary one.
-    async fn create_volume(
+    async fn replace_orphan_volume(
         &mut self,
         orphan: &Stored<OrphanVolume>,
         record: &VolumeRecord,
     ) -> Result<(), ApiError> {
-        self.add(delete_record_writes(&volume_key(record.id), orphan.revision));
+        self.add(delete_record_writes(
+            &orphan_volume_key(record.id),
+            orphan.revision,
+        ));
         self.add_volume(record).await
     }
 
     /// Adds a new volume record, and claims its name and quota.
     pub(crate) async fn add_volume(&mut self, record: &VolumeRecord) -> Result<(), ApiError> {
-        if self
-            .store
-            .volume_by_name(self.project_id, &record.name)
-            .await?
-            .is_some()
-        {
+        let namesake = self.store.volume_by_name(self.project_id, &record.name).await?;
+        if namesake.is_some() {
             return Err(self.name_taken("volume", &record.name));
         }
         let added_volumes = 1;
@@ -209,7 +213,7 @@ impl<'a> AdoptionPlan<'a> {
             let attached = self.attach(&vm, &reported).await?;
             vm.volumes.extend(attached);
         }
-        self.create_vm(orphan, &vm).await?;
+        self.replace_orphan_vm(orphan, &vm).await?;
         Ok(vm.name)
     }
 
@@ -220,15 +224,14 @@ impl<'a> AdoptionPlan<'a> {
         }
         let used = self.placement_inputs.limits.admit(self.quota.used, vm.resources);
         self.quota.used = used.map_err(|excess| quota_exceeded_error(&excess))?;
-        let claim = ClaimRecord {
+        // A name claim is the same kind of record as an address claim, without the network fields.
+        let name_claim = ClaimRecord {
             security_groups: BTreeSet::new(),
             ipv6: None,
             ..address_claim(vm)
         };
-        self.add(create_record_writes(
-            &keys::vm_name(self.project_id, &vm.name),
-            &claim,
-        )?);
+        let name_key = keys::vm_name(self.project_id, &vm.name);
+        self.add(create_record_writes(&name_key, &name_claim)?);
         Ok(())
     }
 
@@ -245,7 +248,7 @@ impl<'a> AdoptionPlan<'a> {
             vm.placement.address = Ipv4Addr::UNSPECIFIED;
         }
         self.quota.used = self.quota.used.with(vm.resources);
-        self.create_vm(orphan, &vm).await
+        self.replace_orphan_vm(orphan, &vm).await
     }
 
     fn vm_record(&self, orphan: &OrphanVm) -> VmRecord {
@@ -258,12 +261,13 @@ impl<'a> AdoptionPlan<'a> {
     }
 
     /// Replaces the orphan's record with an ordinary one, keeping its claim on the node.
-    async fn create_vm(&mut self, orphan: &Stored<OrphanVm>, vm: &VmRecord) -> Result<(), ApiError> {
-        let claim = self
+    async fn replace_orphan_vm(&mut self, orphan: &Stored<OrphanVm>, vm: &VmRecord) -> Result<(), ApiError> {
+        let claim_writes = self
             .store
-            .update_claims_writes(&vm.placement.node, |alloc| alloc.restore(vm.id, vm.resources));
-        self.add(claim.await?);
-        self.add(delete_record_writes(&vm_key(vm.id), orphan.revision));
+            .update_claims_writes(&vm.placement.node, |alloc| alloc.restore(vm.id, vm.resources))
+            .await?;
+        self.add(claim_writes);
+        self.add(delete_record_writes(&orphan_vm_key(vm.id), orphan.revision));
         self.add_vm(vm)
     }
 
@@ -288,8 +292,9 @@ impl<'a> AdoptionPlan<'a> {
         }
         let project = Some(self.project_id);
         let name_is_free = self.store.image_by_name(project, &image.name).await?.is_none();
-        // A boot volume is a full copy and needs no image. If the image cannot be registered, the node's
-        // cache still keeps its file for as long as the VM is on that node.
+        // A VM with a boot volume does not need the image, because the volume is a full copy. Registering
+        // also needs a free name and the image's file on this server. Without those, the VM still runs: its
+        // node caches the file for as long as the VM is there.
         if vm.boot_volume().is_some() || !name_is_free || !files.path(&image.sha256).exists() {
             return Ok(());
         }
@@ -326,25 +331,28 @@ impl<'a> AdoptionPlan<'a> {
     /// Finds the VM's private network in the project, or creates it there. With `conflict`, the VM has no
     /// claim on its former address, and a new network does not reuse the former number.
     pub(crate) async fn join_network(&mut self, vm: &mut VmRecord, conflict: bool) -> Result<(), ApiError> {
-        let Some(reported) = vm.network.clone() else {
+        let Some(former) = vm.network.clone() else {
             return Ok(());
         };
-        if reported.options.bridge.is_some() {
-            return self.join_bridge(vm, &reported).await;
+        if former.options.bridge.is_some() {
+            return self.join_bridge(vm, &former).await;
         }
 
-        let key = keys::networks(self.project_id);
+        let networks_key = keys::networks(self.project_id);
         let mut networks = self.store.networks(self.project_id).await?;
-        self.change.guards.push(unchanged(&key, networks.revision));
+        self.change
+            .guards
+            .push(unchanged(&networks_key, networks.revision));
         let project_networks = &mut networks.value.networks;
         if let Some((name, network)) = project_networks
             .iter()
-            .find(|(_, network)| network.subnet.overlaps(reported.subnet))
+            .find(|(_, network)| network.subnet.overlaps(former.subnet))
         {
-            if network.subnet != reported.subnet {
+            // The project has a network in this address range. The VM joins it if the subnets are equal.
+            if network.subnet != former.subnet {
                 let message = format!(
                     "its network {} overlaps network `{name}` of project `{}`",
-                    reported.subnet, self.project
+                    former.subnet, self.project
                 );
                 return Err(precondition_error(
                     message,
@@ -353,17 +361,19 @@ impl<'a> AdoptionPlan<'a> {
             }
             vm.network = Some(network.to_vm_network(name));
         } else {
-            let number = self.choose_network_number(vm, reported.number, conflict).await?;
+            // Recreate the network, and claim its number.
+            let number = self.choose_network_number(vm, former.number, conflict).await?;
             let record = NetworkRecord {
                 number,
-                subnet: reported.subnet,
+                subnet: former.subnet,
                 created_at_ms: now_ms(),
-                options: reported.options.clone(),
+                options: former.options.clone(),
             };
-            if project_networks.insert(reported.name.clone(), record).is_some() {
+            let replaced = project_networks.insert(former.name.clone(), record);
+            if replaced.is_some() {
                 let message = format!(
                     "project `{}` has a different network named `{}`",
-                    self.project, reported.name
+                    self.project, former.name
                 );
                 return Err(precondition_error(
                     message,
@@ -375,32 +385,30 @@ impl<'a> AdoptionPlan<'a> {
                 project_id: self.project_id,
             };
             self.add(create_record_writes(&keys::network_number(number), &claim)?);
-            self.change.writes.push(encode(&key, &networks.value)?);
+            self.change.writes.push(encode(&networks_key, &networks.value)?);
             self.notes.push(format!(
                 "created the network `{}` ({})",
-                reported.name, reported.subnet
+                former.name, former.subnet
             ));
             vm.network = Some(VmNetwork {
                 number,
-                ..reported.clone()
+                ..former.clone()
             });
         }
 
         // Addresses are claimed per network number, so release the claim under the old number.
-        if vm.network_number() != Some(reported.number) {
+        if vm.network_number() != Some(former.number) {
             if !conflict {
-                self.change.writes.push(Op::delete(keys::address(
-                    Some(reported.number),
-                    vm.placement.address,
-                )));
+                let old_claim_key = keys::address(Some(former.number), vm.placement.address);
+                self.change.writes.push(Op::delete(old_claim_key));
             }
-            self.restart(vm, "it has joined another network");
+            self.schedule_restart(vm, "it has joined another network");
         }
         Ok(())
     }
 
-    /// Returns the number for a recreated network: `former` if no other tenant can be using it, or a free
-    /// one.
+    /// Returns the number for a recreated network. That is `former` if no other project can be using that
+    /// number, and otherwise a free number.
     async fn choose_network_number(
         &self,
         vm: &VmRecord,
@@ -422,25 +430,24 @@ impl<'a> AdoptionPlan<'a> {
         let bridges = self.store.bridges().await?;
         self.change.guards.push(unchanged(BRIDGES, bridges.revision));
         let bridge = bridges.value.networks.get(&reported.name);
-        let bridge = bridge
-            .filter(|bridge| bridge.is_offered_to(self.project_id))
-            .ok_or_else(|| {
-                let message = format!(
-                    "its bridged network `{}` is not offered to project `{}`",
-                    reported.name, self.project
-                );
-                precondition_error(
-                    message,
-                    "offer it with `hearth bridge create` or `hearth bridge update`",
-                )
-            })?;
+        let Some(bridge) = bridge.filter(|bridge| bridge.is_offered_to(self.project_id)) else {
+            let message = format!(
+                "its bridged network `{}` is not offered to project `{}`",
+                reported.name, self.project
+            );
+            return Err(precondition_error(
+                message,
+                "offer it with `hearth bridge create` or `hearth bridge update`",
+            ));
+        };
+        // If the network has a new number, release the VM's address claim under the old number.
         if bridge.number != reported.number {
             let key = keys::address(Some(reported.number), vm.placement.address);
             let holder = self.store.get::<ClaimRecord>(&key).await?;
             if holder.is_some_and(|holder| holder.value.vm == vm.id) {
                 self.change.writes.push(Op::delete(key));
             }
-            self.restart(vm, "its bridged network was created anew");
+            self.schedule_restart(vm, "its bridged network was created anew");
         }
         vm.network = Some(bridge.to_vm_network(&reported.name));
         Ok(())
@@ -450,18 +457,19 @@ impl<'a> AdoptionPlan<'a> {
     /// one.
     async fn shares_network_with_other_projects(&self, vm: &VmRecord) -> Result<bool, ApiError> {
         let orphans = self.store.orphan_vms().await?;
+        let Some(number) = vm.network_number() else {
+            return Ok(false);
+        };
         let mut others = orphans.iter().map(|orphan| &orphan.value.vm);
         Ok(others.any(|other| {
-            other.id != vm.id
-                && vm
-                    .network_number()
-                    .is_some_and(|number| other.is_in_network(number))
-                && other.project_id != vm.project_id
+            other.id != vm.id && other.is_in_network(number) && other.project_id != vm.project_id
         }))
     }
 
     /// Schedules a restart of the VM, because NICs are configured only when the guest starts.
-    fn restart(&mut self, vm: &mut VmRecord, reason: &str) {
+    fn schedule_restart(&mut self, vm: &mut VmRecord, reason: &str) {
+        // Setting `boot_generation` to the current generation requests the restart. If it is set already, the
+        // user has been told.
         if vm.desired == Desired::Running && vm.boot_generation != vm.generation {
             self.notes.push(format!("it is restarted because {reason}"));
         }
@@ -501,26 +509,24 @@ impl<'a> AdoptionPlan<'a> {
             .store
             .get::<ClaimRecord>(&keys::address(number, vm.placement.address))
             .await?;
-        let mut revision = revision_of(holder.as_ref());
+        let mut claim_revision = revision_of(holder.as_ref());
         if holder.is_some_and(|holder| holder.value.vm != vm.id) {
             self.store.check_all_reported().await?;
             let subnet = subnet_of(vm, config);
             let taken = self.store.taken_addresses(number).await?;
-            let free = replacement_address(&vm.primary_port(), subnet, &taken);
-            let exhausted_error = || {
-                precondition_error(
+            let Some(new) = replacement_address(&vm.primary_port(), subnet, &taken) else {
+                return Err(precondition_error(
                     format!("its address and all others in {subnet} are in use"),
                     "delete a VM in that network",
-                )
+                ));
             };
             let old = vm.placement.address;
-            let new = free.ok_or_else(exhausted_error)?;
             self.notes.push(format!(
                 "its address {old} is used by another VM; its new address is {new}"
             ));
             vm.placement.address = new;
-            revision = ABSENT_REVISION;
-            self.restart(vm, "its address has changed");
+            claim_revision = ABSENT_REVISION;
+            self.schedule_restart(vm, "its address has changed");
         }
 
         // The IPv6 address follows from the IPv4 address, which may have changed.
@@ -528,21 +534,26 @@ impl<'a> AdoptionPlan<'a> {
         port.derive_ipv6(port.options.ipv6.map(plasmavmc_core::Subnet6::of));
         vm.set_port(port);
         let key = keys::address(number, vm.placement.address);
-        self.change.guards.push(unchanged(&key, revision));
-        self.change.writes.extend(claim_address(vm)?);
+        self.change.guards.push(unchanged(&key, claim_revision));
+        self.change.writes.extend(address_claim_writes(vm)?);
         Ok(())
     }
 
-    /// Attaches a volume that the node reported for the VM. It must be an orphan too, or a detached volume of
-    /// the project. Otherwise this returns `None` and the VM loses the volume, or fails if it is the boot
-    /// volume.
+    /// Attaches a volume that the node reported for the VM. The volume must be an orphan too, or a detached
+    /// volume of the project.
+    ///
+    /// Otherwise the VM loses the volume, and this returns `None`. Losing the boot volume is an error.
     pub async fn attach(&mut self, vm: &VmRecord, reported: &VmVolume) -> Result<Option<VmVolume>, ApiError> {
         let stored = self.store.volume(self.project_id, reported.id).await?;
         let detached = stored
             .filter(|stored| stored.value.volume.holder == Holder::Nobody && !stored.value.volume.deleting);
-        let record = if let Some(orphan) = self.store.get::<OrphanVolume>(&volume_key(reported.id)).await? {
+        let record = if let Some(orphan) = self
+            .store
+            .get::<OrphanVolume>(&orphan_volume_key(reported.id))
+            .await?
+        {
             let record = attached_record(self.volume_record(&orphan.value), vm, reported);
-            self.create_volume(&orphan, &record).await?;
+            self.replace_orphan_volume(&orphan, &record).await?;
             self.notes
                 .push(format!("adopted its volume as `{}`", record.name));
             record
@@ -598,7 +609,8 @@ fn attached_record(mut record: VolumeRecord, vm: &VmRecord, reported: &VmVolume)
     record
 }
 
-/// Chooses another address for a port. It is unspecified if the LAN's DHCP server assigns it.
+/// Chooses another address for a port, or returns `None` if no address is free. The address is unspecified if
+/// the LAN's DHCP server assigns it.
 fn replacement_address(port: &Port, subnet: Network, taken: &BTreeSet<Ipv4Addr>) -> Option<Ipv4Addr> {
     let Some(bridge) = port.bridge() else {
         return subnet.choose(taken, rand::random());

@@ -1,5 +1,9 @@
 //! Puts the disks of a trash item back into the VM and volumes that they came from. The replaced disks become
 //! a new trash item, so no data is destroyed.
+//!
+//! The transaction only points the records at the item's *entries*, which hold its data on the node. The node
+//! swaps the disks before it next uses them. The transaction is built with an [`AdoptionPlan`], as for any
+//! other restore from the trash.
 
 use std::collections::BTreeMap;
 
@@ -27,15 +31,16 @@ use crate::vm::settings::check_unprotected;
 use crate::volume::protection;
 use crate::volume::replica::check_replica_not_last_copy;
 
+/// Plans the overwrite with the trash item `item_id`. `ids` names the VM or volume that is overwritten.
 #[hearth_service::boxed]
 pub(crate) async fn plan_overwrite(
     cx: &Context<'_>,
-    id: &str,
+    item_id: &str,
     ids: SubjectIds,
 ) -> Result<PlannedChange, ApiError> {
     let Scope { store, project } = cx.scope;
     let now = now_ms();
-    let stored = find_retained(cx.scope, id).await?;
+    let stored = find_retained(cx.scope, item_id).await?;
     let mut plan = AdoptionPlan::new(store, project.id, project.name.clone()).await?;
     let item = restorable_part(store, &stored.value).await?;
     let (resource_id, name) = plan.overwrite(&item).await?;
@@ -43,7 +48,8 @@ pub(crate) async fn plan_overwrite(
     plan.add(store.set_trash_state_writes(&stored, restoring).await?);
     let (write_set, notes) = plan.finish()?;
 
-    // Older servers cannot read a new kind, so the operation is stored as a `Start` with another name.
+    // Servers of older releases cannot decode an operation kind that they do not know. The operation is
+    // therefore stored as a `Start`, and only shown under its real name.
     let mut operation = operation::new_pending(
         cx.id,
         cx.actor,
@@ -69,6 +75,7 @@ pub(crate) async fn plan_overwrite(
         name,
         notes
     });
+    // The operation is recorded as done at once, without waiting for the node.
     Ok(PlannedChange {
         activity: Activity::Restore,
         operation: Some(operation.end(None, now)),
@@ -79,21 +86,22 @@ pub(crate) async fn plan_overwrite(
 
 /// Fails if overwriting the VM's disks with those of `item` would lose one of its snapshots.
 ///
-/// Snapshots are stored in the disks, so they are swapped out with them. An item's disk files contain the
-/// snapshots that are older than the item, and its RBD images may contain none. After a failover, snapshots
-/// from before it exist only on the superseded disks, and later snapshots only on the promoted ones.
+/// Snapshots are stored inside the disks, so a snapshot survives only if the item's disks contain it too. An
+/// item's disk files contain the snapshots that are older than the item, unless a failover lies between. Its
+/// RBD images may contain no snapshots at all.
 fn check_snapshots_survive(item: &TrashRecord, vm: &VmRecord) -> Result<(), ApiError> {
-    let boot = vm.boot_volume().map(|volume| volume.id);
+    let boot_volume_id = vm.boot_volume().map(|volume| volume.id);
     let swaps_vm_files = item.vm.as_ref().is_some_and(|old| old.id == vm.id);
     for snapshot in &vm.snapshots.entries {
         // Both IDs are time-ordered.
-        let is_missing_from_item = snapshot.id > item.id || is_across_failover(item, vm, snapshot);
-        let loses_volume = item
-            .volumes
-            .iter()
-            .filter(|record| Some(record.id) == boot || snapshot.volumes.contains(&record.id))
-            .any(|record| is_missing_from_item || record.volume.class == StorageClass::Rbd);
-        if (swaps_vm_files && is_missing_from_item) || loses_volume {
+        let is_newer_than_item = snapshot.id > item.id;
+        let is_missing_from_item = is_newer_than_item || is_across_failover(item, vm, snapshot);
+        let is_lost_with_vm_files = swaps_vm_files && is_missing_from_item;
+        let is_lost_with_volume = item.volumes.iter().any(|record| {
+            let is_in_snapshot = Some(record.id) == boot_volume_id || snapshot.volumes.contains(&record.id);
+            is_in_snapshot && (is_missing_from_item || record.volume.class == StorageClass::Rbd)
+        });
+        if is_lost_with_vm_files || is_lost_with_volume {
             return Err(precondition_error(
                 format!("VM `{}` would lose its snapshot `{}`", vm.name, snapshot.name),
                 "delete the snapshot first, or restore a copy with `--name`",
@@ -104,6 +112,9 @@ fn check_snapshots_survive(item: &TrashRecord, vm: &VmRecord) -> Result<(), ApiE
 }
 
 /// Whether the VM's last failover lies between the snapshot and the item's disks.
+///
+/// A failover switches the VM to a replica of its disks. Snapshots from before the failover exist only on the
+/// disks that were left behind, and later snapshots only on the replica.
 fn is_across_failover(item: &TrashRecord, vm: &VmRecord, snapshot: &SnapshotEntry) -> bool {
     let Some(failover) = &vm.disks.promotion else {
         return false;
@@ -111,13 +122,14 @@ fn is_across_failover(item: &TrashRecord, vm: &VmRecord, snapshot: &SnapshotEntr
     if snapshot.state != VmSnapshotState::Ready {
         return false;
     }
-    let is_snapshot_older = created_at_ms(&snapshot.id) < failover.at_ms;
-    // A superseded item holds the disks from before the failover. Any other item holds those that the VM had
-    // when the item was created.
+    let is_snapshot_before_failover = created_at_ms(&snapshot.id) < failover.at_ms;
+    // A superseded item holds the disks that the failover left behind. Any other item holds the disks that
+    // the VM had when the item was created.
     if item.reason == TrashReason::Superseded {
-        !is_snapshot_older
+        !is_snapshot_before_failover
     } else {
-        is_snapshot_older && failover.at_ms <= created_at_ms(&item.id)
+        let is_item_after_failover = failover.at_ms <= created_at_ms(&item.id);
+        is_snapshot_before_failover && is_item_after_failover
     }
 }
 
@@ -126,8 +138,9 @@ impl AdoptionPlan<'_> {
     /// or of the first volume if the item has no VM.
     pub async fn overwrite(&mut self, item: &TrashRecord) -> Result<(Uuid, Name), ApiError> {
         // The id of the new trash item for the replaced disks.
-        let replaced = Uuid::now_v7();
+        let replaced_item_id = Uuid::now_v7();
         let mut main_resource = None;
+        // The VMs that change, each as its stored record and its new record.
         let mut vms = BTreeMap::new();
 
         // Point the VM's own files at their trash entry.
@@ -135,9 +148,9 @@ impl AdoptionPlan<'_> {
             let (before, mut vm) = self.overwritable_vm(old.id).await?;
             let name = vm.name.clone();
             check_same_storage(old, &vm)?;
-            vm.disks.restore = Some(trash_source(item, old.id.as_uuid(), replaced));
-            // Restore the instance id with the disks, because a different one would make cloud-init run
-            // again.
+            vm.disks.restore = Some(trash_source(item, old.id.as_uuid(), replaced_item_id));
+            // Restore cloud-init's instance id with the disks, because a different id would make cloud-init
+            // run again. The id is built from the guest's UUID and the guest data revision.
             vm.inherited = old.inherited.clone();
             vm.updates.guest_data_revision = old.updates.guest_data_revision;
             main_resource = Some((*vm.id.as_uuid(), name));
@@ -146,17 +159,13 @@ impl AdoptionPlan<'_> {
 
         // Do the same for each volume, and for its entry in the VM that it is attached to.
         for old in &item.volumes {
-            let before = self
-                .store
-                .volume(self.project_id, old.id)
-                .await?
-                .filter(|current| !current.value.volume.deleting);
-            let before = before.ok_or_else(|| {
-                precondition_error(
+            let stored = self.store.volume(self.project_id, old.id).await?;
+            let Some(before) = stored.filter(|current| !current.value.volume.deleting) else {
+                return Err(precondition_error(
                     format!("the volume `{}` no longer exists", old.name),
                     "restore without `--overwrite`",
-                )
-            })?;
+                ));
+            };
             protection::check_volume(&before.value)?;
             let mut record = before.value.clone();
             if record.volume.location() != old.volume.location() {
@@ -170,23 +179,24 @@ impl AdoptionPlan<'_> {
                      or restore a copy with `--name`",
                 ));
             }
-            record.volume.restore = Some(trash_source(item, old.id.as_uuid(), replaced));
+            record.volume.restore = Some(trash_source(item, old.id.as_uuid(), replaced_item_id));
             match record.volume.holder {
                 Holder::Vm {
-                    vm: id,
+                    vm: vm_id,
                     leaving: false,
                     ..
                 } => {
-                    let (_, vm) = vms.entry(id).or_insert(self.overwritable_vm(id).await?);
-                    for attachment in vm
-                        .volumes
-                        .iter_mut()
-                        .filter(|attachment| attachment.id == record.id)
-                    {
-                        attachment.restore.clone_from(&record.volume.restore);
+                    // If the VM is in `vms` already, the changes made to it so far are kept.
+                    let vm_records = self.overwritable_vm(vm_id).await?;
+                    let (_, vm) = vms.entry(vm_id).or_insert(vm_records);
+                    for attachment in &mut vm.volumes {
+                        if attachment.id == record.id {
+                            attachment.restore.clone_from(&record.volume.restore);
+                        }
                     }
                 }
                 Holder::Nobody => self.assign_to_node(&mut record).await?,
+                // The volume is being detached, or a node is working on it.
                 Holder::Vm { leaving: true, .. } | Holder::Keeper { .. } => {
                     return Err(precondition_error(
                         format!("the volume `{}` is busy", record.name),
@@ -194,14 +204,14 @@ impl AdoptionPlan<'_> {
                     ));
                 }
             }
-            self.add(
-                VolumeWrite {
-                    before: Some(&before),
-                    after: &record,
-                }
-                .write_set()?,
-            );
-            main_resource.get_or_insert((*record.id.as_uuid(), record.name));
+            let volume_write = VolumeWrite {
+                before: Some(&before),
+                after: &record,
+            };
+            self.add(volume_write.write_set()?);
+            if main_resource.is_none() {
+                main_resource = Some((*record.id.as_uuid(), record.name));
+            }
         }
 
         for (before, vm) in vms.values() {
@@ -214,13 +224,12 @@ impl AdoptionPlan<'_> {
     /// Checks that a VM's disks may be overwritten. Returns its stored record and the record of its next
     /// generation.
     async fn overwritable_vm(&self, id: VmId) -> Result<(Stored<VmRecord>, VmRecord), ApiError> {
-        let view = self.store.vm(self.project_id, id).await?;
-        let view = view.ok_or_else(|| {
-            precondition_error(
+        let Some(view) = self.store.vm(self.project_id, id).await? else {
+            return Err(precondition_error(
                 "the VM no longer exists".to_owned(),
                 "restore without `--overwrite`",
-            )
-        })?;
+            ));
+        };
         let vm = &view.record.value;
         check_unprotected(vm)?;
         check_replica_not_last_copy(&view)?;

@@ -39,6 +39,7 @@ pub(crate) async fn restorable_part(store: &Store, item: &TrashRecord) -> Result
             }
             Some(_) => {}
             None => {
+                // The node was removed, and the VM's files and local volumes with it.
                 item.vm = None;
                 item.volumes.retain(|record| record.volume.class.is_shared());
                 if item.volumes.is_empty() {
@@ -72,10 +73,8 @@ pub(crate) async fn restorable_part(store: &Store, item: &TrashRecord) -> Result
 
 /// Looks up a trash item that is not being restored or purged.
 pub(crate) async fn find_retained(scope: &Scope<'_>, id: &str) -> Result<Stored<TrashRecord>, ApiError> {
-    let stored = scope
-        .store
-        .trash_item(scope.project.id, id.parse().map_err(|_| item_not_found(id))?)
-        .await?;
+    let item_id = id.parse().map_err(|_| item_not_found(id))?;
+    let stored = scope.store.trash_item(scope.project.id, item_id).await?;
     stored
         .filter(|item| item.value.state == TrashItemState::Retained)
         .ok_or_else(|| item_not_found(id))

@@ -23,6 +23,7 @@ pub struct PreparedVm {
     pub placement: Placement,
     /// Must not write a key that the write set of another VM in the batch may also write.
     pub write_set: WriteSet,
+    /// Set if the request has an idempotency key.
     pub request: Option<KeyedRequest>,
     pub audit: Option<PendingRecord>,
 }
@@ -32,11 +33,13 @@ impl PreparedVm {
         self.request.as_ref().map(KeyedRequest::record_key)
     }
 
+    /// Returns the keys that must not exist yet for this VM, such as the claims on its name and address.
     pub(crate) fn exclusive_keys(&self) -> Vec<String> {
         exclusive_keys(&self.vm, self.request_key())
     }
 
-    /// Returns how much of a transaction's size limit this VM uses.
+    /// Returns how much of a transaction's size limit this VM uses. The limit applies to guards and writes
+    /// separately, so the larger number counts. Each security group adds a guard.
     pub(crate) fn ops(&self) -> usize {
         let guards = self.write_set.guards.len() + self.vm.security_groups.len();
         let mut writes = self.write_set.writes.len();
@@ -81,18 +84,21 @@ impl CreationQueues {
             return None;
         }
         let mut batch = Vec::new();
-        let mut keys = BTreeSet::new();
-        let mut ops = 0;
-        while let Some(next) = queue.pop_front_if(|next| ops + next.prepared.ops() <= MAX_OPS) {
+        let mut batch_keys = BTreeSet::new();
+        let mut batch_ops = 0;
+        // Take VMs from the front for as long as they fit into one transaction.
+        while let Some(next) = queue.pop_front_if(|next| batch_ops + next.prepared.ops() <= MAX_OPS) {
             let vm_keys = next.prepared.exclusive_keys();
 
-            // Leave out a VM whose request has ended, or that competes for a key with one in the batch.
-            if next.outcome.is_closed() || vm_keys.iter().any(|key| keys.contains(key)) {
+            let has_request_ended = next.outcome.is_closed();
+            let competes_with_batch = vm_keys.iter().any(|key| batch_keys.contains(key));
+            if has_request_ended || competes_with_batch {
+                // Leave the VM out. A request that still waits creates it on its own.
                 next.finish(Ok(None));
                 continue;
             }
-            ops += next.prepared.ops();
-            keys.extend(vm_keys);
+            batch_ops += next.prepared.ops();
+            batch_keys.extend(vm_keys);
             batch.push(next);
         }
         Some(batch)

@@ -29,7 +29,7 @@ pub struct IdempotentRequest<'a> {
 /// A request that has an idempotency key.
 #[derive(Clone, Debug)]
 pub struct KeyedRequest {
-    /// The Chainfire key of the request's record.
+    /// The database key of the request's record.
     record_key: String,
     /// The name of the API call, such as `stop_vm`.
     call: &'static str,
@@ -85,8 +85,9 @@ impl<'a> IdempotentRequest<'a> {
         })
     }
 
-    /// Executes the request at most once. Returns the stored response if there is one; otherwise repeats
-    /// `attempt` as [`retry`] does. The transaction of `attempt` must include [`Self::write_set`].
+    /// Executes the request at most once. Returns the stored response if there is one, and otherwise calls
+    /// `attempt`. An attempt returns `Ok(None)` after a conflict, and is then repeated. Its transaction must
+    /// include [`Self::write_set`].
     pub async fn run<T, F>(&self, attempt: impl Fn() -> F) -> Result<T, ApiError>
     where
         T: DeserializeOwned,
@@ -158,7 +159,7 @@ impl<'a> IdempotentRequest<'a> {
         Ok(self.store.store_response(write_set).await?)
     }
 
-    /// Returns the Chainfire key of the request's record, if the request has an idempotency key.
+    /// Returns the database key of the request's record, if the request has an idempotency key.
     pub fn record_key(&self) -> Option<&str> {
         self.keyed.as_ref().map(KeyedRequest::record_key)
     }

@@ -1,8 +1,11 @@
 //! Decides whether a request runs, is queued or is refused. It collects the current activities of a VM and
 //! its volumes from their records, operations and jobs, and applies the admission table to them.
 //!
-//! The table is in `plasmavmc_core::admission`. The *subject* is the VM or volume that the request acts on. A
-//! *hold* keeps a VM stopped while a job fills its disks.
+//! An *activity* is a kind of work, such as a migration or a snapshot. For each current activity, the table
+//! in `plasmavmc_core::admission` gives a *verdict* on the request: run, supersede, queue or refuse.
+//!
+//! The *subject* is the VM or volume that the request acts on. A *hold* keeps a VM stopped while a job fills
+//! its disks.
 
 use chainfire_client::Compare;
 use hearth_service::error::{ApiError, ErrorKind};
@@ -51,7 +54,7 @@ pub(crate) fn activity_of(job: &JobRecord) -> Option<Activity> {
     }
 }
 
-/// Returns whether `job` has a hold on the subject's VM, and the VM's desired state is already stopped.
+/// Returns whether `job` has a hold on the subject's VM and has already asked the VM to stop.
 fn has_requested_shutdown(job: &JobRecord, subject: &Subject) -> bool {
     subject.vm.as_ref().is_some_and(|view| {
         let vm = &view.record.value;
@@ -63,10 +66,11 @@ fn has_requested_shutdown(job: &JobRecord, subject: &Subject) -> bool {
 /// but is no obstacle because it has not touched the disks.
 pub async fn check_transferable(store: &Store, vm: &VmRecord) -> Result<(), ApiError> {
     let Some(hold) = &vm.hold else { return Ok(()) };
-    let is_waiting = |job: &JobRecord| {
+    let is_waiting_restore = |job: &JobRecord| {
         job.id == hold.id && !job.has_started() && activity_of(job) == Some(Activity::Restore)
     };
-    if store.jobs(Some(vm.project_id)).await?.records().any(is_waiting) {
+    let jobs = store.jobs(Some(vm.project_id)).await?;
+    if jobs.records().any(is_waiting_restore) {
         return Ok(());
     }
     vm.check_has_data()
@@ -88,17 +92,19 @@ impl Admission {
             open_operation: None,
             guards: subject.guards(),
         };
-        let (project, name) = match (&subject.vm, &subject.volume) {
-            (Some(VmView { record, .. }), _) => {
-                (record.value.project_id, format!("VM `{}`", record.value.name))
-            }
-            (None, Some(volume)) => (volume.value.project_id, format!("volume `{}`", volume.value.name)),
-            (None, None) => return Ok(admission),
+        // `label` names the subject in messages, for example "VM `web`".
+        let (project, label) = if let Some(view) = &subject.vm {
+            let vm = &view.record.value;
+            (vm.project_id, format!("VM `{}`", vm.name))
+        } else if let Some(volume) = &subject.volume {
+            (volume.value.project_id, format!("volume `{}`", volume.value.name))
+        } else {
+            return Ok(admission);
         };
         if let Some(view) = &subject.vm {
-            admission.add_vm(store, view, &name).await?;
+            admission.add_vm(store, view, &label).await?;
         }
-        // Listing the volumes is the expensive part.
+        // Listing the volumes is expensive, so it is done only for a request that uses disks.
         if requested.uses_disks() {
             admission.add_volumes(store, project, subject).await?;
         }
@@ -107,33 +113,35 @@ impl Admission {
             let Some(activity) = activity_of(job) else {
                 continue;
             };
-            // Once a restore has requested the shutdown, a stop need not wait: it only cancels the restart
-            // after the restore. Before that point, it would interrupt an export of the old disks.
+            // Once a restore has asked the VM to shut down, a stop need not wait for the restore: the stop
+            // only cancels the restart afterwards. An earlier stop must wait, because it would interrupt an
+            // export of the old disks.
             if requested == Activity::Stop && has_requested_shutdown(job, subject) {
                 continue;
             }
-            let mut ongoing = OngoingActivity::new(&name, activity, Some(job.id));
+            let mut ongoing = OngoingActivity::new(&label, activity, Some(job.id));
             if let Task::Request { kind, .. } = &job.task {
                 ongoing.is_queued = true;
-                ongoing.message = format!("{name} has a queued `{kind}`");
+                ongoing.message = format!("{label} has a queued `{kind}`");
             }
             admission.current.push(ongoing);
         }
         Ok(admission)
     }
 
-    async fn add_vm(&mut self, store: &Store, view: &VmView, name: &str) -> Result<(), ApiError> {
+    async fn add_vm(&mut self, store: &Store, view: &VmView, label: &str) -> Result<(), ApiError> {
         let vm = &view.record.value;
         for mut ongoing in vm.activities() {
             // A snapshot or rollback that its node cannot finish counts as stalled.
-            if let (Activity::Snapshot | Activity::Rollback, Some(id)) = (ongoing.activity, ongoing.operation)
+            if matches!(ongoing.activity, Activity::Snapshot | Activity::Rollback)
+                && let Some(operation_id) = ongoing.operation
             {
-                let operation = store.operation(vm.project_id, id).await?;
-                let is_failing = ongoing.activity == Activity::Snapshot && view.phase() == Phase::Failed;
-                if !view.node_alive
-                    || is_failing
-                    || operation.is_none_or(|operation| operation.value.error.is_some())
-                {
+                let operation = store.operation(vm.project_id, operation_id).await?;
+                let is_operation_gone_or_failing =
+                    operation.is_none_or(|operation| operation.value.error.is_some());
+                let is_snapshot_of_failed_vm =
+                    ongoing.activity == Activity::Snapshot && view.phase() == Phase::Failed;
+                if !view.node_alive || is_snapshot_of_failed_vm || is_operation_gone_or_failing {
                     ongoing.activity = Activity::Stalled;
                 }
             }
@@ -141,12 +149,13 @@ impl Admission {
         }
         // The operations of an unreachable node cannot finish, so they block nothing.
         if view.node_alive {
-            self.add_operations(store, vm.project_id, vm.operation, name)
+            self.add_operations(store, vm.project_id, vm.operation, label)
                 .await?;
         }
         Ok(())
     }
 
+    /// Adds the activities of the subject's volumes, and of the volumes that are being copied from them.
     async fn add_volumes(
         &mut self,
         store: &Store,
@@ -159,54 +168,57 @@ impl Admission {
         }
         for stored in store.list_all::<VolumeRecord>(&keys::volumes_of(project)).await? {
             let record = &stored.value;
-            let name = format!("volume `{}`", record.name);
+            let label = format!("volume `{}`", record.name);
             if ids.contains(&record.id) {
                 // Creating a copy rewrites the source's record, so this guard also detects new copies.
                 self.guards.push(volume_guard(&stored));
-                self.add_volume_state(record, &name);
-                self.add_operations(store, project, record.operation, &name)
+                self.add_volume_state(record, &label);
+                self.add_operations(store, project, record.operation, &label)
                     .await?;
             } else if let Some(source) = &record.source
                 && ids.contains(&source.id)
             {
-                self.add_unfinished_copy(record, &name);
+                self.add_unfinished_copy(record, &label);
             }
         }
         Ok(())
     }
 
     /// Adds the activities that the record of one of the subject's volumes shows.
-    fn add_volume_state(&mut self, record: &VolumeRecord, name: &str) {
+    fn add_volume_state(&mut self, record: &VolumeRecord, label: &str) {
         let volume = &record.volume;
         let operation = record.operation.map(|last| last.id);
         if let Some(moving) = &volume.moving {
+            // A move has the ID of its operation.
+            let move_operation = moving.id.parse().ok();
             self.current
-                .push(OngoingActivity::new(name, Activity::Move, moving.id.parse().ok()));
+                .push(OngoingActivity::new(label, Activity::Move, move_operation));
         }
 
-        // A node is still creating or restoring the volume, or its guest has not released it yet.
+        // A volume is in transition while a node (its reconciler) is creating or restoring it, or while a
+        // guest has not released it yet. That blocks only a move.
         let is_in_transition =
             volume.reconciler().is_some() || matches!(volume.holder, Holder::Vm { leaving: true, .. });
         if volume.deleting {
             self.current
-                .push(OngoingActivity::new(name, Activity::DeleteVolume, operation));
+                .push(OngoingActivity::new(label, Activity::DeleteVolume, operation));
         } else if self.requested == Activity::Move && is_in_transition {
             self.current.push(match &volume.last_error {
-                None => OngoingActivity::new(name, Activity::Update, operation),
+                None => OngoingActivity::new(label, Activity::Update, operation),
                 Some(error) => OngoingActivity {
-                    message: format!("{name} is not ready: {error}"),
-                    ..OngoingActivity::new(name, Activity::Stalled, operation)
+                    message: format!("{label} is not ready: {error}"),
+                    ..OngoingActivity::new(label, Activity::Stalled, operation)
                 },
             });
         }
     }
 
     /// Adds a copy of one of the subject's volumes, if the copy still reads from that volume.
-    fn add_unfinished_copy(&mut self, copy: &VolumeRecord, name: &str) {
+    fn add_unfinished_copy(&mut self, copy: &VolumeRecord, label: &str) {
         if copy.volume.provisioned || copy.volume.deleting {
             return;
         }
-        let mut message = format!("{name} is still being copied from it");
+        let mut message = format!("{label} is still being copied from it");
         let mut activity = Activity::Copy;
         if let Some(error) = &copy.volume.last_error {
             message += &format!(" (retrying after: {error}; delete that volume to give up)");
@@ -215,7 +227,7 @@ impl Admission {
         let operation = copy.operation.map(|last| last.id);
         self.current.push(OngoingActivity {
             message,
-            ..OngoingActivity::new(name, activity, operation)
+            ..OngoingActivity::new(label, activity, operation)
         });
     }
 
@@ -226,7 +238,7 @@ impl Admission {
         store: &Store,
         project: ProjectId,
         last: Option<OperationRef>,
-        name: &str,
+        label: &str,
     ) -> Result<(), ApiError> {
         for stored in store.open_operations(project, last).await? {
             let operation = stored.value;
@@ -236,7 +248,7 @@ impl Admission {
             self.open_operation = Some(operation.id);
             if let Some(activity) = operation.activity() {
                 self.current
-                    .push(OngoingActivity::new(name, activity, Some(operation.id)));
+                    .push(OngoingActivity::new(label, activity, Some(operation.id)));
             }
         }
         Ok(())
@@ -246,8 +258,12 @@ impl Admission {
     pub(crate) fn with_verdict(&self, verdict: Verdict) -> impl Iterator<Item = &OngoingActivity> {
         self.current.iter().filter(move |ongoing| {
             // A request that is still queued has other rules than work that has started.
-            let table = if ongoing.is_queued { admit_behind } else { admit };
-            table(ongoing.activity, self.requested) == verdict
+            let table_verdict = if ongoing.is_queued {
+                admit_behind(ongoing.activity, self.requested)
+            } else {
+                admit(ongoing.activity, self.requested)
+            };
+            table_verdict == verdict
         })
     }
 
@@ -257,8 +273,10 @@ impl Admission {
             && let Some(node) = required_destination(subject)
         {
             self.current.push(OngoingActivity {
+                activity: Activity::Move,
+                is_queued: false,
+                operation: None,
                 message: format!("the volume must first move to node {node}"),
-                ..OngoingActivity::new("", Activity::Move, None)
             });
         }
     }
@@ -290,16 +308,15 @@ impl Admission {
     /// Returns the writes that cancel the queued requests that the operation `operation` supersedes.
     pub fn cancel_superseded(&self, jobs: &Jobs, operation: &OperationRecord) -> Result<WriteSet, ApiError> {
         let mut write_set = WriteSet::default();
-        for job in jobs
-            .all
-            .iter()
-            .filter(|job| matches!(job.value.task, Task::Request { .. }))
-        {
-            if self.current.iter().any(|ongoing| {
+        for job in &jobs.all {
+            let is_queued_request = matches!(job.value.task, Task::Request { .. });
+            let is_superseded = self.current.iter().any(|ongoing| {
                 ongoing.operation == Some(job.value.id)
                     && admit(ongoing.activity, self.requested) == Verdict::Supersede
-            }) {
-                write_set = write_set.and(stop_job_writes(job, Err(operation.superseded_message()))?);
+            });
+            if is_queued_request && is_superseded {
+                let outcome = Err(operation.superseded_message());
+                write_set = write_set.and(stop_job_writes(job, outcome)?);
             }
         }
         Ok(write_set)

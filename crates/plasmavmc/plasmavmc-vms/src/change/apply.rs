@@ -1,4 +1,4 @@
-//! Commits a change that admission has allowed to run.
+//! Commits a change that has passed admission, the check against the work in progress on its VM or volume.
 
 use hearth_service::error::ApiError;
 use plasmavmc_core::admission::Activity;
@@ -19,12 +19,14 @@ pub(crate) async fn apply(
     admission: Admission,
     mut extra: WriteSet,
 ) -> Result<bool, ApiError> {
-    if let (Some(vm), Some(operation)) = (&subject.vm, &planned.operation)
+    if let Some(vm) = &subject.vm
+        && let Some(operation) = &planned.operation
         && supersedes_move(&admission, &vm.record.value)
     {
         let reason = format!("superseded by `{}`", operation.kind.as_str());
+        let leader_guard = None;
         app.store()
-            .abort_migration(&vm.record, &reason, None, now_ms())
+            .abort_migration(&vm.record, &reason, leader_guard, now_ms())
             .await?;
         app.store().abort_move_of(&vm.record.value, &reason).await?;
         return Ok(false);

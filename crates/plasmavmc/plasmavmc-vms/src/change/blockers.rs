@@ -21,6 +21,15 @@ pub(crate) fn describe_blocker(ongoing: &OngoingActivity) -> String {
     format!("{blocker}: {}", ongoing.message)
 }
 
+/// Whether `ongoing` is a state that waiting cannot be expected to resolve.
+fn is_permanent(ongoing: &OngoingActivity) -> bool {
+    !ongoing.is_queued
+        && matches!(
+            ongoing.activity,
+            Activity::Delete | Activity::DeleteVolume | Activity::Hold | Activity::Stalled
+        )
+}
+
 /// Describes what a job of any kind is waiting for, as text that follows "waiting for". Returns `None` if the
 /// job may start.
 ///
@@ -31,10 +40,13 @@ pub(crate) async fn wait_reason(
     job: &JobRecord,
     earlier_jobs: &[&JobRecord],
 ) -> Result<Option<String>, ApiError> {
-    // A provisioning job fills new disks, on which no earlier work can exist.
-    let Some(activity) = activity_of(job).filter(|activity| *activity != Activity::Provision) else {
+    let Some(activity) = activity_of(job) else {
         return Ok(None);
     };
+    // A provisioning job fills new disks, on which no earlier work can exist.
+    if activity == Activity::Provision {
+        return Ok(None);
+    }
     let request = QueuedRequest::from_job(job);
     let ids = match &request {
         Some(request) => request.ids,
@@ -43,29 +55,27 @@ pub(crate) async fn wait_reason(
             volume: job.volumes.first().copied(),
         },
     };
-    let subject = Subject::read(store, job.project_id, ids, &[]).await?;
+    let no_planned_changes = &[];
+    let subject = Subject::read(store, job.project_id, ids, no_planned_changes).await?;
     let admission = Admission::decide(store, &subject, earlier_jobs, activity).await?;
 
-    // Waiting for these activities would not help, so let the job start and fail with the reason.
-    let is_permanent = |ongoing: &&OngoingActivity| {
-        !ongoing.is_queued
-            && matches!(
-                ongoing.activity,
-                Activity::Delete | Activity::DeleteVolume | Activity::Hold | Activity::Stalled
-            )
-    };
-    let blocker = admission.first_with_verdict(Verdict::Queue).or_else(|| {
-        admission
-            .with_verdict(Verdict::Refuse)
-            .find(|ongoing| !is_permanent(ongoing))
-    });
-    if let Some(blocker) = blocker {
+    if let Some(blocker) = admission.first_with_verdict(Verdict::Queue) {
+        return Ok(Some(describe_blocker(blocker)));
+    }
+    // The job has already been accepted, so it also waits for activities that would refuse a new request. If
+    // such an activity is permanent, waiting would not help: the job starts, and fails with the reason.
+    let refusing = admission
+        .with_verdict(Verdict::Refuse)
+        .find(|ongoing| !is_permanent(ongoing));
+    if let Some(blocker) = refusing {
         return Ok(Some(describe_blocker(blocker)));
     }
 
     // A queued request waits for the previous operation instead of superseding it, unless it is a stop or a
     // deletion.
-    if request.is_none() || matches!(activity, Activity::Stop | Activity::Delete) {
+    let waits_for_open_operation =
+        request.is_some() && !matches!(activity, Activity::Stop | Activity::Delete);
+    if !waits_for_open_operation {
         return Ok(None);
     }
     Ok(admission.open_operation.map(|id| format!("operation {id}")))

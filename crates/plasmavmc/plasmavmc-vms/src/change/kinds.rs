@@ -1,4 +1,5 @@
-//! The kinds of request that change an existing VM or a volume, with the permission and subject of each.
+//! The kinds of request that change an existing VM or a volume, with the permission and subject of each. The
+//! *subject* is the VM, the volume, or both, that a request acts on.
 
 use hearth_service::error::ApiError;
 use plasmavmc_client::nics::{NicCreate, NicUpdate};
@@ -57,6 +58,7 @@ impl Change {
             // A caller who chooses what boots from a disk can read that disk, so these need the permission to
             // create VMs.
             Self::Power(PowerAction::Rescue(_)) | Self::Clone(_) => "vmc.vm.create",
+            // An overwrite without a VM replaces only the content of a volume.
             Self::Overwrite { ids, .. } if ids.vm.is_none() => "vmc.volume.upload",
             Self::Update(_)
             | Self::Cdrom { .. }
@@ -75,8 +77,8 @@ impl Change {
         }
     }
 
-    /// Returns the request's idempotency state. Digests of the call names and arguments are persisted, so
-    /// both must stay the same across releases.
+    /// Returns the request's idempotency state. `name` is the VM or volume that the request names. Digests of
+    /// the call names and arguments are persisted, so both must stay the same across releases.
     pub(crate) fn idempotent_request<'a>(
         &self,
         scope: &Scope<'a>,
@@ -129,41 +131,39 @@ impl Change {
     }
 
     /// Looks up the VM and volume that the change applies to. The returned ids cover only those that the
-    /// request names.
+    /// request names. The subject also includes the VM that a named volume is attached to.
     pub(crate) async fn find_subject(
         &self,
         scope: &Scope<'_>,
         name: &str,
     ) -> Result<(SubjectIds, Subject), ApiError> {
-        let mut ids = SubjectIds::default();
-        let (vm, volume) = match self {
+        let (vm_name, volume_name) = match self {
             Self::Volume(VolumeAction::Attach(vm)) => (Some(vm.as_str()), Some(name)),
             Self::Volume(_) | Self::MoveVolume(_) => (None, Some(name)),
+            // The new volume does not exist yet. The subject is the volume that it is copied from, if any.
             Self::CreateVolume(request) => (None, request.source.as_deref()),
             Self::Overwrite { ids, .. } => {
-                return Ok((
-                    *ids,
-                    Subject::read(scope.store, scope.project.id, *ids, &[]).await?,
-                ));
+                let subject = Subject::read(scope.store, scope.project.id, *ids, &[]).await?;
+                return Ok((*ids, subject));
             }
             _ => (Some(name), None),
         };
+
+        let mut ids = SubjectIds::default();
         let mut subject = Subject::default();
-        if let Some(name) = volume {
-            let stored = find_volume(scope, name).await?;
+        if let Some(volume_name) = volume_name {
+            let stored = find_volume(scope, volume_name).await?;
             ids.volume = Some(stored.value.id);
             subject.volume = Some(stored);
         }
-        if let Some(name) = vm {
-            let view = find_vm(scope, name).await?;
+        if let Some(vm_name) = vm_name {
+            let view = find_vm(scope, vm_name).await?;
             ids.vm = Some(view.record.value.id);
             subject.vm = Some(view);
-        } else if let Some(holder) = subject
-            .volume
-            .as_ref()
-            .and_then(|stored| stored.value.volume.vm())
+        } else if let Some(stored) = &subject.volume
+            && let Some(attached_to) = stored.value.volume.vm()
         {
-            subject.vm = scope.store.vm(scope.project.id, holder).await?;
+            subject.vm = scope.store.vm(scope.project.id, attached_to).await?;
         }
         Ok((ids, subject))
     }
@@ -182,6 +182,7 @@ pub enum PowerAction {
     /// Boots from a rescue image, or from the root disk again if `None`.
     Rescue(Option<VmRescue>),
     Delete {
+        /// Destroys the data instead of moving it to the trash.
         purge: bool,
     },
 }
@@ -209,8 +210,10 @@ pub enum VolumeAction {
     /// Attaches the volume to the VM of this name.
     Attach(String),
     Detach,
+    /// Holds the new size in bytes.
     Resize(u64),
     Delete {
+        /// Destroys the data instead of moving it to the trash.
         purge: bool,
     },
 }

@@ -58,7 +58,8 @@ pub(crate) fn begin_on_volume(
     }
 }
 
-/// Creates a pending operation with a placeholder goal.
+/// Creates a pending operation with a placeholder goal. An operation without a VM stores the nil ID as its
+/// VM, and `name` is then the name of the resource that it acts on.
 pub fn new_pending(
     id: Uuid,
     actor: &str,

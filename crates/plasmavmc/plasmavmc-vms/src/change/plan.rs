@@ -63,10 +63,11 @@ impl Context<'_> {
 
 /// The result of planning a change: the writes to commit and the response to return.
 pub struct PlannedChange {
+    /// The kind of work, which decides whether the change may run beside other work in progress.
     pub activity: Activity,
     /// `None` if there is nothing to do, or if an open operation is already doing it.
     pub operation: Option<OperationRecord>,
-    /// The subject's records after the change.
+    /// The records of the subject (the VM or volume that the change acts on) after the change.
     pub vm: Option<VmRecord>,
     pub volume: Option<VolumeRecord>,
     /// All writes except the one for the operation record.
@@ -104,17 +105,18 @@ impl PlannedChange {
 
             // An operation that becomes the VM's latest ends the earlier ones that it makes pointless.
             if self.vm.is_some_and(|vm| vm.operation == this_operation) {
-                write_set = write_set.and(
-                    store
-                        .supersede_operations(&subject.vm()?.record.value, operation)
-                        .await?,
-                );
+                let vm_before = &subject.vm()?.record.value;
+                let superseding_writes = store.supersede_operations(vm_before, operation).await?;
+                write_set = write_set.and(superseding_writes);
             }
+            // A volume's earlier operations stay open beside the new operation, which must list them because
+            // the volume's record refers only to its latest operation.
             if self.volume.is_some() {
-                for open in store
-                    .open_operations(operation.project_id, subject.volume()?.value.operation)
-                    .await?
-                {
+                let previous_operation = subject.volume()?.value.operation;
+                let open_operations = store
+                    .open_operations(operation.project_id, previous_operation)
+                    .await?;
+                for open in open_operations {
                     operation.add_concurrent(&open.value);
                 }
             }

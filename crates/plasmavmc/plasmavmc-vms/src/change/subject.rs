@@ -47,21 +47,24 @@ impl Subject {
         if let Some(id) = ids.volume
             && let Some(mut volume) = store.volume(project, id).await?
         {
-            let projected = planned
-                .iter()
-                .flat_map(|change| &change.volume)
-                .rfind(|volume| volume.id == id);
-            volume.value = projected.cloned().unwrap_or(volume.value);
+            let mut planned_volumes = planned.iter().flat_map(|change| &change.volume);
+            if let Some(last_planned) = planned_volumes.rfind(|record| record.id == id) {
+                volume.value = last_planned.clone();
+            }
             subject.volume = Some(volume);
         }
-        if let Some(id) = ids.vm.or_else(|| subject.volume.as_ref()?.value.volume.vm())
+
+        let attached_to = subject
+            .volume
+            .as_ref()
+            .and_then(|stored| stored.value.volume.vm());
+        if let Some(id) = ids.vm.or(attached_to)
             && let Some(mut vm) = store.vm(project, id).await?
         {
-            let projected = planned
-                .iter()
-                .flat_map(|change| &change.vm)
-                .rfind(|vm| vm.id == id);
-            vm.record.value = projected.cloned().unwrap_or(vm.record.value);
+            let mut planned_vms = planned.iter().flat_map(|change| &change.vm);
+            if let Some(last_planned) = planned_vms.rfind(|record| record.id == id) {
+                vm.record.value = last_planned.clone();
+            }
             subject.vm = Some(vm);
         }
         Ok(subject)
@@ -83,30 +86,32 @@ impl Subject {
 
     /// Returns the ids of the subject's volume and of all volumes attached to its VM.
     pub(crate) fn volume_ids(&self) -> Vec<VolumeId> {
-        let attached = self
-            .vm
-            .iter()
-            .flat_map(|vm| &vm.record.value.volumes)
-            .map(|volume| volume.id);
-        attached
-            .chain(self.volume.iter().map(|volume| volume.value.id))
-            .collect()
+        let mut ids = Vec::new();
+        if let Some(vm) = &self.vm {
+            ids.extend(vm.record.value.volumes.iter().map(|volume| volume.id));
+        }
+        if let Some(volume) = &self.volume {
+            ids.push(volume.value.id);
+        }
+        ids
     }
 
     pub(crate) fn is_used_by(&self, job: &JobRecord) -> bool {
-        (job.vm.is_some() && job.vm == self.vm_id())
-            || self.volume_ids().iter().any(|id| job.volumes.contains(id))
+        let uses_vm = job.vm.is_some() && job.vm == self.vm_id();
+        uses_vm || self.volume_ids().iter().any(|id| job.volumes.contains(id))
     }
 
     /// Returns guards that fail if one of the records has changed since it was read.
     pub fn guards(&self) -> Vec<Compare> {
-        let vm = self.vm.iter().map(|VmView { record, .. }| {
-            unchanged(
-                &keys::vm(record.value.project_id, record.value.id),
-                record.revision,
-            )
-        });
-        vm.chain(self.volume.iter().map(volume_guard)).collect()
+        let mut guards = Vec::new();
+        if let Some(VmView { record, .. }) = &self.vm {
+            let key = keys::vm(record.value.project_id, record.value.id);
+            guards.push(unchanged(&key, record.revision));
+        }
+        if let Some(volume) = &self.volume {
+            guards.push(volume_guard(volume));
+        }
+        guards
     }
 }
 
@@ -117,10 +122,13 @@ pub(crate) fn volume_guard(volume: &Stored<VolumeRecord>) -> Compare {
     )
 }
 
-/// Returns the node of the subject's VM if the subject's volume is detached and stored locally on another
-/// node.
+/// Returns the node to which the subject's volume must move before it can be attached. That is the VM's node,
+/// if the volume is detached and stored locally on another node.
 pub(crate) fn required_destination(subject: &Subject) -> Option<&Name> {
     let volume = &subject.volume.as_ref()?.value.volume;
-    let node = &subject.vm.as_ref()?.record.value.placement.node;
-    (volume.vm().is_none() && volume.node.as_deref()? != node.as_str()).then_some(node)
+    let vm_node = &subject.vm.as_ref()?.record.value.placement.node;
+    // Only a local volume has a node.
+    let volume_node = volume.node.as_deref()?;
+    let must_move = volume.vm().is_none() && volume_node != vm_node.as_str();
+    must_move.then_some(vm_node)
 }

@@ -11,12 +11,13 @@
 //! produce, and is validated again when it leaves the queue.
 //!
 //! The *subject* is the VM or volume that the request acts on. *Admission* compares the request with the work
-//! in progress on it.
+//! in progress on the subject. The *projected* subject is the state that its queued requests will produce.
 
 mod planners;
 pub mod queue;
 
 use hearth_service::error::{ApiError, ErrorKind};
+use hearth_types::Name;
 use iam_client::OpContext;
 use plasmavmc_client::settings::VmDetails;
 use plasmavmc_core::admission::Verdict;
@@ -66,6 +67,7 @@ async fn submit(
         Change::Clone(_) => app.project_locks().acquire(project).await.ok(),
         _ => None,
     };
+    // An attempt returns `Ok(None)` after a conflict, and is then repeated.
     idempotent
         .run(|| async {
             let cx = Context {
@@ -84,14 +86,15 @@ async fn submit(
             let projected = queue::projected_subject(&cx, ids, &current, &earlier_jobs).await?;
             let subject = projected.as_ref().unwrap_or(&current);
             let mut planned = change.plan(&cx, subject).await?;
-            // A plan without an operation changes nothing. As at the end, `None` asks for another attempt.
+            // A plan without an operation changes nothing, so only its response has to be stored.
             let Some(operation) = &planned.operation else {
-                let stored = idempotent
+                let is_stored = idempotent
                     .store_response(&planned.response, current.guards())
                     .await?;
-                return Ok(stored.then_some(planned.response));
+                return Ok(is_stored.then_some(planned.response));
             };
 
+            // Decide whether the request is refused, is queued or runs now.
             refuse_unsupported_agent(scope, &current).await?;
             let mut admission = Admission::decide(store, &current, &earlier_jobs, planned.activity).await?;
             admission.wait_for_move(&current);
@@ -110,20 +113,20 @@ async fn submit(
                 None => admission.cancel_superseded(&jobs, operation)?,
             };
 
-            // The request runs now, ahead of the queued ones, so plan it again against the current state.
+            // The plan assumed that the queued requests run first. If this request runs now, ahead of them,
+            // plan it again against the current state.
             if !is_queued && projected.is_some() {
-                planned = match change.plan(&cx, &current).await {
-                    Err(_) if store.is_dry_run() => {
-                        return Err(ApiError::new(
-                            ErrorKind::Unimplemented,
-                            "a request that depends on queued ones has no dry run",
-                        ));
-                    }
-                    planned => planned?,
-                };
+                let replanned = change.plan(&cx, &current).await;
+                if replanned.is_err() && store.is_dry_run() {
+                    return Err(ApiError::new(
+                        ErrorKind::Unimplemented,
+                        "a request that depends on queued ones has no dry run",
+                    ));
+                }
+                planned = replanned?;
             }
 
-            // These guards fail if another job was queued after the admission decision.
+            // Commit. The guards of `jobs` fail if another job was queued after the admission decision.
             write_set.guards.extend(jobs.guards.iter().cloned());
             let write_set = write_set.and(idempotent.write_set(&planned.response)?);
             let response = planned.response.take();
@@ -137,19 +140,26 @@ async fn submit(
         .await
 }
 
-/// Rejects the change if the subject's node runs an agent of an unsupported release. During a live upgrade
-/// from such a release, an old server would forward the change, and the agent would ignore parts of it or
-/// destroy a disk that belongs in the trash.
+/// Returns the node of the subject's VM or, without a VM, the node that holds its volume.
+fn node_of(subject: &Subject) -> Option<Name> {
+    if let Some(vm) = &subject.vm {
+        return Some(vm.record.value.placement.node.clone());
+    }
+    let volume = &subject.volume.as_ref()?.value.volume;
+    volume.holder_node()?.parse().ok()
+}
+
+/// Rejects the change if the subject's node runs an agent of an unsupported release.
+///
+/// During a live upgrade from such a release, a server that has not been upgraded yet would forward the
+/// change to that agent. The agent would ignore parts of the change, or destroy a disk that belongs in the
+/// trash.
 async fn refuse_unsupported_agent(scope: &Scope<'_>, subject: &Subject) -> Result<(), ApiError> {
-    let vm_node = subject
-        .vm
-        .as_ref()
-        .map(|vm| vm.record.value.placement.node.clone());
-    let volume_node = || subject.volume.as_ref()?.value.volume.holder_node()?.parse().ok();
-    let Some(name) = vm_node.or_else(volume_node) else {
+    let Some(name) = node_of(subject) else {
         return Ok(());
     };
     let node = scope.store.node(&name).await?;
+    // A live node takes no work only if its agent is unsupported.
     if node.is_some_and(|node| node.alive && !node.takes_work()) {
         return Err(ApiError::new(
             ErrorKind::FailedPrecondition,

@@ -1,7 +1,7 @@
 //! Queued requests. Each is a job that plans and commits its change once nothing blocks it.
 //!
 //! The *subject* is the VM or volume that a request acts on. A *hold* keeps a VM stopped while a job fills
-//! its disks.
+//! its disks. The *runner* starts each job when its turn has come. Chainfire is the cluster's database.
 
 use chainfire_client::Op;
 use hearth_service::error::{ApiError, ErrorKind};
@@ -69,7 +69,8 @@ fn destroys_data(planned: &PlannedChange) -> bool {
             .volume
             .as_ref()
             .is_some_and(|record| record.volume.trash_item.is_none()),
-        other => other == Activity::Rollback,
+        Activity::Rollback => true,
+        _ => false,
     }
 }
 
@@ -101,19 +102,23 @@ pub(crate) async fn enqueue(
             .hint("wait for them, or cancel some with `hearth op cancel`"));
     }
 
-    // A change that destroys data runs only if the earlier backups and exports succeed. A cancelled one has
-    // an outcome but no error, and does not count.
-    let exports = earlier_jobs().filter(|job| {
-        activity_of(job) == Some(Activity::Export)
-            && (job.outcome.is_none() || job.error.is_some())
-            && destroys_data(planned)
-    });
+    // A change that destroys data runs only if the earlier backups and exports succeed. A job that has ended
+    // without an error, for example because it was cancelled, does not count.
+    let mut required_exports = Vec::new();
+    if destroys_data(planned) {
+        for job in earlier_jobs() {
+            let has_ended_without_error = job.outcome.is_some() && job.error.is_none();
+            if activity_of(job) == Some(Activity::Export) && !has_ended_without_error {
+                required_exports.push(job.id);
+            }
+        }
+    }
     let request = QueuedRequest {
         activity: planned.activity,
         change: change.clone(),
         chainfire_cluster_id: cluster_id,
         ids,
-        exports: exports.map(|job| job.id).collect(),
+        exports: required_exports,
     };
     let task = Task::Request {
         kind: planned_operation.kind_name().to_owned(),
@@ -158,19 +163,22 @@ pub async fn system_job(
     activity: Activity,
     change: Change,
 ) -> Result<JobRecord, ApiError> {
+    let chainfire_cluster_id = scope.store.cluster_record().await?.chainfire_cluster_id;
+    let permission = change.permission().to_owned();
+    let request = QueuedRequest {
+        activity,
+        change,
+        chainfire_cluster_id,
+        ids: SubjectIds {
+            vm: Some(vm),
+            volume: None,
+        },
+        exports: Vec::new(),
+    };
     let task = Task::Request {
         kind: kind.to_owned(),
-        permission: change.permission().to_owned(),
-        request: json!(QueuedRequest {
-            activity,
-            change,
-            chainfire_cluster_id: scope.store.cluster_record().await?.chainfire_cluster_id,
-            ids: SubjectIds {
-                vm: Some(vm),
-                volume: None
-            },
-            exports: Vec::new(),
-        }),
+        permission,
+        request: json!(request),
     };
     Ok(JobRecord {
         vm: Some(vm),
@@ -187,6 +195,9 @@ enum RunOutcome {
 
 /// Commits a queued request and deletes its job in one transaction, so the change is applied at most once.
 /// The operation then continues like that of a request that was never queued.
+///
+/// Returns `None` if the change was applied, because the job is then already deleted. Otherwise returns the
+/// result with which the runner ends the job.
 #[hearth_service::boxed]
 pub async fn run(job: &Job) -> Result<Option<Success>, ApiError> {
     let store = job.store();
@@ -231,11 +242,13 @@ pub async fn run(job: &Job) -> Result<Option<Success>, ApiError> {
         // The runner has already waited for the earlier jobs, so none are passed.
         let mut admission = Admission::decide(store, &subject, &[], planned.activity).await?;
         admission.wait_for_move(&subject);
-        // A hold that did not exist when the request was admitted belongs to a later restore, which is
-        // waiting for this request. It blocks only a start.
-        admission
-            .current
-            .retain(|busy| busy.activity != Activity::Hold || planned.activity == Activity::Start);
+        // A hold that did not exist when the request was admitted belongs to a later restore, which is itself
+        // waiting for this request. Such a hold blocks only a start, so any other request ignores it.
+        if planned.activity != Activity::Start {
+            admission
+                .current
+                .retain(|ongoing| ongoing.activity != Activity::Hold);
+        }
         admission.check(Verdict::Refuse, ErrorKind::FailedPrecondition)?;
         admission.check(Verdict::Queue, ErrorKind::Unavailable)?;
         let committed = apply(&job.app, &subject, planned, admission, delete_job).await?;
@@ -260,8 +273,9 @@ async fn check_still_valid(job: &Job, request: &QueuedRequest) -> Result<(), Api
         );
     }
     for id in &request.exports {
-        let backup = store.operation(record.project_id, *id).await?;
-        if backup.is_none_or(|backup| backup.value.state != OperationState::Done) {
+        let export = store.operation(record.project_id, *id).await?;
+        let has_succeeded = export.is_some_and(|export| export.value.state == OperationState::Done);
+        if !has_succeeded {
             return Err(precondition(format!(
                 "the backup or export that it waited for has failed (operation {id})"
             ))
