@@ -44,10 +44,12 @@ pub async fn node_history(
     name: &str,
     since_s: u64,
 ) -> Result<MetricHistory, ApiError> {
-    let snapshot = find_node(app.authorize_in_cluster(ctx, "vmc.node.list")?, name).await?;
+    let store = app.authorize_in_cluster(ctx, "vmc.node.list")?;
+    let snapshot = find_node(store, name).await?;
     history(app, &snapshot.name, None, since_s).await
 }
 
+/// Asks the agent of `node` for the history of `vm`, or of the node itself if `vm` is `None`.
 async fn history(
     app: &App,
     node: &Name,
@@ -58,14 +60,15 @@ async fn history(
         return Err(invalid("the history goes back between 1 second and 30 days"));
     }
     let calls = app.hub().node_calls(node).await?;
-    let reply = calls.call(vm, Request::History(HistoryRequest { since_s }), HISTORY_TIMEOUT);
-    Ok(reply.await?.history.unwrap_or_default().into())
+    let request = Request::History(HistoryRequest { since_s });
+    let reply = calls.call(vm, request, HISTORY_TIMEOUT).await?;
+    Ok(reply.history.unwrap_or_default().into())
 }
 
 /// Returns the current usage of a project's VMs as OpenMetrics text.
 pub async fn scrape_project(app: &App, ctx: &OpContext, project: &str) -> Result<String, ApiError> {
     let scope = app.authorize_in_project(ctx, "vmc.vm.list", project)?;
-    let mut by_node: BTreeMap<Name, Vec<String>> = BTreeMap::new();
+    let mut vm_ids_by_node: BTreeMap<Name, Vec<String>> = BTreeMap::new();
     let mut after = None;
     loop {
         let (vms, next) = scope
@@ -73,16 +76,15 @@ pub async fn scrape_project(app: &App, ctx: &OpContext, project: &str) -> Result
             .vms_page(scope.project.id, after.as_deref(), VM_PAGE_SIZE)
             .await?;
         for vm in vms.into_iter().map(|view| view.record.value) {
-            by_node
+            vm_ids_by_node
                 .entry(vm.placement.node)
                 .or_default()
                 .push(vm.id.to_string());
         }
-        after = next.map(|last| last.to_string());
-        if after.is_none() {
-            return scrape(app, by_node).await;
-        }
+        let Some(last_id) = next else { break };
+        after = Some(last_id.to_string());
     }
+    scrape(app, vm_ids_by_node).await
 }
 
 /// Returns the current usage of all nodes and their VMs as OpenMetrics text. `node_name` restricts the result
@@ -93,11 +95,9 @@ pub async fn scrape_cluster(app: &App, ctx: &OpContext, node_name: Option<&str>)
         Some(name) => vec![find_node(store, name).await?],
         None => store.nodes().await?,
     };
-    scrape(
-        app,
-        nodes.into_iter().map(|node| (node.name, Vec::new())).collect(),
-    )
-    .await
+    // An empty list of VMs requests all counters of the node.
+    let vm_ids_by_node = nodes.into_iter().map(|node| (node.name, Vec::new())).collect();
+    scrape(app, vm_ids_by_node).await
 }
 
 /// Requests the counters of the listed VMs from each node; an empty list requests all counters. A node that
@@ -107,13 +107,12 @@ async fn scrape(app: &App, vm_ids_by_node: BTreeMap<Name, Vec<String>>) -> Resul
         let hub = app.hub().clone();
         async move {
             let request = Request::Counters(CountersRequest { vm_ids });
-            let reply = async {
-                hub.node_calls(&node)
-                    .await?
-                    .call(None, request, SCRAPE_TIMEOUT)
-                    .await
-            }
-            .await;
+            let ask_node = async {
+                let calls = hub.node_calls(&node).await?;
+                // The call is addressed to the node, not to one of its VMs.
+                calls.call(None, request, SCRAPE_TIMEOUT).await
+            };
+            let reply = ask_node.await;
             (node, reply)
         }
     });
@@ -121,15 +120,15 @@ async fn scrape(app: &App, vm_ids_by_node: BTreeMap<Name, Vec<String>>) -> Resul
         futures::stream::iter(Vec::from_iter(requests)).buffer_unordered(MAX_CONCURRENT_SCRAPES);
 
     let mut exposition = Exposition::default();
-    let up = Family::<Vec<(String, String)>, Gauge>::default();
+    let node_up = Family::<Vec<(String, String)>, Gauge>::default();
     while let Some((node, reply)) = replies.next().await {
         let labels = vec![("node".to_owned(), node.to_string())];
-        up.get_or_create(&labels).set(reply.is_ok().into());
+        node_up.get_or_create(&labels).set(reply.is_ok().into());
         exposition.add(node.as_str(), reply.unwrap_or_default().counters);
     }
 
     let mut registry = Registry::default();
-    registry.register("hearth_node_up", "Whether the node reported its metrics", up);
+    registry.register("hearth_node_up", "Whether the node reported its metrics", node_up);
     registry.register_collector(Box::new(exposition));
     let mut text = String::new();
     prometheus_client::encoding::text::encode(&mut text, &registry)

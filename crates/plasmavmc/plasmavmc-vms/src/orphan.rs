@@ -1,7 +1,11 @@
 //! Lists, adopts and deletes orphans: VMs and volumes that exist on a node but in no project. An orphan may
 //! belong to any tenant, so only cluster administrators can see it.
 //!
-//! The disks that a failover superseded also count as an orphan once their project is deleted.
+//! A failover restarts a VM on another node. The disks that it leaves behind are *superseded*, and are kept
+//! in the project's trash. If that project is deleted, they count as an orphan too.
+//!
+//! In the closures that are passed to [`IdempotentRequest::run`], `Ok(None)` means that a concurrent change
+//! got in the way, and the closure runs again.
 
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::Name;
@@ -22,23 +26,24 @@ const REQUIRED_PERMISSION: &str = "vmc.node.update";
 
 pub async fn list(app: &App, ctx: &OpContext) -> Result<OrphanList, ApiError> {
     let store = app.authorize_in_cluster(ctx, REQUIRED_PERMISSION)?;
-    // Read the awaited nodes first. Any node that is not among them has already had its orphans recorded, so
-    // the lists below include them.
+    // An awaited node has not yet reported its orphans. Read these nodes first: every other node has then
+    // already had its orphans recorded, so the lists below include them.
     let awaited_nodes = store.awaited_nodes().await?;
     let vms = store.orphan_vms().await?;
     let volumes = store.orphan_volumes().await?;
     let superseded = trash::orphaned(app, store).await?;
-    let superseded = superseded.iter().filter_map(|item| item.value.as_orphan());
-    let volumes = volumes.iter().map(|volume| {
-        let holder = vms.iter().find(|vm| vm.value.has_volume(volume.value.id));
-        volume.value.to_api(holder.map(|holder| holder.value.vm.id))
-    });
-    let vms = vms.iter().map(|vm| {
+
+    let vm_items = vms.iter().map(|vm| {
         let project = app.authorizer().project_by_id(vm.value.vm.project_id);
         vm.value.to_api(project.map(|project| project.name))
     });
+    let superseded_items = superseded.iter().filter_map(|item| item.value.as_orphan());
+    let volume_items = volumes.iter().map(|volume| {
+        let holder = vms.iter().find(|vm| vm.value.has_volume(volume.value.id));
+        volume.value.to_api(holder.map(|holder| holder.value.vm.id))
+    });
     Ok(OrphanList {
-        items: vms.chain(superseded).chain(volumes).collect(),
+        items: vm_items.chain(superseded_items).chain(volume_items).collect(),
         awaited_nodes,
     })
 }
@@ -51,8 +56,8 @@ pub async fn adopt(
     key: &IdempotencyKey,
 ) -> Result<Adoption, ApiError> {
     let store = app.authorize_in_cluster(ctx, REQUIRED_PERMISSION)?;
-    let name = request.name.as_deref().map(str::parse::<Name>).transpose();
-    let name = name.map_err(|error| invalid(error.to_string()))?;
+    let requested_name = request.name.as_deref().map(str::parse::<Name>).transpose();
+    let requested_name = requested_name.map_err(|error| invalid(error.to_string()))?;
     let idempotent = IdempotentRequest::new(store, None, key, "adopt_orphan", &(id, request))?;
     idempotent
         .run(|| async {
@@ -61,29 +66,27 @@ pub async fn adopt(
                 OrphanEntry::Vm(_) | OrphanEntry::Superseded(_) => (OrphanKind::Vm, "vmc.vm.create"),
                 OrphanEntry::Volume(_) => (OrphanKind::Volume, "vmc.volume.create"),
             };
-            let project = app
-                .authorize_in_project(ctx, action, &target_project(app, &orphan, request)?)?
-                .project;
+            let project_name = target_project(app, &orphan, request)?;
+            let project = app.authorize_in_project(ctx, action, &project_name)?.project;
 
             let mut plan = AdoptionPlan::new(store, project.id, project.name.clone()).await?;
             let mut adopted_id = id.to_owned();
             let name = match &orphan {
                 OrphanEntry::Superseded(stored) => {
+                    // The VM is restored from the trash, and gets a new id if its former one is in use.
                     let item = restorable_part(store, &stored.value).await?;
-                    let (vm, name) = Box::pin(plan.restore(&item, name.clone(), app.config())).await?;
-                    plan.add(
-                        store
-                            .set_trash_state_writes(stored, TrashItemState::Restoring { at_ms: now_ms() })
-                            .await?,
-                    );
-                    adopted_id = vm.to_string();
+                    let (vm_id, name) =
+                        Box::pin(plan.restore(&item, requested_name.clone(), app.config())).await?;
+                    let restoring = TrashItemState::Restoring { at_ms: now_ms() };
+                    plan.add(store.set_trash_state_writes(stored, restoring).await?);
+                    adopted_id = vm_id.to_string();
                     name
                 }
                 OrphanEntry::Vm(vm) => {
-                    plan.adopt_vm(vm, name.clone(), app.config(), app.images())
+                    plan.adopt_vm(vm, requested_name.clone(), app.config(), app.images())
                         .await?
                 }
-                OrphanEntry::Volume(volume) => plan.adopt_volume(volume, name.clone()).await?,
+                OrphanEntry::Volume(volume) => plan.adopt_volume(volume, requested_name.clone()).await?,
             };
 
             let (change, notes) = plan.finish()?;
@@ -95,17 +98,16 @@ pub async fn adopt(
                 notes,
             };
             let change = change.and(idempotent.write_set(&response)?);
-            let committed = store.commit("adopting an orphan", change).await?;
-            if committed {
-                tracing::info!(
-                    orphan = id,
-                    project = %response.project,
-                    by = ctx.actor().name(),
-                    "orphan adopted"
-                );
-                return Ok(Some(response));
+            if !store.commit("adopting an orphan", change).await? {
+                return Ok(None);
             }
-            Ok(None)
+            tracing::info!(
+            orphan = id,
+            project = %response.project,
+            by = ctx.actor().name(),
+            "orphan adopted"
+            );
+            Ok(Some(response))
         })
         .await
 }
@@ -117,22 +119,22 @@ pub async fn delete(app: &App, ctx: &OpContext, id: &str, key: &IdempotencyKey) 
         .run(|| async {
             let mut plan = AdoptionPlan::for_deletion(store).await?;
             match find(app, store, id).await? {
-                OrphanEntry::Superseded(item) => plan.add(
-                    store
+                OrphanEntry::Superseded(item) => {
+                    let writes = store
                         .set_trash_state_writes(&item, TrashItemState::Purging)
-                        .await?,
-                ),
+                        .await?;
+                    plan.add(writes);
+                }
                 OrphanEntry::Vm(vm) => plan.delete_vm(&vm).await?,
                 OrphanEntry::Volume(volume) => plan.delete_volume(&volume).await?,
             }
-            let (change, _) = plan.finish()?;
+            let (change, _notes) = plan.finish()?;
             let change = change.and(idempotent.write_set(&())?);
-            let committed = store.commit("deleting an orphan", change).await?;
-            if committed {
-                tracing::info!(orphan = id, by = ctx.actor().name(), "orphan deleted");
-                return Ok(Some(()));
+            if !store.commit("deleting an orphan", change).await? {
+                return Ok(None);
             }
-            Ok(None)
+            tracing::info!(orphan = id, by = ctx.actor().name(), "orphan deleted");
+            Ok(Some(()))
         })
         .await
 }
@@ -144,7 +146,8 @@ async fn find(app: &App, store: &Store, id: &str) -> Result<OrphanEntry, ApiErro
         ApiError::new(ErrorKind::NotFound, format!("orphan `{id}` not found"))
             .hint("list orphans with `hearth orphan list`")
     };
-    let orphan = store.orphan(id.parse().map_err(|_| not_found())?).await?;
+    let orphan_id = id.parse().map_err(|_| not_found())?;
+    let orphan = store.orphan(orphan_id).await?;
     if let Some(OrphanEntry::Volume(volume)) = &orphan {
         let vms = store.orphan_vms().await?;
         if let Some(holder) = vms.iter().find(|vm| vm.value.has_volume(volume.value.id)) {
@@ -166,20 +169,22 @@ async fn find(app: &App, store: &Store, id: &str) -> Result<OrphanEntry, ApiErro
         .ok_or_else(not_found)
 }
 
-/// Returns the project to adopt into: the requested one, or else the VM's former project. That is looked up
-/// by id, because a newer project of the same name may belong to another tenant.
+/// Returns the project to adopt into: the requested one, or else the VM's former project. The former project
+/// is looked up by id, because a newer project of the same name may belong to another tenant.
 fn target_project(app: &App, orphan: &OrphanEntry, request: &OrphanAdopt) -> Result<String, ApiError> {
-    let reason = match (&request.project, orphan) {
-        (Some(project), _) => return Ok(project.clone()),
-        (None, OrphanEntry::Vm(vm)) => match app.authorizer().project_by_id(vm.value.vm.project_id) {
+    if let Some(project) = &request.project {
+        return Ok(project.clone());
+    }
+    let reason = match orphan {
+        OrphanEntry::Vm(vm) => match app.authorizer().project_by_id(vm.value.vm.project_id) {
             Some(project) => return Ok(project.name.to_string()),
             None => format!(
                 "the VM's former project `{}` no longer exists",
                 vm.value.vm.project
             ),
         },
-        (None, OrphanEntry::Superseded(_)) => "the VM's former project no longer exists".to_owned(),
-        (None, OrphanEntry::Volume(_)) => "the volume's former project is unknown".to_owned(),
+        OrphanEntry::Superseded(_) => "the VM's former project no longer exists".to_owned(),
+        OrphanEntry::Volume(_) => "the volume's former project is unknown".to_owned(),
     };
     Err(invalid(reason)
         .hint("choose a project with `--project`, or create one with `hearth iam project create`"))

@@ -1,5 +1,8 @@
 //! Lists, restores and purges the items in a project's trash. Each request needs the same permissions as it
 //! would for the VM or volumes themselves.
+//!
+//! In the closures that are passed to [`IdempotentRequest::run`], `Ok(None)` means that a concurrent change
+//! got in the way, and the closure runs again.
 
 use hearth_service::error::ApiError;
 use hearth_types::Name;
@@ -17,26 +20,26 @@ use crate::change::{Change, SubjectIds};
 use crate::error::invalid;
 use crate::{App, Scope, dispatch};
 
-const LIST: Actions = Actions {
+const LIST_PERMISSIONS: Permissions = Permissions {
     vm: "vmc.vm.list",
     volume: "vmc.volume.list",
 };
-const CREATE: Actions = Actions {
+const CREATE_PERMISSIONS: Permissions = Permissions {
     vm: "vmc.vm.create",
     volume: "vmc.volume.create",
 };
-const DELETE: Actions = Actions {
+const DELETE_PERMISSIONS: Permissions = Permissions {
     vm: "vmc.vm.delete",
     volume: "vmc.volume.delete",
 };
-const OVERWRITE: Actions = Actions {
+const OVERWRITE_PERMISSIONS: Permissions = Permissions {
     vm: "vmc.vm.update",
     volume: "vmc.volume.upload",
 };
 
 /// The permissions that a request needs for an item's VM and for its volumes.
 #[derive(Clone, Copy)]
-struct Actions {
+struct Permissions {
     vm: &'static str,
     volume: &'static str,
 }
@@ -49,26 +52,33 @@ struct TrashAccess<'a> {
 }
 
 impl<'a> TrashAccess<'a> {
-    /// Fails unless the caller has at least one of the two actions in the project.
-    fn new(app: &'a App, ctx: &'a OpContext, project: &str, actions: Actions) -> Result<Self, ApiError> {
-        let scope = app
-            .authorize_in_project(ctx, actions.vm, project)
-            .or_else(|denied| {
-                app.authorize_in_project(ctx, actions.volume, project)
-                    .map_err(|_| denied)
-            })?;
+    /// Fails unless the caller has at least one of the two permissions in the project.
+    fn new(
+        app: &'a App,
+        ctx: &'a OpContext,
+        project: &str,
+        permissions: Permissions,
+    ) -> Result<Self, ApiError> {
+        let scope = match app.authorize_in_project(ctx, permissions.vm, project) {
+            Ok(scope) => scope,
+            // If both are denied, report the permission for VMs.
+            Err(vm_denied) => app
+                .authorize_in_project(ctx, permissions.volume, project)
+                .map_err(|_| vm_denied)?,
+        };
         Ok(Self { app, ctx, scope })
     }
 
-    fn require(&self, action: &'static str) -> Result<(), ApiError> {
+    fn require(&self, permission: &'static str) -> Result<(), ApiError> {
         self.app
-            .authorize_in_project(self.ctx, action, self.scope.project.name.as_str())?;
+            .authorize_in_project(self.ctx, permission, self.scope.project.name.as_str())?;
         Ok(())
     }
 
-    /// Checks that the caller has the actions for the item's VM and volumes. A volume that the VM owns counts
-    /// as part of the VM.
-    fn check(&self, item: &TrashRecord, actions: Actions) -> Result<(), ApiError> {
+    /// Checks that the caller has the permissions for the item's VM and volumes. A volume that the VM owns
+    /// counts as part of the VM.
+    fn check(&self, item: &TrashRecord, permissions: Permissions) -> Result<(), ApiError> {
+        // `is_root_disk` marks every volume that was created with the VM, including its data disks.
         let is_owned_by_vm = |id| {
             item.vm
                 .iter()
@@ -76,17 +86,18 @@ impl<'a> TrashAccess<'a> {
                 .any(|attachment| attachment.id == id && attachment.is_root_disk)
         };
         if item.vm.is_some() {
-            self.require(actions.vm)?;
+            self.require(permissions.vm)?;
         }
         if !item.volumes.iter().all(|volume| is_owned_by_vm(volume.id)) {
-            self.require(actions.volume)?;
+            self.require(permissions.volume)?;
         }
         Ok(())
     }
 
-    async fn find(&self, id: &str, actions: Actions) -> Result<Stored<TrashRecord>, ApiError> {
+    async fn find(&self, id: &str, permissions: Permissions) -> Result<Stored<TrashRecord>, ApiError> {
         let item = find_retained(&self.scope, id).await?;
-        self.check(&item.value, actions).map(|()| item)
+        self.check(&item.value, permissions)?;
+        Ok(item)
     }
 
     /// Checks the permissions for a restore's side effects: reattaching volumes, and recreating a deleted
@@ -98,16 +109,15 @@ impl<'a> TrashAccess<'a> {
         if vm.volumes.iter().any(|volume| !volume.is_root_disk) {
             self.require("vmc.volume.attach")?;
         }
-        if let Some(vm_network) = vm
-            .network
-            .as_ref()
-            .filter(|network| network.options.bridge.is_none())
+        // A bridged network belongs to no project, so a restore never recreates one.
+        if let Some(vm_network) = &vm.network
+            && vm_network.options.bridge.is_none()
         {
             let networks = store.networks(project).await?.value.networks;
-            if networks
+            let still_exists = networks
                 .values()
-                .all(|network| network.subnet != vm_network.subnet)
-            {
+                .any(|network| network.subnet == vm_network.subnet);
+            if !still_exists {
                 self.require("vmc.network.create")?;
             }
         }
@@ -121,18 +131,20 @@ impl<'a> TrashAccess<'a> {
 }
 
 pub async fn list(app: &App, ctx: &OpContext, project: &str) -> Result<Vec<TrashItem>, ApiError> {
-    let access = TrashAccess::new(app, ctx, project, LIST)?;
+    let access = TrashAccess::new(app, ctx, project, LIST_PERMISSIONS)?;
     let items = access.scope.store.trash(Some(access.scope.project.id)).await?;
     let visible = items
         .iter()
-        .filter(|item| access.check(&item.value, LIST).is_ok());
+        .filter(|item| access.check(&item.value, LIST_PERMISSIONS).is_ok());
     Ok(visible
         .filter_map(|item| item.value.to_api(app.config().trash_retention_ms()))
         .collect())
 }
 
 pub async fn get(app: &App, ctx: &OpContext, project: &str, id: &str) -> Result<TrashItem, ApiError> {
-    let item = TrashAccess::new(app, ctx, project, LIST)?.find(id, LIST).await?;
+    let item = TrashAccess::new(app, ctx, project, LIST_PERMISSIONS)?
+        .find(id, LIST_PERMISSIONS)
+        .await?;
     item.value
         .to_api(app.config().trash_retention_ms())
         .ok_or_else(|| item_not_found(id))
@@ -145,24 +157,22 @@ pub async fn purge(
     id: &str,
     key: &IdempotencyKey,
 ) -> Result<(), ApiError> {
-    const DESCRIPTION: &str = "purging a trash item";
-    let access = TrashAccess::new(app, ctx, project, DELETE)?;
+    let access = TrashAccess::new(app, ctx, project, DELETE_PERMISSIONS)?;
     let store = access.scope.store;
     let idempotent =
         IdempotentRequest::new(store, Some(access.scope.project.id), key, "purge_trash_item", &id)?;
     idempotent
         .run(|| async {
-            let item = access.find(id, DELETE).await?;
+            let item = access.find(id, DELETE_PERMISSIONS).await?;
             let change = store
                 .set_trash_state_writes(&item, TrashItemState::Purging)
                 .await?;
             let change = change.and(idempotent.write_set(&())?);
-            let committed = store.commit(DESCRIPTION, change).await?;
-            if committed {
-                tracing::info!(item = id, by = ctx.actor().name(), "trash item purged");
-                return Ok(Some(()));
+            if !store.commit("purging a trash item", change).await? {
+                return Ok(None);
             }
-            Ok(None)
+            tracing::info!(item = id, by = ctx.actor().name(), "trash item purged");
+            Ok(Some(()))
         })
         .await
 }
@@ -175,29 +185,30 @@ pub async fn restore(
     request: &TrashRestore,
     key: &IdempotencyKey,
 ) -> Result<Adoption, ApiError> {
-    const DESCRIPTION: &str = "restoring a trash item";
-    let access = TrashAccess::new(app, ctx, project, CREATE)?;
+    let access = TrashAccess::new(app, ctx, project, CREATE_PERMISSIONS)?;
     let Scope { store, project } = &access.scope;
-    let name = request
+    let requested_name = request
         .name
         .as_deref()
         .map(str::parse::<Name>)
         .transpose()
         .map_err(|error| invalid(error.to_string()))?;
-    if request.overwrite && name.is_some() {
+    if request.overwrite && requested_name.is_some() {
         return Err(invalid("what is overwritten keeps its name").hint("omit `name` or `overwrite`"));
     }
     let idempotent =
         IdempotentRequest::new(store, Some(project.id), key, "restore_trash_item", &(id, request))?;
     idempotent
         .run(|| async {
-            let stored = access.find(id, CREATE).await?;
+            let stored = access.find(id, CREATE_PERMISSIONS).await?;
+            // If the item's node was removed, only its shared volumes can be restored. They then no longer
+            // count as part of a VM, so check the permissions again.
             let item = restorable_part(store, &stored.value).await?;
-            access.check(&item, CREATE)?;
+            access.check(&item, CREATE_PERMISSIONS)?;
 
             // Overwriting changes an existing VM or volume, so it may have to wait in that resource's queue.
             if request.overwrite {
-                access.check(&item, OVERWRITE)?;
+                access.check(&item, OVERWRITE_PERMISSIONS)?;
                 if item.vm.is_some() {
                     access.require("vmc.vm.delete")?;
                 }
@@ -210,14 +221,16 @@ pub async fn restore(
                     request: request.clone(),
                     ids,
                 };
-                return dispatch::request(app, ctx, project.name.as_str(), id, change, key)
-                    .await
-                    .map(Some);
+                let response = dispatch::request(app, ctx, project.name.as_str(), id, change, key).await?;
+                return Ok(Some(response));
             }
 
+            // Recreate the VM and volumes. This is planned like the adoption of an orphan, and has the same
+            // response.
             access.check_side_effects(&item).await?;
             let mut plan = AdoptionPlan::new(store, project.id, project.name.clone()).await?;
-            let (restored, name) = Box::pin(plan.restore(&item, name.clone(), app.config())).await?;
+            let (restored_id, name) =
+                Box::pin(plan.restore(&item, requested_name.clone(), app.config())).await?;
             let (change, notes) = plan.finish()?;
             let kind = if item.vm.is_some() {
                 OrphanKind::Vm
@@ -225,27 +238,28 @@ pub async fn restore(
                 OrphanKind::Volume
             };
             let response = Adoption {
-                id: restored.to_string(),
+                id: restored_id.to_string(),
                 kind,
                 project: project.name.clone(),
                 name,
                 notes,
             };
+
             let state_change = store
                 .set_trash_state_writes(&stored, TrashItemState::Restoring { at_ms: now_ms() })
                 .await?;
             let change = change.and(state_change).and(idempotent.write_set(&response)?);
-            let committed = store.commit(DESCRIPTION, change).await?;
-            if committed {
-                tracing::info!(item = id, by = ctx.actor().name(), "trash item restored");
-                return Ok(Some(response));
+            if !store.commit("restoring a trash item", change).await? {
+                return Ok(None);
             }
-            Ok(None)
+            tracing::info!(item = id, by = ctx.actor().name(), "trash item restored");
+            Ok(Some(response))
         })
         .await
 }
 
-/// Returns the trash items of all projects that hold disks superseded by a failover.
+/// Returns the trash items of all projects that hold superseded disks: those that a VM left behind when a
+/// failover restarted it on another node.
 pub async fn superseded(store: &Store) -> Result<Vec<Stored<TrashRecord>>, ApiError> {
     let mut items = store.trash(None).await?;
     items.retain(|item| {

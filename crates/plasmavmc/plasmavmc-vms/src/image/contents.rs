@@ -21,15 +21,25 @@ fn defaults_from_requirements(requirements: &Requirements) -> ImageDefaults {
     let mut defaults = ImageDefaults::default();
     defaults.vcpus = requirements.vcpus;
     defaults.memory_bytes = requirements.memory_bytes.map(|bytes| bytes.next_multiple_of(MIB));
+
     let settings = &mut defaults.settings;
     // For Windows, record disabled features explicitly. An installed system must keep the hardware it was
     // installed on, and must not inherit the preset for new Windows VMs.
-    let explicit_setting = |enabled: bool| (enabled || requirements.windows).then_some(enabled);
-    settings.firmware =
-        explicit_setting(requirements.uefi).map(|uefi| if uefi { Firmware::Uefi } else { Firmware::Bios });
-    settings.secure_boot = explicit_setting(requirements.secure_boot);
-    settings.tpm = explicit_setting(requirements.tpm);
-    settings.os = requirements.windows.then_some(GuestOs::Windows);
+    if requirements.windows {
+        settings.os = Some(GuestOs::Windows);
+        settings.firmware = Some(Firmware::Bios);
+        settings.secure_boot = Some(false);
+        settings.tpm = Some(false);
+    }
+    if requirements.uefi {
+        settings.firmware = Some(Firmware::Uefi);
+    }
+    if requirements.secure_boot {
+        settings.secure_boot = Some(true);
+    }
+    if requirements.tpm {
+        settings.tpm = Some(true);
+    }
     defaults
 }
 
@@ -59,24 +69,29 @@ pub fn complete_record(
     };
 
     let mut image_defaults = defaults_from_requirements(&inspected.requirements);
-    let owner = record
+    // `dotted_name` is the name as the user wrote it, if it has dots. `name` has hyphens in their place.
+    let appliance_name = record
         .dotted_name
         .clone()
         .unwrap_or_else(|| record.name.clone().into());
-    let mut images = Vec::new();
+    let mut disk_records = Vec::new();
     for (index, InspectedDisk { file, size_bytes }) in inspected.data_disks.iter().enumerate() {
-        let name = data_disk_name(owner.as_str(), index);
+        let Some(file) = file else {
+            // An empty disk has no file and needs no image.
+            image_defaults.data_disks.push(DataDisk::new(None, *size_bytes));
+            continue;
+        };
+        let name = data_disk_name(appliance_name.as_str(), index);
         image_defaults
             .data_disks
-            .push(DataDisk::new(file.as_ref().map(|_| name.clone()), *size_bytes));
-        let Some(file) = file else { continue };
+            .push(DataDisk::new(Some(name.clone()), *size_bytes));
         let name: ImageName = name.parse().map_err(|_| {
             invalid(format!(
                 "the appliance's data disk would be named `{name}`, which is too long"
             ))
             .hint("choose a shorter name with --name")
         })?;
-        images.push(ImageRecord {
+        disk_records.push(ImageRecord {
             id: ImageId::from_uuid(uuid::Uuid::now_v7()),
             name: name.label().clone(),
             format: file.format,
@@ -89,10 +104,12 @@ pub fn complete_record(
             ..record.clone()
         });
     }
+
+    // The record of an image that was made from a VM already has the defaults of that VM.
     if record.defaults.is_empty() {
         record.defaults = image_defaults;
     }
-    Ok(images)
+    Ok(disk_records)
 }
 
 /// Returns an error if an existing image has the name of one of the data disks.
@@ -113,11 +130,12 @@ pub(crate) async fn name_conflict(
     Ok(None)
 }
 
-/// Returns an error if the image is a data disk of an appliance, which must be deleted first.
+/// Returns an error if the image is a data disk of an appliance. The appliance must be deleted first.
 pub(crate) async fn appliance_conflict(
     store: &Store,
     image: &ImageRecord,
 ) -> Result<Option<ApiError>, ApiError> {
+    // An appliance names its disks with dots, but the `name` of an image has hyphens in their place.
     let refers_to_image = |disk: &DataDisk| {
         disk.image
             .as_ref()
@@ -128,14 +146,17 @@ pub(crate) async fn appliance_conflict(
         .iter()
         .map(|other| &other.value)
         .filter(|other| other.project == image.project);
-    let appliance = siblings.find(|other| other.defaults.data_disks.iter().any(refers_to_image));
-    Ok(appliance.map(|appliance| {
-        let message = format!(
-            "image `{}` is a data disk of image `{}`",
-            image.name, appliance.name
-        );
-        ApiError::new(ErrorKind::FailedPrecondition, message).hint("delete that image first")
-    }))
+    let Some(appliance) = siblings.find(|other| other.defaults.data_disks.iter().any(refers_to_image)) else {
+        return Ok(None);
+    };
+    let message = format!(
+        "image `{}` is a data disk of image `{}`",
+        image.name, appliance.name
+    );
+    let hint = "delete that image first";
+    Ok(Some(
+        ApiError::new(ErrorKind::FailedPrecondition, message).hint(hint),
+    ))
 }
 
 /// Returns the name of a data disk's volume or image. Numbering starts at 2, because the root disk is disk 1.

@@ -1,4 +1,7 @@
 //! Creates an image from a VM's root disk.
+//!
+//! The request queues a job and waits. The job stores its response under the request's idempotency key, where
+//! the waiting request and its retries read it.
 
 use hearth_service::error::{ApiError, ErrorKind};
 use iam_client::OpContext;
@@ -30,6 +33,7 @@ pub async fn create(
     let scope = app.authorize_in_project(ctx, "vmc.projectimage.import", project)?;
     // The image exposes the disk's contents, so the caller also needs the permission to back up the VM.
     app.authorize_in_project(ctx, "vmc.vm.backup", project)?;
+
     let store = scope.store;
     let project = Some(scope.project.id);
     let name = parse_name(&request.name)?;
@@ -43,6 +47,7 @@ pub async fn create(
         return Err(ApiError::new(ErrorKind::AlreadyExists, message)
             .hint("choose another name, or delete that image first"));
     }
+
     let vm = find_vm(&scope, &request.vm).await?.record.value;
     vm.check_has_data()?;
     let mut job = new_job(
@@ -76,7 +81,8 @@ pub async fn run(job: &Job, request: &ImageCreate, key: &str) -> Result<String, 
         return Ok(result_message(&response));
     }
 
-    // An earlier attempt may have been interrupted after it marked the job as committing.
+    // A job is marked as committing, and cannot be cancelled, while it makes its result visible. An
+    // interrupted attempt may have left that mark behind.
     job.abandon_commit().await?;
     let vm = job.vm().await?.record.value;
     let options = ExportOptions {
@@ -84,8 +90,10 @@ pub async fn run(job: &Job, request: &ImageCreate, key: &str) -> Result<String, 
         ..ExportOptions::default()
     };
     let export = app.hub().export_vm(&vm, options).await?;
+    // `frozen` tells whether the guest agent had frozen the file systems for the export.
     let is_crash_consistent = export.running && !export.frozen;
     let file = write_qcow2(job, export).await?;
+
     let sha256 = file.sha256.clone();
     let inspected = app.images().inspect(file, Some(ImageFormat::Qcow2)).await;
     let mut inspected = inspected.map_err(import_error)?;
@@ -102,22 +110,31 @@ pub async fn run(job: &Job, request: &ImageCreate, key: &str) -> Result<String, 
     Ok(result_message(&image))
 }
 
+/// Writes the root disk, which is the only item of `export`, to a temporary qcow2 file.
 async fn write_qcow2(job: &Job, mut export: Export) -> Result<StagedUpload, ApiError> {
     let files = job.app.images();
-    let (mut incoming, file) = files.begin_upload().map_err(|error| import_error(error.into()))?;
-    let writer = Qcow2Writer::new(file, export.first_size());
-    let mut writer = writer.map_err(|error| import_error(error.into()))?;
-    while let Some((_, offset, extent)) = export.next().await? {
-        job.progress("copying", offset, export.first_size()).await;
+    let (mut staged, file) = files.begin_upload().map_err(|error| import_error(error.into()))?;
+    let disk_bytes = export.first_size();
+    let mut writer = Qcow2Writer::new(file, disk_bytes).map_err(|error| import_error(error.into()))?;
+
+    while let Some((_item, offset, extent)) = export.next().await? {
+        job.progress("copying", offset, disk_bytes).await;
         if let Extent::Data(data) = extent {
-            let write_task = run_blocking(move || writer.write(offset, &data).map(|()| writer));
+            // The writer moves to a blocking thread for each write, and comes back as the result.
+            let write_task = run_blocking(move || {
+                writer.write(offset, &data)?;
+                Ok(writer)
+            });
             writer = write_task.await.map_err(import_error)?;
             files.check_size(writer.file_bytes()).map_err(import_error)?;
         }
     }
+
     let finish_task = run_blocking(move || {
         writer.finish()?;
-        incoming.measure().map(|()| incoming)
+        // Compute the file's size and SHA-256.
+        staged.measure()?;
+        Ok(staged)
     });
     finish_task.await.map_err(import_error)
 }

@@ -28,10 +28,12 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(15);
 
 pub fn catalog(app: &App, ctx: &OpContext) -> Result<CatalogImageList, ApiError> {
     app.authorize_in_cluster(ctx, "vmc.image.list")?;
-    let items = image_catalog::images(None);
+    let mirror = None;
+    let items = image_catalog::images(mirror);
     Ok(CatalogImageList { items })
 }
 
+/// Queues a job that downloads the image, and waits for its result.
 pub async fn download(
     app: &App,
     ctx: &OpContext,
@@ -41,9 +43,11 @@ pub async fn download(
 ) -> Result<ProjectImage, ApiError> {
     let scope = project_scope(app, ctx, project, "vmc.projectimage.import", "vmc.image.import")?;
     let checksum_is_url = request.checksum.as_deref().is_some_and(is_url);
-    if request.url.is_some() || request.mirror.is_some() || checksum_is_url {
+    let has_custom_url = request.url.is_some() || request.mirror.is_some() || checksum_is_url;
+    if has_custom_url {
         app.authorize_in_cluster(ctx, "vmc.image.import")?;
     }
+
     let name = parse_name(&request.name)?;
     let key = key_or_generate(key);
     // Reject an invalid source before a job is queued.
@@ -93,18 +97,25 @@ pub async fn run(job: &Job, request: &ImageDownload, key: &str) -> Result<String
         return Ok(result_message(&response));
     }
 
-    // An earlier attempt may have been interrupted after it marked the job as committing.
+    // A job is marked as committing, and cannot be cancelled, while it makes its result visible. An
+    // interrupted attempt may have left that mark behind.
     job.abandon_commit().await?;
-    let (url, checksum) = download_source(request)?;
+    let (url, checksum_or_url) = download_source(request)?;
     job.step("downloading", None).await?;
-    let checksum = match checksum {
+    let checksum = match checksum_or_url {
         Some(value) => Some(resolve_checksum(&value, &checksum::url_file_name(&url)).await?),
         None => None,
     };
     let received = download_and_verify(job, &url, checksum).await?;
+
     job.step("converting", None).await?;
     let sha256 = received.sha256.clone();
-    let inspected = app.images().inspect(received, None).await.map_err(import_error)?;
+    let expected_format = None;
+    let inspected = app
+        .images()
+        .inspect(received, expected_format)
+        .await
+        .map_err(import_error)?;
     let record = new_record(&name, project, &sha256, &inspected);
     let image = register(job, &idempotent, &name, record, inspected, project_image).await?;
     Ok(result_message(&image))
@@ -146,10 +157,13 @@ fn download_source(request: &ImageDownload) -> Result<(String, Option<String>), 
 async fn resolve_checksum(value: &str, file_name: &str) -> Result<Checksum, ApiError> {
     let value = value.trim();
     let invalid_checksum = |reason| invalid(format!("the checksum `{}` {reason}", value.escape_debug()));
+    let required_algorithm = None;
     if !is_url(value) {
-        return checksum::select(value, None, file_name).map_err(invalid_checksum);
+        return checksum::select(value, required_algorithm, file_name).map_err(invalid_checksum);
     }
-    let mut response = get(value, value.starts_with("https://")).await?;
+
+    let https_only = value.starts_with("https://");
+    let mut response = get(value, https_only).await?;
     let mut bytes = Vec::new();
     while let Some(chunk) = response
         .chunk()
@@ -161,7 +175,7 @@ async fn resolve_checksum(value: &str, file_name: &str) -> Result<Checksum, ApiE
             return Err(invalid_checksum("is larger than 1 MiB".to_owned()));
         }
     }
-    checksum::select(&checksum::decode(&bytes), None, file_name).map_err(invalid_checksum)
+    checksum::select(&checksum::decode(&bytes), required_algorithm, file_name).map_err(invalid_checksum)
 }
 
 async fn download_and_verify(
@@ -188,7 +202,10 @@ async fn download_and_verify(
         .await
         .map_err(import_error)?;
 
-    let actual = sha512.map_or_else(|| received.sha256.clone(), |hash| hex::encode(hash.finalize()));
+    let actual = match sha512 {
+        Some(hash) => hex::encode(hash.finalize()),
+        None => received.sha256.clone(),
+    };
     match checksum {
         Some(Checksum { algorithm, digest }) if digest != actual => {
             let message = format!("the file's {algorithm} is {actual}, not {digest}");

@@ -1,4 +1,7 @@
 //! Imports an uploaded file as a public or project image.
+//!
+//! The upload is received into a temporary file. *Inspecting* that file detects its format and converts it if
+//! necessary. An *appliance*, such as an OVA, also has data disks, and each of them becomes an image.
 
 use axum::body::{Body, BodyDataStream};
 use bytes::Bytes;
@@ -123,21 +126,21 @@ impl Upload {
         }
     }
 
-    /// Receives, converts and registers the image. `view` builds the response, which is also stored for
-    /// retries with the same idempotency key.
+    /// Receives, converts and registers the image. `to_response` builds the response, which is also stored
+    /// for retries with the same idempotency key.
     async fn import<T: Serialize + DeserializeOwned + Send + Sync>(
         &mut self,
         app: &App,
         ctx: &OpContext,
         owner: &ProjectRef,
-        view: fn(&ImageRecord) -> T,
+        to_response: fn(&ImageRecord) -> T,
     ) -> Result<T, ApiError> {
         let name = parse_name(&self.name)?;
         let files = app.images();
         let format = self.query.format;
-        // A public image has no project.
-        let project = Some(owner.id).filter(|id| *id != CLUSTER);
-        let request_with_digest = |sha256: &str| {
+        let is_public = owner.id == CLUSTER;
+        let project = if is_public { None } else { Some(owner.id) };
+        let idempotent_request = |sha256: &str| {
             IdempotentRequest::new(
                 app.store(),
                 project,
@@ -147,21 +150,23 @@ impl Upload {
             )
         };
 
-        // The digest is part of the request's identity. Without one, the body must be read before a retry can
-        // be recognized.
-        let expected = self.query.sha256.as_deref().map(str::to_ascii_lowercase);
-        if let Some(sha256) = &expected {
+        // The digest is part of the request's identity. If the client sent no digest, a retry can be
+        // recognized only after the body has been read.
+        let expected_sha256 = self.query.sha256.as_deref().map(str::to_ascii_lowercase);
+        if let Some(sha256) = &expected_sha256 {
             if !is_sha256(sha256) {
                 return Err(invalid(format!("`{sha256}` is not a SHA-256 digest"))
                     .hint("pass 64 hexadecimal digits, as printed by `sha256sum FILE`"));
             }
-            if let Some(response) = request_with_digest(sha256)?.stored_response().await? {
+            if let Some(response) = idempotent_request(sha256)?.stored_response().await? {
                 return Ok(response);
             }
         }
 
         // The final size is known only after conversion, so this early check assumes one byte.
         check_quota(app, project, name.label(), &[1]).await?;
+
+        // The upload is recorded as a job, so that users can follow and cancel it. This request executes it.
         let job = new_job(
             owner,
             ctx.actor().name(),
@@ -170,19 +175,20 @@ impl Upload {
         let transfer = Transfer::begin(app, job, name.label()).await?;
         let body = with_progress(&transfer.job, "uploading", Job::UNKNOWN_TOTAL, &mut self.body);
         let work = async {
-            let received = match &expected {
+            let received = match &expected_sha256 {
                 Some(sha256) => files.receive(body, sha256).await.map_err(import_error)?,
                 None => files.receive_unverified(body).await.map_err(import_error)?,
             };
-            let idempotent = request_with_digest(&received.sha256)?;
+            let idempotent = idempotent_request(&received.sha256)?;
             let sha256 = received.sha256.clone();
             if let Some(response) = idempotent.stored_response().await? {
                 return Ok(response);
             }
+
             transfer.job.step("converting", None).await?;
             let inspected = files.inspect(received, format).await.map_err(import_error)?;
             let record = new_record(&name, project, &sha256, &inspected);
-            register(&transfer.job, &idempotent, &name, record, inspected, view).await
+            register(&transfer.job, &idempotent, &name, record, inspected, to_response).await
         };
         let image = transfer.run(Box::pin(work)).await?;
         transfer.end(Ok(format!("stored image `{name}`"))).await;
@@ -198,10 +204,14 @@ pub(crate) fn with_progress<'a, E: Send + 'a>(
     body: impl Stream<Item = Result<Bytes, E>> + Send + 'a,
 ) -> BoxStream<'a, Result<Bytes, E>> {
     let mut done_bytes = 0;
-    Box::pin(body.then(move |chunk| {
-        done_bytes += chunk.as_ref().map_or(0, |chunk| chunk.len() as u64);
+    let reporting_body = body.then(move |chunk| {
+        if let Ok(bytes) = &chunk {
+            done_bytes += bytes.len() as u64;
+        }
+        // Pass the chunk on when the progress has been reported.
         job.progress(step, done_bytes, total_bytes).map(|()| chunk)
-    }))
+    });
+    Box::pin(reporting_body)
 }
 
 /// Reads and discards the rest of a request body, up to a limit. The body is left unread when a request is
@@ -230,13 +240,15 @@ pub async fn register<T: Serialize + DeserializeOwned>(
     name: &ImageName,
     mut record: ImageRecord,
     inspected: InspectedImage,
-    view: fn(&ImageRecord) -> T,
+    to_response: fn(&ImageRecord) -> T,
 ) -> Result<T, ApiError> {
     let app = &job.app;
     let store = job.store();
     let files = app.images();
     let project = record.project;
     let data_disks = complete_record(&mut record, &inspected)?;
+
+    // From here on the job cannot be cancelled, unless the commit is abandoned again.
     job.begin_commit().await?;
     let _files_lock = files.change_lock.lock().await;
     let sizes: Vec<u64> = data_disks
@@ -253,7 +265,8 @@ pub async fn register<T: Serialize + DeserializeOwned>(
         .await
         .map_err(|error| import_error(error.into()))?;
 
-    let response = view(&record);
+    // One transaction stores the response and the records of the image and its data disks.
+    let response = to_response(&record);
     let mut write_set = idempotent.write_set(&response)?;
     for disk in &data_disks {
         write_set
@@ -272,11 +285,11 @@ pub async fn register<T: Serialize + DeserializeOwned>(
         return Ok(response);
     }
 
-    // The transaction failed. Remove the files unless another image uses them.
+    // The transaction was rejected. Remove the files unless another image uses them.
     for image in data_disks.iter().chain([&record]) {
         delete_unreferenced_image_file(files, store, &image.sha256).await?;
     }
-    resolve_conflict(job, idempotent, name, &record, &data_disks, view).await
+    resolve_conflict(job, idempotent, name, &record, &data_disks, to_response).await
 }
 
 /// Finds out why `record` could not be created. Succeeds if the same import has already been made.
@@ -286,30 +299,31 @@ async fn resolve_conflict<T: Serialize + DeserializeOwned>(
     name: &ImageName,
     record: &ImageRecord,
     data_disks: &[ImageRecord],
-    view: fn(&ImageRecord) -> T,
+    to_response: fn(&ImageRecord) -> T,
 ) -> Result<T, ApiError> {
     let store = job.store();
     let project = record.project;
+    // A concurrent duplicate of this request may have created the image.
     if let Some(stored_response) = idempotent.stored_response().await? {
         return Ok(stored_response);
     }
+
     let existing = store.image_by_name(project, name.label()).await?;
     job.abandon_commit().await?;
+    // If the image's own name is free, the name of one of its data disks may be taken.
     if existing.is_none()
         && let Some(conflict) = name_conflict(store, data_disks).await?
     {
         return Err(conflict);
     }
-    if let Some(existing) = existing.filter(|existing| is_same_import(&existing.value, record)) {
-        let response = view(&existing.value);
-        // A failed guard is ignored: if the image has just changed, the response was still correct when it
-        // was read.
-        idempotent
-            .store_response(
-                &response,
-                vec![unchanged(&existing.value.key(), existing.revision)],
-            )
-            .await?;
+    if let Some(existing) = existing
+        && is_same_import(&existing.value, record)
+    {
+        let response = to_response(&existing.value);
+        let guard = unchanged(&existing.value.key(), existing.revision);
+        // If the image has just changed, the guard fails and nothing is stored. That is ignored, because the
+        // response was correct when the image was read.
+        idempotent.store_response(&response, vec![guard]).await?;
         return Ok(response);
     }
     let message = format!("a different image named `{name}` already exists");
@@ -323,7 +337,8 @@ pub(crate) fn new_record(
     upload_sha256: &str,
     inspected: &InspectedImage,
 ) -> ImageRecord {
-    let source = (inspected.file.sha256 != upload_sha256).then(|| ImageSourceRecord {
+    let was_converted = inspected.file.sha256 != upload_sha256;
+    let source = was_converted.then(|| ImageSourceRecord {
         formats: inspected.layers.iter().map(ToString::to_string).collect(),
         sha256: upload_sha256.to_owned(),
     });
@@ -354,8 +369,10 @@ fn is_same_import(existing: &ImageRecord, new: &ImageRecord) -> bool {
     !existing.deleting && (same_file || same_upload)
 }
 
-/// Checks that the project's quota allows new images of these sizes. Each server can exceed the quota by at
-/// most one import.
+/// Checks that the project's quota allows new images of these sizes. Public images have no quota.
+///
+/// The check is not part of the transaction that creates the image, and only the imports on one server take
+/// turns. Each server can therefore exceed the quota by at most one import.
 async fn check_quota(
     app: &App,
     project: Option<ProjectId>,
@@ -368,8 +385,10 @@ async fn check_quota(
     if images.iter().any(|image| image.name == *name) {
         return Ok(());
     }
+
     let mut limits = app.store().limits(project).await?;
     limits.set_fallback(ResourceKind::ImageBytes, app.config().max_project_image_bytes);
+    // Fail if the project no longer accepts new resources.
     limits.check_open()?;
     limits.admit(ResourceKind::Images, images.len() as u64, sizes.len() as u64)?;
     let used: u64 = images.iter().map(|image| image.size_bytes).sum();

@@ -53,20 +53,21 @@ pub(crate) async fn submit(
                 return Err(ApiError::new(ErrorKind::ResourceExhausted, message)
                     .hint("wait for them; `hearth op list` shows them"));
             }
+
+            // The guards of `jobs` fail if another job has been queued since the checks above.
             let mut change = job.queue(name.label())?;
             change.guards.extend(jobs.guards.clone());
             if !store.commit("queueing an image job", change).await? {
+                // `None` makes `retry` start over.
                 return Ok(None);
             }
         }
 
         // No state of the job ends the wait early, so it lasts until the job's record is deleted.
-        wait(store, existing.unwrap_or(job), jobs.revision, |_| false).await?;
-        idempotent
-            .stored_response()
-            .await?
-            .ok_or_else(contended)
-            .map(Some)
+        let awaited_job = existing.unwrap_or(job);
+        wait(store, awaited_job, jobs.revision, |_| false).await?;
+        let image: ProjectImage = idempotent.stored_response().await?.ok_or_else(contended)?;
+        Ok(Some(image))
     })
     .await
 }

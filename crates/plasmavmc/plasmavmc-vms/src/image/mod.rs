@@ -2,6 +2,12 @@
 //!
 //! An image is either public or owned by one project. A name resolves to the project's own image first, and
 //! otherwise to the public one.
+//!
+//! An *appliance* is an image with data disks, which are images of their own. An image that is still in use
+//! can be *retired*: it gives up its name at once, and is deleted when its last user is gone.
+//!
+//! In the closures that are passed to [`IdempotentRequest::run`], `Ok(None)` means that a concurrent change
+//! got in the way, and the closure runs again.
 
 pub mod contents;
 pub mod create;
@@ -56,16 +62,18 @@ pub(crate) fn project_scope<'a>(
     action: &'static str,
     cluster_action: &'static str,
 ) -> Result<Scope<'a>, ApiError> {
-    app.authorize_in_project(ctx, action, project).or_else(|denied| {
-        let project_ref = project
-            .parse()
-            .ok()
-            .and_then(|name| app.authorizer().project(&name));
-        match (project_ref, app.authorize_in_cluster(ctx, cluster_action)) {
-            (Some(project), Ok(store)) => Ok(Scope { store, project }),
-            _ => Err(denied),
-        }
-    })
+    let denied = match app.authorize_in_project(ctx, action, project) {
+        Ok(scope) => return Ok(scope),
+        Err(denied) => denied,
+    };
+    let project_ref = match project.parse::<Name>() {
+        Ok(name) => app.authorizer().project(&name),
+        Err(_) => None,
+    };
+    match (project_ref, app.authorize_in_cluster(ctx, cluster_action)) {
+        (Some(project), Ok(store)) => Ok(Scope { store, project }),
+        _ => Err(denied),
+    }
 }
 
 /// Looks up an image by name in `project`, or among the public images if `project` is `None`.
@@ -89,10 +97,11 @@ pub async fn resolve(scope: &Scope<'_>, name: &str) -> Result<Option<Stored<Imag
     }
 }
 
+/// Lists the public images and, if `project` is given, the images of that project.
 async fn visible_images<T>(
     store: &Store,
     project: Option<ProjectId>,
-    view: fn(&ImageRecord) -> T,
+    to_response: fn(&ImageRecord) -> T,
 ) -> Result<Vec<T>, ApiError> {
     let images = store.images().await?;
     let is_visible =
@@ -101,7 +110,7 @@ async fn visible_images<T>(
         .iter()
         .map(|image| &image.value)
         .filter(is_visible)
-        .map(view)
+        .map(to_response)
         .collect())
 }
 
@@ -152,13 +161,11 @@ pub async fn set_public(
     public: bool,
     key: &IdempotencyKey,
 ) -> Result<ProjectImage, ApiError> {
-    let project_id = Some(
-        app.authorize_in_project(ctx, "vmc.projectimage.list", project)?
-            .project
-            .id,
-    );
+    let scope = app.authorize_in_project(ctx, "vmc.projectimage.list", project)?;
+    let project_id = Some(scope.project.id);
     let store = app.authorize_in_cluster(ctx, "vmc.image.publish")?;
-    let (from, to, call) = if public {
+    // The owner of a public image is `None`.
+    let (old_owner, new_owner, call) = if public {
         (project_id, None, "publish_image")
     } else {
         (None, project_id, "unpublish_image")
@@ -166,51 +173,48 @@ pub async fn set_public(
     let idempotent = IdempotentRequest::new(store, project_id, key, call, &name)?;
     idempotent
         .run(|| async {
-            let source = find(store, from, name)
+            let source = find(store, old_owner, name)
                 .await?
                 .filter(|image| !image.value.deleting);
-            match (source, find(store, to, name).await?) {
-                (None, None) => return Err(image_not_found(name)),
-                // The image already has the requested visibility.
-                (None, Some(existing)) => {
-                    let response = project_image(&existing.value);
-                    let guard = unchanged(&existing.value.key(), existing.revision);
-                    let committed = idempotent.store_response(&response, vec![guard]).await?;
-                    if committed {
-                        return Ok(Some(response));
-                    }
+            let destination = find(store, new_owner, name).await?;
+            let Some(image) = source else {
+                // Either the image does not exist, or it already has the requested visibility.
+                let existing = destination.ok_or_else(|| image_not_found(name))?;
+                let response = project_image(&existing.value);
+                let guard = unchanged(&existing.value.key(), existing.revision);
+                if !idempotent.store_response(&response, vec![guard]).await? {
+                    return Ok(None);
                 }
-                // The image moved between the two reads, so retry.
-                (Some(image), Some(other)) if image.value.id == other.value.id => {}
-                (Some(_), Some(_)) => {
-                    let message =
-                        format!("image `{name}` exists both as a public image and in project `{project}`");
-                    return Err(ApiError::new(ErrorKind::AlreadyExists, message)
-                        .hint("delete one of them, or import the file under another name"));
+                return Ok(Some(response));
+            };
+            if let Some(other) = destination {
+                if other.value.id == image.value.id {
+                    // The image moved between the two reads.
+                    return Ok(None);
                 }
-                (Some(image), None) => {
-                    // Servers of releases without private images delete their copy of the file when the
-                    // public record is removed, so this server must have its own copy first.
-                    if !public && !app.images().path(&image.value.sha256).exists() {
-                        let message = format!("this server has no copy of image `{name}` yet");
-                        return Err(
-                            ApiError::new(ErrorKind::Unavailable, message).hint("try again in a moment")
-                        );
-                    }
-                    let moved = ImageRecord {
-                        project: to,
-                        ..image.value.clone()
-                    };
-                    let response = project_image(&moved);
-                    let write_set = idempotent.write_set(&response)?;
-                    let committed = store.move_image(&image, &moved, write_set).await?;
-                    if committed {
-                        tracing::info!(image = name, project, public, "image visibility changed");
-                        return Ok(Some(response));
-                    }
-                }
+                let message =
+                    format!("image `{name}` exists both as a public image and in project `{project}`");
+                return Err(ApiError::new(ErrorKind::AlreadyExists, message)
+                    .hint("delete one of them, or import the file under another name"));
             }
-            Ok(None)
+            // Servers of releases without private images delete their copy of the file when the public record
+            // is removed, so this server must have its own copy first.
+            if !public && !app.images().path(&image.value.sha256).exists() {
+                let message = format!("this server has no copy of image `{name}` yet");
+                return Err(ApiError::new(ErrorKind::Unavailable, message).hint("try again in a moment"));
+            }
+
+            let moved = ImageRecord {
+                project: new_owner,
+                ..image.value.clone()
+            };
+            let response = project_image(&moved);
+            let write_set = idempotent.write_set(&response)?;
+            if !store.move_image(&image, &moved, write_set).await? {
+                return Ok(None);
+            }
+            tracing::info!(image = name, project, public, "image visibility changed");
+            Ok(Some(response))
         })
         .await
 }
@@ -224,7 +228,7 @@ pub async fn delete(
 ) -> Result<(), ApiError> {
     let store = app.authorize_in_cluster(ctx, "vmc.image.delete")?;
     delete_from(app, store, None, name, when_unused, key).await?;
-    after_deletion(app, None).await;
+    try_delete_retired(app, None).await;
     Ok(())
 }
 
@@ -239,7 +243,7 @@ pub async fn delete_in_project(
     let scope = project_scope(app, ctx, project, "vmc.projectimage.delete", "vmc.image.delete")?;
     let project = Some(scope.project.id);
     delete_from(app, scope.store, project, name, when_unused, key).await?;
-    after_deletion(app, project).await;
+    try_delete_retired(app, project).await;
     Ok(())
 }
 
@@ -268,25 +272,27 @@ async fn delete_from(
             if let Some(in_use_error) = find_usage_conflict(store, &marked.value, name).await? {
                 // A data disk of an appliance cannot be retired, because the appliance refers to it by name.
                 if when_unused && appliance_conflict(store, &marked.value).await?.is_none() {
-                    return Ok(retire(store, &marked, &idempotent).await?.then_some(()));
+                    let is_retired = retire(store, &marked, &idempotent).await?;
+                    return Ok(is_retired.then_some(()));
                 }
                 store.set_image_deleting(&marked, false).await?;
                 return Err(in_use_error);
             }
+
             // Hold the lock until the file is removed, so that a concurrent import of the same file cannot
             // lose it.
             let _files_lock = app.images().change_lock.lock().await;
-            if store.remove_image(&marked, idempotent.write_set(&())?).await? {
-                return delete_unreferenced_image_file(app.images(), store, &marked.value.sha256)
-                    .await
-                    .map(Some);
+            if !store.remove_image(&marked, idempotent.write_set(&())?).await? {
+                return Ok(None);
             }
-            Ok(None)
+            delete_unreferenced_image_file(app.images(), store, &marked.value.sha256).await?;
+            Ok(Some(()))
         })
         .await
 }
 
 /// Renames an image that is in use, which frees its name, and marks it for deletion by [`delete_retired`].
+/// Returns false if the transaction lost a conflict.
 async fn retire(
     store: &Store,
     image: &Stored<ImageRecord>,
@@ -307,21 +313,20 @@ async fn retire(
         ..image.value.clone()
     };
     let mut change = idempotent.write_set(&())?;
-    change.writes.push(
-        DeferredDeletion::new(retired.project, &retired.name, retired.created_at_ms)
-            .write(deferred::IMAGES)?,
-    );
+    let marker = DeferredDeletion::new(retired.project, &retired.name, retired.created_at_ms);
+    change.writes.push(marker.write(deferred::IMAGES)?);
     Ok(store.rename_image(image, &retired, change).await?)
 }
 
-/// Also deletes the owner's retired images that have become unused. A failure does not fail the request.
-async fn after_deletion(app: &App, project: Option<ProjectId>) {
+/// Deletes the owner's retired images that have become unused. A failure is only logged.
+async fn try_delete_retired(app: &App, project: Option<ProjectId>) {
     if let Err(error) = delete_retired(app, &deferred::prefix(deferred::IMAGES, project)).await {
         tracing::warn!(%error, "cannot delete retired images");
     }
 }
 
-/// Deletes the retired images that are no longer in use. Only the markers under `prefix` are considered.
+/// Deletes the retired images that are no longer in use. Each of them has a marker that [`retire`] wrote.
+/// Only the markers under the key prefix `prefix` are considered.
 #[hearth_service::boxed]
 pub async fn delete_retired(app: &App, prefix: &str) -> Result<(), ApiError> {
     let store = app.store();
@@ -336,7 +341,9 @@ pub async fn delete_retired(app: &App, prefix: &str) -> Result<(), ApiError> {
         let name = marker.value.name.as_str();
         let stored = find(store, project, name).await?;
         // Another creation time means that a later image has taken the name.
-        if let Some(image) = stored.filter(|image| image.value.created_at_ms == marker.value.created_at_ms) {
+        if let Some(image) = stored
+            && image.value.created_at_ms == marker.value.created_at_ms
+        {
             if used.contains(&image.value.id) {
                 continue;
             }
@@ -362,30 +369,28 @@ async fn find_usage_conflict(
 ) -> Result<Option<ApiError>, ApiError> {
     // A formerly public image may be in use in other projects. Its owner must not learn the names of those
     // projects or their resources.
-    let describe = |kind: &str, user: &Name, project: &Name, id: ProjectId| match image.project {
-        Some(owner) if owner != id => format!("a {kind} of another project"),
+    let describe = |kind: &str, user: &Name, project: &Name, project_id: ProjectId| match image.project {
+        Some(owner) if owner != project_id => format!("a {kind} of another project"),
         _ => format!("{kind} `{user}` of project `{project}`"),
     };
     let conflict =
-        |message: String, hint: &str| Some(ApiError::new(ErrorKind::FailedPrecondition, message).hint(hint));
+        |message: String, hint: &str| ApiError::new(ErrorKind::FailedPrecondition, message).hint(hint);
+
     if let Some(vm) = store.find_vm_using_image(image.id).await? {
         let user = describe("VM", &vm.name, &vm.project, vm.project_id);
         let in_drive = vm.cdroms.values().any(|cd| cd.id == image.id);
-        return Ok(conflict(
-            format!("image `{name}` is in use by {user}"),
-            if in_drive {
-                "eject it with `hearth vm cdrom eject`"
-            } else {
-                "delete that VM first"
-            },
-        ));
+        let message = format!("image `{name}` is in use by {user}");
+        let hint = if in_drive {
+            "eject it with `hearth vm cdrom eject`"
+        } else {
+            "delete that VM first"
+        };
+        return Ok(Some(conflict(message, hint)));
     }
     if let Some(volume) = store.find_volume_awaiting_image(image.id).await? {
         let user = describe("volume", &volume.name, &volume.project, volume.project_id);
-        return Ok(conflict(
-            format!("{user} is being created from image `{name}`"),
-            "try again when it has been created",
-        ));
+        let message = format!("{user} is being created from image `{name}`");
+        return Ok(Some(conflict(message, "try again when it has been created")));
     }
     appliance_conflict(store, image).await
 }

@@ -20,21 +20,23 @@ pub(crate) async fn discard_unfinished(job: &Job) -> Result<WriteSet, ApiError> 
     if record.task != Task::Transfer(TransferKind::ImportVm) {
         return Ok(WriteSet::default());
     }
-    // A VM creation that is still in flight writes the quota record. Guarding that record ensures that no VM
-    // was created after the search below.
-    let quota = store.placement_inputs(record.project_id, []).await?.quota;
+
+    // A VM creation may still be in flight, and every creation writes the project's quota record. If the
+    // search below finds no VM, a guard on that record ensures that no VM has been created since.
+    let placement_groups = [];
+    let quota = store
+        .placement_inputs(record.project_id, placement_groups)
+        .await?
+        .quota;
     let quota_guard = unchanged(&keys::quota(record.project_id), quota.revision);
+    // An import creates its VM with a hold, which keeps the VM stopped while its disks are being filled.
     let Some(before) = job.held_vm().await? else {
         return Ok(WriteSet::from_guards(vec![quota_guard]));
     };
 
     let forced = true;
     let mut vm = DesiredState::power_change(&before.value, Desired::Deleted, forced).apply_to(&before.value);
-    let deletion = operation::begin(
-        &format!("operation/{}", record.id),
-        OperationKind::Delete,
-        &mut vm,
-        now_ms(),
-    );
+    let requested_by = format!("operation/{}", record.id);
+    let deletion = operation::begin(&requested_by, OperationKind::Delete, &mut vm, now_ms());
     Ok(create_operation_writes(&deletion)?.and(vm_rewrite(&before, &vm)?))
 }

@@ -1,7 +1,7 @@
 //! The handle through which an executor reports a job's progress, guards its writes and ends it.
 //!
 //! A job has two records: its own, which is deleted when it ends, and an *operation*, which users see. A
-//! *hold* keeps a VM stopped while the job fills its disks.
+//! *guard* is a condition of a transaction. A *hold* keeps a VM stopped while the job fills its disks.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
@@ -26,6 +26,9 @@ const PROGRESS_PERIOD_MS: u64 = 2000;
 
 /// A successful job's result message, and the writes that are committed together with it.
 pub type Success = (String, WriteSet);
+
+/// A function that modifies a job's record and its operation.
+type Update<'a> = dyn Fn(&mut JobRecord, &mut OperationRecord) + Sync + 'a;
 
 #[derive(Clone)]
 pub struct Job {
@@ -87,9 +90,10 @@ impl Job {
             .store()
             .list_all::<VmRecord>(&keys::vms_of(self.record.project_id))
             .await?;
-        Ok(vms.into_iter().find(|Stored { value: vm, .. }| {
-            vm.desired != Desired::Deleted && vm.hold.as_ref().is_some_and(|hold| hold.id == self.record.id)
-        }))
+        let is_held_by_job = |vm: &VmRecord| vm.hold.as_ref().is_some_and(|hold| hold.id == self.record.id);
+        Ok(vms
+            .into_iter()
+            .find(|vm| vm.value.desired != Desired::Deleted && is_held_by_job(&vm.value)))
     }
 
     /// Reads the current records of the job and its operation.
@@ -99,12 +103,11 @@ impl Job {
         let key = self.record.key();
         let (job, operation) =
             tokio::try_join!(store.get(&key), store.operation(record.project_id, record.id))?;
-        // A server of an older release may have ended the operation and deleted its record.
+        let job = job.ok_or_else(|| precondition("the job has already ended"))?;
+        // A server of an older release may have ended the operation and deleted its record. A new operation
+        // then takes its place, with the project's name as its subject.
         let operation = operation.unwrap_or_else(|| Stored::absent(record.operation(&record.project)));
-        Ok((
-            job.ok_or_else(|| precondition("the job has already ended"))?,
-            operation,
-        ))
+        Ok((job, operation))
     }
 
     /// Returns guards under which a transaction succeeds only while this server runs the job and the job has
@@ -130,30 +133,34 @@ impl Job {
     /// job record. Fails if the job already has an outcome.
     #[hearth_service::boxed]
     pub async fn update(&self, extra: WriteSet, change: &Update<'_>) -> Result<JobRecord, ApiError> {
-        let (before, operation) = self.records().await?;
-        let mut job = before.value.clone();
-        let mut next = operation.value.clone();
-        if !next.is_open() && matches!(job.task, Task::Request { .. }) {
-            // The user has already seen the operation end, so the request must not run later.
-            job.outcome = Some(Err(
-                "an older server ended the queued request; repeat it".to_owned()
-            ));
-        } else if !next.is_open() {
-            // A server of an older release ended the operation because it does not know its kind. Reopen it.
-            next.state = OperationState::Pending;
-            next.error = None;
-            next.ended_at_ms = None;
+        let (stored_job, stored_operation) = self.records().await?;
+        let mut job = stored_job.value.clone();
+        let mut operation = stored_operation.value.clone();
+        // A server of an older release ends an operation whose kind it does not know, although the job lives
+        // on.
+        if !operation.is_open() {
+            if matches!(job.task, Task::Request { .. }) {
+                // The user has already seen the operation end, so the queued request must not run later.
+                job.outcome = Some(Err(
+                    "an older server ended the queued request; repeat it".to_owned()
+                ));
+            } else {
+                // Any other job continues, so reopen its operation.
+                operation.state = OperationState::Pending;
+                operation.error = None;
+                operation.ended_at_ms = None;
+            }
         }
-        change(&mut job, &mut next);
+        change(&mut job, &mut operation);
 
-        let mut write_set = extra.and(replace_operation_writes(&operation, &next)?);
-        write_set.guards.extend(self.guards_at(&before)?);
+        let mut write_set = extra.and(replace_operation_writes(&stored_operation, &operation)?);
+        write_set.guards.extend(self.guards_at(&stored_job)?);
         // An unchanged record is not written, because each write wakes the runner.
-        if job != before.value {
+        if job != stored_job.value {
             write_set.writes.push(encode(&job.key(), &job)?);
         }
         if !write_set.writes.is_empty() && !self.store().commit("updating a job", write_set).await? {
-            // Report a cancellation as a cancellation, not as contention.
+            // If the job was cancelled, `guards` fails with that reason, which says more than `contended`.
             self.guards().await?;
             return Err(contended());
         }
@@ -179,17 +186,19 @@ impl Job {
         self.update(WriteSet::default(), &change).await.map(drop)
     }
 
-    /// Reports the progress of a copy, at most once per `PROGRESS_PERIOD_MS`. `total_bytes` is 0 if the total
-    /// is unknown. Errors are ignored so that they do not interrupt the copy.
+    /// Reports the progress of a copy, at most once per `PROGRESS_PERIOD_MS`. `total_bytes` may be
+    /// [`Self::UNKNOWN_TOTAL`]. Errors are ignored so that they do not interrupt the copy.
     pub async fn progress(&self, step: &str, done_bytes: u64, total_bytes: u64) {
-        if now_ms().abs_diff(self.reported_at_ms.load(Ordering::Relaxed)) >= PROGRESS_PERIOD_MS {
-            let detail = match done_bytes.saturating_mul(100).checked_div(total_bytes) {
-                Some(percent) => format!("{percent}% of {}", rounded_size(total_bytes)),
-                None => rounded_size(done_bytes),
-            };
-            let _ = self.step(step, Some(detail)).await;
-            self.reported_at_ms.store(now_ms(), Ordering::Relaxed);
+        let elapsed_ms = now_ms().abs_diff(self.reported_at_ms.load(Ordering::Relaxed));
+        if elapsed_ms < PROGRESS_PERIOD_MS {
+            return;
         }
+        let detail = match done_bytes.saturating_mul(100).checked_div(total_bytes) {
+            Some(percent) => format!("{percent}% of {}", rounded_size(total_bytes)),
+            None => rounded_size(done_bytes),
+        };
+        let _ = self.step(step, Some(detail)).await;
+        self.reported_at_ms.store(now_ms(), Ordering::Relaxed);
     }
 
     /// Marks the job as committing. Call this before the step that makes the result visible. Fails if the job
@@ -215,7 +224,8 @@ impl Job {
         self.end(outcome, JobRecord::data_after_failure, extra).await
     }
 
-    /// Deletes the job's record, ends its operation and commits `extra`, in one transaction.
+    /// Deletes the job's record, ends its operation and commits `extra`, in one transaction. If the job has
+    /// failed, `failure_detail` tells the user what state the data is in.
     pub(super) async fn end(
         &self,
         outcome: Outcome,
@@ -223,7 +233,8 @@ impl Job {
         extra: WriteSet,
     ) -> Result<(), ApiError> {
         let (Stored { value: job, .. }, operation) = self.records().await?;
-        let mut ended = operation.value.end(outcome.clone().err(), now_ms());
+        let error = outcome.clone().err();
+        let mut ended = operation.value.end(error, now_ms());
         ended.detail = match &outcome {
             Ok(result) => Some(result.clone()),
             Err(_) => failure_detail(&job).map(str::to_owned),
@@ -251,5 +262,3 @@ impl Job {
         Ok(())
     }
 }
-
-type Update<'a> = dyn Fn(&mut JobRecord, &mut OperationRecord) + Sync + 'a;

@@ -80,8 +80,8 @@ pub async fn wait(
         match watcher.next().await.map_err(while_doing("waiting for a job"))? {
             WatchUpdate::Events { events, .. } => {
                 for event in events {
-                    // Any other event is the record's deletion. `job` keeps its last state.
                     let WatchEvent::Put { kv, .. } = event else {
+                        // The record was deleted. `job` keeps its last state.
                         break 'watch;
                     };
                     job = decode(&kv)?.value;
@@ -95,7 +95,10 @@ pub async fn wait(
                     .list(job.key())
                     .await
                     .map_err(while_doing("reading a job"))?;
-                let Some(kv) = listing.kvs.first() else { break };
+                let Some(kv) = listing.kvs.first() else {
+                    // The record was deleted in the meantime.
+                    break;
+                };
                 job = decode(kv)?.value;
                 watcher = store
                     .client()
@@ -103,13 +106,16 @@ pub async fn wait(
             }
         }
     }
-    match (job.error, job.outcome) {
-        (Some((kind, message, hint)), _) => Err(ApiError {
+
+    if let Some((kind, message, hint)) = job.error {
+        return Err(ApiError {
             hint,
             ..ApiError::new(kind, message)
-        }),
-        // A cancelled job has an outcome, but no error.
-        (None, Some(Err(reason))) => Err(precondition(reason)),
-        (None, _) => Ok(()),
+        });
     }
+    // The record of a cancelled job has no `error`. The reason is only in its outcome.
+    if let Some(Err(reason)) = job.outcome {
+        return Err(precondition(reason));
+    }
+    Ok(())
 }

@@ -3,6 +3,9 @@
 //!
 //! A job gets two workers in turn. The first runs it until its record has an *outcome*: a result, an error or
 //! a cancellation. The second cleans up and deletes the record.
+//!
+//! A *transfer* is an upload or download. Its HTTP request executes it, so the runner only cleans up after a
+//! transfer whose request has died.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -57,6 +60,7 @@ pub trait Executor: Send + Sync {
 
 struct Runner {
     app: App,
+    /// This server's time as the leader. Its guard makes a transaction fail once another server leads.
     term: Term,
     shared: Arc<Shared>,
     running: BTreeMap<Uuid, Worker>,
@@ -80,9 +84,9 @@ struct Shared {
 
 struct Worker {
     is_clean_up: bool,
-    /// Dropping this guard cancels the worker.
+    /// Dropping this guard cancels the worker. `None` once that has been done.
     stop: Option<DropGuard>,
-    /// Is cancelled when the worker's task has ended.
+    /// This token is cancelled when the worker's task has ended.
     ended: CancellationToken,
 }
 
@@ -113,6 +117,8 @@ impl Runner {
         self.running.retain(|_, worker| !worker.ended.is_cancelled());
         let jobs = self.app.store().jobs(None).await?;
         let restored_revision = self.app.store().cluster_record().await?.restored_revision;
+
+        // An error in one job must not hold up the others, so it is returned only at the end.
         let mut next = Next::Idle;
         let mut failure = None;
         for job in &jobs.all {
@@ -128,7 +134,8 @@ impl Runner {
         }
     }
 
-    /// Starts, stops or cleans up one job as its record requires.
+    /// Starts, stops or cleans up one job as its record requires. `restored_revision` is the revision at
+    /// which Chainfire was last restored from a backup.
     async fn advance(
         &mut self,
         record: &JobRecord,
@@ -148,9 +155,10 @@ impl Runner {
         }
 
         let mut job = Job::new(&self.app, self.term.guard.clone(), record.clone());
-        // A job that came out of a backup of Chainfire may have finished since, and must not overwrite disks
-        // again.
-        if jobs.existed_at(record, restored_revision) && stale::is_destructive(record) {
+        // A job that came out of a backup of Chainfire may have finished after that backup was taken, and
+        // must not overwrite disks again.
+        let is_from_backup = jobs.existed_at(record, restored_revision);
+        if is_from_backup && stale::is_destructive(record) {
             stale::abandon(&job).await?;
             return Ok(JobStatus::Handled);
         }
@@ -160,14 +168,13 @@ impl Runner {
                 .outcome
                 .get_or_insert_with(|| Err(transfer::INTERRUPTED.to_owned()));
         }
-        if job.record.outcome.is_none()
-            && !record.has_started()
-            && let Some(reason) = wait_reason(job.store(), record, &jobs.before(record)).await?
-        {
+        let is_queued = job.record.outcome.is_none() && !record.has_started();
+        if is_queued && let Some(reason) = wait_reason(job.store(), record, &jobs.before(record)).await? {
             return match job.report_waiting(&reason).await {
+                Ok(()) => Ok(JobStatus::Blocked),
                 // The job was cancelled concurrently. That write wakes the runner again.
                 Err(error) if error.kind == ErrorKind::FailedPrecondition => Ok(JobStatus::Handled),
-                result => result.map(|()| JobStatus::Blocked),
+                Err(error) => Err(error),
             };
         }
         self.spawn(job);
@@ -185,9 +192,11 @@ impl Runner {
         };
         self.running.insert(job.record.id, worker);
         self.app.tasks().spawn("job", Kind::Background, async move {
-            let ended = ended.drop_guard();
+            // The guard marks the worker as ended even after a panic. It is dropped before the runner is
+            // woken, so that the next pass sees the mark.
+            let ended_guard = ended.drop_guard();
             stop.run_until_cancelled(shared.work(job)).await;
-            drop(ended);
+            drop(ended_guard);
             shared.worker_ended.send_replace(());
             Ok(())
         });
@@ -217,22 +226,24 @@ impl Shared {
 
     /// Runs the job until it has an outcome.
     async fn run(&self, job: &mut Job) -> Result<(), ApiError> {
-        let mut errors = 0;
+        let mut error_count = 0;
         let mut attempts = job.record.attempts + 1;
         loop {
             let Err(error) = self.attempt(job, attempts).await else {
                 return Ok(());
             };
-            let Some(delay) = retry_after(&job.record, error.kind, &mut errors) else {
+            let Some(delay) = retry_after(&job.record, error.kind, &mut error_count) else {
                 return record_failure(job, &error).await;
             };
             job.step("retrying", Some(error.message)).await?;
             sleep(delay).await;
-            // A retry in this process counts as a restart of the job only once.
+            // `attempts` counts the starts by a new worker, which `MAX_STARTS` limits. A retry by the same
+            // worker only raises it to 2, which records that the first attempt is over.
             attempts = attempts.max(2);
         }
     }
 
+    /// Stores `attempts` in the job's record and executes the job once. A success is stored as its outcome.
     async fn attempt(&self, job: &mut Job, attempts: u32) -> Result<(), ApiError> {
         let starts_over = matches!(
             job.record.task,
@@ -241,6 +252,7 @@ impl Shared {
         if starts_over && attempts > MAX_STARTS {
             return Err(precondition("the job was interrupted too often").hint("see PlasmaVMC's log"));
         }
+
         let slots = match job.record.task {
             Task::Backup(_) => Some(&self.backup_slots),
             Task::Verify | Task::Restore(_) | Task::ClusterRestore { .. } => Some(&self.restore_slots),
@@ -250,6 +262,7 @@ impl Shared {
             Some(slots) => Some(slots.acquire().await),
             None => None,
         };
+
         job.record = job
             .update(WriteSet::default(), &|record, _| record.attempts = attempts)
             .await?;
@@ -275,27 +288,30 @@ async fn record_failure(job: &Job, error: &ApiError) -> Result<(), ApiError> {
 }
 
 /// Counts an error and returns the delay before the next attempt, or `None` if the job should fail.
-fn retry_after(job: &JobRecord, error: ErrorKind, errors: &mut u32) -> Option<Duration> {
+fn retry_after(job: &JobRecord, error: ErrorKind, error_count: &mut u32) -> Option<Duration> {
     let max_errors = match job.task {
-        // These two retry without a limit, unless the data is lost or the drain was stopped.
-        Task::ClusterRestore { .. } => return (error != ErrorKind::DataLoss).then_some(RETRY_INTERVAL),
-        Task::Drain { .. } => return (error != ErrorKind::FailedPrecondition).then_some(RETRY_INTERVAL),
-        // Waiting for a repository's lock does not count as an error, however long it takes.
+        // A cluster restore is retried without a limit, unless the data is lost.
+        Task::ClusterRestore { .. } if error == ErrorKind::DataLoss => return None,
+        Task::ClusterRestore { .. } => return Some(RETRY_INTERVAL),
+        // A drain is retried without a limit, unless it was stopped.
+        Task::Drain { .. } if error == ErrorKind::FailedPrecondition => return None,
+        Task::Drain { .. } => return Some(RETRY_INTERVAL),
+        // `Conflict` means that the backup repository is locked. That wait is not counted as an error.
         Task::Backup(_) | Task::Verify | Task::Restore(_) | Task::ClusterBackup { .. }
             if error == ErrorKind::Conflict =>
         {
             return Some(RETRY_INTERVAL);
         }
-        // Fail immediately, because the original request is still waiting for the response.
+        // A download's first attempt is not retried, because its request is still waiting for the response.
         Task::DownloadImage { .. } if job.attempts == 1 => return None,
         Task::CreateImage { .. } => MAX_IMAGE_ERRORS,
         Task::ClusterBackup { .. } => MAX_CLUSTER_BACKUP_ERRORS,
         _ => MAX_ERRORS,
     };
-    let delay = ERROR_BACKOFF.delay(*errors);
-    *errors += 1;
+    let delay = ERROR_BACKOFF.delay(*error_count);
+    *error_count += 1;
     let is_transient = matches!(error, ErrorKind::Unavailable | ErrorKind::DeadlineExceeded);
-    if is_transient && *errors < max_errors {
+    if is_transient && *error_count < max_errors {
         Some(delay)
     } else {
         None

@@ -33,10 +33,13 @@ pub(super) fn is_destructive(job: &JobRecord) -> bool {
 pub(super) async fn abandon(job: &Job) -> Result<(), ApiError> {
     let mut release = WriteSet::default();
     if let Some(before) = job.held_vm().await? {
-        // Do not bump the generation, so that the record can still catch up with a node that has a newer one.
+        // The node may know a newer generation of the VM than the restored record has. The generation is not
+        // raised here, so that the record can still catch up with the node's.
         let mut vm = before.value.clone();
         vm.hold = None;
         release = vm_rewrite(&before, &vm)?;
     }
-    job.end(Err(STALE_JOB_ERROR.to_owned()), |_| None, release).await
+    let no_failure_detail = |_: &JobRecord| None;
+    job.end(Err(STALE_JOB_ERROR.to_owned()), no_failure_detail, release)
+        .await
 }

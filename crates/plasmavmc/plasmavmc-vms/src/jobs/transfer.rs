@@ -22,7 +22,7 @@ use crate::change::blockers::wait_reason;
 use crate::error::{contended, describe_error};
 
 pub(super) const INTERRUPTED: &str = "interrupted: the client disconnected, or its server stopped";
-const LEASE_S: i64 = 15;
+const LEASE_TTL_S: i64 = 15;
 const RENEWAL_PERIOD: Duration = Duration::from_secs(3);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
@@ -34,7 +34,7 @@ pub struct Transfer {
 }
 
 impl Transfer {
-    /// Queues the job and waits until nothing blocks it.
+    /// Queues the job and waits until nothing blocks it. `subject` names the VM, volume or image for users.
     #[hearth_service::boxed]
     pub async fn begin(app: &App, record: JobRecord, subject: &Name) -> Result<Self, ApiError> {
         let store = app.store();
@@ -46,7 +46,9 @@ impl Transfer {
         if !store.commit("registering a transfer", change).await? {
             return Err(contended());
         }
+        // The job's writes succeed only while the owner key exists.
         let job = Job::new(app, Compare::exists(record.owner_key()), record);
+
         let revision = loop {
             let jobs = store.jobs(Some(job.record.project_id)).await?;
             match wait_reason(store, &job.record, &jobs.before(&job.record)).await? {
@@ -55,6 +57,7 @@ impl Transfer {
             }
             sleep(POLL_INTERVAL).await;
         };
+
         job.update(WriteSet::default(), &|job, operation| {
             // This marks the job as started.
             job.attempts = 1;
@@ -72,18 +75,16 @@ impl Transfer {
     /// Waits until the job is cancelled or loses its lease, and returns the corresponding error.
     #[hearth_service::boxed]
     pub async fn cancelled(&self) -> ApiError {
-        let ended = wait(self.job.store(), &self.job.record, self.revision, |job| {
-            job.outcome.is_some()
-        })
-        .await;
-        // The record vanished without an error: the runner ended the job after its lease expired.
-        ended.err().unwrap_or_else(|| {
-            ApiError::new(
+        let has_outcome = |job: &JobRecord| job.outcome.is_some();
+        match wait(self.job.store(), &self.job.record, self.revision, has_outcome).await {
+            Err(error) => error,
+            // The record vanished without an error: the runner ended the job after its lease expired.
+            Ok(()) => ApiError::new(
                 ErrorKind::Unavailable,
                 "the server lost contact with Chainfire during the transfer",
             )
-            .hint("try again")
-        })
+            .hint("try again"),
+        }
     }
 
     /// Runs one part of the transfer. Ends the job with an error if the work fails or the job is cancelled.
@@ -103,11 +104,10 @@ impl Transfer {
     /// would otherwise make a finished transfer count as interrupted.
     #[hearth_service::boxed]
     pub async fn end(&self, outcome: Result<String, String>) {
-        let deadline = Instant::now() + Duration::from_secs(LEASE_S.unsigned_abs());
+        let deadline = Instant::now() + Duration::from_secs(LEASE_TTL_S.unsigned_abs());
         while let Err(error) = self.job.finish(outcome.clone(), WriteSet::default()).await {
-            if !matches!(error.kind, ErrorKind::Unavailable | ErrorKind::DeadlineExceeded)
-                || Instant::now() > deadline
-            {
+            let is_transient = matches!(error.kind, ErrorKind::Unavailable | ErrorKind::DeadlineExceeded);
+            if !is_transient || Instant::now() > deadline {
                 tracing::warn!(
                     operation = %self.job.record.id,
                     error = %chain(&error),
@@ -124,15 +124,16 @@ impl Transfer {
 async fn hold_lease(app: &App) -> Result<(i64, DropGuard), ApiError> {
     let client = app.store().client().clone();
     let lease = client
-        .lease_grant(LEASE_S)
+        .lease_grant(LEASE_TTL_S)
         .await
         .map_err(while_doing("taking a lease"))?
         .id();
-    let dropped = CancellationToken::new();
-    let guard = dropped.clone().drop_guard();
+    let stop = CancellationToken::new();
+    let guard = stop.clone().drop_guard();
     app.tasks().spawn("transfer lease", Kind::Background, async move {
-        // If these calls keep failing, the lease expires.
-        while dropped.run_until_cancelled(sleep(RENEWAL_PERIOD)).await.is_some() {
+        // The sleep returns `None` when the guard has been dropped.
+        while stop.run_until_cancelled(sleep(RENEWAL_PERIOD)).await.is_some() {
+            // If the renewals keep failing, the lease expires.
             let _ = client.lease_keep_alive_once(lease).await;
         }
         let _ = client.lease_revoke(lease).await;

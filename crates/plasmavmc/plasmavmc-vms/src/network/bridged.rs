@@ -1,8 +1,10 @@
 //! Validation and address assignment for ports on bridged networks. A project must never be able to take the
 //! address of another host on the LAN.
 //!
-//! A port is one NIC. A network's *grants* are the static address ranges and trunk VLANs that an
-//! administrator has allowed.
+//! A port is one NIC. A bridged network connects ports to a physical LAN. Its *grants* are the static address
+//! ranges and trunk VLANs that an administrator has allowed. Only a *trusted* project may have a trunk, or an
+//! *unfiltered* port, which is exempt from filtering. A port's *allowed addresses* are those that the guest
+//! may use besides its own.
 
 use hearth_service::error::{ApiError, ErrorKind};
 use plasmavmc_core::bridged_port::Grants;
@@ -22,8 +24,11 @@ pub async fn find_offered(scope: &Scope<'_>, name: &str) -> Result<Option<(VmNet
     let mut networks = bridges.value.networks.iter();
     let matching = networks
         .find(|(candidate, bridge)| candidate.as_str() == name && bridge.is_offered_to(scope.project.id));
+    let Some((name, bridge)) = matching else {
+        return Ok(None);
+    };
     let guard = WriteSet::from_guards(vec![unchanged(BRIDGES, bridges.revision)]);
-    Ok(matching.map(|(name, bridge)| (bridge.to_vm_network(name), guard)))
+    Ok(Some((bridge.to_vm_network(name), guard)))
 }
 
 fn dhcp_assigned_error() -> ApiError {
@@ -31,12 +36,14 @@ fn dhcp_assigned_error() -> ApiError {
         .hint("reserve one on that server, or choose single addresses from a static range")
 }
 
+/// Returns the error for an address that is in none of the network's static ranges.
 fn not_static_error(address: std::net::IpAddr, grants: &Grants, network: &str) -> ApiError {
     let ranges = grants
         .static_ranges
         .iter()
         .filter(|range| range.is_ipv4() == address.is_ipv4());
     let ranges = Vec::from_iter(ranges.map(ToString::to_string)).join(", ");
+    // Without any static IPv4 range, the LAN's DHCP server owns all IPv4 addresses.
     let error = if ranges.is_empty() && address.is_ipv4() {
         dhcp_assigned_error()
     } else {
@@ -54,8 +61,8 @@ fn not_static_error(address: std::net::IpAddr, grants: &Grants, network: &str) -
 /// Checks a port's static addresses, trunk VLANs and unfiltered mode against its network's current grants.
 /// Returns a guard that fails if the grants change.
 ///
-/// Only settings that are new since `before` are checked. The node enforces the grants too, so a withdrawn
-/// grant does not need to block unrelated changes.
+/// `before` is the port before a change, or `None` for a new port. Only the settings that the change adds are
+/// checked, so that a withdrawn grant does not block unrelated changes. The node enforces the grants too.
 pub(crate) async fn check_grants(
     scope: &Scope<'_>,
     port: &Port,
@@ -65,33 +72,41 @@ pub(crate) async fn check_grants(
     let previous = before
         .map(|port| port.options.bridged.clone())
         .unwrap_or_default();
-    let mut addresses = port.static_addresses();
-    addresses.retain(|address| before.is_none_or(|port| !port.static_addresses().contains(address)));
-    let vlans = &requested.trunk_vlans - &previous.trunk_vlans;
-    let needs_trust = (requested.unfiltered && !previous.unfiltered) || !vlans.is_empty();
-    if addresses.is_empty() && !needs_trust {
+    let mut new_addresses = port.static_addresses();
+    if let Some(before) = before {
+        let old_addresses = before.static_addresses();
+        new_addresses.retain(|address| !old_addresses.contains(address));
+    }
+    let new_vlans = &requested.trunk_vlans - &previous.trunk_vlans;
+    let becomes_unfiltered = requested.unfiltered && !previous.unfiltered;
+    let needs_trust = becomes_unfiltered || !new_vlans.is_empty();
+    if new_addresses.is_empty() && !needs_trust {
         return Ok(WriteSet::default());
     }
 
     let bridges = scope.store.bridges().await?;
-    let network = port
-        .network
-        .as_ref()
-        .filter(|network| network.options.bridge.is_some());
-    let Some((name, bridge)) =
-        network.and_then(|network| bridges.value.networks.get_key_value(&network.name))
-    else {
+    let bridged_network = match &port.network {
+        Some(network) if network.options.bridge.is_some() => {
+            bridges.value.networks.get_key_value(&network.name)
+        }
+        _ => None,
+    };
+    let Some((name, bridge)) = bridged_network else {
         return Err(invalid(
             "only a bridged NIC can have a chosen IPv6 address or a trunk, or be unfiltered",
         )
         .hint("name a network from `hearth bridge list`"));
     };
+
     let grants = &bridge.settings.grants;
     let project = &scope.project;
     if !bridge.is_offered_to(project.id) {
         return Err(lookup::network_not_found(name.as_str(), &project.name));
     }
-    if let Some(address) = addresses.into_iter().find(|address| !grants.is_static(*address)) {
+    if let Some(address) = new_addresses
+        .into_iter()
+        .find(|address| !grants.is_static(*address))
+    {
         return Err(not_static_error(address, grants, name.as_str()));
     }
     if needs_trust && !bridge.settings.trusted_projects.contains(&project.id) {
@@ -104,7 +119,7 @@ pub(crate) async fn check_grants(
             project.name
         )));
     }
-    if let Some(vlan) = vlans.difference(&grants.trunk_vlans).next() {
+    if let Some(vlan) = new_vlans.difference(&grants.trunk_vlans).next() {
         return Err(invalid(format!(
             "bridged network `{name}` does not offer VLAN {vlan} to trunks"
         ))
@@ -118,6 +133,7 @@ pub(crate) async fn check_grants(
 /// Checks the port's user-specified IP and MAC addresses against the bridge.
 pub(crate) fn check_addresses(port: &Port, bridge: &VmBridge) -> Result<(), ApiError> {
     let options = &port.options;
+    // `is_bridged` recognizes the MAC addresses that Hearth generates for bridged ports.
     let has_custom_mac = options.mac.is_some_and(|mac| !mac.is_bridged())
         || options.allowed.iter().any(|allowed| allowed.mac.is_some());
     if has_custom_mac && !bridge.custom_macs {
@@ -131,6 +147,7 @@ pub(crate) fn check_addresses(port: &Port, bridge: &VmBridge) -> Result<(), ApiE
     // Virtual IPs are the allowed addresses that are not ranges.
     let has_allowed_range = port.virtual_ips().count() < options.allowed.len();
     if let Some(range) = &bridge.addresses {
+        // Hearth assigns the addresses of this network, from `range`.
         let is_outside = has_allowed_range
             || port.virtual_ips().any(|address| !range.contains(address))
             || (options.fixed_address && !range.contains(port.address));
@@ -140,8 +157,12 @@ pub(crate) fn check_addresses(port: &Port, bridge: &VmBridge) -> Result<(), ApiE
                     .hint(format!("choose single addresses from {}", range.range())),
             );
         }
-    } else if has_allowed_range || (options.fixed_address && !options.bridged.static_ipv4) {
-        return Err(dhcp_assigned_error());
+    } else {
+        // The LAN's DHCP server assigns them, so a user may choose only a static address.
+        let claims_dhcp_address = options.fixed_address && !options.bridged.static_ipv4;
+        if has_allowed_range || claims_dhcp_address {
+            return Err(dhcp_assigned_error());
+        }
     }
 
     if port.virtual_ips().any(|address| address == port.address) {

@@ -1,4 +1,6 @@
 //! Derives the NICs of a cloned VM, or of a VM restored from a backup, from those of the original.
+//!
+//! NIC 0 is the primary NIC. A NIC's *allowed addresses* are those that the guest may use besides its own.
 
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::VmId;
@@ -85,19 +87,23 @@ pub async fn adapt_restored(
     warnings: &mut Vec<String>,
 ) -> Result<(), ApiError> {
     for saved in std::mem::take(&mut config.nics) {
-        // A NIC without an index is a secondary one. The network of NIC 0 is a field of the VM.
+        // A NIC without an index is a secondary NIC.
         let index = saved.index.unwrap_or(1);
+        // The network of NIC 0 is stored in the VM, not in the NIC.
+        let primary_network = &config.vm.network;
         let network = if index == 0 {
-            &config.vm.network
+            primary_network
         } else {
             &saved.network
         };
+
         // First check whether the NIC can exist at all, without its optional settings.
         let mut restored = without_identity(&saved);
         restored.network.clone_from(network);
         restored.trunk_vlans = Vec::new();
         restored.unfiltered = false;
-        let rejection = if index > 0 && restored.network == config.vm.network {
+        // Two NICs of one VM cannot be in the same network.
+        let rejection = if index > 0 && restored.network == *primary_network {
             Some("NIC 0 is in its network now".to_owned())
         } else {
             rejection_reason(app, scope, &restored).await?
@@ -111,20 +117,23 @@ pub async fn adapt_restored(
 
         // Restore the settings one at a time, so that an unavailable one does not affect the others.
         for setting in NicSetting::ALL {
-            let mut next = restored.clone();
-            setting.copy(&saved, &mut next);
-            if next == restored && setting != NicSetting::Address {
+            let mut candidate = restored.clone();
+            setting.copy(&saved, &mut candidate);
+            // Skip a setting that the saved NIC did not have. Only the address is checked in any case.
+            if candidate == restored && setting != NicSetting::Address {
                 continue;
             }
-            match rejection_reason(app, scope, &next).await? {
-                None => restored = next,
+            match rejection_reason(app, scope, &candidate).await? {
+                None => restored = candidate,
                 Some(reason) => warnings.push(format!(
                     "NIC {index} does not keep its {}: {reason}",
                     setting.name()
                 )),
             }
         }
-        // NIC 0 named the VM's network only for the checks. A request must not give it twice.
+
+        // For the checks, NIC 0 was given the VM's network. Undo that, because a request must not name the
+        // network both in the VM and in its NIC 0.
         restored.network.clone_from(&saved.network);
         config.nics.push(restored);
     }
@@ -139,12 +148,14 @@ async fn rejection_reason(app: &App, scope: &Scope<'_>, nic: &NicCreate) -> Resu
         let vm = VmId::from_uuid(uuid::Uuid::nil());
         draft.add(app, scope, 0, nic).await?;
         draft::check_ranges_free(scope, vm, &draft.ports).await?;
-        let claims = claims_of(scope.project.id, vm, &draft.ports);
-        draft::claim(scope, vm, &Claims::new(), &claims).await
+        let old_claims = Claims::new();
+        let new_claims = claims_of(scope.project.id, vm, &draft.ports);
+        draft::claim(scope, vm, &old_claims, &new_claims).await
     };
     match check.await {
         Ok(_) => Ok(None),
         Err(error) => match error.kind {
+            // These errors are about the NIC. Any other error means that the check itself has failed.
             ErrorKind::NotFound
             | ErrorKind::AlreadyExists
             | ErrorKind::InvalidArgument

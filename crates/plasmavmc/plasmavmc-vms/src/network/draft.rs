@@ -2,7 +2,8 @@
 //! addresses. VM creation, cloning, restores and hot-plug all use this module.
 //!
 //! A port is the stored form of a NIC. Its *allowed addresses* are those that the guest may use besides its
-//! own.
+//! own. A *claim* is a record that reserves an address for a VM. A port is in a project's private network, in
+//! a bridged network or, if it names no network, in the cluster's shared network.
 
 use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
@@ -31,7 +32,8 @@ use crate::{App, Scope};
 /// Number of random addresses to try before reading the full list of addresses in use.
 const RANDOM_ADDRESS_ATTEMPTS: usize = 4;
 
-/// Validated ports that are not attached to a VM yet. Only those with a user-specified address have one.
+/// Validated ports that are not attached to a VM yet. A port's address is `0.0.0.0` until it is assigned,
+/// unless the user has chosen it.
 #[derive(Debug, Default)]
 pub struct PortsDraft {
     pub ports: Vec<Port>,
@@ -47,22 +49,28 @@ fn parse_value<T: std::str::FromStr<Err = NicValueError>>(text: &str) -> Result<
 
 /// Validates an MTU. Returns `None` for 0, which means unset.
 pub fn validate_mtu(mtu: u16) -> Result<Option<u16>, ApiError> {
-    if mtu > 0 && !MTU_RANGE.contains(&mtu) {
+    if mtu == 0 {
+        return Ok(None);
+    }
+    if !MTU_RANGE.contains(&mtu) {
         let (min, max) = MTU_RANGE.into_inner();
         return Err(invalid(format!("invalid MTU {mtu}")).hint(format!("use {min} to {max}")));
     }
-    Ok((mtu > 0).then_some(mtu))
+    Ok(Some(mtu))
 }
 
 /// Validates a rate limit. Returns `None` for 0, which means no limit.
 pub(crate) fn validate_rate(bits_per_second: u64) -> Result<Option<u64>, ApiError> {
-    if bits_per_second > 0 && !RATE_RANGE.contains(&bits_per_second) {
+    if bits_per_second == 0 {
+        return Ok(None);
+    }
+    if !RATE_RANGE.contains(&bits_per_second) {
         return Err(
             invalid(format!("invalid rate limit of {bits_per_second} bits per second"))
                 .hint("use 64 kbit/s to 100 Gbit/s, or 0 for no limit"),
         );
     }
-    Ok((bits_per_second > 0).then_some(bits_per_second))
+    Ok(Some(bits_per_second))
 }
 
 fn too_many_allowed() -> ApiError {
@@ -90,7 +98,9 @@ pub(crate) fn parse_allowed_addresses(
 
 fn parse_options(request: &NicCreate) -> Result<PortOptions, ApiError> {
     let mac: Option<MacAddress> = request.mac.as_deref().map(parse_value).transpose()?;
-    if let Some(mac) = mac.filter(|mac| mac.is_reserved()) {
+    if let Some(mac) = mac
+        && mac.is_reserved()
+    {
         return Err(
             invalid(format!("{mac} is in the range of generated MAC addresses"))
                 .hint("use another prefix than 52:54, or 52:54:00"),
@@ -134,13 +144,14 @@ pub(crate) fn free_index(requested: Option<u8>, used: &BTreeSet<u8>) -> Result<u
 /// Returns all NICs of a new VM with their indexes, starting with NIC 0.
 fn indexed_nics(config: &VmConfig) -> Result<Vec<(u8, NicCreate)>, ApiError> {
     let mut used = BTreeSet::new();
-    // Reserve the explicit indexes first. A duplicate is a mistake in the request, not an existing NIC.
+    // Reserve the explicit indexes first.
     for index in config.nics.iter().filter_map(|nic| nic.index) {
-        let free = free_index(Some(index), &used);
-        used.insert(free.map_err(|error| ApiError {
+        // The VM has no NICs yet, so a duplicate index is a mistake in the request, not `AlreadyExists`.
+        let index = free_index(Some(index), &used).map_err(|error| ApiError {
             kind: ErrorKind::InvalidArgument,
             ..error
-        })?);
+        })?;
+        used.insert(index);
     }
 
     // NIC 0 always exists. Its network and security groups may also be given for the VM as a whole.
@@ -197,6 +208,7 @@ impl PortsDraft {
         if let Some(guard) = network_guard {
             self.write_set.guards.extend(guard.guards);
         }
+
         let mut port = Port {
             index,
             network,
@@ -204,13 +216,15 @@ impl PortsDraft {
             security_groups,
             options,
         };
-        // The scheduler must know that the port is dual-stack. `assign` sets the final address later.
+        // The scheduler must know whether the port is dual-stack, so derive a provisional IPv6 address.
+        // `assign` derives the final one.
         port.derive_ipv6(app.config().routed_network6);
         port.options.bridged.static_ipv4 = request.address.is_some() && port.uses_lan_dhcp();
+
         check_addresses(app, &port)?;
-        self.write_set
-            .guards
-            .extend(bridged::check_grants(scope, &port, None).await?.guards);
+        let previous_port = None;
+        let grants_guard = bridged::check_grants(scope, &port, previous_port).await?;
+        self.write_set.guards.extend(grants_guard.guards);
         self.ports.push(port);
         Ok(())
     }
@@ -254,14 +268,18 @@ impl PortsDraft {
     ) -> Result<WriteSet, ApiError> {
         let write_set = self.assign(app, scope, vm).await?;
         check_ranges_free(scope, vm.id, &vm.ports()).await?;
+
+        let old_claims = Claims::new();
         if vm.nics.primary.fixed_address {
-            // Only report a chosen address that is taken. The creation would otherwise retry it in vain.
-            claim(scope, vm.id, &Claims::new(), &vm.port_claims()).await?;
+            // This call only checks, and its writes are discarded. If the address that the user chose for
+            // NIC 0 is taken, the user gets an error. The creation would otherwise retry it in vain.
+            claim(scope, vm.id, &old_claims, &vm.port_claims()).await?;
         }
-        let mut write_set =
-            write_set.and(claim(scope, vm.id, &Claims::new(), &vm.additional_claims()).await?);
-        // The creation itself guards the security groups of NIC 0.
-        let groups: BTreeSet<Name> = vm
+        let claim_writes = claim(scope, vm.id, &old_claims, &vm.additional_claims()).await?;
+        let mut write_set = write_set.and(claim_writes);
+
+        // The creation itself guards the security groups of NIC 0, which are `vm.security_groups`.
+        let secondary_groups: BTreeSet<Name> = vm
             .nics
             .secondary
             .iter()
@@ -269,7 +287,7 @@ impl PortsDraft {
             .collect();
         write_set
             .guards
-            .extend(groups_exist_guards(vm.project_id, &groups));
+            .extend(groups_exist_guards(vm.project_id, &secondary_groups));
         Ok(write_set)
     }
 }
@@ -282,22 +300,19 @@ async fn free_address(
     port: &Port,
     mode: NetworkMode,
 ) -> Result<Ipv4Addr, ApiError> {
-    let number = port.network_number();
+    let network_number = port.network_number();
     let subnet = port.network.as_ref().map(|network| network.subnet);
     let mut taken: BTreeSet<Ipv4Addr> = port.virtual_ips().collect();
     for _ in 0..RANDOM_ADDRESS_ATTEMPTS {
         let address = choose_address(app, subnet, mode, &taken)?;
-        if scope
-            .store
-            .get::<ClaimRecord>(&keys::address(number, address))
-            .await?
-            .is_none()
-        {
+        let key = keys::address(network_number, address);
+        let existing_claim = scope.store.get::<ClaimRecord>(&key).await?;
+        if existing_claim.is_none() {
             return Ok(address);
         }
         taken.insert(address);
     }
-    taken.extend(scope.store.taken_addresses(number).await?);
+    taken.extend(scope.store.taken_addresses(network_number).await?);
     choose_address(app, subnet, mode, &taken)
 }
 
@@ -324,8 +339,9 @@ pub fn check_addresses(app: &App, port: &Port) -> Result<(), ApiError> {
     if let Some(bridge) = port.bridge() {
         return bridged::check_addresses(port, bridge);
     }
-    let private = port.network.as_ref();
-    let subnet: Network = private.map_or(app.config().routed_network, |network| network.subnet);
+    // `None` is the shared network.
+    let private_network = port.network.as_ref();
+    let subnet: Network = private_network.map_or(app.config().routed_network, |network| network.subnet);
     if port.options.fixed_address && !subnet.is_guest_address(port.address) {
         return Err(invalid(format!(
             "a NIC in {subnet} cannot have the address {}",
@@ -333,8 +349,10 @@ pub fn check_addresses(app: &App, port: &Port) -> Result<(), ApiError> {
         ))
         .hint("choose one in that subnet, other than its first two and its last"));
     }
-    // An allowed address is either a single address of the subnet, or lies in a secondary range.
-    let ranges = private.map_or(&[][..], |network| &network.options.secondary_ranges);
+
+    // An allowed address is either a single address of the subnet, or lies in a secondary range. Only a
+    // private network has secondary ranges.
+    let secondary_ranges = private_network.map_or(&[][..], |network| &network.options.secondary_ranges);
     for range in port.options.allowed.iter().map(|allowed| allowed.range) {
         if range.single() == Some(port.address) {
             return Err(invalid(format!("{range} is the NIC's own address"))
@@ -343,10 +361,13 @@ pub fn check_addresses(app: &App, port: &Port) -> Result<(), ApiError> {
         let in_subnet = range
             .single()
             .is_some_and(|address| subnet.is_guest_address(address));
-        if in_subnet || ranges.iter().any(|secondary| range.is_within(*secondary)) {
+        let in_secondary_range = secondary_ranges
+            .iter()
+            .any(|secondary| range.is_within(*secondary));
+        if in_subnet || in_secondary_range {
             continue;
         }
-        let hint = match private {
+        let hint = match private_network {
             Some(network) => format!(
                 "allow a single guest address of {subnet}, or first add a range outside it with \
                  `hearth network update {} --secondary-range CIDR`",
@@ -368,7 +389,8 @@ pub fn check_addresses(app: &App, port: &Port) -> Result<(), ApiError> {
 /// Checks that the ports of one VM use different networks and MAC addresses, and stay within the limit of
 /// allowed addresses.
 pub(crate) fn check_compatible(ports: &[Port]) -> Result<(), ApiError> {
-    if ports.iter().map(|port| port.options.allowed.len()).sum::<usize>() > MAX_ALLOWED_ADDRESSES {
+    let allowed_count: usize = ports.iter().map(|port| port.options.allowed.len()).sum();
+    if allowed_count > MAX_ALLOWED_ADDRESSES {
         return Err(too_many_allowed());
     }
     for (position, port) in ports.iter().enumerate() {
@@ -390,8 +412,8 @@ pub(crate) fn check_compatible(ports: &[Port]) -> Result<(), ApiError> {
 
 /// Checks that the VM has a device slot for each NIC and volume, including `new_volumes` new ones.
 pub fn check_devices(vm: &VmRecord, new_volumes: usize) -> Result<(), ApiError> {
-    let nics = vm.nics.secondary.len();
-    if nics > 0 && vm.hypervisor != Hypervisor::KVM {
+    let secondary_nics = vm.nics.secondary.len();
+    if secondary_nics > 0 && vm.hypervisor != Hypervisor::KVM {
         return Err(invalid(format!(
             "a VM on {} can have only one NIC",
             vm.hypervisor.as_str()
@@ -399,7 +421,7 @@ pub fn check_devices(vm: &VmRecord, new_volumes: usize) -> Result<(), ApiError> 
         .hint("use the hypervisor `kvm`"));
     }
     let volumes = vm.volumes.iter().filter(|volume| !volume.boot).count() + new_volumes;
-    if nics + volumes > MAX_PLUGGED_DEVICES {
+    if secondary_nics + volumes > MAX_PLUGGED_DEVICES {
         let message =
             format!("a VM can have at most {MAX_PLUGGED_DEVICES} volumes and secondary NICs together");
         return Err(ApiError::new(ErrorKind::FailedPrecondition, message).hint("remove one first"));
@@ -407,33 +429,31 @@ pub fn check_devices(vm: &VmRecord, new_volumes: usize) -> Result<(), ApiError> 
     Ok(())
 }
 
-/// Rejects ranges that overlap the allowed addresses of another VM. Only an identical single address may be
-/// shared. The caller's transaction must guard the project's quota record, which detects concurrent NIC
-/// changes.
+/// Rejects allowed addresses of `ports` that overlap those of another VM of the project. Only an identical
+/// single address may be shared.
+///
+/// The caller's transaction must guard the project's quota record. Every change of a NIC writes that record,
+/// so the guard fails if another VM has gained an allowed address since this check.
 pub(crate) async fn check_ranges_free(scope: &Scope<'_>, vm: VmId, ports: &[Port]) -> Result<(), ApiError> {
-    let ranges = |port: &Port| -> Vec<AddressRange> {
-        port.options.allowed.iter().map(|allowed| allowed.range).collect()
-    };
-    let private: Vec<&Port> = ports
+    // The shared network takes no ranges, so only ports in a named network can overlap.
+    let ports_to_check: Vec<&Port> = ports
         .iter()
         .filter(|port| port.network.is_some() && !port.options.allowed.is_empty())
         .collect();
-    if private.is_empty() {
+    if ports_to_check.is_empty() {
         return Ok(());
     }
+
     let (_, vms) = scope.store.vms_of(scope.project.id).await?;
     for other in vms.iter().filter(|other| other.id != vm) {
+        // A retired port was changed or removed, but keeps its addresses until the node has applied that.
         for other_port in other.ports().iter().chain(&other.nics.retired) {
-            let same_network = private
+            let same_network = ports_to_check
                 .iter()
                 .filter(|port| port.network_number() == other_port.network_number());
-            for range in same_network.flat_map(|port| ranges(port)) {
-                let is_shared =
-                    |other_range: &AddressRange| range.single().is_some() && *other_range == range;
-                if let Some(other_range) = ranges(other_port)
-                    .iter()
-                    .find(|other_range| other_range.overlaps(range) && !is_shared(other_range))
-                {
+            for allowed in same_network.flat_map(|port| &port.options.allowed) {
+                let range = allowed.range;
+                if let Some(other_range) = find_overlap(range, other_port) {
                     let message = format!(
                         "{range} overlaps {other_range}, which is allowed for VM `{}`",
                         other.name
@@ -445,6 +465,15 @@ pub(crate) async fn check_ranges_free(scope: &Scope<'_>, vm: VmId, ports: &[Port
         }
     }
     Ok(())
+}
+
+/// Returns an allowed address of `port` that overlaps `range`. An identical single address does not count.
+fn find_overlap(range: AddressRange, port: &Port) -> Option<AddressRange> {
+    let mut port_ranges = port.options.allowed.iter().map(|allowed| allowed.range);
+    port_ranges.find(|other| {
+        let is_same_address = range.single().is_some() && *other == range;
+        other.overlaps(range) && !is_same_address
+    })
 }
 
 /// Chooses a free address in the given project network or, if there is none, in the shared network for

@@ -28,12 +28,8 @@ pub fn group_names(requested: &[String]) -> Result<BTreeSet<Name>, ApiError> {
 /// again.
 pub async fn check_groups(scope: &Scope<'_>, groups: &BTreeSet<Name>) -> Result<(), ApiError> {
     for name in groups {
-        if scope
-            .store
-            .security_group(scope.project.id, name)
-            .await?
-            .is_none()
-        {
+        let group = scope.store.security_group(scope.project.id, name).await?;
+        if group.is_none() {
             return Err(security_group_not_found(name.as_str(), &scope.project.name));
         }
     }
@@ -73,10 +69,10 @@ pub async fn network(
         .iter()
         .find(|(name, _)| name.as_str() == requested);
     let Some((name, record)) = private else {
-        let bridged = bridged::find_offered(scope, requested).await?;
-        return bridged
-            .map(Some)
-            .ok_or_else(|| network_not_found(requested, &scope.project.name));
+        let Some(bridged) = bridged::find_offered(scope, requested).await? else {
+            return Err(network_not_found(requested, &scope.project.name));
+        };
+        return Ok(Some(bridged));
     };
     let network = record.to_vm_network(name);
     let guard = WriteSet::from_guards(vec![unchanged(

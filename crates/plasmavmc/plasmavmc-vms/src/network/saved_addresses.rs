@@ -24,19 +24,20 @@ pub async fn restore_nics(
         let Some(saved) = saved.iter().find(|saved| saved.matches(&port)) else {
             continue;
         };
+        // A port with a static address on a bridged network keeps that address.
         if let Some(address) = saved.address
             && address != port.address
             && !port.options.bridged.static_ipv4
-            && let Some(next) = with_address(app, &port, mode, address)
-            && scope.store.can_claim_port(vm, &next).await?
+            && let Some(candidate) = with_address(app, &port, mode, address)
+            && scope.store.can_claim_port(vm, &candidate).await?
         {
-            port = next;
+            port = candidate;
         }
         if port.mac() != saved.mac
-            && let Some(next) = with_mac(app, &port, mode, saved.mac)
-            && scope.store.can_claim_port(vm, &next).await?
+            && let Some(candidate) = with_mac(app, &port, mode, saved.mac)
+            && scope.store.can_claim_port(vm, &candidate).await?
         {
-            port = next;
+            port = candidate;
         }
         vm.set_port(port);
     }
@@ -45,34 +46,40 @@ pub async fn restore_nics(
 
 /// Returns a copy of `port` with `address`, or `None` if the port cannot have that address.
 fn with_address(app: &App, port: &Port, mode: NetworkMode, address: Ipv4Addr) -> Option<Port> {
-    let mut next = Port {
+    let mut candidate = Port {
         address,
         ..port.clone()
     };
     if mode == NetworkMode::User {
-        return app
-            .config()
-            .user_network
-            .is_guest_address(address)
-            .then_some(next);
+        let is_valid = app.config().user_network.is_guest_address(address);
+        return is_valid.then_some(candidate);
     }
-    // Validate the address as if the user had requested it explicitly.
-    next.options.fixed_address = true;
-    check_addresses(app, &next).ok()?;
-    next.options.fixed_address = port.options.fixed_address;
+
+    // `check_addresses` validates only an address that the user has chosen, so set that flag for the check.
+    candidate.options.fixed_address = true;
+    check_addresses(app, &candidate).ok()?;
+    candidate.options.fixed_address = port.options.fixed_address;
     if port.options.ipv6.is_some() {
-        next.derive_ipv6(app.config().routed_network6);
+        candidate.derive_ipv6(app.config().routed_network6);
     }
-    Some(next)
+    Some(candidate)
 }
 
 /// Returns a copy of `port` with `mac`, or `None` if the port cannot have that MAC address.
 ///
-/// A guest identifies its NIC by the MAC address, so the MAC address is restored even if the IP address that
-/// it was derived from is not. This causes no conflict, because each routed NIC is alone on its link.
+/// A port's default MAC address is derived from its IP address. The saved MAC address is restored even if the
+/// saved IP address is not, because a guest identifies its NIC by it. Another VM may then have the same MAC
+/// address. That causes no conflict, because each routed NIC is alone on its link.
 fn with_mac(app: &App, port: &Port, mode: NetworkMode, mac: MacAddress) -> Option<Port> {
-    let mut next = port.clone();
-    next.options.mac = Some(mac).filter(|mac| *mac != MacAddress::derived(port.address));
-    let is_allowed = mode == NetworkMode::Routed && (port.bridge().is_none() || !mac.is_reserved());
-    (is_allowed && check_addresses(app, &next).is_ok()).then_some(next)
+    // Bridged ports share a LAN, so they must not have an address from the range of the derived ones.
+    let is_derived_on_bridge = port.bridge().is_some() && mac.is_reserved();
+    if mode != NetworkMode::Routed || is_derived_on_bridge {
+        return None;
+    }
+
+    let mut candidate = port.clone();
+    let is_default = mac == MacAddress::derived(port.address);
+    candidate.options.mac = if is_default { None } else { Some(mac) };
+    check_addresses(app, &candidate).ok()?;
+    Some(candidate)
 }

@@ -1,6 +1,10 @@
 //! Device mappings: named sets of PCI or USB devices that VMs can request for passthrough.
 //!
 //! Cluster administrators manage them. A project sees those that are offered to it, without host details.
+//!
+//! A device consists of *functions*, each with its address on the host and its vendor and product id. A VM
+//! that was given a device has a *claim* on it. The *inventory* holds the mappings, the devices that each
+//! node reports, and the VMs with claims.
 
 use std::collections::BTreeSet;
 
@@ -20,6 +24,7 @@ use crate::error::{invalid, precondition};
 const MAX_MAPPINGS: usize = 100;
 const MAX_DEVICES: usize = 1024;
 const MAX_PROJECTS: usize = 128;
+/// The state of a device that is present and unclaimed.
 const FREE: &str = "free";
 
 fn not_found(name: &str) -> ApiError {
@@ -36,17 +41,16 @@ fn mapping_response(app: &App, inventory: &Inventory, name: &str, mapping: &Mapp
     let mut response = DeviceMapping::default();
     response.name = name.to_owned();
 
-    // The mapping is described by the first of its devices that a node still reports.
-    let first = mapping.devices.iter().find_map(|device| {
-        inventory
-            .hosts
-            .get(&device.node)?
+    // The mapping is described by the first of its devices that a node still reports with the same id.
+    let first_reported = mapping.devices.iter().find_map(|device| {
+        let host_devices = inventory.hosts.get(&device.node)?;
+        host_devices
             .iter()
             .find(|host_device| device.functions.get(&host_device.address) == Some(&host_device.id))
     });
-    response.description = first
-        .map(|host_device| format!("{} [{}]", host_device.description, host_device.id))
-        .unwrap_or_default();
+    if let Some(host_device) = first_reported {
+        response.description = format!("{} [{}]", host_device.description, host_device.id);
+    }
 
     for device in &mapping.devices {
         let state = match inventory.holder(device) {
@@ -67,6 +71,7 @@ fn mapping_response(app: &App, inventory: &Inventory, name: &str, mapping: &Mapp
         response.states.push(state);
     }
 
+    // `mapping.projects` is `None` if the mapping is offered to all projects.
     let projects = mapping
         .projects
         .iter()
@@ -101,13 +106,13 @@ pub async fn list_in_project(
         .mappings
         .iter()
         .filter(|(_, mapping)| mapping.is_offered_to(scope.project.id));
-    let summary = |(name, mapping): (&String, _)| {
+    let without_host_details = |(name, mapping): (&String, _)| {
         let mut response = mapping_response(app, &inventory, name, mapping);
         response.config = Default::default();
         response.states = Default::default();
         response
     };
-    Ok(offered.map(summary).collect())
+    Ok(offered.map(without_host_details).collect())
 }
 
 pub async fn get(app: &App, ctx: &OpContext, name: &str) -> Result<DeviceMapping, ApiError> {
@@ -118,7 +123,7 @@ pub async fn get(app: &App, ctx: &OpContext, name: &str) -> Result<DeviceMapping
         .ok_or_else(|| not_found(name))
 }
 
-/// Creates a mapping, or replaces the settings of an existing one.
+/// Creates a mapping if `is_new`, and otherwise replaces the settings of an existing one.
 #[hearth_service::boxed]
 pub async fn set(
     app: &App,
@@ -138,24 +143,26 @@ pub async fn set(
     idempotent
         .run(|| async {
             let mut inventory = store.device_inventory().await?;
-            let before = match inventory.mappings.remove(name) {
-                Some(_) if is_new => {
-                    return Err(ApiError::new(
-                        ErrorKind::AlreadyExists,
-                        format!("device mapping `{name}` already exists"),
-                    )
+            let existing = inventory.mappings.remove(name);
+            if is_new && existing.is_some() {
+                let message = format!("device mapping `{name}` already exists");
+                return Err(ApiError::new(ErrorKind::AlreadyExists, message)
                     .hint("change it with `hearth device update`"));
-                }
-                None if !is_new => return Err(not_found(name)),
-                before => before.map(|mapping| mapping.devices).unwrap_or_default(),
-            };
+            }
+            if !is_new && existing.is_none() {
+                return Err(not_found(name));
+            }
+
+            let old_devices = existing.map(|mapping| mapping.devices).unwrap_or_default();
             parse_name(name)?;
-            let mapping = validate_mapping(app, &inventory, config, &before)?;
+            let mapping = validate_mapping(app, &inventory, config, &old_devices)?;
             check_claims_remain_valid(&inventory, name, Some(&mapping))?;
+
             let response = mapping_response(app, &inventory, name, &mapping);
             inventory.mappings.insert(name.to_owned(), mapping);
             let change = inventory.write_set()?.and(idempotent.write_set(&response)?);
             let committed = store.commit("writing a device mapping", change).await?;
+            // `None` makes `run` repeat this closure, because a concurrent change got in the way.
             Ok(committed.then_some(response))
         })
         .await
@@ -177,17 +184,16 @@ pub async fn delete(app: &App, ctx: &OpContext, name: &str, key: &IdempotencyKey
         .await
 }
 
-/// Validates `config` and builds the mapping. `inventory` must contain only the other mappings; `before`
-/// holds this mapping's previous devices.
+/// Validates `config` and builds the mapping. `inventory` must contain only the other mappings.
 fn validate_mapping(
     app: &App,
     inventory: &Inventory,
     config: &DeviceMappingConfig,
-    before: &[Device],
+    old_devices: &[Device],
 ) -> Result<Mapping, ApiError> {
-    let others = inventory.mappings.values().flat_map(|mapping| &mapping.devices);
+    let other_devices = inventory.mappings.values().flat_map(|mapping| &mapping.devices);
     if inventory.mappings.len() >= MAX_MAPPINGS
-        || others.clone().count() + config.devices.len() > MAX_DEVICES
+        || other_devices.clone().count() + config.devices.len() > MAX_DEVICES
         || config.projects.len() > MAX_PROJECTS
     {
         return Err(invalid(format!(
@@ -200,7 +206,6 @@ fn validate_mapping(
     }
 
     let mut projects = BTreeSet::new();
-    let mut devices = Vec::new();
     for name in &config.projects {
         let project = app.authorizer().project(&parse_name(name)?);
         let project = project.ok_or_else(|| {
@@ -208,11 +213,13 @@ fn validate_mapping(
         })?;
         projects.insert(project.id);
     }
+
+    let mut devices = Vec::new();
     for entry in &config.devices {
-        let device = resolve_device(inventory, entry, before)?;
-        if others.clone().any(|other| other.overlaps(&device))
-            || devices.iter().any(|other: &Device| other.overlaps(&device))
-        {
+        let device = resolve_device(inventory, entry, old_devices)?;
+        let is_in_other_mapping = other_devices.clone().any(|other| other.overlaps(&device));
+        let is_listed_twice = devices.iter().any(|other: &Device| other.overlaps(&device));
+        if is_in_other_mapping || is_listed_twice {
             let message = format!(
                 "{} of node {} is already in a mapping",
                 entry.addresses.join(","),
@@ -223,22 +230,20 @@ fn validate_mapping(
         }
         devices.push(device);
     }
-    Ok(Mapping {
-        devices,
-        projects: (!config.all_projects).then_some(projects),
-    })
+    let projects = if config.all_projects { None } else { Some(projects) };
+    Ok(Mapping { devices, projects })
 }
 
 /// Looks up a requested device among the mapping's previous devices, or else on its node.
 fn resolve_device(
     inventory: &Inventory,
     entry: &MappedDevice,
-    before: &[Device],
+    old_devices: &[Device],
 ) -> Result<Device, ApiError> {
     let node = parse_name(&entry.node)?;
     // A device that is already in the mapping is not checked again. It may be unplugged, and another device
     // at its address must not replace it.
-    let existing = before
+    let existing = old_devices
         .iter()
         .find(|old| old.node == node && old.functions.keys().eq(BTreeSet::from_iter(&entry.addresses)));
     if let Some(existing) = existing {
@@ -252,6 +257,7 @@ fn resolve_device(
         invalid(format!("on node {node}, {reason}"))
             .hint(format!("`hearth device scan {node}` lists its devices"))
     })?;
+    // Only a USB device has a controller.
     let controller = host_devices
         .iter()
         .find(|device| functions.contains_key(&device.address))
@@ -270,21 +276,18 @@ fn check_claims_remain_valid(
     name: &str,
     after: Option<&Mapping>,
 ) -> Result<(), ApiError> {
-    let is_affected = |vm: &&VmRecord| {
-        let is_still_offered = |device: &Device| {
-            after.is_some_and(|after| {
-                after.is_offered_to(vm.project_id)
-                    && after
-                        .devices
-                        .iter()
-                        .any(|mapped| mapped.node == device.node && mapped.functions == device.functions)
-            })
-        };
+    let is_still_offered = |vm: &VmRecord, device: &Device| {
+        let Some(mapping) = after else { return false };
+        let is_same_device =
+            |mapped: &Device| mapped.node == device.node && mapped.functions == device.functions;
+        mapping.is_offered_to(vm.project_id) && mapping.devices.iter().any(is_same_device)
+    };
+    let loses_device = |vm: &&VmRecord| {
         vm.device_claims
             .iter()
-            .any(|claim| claim.mapping == name && !is_still_offered(&claim.device))
+            .any(|claim| claim.mapping == name && !is_still_offered(vm, &claim.device))
     };
-    let Some(vm) = inventory.vms.iter().find(is_affected) else {
+    let Some(vm) = inventory.vms.iter().find(loses_device) else {
         return Ok(());
     };
     Err(precondition(format!(

@@ -2,7 +2,8 @@
 //! task on the leader migrates them back. A VM that cannot move yet is retried, so capacity that becomes
 //! available later is used.
 //!
-//! A *cordoned* node is not `schedulable`: it gets no new VMs.
+//! A *cordoned* node is not `schedulable`: it gets no new VMs. A node's *maintenance record* lists the VMs
+//! that are to return to it. The record's `returning` flag is set when the maintenance ends.
 
 use std::time::Duration;
 
@@ -53,13 +54,16 @@ pub fn task(app: &App, term: &Term) -> BackgroundTask {
     .at_most_every(POLL_INTERVAL)
 }
 
+/// Queues missing drain jobs, and returns VMs to nodes whose maintenance is over. `leader` is a transaction
+/// condition that holds only while this server is the leader.
 async fn pass(app: &App, leader: &Compare) -> PassResult {
     let store = app.store();
     // Queue a job for a draining node that has VMs but no job. This happens if an older server started the
     // drain, or a VM arrived after the node was emptied.
     for node in app.nodes().draining() {
         let mut change = begin(store, &node.name, ACTOR).await?;
-        if !change.writes.is_empty() && !store.vms_on(&node.name).await?.is_empty() {
+        let lacks_job = !change.writes.is_empty();
+        if lacks_job && !store.vms_on(&node.name).await?.is_empty() {
             change
                 .guards
                 .push(unchanged(&keys::node_info(&node.name), node.info.revision));
@@ -67,16 +71,24 @@ async fn pass(app: &App, leader: &Compare) -> PassResult {
         }
     }
 
+    let maintenances = store.maintenances().await?;
+    // Keep polling for as long as any node has a maintenance record.
+    let next = if maintenances.is_empty() {
+        Next::Idle
+    } else {
+        Next::Again
+    };
     // An error on one node must not delay the others, so the first error is returned at the end.
-    let mut result = Ok(Next::Idle);
-    for (node, record) in store.maintenances().await? {
-        let outcome = end_maintenance(&drain_migrator(app), &node, &record, leader).await;
-        if result.is_ok() {
-            // Keep polling for as long as any node has a maintenance record.
-            result = outcome.map(|()| Next::Again);
+    let mut first_error = None;
+    for (node, record) in maintenances {
+        if let Err(error) = end_maintenance(&drain_migrator(app), &node, &record, leader).await {
+            first_error.get_or_insert(error);
         }
     }
-    result
+    match first_error {
+        Some(error) => Err(error),
+        None => Ok(next),
+    }
 }
 
 /// Returns the writes that queue a drain job for a node. They are empty if it already has one.
@@ -115,12 +127,10 @@ pub async fn run(job: &Job, name: &Name) -> Result<String, ApiError> {
         if vms.is_empty() {
             return Ok(format!("node {name} has no VMs"));
         }
-        let node = migrator
-            .store
-            .node(name)
-            .await?
-            .filter(|node| node.info.value.draining);
-        let node = node.ok_or_else(|| precondition(format!("node {name} is no longer being drained")))?;
+        let node = match migrator.store.node(name).await? {
+            Some(node) if node.info.value.draining => node,
+            _ => return Err(precondition(format!("node {name} is no longer being drained"))),
+        };
 
         let mut in_progress = vms
             .iter()
@@ -138,9 +148,8 @@ pub async fn run(job: &Job, name: &Name) -> Result<String, ApiError> {
             let started = match migrator.blocking_reason(view, &node).await? {
                 Some(reason) => Err(precondition(reason)),
                 None => {
-                    migrator
-                        .begin(view, &node, requested_node, job.guards().await?)
-                        .await
+                    let guards = job.guards().await?;
+                    migrator.begin(view, &node, requested_node, guards).await
                 }
             };
             match started {
@@ -174,14 +183,15 @@ async fn end_maintenance(
 ) -> Result<(), ApiError> {
     let store = migrator.store;
     let mut remaining = record.value.clone();
-    // An uncordon during maintenance cancels the return, and so does a cordon during the return.
-    let node = store.node(name).await?;
-    let should_be_schedulable = remaining.returning;
-    match node.filter(|node| node.info.value.schedulable == should_be_schedulable) {
-        None => remaining.vms.clear(),
-        // The maintenance is still on, or the node is not back yet.
-        Some(node) if !remaining.returning || !node.alive => return Ok(()),
-        Some(_) => {
+    // The node should be cordoned during the maintenance, and schedulable during the return. If an
+    // administrator has changed that, or has deleted the node, the return is cancelled.
+    let expected_schedulable = remaining.returning;
+    match store.node(name).await? {
+        Some(node) if node.info.value.schedulable == expected_schedulable => {
+            if !remaining.returning || !node.alive {
+                // The maintenance is still on, or the node is not back yet.
+                return Ok(());
+            }
             let mut free_slots = MAX_CONCURRENT_MIGRATIONS;
             for (vm, project) in &record.value.vms {
                 if free_slots == 0 {
@@ -198,6 +208,7 @@ async fn end_maintenance(
                 }
             }
         }
+        _ => remaining.vms.clear(),
     }
 
     if remaining != record.value || remaining.vms.is_empty() {
@@ -235,23 +246,32 @@ async fn migrate_back(
     }
     let source = migrator.store.node(&vm.placement.node).await?;
     let Some(source) = source.filter(|source| source.name != *home) else {
+        // The VM is back, or its node no longer exists.
         return Ok(ReturnStatus::Over);
     };
-    let reason = match migrator.blocking_reason(view, &source).await? {
-        Some(obstacle) => obstacle,
-        None if migration_failed_recently(migrator.store, view).await? => "its migration failed".to_owned(),
-        None if !is_settled(migrator.store, view).await? => return Ok(ReturnStatus::Pending),
-        None => match migrator
-            .begin(view, &source, Some(home), vec![leader.clone()])
-            .await
-        {
-            Err(error) if error.kind == ErrorKind::ResourceExhausted => error.message,
-            // The return is pending whether the migration has started or must be tried again.
-            result => return result.map(|_| ReturnStatus::Pending),
-        },
+
+    let give_up = |reason: &str| {
+        tracing::warn!(vm = %vm.id, node = %home, why = reason, "the VM does not return after maintenance");
+        ReturnStatus::Over
     };
-    tracing::warn!(vm = %vm.id, node = %home, why = reason, "the VM does not return after maintenance");
-    Ok(ReturnStatus::Over)
+    if let Some(reason) = migrator.blocking_reason(view, &source).await? {
+        return Ok(give_up(&reason));
+    }
+    if migration_failed_recently(migrator.store, view).await? {
+        return Ok(give_up("its migration failed"));
+    }
+    if !is_settled(migrator.store, view).await? {
+        return Ok(ReturnStatus::Pending);
+    }
+    match migrator
+        .begin(view, &source, Some(home), vec![leader.clone()])
+        .await
+    {
+        // The return is pending whether the migration has started or must be tried again.
+        Ok(_) => Ok(ReturnStatus::Pending),
+        Err(error) if error.kind == ErrorKind::ResourceExhausted => Ok(give_up(&error.message)),
+        Err(error) => Err(error),
+    }
 }
 
 /// Whether a VM is steadily running or stopped, with no open operation. A VM that is starting or stopping is
@@ -259,12 +279,12 @@ async fn migrate_back(
 async fn is_settled(store: &Store, view: &VmView) -> Result<bool, ApiError> {
     let vm = &view.record.value;
     let is_running = view.phase() == Phase::Running && vm.desired == Desired::Running;
-    Ok((is_running || view.is_off())
-        && vm.migration.is_none()
-        && store
-            .open_operations(vm.project_id, vm.operation)
-            .await?
-            .is_empty())
+    let is_steady = is_running || view.is_off();
+    if !is_steady || vm.migration.is_some() {
+        return Ok(false);
+    }
+    let open_operations = store.open_operations(vm.project_id, vm.operation).await?;
+    Ok(open_operations.is_empty())
 }
 
 async fn migration_failed_recently(store: &Store, view: &VmView) -> Result<bool, ApiError> {
@@ -272,13 +292,10 @@ async fn migration_failed_recently(store: &Store, view: &VmView) -> Result<bool,
     let Some(last) = vm.operation else {
         return Ok(false);
     };
-    let last = store.operation(vm.project_id, last.id).await?;
-    Ok(last.is_some_and(|last| {
-        let failed = last.value.migration.is_some() && last.value.error.is_some();
-        failed
-            && last
-                .value
-                .ended_at_ms
-                .is_some_and(|at_ms| now_ms() - at_ms < RETRY_DELAY_MS)
-    }))
+    let Some(Stored { value: operation, .. }) = store.operation(vm.project_id, last.id).await? else {
+        return Ok(false);
+    };
+    let is_failed_migration = operation.migration.is_some() && operation.error.is_some();
+    let is_recent = |ended_at_ms: i64| now_ms() - ended_at_ms < RETRY_DELAY_MS;
+    Ok(is_failed_migration && operation.ended_at_ms.is_some_and(is_recent))
 }

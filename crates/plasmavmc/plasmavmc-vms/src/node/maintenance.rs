@@ -1,5 +1,5 @@
-//! Node maintenance mode. Enabling it drains the node and records its VMs, so that `drain` can migrate them
-//! back when it is disabled.
+//! Node maintenance mode. Enabling it drains the node and records its VMs. Disabling it marks that record as
+//! `returning`, and the task in [`drain`] then migrates the VMs back.
 
 use hearth_service::error::ApiError;
 use iam_client::OpContext;
@@ -27,9 +27,8 @@ fn maintenance_response(record: Option<&MaintenanceRecord>) -> Maintenance {
 
 pub async fn get(app: &App, ctx: &OpContext, node: &str) -> Result<Maintenance, ApiError> {
     let store = app.authorize_in_cluster(ctx, "vmc.node.list")?;
-    let stored = store
-        .get(&keys::maintenance(&find_node(store, node).await?.name))
-        .await?;
+    let name = find_node(store, node).await?.name;
+    let stored = store.get(&keys::maintenance(&name)).await?;
     Ok(maintenance_response(stored.as_ref().map(|stored| &stored.value)))
 }
 
@@ -51,9 +50,12 @@ pub async fn set(
             let revision = revision_of(before.as_ref());
             let mut info = snapshot.info.value.clone();
 
-            // If maintenance mode is already off, disabling it must not uncordon a node that was cordoned for
-            // another reason.
-            let record = if enabled || before.is_some() {
+            // If maintenance mode is already off, disabling it changes nothing. In particular, a node that
+            // was made unschedulable for another reason stays so.
+            let is_already_off = !enabled && before.is_none();
+            let record = if is_already_off {
+                None
+            } else {
                 let mut vms = before.map(|before| before.value.vms).unwrap_or_default();
                 if enabled {
                     let node_vms = store.vms_on(&snapshot.name).await?;
@@ -70,24 +72,20 @@ pub async fn set(
                     returning: !enabled,
                     vms,
                 })
-            } else {
-                None
             };
 
             let response = maintenance_response(record.as_ref());
-            let mut write_set = idempotent.write_set(&response)?.and(maintenance_write(
-                &snapshot.name,
-                revision,
-                record.as_ref(),
-            )?);
+            let mut write_set = idempotent.write_set(&response)?;
+            write_set = write_set.and(maintenance_write(&snapshot.name, revision, record.as_ref())?);
             if enabled {
                 write_set = write_set.and(drain::begin(store, &snapshot.name, ctx.actor().name()).await?);
             }
-            if store.change_node(&snapshot, &info, write_set).await? {
-                tracing::info!(%node, enabled, "maintenance mode changed");
-                return Ok(Some(response));
+            if !store.change_node(&snapshot, &info, write_set).await? {
+                // A record changed concurrently. `None` makes `run` start over.
+                return Ok(None);
             }
-            Ok(None)
+            tracing::info!(%node, enabled, "maintenance mode changed");
+            Ok(Some(response))
         })
         .await
 }

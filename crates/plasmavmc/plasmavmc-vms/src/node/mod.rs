@@ -1,6 +1,10 @@
 //! API requests on nodes: listing, cordoning, labelling and deletion.
 //!
 //! A cordoned node gets no new VMs. A draining node is cordoned, and its VMs are moved to other nodes.
+//! A *claim* is the capacity that a VM or volume has reserved on a node.
+//!
+//! In the closures that are passed to [`IdempotentRequest::run`], `Ok(None)` means that a concurrent change
+//! got in the way, and the closure runs again.
 
 pub mod device_mappings;
 pub mod drain;
@@ -69,35 +73,32 @@ pub async fn update(
     let idempotent = IdempotentRequest::new(store, None, key, "update_node", &(node, change))?;
     idempotent
         .run(|| async {
-            // `hearth node remove` cordons the node and then fails if the response shows claims, so correct
-            // stale claims first.
-            let mut snapshot = match change.schedulable {
+            // `hearth node remove` first cordons the node, and gives up if this response shows claims. Stale
+            // claims are therefore corrected before a cordon.
+            let before = match change.schedulable {
                 Some(false) => find_reconciled(store, node).await?,
                 _ => find_node(store, node).await?,
             };
-            let desired = apply_update(&snapshot.info.value, change)?;
-            let before = snapshot.clone();
-            snapshot.info.value = desired;
-            let response = wire::node(&snapshot);
+            let mut after = before.clone();
+            after.info.value = apply_update(&before.info.value, change)?;
+            let response = wire::node(&after);
 
-            let committed = if snapshot.info.value == before.info.value {
-                let guard = unchanged(&keys::node_info(&snapshot.name), before.info.revision);
+            let committed = if after.info.value == before.info.value {
+                let guard = unchanged(&keys::node_info(&before.name), before.info.revision);
                 idempotent.store_response(&response, vec![guard]).await?
             } else {
                 let mut write_set = idempotent.write_set(&response)?;
-                if snapshot.info.value.draining && !before.info.value.draining {
-                    write_set = write_set.and(drain::begin(store, &snapshot.name, ctx.actor().name()).await?);
+                if after.info.value.draining && !before.info.value.draining {
+                    write_set = write_set.and(drain::begin(store, &before.name, ctx.actor().name()).await?);
                 }
-                store
-                    .change_node(&before, &snapshot.info.value, write_set)
-                    .await?
+                store.change_node(&before, &after.info.value, write_set).await?
             };
-            if committed {
-                let now = &snapshot.info.value;
-                tracing::info!(%node, now.schedulable, now.draining, "node updated");
-                return Ok(Some(response));
+            if !committed {
+                return Ok(None);
             }
-            Ok(None)
+            let now = &after.info.value;
+            tracing::info!(%node, now.schedulable, now.draining, "node updated");
+            Ok(Some(response))
         })
         .await
 }
@@ -143,11 +144,11 @@ pub async fn delete(app: &App, ctx: &OpContext, node: &str, key: &IdempotencyKey
             if snapshot.alive {
                 return Err(precondition_error("is up").hint("stop its agent first"));
             }
-            if store.delete_node(&snapshot, idempotent.write_set(&())?).await? {
-                tracing::info!(%node, "node deleted");
-                return Ok(Some(()));
+            if !store.delete_node(&snapshot, idempotent.write_set(&())?).await? {
+                return Ok(None);
             }
-            Ok(None)
+            tracing::info!(%node, "node deleted");
+            Ok(Some(()))
         })
         .await
 }

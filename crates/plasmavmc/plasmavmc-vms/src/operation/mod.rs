@@ -1,4 +1,7 @@
 //! Reads and lists the operations of a project, or those of the cluster if no project is given.
+//!
+//! An *operation* is the record through which a user follows a request. Those of the cluster are stored under
+//! a placeholder project.
 
 pub mod cancel;
 
@@ -14,6 +17,7 @@ use self::cancel::Cancellation;
 use crate::lookup::DEFAULT_PAGE_SIZE;
 use crate::{App, Scope, jobs, wire};
 
+/// Checks `action` in the project. The cluster's operations need the permission to list nodes instead.
 fn authorized_scope<'a>(
     app: &'a App,
     ctx: &OpContext,
@@ -22,10 +26,11 @@ fn authorized_scope<'a>(
 ) -> Result<Scope<'a>, ApiError> {
     match project {
         Some(project) => app.authorize_in_project(ctx, action, project),
-        None => app.authorize_in_cluster(ctx, "vmc.node.list").map(|store| Scope {
-            store,
-            project: jobs::cluster_project(),
-        }),
+        None => {
+            let store = app.authorize_in_cluster(ctx, "vmc.node.list")?;
+            let project = jobs::cluster_project();
+            Ok(Scope { store, project })
+        }
     }
 }
 
@@ -43,22 +48,21 @@ pub async fn find<'a>(
 ) -> Result<(Scope<'a>, OperationRecord), ApiError> {
     let scope = authorized_scope(app, ctx, "vmc.vm.get", project)?;
     let not_found = || {
-        let within = project.map_or_else(
-            || "among those of the cluster".to_owned(),
-            |project| format!("in project `{project}`"),
-        );
+        let within = match project {
+            Some(project) => format!("in project `{project}`"),
+            None => "among those of the cluster".to_owned(),
+        };
         ApiError::new(
             ErrorKind::NotFound,
             format!("operation `{id}` not found {within}"),
         )
         .hint("list recent operations with `hearth op list`; add --cluster for drains and cluster backups")
     };
-    let stored = scope
-        .store
-        .operation(scope.project.id, id.parse().map_err(|_| not_found())?)
-        .await?;
-    let stored = stored.filter(|stored| is_visible(app, ctx, &stored.value));
-    Ok((scope, stored.ok_or_else(not_found)?.value))
+    let operation_id = id.parse().map_err(|_| not_found())?;
+    match scope.store.operation(scope.project.id, operation_id).await? {
+        Some(stored) if is_visible(app, ctx, &stored.value) => Ok((scope, stored.value)),
+        _ => Err(not_found()),
+    }
 }
 
 pub async fn get(app: &App, ctx: &OpContext, project: Option<&str>, id: &str) -> Result<Operation, ApiError> {
@@ -91,19 +95,21 @@ pub async fn list(
     } else {
         scope.store.operations_page(&prefix, after, size).await?
     };
+
     let mut items = Vec::new();
-    for record in records
-        .iter()
-        .map(|record| &record.value)
-        .filter(|record| is_visible(app, ctx, record))
-    {
+    for stored in &records {
+        let record = &stored.value;
+        if !is_visible(app, ctx, record) {
+            continue;
+        }
+        // Planning a cancellation changes nothing, and fails if this caller could not cancel now.
+        let cancellable = record.is_open() && Cancellation::plan(scope.store, ctx, record).await.is_ok();
+        let operation = wire::operation(record, &scope.project.name);
         items.push(ListedOperation {
-            cancellable: record.is_open() && Cancellation::plan(scope.store, ctx, record).await.is_ok(),
-            operation: wire::operation(record, &scope.project.name),
+            operation,
+            cancellable,
         });
     }
-    Ok((
-        items,
-        next.and_then(|last| PageToken::after(&last.to_string()).ok()),
-    ))
+    let next_token = next.and_then(|last| PageToken::after(&last.to_string()).ok());
+    Ok((items, next_token))
 }

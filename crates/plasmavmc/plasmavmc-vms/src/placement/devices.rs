@@ -14,8 +14,8 @@ use plasmavmc_store::records::VmRecord;
 use crate::Scope;
 use crate::error::invalid;
 
-/// Checks that all device mappings in `after` are offered to the project. Returns the inventory for the
-/// mappings in `before` and `after`.
+/// Checks that all mappings named in `after` are offered to the project. `before` names those that the VM had
+/// until now. Returns the inventory for both.
 pub(crate) async fn admit(
     scope: &Scope<'_>,
     before: &[String],
@@ -42,14 +42,16 @@ pub(crate) async fn admit(
     Ok(inventory)
 }
 
-/// Claims the VM's devices on its current node. A device that a guest has not released yet counts against the
-/// quota.
+/// Claims the VM's devices on its current node, and checks the project's quota for the additional ones. A
+/// device that was removed from a VM counts against the quota until the guest has released it.
 pub(crate) async fn claim_on_current_node(
     scope: &Scope<'_>,
     inventory: &Inventory,
     vm: &mut VmRecord,
 ) -> Result<WriteSet, ApiError> {
-    let write_set = claim(inventory, vm, &vm.placement.node.clone())?;
+    let node = vm.placement.node.clone();
+    let write_set = claim(inventory, vm, &node)?;
+
     // A migrating VM has claims on two nodes, but is charged only for those on its own.
     let claimed_count = |vm: &VmRecord| {
         vm.device_claims
@@ -67,11 +69,8 @@ pub(crate) async fn claim_on_current_node(
             .filter(|other| other.project_id == vm.project_id)
             .map(claimed_count)
             .sum();
-        scope
-            .store
-            .limits(vm.project_id)
-            .await?
-            .admit(ResourceKind::Devices, used, additional)?;
+        let limits = scope.store.limits(vm.project_id).await?;
+        limits.admit(ResourceKind::Devices, used, additional)?;
     }
     Ok(write_set)
 }
@@ -99,7 +98,8 @@ pub(crate) async fn update(
 ) -> Result<WriteSet, ApiError> {
     let old_devices = &before.settings.devices;
     let new_devices = &after.settings.devices;
-    if old_devices == new_devices && after.devices_on(&after.placement.node).len() == new_devices.len() {
+    let has_all_claims = after.devices_on(&after.placement.node).len() == new_devices.len();
+    if old_devices == new_devices && has_all_claims {
         return Ok(WriteSet::default());
     }
     let inventory = admit(scope, old_devices, new_devices).await?;

@@ -33,22 +33,28 @@ pub(crate) fn placement_of(record: &VmRecord) -> Placement {
             .collect(),
         image: record.image.as_ref().map(|image| image.sha256.clone()),
         node: None,
-        // The node must have these pools. A caller that copies the volumes adds their sizes.
+        // Each pool has the size 0, which only requires that the node has it. A caller that copies the
+        // volumes adds their sizes.
         pools: record
             .volumes
             .iter()
-            .filter_map(|volume| Some((volume.pool.clone()?, 0)))
+            .filter_map(|volume| volume.pool.clone())
+            .map(|pool| (pool, 0))
             .collect(),
         groups: Vec::new(),
         platform: platform::boot_requirement(record),
     }
 }
 
+/// Returns the error for a move that has no target node.
 pub(crate) fn no_target_error(error: &PlacementError, requested_node: Option<&Name>) -> ApiError {
-    let message = match requested_node {
-        _ if !error.rejected.is_empty() => error.to_string(),
-        Some(requested_node) => format!("node `{requested_node}` not found"),
-        None => "there is no other node".to_owned(),
+    let had_candidates = !error.rejected.is_empty();
+    let message = if had_candidates {
+        error.to_string()
+    } else if let Some(requested_node) = requested_node {
+        format!("node `{requested_node}` not found")
+    } else {
+        "there is no other node".to_owned()
     };
     ApiError::new(ErrorKind::ResourceExhausted, message)
         .hint("`hearth node list` shows the nodes and their free capacity")

@@ -10,9 +10,9 @@ use plasmavmc_store::vm::VmView;
 
 use crate::App;
 
-/// Aliases for a CPU model and a machine type. When set, each is replaced with a concrete name that all nodes
-/// support.
+/// The alias for a CPU model that all nodes support.
 const BASELINE: &str = "baseline";
+/// The alias for the newest machine type that all nodes support.
 const LATEST: &str = "latest";
 
 /// Returns the host capabilities of the nodes that have reported a QEMU version. Nodes that are down are
@@ -26,7 +26,9 @@ pub(crate) fn hosts(nodes: &[NodeSnapshot]) -> Vec<&Host> {
 /// aliases resolved.
 pub async fn resolve_request(app: &App, store: &Store, request: &VmConfig) -> Result<VmConfig, ApiError> {
     let mut request = request.clone();
-    if request.settings.cpu_model.is_none() && matches!(request.hypervisor.as_str(), "" | "kvm") {
+    // An empty name also means KVM.
+    let is_kvm = matches!(request.hypervisor.as_str(), "" | "kvm");
+    if is_kvm && request.settings.cpu_model.is_none() {
         request
             .settings
             .cpu_model
@@ -78,7 +80,8 @@ pub(crate) fn boot_requirement(vm: &VmRecord) -> Requirement {
 pub(crate) fn migration_requirement(view: &VmView, source: &NodeSnapshot) -> Requirement {
     let node = &source.info.value;
     // A guest that started before its node's KVM probe succeeded is emulated, and does not depend on the
-    // node's CPU.
+    // node's CPU. It reports another accelerator than the node. If the guest's accelerator is unknown, assume
+    // that it uses the node's CPU.
     let uses_host_cpu = view
         .current_observation()
         .is_none_or(|observed| observed.accelerator.is_empty() || observed.accelerator == node.accelerator);
@@ -106,6 +109,7 @@ pub(crate) fn check_change(before: &VmRecord, after: &VmRecord, node: &NodeSnaps
     }
 }
 
+/// Returns the machine type that the user has set, or else the one that the guest last ran with.
 pub(crate) fn machine_type(vm: &VmRecord) -> Option<&str> {
     vm.settings
         .machine_type

@@ -3,6 +3,9 @@
 //! Events are level-triggered: each carries the state of a VM or operation at the time it is sent, which is
 //! at least as new as the change that caused it. Several changes in quick succession may produce a single
 //! event.
+//!
+//! An event's ID, also called its *position*, is a Chainfire revision. [`Event::Reset`] tells the client that
+//! events were lost, so that it must list everything again.
 
 use std::time::Duration;
 
@@ -27,7 +30,8 @@ const MAX_STREAM_DURATION: Duration = Duration::from_secs(600);
 /// from the last event ID.
 const MAX_BUFFERED_BATCHES: usize = 32;
 
-/// An event and the position from which to resume after it. Only the last item of a batch has a position.
+/// An event and the position from which to resume after it. Only the last item of a batch has a position. The
+/// first item of a stream may have no event.
 #[derive(Debug, Default)]
 pub struct EventStreamItem {
     pub event: Option<Event>,
@@ -66,18 +70,24 @@ pub async fn follow(
             ApiError::new(ErrorKind::ResourceExhausted, message).hint("use another server or try again later")
         })?;
 
-    let (current_revision, last_change) = scope.store.revision(scope.project.id).await?;
-    // A position in the future must come from another Chainfire cluster, so the client has to reset.
-    let resume_from = after.filter(|after| (0..=current_revision).contains(after));
-    let event = (after != resume_from).then_some(Event::Reset);
-    // If nothing has changed since that position, start from now. This works even if Chainfire has compacted
-    // that revision.
-    let resume_from = resume_from.filter(|resume_from| *resume_from < last_change);
-    // A stream that starts from now tells the client its position at once.
-    let first_item = EventStreamItem {
-        event,
-        position: resume_from.is_none().then_some(current_revision),
+    // By default the stream starts from now, and tells the client that position at once. That also serves a
+    // client that has missed no change, even if Chainfire has compacted the revision in `after`.
+    let (current_revision, last_change_revision) = scope.store.revision(scope.project.id).await?;
+    let mut start_revision = current_revision;
+    let mut first_item = EventStreamItem {
+        event: None,
+        position: Some(current_revision),
     };
+    if let Some(after) = after {
+        if !(0..=current_revision).contains(&after) {
+            // A position in the future must come from another Chainfire cluster.
+            first_item.event = Some(Event::Reset);
+        } else if after < last_change_revision {
+            // The client has missed changes, so it keeps its position and gets them first.
+            start_revision = after;
+            first_item.position = None;
+        }
+    }
     let producer = EventProducer {
         store: scope.store.clone(),
         project_id: scope.project.id,
@@ -85,7 +95,7 @@ pub async fn follow(
         domain: app.config().domain.clone(),
         changes: scope
             .store
-            .watch_project_changes(scope.project.id, resume_from.unwrap_or(current_revision)),
+            .watch_project_changes(scope.project.id, start_revision),
     };
 
     // Read changes from Chainfire immediately, however slow the client is. Unread changes would fill the
@@ -103,7 +113,8 @@ pub async fn follow(
             Ok(())
         });
 
-    // Buffered batches use memory too, so the permit is held until they have been read.
+    // Buffered batches use memory too. The permit is part of the stream's state, so it is held until the
+    // stream is dropped or has ended.
     let batches = stream::unfold((receiver, permit), |(mut receiver, permit)| async move {
         let batch: Batch = receiver.recv().await?;
         Some((batch, (receiver, permit)))
@@ -118,7 +129,7 @@ impl EventProducer {
     async fn next(&mut self) -> Batch {
         let (position, events) = match self.changes.next().await? {
             ChangeFeedItem::Batch(revision, change) => {
-                let events = events(
+                let events = events_of_change(
                     &self.store,
                     self.project_id,
                     &self.project_name,
@@ -128,6 +139,7 @@ impl EventProducer {
                 .await?;
                 (revision, events)
             }
+            // Changes were lost, so the stream continues from now.
             ChangeFeedItem::Compacted => {
                 let (current_revision, _) = self.store.revision(self.project_id).await?;
                 self.changes = self
@@ -159,7 +171,8 @@ impl EventProducer {
     }
 }
 
-async fn events(
+/// Reads the current state of the operations and VMs that `change` names.
+async fn events_of_change(
     store: &Store,
     project_id: ProjectId,
     project_name: &Name,
@@ -169,10 +182,8 @@ async fn events(
     let mut events = Vec::new();
     for operation in &change.operations {
         if let Some(stored) = store.operation(project_id, *operation).await? {
-            events.push(Event::Operation(Box::new(wire::operation(
-                &stored.value,
-                project_name,
-            ))));
+            let operation = wire::operation(&stored.value, project_name);
+            events.push(Event::Operation(Box::new(operation)));
         }
     }
     for vm in &change.vms {

@@ -46,13 +46,14 @@ pub async fn set(
             let updated = store.quota_with_limits(project.id, limits).await?;
             let response = quota_response(&project.name, &updated.value);
             let write_set = idempotent.write_set(&response)?;
-            if store.write_quota(project.id, &updated, write_set).await? {
-                if !store.is_dry_run() {
-                    tracing::info!(project = %project.name, ?limits, "quota set");
-                }
-                return Ok(Some(response));
+            if !store.write_quota(project.id, &updated, write_set).await? {
+                // The quota record changed concurrently. `None` makes `run` start over.
+                return Ok(None);
             }
-            Ok(None)
+            if !store.is_dry_run() {
+                tracing::info!(project = %project.name, ?limits, "quota set");
+            }
+            Ok(Some(response))
         })
         .await
 }

@@ -28,15 +28,18 @@ pub fn task(app: &App, term: &Term) -> BackgroundTask {
     .max_backoff(period)
 }
 
+/// Runs the store's *sweep*, which repairs the records, and then the trimmer, which deletes expired ones.
 async fn sweep(app: &App, leader: &Compare, trimmer: &mut Trimmer) -> PassResult {
-    let swept = app.store().sweep(leader, now_ms(), RESEND_AFTER_MS).await;
-    if let Ok(swept) = &swept
+    let sweep_result = app.store().sweep(leader, now_ms(), RESEND_AFTER_MS).await;
+    if let Ok(swept) = &sweep_result
         && *swept != SweepStats::default()
     {
         app.metrics().leftovers_deleted.inc_by(swept.leftovers);
         app.metrics().vms_released.inc_by(swept.released);
         tracing::info!(?swept, "the sweep repaired records");
     }
+    // The trimmer runs even if the sweep has failed.
     trimmer.run(app.store(), leader, app.metrics()).await;
-    Ok(swept.map(|_| Next::Idle)?)
+    sweep_result?;
+    Ok(Next::Idle)
 }

@@ -1,5 +1,8 @@
 //! Periodic housekeeping on the leader: ends finished operations, expires trash items, and deletes records
 //! whose retention has passed.
+//!
+//! A *trim* is one such deletion of old records. `leader` is a transaction condition that holds only while
+//! this server is the leader.
 
 use std::time::{Duration, Instant};
 
@@ -21,6 +24,7 @@ const MAX_TRIM_INTERVAL: Duration = Duration::from_secs(60);
 const MAX_REQUESTS: usize = 20_000;
 /// Maximum number of ended operations. Above it, the oldest are deleted before they expire.
 const MAX_OPERATIONS: usize = 10_000;
+/// Maximum number of incidents, such as failed jobs. Above it, the oldest are deleted before they expire.
 const MAX_INCIDENTS: usize = 1000;
 /// How long the usage record of a deleted VM is retained: one year, plus time for the final invoice.
 const USAGE_RETENTION_S: u64 = 400 * 24 * 3600;
@@ -36,12 +40,13 @@ const MIN_RETENTION_S: u64 = 900;
 /// The retention settings, and the state carried from one trim to the next.
 #[derive(Debug)]
 pub struct Trimmer {
-    requests: Retention,
-    operations: Retention,
-    operation_times: EndTimes,
+    request_retention: Retention,
+    operation_retention: Retention,
+    /// A cache of the operations' end times. Ending finished operations keeps it up to date.
+    operation_end_times: EndTimes,
     operation_timeout_ms: i64,
     trash_retention_ms: i64,
-    period: Duration,
+    trim_interval: Duration,
     last_trim: Option<Instant>,
     trim_count: u32,
 }
@@ -73,25 +78,26 @@ async fn trim_prefix<T: Record>(
 
 impl Trimmer {
     pub fn new(config: &PlasmaConfig) -> Self {
+        // Trim at least twice within the shortest retention.
+        let shortest_retention_s = config.request_memory_s.min(config.operation_memory_s);
+        let trim_interval = MAX_TRIM_INTERVAL.min(Duration::from_secs(shortest_retention_s / 2));
         Self {
-            requests: retention(config.request_memory_s, MAX_REQUESTS),
-            operations: retention(config.operation_memory_s, MAX_OPERATIONS),
+            request_retention: retention(config.request_memory_s, MAX_REQUESTS),
+            operation_retention: retention(config.operation_memory_s, MAX_OPERATIONS),
             operation_timeout_ms: seconds_to_ms(config.operation_limit_s),
             trash_retention_ms: config.trash_retention_ms(),
-            period: MAX_TRIM_INTERVAL.min(Duration::from_secs(
-                config.request_memory_s.min(config.operation_memory_s) / 2,
-            )),
-            operation_times: EndTimes::default(),
+            trim_interval,
+            operation_end_times: EndTimes::default(),
             last_trim: None,
             trim_count: 0,
         }
     }
 
-    /// Ends finished operations and expires trash items. Also deletes old records, at most once per `period`.
+    /// Ends finished operations and expires trash items. Also trims, at most once per `trim_interval`.
     pub async fn run(&mut self, store: &Store, leader: &Compare, metrics: &Metrics) {
         match store
             .settle_operations(
-                &mut self.operation_times,
+                &mut self.operation_end_times,
                 leader,
                 now_ms(),
                 self.operation_timeout_ms,
@@ -106,7 +112,11 @@ impl Trimmer {
         if let Err(error) = store.expire_trash(self.trash_retention_ms, leader).await {
             tracing::warn!(error = %chain(&error), "cannot expire the trash");
         }
-        if self.last_trim.is_some_and(|last| last.elapsed() < self.period) {
+
+        if self
+            .last_trim
+            .is_some_and(|last| last.elapsed() < self.trim_interval)
+        {
             return;
         }
         self.last_trim = Some(Instant::now());
@@ -120,12 +130,25 @@ impl Trimmer {
 
     async fn trim(&mut self, store: &Store, leader: &Compare) -> Result<u64, StoreError> {
         let request_time = |request: &RequestRecord| Some(request.at_ms);
-        let mut trimmed = trim_prefix(store, leader, keys::REQUESTS, request_time, self.requests).await?;
+        let mut trimmed = trim_prefix(
+            store,
+            leader,
+            keys::REQUESTS,
+            request_time,
+            self.request_retention,
+        )
+        .await?;
         trimmed += store
-            .trim(&mut self.operation_times, self.operations, now_ms(), leader)
+            .trim(
+                &mut self.operation_end_times,
+                self.operation_retention,
+                now_ms(),
+                leader,
+            )
             .await?;
 
         self.trim_count = self.trim_count.wrapping_add(1);
+        // The remainder 1 makes the first trim scan them too.
         let is_usage_scan_due = self.trim_count % TRIMS_PER_USAGE_SCAN == 1;
         if is_usage_scan_due {
             let deletion_time = |usage: &UsageRecord| usage.deleted_at_ms;

@@ -36,11 +36,12 @@ pub async fn plan(
     let app = cx.app;
     let scope = cx.scope;
     let mut record = before.record.value.clone();
-    let mut guard = None;
+    let mut image_guard = None;
     if let Some(name) = image {
         let image = usable_iso(app, scope, name).await?;
-        guard = Some(unchanged(&image.value.key(), image.revision));
+        image_guard = Some(unchanged(&image.value.key(), image.revision));
         record.cdroms.insert(drive, ImageReference::from(&image.value));
+        // A VM that lacks this drive is given all drives.
         if record.settings.cdrom_drives.unwrap_or(0) < drive {
             record.settings.cdrom_drives = Some(MAX_CDROM_DRIVES);
             validate::changed_record(app, &record)?;
@@ -48,10 +49,12 @@ pub async fn plan(
     } else {
         record.cdroms.remove(&drive);
     }
+
     let (record, mut write_set) = update::prepare(app, scope, before, record).await?;
-    write_set.guards.extend(guard);
+    write_set.guards.extend(image_guard);
     let mut planned = update::plan_record_change(cx, before, record, write_set)?;
-    // A restore does not touch the VM's CDs, so they may be changed while one is in progress.
+    // A hold means that a job, such as a restore, is filling the VM's disks. The job does not touch the CDs,
+    // so this counts as a change of metadata, which may proceed during the hold.
     if before.record.value.hold.is_some() {
         planned.activity = Activity::Metadata;
     }

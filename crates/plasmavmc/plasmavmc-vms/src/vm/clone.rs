@@ -29,17 +29,19 @@ use crate::placement::placement_of;
 use crate::volume::new_volume_id;
 use crate::{Scope, wire};
 
-pub async fn plan(cx: &Context<'_>, before: &VmView, request: &VmClone) -> Result<PlannedChange, ApiError> {
-    let (clone, volumes) = build_clone_records(cx, before, request).await?;
-    // A volume that is being detached may still be attached when a queued clone runs.
+/// Plans a clone of the VM `source`.
+pub async fn plan(cx: &Context<'_>, source: &VmView, request: &VmClone) -> Result<PlannedChange, ApiError> {
+    let (clone, volumes) = build_clone_records(cx, source, request).await?;
+    // A volume that is being detached is not among `volumes`. If this request is queued, that volume may be
+    // attached when the request runs, so it needs the permission too.
     let has_volumes =
-        !volumes.is_empty() || before.record.value.volumes.iter().any(|volume| volume.detaching);
+        !volumes.is_empty() || source.record.value.volumes.iter().any(|volume| volume.detaching);
     // A queued request has no caller. Its permissions were checked when it was accepted.
     if has_volumes && let Some(caller) = cx.caller {
         cx.app
             .authorize_in_project(caller, "vmc.volume.create", cx.scope.project.name.as_str())?;
     }
-    Box::pin(claim_resources(cx, &before.record, clone, volumes)).await
+    Box::pin(claim_resources(cx, &source.record, clone, volumes)).await
 }
 
 /// Builds the records of the clone and its volumes. The clone still has its source's address.
@@ -60,11 +62,11 @@ async fn build_clone_records(
     view.check_disks_present()?;
 
     // Start from the configuration at the time of the snapshot, or else the current one.
-    let record = match source_snapshot {
+    let snapshot_record = match source_snapshot {
         Some(source_snapshot) => scope.store.snapshot(source, source_snapshot.id).await?,
         None => None,
     };
-    let mut config = record.map_or_else(|| source.config(), |record| record.config);
+    let mut config = snapshot_record.map_or_else(|| source.config(), |record| record.config);
     config.name.clone_from(&request.name);
     config.start = request.start;
     config.ha = source.ha;
@@ -77,6 +79,7 @@ async fn build_clone_records(
     let valid = validate::clone(app, &config)?;
 
     let placement = VmPlacement {
+        // The epoch counts a VM's placements, and this is the clone's first.
         epoch: 1,
         ..source.placement.clone()
     };
@@ -86,7 +89,7 @@ async fn build_clone_records(
     clone.user_data.clone_from(&config.user_data);
     clone.resources.disk_bytes = source.resources.disk_bytes;
     clone.node_requirements.clone_from(&source.node_requirements);
-    // This feature marks the clone's disks as layered.
+    // The clone's disks are layers on top of its source's, so any node that runs it must support snapshots.
     clone
         .node_requirements
         .features
@@ -100,30 +103,31 @@ async fn build_clone_records(
     }
 
     // Clone the boot volume, and the volumes that the snapshot covers or that are attached now.
-    let included = |volume: &&VmVolume| match source_snapshot {
+    let is_included = |volume: &&VmVolume| match source_snapshot {
         Some(snapshot) => volume.boot || snapshot.volumes.contains(&volume.id),
         None => volume.boot || !volume.detaching,
     };
     let mut volumes = Vec::new();
-    let mut sources = BTreeMap::new();
-    for original in source.volumes.iter().filter(included) {
+    let mut source_volume_ids = BTreeMap::new();
+    for original in source.volumes.iter().filter(is_included) {
         let volume = cloned_volume(scope, &clone, original).await?;
-        let mut attached = volume.new_attachment(clone.generation);
+        let mut attachment = volume.new_attachment(clone.generation);
         // Clear the image, so that the node never creates the volume from it. A fresh disk would hide a
         // failed clone.
-        attached.image = None;
-        attached.boot = original.boot;
-        attached.is_root_disk = original.boot;
-        clone.volumes.push(attached);
+        attachment.image = None;
+        attachment.boot = original.boot;
+        // The boot volume is deleted with the clone. The other volumes outlive it.
+        attachment.is_root_disk = original.boot;
+        clone.volumes.push(attachment);
         if !original.boot {
-            sources.insert(volume.id, original.id);
+            source_volume_ids.insert(volume.id, original.id);
         }
         volumes.push(volume);
     }
     clone.snapshots.clone_source = Some(CloneSource {
         vm: source.id,
         snapshot: source_snapshot.map(|source_snapshot| source_snapshot.id),
-        volumes: sources,
+        volumes: source_volume_ids,
     });
     Ok((clone, volumes))
 }
@@ -142,12 +146,8 @@ async fn cloned_volume(
         invalid(format!("the clone's volume would be named `{name}`: {error}"))
             .hint("give the clone a shorter name")
     })?;
-    if scope
-        .store
-        .volume_by_name(clone.project_id, &name)
-        .await?
-        .is_some()
-    {
+    let existing = scope.store.volume_by_name(clone.project_id, &name).await?;
+    if existing.is_some() {
         let message = format!(
             "project `{}` already has a volume `{name}`, and the clone's volume needs that name",
             clone.project
@@ -184,12 +184,15 @@ async fn claim_resources(
 ) -> Result<PlannedChange, ApiError> {
     let app = cx.app;
     let scope = cx.scope;
-
     let store = scope.store;
+
+    // An address that looks free may be in use on a node that has not reported its VMs yet.
     store.check_all_reported().await?;
     let nics = copy::for_clone(app, scope, &source.value).await?;
-    let inputs = store.placement_inputs(clone.project_id, []).await?;
+    let placement_groups = [];
+    let inputs = store.placement_inputs(clone.project_id, placement_groups).await?;
 
+    // Add the clone and its volumes to the project's usage, within the quota.
     let exhausted = |reason: String| ApiError::new(ErrorKind::ResourceExhausted, reason);
     let over_quota = |excess: OverQuota| {
         exhausted(excess.to_string())
@@ -200,8 +203,9 @@ async fn claim_resources(
         .admit(inputs.quota.value.used, clone.resources)
         .map_err(over_quota)?;
     for record in &volumes {
+        let volume_count = 1;
         used = limits
-            .admit_volume(used, 1, record.volume.size_bytes)
+            .admit_volume(used, volume_count, record.volume.size_bytes)
             .map_err(over_quota)?;
     }
 
@@ -221,20 +225,20 @@ async fn claim_resources(
         .nodes()
         .decide(&placement, Pick::AnyCandidate, rand::random())
         .map_err(|error| no_capacity(error.to_string()))?;
-    let mut alloc = node.alloc.value.clone();
 
+    let mut alloc_record = node.alloc.value.clone();
     let no_space = || no_capacity("it does not have enough free disk space".to_owned());
-    alloc
+    alloc_record
         .alloc
         .claim(clone.id, clone.resources, decision.limits)
         .map_err(|_| no_space())?;
     let policy = app.config().policy();
     for VolumeRecord { id, volume, .. } in &volumes {
-        let pool = volume.pool.as_deref();
         if volume.class != StorageClass::Local {
             continue;
         }
-        let fits = node.claim_disk(&policy, &mut alloc.alloc, pool, *id, volume.size_bytes);
+        let pool = volume.pool.as_deref();
+        let fits = node.claim_disk(&policy, &mut alloc_record.alloc, pool, *id, volume.size_bytes);
         if !fits {
             return Err(no_space());
         }
@@ -249,19 +253,25 @@ async fn claim_resources(
         guards: vec![unchanged(&source_key, source.revision)],
         writes: vec![encode(&source_key, &updated_source)?],
     };
-    for after in &volumes {
-        write_set = write_set.and(VolumeWrite { before: None, after }.write_set()?);
+    for volume in &volumes {
+        let volume_creation = VolumeWrite {
+            before: None,
+            after: volume,
+        };
+        write_set = write_set.and(volume_creation.write_set()?);
     }
+
     let operation = cx
         .begin_operation(OperationKind::Create, &mut clone)
         .with_display_kind("clone");
+    // The response shows the clone as a VM that is not stored yet and that no node has reported.
     let view = VmView::unobserved(Stored::absent(clone));
     let response = wire::vm(&view, &app.config().domain);
 
     let creation = VmCreation {
         vm: &view.record.value,
         node: &node,
-        alloc: &alloc,
+        alloc: &alloc_record,
         placement_inputs: &inputs,
         used,
         request_key: None,

@@ -30,24 +30,22 @@ pub async fn creation(
         .store
         .placement_inputs(scope.project.id, &valid.groups)
         .await?;
+
+    // Collect what the VM needs from a node, as its creation would.
     let nics = PortsDraft::from_config(app, &scope, request).await?;
-    let placement = root.extend_placement(placement_request(
-        &scope,
-        request,
-        &valid,
-        root.image.as_ref(),
-        &inputs,
-    )?);
-    let mut placement = Media::from_request(app, &scope, request, &valid)
-        .await?
-        .extend_placement(placement);
+    let mut placement = placement_request(&scope, request, &valid, root.image.as_ref(), &inputs)?;
+    placement = root.extend_placement(placement);
+    let media = Media::from_request(app, &scope, request, &valid).await?;
+    placement = media.extend_placement(placement);
     placement.features.extend(nics.features());
-    let names = &request.settings.devices;
-    placement.excluded = devices::admit(&scope, &[], names).await?.excluded_nodes(names);
+    let previous_devices = &[];
+    let inventory = devices::admit(&scope, previous_devices, &request.settings.devices).await?;
+    placement.excluded = inventory.excluded_nodes(&request.settings.devices);
 
     let quota = inputs.quota.value;
     let quota_excess = inputs.limits.admit(quota.used, valid.resources).err();
-    explain(app, &scope, &placement, quota_excess.as_ref(), None).await
+    let current = None;
+    explain(app, &scope, &placement, quota_excess.as_ref(), current).await
 }
 
 /// Explains how an existing VM would be placed now, with the verdict for each node.
@@ -68,7 +66,8 @@ pub async fn vm(app: &App, ctx: &OpContext, project: &str, vm: &str) -> Result<E
     let groups = inputs
         .groups
         .iter()
-        .filter_map(|(_, group)| Some(group.as_ref()?.value.scheduler_view()));
+        .filter_map(|(_, group)| group.as_ref())
+        .map(|group| group.value.scheduler_view());
     let mut inventory = scope.store.device_inventory_for(&record.settings.devices).await?;
     inventory.vms.retain(|other| other.id != record.id);
     let placement = Placement {
@@ -76,9 +75,13 @@ pub async fn vm(app: &App, ctx: &OpContext, project: &str, vm: &str) -> Result<E
         groups: groups.collect(),
         ..placement_of(&record)
     };
+    // An existing VM is already counted in the quota.
+    let quota_excess = None;
     let current = Some((&record.placement.node, record.id));
-    let mut explanation = explain(app, &scope, &placement, None, current).await?;
+    let mut explanation = explain(app, &scope, &placement, quota_excess, current).await?;
 
+    // Add whether the VM would be restarted elsewhere if its node were lost. That depends on the node's
+    // guard, which is its fencing agent.
     let guards = scope.store.guards().await?;
     let is_planned_shutdown = scope.store.is_shut_down(&record.placement.node).await?;
     explanation.restart_elsewhere = Some(failover::describe_failover_status(
@@ -89,7 +92,7 @@ pub async fn vm(app: &App, ctx: &OpContext, project: &str, vm: &str) -> Result<E
     Ok(explanation)
 }
 
-/// `current` is the node and ID of an existing VM.
+/// Asks the scheduler for its verdict on each node. `current` is the node and ID of the VM if it exists.
 async fn explain(
     app: &App,
     scope: &Scope<'_>,
@@ -111,7 +114,7 @@ async fn explain(
     })
 }
 
-fn node_explanation(verdict: &NodeVerdict, current: Option<&Name>) -> NodeExplanation {
+fn node_explanation(verdict: &NodeVerdict, current_node: Option<&Name>) -> NodeExplanation {
     let (reasons, score) = match &verdict.verdict {
         Verdict::Rejected(reasons) => (reasons.iter().map(ToString::to_string).collect(), None),
         Verdict::Fits(score) => (Vec::new(), Some(score)),
@@ -119,7 +122,7 @@ fn node_explanation(verdict: &NodeVerdict, current: Option<&Name>) -> NodeExplan
     NodeExplanation {
         node: verdict.node.clone(),
         fits: score.is_some(),
-        current: current.is_some_and(|current| current.as_str() == verdict.node),
+        current: current_node.is_some_and(|node| node.as_str() == verdict.node),
         reasons,
         weight: score.map(|score| PlacementScore {
             total: score.total(),

@@ -1,6 +1,9 @@
 //! Exports a VM with all its disks at one point in time, as an OVA or as a sparse VM stream.
 //!
 //! The stream holds a description of the VM, followed by its disks and firmware state without their holes.
+//!
+//! The VM's node exports *items*: disks, and state files such as those of the firmware. Each item that is
+//! included fills one *part* of the stream.
 
 use std::io::{self, Seek};
 
@@ -40,13 +43,16 @@ struct OvaFile {
 struct VmExport {
     job: Job,
     export: Export,
-    vm: Description,
+    description: Description,
     /// For each item of the export, its offset in the stream, or `None` if it is left out.
     item_offsets: Vec<Option<u64>>,
 }
 
-/// Returns the content length, which is known only for an OVA, and the response body. An OVA starts with the
-/// compressed sizes of its disks, so it is written to a temporary file on this server first.
+/// Exports the VM as a stream if `sparse`, and otherwise as an OVA. Returns the content length, which is
+/// known only for an OVA, and the response body.
+///
+/// An OVA starts with the compressed sizes of its disks, so it is written to a temporary file on this server
+/// first.
 #[hearth_service::boxed]
 pub async fn export(
     app: &App,
@@ -65,13 +71,20 @@ pub async fn export(
     job.vm = Some(vm.id);
     let transfer = Transfer::begin(app, job, &vm.name).await?;
     let vm_export = transfer.run(Box::pin(VmExport::open(&transfer.job, ctx))).await?;
+
     if sparse {
-        let size_bytes = vm_export.vm.disks.iter().map(|disk| disk.size_bytes).sum();
+        let size_bytes = vm_export
+            .description
+            .disks
+            .iter()
+            .map(|disk| disk.size_bytes)
+            .sum();
         let body = stream_response(app, transfer, size_bytes, |out| {
             Box::pin(vm_export.send_stream(out))
         });
         return Ok((None, body));
     }
+
     let OvaFile {
         directory,
         file,
@@ -91,8 +104,8 @@ async fn send_file(
 ) -> Result<BodyWriter, ApiError> {
     let mut chunks = ReaderStream::with_capacity(tokio::fs::File::from_std(file), 1 << 20);
     while let Some(chunk) = chunks.next().await {
-        out.write(chunk.map_err(|error| ApiError::internal("reading the OVA", error))?)
-            .await?;
+        let chunk = chunk.map_err(|error| ApiError::internal("reading the OVA", error))?;
+        out.write(chunk).await?;
     }
     Ok(out)
 }
@@ -103,23 +116,26 @@ impl VmExport {
         let record = &view.record.value;
         check_transferable(job.store(), record).await?;
         view.check_disks_present()?;
-        // The permission to back up a VM covers only its own root disk.
-        if record
+        // The permission to back up a VM covers only its root disk: a boot volume that was created with it.
+        let has_other_volumes = record
             .volumes
             .iter()
-            .any(|volume| !(volume.boot && volume.is_root_disk))
-        {
+            .any(|volume| !volume.boot || !volume.is_root_disk);
+        if has_other_volumes {
             job.app
                 .authorize_in_project(ctx, "vmc.volume.download", record.project.as_str())?;
         }
 
         let export = job.app.hub().export_vm(record, ExportOptions::default()).await?;
-        let vm = describe(record, &export);
-        // The node exports *items*: disks and state files. Each disk, and of the state files only the UEFI
-        // variables, fills the next *part* of the stream.
-        let mut parts = vm.parts().into_iter();
-        let variables = uefi_variables(vm.secure_boot);
-        let is_included = |item: &Item| !matches!(item, Item::State(_)) || (vm.uefi && *item == variables);
+        let description = describe(record, &export);
+
+        // All disks are included. Of the state files, only the UEFI variables are.
+        let variables = uefi_variables(description.secure_boot);
+        let is_included = |item: &Item| match item {
+            Item::State(_) => description.uefi && *item == variables,
+            _ => true,
+        };
+        let mut parts = description.parts().into_iter();
         let mut item_offsets = Vec::new();
         for info in &export.items {
             let part = if is_included(&info.item) {
@@ -132,7 +148,7 @@ impl VmExport {
         Ok(Self {
             job: job.clone(),
             export,
-            vm,
+            description,
             item_offsets,
         })
     }
@@ -143,7 +159,7 @@ impl VmExport {
             let item_offset = self.item_offsets.get(index).copied().flatten();
             if let (Some(start), Extent::Data(data)) = (item_offset, extent) {
                 self.job
-                    .progress("exporting", start + offset, self.vm.stream_bytes())
+                    .progress("exporting", start + offset, self.description.stream_bytes())
                     .await;
                 return Ok(Some((start + offset, data)));
             }
@@ -152,30 +168,35 @@ impl VmExport {
     }
 
     async fn send_stream(mut self, mut out: BodyWriter) -> Result<BodyWriter, ApiError> {
-        let mut encoder = Encoder::new(self.vm.stream_bytes());
-        out.write(encoder.extent(0, &self.vm.header())).await?;
+        let mut encoder = Encoder::new(self.description.stream_bytes());
+        out.write(encoder.extent(0, &self.description.header())).await?;
         while let Some((offset, data)) = self.next().await? {
             out.write(encoder.extent(offset, &data)).await?;
         }
-        out.write(encoder.finish()).await.map(|()| out)
+        out.write(encoder.finish()).await?;
+        Ok(out)
     }
 
     async fn write_ova(mut self) -> Result<OvaFile, ApiError> {
         let files = self.job.app.images().clone();
         let (directory, file) = files.begin_upload().map_err(|error| import_error(error.into()))?;
-        let mut writer = OvaWriter::new(file, self.vm.clone());
+        let mut writer = OvaWriter::new(file, self.description.clone());
         while let Some((offset, data)) = self.next().await? {
             files.check_size(writer.file_bytes()).map_err(|error| {
                 import_error(error).hint("use `hearth vm export`, which needs no space on the server")
             })?;
-            writer = run_blocking(move || writer.write(offset, &data).map(|()| writer))
-                .await
-                .map_err(import_error)?;
+            // The writer moves to a blocking thread for each write, and comes back as the result.
+            let write_task = run_blocking(move || {
+                writer.write(offset, &data)?;
+                Ok(writer)
+            });
+            writer = write_task.await.map_err(import_error)?;
         }
         let finish_task = run_blocking(move || {
             let mut file = writer.finish()?;
             let length = file.seek(io::SeekFrom::End(0))?;
-            file.rewind().map(|()| OvaFile {
+            file.rewind()?;
+            Ok(OvaFile {
                 directory,
                 file,
                 length,
@@ -188,9 +209,10 @@ impl VmExport {
 /// Describes the VM's hardware and exported disks for the importing side.
 fn describe(record: &VmRecord, export: &Export) -> Description {
     let settings = &record.settings;
+    // `MODELS` and `BUSES` pair each value of a description with the VM setting that it stands for.
     let model = MODELS
         .iter()
-        .find(|(_, model)| Some(*model) == settings.nic_model)
+        .find(|(_, setting)| Some(*setting) == settings.nic_model)
         .map_or(Model::Virtio, |(model, _)| *model);
     let nics = record.ports().into_iter().map(|port| Nic {
         name: format!("nic{}", port.index + 1),
@@ -200,7 +222,7 @@ fn describe(record: &VmRecord, export: &Export) -> Description {
             .network
             .map_or_else(|| SHARED_NETWORK.to_owned(), |network| network.name.to_string()),
     });
-    let mut vm = Description {
+    let mut description = Description {
         name: record.name.to_string(),
         vcpus: Some(record.resources.vcpus),
         memory_bytes: Some(record.resources.memory_bytes),
@@ -213,45 +235,42 @@ fn describe(record: &VmRecord, export: &Export) -> Description {
         ..Description::default()
     };
 
-    // Volumes beyond the list of buses use its last entry.
-    let mut buses = settings.volume_buses.iter();
+    let mut volume_buses = settings.volume_buses.iter();
     for info in &export.items {
-        let (bus, serial) = match &info.item {
+        let (bus_setting, serial) = match &info.item {
             Item::Root => (settings.disk_bus, record.identity().root_serial),
-            Item::Volume(id) => (
-                buses.next().or(settings.volume_buses.last()).copied(),
-                record
-                    .volumes
-                    .iter()
-                    .find(|volume| volume.id == *id)
-                    .map(|volume| volume.guest_serial()),
-            ),
-            state => {
-                if vm.uefi && *state == uefi_variables(vm.secure_boot) {
-                    vm.uefi_variables_bytes = info.size_bytes;
+            Item::Volume(id) => {
+                // Volumes beyond the list of buses use its last entry.
+                let bus_setting = volume_buses.next().or(settings.volume_buses.last()).copied();
+                let volume = record.volumes.iter().find(|volume| volume.id == *id);
+                (bus_setting, volume.map(|volume| volume.guest_serial()))
+            }
+            state_file => {
+                if description.uefi && *state_file == uefi_variables(description.secure_boot) {
+                    description.uefi_variables_bytes = info.size_bytes;
                 }
                 continue;
             }
         };
         let bus = BUSES
             .iter()
-            .find(|(_, candidate)| Some(*candidate) == bus)
+            .find(|(_, setting)| Some(*setting) == bus_setting)
             .map_or(Bus::Virtio, |(bus, _)| *bus);
-        vm.disks.push(Disk {
-            name: format!("disk{}", vm.disks.len() + 1),
+        description.disks.push(Disk {
+            name: format!("disk{}", description.disks.len() + 1),
             bus,
             serial,
             size_bytes: info.size_bytes,
         });
     }
 
-    if vm.tpm {
+    if description.tpm {
         let warning = "the contents of the TPM are not exported; an encrypted disk needs its recovery key";
-        vm.warnings.push(warning.to_owned());
+        description.warnings.push(warning.to_owned());
     }
     if export.running && !export.frozen {
         let warning = "the VM was running without a guest agent, so its disks are as after a power cut";
-        vm.warnings.push(warning.to_owned());
+        description.warnings.push(warning.to_owned());
     }
-    vm
+    description
 }

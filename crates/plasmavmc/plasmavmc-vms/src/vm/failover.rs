@@ -1,6 +1,8 @@
-//! HA failover. The leader polls the leases of the nodes' guards (fencing agents), fences a node once it is
-//! certain that the node no longer runs its HA guests, and restarts those guests elsewhere if their policy
-//! allows it.
+//! HA failover: restarts the highly available (HA) guests of a lost node elsewhere, if their policy allows.
+//!
+//! Each node runs a *guard*, a fencing agent that holds a lease in Chainfire and stops the node's HA guests
+//! if it loses that lease. The leader polls the leases. Once a lease has been absent for so long that those
+//! guests cannot be running, the leader *fences* the node by marking its guard's record.
 //!
 //! `plasmavmc_core::fence` makes the decision; this module supplies the clock and the access to Chainfire. No
 //! state carries over between leadership terms, so a leader relies only on lease absences that it has
@@ -26,14 +28,14 @@ use plasmavmc_store::{Store, StoreError, Stored};
 use super::replication;
 use crate::placement::{devices, placement_of};
 
-/// Must be well below the gap between reads after which the fencing countdown restarts.
+/// If two reads are too far apart, the fencing countdown restarts. This must be well below that limit.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// How often the guests of a node without a lease are checked.
 const GUEST_SCAN_INTERVAL: Duration = Duration::from_secs(2);
 /// Maximum number of placement attempts for one guest per scan.
 const MAX_PLACEMENT_ATTEMPTS: u32 = 8;
-/// Time allowed for a guard to record its new lease locally. An assignment that arrives earlier does not
-/// start the guest.
+/// Time allowed for a guard to record its new lease locally. A node does not start an HA guest that is
+/// assigned to it before that has happened.
 const LEASE_SETTLE_TIME: Duration = Duration::from_secs(1);
 
 pub fn task(store: &Store, nodes: &NodeCache, term: &Term) -> BackgroundTask {
@@ -70,14 +72,14 @@ struct FailoverMonitor {
 struct TrackedLease {
     /// The revision of the guard's record.
     revision: i64,
-    /// When that revision was first seen. Set only while the node's VMs wait to be reassigned.
+    /// When a new revision was first seen. Set only while the node's VMs wait to be reassigned.
     changed_at: Option<Instant>,
 }
 
 impl FailoverMonitor {
     async fn pass(&mut self) -> PassResult {
-        // Fencing needs an uninterrupted series of reads, so polling pauses only when no other node could
-        // take a guest.
+        // Fencing needs an uninterrupted series of reads. Polling therefore pauses only in a healthy cluster
+        // of one node, where no other node could take a guest.
         let is_healthy = self.poll_leases().await?;
         let can_idle = is_healthy && self.nodes.count() == 1;
         Ok(if can_idle { Next::Idle } else { Next::Again })
@@ -102,7 +104,7 @@ impl FailoverMonitor {
         };
         let received_at_ms = self.clock_ms();
 
-        let mut lost = Vec::new();
+        let mut lost_nodes = Vec::new();
         for (node, guard) in guards.clone() {
             let observation = LeaseObservation {
                 sent_at_ms,
@@ -117,7 +119,7 @@ impl FailoverMonitor {
                 .or_insert_with(|| FencingTracker::new(DEFAULT_TIMINGS));
             match tracker.observe(&observation) {
                 state @ (FencingState::MayFence { .. } | FencingState::Fenced { .. }) => {
-                    lost.push((node, state))
+                    lost_nodes.push((node, state))
                 }
                 FencingState::Held | FencingState::Gone { .. } | FencingState::Unguarded => {
                     self.last_guest_scan.remove(&node);
@@ -125,7 +127,7 @@ impl FailoverMonitor {
             }
         }
 
-        for (node, state) in lost {
+        for (node, state) in lost_nodes {
             let is_scan_due = self
                 .last_guest_scan
                 .get(&node)
@@ -136,8 +138,10 @@ impl FailoverMonitor {
             }
         }
         self.reassign_to_recovered_nodes(&guards).await?;
-        Ok(guards.values().all(|guard| guard.has_lease)
-            && self.leases.values().all(|lease| lease.changed_at.is_none()))
+
+        let all_have_leases = guards.values().all(|guard| guard.has_lease);
+        let is_reassignment_pending = self.leases.values().any(|lease| lease.changed_at.is_some());
+        Ok(all_have_leases && !is_reassignment_pending)
     }
 
     /// Reassigns the HA guests of nodes that have regained their lease. A node that lost its lease starts
@@ -197,7 +201,7 @@ impl FailoverMonitor {
         for guest in guests {
             let vm = &guest.record;
             match may_restart_elsewhere(&failover_candidate(&vm.value), state) {
-                Ok(fence) => self.restart(vm, fence).await?,
+                Ok(fence_revision) => self.restart(vm, fence_revision).await?,
                 Err(reason) => {
                     tracing::debug!(vm = %vm.value.id, %node, why = %reason, "not restarted elsewhere")
                 }
@@ -206,54 +210,54 @@ impl FailoverMonitor {
         Ok(())
     }
 
-    /// Chooses a node and moves the guest to it. `fence` is the revision of the old node's fence.
-    async fn restart(&self, vm: &Stored<VmRecord>, fence: i64) -> Result<(), StoreError> {
+    /// Chooses a node and moves the guest to it. `fence_revision` is the revision of the old node's guard
+    /// record, which the move's transaction compares.
+    async fn restart(&self, vm: &Stored<VmRecord>, fence_revision: i64) -> Result<(), StoreError> {
         let record = &vm.value;
         if record.migration.is_some() {
             // The source node is fenced, so the migration cannot finish. Abort it; the next scan restarts the
             // VM.
             let reason = format!("node {} is lost", record.placement.node);
-            let guard = Some(self.leader.clone());
-            self.store.abort_migration(vm, &reason, guard, now_ms()).await?;
+            let leader = Some(self.leader.clone());
+            self.store.abort_migration(vm, &reason, leader, now_ms()).await?;
             return Ok(());
         }
-        // A disk move cannot finish either.
         if record.disks.current_move.is_some() {
-            return self
-                .store
-                .abort_move_of(record, &format!("node {} is lost", record.placement.node))
-                .await;
+            // A disk move cannot finish either.
+            let reason = format!("node {} is lost", record.placement.node);
+            return self.store.abort_move_of(record, &reason).await;
         }
 
         self.nodes.refresh(&self.store).await?;
         match record.complete_replica() {
-            Some(replica) => self.restart_from_replica(vm, replica, fence).await,
-            None => self.restart_on_any_node(vm, fence).await,
+            Some(replica) => self.restart_from_replica(vm, replica, fence_revision).await,
+            None => self.restart_on_any_node(vm, fence_revision).await,
         }
     }
 
+    /// Restarts a VM with local disks on the node that holds their replica.
     async fn restart_from_replica(
         &self,
         vm: &Stored<VmRecord>,
         replica: &Replication,
-        fence: i64,
+        fence_revision: i64,
     ) -> Result<(), StoreError> {
         let record = &vm.value;
         let inventory = self.store.device_inventory_for(&record.settings.devices).await?;
-        let mut with_devices = vm.clone();
+        let mut vm_with_devices = vm.clone();
         let target = replication::failover_target(&self.nodes, record, replica);
-        let devices = devices::claim(&inventory, &mut with_devices.value, &replica.node);
-        let ((to, alloc), devices) = match (target, devices) {
-            (Ok(target), Ok(devices)) => (target, devices),
+        let device_writes = devices::claim(&inventory, &mut vm_with_devices.value, &replica.node);
+        let ((to, alloc), device_writes) = match (target, device_writes) {
+            (Ok(target), Ok(device_writes)) => (target, device_writes),
             (Err(error), _) | (_, Err(error)) => {
                 tracing::warn!(vm = %record.id, %error, "the replica's node cannot take the VM");
                 return Ok(());
             }
         };
         let vm_move = FailoverMove {
-            vm: &with_devices,
-            devices,
-            fence_revision: fence,
+            vm: &vm_with_devices,
+            devices: device_writes,
+            fence_revision,
             to: &to,
             alloc: &alloc,
             leader: &self.leader,
@@ -269,7 +273,12 @@ impl FailoverMonitor {
         Ok(())
     }
 
-    async fn restart_on_any_node(&self, vm: &Stored<VmRecord>, fence: i64) -> Result<(), StoreError> {
+    /// Restarts the VM on a node that the scheduler chooses. If that fails, the next scan tries again.
+    async fn restart_on_any_node(
+        &self,
+        vm: &Stored<VmRecord>,
+        fence_revision: i64,
+    ) -> Result<(), StoreError> {
         let record = &vm.value;
         let mut placement = failover_placement(record);
         for _ in 0..MAX_PLACEMENT_ATTEMPTS {
@@ -286,24 +295,27 @@ impl FailoverMonitor {
                     return Ok(());
                 }
             };
-            let mut alloc = to.alloc.value.clone();
-            if alloc
+
+            // Claim capacity and devices on that node. If either fails, choose a node again.
+            let mut alloc_record = to.alloc.value.clone();
+            if alloc_record
                 .alloc
                 .claim(record.id, record.claim(), decision.limits)
                 .is_err()
             {
                 continue;
             }
-            let mut vm = vm.clone();
-            let Ok(devices) = inventory.claim(&mut vm.value, &to.name) else {
+            let mut vm_with_devices = vm.clone();
+            let Ok(device_writes) = inventory.claim(&mut vm_with_devices.value, &to.name) else {
                 continue;
             };
+
             let vm_move = FailoverMove {
-                vm: &vm,
-                devices,
-                fence_revision: fence,
+                vm: &vm_with_devices,
+                devices: device_writes,
+                fence_revision,
                 to: &to,
-                alloc: &alloc,
+                alloc: &alloc_record,
                 leader: &self.leader,
             };
             if self.store.move_vm(&vm_move).await? {
@@ -326,6 +338,26 @@ fn failover_placement(record: &VmRecord) -> Placement {
     }
 }
 
+/// Derives a node's fencing state from a single read of its guard.
+fn estimate_fencing_state(guard: &GuardView) -> FencingState {
+    if guard.has_lease || guard.has_session {
+        return FencingState::Held;
+    }
+    let Some(record) = guard.record else {
+        return FencingState::Unguarded;
+    };
+    if record.fenced {
+        FencingState::Fenced {
+            revision: record.revision,
+        }
+    } else {
+        // Only the leader knows how far the countdown is, so show its full length.
+        FencingState::Gone {
+            left_ms: DEFAULT_TIMINGS.margin_ms,
+        }
+    }
+}
+
 /// Describes for the user what currently prevents the VM from being restarted on another node.
 pub(crate) fn describe_failover_status(
     record: &VmRecord,
@@ -337,21 +369,7 @@ pub(crate) fn describe_failover_status(
     {
         return format!("it waits for its node: {reason}");
     }
-    let state = match guard {
-        None => FencingState::Unguarded,
-        Some(guard) if guard.has_lease || guard.has_session => FencingState::Held,
-        Some(GuardView { record: None, .. }) => FencingState::Unguarded,
-        Some(GuardView {
-            record: Some(guard_record),
-            ..
-        }) if guard_record.fenced => FencingState::Fenced {
-            revision: guard_record.revision,
-        },
-        // Only the leader knows how far the countdown is, so show its full length.
-        Some(_) => FencingState::Gone {
-            left_ms: DEFAULT_TIMINGS.margin_ms,
-        },
-    };
+    let state = guard.map_or(FencingState::Unguarded, estimate_fencing_state);
     match may_restart_elsewhere(&failover_candidate(record), state) {
         Ok(_) if record.disks.replication.is_some() => {
             "its node is fenced; it will restart when the node of its replica can take it".to_owned()

@@ -33,14 +33,14 @@ pub async fn create(
         return Ok(stored_response);
     }
 
+    // The lock is held from counting the groups until the new one is written. If the name is taken, no group
+    // is added and no quota is needed.
     let _quota_lock = scope.store.lock_counts(scope.project.id).await?;
     let groups = scope.store.groups(scope.project.id).await?;
-    if groups.iter().all(|group| group.name != name) {
-        scope
-            .store
-            .limits(scope.project.id)
-            .await?
-            .admit_one(ResourceKind::PlacementGroups, groups.len())?;
+    let is_name_taken = groups.iter().any(|group| group.name == name);
+    if !is_name_taken {
+        let limits = scope.store.limits(scope.project.id).await?;
+        limits.admit_one(ResourceKind::PlacementGroups, groups.len())?;
     }
 
     let record = GroupRecord {
@@ -54,15 +54,17 @@ pub async fn create(
         members: Default::default(),
         created_at_ms: now_ms(),
     };
-    let response = wire::group(&record, Vec::new());
+    let members = Vec::new();
+    let response = wire::group(&record, members);
     let write_set = idempotent.write_set(&response)?;
-    if scope
+    let is_created = scope
         .store
         .create_group(scope.project.id, &record, write_set)
-        .await?
-    {
+        .await?;
+    if is_created {
         return Ok(response);
     }
+    // A concurrent duplicate of this request may have created the group.
     if let Some(stored_response) = idempotent.stored_response().await? {
         return Ok(stored_response);
     }
@@ -71,11 +73,12 @@ pub async fn create(
     let existing = find(&scope, name.as_str()).await?;
     if existing.value.rule == record.rule && existing.value.strict == record.strict {
         let response = group_response(&scope, existing.value).await?;
-        return if idempotent.store_response(&response, Vec::new()).await? {
-            Ok(response)
-        } else {
-            Ok(idempotent.stored_response().await?.unwrap_or(response))
-        };
+        let guards = Vec::new();
+        if idempotent.store_response(&response, guards).await? {
+            return Ok(response);
+        }
+        // A concurrent duplicate stored its response first. Both requests must return the same one.
+        return Ok(idempotent.stored_response().await?.unwrap_or(response));
     }
     let message = format!(
         "project `{}` already has a placement group `{name}` with a different rule",
@@ -85,6 +88,7 @@ pub async fn create(
         .hint("choose another name, or delete that group first"))
 }
 
+/// Lists the project's placement groups, without the details of their members.
 pub async fn list(app: &App, ctx: &OpContext, project: &str) -> Result<GroupList, ApiError> {
     let scope = app.authorize_in_project(ctx, "vmc.group.list", project)?;
     let groups = scope.store.groups(scope.project.id).await?;
@@ -130,6 +134,7 @@ pub async fn delete(
                 .store
                 .delete_group(scope.project.id, &stored, write_set)
                 .await?;
+            // `None` makes `run` start over, because the group changed concurrently.
             Ok(committed.then_some(()))
         })
         .await

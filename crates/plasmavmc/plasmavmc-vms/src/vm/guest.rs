@@ -66,23 +66,23 @@ impl Guest {
         Ok(exec)
     }
 
+    /// Waits up to `wait_s` for a command to end, or kills it if `kill` is set. Returns its state.
     pub async fn poll(&self, pid: u32, wait_s: u32, kill: bool) -> Result<Exec, ApiError> {
         if wait_s > MAX_WAIT_S {
             return Err(invalid(format!("`wait_s` must be at most {MAX_WAIT_S}")));
         }
         let wait_ms = wait_s * 1000;
-        let reply = self.call(Request::ExecPoll(ExecPoll { pid, wait_ms, kill }), POLL_TIMEOUT);
-        Ok(exec_response(reply.await?.exec.unwrap_or_default()))
+        let request = Request::ExecPoll(ExecPoll { pid, wait_ms, kill });
+        let reply = self.call(request, POLL_TIMEOUT).await?;
+        Ok(exec_response(reply.exec.unwrap_or_default()))
     }
 
     /// Looks up the VM and its node's agent again, because the agent may have restarted or the VM may have
     /// moved.
     async fn reconnect(&mut self, app: &App) -> Result<(), ApiError> {
         let view = app.store().vm(self.vm.project_id, self.vm.id).await?;
-        self.vm = view
-            .ok_or_else(|| ApiError::new(ErrorKind::NotFound, "the VM was deleted"))?
-            .record
-            .value;
+        let view = view.ok_or_else(|| ApiError::new(ErrorKind::NotFound, "the VM was deleted"))?;
+        self.vm = view.record.value;
         self.node = app.hub().node_calls(&self.vm.placement.node).await?;
         Ok(())
     }
@@ -105,8 +105,9 @@ impl Guest {
                 Err(error) => Err(error),
             };
             match result {
-                Err(error) if error.kind != ErrorKind::NotFound => tokio::time::sleep(delay).await,
-                _ => return,
+                Ok(_) => return,
+                Err(error) if error.kind == ErrorKind::NotFound => return,
+                Err(_) => tokio::time::sleep(delay).await,
             }
             delay += KILL_RETRY_INTERVAL;
         }
@@ -139,7 +140,8 @@ impl Guest {
 fn checked_path(path: &str) -> Result<String, ApiError> {
     let is_windows_path =
         matches!(path.as_bytes(), [drive, b':', b'/' | b'\\', ..] if drive.is_ascii_alphabetic());
-    if !(path.starts_with('/') || is_windows_path) || path.len() > MAX_PATH_BYTES || path.contains('\0') {
+    let is_absolute = path.starts_with('/') || is_windows_path;
+    if !is_absolute || path.len() > MAX_PATH_BYTES || path.contains('\0') {
         let message = format!(
             "the path in the guest must be absolute, without NUL, and at most {MAX_PATH_BYTES} bytes"
         );
@@ -148,6 +150,7 @@ fn checked_path(path: &str) -> Result<String, ApiError> {
     Ok(path.to_owned())
 }
 
+/// Validates a command and converts it to the request for the node's agent.
 fn exec_start(exec: ExecCreate) -> Result<ExecStart, ApiError> {
     if exec.command.first().is_none_or(String::is_empty) || exec.command.len() > MAX_ARGUMENTS {
         return Err(invalid(format!(

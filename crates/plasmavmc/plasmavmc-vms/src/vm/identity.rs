@@ -21,24 +21,29 @@ pub async fn restore(
 ) -> Result<WriteSet, ApiError> {
     let old = &before.record.value;
     after.inherit(identity);
+
+    // The primary NIC, which has the index 0, can be replaced only while the VM stays off.
+    let stays_off = before.stays_off();
     let mut nics = identity.nics.clone();
-    // While the VM is active on its node, only secondary NICs can be replaced.
-    nics.retain(|nic| nic.index > 0 || before.stays_off());
+    nics.retain(|nic| nic.index > 0 || stays_off);
     restore_nics(app, scope, after, &nics).await?;
 
-    // A new serial makes the node replace the NIC. The old one keeps its addresses until that has happened.
+    // The node of an active VM must replace each changed NIC, and does so when the port has a new `serial`.
+    // The old port is kept as retired, so that its addresses stay claimed until then.
     for (old_port, mut port) in old.ports().into_iter().zip(after.ports()) {
-        if port != old_port && !before.stays_off() {
+        if port != old_port && !stays_off {
             port.options.serial = after.generation;
             after.set_port(port);
             after.nics.retired.push(old_port);
         }
     }
-    let claims = scope
+
+    let claim_writes = scope
         .store
         .claim_updates(old.id, &old.port_claims(), &after.port_claims())
         .await?;
-    Ok(claims.and(restore_serials(scope.store, after, identity).await?))
+    let serial_writes = restore_serials(scope.store, after, identity).await?;
+    Ok(claim_writes.and(serial_writes))
 }
 
 /// Restores the saved serial numbers of the VM's volumes, except those that the VM already uses. Returns the
@@ -56,10 +61,13 @@ pub async fn restore_serials(
         } else {
             identity.serials.get(&volume.name)
         };
-        if let Some(saved) = saved.filter(|saved| !before.has_serial(saved))
+        if let Some(saved) = saved
+            && !before.has_serial(saved)
             && let Some(mut stored) = store.volume(vm.project_id, volume.id).await?
         {
-            volume.serial = (*saved != serial(volume.id, None)).then(|| saved.clone());
+            // A volume's default serial number is derived from its ID, and is not stored.
+            let is_default = *saved == serial(volume.id, None);
+            volume.serial = if is_default { None } else { Some(saved.clone()) };
             stored.value.volume.serial.clone_from(&volume.serial);
             let key = keys::volume(vm.project_id, volume.id);
             write_set.guards.push(unchanged(&key, stored.revision));

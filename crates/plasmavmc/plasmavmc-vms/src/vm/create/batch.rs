@@ -4,8 +4,8 @@
 //! creation that would have to wait for the project's lock is prepared and queued instead. One task per
 //! project then checks the quota, places the queued VMs and writes them in one transaction.
 //!
-//! A batch never rejects a VM. One that does not fit is returned to its request, which retries on its own and
-//! reports the reason.
+//! A batch never rejects a VM. A VM that does not fit is returned to its request, which then tries to create
+//! it alone and reports the reason.
 
 use std::collections::BTreeSet;
 
@@ -32,24 +32,26 @@ const MAX_RECORD_BYTES: usize = 32 << 10;
 /// caller must create the VM on its own.
 pub async fn create(app: &App, store: &Store, prepared: PreparedVm) -> Outcome {
     let is_small = serde_json::to_vec(&prepared.vm).is_ok_and(|record| record.len() <= MAX_RECORD_BYTES);
+    // `ops` is the VM's share of the operations that one transaction may have.
     if !is_small || prepared.ops() > MAX_OPS {
         return Ok(None);
     }
     let project = prepared.vm.project_id;
-    let (outcome, finished) = oneshot::channel();
-    let is_first = {
+    let (outcome, outcome_rx) = oneshot::channel();
+    // A project has a queue exactly while its committer task runs.
+    let needs_committer = {
         let mut queues = app.creation_queues().lock();
-        let is_first = !queues.contains_key(&project);
+        let is_new_queue = !queues.contains_key(&project);
         let queue = queues.entry(project).or_default();
         queue.push_back(QueuedVm { prepared, outcome });
-        is_first
+        is_new_queue
     };
-    if is_first {
+    if needs_committer {
         // Use a separate task, so that a client that disconnects cannot cancel the transaction of the other
         // requests.
         spawn_committer(app, store.clone(), project);
     }
-    finished.await.unwrap_or_else(|_| {
+    outcome_rx.await.unwrap_or_else(|_| {
         let message = "the server is shutting down, so the request may or may not have taken effect";
         Err(ApiError::new(ErrorKind::Unavailable, message).hint("retry it with the same idempotency key"))
     })
@@ -65,7 +67,8 @@ fn spawn_committer(app: &App, store: Store, project: ProjectId) {
                 return Ok(());
             };
 
-            // A spawned task may use Chainfire's reserved space by default, but creating VMs must not.
+            // Chainfire keeps a reserve of storage space. A spawned task may use it by default, but creating
+            // VMs must not.
             let may_use_reserve = false;
             chainfire_client::with_reserve(
                 may_use_reserve,
@@ -76,6 +79,7 @@ fn spawn_committer(app: &App, store: Store, project: ProjectId) {
     });
 }
 
+/// Commits the batch, retrying after conflicts. Each request in it gets a result.
 async fn commit(app: &App, store: &Store, project: ProjectId, mut batch: Vec<QueuedVm>) {
     for _ in 0..MAX_ATTEMPTS {
         if batch.is_empty() {
@@ -110,26 +114,30 @@ async fn attempt(
     project: ProjectId,
     batch: &mut Vec<QueuedVm>,
 ) -> Result<(), ApiError> {
-    let inputs = store.placement_inputs(project, &BTreeSet::new()).await?;
+    let placement_groups = BTreeSet::new();
+    let inputs = store.placement_inputs(project, &placement_groups).await?;
     let limits = inputs.limits;
     let mut used = inputs.quota.value.used;
 
-    // Place each VM. One that exceeds the quota or fits on no node goes back to its request.
+    // Place each VM. A VM that exceeds the quota or fits on no node goes back to its request. The result has
+    // the chosen nodes, with the new VMs' claims added.
     let nodes = app.nodes().plan(|plan| {
-        return_to_requests(batch, |PreparedVm { vm, placement, .. }| {
+        let mut try_place = |prepared: &mut PreparedVm| {
+            let PreparedVm { vm, placement, .. } = prepared;
             let Ok(new_usage) = limits.admit(used, vm.resources) else {
-                return true;
+                return false;
             };
             let Some(node) = plan.claim(vm.id, vm.resources, placement) else {
-                return true;
+                return false;
             };
             vm.placement.node = node;
             used = new_usage;
-            false
-        });
+            true
+        };
+        return_to_requests(batch, |prepared| !try_place(prepared));
     });
 
-    // Add the responses for retries and the audit records to the transaction.
+    // Build each VM's response, and store it for retries if the request has an idempotency key.
     let mut vms = Vec::new();
     let mut responses = Vec::new();
     for QueuedVm { prepared, .. } in batch.iter() {
@@ -146,6 +154,7 @@ async fn attempt(
         });
         responses.push(response);
     }
+    // The audit records of the whole batch are written together, along with the first VM.
     if let Some(first) = vms.first_mut() {
         let records = batch.iter().filter_map(|queued| queued.prepared.audit.as_ref());
         first.write_set.writes.extend(PendingRecord::writes(records));
@@ -153,6 +162,7 @@ async fn attempt(
 
     match store.create_vms(project, vms, &nodes, &inputs, used).await? {
         BatchOutcome::Created(revision) => {
+            // Update the node cache, so that the next placement sees the new claims.
             for (name, node) in nodes {
                 let value = node.alloc.value;
                 app.nodes().observe_claims(&name, Stored { value, revision });
@@ -168,10 +178,13 @@ async fn attempt(
             revision,
         } => {
             app.metrics().placements_retried.inc();
+            // `present` and `absent` tell which keys of the nodes and VMs exist. Refresh the node cache from
+            // them for the next attempt.
             app.nodes().observe(&present);
             for key in &absent {
                 app.nodes().observe_absent(key, revision);
             }
+            // A VM cannot be created if a key that it needs for itself exists, such as the key of its name.
             let is_taken = |key: &String| present.iter().any(|kv| kv.key == key.as_bytes());
             return_to_requests(batch, |prepared| prepared.exclusive_keys().iter().any(is_taken));
         }

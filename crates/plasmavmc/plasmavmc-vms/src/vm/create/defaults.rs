@@ -38,13 +38,14 @@ pub async fn with_defaults(
     request: VmConfig,
 ) -> Result<VmConfig, ApiError> {
     let scope = app.authorize_in_project(ctx, "vmc.vm.create", project)?;
+
+    // A missing volume or image is not an error here, because the VM's creation reports it.
     let mut image_defaults = ImageDefaults::default();
-    let mut boot_image = Some(request.image.as_str()).filter(|image| !image.is_empty());
     if let Some(name) = &request.boot_volume {
-        // VM creation reports a missing volume or image, so it is not an error here.
         let volume = match find_volume(&scope, name).await {
+            Ok(volume) => Some(volume),
             Err(error) if error.kind == ErrorKind::NotFound => None,
-            result => Some(result?),
+            Err(error) => return Err(error),
         };
         // A boot volume gets the hardware settings of its image, unless another image has taken that name.
         if let Some(origin) = volume.and_then(|volume| volume.value.image)
@@ -53,14 +54,13 @@ pub async fn with_defaults(
         {
             image_defaults.settings = image.value.defaults.settings;
         }
-    } else {
-        boot_image = boot_image.or(request.cdroms.first().map(String::as_str));
     }
-    if let Some(name) = boot_image
+    if let Some(name) = boot_image(&request)
         && let Some(image) = image::resolve(&scope, name).await?
     {
         image_defaults = image.value.defaults;
     }
+
     let request = apply_defaults(request, &image_defaults);
     if request.data_disks.is_some() {
         // Data disks are volumes that can be detached and outlive the VM, so they need the permission to
@@ -70,10 +70,22 @@ pub async fn with_defaults(
     Ok(request)
 }
 
+/// Returns the name of the image that the VM first boots: its disk's image or, for an empty disk, its first
+/// CD.
+fn boot_image(request: &VmConfig) -> Option<&str> {
+    if !request.image.is_empty() {
+        return Some(request.image.as_str());
+    }
+    if request.boot_volume.is_some() {
+        return None;
+    }
+    request.cdroms.first().map(String::as_str)
+}
+
+/// Fills in the unset fields of `request`. Each step sets only the fields that are still unset.
 fn apply_defaults(mut request: VmConfig, image_defaults: &ImageDefaults) -> VmConfig {
-    // Only KVM runs firmware. The other hypervisors boot a kernel directly, regardless of the firmware that
-    // the image expects.
-    // An empty name also means KVM.
+    // Only KVM, which is also meant by an empty name, runs firmware. The other hypervisors boot a kernel
+    // directly, regardless of the firmware that the image expects.
     let has_firmware = ["", Hypervisor::KVM.as_str()].contains(&request.hypervisor.as_str());
     if has_firmware {
         request.settings.inherit_hardware(&image_defaults.settings);
@@ -81,7 +93,9 @@ fn apply_defaults(mut request: VmConfig, image_defaults: &ImageDefaults) -> VmCo
             .data_disks
             .get_or_insert_with(|| image_defaults.data_disks.clone());
     }
-    request.data_disks.take_if(|disks| disks.is_empty());
+    if request.data_disks.as_ref().is_some_and(Vec::is_empty) {
+        request.data_disks = None;
+    }
 
     let is_windows = request.settings.os == Some(GuestOs::Windows);
     let mut preset = ImageDefaults::default();
@@ -96,11 +110,13 @@ fn apply_defaults(mut request: VmConfig, image_defaults: &ImageDefaults) -> VmCo
         request.settings.cdrom_drives.get_or_insert(MAX_CDROM_DRIVES);
     }
 
-    // These flags mark the sizes that the user left out.
-    if std::mem::take(&mut request.default_vcpus) {
+    // The flags `default_vcpus` and `default_memory` mark the sizes that the user left out.
+    if request.default_vcpus {
+        request.default_vcpus = false;
         request.vcpus = image_defaults.vcpus.or(preset.vcpus).unwrap_or(request.vcpus);
     }
-    if std::mem::take(&mut request.default_memory) {
+    if request.default_memory {
+        request.default_memory = false;
         let memory_bytes = image_defaults.memory_bytes.or(preset.memory_bytes);
         request.memory_bytes = memory_bytes.unwrap_or(request.memory_bytes);
     }
@@ -125,22 +141,27 @@ mod tests {
 
     #[test]
     fn request_overrides_image_defaults_which_override_the_preset() {
+        // Without any defaults, a VM has 1 vCPU and 256 MiB.
         assert_eq!(resolved_hardware(json!({}), json!({})), json!([1, 256, {}]));
 
         let appliance = json!({ "vcpus": 4, "memory_bytes": 1 << 30, "settings": { "firmware": "uefi", "secure_boot": true } });
+        // The request's vCPUs win, and the rest comes from the image.
         assert_eq!(
             resolved_hardware(json!({ "vcpus": 1 }), appliance.clone()),
             json!([1, 1024, { "firmware": "uefi", "secure_boot": true }])
         );
+        // A request for BIOS also drops the image's Secure Boot.
         assert_eq!(
             resolved_hardware(json!({ "settings": { "firmware": "bios" } }), appliance.clone()),
             json!([4, 1024, { "firmware": "bios" }])
         );
+        // Firecracker runs no firmware, so only the sizes come from the image.
         assert_eq!(
             resolved_hardware(json!({ "hypervisor": "firecracker" }), appliance),
             json!([4, 1024, {}])
         );
 
+        // Windows gets the preset, except for the firmware settings that its image specifies.
         let expected_windows = |mut settings: Value| {
             for (name, value) in [("os", "windows"), ("disk_bus", "sata"), ("nic_model", "e1000")] {
                 settings[name] = value.into();

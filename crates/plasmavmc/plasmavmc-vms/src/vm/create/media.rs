@@ -1,4 +1,7 @@
 //! The CDs and data disks that a VM is created with.
+//!
+//! A *data disk* is a volume that is created and deleted with its VM. An *appliance* is an image that brings
+//! data disks along, as further images.
 
 use std::collections::BTreeMap;
 
@@ -32,6 +35,7 @@ const MIB: u64 = 1 << 20;
 pub struct Media {
     cdroms: BTreeMap<u8, ImageReference>,
     disks: Vec<Disk>,
+    /// The storage class and pool of all data disks. `None` is the default pool.
     class: StorageClass,
     pool: Option<String>,
     /// Guards that fail the transaction if one of the images has changed since it was read.
@@ -55,6 +59,7 @@ impl Media {
     ) -> Result<Self, ApiError> {
         let class = match request.volume_class.as_deref() {
             Some(class) => class.parse().map_err(|error| volume_error(&error))?,
+            // A highly available VM needs disks that another node can open.
             None if request.ha && request.pool.is_none() => StorageClass::Shared,
             None => StorageClass::Local,
         };
@@ -79,8 +84,10 @@ impl Media {
             );
             return Err(invalid(message).hint("insert the others later with `hearth vm cdrom insert`"));
         }
+        // Drives are numbered from 1.
         for (name, drive) in request.cdroms.iter().zip(1..) {
-            let image = media.use_image(&usable_iso(app, scope, name).await?);
+            let iso = usable_iso(app, scope, name).await?;
+            let image = media.use_image(&iso);
             media.cdroms.insert(drive, image);
         }
 
@@ -91,13 +98,13 @@ impl Media {
             )));
         }
         for (index, disk) in disks.iter().enumerate() {
-            media
-                .add_disk(scope, &data_disk_name(validated.name.as_str(), index), disk)
-                .await?;
+            let name = data_disk_name(validated.name.as_str(), index);
+            media.add_disk(scope, &name, disk).await?;
         }
         Ok(media)
     }
 
+    /// Returns a reference to the image, and adds a guard against its change.
     fn use_image(&mut self, image: &Stored<ImageRecord>) -> ImageReference {
         self.image_guards
             .guards
@@ -112,12 +119,8 @@ impl Media {
             ))
             .hint("choose a shorter name for the VM")
         })?;
-        if scope
-            .store
-            .volume_by_name(scope.project.id, &name)
-            .await?
-            .is_some()
-        {
+        let existing = scope.store.volume_by_name(scope.project.id, &name).await?;
+        if existing.is_some() {
             let message =
                 format!("the VM's data disk needs the name `{name}`, but a volume of that name exists");
             return Err(ApiError::new(ErrorKind::AlreadyExists, message)
@@ -130,6 +133,7 @@ impl Media {
             let source = usable_image(scope, source)
                 .await
                 .map_err(|error| match error.kind {
+                    // This error means that the project sees no image of that name.
                     ErrorKind::InvalidArgument => error.hint(
                         "it is a data disk of this VM; an appliance's images must all be published together",
                     ),
@@ -150,10 +154,14 @@ impl Media {
 
     /// Returns the quota usage after adding the data disks to `used`, or an error if that exceeds the quota.
     pub fn admit(&self, inputs: &PlacementInputs, used: Usage) -> Result<Usage, OverQuota> {
-        let limits = &inputs.limits;
-        self.disks
-            .iter()
-            .try_fold(used, |used, disk| limits.admit_volume(used, 1, disk.size_bytes))
+        let volume_count = 1;
+        let mut new_usage = used;
+        for disk in &self.disks {
+            new_usage = inputs
+                .limits
+                .admit_volume(new_usage, volume_count, disk.size_bytes)?;
+        }
+        Ok(new_usage)
     }
 
     /// Adds the data disks' requirements to the scheduler's placement request.
@@ -167,8 +175,8 @@ impl Media {
         placement
     }
 
-    /// Adds the CDs and data disks to the VM and claims their space on its node. Returns the writes for the
-    /// transaction that creates the VM, or `None` if the node lacks the capacity.
+    /// Adds the CDs and data disks to the VM, and claims their space in `alloc`, the claims on its node.
+    /// Returns the writes for the transaction that creates the VM, or `None` if the node lacks the capacity.
     pub fn attach_to(
         &self,
         vm: &mut VmRecord,
@@ -186,6 +194,7 @@ impl Media {
                 project: vm.project.clone(),
                 name: disk.name.clone(),
                 volume: Volume {
+                    // The volume is attached to the VM from the start.
                     holder: Volume::new_attached(vm.id, node, disk.size_bytes).holder,
                     pool: self.pool.clone(),
                     ..Volume::new(self.class, node, disk.size_bytes)
@@ -195,24 +204,23 @@ impl Media {
                 created_at_ms: now_ms(),
                 operation: None,
             };
-            if self.class == StorageClass::Local
-                && self.pool.is_none()
-                && !alloc.claim_volume(record.id, disk.size_bytes, capacity)
-            {
+            let is_in_default_pool = self.class == StorageClass::Local && self.pool.is_none();
+            if is_in_default_pool && !alloc.claim_volume(record.id, disk.size_bytes, capacity) {
                 return Ok(None);
             }
-            let mut attached = record.new_attachment(vm.generation);
-            // Like a root disk, a data disk is deleted with its VM.
-            attached.is_root_disk = true;
-            vm.volumes.push(attached);
+            let mut attachment = record.new_attachment(vm.generation);
+            // This flag means that the volume is deleted with its VM. It applies to data disks too.
+            attachment.is_root_disk = true;
+            vm.volumes.push(attachment);
             let volume_write = VolumeWrite {
                 before: None,
                 after: &record,
             };
             write_set = write_set.and(volume_write.write_set()?);
         }
-        // The scheduler has already checked the capacity of the named pools. This loop also covers the root
-        // volume.
+
+        // Claim the space in named pools, including that of the root volume. This needs no check, because the
+        // scheduler has already checked the capacity of those pools.
         for volume in vm.volumes.iter().filter(|volume| volume.pool.is_some()) {
             alloc.set_volume(volume.pool.as_deref(), volume.id, volume.size_bytes);
         }

@@ -1,7 +1,10 @@
 //! Creates a VM: validates the request, chooses a node, and commits everything in one transaction.
 //!
 //! In this file, `inputs` are the project's quota and the VM's placement groups, read at one revision. A
-//! `Placement` lists what the VM needs from a node, and `alloc` is the capacity claimed on a node.
+//! `Placement` lists what the VM needs from a node, and a node's `alloc` record holds the capacity that is
+//! claimed on it. The scheduler works on a cache of the nodes, which the `observe` methods update.
+//!
+//! Every creation writes its project's quota, so the creations in one project take turns under a lock.
 
 pub mod batch;
 pub mod defaults;
@@ -83,7 +86,7 @@ pub type CreationHook<'a> = &'a (dyn Fn(&mut VmRecord) -> Result<WriteSet, ApiEr
 pub struct CreationExtension<'a> {
     /// Node features that only this placement needs.
     pub features: BTreeSet<String>,
-    /// Disk space that the node must have free beyond the VM's own, by pool.
+    /// Bytes that the node must have free beyond the VM's own disks, by pool. `None` is the default pool.
     pub spare_disks: Vec<(Option<&'a str>, u64)>,
     /// The identity of the VM that this one replaces. No other VM may have it.
     pub identity: Option<&'a Identity>,
@@ -107,6 +110,7 @@ pub async fn place(
 ) -> Result<VmDetails, ApiError> {
     let ValidCreation { config, valid, root } = validate::creation(app, scope, request).await?;
     validate::description(&config.description)?;
+    // An address that looks free may be in use on a node that has not reported its VMs yet.
     scope.store.check_all_reported().await?;
 
     let attempt = async {
@@ -120,35 +124,36 @@ pub async fn place(
             ctx,
             id: VmId::from_uuid(uuid::Uuid::now_v7()),
         };
-        // Without contention, create the VM directly. Otherwise join a batch, or wait for the lock if that is
-        // not possible.
+        // Without contention, create the VM directly.
         if let Some(_lock) = app.project_locks().try_acquire(scope.project.id) {
             return creation.run(root).await;
         }
+        // Otherwise join a batch: one transaction for several of the VMs that wait for the lock.
         if let Some(prepared) = creation.prepare(&root).await
             && let Some(created) = batch::create(app, scope.store, prepared).await?
         {
             return Ok(created);
         }
+        // The VM cannot be batched, or the batch has returned it. Wait for the lock.
         let lock = app.project_locks().acquire(scope.project.id).await;
         let _lock = lock.map_err(|error| ApiError::internal("placing a VM", error))?;
         creation.run(root).await
     };
 
-    let rejection = match with_deadline(ctx, attempt).await {
-        Err(error)
-            if matches!(
-                error.kind,
-                ErrorKind::ResourceExhausted | ErrorKind::AlreadyExists | ErrorKind::FailedPrecondition
-            ) =>
-        {
-            error
-        }
-        result => return result,
+    let error = match with_deadline(ctx, attempt).await {
+        Ok(created) => return Ok(created),
+        Err(error) => error,
     };
     // An earlier copy of this request, whose connection broke, may have taken the last capacity, the name or
-    // the volume while this one waited. Replay its response in that case.
-    idempotent.stored_response().await?.ok_or(rejection)
+    // the volume while this request waited. In that case, replay the response of that copy.
+    let is_rejection = matches!(
+        error.kind,
+        ErrorKind::ResourceExhausted | ErrorKind::AlreadyExists | ErrorKind::FailedPrecondition
+    );
+    if is_rejection && let Some(replayed) = idempotent.stored_response().await? {
+        return Ok(replayed);
+    }
+    Err(error)
 }
 
 /// A validated creation request that is being placed.
@@ -164,8 +169,8 @@ struct PendingCreation<'a> {
 }
 
 impl PendingCreation<'_> {
-    /// Prepares the VM for a batch. Returns `None` if it needs more than a node and an address, or if
-    /// [`Self::run`] would reject it.
+    /// Prepares the VM for a batch. Returns `None` if it needs more than a node and an address, or on any
+    /// error. The caller then uses [`Self::run`], which reports the error.
     async fn prepare(&self, root: &RootDisk) -> Option<PreparedVm> {
         let app = self.app;
         let scope = self.scope;
@@ -177,22 +182,23 @@ impl PendingCreation<'_> {
         let mut placement =
             root.extend_placement(placement_without_groups(request, self.valid, root.image.as_ref()));
         placement.features.extend(nics.features());
-        // The address depends on the node's network mode, so the batch must choose a node with the same mode.
+
+        // The batch chooses the node later. The address depends on the node's network mode, so choose a
+        // provisional node here, and require that the batch chooses a node with the same mode.
         let (decision, node) = app
             .nodes()
             .decide(&placement, Pick::NearBest, rand::random())
             .ok()?;
         placement.network_mode = Some(decision.network_mode);
+
         let mut vm = self.record(root.image.as_ref(), &node.name, decision.network_mode);
         let nic_writes = nics.attach_to(app, scope, &mut vm).await.ok()?;
         let root_writes = root.attach_to(&mut vm, self.valid.resources.disk_bytes).ok()?;
         let new_operation =
             operation::begin(self.ctx.actor().name(), OperationKind::Create, &mut vm, now_ms());
+        let operation_writes = create_operation_writes(&new_operation).ok()?;
         Some(PreparedVm {
-            write_set: create_operation_writes(&new_operation)
-                .ok()?
-                .and(root_writes)
-                .and(nic_writes),
+            write_set: operation_writes.and(root_writes).and(nic_writes),
             audit: audit_record(),
             request: self.idempotent.keyed(),
             vm,
@@ -229,7 +235,8 @@ impl PendingCreation<'_> {
                 .store
                 .placement_inputs(scope.project.id, &self.valid.groups)
                 .await?;
-            let disk_bytes = self.valid.resources.disk_bytes;
+            let root_disk_bytes = self.valid.resources.disk_bytes;
+            // If the root disk is a volume, it is charged separately and not counted in `resources`.
             let resources = root.resources(self.valid.resources);
             root.validate(scope, self.valid).await?;
             let media = Media::from_request(app, scope, self.request, self.valid).await?;
@@ -254,26 +261,30 @@ impl PendingCreation<'_> {
             let mut vm = self.record(root.image.as_ref(), &node.name, decision.network_mode);
             vm.resources = resources;
             let nic_writes = nics.attach_to(app, scope, &mut vm).await?;
-            let root_writes = root.attach_to(&mut vm, disk_bytes)?;
+            let root_writes = root.attach_to(&mut vm, root_disk_bytes)?;
             let hook_writes = match self.extension.hook {
                 Some(hook) => hook(&mut vm)?,
                 None => WriteSet::default(),
             };
             let new_operation =
                 operation::begin(self.ctx.actor().name(), OperationKind::Create, &mut vm, now_ms());
-            let mut alloc = node.alloc.value.clone();
+
             // If the VM or its data disks do not fit after all, choose a node again.
-            if alloc.alloc.claim(self.id, resources, decision.limits).is_err() {
+            let mut alloc_record = node.alloc.value.clone();
+            let node_claims = &mut alloc_record.alloc;
+            if node_claims.claim(self.id, resources, decision.limits).is_err() {
                 continue;
             }
-            let Some(media_writes) = media.attach_to(&mut vm, &mut alloc.alloc, decision.limits.node)? else {
+            let node_capacity = decision.limits.node;
+            let Some(media_writes) = media.attach_to(&mut vm, node_claims, node_capacity)? else {
                 continue;
             };
             let further_volumes = 0;
             check_devices(&vm, further_volumes)?;
             let device_writes = devices::claim_on_current_node(scope, &inventory, &mut vm).await?;
 
-            // Commit all of that, together with the response for retries.
+            // Commit all of that, together with the response for retries. The response shows a VM that is not
+            // stored yet and that no node has reported.
             let view = VmView::unobserved(Stored::absent(vm));
             let response = wire::vm(&view, &app.config().domain);
             let vm = &view.record.value;
@@ -290,7 +301,7 @@ impl PendingCreation<'_> {
             let creation = VmCreation {
                 vm,
                 node: &node,
-                alloc: &alloc,
+                alloc: &alloc_record,
                 placement_inputs: &inputs,
                 used,
                 request_key: self.idempotent.record_key(),
@@ -298,19 +309,18 @@ impl PendingCreation<'_> {
             };
             match scope.store.create_vm(&creation).await? {
                 CreateVmOutcome::Done(revision) => {
-                    app.nodes().observe_claims(
-                        &node.name,
-                        Stored {
-                            value: alloc,
-                            revision,
-                        },
-                    );
+                    let stored_alloc = Stored {
+                        value: alloc_record,
+                        revision,
+                    };
+                    app.nodes().observe_claims(&node.name, stored_alloc);
                     report_vm_created(app, vm);
                     return Ok(response);
                 }
                 CreateVmOutcome::NameTaken(holder) => {
                     return Err(vm_name_taken(&self.valid.name, &scope.project.name, holder));
                 }
+                // A concurrent duplicate of this request has used the idempotency key.
                 CreateVmOutcome::Replay => {
                     if let Some(replayed) = self.idempotent.stored_response().await? {
                         return Ok(replayed);
@@ -318,12 +328,13 @@ impl PendingCreation<'_> {
                 }
                 // The next attempt picks another address.
                 CreateVmOutcome::AddressTaken => {}
+                // A record changed concurrently. Update the cache with the node's current keys.
                 CreateVmOutcome::Changed {
-                    node,
+                    node: present,
                     absent,
                     revision,
                 } => {
-                    app.nodes().observe(&node);
+                    app.nodes().observe(&present);
                     for key in &absent {
                         app.nodes().observe_absent(key, revision);
                     }
@@ -357,8 +368,8 @@ impl PendingCreation<'_> {
 
     /// Validates the NICs. A restored VM also asks for the addresses of its original.
     ///
-    /// Call this after reading the quota, whose guard then excludes a concurrent restore of the same VM in
-    /// this project.
+    /// Call this after reading the quota. If another request in this project restores the same VM after the
+    /// check here, it changes the quota record, and this creation's transaction then fails.
     async fn draft_nics(&self) -> Result<PortsDraft, ApiError> {
         let mut nics = PortsDraft::from_config(self.app, self.scope, self.request).await?;
         if let Some(identity) = self.extension.identity {
@@ -399,14 +410,15 @@ impl PendingCreation<'_> {
         nodes.refresh(self.scope.store).await?;
         nodes.decide(placement, pick, rand::random()).map_err(|failure| {
             self.app.metrics().placements_refused.inc();
+            let has_nodes = !failure.rejected.is_empty();
             let exceeds_every_node = failure
                 .rejected
                 .iter()
-                .all(|(_, reasons)| reasons.iter().any(applies_to_empty_node));
+                .all(|(_node, reasons)| reasons.iter().any(applies_to_empty_node));
             let mut error = ApiError::new(ErrorKind::ResourceExhausted, failure.to_string());
-            let remedy = if exceeds_every_node && !failure.rejected.is_empty() {
+            let remedy = if has_nodes && exceeds_every_node {
                 error.reason = Some(hearth_types::ErrorReason::ExceedsEveryNode);
-                // The Terraform provider of release 42771329 matches on the end of this text.
+                // An older Terraform provider (commit 42771329) matches on the end of this text.
                 "change the VM or add a node, because no deletion would help"
             } else {
                 "request less, delete unused resources or add a node"
@@ -448,7 +460,8 @@ async fn created_by_an_older_server(
     else {
         return Ok(None);
     };
-    if claim.request_sha256.as_deref() != Some(sha256_of(request)?.as_str()) {
+    let request_sha256 = sha256_of(request)?;
+    if claim.request_sha256.as_deref() != Some(request_sha256.as_str()) {
         return Err(key_reused_error("create_vm"));
     }
     let view = scope.store.vm(scope.project.id, claim.vm).await?;

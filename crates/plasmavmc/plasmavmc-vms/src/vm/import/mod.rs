@@ -6,6 +6,9 @@
 //!
 //! While the job has a hold on the VM, the VM cannot be started. The transaction that ends the job deletes a
 //! VM that is still on hold, so a failed import leaves nothing behind.
+//!
+//! The upload is read as one stream, in which each disk and each file of firmware state is a *part*. The node
+//! calls the destination of a part an *item*.
 
 pub(crate) mod plan;
 mod upload;
@@ -40,14 +43,12 @@ const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Returns the state file that holds a VM's UEFI variables.
 pub(crate) fn uefi_variables(secure_boot: bool) -> Item {
-    Item::State(
-        if secure_boot {
-            "efivars-secure.fd"
-        } else {
-            "efivars.fd"
-        }
-        .to_owned(),
-    )
+    let file_name = if secure_boot {
+        "efivars-secure.fd"
+    } else {
+        "efivars.fd"
+    };
+    Item::State(file_name.to_owned())
 }
 
 #[hearth_service::boxed]
@@ -65,8 +66,8 @@ pub async fn import(
     app.authorize_in_project(ctx, "vmc.projectimage.import", project)?;
     let (source, upload) = Upload::open(app, body, query.sparse).await?;
 
-    // The CLI first sends a dry run with the same idempotency key. Ignore that flag here, so that the dry run
-    // finds an import that an earlier attempt completed.
+    // The CLI first sends a dry run with the same idempotency key. Leave `dry_run` out of the request's
+    // identity, so that the dry run finds an import that an earlier attempt completed.
     let mut request = query.clone();
     request.dry_run = false;
     let idempotent = scope.idempotent_request(
@@ -83,7 +84,8 @@ pub async fn import(
     }
     let plan = ImportPlan::new(&scope, &source, query).await?;
     if query.dry_run {
-        return plan.check(app, ctx, &scope).await.map(|()| plan.report);
+        plan.check(app, ctx, &scope).await?;
+        return Ok(plan.report);
     }
 
     let record = new_job(
@@ -110,8 +112,9 @@ async fn create_held_vm(job: &Job, ctx: &OpContext, plan: &ImportPlan) -> Result
     let scope = job.scope();
     let guards = job.guards().await?;
     let add_identity_and_hold = |vm: &mut VmRecord| {
-        // The report has a UUID only if the source's is kept.
-        let uuid = if plan.report.uuid.is_some() {
+        // The report has a UUID only if the VM keeps the UUID of its source.
+        let keeps_source_uuid = plan.report.uuid.is_some();
+        let uuid = if keeps_source_uuid {
             plan.identity.uuid
         } else {
             vm.id
@@ -125,6 +128,7 @@ async fn create_held_vm(job: &Job, ctx: &OpContext, plan: &ImportPlan) -> Result
             reason: "being imported".to_owned(),
             keep_stopped: false,
         });
+        // The VM is created only if the job has not been cancelled.
         Ok(WriteSet::from_guards(guards.clone()))
     };
     let extension = CreationExtension {
@@ -142,16 +146,16 @@ async fn create_held_vm(job: &Job, ctx: &OpContext, plan: &ImportPlan) -> Result
     );
     // The import stores its own response at the end, so the creation uses no idempotency key.
     let unkeyed = scope.idempotent_request(&IdempotencyKey::default(), "create_vm", &())?;
-    let vm_id = Box::pin(create::place(
+    let creation = Box::pin(create::place(
         &job.app,
         &ctx,
         &scope,
         &plan.config,
         &unkeyed,
         &extension,
-    ))
-    .await?
-    .id;
+    ));
+    let vm_id = creation.await?.id;
+
     let mut job_with_vm = job.clone();
     job_with_vm.record = job
         .update(WriteSet::default(), &|record, operation| {
@@ -203,8 +207,8 @@ async fn write_disks(
     source: &Description,
     mut upload: Upload<'_>,
 ) -> Result<(), ApiError> {
-    // The node is told `items`, and each write names one by its index. `parts[index]` is where that item lies
-    // in the stream.
+    // The node gets the list `items`, and each write names an item by its index. `parts[index]` is where that
+    // item lies in the stream.
     let mut items = Vec::new();
     let mut parts = Vec::new();
     for (item, part) in destinations(vm, source).zip(source.parts()) {
@@ -226,7 +230,8 @@ async fn write_disks(
             ))
         })?;
         // Drop the bytes that lie beyond the end of this part.
-        data.truncate(usize::try_from(part.start + part.size_bytes - offset).unwrap_or(usize::MAX));
+        let bytes_left_in_part = part.start + part.size_bytes - offset;
+        data.truncate(usize::try_from(bytes_left_in_part).unwrap_or(usize::MAX));
         job.progress("importing", offset, source.stream_bytes()).await;
         import.write(index, offset - part.start, data).await?;
     }
@@ -245,19 +250,22 @@ async fn release_hold(
         let view = job.vm().await?;
         let mut vm = view.record.value.next_generation();
         let report = plan.final_report(&vm);
-        if vm.hold.take().is_none() {
+        if vm.hold.is_none() {
             // An earlier iteration committed, but Chainfire's response was lost.
             return Ok(report);
         }
+
+        vm.hold = None;
         let serial_writes = identity::restore_serials(job.store(), &mut vm, &plan.identity).await?;
         let write_set = serial_writes
             .and(vm_rewrite(&view.record, &vm)?)
             .and(idempotent.write_set(&report)?);
         match commit_unless_cancelled(job, write_set).await {
+            Ok(()) => return Ok(report),
             Err(error) if error.kind == ErrorKind::Unavailable && Instant::now() < deadline => {
                 tokio::time::sleep(POLL_INTERVAL).await
             }
-            result => return result.map(|()| report),
+            Err(error) => return Err(error),
         }
     }
 }
