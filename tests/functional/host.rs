@@ -10,6 +10,7 @@ use hearth_tests::{guest::Console, light_image, wait};
 
 /// Returns a dump of all host network settings that Hearth may change.
 fn network_state(machine: &Machine) -> Result<String> {
+    // `grep .` prints each kernel setting as `FILE:VALUE`.
     let script = "ip -4 -o address; ip -o link | cut -d: -f2; ip -4 route show table all; ip rule; nft list ruleset
                   cd /proc/sys/net/ipv4 && grep . ip_forward conf/*/forwarding conf/*/proxy_arp neigh/*/proxy_delay";
     Ok(machine.run("sh").arg("-ec").arg(script).ok()?.stdout)
@@ -21,6 +22,7 @@ fn down_and_reset_leave_the_host_as_it_was_found() -> Result<()> {
     Machines::scenario(2, &[], |machines| {
         let host = machines.get(1)?;
         let router = machines.get(2)?;
+        // Start with forwarding off, to see that Hearth does not turn it on globally.
         host.run("sh")
             .arg("-c")
             .arg("echo 0 >/proc/sys/net/ipv4/ip_forward")
@@ -43,8 +45,8 @@ fn down_and_reset_leave_the_host_as_it_was_found() -> Result<()> {
             .env("HEARTH_TINY_IMAGE", image)
             .ok()?;
         host.hearth_ok("network create back --subnet 10.20.0.0/24")?;
-        for vm in ["web", "db --network back"] {
-            host.hearth_ok(&format!("vm create {vm} --image tiny --memory 96MiB --wait"))?;
+        for vm_args in ["web", "db --network back"] {
+            host.hearth_ok(&format!("vm create {vm_args} --image tiny --memory 96MiB --wait"))?;
         }
         check_network_changes(host)?;
         if !test_env::requires_full("a guest's connection through the host") {
@@ -70,15 +72,13 @@ fn down_and_reset_leave_the_host_as_it_was_found() -> Result<()> {
 
 fn check_network_changes(host: &Machine) -> Result<()> {
     let running_state = network_state(host)?;
-    // Expect the gateway address, a routing rule, a private network's device, a firewall chain and proxy
-    // ARP. Global forwarding stays off.
     for change in [
-        "10.78.0.1/32",
-        "fwmark",
-        "hx",
-        "guests_only",
-        "ip_forward:0",
-        "eth0/proxy_arp:1",
+        "10.78.0.1/32",     // The guests' gateway address.
+        "fwmark",           // A routing rule.
+        "hx",               // The name prefix of a private network's device.
+        "guests_only",      // A firewall chain.
+        "ip_forward:0",     // Global forwarding stays off.
+        "eth0/proxy_arp:1", // Proxy ARP on the LAN.
     ] {
         ensure!(running_state.contains(change), "no `{change}` in {running_state}");
     }
@@ -90,6 +90,8 @@ fn check_reset(host: &Machine) -> Result<()> {
     host.hearth("reset")
         .expect_failure()?
         .expect_text(&["deletes the VMs", "--yes"])?;
+
+    // The name resembles that of an agent's directory, but the file is foreign.
     let notes = host.data().join("agent-notes");
     fs::write(&notes, "not Hearth's")?;
     host.hearth("reset --yes").ok()?.expect_text(&["agent-notes"])?;
@@ -98,6 +100,7 @@ fn check_reset(host: &Machine) -> Result<()> {
         .map(|entry| entry.path())
         .collect();
     ensure!(remaining_files == [notes], "{remaining_files:?}");
+    // The CLI's saved sign-in is deleted too.
     ensure!(!host.data().with_file_name("config.toml").exists());
     Ok(())
 }

@@ -28,7 +28,10 @@ pub(super) fn check_mirror_import_and_visibility(platform: &Platform) -> Result<
     check_visibility(platform).context("visibility")
 }
 
+/// Leaves the private image `ubuntu-24.04` for [`check_visibility`].
 fn check_mirror_import(platform: &Platform) -> Result<()> {
+    // Lay out a mirror like Ubuntu's. Its image is a boot sector, which ends in the signature 0x55 0xAA,
+    // converted to VMDK and compressed.
     let root = platform.sandbox().path().join("mirror");
     let release = root.join("releases/noble/release");
     fs::create_dir_all(&release)?;
@@ -46,14 +49,17 @@ fn check_mirror_import(platform: &Platform) -> Result<()> {
         Ok(std::net::TcpStream::connect("127.0.0.1:8000").ok())
     })?;
 
+    // Import by the well-known name. Both layers of the file are unpacked.
     let image = platform.json(&format!("image import ubuntu-24.04 --mirror {MIRROR_URL}"))?;
     ensure!(image["name"] == "ubuntu-24.04", "{image}");
     ensure!(image["format"] == "qcow2", "{image}");
     ensure!(image["source"]["formats"] == json!(["gzip", "vmdk"]), "{image}");
-    let file = platform
+
+    // Import the same file by its path, with a checksum file.
+    platform
         .hearth("image import --public")
-        .arg(release.join(IMAGE_FILE));
-    file.arg("--sha256")
+        .arg(release.join(IMAGE_FILE))
+        .arg("--sha256")
         .arg(release.join("SHA256SUMS"))
         .ok()?
         .expect_text(&["ubuntu-24.04-server-cloudimg-amd64", "public"])?;
@@ -61,7 +67,7 @@ fn check_mirror_import(platform: &Platform) -> Result<()> {
         .hearth("image delete ubuntu-24.04-server-cloudimg-amd64")
         .ok()?;
 
-    // An import fails if the checksum differs or is missing.
+    // An import fails if the checksum differs, or if the mirror has no checksums, as for Debian here.
     shell(&format!("echo changed >> {IMAGE_FILE}"))?;
     for (name, message) in [
         ("ubuntu-24.04", "the file's SHA-256 is"),
@@ -85,6 +91,7 @@ fn check_visibility(platform: &Platform) -> Result<()> {
             .filter_map(|image| Some(image["name"].as_str()?.to_owned()))
             .collect())
     };
+
     // The cluster administrator restores a disk by importing it, as the guide describes. The image must stay
     // private.
     let restore = platform.hearth("image import").arg(platform.image());
@@ -101,11 +108,14 @@ fn check_visibility(platform: &Platform) -> Result<()> {
             .expect_failure()?;
         output.expect_text(&["image `web-restored` not found"])?;
     }
+
+    // A misspelt project must not lead to the deletion of the public image of the same name.
     platform
         .hearth("--project typo image delete tiny")
         .expect_failure()?
         .expect_text(&["--public"])?;
 
+    // Another project can use an image only while it is published.
     platform.hearth("image publish ubuntu-24.04").ok()?;
     ensure!(seen_by_other()? == ["tiny", "ubuntu-24.04"]);
     let volume = platform.json("--project other volume create root --image ubuntu-24.04 --wait")?;

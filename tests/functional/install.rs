@@ -1,4 +1,8 @@
-//! A system boots from an ISO image under UEFI with Secure Boot and a TPM, installs itself on an empty disk, and boots from that.
+//! A system boots from an ISO image under UEFI with Secure Boot and a TPM, installs itself on an empty disk,
+//! and boots from that disk.
+//!
+//! The system has a command `marker`, which writes a text to both a UEFI variable and the TPM, and reads it
+//! back. The test uses it to see whether the firmware state survives. All steps work on the VM `pc`.
 //!
 //! Covers: plasmavmc-hypervisor::kvm, plasmavmc-vms::cdrom, plasmavmc-vms::media, hearth::cdrom,
 //! hearth::vm::show, hearth::vm::hardware
@@ -11,6 +15,7 @@ use hearth_tests::{Cmd, Platform, installer_image, leaks, send_signal, store, wa
 use nix::sys::signal::Signal;
 
 const BOOTED_MESSAGE: &str = "hearth-installer: booted from disk";
+/// What `marker read` prints after `marker write survives`.
 const EXPECTED_MARKERS: &str = "uefi=survives tpm=survives";
 const BOOT_TIMEOUT_S: u64 = 600;
 /// The guest numbers its CD drives from 0, and the CLI from 1.
@@ -36,7 +41,7 @@ fn a_system_installs_itself_from_an_iso_and_keeps_its_firmware_state() -> Result
         check_live_migration(platform)?;
         check_paused_migration(platform)?;
 
-        // swtpm must not outlive a QEMU that crashes.
+        // Crash QEMU. The leak checks below would find a swtpm that has outlived it.
         let id = platform.vm("pc")?["id"].as_str().context("no id")?.to_owned();
         let old_pid = platform.guest_pid(&id)?;
         send_signal(old_pid, Signal::SIGKILL);
@@ -44,6 +49,7 @@ fn a_system_installs_itself_from_an_iso_and_keeps_its_firmware_state() -> Result
             ensure!(platform.guest_pid(&id)? != old_pid);
             Ok(())
         })?;
+
         platform.hearth("vm delete pc --wait").ok()?;
         platform.hearth("image delete drivers").ok()?;
         baseline.wait_until_restored(platform, 60)?;
@@ -77,6 +83,8 @@ fn install_and_write_markers(platform: &Platform) -> Result<()> {
     let mut console = Console::open(platform.hearth("vm console pc"))?;
     console.expect("hearth-installer: installed to /dev/sda", BOOT_TIMEOUT_S)?;
     console.expect(BOOTED_MESSAGE, BOOT_TIMEOUT_S)?;
+
+    // The installed system uses Secure Boot, and gets its address through the emulated NIC.
     expect_output(
         &mut console,
         "dmesg | grep -i 'secure boot'",
@@ -87,6 +95,7 @@ fn install_and_write_markers(platform: &Platform) -> Result<()> {
         "ip link set eth0 up; udhcpc -n -q -s /bin/true",
         &platform.address("pc")?.to_string(),
     )?;
+
     ensure!(!console.run("marker read")?.contains("survives"));
     expect_output(
         &mut console,
@@ -97,6 +106,7 @@ fn install_and_write_markers(platform: &Platform) -> Result<()> {
     Ok(())
 }
 
+/// Expects the markers and the drivers CD from [`install_and_write_markers`].
 fn check_live_migration(platform: &Platform) -> Result<()> {
     platform.hearth("vm migrate pc --wait").timeout_s(600).ok()?;
     let mut console = Console::open(platform.hearth("vm console pc"))?;
@@ -126,10 +136,12 @@ fn expect_output(console: &mut Console, command: &str, expected: &str) -> Result
     Ok(())
 }
 
+/// Returns a guest command that prints the file `driver` of the CD in `drive`.
 fn read_cd_command(drive: u8) -> String {
     format!("mount -t iso9660 -o ro /dev/sr{drive} /cd && cat /cd/driver; umount /cd")
 }
 
+/// Imports the ISO image `drivers`, which holds only the file `driver`.
 fn import_drivers(platform: &Platform) -> Result<()> {
     let directory = tempfile::tempdir()?;
     fs::write(directory.path().join("driver"), "a driver\n")?;
@@ -143,6 +155,8 @@ fn import_drivers(platform: &Platform) -> Result<()> {
     import.ok().map(drop)
 }
 
+/// Inserts the drivers CD, which stays in, and ejects the installer. An image cannot be deleted while it is
+/// in a drive.
 fn check_cd_changes(platform: &Platform, console: &mut Console) -> Result<()> {
     platform
         .hearth("vm cdrom insert pc drivers --drive 2 --wait")

@@ -8,7 +8,7 @@ mod passthrough;
 
 use std::time::Duration;
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result, ensure};
 use hearth_tests::machines::{Machine, Machines};
 use hearth_tests::{tiny_image, wait};
 
@@ -29,7 +29,8 @@ fn a_node_runs_guests_under_kvm_with_vhost_net_and_cgroups() -> Result<()> {
     let kernel = tempfile::tempdir()?;
     node::download_kernel(kernel.path())?;
     Machines::scenario(1, &[], |machines| {
-        let mut node = Node::boot(machines, kernel.path(), "")?;
+        let extra_hardware = "";
+        let mut node = Node::boot(machines, kernel.path(), extra_hardware)?;
         scenario(machines, &mut node).inspect_err(|_| node.show_logs())
     })
 }
@@ -38,28 +39,33 @@ fn scenario(machines: &Machines, node: &mut Node) -> Result<()> {
     let control = machines.get(1)?;
     join_cluster(control, node).context("joining")?;
     check_windows_preset(machines, node).context("the Windows preset")?;
-    boot_linux_guest(control, "").context("booting Linux")?;
+    let extra_options = "";
+    boot_linux_guest(control, extra_options).context("booting Linux")?;
     check_confinement(node).context("the QEMU process")?;
     check_hot_plug(control, node).context("hot-plug")?;
 
+    // A snapshot of the running guest is consistent.
     control.hearth("vm snapshot create web one --wait").ok()?;
     let snapshot = control.hearth("-o json vm snapshot show web one").ok()?.json()?;
     ensure!(snapshot["consistent"] == true, "{snapshot}");
 
+    // Deleting the VM removes its cgroup.
     control.hearth("vm delete web --wait").ok()?;
     let cgroups = node.run("find /sys/fs/cgroup/hearth -mindepth 1 -type d")?;
     ensure!(cgroups.is_empty(), "cgroups are left: {cgroups}");
     Ok(())
 }
 
+/// Starts a control plane on `control`, and joins the emulated node to it under the name `nested`.
 fn join_cluster(control: &Machine, node: &mut Node) -> Result<()> {
     control
         .hearth("up --only control-plane --no-first-vm --address")
         .arg(&control.address)
         .ok()?;
     let token = create_join_token(control, "--name nested --roles compute")?;
-    // The node has no image for the KVM probe, which would reject a KVM as slow as this one.
     node.run(&format!("hearth join {} --token {token}", control.address))?;
+    // An agent normally chooses KVM after booting a probe image. This node has no such image, and its KVM
+    // would be too slow to pass, so force the choice.
     node.run("hearth config set agent.accelerator kvm --restart")?;
     wait::until_ok("the node reports its features", STEP_TIMEOUT_S, || {
         let node_json = control.hearth("-o json node show nested").ok()?.json()?;
@@ -74,13 +80,14 @@ fn join_cluster(control: &Machine, node: &mut Node) -> Result<()> {
     })
 }
 
-/// The preset has 4 GiB of memory, for which the default hot-plug range does not fit into the node's 36
-/// address bits.
+/// Checks QEMU's arguments for `--os windows`. The preset has 4 GiB of memory. Its default range for memory
+/// hot-plug does not fit into the node's 36 address bits, so `maxmem` must be reduced.
 fn check_windows_preset(machines: &Machines, node: &mut Node) -> Result<()> {
     let control = machines.get(1)?;
-    // The outer QEMU 7.2 can abort while a nested guest runs OVMF.
+    // Override the preset's UEFI, because the outer QEMU 7.2 can abort while a nested guest runs OVMF.
     let options =
         "--os windows --cpus 1 --cpu-model baseline --firmware bios --secure-boot=false --tpm=false";
+    // `sleeper` is a VM whose boot sector only suspends the guest and reports the wake-up.
     create_sleeper_and_wait_for_wakeup(&|words| control.hearth(words), machines.path(), options)?;
     let arguments = in_qemu_process(node, r"tr '\0' ' ' <cmdline")?;
     for expected in [
@@ -95,28 +102,32 @@ fn check_windows_preset(machines: &Machines, node: &mut Node) -> Result<()> {
     control.hearth("vm delete sleeper --wait").ok().map(drop)
 }
 
-fn boot_linux_guest(control: &Machine, options: &str) -> Result<()> {
+/// Boots the VM `web` with one vCPU and 256 MiB, and checks its hypervisor and network.
+fn boot_linux_guest(control: &Machine, extra_options: &str) -> Result<()> {
     control
         .hearth("image import --name tiny")
         .arg(tiny_image()?)
         .ok()?;
     control
         .hearth("vm create web --image tiny --memory 256MiB --max-memory 1GiB --wait-for running")
-        .words(options)
+        .words(extra_options)
         .ok()?;
     wait::until_ok("the guest has booted", STEP_TIMEOUT_S, || {
-        let output = control
+        let result = control
             .hearth("vm exec web -- sh -c")
             .arg("ip route | grep default")
             .ok();
-        output
-            .map(drop)
-            .inspect_err(|_| std::thread::sleep(POLL_INTERVAL))
+        if result.is_err() {
+            std::thread::sleep(POLL_INTERVAL);
+        }
+        result.map(drop)
     })?;
+
     wait_for_guest_output(control, "hostname", "web")?;
     let vm = control.hearth("-o json vm show web").ok()?.json()?;
     let address = vm["address"].as_str().context("no address")?;
     wait_for_guest_output(control, "dmesg | grep Hypervisor", "Hypervisor detected: KVM")?;
+    // The guest is offered no ACPI sleep states, only on (S0) and off (S5).
     wait_for_guest_output(control, "dmesg | grep 'ACPI.*supports S'", "(supports S0 S5)")?;
     wait_for_guest_output(control, "ip address show eth0", &format!("inet {address}/"))?;
     wait_for_guest_output(
@@ -126,6 +137,7 @@ fn boot_linux_guest(control: &Machine, options: &str) -> Result<()> {
     )
 }
 
+/// Checks the devices, user and cgroup of the QEMU process of `web`.
 fn check_confinement(node: &mut Node) -> Result<()> {
     let files = in_qemu_process(node, "ls -l fd/")?;
     ensure!(files.contains("/dev/vhost-net"), "{files}");
@@ -154,6 +166,7 @@ fn check_hot_plug(control: &Machine, node: &mut Node) -> Result<()> {
     let memory_mib = 384;
     check_cgroup_limits(node, vcpus, memory_mib)?;
 
+    // Add a NIC.
     control.hearth("network create back --subnet 10.20.0.0/24").ok()?;
     control
         .hearth("vm nic add web --network back --address 10.20.0.6 --wait")
@@ -164,21 +177,28 @@ fn check_hot_plug(control: &Machine, node: &mut Node) -> Result<()> {
         "ip link set eth1 up; udhcpc -i eth1 -nq -s /bin/true 2>&1",
         "lease of 10.20.0.6",
     )?;
-    let queues: u32 = in_qemu_process(node, "ls -l fd/ | grep -c /dev/vhost-net")?.parse()?;
-    ensure!(queues > 1, "the added NIC does not use vhost-net");
+    let vhost_fd_count: u32 = in_qemu_process(node, "ls -l fd/ | grep -c /dev/vhost-net")?.parse()?;
+    // The first NIC accounts for one descriptor.
+    ensure!(vhost_fd_count > 1, "the added NIC does not use vhost-net");
     Ok(())
 }
 
 /// Compares QEMU's cgroup limits with those in `docs/guides/hosts.md`.
 fn check_cgroup_limits(node: &mut Node, vcpus: u64, memory_mib: u64) -> Result<()> {
+    // The third field of `/proc/PID/cgroup` is the path of the process's cgroup.
     let actual = in_qemu_process(
         node,
         "cd /sys/fs/cgroup$(cut -d : -f 3 cgroup); cat cpu.max memory.max pids.max",
     )?;
-    // QEMU gets the guest's memory plus overhead, and one core more than the guest has vCPUs. `cpu.max` is a
-    // quota and a period in microseconds.
-    let memory = (memory_mib + memory_mib / 32 + 512 + 160) << 20;
-    let expected = format!("{} 100000\n{memory}\n{}", (vcpus + 1) * 100_000, vcpus + 2048);
+
+    // QEMU gets one core more than the guest has vCPUs. `cpu.max` is a quota and a period in microseconds.
+    let period_us = 100_000;
+    let quota_us = (vcpus + 1) * period_us;
+    let overhead_mib = memory_mib / 32 + 512;
+    let disk_cache_mib = 160;
+    let max_memory_bytes = (memory_mib + overhead_mib + disk_cache_mib) << 20;
+    let max_tasks = vcpus + 2048;
+    let expected = format!("{quota_us} {period_us}\n{max_memory_bytes}\n{max_tasks}");
     ensure!(actual == expected, "the limits are {actual:?}, not {expected:?}");
     Ok(())
 }
@@ -193,13 +213,14 @@ fn in_qemu_process(node: &mut Node, script: &str) -> Result<String> {
 /// Repeats `script` in the guest until it prints `expected`, because the guest notices hot-plug with a delay.
 /// A failing command is not repeated.
 fn wait_for_guest_output(control: &Machine, script: &str, expected: &str) -> Result<()> {
-    wait::until(
-        &format!("`{script}` in the guest"),
-        STEP_TIMEOUT_S,
-        || match control.hearth("vm exec web -- sh -ec").arg(script).ok() {
-            Ok(output) if !output.stdout.contains(expected) => bail!("no `{expected}`: {output}"),
-            // This ends the wait, and passes on the error of a failed command.
-            result => Ok(Some(result.map(drop))),
-        },
-    )?
+    let description = format!("`{script}` in the guest");
+    let command_result = wait::until(&description, STEP_TIMEOUT_S, || {
+        let result = control.hearth("vm exec web -- sh -ec").arg(script).ok();
+        if let Ok(output) = &result {
+            ensure!(output.stdout.contains(expected), "no `{expected}`: {output}");
+        }
+        // `Some` ends the wait, also if the command has failed.
+        Ok(Some(result))
+    })?;
+    command_result.map(drop)
 }

@@ -1,5 +1,5 @@
 //! Joins three machines into one cluster with the README's commands, and checks that the cluster survives the
-//! loss of a machine.
+//! loss of a machine. A fourth machine, `worker`, only runs VMs and has no vote.
 //!
 //! A join token has the form `NODE.SECRET.HASH`, where the hash identifies the cluster.
 //!
@@ -45,20 +45,24 @@ fn three_machines_form_a_cluster_that_survives_losing_one() -> Result<()> {
         first
             .hearth(&format!("up --no-first-vm --address {}", first.address))
             .ok()?;
+
         // The worker joins while the first machine is the only control-plane node, and must survive the loss
         // of that machine.
         let worker = machines.get(4)?;
         compute_only::join(first, worker, "worker")?;
+
         let token = create_join_token(first, "")?;
         second
             .hearth(&format!("join {} --token {token}", first.address))
             .ok()?;
-        // Simulate an interrupted `join`: `up` must complete it, so that users can sign in on this machine
-        // later.
+        // Simulate a `join` that was interrupted before it wrote the CLI's configuration. `up` must write the
+        // file, so that users can sign in on this machine later.
         fs::remove_file(second.data().with_file_name("config.toml"))?;
         second.hearth("up").ok()?;
         check_invalid_tokens(first, third, &token).context("invalid tokens")?;
+        // The third machine joins here. Its data directory is that of the winning join.
         let third_data = race_joins(machines, first, third).context("concurrent joins with one token")?;
+
         check_chainfire_cluster(first, third).context("three voters")?;
         check_database_replication(first).context("the database on three machines")?;
         check_guest_on_second_machine(first).context("a guest on another machine")?;
@@ -67,6 +71,7 @@ fn three_machines_form_a_cluster_that_survives_losing_one() -> Result<()> {
         crate::faults::cut_off::check_failover(machines, first, second)
             .context("the first machine is cut off")?;
 
+        // Sign in on the second machine while the first is still up, and then lose the first.
         sign_in(second, &first.password()?)?;
         first.cut_power(machines)?;
         check_remaining_machines(machines, second, third, &third_data)
@@ -84,6 +89,7 @@ pub(crate) fn create_join_token(machine: &Machine, args: &str) -> Result<String>
     Ok(line.to_owned())
 }
 
+/// Checks that `third` cannot join with a token that is used, altered, malformed or revoked.
 fn check_invalid_tokens(first: &Machine, third: &Machine, used_token: &str) -> Result<()> {
     let join_refused = |token: &str| {
         let data = third.data().with_file_name("d-refused");
@@ -95,19 +101,25 @@ fn check_invalid_tokens(first: &Machine, third: &Machine, used_token: &str) -> R
         output
     };
     join_refused(used_token)?.expect_text(&["was used by another machine"])?;
+
+    // A token is valid only for the node that it names.
     let fresh_token = create_join_token(first, "--name node07 --ttl 1m")?;
     join_refused(&fresh_token.replace("node07", "node08"))?.expect_text(&["unknown join token"])?;
 
     // Corrupt the part of the token that identifies the cluster.
     let (prefix, hash) = fresh_token.rsplit_once('.').context("no hash")?;
     let (first_letter, rest) = hash.split_at(1);
-    let other = if first_letter == "A" { "B" } else { "A" };
-    join_refused(&format!("{prefix}.{other}{rest}"))?.expect_text(&["does not belong to the cluster"])?;
+    let other_letter = if first_letter == "A" { "B" } else { "A" };
+    join_refused(&format!("{prefix}.{other_letter}{rest}"))?
+        .expect_text(&["does not belong to the cluster"])?;
     join_refused("nonsense")?.expect_text(&["invalid join token"])?;
 
+    // No token is issued for the name of an existing node.
     let name_conflict = first.hearth_output("node token create --name node02")?;
     ensure!(name_conflict.code == Some(exit_code::CONFLICT), "{name_conflict}");
     name_conflict.expect_text(&["in the cluster already"])?;
+
+    // Removing a node that has not joined yet revokes its token.
     first.hearth_ok("node remove node07")?;
     join_refused(&fresh_token)?
         .expect_text(&["unknown join token"])
@@ -118,15 +130,19 @@ fn check_invalid_tokens(first: &Machine, third: &Machine, used_token: &str) -> R
 /// must get no certificates. Returns the winner's data directory.
 fn race_joins(machines: &Machines, first: &Machine, third: &Machine) -> Result<PathBuf> {
     let token = create_join_token(first, "--name node03")?;
-    let secret = token.split('.').nth(1).context("no secret")?;
+    let secret = token_secret(&token)?;
     let data_dir = |number: usize| third.data().with_file_name(format!("d{number}"));
+    let error_file = |number: usize| third.data().with_file_name(format!("error-{number}"));
+    let has_certificates = |number: usize| data_dir(number).join("pki/aegis.crt").exists();
+
+    // Start all joins on `third`, each with its own data directory.
     let mut racers = vec![];
     for number in 0..CONCURRENT_JOINS {
         let command = third.hearth_in(
             &data_dir(number),
             &format!("join {} --token {token}", first.address),
         );
-        let errors = fs::File::create(third.data().with_file_name(format!("error-{number}")))?;
+        let errors = fs::File::create(error_file(number))?;
         let child = command
             .into_command()
             .stdin(Stdio::null())
@@ -135,9 +151,9 @@ fn race_joins(machines: &Machines, first: &Machine, third: &Machine) -> Result<P
             .spawn()?;
         racers.push((number, child));
     }
-    // By the time a join sends its request, it has removed the token from its command line.
+
     wait::until_true("a join has received certificates", 120, || {
-        Ok((0..CONCURRENT_JOINS).any(|number| data_dir(number).join("pki/aegis.crt").exists()))
+        Ok((0..CONCURRENT_JOINS).any(has_certificates))
     })?;
 
     let mut winners = vec![];
@@ -148,23 +164,29 @@ fn race_joins(machines: &Machines, first: &Machine, third: &Machine) -> Result<P
         }
     }
 
+    // The processes that the winner has started must not carry the token.
     check_secret_is_not_in_process_list(machines, secret)?;
 
     let certified_count = (0..CONCURRENT_JOINS)
-        .filter(|number| data_dir(*number).join("pki/aegis.crt").exists())
+        .filter(|number| has_certificates(*number))
         .count();
-    if winners.len() != 1 || certified_count != 1 {
+    let has_one_winner = winners.len() == 1 && certified_count == 1;
+    if !has_one_winner {
         for number in 0..CONCURRENT_JOINS {
-            let errors = third.data().with_file_name(format!("error-{number}"));
-            println!("{number}: {}", fs::read_to_string(errors).unwrap_or_default());
+            let errors = fs::read_to_string(error_file(number)).unwrap_or_default();
+            println!("{number}: {errors}");
         }
     }
     ensure!(
-        winners.len() == 1 && certified_count == 1,
+        has_one_winner,
         "{winners:?} joined, {certified_count} have certificates"
     );
     check_secret_is_not_stored(machines, &token)?;
     winners.pop().context("no join succeeded")
+}
+
+fn token_secret(token: &str) -> Result<&str> {
+    token.split('.').nth(1).context("no secret")
 }
 
 fn check_secret_is_not_in_process_list(machines: &Machines, secret: &str) -> Result<()> {
@@ -182,7 +204,7 @@ fn check_secret_is_not_in_process_list(machines: &Machines, secret: &str) -> Res
 
 /// Checks that no file on any machine contains the token's secret.
 fn check_secret_is_not_stored(machines: &Machines, token: &str) -> Result<()> {
-    let secret = token.split('.').nth(1).context("no secret")?;
+    let secret = token_secret(token)?;
     let grep_output = Cmd::new("grep")
         .words("--recursive --text --files-with-matches --fixed-strings --devices=skip -e")
         .arg(secret)
@@ -219,7 +241,7 @@ fn check_write_is_visible(writer: &Machine, reader: &Machine, value: &str) -> Re
     Ok(())
 }
 
-/// Waits until every FlareDB region has a replica on each machine, and creates a database.
+/// Waits until every FlareDB region has a replica on each machine, and creates the database `outlives`.
 fn check_database_replication(machine: &Machine) -> Result<()> {
     wait::until_ok("every region has three replicas", 180, || {
         let status = machine.hearth("-o json db status").ok()?.json()?;
@@ -229,10 +251,10 @@ fn check_database_replication(machine: &Machine) -> Result<()> {
                 .as_array()
                 .is_some_and(|stores| stores.len() == 3)
         };
-        let missing = regions.iter().filter(|region| !is_replicated(region)).count();
+        let under_replicated_count = regions.iter().filter(|region| !is_replicated(region)).count();
         ensure!(
-            !regions.is_empty() && missing == 0,
-            "{missing} of {}",
+            !regions.is_empty() && under_replicated_count == 0,
+            "{under_replicated_count} of {}",
             regions.len()
         );
         Ok(())
@@ -248,8 +270,10 @@ fn check_guest_on_second_machine(first: &Machine) -> Result<()> {
     )?;
     let vm = first.hearth_ok("-o json vm show web")?.json()?;
     ensure!(vm["node"] == "node02", "{vm}");
-    // The console must work across servers: the VM's agent is connected to the server on its own machine.
+    // Open the console on the first machine, although the VM's agent is connected to the second one's server.
     hearth_tests::guest::Console::open(first.hearth("vm console web"))?.log_in("web")?;
+
+    // Only guests in the routed range 10.77.0.0/16 can be reached from other machines.
     let address = vm["address"].as_str().context("no address")?;
     if !address.starts_with("10.77.") {
         test_env::unsupported("guests have a user network here, which ends at their machine");
@@ -268,7 +292,8 @@ fn check_guest_on_second_machine(first: &Machine) -> Result<()> {
     })
 }
 
-/// Checks that Chainfire, FlareDB, sign-in and VMs still work on the remaining machines.
+/// Checks that Chainfire, FlareDB, sign-in and VMs still work after the first machine has lost power. Expects
+/// the database `outlives` and the VM `web`.
 fn check_remaining_machines(
     machines: &Machines,
     second: &Machine,
@@ -277,6 +302,7 @@ fn check_remaining_machines(
 ) -> Result<()> {
     second.wait_for_failover()?;
     check_write_is_visible(second, third, "second")?;
+
     wait::until_ok("the database has leaders for all regions", 60, || {
         let status = second.hearth("-o json db status").ok()?.json()?;
         let stores = status["stores"].as_array().context("no stores")?;
@@ -293,6 +319,7 @@ fn check_remaining_machines(
         Ok(())
     })?;
     second.hearth_ok("db set outlives --quota-rps 7")?;
+
     sign_in(second, &machines.get(1)?.password()?)?;
     wait::until_ok("the second machine shows its guest", 60, || {
         let vm = second.hearth("-o json vm show web").ok()?.json()?;
@@ -311,12 +338,16 @@ fn check_worker_after_removal(first: &Machine, second: &Machine, worker: &Machin
         worker.hearth("status --local").ok()?;
         let node = second.hearth("-o json node show worker").ok()?.json()?;
         ensure!(node["state"] == "ready", "{node}");
+
+        // The worker's list of control-plane addresses has one line per machine.
         let known_addresses = fs::read_to_string(worker.data().join("relay/control-plane"))?;
         ensure!(known_addresses.lines().count() == 2, "{known_addresses}");
         ensure!(
             known_addresses.lines().all(|address| address != first.address),
             "{known_addresses}"
         );
+
+        // The worker also refuses the removed machine's certificates.
         let revoked = fs::read_to_string(worker.data().join("pki/refused-machines"))?;
         ensure!(revoked.contains("node01-"), "{revoked}");
         Ok(())
@@ -327,6 +358,8 @@ fn check_worker_after_removal(first: &Machine, second: &Machine, worker: &Machin
 /// Chainfire members accept writes.
 fn check_machine_removal(first: &Machine, second: &Machine) -> Result<()> {
     let pki = first.data().join("pki");
+    // Asks Aegis on the second machine to identify a certificate of the first. `first` can still run `curl`,
+    // because a simulated power cut only kills its processes.
     let whoami = || {
         first
             .run("curl")
@@ -341,6 +374,7 @@ fn check_machine_removal(first: &Machine, second: &Machine) -> Result<()> {
     };
     let before = whoami()?;
     ensure!(before.stdout.contains("service/plasmavmc"), "{before}");
+
     second.hearth_ok("node remove node01")?;
     let nodes = second.hearth_ok("node list")?;
     ensure!(!nodes.stdout.contains("node01"), "{nodes}");
@@ -349,6 +383,7 @@ fn check_machine_removal(first: &Machine, second: &Machine) -> Result<()> {
         ensure!(after.code != Some(0), "{after}");
         Ok(())
     })?;
+
     let members = etcdctl(second, "member list -w json").ok()?.json()?;
     let member_count = members["members"].as_array().map(Vec::len);
     ensure!(member_count == Some(2), "{members}");

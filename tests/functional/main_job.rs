@@ -12,7 +12,8 @@ use hearth_tests::{Platform, Requirement, leaks, store, wait};
 
 const NAMES: [&str; 3] = ["one", "two", "three"];
 
-/// Returns the guests that boot Linux. The others run the minimal `light` image.
+/// Returns the guests that boot Linux: `one`, or all three under `./test --full`. The others run the minimal
+/// `light` image.
 fn linux_guests() -> &'static [&'static str] {
     &NAMES[..test_env::size(1, NAMES.len())]
 }
@@ -34,6 +35,8 @@ fn three_vms_run_restart_and_are_deleted_without_leaks() -> Result<()> {
         }
         super::guest_agent::check_basics(platform, "one").context("the guest agent")?;
         check_up_is_idempotent(platform).context("`hearth up` on a running platform")?;
+
+        // `one` stays stopped while the platform restarts.
         check_stop(platform).context("stop")?;
         check_down_and_up(platform).context("`hearth down` and `hearth up`")?;
         check_start(platform).context("start")?;
@@ -59,10 +62,12 @@ fn create_vms(platform: &Platform) -> Result<()> {
     for name in NAMES {
         platform.wait_until_settled(name, "running", 120)?;
     }
+
     let mut nodes = BTreeSet::new();
     for name in NAMES {
         let vm = platform.vm(name)?;
         nodes.insert(vm["node"].as_str().context("no node")?.to_owned());
+        // This fails unless the VM has a QEMU process.
         platform.guest_pid(vm["id"].as_str().context("no id")?)?;
         wait::until_ok("the VM's name resolves", 30, || {
             check_dns(name, platform.address(name)?)
@@ -78,26 +83,30 @@ fn check_login_dns_and_network(platform: &Platform, name: &str) -> Result<()> {
     let mut console = Console::open(platform.hearth(&format!("vm console {name}")))?;
     console.log_in(name)?;
     ensure!(console.run("echo $((6 * 7)) from $(hostname)")? == format!("42 from {name}"));
-    // Fetch the metadata as cloud-init does in a distribution's image: from the URL in the SMBIOS tables.
-    let settings = console.run("wget -qO- $(cut -d= -f4 /sys/class/dmi/id/product_serial)meta-data")?;
+
+    // Fetch the metadata as cloud-init does in a distribution's image: from the URL in the SMBIOS serial
+    // number, which reads `ds=nocloud;dsmode=net;s=URL`.
+    let metadata = console.run("wget -qO- $(cut -d= -f4 /sys/class/dmi/id/product_serial)meta-data")?;
     ensure!(
-        settings.contains(&format!("local-hostname: \"{name}\"")),
-        "{settings}"
+        metadata.contains(&format!("local-hostname: \"{name}\"")),
+        "{metadata}"
     );
+
     // Read the metadata as CirrOS and FreeBSD do: from a drive labelled `cidata`. That drive must not take a
     // `vd*` device name from the volumes.
-    let drive = console.run(
+    let output = console.run(
         "until [ -e /dev/sr0 ]; do sleep 0.1; done; mount -t iso9660 -o ro /dev/sr0 /run/seed; \
          cat /run/seed/meta-data; ls /sys/block",
     )?;
     ensure!(
-        drive.contains(&format!("\"local-hostname\": \"{name}\"")),
-        "{drive}"
+        output.contains(&format!("\"local-hostname\": \"{name}\"")),
+        "{output}"
     );
-    ensure!(!drive.contains("vdb"), "{drive}");
+    ensure!(!output.contains("vdb"), "{output}");
+
     let address = platform.address(name)?;
     check_dns(name, address)?;
-    // The sandbox runs as root, so the guest must be on the routed network.
+    // The sandbox runs as root, so the guest must be in the routed range and not behind QEMU's user network.
     ensure!(
         address.to_string().starts_with("10.77."),
         "{address} is not routed"
@@ -123,11 +132,8 @@ fn check_stop(platform: &Platform) -> Result<()> {
     let id = vm["id"].as_str().context("no id")?;
     let qemu_pid = platform.guest_pid(id)?;
     platform.hearth("vm stop one --wait").ok()?;
-    ensure!(
-        platform.vm("one")?["state"] == "stopped",
-        "{}",
-        platform.vm("one")?
-    );
+    let stopped = platform.vm("one")?;
+    ensure!(stopped["state"] == "stopped", "{stopped}");
     ensure!(
         !hearth_tests::is_running(qemu_pid),
         "QEMU of a stopped VM is still running"
@@ -139,7 +145,8 @@ fn check_start(platform: &Platform) -> Result<()> {
     platform.hearth("vm start one --wait").ok()?;
     let mut console = Console::open(platform.hearth("vm console one"))?;
     console.log_in("one")?;
-    // The boot counter shows that the graceful stop flushed the guest's disk and that the disk was preserved.
+    // The guest counts its boots in `/data/boots`. A count of 2 shows that the graceful stop flushed the
+    // guest's disk and that the disk was preserved. The loop waits for the file to appear.
     let boots = console
         .run("for i in 1 2 3 4 5 6 7 8; do [ -e /data/boots ] && break; sleep 1; done; cat /data/boots")?;
     ensure!(boots == "2", "the guest counts {boots} boots of its disk");
@@ -179,6 +186,7 @@ fn check_up_is_idempotent(platform: &Platform) -> Result<()> {
     Ok(())
 }
 
+/// Checks that every VM returns to its earlier state. Expects that `one` is stopped and the others run.
 fn check_down_and_up(platform: &Platform) -> Result<()> {
     let before = platform.vm("three")?;
     platform.hearth("down").ok()?;
@@ -188,11 +196,8 @@ fn check_down_and_up(platform: &Platform) -> Result<()> {
     platform.up("--no-first-vm")?;
     platform.wait_until_running_again("two")?;
     platform.wait_until_running_again("three")?;
-    ensure!(
-        platform.vm("one")?["state"] == "stopped",
-        "{}",
-        platform.vm("one")?
-    );
+    let stopped = platform.vm("one")?;
+    ensure!(stopped["state"] == "stopped", "{stopped}");
     let after = platform.vm("three")?;
     for field in ["id", "address", "node", "created_at"] {
         ensure!(after[field] == before[field], "{field} changed: {before} {after}");

@@ -21,12 +21,14 @@ fn a_blank_machine_becomes_a_node() -> Result<()> {
         metal::start_netboot_cluster(first, &files, metal::DHCP_RANGE_ARGS)?;
         let machine_number = 7;
         let cpus = 2;
-        let mut metal = MetalMachine::new(machines, machine_number, Firmware::Bios, cpus)?;
-        metal.power_on(&["OTHER", "DISK7"])?;
-        check_installation(machines, first, &metal)
+        let mut blank_machine = MetalMachine::new(machines, machine_number, Firmware::Bios, cpus)?;
+        // The disks' serial numbers. The system is installed on `DISK7`, and `OTHER` must stay untouched.
+        blank_machine.power_on(&["OTHER", "DISK7"])?;
+        check_installation(machines, first, &blank_machine)
     })
 }
 
+/// `first` is the cluster's only node so far.
 fn check_installation(machines: &Machines, first: &Machine, metal: &MetalMachine) -> Result<()> {
     let mac = &metal.mac;
     metal.wait_for_console_text("waiting for `hearth metal approve")?;
@@ -51,6 +53,7 @@ fn check_installation(machines: &Machines, first: &Machine, metal: &MetalMachine
         "the disk that was not approved was written to"
     );
 
+    // The machine boots from its disk and joins.
     metal.wait_for_console_text("hearth: node07 runs")?;
     metal.wait_until("the node is ready", || {
         Ok(first.hearth_ok("-o json node show node07")?.json()?["state"] == "ready")
@@ -61,6 +64,8 @@ fn check_installation(machines: &Machines, first: &Machine, metal: &MetalMachine
     first
         .hearth_ok(&format!("metal watch {mac}"))?
         .expect_text(&["finish done", "joined"])?;
+
+    // A machine cannot be wiped while it is a node.
     first
         .hearth_output(&format!("metal wipe {mac}"))?
         .expect_text(&["hearth node remove node07"])?;
@@ -89,6 +94,8 @@ fn check_invalid_approvals(first: &Machine, metal: &MetalMachine) -> Result<()> 
 
 /// Checks that no join token appears in the first machine's logs and files, or on the new machine's console.
 fn check_token_is_not_stored(machines: &Machines) -> Result<()> {
+    // A token starts with the node's name and a secret of 22 characters. The disks (`*.raw`) are not
+    // searched.
     let grep_output = Cmd::new("grep")
         .words("--recursive --text --only-matching --extended-regexp --devices=skip --exclude=*.raw -e")
         .arg("node07\\.[A-Za-z0-9_-]{22}\\.")
@@ -107,21 +114,23 @@ fn the_readmes_commands_work_on_the_installed_system() -> Result<()> {
     if test_env::requires_full("a bare-metal system with all host programs") {
         return Ok(());
     }
-    // Avoid /tmp, because Hearth refuses to store backups there.
+
+    // Build the system that bare-metal machines get. Avoid /tmp, because Hearth refuses to store backups
+    // there.
     let directory = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR"))?;
-    let build = Cmd::new(root().join("images/metal/build.sh"))
+    Cmd::new(root().join("images/metal/build.sh"))
         .words("--kernel cloud --fast --tiny-image")
-        .arg(tiny_image()?);
-    build
+        .arg(tiny_image()?)
         .arg(program("hearth")?.with_file_name(""))
         .arg(directory.path())
         .timeout_s(900)
         .ok()?;
+
+    // Unpack that system into a container, and run the README's commands there.
     let scripts = root().join("tests/functional");
-    let container = Cmd::new("unshare")
+    Cmd::new("unshare")
         .words("--net --mount --pid --fork --kill-child")
-        .arg(scripts.join("metal-container.sh"));
-    container
+        .arg(scripts.join("metal-container.sh"))
         .arg("system.tar.gz")
         .arg(scripts.join("readme.sh"))
         .dir(directory.path())

@@ -2,6 +2,9 @@
 //! the inventory, and they produce the same processes as the CLI's specs. If `HEARTH_NIXPKGS` points to a
 //! checkout of nixpkgs and `HEARTH_DISKO` to one of disko, the modules and the machines are evaluated too.
 //!
+//! The inventory, `nix/cluster.nix`, describes all machines. A node spec (`conf/node.toml`) describes one
+//! machine, and `hearthd` derives the machine's processes and their settings from it.
+//!
 //! Covers: hearth-node
 
 use std::collections::BTreeSet;
@@ -16,8 +19,8 @@ use serde_json::{Map, Value, json};
 mod evaluated;
 mod update;
 
-/// Nix expression for the specs of all machines in the inventory `c`.
-const SPECS: &str = "builtins.mapAttrs (node: _: import ./lib/spec.nix c node) c.nodes";
+/// Nix expression for the specs of all machines. The caller binds `cluster` to an inventory.
+const ALL_SPECS: &str = "builtins.mapAttrs (node: _: import ./lib/spec.nix cluster node) cluster.nodes";
 
 /// Returns true and prints a skip message if Debian's `nix-bin` is not installed.
 fn skip_without_nix() -> bool {
@@ -97,9 +100,10 @@ fn every_file_parses() -> Result<()> {
             test_env::unsupported(format_args!("`{program}` is not installed, and not in Debian 12"));
             continue;
         }
-        let lint = nix_files
-            .iter()
-            .fold(Cmd::new(program).words(check_flag), Cmd::arg);
+        let mut lint = Cmd::new(program).words(check_flag);
+        for file in &nix_files {
+            lint = lint.arg(file);
+        }
         lint.ok()?;
     }
     Ok(())
@@ -127,6 +131,7 @@ fn the_module_reads_the_list_of_host_programs() -> Result<()> {
         return Ok(());
     }
     let names: Vec<String> = serde_json::from_value(eval_nix("import ./lib/programs.nix")?)?;
+    // The names have been parsed as whole package names.
     ensure!(names.contains(&"cdrkit".to_owned()), "{names:?}");
     ensure!(
         names.iter().all(|name| name.len() > 1 && !name.contains(' ')),
@@ -187,10 +192,12 @@ fn mirrors_and_data_disks_are_validated() -> Result<()> {
     };
     let mirrored = disks(r#"mirror = "/dev/disk/by-id/m"; dataDisks = [ "a" "b" "c" ]"#)?;
     ensure!(mirrored["boot"][1] == "/dev/disk/by-id/m", "{mirrored}");
+    // More than two data disks default to RAID 10.
     ensure!(mirrored["dataLevel"] == 10, "{mirrored}");
     for invalid in [
         // The boot disk cannot mirror itself.
         r#"mirror = "S1""#,
+        // RAID 5 is not supported.
         r#"dataDisks = [ "a" "b" ]; dataRaid = "raid5""#,
     ] {
         ensure!(disks(invalid).is_err(), "{invalid} is accepted");
@@ -206,8 +213,11 @@ fn a_spec_from_nix_gives_the_same_node_as_the_cli() -> Result<()> {
     let Some(sandbox) = Sandbox::enter(&[Requirement::Program("ip", "iproute2")])? else {
         return Ok(());
     };
+    // The spec of the inventory's first node, as the only machine of its cluster.
     let spec = eval_nix(
-        "let c = import ./cluster.nix; in import ./lib/spec.nix (c // { nodes = { ${c.first} = c.nodes.${c.first}; }; }) c.first",
+        "let cluster = import ./cluster.nix;
+             alone = cluster // { nodes = { ${cluster.first} = cluster.nodes.${cluster.first}; }; };
+         in import ./lib/spec.nix alone cluster.first",
     )?;
     let name = text(&spec, "name")?;
     let address = text(&spec, "address")?;
@@ -215,7 +225,8 @@ fn a_spec_from_nix_gives_the_same_node_as_the_cli() -> Result<()> {
         .words(&format!("address add {address}/32 dev lo"))
         .ok()?;
     let data = sandbox.path().join("d");
-    let linked = sandbox.path().join("linked.toml");
+    let nix_spec_file = sandbox.path().join("linked.toml");
+
     // Initializes the cluster as packaging/first-boot does, and returns all settings of all processes.
     let init_and_read_settings = || -> Result<String> {
         let hearth = |args: &str| -> Result<Output> {
@@ -238,6 +249,7 @@ fn a_spec_from_nix_gives_the_same_node_as_the_cli() -> Result<()> {
         }
         Ok(settings)
     };
+
     let by_cli = init_and_read_settings()?;
     ensure!(by_cli.contains(&format!("agent-{name} agent")), "{by_cli}");
     ensure!(by_cli.contains("10.77.0.0/16"), "{by_cli}");
@@ -245,8 +257,8 @@ fn a_spec_from_nix_gives_the_same_node_as_the_cli() -> Result<()> {
     // Start again, with the node's spec linked to the one from Nix.
     fs::remove_dir_all(&data)?;
     fs::create_dir_all(data.join("conf"))?;
-    fs::write(&linked, toml::to_string(&spec)?)?;
-    std::os::unix::fs::symlink(&linked, data.join("conf/node.toml"))?;
+    fs::write(&nix_spec_file, toml::to_string(&spec)?)?;
+    std::os::unix::fs::symlink(&nix_spec_file, data.join("conf/node.toml"))?;
     let by_nix = init_and_read_settings()?;
     ensure!(by_nix == by_cli, "CLI:\n{by_cli}\nNix:\n{by_nix}");
     ensure!(data.join("conf/node.toml").is_symlink(), "the link was replaced");
@@ -261,18 +273,21 @@ fn hearthd_accepts_every_kind_of_inventory() -> Result<()> {
     let directory = tempfile::tempdir()?;
     // Add two machines: `old` lists its roles by their former names, and `gpu` is compute-only.
     let specs = eval_nix(&format!(
-        r#"let base = import ./cluster.nix; c = base // {{ nodes = base.nodes // {{
-             old = {{ address = "10.90.0.20"; roles = [ "chainfire" "aegis" "flaredb" "flashdns" "kindling" "metrics" "plasmavmc-server" "plasmavmc-agent" ]; }};
-             gpu = {{ address = "10.90.0.21"; roles = [ "compute" ]; }};
-           }}; }}; in {SPECS}"#
+        r#"let base = import ./cluster.nix; cluster = base // {{ nodes = base.nodes // {{
+            old = {{ address = "10.90.0.20"; roles = [ "chainfire" "aegis" "flaredb" "flashdns" "kindling" "metrics" "plasmavmc-server" "plasmavmc-agent" ]; }};
+            gpu = {{ address = "10.90.0.21"; roles = [ "compute" ]; }};
+        }}; }}; in {ALL_SPECS}"#
     ))?;
     let roles = |node: &str| -> Result<Vec<String>> {
         let output = validate(directory.path(), &specs[node])?.ok()?.stdout;
         Ok(output
             .lines()
-            .filter_map(|line| Some(line.split_once(' ')?.1.to_owned()))
+            .filter_map(|line| line.split_once(' '))
+            .map(|(_process, role)| role.to_owned())
             .collect())
     };
+
+    // Every machine except `gpu` runs the same roles as node01.
     let all_roles = roles("node01")?;
     ensure!(all_roles.len() > 10, "{all_roles:?}");
     for (node, spec) in object(&specs)? {
@@ -307,27 +322,43 @@ fn an_unknown_role_is_refused() -> Result<()> {
         .map(drop)
 }
 
+/// The first release had a NixOS option `settings` for each service. `lib/services.nix` lists those services,
+/// and converts their settings to the `overrides` of a spec.
 #[test]
 fn the_options_of_the_first_release_become_overrides() -> Result<()> {
     if skip_without_nix() {
         return Ok(());
     }
     let directory = tempfile::tempdir()?;
-    // `settings` is a Nix function from a service to its settings.
-    let spec = |settings: &str| {
+    // Returns the spec of node02 with overrides. `settings_of` is a Nix function from an entry of that list
+    // to its settings.
+    let spec = |settings_of: &str| {
         eval_nix(&format!(
-            "let s = import ./lib/services.nix; in import ./lib/spec.nix (import ./cluster.nix) \"node02\" // {{ overrides = \
-             builtins.listToAttrs (map (one: {{ name = one.role; value = s.toOverrides one (({settings}) one); }}) s.all); }}"
+            r#"let services = import ./lib/services.nix;
+                   settingsOf = {settings_of};
+                   override = entry: {{
+                     name = entry.role;
+                     value = services.toOverrides entry (settingsOf entry);
+                   }};
+                   spec = import ./lib/spec.nix (import ./cluster.nix) "node02";
+               in spec // {{ overrides = builtins.listToAttrs (map override services.all); }}"#
         ))
     };
+
+    // Every service gets a log level. Two roles get further settings, in the form `ROLE.TABLE.KEY`. A setting
+    // that is `null` is left out.
     let good = spec(
-        r#"one: { service.log_level = "debug"; } // { chainfire.chainfire.quota_bytes = 17179869184;
-           agent.agent = { labels.rack = "b"; shared_dir = null; }; }.${one.role} or { }"#,
+        r#"entry: { service.log_level = "debug"; } // {
+             chainfire.chainfire.quota_bytes = 17179869184;
+             agent.agent = { labels.rack = "b"; shared_dir = null; };
+           }.${entry.role} or { }"#,
     )?;
     let expected = json!({ "labels": { "rack": "b" }, "service": { "log_level": "debug" } });
     ensure!(good["overrides"]["agent"] == expected, "{good}");
     validate(directory.path(), &good)?.ok()?;
-    let misspelt = spec("one: { ${one.table}.no_such_key = 1; }")?;
+
+    // `hearthd` refuses an unknown key, and Nix an unknown table.
+    let misspelt = spec("entry: { ${entry.table}.no_such_key = 1; }")?;
     validate(directory.path(), &misspelt)?
         .expect_failure()?
         .expect_text(&["no_such_key"])?;
@@ -338,7 +369,12 @@ fn the_options_of_the_first_release_become_overrides() -> Result<()> {
     Ok(())
 }
 
-/// Stub for the programs that the installer calls. It fakes a few results and logs all other calls.
+/// Stub for the programs that the installer calls. It logs each call to `$HOME/calls`, except for these:
+///
+/// - `hearth-kindling greet` reports that there is no provisioning server, so the inventory alone decides.
+/// - `wipefs --no-act` reports a partition table if `$HOME/used` exists.
+/// - `wipefs --all` fails if the kernel command line contains `write-protected`.
+/// - `lsblk` lists the disk `right`.
 const STUB_SCRIPT: &str = "#!/bin/sh\n\
     case \"$(basename \"$0\") $1\" in\n\
     'hearth-kindling greet') echo alone ;;\n\
@@ -349,12 +385,13 @@ const STUB_SCRIPT: &str = "#!/bin/sh\n\
     esac\n";
 
 /// Runs `nix/netboot/install.sh` on a fake machine with the given MAC address, disk and kernel command line.
-/// Returns its output and the logged calls.
+/// The inventory has one machine, node02, whose disk is `right`. Returns the output and the logged calls.
 fn run_installer(dir: &Path, mac: &str, disk: &str, command_line: &str) -> Result<(Output, String)> {
     let _ = fs::remove_dir_all(dir);
     for subdir in ["bin", "net/eth0", "disks"] {
         fs::create_dir_all(dir.join(subdir))?;
     }
+
     let write_stub = |path: PathBuf| -> Result<()> {
         fs::write(&path, STUB_SCRIPT)?;
         Ok(fs::set_permissions(path, fs::Permissions::from_mode(0o755))?)
@@ -370,8 +407,10 @@ fn run_installer(dir: &Path, mac: &str, disk: &str, command_line: &str) -> Resul
     ] {
         write_stub(dir.join("bin").join(program))?;
     }
+    // The inventory points to `dir`, where the installer finds the machine's partitioning script.
     write_stub(dir.join("partition"))?;
     fs::write(dir.join("calls"), "")?;
+
     // This file makes the `wipefs` stub report a partition table.
     fs::write(dir.join("used"), "")?;
     fs::write(dir.join("net/eth0/address"), format!("{mac}\n"))?;
@@ -383,6 +422,7 @@ fn run_installer(dir: &Path, mac: &str, disk: &str, command_line: &str) -> Resul
         .arg(dir.join("disks").join(disk))
         .words("b 250 250")
         .ok()?;
+
     let output = Cmd::new("bash")
         .arg(root().join("nix/netboot/install.sh"))
         .env(
@@ -409,6 +449,8 @@ fn the_installer_writes_to_no_disk_but_the_right_one() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let dir = dir.path().join("machine");
     let known_mac = "52:54:00:90:00:02";
+    // How the stub logs a call of the partitioning script, which takes no arguments.
+    let partition_call = "partition \n";
     for (mac, disk, command_line, message) in [
         // An unknown machine.
         ("52:54:00:90:00:99", "right", "", "in the inventory"),
@@ -429,7 +471,7 @@ fn the_installer_writes_to_no_disk_but_the_right_one() -> Result<()> {
         let (output, calls) = run_installer(&dir, mac, disk, command_line)?;
         output.expect_text(&[message])?;
         ensure!(
-            output.code != Some(0) && !calls.contains("partition \n"),
+            output.code != Some(0) && !calls.contains(partition_call),
             "{output}\n{calls}"
         );
     }
@@ -437,7 +479,7 @@ fn the_installer_writes_to_no_disk_but_the_right_one() -> Result<()> {
     // With the right disk and permission to wipe it, every step runs in order.
     let (output, calls) = run_installer(&dir, known_mac, "right", "quiet hearth.wipe=node02")?;
     let order = [
-        "partition \n",
+        partition_call,
         "nixos-install",
         "hearth-kindling token",
         "umount",
@@ -460,16 +502,21 @@ fn the_modules_evaluate() -> Result<()> {
         test_env::unsupported("modules are not evaluated: HEARTH_NIXPKGS names no checkout of nixpkgs");
         return Ok(());
     };
+    // Returns what the modules produce for each machine if `options` are added to `services.hearth`.
     let modules = |options: &str| {
         let evaluate = instantiate("--eval --strict --json tests/modules.nix --arg nixpkgs").arg(&nixpkgs);
         evaluate.words("--arg options").arg(options).ok()?.json()
     };
-    let plain = eval_nix(&format!("let c = import ./cluster.nix; in {SPECS}"))?;
+
+    // Without options, the modules pass on each spec unchanged.
+    let plain_specs = eval_nix(&format!("let cluster = import ./cluster.nix; in {ALL_SPECS}"))?;
     for (node, machine) in object(&modules("{ }")?)? {
-        let mut expected = json!({ "spec": plain[node], "disabledRoles": [] });
+        let mut expected = json!({ "spec": plain_specs[node], "disabledRoles": [] });
         expected["spec"]["overrides"] = json!({});
         ensure!(*machine == expected, "{node}: the modules produce {machine:#}");
     }
+
+    // Options can disable a role. A service's `settings` are merged with `spec.overrides`.
     let changed = modules(
         r#"{ metrics.enable = false; plasmavmc-agent.settings.agent.labels.rack = "b"; spec.overrides.agent.vcpus = 2; }"#,
     )?;

@@ -1,9 +1,14 @@
-//! Opens the data directory that each earlier release wrote (`fixtures/`), and checks that all data is intact
-//! and that writes succeed. The same data, marked with a newer format version, must be refused and left
-//! unchanged.
+//! Opens the data directory that each earlier release wrote, and checks that all data is intact and that
+//! writes succeed. The same data, marked with a newer format version, must be refused and left unchanged.
 //!
-//! Scripts run after the `prelude` of the fixture's `expected.json`. It enters the `client` directory, and
-//! defines shell helpers such as `json`, `db`, `dns`, `https` and `boots`.
+//! A release is named by its commit hash. Its fixture in `tests/fixtures/` is an archive with the node's
+//! directory `data` and the user's directory `client`, and a file `expected.json` with recorded reads.
+//!
+//! Scripts run in `client`, with these shell helpers from the `prelude` in `expected.json`:
+//!
+//! - `json` is `hearth -o json`, `dns` is a DNS query, and `https` is `curl` with the cluster's CA.
+//! - `db PATH` sends a request to the database API.
+//! - `boots VM` prints `boots=N`, the number of times that the guest has booted from its disk.
 //!
 //! Covers: kv-engine, raft-host, hearth-node, hearth-seal, hearth-backup, chainfire-member, flaredb-server, flaredb-pd,
 //! iam-app, flashdns-nameserver, kindling-server, plasmavmc-store, plasmavmc-client, plasmavmc-backups,
@@ -29,6 +34,9 @@ const NEEDS: [Requirement; 7] = [
     Requirement::Program("jq", "jq"),
     Requirement::Program("xz", "xz-utils"),
 ];
+
+/// The setting that the two later fixtures made with `hearth config set`, as `KEY VALUE SOURCE`.
+const IMAGE_CACHE_OVERRIDE: &str = "agent-node01.image_cache_mib 1000 override";
 
 /// For each service, a script that writes and reads back, and the expected output.
 /// The scripts are retried, so each must be safe to repeat.
@@ -60,10 +68,7 @@ fn data_of_2da93797_opens_intact() -> Result<()> {
     let Some(fixture) = Fixture::unpack("2da93797")? else {
         return Ok(());
     };
-    fixture.print_logs_on_error(check_old_data(
-        &fixture,
-        &["agent-node01.image_cache_mib 1000 override"],
-    ))
+    fixture.print_logs_on_error(check_old_data(&fixture, &[IMAGE_CACHE_OVERRIDE]))
 }
 
 #[test]
@@ -71,10 +76,7 @@ fn data_of_42771329_opens_intact() -> Result<()> {
     let Some(fixture) = Fixture::unpack("42771329")? else {
         return Ok(());
     };
-    fixture.print_logs_on_error(check_old_data(
-        &fixture,
-        &["agent-node01.image_cache_mib 1000 override"],
-    ))
+    fixture.print_logs_on_error(check_old_data(&fixture, &[IMAGE_CACHE_OVERRIDE]))
 }
 
 /// `overrides` lists the settings that the fixture made with `hearth config set`, as `KEY VALUE SOURCE`.
@@ -85,6 +87,7 @@ fn check_old_data(fixture: &Fixture, overrides: &[&str]) -> Result<()> {
             "hearth --data-dir {ROOT}/new cluster init --address 10.90.0.1"
         ))
         .ok()?;
+    // This step starts the old node with the current build.
     check_upgrade_without_disks(fixture).context("an upgrade while the disks are not mounted")?;
     compare_with_new_node(fixture, overrides).context("processes and settings")?;
 
@@ -95,15 +98,19 @@ fn check_old_data(fixture: &Fixture, overrides: &[&str]) -> Result<()> {
             fixture.shell(script).ok()?.expect_text(&[expected]).map(drop)
         })?;
     }
+
     check_finalize(fixture).context("finalizing the upgrade")?;
     downloaded_backup_boots(fixture).context("the release's `vm backup`")?;
     newer_placement_state_is_refused(fixture)?;
-    // This comes last, because etcd's tools need a password once authentication is enabled.
+
+    // The fixture's etcd user `reader` can still read `/app/config`, whose value is `second`. This comes
+    // last, because etcd's tools need a password once authentication is enabled.
     let as_reader = "etcdctl auth enable; etcdctl --user reader:throwaway-password get /app/config";
     fixture.shell(as_reader).ok()?.expect_text(&["second"]).map(drop)
 }
 
-/// Repeats the reads that were recorded with the fixture.
+/// Repeats the reads that were recorded with the fixture. Each has a command, and its output as either `json`
+/// or `lines`.
 fn check_recorded_reads(fixture: &Fixture) -> Result<()> {
     let checks = fixture.expected["checks"].as_array().context("no checks")?;
     ensure!(!checks.is_empty(), "no checks");
@@ -112,18 +119,15 @@ fn check_recorded_reads(fixture: &Fixture) -> Result<()> {
         // Retry, because guests boot and DNS names propagate after `up` has returned.
         wait::until_ok(command, 90, || {
             let output = fixture.shell(command).ok()?;
-            let (expected, actual) = match check.get("json") {
-                // The baseline advertised `http://` at an address that serves only TLS.
-                Some(expected) => {
-                    let corrected = expected
-                        .to_string()
-                        .replace("http://10.90.0.1:2379", "https://10.90.0.1:2379");
-                    (serde_json::from_str(&corrected)?, output.json()?)
-                }
-                None => (
-                    check["lines"].clone(),
-                    json!(output.stdout.lines().collect::<Vec<_>>()),
-                ),
+            let (expected, actual) = if let Some(recorded) = check.get("json") {
+                // An old release wrongly advertised `http://` at an address that serves only TLS.
+                let corrected = recorded
+                    .to_string()
+                    .replace("http://10.90.0.1:2379", "https://10.90.0.1:2379");
+                (serde_json::from_str::<Value>(&corrected)?, output.json()?)
+            } else {
+                let lines: Vec<&str> = output.stdout.lines().collect();
+                (check["lines"].clone(), json!(lines))
             };
             ensure!(
                 includes(&actual, &expected),
@@ -146,7 +150,8 @@ fn check_finalize(fixture: &Fixture) -> Result<()> {
     })
 }
 
-/// Imports and boots the oldest backup file, which the old release wrote during the guest's first boot.
+/// Imports and boots the oldest backup file. The old release wrote it during the guest's first boot, so this
+/// boot is the second.
 fn downloaded_backup_boots(fixture: &Fixture) -> Result<()> {
     let restore = r#"files=(vm-backup/*.qcow2); qemu-img convert -O qcow2 "${files[0]}" merged.qcow2
         hearth image import merged.qcow2 --name merged
@@ -164,6 +169,7 @@ fn downloaded_backup_boots(fixture: &Fixture) -> Result<()> {
 /// Upgrades while the root disks are missing. The old release's records do not say which disks exist, but the
 /// disks must be reported as missing and must not be recreated.
 fn check_upgrade_without_disks(fixture: &Fixture) -> Result<()> {
+    // Move the VMs' directories to `away`, start the node, and print the IDs of the VMs that have a disk.
     let hide_disks = "mv ../data/agent-node01/vms away; hearth up >&2; ls away/*/disk.qcow2 | cut -d/ -f2";
     let hidden = fixture.shell(hide_disks).ok()?.stdout;
     let ids: Vec<&str> = hidden.lines().collect();
@@ -175,7 +181,8 @@ fn check_upgrade_without_disks(fixture: &Fixture) -> Result<()> {
             .expect_text(&ids)
             .map(drop)
     })?;
-    // The move fails if the agent has recreated a VM's directory.
+
+    // Move the directories and the trash back. That fails if the agent has recreated a VM's directory.
     let restore_disks = "for disk in away/*/disk.qcow2; do mv ${disk%/*} ../data/agent-node01/vms/; done
         [ ! -d away/.trash ] || mv -T away/.trash ../data/agent-node01/vms/.trash";
     fixture.shell(restore_disks).ok()?;
@@ -189,16 +196,9 @@ fn check_upgrade_without_disks(fixture: &Fixture) -> Result<()> {
 /// Checks that the upgraded node runs the same processes as a new node, with the same settings except for the
 /// fixture's edits.
 fn compare_with_new_node(fixture: &Fixture, overrides: &[&str]) -> Result<()> {
-    let lines = |script: &str| {
-        anyhow::Ok(
-            fixture
-                .shell(script)
-                .ok()?
-                .stdout
-                .lines()
-                .map(str::to_owned)
-                .collect::<Vec<_>>(),
-        )
+    let lines = |script: &str| -> Result<Vec<String>> {
+        let output = fixture.shell(script).ok()?;
+        Ok(output.stdout.lines().map(str::to_owned).collect())
     };
     let processes = lines(&format!(
         "hearthd validate --node {ROOT}/new/conf/node.toml | cut -d' ' -f1 | sort"
@@ -209,6 +209,8 @@ fn compare_with_new_node(fixture: &Fixture, overrides: &[&str]) -> Result<()> {
         "{running:?} run, but a new node has {processes:?}"
     );
 
+    // Lists the settings in a data directory as `KEY VALUE SOURCE`. The directory's own path is replaced with
+    // `DATA`, so that two directories can be compared.
     let settings = |data: &str| {
         lines(&format!(
             r#"json --data-dir {ROOT}/{data} config show all | jq -r '.[] | "\(.key) \(.value) \(.source)"' | sed 's|{ROOT}/{data}|DATA|g'"#
@@ -217,15 +219,19 @@ fn compare_with_new_node(fixture: &Fixture, overrides: &[&str]) -> Result<()> {
     let upgraded = settings("data")?;
     let new = settings("new")?;
     let different: Vec<_> = upgraded.iter().filter(|setting| !new.contains(setting)).collect();
-    let mut edits = vec![
+    // Every fixture has these three edits in a configuration file.
+    let mut expected_differences = vec![
         "agent-node01.accelerator tcg file-edit",
         "agent-node01.memory_mib 2048 file-edit",
         "agent-node01.vcpus 8 file-edit",
     ];
-    edits.extend(overrides);
-    edits.sort_unstable();
-    ensure!(different == edits, "{different:#?}");
+    expected_differences.extend(overrides);
+    expected_differences.sort_unstable();
+    ensure!(different == expected_differences, "{different:#?}");
+    // Only overrides add settings, and none is lost.
     ensure!(upgraded.len() == new.len() + overrides.len(), "{different:#?}");
+
+    // The edits also reach the agent.
     fixture
         .shell("hearthd agent --node ../data/conf/node.toml --dump-config")
         .ok()?
@@ -249,6 +255,7 @@ fn includes(actual: &Value, expected: &Value) -> bool {
 
 /// Marks each versioned file in turn with the future format version 99.
 fn newer_files_are_refused(fixture: &Fixture) -> Result<()> {
+    // Each of these turns a file's contents into those of version 99.
     let newer_toml = |text| [b"version = 99\nadded = true\n".to_vec(), text].concat();
     let newer_format_file = |_: Vec<u8>| b"99\n".to_vec();
     let data = Path::new(ROOT).join("data");
@@ -293,6 +300,7 @@ fn newer_files_are_refused(fixture: &Fixture) -> Result<()> {
         "hearthd process aegis --data-dir ../data",
     )?;
     expect_refused(fixture, &client.join("admin.toml"), &newer_toml, "hearth whoami")?;
+
     // Both kinds of backup store their version after 16 bytes of magic.
     let newer_backup = |bytes: Vec<u8>| [&bytes[..16], &99_u32.to_le_bytes(), &bytes[20..]].concat();
     expect_refused(
@@ -307,6 +315,8 @@ fn newer_files_are_refused(fixture: &Fixture) -> Result<()> {
         &newer_backup,
         "hearth db backup-status orders.backup",
     )?;
+
+    // An audit export names its version in its first line.
     let verify = r#"hearth audit verify audit.export --key "$(cat audit-key)""#;
     expect_refused(
         fixture,
@@ -316,7 +326,8 @@ fn newer_files_are_refused(fixture: &Fixture) -> Result<()> {
     )
 }
 
-/// Changes a file, checks that the command refuses it and writes nothing, and then restores the file.
+/// Applies `change` to a file, checks that the command refuses the file and writes nothing, and then restores
+/// the file. A missing file is treated as empty, and removed again.
 fn expect_refused(
     fixture: &Fixture,
     file: &Path,
@@ -325,13 +336,13 @@ fn expect_refused(
 ) -> Result<()> {
     let original = fs::read(file).ok();
     fs::write(file, change(original.clone().unwrap_or_default()))?;
-    let before = listing()?;
+    let before = file_listing()?;
     fixture
         .shell(command)
         .timeout_s(60)
         .expect_failure()?
         .expect_text(&["has format", " 99", "read"])?;
-    ensure!(listing()? == before, "`{command}` changed files");
+    ensure!(file_listing()? == before, "`{command}` changed files");
     match original {
         Some(bytes) => fs::write(file, bytes)?,
         None => fs::remove_file(file)?,
@@ -340,7 +351,7 @@ fn expect_refused(
 }
 
 /// Lists the path, size and modification time of every file.
-fn listing() -> Result<String> {
+fn file_listing() -> Result<String> {
     let find = Cmd::new("find")
         .arg(ROOT)
         .words("-type f -printf")
@@ -348,6 +359,8 @@ fn listing() -> Result<String> {
     Ok(find.ok()?.stdout)
 }
 
+/// Sets the format version of FlareDB's placement driver to 99 in Chainfire, and kills the driver. The
+/// restarted driver must refuse its state.
 fn newer_placement_state_is_refused(fixture: &Fixture) -> Result<()> {
     let script = r#"https --cert ../data/pki/root.crt --key ../data/pki/root.key https://127.0.0.1:2379/v3/kv/put \
             -d "$(jq -n '{key: ("/flaredb/v1/format" | @base64), value: ("99" | @base64)}')"
@@ -361,6 +374,7 @@ fn newer_placement_state_is_refused(fixture: &Fixture) -> Result<()> {
 
 /// An unpacked archive in a sandbox, with the clock offset at which it has to be opened.
 struct Fixture {
+    /// The contents of `expected.json`.
     expected: Value,
     /// Sets the clock back to a time at which the archive's certificates are valid.
     clock_offset_s: i64,
@@ -375,6 +389,7 @@ impl Drop for Fixture {
 }
 
 impl Fixture {
+    /// Unpacks a release's archive at [`ROOT`]. Returns `None` if this host cannot run the test.
     fn unpack(release: &str) -> Result<Option<Self>> {
         let source = hearth_tests::root().join("tests/fixtures").join(release);
         let expected: Value = serde_json::from_slice(&fs::read(source.join("expected.json"))?)?;
@@ -383,7 +398,9 @@ impl Fixture {
         let Some(sandbox) = Sandbox::enter(&NEEDS)? else {
             return Ok(None);
         };
-        // Bind-mount the programs before `/run` is covered, because the checkout may be below `/run`.
+        // The script unpacks the archive from its standard input, mounts the sandbox's directory over `/run`,
+        // and recreates the fixture's network. `$0` is the directory of the programs. They are bind-mounted
+        // before `/run` is covered, because the checkout may be below `/run`.
         let setup = format!(
             r#"mkdir programs hearth; tar -xJ -C hearth
             for name in hearth hearthd; do touch programs/$name; mount --bind -o ro "$0/$name" programs/$name; done

@@ -9,6 +9,7 @@ use anyhow::{Context, Result, ensure};
 use hearth_tests::{Cmd, Output, Platform, root};
 
 const URL: &str = "https://127.0.0.1:8440";
+/// The checks that the fuzzer, Schemathesis, applies to each response.
 const CHECKS: &str = "not_a_server_error,status_code_conformance,content_type_conformance,\
     response_headers_conformance,response_schema_conformance";
 
@@ -32,6 +33,7 @@ fn schemathesis_fuzzes_the_served_document() -> Result<()> {
             "Authorization: Bearer {}",
             fixture.platform.create_key("iam key create fuzzer")?
         );
+        // `/api` is the PowerDNS API, which has its own test.
         fixture.fuzz("--exclude-path-regex ^/api(/|$)", &header)?;
         fixture
             .get("/v1/users", &header)?
@@ -55,6 +57,7 @@ fn schemathesis_fuzzes_the_operations_that_refuse_api_keys() -> Result<()> {
 #[test]
 fn schemathesis_fuzzes_the_powerdns_api() -> Result<()> {
     fuzz_scenario(|fixture| {
+        // `schemathesis.toml` directs deletions at `deleted.test`, and all other requests at `example.test`.
         for zone in ["example.test", "deleted.test"] {
             fixture.platform.json(&format!(
                 "dns zone create {zone} --nameservers ns1.example.invalid"
@@ -90,7 +93,7 @@ fn scenario(steps: impl FnOnce(&OpenApiFixture<'_>) -> Result<()>) -> Result<()>
         return Ok(());
     };
     Platform::light_scenario(&[], |platform| {
-        // With an address, Kindling runs too.
+        // The provisioning service, Kindling, runs and serves its API only if the node has an address.
         Cmd::new("ip").words("address add 10.90.0.1/24 dev lo").ok()?;
         platform.up("--nodes 1 --no-first-vm --address 10.90.0.1")?;
         let fixture = OpenApiFixture {
@@ -117,7 +120,9 @@ fn find_tools_dir() -> Option<PathBuf> {
 
 struct OpenApiFixture<'a> {
     platform: &'a Platform,
+    /// The directory of the Python tools.
     tools: PathBuf,
+    /// The administrator's access token.
     token: String,
 }
 
@@ -147,10 +152,9 @@ impl OpenApiFixture<'_> {
         self.curl(path).arg("--header").arg(header).ok()
     }
 
-    /// Checks that the merged document is valid and contains every path of the committed documents. `--full`
-    /// also validates each committed document.
+    /// Checks that the served document, which merges those of all services, is valid and contains every path
+    /// of the committed documents. `./test --full` also validates each committed document.
     fn validate(&self) -> Result<()> {
-        let validates_parts = test_env::is_full();
         let merged: serde_json::Value = serde_json::from_slice(&fs::read(self.document())?)?;
         let mut validator = self.tool("openapi-spec-validator").arg("openapi.json");
         for service in api_baseline::openapi::services(&root().join("openapi"))? {
@@ -164,13 +168,14 @@ impl OpenApiFixture<'_> {
                     "{service}'s `{path}` is not served"
                 );
             }
-            if validates_parts {
+            if test_env::is_full() {
                 validator = validator.arg(file);
             }
         }
         validator.ok().map(drop)
     }
 
+    /// Generates a Python client, and lets it create the VM `generated`. Leaves that VM stopped.
     fn use_generated_client(&self) -> Result<()> {
         // Disable the post hooks, because formatting the generated code takes longer than everything else.
         fs::write(
@@ -181,6 +186,7 @@ impl OpenApiFixture<'_> {
             .words("generate --path openapi.json --config generator.yaml --meta none --output-path hearth_client")
             .arg("--fail-on-warning")
             .ok()?;
+
         let output = self
             .tool("python")
             .arg(root().join("tests/compat/openapi/create_vm.py"))
@@ -191,13 +197,16 @@ impl OpenApiFixture<'_> {
             .env("TOKEN", &self.token)
             .ok()?;
         self.platform.wait_until_settled("generated", "running", 120)?;
-        output.expect_text(&[self.platform.vm("generated")?["id"].as_str().context("no id")?])?;
+        let vm = self.platform.vm("generated")?;
+        output.expect_text(&[vm["id"].as_str().context("no id")?])?;
         self.platform
             .hearth("vm stop generated --force --wait")
             .ok()
             .map(drop)
     }
 
+    /// Fuzzes the operations that the Schemathesis arguments in `selection` choose. `header` authenticates
+    /// the requests.
     fn fuzz(&self, selection: &str, header: &str) -> Result<()> {
         let output = self
             .tool("schemathesis")

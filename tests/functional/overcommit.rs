@@ -1,4 +1,6 @@
 //! Memory overcommit: the settings `memory_percent` and `release_stopped_vms`.
+//!
+//! The node has 128 MiB of memory, and each VM claims 96 MiB of it.
 
 use anyhow::{Result, ensure};
 use hearth_tests::Platform;
@@ -11,7 +13,7 @@ pub(super) fn stopped_vms_release_their_node_and_start_only_where_they_fit(
     let run = |args: &str| platform.hearth(args).ok().map(drop);
     let create =
         |name: &str| platform.hearth(&format!("vm create {name} --image tiny --memory 96MiB --wait"));
-    let wait_for_allocation = |mib: u64| {
+    let wait_for_claimed_mib = |mib: u64| {
         until_true("the node reports the expected allocation", 60, || {
             let node = &platform.json("node list")?[0];
             Ok(node["state"] == "ready"
@@ -27,14 +29,14 @@ pub(super) fn stopped_vms_release_their_node_and_start_only_where_they_fit(
         node["memory_bytes"] == 128 << 20,
         "the restart returned before the agent had registered: {node}"
     );
-    wait_for_allocation(0)?;
+    wait_for_claimed_mib(0)?;
     create("one").ok()?;
     run("vm stop one --force --wait")?;
     create("two").expect_failure()?.expect_text(&["memory"])?;
 
-    // Now both VMs can exist, but only one can run.
+    // When stopped VMs release their claims, both VMs can exist, but only one can run.
     run("config set plasmavmc.release_stopped_vms true --restart")?;
-    wait_for_allocation(0)?;
+    wait_for_claimed_mib(0)?;
     create("two").ok()?;
     platform
         .hearth("vm start one")
@@ -44,14 +46,16 @@ pub(super) fn stopped_vms_release_their_node_and_start_only_where_they_fit(
     run("vm start one --wait")?;
     platform.hearth("vm start two").expect_failure()?;
 
-    // At 150 %, both can run, but not a third.
+    // The percentage cannot be 0. At 150 %, the node offers 192 MiB: both VMs can run, but not a third.
     platform
         .hearth("config set plasmavmc.memory_percent 0")
         .expect_failure()?;
     run("config set plasmavmc.memory_percent 150 --restart")?;
     run("vm start two --wait")?;
     create("three").expect_failure()?.expect_text(&["memory"])?;
+
+    // With the default again, the stopped VM claims its memory as the running one does.
     run("vm stop two --force --wait")?;
     run("config set plasmavmc.release_stopped_vms false --restart")?;
-    wait_for_allocation(192)
+    wait_for_claimed_mib(192)
 }

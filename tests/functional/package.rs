@@ -1,6 +1,10 @@
 //! Installs the Debian package on a machine that runs systemd. The machine must create a cluster at first
 //! boot, the units must start all services, and restarting the units must not affect guests.
 //!
+//! There are two ways to run Hearth under systemd: `hearth.service` supervises all processes itself, and
+//! `hearth.target` has one unit for each process. The machine sees the host directory
+//! `SystemdMachine::share` as `/mnt`.
+//!
 //! Covers: hearthd::supervise, hearth-node, hearth::systemd, hearth::unit_files, packaging/
 
 use std::fs;
@@ -12,13 +16,14 @@ use hearth_tests::{Cmd, Requirement, Sandbox, light_image, program, root, wait};
 
 /// The machine's external address.
 const ADDRESS: &str = "10.90.0.11";
-/// One instance of each unit template.
+/// One instance of each unit template. `packaged` is the node's name.
 const TEMPLATE_UNITS: &str = "hearth@aegis hearth-guard@packaged hearth-agent@packaged";
 /// A shared directory at a path that no unit file mentions.
 const SHARED_DIR: &str = "/tank/shared";
+/// Drop-in that gives `hearth.service` private temporary directories, as the units of earlier releases had.
 const PRIVATE_TMP_DROP_IN: &str = "/etc/systemd/system/hearth.service.d/private.conf";
-/// Drop-in that makes a unit fail to start if its sandbox blocks the jailer or leaves system directories
-/// writable.
+/// Drop-in that makes a unit fail to start if its sandbox blocks what Firecracker's jailer does, or leaves
+/// system directories writable.
 const SANDBOX_CHECKS: &str = "[Service]
 ExecStartPre=unshare --mount sh /mnt/jailer-steps.sh
 ExecStartPre=test ! -w /usr -a ! -w /etc -a ! -w /run -a ! -w /var/lib/dpkg
@@ -36,8 +41,9 @@ fn a_packaged_machine_starts_by_itself_and_guests_outlive_its_units() -> Result<
         return Ok(());
     };
     let package = build_package(&sandbox, &image)?;
-    if !test_env::requires_full("lintian") {
-        // This package is not compressed, to save time.
+    let skips_lintian = test_env::requires_full("lintian");
+    if !skips_lintian {
+        // This package is not compressed, to save time, so suppress the complaints about that.
         let lintian = Cmd::new("lintian").words("--allow-root --fail-on error,warning --suppress-tags");
         let tags = "uses-no-compression-for-control-tarball,uses-no-compression-for-data-tarball";
         lintian.arg(tags).arg(&package).timeout_s(900).ok()?;
@@ -85,6 +91,7 @@ fn build_package(sandbox: &Sandbox, image: &Path) -> Result<PathBuf> {
         .env("HEARTH_COMPRESSION", "none")
         .timeout_s(120)
         .ok()?;
+
     let contents = Cmd::new("dpkg-deb").words("--contents").arg(&package).ok()?;
     for entry in fs::read_dir(root().join("packaging/systemd"))? {
         let unit = entry?.file_name();
@@ -111,6 +118,7 @@ fn install_package(machine: &SystemdMachine, package: &Path) -> Result<()> {
         .arg(Path::new("/mnt").join(file))
         .timeout_s(120)
         .ok()?;
+
     let units: Vec<String> = TEMPLATE_UNITS
         .split_whitespace()
         .map(|unit| format!("{unit}.service"))
@@ -124,6 +132,7 @@ fn install_package(machine: &SystemdMachine, package: &Path) -> Result<()> {
     machine
         .systemctl("is-enabled hearth hearth-first-boot hearth-guests")
         .ok()?;
+
     // Without a cluster the units have nothing to start, which must not be an error.
     machine.systemctl("start hearth hearth-guests").ok()?;
     let state = machine.systemctl("is-active hearth").run()?;
@@ -141,20 +150,20 @@ fn scenario(sandbox: &Sandbox, machine: &SystemdMachine) -> Result<()> {
     // First, `hearth.service` supervises all processes.
     add_sandbox_checks(sandbox, machine)?;
     configure_shared_dir(machine)?;
-    let backups = back_up_and_upgrade(machine).context("backups in private directories")?;
+    let backup_ids = back_up_and_upgrade(machine).context("backups in private directories")?;
     machine.systemctl("restart hearth").ok()?;
     wait_until_healthy(machine).context("after `systemctl restart hearth`")?;
     // Unlike systemd, `hearth up` waits until the agent has registered its shared directory.
     machine.hearth("up").ok()?;
     create_shared_volume(machine, "first")?;
-    check_backups(machine, &backups, "/var/backups/hearth")?;
+    check_backups(machine, &backup_ids, "/var/backups/hearth")?;
     check_guest_not_restarted(sandbox, qemu_pid)?;
 
     // Then `hearth.target` takes over, with one unit for each process.
     switch_to_target(machine)?;
     check_cli_uses_units(machine)?;
     create_shared_volume(machine, "second")?;
-    check_backups(machine, &backups, "/srv/backups")?;
+    check_backups(machine, &backup_ids, "/srv/backups")?;
     check_guest_not_restarted(sandbox, qemu_pid)?;
     machine
         .hearth("vm stop web --wait")
@@ -167,6 +176,7 @@ fn scenario(sandbox: &Sandbox, machine: &SystemdMachine) -> Result<()> {
 
 fn configure_shared_dir(machine: &SystemdMachine) -> Result<()> {
     machine.run("mkdir").arg("-p").arg(SHARED_DIR).ok()?;
+    // Agents use a shared directory only if it has this marker file.
     machine
         .run("touch")
         .arg(format!("{SHARED_DIR}/.hearth-shared"))
@@ -228,11 +238,14 @@ fn create_target(machine: &SystemdMachine, name: &str, directory: &str) -> Cmd {
     ))
 }
 
-/// Leaves a backup repository in each of the unit's private temporary directories, as earlier releases did,
-/// and reconfigures the package as an upgrade does. Returns the backup ids.
+/// Leaves backup repositories in the unit's private temporary directories, as earlier releases did, and
+/// reconfigures the package as an upgrade does. The upgrade must rescue them, because systemd deletes those
+/// directories when the unit stops. Returns the backup ids.
 fn back_up_and_upgrade(machine: &SystemdMachine) -> Result<Vec<String>> {
     let shell = |script: &str| machine.run("sh").arg("-ec").arg(script).ok();
     shell("echo a-long-passphrase > /root/passphrase; ln -s /tmp /srv/link")?;
+
+    // New settings may not name a temporary directory, even through a symbolic link.
     for volatile in ["/tmp/backups", "/dev/shm/backups", "/srv/link/backups"] {
         create_target(machine, "lost", volatile)
             .expect_failure()?
@@ -243,7 +256,9 @@ fn back_up_and_upgrade(machine: &SystemdMachine) -> Result<Vec<String>> {
             .expect_failure()?
             .expect_text(&["would be lost"])?;
     }
-    let mut backups = Vec::new();
+
+    // Back up to three targets. `readme` is accepted with a path below `/var/tmp`.
+    let mut backup_ids = Vec::new();
     for (name, directory) in [
         ("readme", "/var/tmp/hearth-backups"),
         ("one", "/srv/one"),
@@ -255,34 +270,39 @@ fn back_up_and_upgrade(machine: &SystemdMachine) -> Result<Vec<String>> {
             .arg(name)
             .ok()?
             .json()?;
-        backups.push(backup["id"].as_str().context("no id")?.to_owned());
+        backup_ids.push(backup["id"].as_str().context("no id")?.to_owned());
     }
-    // Such paths are now refused, so move the repositories there and leave symbolic links behind.
+
+    // Move the repositories `one` and `two` to where the unit sees them as `/var/tmp/one` and `/tmp/two`.
+    // Symbolic links lead the targets there, because such paths cannot be configured any more.
     for (name, temp_dir) in [("one", "/var/tmp"), ("two", "/tmp")] {
         shell(&format!(
             "mv /srv/{name} {temp_dir}/systemd-private-*-hearth.service-*/tmp; ln -s {temp_dir}/{name} /srv/{name}"
         ))?;
     }
+
+    // Upgrade: the unit loses `PrivateTmp`, and the package's post-installation script runs.
     shell(&format!(
         "rm {PRIVATE_TMP_DROP_IN}; DPKG_MAINTSCRIPT_PACKAGE=hearth /var/lib/dpkg/info/hearth.postinst configure 0.1.0"
     ))?;
-    Ok(backups)
+    Ok(backup_ids)
 }
 
-/// Checks that the upgrade has kept all `backups`, and that the unit can create a target in `new_directory`.
-fn check_backups(machine: &SystemdMachine, backups: &[String], new_directory: &str) -> Result<()> {
+/// Checks that the upgrade has kept all backups, and that the unit can create a target in `new_directory`.
+fn check_backups(machine: &SystemdMachine, backup_ids: &[String], new_directory: &str) -> Result<()> {
     wait::until_ok("every target is in a permanent directory", 60, || {
         let status = machine.hearth("status").ok()?;
         ensure!(!status.stdout.contains("backup target"), "{status}");
         Ok(())
     })?;
-    let ids: Vec<&str> = backups.iter().map(String::as_str).collect();
+    let ids: Vec<&str> = backup_ids.iter().map(String::as_str).collect();
     machine.hearth("backup list").ok()?.expect_text(&ids)?;
     machine.hearth("backup create web --wait --target two").ok()?;
     create_target(machine, "new", new_directory).ok()?;
     machine.hearth("backup target delete new").ok().map(drop)
 }
 
+/// Adds [`SANDBOX_CHECKS`] to the two units that start guests.
 fn add_sandbox_checks(sandbox: &Sandbox, machine: &SystemdMachine) -> Result<()> {
     let share = SystemdMachine::share(sandbox.path());
     fs::write(share.join("jailer-steps.sh"), include_str!("jailer-steps.sh"))?;
@@ -310,13 +330,14 @@ fn create_shared_volume(machine: &SystemdMachine, name: &str) -> Result<()> {
 /// Checks the unattended first boot: the machine creates the cluster, and `hearth.service` runs it from then
 /// on.
 fn check_first_boot(machine: &SystemdMachine) -> Result<()> {
+    // `BEGIN=yes` makes this machine create the cluster instead of joining one.
     machine.run("mkdir").words("/etc/hearth").ok()?;
     machine
         .run("tee")
         .words("/etc/hearth/machine")
         .stdin(format!("NODE=packaged\nADDRESS={ADDRESS}\nBEGIN=yes\n"))
         .ok()?;
-    // The units of earlier releases had `PrivateTmp=yes`.
+    // Start with the unit of an earlier release. `back_up_and_upgrade` removes this drop-in.
     machine
         .run("install")
         .words("-D -m 644 /dev/stdin")
@@ -324,9 +345,11 @@ fn check_first_boot(machine: &SystemdMachine) -> Result<()> {
         .stdin("[Service]\nPrivateTmp=yes\n")
         .ok()?;
     machine.systemctl("daemon-reload").ok()?;
+
     machine.systemctl("start hearth-first-boot").timeout_s(300).ok()?;
     wait_until_healthy(machine)?;
     machine.systemctl("is-active hearth").ok()?;
+
     // A second start of the first-boot unit must do nothing.
     machine.systemctl("start hearth-first-boot").ok()?;
     machine.hearth("status --local").ok().map(drop)

@@ -1,5 +1,7 @@
 //! Guests shut down cleanly with their node, and restart in their configured order.
 //!
+//! A VM's `--start-delay` is the time that passes before the VMs later in the start order may start.
+//!
 //! Covers: plasmavmc-agent::shutdown, plasmavmc-agent::start_order, plasmavmc-store::shutdown, hearth::down,
 //! hearth::stop_guests, hearth::vm::settings
 
@@ -22,7 +24,8 @@ const VMS: [(&str, &str); 3] = [
     ("web", ""),
 ];
 
-fn wait_for(show: impl Fn() -> Cmd, field: &str, text: &str) -> Result<()> {
+/// Waits until `field` of a VM contains `text`. `show` builds the command that prints the VM as JSON.
+fn wait_for_field(show: impl Fn() -> Cmd, field: &str, text: &str) -> Result<()> {
     wait::until_ok(text, 180, || {
         let vm = show().ok()?.json()?;
         ensure!(
@@ -61,6 +64,7 @@ fn under_systemd_a_reboot_brings_three_vms_back_in_order() -> Result<()> {
         return Ok(());
     };
 
+    // The machine sees this directory as `/mnt`.
     let share = SystemdMachine::share(sandbox.path());
     fs::copy(image, share.join("tiny.qcow2"))?;
     Cmd::new("cp")
@@ -69,6 +73,8 @@ fn under_systemd_a_reboot_brings_three_vms_back_in_order() -> Result<()> {
         .arg(&share)
         .ok()?;
     link_paths_and_log_shutdown(&machine)?;
+
+    // Without units, `up` and `doctor` warn that nothing starts Hearth at boot.
     let up = || {
         machine
             .hearth("up --nodes 1 --no-first-vm --tiny-image /mnt/tiny.qcow2")
@@ -86,8 +92,9 @@ fn under_systemd_a_reboot_brings_three_vms_back_in_order() -> Result<()> {
             .map(|vm| started_at(&sandbox, vm))
             .collect::<Result<Vec<_>>>()
     };
-    let before = start_times()?;
+    let times_before_reboot = start_times()?;
 
+    // Installing the units does not disturb the guests.
     up().arg("--install-units")
         .ok()?
         .expect_text(&["starts and stops with the machine"])?;
@@ -95,7 +102,12 @@ fn under_systemd_a_reboot_brings_three_vms_back_in_order() -> Result<()> {
         .hearth("status --local")
         .ok()?
         .expect_text(&["in hearth.service"])?;
-    ensure!(start_times()? == before, "the installation restarted a guest");
+    ensure!(
+        start_times()? == times_before_reboot,
+        "the installation restarted a guest"
+    );
+
+    // This write survives the reboot only if the guests shut down cleanly.
     run_in_linux_guests(&machine, "echo kept >/data/unsynced")?;
     // An HA VM waits for the quorum before it starts. The later VMs must not overtake it in the meantime.
     machine.hearth("vm update db --ha --wait").ok()?;
@@ -104,20 +116,24 @@ fn under_systemd_a_reboot_brings_three_vms_back_in_order() -> Result<()> {
     let log = fs::read_to_string(share.join("down.log"))?;
     ensure!(log.contains("3 guests shut down"), "{log}");
     ensure!(log.contains("all services have stopped"), "{log}");
-    let after = start_times()?;
+    let times_after_reboot = start_times()?;
 
     // The start delays of 2 s must separate the guests by more than 1.5 s.
     let min_gap_centiseconds = 150;
     ensure!(
-        after.is_sorted_by(|earlier, later| earlier + min_gap_centiseconds < *later),
-        "started at {after:?}"
+        times_after_reboot.is_sorted_by(|earlier, later| earlier + min_gap_centiseconds < *later),
+        "started at {times_after_reboot:?}"
     );
+
+    // The write is there, and the guests' file systems were unmounted cleanly.
     run_in_linux_guests(
         &machine,
         "grep kept /data/unsynced && ! dmesg | grep -i 'unchecked fs'",
     )
 }
 
+/// Installs `hearth`, makes the data directory a symbolic link, and sends the output of the unit that shuts
+/// the guests down to `/mnt/down.log`.
 fn link_paths_and_log_shutdown(machine: &SystemdMachine) -> Result<()> {
     let setup = "ln -sf /mnt/hearth /usr/bin/hearth; mkdir /srv/data; ln -s /srv/data /var/lib/hearth
         mkdir -p /etc/systemd/system/hearth-guests.service.d; cd /etc/systemd/system/hearth-guests.service.d
@@ -138,8 +154,8 @@ fn create_vms(machine: &SystemdMachine) -> Result<Vec<Value>> {
     Ok(vms)
 }
 
-/// Runs `script` in each guest. Does nothing without `--full`, because only then do the guests have a file
-/// system.
+/// Runs `script` in each guest. Does nothing except under `./test --full`, because only then do the guests
+/// run Linux.
 fn run_in_linux_guests(machine: &SystemdMachine, script: &str) -> Result<()> {
     if !test_env::is_full() {
         return Ok(());
@@ -176,10 +192,14 @@ fn guests_shut_down_without_their_agent_and_start_after_their_delays() -> Result
 fn guests_shut_down_without_their_agent(platform: &Platform) -> Result<()> {
     platform.hearth(&format!("vm create web {SMALL_VM_ARGS}")).ok()?;
     platform.hearth("vm pause web --wait").ok()?;
+
+    // Stop the services, including the agent. The paused guest stays behind.
     let supervisor = platform.pid("supervisor")?;
     send_signal(supervisor, Signal::SIGTERM);
     wait::until_true("the services have stopped", 120, || Ok(!is_running(supervisor)))?;
     ensure!(platform.guests().len() == 1);
+
+    // `down` still shuts the guest down, and `up` brings it back.
     platform
         .hearth("down --guest-timeout 200")
         .timeout_s(300)
@@ -202,6 +222,8 @@ fn a_delay_holds_up_only_its_project_and_a_start_request_skips_it(platform: &Pla
     ] {
         hearth_ok(&format!("vm create {vm} {SMALL_VM_ARGS}"))?;
     }
+
+    // Invalid values are refused with advice on what to use instead.
     for invalid_option in [
         "--start-order 10000",
         "--start-delay 3601",
@@ -214,17 +236,20 @@ fn a_delay_holds_up_only_its_project_and_a_start_request_skips_it(platform: &Pla
             .expect_failure()?
             .expect_text(&["use "])?;
     }
+
+    // The settings take effect without a restart of the VM, so no change is pending.
     hearth_ok("vm update db --start-order 1 --start-delay 3600 --wait")?;
     ensure!(platform.vm("db")?["pending"].is_null());
 
     // After a restart, the one-hour delay of `db` holds up `app`, but not the other project.
     hearth_ok("down")?;
     platform.up("")?;
-    wait_for(show("own --project other"), "state", "running")?;
-    wait_for(show("db"), "state", "running")?;
-    wait_for(show("app"), "state_reason", "after `db`")?;
+    wait_for_field(show("own --project other"), "state", "running")?;
+    wait_for_field(show("db"), "state", "running")?;
+    wait_for_field(show("app"), "state_reason", "after `db`")?;
 
-    // The delay survives a crash of the agent. A start request skips it, and removing it ends it.
+    // The delay survives a crash of the agent, so `app` keeps waiting. `web` starts, because a start request
+    // skips the delay.
     platform.restart("agent-node01", Signal::SIGKILL)?;
     hearth_ok("vm start web --wait")?;
     let expected_running = ["db", "web", "own"];
@@ -232,8 +257,10 @@ fn a_delay_holds_up_only_its_project_and_a_start_request_skips_it(platform: &Pla
         platform.guests().len() == expected_running.len(),
         "the agent's restart ended the delay"
     );
+
+    // Removing the delay lets `app` start.
     hearth_ok("vm update db --start-delay default --wait")?;
-    wait_for(show("app"), "state", "running")
+    wait_for_field(show("app"), "state", "running")
 }
 
 #[test]
@@ -258,6 +285,7 @@ fn the_control_plane_stays_up_while_another_node_stops_an_ha_guest() -> Result<(
             .arg(token.stdout.trim())
             .ok()?;
         control.hearth("node show node02").ok()?.expect_text(&["ready"])?;
+        // The VM must land on the compute-only node.
         control.hearth("node cordon node01").ok()?;
 
         let file = machines.path().join("slow.raw");
@@ -267,12 +295,14 @@ fn the_control_plane_stays_up_while_another_node_stops_an_ha_guest() -> Result<(
             .hearth("vm create slow --image slow --memory 96MiB --ha --wait")
             .ok()?;
 
-        // Shut both machines down at once. The guest must reach its timeout without being fenced.
+        // Shut both machines down at once. If the control plane stopped first, the other node would lose its
+        // quorum and its guard process would kill the HA guest. The guest must instead reach its timeout.
         std::thread::scope(|scope| {
-            let control_down = scope.spawn(|| control.hearth("down --host-shutdown").ok());
-            let compute_down = compute.hearth("down --guest-timeout 20").ok();
-            control_down.join().ok().context("the thread panicked")??;
-            compute_down?
+            let control_thread = scope.spawn(|| control.hearth("down --host-shutdown").ok());
+            let compute_result = compute.hearth("down --guest-timeout 20").ok();
+            let control_result = control_thread.join().ok().context("the thread panicked")?;
+            control_result?;
+            compute_result?
                 .expect_text(&["did not shut down in time"])
                 .map(drop)
         })?;

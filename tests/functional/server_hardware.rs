@@ -3,6 +3,9 @@
 //! The system is mirrored on the disks `NVME` and `SAS`, and the data on `DATA1` and `DATA2`. `OLDER` holds
 //! an unrelated installation that must stay untouched, and `SPARE` later replaces `NVME`.
 //!
+//! Disks are named by their serial numbers. `first` runs the cluster that installs `metal`, the emulated
+//! machine.
+//!
 //! Covers: kindling-installer
 
 use std::fs;
@@ -15,7 +18,9 @@ use hearth_tests::metal::{self, Controller, Firmware, MetalMachine};
 use hearth_tests::{Cmd, Output, Requirement, metal_image_for_servers, root, wait};
 
 const DISK_BYTES: u64 = 4 << 30;
+/// The address of the installed machine.
 pub(super) const ADDRESS: &str = "10.90.0.77";
+/// The MAC address of the machine's second network card, which is bonded with the first.
 const SECOND_MAC: &str = "52:54:00:00:01:07";
 /// Serial numbers of the disks that start with data on them.
 const USED_DISKS: [&str; 4] = ["OLDER", "SAS", "DATA1", "DATA2"];
@@ -54,7 +59,8 @@ impl Ssh<'_> {
     }
 }
 
-/// A running `switch.py`, connected to the machines' network.
+/// A running `switch.py`, connected to the machines' network. Its two trunk ports carry only VLAN 7, and it
+/// serves NTP at 10.90.0.254.
 struct Switch(Child);
 
 impl Switch {
@@ -131,25 +137,33 @@ fn a_mirror_of_4kn_nvme_and_megaraid_with_data_disks_on_a_bonded_vlan() -> Resul
     if test_env::requires_full("an installation with the full kernel") {
         return Ok(());
     }
-    let (files, key) = metal_image_for_servers()?;
+    let (image_files, key) = metal_image_for_servers()?;
     let temp_dir = tempfile::tempdir()?;
     let original_disks = temp_dir.path();
     create_used_disks(original_disks)?;
     Machines::scenario(1, &NEEDS, |machines| {
         let first = machines.get(1)?;
-        metal::start_netboot_cluster(first, &files, metal::DHCP_RANGE_ARGS)?;
+        metal::start_netboot_cluster(first, &image_files, metal::DHCP_RANGE_ARGS)?;
         let _switch = Switch::start()?;
         let machine_number = 7;
         let cpus = 1;
         let mut metal = MetalMachine::new(machines, machine_number, Firmware::Bios, cpus)?;
         metal.controllers = vec![("NVME", Controller::Nvme4Kn), ("SAS", Controller::MegaRaid)];
-        let blank = [("BLANK", "NVME"), ("BLANK", "SPARE")];
-        for (from, to) in USED_DISKS.map(|name| (name, name)).into_iter().chain(blank) {
+
+        // The machine works on copies, so that its disks can be compared with the originals later.
+        let copy_disk = |original: &str, serial: &str| {
             Cmd::new("cp")
-                .arg(original_disks.join(from))
-                .arg(metal.disk(to)?)
-                .ok()?;
+                .arg(original_disks.join(original))
+                .arg(metal.disk(serial)?)
+                .ok()
+        };
+        for serial in USED_DISKS {
+            copy_disk(serial, serial)?;
         }
+        for serial in ["NVME", "SPARE"] {
+            copy_disk("BLANK", serial)?;
+        }
+
         let ssh = Ssh {
             from: first,
             key: &key,
@@ -180,17 +194,21 @@ fn check_wipe(first: &Machine, metal: &mut MetalMachine, original_disks: &Path) 
 
 fn install(first: &Machine, metal: &mut MetalMachine) -> Result<()> {
     let mac = metal.mac.clone();
+
+    // The first boot only reports the machine's hardware.
     metal.devices = Switch::nic_args(2, SECOND_MAC);
     metal.power_on(&ALL_DISKS)?;
     metal.wait_for_console_text("booting from the local disk")?;
     metal.cut_power();
     let machine = metal.inventory_record(first)?;
+
     // Looks up an identifier, such as the WWID, of the disk that the kernel calls `name`.
     let disk_identifier = |name: &str, kind: &str| {
         let mut disks = machine["devices"]["disks"].as_array().into_iter().flatten();
         let matching = disks.find(|disk| disk["name"] == name);
         matching.and_then(|disk| disk[kind].as_str()).unwrap_or("none")
     };
+    // Name the two system disks by WWID and by path, instead of by serial number.
     let approve = format!(
         "metal approve {mac} --as node07 --roles compute --disk {} --mirror {} --data-disk DATA1 --data-disk DATA2 \
          --bond {SECOND_MAC} --bond-mode active-backup --vlan 7 --address {ADDRESS}/24 --ntp 10.90.0.254 --console ttyS1,115200",
@@ -204,16 +222,17 @@ fn install(first: &Machine, metal: &mut MetalMachine) -> Result<()> {
     let approved = first.hearth_ok(&format!("{approve} --wipe"))?;
     approved.expect_text(&["mirror", "DATA1, DATA2 (raid1)", "active-backup"])?;
 
+    // The second boot installs the system.
     metal.firmware = Firmware::UefiWithNvram;
     metal.power_on(&ALL_DISKS)?;
     metal.wait_until("the installation ends", || {
-        Ok(["Restarting system", "FAILED"]
-            .iter()
-            .any(|end| metal.console().contains(end)))
+        let console = metal.console();
+        Ok(console.contains("Restarting system") || console.contains("FAILED"))
     })?;
     metal.cut_power();
     let log = first.hearth_ok(&format!("-o json metal log {mac}"))?;
     ensure!(metal.inventory_record(first)?["state"] == "installed", "{log}");
+    // Each half of the mirror gets a boot entry.
     ensure!(
         log.stdout.matches("added the UEFI boot entry").count() == 2,
         "{log}"
@@ -225,6 +244,7 @@ fn install(first: &Machine, metal: &mut MetalMachine) -> Result<()> {
 /// second serial port, and the clock is years behind.
 fn check_installed_layout(ssh: &Ssh<'_>, metal: &mut MetalMachine) -> Result<()> {
     metal.netboot = false;
+    // `-serial null` takes the first serial port.
     metal.devices = format!(
         "-serial null -rtc base=2020-01-01{}{}",
         Switch::nic_args(1, &metal.mac),
@@ -237,22 +257,26 @@ fn check_installed_layout(ssh: &Ssh<'_>, metal: &mut MetalMachine) -> Result<()>
         "/dev/md0 / ",
         "/dev/md1 /var/lib/hearth ",
         "bond0.7",
+        // chrony marks the server that it follows with `^*`.
         "^* 10.90.0.254",
     ])?;
     // `[UU]` in mdstat means that both halves of a mirror are up.
     ensure!(state.stdout.matches("[UU]").count() == 2, "{state}");
     ensure!(state.stdout.matches(" : active").count() == 2, "{state}");
 
-    // Fail the bond's active link and one data disk.
+    // Fail the bond's active link and the data disk `DATA2`.
     ssh.command("ip link set $(cat /sys/class/net/bond0/bonding/active_slave) down")
         .ok()?;
     ssh.retry("sync && mdadm /dev/md1 --fail /dev/vdc1")?;
     ssh.retry("hearth doctor 2>&1 | grep '/dev/md1 lacks 1 of its disks'")?;
+
+    // Leave a file for `check_degraded_boots` to find on each half of the mirror.
     ssh.retry("hearth down && echo mirrored >/marker && sync")?;
     metal.cut_power();
     Ok(())
 }
 
+/// Checks that each half of the system mirror boots alone, and that a spare disk can replace the lost half.
 fn check_degraded_boots(ssh: &Ssh<'_>, metal: &mut MetalMachine) -> Result<()> {
     let boot_degraded = |metal: &mut MetalMachine, disks: &[&str]| {
         metal.power_on(disks)?;
@@ -261,7 +285,7 @@ fn check_degraded_boots(ssh: &Ssh<'_>, metal: &mut MetalMachine) -> Result<()> {
         ssh.retry("cat /marker")?.expect_text(&["mirrored"]).map(drop)
     };
 
-    // Boot from the NVMe half of the mirror alone.
+    // Boot from the NVMe half of the mirror alone, without the data disks.
     metal.devices = format!("-serial null{}", Switch::nic_args(1, &metal.mac));
     boot_degraded(metal, &["OLDER", "NVME"])?;
     metal.wait_for_console_text("waiting for the data disks")?;
@@ -270,6 +294,7 @@ fn check_degraded_boots(ssh: &Ssh<'_>, metal: &mut MetalMachine) -> Result<()> {
     metal.firmware = Firmware::Bios;
     metal.devices = format!("-serial null{}", Switch::nic_args(2, SECOND_MAC));
     boot_degraded(metal, &["SPARE", "OLDER", "SAS"])?;
+    // The kernel calls `SAS` sda, `SPARE` vda, and `OLDER` vdb.
     for (disk, message) in [("sda", "in use"), ("vdb", "not empty")] {
         let replace = ssh.command(&format!("hearth-replace-disk /dev/{disk}"));
         replace.expect_failure()?.expect_text(&[message])?;
@@ -287,10 +312,10 @@ fn the_iso_installs_a_first_node_that_serves_the_installer() -> Result<()> {
     if test_env::requires_full("an installation from the ISO image") {
         return Ok(());
     }
-    let (files, key) = metal_image_for_servers()?;
+    let (image_files, key) = metal_image_for_servers()?;
     let iso = format!(
         "-drive if=none,id=iso,format=raw,readonly=on,file={}",
-        files.join("hearth.iso").display()
+        image_files.join("hearth.iso").display()
     );
     Machines::scenario(1, &NEEDS, |machines| {
         // Under UEFI, check only that the ISO boots. The installation runs under BIOS.
@@ -302,6 +327,7 @@ fn the_iso_installs_a_first_node_that_serves_the_installer() -> Result<()> {
         metal.power_on(&[])?;
         metal.wait_for_console_text("hearth-iso#")?;
 
+        // Install from the ISO's shell. A disk that does not exist is refused.
         let card = format!(
             "-netdev tap,id=lan,ifname=metal7,script=no,downscript=no -device virtio-net-pci,netdev=lan,mac={},romfile=",
             metal.mac
@@ -320,11 +346,15 @@ fn the_iso_installs_a_first_node_that_serves_the_installer() -> Result<()> {
         metal.type_line(&format!("{install} DISK"))?;
         metal.wait_for_console_text("alpha is installed")?;
 
+        // Boot without the ISO. The new node can then install further machines over the network.
         metal.devices = card;
         metal.power_on(&["DISK"])?;
         metal.wait_for_console_text("hearth: alpha runs")?;
-        let from = machines.get(1)?;
-        let ssh = Ssh { from, key: &key };
+        let client = machines.get(1)?;
+        let ssh = Ssh {
+            from: client,
+            key: &key,
+        };
         ssh.retry("hearth node list")?.expect_text(&["alpha"])?;
         ssh.command("hearth metal publish /usr/share/hearth/metal").ok()?;
         ssh.command(&format!(
@@ -332,9 +362,9 @@ fn the_iso_installs_a_first_node_that_serves_the_installer() -> Result<()> {
             metal::DHCP_RANGE_ARGS
         ))
         .ok()?;
-        let script = from.run("curl").words(&format!(
+        let download_script = client.run("curl").words(&format!(
             "--silent --fail --noproxy * http://{ADDRESS}:8446/boot.ipxe"
         ));
-        script.ok()?.expect_text(&["#!ipxe"]).map(drop)
+        download_script.ok()?.expect_text(&["#!ipxe"]).map(drop)
     })
 }

@@ -1,6 +1,8 @@
 //! Starts a DNS-only node with `hearth up --only dns`, and reconfigures it with `hearth config` while it
 //! runs.
 //!
+//! The node runs Chainfire (the store), Aegis (the identity service) and FlashDNS.
+//!
 //! Covers: flashdns-server, flashdns-nameserver, flashdns-core, flashdns-client, flashdns-ecdsa, hearth-node,
 //! hearth::dns, hearth::config
 
@@ -27,6 +29,7 @@ fn a_dns_only_node_serves_a_zone_and_is_reconfigured_live() -> Result<()> {
             Requirement::Program("dnsdist", "dnsdist"),
         ],
         |platform| {
+            // The node has only the services for DNS, and its output says nothing about VMs.
             let summary = platform.up_command("--only dns --name ns1").ok()?;
             summary.expect_text(&["127.0.0.1:5300", "hearth dns zones"])?;
             ensure!(!summary.stdout.contains("virtual machines"), "{summary}");
@@ -35,20 +38,20 @@ fn a_dns_only_node_serves_a_zone_and_is_reconfigured_live() -> Result<()> {
             ensure!(doctor.stdout.contains("ports"), "{doctor}");
             ensure!(!doctor.stdout.contains("kvm"), "{doctor}");
 
-            let zone = platform.hearth(&format!("dns export {ZONE}")).ok()?.stdout;
-            let zone = format!("{zone}\nwww.{ZONE}. 60 IN A 192.0.2.7\n");
+            // Add the record `www`. Later steps resolve it to see that the zone is served.
+            let exported = platform.hearth(&format!("dns export {ZONE}")).ok()?.stdout;
+            let zone = format!("{exported}\nwww.{ZONE}. 60 IN A 192.0.2.7\n");
             platform
                 .hearth(&format!("dns import {ZONE} -"))
                 .stdin(zone)
                 .ok()?;
-            wait_until_resolves(DEFAULT_DNS_PORT)?;
+            wait_until_www_resolves(DEFAULT_DNS_PORT)?;
             check_invalid_changes(platform).context("invalid changes")?;
             dns_import::check_zone_import(platform).context("importing a zone")?;
-
             dns_proxy::check_access_rules_use_client_address(platform).context("behind dnsdist")?;
-
             dns_typed::check_input_is_converted_or_refused(platform).context("typed input")?;
 
+            // None of the following configuration changes may restart Aegis.
             let aegis_pid = platform.pid("aegis")?;
             check_primary_zone(platform).context("a primary zone")?;
 
@@ -63,18 +66,19 @@ fn check_setting_change(platform: &Platform, aegis_pid: u32) -> Result<()> {
     platform
         .hearth("config set flashdns.listen_dns 127.0.0.1:5353 --restart")
         .ok()?;
-    wait_until_resolves(5353)?;
+    wait_until_www_resolves(5353)?;
     ensure!(platform.pid("aegis")? == aegis_pid, "Aegis was restarted too");
+
+    // Without `--restart`, a change waits for `config apply`.
     platform
         .hearth("config unset flashdns.listen_dns")
         .ok()?
         .expect_text(&["must be restarted", "flashdns"])?;
-
     platform
         .hearth("config apply")
         .ok()?
         .expect_text(&["restarting flashdns"])?;
-    wait_until_resolves(DEFAULT_DNS_PORT)?;
+    wait_until_www_resolves(DEFAULT_DNS_PORT)?;
     Ok(())
 }
 
@@ -84,7 +88,7 @@ fn check_role_change(platform: &Platform) -> Result<()> {
     wait::until_true("FlashDNS stops", 30, || Ok(platform.pid("flashdns").is_err()))?;
     ensure!(services(platform)? == ["chainfire-1", "aegis"]);
     platform.hearth("config set roles dns --restart").ok()?;
-    wait_until_resolves(DEFAULT_DNS_PORT)
+    wait_until_www_resolves(DEFAULT_DNS_PORT)
 }
 
 /// Follows the first steps of the guide to hosting zones.
@@ -120,7 +124,8 @@ fn check_primary_zone(platform: &Platform) -> Result<()> {
         .ok()?
         .expect_text(&["types TXT"])?;
 
-    // The serial was set to 2026122501, and three changes have followed.
+    // The serial was set to 2026122501, and three changes have followed: the signing, the switch to NSEC3,
+    // and the TXT record.
     platform
         .hearth("dns zone show example.com")
         .ok()?
@@ -130,6 +135,7 @@ fn check_primary_zone(platform: &Platform) -> Result<()> {
         .expect_failure()?
         .expect_text(&["--force"])?;
 
+    // A public address is served on the standard port.
     platform
         .hearth("config set flashdns.public_addresses 127.0.0.1 --restart")
         .ok()?;
@@ -143,6 +149,7 @@ fn check_primary_zone(platform: &Platform) -> Result<()> {
         .map(drop)
 }
 
+/// Checks the DNSSEC keys of the newly signed zone `example.com`.
 fn check_key_export(platform: &Platform) -> Result<()> {
     use std::os::unix::fs::PermissionsExt as _;
 
@@ -150,31 +157,37 @@ fn check_key_export(platform: &Platform) -> Result<()> {
         .hearth("dns algorithm example.com")
         .ok()?
         .expect_text(&["ecdsap256sha256"])?;
+    // The algorithm cannot change before the parent zone's DS record is confirmed.
     platform
         .hearth("dns algorithm example.com ED25519")
         .expect_failure()?
         .expect_text(&["confirm the DS"])?;
+
+    // The files have BIND's names, in which 013 is the algorithm's number.
     let directory = platform.sandbox().path().join("keys");
     platform
         .hearth("dns export-keys example.com")
         .arg(&directory)
         .ok()?
         .expect_text(&["Kexample.com.+013+"])?;
-    let mut modes = Vec::new();
+
+    // There are two private keys, and only their owner can read them.
+    let mut private_key_modes = Vec::new();
     for file in fs::read_dir(directory)? {
         let file = file?;
-        if file
+        let is_private_key = file
             .path()
             .extension()
-            .is_some_and(|extension| extension == "private")
-        {
-            modes.push(file.metadata()?.permissions().mode() & 0o777);
+            .is_some_and(|extension| extension == "private");
+        if is_private_key {
+            private_key_modes.push(file.metadata()?.permissions().mode() & 0o777);
         }
     }
-    ensure!(modes == [0o600; 2], "{modes:?}");
+    ensure!(private_key_modes == [0o600; 2], "{private_key_modes:?}");
     Ok(())
 }
 
+/// Checks that each invalid change is refused and leaves the node's spec, `node.toml`, as it was.
 fn check_invalid_changes(platform: &Platform) -> Result<()> {
     let spec = || fs::read(platform.data().join("conf/node.toml"));
     let before = spec()?;
@@ -202,11 +215,12 @@ fn services(platform: &Platform) -> Result<Vec<String>> {
     let status = platform.json("status")?;
     let rows = status.as_array().into_iter().flatten();
     Ok(rows
-        .filter_map(|row| Some(row["name"].as_str()?.to_owned()))
+        .filter_map(|row| row["name"].as_str())
+        .map(str::to_owned)
         .collect())
 }
 
-fn wait_until_resolves(port: u16) -> Result<()> {
+fn wait_until_www_resolves(port: u16) -> Result<()> {
     wait::until_ok("the record resolves", 30, || {
         let dig = Cmd::new("dig").words(&format!("+short +time=1 @127.0.0.1 -p {port} www.{ZONE}"));
         dig.ok()?.expect_text(&["192.0.2.7"]).map(drop)

@@ -1,5 +1,8 @@
 //! Tests that faults of whole machines are reported to a client outside the cluster.
 //!
+//! A finding is a problem that `hearth status` reports. Three machines form the control plane, `worker` only
+//! runs VMs, and `laptop` is the client, which never joins the cluster.
+//!
 //! Covers: monitor-core, monitor-probe, monitor-server
 
 use std::fs;
@@ -54,8 +57,10 @@ fn machine_faults_are_reported_to_local_and_remote_clients() -> Result<()> {
         let status = || laptop.hearth(STATUS_COMMAND);
         wait_for_findings(status, &[])?;
         wait_for_findings(|| second.hearth(STATUS_COMMAND), &[])?;
+        // The CLI also reports a wrong clock on the computer that it runs on.
         wait_for_findings(|| with_clock(status(), "+10m"), &["clock-drift"])?
             .expect_text(&["this computer"])?;
+
         check_worker_logs_and_metrics(machines, &key).context("logs and metrics of a compute-only node")?;
         check_worker_faults(worker, &status).context("faults of a compute-only node")?;
 
@@ -90,6 +95,7 @@ fn check_unreachable_member(first: &Machine, third: &Machine) -> Result<()> {
     Ok(())
 }
 
+/// Expects that node02 and node03 are down, and that `laptop` has signed in with the API key `key`.
 fn check_status_without_quorum(first: &Machine, laptop: &Machine, key: &str) -> Result<()> {
     let status = || laptop.hearth(STATUS_COMMAND);
     let expected = [
@@ -98,6 +104,8 @@ fn check_status_without_quorum(first: &Machine, laptop: &Machine, key: &str) -> 
         "chainfire-no-quorum",
     ];
     wait_for_findings(|| first.hearth(STATUS_COMMAND), &expected)?;
+
+    // Once permissions can no longer be checked, the laptop is refused logs but still gets the status.
     wait::until_ok("permissions cannot be checked", 180, || {
         laptop
             .hearth("logs -n 1")
@@ -106,6 +114,7 @@ fn check_status_without_quorum(first: &Machine, laptop: &Machine, key: &str) -> 
             .map(drop)
     })?;
     wait_for_findings(status, &expected)?;
+
     // With a credential that the monitor does not know, the CLI falls back to probing the API addresses.
     let config = laptop.data().with_file_name("config.toml");
     fs::write(&config, fs::read_to_string(&config)?.replace(key, "unknown"))?;
@@ -118,6 +127,7 @@ fn check_worker_logs_and_metrics(machines: &Machines, key: &str) -> Result<()> {
     laptop
         .hearth_ok("logs agent --node worker --grep starting")?
         .expect_text(&["worker/agent-worker"])?;
+
     let get = |path: &str| {
         let curl = laptop
             .run("curl")
@@ -129,6 +139,7 @@ fn check_worker_logs_and_metrics(machines: &Machines, key: &str) -> Result<()> {
     let path = "nodes/worker/processes/agent-worker/metrics";
     get("targets")?.expect_text(&[path, "node03/chainfire-node03", "10.90.0.3:8450"])?;
     get(path)?.expect_text(&["hearth_node_cpus{node=\"worker\"}"])?;
+
     let bundle = machines.path().join("bundle.tar.gz");
     laptop.hearth("support-bundle").arg(&bundle).ok()?;
     let names = Cmd::new("tar").arg("-tzf").arg(bundle).ok()?;
@@ -138,13 +149,15 @@ fn check_worker_logs_and_metrics(machines: &Machines, key: &str) -> Result<()> {
 }
 
 fn check_worker_faults(worker: &Machine, status: &dyn Fn() -> Cmd) -> Result<()> {
-    // Block the worker's monitor, and then its connection to Chainfire.
+    // Block the port of the worker's monitor.
     set_foreign_firewall(
         worker.run("nft"),
         "input",
         "tcp dport 8451 iifname eth0 reject with tcp reset",
     )?;
     wait_for_findings(status, &["node-unmonitored on worker"])?;
+
+    // Replace that rule with one that blocks the worker's connections to Chainfire.
     set_foreign_firewall(
         worker.run("nft"),
         "output",
@@ -157,16 +170,18 @@ fn check_worker_faults(worker: &Machine, status: &dyn Fn() -> Cmd) -> Result<()>
     set_foreign_firewall(worker.run("nft"), "output", "policy accept")?;
     wait_for_findings(status, &[])?;
 
-    let address = |verb: &str| {
+    // Without its address, the worker is unreachable, so ask the worker itself.
+    let change_address = |verb: &str| {
         worker
             .run("ip")
             .words(&format!("address {verb} {}/24 dev eth0", worker.address))
             .ok()
     };
-    address("delete")?;
+    change_address("delete")?;
     wait_for_findings(|| worker.hearth(STATUS_COMMAND), &["address-lost on worker"])?;
-    address("add")?;
+    change_address("add")?;
 
+    // Run the worker's services with a clock that is ahead, and then with the right one again.
     worker.hearth("down").ok()?;
     with_clock(worker.hearth("up"), "+20m").ok()?;
     wait_for_findings(status, &["clock-skew on worker"])?.expect_text(&["20 min ahead"])?;

@@ -24,7 +24,8 @@ const CURL: Requirement = Requirement::Program("curl", "curl");
 const API: &str = "https://127.0.0.1:8440";
 
 /// Waits until `hearth status` reports exactly the `expected` findings, each with a fix, and exits with the
-/// matching code.
+/// matching code. A finding is a reported problem, named like `node-down on node03`. `status` builds the
+/// command for each attempt.
 fn wait_for_findings(status: impl Fn() -> Cmd, expected: &[&str]) -> Result<Output> {
     let expected_findings: BTreeSet<&str> = expected.iter().copied().collect();
     let output = wait::until(&format!("the findings are {expected:?}"), 180, || {
@@ -35,7 +36,8 @@ fn wait_for_findings(status: impl Fn() -> Cmd, expected: &[&str]) -> Result<Outp
         for (line, next) in output.stderr.lines().zip(output.stderr.lines().skip(1)) {
             if let Some((severity @ ("critical" | "warning"), rest)) = line.split_once(": ") {
                 ensure!(next.starts_with("  fix: "), "no fix: {output}");
-                findings.extend(rest.split(": ").next());
+                let name = rest.split_once(": ").map_or(rest, |(name, _details)| name);
+                findings.insert(name);
                 has_critical |= severity == "critical";
             }
         }
@@ -45,10 +47,8 @@ fn wait_for_findings(status: impl Fn() -> Cmd, expected: &[&str]) -> Result<Outp
             !depends_on_host || expected_findings.contains(finding)
         });
         ensure!(findings == expected_findings, "{}", output.stderr);
-        ensure!(
-            output.code == Some(if has_critical { UNHEALTHY_EXIT_CODE } else { 0 }),
-            "{output}"
-        );
+        let expected_code = if has_critical { UNHEALTHY_EXIT_CODE } else { 0 };
+        ensure!(output.code == Some(expected_code), "{output}");
         Ok(Some(output))
     })?;
     println!("{expected:?}\n{}", output.stderr);
@@ -77,6 +77,7 @@ fn with_file_missing<T>(file: &Path, check: impl FnOnce() -> Result<T>) -> Resul
 /// chain of any earlier call.
 fn set_foreign_firewall(nft: Cmd, hook: &str, rules: &str) -> Result<()> {
     let table = format!("table inet other {{ chain c {{ type filter hook {hook} priority 0; {rules}; }}; }}");
+    // The first statement creates the table if it is missing, so that the deletion cannot fail.
     nft.words("-f -")
         .stdin(format!("table inet other; delete table inet other\n{table}\n"))
         .ok()
@@ -97,11 +98,9 @@ fn create_viewer_key(platform: &Platform) -> Result<String> {
     let guide = fs::read_to_string(hearth_tests::root().join("docs/guides/monitoring.md"))?;
     let mut last_output = None;
     for command in guide.lines().filter_map(|line| line.strip_prefix("   hearth ")) {
-        last_output = Some(
-            platform
-                .hearth(command.split('|').next().unwrap_or_default())
-                .ok()?,
-        );
+        // The guide pipes the key into `jq`. Run only the `hearth` part.
+        let arguments = command.split('|').next().unwrap_or_default();
+        last_output = Some(platform.hearth(arguments).ok()?);
     }
     api_key_secret(&last_output.context("the guide has no commands")?)
 }
@@ -111,7 +110,7 @@ fn api_key_secret(output: &Output) -> Result<String> {
     Ok(output.json()?["secret"].as_str().context("no secret")?.to_owned())
 }
 
-/// Sends a GET request and returns the HTTP status and the body.
+/// Sends a GET request with the API key `key`, and returns the HTTP status and the body.
 fn get(platform: &Platform, key: &str, url: &str) -> Result<(String, String)> {
     let curl = Cmd::new("curl").words("-sS --noproxy * -w %{http_code} -H @- --cacert");
     let curl = curl

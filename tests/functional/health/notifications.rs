@@ -1,8 +1,8 @@
 //! Tests that real faults cause notifications to a real SMTP server and to webhooks.
 //!
 //! A finding is a problem that a health check reports, and a target is a destination for notifications.
-//! `receiver.py` plays all targets, and logs each message under a channel such as `mail`. It also runs the
-//! name server on port 2553 that refuses every request.
+//! `receiver.py` plays all targets, and logs each message under the target's name, such as `mail`. It takes
+//! HTTP requests on port 2580. It also runs a name server on port 2553 that refuses every request.
 //!
 //! Covers: monitor-core, monitor-server, monitor-client, hearth-mail, plasmavmc-store::incidents, hearth::notification
 
@@ -15,11 +15,13 @@ use hearth_tests::machines::{Machine, Machines};
 use hearth_tests::{Cmd, Platform, backup_target, send_signal, store, wait};
 use nix::sys::signal::Signal;
 
-use super::receiver::{NotificationReceiver, PYTHON, SECRET};
+use super::receiver::{NotificationReceiver, OUTAGE_CHANNEL, PYTHON, SECRET};
 use super::{API, create_viewer_key, with_file_missing};
 use crate::functional::machines::create_join_token;
 
+/// The Chainfire key under which the targets are stored, encrypted with the cluster's seal key.
 const SETTINGS_KEY: &str = "/aegis/monitor/v1/notifications";
+/// Each node's copy of that record, relative to the data directory.
 const LOCAL_SETTINGS_FILE: &str = "monitor/notifications.sealed";
 const BACKUP_FAILED: &str = "critical: backup-failed in project default";
 const NO_QUORUM: &str = "critical: chainfire-no-quorum";
@@ -33,17 +35,21 @@ fn a_failed_backup_and_a_lost_quorum_are_notified() -> Result<()> {
         check_invalid_input(platform).context("bad input")?;
         check_permissions(platform, &receiver).context("permissions")?;
 
-        // Cause two DNS findings, of which one is silenced.
+        // `copy.test` cannot be transferred from the refusing name server. That causes the finding
+        // `dns-zone-unserved`, which stays silenced until `check_retry_after_crash_without_quorum`.
         let silence = platform
             .json("notification silence create --duration 1h --node node01 --check dns-zone-unserved")?;
         platform
             .hearth("dns zone create copy.test --primaries 127.0.0.1:2553")
             .ok()?;
+        // The same server refuses the NOTIFY messages for `own.test`. That causes `dns-notify-rejected`.
         platform
             .hearth("dns zone create own.test --notify 127.0.0.1:2553")
             .ok()?;
 
         check_failed_backups(platform, &receiver)?;
+
+        // By now `dns-notify-rejected` has had time to fire. Deleting its zone resolves it.
         receiver.wait("mail", "127.0.0.1:2553 responds with REFUSED")?;
         platform.hearth("dns zone delete own.test --force").ok()?;
 
@@ -69,41 +75,49 @@ fn check_failed_backups(platform: &Platform, receiver: &NotificationReceiver) ->
             .hearth("backup schedule run nightly --wait")
             .expect_failure()?;
         platform.hearth("backup create web --wait").expect_failure()?;
-        receiver.wait_for_both(BACKUP_FAILED, started_at)?;
-        receiver.wait_for_both("job-failed in project default", started_at)
+        receiver.wait_for_webhook_and_mail(BACKUP_FAILED, started_at)?;
+        receiver.wait_for_webhook_and_mail("job-failed in project default", started_at)
     })?;
     Ok(())
 }
 
+/// Checks that a failed delivery is retried after the monitor has crashed, and that a lost quorum is
+/// notified. Expects that `silence` has so far suppressed the finding `dns-zone-unserved` of `copy.test`.
 fn check_retry_after_crash_without_quorum(
     platform: &Platform,
     receiver: &NotificationReceiver,
     silence: &serde_json::Value,
 ) -> Result<()> {
-    // Make the first delivery attempt fail, and kill the monitor before it retries.
     receiver.check_count(0, "mail", "dns-zone-unserved")?;
+
+    // End the silence while the HTTP targets are down, so that the first delivery to the webhook fails.
     fs::write(&receiver.outage_file, "")?;
     platform
         .hearth("notification silence delete")
         .arg(silence["id"].as_str().context("no id")?)
         .ok()?;
-    receiver.wait("refused", "copy.test. is not served")?;
-    // Suspending the only Chainfire member loses the quorum.
+    receiver.wait(OUTAGE_CHANNEL, "copy.test. is not served")?;
+
+    // Suspend the only Chainfire member, which loses the quorum, and kill the monitor before it retries.
     let member = platform.pid("chainfire-1")?;
     let started_at = Instant::now();
     send_signal(member, Signal::SIGSTOP);
     send_signal(platform.pid("monitor")?, Signal::SIGKILL);
     fs::remove_file(&receiver.outage_file)?;
-    let notify_result = receiver.wait_for_both(NO_QUORUM, started_at);
+    let notify_result = receiver.wait_for_webhook_and_mail(NO_QUORUM, started_at);
+    // Resume the member even if the wait has failed.
     send_signal(member, Signal::SIGCONT);
     notify_result?;
+
+    // The restarted monitor retries the failed delivery, and reports what has been resolved.
     receiver.wait("webhook", "copy.test. is not served")?;
-    receiver.wait_for_both("resolved: chainfire-no-quorum", Instant::now())?;
+    receiver.wait_for_webhook_and_mail("resolved: chainfire-no-quorum", Instant::now())?;
     receiver.wait("mail", "resolved: dns-notify-rejected")?;
     Ok(())
 }
 
-/// Nothing was repeated or resolved by mistake, and each target's filter was applied.
+/// Checks that nothing was repeated or resolved by mistake, and that the filters from
+/// [`create_and_test_targets`] were applied.
 fn check_all_received_messages(receiver: &NotificationReceiver) -> Result<()> {
     receiver.check_count(1, "mail", BACKUP_FAILED)?;
     receiver.check_count(0, "mail", "resolved: backup-failed")?;
@@ -114,6 +128,8 @@ fn check_all_received_messages(receiver: &NotificationReceiver) -> Result<()> {
     receiver.wait("heartbeat", "GET").map(drop)
 }
 
+/// Creates a target of each kind, named after the kind. `slack` gets only critical findings, and `ntfy` gets
+/// everything except `backup-failed`.
 fn create_and_test_targets(platform: &Platform, receiver: &NotificationReceiver) -> Result<()> {
     for kind in ["mail", "webhook", "slack", "heartbeat"] {
         platform.hearth(&receiver.create_target_command(kind)).ok()?;
@@ -136,7 +152,8 @@ fn create_and_test_targets(platform: &Platform, receiver: &NotificationReceiver)
     target("test ntfy").ok()?;
     receiver.check_count(1, "ntfy", &format!("Bearer {SECRET}"))?;
 
-    // The secret part of a URL appears in no error, stored record or listing.
+    // The secret part of a URL appears in no error, stored record or listing. Nothing listens on port 9, so
+    // the connection to the target `closed` is refused.
     target(&format!(
         "create closed --kind webhook --enabled false --url http://127.0.0.1:9/{SECRET}"
     ))
@@ -192,6 +209,7 @@ fn check_invalid_input(platform: &Platform) -> Result<()> {
     Ok(())
 }
 
+/// Checks that a project's administrator cannot read the settings, and that a viewer cannot change them.
 fn check_permissions(platform: &Platform, receiver: &NotificationReceiver) -> Result<()> {
     let tenant = platform.create_key("iam key create tenant --role admin --on project/default")?;
     let viewer = create_viewer_key(platform)?;
@@ -246,6 +264,7 @@ fn cluster_notifies_once_and_last_surviving_machine_still_notifies() -> Result<(
         let second = machines.get(2)?;
         let third = machines.get(3)?;
         let spare = machines.get(4)?;
+        // The spare machine never joins the cluster, so the receiver survives the power cuts below.
         let receiver = NotificationReceiver::start(spare.run(PYTHON), &spare.address, machines.path())?;
         first
             .hearth(&format!("up --no-first-vm --address {}", first.address))
@@ -254,6 +273,7 @@ fn cluster_notifies_once_and_last_surviving_machine_still_notifies() -> Result<(
             first.hearth(&receiver.create_target_command(kind)).ok()?;
         }
         check_drill_is_silent(first, spare).context("a drill")?;
+
         for machine in [second, third] {
             machine
                 .hearth(&format!(
@@ -266,34 +286,30 @@ fn cluster_notifies_once_and_last_surviving_machine_still_notifies() -> Result<(
 
         check_rotation_reseals_settings(first, third)?;
 
-        // Block the first node's webhook deliveries, so that another node has to send them.
+        // Block the first node's connections to the webhook, so that another node has to deliver to it. Then
+        // cause a finding with a secondary zone whose primary refuses the transfer.
         super::set_foreign_firewall(first.run("nft"), "output", "tcp dport 2580 reject")?;
         first.hearth_ok(&format!(
             "dns zone create copy.test --primaries {}:2553",
             spare.address
         ))?;
         let unserved = "warning: dns-zone-unserved on node03";
-        receiver.wait_for_both(unserved, Instant::now())?;
-        wait::until_ok("the other nodes have the delivery receipts", 60, || {
-            let ledger: serde_json::Value =
-                serde_json::from_slice(&fs::read(third.data().join("monitor/alerts.json"))?)?;
-            // The first node's failed delivery also leaves a receipt, so count only successful ones.
-            let receipts = &ledger["alerts"]["dns-zone-unserved/node03/"]["receipts"];
-            ensure!(count_delivered(receipts) == 2, "{receipts}");
-            Ok(())
-        })?;
+        receiver.wait_for_webhook_and_mail(unserved, Instant::now())?;
+        wait_for_delivery_receipts(third)?;
 
         // The last machine notifies without a quorum, and repeats nothing.
         first.cut_power(machines)?;
         second.cut_power(machines)?;
-        receiver.wait_for_both(NO_QUORUM, Instant::now())?;
+        receiver.wait_for_webhook_and_mail(NO_QUORUM, Instant::now())?;
         receiver.wait("mail", "critical: node-down on node01")?;
         receiver.check_count(1, "mail", unserved)?;
         receiver.check_count(1, "webhook", unserved)?;
+        // The drill on the spare machine has been running all along, and never notified its own finding.
         receiver.check_count(0, "mail", "restore-drill")
     })
 }
 
+/// Checks that after a key rotation, the copy of the settings on `third` is encrypted with the new key.
 fn check_rotation_reseals_settings(first: &Machine, third: &Machine) -> Result<()> {
     first.hearth_ok("cluster rotate-keys --yes")?;
     wait::until_ok("the settings have the new key", 60, || {
@@ -307,6 +323,22 @@ fn check_rotation_reseals_settings(first: &Machine, third: &Machine) -> Result<(
     Ok(())
 }
 
+/// Waits until the monitor of `third` knows that the mail target and the webhook have both received the alert
+/// `dns-zone-unserved`. Otherwise it would send the alert again once it is the last monitor.
+fn wait_for_delivery_receipts(third: &Machine) -> Result<()> {
+    // An alert's ID is `CHECK/NODE/PROJECT`, and this alert has no project.
+    let alert_id = "dns-zone-unserved/node03/";
+    wait::until_ok("the other nodes have the delivery receipts", 60, || {
+        let ledger: serde_json::Value =
+            serde_json::from_slice(&fs::read(third.data().join("monitor/alerts.json"))?)?;
+        let receipts = &ledger["alerts"][alert_id]["receipts"];
+        ensure!(count_delivered(receipts) == 2, "{receipts}");
+        Ok(())
+    })
+}
+
+/// Counts the targets that have received a firing alert. A target's receipt holds the status that the alert
+/// had when it was delivered. After a failed delivery, the receipt has no status.
 fn count_delivered(receipts: &serde_json::Value) -> usize {
     let receipts = receipts.as_object().into_iter().flatten();
     receipts
@@ -314,9 +346,10 @@ fn count_delivered(receipts: &serde_json::Value) -> usize {
         .count()
 }
 
-/// Checks that a restore drill sends no notifications. The drill keeps running afterwards, with the finding
-/// `restore-drill`.
+/// Checks that a drill sends no notifications. A drill is a trial restore of the cluster's backup, including
+/// its targets, on another machine. It keeps running afterwards, with the finding `restore-drill`.
 fn check_drill_is_silent(original: &Machine, spare: &Machine) -> Result<()> {
+    // All machines have their homes in one directory, so `$HOME/..` serves as their shared storage.
     let location = r#"--directory "$(realpath "$HOME/..")/nas" --passphrase-file "$HOME/../passphrase""#;
     original
         .shell(&format!(

@@ -1,5 +1,7 @@
 //! Tests the health, logs and metrics of a single machine, locally and from a remote client.
 //!
+//! A finding is a problem that `hearth status` reports.
+//!
 //! Covers: monitor-core, monitor-probe, monitor-server, monitor-client, plasmavmc-server::health, hearth::status,
 //! hearth::doctor, hearth::health, hearth::logs, hearth::monitoring
 
@@ -35,19 +37,19 @@ fn sign_in(platform: &Platform, user: &str, key: &str) -> Result<()> {
 fn faults_are_reported_and_logs_and_metrics_are_served() -> Result<()> {
     Platform::scenario(&[CURL, FAKETIME], |platform| {
         platform.up("--nodes 1 --no-first-vm")?;
-        let key = create_viewer_key(platform)?;
-        let admin = platform.create_key("iam key create admin")?;
-        sign_in(platform, "viewer", &key)?;
-        sign_in(platform, "admin", &admin)?;
+        let viewer_key = create_viewer_key(platform)?;
+        let admin_key = platform.create_key("iam key create admin")?;
+        sign_in(platform, "viewer", &viewer_key)?;
+        sign_in(platform, "admin", &admin_key)?;
         platform.hearth("volume create data --size 1MiB --wait").ok()?;
-        let remote = || remote_cli(platform, "viewer", STATUS_COMMAND);
-        wait_for_findings(remote, &[])?.expect_text(&["\"node\": \"node01\"", "agent-node01"])?;
+        let remote_status = || remote_cli(platform, "viewer", STATUS_COMMAND);
+        wait_for_findings(remote_status, &[])?.expect_text(&["\"node\": \"node01\"", "agent-node01"])?;
 
         check_faults(platform).context("faults")?;
-        check_metrics(platform, &key).context("metrics")?;
-        check_permissions(platform, &key).context("permissions")?;
+        check_metrics(platform, &viewer_key).context("metrics")?;
+        check_permissions(platform, &viewer_key).context("permissions")?;
         check_logs(platform).context("logs")?;
-        check_support_bundle(platform, &admin).context("the support bundle")?;
+        check_support_bundle(platform, &admin_key).context("the support bundle")?;
 
         // Status, diagnosis and logs also work while the services are stopped.
         platform.hearth("down").ok()?;
@@ -55,7 +57,7 @@ fn faults_are_reported_and_logs_and_metrics_are_served() -> Result<()> {
             || platform.hearth(STATUS_COMMAND),
             &["services-stopped on node01"],
         )?;
-        wait_for_findings(remote, &["api-unreachable"])?;
+        wait_for_findings(remote_status, &["api-unreachable"])?;
         platform.hearth("doctor").expect_failure()?.expect_text(&[
             "FAULT",
             "no service runs",
@@ -70,6 +72,8 @@ fn faults_are_reported_and_logs_and_metrics_are_served() -> Result<()> {
     })
 }
 
+/// Shifts the CLI's clock past each end of the certificates' 30 days of validity. Expects that the services
+/// are stopped.
 fn check_certificate_findings(platform: &Platform) -> Result<()> {
     let status_at_offset = |offset| move || with_clock(platform.hearth(STATUS_COMMAND), offset);
     wait_for_findings(
@@ -87,15 +91,16 @@ fn check_certificate_findings(platform: &Platform) -> Result<()> {
     Ok(())
 }
 
-/// Injects several faults at once, because each status check is slow.
+/// Injects three faults at once, because each status check is slow: a firewall that drops forwarded packets,
+/// a missing file of the volume `data`, and a missing image file.
 fn check_faults(platform: &Platform) -> Result<()> {
     let id = platform.json("volume show data")?["id"].take();
-    let volume = format!(
+    let volume_file = format!(
         "agent-node01/volumes/{}/disk.qcow2",
         id.as_str().context("no id")?
     );
     set_foreign_firewall(Cmd::new("nft"), "forward", "policy drop")?;
-    with_file_missing(&platform.data().join(volume), || {
+    with_file_missing(&platform.data().join(volume_file), || {
         with_file_missing(&image_file(platform)?, || {
             let expected = [
                 "forward-drop on node01",
@@ -107,6 +112,7 @@ fn check_faults(platform: &Platform) -> Result<()> {
             remote_cli(platform, "viewer", "doctor")
                 .expect_failure()?
                 .expect_text(&["image-missing", "hearth image import"])?;
+            // The list of local processes does not fail because of findings.
             platform.hearth("status --local").ok()
         })
     })?;
@@ -120,11 +126,9 @@ fn check_metrics(platform: &Platform, key: &str) -> Result<()> {
     let targets: Vec<Value> = serde_json::from_str(&listing)?;
     let processes = platform.json("status --local")?;
 
-    // The one extra target serves the health checks.
-    ensure!(
-        processes.as_array().map(|list| list.len() + 1) == Some(targets.len()),
-        "{targets:?}"
-    );
+    // There is one target per process, and one more that serves the health checks.
+    let expected_count = processes.as_array().map(|list| list.len() + 1);
+    ensure!(expected_count == Some(targets.len()), "{targets:?}");
     for target in targets {
         let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
         let url = format!(
@@ -145,25 +149,27 @@ fn check_metrics(platform: &Platform, key: &str) -> Result<()> {
     Ok(())
 }
 
-fn check_permissions(platform: &Platform, viewer: &str) -> Result<()> {
-    let tenant = platform.create_key("iam key create tenant --role admin --on project/default")?;
+/// Checks that a project's administrator gets no monitoring data, and that a viewer gets neither logs nor
+/// internal endpoints.
+fn check_permissions(platform: &Platform, viewer_key: &str) -> Result<()> {
+    let tenant_key = platform.create_key("iam key create tenant --role admin --on project/default")?;
     for (key, path, expected) in [
-        (tenant.as_str(), "/v1/monitoring/health", "403"),
-        (tenant.as_str(), "/v1/monitoring/liveness", "403"),
-        (tenant.as_str(), "/v1/monitoring/targets", "403"),
-        (tenant.as_str(), "/v1/monitoring/metrics", "403"),
+        (tenant_key.as_str(), "/v1/monitoring/health", "403"),
+        (tenant_key.as_str(), "/v1/monitoring/liveness", "403"),
+        (tenant_key.as_str(), "/v1/monitoring/targets", "403"),
+        (tenant_key.as_str(), "/v1/monitoring/metrics", "403"),
         (
-            tenant.as_str(),
+            tenant_key.as_str(),
             "/v1/monitoring/nodes/node01/processes/aegis/metrics",
             "403",
         ),
         ("wrong", "/v1/monitoring/health", "401"),
-        (viewer, "/v1/monitoring/logs", "403"),
-        (viewer, "/v1/monitoring/support-bundle", "403"),
-        (viewer, "/services/monitor/internal/logs", "403"),
-        (viewer, "/services/plasmavmc/internal/health", "403"),
+        (viewer_key, "/v1/monitoring/logs", "403"),
+        (viewer_key, "/v1/monitoring/support-bundle", "403"),
+        (viewer_key, "/services/monitor/internal/logs", "403"),
+        (viewer_key, "/services/plasmavmc/internal/health", "403"),
         (
-            viewer,
+            viewer_key,
             "/v1/monitoring/nodes/node01/processes/..%2Fpki/metrics",
             "404",
         ),
@@ -182,15 +188,12 @@ fn check_logs(platform: &Platform) -> Result<()> {
     let log = platform.data().join("log/flashdns.log");
     let pid = platform.pid("flashdns")?;
     let mut file = File::options().append(true).open(&log)?;
-    let line = format!("2026-01-01T00:00:00.000000Z  INFO {}\n", "x".repeat(1 << 20));
-    file.write_all(
-        format!(
-            "{}2026-01-01T00:00:01.000000Z  INFO the last old line\n",
-            line.repeat(17)
-        )
-        .as_bytes(),
-    )?;
+    let mebibyte_line = format!("2026-01-01T00:00:00.000000Z  INFO {}\n", "x".repeat(1 << 20));
+    let filler = mebibyte_line.repeat(17);
+    let old_lines = format!("{filler}2026-01-01T00:00:01.000000Z  INFO the last old line\n");
+    file.write_all(old_lines.as_bytes())?;
     wait::until_ok("the running process writes to a new log", 60, || {
+        // The process logs to its standard error, which is file descriptor 2.
         ensure!(fs::read_link(format!("/proc/{pid}/fd/2"))? == log);
         ensure!(fs::metadata(&log)?.len() < 1 << 20);
         Ok(())
@@ -199,9 +202,12 @@ fn check_logs(platform: &Platform) -> Result<()> {
     rotated_lines.expect_text(&["node01/flashdns INFO the last old line"])?;
     fs::remove_file(log.with_extension("log.1"))?;
 
+    // One search covers the logs of several processes.
     let starts = platform.json("logs --since 1h --grep starting")?.to_string();
     ensure!(starts.contains("agent-node01"), "{starts}");
     ensure!(starts.contains("aegis"), "{starts}");
+
+    // Unknown names are errors, and a process name cannot be used as a path.
     remote_cli(platform, "admin", "logs ../pki/ca")
         .expect_failure()?
         .expect_text(&["process `../pki/ca` not found"])?;
@@ -245,12 +251,9 @@ fn check_support_bundle(platform: &Platform, api_key: &str) -> Result<()> {
     ensure!(contents.contains("kept line"));
     ensure!(contents.contains("leaked [redacted] and [redacted]"));
     let token = read("pki/bootstrap.token")?;
-    for secret in [
-        password,
-        api_key,
-        &token,
-        ca_key.lines().nth(1).context("no key")?,
-    ] {
+    // The first line of the key file is only the PEM header.
+    let ca_key_line = ca_key.lines().nth(1).context("no key")?;
+    for secret in [password, api_key, &token, ca_key_line] {
         ensure!(!contents.contains(secret), "the bundle has a secret");
     }
     Ok(())

@@ -19,7 +19,7 @@ const NEEDS: [Requirement; 3] = [
     Requirement::Program("dig", "bind9-dnsutils"),
 ];
 /// PromQL keywords that are followed by a list of labels.
-const GROUPING: [&str; 4] = ["by", "without", "on", "ignoring"];
+const GROUPING_KEYWORDS: [&str; 4] = ["by", "without", "on", "ignoring"];
 const OPERATORS: [&str; 3] = ["and", "or", "unless"];
 
 #[test]
@@ -52,6 +52,7 @@ fn every_panel_and_alert_has_its_series_and_alerts_fire() -> Result<()> {
             .into_command()
             .stderr(File::create(platform.data().join("log/prometheus.log"))?)
             .spawn()?;
+        // Stop Prometheus even if a check fails.
         let outcome = check_dashboard_series(platform, &key).and_then(|()| check_alerts_fire(platform, &key));
         prometheus.kill()?;
         prometheus.wait()?;
@@ -70,6 +71,8 @@ fn configure(platform: &Platform, directory: &Path, key: &str) -> Result<()> {
         platform.data().join("pki/ca.crt"),
         directory.join("hearth-ca.crt"),
     )?;
+
+    // Validate the files as they are shipped.
     fs::write(directory.join("prometheus.yml"), read("prometheus.yml")?)?;
     fs::write(directory.join("hearth-alerts.yml"), read("hearth-alerts.yml")?)?;
     Cmd::new("promtool")
@@ -77,6 +80,7 @@ fn configure(platform: &Platform, directory: &Path, key: &str) -> Result<()> {
         .dir(directory)
         .ok()?;
 
+    // Overwrite them with versions that react faster.
     let config = read("prometheus.yml")?
         .replace(" 30s", " 8s")
         .replace(" 29s", " 8s");
@@ -95,7 +99,9 @@ fn configure(platform: &Platform, directory: &Path, key: &str) -> Result<()> {
     )?)
 }
 
-fn api(path: &str, query: &str) -> Result<Value> {
+/// Calls the HTTP API of Prometheus, and returns the `data` of the response. `query` is empty for endpoints
+/// that take no expression.
+fn prometheus_api(path: &str, query: &str) -> Result<Value> {
     let curl = Cmd::new("curl")
         .words("-sS --noproxy * -G --data-urlencode")
         .arg(format!("query={query}"));
@@ -109,7 +115,7 @@ fn api(path: &str, query: &str) -> Result<Value> {
 
 fn check_has_result(query: &str) -> Result<()> {
     ensure!(
-        api("query", query)?["result"][0].is_object(),
+        prometheus_api("query", query)?["result"][0].is_object(),
         "`{query}` has no result"
     );
     Ok(())
@@ -121,27 +127,32 @@ fn items(list: &Value) -> impl Iterator<Item = &Value> {
 
 /// Returns the series selectors of a PromQL expression, including their label matchers.
 fn selectors(expression: &str) -> Vec<&str> {
-    let is_name = |c: char| c.is_ascii_alphanumeric() || c == '_';
+    let is_name_char = |c: char| c.is_ascii_alphanumeric() || c == '_';
     let mut series = vec![];
     let mut rest = expression;
-    while let Some(start) = rest.find(is_name) {
+    while let Some(start) = rest.find(is_name_char) {
         rest = &rest[start..];
-        let (word, after) = rest.split_at(rest.find(|c| !is_name(c)).unwrap_or(rest.len()));
+        let word_length = rest.find(|c| !is_name_char(c)).unwrap_or(rest.len());
+        let (word, after) = rest.split_at(word_length);
+
+        // A token is a word together with its label list (`by (a, b)`) or label matchers (`x{a="b"}`).
         let length_through = |end: char| rest.find(end).map_or(rest.len(), |index| index + 1);
-        // A grouping keyword takes its label list with it, and a series its label matchers.
-        let length = match after.chars().next() {
-            _ if GROUPING.contains(&word) => length_through(')'),
-            Some('{') => length_through('}'),
-            _ => word.len(),
+        let token_length = if GROUPING_KEYWORDS.contains(&word) {
+            length_through(')')
+        } else if after.starts_with('{') {
+            length_through('}')
+        } else {
+            word.len()
         };
 
         // Any word other than a function, a keyword or a number names a series.
         let is_call = after.starts_with('(') || after.starts_with(" by ");
-        let is_keyword = GROUPING.contains(&word) || OPERATORS.contains(&word);
-        if !is_call && !is_keyword && !word.starts_with(|c: char| c.is_ascii_digit()) {
-            series.push(&rest[..length]);
+        let is_keyword = GROUPING_KEYWORDS.contains(&word) || OPERATORS.contains(&word);
+        let is_number = word.starts_with(|c: char| c.is_ascii_digit());
+        if !is_call && !is_keyword && !is_number {
+            series.push(&rest[..token_length]);
         }
-        rest = &rest[length..];
+        rest = &rest[token_length..];
     }
     series
 }
@@ -163,6 +174,7 @@ fn generate_traffic(platform: &Platform, key: &str) -> Result<()> {
     Ok(())
 }
 
+/// Waits until every panel of the shipped dashboards has data, and no alert fires.
 fn check_dashboard_series(platform: &Platform, key: &str) -> Result<()> {
     let processes = items(&platform.json("status --local")?).count();
     wait::until_ok("every target is up", 180, || {
@@ -176,17 +188,13 @@ fn check_dashboard_series(platform: &Platform, key: &str) -> Result<()> {
             "no panels: {dashboard}"
         );
         for panel in items(&dashboard["panels"]) {
-            let expressions = items(&panel["targets"]).filter_map(|target| target["expr"].as_str());
-            let expressions: Vec<_> = expressions
+            let expressions: Vec<String> = items(&panel["targets"])
+                .filter_map(|target| target["expr"].as_str())
                 .map(|text| text.replace("$__rate_interval", "2m"))
                 .collect();
             wait::until_ok(&format!("the panel {} has data", panel["title"]), 120, || {
-                let mut series = expressions.iter().flat_map(|expression| selectors(expression));
-                let outcome = series.try_for_each(check_has_result);
-                // Evaluate only the last query in full, because the findings graph has no series for a
-                // healthy check.
-                let outcome =
-                    outcome.and_then(|()| check_has_result(expressions.last().context("no query")?));
+                let outcome = check_panel_has_data(&expressions);
+                // Some series only appear after a request, so send requests before the next attempt.
                 if outcome.is_err() {
                     generate_traffic(platform, key)?;
                 }
@@ -211,9 +219,20 @@ fn check_dashboard_series(platform: &Platform, key: &str) -> Result<()> {
     })
 }
 
+/// Checks that every series in a panel's queries exists, and that the last query has a result.
+fn check_panel_has_data(expressions: &[String]) -> Result<()> {
+    for expression in expressions {
+        for selector in selectors(expression) {
+            check_has_result(selector)?;
+        }
+    }
+    // An earlier query may be empty: one of them selects only the health checks that currently fail.
+    check_has_result(expressions.last().context("no query")?)
+}
+
 /// Returns the firing alerts, formatted as `NAME: SUMMARY`.
 fn firing_alerts() -> Result<BTreeSet<String>> {
-    let alerts = api("alerts", "")?;
+    let alerts = prometheus_api("alerts", "")?;
     let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
     let firing = items(&alerts["alerts"]).filter(|alert| alert["state"] == "firing");
     let line = |alert: &Value| {
@@ -251,7 +270,7 @@ fn check_alerts_fire(platform: &Platform, key: &str) -> Result<()> {
     })?;
 
     // Every series that a rule refers to exists.
-    let rules = api("rules", "")?;
+    let rules = prometheus_api("rules", "")?;
     ensure!(items(&rules["groups"][0]["rules"]).count() > 10, "{rules}");
     for rule in items(&rules["groups"][0]["rules"]) {
         ensure!(rule["health"] == "ok", "{rule}");
@@ -261,6 +280,7 @@ fn check_alerts_fire(platform: &Platform, key: &str) -> Result<()> {
             })?;
         }
     }
+
     platform.hearth("down --guest-timeout 1").ok()?;
     wait_for_alert("HearthUnreachable")
 }

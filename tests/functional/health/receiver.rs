@@ -1,4 +1,7 @@
 //! Runs `receiver.py`, which receives notifications by SMTP and HTTP, and inspects its log.
+//!
+//! The script logs each message as a JSON pair of a channel and a text. The channel is normally the name of
+//! the notification target that got the message.
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
@@ -11,6 +14,8 @@ use hearth_tests::{Cmd, wait};
 pub(super) const PYTHON: &str = "/usr/bin/python3";
 /// Secret path segment that every target URL contains.
 pub(super) const SECRET: &str = "s3cret-path";
+/// The channel of the HTTP requests that failed because of [`NotificationReceiver::outage_file`].
+pub(super) const OUTAGE_CHANNEL: &str = "refused";
 
 /// A helper process that is killed on drop.
 pub(super) struct BackgroundProcess(pub(super) Child);
@@ -74,14 +79,16 @@ impl NotificationReceiver {
             .collect())
     }
 
+    /// Waits until a message on `channel` contains `pattern`, and returns the latest such message.
     pub(super) fn wait(&self, channel: &str, pattern: &str) -> Result<String> {
         wait::until(&format!("{channel} receives `{pattern}`"), 180, || {
             Ok(self.matching_messages(channel, pattern)?.pop())
         })
     }
 
-    /// Waits until both the webhook and the mail target have received `pattern`.
-    pub(super) fn wait_for_both(&self, pattern: &str, since: Instant) -> Result<()> {
+    /// Waits until both the webhook and the mail target have received `pattern`. `since` is only used to
+    /// print the delay.
+    pub(super) fn wait_for_webhook_and_mail(&self, pattern: &str, since: Instant) -> Result<()> {
         self.wait("webhook", pattern)?;
         let mail = self.wait("mail", pattern)?;
         println!("`{pattern}` arrived after {:.0?}: {mail}", since.elapsed());

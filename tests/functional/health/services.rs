@@ -1,5 +1,7 @@
 //! Tests that `hearth status` reports faults of one machine's services and disk.
 //!
+//! A finding is a problem that `hearth status` reports.
+//!
 //! Covers: monitor-core, monitor-probe, hearth-disk
 
 use std::fs::{self, File};
@@ -33,9 +35,10 @@ fn service_faults_are_reported_and_a_full_disk_is_recoverable() -> Result<()> {
         check_full_disk(platform).context("a full disk")?;
         check_chainfire_quota(platform).context("Chainfire's quota")?;
 
-        // Faults that are detected while the services are stopped.
+        // The remaining faults are detected while the services are stopped.
         platform.hearth("down").ok()?;
         let stopped = "services-stopped on node01";
+        // Certificates are valid for 30 days.
         wait_for_findings(
             || with_clock(status(), "+27d"),
             &["certificate-expiring on node01", stopped],
@@ -45,6 +48,7 @@ fn service_faults_are_reported_and_a_full_disk_is_recoverable() -> Result<()> {
                 .expect_text(&["aegis.key"])
                 .map(drop)
         })?;
+        // Occupy PlasmaVMC's port.
         let _listener = TcpListener::bind("127.0.0.1:8444")?;
         wait_for_findings(status, &["port-in-use on node01", stopped])?
             .expect_text(&["8444"])
@@ -54,6 +58,7 @@ fn service_faults_are_reported_and_a_full_disk_is_recoverable() -> Result<()> {
 
 fn check_process_faults(platform: &Platform) -> Result<()> {
     let status = || platform.hearth(STATUS_COMMAND);
+    // A process that hangs. Resume it even if the wait fails.
     let collector = platform.pid("metrics")?;
     send_signal(collector, Signal::SIGSTOP);
     let status_result = wait_for_findings(status, &["process-not-ready on node01"]);
@@ -87,6 +92,7 @@ fn check_network_faults(platform: &Platform) -> Result<()> {
     platform
         .hearth("vm create lan --image tiny --memory 96MiB")
         .ok()?;
+    // Undo the fault before looking at the result of the wait.
     let overlap = wait::until_ok("the overlap is reported", 120, || {
         status()
             .expect_failure()?
@@ -114,7 +120,7 @@ fn check_vm_and_backup_faults(platform: &Platform) -> Result<()> {
         .expect_text(&["default/nightly"])?;
     platform.hearth("backup schedule delete nightly").ok()?;
 
-    // A VM fails because its image is missing, and a schedule fails because its VM is deleted.
+    // A VM fails to start, because its image is in neither the agent's cache nor the image store.
     for cached in fs::read_dir(platform.data().join("agent-node01/images"))?.flatten() {
         fs::remove_file(cached.path())?;
     }
@@ -124,11 +130,15 @@ fn check_vm_and_backup_faults(platform: &Platform) -> Result<()> {
             .ok()?;
         wait_for_findings(status, &["image-missing", "vm-failed on node01"])?
             .expect_text(&["default/web"])?;
+
+        // Leave behind a schedule whose VM is deleted. `yearly` keeps the schedule from running yet.
         platform
             .hearth("backup schedule create often --vm web --schedule yearly")
             .ok()?;
         platform.hearth("vm delete web --wait").ok()
     })?;
+
+    // The schedule fails once it runs every minute.
     platform
         .hearth("backup schedule update often --schedule")
         .arg("* * * * *")
@@ -149,15 +159,20 @@ fn check_full_disk(platform: &Platform) -> Result<()> {
         id.as_str().context("no id")?
     );
     let mut disk = File::options().append(true).open(platform.data().join(path))?;
+
+    // Leave 90 MiB free, which is less than a tenth of the file system.
     let space = nix::sys::statvfs::statvfs(platform.data())?;
-    let free = space.blocks_available() * space.fragment_size();
-    io::copy(&mut io::repeat(1).take(free - 90 * MIB), &mut disk)?;
+    let free_bytes = space.blocks_available() * space.fragment_size();
+    io::copy(&mut io::repeat(1).take(free_bytes - 90 * MIB), &mut disk)?;
     wait_for_findings(status, &["disk-low on node01"])?;
+
+    // Write until no space is left.
     let fill_result = io::copy(&mut io::repeat(1), &mut disk);
     ensure!(fill_result.is_err_and(|error| error.kind() == io::ErrorKind::StorageFull));
     drop(disk);
     wait_for_findings(status, &["disk-full on node01", "chainfire-nospace"])?;
 
+    // An administrator can still sign in and delete the volume.
     let credentials = fs::read_to_string(platform.data().join("admin-credentials"))?;
     let password = credentials
         .lines()
@@ -171,7 +186,7 @@ fn check_full_disk(platform: &Platform) -> Result<()> {
 fn check_chainfire_quota(platform: &Platform) -> Result<()> {
     let status = || platform.hearth(STATUS_COMMAND);
     let etcdctl = || store::etcdctl_for(&store::MEMBERS[..1]);
-    let put = |number: u64| {
+    let put_mebibyte = |number: u64| {
         etcdctl()
             .words(&format!("put /fill/{number}"))
             .stdin(vec![b'x'; 1 << 20])
@@ -185,11 +200,11 @@ fn check_chainfire_quota(platform: &Platform) -> Result<()> {
         .ok()?;
     // 13 MiB of the 16 cause a warning, and 17 MiB exceed the quota.
     for number in 0..13 {
-        put(number)?;
+        put_mebibyte(number)?;
     }
     wait_for_findings(status, &["chainfire-quota"])?;
     for number in 13..17 {
-        put(number)?;
+        put_mebibyte(number)?;
     }
     wait_for_findings(status, &["chainfire-nospace"])?.expect_text(&["quota of 16 MiB"])?;
     etcdctl().words("del --prefix /fill/").ok()?;

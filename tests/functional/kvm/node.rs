@@ -9,15 +9,19 @@ use hearth_tests::{Cmd, metal, program, root, wait};
 
 use super::STEP_TIMEOUT_S;
 
+/// QEMU arguments for the node's memory, and for its NIC on the tap device `kvm0`.
 const DEVICES: &str =
     "-m 7G -netdev tap,id=lan,ifname=kvm0,script=no,downscript=no -device virtio-net-pci,netdev=lan,romfile=";
 
+/// The emulated machine. It runs `node.sh`, which executes each line that is typed on its console.
 pub(super) struct Node {
     console: Console,
 }
 
-fn run_in_guest(kernel: &Path) -> Cmd {
-    Cmd::new(root().join("images/run-in-guest.sh")).env("HEARTH_GUEST_KERNEL", kernel)
+/// Returns the script that runs a command in an emulated machine. Without a command, the script only
+/// downloads the kernel into `kernel_dir`.
+fn run_in_guest(kernel_dir: &Path) -> Cmd {
+    Cmd::new(root().join("images/run-in-guest.sh")).env("HEARTH_GUEST_KERNEL", kernel_dir)
 }
 
 /// Downloads the guest kernel. Must be called outside the sandbox, which cannot reach a package mirror.
@@ -26,15 +30,16 @@ pub(super) fn download_kernel(directory: &Path) -> Result<()> {
 }
 
 impl Node {
-    /// Boots the node on the network of `machines`. The node is killed when their sandbox ends.
-    pub(super) fn boot(machines: &Machines, kernel: &Path, hardware: &str) -> Result<Self> {
+    /// Boots the node on the network of `machines`, with the further QEMU arguments `extra_hardware`. The
+    /// node is killed when their sandbox ends.
+    pub(super) fn boot(machines: &Machines, kernel_dir: &Path, extra_hardware: &str) -> Result<Self> {
         Cmd::new("ip").words("tuntap add dev kvm0 mode tap").ok()?;
         Cmd::new("ip").words("link set kvm0 master lan up").ok()?;
-        let command = run_in_guest(kernel)
+        let command = run_in_guest(kernel_dir)
             .env("TMPDIR", machines.path())
             .env(
                 "HEARTH_GUEST_DEVICES",
-                format!("-cpu {},phys-bits=36 {hardware} {DEVICES}", metal::CPU),
+                format!("-cpu {},phys-bits=36 {extra_hardware} {DEVICES}", metal::CPU),
             )
             .env("HEARTH_GUEST_DISK", "16G")
             .env("HEARTH_GUEST_INPUT", "/dev/stdin")

@@ -1,4 +1,8 @@
 //! Tests floating IPs, port forwards and load balancers from a client on the LAN.
+//!
+//! Machine N is the node `node0N`, and `Lan::create_vm` takes that number. The client is the test itself, at
+//! the address `ROUTER`. Guests run an echo service on TCP port 7, and `SERVE_HOSTNAME` makes them reply with
+//! their name on port 80.
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
@@ -17,7 +21,7 @@ use crate::functional::networking::wait_for_output;
 const CREATE_POOL: &str = "ip-pool create lan --range 10.90.0.200-10.90.0.239";
 const BALANCER_ADDRESS: &str = "10.90.0.202:80";
 
-fn connect(address: &str) -> Result<TcpStream> {
+fn connect_to_echo(address: &str) -> Result<TcpStream> {
     let stream = TcpStream::connect_timeout(&address.parse()?, Duration::from_secs(10))?;
     stream.set_read_timeout(Some(Duration::from_secs(60)))?;
     check_echo(&stream)?;
@@ -33,23 +37,24 @@ fn check_echo(mut stream: &TcpStream) -> Result<()> {
 }
 
 /// Live-migrates a VM while sending echo requests on `stream`, and checks that the connection survives.
-fn migrate(lan: &Lan<'_>, vm: &str, node: &str, stream: &TcpStream) -> Result<()> {
+fn migrate_while_echoing(lan: &Lan<'_>, vm: &str, node: &str, stream: &TcpStream) -> Result<()> {
     let mut migration = lan
         .control
         .hearth(&format!("vm migrate {vm} --to {node} --wait"))
         .into_command()
         .stdout(Stdio::null())
         .spawn()?;
-    let mut longest = Duration::ZERO;
+    let mut longest_echo = Duration::ZERO;
+    // After a failed echo, still wait for the migration before reporting the failure.
     let mut outcome = Ok(());
     while outcome.is_ok() && migration.try_wait()?.is_none() {
         let sent_at = Instant::now();
         outcome = check_echo(stream);
-        longest = longest.max(sent_at.elapsed());
+        longest_echo = longest_echo.max(sent_at.elapsed());
         std::thread::sleep(Duration::from_millis(50));
     }
     ensure!(migration.wait()?.success(), "the migration of `{vm}` failed");
-    println!("longest echo while `{vm}` migrated: {longest:?}");
+    println!("longest echo while `{vm}` migrated: {longest_echo:?}");
     outcome
         .and_then(|()| check_echo(stream))
         .context("the connection broke")
@@ -59,16 +64,15 @@ fn migrate(lan: &Lan<'_>, vm: &str, node: &str, stream: &TcpStream) -> Result<()
 fn wait_for_backend_health(lan: &Lan<'_>, expected: [&str; 2]) -> Result<()> {
     wait::until_ok(&format!("the backends are {expected:?}"), 60, || {
         let balancer = lan.json("load-balancer show front")?;
-        ensure!(
-            [0, 1].map(|index| balancer["backends"][index]["health"].as_str()) == expected.map(Some),
-            "{balancer}"
-        );
+        let health = |index: usize| balancer["backends"][index]["health"].as_str();
+        ensure!([health(0), health(1)] == expected.map(Some), "{balancer}");
         Ok(())
     })
 }
 
+/// Runs all checks on two VMs: `shared` in the shared network, and `private` in a private one.
 pub(super) fn step(lan: &Lan<'_>) -> Result<()> {
-    let before = lan.host_networks()?;
+    let initial_host_networks = lan.host_networks()?;
     lan.control.hearth_ok(CREATE_POOL)?;
     lan.control
         .hearth_ok("network create inner --subnet 10.40.0.0/24")?;
@@ -81,25 +85,27 @@ pub(super) fn step(lan: &Lan<'_>) -> Result<()> {
     // A floating IP follows its VM through a migration, in either kind of network.
     lan.control.hearth_ok("floating-ip create site --vm shared")?;
     guest::wait_for_echo("10.90.0.200".parse()?, 60)?;
-    let stream = connect("10.90.0.200:7")?;
+    let stream = connect_to_echo("10.90.0.200:7")?;
     // The guest must see the client's real address.
     wait_for_output(&mut console, "netstat -tn", &format!("{ROUTER}:"))?;
     drop(console);
-    migrate(lan, "shared", "node01", &stream)?;
+    migrate_while_echoing(lan, "shared", "node01", &stream)?;
+
     lan.control.hearth_ok("floating-ip attach site private")?;
     wait_for_guest_at("10.90.0.200:80", "private")?;
-    migrate(lan, "private", "node02", &connect("10.90.0.200:7")?)?;
+    migrate_while_echoing(lan, "private", "node02", &connect_to_echo("10.90.0.200:7")?)?;
     lan.control.hearth_ok("floating-ip detach site")?;
 
     check_port_forwards(lan)?;
     check_load_balancer(lan)?;
+
     lan.delete_vms(&["shared", "private"])?;
     lan.control.hearth_ok("load-balancer delete front")?;
     lan.control.hearth_ok("floating-ip delete site")?;
     lan.control.hearth_ok("floating-ip delete ports")?;
     lan.control.hearth_ok("ip-pool delete lan")?;
     lan.control.hearth_ok("network delete inner")?;
-    lan.wait_for_network_cleanup(&before)
+    lan.wait_for_network_cleanup(&initial_host_networks)
 }
 
 /// Port forwards share one address between both VMs.
@@ -112,18 +118,20 @@ fn check_port_forwards(lan: &Lan<'_>) -> Result<()> {
     wait_for_guest_at("10.90.0.201:8001", "shared")?;
     wait_for_guest_at("10.90.0.201:8002", "private")?;
     guest::wait_for_echo("10.90.0.201".parse()?, 60)?;
-    migrate(lan, "private", "node03", &connect("10.90.0.201:7")?)?;
+    migrate_while_echoing(lan, "private", "node03", &connect_to_echo("10.90.0.201:7")?)?;
     Ok(())
 }
 
 fn check_load_balancer(lan: &Lan<'_>) -> Result<()> {
-    // A load balancer uses only its healthy backends.
+    // The balancer spreads connections over both VMs.
     lan.control
         .hearth_ok("load-balancer create front --selector app=web --listen tcp:80")?;
     wait_for_backend_health(lan, ["healthy", "healthy"])?;
     wait_for_guest_at(BALANCER_ADDRESS, "shared")?;
     wait_for_guest_at(BALANCER_ADDRESS, "private")?;
-    // A paused guest does not respond at all, which is the slowest failure to detect.
+
+    // A failed backend gets no connections. A paused guest does not respond at all, which is the slowest
+    // failure to detect.
     lan.control.hearth_ok("vm pause private --wait")?;
     let paused_at = Instant::now();
     wait_for_backend_health(lan, ["unhealthy", "healthy"])?;
@@ -134,6 +142,7 @@ fn check_load_balancer(lan: &Lan<'_>) -> Result<()> {
             "the dead backend still gets connections"
         );
     }
+
     lan.control.hearth_ok("vm resume private --wait")?;
     wait_for_guest_at(BALANCER_ADDRESS, "private")?;
     Ok(())
@@ -159,6 +168,7 @@ pub(super) fn failover(lan: &Lan<'_>) -> Result<()> {
     lan.control.hearth_ok("floating-ip create site --vm moving")?;
     let floating_ip = "10.90.0.200".parse()?;
     let balancer_ip = "10.90.0.202".parse()?;
+    // Opening a console waits until the guest has booted.
     for vm in ["moving", "staying"] {
         lan.console(vm, vm)?;
     }

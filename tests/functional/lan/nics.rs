@@ -1,5 +1,9 @@
 //! Tests secondary NICs across machines: a virtual IP and a pod range must work after a live migration and a
 //! reboot.
+//!
+//! The VMs `one` (10.30.0.5) and `two` (10.30.0.6) each have an `eth1` in the network `pods`. Either may hold
+//! the virtual IP 10.30.0.100. The pod range 10.244.2.0/24 is routed to `two`, as a Kubernetes node's would
+//! be.
 
 use anyhow::{Result, ensure};
 use hearth_tests::guest::Console;
@@ -9,8 +13,10 @@ use crate::functional::networking::nics::{DHCP_COMMAND, PING_REPLIED, ping_comma
 use crate::functional::networking::wait_for_output;
 
 pub(super) fn step(lan: &Lan<'_>) -> Result<()> {
-    let before = lan.host_networks()?;
+    let initial_host_networks = lan.host_networks()?;
     let cli = |words: &str| lan.control.hearth_ok(words).map(drop);
+
+    // `one` is created with its second NIC, and `two` gets its own while it runs.
     cli("network create pods --subnet 10.30.0.0/24 --secondary-range 10.244.0.0/16")?;
     lan.create_vm("one", 1, "--nic pods,address=10.30.0.5,allow-address=10.30.0.100")?;
     lan.create_vm("two", 2, "")?;
@@ -22,15 +28,19 @@ pub(super) fn step(lan: &Lan<'_>) -> Result<()> {
     )?;
     wait_for_output(&mut first_guest, DHCP_COMMAND, "got 10.30.0.5/")?;
     wait_for_output(&mut second_guest, DHCP_COMMAND, "got 10.30.0.6/")?;
+
+    // `two` takes a pod's address and the virtual IP.
     first_guest.run("ip route add 10.244.2.0/24 via 10.30.0.6")?;
     second_guest.run("ip addr add 10.244.2.7/32 dev lo; ip addr add 10.30.0.100/32 dev eth1")?;
     let ping_all = |first_guest: &mut Console| {
-        ["10.30.0.6", "10.30.0.100", "10.244.2.7"]
-            .iter()
-            .try_for_each(|address| wait_for_output(first_guest, &ping_command(address), PING_REPLIED))
+        for address in ["10.30.0.6", "10.30.0.100", "10.244.2.7"] {
+            wait_for_output(first_guest, &ping_command(address), PING_REPLIED)?;
+        }
+        anyhow::Ok(())
     };
     ping_all(&mut first_guest)?;
 
+    // The addresses and the egress limit follow `two` to another node.
     drop(second_guest);
     cli("vm migrate two --to node03 --wait")?;
     // Do not log in again: the guest's shell is still open, and the new node's console history has no login
@@ -46,6 +56,7 @@ pub(super) fn step(lan: &Lan<'_>) -> Result<()> {
     first_guest.run("ip addr add 10.30.0.100/32 dev eth1")?;
     wait_for_output(&mut second_guest, &ping_command("10.30.0.100"), PING_REPLIED)?;
 
+    // The added NIC is still there after a reboot.
     drop(second_guest);
     cli("vm reboot two --wait")?;
     let mut second_guest = lan.console("two", "two")?;
@@ -54,5 +65,5 @@ pub(super) fn step(lan: &Lan<'_>) -> Result<()> {
 
     lan.delete_vms(&["one", "two"])?;
     cli("network delete pods")?;
-    lan.wait_for_network_cleanup(&before)
+    lan.wait_for_network_cleanup(&initial_host_networks)
 }

@@ -7,6 +7,7 @@ use hearth_tests::lan::Lan;
 
 use crate::functional::networking::wait_for_output;
 
+/// Makes the LAN's switch drop multicast, and packets from the guests' address range.
 const SWITCH_FILTER: &str = "table bridge switch { chain forward { type filter hook forward priority 0;
                       ip daddr 224.0.0.0/4 drop; ip saddr 10.77.0.0/16 drop; }; }";
 
@@ -14,13 +15,15 @@ const SWITCH_FILTER: &str = "table bridge switch { chain forward { type filter h
 const SECOND_NIC_SCRIPT: &str = "#!/bin/sh\nip link set eth1 up\nudhcpc -i eth1 -s /etc/udhcpc\n";
 
 pub(super) fn step(lan: &Lan<'_>) -> Result<()> {
-    let before = lan.host_networks()?;
+    let initial_host_networks = lan.host_networks()?;
     Cmd::new("nft").arg(SWITCH_FILTER).ok()?;
     lan.control
         .hearth_ok("network create tunneled --subnet 10.31.0.0/24")?;
     lan.control
         .hearth_ok("overlay update --always-tunnel true")?
         .expect_text(&["unicast from 10.90.0.3/24"])?;
+
+    // Both VMs have one NIC in the shared network and one in `tunneled`.
     let user_data = lan.machines.path().join("second-nic");
     std::fs::write(&user_data, SECOND_NIC_SCRIPT)?;
     let vm_args = format!("--nic network=tunneled --user-data {}", user_data.display());
@@ -28,9 +31,12 @@ pub(super) fn step(lan: &Lan<'_>) -> Result<()> {
     lan.create_vm("far", 3, &vm_args)?;
     let far = lan.json("vm show far")?;
     let mut console = lan.console("near", "near")?;
+
+    // Pings each NIC of `far` from `near`, and then `far` from the first machine.
     let mut check_far_is_reachable = || -> Result<()> {
         for nic in far["nics"].as_array().context("no NICs")? {
             let address = nic["address"].as_str().context("no address")?;
+            // 1472 bytes of payload make a full packet of 1500 bytes.
             wait_for_output(
                 &mut console,
                 &format!("ping -c 1 -W 3 -s 1472 {address}"),
@@ -52,6 +58,7 @@ pub(super) fn step(lan: &Lan<'_>) -> Result<()> {
     check_far_is_reachable().context("with the uplink in a bridge")?;
     lan.control.hearth_ok("bridge delete lan")?;
 
+    // Encrypt the tunnels. Without WireGuard, the change must be refused and leave them working.
     let output = lan.control.hearth("overlay update --encrypted true").run()?;
     if output.code == Some(0) {
         check_far_is_reachable().context("through WireGuard")?;
@@ -67,5 +74,5 @@ pub(super) fn step(lan: &Lan<'_>) -> Result<()> {
     lan.control.hearth_ok("network delete tunneled")?;
     lan.control.hearth_ok("overlay update --always-tunnel false")?;
     Cmd::new("nft").words("delete table bridge switch").ok()?;
-    lan.wait_for_network_cleanup(&before)
+    lan.wait_for_network_cleanup(&initial_host_networks)
 }

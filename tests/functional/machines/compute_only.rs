@@ -25,7 +25,12 @@ use super::{create_join_token, etcdctl};
 /// What curl prints as the HTTP status when it gets no response.
 const NO_RESPONSE: &str = "000";
 
-/// The node's name. It deliberately ends in `-1`, like the name of a process.
+/// Kindling, the control plane's service for joins and upgrades.
+const KINDLING_PORT: u16 = 8445;
+const RELAY_PORT: u16 = 8449;
+
+/// The node's name. It deliberately ends in `-1`, to check that it is not confused with a numbered process
+/// such as `chainfire-1`.
 const NODE_NAME: &str = "rack-b-1";
 
 #[test]
@@ -43,9 +48,11 @@ fn a_compute_only_node_runs_a_vm_and_is_lost_without_touching_the_quorum() -> Re
                     control.address
                 ))
                 .ok()?;
-            let members_before = members(control)?;
+            let members_before = chainfire_members(control)?;
+
             join(control, compute, NODE_NAME)?;
-            let aged_expiry = age_certificate(control, compute)?;
+            // Age the certificate now, so that its renewal runs alongside the next checks.
+            let aged_expiry_bound = age_certificate(control, compute)?;
             let details = show_node(control)?;
             ensure!(details["roles"] == json!(["compute"]), "{details}");
             control
@@ -60,12 +67,15 @@ fn a_compute_only_node_runs_a_vm_and_is_lost_without_touching_the_quorum() -> Re
             check_secrets_are_denied(control, compute).context("requests with the node's certificate")?;
             wait::until_ok("the certificate is renewed", 90, || {
                 let (_, expiry) = Identity::load(&agent_tls_config(compute))?.validity();
-                ensure!(expiry > aged_expiry, "the agent still has the aged certificate");
+                ensure!(
+                    expiry > aged_expiry_bound,
+                    "the agent still has the aged certificate"
+                );
                 Ok(())
             })?;
             check_upgrade(machines, control, compute).context("an upgrade")?;
             ensure!(
-                members(control)? == members_before,
+                chainfire_members(control)? == members_before,
                 "the join has changed the members"
             );
 
@@ -82,21 +92,22 @@ fn check_loss_and_removal(
     members_before: &Value,
 ) -> Result<()> {
     compute.cut_power(machines)?;
+    // Chainfire still has its quorum.
     etcdctl(control, "put /test/after loss").ok()?;
     control.hearth_ok(&format!("node remove {NODE_NAME} --force"))?;
     ensure!(
-        members(control)? == *members_before,
+        chainfire_members(control)? == *members_before,
         "the loss has changed the members"
     );
     control.hearth("status --local").ok()?;
     wait::until_ok("its certificate is refused", 60, || {
-        let status = get_status_as_node(compute, control, "8445/v1/membership")?;
+        let status = get_status_as_node(compute, control, KINDLING_PORT, "/v1/membership")?;
         ensure!(status == NO_RESPONSE, "{status}");
         Ok(())
     })
 }
 
-/// Joins `compute` as a compute-only node, and waits until VMs can be placed there.
+/// Joins `compute` as a compute-only node, and gives it the label `place=compute`.
 pub(super) fn join(control: &Machine, compute: &Machine, name: &str) -> Result<()> {
     let token = create_join_token(control, &format!("--name {name} --roles compute"))?;
     compute
@@ -122,7 +133,7 @@ fn show_node(machine: &Machine) -> Result<Value> {
         .json()
 }
 
-fn members(machine: &Machine) -> Result<Value> {
+fn chainfire_members(machine: &Machine) -> Result<Value> {
     Ok(etcdctl(machine, "member list -w json").ok()?.json()?["members"].take())
 }
 
@@ -135,8 +146,8 @@ fn agent_tls_config(compute: &Machine) -> TlsConfig {
     }
 }
 
-/// Replaces the agent's certificate with one that is due for renewal, and returns a time shortly after its
-/// expiry.
+/// Replaces the agent's certificate with one that is due for renewal. Returns a time shortly after that
+/// certificate's expiry: only a renewed certificate expires later.
 fn age_certificate(control: &Machine, compute: &Machine) -> Result<SystemTime> {
     let read = |file: &str| fs::read_to_string(control.data().join("pki").join(file));
     let files = agent_tls_config(compute);
@@ -164,6 +175,7 @@ fn check_runs_vm(control: &Machine) -> Result<()> {
     )?;
     let vm = control.hearth_ok("-o json vm show web")?.json()?;
     ensure!(vm["node"] == NODE_NAME, "{vm}");
+
     let mut console = Console::open(control.hearth("vm console web"))?;
     console.log_in("web")?;
     control.hearth_ok("vm start web --wait-for guest")?;
@@ -173,6 +185,8 @@ fn check_runs_vm(control: &Machine) -> Result<()> {
     control
         .hearth_ok(&format!("node metrics {NODE_NAME}"))?
         .expect_text(&["memory"])?;
+
+    // Only guests in the routed range 10.77.0.0/16 can use the cluster's DNS.
     let address = vm["address"].as_str().context("no address")?;
     if !address.starts_with("10.77.") {
         test_env::unsupported("guests have a user network here, which has no resolver");
@@ -201,6 +215,7 @@ fn visit_files(directory: &Path, check: &mut impl FnMut(&Path, &[u8]) -> Result<
     Ok(())
 }
 
+/// Checks that no file on `compute` contains one of the control plane's secrets.
 fn check_no_secrets_on_disk(control: &Machine, compute: &Machine) -> Result<()> {
     let mut secrets = vec![control.password()?.into_bytes()];
     for file in [
@@ -229,52 +244,53 @@ fn check_no_secrets_on_disk(control: &Machine, compute: &Machine) -> Result<()> 
                 key: path.to_owned(),
                 ..agent_tls_config(compute)
             };
-            identities.insert(wait::until("a key has its certificate", 10, || {
+            // Retry, because a renewal may be replacing the two files.
+            let identity = wait::until("a key has its certificate", 10, || {
                 Ok(Some(Identity::load(&files)?.local_identity().path.clone()))
-            })?);
+            })?;
+            identities.insert(identity);
         }
         Ok(())
     })?;
-    ensure!(
-        identities == [format!("node/{NODE_NAME}")].into(),
-        "{identities:?}"
-    );
+    let expected = BTreeSet::from([format!("node/{NODE_NAME}")]);
+    ensure!(identities == expected, "{identities:?}");
     Ok(())
 }
 
-/// Adds the relay's certificate to a `curl` or `etcdctl` command.
+/// Makes a `curl` or `etcdctl` command authenticate as the node `compute`, with its relay's certificate.
 fn as_node(compute: &Machine, command: Cmd) -> Cmd {
-    let files = [
-        ("--cacert", "ca.crt"),
-        ("--cert", "relay.crt"),
-        ("--key", "relay.key"),
-    ];
-    files.into_iter().fold(command, |command, (flag, file)| {
-        command.arg(flag).arg(compute.data().join("pki").join(file))
-    })
+    let pki = compute.data().join("pki");
+    command
+        .arg("--cacert")
+        .arg(pki.join("ca.crt"))
+        .arg("--cert")
+        .arg(pki.join("relay.crt"))
+        .arg("--key")
+        .arg(pki.join("relay.key"))
 }
 
-/// Sends a GET request with the node's certificate and returns the HTTP status, or `000` if the connection is
-/// refused.
-fn get_status_as_node(compute: &Machine, machine: &Machine, port_and_path: &str) -> Result<String> {
+/// Sends a GET request to `server` with the certificate of `compute`. Returns the HTTP status, or
+/// [`NO_RESPONSE`] if the connection is refused.
+fn get_status_as_node(compute: &Machine, server: &Machine, port: u16, path: &str) -> Result<String> {
     let curl = as_node(compute, compute.run("curl")).words("-s --max-time 10 -o /dev/null -w %{http_code}");
-    Ok(curl
-        .arg(format!("https://{}:{port_and_path}", machine.address))
-        .run()?
-        .stdout)
+    let url = format!("https://{}:{port}{path}", server.address);
+    Ok(curl.arg(url).run()?.stdout)
 }
 
+/// Checks that the node's certificate lets it read the cluster's membership, but nothing privileged.
 fn check_secrets_are_denied(control: &Machine, compute: &Machine) -> Result<()> {
-    for (machine, target, expected) in [
-        (control, "8445/v1/membership", "200"),
-        (control, "8445/v1/seal-key", "403"),
-        (control, "8445/v1/machines", "403"),
-        // One node must not upgrade another.
-        (compute, "8449/v1/releases", "403"),
+    for (server, port, path, expected) in [
+        (control, KINDLING_PORT, "/v1/membership", "200"),
+        (control, KINDLING_PORT, "/v1/seal-key", "403"),
+        (control, KINDLING_PORT, "/v1/machines", "403"),
+        // A relay receives upgrades here. It must not take them from a compute-only node.
+        (compute, RELAY_PORT, "/v1/releases", "403"),
     ] {
-        let status = get_status_as_node(compute, machine, target)?;
-        ensure!(status == expected, "{target}: {status}");
+        let status = get_status_as_node(compute, server, port, path)?;
+        ensure!(status == expected, "{port}{path}: {status}");
     }
+
+    // The relay forwards this local port to Chainfire.
     let read = etcdctl(compute, "--endpoints https://127.0.0.1:2379 get --prefix /aegis/");
     as_node(compute, read)
         .expect_failure()?
@@ -283,15 +299,13 @@ fn check_secrets_are_denied(control: &Machine, compute: &Machine) -> Result<()> 
 }
 
 fn check_upgrade(machines: &Machines, control: &Machine, compute: &Machine) -> Result<()> {
+    // The new build is a script that runs the same `hearthd` with a marker in its environment.
     let build = machines.path().join("next");
-    fs::write(
-        &build,
-        format!(
-            "#!/bin/sh\nBUILD=next exec '{}' \"$@\"\n",
-            program("hearthd")?.display()
-        ),
-    )?;
+    let hearthd = program("hearthd")?;
+    let script = format!("#!/bin/sh\nBUILD=next exec '{}' \"$@\"\n", hearthd.display());
+    fs::write(&build, script)?;
     control.hearth("cluster upgrade").arg(build).timeout_s(600).ok()?;
+
     for process in [
         "relay".to_owned(),
         format!("guard-{NODE_NAME}"),

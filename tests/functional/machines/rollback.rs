@@ -13,14 +13,18 @@ use anyhow::{Result, ensure};
 use hearth_tests::machines::{Machine, Machines};
 use hearth_tests::{Cmd, Requirement, light_image, store, wait};
 
-/// IDs of fake releases. Each is a script in `SCRIPTS` that responds to `hearthd formats` like a build of
-/// that age.
+// IDs of fake releases.
 const OLDER_RELEASE: &str = "1111111111111111";
 const PREVIOUS_RELEASE: &str = "2222222222222222";
-const SCRIPTS: [(&str, &str); 2] = [(OLDER_RELEASE, "exit 2"), (PREVIOUS_RELEASE, "echo vm-settings")];
-
+/// A release that the node does not have.
 const UNKNOWN_RELEASE: &str = "3333333333333333";
 
+/// The shell script that stands in for each release's binary. The cluster runs `hearthd formats` to learn a
+/// release's feature level. A release that is too old rejects that command. The previous release prints
+/// names of formats, but no level.
+const SCRIPTS: [(&str, &str); 2] = [(OLDER_RELEASE, "exit 2"), (PREVIOUS_RELEASE, "echo vm-settings")];
+
+/// The Chainfire key of the cluster's feature level.
 const LEVEL_KEY: &str = "/aegis/v1/public/settings/feature-level";
 
 #[test]
@@ -41,6 +45,7 @@ fn finalizing_waits_for_every_process_and_ends_rollbacks() -> Result<()> {
                 fs::set_permissions(&path, fs::Permissions::from_mode(0o700))?;
             }
 
+            // Neither refused rollbacks nor finalizing may restart a process.
             let original_pid = node.pid("plasmavmc")?;
 
             check_new_cluster(node)?;
@@ -53,7 +58,7 @@ fn finalizing_waits_for_every_process_and_ends_rollbacks() -> Result<()> {
     )
 }
 
-/// A new cluster starts at the newest feature level.
+/// A new cluster starts at the newest feature level, so it cannot go back to the previous release.
 fn check_new_cluster(node: &Machine) -> Result<()> {
     rollback_to(node, PREVIOUS_RELEASE)
         .expect_failure()?
@@ -65,10 +70,11 @@ fn check_new_cluster(node: &Machine) -> Result<()> {
     Ok(())
 }
 
-/// Imitates a freshly upgraded cluster, which has no feature level. One process then reports an old
-/// build.
+/// Imitates a freshly upgraded cluster, which has no stored feature level.
 fn check_before_finalizing(node: &Machine) -> Result<()> {
     etcdctl(node).words(&format!("del {LEVEL_KEY}")).ok()?;
+
+    // A rollback to the previous release is possible, but none further back.
     rollback_to(node, PREVIOUS_RELEASE)
         .words("--dry-run")
         .ok()?
@@ -76,7 +82,11 @@ fn check_before_finalizing(node: &Machine) -> Result<()> {
     rollback_to(node, OLDER_RELEASE)
         .expect_failure()?
         .expect_text(&["unsupported-release"])?;
+
+    // `hearth status` reminds the operator to finalize.
     wait_for_finding(node, "but its machines support level")?;
+
+    // A process that still runs the old build blocks finalizing, so a rollback remains possible.
     report_old_build(node)?;
     wait_for_finding(node, "/old-process")?;
     node.hearth("cluster upgrade --finalize")
@@ -89,6 +99,7 @@ fn check_before_finalizing(node: &Machine) -> Result<()> {
 /// After finalizing, rollbacks are refused and old processes are reported.
 fn check_finalizing(node: &Machine) -> Result<()> {
     node.hearth_ok("cluster upgrade --finalize --force")?;
+    // Once the cluster is finalized, the command succeeds without `--force`.
     node.hearth_ok("cluster upgrade --finalize")?;
     rollback_to(node, PREVIOUS_RELEASE)
         .expect_failure()?
@@ -98,7 +109,7 @@ fn check_finalizing(node: &Machine) -> Result<()> {
     Ok(())
 }
 
-/// Pretends that a later release has finalized the cluster.
+/// Pretends that a later release has finalized the cluster, and restarts Aegis, which must refuse to run.
 fn check_later_level_is_refused(node: &Machine) -> Result<()> {
     etcdctl(node)
         .words(&format!(r#"put {LEVEL_KEY} {{"v":1,"level":99}}"#))
@@ -115,13 +126,15 @@ fn rollback_to(node: &Machine, release: &str) -> Cmd {
     node.hearth(&format!("cluster rollback --to {release}"))
 }
 
+/// Waits until the output of `hearth status` contains `finding`.
 fn wait_for_finding(node: &Machine, finding: &str) -> Result<()> {
     wait::until_ok(finding, 60, || {
         node.hearth("status").run()?.expect_text(&[finding]).map(drop)
     })
 }
 
-/// Sends Aegis a report as a process of the previous release would, without a feature level.
+/// Makes Aegis, the identity service, believe that `old-process` runs the previous release. Each process
+/// includes its feature level in its report of the CAs that it uses, and this report has none.
 fn report_old_build(node: &Machine) -> Result<()> {
     let curl = node
         .run("curl")

@@ -42,6 +42,8 @@ fn two_machines_and_a_witness_survive_the_loss_of_any_one() -> Result<()> {
                 .stdin(first.password()?.as_str())
                 .ok()?;
         }
+
+        // The witness holds replicas of the database, but runs no VM services.
         check_database_replication(first)?;
         ensure!(witness.pid("plasmavmc").is_err());
         ensure!(witness.pid("agent-small").is_err());
@@ -73,7 +75,8 @@ fn two_machines_and_a_witness_survive_the_loss_of_any_one() -> Result<()> {
     })
 }
 
-/// The witness's Aegis must query the other machines' services to learn that the project is not empty.
+/// Checks that the witness refuses to delete a project that has a network. The witness runs no VM service, so
+/// its identity service has to ask the other machines whether the project is empty.
 fn check_witness_keeps_project_in_use(first: &Machine, witness: &Machine) -> Result<()> {
     first.hearth_ok("project create shop")?;
     first.hearth_ok("--project shop quota show")?;
@@ -85,6 +88,7 @@ fn check_witness_keeps_project_in_use(first: &Machine, witness: &Machine) -> Res
     Ok(())
 }
 
+/// `round` gives the keys, labels, VMs and databases of this loss their own names.
 fn lose_and_restart(machines: &Machines, witness: &Machine, loss: Loss<'_>, round: usize) -> Result<()> {
     let Loss {
         lost,
@@ -95,9 +99,12 @@ fn lose_and_restart(machines: &Machines, witness: &Machine, loss: Loss<'_>, roun
     lost.cut_power(machines)?;
     check_serves_requests(survivor, survivor_name, round)
         .with_context(|| format!("without {}", lost.address))?;
+    // The witness, too, must switch to the remaining machine's services.
     if lost.address != witness.address {
         witness.wait_for_failover()?;
     }
+
+    // The restarted machine catches up with what was written without it.
     lost.hearth("up --no-first-vm").ok()?;
     etcdctl(lost, &format!("get /test/{round}"))
         .ok()?
@@ -123,6 +130,7 @@ fn wait_until_healthy(machine: &Machine) -> Result<()> {
     })
 }
 
+/// Writes the key `/test/ROUND`, and creates a VM on `node` and a database.
 fn check_serves_requests(machine: &Machine, node: &str, round: usize) -> Result<()> {
     machine.wait_for_failover()?;
     etcdctl(machine, &format!("put /test/{round} kept")).ok()?;

@@ -1,4 +1,7 @@
 //! Tests a floating IP, a port forward and a load balancer from the node itself.
+//!
+//! The guests `a` and `b` reply with their names on port 80. The pool `public` has two addresses: the
+//! floating IP `site` gets 192.0.2.10, and the load balancer `front` gets 192.0.2.11.
 
 use std::io::{BufRead, BufReader};
 use std::net::TcpStream;
@@ -45,6 +48,7 @@ pub(super) fn step(guests: &mut Guests<'_>) -> Result<()> {
     check_floating_ip_and_port_forward(platform)?;
     check_pool_on_node_address(platform)?;
     check_load_balancer(guests)?;
+    // `check_load_balancer` has already stopped the service of `a`.
     guests.b.run(STOP_SERVING)?;
 
     hearth_ok(platform, "load-balancer delete front")?;
@@ -88,6 +92,7 @@ fn check_load_balancer(guests: &mut Guests<'_>) -> Result<()> {
     for vm in ["a", "b"] {
         hearth_ok(platform, &format!("vm update {vm} --label app=web"))?;
     }
+
     hearth_ok(platform, "quota set --load-balancers 0")?;
     let create = "load-balancer create front --selector app=web --listen tcp:81:80";
     platform
@@ -96,20 +101,22 @@ fn check_load_balancer(guests: &mut Guests<'_>) -> Result<()> {
         .expect_text(&["its quota is 0"])?;
     hearth_ok(platform, "quota set --load-balancers none")?;
     hearth_ok(platform, create)?;
+
     wait_for_guest_at("192.0.2.11:81", "a")?;
     wait_for_guest_at("192.0.2.11:81", "b")?;
     for (name, address) in [("site.ip", "192.0.2.10"), ("front.lb", "192.0.2.11")] {
         let addresses = guest::dig(&format!("{name}.default.hearth.internal"))?;
         ensure!(addresses == [address], "{name} is {addresses:?}");
     }
+
     guests.a.run(STOP_SERVING)?;
     wait::until_ok("`a` is unhealthy", 60, || {
         let backends = platform.json("load-balancer show front")?["backends"].take();
-        let a = json!({"vm": "a", "health": "unhealthy", "reason": "connection refused"});
-        ensure!(
-            backends == json!([a, {"vm": "b", "health": "healthy"}]),
-            "{backends}"
-        );
+        let expected = json!([
+            {"vm": "a", "health": "unhealthy", "reason": "connection refused"},
+            {"vm": "b", "health": "healthy"},
+        ]);
+        ensure!(backends == expected, "{backends}");
         Ok(())
     })?;
     Ok(())

@@ -16,7 +16,8 @@ use hearth_tests::{Cmd, Platform, Requirement, leaks, store, wait};
 
 use super::{rescue, volumes};
 
-/// The running VMs `a` and `b`. NIC 0 of each is in the shared network. `a` also has NIC 1 in the private network `back`.
+/// The consoles of the running VMs `a` and `b`. NIC 0 of each is in the shared network. `a` also has NIC 1 in
+/// the private network `back`.
 struct Guests<'a> {
     platform: &'a Platform,
     a: Console,
@@ -75,10 +76,12 @@ fn two_guests_use_networking_and_a_volume_despite_crashes() -> Result<()> {
         platform
             .hearth("cluster init --guest-network6 fd77::/64 --nodes 1")
             .ok()?;
+        // Fail points let the volume steps crash a service at a chosen place.
         volumes::enable_fail_points(platform)?;
         platform.up("--no-first-vm")?;
-        let traces = leaks::VmResources::capture(platform)?;
+        let baseline = leaks::VmResources::capture(platform)?;
         let network_before = host_network_state()?;
+
         for command in SETUP_COMMANDS {
             platform.hearth(command).ok()?;
         }
@@ -86,10 +89,12 @@ fn two_guests_use_networking_and_a_volume_despite_crashes() -> Result<()> {
         volumes::move_between_guests_with_crashes(platform).context("a volume")?;
         rescue::check_rescue_repairs_guest(platform).context("a rescue")?;
         volumes::delete_with_crashes(platform).context("deleting the volume")?;
+
+        // Deleting everything must leave nothing behind.
         for command in ["vm delete a --wait", "vm delete b --wait", "network delete back"] {
             platform.hearth(command).ok()?;
         }
-        traces.wait_until_restored(platform, 60)?;
+        baseline.wait_until_restored(platform, 60)?;
         volumes::check_no_files_remain(platform)?;
         wait::until_ok("the host's network is as before", 30, || {
             let network_after = host_network_state()?;

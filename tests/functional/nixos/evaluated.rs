@@ -1,6 +1,9 @@
 //! Evaluates the NixOS machines against a full checkout of nixpkgs, and runs the resulting firewall rules and
 //! scripts.
 //!
+//! `nix/tests/machines.nix` defines the machines, among them `alpha` and `beta`. Disko is the tool that turns
+//! a machine's disk layout into a partitioning script.
+//!
 //! Covers: nix/
 
 use std::fs;
@@ -33,6 +36,7 @@ fn checkouts() -> Option<Checkouts> {
     None
 }
 
+/// Evaluates an attribute of `nix/tests/machines.nix`, or the whole file if `attribute` is empty.
 fn evaluate(checkouts: &Checkouts, attribute: &str) -> Result<Value> {
     let Checkouts { nixpkgs, disko } = checkouts;
     let command = instantiate("--eval --strict --json tests/machines.nix --arg nixpkgs").arg(nixpkgs);
@@ -53,6 +57,7 @@ fn machines_evaluate_from_the_inventory_alone() -> Result<()> {
     };
     let evaluation = evaluate(&checkouts, "")?;
     for (name, machine) in object(&evaluation["machines"])? {
+        // `failed` lists the NixOS assertions that do not hold.
         ensure!(
             machine["failed"] == json!([]) && machine["firmware"] == true,
             "{name}: {machine:#}"
@@ -67,15 +72,21 @@ fn machines_evaluate_from_the_inventory_alone() -> Result<()> {
 
     check_beta_mounts(&evaluation)?;
 
-    let guests = text(&evaluation, "guestsUnit")?;
-    ensure!(guests.contains("X-RestartIfChanged=false"), "{guests}");
-    ensure!(guests.contains("nftables"), "{guests}");
-    let port = text(
+    // A system update must not restart the unit that owns the guests.
+    let guests_unit = text(&evaluation, "guestsUnit")?;
+    ensure!(guests_unit.contains("X-RestartIfChanged=false"), "{guests_unit}");
+    ensure!(guests_unit.contains("nftables"), "{guests_unit}");
+
+    // The NIC of `beta` is a port of a bridge.
+    let bridge_port_unit = text(
         &evaluation["machines"]["beta"]["networkUnits"],
         "15-bridge-port.network",
     )?;
-    ensure!(port.contains("PermanentMACAddress="), "{port}");
-    ensure!(port.contains("Bridge=vmbr0"), "{port}");
+    ensure!(
+        bridge_port_unit.contains("PermanentMACAddress="),
+        "{bridge_port_unit}"
+    );
+    ensure!(bridge_port_unit.contains("Bridge=vmbr0"), "{bridge_port_unit}");
 
     check_alpha(&evaluation)
 }
@@ -123,7 +134,7 @@ fn a_guest_behind_the_firewall_gets_its_address_metadata_and_dns() -> Result<()>
         return Ok(());
     };
     let firewall = evaluate(&checkouts, "firewall")?;
-    // Some kernels reject this lookup in an empty set. The rule matches nothing, so it can be removed.
+    // Remove a rule that looks up the empty set `temp-ports`. Some kernels reject it, and it matches nothing.
     let rules = firewall
         .as_str()
         .unwrap_or_default()
@@ -150,28 +161,47 @@ fn a_guest_behind_the_firewall_gets_its_address_metadata_and_dns() -> Result<()>
             let output = console.run(command)?;
             ensure!(output.contains(expected), "{command}: {output}");
         }
+
+        // `doctor` has no complaint about the NixOS firewall.
         let doctor = platform.hearth("doctor").run()?;
         ensure!(!doctor.stdout.contains("nixos-fw"), "{doctor}");
         Ok(())
     })
 }
 
-/// Returns a disko script with the helper's path pointed at the disko checkout, because evaluation copies
-/// nothing to the Nix store.
+/// Returns the disko script in `attribute`. The script calls the helper `disk-deactivate` in the Nix store,
+/// but evaluation copies nothing there. The call is therefore redirected to the disko checkout.
 fn disko_script(checkouts: &Checkouts, attribute: &str) -> Result<String> {
     let script = evaluate(checkouts, attribute)?;
     let script = script.as_str().unwrap_or_default();
     // `?` is only a fallback for a script that does not use the helper.
-    let helper = script
+    let store_path = script
         .split(' ')
         .find(|word| word.ends_with("/disk-deactivate"))
         .unwrap_or("?");
-    Ok(script.replace(
-        helper,
-        &format!("{}/disk-deactivate/disk-deactivate", checkouts.disko),
+    let checkout_path = format!("{}/disk-deactivate/disk-deactivate", checkouts.disko);
+    Ok(script.replace(store_path, &checkout_path))
+}
+
+/// Creates an empty disk file, and returns the QEMU arguments that attach it as `device` with this serial
+/// number.
+fn create_disk(file: &str, serial: &str, device: &str) -> Result<String> {
+    fs::File::create(file)?.set_len(DISK_MIB << 20)?;
+    Ok(format!(
+        " -drive file={file},format=raw,if=none,id={serial},discard=unmap,cache=unsafe -device {device},drive={serial},serial={serial}"
     ))
 }
 
+fn check_all_zeros(disk_file: &str) -> Result<()> {
+    Cmd::new("cmp")
+        .words(&format!("--bytes {DISK_MIB}M /dev/zero"))
+        .arg(disk_file)
+        .ok()
+        .map(drop)
+}
+
+/// The guest's script installs `beta` on the disks `first`, `second` and `data`, and then erases them. The
+/// old volume group spans `data` and the foreign disk `older`, which must not be written to.
 #[test]
 fn a_mirror_and_a_data_disk_replace_an_old_volume_group() -> Result<()> {
     let Some(checkouts) = checkouts() else {
@@ -185,11 +215,7 @@ fn a_mirror_and_a_data_disk_replace_an_old_volume_group() -> Result<()> {
     fs::write(path("partition"), disko_script(&checkouts, "mirror")?)?;
     let mut devices = String::new();
     for disk in ["first", "second", "data", "older"] {
-        fs::File::create(path(disk))?.set_len(DISK_MIB << 20)?;
-        devices += &format!(
-            " -drive file={},format=raw,if=none,id={disk},discard=unmap,cache=unsafe -device virtio-blk-pci,drive={disk},serial={disk}",
-            path(disk)
-        );
+        devices += &create_disk(&path(disk), disk, "virtio-blk-pci")?;
     }
     let guest = Cmd::new(root().join("images/run-in-guest.sh"))
         .env("HEARTH_GUEST_DEVICES", devices)
@@ -201,14 +227,13 @@ fn a_mirror_and_a_data_disk_replace_an_old_volume_group() -> Result<()> {
         .ok()?
         .expect_text(&["disk data is not empty", "ok: erased"])?;
     for disk in ["first", "second", "data"] {
-        Cmd::new("cmp")
-            .words(&format!("--bytes {DISK_MIB}M /dev/zero"))
-            .arg(path(disk))
-            .ok()?;
+        check_all_zeros(&path(disk))?;
     }
     Ok(())
 }
 
+/// The guest's script installs node01 on the disk `hearth-node01`, and then erases it. The disk `older` holds
+/// another installation with the same partition labels, and must not be written to.
 #[test]
 fn disko_and_nixos_install_use_the_right_disk_and_an_erase_leaves_nothing() -> Result<()> {
     let Some(checkouts) = checkouts() else {
@@ -228,11 +253,7 @@ fn disko_and_nixos_install_use_the_right_disk_and_an_erase_leaves_nothing() -> R
         ),
         ("older", "virtio-blk-pci"),
     ] {
-        fs::File::create(path(disk))?.set_len(DISK_MIB << 20)?;
-        devices += &format!(
-            " -drive file={},format=raw,if=none,id={disk},discard=unmap,cache=unsafe -device {device},drive={disk},serial={disk}",
-            path(disk)
-        );
+        devices += &create_disk(&path(disk), disk, device)?;
     }
     let guest = Cmd::new(root().join("images/run-in-guest.sh"))
         .env("HEARTH_GUEST_DEVICES", devices)
@@ -244,11 +265,7 @@ fn disko_and_nixos_install_use_the_right_disk_and_an_erase_leaves_nothing() -> R
         .timeout_s(2000)
         .ok()?
         .expect_text(&["is not empty", "ok: erased"])?;
-    Cmd::new("cmp")
-        .words(&format!("--bytes {DISK_MIB}M /dev/zero"))
-        .arg(path("hearth-node01"))
-        .ok()
-        .map(drop)
+    check_all_zeros(&path("hearth-node01"))
 }
 
 /// This test needs no nixpkgs: a stub stands in for the output of `nix build ./nix#netboot`.
@@ -261,6 +278,7 @@ fn provisioning_network_serves_a_built_image() -> Result<()> {
     let Some(sandbox) = Sandbox::enter(&needs)? else {
         return Ok(());
     };
+    // The script keeps its state in `/run`, so hide the host's.
     nix::mount::mount(
         Some("tmpfs"),
         "/run",
@@ -268,23 +286,28 @@ fn provisioning_network_serves_a_built_image() -> Result<()> {
         nix::mount::MsFlags::empty(),
         None::<&str>,
     )?;
+
     fs::write(sandbox.path().join("netboot.ipxe"), "#!ipxe\n")?;
     let network = |words| Cmd::new(root().join("scripts/provision-net.sh")).words(words);
     network("up").arg(sandbox.path()).ok()?;
-    let script = "http://10.90.0.1:8080/netboot.ipxe";
+    let script_url = "http://10.90.0.1:8080/netboot.ipxe";
     let dnsmasq_config = || fs::read_to_string("/run/hearth-provision/dnsmasq.conf");
-    ensure!(dnsmasq_config()?.contains(script));
+    ensure!(dnsmasq_config()?.contains(script_url));
     wait::until_ok("the script is served", 60, || {
         Cmd::new("curl")
             .words("--silent --fail --noproxy *")
-            .arg(script)
+            .arg(script_url)
             .ok()?
             .expect_text(&["#!ipxe"])
             .map(drop)
     })?;
+
+    // The boot source can be changed while the network is up.
     network("boot http://10.90.0.11:8446/boot.ipxe").ok()?;
     ensure!(dnsmasq_config()?.contains("10.90.0.11:8446"));
+    // The bridge, and a port for each of three machines.
     ensure!(sandbox.interfaces()?.len() == 4);
+
     network("down").ok()?;
     ensure!(sandbox.interfaces()?.is_empty());
     ensure!(sandbox.processes().is_empty());

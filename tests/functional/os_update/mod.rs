@@ -1,5 +1,11 @@
 //! Tests OS updates of bare-metal nodes.
 //!
+//! A node has two slots for system images. An update is unpacked into the spare slot and booted once, as a
+//! trial. If the trial does not become healthy, the node falls back to the previous image.
+//!
+//! `first` runs the control plane. `metal` is the emulated machine node07, which is updated and runs the VM
+//! `web`.
+//!
 //! Covers: kindling-server::release, hearth::upgrade, hearth::metal::os, hearth::os_image, hearth::node::maintenance
 
 use std::fs;
@@ -17,6 +23,8 @@ use super::server_hardware::{ADDRESS, NEEDS, Ssh};
 
 /// Written to the VM's disk before the updates, and read back after them.
 const MARKER_BYTE: u8 = 7;
+/// The root disk of `web`, as a shell pattern on node07.
+const ROOT_DISK: &str = "/var/lib/hearth/agent-node07/vms/*/disk.qcow2";
 
 #[test]
 fn slots_and_boot_entries_are_managed_in_a_simulated_root() -> Result<()> {
@@ -35,7 +43,7 @@ fn a_node_falls_back_from_a_power_cut_and_a_broken_image_and_keeps_its_vm() -> R
     if test_env::requires_full("updating an emulated machine") {
         return Ok(());
     }
-    let (files, key) = metal_image_for_updates()?;
+    let (image_files, ssh_key) = metal_image_for_updates()?;
     let guest_image = idle_image()?;
     // If this is set, the node is installed from that earlier release's image.
     let old_image = std::env::var_os("HEARTH_OLD_METAL_IMAGE").map(PathBuf::from);
@@ -45,23 +53,22 @@ fn a_node_falls_back_from_a_power_cut_and_a_broken_image_and_keeps_its_vm() -> R
         let first = machines.get(1)?;
         let ssh = Ssh {
             from: first,
-            key: &key,
+            key: &ssh_key,
         };
         machines.share_kvm_verdict()?;
-        metal::start_netboot_cluster(
-            first,
-            old_image.as_ref().unwrap_or(&files),
-            metal::DHCP_RANGE_ARGS,
-        )?;
+        let initial_image = old_image.as_ref().unwrap_or(&image_files);
+        metal::start_netboot_cluster(first, initial_image, metal::DHCP_RANGE_ARGS)?;
         let machine_number = 7;
         let cpus = 1;
         let mut metal = MetalMachine::new(machines, machine_number, Firmware::Bios, cpus)?;
         install(&ssh, &mut metal, &guest_image)?;
         if old_image.is_none() {
+            // This release installs the system read-only, apart from the root file system.
             ssh.command("cat /proc/mounts")
                 .ok()?
                 .expect_text(&["/dev/vda3 /usr ext4 ro", "/dev/vda2 / "])?;
         } else {
+            // The node has the earlier release's programs, so upgrade them first.
             first
                 .hearth("cluster upgrade")
                 .arg(hearth_tests::program("hearthd")?)
@@ -70,8 +77,7 @@ fn a_node_falls_back_from_a_power_cut_and_a_broken_image_and_keeps_its_vm() -> R
         }
         log_progress("installed");
 
-        let [good, later, broken] = build_update_images(&files, machines.path())?;
-
+        let [good, later, broken] = build_update_images(&image_files, machines.path())?;
         let installed_version = running_image(first)?;
 
         sign_and_check_refusals(first, &good, [&good, &later, &broken])?;
@@ -81,6 +87,7 @@ fn a_node_falls_back_from_a_power_cut_and_a_broken_image_and_keeps_its_vm() -> R
         ensure!(running_image(first)? == installed_version);
         log_progress("fell back from a power cut");
 
+        // An update succeeds.
         reboot_with_uefi(&ssh, &mut metal)?;
         update_to(first, &good).ok()?;
         let good_version = running_image(first)?;
@@ -90,12 +97,15 @@ fn a_node_falls_back_from_a_power_cut_and_a_broken_image_and_keeps_its_vm() -> R
             .expect_text(&["qemu-system-x86 1:7.2", "linux-image-6.1"])?;
         log_progress("updated");
 
+        // The node falls back from an image that cannot boot.
         update_to(first, &broken)
             .expect_failure()?
             .expect_text(&["fell back", "did not boot"])?;
         ensure!(running_image(first)? == good_version);
         ensure!(metal.console().contains("Kernel panic"));
         log_progress("fell back from a broken image");
+
+        // The marks from `install` have survived. `read -P` fails unless the disk holds that byte.
         metal.wait_until("the VM runs", || {
             Ok(first.hearth_ok("-o json vm show web")?.json()?["state"] == "running")
         })?;
@@ -104,6 +114,7 @@ fn a_node_falls_back_from_a_power_cut_and_a_broken_image_and_keeps_its_vm() -> R
         ssh.command(&check_data).ok()?;
         log_progress("kept its VM");
 
+        // A second update can be rolled back to the first.
         update_to(first, &later).ok()?;
         ensure!(running_image(first)? != good_version);
         metal_os(first, "rollback --restart-vms").ok()?;
@@ -113,7 +124,7 @@ fn a_node_falls_back_from_a_power_cut_and_a_broken_image_and_keeps_its_vm() -> R
     })
 }
 
-/// An update needs a signature, and permission to restart the VM.
+/// Checks that an update needs a signature and permission to restart the VM. Signs `all_images` in between.
 fn sign_and_check_refusals(first: &Machine, good: &Path, all_images: [&Path; 3]) -> Result<()> {
     update_to(first, good)
         .expect_failure()?
@@ -131,20 +142,19 @@ fn sign_and_check_refusals(first: &Machine, good: &Path, all_images: [&Path; 3])
     Ok(())
 }
 
+/// Updates to `image`, and cuts the power as soon as the trial has booted. The update must report a fallback.
 fn cut_power_during_trial_boot(first: &Machine, metal: &mut MetalMachine, image: &Path) -> Result<()> {
     std::thread::scope(|scope| {
+        // The node prints this line once per boot.
         let boot_count = |metal: &MetalMachine| metal.console().matches("hearth: node07 at").count();
         let boots_before = boot_count(metal);
-        let command = scope.spawn(|| update_to(first, image).expect_failure());
+        let update_thread = scope.spawn(|| update_to(first, image).expect_failure());
         metal.wait_until("the trial has booted", || Ok(boot_count(metal) > boots_before))?;
-        // This cuts the power first.
+        // `power_on` first cuts the power of a running machine.
         metal.power_on(&["DISK"])?;
-        command
-            .join()
-            .ok()
-            .context("the thread panicked")??
-            .expect_text(&["fell back", "lost power"])
-            .map(drop)
+
+        let update_result = update_thread.join().ok().context("the thread panicked")?;
+        update_result?.expect_text(&["fell back", "lost power"]).map(drop)
     })?;
     Ok(())
 }
@@ -170,8 +180,6 @@ fn running_image(first: &Machine) -> Result<Value> {
     Ok(metal_os(first, "show node07 -o json").ok()?.json()?["running"].clone())
 }
 
-const ROOT_DISK: &str = "/var/lib/hearth/agent-node07/vms/*/disk.qcow2";
-
 /// Installs a node that boots from its own disk, and starts a VM on it that has no other node to move to.
 fn install(ssh: &Ssh<'_>, metal: &mut MetalMachine, guest_image: &Path) -> Result<()> {
     let first = ssh.from;
@@ -183,6 +191,9 @@ fn install(ssh: &Ssh<'_>, metal: &mut MetalMachine, guest_image: &Path) -> Resul
         metal.mac
     ))?;
     metal.wait_for_console_text("Restarting system")?;
+
+    // From now on, boot from the disk. Turning `netboot` off removes the network card, so add one that has no
+    // boot ROM.
     metal.netboot = false;
     metal.devices = format!(
         "-netdev tap,id=lan,ifname=metal7,script=no,downscript=no -device virtio-net-pci,netdev=lan,mac={},romfile=",
@@ -190,10 +201,12 @@ fn install(ssh: &Ssh<'_>, metal: &mut MetalMachine, guest_image: &Path) -> Resul
     );
     metal.power_on(&["DISK"])?;
     metal.wait_for_console_text("hearth: node07 runs")?;
-    // Release 2da93797 prints that line before its agent has registered.
+    // An older release (commit 2da93797) prints that line before its agent has registered.
     metal.wait_until("the node is ready", || {
         Ok(first.hearth_ok("-o json node list")?.json()?[1]["state"] == "ready")
     })?;
+
+    // Cordon the first node, so that the VM lands on node07 and stays there.
     first.hearth("image import --name idle").arg(guest_image).ok()?;
     for words in [
         "node cordon node01",
@@ -202,6 +215,7 @@ fn install(ssh: &Ssh<'_>, metal: &mut MetalMachine, guest_image: &Path) -> Resul
     ] {
         first.hearth_ok(words)?;
     }
+
     // Mark the VM's disk and the node's own files. Both must survive every update.
     ssh.command(&format!(
         "qemu-io -c 'write -P {MARKER_BYTE} 64k 64k' {ROOT_DISK} && touch /etc/own /own"
@@ -212,14 +226,16 @@ fn install(ssh: &Ssh<'_>, metal: &mut MetalMachine, guest_image: &Path) -> Resul
 
 /// Builds three update images: two copies of the installed system with different checksums, and one without
 /// an init program.
-fn build_update_images(files: &Path, directory: &Path) -> Result<[PathBuf; 3]> {
+fn build_update_images(image_files: &Path, directory: &Path) -> Result<[PathBuf; 3]> {
+    // `$0` is the directory of the installed image. The broken image has only the files that a node looks for
+    // before it accepts an image, and they are empty.
     let script = r#"cp -r "$0" good; cp -r good later; mkdir broken; cp good/kernel good/initrd broken
         mkdir empty; cd empty; mkdir -p bin etc lib lib64 sbin usr/bin; touch sbin/hearth-os usr/bin/qemu-system-x86_64
         tar -czf ../broken/system.tar.gz ."#;
     Cmd::new("sh")
         .arg("-ec")
         .arg(script)
-        .arg(files)
+        .arg(image_files)
         .dir(directory)
         .ok()?;
     // Change the timestamp in the gzip header, so that each copy counts as a different image.

@@ -26,7 +26,9 @@ fn a_release_installs_on_clean_systems() -> Result<()> {
         return Ok(());
     }
     let scratch = tempfile::tempdir()?;
-    let files = build(scratch.path())?;
+    let release_dir = build(scratch.path())?;
+
+    // The archives and the container image.
     in_thread(|| {
         let Some(sandbox) = Sandbox::enter(&[
             Requirement::Program("runc", "runc"),
@@ -37,16 +39,18 @@ fn a_release_installs_on_clean_systems() -> Result<()> {
         };
         for name in ["archives.sh", "container.sh"] {
             script(name)
-                .arg(&files)
+                .arg(&release_dir)
                 .dir(sandbox.path())
                 .env("HOME", sandbox.path())
                 .ok()?;
         }
         Ok(())
     })?;
-    let image = cloud_image("trixie")?;
-    for (suite, image) in [("bookworm", None), ("trixie", Some(image.as_path()))] {
-        in_thread(|| debian::install_and_use(suite, &files, image)).context(suite)?;
+
+    // The Debian package. A cloud image is booted on one release only.
+    let trixie_image = cloud_image("trixie")?;
+    for (suite, guest_image) in [("bookworm", None), ("trixie", Some(trixie_image.as_path()))] {
+        in_thread(|| debian::install_and_use(suite, &release_dir, guest_image)).context(suite)?;
     }
     Ok(())
 }
@@ -54,28 +58,29 @@ fn a_release_installs_on_clean_systems() -> Result<()> {
 /// Builds a signed release and returns its directory. If `HEARTH_TEST_RELEASE` names a prebuilt release,
 /// returns that instead.
 fn build(scratch: &Path) -> Result<PathBuf> {
-    if let Some(files) = std::env::var_os("HEARTH_TEST_RELEASE") {
-        return Ok(root().join(files));
+    if let Some(release_dir) = std::env::var_os("HEARTH_TEST_RELEASE") {
+        return Ok(root().join(release_dir));
     }
-    let files = scratch.join("files");
+    let release_dir = scratch.join("files");
     let hearthd = program("hearthd")?;
     let image = tiny_image()?;
-    let gnupg = |command: Cmd| command.env("GNUPGHOME", scratch).timeout_s(3600).ok();
-    gnupg(
-        Cmd::new("gpg")
-            .words("--batch --passphrase")
-            .arg("")
-            .words("--quick-generate-key test@example.org ed25519 sign"),
-    )?;
-    let release = Cmd::new(root().join("packaging/release/build.sh"))
+    let run_with_test_keyring = |command: Cmd| command.env("GNUPGHOME", scratch).timeout_s(3600).ok();
+
+    let generate_key = Cmd::new("gpg")
+        .words("--batch --passphrase")
+        .arg("")
+        .words("--quick-generate-key test@example.org ed25519 sign");
+    run_with_test_keyring(generate_key)?;
+
+    let build_release = Cmd::new(root().join("packaging/release/build.sh"))
         .words("--quick --key test@example.org --out")
-        .arg(&files);
-    let build_result = gnupg(
-        release
-            .arg("--programs")
-            .arg(hearthd.parent().context("no directory")?)
-            .env("HEARTH_TINY_IMAGE", image),
-    );
-    gnupg(Cmd::new("gpgconf").words("--kill gpg-agent"))?;
-    build_result.map(|_| files)
+        .arg(&release_dir)
+        .arg("--programs")
+        .arg(hearthd.parent().context("no directory")?)
+        .env("HEARTH_TINY_IMAGE", image);
+    let build_result = run_with_test_keyring(build_release);
+    // Stop GnuPG's agent even if the build has failed.
+    run_with_test_keyring(Cmd::new("gpgconf").words("--kill gpg-agent"))?;
+    build_result?;
+    Ok(release_dir)
 }

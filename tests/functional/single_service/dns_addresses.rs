@@ -17,13 +17,16 @@ const NEEDS: &[Requirement] = &[
     Requirement::Program("named", "bind9"),
     Requirement::Program("knotd", "knot"),
 ];
+/// The host's own address, which the kernel picks as the source of outgoing packets.
 const HOST_ADDRESS: &str = "192.0.2.10";
+/// The address at which FlashDNS serves the public. Its transfers and NOTIFY messages must come from there.
 const SERVICE_ADDRESS: &str = "192.0.2.53";
 const KNOT: &str = "192.0.2.1";
 const BIND: &str = "192.0.2.2";
 
-/// Configures Knot as a secondary of FlashDNS's catalog and as the primary of another catalog. Only
-/// `legacy.test` may be transferred to the host's first address.
+/// Configures Knot as a secondary of FlashDNS's catalog zone `catalog.invalid`, and as the primary of the
+/// catalog zone `knot.invalid`, whose members are `corp.test` and `lab.corp.test`. `legacy.test` is in no
+/// catalog. It can be transferred only to [`HOST_ADDRESS`], and the other zones only to [`SERVICE_ADDRESS`].
 const KNOT_CONF: &str = "
 server:
   listen: 192.0.2.1@53
@@ -96,6 +99,8 @@ zone "corp.test" { type secondary; file "corp"; primaries { 192.0.2.53; }; };
 struct Peer(Child);
 
 impl Peer {
+    /// `words` are the arguments that precede the configuration file. In `config`, `DIR` stands for the
+    /// peer's directory. That directory also gets the zone file `plain.zone`, in which `www` is 192.0.2.80.
     fn start(platform: &Platform, program: &str, words: &str, config: &str) -> Result<Self> {
         let dir = platform.sandbox().path().join(program);
         fs::create_dir(&dir)?;
@@ -135,10 +140,11 @@ fn add_address(address: &str) -> Result<()> {
         .map(drop)
 }
 
-fn start(platform: &Platform, settings: &[&str]) -> Result<()> {
-    [HOST_ADDRESS, SERVICE_ADDRESS, KNOT, BIND]
-        .into_iter()
-        .try_for_each(add_address)?;
+/// Adds the four addresses, and starts a DNS-only node with the FlashDNS `settings`, each as `KEY VALUE`.
+fn start_dns_node(platform: &Platform, settings: &[&str]) -> Result<()> {
+    for address in [HOST_ADDRESS, SERVICE_ADDRESS, KNOT, BIND] {
+        add_address(address)?;
+    }
     platform.up_command("--only dns").ok()?;
     for setting in settings {
         platform.hearth(&format!("config set flashdns.{setting}")).ok()?;
@@ -164,7 +170,7 @@ fn wait_for_answer(server: &str, query: &str, expected: &str) -> Result<()> {
 #[test]
 fn knot_and_bind_follow_a_catalog_from_the_service_address() -> Result<()> {
     Platform::scenario(NEEDS, |platform| {
-        start(
+        start_dns_node(
             platform,
             &["public_addresses 192.0.2.53", "forward.upstreams 127.0.0.1:1"],
         )?;
@@ -172,6 +178,7 @@ fn knot_and_bind_follow_a_catalog_from_the_service_address() -> Result<()> {
 
         // FlashDNS is a secondary of Knot's catalog, and of one zone outside it.
         let _knot = Peer::start(platform, "knotd", "-c", KNOT_CONF)?;
+        // Wait until Knot has started. `-b` sets dig's source address.
         wait_for_answer(KNOT, "knot.invalid SOA +tcp -b 192.0.2.53", "NOERROR")?;
         hearth_dns("zone create knot.invalid --primaries 192.0.2.1 --catalog")?;
         hearth_dns("zone create legacy.test --primaries 192.0.2.1")?;
@@ -179,7 +186,8 @@ fn knot_and_bind_follow_a_catalog_from_the_service_address() -> Result<()> {
             wait_for_answer(SERVICE_ADDRESS, &format!("www.{zone}"), "192.0.2.80")?;
         }
 
-        // It also produces a catalog, which Knot and BIND follow.
+        // FlashDNS also produces a catalog, which Knot and BIND follow. `early.test` exists before that
+        // catalog does. BIND may also transfer the zones that come from Knot.
         hearth_dns("zone update knot.invalid --allow-transfer 192.0.2.2 --notify 192.0.2.2")?;
         hearth_dns("zone create early.test")?;
         hearth_dns(
@@ -209,9 +217,11 @@ fn knot_and_bind_follow_a_catalog_from_the_service_address() -> Result<()> {
     })
 }
 
+/// Adds a record to the signed zone `corp.test` at Knot. The change must reach BIND by way of FlashDNS.
 fn check_signed_changes_propagate() -> Result<()> {
     wait_for_answer(BIND, "www.corp.test", "192.0.2.80")?;
     let soa = dig(BIND, "corp.test SOA +short")?;
+    // The serial is the third field of the SOA record.
     let serial = soa.split(' ').nth(2).context("no serial")?;
     Cmd::new("nsupdate")
         .stdin(format!(
@@ -222,16 +232,13 @@ fn check_signed_changes_propagate() -> Result<()> {
 
     // Incremental and full transfers yield the same records as at Knot.
     let transfer = |server: &str, client: &str, kind: &str| -> Result<BTreeSet<String>> {
-        Ok(
-            dig(server, &format!("-b {client} corp.test {kind} +noall +answer"))?
-                .lines()
-                .map(str::to_owned)
-                .collect(),
-        )
+        let records = dig(server, &format!("-b {client} corp.test {kind} +noall +answer"))?;
+        Ok(records.lines().map(str::to_owned).collect())
     };
     let ixfr = format!("IXFR={serial}");
     let original = transfer(KNOT, SERVICE_ADDRESS, &ixfr)?;
     let forwarded = transfer(SERVICE_ADDRESS, BIND, &ixfr)?;
+    // The difference has more than the new record and the SOA records, because it includes signatures.
     ensure!(
         original.len() > 4 && forwarded == original,
         "{forwarded:#?} {original:#?}"
@@ -240,6 +247,8 @@ fn check_signed_changes_propagate() -> Result<()> {
     Ok(())
 }
 
+/// Checks that `--notify-nameservers` notifies each name server of a zone except its primary, which is the
+/// first. The address of the third comes from another zone. Expects the zone `shop.test`.
 fn check_name_servers_are_notified(platform: &Platform) -> Result<()> {
     let listen = |address: &str| -> Result<UdpSocket> {
         add_address(address)?;
@@ -282,7 +291,10 @@ fn wildcard_and_absent_addresses_are_served() -> Result<()> {
                 .words(&format!("address add {address}/128 dev lo nodad"))
                 .ok()?;
         }
-        start(
+
+        // Listen on the wildcard addresses, and on two public addresses (`.99` and `::99`) that the host does
+        // not have yet. Nothing listens at the upstream, so forwarded queries fail.
+        start_dns_node(
             platform,
             &[
                 r#"listen_dns ["127.0.0.1:5300","0.0.0.0:5300","[::]:5300"]"#,
@@ -297,6 +309,7 @@ fn wildcard_and_absent_addresses_are_served() -> Result<()> {
         platform
             .hearth("dns record add shop.test www A 198.51.100.1")
             .ok()?;
+
         // dig ignores a response from a different source address, so this checks the response's source.
         for (server, client) in [
             (SERVICE_ADDRESS, HOST_ADDRESS),
@@ -312,7 +325,9 @@ fn wildcard_and_absent_addresses_are_served() -> Result<()> {
             }
         }
         wait_for_answer(SERVICE_ADDRESS, "-p 444 +https www.shop.test", "198.51.100.1")?;
-        // The response to a forwarded query takes a separate path, outside the batch that received the query.
+
+        // FlashDNS sends its own answers in batches, but the response to a forwarded query on its own. That
+        // response, too, must come from the queried address.
         ensure!(dig(SERVICE_ADDRESS, "-p 5300 +time=30 +tries=1 foreign.test")?.contains("SERVFAIL"));
         check_batched_response_sources()?;
 
@@ -339,22 +354,24 @@ fn check_late_addresses_are_served() -> Result<()> {
 /// Sends a burst of queries to several addresses, and checks that each response comes from the address that
 /// was queried.
 fn check_batched_response_sources() -> Result<()> {
+    // No peers run in this test, so `KNOT` and `BIND` are just further addresses of the host. The repeated
+    // addresses make neighbouring responses in a batch have both equal and different sources.
     let socket = UdpSocket::bind((KNOT, 0))?;
     let servers = [HOST_ADDRESS, HOST_ADDRESS, SERVICE_ADDRESS, SERVICE_ADDRESS, BIND];
     socket.set_read_timeout(Some(Duration::from_secs(60)))?;
-    let server = |id: u8| servers[usize::from(id) % servers.len()];
+    let server_for_id = |id: u8| servers[usize::from(id) % servers.len()];
     for id in 0..50 {
         // An SOA query for `shop.test`. Its id tells which server it was sent to.
         let flags_and_counts = b"\0\0\0\x01\0\0\0\0\0\0";
         let question = b"\x04shop\x04test\0\0\x06\0\x01";
         let query = [&[0, id][..], flags_and_counts, question].concat();
-        socket.send_to(&query, (server(id), 5300))?;
+        socket.send_to(&query, (server_for_id(id), 5300))?;
     }
     for _ in 0..50 {
         let mut response = [0; 512];
         let (_, source) = socket.recv_from(&mut response)?;
         let id = response[1];
-        ensure!(source.ip().to_string() == server(id), "{source}");
+        ensure!(source.ip().to_string() == server_for_id(id), "{source}");
     }
     Ok(())
 }
