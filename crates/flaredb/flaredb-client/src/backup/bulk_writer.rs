@@ -89,16 +89,16 @@ impl BulkWriter {
             let result = self.put_leading_items(first, rest).await;
             let has_timed_out = last_progress_at.elapsed() >= RETRY_TIMEOUT;
             match result {
-                Ok(WriteOutcome::Written(count)) => {
-                    rest = rest.get(count..).unwrap_or_default();
-                    last_progress_at = Instant::now();
-                }
-                Ok(WriteOutcome::Blocked) => {
+                Ok(WriteOutcome::Blocked | WriteOutcome::Written(0)) => {
                     if has_timed_out {
                         let message = format!("a transaction holds the key `{}`", first.key.escape_ascii());
                         return Err(Error::Unavailable(message));
                     }
                     sleep(RETRY_INTERVAL).await;
+                }
+                Ok(WriteOutcome::Written(count)) => {
+                    rest = rest.get(count..).unwrap_or_default();
+                    last_progress_at = Instant::now();
                 }
                 Err(Error::Unavailable(_)) if !has_timed_out => sleep(RETRY_INTERVAL).await,
                 Err(error) => return Err(error),
