@@ -106,6 +106,7 @@ fn ranges_iterate_in_both_directions_and_respect_prefixes() {
 
         // The prefix 0xFF is special, because no key follows all keys that start with it.
         put(&engine, &a, &[("\u{7f}", "after")]);
+        let snapshot = engine.snapshot().unwrap();
         assert_eq!(snapshot.prefix(&a, &[0xFF]).unwrap().count(), 0);
     });
 }

@@ -390,8 +390,7 @@ async fn member_that_lost_its_disk_exits_and_rejoins_with_a_new_id() {
 async fn unsafe_membership_changes_are_refused_and_peer_url_can_change() {
     // The cluster is configured with the digest of a token, which joining members must present.
     let token = "5f2d0a6c9b1e4478";
-    let fallback_digest = "c5cf94cdfb24a4f36bb4c6d5ffe9a0dd9d2b2b5bd4bb4fb5ab2cfa0e3e8ac56f";
-    let digest = sha256_of(token).unwrap_or_else(|| fallback_digest.to_owned());
+    let digest = sha256_of(token).unwrap();
     let mut cluster = Cluster::start_with(3, &format!("join_token_sha256 = \"{digest}\"")).await;
     let spare = cluster.add_spare();
     let ids = wait_until_published(&cluster, 0).await;
