@@ -339,7 +339,7 @@ fn upgrade_starts_added_processes_and_rollback_removes_them() {
     let mut node = TestNode::new();
     let _ready = ["first.sock", "late.sock"].map(|name| UnixListener::bind(node.path(name)).unwrap());
 
-    // The supervisor accepts upgrade requests only if the plan has a process named `kindling`.
+    // The supervisor accepts upgrade requests only if the plan has a process named `kindling` or `relay`.
     let plan_file = node.path("conf/processes.toml");
     let plan = fs::read_to_string(&plan_file)
         .unwrap()

@@ -188,7 +188,7 @@ impl Connector {
         tcp.set_nodelay(true)?;
         let config = match &self.security {
             Security::Plaintext => {
-                // Nothing is sent until the server has shown that it accepted the connection.
+                // No call is sent until the server has shown that it accepted the connection.
                 let stream = ConfirmedStream::new(tcp).await?;
                 return Ok(TokioIo::new(Box::new(stream)));
             }

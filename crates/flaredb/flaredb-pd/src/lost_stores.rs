@@ -13,7 +13,7 @@ use flaredb_core::map::Entry;
 use flaredb_core::region::{Epoch, Region, Replica};
 use tonic::Status;
 
-use crate::cluster::{Cluster, HEARTBEAT_TIMEOUT, StoreRecord};
+use crate::cluster::{Cluster, HEARTBEAT_TIMEOUT};
 use crate::state_owner::StateOwner;
 use crate::storage::TermError;
 

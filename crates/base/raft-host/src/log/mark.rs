@@ -38,7 +38,8 @@ impl<F: FileSystem> Mark<F> {
         }
         let mark = Mark {
             writer: file_system.new_writer(handle)?,
-            // Number `n` is stored in slot `n % 2`, so the next write does not overwrite `highest`.
+            // Writes alternate between the slots. Unless the mark has skipped numbers, `highest` is in slot
+            // `highest % 2`, so start with the other slot.
             next_slot: (highest + 1) % 2,
         };
         Ok((mark, highest))

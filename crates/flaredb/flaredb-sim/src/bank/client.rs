@@ -308,7 +308,7 @@ impl<'a, D: Database> Client<'a, D> {
         let is_one_phase = protocol == CommitProtocol::OnePhase;
 
         // Async and one-phase commit apply only up to `max_commit_ts`. The random shift often makes this
-        // limit so tight that the store falls back to two phases.
+        // limit too tight: a one-phase commit then falls back to two phases, and an async commit fails.
         let now_ts = self.timestamp().await;
         let allowed_ms = MAX_TTL_MS >> self.rng.below(6);
         let max_commit_ts = now_ts + compose(allowed_ms, 0);
