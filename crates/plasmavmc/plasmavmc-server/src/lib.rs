@@ -16,8 +16,8 @@
 //!
 //! Invariants:
 //!
-//! - No request reaches the store without a permission check. A handler can get the store only from the
-//!   methods of `plasmavmc_vms::App` that check a permission.
+//! - No request reaches the store without a permission check. A handler gets the store from the methods of
+//!   `plasmavmc_vms::App` that check a permission. `App::store` checks none, and is for background work.
 //! - Every change is one transaction, guarded by the revisions that its decision was based on.
 //! - Any number of replicas may run.
 //! - A deleted VM's resources are freed only when its node reports it as gone in the VM's current epoch. The
