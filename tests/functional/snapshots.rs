@@ -18,11 +18,13 @@ fn a_guest_reads_its_bytes_after_rollbacks_migration_and_cloning() -> Result<()>
     }
     Platform::scenario(&[store::NEEDS_ETCDCTL], |platform| {
         platform.hearth("cluster init --nodes 2").ok()?;
+        // An agent honours fail points only if this directory exists when it starts. See `run_with_crash`.
         for node in ["node01", "node02"] {
             fs::create_dir_all(platform.data().join(format!("agent-{node}/fail-points")))?;
         }
         platform.up("--no-first-vm --nodes 2")?;
         let baseline = leaks::VmResources::capture(platform)?;
+
         for command in [
             "vm create web --image tiny --memory 128MiB --disk 576MiB --wait",
             "volume create data --size 576MiB --class shared --wait",
@@ -33,6 +35,8 @@ fn a_guest_reads_its_bytes_after_rollbacks_migration_and_cloning() -> Result<()>
         let web = Guest::new(platform, "web")?;
         check_snapshot_branches(&web).context("snapshots and rollbacks")?;
         let copy = check_clones(&web).context("clones")?;
+
+        // Deleting the remaining VM and volumes must leave nothing behind.
         for command in [
             "vm delete copy --wait",
             "volume delete copy-data --wait",
@@ -50,11 +54,15 @@ fn a_guest_reads_its_bytes_after_rollbacks_migration_and_cloning() -> Result<()>
 /// mark `a`, and the snapshot `three` with the mark `d`.
 fn check_snapshot_branches(web: &Guest<'_>) -> Result<()> {
     let platform = web.platform;
+
+    // Snapshot `one` holds `a` and snapshot `two` holds `b`. The guest goes on to write `c`.
     web.write_mark('a')?;
     web.run_with_crash("agent.snapshot.frozen", "vm snapshot create web one --wait")?;
     web.write_mark('b')?;
     web.run_with_crash("agent.snapshot.pinned", "vm snapshot create web two --wait")?;
     web.write_mark('c')?;
+
+    // A volume that is part of snapshots cannot be detached, but it can be copied and backed up.
     platform
         .hearth("volume detach data")
         .expect_failure()?
@@ -65,12 +73,16 @@ fn check_snapshot_branches(web: &Guest<'_>) -> Result<()> {
         .arg(platform.sandbox().path().join("backups"))
         .ok()?;
 
+    // Roll back to `one`, and start a second branch from there: snapshot `three` holds `d`.
     web.expect_restart(|| web.run_with_crash("agent.rollback.disk", "vm snapshot rollback web one --wait"))?;
     web.expect_mark('a')?;
     web.write_mark('d')?;
     platform.hearth("vm snapshot create web three --wait").ok()?;
     platform.hearth("vm migrate web --wait").ok()?;
     web.expect_mark('d')?;
+
+    // On the other node, roll back to `two` on the first branch. Its mark must survive the deletion of that
+    // snapshot and a killed QEMU.
     web.expect_restart(|| {
         web.run_with_crash("agent.rollback.replaced", "vm snapshot rollback web two --wait")
     })?;
@@ -82,10 +94,15 @@ fn check_snapshot_branches(web: &Guest<'_>) -> Result<()> {
     web.expect_mark('b')
 }
 
+/// Expects the state that `check_snapshot_branches` leaves. Deletes `web`, and returns its clone `copy`.
 fn check_clones<'a>(web: &Guest<'a>) -> Result<Guest<'a>> {
     let platform = web.platform;
+
+    // A clone of the running VM has the current mark.
     web.run_with_crash("agent.clone.linked", "vm clone web live --wait")?;
     Guest::new(platform, "live")?.expect_mark('b')?;
+
+    // Clone `copy` from snapshot `three`, after further changes to the snapshots of the stopped VM.
     for command in [
         "vm delete live --wait",
         "volume delete live-data --wait",
@@ -115,19 +132,18 @@ fn check_clones<'a>(web: &Guest<'a>) -> Result<Guest<'a>> {
             .flatten()
             .map(|entry| entry.file_name())
             .collect();
-        ensure!(
-            !names
-                .iter()
-                .any(|name| name.to_string_lossy().starts_with("layer-")),
-            "{names:?}"
-        );
+        let has_layers = names
+            .iter()
+            .any(|name| name.to_string_lossy().starts_with("layer-"));
+        ensure!(!has_layers, "{names:?}");
         Ok(())
     })?;
     copy.expect_mark('d')?;
     Ok(copy)
 }
 
-/// A guest that stores a one-letter mark in unused space on both of its disks.
+/// A guest that stores a one-letter mark in unused space, at 520 MiB, on both its root disk and its volume.
+/// The mark shows which point of the history the disks are at.
 struct Guest<'a> {
     platform: &'a Platform,
     name: &'static str,
@@ -149,6 +165,8 @@ impl<'a> Guest<'a> {
 
     /// Runs `command` in the guest once for each disk, with the device in `$d`.
     fn on_both_disks(&self, command: &str) -> Result<String> {
+        // Wait for the device and for `/data/boots`, which the image writes once it has set up its data
+        // partition.
         let line = format!(
             "for d in /dev/vda /dev/vdb; do until [ -b $d -a -e /data/boots ]; do sleep 1; done; {command}; done; echo"
         );
@@ -181,6 +199,7 @@ impl<'a> Guest<'a> {
 
     /// Runs `cause`, waits for the boot that it triggers, and logs in.
     fn expect_restart(&self, cause: impl FnOnce() -> Result<()>) -> Result<()> {
+        // The console replays earlier output. A boot is new if its message comes after this marker.
         self.on_both_disks("echo previous-boot")?;
         cause()?;
         wait::until_ok("the guest has booted", 180, || {
@@ -204,16 +223,17 @@ impl<'a> Guest<'a> {
             .join(format!("agent-{}", vm["node"].as_str().context("no node")?)))
     }
 
-    /// Runs a command that must succeed although the agent crashes at the fail point `point`.
+    /// Runs a command that must succeed although the agent crashes at the fail point `point`. A file of that
+    /// name arms the point. The agent removes the file and aborts when it gets there.
     fn run_with_crash(&self, point: &str, command: &str) -> Result<()> {
         wait::until_ok("the node is ready", 60, || {
             ensure!(self.platform.vm(self.name)?["state"] == "running", "not yet");
             Ok(())
         })?;
-        let point = self.agent_dir()?.join("fail-points").join(point);
-        fs::write(&point, "")?;
+        let trigger_file = self.agent_dir()?.join("fail-points").join(point);
+        fs::write(&trigger_file, "")?;
         self.platform.hearth(command).ok()?;
-        ensure!(!point.exists(), "the agent was not killed");
+        ensure!(!trigger_file.exists(), "the agent was not killed");
         Ok(())
     }
 }

@@ -33,37 +33,38 @@ fn sign_in_disable_and_delete_work_when_chainfire_is_full() -> Result<()> {
         // The default project quota would stop the imports long before Chainfire is full.
         platform.hearth("quota set --dns-size none").ok()?;
 
+        // While there is room, create the user, the volume and the DNS key that the checks below need.
         platform
             .hearth("iam user create ann --password-stdin")
             .stdin(PASSWORD)
             .ok()?;
         platform.hearth("volume create data --size 1M --wait").ok()?;
+        let dns_key = platform.json("dns key create filler")?;
 
-        let key = platform.json("dns key create filler")?;
-
+        // Each imported zone takes the next number. The end of the range only limits a runaway test.
         let mut zone_numbers = 0..200;
-
         fill_up_to_reserve(platform, &mut zone_numbers)?;
         check_vms_are_refused(platform)?;
         platform
             .hearth("status")
             .run()?
             .expect_text(&["chainfire-quota"])?;
-
-        check_powerdns_zone_is_refused(platform, &key)?;
+        check_powerdns_zone_is_refused(platform, &dns_key)?;
         expect_eventual_refusal(100, |number| {
             platform.hearth(&format!("iam serviceaccount create sa{number}"))
         })
         .context("creating service accounts in the reserve")?;
 
         check_requests_that_may_use_reserve(platform)?;
+
+        // The deletions make room for new zones, and Chainfire has never reached its hard limit.
         wait::until_true("the deleted zone's space is free", 120, || {
             std::thread::sleep(std::time::Duration::from_millis(500));
             let records = 300;
             Ok(import_zone(platform, &mut zone_numbers, records)?.code == Some(0))
         })?;
-        let alarms = platform.hearth("status").run()?.stdout;
-        ensure!(!alarms.contains("NOSPACE"), "{alarms}");
+        let status = platform.hearth("status").run()?.stdout;
+        ensure!(!status.contains("NOSPACE"), "{status}");
         Ok(())
     })
 }
@@ -97,6 +98,7 @@ fn fill_up_to_reserve(platform: &Platform, zone_numbers: &mut Range<u32>) -> Res
     Ok(())
 }
 
+/// Creates VMs with large user data, so that they soon use up whatever space is left before the reserve.
 fn check_vms_are_refused(platform: &Platform) -> Result<()> {
     std::fs::write(
         platform.data().join("user-data"),
@@ -113,11 +115,12 @@ fn check_vms_are_refused(platform: &Platform) -> Result<()> {
     Ok(())
 }
 
-fn check_powerdns_zone_is_refused(platform: &Platform, key: &serde_json::Value) -> Result<()> {
+/// Tries to create a large zone through the PowerDNS-compatible API, authenticated with the DNS key `filler`.
+fn check_powerdns_zone_is_refused(platform: &Platform, dns_key: &serde_json::Value) -> Result<()> {
     let ca = platform.data().join("pki/ca.crt");
     let text =
         String::from_iter((0..1000).map(|record| format!("r{record}.pdns.test. 60 TXT {record:0250}\n")));
-    let secret = key["secret"].as_str().context("no secret")?;
+    let secret = dns_key["secret"].as_str().context("no secret")?;
     let zone = serde_json::json!({
         "name": "pdns.test.", "kind": "Native", "nameservers": ["ns.example.org."], "zone": text,
     });
@@ -132,7 +135,8 @@ fn check_powerdns_zone_is_refused(platform: &Platform, key: &serde_json::Value) 
     Ok(())
 }
 
-/// Deleting, signing in and disabling a user may use the reserve.
+/// Deleting, signing in and disabling a user may use the reserve. `z0.test` and `z1.test` are the first two
+/// zones that `fill_up_to_reserve` has imported.
 fn check_requests_that_may_use_reserve(platform: &Platform) -> Result<()> {
     let ca = platform.data().join("pki/ca.crt");
     platform.hearth("dns record delete z1.test r0 TXT").ok()?;

@@ -1,5 +1,5 @@
-//! A guest that suspends itself to RAM must be woken again. Guests that an earlier release started are able
-//! to suspend.
+//! Tests that a guest that suspends itself to RAM is woken again. Guests that an earlier release started are
+//! able to suspend, and would otherwise stay asleep.
 
 use std::path::Path;
 
@@ -8,7 +8,7 @@ use hearth_tests::guest::Console;
 use hearth_tests::{Cmd, Platform};
 
 /// Boot sector that enters S3 at its first boot. It sets no waking vector, so the firmware boots it again on
-/// wake-up, and it then prints `UP`.
+/// wake-up. A flag in the CMOS tells it that this is the second boot, and it then prints `UP`.
 #[rustfmt::skip]
 const BOOT_CODE: &[u8] = &[
     0xfa, 0xb0, 0x50, 0xe6, 0x70, 0xe4, 0x71, // cli; in CMOS[0x50]
@@ -39,12 +39,14 @@ pub(super) fn create_sleeper_and_wait_for_wakeup(
     directory: &Path,
     options: &str,
 ) -> Result<()> {
+    // A disk of 1 MiB whose first sector ends with the boot signature.
     let mut disk = BOOT_CODE.to_vec();
     disk.resize(510, 0);
     disk.extend([0x55, 0xaa]);
     disk.resize(1 << 20, 0);
     let file = directory.join("sleeper.raw");
     std::fs::write(&file, disk)?;
+
     hearth("image import --name sleeper --format raw")
         .arg(file)
         .timeout_s(240)

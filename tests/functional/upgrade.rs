@@ -14,14 +14,16 @@ use hearth_tests::{Cmd, idle_image, is_running, program, store, wait};
 
 use super::disasters::with_light_image;
 
-/// TTL of the lease that a node's guard, its fencing agent, holds in Chainfire.
+/// TTL of the lease that a node's guard holds in Chainfire. The guard is the node's fencing agent: it stops
+/// the HA guests if it cannot renew this lease.
 const LEASE_TTL_MS: u64 = 15_000;
 const PLASMAVMC_PORT: u16 = 8444;
 const CHAINFIRE_PORT: u16 = 2379;
 const CREATE_HA: &str = "vm create ha --image idle --memory 64MiB --ha --wait";
 
 /// Creates a fake build: a script that runs the shell line `prelude`, and then the real `hearthd` with
-/// `BUILD=name` in its environment.
+/// `BUILD=name` in its environment. When it starts a service, `$1` is the role and `$3` the configuration
+/// file.
 fn fake_build(machines: &Machines, name: &str, prelude: &str) -> Result<PathBuf> {
     let path = machines.path().join(name);
     let real = program("hearthd")?;
@@ -56,14 +58,12 @@ fn check_rollback_of_disconnected_role(role: &str, port: u16) -> Result<()> {
         return Ok(());
     }
     on_one_machine(|machines, first| {
-        // `$1` is the role and `$3` its configuration file, which is replaced by an edited copy.
+        // For `role` only: copy the configuration with `port` changed to 1, and pass the copy instead.
         let wrong_port = format!(
             r#"[ $1 != {role} ] || {{ sed 's/:{port}"/:1"/g' "$3" >"$3.lost"; set -- $1 $2 "$3.lost" $4; }}"#
         );
-        let upgrade = first
-            .hearth("cluster upgrade")
-            .arg(fake_build(machines, "lost", &wrong_port)?);
-        upgrade.timeout_s(900).expect_failure()?.expect_text(&[
+        let build = fake_build(machines, "lost", &wrong_port)?;
+        upgrade_to(first, build).expect_failure()?.expect_text(&[
             "node01 rolled back to installed",
             &format!("`{role}-node01` is not connected"),
         ])?;
@@ -71,6 +71,7 @@ fn check_rollback_of_disconnected_role(role: &str, port: u16) -> Result<()> {
             count_processes_of_build(machines, "lost") == 0,
             "the other build still runs"
         );
+        // An HA VM needs both the agent and the guard, so it shows that the role works again.
         first.hearth_ok(CREATE_HA).map(drop)
     })
 }
@@ -88,6 +89,7 @@ fn a_build_whose_guard_gets_no_lease_is_rolled_back() -> Result<()> {
 #[test]
 fn a_rollback_restarts_nothing_while_chainfire_is_full() -> Result<()> {
     on_one_machine(|machines, first| {
+        // Give Chainfire a quota of 16 MiB, upgrade to a working build, and start an HA guest.
         first.hearth_ok("config set chainfire.quota_bytes 16777216 --restart")?;
         first
             .hearth("cluster upgrade")
@@ -98,18 +100,23 @@ fn a_rollback_restarts_nothing_while_chainfire_is_full() -> Result<()> {
         let guard_pid = first.pid("guard-node01")?;
         let upgraded_count = count_processes_of_build(machines, "next");
 
-        // With Chainfire full, the rollback is refused, and even a restarted guard keeps its lease.
+        // Fill Chainfire with up to 17 values of 1 MiB.
+        let fill = "for key in $(seq 17); do head -c 1M /dev/zero | etcdctl put /fill/$key || break; done";
         first
-            .shell("for key in $(seq 17); do head -c 1M /dev/zero | etcdctl put /fill/$key || break; done; etcdctl alarm list")
+            .shell(&format!("{fill}; etcdctl alarm list"))
             .ok()?
             .expect_text(&["NOSPACE"])?;
+
+        // The rollback is now refused, and no process is restarted.
         first
             .hearth("cluster rollback")
             .expect_failure()?
             .expect_text(&["was not restarted", "free some space"])?;
         ensure!(first.pid("guard-node01")? == guard_pid);
         ensure!(count_processes_of_build(machines, "next") == upgraded_count);
-        kill_guard(first)?;
+
+        // Even if the guard restarts, it keeps its lease, so the guest keeps running.
+        kill_guard_and_wait_for_renewal(first)?;
         ensure!(is_running(guest_pid), "the HA guest was stopped");
 
         // Once space is free, the rollback succeeds.
@@ -131,20 +138,20 @@ fn a_rollback_restarts_nothing_while_chainfire_is_full() -> Result<()> {
     })
 }
 
-/// Kills the guard, and waits until its successor has renewed the lease for longer than the TTL.
-fn kill_guard(machine: &Machine) -> Result<()> {
-    let renewed_ms = || {
+/// Kills the guard, and waits until its successor has renewed the lease after it would have expired.
+fn kill_guard_and_wait_for_renewal(machine: &Machine) -> Result<()> {
+    let last_renewal_ms = || {
         let state: serde_json::Value =
             serde_json::from_slice(&fs::read(machine.data().join("guard-node01/guard.json"))?)?;
-        // `basis_ms` is the time from which the last renewal counts.
+        // `basis_ms` is the time of the last proof that the lease exists.
         state["basis_ms"].as_u64().context("the guard has lost its lease")
     };
-    let expiry_ms = renewed_ms()? + LEASE_TTL_MS;
+    let expiry_ms = last_renewal_ms()? + LEASE_TTL_MS;
     machine
         .shell(&format!("kill -9 {}", machine.pid("guard-node01")?))
         .ok()?;
     wait::until_ok("the restarted guard renews its lease", 60, || {
-        ensure!(renewed_ms()? > expiry_ms);
+        ensure!(last_renewal_ms()? > expiry_ms);
         Ok(())
     })
 }
@@ -157,20 +164,24 @@ fn find_guest(machines: &Machines) -> Option<(u32, String)> {
 
 /// Counts the service processes that run the fake build `name`.
 fn count_processes_of_build(machines: &Machines, name: &str) -> usize {
-    let has_mark = |(pid, line): &(u32, String)| {
+    let is_service_of_build = |(pid, line): &(u32, String)| {
         let environment = fs::read_to_string(format!("/proc/{pid}/environ")).unwrap_or_default();
         // The supervisor passes this flag to every service.
         line.contains("--own-session") && environment.contains(&format!("BUILD={name}"))
     };
-    machines.processes().into_iter().filter(has_mark).count()
+    machines
+        .processes()
+        .into_iter()
+        .filter(is_service_of_build)
+        .count()
 }
 
-/// Checks that one node forwards release queries to the others, as the console requires. At this point node02
-/// is upgraded and node03 is not.
+/// Checks that node01 forwards a query about another machine's releases, which the web console relies on.
+/// Expects that node02 has been upgraded and node03 has not.
 fn check_forwarding(first: &Machine) -> Result<()> {
     let key = first.hearth_ok("-o json iam key create releases")?.json()?;
     let key = key["secret"].as_str().context("no API key")?;
-    for (node, is_installed) in [("node02", false), ("node03", true)] {
+    for (node, expects_original_build) in [("node02", false), ("node03", true)] {
         let releases = first
             .run("curl")
             .words("-sS --fail-with-body --noproxy * --cacert")
@@ -180,8 +191,9 @@ fn check_forwarding(first: &Machine) -> Result<()> {
             .arg(format!("https://127.0.0.1:8440/v1/machines/{node}/releases"))
             .ok()?
             .json()?;
+        let runs_original_build = releases["running"] == "installed";
         ensure!(
-            (releases["running"] == "installed") == is_installed,
+            runs_original_build == expects_original_build,
             "{node}: {releases}"
         );
     }
@@ -197,6 +209,7 @@ pub(crate) fn check_failed_upgrades(machines: &Machines, first: &Machine, second
     println!("{}", first.hearth_ok("cluster releases")?.stdout);
     check_forwarding(first)?;
 
+    // node01 and node02 still run the build `fussy`. Roll them back.
     first
         .hearth("cluster rollback")
         .timeout_s(900)
@@ -213,7 +226,8 @@ pub(crate) fn check_failed_upgrades(machines: &Machines, first: &Machine, second
     Ok(())
 }
 
-/// This build fails on the first machine, so the others are not touched.
+/// Upgrades to a build whose FlashDNS exits at once. The upgrade fails on the first machine, so it must not
+/// touch the others.
 fn check_failure_on_first_machine(machines: &Machines, first: &Machine, second: &Machine) -> Result<()> {
     let chainfire_pid = second.pid("chainfire-node02")?;
     let broken = fake_build(machines, "broken", "[ $1 != flashdns ] || exit 1")?;
@@ -234,18 +248,16 @@ fn check_failure_on_first_machine(machines: &Machines, first: &Machine, second: 
     Ok(())
 }
 
+/// Upgrades to the build `fussy`, which fails only on node03. The first two machines keep the new build.
 fn check_failure_on_last_machine(machines: &Machines, first: &Machine) -> Result<()> {
     let partly_broken = fake_build(machines, "fussy", "case $3 in *node03*) exit 1 ;; esac")?;
     upgrade_to(first, partly_broken)
         .expect_failure()?
         .expect_text(&["node02 runs", "node03 rolled back"])?;
+
     let upgraded_machines = 2;
-    let services_per_machine = first
-        .hearth_ok("-o json status")?
-        .json()?
-        .as_array()
-        .context("no list")?
-        .len();
+    let services = first.hearth_ok("-o json status")?.json()?;
+    let services_per_machine = services.as_array().context("no list")?.len();
     ensure!(
         count_processes_of_build(machines, "fussy") == upgraded_machines * services_per_machine,
         "{} processes run the new build",

@@ -1,5 +1,9 @@
 //! Resizes, renames, migrates and reboots a real guest, and moves it while it is stopped, with agents
-//! crashing at fail points.
+//! crashing at fail points. A file in an agent's fail point directory arms the point of that name. The agent
+//! removes the file and aborts when it gets there.
+//!
+//! The steps share one VM. It starts as `web`, and is renamed to `www`. Its image counts the boots in
+//! `/data/boots`.
 //!
 //! Covers: plasmavmc-vms::update, plasmavmc-vms::resize, plasmavmc-store::update, hearth::vm::update,
 //! hearth::vm::show, hearth::vm::settings
@@ -11,8 +15,8 @@ use anyhow::{Context, Result, ensure};
 use hearth_tests::guest::{Console, dig};
 use hearth_tests::{Platform, leaks, store, wait};
 
-/// Guest command that prints the number of online CPUs, the memory in units of 128 MiB, and the root disk's
-/// size in MiB.
+/// Guest command that prints the number of online CPUs, the number of online memory blocks, and the root
+/// disk's size in MiB.
 const PRINT_SIZE: &str = "echo $(grep -c ^processor /proc/cpuinfo) $(grep -l online /sys/devices/system/memory/memory*/state | wc -l) \
     $(($(cat /sys/block/vda/size) / 2048))";
 
@@ -53,6 +57,8 @@ fn a_guest_grows_moves_and_reboots_with_its_changes() -> Result<()> {
         }
         platform.up("--no-first-vm --nodes 2")?;
         let baseline = leaks::VmResources::capture(platform)?;
+
+        // During the first boot, write `kept` to `/data/file` and take the snapshot `early`.
         let create = "vm create web --image tiny --memory 256MiB --max-memory 1GiB --max-cpus 4 --wait";
         platform.hearth(create).ok()?;
         let id = vm_field(platform, "web", "id")?;
@@ -69,6 +75,7 @@ fn a_guest_grows_moves_and_reboots_with_its_changes() -> Result<()> {
         rename_and_shrink(platform).context("pending changes")?;
         move_stopped(platform).context("moving a stopped VM")?;
 
+        // The VM can be deleted only without deletion protection, and leaves nothing behind.
         platform.hearth("vm update www --deletion-protection true").ok()?;
         platform
             .hearth("vm delete www")
@@ -118,13 +125,15 @@ fn pending_fields(platform: &Platform, vm: &str) -> Result<Vec<String>> {
         .collect())
 }
 
+/// Grows the running VM in two steps. The agent crashes during the first. No change may need a reboot.
 fn grow(platform: &Platform) -> Result<()> {
-    let point = fail_point_dir(platform, &vm_field(platform, "web", "node")?).join("agent.update.resized");
-    fs::write(&point, "")?;
+    let trigger_file =
+        fail_point_dir(platform, &vm_field(platform, "web", "node")?).join("agent.update.resized");
+    fs::write(&trigger_file, "")?;
     platform
         .hearth("vm update web --cpus 2 --memory 384MiB --disk 768MiB --wait")
         .ok()?;
-    ensure!(!point.exists(), "the agent was not killed");
+    ensure!(!trigger_file.exists(), "the agent was not killed");
     platform.hearth("vm update web --memory 640MiB --wait").ok()?;
     ensure!(
         pending_fields(platform, "web")?.is_empty(),
@@ -134,6 +143,7 @@ fn grow(platform: &Platform) -> Result<()> {
     wait_for_size(platform, "web", GROWN)
 }
 
+/// Makes changes that take full effect only at the next reboot, and checks the VM before and after it.
 fn rename_and_shrink(platform: &Platform) -> Result<()> {
     let user_data = platform.sandbox().path().join("user-data");
     fs::write(&user_data, "#!/bin/sh\necho changed >/tmp/user-data\n")?;
@@ -171,7 +181,7 @@ fn check_new_name_is_live(platform: &Platform) -> Result<()> {
 
 fn check_migration_keeps_changes_pending(platform: &Platform) -> Result<()> {
     let before = pending_fields(platform, "www")?;
-    // Paused, because under TCG QEMU before 9.0 can lose writes to hot-plugged memory.
+    // The VM migrates while paused, because QEMU before 9.0 can lose writes to hot-plugged memory under TCG.
     for command in ["pause", "migrate", "resume"] {
         platform.hearth(&format!("vm {command} www --wait")).ok()?;
     }
@@ -202,6 +212,7 @@ fn check_reboot(platform: &Platform) -> Result<()> {
     );
     Console::open(platform.hearth("vm console www"))?.log_in("www")?;
     wait_for_size(platform, "www", SHRUNK)?;
+    // The new user data has run, the file is intact, and this is the second boot.
     wait_for_output(
         platform,
         "www",
@@ -210,6 +221,7 @@ fn check_reboot(platform: &Platform) -> Result<()> {
     )
 }
 
+/// Moves the stopped VM three times, each time with a crash at a later step of the migration.
 fn move_stopped(platform: &Platform) -> Result<()> {
     platform.hearth("vm stop www --wait").ok()?;
     for (crash_on, step) in [
@@ -223,11 +235,11 @@ fn move_stopped(platform: &Platform) -> Result<()> {
             CrashOn::Source => source.as_str(),
             CrashOn::Target => target,
         };
-        let point = fail_point_dir(platform, crashing_node).join(format!("agent.migrate.{step}"));
-        fs::write(&point, "")?;
+        let trigger_file = fail_point_dir(platform, crashing_node).join(format!("agent.migrate.{step}"));
+        fs::write(&trigger_file, "")?;
         // The interrupted migration may fail or succeed, but a retry must succeed.
         platform.hearth("vm migrate www --wait").run()?;
-        ensure!(!point.exists(), "not reached: {}", point.display());
+        ensure!(!trigger_file.exists(), "not reached: {}", trigger_file.display());
         // Waits until the restarted agent has registered.
         platform.up("")?;
         if vm_field(platform, "www", "node")? != target {
@@ -236,6 +248,7 @@ fn move_stopped(platform: &Platform) -> Result<()> {
         platform.wait_until_settled("www", "stopped", 60)?;
     }
 
+    // The disk grows while the VM is stopped. The third boot sees the new size and the old file.
     platform.hearth("vm update www --disk 1GiB --wait").ok()?;
     platform.hearth("vm start www --wait").ok()?;
     Console::open(platform.hearth("vm console www"))?.log_in("www")?;
@@ -259,6 +272,7 @@ fn check_snapshot_has_moved(platform: &Platform) -> Result<()> {
     platform.hearth("vm snapshot rollback www early --wait").ok()?;
     platform.hearth("vm start www --wait").ok()?;
     Console::open(platform.hearth("vm console www"))?.log_in("www")?;
+    // The snapshot was taken during the first boot, so its disk counts this boot as the second.
     wait_for_output(platform, "www", "echo $(cat /data/file /data/boots)", "kept 2")?;
     Ok(())
 }
@@ -271,8 +285,9 @@ fn check_drain_leaves_guest_off(platform: &Platform) -> Result<()> {
     let node = vm_field(platform, "www", "node")?;
     platform.hearth(&format!("node drain {node} --wait")).ok()?;
     platform.wait_until_settled("www", "stopped", 60)?;
+    let has_moved = vm_field(platform, "www", "node")? != node;
     ensure!(
-        vm_field(platform, "www", "node")? != node && platform.guests().is_empty(),
+        has_moved && platform.guests().is_empty(),
         "{}",
         platform.vm("www")?
     );

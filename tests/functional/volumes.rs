@@ -7,8 +7,9 @@ use std::path::PathBuf;
 
 use anyhow::{Context, Result, ensure};
 use hearth_tests::guest::Console;
-use hearth_tests::{Platform, leaks, retry_transient, wait};
+use hearth_tests::{Output, Platform, leaks, retry_transient, wait};
 
+// The data directories of the two services that crash.
 const AGENT: &str = "agent-node01";
 const SERVER: &str = "plasmavmc";
 
@@ -54,23 +55,27 @@ pub(super) fn check_no_files_remain(platform: &Platform) -> Result<()> {
 }
 
 /// Retries `command` with one idempotency key until it succeeds, with the given `(service, fail point)` pairs
-/// armed. Fails if a fail point was never reached.
+/// armed. A file arms each point; the service removes that file and aborts when it gets there. Fails if a
+/// fail point was never reached.
 pub(super) fn run_with_crashes(
     platform: &Platform,
     command: &str,
     fail_points: &[(&str, &str)],
 ) -> Result<()> {
-    let files: Vec<PathBuf> = fail_points
+    let trigger_files: Vec<PathBuf> = fail_points
         .iter()
         .map(|(service, point)| platform.data().join(service).join("fail-points").join(point))
         .collect();
-    for file in &files {
+    for file in &trigger_files {
         fs::write(file, "")?;
     }
-    let key = command.replace([' ', '-'], "_");
-    let command = format!("--idempotency-key {key} {command}");
-    retry_transient(|| platform.hearth(&command), |_| false).with_context(|| command.clone())?;
-    for file in &files {
+
+    let idempotency_key = command.replace([' ', '-'], "_");
+    let command = format!("--idempotency-key {idempotency_key} {command}");
+    // With an idempotency key, no error can mean that an earlier attempt took effect.
+    let already_applied = |_: &Output| false;
+    retry_transient(|| platform.hearth(&command), already_applied).with_context(|| command.clone())?;
+    for file in &trigger_files {
         ensure!(!file.exists(), "not reached: {}", file.display());
     }
     // Repeating the command with the same key replays the request, so it must succeed.
@@ -103,11 +108,12 @@ fn check_invalid_requests(platform: &Platform) -> Result<()> {
 fn guest_device_name(platform: &Platform, console: &mut Console) -> Result<String> {
     let volume = platform.json("volume show data")?;
     let serial = volume["serial"].as_str().context("no serial")?.to_owned();
+    // Prints the name of the virtio disk that has this serial number.
     let find_device =
         format!("for d in /sys/block/vd*; do [ \"$(cat $d/serial)\" = {serial} ] && echo ${{d##*/}}; done");
     wait::until(&format!("the guest sees {serial}"), 30, || {
         let device = console.run(&find_device)?;
-        Ok((!device.is_empty()).then_some(device))
+        Ok(if device.is_empty() { None } else { Some(device) })
     })
 }
 
@@ -119,9 +125,10 @@ fn write_and_resize_in_first_guest(platform: &Platform) -> Result<()> {
     )?;
     let mut console = Console::open(platform.hearth("vm console a"))?;
     console.log_in("a")?;
-    let name = guest_device_name(platform, &mut console)?;
+    let device = guest_device_name(platform, &mut console)?;
+    // `read_in_second_guest` expects this line in sector 9.
     console.run(&format!(
-        "echo from the first guest | dd of=/dev/{name} bs=512 seek=9 conv=sync,fsync 2>/dev/null"
+        "echo from the first guest | dd of=/dev/{device} bs=512 seek=9 conv=sync,fsync 2>/dev/null"
     ))?;
 
     check_refusals_while_attached(platform)?;
@@ -134,7 +141,7 @@ fn write_and_resize_in_first_guest(platform: &Platform) -> Result<()> {
     // The agent's crash closed the console connection, so open a new one.
     let mut console = Console::open(platform.hearth("vm console a"))?;
     console.log_in("a")?;
-    let size = console.run(&format!("cat /sys/block/{name}/size"))?;
+    let size = console.run(&format!("cat /sys/block/{device}/size"))?;
     let sectors_per_mib = 2048_u64;
     ensure!(
         size == (24 * sectors_per_mib).to_string(),
@@ -148,8 +155,8 @@ fn write_and_resize_in_first_guest(platform: &Platform) -> Result<()> {
     )?;
     let mut console = Console::open(platform.hearth("vm console a"))?;
     console.log_in("a")?;
-    let device_count = console.run(&format!("ls /sys/block | grep -c {name}"))?;
-    ensure!(device_count == "0", "the guest still has {name}");
+    let device_count = console.run(&format!("ls /sys/block | grep -c {device}"))?;
+    ensure!(device_count == "0", "the guest still has {device}");
     Ok(())
 }
 
@@ -172,9 +179,9 @@ fn read_in_second_guest(platform: &Platform) -> Result<()> {
     platform.hearth("volume attach data b --wait").ok()?;
     let mut console = Console::open(platform.hearth("vm console b"))?;
     console.log_in("b")?;
-    let name = guest_device_name(platform, &mut console)?;
+    let device = guest_device_name(platform, &mut console)?;
     let contents = console.run(&format!(
-        "dd if=/dev/{name} bs=512 skip=9 count=1 2>/dev/null | head -n 1"
+        "dd if=/dev/{device} bs=512 skip=9 count=1 2>/dev/null | head -n 1"
     ))?;
     ensure!(
         contents == "from the first guest",

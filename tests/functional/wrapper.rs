@@ -1,10 +1,11 @@
-//! Tests `./hearth` and the image builder in environments other than a root shell on Debian 12.
+//! Tests `./hearth` and the image builder in environments other than a root shell on Debian 12. `./hearth` is
+//! the wrapper script that checks the host, builds the programs and the tiny guest image, and runs the CLI.
 //!
 //! Covers: packaging/
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, ensure};
 use hearth_tests::{Cmd, Platform, program, root};
@@ -23,9 +24,9 @@ fn sudo_builds_as_invoking_user_and_warns_if_image_build_fails() -> Result<()> {
     }
     let temporary = tempfile::tempdir()?;
     let dir = temporary.path();
-
     create_stub_checkout(dir)?;
 
+    // Imitates sudo: the command runs as root in a clean environment that names the invoking user.
     let sudo = |words| {
         let path = format!("PATH={}/bin:/usr/sbin:/usr/bin", dir.display());
         Cmd::new("env")
@@ -34,11 +35,15 @@ fn sudo_builds_as_invoking_user_and_warns_if_image_build_fails() -> Result<()> {
             .words(words)
             .dir(dir)
     };
+
+    // `build` must stop at the host check, before it compiles anything.
     sudo("./hearth build").expect_failure()?;
     ensure!(
         !dir.join("target").exists(),
         "it compiled before it checked the host"
     );
+
+    // `up` only warns about the failed image build, and runs the program.
     sudo("./hearth up").ok()?.expect_text(&[
         "warning: cannot build the tiny image",
         "built by nobody, run by root: up",
@@ -53,14 +58,20 @@ fn create_stub_checkout(dir: &Path) -> Result<()> {
         .arg(dir)
         .dir(&root())
         .ok()?;
+
+    // Empty lists of required packages and programs.
     fs::write(dir.join("scripts/packages"), "")?;
     fs::write(dir.join("packaging/host-programs"), "")?;
+    // A passwd entry that makes this directory the home of `nobody`.
     write_script(
         &dir.join("bin/getent"),
         &format!("echo nobody:x::::{}:", dir.display()),
     )?;
+    // Any output from `apt-cache` keeps the wrapper from fetching a package index.
     write_script(&dir.join("bin/apt-cache"), "echo known")?;
     write_script(&dir.join("images/tiny/build.sh"), "exit 1")?;
+
+    // The stub cargo "builds" by installing `program`, which prints who owns it and who runs it.
     write_script(
         &dir.join("program"),
         r#"echo "built by $(stat -c %U "$0"), run by $(id -un): $*""#,
@@ -79,6 +90,8 @@ fn the_tiny_image_builds_with_the_package_lists_of_debian_13() -> Result<()> {
         return Ok(());
     }
     let dir = tempfile::tempdir()?;
+    // The script points apt at Debian 13's package lists, and confirms that with a package that Debian 12
+    // lacks. The image must still get Debian 12's kernel, 6.1. `$0` is the temporary directory.
     let build = r#"set -e; TMP=$0
         eval "$(sed 's/^readonly IMAGE_SUITE=.*/IMAGE_SUITE=trixie/' images/debian.sh)"
         use_image_suite main
@@ -96,10 +109,8 @@ fn the_tiny_image_builds_with_the_package_lists_of_debian_13() -> Result<()> {
 /// prefix in `hidden`.
 fn link_programs_except(directory: &Path, hidden: &[&str]) -> Result<()> {
     fs::create_dir_all(directory)?;
-    for entry in fs::read_dir("/usr/bin")?
-        .chain(fs::read_dir("/usr/sbin")?)
-        .flatten()
-    {
+    let entries = fs::read_dir("/usr/bin")?.chain(fs::read_dir("/usr/sbin")?);
+    for entry in entries.flatten() {
         let link = directory.join(entry.file_name());
         let is_hidden = hidden
             .iter()
@@ -115,24 +126,28 @@ fn link_programs_except(directory: &Path, hidden: &[&str]) -> Result<()> {
 fn missing_rpm_packages_are_reported_before_compiling() -> Result<()> {
     let temporary = tempfile::tempdir()?;
     let dir = temporary.path();
+
+    // Imitate an RPM host: it has `dnf` instead of apt, and lacks `swtpm`.
     let bin = temporary.path().join("bin");
     link_programs_except(&bin, &["apt", "dpkg", "dnf", "cargo", "setpriv", "swtpm"])?;
     write_script(&bin.join("dnf"), "exit 1")?;
     // Imitates BusyBox, whose `setpriv` exists but lacks a required option.
     write_script(&bin.join("setpriv"), "exit 1")?;
+    // The stub cargo installs `echo` as the program, so that running it prints its arguments.
     write_script(
         &bin.join("cargo"),
         "install -D /bin/echo $CARGO_TARGET_DIR/release/hearth",
     )?;
-    let in_clean_env = |program| {
-        let variables = [("PATH", &*bin), ("HOME", dir), ("CARGO_TARGET_DIR", dir)];
-        let variables = variables.map(|(name, value)| format!("{name}={}", value.display()));
-        variables
-            .iter()
-            .fold(Cmd::new("env").arg("-i"), Cmd::arg)
-            .arg(program)
+    let in_clean_env = |executable: PathBuf| {
+        Cmd::new("env")
+            .arg("-i")
+            .arg(format!("PATH={}", bin.display()))
+            .arg(format!("HOME={}", dir.display()))
+            .arg(format!("CARGO_TARGET_DIR={}", dir.display()))
+            .arg(executable)
     };
 
+    // Both the compiled CLI and the wrapper script must name the packages to install.
     let hints = ["dnf install util-linux", "dnf install swtpm"];
     in_clean_env(program("hearth")?)
         .words("doctor --local --data-dir")

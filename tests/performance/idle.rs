@@ -62,10 +62,8 @@ fn check_budget(nodes: u32, budget: &Budget) -> Result<()> {
             let previous = before
                 .get(pid)
                 .with_context(|| format!("process {pid} ({role}) is new"))?;
-            let new_switches = process.voluntary_switches.iter().map(|(thread, count)| {
-                count.saturating_sub(*previous.voluntary_switches.get(thread).unwrap_or(&0))
-            });
-            let wakeups = new_switches.sum::<u64>() as f64 / seconds;
+            let wakeups = process.wakeups_since(previous) as f64 / seconds;
+            // A tick is a hundredth of a second, so ticks per second are a percentage of one core.
             let cpu = (process.cpu_ticks - previous.cpu_ticks) as f64 / seconds;
             println!(
                 "{role}: {wakeups:.1} wake-ups/s, {cpu:.2} % of a core, {} MiB",
@@ -98,9 +96,10 @@ fn check_budget(nodes: u32, budget: &Budget) -> Result<()> {
 /// Returns whether the test runs release builds. Unoptimised builds are several times larger and have no
 /// memory budget.
 fn runs_release_programs() -> bool {
-    let directory = |name| std::env::var_os(name).map(|path| root().join(path));
-    let release = directory("HEARTH_RELEASE_PROGRAMS");
-    release.is_some() && release == directory("HEARTH_TEST_PROGRAMS")
+    let directory = |variable| std::env::var_os(variable).map(|path| root().join(path));
+    let release_programs = directory("HEARTH_RELEASE_PROGRAMS");
+    let tested_programs = directory("HEARTH_TEST_PROGRAMS");
+    release_programs.is_some() && release_programs == tested_programs
 }
 
 /// A sample of one platform process's resource counters.
@@ -114,51 +113,68 @@ struct ProcessSample {
     cpu_ticks: u64,
 }
 
+impl ProcessSample {
+    /// Counts the voluntary context switches since `previous`. A thread that is new counts from zero.
+    fn wakeups_since(&self, previous: &Self) -> u64 {
+        let mut wakeups = 0;
+        for (thread, count) in &self.voluntary_switches {
+            let previous_count = previous.voluntary_switches.get(thread).copied().unwrap_or(0);
+            wakeups += count.saturating_sub(previous_count);
+        }
+        wakeups
+    }
+}
+
+/// Samples every `hearthd` process, by pid.
 fn sample_processes(platform: &Platform) -> Result<BTreeMap<u32, ProcessSample>> {
     let mut samples = BTreeMap::new();
-    for (pid, line) in platform.sandbox().processes() {
+    for (pid, command_line) in platform.sandbox().processes() {
         // Skip the agent's short-lived helpers, such as `nft`.
-        if !line
-            .split_whitespace()
-            .next()
-            .is_some_and(|program| program.ends_with("hearthd"))
-        {
+        let program = command_line.split_whitespace().next().unwrap_or_default();
+        if !program.ends_with("hearthd") {
             continue;
         }
-
-        let memory = fs::read_to_string(format!("/proc/{pid}/smaps_rollup"))?;
-        let kib = |field: &str| -> Result<u64> {
-            let line = memory.lines().find_map(|l| l.strip_prefix(field));
-            let kib = line.and_then(|l| l.split_whitespace().next());
-            Ok(kib.with_context(|| format!("no {field}"))?.parse()?)
-        };
-
-        // The indexes count the fields after the command name.
-        let utime_index = 11;
-        let stime_index = 12;
-        let stat = fs::read_to_string(format!("/proc/{pid}/stat"))?;
-        let (_, fields) = stat.rsplit_once(')').context("no stat")?;
-        let fields: Vec<&str> = fields.split_whitespace().collect();
-        let ticks_at =
-            |index: usize| -> Result<u64> { Ok(fields.get(index).context("a short stat")?.parse()?) };
-
-        // Name the process after its configuration file, or else its subcommand.
-        let words: Vec<&str> = line.split_whitespace().collect();
-        let file = words.iter().find(|w| w.ends_with(".toml"));
-        let role = match file {
-            Some(path) => path.rsplit('/').next().unwrap_or(path).trim_end_matches(".toml"),
-            None => words.get(1).copied().unwrap_or("?"),
-        };
         let process = ProcessSample {
-            role: role.to_owned(),
-            pss_kib: kib("Pss:")?,
+            role: role_name(&command_line).to_owned(),
+            pss_kib: read_pss_kib(pid)?,
+            cpu_ticks: read_cpu_ticks(pid)?,
             voluntary_switches: read_voluntary_switches(pid)?,
-            cpu_ticks: ticks_at(utime_index)? + ticks_at(stime_index)?,
         };
         samples.insert(pid, process);
     }
     ensure!(!samples.is_empty(), "no hearthd process runs");
     Ok(samples)
+}
+
+/// Names a process after its configuration file, or else after its subcommand.
+fn role_name(command_line: &str) -> &str {
+    let config_file = command_line
+        .split_whitespace()
+        .find(|word| word.ends_with(".toml"));
+    match config_file {
+        Some(path) => path.rsplit('/').next().unwrap_or(path).trim_end_matches(".toml"),
+        None => command_line.split_whitespace().nth(1).unwrap_or("?"),
+    }
+}
+
+fn read_pss_kib(pid: u32) -> Result<u64> {
+    let memory = fs::read_to_string(format!("/proc/{pid}/smaps_rollup"))?;
+    // The line has the form `Pss: 1234 kB`.
+    let value = memory.lines().find_map(|line| line.strip_prefix("Pss:"));
+    let kib = value.and_then(|value| value.split_whitespace().next());
+    Ok(kib.context("no Pss:")?.parse()?)
+}
+
+fn read_cpu_ticks(pid: u32) -> Result<u64> {
+    // The indexes count the fields after the command name, which is in parentheses and may contain spaces.
+    const UTIME_INDEX: usize = 11;
+    const STIME_INDEX: usize = 12;
+    let stat = fs::read_to_string(format!("/proc/{pid}/stat"))?;
+    let (_, fields) = stat.rsplit_once(')').context("no stat")?;
+    let fields: Vec<&str> = fields.split_whitespace().collect();
+    let user_ticks: u64 = fields.get(UTIME_INDEX).context("a short stat")?.parse()?;
+    let system_ticks: u64 = fields.get(STIME_INDEX).context("a short stat")?.parse()?;
+    Ok(user_ticks + system_ticks)
 }
 
 fn read_voluntary_switches(pid: u32) -> Result<BTreeMap<PathBuf, u64>> {
@@ -172,10 +188,8 @@ fn read_voluntary_switches(pid: u32) -> Result<BTreeMap<PathBuf, u64>> {
         let count = status
             .lines()
             .find_map(|line| line.strip_prefix("voluntary_ctxt_switches:"));
-        threads.insert(
-            thread,
-            count.context("no count of context switches")?.trim().parse()?,
-        );
+        let count = count.context("no count of context switches")?;
+        threads.insert(thread, count.trim().parse()?);
     }
     Ok(threads)
 }

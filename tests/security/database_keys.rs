@@ -9,15 +9,21 @@ use serde_json::json;
 pub(super) fn check_key_commands(platform: &Platform) -> Result<()> {
     let operator = |words: &str| platform.hearth(words);
     let tenant = |words: &str| {
+        // Without the node's data directory, the CLI cannot act as the cluster operator.
         let missing_data_dir = platform.sandbox().path().join("no-cluster");
         platform
             .hearth_as("olga", words)
             .env("HEARTH_DATA_DIR", missing_data_dir)
     };
+
+    // What either one writes, the other reads, in both key spaces.
     for mode in ["raw", "txn"] {
         check_round_trip(&operator, &tenant, mode)?;
         check_round_trip(&tenant, &operator, mode)?;
     }
+
+    // `DEFAULT` is not in the tenant's project. `iam` is a system database, which even the operator cannot
+    // write.
     tenant("db get DEFAULT k")
         .expect_failure()?
         .expect_text(&["not found"])?;
@@ -29,8 +35,10 @@ pub(super) fn check_key_commands(platform: &Platform) -> Result<()> {
     operator("db delete-key shop").expect_failure()?;
     check_import(platform)?;
 
+    // The tenant sees the operator's settings, and a quota of one byte soon stops its writes.
     operator("db set shop --quota-bytes 1 --gc-life-time 3h").ok()?;
-    ensure!(tenant("-o json db show shop").ok()?.json()?["gc_life_time_s"] == 10_800);
+    let database = tenant("-o json db show shop").ok()?.json()?;
+    ensure!(database["gc_life_time_s"] == 3 * 3600);
     wait::until_ok("the database is full", 60, || {
         let output = tenant("db put shop more 1").expect_failure()?;
         ensure!(output.code == Some(exit_code::RESOURCE_EXHAUSTED), "{output}");
@@ -44,6 +52,8 @@ pub(super) fn check_key_commands(platform: &Platform) -> Result<()> {
 fn check_round_trip(writer: &dyn Fn(&str) -> Cmd, reader: &dyn Fn(&str) -> Cmd, mode: &str) -> Result<()> {
     let write = |words: &str| writer(&format!("db {words} --mode {mode}"));
     let read = |words: &str| reader(&format!("db {words} --mode {mode}"));
+
+    // One text entry and one binary entry. Both keys start with `c`, which is 0x63.
     write("put shop c1").stdin("two\nlines").ok()?;
     write("put shop 63ff 00ff --hex").ok()?;
     ensure!(read("get shop c1").ok()?.stdout == "two\nlines");
@@ -54,6 +64,7 @@ fn check_round_trip(writer: &dyn Fn(&str) -> Cmd, reader: &dyn Fn(&str) -> Cmd, 
     read("scan shop --prefix c --limit 1")
         .ok()?
         .expect_text(&["two\\nlines", "more keys follow"])?;
+
     write("delete shop c1").ok()?;
     write("delete-key shop 63ff --hex").ok()?;
     read("get shop c1")
@@ -63,10 +74,14 @@ fn check_round_trip(writer: &dyn Fn(&str) -> Cmd, reader: &dyn Fn(&str) -> Cmd, 
     Ok(())
 }
 
+/// Imports keys from the cluster's own `DEFAULT` database, which it serves to TiKV API V1 clients: on port
+/// 2390 for transactional keys, and on port 2391 for raw keys.
 fn check_import(platform: &Platform) -> Result<()> {
     const IMPORT: &str = "db import shop --from 127.0.0.1:2390 --mode txn --prefix vol";
     platform.hearth("db put DEFAULT vol1 first --mode txn").ok()?;
     ensure!(platform.json(IMPORT)?["written"] == 1);
+
+    // A key that differs from its source is overwritten only with `--sync`.
     platform.hearth("db put DEFAULT vol1 second --mode txn").ok()?;
     platform
         .hearth(IMPORT)
@@ -74,6 +89,7 @@ fn check_import(platform: &Platform) -> Result<()> {
         .expect_text(&["`vol1`", "--sync"])?;
     platform.hearth(IMPORT).arg("--sync").ok()?;
     ensure!(platform.hearth("db get shop vol1 --mode txn").ok()?.stdout == "second");
+
     let wrong_port = platform.hearth("db import shop --from 127.0.0.1:2390 --mode raw --prefix vol");
     wrong_port
         .expect_failure()?

@@ -12,24 +12,24 @@ use super::rights::{VMS_URL, expect_error, https, https_with};
 const GATEWAY_URL: &str = "https://127.0.0.1:8448";
 const REGIONS_URL: &str = "https://127.0.0.1:2389/pd/api/v1/regions";
 
+/// Requires the project `other` and its operator `olga`. Creates the database `shop` in that project.
 pub(crate) fn check_project_isolation(platform: &Platform) -> Result<()> {
-    let mut ids = Vec::new();
-    let mut keys = Vec::new();
-    for (role, project) in [("operator", "other"), ("admin", "default")] {
-        let created_key = platform.json(&format!(
+    let create_api_key = |role: &str, project: &str| {
+        platform.json(&format!(
             "iam key create {role} --role {role} --on project/{project}"
-        ))?;
-        ids.push(text(&created_key["key"]["id"])?.to_owned());
-        keys.push(text(&created_key["secret"])?.to_owned());
-    }
+        ))
+    };
+    let own_project_key = create_api_key("operator", "other")?;
+    let foreign_project_key = create_api_key("admin", "default")?;
     platform.hearth("db create shop --project other").ok()?;
-    let own_project_key = &keys[0];
-    let foreign_project_key = &keys[1];
-    check_hidden_from_other_projects(platform, foreign_project_key)?;
-    check_key_api(platform, own_project_key)?;
+
+    check_hidden_from_other_projects(platform, text(&foreign_project_key["secret"])?)?;
+    check_key_value_api(platform, text(&own_project_key["secret"])?)?;
     super::database_keys::check_key_commands(platform)?;
     check_client_certificates(platform)?;
-    for id in &ids {
+
+    for api_key in [own_project_key, foreign_project_key] {
+        let id = text(&api_key["key"]["id"])?;
         platform.hearth(&format!("iam key revoke {id}")).ok()?;
     }
     Ok(())
@@ -41,6 +41,8 @@ fn text(value: &Value) -> Result<&str> {
 
 /// Checks that another project's token cannot tell existing databases from missing ones.
 fn check_hidden_from_other_projects(platform: &Platform, foreign_token: &str) -> Result<()> {
+    // `nothing` does not exist, and the others do. Apart from the name and the request ID, the errors must be
+    // equal.
     let mut responses = BTreeSet::new();
     for name in ["shop", "nothing", "iam", "DEFAULT"] {
         let body = expect_error(
@@ -67,6 +69,7 @@ fn check_hidden_from_other_projects(platform: &Platform, foreign_token: &str) ->
 /// A request for the keys of `shop`, and the response that it must get.
 struct Step<'a> {
     method: &'a str,
+    /// The rest of the URL after `/keys`.
     path: &'a str,
     curl_args: &'a [&'a str],
     status: u16,
@@ -84,11 +87,11 @@ fn request<'a>(method: &'a str, path: &'a str) -> Step<'a> {
 }
 
 impl<'a> Step<'a> {
-    fn with(self, curl_args: &'a [&'a str]) -> Self {
+    fn with_args(self, curl_args: &'a [&'a str]) -> Self {
         Self { curl_args, ..self }
     }
 
-    fn gets(self, status: u16) -> Self {
+    fn expect_status(self, status: u16) -> Self {
         Self { status, ..self }
     }
 
@@ -97,73 +100,88 @@ impl<'a> Step<'a> {
     }
 }
 
-fn check_key_api(platform: &Platform, token: &str) -> Result<()> {
+fn check_key_value_api(platform: &Platform, token: &str) -> Result<()> {
     /// Precondition that the stored value is `1`. The ETag is the value's SHA-256.
     const IF_VALUE_IS_1: &str =
         "-HIf-Match:\"6b86b273ff34fce19d6b804eff5a3f5747ada4eaa22f1d49c01e52ddb7875b4b\"";
     let negated_header = IF_VALUE_IS_1.replace("If-Match:", "If-None-Match:W/");
     let unless_value_is_1 = [negated_header.as_str()];
 
+    // The steps build on each other. `/a%2F1` is the key `a/1`, and curl's `-d1` sends the value `1`.
     let steps = [
+        // Conditional requests. `If-None-Match:*` only creates a key.
         request("PUT", "/a%2F1")
-            .with(&["-d1", "-HIf-None-Match:*"])
-            .gets(204),
+            .with_args(&["-d1", "-HIf-None-Match:*"])
+            .expect_status(204),
         request("PUT", "/a%2F1")
-            .with(&["-d2", "-HIf-None-Match:*"])
-            .gets(412),
-        request("GET", "/a%2F1").with(&unless_value_is_1).gets(304),
-        request("PUT", "/a%2F1").with(&["-dnew", IF_VALUE_IS_1]).gets(204),
+            .with_args(&["-d2", "-HIf-None-Match:*"])
+            .expect_status(412),
         request("GET", "/a%2F1")
-            .with(&unless_value_is_1)
-            .gets(200)
+            .with_args(&unless_value_is_1)
+            .expect_status(304),
+        request("PUT", "/a%2F1")
+            .with_args(&["-dnew", IF_VALUE_IS_1])
+            .expect_status(204),
+        request("GET", "/a%2F1")
+            .with_args(&unless_value_is_1)
+            .expect_status(200)
             .containing("new"),
         // Transactional keys are a separate key space.
         request("PUT", "/a%2F1?mode=txn")
-            .with(&["-d1", "-HIf-None-Match:*"])
-            .gets(204),
+            .with_args(&["-d1", "-HIf-None-Match:*"])
+            .expect_status(204),
         request("PUT", "/a%2F1?mode=txn")
-            .with(&["-d2", "-HIf-None-Match:*"])
-            .gets(412),
+            .with_args(&["-d2", "-HIf-None-Match:*"])
+            .expect_status(412),
+        // Values are listed in Base64.
         request("GET", "?mode=txn&values=true")
-            .gets(200)
+            .expect_status(200)
             .containing(r#"["a/1"],"values":["MQ=="]"#),
         request("DELETE", "/a%2F1?mode=txn")
-            .with(&[IF_VALUE_IS_1])
-            .gets(204),
+            .with_args(&[IF_VALUE_IS_1])
+            .expect_status(204),
         request("PUT", "/a%2F1?mode=txn&ttl_s=1")
-            .gets(400)
+            .expect_status(400)
             .containing("only raw keys"),
-        request("DELETE", "/a%2F1").with(&[IF_VALUE_IS_1]).gets(412),
-        request("GET", "/a%2F1").gets(200).containing("new"),
-        request("PUT", "/a%2F2").with(&["-d1"]).gets(204),
-        request("PUT", "/ff?encoding=hex").gets(204),
+        // The raw key still holds `new`.
+        request("DELETE", "/a%2F1")
+            .with_args(&[IF_VALUE_IS_1])
+            .expect_status(412),
+        request("GET", "/a%2F1").expect_status(200).containing("new"),
+        // Listing in pages.
+        request("PUT", "/a%2F2").with_args(&["-d1"]).expect_status(204),
+        request("PUT", "/ff?encoding=hex").expect_status(204),
         request("GET", "?prefix=a/&limit=1")
-            .gets(200)
+            .expect_status(200)
             .containing(r#"["a/1"],"more":true"#),
         request("GET", "?prefix=a/&after=a/1")
-            .gets(200)
+            .expect_status(200)
             .containing(r#"["a/2"],"more":false"#),
         // The page token is `a/1` in hex.
         request("GET", "?page_token=612f31&prefix=a/")
-            .gets(200)
+            .expect_status(200)
             .containing(r#"["a/2"]"#),
         // The retry with the same idempotency key is not applied, so the value stays 1.
         request("PUT", "/a%2F2")
-            .with(&["-d2", "-HIdempotency-Key:once"])
-            .gets(204),
-        request("PUT", "/a%2F2").with(&["-d1"]).gets(204),
+            .with_args(&["-d2", "-HIdempotency-Key:once"])
+            .expect_status(204),
+        request("PUT", "/a%2F2").with_args(&["-d1"]).expect_status(204),
         request("PUT", "/a%2F2")
-            .with(&["-d2", "-HIdempotency-Key:once"])
-            .gets(204),
-        request("DELETE", "/a%2F2").with(&[IF_VALUE_IS_1]).gets(204),
+            .with_args(&["-d2", "-HIdempotency-Key:once"])
+            .expect_status(204),
+        request("DELETE", "/a%2F2")
+            .with_args(&[IF_VALUE_IS_1])
+            .expect_status(204),
         request("GET", "?encoding=hex")
-            .gets(200)
+            .expect_status(200)
             .containing(r#"["612f31","ff"]"#),
         // The key 0xff is not valid UTF-8, so it cannot be listed as text.
-        request("GET", "").gets(400).containing("encoding=hex"),
+        request("GET", "").expect_status(400).containing("encoding=hex"),
         // A misspelt parameter.
-        request("PUT", "/brief?ttl=1").gets(400).containing("ttl_s"),
-        request("PUT", "/brief?ttl_s=1").gets(204),
+        request("PUT", "/brief?ttl=1")
+            .expect_status(400)
+            .containing("ttl_s"),
+        request("PUT", "/brief?ttl_s=1").expect_status(204),
     ];
     for step in &steps {
         check_step(platform, token, step)?;
@@ -172,7 +190,9 @@ fn check_key_api(platform: &Platform, token: &str) -> Result<()> {
         check_step(
             platform,
             token,
-            &request("GET", "/brief").gets(404).containing("no such key"),
+            &request("GET", "/brief")
+                .expect_status(404)
+                .containing("no such key"),
         )
     })
 }
@@ -195,6 +215,7 @@ fn check_step(platform: &Platform, token: &str, step: &Step<'_>) -> Result<()> {
 }
 
 fn check_client_certificates(platform: &Platform) -> Result<()> {
+    // A certificate needs the admin role, which `olga` gets only for this one request.
     let request_credentials = || {
         platform
             .hearth_as("olga", "-o json db credentials shop --out")
@@ -223,6 +244,8 @@ fn check_client_certificates(platform: &Platform) -> Result<()> {
         visible_regions()? == 2,
         "the certificate must see exactly its database's regions"
     );
+
+    // The certificate is useless at other services, and after its revocation.
     let (status, _) = https_with(platform, "GET", VMS_URL, None, &cert_args)?;
     ensure!(status == 401, "PlasmaVMC accepts a database certificate");
     platform.hearth("db set shop --revoke-credentials").ok()?;

@@ -13,10 +13,12 @@ fn projects_are_isolated_unless_a_rule_allows_traffic() -> Result<()> {
     let needs = [store::NEEDS_ETCDCTL, Requirement::Program("nft", "nftables")];
     Platform::scenario(&needs, |platform| {
         platform.up("--no-first-vm --nodes 2")?;
-        let initial_traces = leaks::VmResources::capture(platform)?;
+        let baseline = leaks::VmResources::capture(platform)?;
         platform.hearth("iam project create other").ok()?;
+
+        // `ann` and `bob` belong to the project `default`, and `eve` to the project `other`.
         let vm_options = "--image tiny --cpus 1 --memory 96MiB";
-        // Place the guests on different nodes, so that each agent must know about the other's guests.
+        // Place `ann` and `bob` on different nodes, so that each agent must know about the other's guests.
         platform.hearth("group create apart --apart --strict").ok()?;
         for vm in ["ann", "bob"] {
             platform
@@ -39,7 +41,8 @@ fn projects_are_isolated_unless_a_rule_allows_traffic() -> Result<()> {
         eve.log_in("eve")?;
 
         // By default, only guests of the same project can connect.
-        wait_for_reachability(&mut ann, &bob_address, true).context("a guest of the same project")?;
+        wait_for_reachability(&mut ann, &bob_address, Reachability::Reachable)
+            .context("a guest of the same project")?;
         ensure!(
             !can_reach(&mut eve, &bob_address)?,
             "another project's guest can connect"
@@ -52,18 +55,20 @@ fn projects_are_isolated_unless_a_rule_allows_traffic() -> Result<()> {
 
         check_spoofing(platform, &mut eve, &bob_address)?;
 
+        // Deleting the guests leaves no firewall rule behind.
         for vm in ["vm delete ann", "vm delete bob", "--project other vm delete eve"] {
             platform.hearth(&format!("{vm} --wait")).ok()?;
         }
         platform.hearth("group delete apart").ok()?;
-        initial_traces.wait_until_restored(platform, 30)?;
+        baseline.wait_until_restored(platform, 30)?;
         let ruleset = Cmd::new("nft").words("list ruleset").ok()?;
         ensure!(ruleset.stdout.is_empty(), "rules of deleted guests: {ruleset}");
         Ok(())
     })
 }
 
-/// Packets with another guest's source address are dropped.
+/// `eve` sends packets with the source address of `ann`, to `bob` and to the metadata service. Both are
+/// dropped, and each has its own counter.
 fn check_spoofing(platform: &Platform, eve: &mut Console, bob_address: &str) -> Result<()> {
     let ann_address = platform.address("ann")?;
     eve.run(&format!(
@@ -78,12 +83,14 @@ fn check_spoofing(platform: &Platform, eve: &mut Console, bob_address: &str) -> 
     Ok(())
 }
 
+/// A security group opens the echo port of the running `bob` to `eve`, and closes it again.
 fn check_live_rule_changes(platform: &Platform, eve: &mut Console, bob_address: &str) -> Result<()> {
     platform
         .hearth("security-group create open --ingress tcp:7 --from anyone")
         .ok()?;
     platform.hearth("vm secure bob open").ok()?;
-    wait_for_reachability(eve, bob_address, true).context("after allowing another project")?;
+    wait_for_reachability(eve, bob_address, Reachability::Reachable)
+        .context("after allowing another project")?;
     platform
         .hearth("security-group delete open")
         .expect_failure()?
@@ -91,7 +98,9 @@ fn check_live_rule_changes(platform: &Platform, eve: &mut Console, bob_address: 
     platform
         .hearth("security-group revoke open --ingress tcp:7")
         .ok()?;
-    wait_for_reachability(eve, bob_address, false).context("after revoking the rule")?;
+    wait_for_reachability(eve, bob_address, Reachability::Blocked).context("after revoking the rule")?;
+
+    // Without a list of groups, `bob` returns to the default group, and `open` can be deleted.
     platform
         .hearth("vm secure bob")
         .ok()?
@@ -106,22 +115,34 @@ fn can_reach(guest: &mut Console, address: &str) -> Result<bool> {
     Ok(output.contains("hello"))
 }
 
-fn wait_for_reachability(guest: &mut Console, address: &str, expected: bool) -> Result<()> {
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Reachability {
+    Reachable,
+    Blocked,
+}
+
+fn wait_for_reachability(guest: &mut Console, address: &str, expected: Reachability) -> Result<()> {
+    let should_reach = expected == Reachability::Reachable;
     wait::until_ok("all nodes have applied the rules", 60, || {
-        ensure!(can_reach(guest, address)? == expected, "not yet");
+        ensure!(can_reach(guest, address)? == should_reach, "not yet");
         Ok(())
     })
 }
 
 /// Returns the number of packets dropped for `reason`, summed over all guests.
 fn dropped_packets(reason: &str) -> Result<u64> {
-    let counters = Cmd::new("nft").words("-j list counters").ok()?.json()?;
-    let counters = counters["nftables"].as_array().context("no list")?;
-    let counters = counters.iter().map(|object| &object["counter"]);
-    let matching = counters.filter(|counter| {
+    let listing = Cmd::new("nft").words("-j list counters").ok()?.json()?;
+    let mut packets = 0;
+    for object in listing["nftables"].as_array().context("no list")? {
+        let counter = &object["counter"];
+        // A counter is named `TAP_REASON`, after the guest's tap device.
         let name = counter["name"].as_str().unwrap_or_default();
-        name.split_once('_')
+        if name
+            .split_once('_')
             .is_some_and(|(_, counter_reason)| counter_reason == reason)
-    });
-    Ok(matching.filter_map(|counter| counter["packets"].as_u64()).sum())
+        {
+            packets += counter["packets"].as_u64().unwrap_or(0);
+        }
+    }
+    Ok(packets)
 }

@@ -35,27 +35,30 @@ fn set_password(platform: &Platform, link: &str) -> Cmd {
         ))
 }
 
+/// Imports a directory in the format of a Keycloak realm export, and exports the result.
 fn check_realm_import_and_export(platform: &Platform) -> Result<()> {
-    let directory = platform.data().join("realm");
-    let file = platform.data().join("export.json");
-    fs::create_dir(&directory)?;
+    let realm_dir = platform.data().join("realm");
+    let export_file = platform.data().join("export.json");
+    fs::create_dir(&realm_dir)?;
     fs::write(
-        directory.join("x-realm.json"),
+        realm_dir.join("x-realm.json"),
         r#"{"realm": "x", "clients": [{"clientId": "My_App"}]}"#,
     )?;
-    // Use enough users to fill whole import transactions.
+    // Users are imported in batches. There are enough here to fill several.
     let users: Vec<_> = (0..101)
         .map(|n| serde_json::json!({"username": format!("moved-{n}"), "groups": ["/Dev/Test"]}))
         .collect();
     fs::write(
-        directory.join("x-users-0.json"),
+        realm_dir.join("x-users-0.json"),
         serde_json::json!({"realm": "x", "users": users}).to_string(),
     )?;
     platform
         .hearth("iam user import")
-        .arg(&directory)
+        .arg(&realm_dir)
         .ok()?
         .expect_text(&["clients created: My_App", "no usable secret"])?;
+
+    // The imported group, users and client can be used under their original names.
     for (words, expected) in [
         ("iam group show Dev/Test", "user/moved-100"),
         ("iam user attributes moved-0 site=a site=b", "a, b"),
@@ -68,15 +71,20 @@ fn check_realm_import_and_export(platform: &Platform) -> Result<()> {
     ] {
         platform.hearth(words).ok()?.expect_text(&[expected])?;
     }
-    platform.hearth("iam user export --credentials").arg(&file).ok()?;
-    ensure!(file.metadata()?.mode() & 0o777 == 0o600);
-    ensure!(fs::read_to_string(&file)?.contains("secretData"));
+
+    // An export with credentials contains secrets, so only its owner may read it.
+    platform
+        .hearth("iam user export --credentials")
+        .arg(&export_file)
+        .ok()?;
+    ensure!(export_file.metadata()?.mode() & 0o777 == 0o600);
+    ensure!(fs::read_to_string(&export_file)?.contains("secretData"));
     Ok(())
 }
 
 pub(super) fn check_user_lifecycle(platform: &Platform) -> Result<()> {
     check_realm_import_and_export(platform)?;
-
+    // The next three steps follow one user, Jane.
     check_invitation(platform)?;
     check_group_role_and_ssh_key(platform)?;
     check_password_change_and_deletion(platform)?;
@@ -123,6 +131,7 @@ fn check_group_role_and_ssh_key(platform: &Platform) -> Result<()> {
         .hearth_as("jane", create)
         .ok()?
         .expect_text(&["SSH keys of your profile (1)"])?;
+
     platform
         .hearth("project delete lab")
         .expect_failure()?
@@ -132,6 +141,7 @@ fn check_group_role_and_ssh_key(platform: &Platform) -> Result<()> {
     Ok(())
 }
 
+/// After Jane has changed her password, the old one fails and is audited. Deleting her empties her group.
 fn check_password_change_and_deletion(platform: &Platform) -> Result<()> {
     platform
         .hearth_as("jane", "iam profile change-password --password-stdin")
@@ -147,13 +157,14 @@ fn check_password_change_and_deletion(platform: &Platform) -> Result<()> {
     Ok(())
 }
 
-/// Recovering an administrator needs no sign-in.
+/// Recovering an administrator needs no sign-in: the context `nobody` has no session.
 fn check_admin_recovery(platform: &Platform) -> Result<()> {
     platform
         .hearth_as("nobody", "iam recover-admin rescue --password-stdin")
         .stdin(NEW_PASSWORD)
         .ok()?;
     login(platform, "rescue", NEW_PASSWORD).ok()?;
+    // `login` has saved the new administrator's session in the context `jane`.
     platform
         .hearth_as("jane", "whoami")
         .ok()?

@@ -25,8 +25,10 @@ fn permissions_follow_role_and_project() -> Result<()> {
         platform
             .hearth("vm create web --image tiny --cpus 1 --memory 128MiB --wait")
             .ok()?;
-        let traces = leaks::VmResources::capture(platform)?;
+        let baseline = leaks::VmResources::capture(platform)?;
 
+        // The checks run in order. Later ones rely on the users, the VM and the audit records of earlier
+        // ones.
         check_invalid_tokens(platform).context("no valid token")?;
         check_viewer(platform).context("the viewer")?;
         check_other_projects_operator(platform).context("the other project's operator")?;
@@ -35,12 +37,12 @@ fn permissions_follow_role_and_project() -> Result<()> {
         check_api_key(platform).context("an API key")?;
         check_audit_log(platform).context("the audit log")?;
         // The refused requests must have left nothing behind.
-        traces.wait_until_restored(platform, 5)?;
+        baseline.wait_until_restored(platform, 5)?;
         super::applications::check_client_settings(platform).context("an OAuth client")?;
         super::applications::check_permissions(platform).context("an application's permissions")?;
         super::people::check_user_lifecycle(platform).context("the user lifecycle")?;
-        // This runs last, because with such short lifetimes every command renews its token before each
-        // request.
+        // This runs last, because it shortens the lifetime of access tokens. From then on, every command
+        // renews its token before each request.
         check_expired_token(platform).context("an expired token")
     })
 }
@@ -75,27 +77,23 @@ fn sign_in(platform: &Platform, name: &str) -> Result<()> {
         .map(drop)
 }
 
-/// Sends a request, optionally with a bearer token, and returns the HTTP status and body.
+/// Sends a request, optionally with a bearer token, and returns the HTTP status and body. A POST has the body
+/// of a request to create a VM.
 pub(super) fn https(
     platform: &Platform,
     method: &str,
     url: &str,
     token: Option<&str>,
 ) -> Result<(u16, String)> {
-    https_with(
-        platform,
-        method,
-        url,
-        token,
-        if method == "POST" {
-            &["-d", CREATE_VM_BODY]
-        } else {
-            &[]
-        },
-    )
+    let curl_args: &[&str] = if method == "POST" {
+        &["-d", CREATE_VM_BODY]
+    } else {
+        &[]
+    };
+    https_with(platform, method, url, token, curl_args)
 }
 
-/// Like [`https`], with extra arguments for curl.
+/// Like [`https`], but sends a body only if `curl_args` has one.
 pub(crate) fn https_with(
     platform: &Platform,
     method: &str,
@@ -114,7 +112,11 @@ pub(crate) fn https_with(
     if let Some(token) = token {
         curl = curl.arg("-H").arg(format!("Authorization: Bearer {token}"));
     }
-    let output = curl_args.iter().fold(curl, Cmd::arg).ok()?;
+    for argument in curl_args {
+        curl = curl.arg(argument);
+    }
+    let output = curl.ok()?;
+    // `-w` has appended the status on a line of its own.
     let (body, status) = output.stdout.rsplit_once('\n').context("no status")?;
     Ok((status.parse()?, body.to_owned()))
 }
@@ -147,13 +149,11 @@ fn access_token_of(platform: &Platform, user: &str) -> Result<String> {
     platform.hearth_as(user, "whoami").ok()?;
     let file = platform.sandbox().path().join(format!("{user}.toml"));
     let text = fs::read_to_string(&file)?;
-    let line = text
+    let quoted_token = text
         .lines()
-        .find_map(|l| l.trim().strip_prefix("access_token = "));
-    Ok(line
-        .context("no access token in the sign-in file")?
-        .trim_matches('"')
-        .to_owned())
+        .find_map(|line| line.trim().strip_prefix("access_token = "))
+        .context("no access token in the sign-in file")?;
+    Ok(quoted_token.trim_matches('"').to_owned())
 }
 
 fn check_invalid_tokens(platform: &Platform) -> Result<()> {
@@ -176,6 +176,8 @@ fn check_invalid_tokens(platform: &Platform) -> Result<()> {
     expect_error(platform, 401, "GET", VMS_URL, Some(&forged))?;
     // Remove the signature entirely.
     expect_error(platform, 401, "GET", VMS_URL, Some(&format!("{signed_part}.")))?;
+
+    // The CLI context `nobody` has never signed in.
     let anonymous = platform.hearth_as("nobody", "vm list").expect_failure()?;
     ensure!(anonymous.code == Some(exit_code::UNAUTHENTICATED), "{anonymous}");
     Ok(())
@@ -194,16 +196,13 @@ fn check_expired_token(platform: &Platform) -> Result<()> {
     wait::until_ok("an expired token is refused", 60, || {
         expect_error(platform, 401, "GET", OLGAS_VMS, Some(&token)).map(drop)
     })?;
-    let (status, body) = https(
-        platform,
-        "GET",
-        OLGAS_VMS,
-        Some(&access_token_of(platform, "olga")?),
-    )?;
+    let renewed_token = access_token_of(platform, "olga")?;
+    let (status, body) = https(platform, "GET", OLGAS_VMS, Some(&renewed_token))?;
     ensure!(status == 200, "a renewed token: {status} {body}");
     Ok(())
 }
 
+/// `vera` sees the VM `web`, but can neither change anything nor open a console.
 fn check_viewer(platform: &Platform) -> Result<()> {
     let vms = platform.hearth_as("vera", "-o json vm list").ok()?.json()?;
     ensure!(vms[0]["name"] == "web", "{vms}");
@@ -222,7 +221,8 @@ fn check_viewer(platform: &Platform) -> Result<()> {
             .hearth_as("vera", words)
             .stdin("a long enough password\n")
             .expect_failure()?;
-        // Resources outside the project may be reported as not found instead of forbidden.
+        // The viewer sees the project's VMs, so those commands must be forbidden. The other resources may be
+        // hidden from her, and are then reported as not found.
         let is_hidden = output.code == Some(exit_code::NOT_FOUND) && !words.starts_with("vm");
         ensure!(
             output.code == Some(exit_code::PERMISSION_DENIED) || is_hidden,
@@ -240,6 +240,7 @@ fn check_viewer(platform: &Platform) -> Result<()> {
     Ok(())
 }
 
+/// To `olga`, the project `default` and its VM do not exist.
 fn check_other_projects_operator(platform: &Platform) -> Result<()> {
     platform.hearth_as("olga", "--project other vm list").ok()?;
     for words in [
@@ -324,6 +325,7 @@ fn check_audit_log(platform: &Platform) -> Result<()> {
         "{records}"
     );
     let verification = platform.json("audit verify")?;
+    // `size` is the number of records that were verified.
     ensure!(verification["size"].as_u64() > Some(10), "{verification}");
     let file = platform.sandbox().path().join("trail");
     platform.hearth("audit export").arg(&file).ok()?;

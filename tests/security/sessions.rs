@@ -1,6 +1,8 @@
 //! Tests that a lost response to a token refresh does not sign the user out, while reuse of a stolen refresh
 //! token still ends the session.
 //!
+//! Each refresh rotates the refresh token. The CLI stores its tokens in a context file.
+//!
 //! Covers: iam-app, iam-server, iam-authn, hearth::session, hearth::context
 
 use std::fs;
@@ -20,21 +22,21 @@ const AEGIS: &str = "127.0.0.1:8443";
 fn session_survives_lost_refresh_response_but_not_token_reuse() -> Result<()> {
     Platform::light_scenario(&[store::NEEDS_ETCDCTL], |platform| {
         platform.up("--only identity")?;
-        let file = platform.sandbox().path().join("root.toml");
-        let read_context = || fs::read_to_string(&file);
-        // Builds a command that uses the given context file contents, with the access token marked as
-        // expired.
+        let context_file = platform.sandbox().path().join("root.toml");
+        let read_context = || fs::read_to_string(&context_file);
+        // Writes `context` to the context file with the access token marked as expired, and returns a command
+        // that therefore has to refresh it.
         let whoami_with_refresh = |context: &str| -> Result<Cmd> {
-            let expiry = context.lines().find(|line| line.starts_with("expires_at"));
-            fs::write(
-                &file,
-                context.replace(expiry.context("no session")?, "expires_at = 0"),
-            )?;
+            let expiry = context
+                .lines()
+                .find(|line| line.starts_with("expires_at"))
+                .context("no session")?;
+            fs::write(&context_file, context.replace(expiry, "expires_at = 0"))?;
             Ok(platform.hearth("whoami"))
         };
 
-        // Imitate a command that is interrupted before it stores the new token, followed by a restart of
-        // Aegis.
+        // Imitate a command that is interrupted before it stores the new token: refresh twice with the same
+        // token. That must work even if Aegis restarts in between.
         let first_context = read_context()?;
         whoami_with_refresh(&first_context)?.ok()?;
         platform.restart("aegis", Signal::SIGKILL)?;
@@ -42,15 +44,16 @@ fn session_survives_lost_refresh_response_but_not_token_reuse() -> Result<()> {
             .ok()
             .context("the repeated refresh")?;
 
-        // The connection breaks after Aegis has rotated the token.
+        // The connection breaks after Aegis has rotated the token. The CLI must retry by itself.
         let (proxy, response_dropped) = lossy_proxy()?;
-        whoami_with_refresh(&read_context()?.replace(AEGIS, &proxy))?
+        let proxied_context = read_context()?.replace(AEGIS, &proxy);
+        whoami_with_refresh(&proxied_context)?
             .ok()
             .context("the CLI's own retry")?;
         ensure!(response_dropped.load(SeqCst), "the proxy did not drop a response");
 
         // The first token's successor has been used, so presenting the first token now indicates theft and
-        // revokes the session.
+        // revokes the session. After that, the current token fails too.
         for context in [first_context, read_context()?] {
             whoami_with_refresh(&context)?
                 .expect_failure()?
@@ -60,6 +63,7 @@ fn session_survives_lost_refresh_response_but_not_token_reuse() -> Result<()> {
     })
 }
 
+/// Returns Aegis's session records as they are stored in Chainfire.
 fn stored_sessions() -> Result<String> {
     let get = store::etcdctl_for(&store::MEMBERS[..1])
         .words("--command-timeout 30s get --prefix /aegis/v1/secret/sessions/");
@@ -78,12 +82,13 @@ fn lossy_proxy() -> Result<(String, Arc<AtomicBool>)> {
         for client in listener.incoming().flatten() {
             let before = before.clone();
             let response_dropped = response_dropped.clone();
-            // A changed session means that Aegis has rotated the token. The swap lets only one connection
-            // drop its response.
             let should_drop = move || {
-                !response_dropped.load(SeqCst)
-                    && stored_sessions().is_ok_and(|current| current != before)
-                    && !response_dropped.swap(true, SeqCst)
+                if response_dropped.load(SeqCst) {
+                    return false;
+                }
+                let is_token_rotated = stored_sessions().is_ok_and(|current| current != before);
+                // The swap lets only one connection drop its response.
+                is_token_rotated && !response_dropped.swap(true, SeqCst)
             };
             thread::spawn(move || relay(client, should_drop));
         }
@@ -91,14 +96,17 @@ fn lossy_proxy() -> Result<(String, Arc<AtomicBool>)> {
     Ok((address, flag_for_caller))
 }
 
+/// Copies data between `client` and Aegis. Closes the connection instead of passing on data from Aegis once
+/// `should_drop` returns true.
 fn relay(mut client: TcpStream, should_drop: impl Fn() -> bool) -> io::Result<()> {
     let mut server = TcpStream::connect(AEGIS)?;
     let mut client_reader = client.try_clone()?;
     let mut server_writer = server.try_clone()?;
     thread::spawn(move || io::copy(&mut client_reader, &mut server_writer));
     let mut buffer = vec![0; 16 << 10];
-    while let length @ 1.. = server.read(&mut buffer)? {
-        if should_drop() {
+    loop {
+        let length = server.read(&mut buffer)?;
+        if length == 0 || should_drop() {
             break;
         }
         client.write_all(&buffer[..length])?;

@@ -22,6 +22,7 @@ use nix::sys::signal::Signal;
 const WHOAMI_URL: &str = "https://127.0.0.1:8443/v1/whoami";
 const IMAGES_URL: &str = "https://127.0.0.1:8444/v1/images";
 
+/// One node, or three with `--full`.
 fn node_count() -> u8 {
     test_env::size(1, 3)
 }
@@ -30,15 +31,16 @@ fn node_count() -> u8 {
 fn retired_credentials_stay_invalid_after_restore() -> Result<()> {
     Platform::scenario(&[Requirement::Program("curl", "curl")], |platform| {
         platform.up(&format!("--no-first-vm --nodes {}", node_count()))?;
+
+        // Two credentials work at first: an API key, and a stolen copy of the administrator's certificate.
         let key = platform.create_key("iam key create ci")?;
         let request_with_key = || curl(platform, IMAGES_URL).arg("--oauth2-bearer").arg(&key);
         let pki = platform.data().join("pki");
 
         let stolen_cert = platform.data().join("stolen.pem");
-        fs::write(
-            &stolen_cert,
-            [fs::read(pki.join("root.crt"))?, fs::read(pki.join("root.key"))?].concat(),
-        )?;
+        let certificate = fs::read(pki.join("root.crt"))?;
+        let private_key = fs::read(pki.join("root.key"))?;
+        fs::write(&stolen_cert, [certificate, private_key].concat())?;
         let request_with_stolen_cert = |url: &str| curl(platform, url).arg("--cert").arg(&stolen_cert);
         request_with_stolen_cert(IMAGES_URL).ok()?;
         wait::until_ok("the key works", 30, || request_with_key().ok().map(drop))?;
@@ -47,7 +49,7 @@ fn retired_credentials_stay_invalid_after_restore() -> Result<()> {
         let backup = platform.data().join("backup");
         platform.hearth("chainfire backup").arg(&backup).ok()?;
 
-        // Retire both credentials after the backup was taken.
+        // Retire both credentials after the backup was taken. The certificate is retired by replacing the CA.
         with_background_load(platform, || {
             for step in ["prepare", "activate", "retire"] {
                 platform
@@ -63,10 +65,11 @@ fn retired_credentials_stay_invalid_after_restore() -> Result<()> {
             thread::sleep(Duration::from_secs(12));
             Ok(())
         })?;
+        // The key's ID is the second of its dot-separated fields.
         let id = key.split('.').nth(1).context("no id")?;
         platform.hearth(&format!("iam key revoke {id}")).ok()?;
 
-        // The restore must revive neither them nor the old CA.
+        // The restore must revive neither the two credentials nor the old CA.
         restore_chainfire(platform, &backup)?;
         request_with_key().expect_failure()?.expect_text(&["401"])?;
         request_with_stolen_cert(WHOAMI_URL).expect_failure()?;
@@ -83,8 +86,8 @@ fn retired_credentials_stay_invalid_after_restore() -> Result<()> {
     })
 }
 
-/// The light guest `idle` runs during the CA replacement and the backup. `web` stays stopped, so that
-/// Linux boots only once, after the restore.
+/// Creates two VMs. `idle` needs no operating system, and runs during the CA replacement and the backup.
+/// `web` stays stopped, so that Linux boots only once, after the restore.
 fn create_guests(platform: &Platform) -> Result<()> {
     platform.import_light_image()?;
     platform
@@ -113,9 +116,12 @@ fn curl(platform: &Platform, url: &str) -> Cmd {
         .arg(url)
 }
 
+/// Checks that the guest `web` gets an identity token from the metadata service, and can exchange that token
+/// for one of a service account.
 fn check_guest_identity(platform: &Platform) -> Result<()> {
     const ROBOT: &str = "service-account/default/robot";
-    if platform.address("web")?.is_loopback() {
+    let has_user_mode_network = platform.address("web")?.is_loopback();
+    if has_user_mode_network {
         test_env::unsupported("guests have a user network here, without a metadata service");
         return Ok(());
     }
@@ -126,6 +132,9 @@ fn check_guest_identity(platform: &Platform) -> Result<()> {
     let url = "http://169.254.169.254/latest/identity/token";
     let response = console.run(&format!("wget -qO- {url} 2>&1"))?;
     ensure!(response.contains("401"), "without a session: {response}");
+
+    // Open a session as with AWS's IMDSv2. The PUT request is written by hand and sent with `nc`, which
+    // `sleep` keeps open for the response. The response's last line is the session token.
     console.run(
         "put='PUT /latest/api/token HTTP/1.0\\r\\nx-aws-ec2-metadata-token-ttl-seconds: 60\\r\\n\\r\\n'",
     )?;
@@ -162,7 +171,7 @@ fn check_guest_identity(platform: &Platform) -> Result<()> {
 /// may fail.
 fn with_background_load(platform: &Platform, change: impl FnOnce() -> Result<()>) -> Result<()> {
     let stop = AtomicBool::new(false);
-    let work = || {
+    let send_requests = || {
         let calls = [
             "iam group set ops user/admin",
             "vm list",
@@ -175,6 +184,7 @@ fn with_background_load(platform: &Platform, change: impl FnOnce() -> Result<()>
             if stop.load(Ordering::SeqCst) {
                 break;
             }
+            // With `--full`, there is no pause between requests.
             thread::sleep(Duration::from_millis(test_env::size(1200, 0)));
             platform.hearth(words).ok()?;
             count += 1;
@@ -182,10 +192,11 @@ fn with_background_load(platform: &Platform, change: impl FnOnce() -> Result<()>
         anyhow::Ok(count)
     };
     thread::scope(|scope| {
-        let load_thread = scope.spawn(work);
+        let load_thread = scope.spawn(send_requests);
         let change_result = change();
         stop.store(true, Ordering::SeqCst);
-        let call_count = load_thread.join().map_err(|_| anyhow!("the loop panicked"))??;
+        let load_result = load_thread.join().map_err(|_| anyhow!("the loop panicked"))?;
+        let call_count = load_result?;
         println!("{call_count} calls while the authority was replaced");
         change_result
     })
@@ -209,9 +220,11 @@ fn check_aegis_outage(platform: &Platform) -> Result<()> {
     send_signal(platform.pid("aegis")?, Signal::SIGKILL);
     platform.hearth("iam project create late").expect_failure()?;
     check_guest_and_dns()?;
+
     // While Aegis is down, no permission can be revoked, so the other services keep authorizing requests.
-    // Once Chainfire is down too, they cannot confirm that their policy is current and must refuse.
     platform.hearth("quota set --volumes 8").ok()?;
+
+    // Once Chainfire is down too, the services cannot confirm that their policy is current, and must refuse.
     for member in 1..=node_count() {
         send_signal(platform.pid(&format!("chainfire-{member}"))?, Signal::SIGKILL);
     }

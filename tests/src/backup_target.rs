@@ -32,7 +32,8 @@ pub fn directory(platform: &Platform, name: &str) -> Result<PathBuf> {
 pub fn s3_or_directory(platform: &Platform, name: &str) -> Result<Option<S3Server>> {
     let sandbox = platform.sandbox().path();
     let Some(server) = S3Server::start(&sandbox.join("s3"))? else {
-        return directory(platform, name).map(|_| None);
+        directory(platform, name)?;
+        return Ok(None);
     };
     let secret = sandbox.join("s3-secret");
     fs::write(&secret, format!("{}\n", S3Server::SECRET_KEY))?;

@@ -14,8 +14,10 @@ const BOOT_SCRIPT: &str = include_str!("boot.sh");
 /// A running systemd container, which is killed on drop.
 #[derive(Debug)]
 pub struct SystemdMachine {
+    /// The sandbox's directory. It holds the machine's files, its boot log and a mount of the cgroup tree.
     dir: PathBuf,
-    init: Child,
+    /// The `unshare` process, whose child is the machine's systemd.
+    unshare: Child,
 }
 
 impl SystemdMachine {
@@ -39,18 +41,20 @@ impl SystemdMachine {
             );
             return Ok(None);
         }
+        // `boot.sh` keeps the machine's changes to the host's files in this directory.
         sandbox.mount_tmpfs(&dir.join("layer"), 16 << 30)?;
         Self::boot(dir).map(Some)
     }
 
     /// Shuts the machine down through systemd, and boots it again with the same files.
     pub fn reboot(mut self) -> Result<SystemdMachine> {
-        // Unlike `reboot`, `exit` works only in a container. The shutdown is the same, and may kill the command.
+        // Use `systemctl exit`, and check for the container first, so that this can never shut down the host.
+        // The exit code is ignored, because the shutdown may kill the command.
         self.run("sh")
             .arg("-c")
             .arg("grep -qx test /run/systemd/container && systemctl exit")
             .run()?;
-        wait::until("the machine is off", 300, || Ok(self.init.try_wait()?))?;
+        wait::until("the machine is off", 300, || Ok(self.unshare.try_wait()?))?;
         let dir = self.dir.clone();
         drop(self);
         Self::boot(dir)
@@ -60,12 +64,14 @@ impl SystemdMachine {
         fs::create_dir(cgroup_dir(&dir))?;
         let script = dir.join("boot.sh");
         fs::write(&script, BOOT_SCRIPT)?;
+        // The boot script creates this marker. Remove the one from a previous boot.
         let started_marker = Self::share(&dir).join("init-started");
         Cmd::new("rm").arg("-f").arg(&started_marker).ok()?;
         let boot_log = File::create(dir.join("boot.log"))?;
-        // Join the machine's cgroup before unsharing, because that cgroup becomes the root of the new cgroup
-        // namespace.
-        let init = Cmd::new("sh")
+
+        // The shell joins the machine's cgroup (`$1`), and then runs the boot script in new namespaces. It
+        // joins first, because that cgroup becomes the root of the new cgroup namespace.
+        let unshare = Cmd::new("sh")
             .arg("-c")
             .arg(
                 "echo $$ >\"$1/cgroup.procs\" && shift && exec unshare --pid --fork --kill-child --mount --uts --ipc \
@@ -81,7 +87,7 @@ impl SystemdMachine {
             .stderr(boot_log)
             .spawn()
             .context("cannot start the machine's init")?;
-        let machine = SystemdMachine { dir, init };
+        let machine = SystemdMachine { dir, unshare };
         let boot_result = wait::until_ok("the machine is up", 60, || {
             // A command that ran before init has started could reach the host's systemd, or become PID 1 of
             // the namespace and destroy it by exiting.
@@ -105,7 +111,8 @@ impl SystemdMachine {
     /// Returns a command that runs `program` as root in the machine.
     #[must_use]
     pub fn run(&self, program: &str) -> Cmd {
-        let pid = self.init.id();
+        // `unshare` itself is outside the new PID namespace, so that one is named by `pid_for_children`.
+        let pid = self.unshare.id();
         Cmd::new("nsenter")
             .words(&format!(
                 "--target {pid} --mount --uts --ipc --cgroup --pid=/proc/{pid}/ns/pid_for_children --"
@@ -137,8 +144,8 @@ impl Drop for SystemdMachine {
     fn drop(&mut self) {
         // Killing `unshare` kills the machine's init (`--kill-child`), and with it every process in the PID
         // namespace.
-        let _ = self.init.kill();
-        let _ = self.init.wait();
+        let _ = self.unshare.kill();
+        let _ = self.unshare.wait();
         let cleanup_result = wait::until_ok("the machine's control groups are gone", 20, || {
             Cmd::new("find")
                 .arg(cgroup_dir(&self.dir))

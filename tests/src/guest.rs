@@ -44,7 +44,9 @@ impl Console {
         // The thread exits when the console process closes its stdout.
         std::thread::spawn(move || {
             let mut chunk = [0; 4096];
-            while let Ok(count @ 1..) = stdout.read(&mut chunk) {
+            while let Ok(count) = stdout.read(&mut chunk)
+                && count > 0
+            {
                 let bytes = chunk.get(..count).unwrap_or_default();
                 sink.lock()
                     .unwrap_or_else(PoisonError::into_inner)
@@ -82,7 +84,8 @@ impl Console {
                 return Ok(Some(()));
             }
             if let Some(status) = self.child.try_wait()? {
-                // The last output of the process may still be in the pipe.
+                // The last output of the process may still be in the pipe. If it has the text, the next poll
+                // succeeds.
                 std::thread::sleep(Duration::from_millis(200));
                 ensure!(self.text().contains(expected), "the console ended: {status}");
             }
@@ -107,7 +110,7 @@ impl Console {
             let text = self.text();
             let last_boundary = BOOT_BOUNDARY_MARKERS
                 .iter()
-                .filter_map(|end| text.rfind(end))
+                .filter_map(|marker| text.rfind(marker))
                 .max();
             let since_boot = &text[last_boundary.unwrap_or(0)..];
             ensure!(since_boot.contains(prompt), "the prompt has not appeared");
@@ -118,11 +121,14 @@ impl Console {
 
     /// Runs one line in the guest's shell, and returns its trimmed output.
     pub fn run(&mut self, line: &str) -> Result<String> {
-        // The markers must be unique, because a new console replays the output of earlier ones.
+        // The line's output is framed by two markers. They must be unique, because a new console replays the
+        // output of earlier ones.
         let nonce = std::time::UNIX_EPOCH.elapsed()?.as_millis();
-        // The guest computes the markers, so that the echo of the typed line does not match them.
+        // The console echoes the typed line, and that echo must not match the markers. So the line contains a
+        // sum, with an arbitrary 7, and only the guest's output contains the result.
         let end_marker = format!("done-{}", nonce + 7);
         let begin_marker = format!("begin-{}", nonce + 7);
+
         // Right after login the shell may not be reading yet, so retype the line until it starts.
         let last_attempt = 4;
         for attempt in 0..=last_attempt {
@@ -136,7 +142,9 @@ impl Console {
                 Err(_) => {}
             }
         }
-        // An earlier attempt whose begin marker was lost may already have printed the end marker.
+
+        // Wait for an end marker that follows a begin marker. A lone end marker may come from an earlier
+        // attempt whose begin marker was lost.
         let result = wait::until(&format!("`{end_marker}` on the console"), 90, || {
             let text = self.text();
             Ok(between_markers(&text, &begin_marker, &end_marker).map(str::to_owned))
@@ -161,6 +169,7 @@ impl Console {
 fn between_markers<'a>(text: &'a str, begin: &str, end: &str) -> Option<&'a str> {
     let (_, rest) = text.split_once(begin)?;
     let (output, _) = rest.split_once(end)?;
+    // A retyped line may have printed `begin` again. The output follows the last one.
     output.rsplit(begin).next().map(str::trim)
 }
 
@@ -185,15 +194,16 @@ pub fn wait_for_ping(address: IpAddr, seconds: u64) -> Result<()> {
 
 /// Waits until the guest's echo service on TCP port 7 returns what it was sent.
 pub fn wait_for_echo(address: IpAddr, seconds: u64) -> Result<()> {
+    const MESSAGE: &[u8] = b"from the test\n";
     wait::until_ok(&format!("echo from {address}"), seconds, || {
         let timeout = Duration::from_secs(3);
         let mut stream = TcpStream::connect_timeout(&SocketAddr::new(address, 7), timeout)?;
         stream.set_read_timeout(Some(timeout))?;
-        stream.write_all(b"from the test\n")?;
-        let mut response = [0; 14];
+        stream.write_all(MESSAGE)?;
+        let mut response = [0_u8; MESSAGE.len()];
         stream.read_exact(&mut response)?;
         ensure!(
-            &response == b"from the test\n",
+            response.as_slice() == MESSAGE,
             "unexpected response: {response:?}"
         );
         Ok(())

@@ -8,9 +8,12 @@ use anyhow::{Context, Result};
 
 use crate::{Cmd, programs_dir, root, target_dir};
 
+/// The suite argument for images whose build script does not take a Debian suite.
+const NO_SUITE: &str = "";
+
 /// Returns the path of the tiny guest image, building it if necessary.
 pub fn tiny_image() -> Result<PathBuf> {
-    build_cached("tiny", "")
+    build_cached("tiny", NO_SUITE)
 }
 
 /// Returns an image without an operating system. Its boot sector starts at once, uses no CPU, and powers off
@@ -68,12 +71,13 @@ pub fn cloud_image(suite: &str) -> Result<PathBuf> {
 
 /// Returns the path of an ISO that installs a small system under UEFI.
 pub fn installer_image() -> Result<PathBuf> {
-    build_cached("installer", "")
+    build_cached("installer", NO_SUITE)
 }
 
 /// Returns the image that `images/NAME/build.sh` produces, building it if necessary. It is cached in the
 /// target directory under a hash of its sources, including its package list.
 fn build_cached(name: &str, suite: &str) -> Result<PathBuf> {
+    // Hash every source file, and then the sorted list of those hashes.
     let sources_hash = Cmd::new("sh")
         .words("-c")
         .arg(format!(
@@ -109,19 +113,18 @@ pub fn metal_image() -> Result<PathBuf> {
 /// the path of root's private SSH key.
 pub fn metal_image_for_servers() -> Result<(PathBuf, PathBuf)> {
     let key = metal_key()?;
-    let public = key.with_extension("pub");
-    let options = [
+    let public_key = key.with_extension("pub");
+    let extra_args = [
         "--ssh-keys".as_ref(),
-        public.as_os_str(),
+        public_key.as_os_str(),
         "--iso-kernel-args".as_ref(),
         crate::metal::KERNEL_ARGS.as_ref(),
     ];
-    Ok((
-        build_metal_image("metal-image-for-servers", "--no-guests --iso", &options)?,
-        key,
-    ))
+    let image = build_metal_image("metal-image-for-servers", "--no-guests --iso", &extra_args)?;
+    Ok((image, key))
 }
 
+/// Returns the path of root's private SSH key for bare-metal images, creating the key pair if necessary.
 fn metal_key() -> Result<PathBuf> {
     let key = programs_dir()?.join("metal-key");
     let _lock = lock(&key)?;
@@ -139,43 +142,42 @@ fn metal_key() -> Result<PathBuf> {
 /// Like [`metal_image`], but able to run guests. Also returns the path of root's private SSH key.
 pub fn metal_image_with_guests() -> Result<(PathBuf, PathBuf)> {
     let key = metal_key()?;
-    let public = key.with_extension("pub");
+    let public_key = key.with_extension("pub");
     let tiny = tiny_image()?;
-    let options = [
+    let extra_args = [
         "--ssh-keys".as_ref(),
-        public.as_os_str(),
+        public_key.as_os_str(),
         "--tiny-image".as_ref(),
         tiny.as_os_str(),
     ];
     let programs = release_programs()?;
-    Ok((
-        build_metal_image_from(
-            &programs,
-            "metal-image-with-guests",
-            "--kernel cloud --no-extras",
-            &options,
-        )?,
-        key,
-    ))
+    let image = build_metal_image_from(
+        &programs,
+        "metal-image-with-guests",
+        "--kernel cloud --no-extras",
+        &extra_args,
+    )?;
+    Ok((image, key))
 }
 
-/// Like [`metal_image_with_guests`], but without the tiny image, so that no boot spends minutes on the KVM
-/// probe.
+/// Like [`metal_image_with_guests`], but without the tiny image. A node probes KVM by booting that image,
+/// which would take minutes at each boot.
 pub fn metal_image_for_updates() -> Result<(PathBuf, PathBuf)> {
     let key = metal_key()?;
-    let public = key.with_extension("pub");
-    let options = ["--ssh-keys".as_ref(), public.as_os_str()];
-    Ok((
-        build_metal_image_from(
-            &release_programs()?,
-            "metal-image-for-updates",
-            "--kernel cloud --no-extras",
-            &options,
-        )?,
-        key,
-    ))
+    let public_key = key.with_extension("pub");
+    let extra_args = ["--ssh-keys".as_ref(), public_key.as_os_str()];
+    let programs = release_programs()?;
+    let image = build_metal_image_from(
+        &programs,
+        "metal-image-for-updates",
+        "--kernel cloud --no-extras",
+        &extra_args,
+    )?;
+    Ok((image, key))
 }
 
+/// Returns the directory of the optimised binaries if one is configured, or else that of the binaries under
+/// test.
 fn release_programs() -> Result<PathBuf> {
     match std::env::var_os("HEARTH_RELEASE_PROGRAMS") {
         Some(dir) => Ok(root().join(dir)),
@@ -183,35 +185,37 @@ fn release_programs() -> Result<PathBuf> {
     }
 }
 
-fn build_metal_image(name: &str, flags: &str, options: &[&OsStr]) -> Result<PathBuf> {
-    build_metal_image_from(&programs_dir()?, name, flags, options)
+fn build_metal_image(name: &str, flags: &str, extra_args: &[&OsStr]) -> Result<PathBuf> {
+    build_metal_image_from(&programs_dir()?, name, flags, extra_args)
 }
 
 /// Builds a bare-metal image from the binaries in `programs`, unless the existing image is newer than all its
-/// inputs.
-fn build_metal_image_from(programs: &Path, name: &str, flags: &str, options: &[&OsStr]) -> Result<PathBuf> {
+/// inputs. `flags` is split at spaces for the build script, and each of `extra_args` is passed as it is.
+fn build_metal_image_from(
+    programs: &Path,
+    name: &str,
+    flags: &str,
+    extra_args: &[&OsStr],
+) -> Result<PathBuf> {
     let dir = programs.join(name);
     let _lock = lock(&dir)?;
     let archive = dir.join("system.tar.gz");
     let mut find_newer_inputs = Cmd::new("find")
         .words("images/metal images/debian.sh packaging/host-programs")
         .dir(&root());
-    for name in ["hearth", "hearthd", "kindling-installer"] {
-        find_newer_inputs = find_newer_inputs.arg(programs.join(name));
+    for program in ["hearth", "hearthd", "kindling-installer"] {
+        find_newer_inputs = find_newer_inputs.arg(programs.join(program));
     }
     let find_newer_inputs = find_newer_inputs.arg("-newer").arg(&archive);
     let is_current = archive.is_file() && find_newer_inputs.ok()?.stdout.is_empty();
     if !is_current {
-        let build = Cmd::new(root().join("images/metal/build.sh"))
+        let mut build = Cmd::new(root().join("images/metal/build.sh"))
             .words(flags)
             .arg("--fast");
-        options
-            .iter()
-            .fold(build, Cmd::arg)
-            .arg(programs)
-            .arg(&dir)
-            .timeout_s(600)
-            .ok()?;
+        for argument in extra_args {
+            build = build.arg(argument);
+        }
+        build.arg(programs).arg(&dir).timeout_s(600).ok()?;
     }
     Ok(dir)
 }

@@ -1,7 +1,7 @@
 //! A cluster of three machines on a LAN that has its own DHCP server.
 //!
-//! The test's own network namespace is a host of that LAN: a plain [`Cmd`] or `TcpStream` is a LAN client. The LAN has no route
-//! to the guests' ranges.
+//! The test's own network namespace is a host of that LAN, so a plain [`Cmd`] or `TcpStream` is a LAN client.
+//! The LAN has no route to the guests' address ranges.
 
 use std::fs;
 use std::net::Ipv4Addr;
@@ -16,8 +16,8 @@ use crate::{Cmd, Requirement, wait};
 
 /// The LAN's router and DHCP server, and the test's own address. Machine `N` has `10.90.0.N/24` on `eth0`.
 pub const ROUTER: Ipv4Addr = Ipv4Addr::new(10, 90, 0, 254);
-/// The first and last address that the DHCP server leases. The rest of the subnet is free for pools. It also
-/// serves 10.90.42.0/24 on `lan.42`, if a test creates that VLAN.
+/// The first and last address that the DHCP server leases. The rest of the subnet is free for IP pools. The
+/// server also serves 10.90.42.0/24 on `lan.42`, if a test creates that VLAN.
 pub const DHCP_RANGE: [Ipv4Addr; 2] = [Ipv4Addr::new(10, 90, 0, 50), Ipv4Addr::new(10, 90, 0, 99)];
 
 /// The cluster. `node01` is the control plane; `node02` and `node03` are compute-only, so either may be lost.
@@ -62,19 +62,22 @@ impl Lan<'_> {
         })
     }
 
+    /// Starts the cluster on the first machine and joins the others. Node `N` gets the label `machine=N`.
     fn start(&self, up_args: &str) -> Result<()> {
-        let first = &self.control.address;
+        let control_address = &self.control.address;
         for number in 1..=3 {
             let machine = self.machines.get(number)?;
             let route = format!("route add default via {ROUTER}");
             machine.run("ip").words(&route).ok()?;
             if number == 1 {
-                let up = format!("up --no-first-vm --address {first} {up_args}");
+                let up = format!("up --no-first-vm --address {control_address} {up_args}");
                 machine.hearth(&up).ok()?;
             } else {
                 let create_token = format!("node token create --name node0{number} --roles compute");
                 let token = self.control.hearth_ok(&create_token)?.stdout;
-                machine.hearth(&format!("join {first} --token {token}")).ok()?;
+                machine
+                    .hearth(&format!("join {control_address} --token {token}"))
+                    .ok()?;
             }
             self.control
                 .hearth_ok(&format!("node label node0{number} machine={number}"))?;
@@ -123,6 +126,7 @@ impl Lan<'_> {
     pub fn lease(&self, mac: &str) -> Result<Ipv4Addr> {
         let leases = fs::read_to_string(self.machines.path().join("leases"))?;
         let line = leases.lines().find(|line| line.contains(mac));
+        // A lease's fields are its expiry time, the MAC address and the IP address.
         let address = line.and_then(|line| line.split(' ').nth(2));
         Ok(address.with_context(|| format!("no lease for {mac}"))?.parse()?)
     }

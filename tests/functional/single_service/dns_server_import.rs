@@ -9,8 +9,11 @@ use std::process::{Child, Stdio};
 use anyhow::{Context, Result, ensure};
 use hearth_tests::{Cmd, Platform, Requirement, wait};
 
-const SECRET: &str = "MDEyMzQ1Njc4OWFiY2RlZg==";
-const ZONE: &str = "$TTL 60\n@ SOA ns h 7 7200 900 1209600 300\n@ NS ns\nns A 127.0.0.1\nwww TXT \"a; b\"\n";
+/// The secret of every TSIG key in this test. The keys differ only in their names.
+const TSIG_SECRET: &str = "MDEyMzQ1Njc4OWFiY2RlZg==";
+/// The contents of every zone. Its serial is 7.
+const ZONE_FILE: &str =
+    "$TTL 60\n@ SOA ns h 7 7200 900 1209600 300\n@ NS ns\nns A 127.0.0.1\nwww TXT \"a; b\"\n";
 const NAMED_CONF: &str = r#"include "keys";
 acl peers { key xfr; 192.0.2/24; };
 options {
@@ -25,6 +28,7 @@ zone "dynamic.test" { type primary; file "dynamic"; allow-update { key dhcp; }; 
 zone "signed.test" { type primary; file "signed"; dnssec-policy default; inline-signing yes; };
 zone "copy.test" { type slave; masters port 5455 { 127.0.0.1 key xfr; }; };
 "#;
+/// PowerDNS's settings. The spaces become line breaks in `pdns.conf`.
 const PDNS_CONF: &str = "launch=gsqlite3 gsqlite3-dnssec=yes gsqlite3-database=pdns.db gsqlite3-pragma-synchronous=0 \
     local-address=127.0.0.1 local-port=5455 api=yes api-key=key webserver-port=5456 security-poll-suffix= \
     disable-syslog=yes socket-dir=. dnsupdate=yes";
@@ -34,6 +38,7 @@ const POWERDNS_PORT: u16 = 5455;
 /// The serial that BIND's signed copy of `signed.test` is given. The next import must exceed it.
 const RAISED_SERIAL: u32 = 5000;
 
+/// A server process that is killed on drop.
 struct Daemon(Child);
 
 impl Drop for Daemon {
@@ -45,6 +50,7 @@ impl Drop for Daemon {
 
 struct ImportFixture<'a> {
     platform: &'a Platform,
+    /// The working directory of BIND and PowerDNS, with their configuration and zone files.
     directory: PathBuf,
 }
 
@@ -63,7 +69,8 @@ impl ImportFixture<'_> {
         ))
     }
 
-    /// Runs the import and summarizes each zone's result on one line, such as `copy.created shop.failed`.
+    /// Runs the import and returns a summary of one word per zone, such as `copy.created shop.failed`. Each
+    /// word is the zone's name without `.test`, followed by its result.
     fn import(&self, words: &str) -> Result<String> {
         let output = self
             .platform
@@ -74,6 +81,7 @@ impl ImportFixture<'_> {
         println!("{output}");
         let report = output.json()?;
         let zones = report.as_array().context("no list")?.iter();
+        // Zone names end in a dot, and JSON strings are displayed in quotes: `"copy.test.""created"`.
         let results = Vec::from_iter(zones.map(|zone| format!("{}{}", zone["zone"], zone["result"])));
         Ok(results.join(" ").replace('"', "").replace(".test", ""))
     }
@@ -91,34 +99,34 @@ fn dig(port: u16, query: &str) -> Result<String> {
         .collect())
 }
 
-fn wait_for(port: u16, query: &str) -> Result<String> {
+fn wait_for_answer(port: u16, query: &str) -> Result<String> {
     wait::until(query, 60, || {
-        Ok(Some(dig(port, query)?).filter(|answer| !answer.is_empty()))
+        let answer = dig(port, query)?;
+        Ok(if answer.is_empty() { None } else { Some(answer) })
     })
 }
 
 fn nsupdate_add(port: u16, key: &str, zone: &str, name: &str) -> Cmd {
     let script = format!("server 127.0.0.1 {port}\nzone {zone}\nadd {name}.{zone} 60 A 192.0.2.9\nsend\n");
     Cmd::new("nsupdate")
-        .words(&format!("-v -y hmac-sha256:{key}:{SECRET}"))
+        .words(&format!("-v -y hmac-sha256:{key}:{TSIG_SECRET}"))
         .stdin(script)
 }
 
 /// Whether FlashDNS transfers `zone` with this TSIG key, judged by the TXT record that every zone has.
 fn can_transfer(key: &str, zone: &str) -> Result<bool> {
-    Ok(dig(
+    let transfer = dig(
         FLASHDNS_PORT,
-        &format!("-y hmac-sha256:{key}:{SECRET} {zone} AXFR"),
-    )?
-    .contains("\"a; b\""))
+        &format!("-y hmac-sha256:{key}:{TSIG_SECRET} {zone} AXFR"),
+    )?;
+    Ok(transfer.contains("\"a; b\""))
 }
 
 fn serial(port: u16, zone: &str) -> Result<u32> {
-    Ok(dig(port, &format!("{zone} SOA"))?
-        .split(' ')
-        .nth(2)
-        .context("no SOA")?
-        .parse()?)
+    let soa = dig(port, &format!("{zone} SOA"))?;
+    // The serial follows the primary name server and the mailbox.
+    let serial = soa.split(' ').nth(2).context("no SOA")?;
+    Ok(serial.parse()?)
 }
 
 /// Checks that a resolver that trusts the old server's DNSSEC key validates FlashDNS's responses.
@@ -154,12 +162,12 @@ fn bind_and_powerdns_are_imported_with_keys_and_access_rules() -> Result<()> {
             directory: platform.data().with_file_name("old"),
         };
         let keys = ["xfr", "dhcp"]
-            .map(|name| format!("key {name} {{ algorithm hmac-sha256; secret \"{SECRET}\"; }};\n"));
+            .map(|name| format!("key {name} {{ algorithm hmac-sha256; secret \"{TSIG_SECRET}\"; }};\n"));
         fs::create_dir(&fixture.directory)?;
         for (name, text) in [
-            ("zone", ZONE),
-            ("dynamic", ZONE),
-            ("signed", ZONE),
+            ("zone", ZONE_FILE),
+            ("dynamic", ZONE_FILE),
+            ("signed", ZONE_FILE),
             ("keys", &keys.concat()),
             ("named.conf", NAMED_CONF),
             ("pdns.conf", &PDNS_CONF.replace(' ', "\n")),
@@ -176,7 +184,7 @@ fn bind_and_powerdns_are_imported_with_keys_and_access_rules() -> Result<()> {
 fn import_from_powerdns(fixture: &ImportFixture<'_>) -> Result<Daemon> {
     create_powerdns_database(fixture)?;
     let daemon = fixture.start("/usr/sbin/pdns_server", "--config-dir=.")?;
-    let dnskey = wait_for(POWERDNS_PORT, "shop.test DNSKEY")?;
+    let dnskey = wait_for_answer(POWERDNS_PORT, "shop.test DNSKEY")?;
     let old_serial = serial(POWERDNS_PORT, "shop.test")?;
     let import = |words| {
         fixture.import(&format!(
@@ -192,19 +200,21 @@ fn import_from_powerdns(fixture: &ImportFixture<'_>) -> Result<Daemon> {
         .expect_failure()?;
     fixture.platform.hearth("dns key show xfr").expect_failure()?;
 
-    // The import keeps the DNSSEC key and each TSIG key's permissions. The serial exceeds the one that
-    // PowerDNS served, which SOA-EDIT has raised.
+    // The import keeps the DNSSEC key. SOA-EDIT makes PowerDNS serve a serial far above the stored 7, and the
+    // imported serial must exceed the served one.
     ensure!(import("--zones shop.test")? == "shop.created");
     ensure!(import("--zones shop.test")? == "shop.unchanged");
     check_dnssec_validates(fixture, "shop.test", &dnskey)?;
     ensure!(old_serial > 1000);
     ensure!(serial(FLASHDNS_PORT, "shop.test")? > old_serial);
+
+    // Each TSIG key keeps its permission: `xfr` may only transfer, and `acme` may only update.
     ensure!(can_transfer("xfr", "shop.test")?);
     ensure!(!can_transfer("acme", "shop.test")?);
     nsupdate_add(FLASHDNS_PORT, "xfr", "shop.test", "new").expect_failure()?;
     nsupdate_add(FLASHDNS_PORT, "acme", "shop.test", "new").ok()?;
 
-    // A zone that has changed since is overwritten only with `--replace`.
+    // The update has made the zone differ from PowerDNS's. It is overwritten only with `--replace`.
     ensure!(import("--zones shop.test")? == "shop.failed");
     ensure!(dig(FLASHDNS_PORT, "new.shop.test")? == "192.0.2.9\n");
     ensure!(import("--zones shop.test --replace")? == "shop.replaced");
@@ -219,8 +229,8 @@ fn create_powerdns_database(fixture: &ImportFixture<'_>) -> Result<()> {
         "load-zone copy.test zone",
         "load-zone shop.test zone",
         "secure-zone shop.test",
-        &format!("import-tsig-key xfr hmac-sha256 {SECRET}"),
-        &format!("import-tsig-key acme hmac-sha256 {SECRET}"),
+        &format!("import-tsig-key xfr hmac-sha256 {TSIG_SECRET}"),
+        &format!("import-tsig-key acme hmac-sha256 {TSIG_SECRET}"),
         "set-meta copy.test TSIG-ALLOW-AXFR xfr",
         "set-meta shop.test TSIG-ALLOW-AXFR xfr",
         "set-meta shop.test TSIG-ALLOW-DNSUPDATE acme",
@@ -236,18 +246,20 @@ fn create_powerdns_database(fixture: &ImportFixture<'_>) -> Result<()> {
 
 fn import_from_bind(fixture: &ImportFixture<'_>) -> Result<()> {
     let mut named = fixture.start("/usr/sbin/named", "-g -n 1 -c named.conf")?;
-    let dnskey = wait_for(BIND_PORT, "signed.test DNSKEY")?;
-    wait_for(BIND_PORT, "dynamic.test SOA")?;
+    let dnskey = wait_for_answer(BIND_PORT, "signed.test DNSKEY")?;
+    wait_for_answer(BIND_PORT, "dynamic.test SOA")?;
     nsupdate_add(BIND_PORT, "dhcp", "dynamic.test", "laptop").ok()?;
     let old_serial = serial(BIND_PORT, "signed.test")?;
 
-    // `dynamic.test` fails because its journal has unsaved changes, and `office.test` because it restricts
-    // queries.
+    // `localhost` is skipped, because it is one of BIND's standard local zones. `dynamic.test` fails because
+    // the update above is still only in its journal, and `office.test` because it restricts queries.
     let import = |words| fixture.import(&format!("--named-conf named.conf {words}"));
     ensure!(
         import("")?
             == "localhost.skipped copy.created dynamic.failed office.failed plain.created signed.created"
     );
+
+    // Importing the zone file by itself also notices the journal, and says how to flush it.
     let single_zone_import = fixture
         .platform
         .hearth("dns zone import dynamic.test dynamic --dry-run");
@@ -255,9 +267,12 @@ fn import_from_bind(fixture: &ImportFixture<'_>) -> Result<()> {
         .dir(&fixture.directory)
         .ok()?
         .expect_text(&["rndc sync"])?;
+
+    // The created zones keep their DNSSEC key and transfer rules. The secondary zone `copy.test` is fetched
+    // from PowerDNS.
     check_dnssec_validates(fixture, "signed.test", &dnskey)?;
     ensure!(serial(FLASHDNS_PORT, "signed.test")? > old_serial);
-    wait_for(FLASHDNS_PORT, "www.copy.test TXT")?;
+    wait_for_answer(FLASHDNS_PORT, "www.copy.test TXT")?;
     ensure!(can_transfer("xfr", "plain.test")?);
     ensure!(can_transfer("xfr", "copy.test")?);
 
@@ -269,7 +284,7 @@ fn import_from_bind(fixture: &ImportFixture<'_>) -> Result<()> {
 
     raise_serial_of_signed_copy(fixture)?;
 
-    // A different key of the same name blocks the zone that needs it.
+    // `dynamic.test` needs the TSIG key `dhcp`, so it fails while FlashDNS has another key of that name.
     fixture
         .platform
         .hearth("dns key create dhcp --listed-only")
@@ -277,10 +292,14 @@ fn import_from_bind(fixture: &ImportFixture<'_>) -> Result<()> {
     ensure!(import("--zones dynamic.test")? == "dynamic.failed");
     fixture.platform.hearth("dns key delete dhcp").ok()?;
 
+    // Now the two failed zones are imported. `signed.test` keeps its records, but gets a higher serial.
     let expected =
         "localhost.skipped copy.unchanged dynamic.created office.created plain.unchanged signed.unchanged";
     ensure!(import("--publish-restricted")? == expected);
     ensure!(serial(FLASHDNS_PORT, "signed.test")? > RAISED_SERIAL);
+
+    // `dynamic.test` has the record from the journal. The key `dhcp` may update only that zone, and may not
+    // transfer it.
     ensure!(dig(FLASHDNS_PORT, "laptop.dynamic.test")? == "192.0.2.9\n");
     nsupdate_add(FLASHDNS_PORT, "dhcp", "dynamic.test", "phone").ok()?;
     nsupdate_add(FLASHDNS_PORT, "dhcp", "plain.test", "phone").expect_failure()?;
@@ -288,11 +307,14 @@ fn import_from_bind(fixture: &ImportFixture<'_>) -> Result<()> {
     Ok(())
 }
 
+/// Sets the serial to `RAISED_SERIAL` in `signed.signed`, where BIND keeps the signed copy of `signed.test`.
+/// That file has BIND's raw format, so it is converted to text and back.
 fn raise_serial_of_signed_copy(fixture: &ImportFixture<'_>) -> Result<()> {
     let dump = fixture
         .command("named-compilezone", "-q -f raw -o - signed.test signed.signed")
         .ok()?
         .stdout;
+    // The fields are `SOA`, the primary name server, the mailbox and the serial.
     let current_serial = dump
         .split_whitespace()
         .skip_while(|word| *word != "SOA")

@@ -37,6 +37,8 @@ pub(super) fn check_input_is_converted_or_refused(platform: &Platform) -> Result
             .ok()?
             .expect_text(&[expected])?;
     }
+
+    // Refused input, with a part of the error message.
     for (command, reason) in [
         ("record add bücher.test b CNAME https://host/x", "URL"),
         ("record add bücher.test b NS 192.0.2.25", "IP address"),
@@ -56,7 +58,9 @@ pub(super) fn check_input_is_converted_or_refused(platform: &Platform) -> Result
             .expect_failure()?
             .expect_text(&[reason])?;
     }
-    // The root zone `.` must not turn into another URL path, whose error would name the HTTP method.
+
+    // The zone name becomes a segment of the request's URL. If the root zone `.` were normalized away there,
+    // the request would reach another route, whose error names the HTTP method.
     let root = platform
         .hearth("dns record add . a A 192.0.2.1")
         .expect_failure()?;
@@ -75,6 +79,7 @@ pub(super) fn check_input_is_converted_or_refused(platform: &Platform) -> Result
         "with a closed pipe: {status}"
     );
 
+    // A secret may come from a Windows file, which has a BOM and CRLF, and may be in UTF-16.
     let secret = "MDEyMzQ1Njc4OWFiY2RlZg==";
     let file_contents = format!("\u{feff}{secret}\r\n");
     let utf16 = Vec::from_iter(file_contents.encode_utf16().flat_map(u16::to_le_bytes));

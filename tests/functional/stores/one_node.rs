@@ -18,18 +18,20 @@ const MIB: u64 = 1 << 20;
 fn missing_data_is_reported_and_never_created_again() -> Result<()> {
     Platform::light_scenario(&[], |platform| {
         let data = platform.data();
-        let moved_dir = platform.sandbox().path().join("aside");
+        // The checks make data go missing by moving it to this path, and move it back afterwards.
+        let aside = platform.sandbox().path().join("aside");
         platform.up("--nodes 1 --no-first-vm")?;
         platform.hearth("db put DEFAULT k kept").ok()?;
         platform.hearth("down").ok()?;
-        // Imitate an earlier release, which did not record its stores in this directory.
+        // `conf/.stores` records which stores the node has created. Remove it to imitate an earlier release,
+        // which kept no such records.
         let _ = fs::remove_dir_all(data.join("conf/.stores"));
 
-        check_chainfire_waits_for_its_data(platform, &moved_dir)?;
+        check_chainfire_waits_for_its_data(platform, &aside)?;
         platform.hearth("down").ok()?;
 
-        check_missing_parts_are_reported(platform, &moved_dir)?;
-        check_empty_data_dir_is_reported(platform, &moved_dir)?;
+        check_missing_parts_are_reported(platform, &aside)?;
+        check_empty_data_dir_is_reported(platform, &aside)?;
 
         recover_from_permanent_loss(platform)?;
 
@@ -37,10 +39,11 @@ fn missing_data_is_reported_and_never_created_again() -> Result<()> {
     })
 }
 
-/// An empty mount point: Chainfire waits, and starts once its data appears.
-fn check_chainfire_waits_for_its_data(platform: &Platform, moved_dir: &Path) -> Result<()> {
+/// Replaces Chainfire's directory with an empty one, as if its file system were not mounted. Chainfire must
+/// wait, and start once its data appears.
+fn check_chainfire_waits_for_its_data(platform: &Platform, aside: &Path) -> Result<()> {
     let data = platform.data();
-    fs::rename(data.join("chainfire-1"), moved_dir)?;
+    fs::rename(data.join("chainfire-1"), aside)?;
     fs::create_dir(data.join("chainfire-1"))?;
     platform
         .up_command("")
@@ -58,14 +61,15 @@ fn check_chainfire_waits_for_its_data(platform: &Platform, moved_dir: &Path) -> 
         .expect_failure()?
         .expect_text(&["critical: data-missing"])?;
     // The rename fails unless Chainfire has left the directory empty.
-    fs::rename(moved_dir, data.join("chainfire-1"))?;
+    fs::rename(aside, data.join("chainfire-1"))?;
     platform.wait_until_healthy(120)?;
     platform.hearth("db get DEFAULT k").ok()?.expect_text(&["kept"])?;
     Ok(())
 }
 
-/// Each missing directory or key is reported.
-fn check_missing_parts_are_reported(platform: &Platform, moved_dir: &Path) -> Result<()> {
+/// Removes one directory or key at a time. The command must report the loss, and must not create the part
+/// again.
+fn check_missing_parts_are_reported(platform: &Platform, aside: &Path) -> Result<()> {
     let data = platform.data();
     for (part, command) in [
         ("chainfire-1/raft", "status"),
@@ -77,27 +81,27 @@ fn check_missing_parts_are_reported(platform: &Platform, moved_dir: &Path) -> Re
         ("pki/dns-seal.key", "up"),
         ("conf", "up"),
     ] {
-        fs::rename(data.join(part), moved_dir)?;
+        fs::rename(data.join(part), aside)?;
         platform
             .hearth(command)
             .expect_failure()?
             .expect_text(&["mount its file system"])
             .context(part)?;
         ensure!(!data.join(part).exists(), "{part} was created again");
-        fs::rename(moved_dir, data.join(part))?;
+        fs::rename(aside, data.join(part))?;
     }
     Ok(())
 }
 
-fn check_empty_data_dir_is_reported(platform: &Platform, moved_dir: &Path) -> Result<()> {
+fn check_empty_data_dir_is_reported(platform: &Platform, aside: &Path) -> Result<()> {
     let data = platform.data();
-    fs::rename(data, moved_dir)?;
+    fs::rename(data, aside)?;
     fs::create_dir(data)?;
     platform
         .up_command("")
         .expect_failure()?
         .expect_text(&["held a cluster"])?;
-    fs::rename(moved_dir, data)?;
+    fs::rename(aside, data)?;
     Ok(())
 }
 
@@ -113,6 +117,7 @@ fn check_reset_spares_backups(platform: &Platform) -> Result<()> {
     Ok(())
 }
 
+/// Deletes data for good. The node starts again only after the operator has accepted each loss.
 fn recover_from_permanent_loss(platform: &Platform) -> Result<()> {
     for lost in ["flaredb-1/state", "plasmavmc/images"] {
         fs::remove_dir_all(platform.data().join(lost))?;
@@ -133,11 +138,12 @@ fn recover_from_permanent_loss(platform: &Platform) -> Result<()> {
 #[test]
 fn an_administrator_deletes_a_vm_while_another_program_takes_all_free_space() -> Result<()> {
     Platform::light_scenario(&[], |platform| {
-        // In `--full`, the image has a disk of 512 MiB.
-        let size = test_env::size(400, 1024) * MIB;
-        platform.sandbox().mount_tmpfs(platform.data(), size)?;
+        // The file system is larger with `--full`, where the image has a disk of 512 MiB.
+        let disk_bytes = test_env::size(400, 1024) * MIB;
+        platform.sandbox().mount_tmpfs(platform.data(), disk_bytes)?;
         platform.up("--nodes 1 --no-first-vm")?;
         platform.hearth("vm create big --image tiny --wait").ok()?;
+
         let credentials = fs::read_to_string(platform.data().join("admin-credentials"))?;
         let password = credentials
             .lines()
@@ -153,8 +159,11 @@ fn an_administrator_deletes_a_vm_while_another_program_takes_all_free_space() ->
         // Sign in repeatedly while a thread takes all space that becomes free.
         let chainfire_pid = platform.pid("chainfire-1")?;
         let filler = File::create(platform.data().join("filler"))?;
-        // The copy ends with an error once the disk is full.
-        let fill_disk = || drop(io::copy(&mut io::repeat(1).take(size), &mut &filler));
+        let fill_disk = || {
+            let mut writer = &filler;
+            // The copy ends with an error once the disk is full.
+            let _ = io::copy(&mut io::repeat(1).take(disk_bytes), &mut writer);
+        };
         let done = AtomicBool::new(false);
         fill_disk();
         std::thread::scope(|scope| {
@@ -173,7 +182,7 @@ fn an_administrator_deletes_a_vm_while_another_program_takes_all_free_space() ->
             "Chainfire has exited"
         );
 
-        // The node also starts on the full disk.
+        // The node also starts on the full disk, and the administrator can still sign in and delete the VM.
         platform.hearth("down --guest-timeout 1").ok()?;
         fill_disk();
         platform.up_command("").ok()?;

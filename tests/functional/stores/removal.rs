@@ -9,10 +9,12 @@ use anyhow::{Result, ensure};
 use hearth_tests::machines::{Machine, Machines};
 use hearth_tests::{send_signal, wait};
 use nix::sys::signal::Signal;
+use serde_json::Value;
 
 use crate::functional::disasters::sign_in;
 use crate::functional::machines::create_join_token;
 
+/// FlareDB's two key spaces: raw and transactional.
 const MODES: [&str; 2] = ["raw", "txn"];
 
 /// Starts the first machine without the compute role, and writes a key in each of `MODES`.
@@ -26,6 +28,7 @@ fn start(first: &Machine) -> Result<()> {
     Ok(())
 }
 
+/// Joins `machine`, under `name`, to the cluster that `member` is already part of.
 fn join(machine: &Machine, name: &str, member: &Machine) -> Result<()> {
     let token = create_join_token(member, &format!("--name {name} --roles control-plane"))?;
     machine
@@ -35,21 +38,19 @@ fn join(machine: &Machine, name: &str, member: &Machine) -> Result<()> {
 }
 
 /// Waits until the cluster is healthy and has exactly `store_count` stores, each with every region. Then
-/// checks the keys.
+/// checks that the keys written by `start` are intact.
 fn wait_for_full_replication(machine: &Machine, store_count: usize) -> Result<()> {
     wait::until_ok(&format!("every region is on {store_count} stores"), 120, || {
         let status = machine.hearth("-o json db status").ok()?.json()?;
 
         // Both the cluster's status and each of its regions have a list of stores.
-        let mut objects = status["regions"]
-            .as_array()
-            .into_iter()
-            .flatten()
-            .chain([&status]);
-        ensure!(
-            objects.all(|object| object["stores"].as_array().map(Vec::len) == Some(store_count)),
-            "{status}"
-        );
+        let has_all_stores = |object: &Value| object["stores"].as_array().map(Vec::len) == Some(store_count);
+        for region in status["regions"].as_array().into_iter().flatten() {
+            ensure!(has_all_stores(region), "{status}");
+        }
+        ensure!(has_all_stores(&status), "{status}");
+
+        // The placement driver has no further changes planned.
         ensure!(
             status["planned"].as_array().is_some_and(Vec::is_empty),
             "{status}"
@@ -90,10 +91,13 @@ fn remove_during_a_stall(process: &str, stall: Duration) -> Result<()> {
         let first = machines.get(1)?;
         let second = machines.get(2)?;
         start(first)?;
+        // Short-lived access tokens expire during a long stall.
         first.hearth_ok("config set aegis.access_token_lifetime_s=10 --restart")?;
         join(second, "node02", first)?;
         wait_for_full_replication(first, 2)?;
         sign_in(first, &first.password()?)?;
+
+        // The supervisor is stopped together with its process, so that it cannot restart the process.
         let mut pids = vec![first.pid("supervisor")?, first.pid(process)?];
         if process == "flaredb-pd" {
             // Stop the second placement driver too, or it becomes the leader.
@@ -109,7 +113,7 @@ fn remove_during_a_stall(process: &str, stall: Duration) -> Result<()> {
                     send_signal(*pid, Signal::SIGCONT);
                 }
             });
-            // After this delay, an unresponsive store is considered down.
+            // Start the removal only once the unresponsive store is considered down.
             thread::sleep(Duration::from_secs(6));
             first.hearth_ok("--idempotency-key removal node remove node02")
         })?;
@@ -123,7 +127,8 @@ fn a_removal_waits_for_a_briefly_unresponsive_store() -> Result<()> {
     remove_during_a_stall("flaredb-1", Duration::from_secs(11))
 }
 
-/// The first request fails after 20 s, by which time its access token has expired.
+/// The CLI's first removal request fails after 20 s. Its access token has expired by then, so the retry
+/// needs a new token.
 #[test]
 fn a_removal_outlasts_an_outage_of_the_placement_driver_and_its_access_token() -> Result<()> {
     remove_during_a_stall("flaredb-pd", Duration::from_secs(40))
@@ -141,6 +146,8 @@ fn live_and_dead_machines_are_removed_and_one_rejoins() -> Result<()> {
         start(first)?;
         join(second, "node02", first)?;
         wait_for_full_replication(first, 2)?;
+
+        // The third machine joins and is removed twice: first while it runs, then after a power cut.
         for is_dead in [false, true] {
             join(third, "node03", first)?;
             wait_for_full_replication(first, 3)?;
@@ -152,6 +159,7 @@ fn live_and_dead_machines_are_removed_and_one_rejoins() -> Result<()> {
             third.hearth("reset --yes").ok()?;
             wait_for_full_replication(first, 2)?;
         }
+
         // Scripts written for earlier releases run this command after a removal, so it must still succeed.
         first.hearth_ok("db recover --store flaredb-1-node03 --yes")?;
 

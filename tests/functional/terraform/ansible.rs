@@ -9,15 +9,17 @@ use serde_json::json;
 
 const WEB_HOST: &str = "web.shop.hearth.internal";
 
+/// Expects the project `shop` as Terraform has left it, with the VMs `web` and `standby`.
 pub(super) fn check_inventory(platform: &Platform) -> Result<()> {
     let host_vars = platform.json(&format!("inventory --project shop --host {WEB_HOST}"))?;
     ensure!(host_vars["hearth_name"] == "web", "{host_vars}");
-    if Cmd::new("sh")
+
+    let has_ansible = Cmd::new("sh")
         .arg("-c")
         .arg("command -v ansible-inventory")
         .ok()
-        .is_err()
-    {
+        .is_ok();
+    if !has_ansible {
         test_env::skip("`ansible-inventory` is not on PATH; Debian's package is ansible-core");
         return Ok(());
     }
@@ -59,8 +61,9 @@ pub(super) fn check_inventory(platform: &Platform) -> Result<()> {
         inventory["_meta"]["hostvars"][WEB_HOST]["ansible_host"] == *address,
         "{inventory}"
     );
-    // The `debug` module runs on the control node. The label must arrive as literal text, not be evaluated to
-    // 42.
+
+    // The label `note` of `web` is `{{ 6 * 7 }}`. Ansible must treat it as literal text, not evaluate it as a
+    // template. The `debug` module runs on the control node, so it needs no connection to the VM.
     let debug = ansible("ansible")
         .words("state_running -m debug -a")
         .arg("msg={{ hearth_labels.note }}");

@@ -7,9 +7,11 @@ use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use serde_json::{Value, json};
 
-/// Resource bodies, keyed by Terraform address without the `hearth_` prefix.
+/// Resource bodies, keyed by Terraform address without the `hearth_` prefix. An address is `KIND.LABEL`, such
+/// as `vm.n7`.
 pub(super) type Resources = BTreeMap<String, Value>;
 
+/// A configuration, and the seeded random generator that decides how it is edited.
 pub(super) struct Editor {
     pub(super) resources: Resources,
     pub(super) rng: ChaCha8Rng,
@@ -60,7 +62,7 @@ pub(super) const VALID_EDITS: &[Edit] = &[
     }),
     ("grow a volume", |editor| editor.set("volume", "size", "#MiB")),
     ("share a volume", |editor| editor.set("volume", "class", "shared")),
-    ("change a subnet", |editor| editor.change_subnet("id")),
+    ("change a subnet", |editor| editor.change_subnet(Reference::ById)),
     ("change a TTL", |editor| editor.set("dns_record", "ttl", "#")),
     ("change the rules", |editor| {
         editor.random_resource("security_group")["rules"] = editor.rules("tcp:#")
@@ -76,7 +78,7 @@ pub(super) const VALID_EDITS: &[Edit] = &[
     }),
     ("swap names and IDs", Editor::swap_names_and_ids),
     ("change a subnet that VMs refer to by name", |editor| {
-        editor.change_subnet("name")
+        editor.change_subnet(Reference::ByName)
     }),
 ];
 
@@ -120,7 +122,15 @@ pub(super) const INVALID_EDITS: &[Edit] = &[
     }),
 ];
 
+/// How a VM's configuration refers to its network.
+#[derive(Clone, Copy)]
+enum Reference {
+    ById,
+    ByName,
+}
+
 impl Editor {
+    /// Starts with one DNS zone, and two each of networks, security groups, VMs, volumes and DNS records.
     pub(super) fn new(seed: u64) -> Self {
         let resources = [("dns_zone.shop".to_owned(), json!({"name": "shop.example"}))].into();
         let mut editor = Self {
@@ -144,7 +154,8 @@ impl Editor {
     }
 
     pub(super) fn configuration(&self) -> String {
-        let mut configuration = json!({"terraform": {"required_providers": {"hearth": {"source": "hearth.internal/hearth/hearth"}}}});
+        let providers = json!({"hearth": {"source": "hearth.internal/hearth/hearth"}});
+        let mut configuration = json!({"terraform": {"required_providers": providers}});
         for (address, resource) in &self.resources {
             let (kind, label) = address.split_once('.').unwrap_or_default();
             configuration["resource"][format!("hearth_{kind}")][label] = resource.clone();
@@ -153,7 +164,7 @@ impl Editor {
     }
 
     /// Replaces `#` in `text` with the next counter value.
-    fn numbered(&mut self, text: &str) -> String {
+    fn with_next_number(&mut self, text: &str) -> String {
         self.counter += 1;
         text.replace('#', &self.counter.to_string())
     }
@@ -175,16 +186,15 @@ impl Editor {
         self.resources.entry(address).or_default()
     }
 
+    /// Sets `attribute` of a random resource of this kind. A `#` in `text` is replaced with the next number.
     fn set(&mut self, kind: &str, attribute: &str, text: &str) {
-        self.random_resource(kind)[attribute] = self.numbered(text).into();
+        self.random_resource(kind)[attribute] = self.with_next_number(text).into();
     }
 
     /// Returns an expression that refers to a resource by its ID or its name, chosen at random.
     fn reference_to(&mut self, address: &str) -> String {
-        format!(
-            "${{hearth_{address}.{}}}",
-            if self.rng.random() { "id" } else { "name" }
-        )
+        let attribute = if self.rng.random() { "id" } else { "name" };
+        format!("${{hearth_{address}.{attribute}}}")
     }
 
     fn random_reference(&mut self, kind: &str) -> String {
@@ -193,17 +203,17 @@ impl Editor {
     }
 
     fn rules(&mut self, traffic: &str) -> Value {
-        json!([{"direction": "ingress", "traffic": self.numbered(traffic), "peer": "outside"}])
+        json!([{"direction": "ingress", "traffic": self.with_next_number(traffic), "peer": "outside"}])
     }
 
     fn add(&mut self, kind: &str, mut resource: Value) {
-        let name = self.numbered("n#");
+        let name = self.with_next_number("n#");
         resource["name"] = name.as_str().into();
         self.resources.insert(format!("{kind}.{name}"), resource);
     }
 
     fn add_network(&mut self) {
-        let subnet = self.numbered("10.60.#.0/24");
+        let subnet = self.with_next_number("10.60.#.0/24");
         self.add("network", json!({"subnet": subnet}));
     }
 
@@ -212,9 +222,10 @@ impl Editor {
         self.add("security_group", json!({"rules": rules}));
     }
 
-    /// Adds a VM. In a full test run, exactly one VM is running.
+    /// Adds a VM. It is stopped, except that with `--full` one VM of the configuration is running.
     fn add_vm(&mut self) {
-        let running = test_env::is_full() && !self.resources.values().any(|other| other["running"] == true);
+        let has_running_vm = self.resources.values().any(|other| other["running"] == true);
+        let running = test_env::is_full() && !has_running_vm;
         let vm = json!({
             "image": "tiny", "memory": "128MiB", "disk_size": "512MiB", "running": running, "wait_for": "guest",
             "network": self.random_reference("network"), "security_groups": [self.random_reference("security_group")],
@@ -226,11 +237,15 @@ impl Editor {
         self.add("volume", json!({"size": "4MiB"}));
     }
 
+    /// Adds an A record that refers to a VM, copies a VM's address, or has a fixed address.
     fn add_record(&mut self) {
         let mut record = json!({"zone": "${hearth_dns_zone.shop.id}", "type": "A"});
         match self.rng.random_range(0..3) {
             0 => record["vm"] = self.random_reference("vm").into(),
-            1 => record["values"] = json!([format!("${{hearth_{}.address}}", self.random_address("vm"))]),
+            1 => {
+                let vm = self.random_address("vm");
+                record["values"] = json!([format!("${{hearth_{vm}.address}}")]);
+            }
             _ => record["values"] = json!(["192.0.2.1"]),
         }
         self.add("dns_record", record);
@@ -252,51 +267,54 @@ impl Editor {
     fn remove(&mut self, kind: &str) {
         let removed = self.random_address(kind);
         let refers_to_removed = |value: &Value| value.to_string().contains(&format!("hearth_{removed}."));
+
+        // Remove the resource itself, and the volume attachments that depend on it.
         self.resources.retain(|address, resource| {
-            *address != removed && !(address.contains("attachment") && refers_to_removed(resource))
+            let is_orphaned_attachment = address.contains("attachment") && refers_to_removed(resource);
+            *address != removed && !is_orphaned_attachment
         });
+
+        // Other resources only lose the attribute that holds the reference.
         for resource in self.resources.values_mut().filter_map(Value::as_object_mut) {
             resource.retain(|_, value| !refers_to_removed(value));
             // A DNS record that has lost its VM needs a fixed address instead.
-            if resource.contains_key("zone") && !resource.contains_key("vm") {
+            let is_dns_record = resource.contains_key("zone");
+            if is_dns_record && !resource.contains_key("vm") {
                 resource.entry("values").or_insert(json!(["192.0.2.1"]));
             }
         }
     }
 
-    /// Changes the subnet of a network that is in use, and makes its VMs refer to it by `attribute`.
-    fn change_subnet(&mut self, attribute: &str) {
-        let used_networks = self.resources.values().filter_map(|vm| {
-            vm["network"]
-                .as_str()?
-                .strip_prefix("${hearth_")?
-                .rsplit_once('.')
-        });
-        let Some(network) = used_networks
-            .choose(&mut self.rng)
-            .map(|(address, _)| address.to_owned())
-        else {
+    /// Changes the subnet of a network that is in use, and makes its VMs refer to it as `reference` says.
+    fn change_subnet(&mut self, reference: Reference) {
+        let used_networks = self.resources.values().filter_map(referenced_network);
+        let Some(network) = used_networks.choose(&mut self.rng).map(str::to_owned) else {
             // No VM uses a network, so change any of them.
-            return self.set(
-                "network",
-                "subnet",
-                if attribute == "id" { "10.60.#.0/24" } else { "none" },
-            );
+            let subnet = match reference {
+                Reference::ById => "10.60.#.0/24",
+                Reference::ByName => "none",
+            };
+            self.set("network", "subnet", subnet);
+            return;
         };
-        self.resources.entry(network.clone()).or_default()["subnet"] = self.numbered("10.60.#.0/24").into();
-        let prefix = format!("${{hearth_{network}.");
-        for vm in self.resources.values_mut().filter(|vm| {
-            vm["network"]
-                .as_str()
-                .is_some_and(|text| text.starts_with(&prefix))
-        }) {
-            vm["network"] = format!("{prefix}{attribute}}}").into();
+        let subnet = self.with_next_number("10.60.#.0/24");
+        self.resources.entry(network.clone()).or_default()["subnet"] = subnet.into();
+
+        let attribute = match reference {
+            Reference::ById => "id",
+            Reference::ByName => "name",
+        };
+        for resource in self.resources.values_mut() {
+            if referenced_network(resource) == Some(network.as_str()) {
+                resource["network"] = format!("${{hearth_{network}.{attribute}}}").into();
+            }
         }
     }
 
     /// Turns every reference by ID into a reference by name, and vice versa.
     fn swap_names_and_ids(&mut self) {
         for resource in self.resources.values_mut() {
+            // `#` is a temporary name, which keeps the second replacement from undoing the first.
             let swapped = resource
                 .to_string()
                 .replace(".id}", ".#}")
@@ -305,4 +323,11 @@ impl Editor {
             *resource = serde_json::from_str(&swapped).unwrap_or_default();
         }
     }
+}
+
+/// Returns the address of the network that `resource` refers to: `network.n5` for `${hearth_network.n5.id}`.
+fn referenced_network(resource: &Value) -> Option<&str> {
+    let expression = resource["network"].as_str()?.strip_prefix("${hearth_")?;
+    let (address, _attribute) = expression.rsplit_once('.')?;
+    Some(address)
 }

@@ -12,8 +12,9 @@ use hearth_tests::{Cmd, Platform, Requirement, wait};
 use serde_json::json;
 
 use super::tofu::{self, Tofu};
-use super::{check_actions, check_cli_values_in, configuration};
+use super::{check_actions, check_cli_values_in, read_configuration};
 
+/// A server process that is killed on drop.
 struct Server(Child);
 
 impl Drop for Server {
@@ -23,10 +24,12 @@ impl Drop for Server {
     }
 }
 
-/// Starts a DHCP server on the LAN, and an image mirror that serves `tiny` under Ubuntu's file name.
+/// Starts a mirror of the image catalog, which serves the test image `tiny` under Ubuntu's file name, and a
+/// DHCP server on the bridge `lan0`.
 fn start_servers(platform: &Platform) -> Result<[Server; 2]> {
     const FILE: &str = "ubuntu-24.04-server-cloudimg-amd64.img";
     let start = |command: Cmd| command.into_command().stdin(Stdio::null()).spawn().map(Server);
+
     let root = platform.sandbox().path().join("mirror");
     let release = root.join("releases/noble/release");
     fs::create_dir_all(&release)?;
@@ -35,7 +38,7 @@ fn start_servers(platform: &Platform) -> Result<[Server; 2]> {
         release.join("SHA256SUMS"),
         Cmd::new("sha256sum").arg(FILE).dir(&release).ok()?.stdout,
     )?;
-    let mirror = start(
+    let image_mirror = start(
         Cmd::new("busybox")
             .words("httpd -f -p 127.0.0.1:8000 -h")
             .arg(root),
@@ -43,6 +46,9 @@ fn start_servers(platform: &Platform) -> Result<[Server; 2]> {
     wait::until("the mirror listens", 30, || {
         Ok(std::net::TcpStream::connect("127.0.0.1:8000").ok())
     })?;
+
+    // The DHCP server listens on `router`, a veth device whose other end is in the bridge. It has a single
+    // address to lease.
     for words in [
         "link add lan0 up type bridge",
         "link add router type veth peer name uplink",
@@ -55,7 +61,7 @@ fn start_servers(platform: &Platform) -> Result<[Server; 2]> {
     let dhcp = Cmd::new("dnsmasq")
         .words("--no-daemon --conf-file=/dev/null --port=0 --interface=router --bind-interfaces --no-ping")
         .words("--leasefile-ro --dhcp-range=198.51.100.50,198.51.100.50,1h");
-    Ok([mirror, start(dhcp)?])
+    Ok([image_mirror, start(dhcp)?])
 }
 
 #[test]
@@ -67,7 +73,7 @@ fn opentofu_waits_for_guests_and_shuts_them_down() -> Result<()> {
         test_env::unsupported("bridged networks need the kernel module br_netfilter");
         return Ok(());
     }
-    let Some(mirror) = tofu::install()? else {
+    let Some(provider_mirror) = tofu::install()? else {
         return Ok(());
     };
     let needs = [
@@ -79,10 +85,13 @@ fn opentofu_waits_for_guests_and_shuts_them_down() -> Result<()> {
         let _servers = start_servers(platform)?;
         let tofu = Tofu::init(
             platform,
-            &mirror,
+            &provider_mirror,
             "guests",
-            &[("main.tf", &configuration("guests/main.tf")?)],
+            &[("main.tf", &read_configuration("guests/main.tf")?)],
         )?;
+
+        // `printer` is on the LAN, and its DNS record needs the address that it gets by DHCP. `db` is a clone
+        // of a VM with the catalog image, and must be ready for commands as soon as the apply has ended.
         tofu.converge()?;
         let checks = [
             (
@@ -96,6 +105,7 @@ fn opentofu_waits_for_guests_and_shuts_them_down() -> Result<()> {
         check_cli_values_in(platform, "default", &checks)?;
         platform.hearth("vm exec db -- true").ok()?;
 
+        // Replacing the running VM moves its two volumes and its floating IP to the new VM.
         let attachments = "volume_attachment.data[0] volume_attachment.data[1]";
         tofu.command("taint hearth_vm.db").ok()?;
         check_actions(
@@ -106,6 +116,7 @@ fn opentofu_waits_for_guests_and_shuts_them_down() -> Result<()> {
                 ("update", "floating_ip.db"),
             ],
         )?;
+
         // A paused guest cannot release a disk, so the provider has to shut it down to detach the volumes.
         platform.hearth("vm pause db --wait").ok()?;
         tofu.write("terraform.tfvars", "attached = 0")?;

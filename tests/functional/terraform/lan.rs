@@ -9,7 +9,7 @@ use hearth_tests::{Cmd, Platform};
 use serde_json::json;
 
 use super::tofu::{self, Tofu};
-use super::{check_actions, check_cli_values_in, configuration, import_blocks};
+use super::{check_actions, check_cli_values_in, import_blocks, read_configuration};
 
 /// The address and import ID of every resource in lan/main.tf.
 const RESOURCES: &[(&str, &str)] = &[
@@ -44,7 +44,9 @@ fn check_lifecycle(platform: &Platform, mirror: &Path) -> Result<()> {
     platform.up("--nodes 1 --no-first-vm")?;
     Cmd::new("ip").words("link add lan0 up type bridge").ok()?;
     Cmd::new("ip").words("link add lan1 up type bridge").ok()?;
-    let main = configuration("lan/main.tf")?;
+
+    // Create every resource.
+    let main = read_configuration("lan/main.tf")?;
     let first = Tofu::init(platform, mirror, "lan-first", &[("main.tf", &main)])?;
     let create_actions = first.converge()?;
     ensure!(create_actions.len() == RESOURCES.len(), "{create_actions:?}");
@@ -54,6 +56,7 @@ fn check_lifecycle(platform: &Platform, mirror: &Path) -> Result<()> {
     ];
     check_cli_values_in(platform, "default", &checks)?;
 
+    // The variable `changed` switches main.tf to a second set of attribute values.
     first.write("changed.auto.tfvars", "changed = true")?;
     let updated = "bridged_network.office vm.voice port_forward.calls ip_pool.host vm_nic.wan";
     check_actions(
@@ -72,7 +75,8 @@ fn check_lifecycle(platform: &Platform, mirror: &Path) -> Result<()> {
     check_actions(&first.converge()?, &repairs)?;
     check_changes_applied(platform)?;
 
-    // A new state imports every resource.
+    // A second working directory, with an empty state, imports every resource. Only `calls` needs an update
+    // as well: its configuration spells out values that equal the defaults.
     let imports = import_blocks(RESOURCES)?;
     let files = [
         ("main.tf", main.as_str()),
@@ -94,6 +98,7 @@ fn check_lifecycle(platform: &Platform, mirror: &Path) -> Result<()> {
     Ok(())
 }
 
+/// Checks that the CLI shows the values that main.tf has with `changed = true`.
 fn check_changes_applied(platform: &Platform) -> Result<()> {
     let bridge = "bridge show office";
     let door = "floating-ip show door";

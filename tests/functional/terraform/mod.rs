@@ -1,5 +1,8 @@
 //! Tests the Terraform provider (with OpenTofu) and the Ansible inventory against a cluster.
 //!
+//! The configurations are in tests/compat/terraform. Most have a variable `changed`, which switches them to a
+//! second set of attribute values. A `mirror` is the directory from which OpenTofu installs the provider.
+//!
 //! Covers: sdk/, terraform/, plasmavmc-server::http, hearth::inventory
 
 mod ansible;
@@ -63,18 +66,22 @@ const RESOURCES: &[(&str, &str)] = &[
     ("hearth_volume_attachment.data", "shop/data"),
 ];
 
-/// Path segments of the keys that outlive their resources.
+/// Path segments of the Chainfire keys that record history, and therefore outlive their resources.
 const HISTORY_KEY_SEGMENTS: [&str; 5] = ["/changes/", "/operations/", "/requests/", "/serials/", "/usage/"];
 
-/// These tests also check that the generated client matches the OpenAPI documents.
+/// Runs the Go tests of the SDK and of the provider. They also check that the generated client matches the
+/// OpenAPI documents.
 #[test]
 fn the_providers_unit_tests_pass() -> Result<()> {
     if tofu::has_go() {
-        for packages in [
-            "../sdk/go ./...",
-            ". ./internal/clicontext ./internal/invocation ./internal/size",
+        for (directory, packages) in [
+            ("../sdk/go", "./..."),
+            (".", "./internal/clicontext ./internal/invocation ./internal/size"),
         ] {
-            tofu::go(&format!("test -C {packages} -buildvcs=false -vet=off -count=1")).ok()?;
+            tofu::go(&format!(
+                "test -C {directory} {packages} -buildvcs=false -vet=off -count=1"
+            ))
+            .ok()?;
         }
     }
     Ok(())
@@ -89,7 +96,7 @@ fn opentofu_applies_changes_repairs_imports_and_destroys() -> Result<()> {
         platform.up("--nodes 1 --no-first-vm")?;
         platform.hearth("iam user create ada --no-password").ok()?;
         let before = VmResources::capture(platform)?;
-        let main = configuration("main.tf")?;
+        let main = read_configuration("main.tf")?;
         let variables = image_variables(platform)?;
         let files = [
             ("main.tf", main.as_str()),
@@ -97,20 +104,22 @@ fn opentofu_applies_changes_repairs_imports_and_destroys() -> Result<()> {
         ];
         let first = Tofu::prepare(platform, &mirror, "first", &files)?;
 
+        // The provider's schema must be documented, and compatible with the recorded baseline.
         let schemas = first.json("providers schema -json")?;
-        check_documented(
-            &schemas,
-            &(configuration("lan/main.tf")? + &configuration("storage/main.tf")? + &main),
-        )
-        .context("documentation")?;
+        let tested_configurations =
+            read_configuration("lan/main.tf")? + &read_configuration("storage/main.tf")? + &main;
+        check_documented(&schemas, &tested_configurations).context("documentation")?;
         let facts = api_baseline::terraform::describe(&schemas);
         api_baseline::assert_compatible(&api_baseline::breaks("terraform", &facts)?);
 
+        // Each step starts from the resources that the previous step has left.
         create(platform, &first).context("creating")?;
         change(platform, &first).context("changing in place")?;
         ansible::check_inventory(platform).context("Ansible")?;
         repair(platform, &first).context("repairing drift")?;
         refusals::check_error_messages(platform, &mirror).context("refusals")?;
+
+        // A second working directory, with an empty state, takes the resources over.
         let second = Tofu::init(platform, &mirror, "second", &files)?;
         import(platform, &second).context("importing")?;
         destroy(platform, &second).context("destroying")?;
@@ -118,7 +127,7 @@ fn opentofu_applies_changes_repairs_imports_and_destroys() -> Result<()> {
     })
 }
 
-fn configuration(file: &str) -> Result<String> {
+fn read_configuration(file: &str) -> Result<String> {
     Ok(fs::read_to_string(
         root().join("tests/compat/terraform").join(file),
     )?)
@@ -139,6 +148,7 @@ fn image_variables(platform: &Platform) -> Result<String> {
     let url = format!("http://{}/blank.qcow2", listener.local_addr()?);
     std::thread::spawn(move || -> std::io::Result<()> {
         let (mut stream, _) = listener.accept()?;
+        // Skip the request, which ends with an empty line.
         for line in BufReader::new(&stream).lines() {
             if line?.is_empty() {
                 break;
@@ -170,11 +180,10 @@ fn check_documented(schemas: &Value, configurations: &str) -> Result<()> {
             .split_once(&format!("### {name}\n"))
             .with_context(|| format!("no {name}"))?;
         let section = rest.split("\n##").next().unwrap_or_default();
-        for attribute in schema["block"]["attributes"]
+        let attributes = schema["block"]["attributes"]
             .as_object()
-            .context("no attributes")?
-            .keys()
-        {
+            .context("no attributes")?;
+        for attribute in attributes.keys() {
             let is_common = ["id", "project", "timeouts"].contains(&attribute.as_str());
             ensure!(
                 is_common || section.contains(&format!("`{attribute}`")),
@@ -207,6 +216,7 @@ fn check_cli_values(platform: &Platform, checks: &[(&str, &str, Value)]) -> Resu
 }
 
 fn check_cli_values_in(platform: &Platform, project: &str, checks: &[(&str, &str, Value)]) -> Result<()> {
+    // Each distinct command runs only once.
     let mut outputs = BTreeMap::new();
     for (command, pointer, expected) in checks {
         let output = match outputs.entry(*command) {
@@ -229,14 +239,8 @@ fn create(platform: &Platform, tofu: &Tofu<'_>) -> Result<()> {
     );
     // main.tf compares its data sources with its resources, and outputs one boolean per comparison.
     let checks = tofu.json("output -json data_sources")?;
-    ensure!(
-        checks
-            .as_object()
-            .context("no output")?
-            .values()
-            .all(|holds| holds == true),
-        "{checks}"
-    );
+    let comparisons = checks.as_object().context("no output")?;
+    ensure!(comparisons.values().all(|holds| holds == true), "{checks}");
     check_cli_values(
         platform,
         &[
@@ -250,17 +254,22 @@ fn create(platform: &Platform, tofu: &Tofu<'_>) -> Result<()> {
     )
 }
 
+/// Sets `changed`, which must update resources in place and replace none.
 fn change(platform: &Platform, tofu: &Tofu<'_>) -> Result<()> {
     tofu.write("changed.auto.tfvars", "changed = true")?;
     let updated = "database.orders dns_record.mail dns_record.text dns_zone.shop image.blank quota.shop \
         security_group.web vm.spare vm.web volume.data floating_ip.web ip_pool.public load_balancer.web network.backend \
         vm_nic.shared device_mapping.gpu user.grace group.staff security_group.db";
     check_actions(&tofu.converge()?, &[("update", updated)])?;
+
+    // The zone is now signed. A change of its DNSSEC algorithm must be refused in the plan.
     tofu::expect_failure(tofu.command("plan -var algorithm=ed25519 -target=hearth_dns_zone.shop"))?
         .expect_text(&["while all keys are active"])?;
     check_changes_applied(platform)
 }
 
+/// Checks that the CLI shows the values that main.tf has with `changed = true`. The VM whose Terraform
+/// address is `hearth_vm.spare` is then named `standby`.
 fn check_changes_applied(platform: &Platform) -> Result<()> {
     check_cli_values(
         platform,
@@ -390,16 +399,19 @@ fn import(platform: &Platform, tofu: &Tofu<'_>) -> Result<()> {
 }
 
 fn destroy(platform: &Platform, tofu: &Tofu<'_>) -> Result<()> {
-    let project = platform.json("vm show web --project shop")?["project_id"].clone();
-    let project = project.as_str().context("no project")?;
+    // Find the project's keys in Chainfire before the destroy, to prove that the search works.
+    let vm = platform.json("vm show web --project shop")?;
+    let project_id = vm["project_id"].as_str().context("no project")?;
     let keys_of_project = || -> Result<Vec<String>> {
         let mut keys = [store::keys("/plasmavmc/")?, store::keys("/flashdns/")?].concat();
-        keys.retain(|key| key.contains(project) || key.contains("shop"));
+        keys.retain(|key| key.contains(project_id) || key.contains("shop"));
         keys.retain(|key| !HISTORY_KEY_SEGMENTS.iter().any(|kind| key.contains(kind)));
         Ok(keys)
     };
     ensure!(keys_of_project()?.len() > 10, "the project's keys are not found");
-    // The zone's last NS records are destroyed before the zone.
+
+    // Put the zone's own NS records under Terraform. They are destroyed before the zone, which must work
+    // although they are its last NS records.
     tofu.write(
         "servers.tf",
         r#"resource "hearth_dns_record" "servers" {
@@ -424,6 +436,7 @@ fn destroy(platform: &Platform, tofu: &Tofu<'_>) -> Result<()> {
     })
 }
 
+/// Waits until no listing shows the project, zone, image or IP range that main.tf has created.
 fn wait_until_resources_are_unlisted(platform: &Platform) -> Result<()> {
     for listing in [
         "project list",

@@ -1,5 +1,6 @@
 //! Tests changes whose validity depends on the rest of the plan. Valid plans must apply, and invalid ones
-//! must destroy nothing.
+//! must destroy nothing. The provider's plan check decides this by running the plan as a dry run on the
+//! cluster.
 //!
 //! Covers: sdk/, terraform/, plasmavmc-store::dry_run, hearth-api::dry_run, chainfire-client::overlay
 
@@ -10,8 +11,8 @@ use serde_json::{Value, json};
 use super::tofu::{self, Tofu, expect_failure};
 
 /// The third octet of the subnet of the network `back`.
-const INITIAL_SUBNET: u8 = 0;
-const CHANGED_SUBNET: u8 = 1;
+const INITIAL_THIRD_OCTET: u8 = 0;
+const CHANGED_THIRD_OCTET: u8 = 1;
 
 /// The name of a case's project, and its test.
 type Case = (&'static str, fn(&Project<'_>) -> Result<()>);
@@ -37,7 +38,8 @@ fn valid_plans_apply_and_others_destroy_nothing() -> Result<()> {
     Platform::light_scenario(&[], |platform| {
         platform.up("--nodes 1 --no-first-vm")?;
         let mut failures = Vec::new();
-        for (number, &(name, case)) in CASES.iter().enumerate().take(test_env::size(3, CASES.len())) {
+        let case_count = test_env::size(3, CASES.len());
+        for (number, &(name, case)) in CASES.iter().enumerate().take(case_count) {
             platform.hearth("project create").arg(name).ok()?;
             let main = json!({
                 "terraform": {"required_providers": {"hearth": {"source": "hearth.internal/hearth/hearth"}}},
@@ -60,6 +62,7 @@ fn valid_plans_apply_and_others_destroy_nothing() -> Result<()> {
     })
 }
 
+/// One case's Hearth project and Terraform working directory.
 struct Project<'a> {
     platform: &'a Platform,
     tofu: Tofu<'a>,
@@ -91,7 +94,8 @@ impl Project<'_> {
         )
     }
 
-    /// Writes a configuration of stopped VMs. A VM's name defaults to the label of its block.
+    /// Replaces the configuration of all VMs. `blocks` maps each block's label to the attributes that differ
+    /// from the defaults: a stopped VM of 64 MiB that is named after its label.
     fn write_vms(&self, mut blocks: Value) -> Result<&Self> {
         for (label, vm) in blocks.as_object_mut().context("no blocks")? {
             let defaults = [
@@ -137,7 +141,7 @@ impl Project<'_> {
     }
 }
 
-/// Returns a VM block with a fixed address in the network `back`.
+/// Returns a VM block with a fixed address in the network `back`. `host` is the address's last octet.
 fn vm_with_address(name: &str, host: u8) -> Value {
     json!({"name": name, "network": "${hearth_network.back.name}", "address": format!("${{local.net}}.0.{host}")})
 }
@@ -152,16 +156,28 @@ fn a_deletion_frees_quota(project: &Project<'_>) -> Result<()> {
     project
         .write_vms(json!({"a": {}, "b": {}, "d": {}, "e": {}}))?
         .check_rejected_safely("apply -auto-approve", "quota")?;
+    // Deleting `b` and `c` makes room both for `d` and for a larger `a`.
     project
         .write_vms(json!({"a": {"memory": "128MiB"}, "d": {}}))?
         .check_applies()
 }
 
 fn addresses_are_swapped_and_reused(project: &Project<'_>) -> Result<()> {
-    project.write_network(INITIAL_SUBNET)?;
-    project.write_vms(json!({"a": vm_with_address("a", 10), "b": vm_with_address("b", 11), "c": vm_with_address("c", 12)}))?
+    project.write_network(INITIAL_THIRD_OCTET)?;
+    project
+        .write_vms(json!({
+            "a": vm_with_address("a", 10),
+            "b": vm_with_address("b", 11),
+            "c": vm_with_address("c", 12),
+        }))?
         .check_applies()?;
-    project.write_vms(json!({"a": vm_with_address("a", 11), "b": vm_with_address("b", 10), "d": vm_with_address("d", 12)}))?
+    // `a` and `b` swap addresses, and `d` takes the address of the deleted `c`.
+    project
+        .write_vms(json!({
+            "a": vm_with_address("a", 11),
+            "b": vm_with_address("b", 10),
+            "d": vm_with_address("d", 12),
+        }))?
         .check_applies()
 }
 
@@ -169,6 +185,8 @@ fn a_rename_frees_a_name(project: &Project<'_>) -> Result<()> {
     project
         .write_vms(json!({"a": {}, "b": {}, "c": {}}))?
         .check_applies()?;
+    // Each VM takes the name that the next one frees: `c` is deleted, `b` becomes `c`, `a` becomes `b`, and a
+    // new VM is named `a`.
     project
         .write_vms(json!({"new": {"name": "a"}, "a": {"name": "b"}, "b": {"name": "c"}}))?
         .check_applies()
@@ -178,11 +196,15 @@ fn a_forced_replacement_shrinks_a_disk(project: &Project<'_>) -> Result<()> {
     project
         .write_vms(json!({"a": {"disk_size": "900MiB"}, "b": {}}))?
         .check_applies()?;
+
+    // A smaller disk is refused, also when another VM is replaced. It is valid when `a` itself is replaced.
     project
         .write_vms(json!({"a": {"disk_size": "800MiB"}, "b": {}}))?
         .check_rejected_safely("plan", "cannot shrink")?;
     project.check_rejected_safely("apply -auto-approve -replace=hearth_vm.b", "cannot shrink")?;
     project.check_applies_with("-replace=hearth_vm.a")?;
+
+    // A replacement that a change to `b` triggers is valid too.
     let vm_with_trigger =
         json!({"disk_size": "700MiB", "lifecycle": {"replace_triggered_by": ["hearth_vm.b"]}});
     project
@@ -191,16 +213,21 @@ fn a_forced_replacement_shrinks_a_disk(project: &Project<'_>) -> Result<()> {
 }
 
 fn a_tainted_vm_is_renamed(project: &Project<'_>) -> Result<()> {
-    project.write_network(INITIAL_SUBNET)?;
+    project.write_network(INITIAL_THIRD_OCTET)?;
     project
         .write_vms(json!({"a": vm_with_address("a", 10)}))?
         .check_applies()?;
+
+    // The replacement of a tainted VM may reuse its address, under a new or the same name, and with or
+    // without a refresh.
     for (name, options) in [("b", ""), ("b", "-refresh=false"), ("c", "-refresh=false")] {
         project.tofu.command("taint hearth_vm.a").ok()?;
         project
             .write_vms(json!({"a": vm_with_address(name, 10)}))?
             .check_applies_with(options)?;
     }
+
+    // If the replacement would exceed the quota, the tainted VM must not be destroyed.
     project.tofu.command("taint hearth_vm.a").ok()?;
     project.hearth("quota set --memory 64MiB")?;
     project
@@ -212,14 +239,17 @@ fn a_tainted_vm_is_renamed(project: &Project<'_>) -> Result<()> {
 /// but two blocks with one name are not.
 fn blocks_are_renamed(project: &Project<'_>) -> Result<()> {
     for label in ["old", "new"] {
-        let record = json!({"zone": format!("${{hearth_dns_zone.{label}.id}}"), "name": "www", "type": "A", "values": ["192.0.2.1"]});
-        project.write("others", &json!({
+        let zone_id = format!("${{hearth_dns_zone.{label}.id}}");
+        let vm_name = format!("${{hearth_vm.{label}.name}}");
+        // `label` is a variable here, also where it is a key.
+        let resources = json!({
             "hearth_volume": {"data": {"name": "data", "size": "1MiB"}},
-            "hearth_volume_attachment": {"data": {"volume": "${hearth_volume.data.id}", "vm": format!("${{hearth_vm.{label}.name}}")}},
+            "hearth_volume_attachment": {"data": {"volume": "${hearth_volume.data.id}", "vm": vm_name}},
             "hearth_dns_zone": {label: {"name": "shop.example"}},
-            "hearth_dns_record": {"www": record},
+            "hearth_dns_record": {"www": {"zone": zone_id, "name": "www", "type": "A", "values": ["192.0.2.1"]}},
             "hearth_group": {label: {"name": "staff"}},
-        }))?;
+        });
+        project.write("others", &resources)?;
         project
             .write_vms(json!({label: {"name": "web"}}))?
             .check_applies()?;
@@ -229,6 +259,7 @@ fn blocks_are_renamed(project: &Project<'_>) -> Result<()> {
         .check_rejected_safely("plan", "another block")
 }
 
+/// A configuration that fails the plan check must not prevent destroying what exists.
 fn an_invalid_configuration_is_destroyed(project: &Project<'_>) -> Result<()> {
     project.write_vms(json!({"a": {}}))?.check_applies()?;
     project
@@ -244,7 +275,7 @@ fn an_invalid_configuration_is_destroyed(project: &Project<'_>) -> Result<()> {
 }
 
 fn name_and_address_conflicts_destroy_nothing(project: &Project<'_>) -> Result<()> {
-    project.write_network(INITIAL_SUBNET)?;
+    project.write_network(INITIAL_THIRD_OCTET)?;
     project
         .write_vms(json!({"a": vm_with_address("a", 10), "b": vm_with_address("b", 11)}))?
         .check_applies()?;
@@ -255,6 +286,8 @@ fn name_and_address_conflicts_destroy_nothing(project: &Project<'_>) -> Result<(
     project
         .write_vms(json!({"a": {"name": "b", "image": "tinyy"}}))?
         .check_rejected_safely("apply -auto-approve", "tinyy")?;
+
+    // A block may not take the name of a VM that Terraform does not manage.
     project.hearth("vm create pet --image tiny --memory 64MiB --no-start --wait")?;
     project
         .write_vms(json!({"a": vm_with_address("a", 10), "pet": {}}))?
@@ -262,8 +295,9 @@ fn name_and_address_conflicts_destroy_nothing(project: &Project<'_>) -> Result<(
 }
 
 fn unmanaged_vm_blocks_network_replacement(project: &Project<'_>) -> Result<()> {
+    // `a` and `b` are in the network, and `c` is connected to it by a second NIC.
     let network = "${hearth_network.back.id}";
-    project.write_network(INITIAL_SUBNET)?;
+    project.write_network(INITIAL_THIRD_OCTET)?;
     project.write(
         "nic",
         &json!({"hearth_vm_nic": {"c": {"vm": "${hearth_vm.c.id}", "index": 1, "network": network}}}),
@@ -273,8 +307,9 @@ fn unmanaged_vm_blocks_network_replacement(project: &Project<'_>) -> Result<()> 
     )?
     .check_applies()?;
 
-    // A new subnet replaces the network. A VM that joins it after the plan was saved must prevent that.
-    project.write_network(CHANGED_SUBNET)?;
+    // A new subnet replaces the network. The VM `pet`, which Terraform does not manage, must prevent that,
+    // even though it joins after the plan was saved. The error names it as `PROJECT/VM`.
+    project.write_network(CHANGED_THIRD_OCTET)?;
     project.tofu.command("plan -out=saved").ok()?;
     project.hearth("vm create pet --image tiny --memory 64MiB --network back --no-start --wait")?;
     for command in ["apply saved", "apply -auto-approve"] {

@@ -37,7 +37,7 @@ fn random_edits_fail_in_the_plan_or_converge() -> Result<()> {
             platform,
             tofu,
             editor,
-            contents: BTreeMap::new(),
+            volume_contents: BTreeMap::new(),
         };
         run.apply()?;
 
@@ -61,8 +61,9 @@ fn random_edits_fail_in_the_plan_or_converge() -> Result<()> {
             };
             outcome.with_context(|| format!("{name}: {}", run.editor.configuration()))?;
             if !is_valid {
+                // Undo the refused edit. The plan must then be empty.
                 run.editor.resources = before;
-                run.save()?
+                run.write_configuration()?
                     .command("plan -detailed-exitcode")
                     .ok()
                     .context("a plan has changed the cluster")?;
@@ -78,12 +79,9 @@ fn check_destroy_leaves_only_defaults(platform: &Platform, tofu: &Tofu<'_>) -> R
     tofu.command("destroy -auto-approve").ok()?;
     for listing in ["vm list", "volume list", "network list", "security-group list"] {
         let remaining = platform.json(listing)?;
+        let resources = remaining.as_array().context("no list")?;
         ensure!(
-            remaining
-                .as_array()
-                .context("no list")?
-                .iter()
-                .all(|resource| resource["name"] == "default"),
+            resources.iter().all(|resource| resource["name"] == "default"),
             "{remaining}"
         );
     }
@@ -95,16 +93,16 @@ struct RandomEditRun<'a> {
     tofu: Tofu<'a>,
     editor: Editor,
     /// The bytes written to the start of each volume, by volume name.
-    contents: BTreeMap<String, Vec<u8>>,
+    volume_contents: BTreeMap<String, Vec<u8>>,
 }
 
 impl RandomEditRun<'_> {
-    fn save(&self) -> Result<&Tofu<'_>> {
+    fn write_configuration(&self) -> Result<&Tofu<'_>> {
         self.tofu.write("main.tf.json", &self.editor.configuration())?;
         Ok(&self.tofu)
     }
 
-    fn volumes(&self) -> Vec<String> {
+    fn volume_names(&self) -> Vec<String> {
         self.editor
             .resources
             .keys()
@@ -114,7 +112,7 @@ impl RandomEditRun<'_> {
     }
 
     fn check_plan_is_refused(&self) -> Result<()> {
-        expect_failure(self.save()?.command("plan"))?
+        expect_failure(self.write_configuration()?.command("plan"))?
             .expect_text(&["would fail"])
             .map(drop)
     }
@@ -122,9 +120,11 @@ impl RandomEditRun<'_> {
     /// Applies the configuration. New volumes are then filled with random data and attached by a second
     /// apply.
     fn apply(&mut self) -> Result<()> {
-        println!("  {:?}", self.save()?.converge()?);
-        let mut new_volumes = self.volumes();
-        new_volumes.retain(|name| !self.contents.contains_key(name));
+        let actions = self.write_configuration()?.converge()?;
+        println!("  {actions:?}");
+
+        let mut new_volumes = self.volume_names();
+        new_volumes.retain(|name| !self.volume_contents.contains_key(name));
         for name in &new_volumes {
             let file = self.tofu.directory.join("upload");
             let mut bytes = vec![0_u8; 1 << 18];
@@ -132,7 +132,7 @@ impl RandomEditRun<'_> {
             self.editor.rng.fill(&mut bytes[512..]);
             fs::write(&file, &bytes)?;
             self.platform.hearth("volume upload").arg(name).arg(file).ok()?;
-            self.contents.insert(name.clone(), bytes);
+            self.volume_contents.insert(name.clone(), bytes);
             self.editor.attach_volume(&format!("volume.{name}"));
         }
         if !new_volumes.is_empty() {
@@ -143,14 +143,14 @@ impl RandomEditRun<'_> {
 
     fn check_volumes_are_intact(&self) -> Result<()> {
         let file = self.tofu.directory.join("download.raw");
-        for name in self.volumes() {
+        for name in self.volume_names() {
             self.platform
                 .hearth("volume download")
                 .arg(&name)
                 .arg(&file)
                 .ok()?;
             ensure!(
-                fs::read(&file)?.starts_with(&self.contents[&name]),
+                fs::read(&file)?.starts_with(&self.volume_contents[&name]),
                 "volume {name} has lost its data"
             );
             fs::remove_file(&file)?;

@@ -8,8 +8,8 @@ use hearth_tests::Platform;
 use super::tofu::{Tofu, expect_failure};
 
 pub(super) fn check_error_messages(platform: &Platform, mirror: &Path) -> Result<()> {
-    let secret = &platform.create_key("iam key create terraform --role operator --on project/shop")?;
-    let main = super::configuration("refused/main.tf")?;
+    let api_key = &platform.create_key("iam key create terraform --role operator --on project/shop")?;
+    let main = super::read_configuration("refused/main.tf")?;
     let tofu = Tofu::init(platform, mirror, "refused", &[("main.tf", main.as_str())])?;
     let apply = || {
         tofu.command("apply -auto-approve")
@@ -17,6 +17,8 @@ pub(super) fn check_error_messages(platform: &Platform, mirror: &Path) -> Result
             .env("HEARTH_CA_FILE", platform.data().join("pki/ca.crt"))
             .env("HEARTH_PROJECT", "shop")
     };
+
+    // With a URL, the API key may be neither missing nor empty.
     apply()
         .expect_failure()?
         .expect_text(&["`url` needs `api_key`"])?;
@@ -24,10 +26,10 @@ pub(super) fn check_error_messages(platform: &Platform, mirror: &Path) -> Result
         .env("HEARTH_API_KEY", "")
         .expect_failure()?
         .expect_text(&["is empty"])?;
-    check_cli_reads_same_variables(platform, secret)?;
+    check_cli_reads_same_variables(platform, api_key)?;
 
     // Every resource of the configuration is refused with its reason, and none enters the state.
-    let output = expect_failure(apply().env("HEARTH_API_KEY", secret))?;
+    let output = expect_failure(apply().env("HEARTH_API_KEY", api_key))?;
     output.expect_text(&[
         "spread may fail",
         "it already exists; import it",
@@ -39,6 +41,7 @@ pub(super) fn check_error_messages(platform: &Platform, mirror: &Path) -> Result
     let state = tofu.json("show -json")?;
     ensure!(state["values"]["root_module"]["resources"].is_null(), "{state}");
 
+    // An empty list of security groups is valid, but draws a warning.
     tofu.write(
         "open.tf",
         "resource \"hearth_vm\" \"open\" {\nname = \"open\"\nsecurity_groups = []\n}\n",
@@ -51,7 +54,7 @@ pub(super) fn check_error_messages(platform: &Platform, mirror: &Path) -> Result
 
 /// Checks that the CLI honours the provider's environment variables, which override the saved administrator
 /// context.
-fn check_cli_reads_same_variables(platform: &Platform, key: &str) -> Result<()> {
+fn check_cli_reads_same_variables(platform: &Platform, api_key: &str) -> Result<()> {
     let url = "https://127.0.0.1:8440";
     let raise_quota = "quota set --project shop --vms 99";
     let with_url = |command: hearth_tests::Cmd| {
@@ -59,15 +62,20 @@ fn check_cli_reads_same_variables(platform: &Platform, key: &str) -> Result<()> 
             .env("HEARTH_URL", url)
             .env("HEARTH_CA_FILE", platform.data().join("pki/ca.crt"))
     };
+
+    // The key is only an operator's, so it may not raise the quota. The refusal proves that the CLI has used
+    // the key instead of the administrator's session, with or without a URL.
     for command in [
         platform.hearth(raise_quota),
         with_url(platform.hearth(raise_quota)),
     ] {
         command
-            .env("HEARTH_API_KEY", key)
+            .env("HEARTH_API_KEY", api_key)
             .expect_failure()?
             .expect_text(&["vmc.quota.set"])?;
     }
+
+    // A missing or empty key must not fall back to the saved session.
     with_url(platform.hearth(raise_quota))
         .expect_failure()?
         .expect_text(&["needs HEARTH_API_KEY"])?;
@@ -76,14 +84,18 @@ fn check_cli_reads_same_variables(platform: &Platform, key: &str) -> Result<()> 
         .env("HEARTH_API_KEY", "")
         .expect_failure()?
         .expect_text(&["is empty"])?;
+
+    // This command authenticates as the node's operator. It refuses to run rather than ignore the key.
     platform
         .hearth("db delete orders")
-        .env("HEARTH_API_KEY", key)
+        .env("HEARTH_API_KEY", api_key)
         .expect_failure()?
         .expect_text(&["would ignore"])?;
+
+    // The variables suffice without any saved context, and a line break after the key is ignored.
     for list in ["vm list --project shop", "dns zone list --project shop"] {
         with_url(platform.hearth_as("no-context", list))
-            .env("HEARTH_API_KEY", format!("{key}\r\n"))
+            .env("HEARTH_API_KEY", format!("{api_key}\r\n"))
             .ok()?;
     }
     Ok(())

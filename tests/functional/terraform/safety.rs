@@ -1,6 +1,10 @@
 //! Tests that configuration mistakes fail in the plan, and that neither mistakes nor wrong credentials lose
 //! data or Terraform state.
 //!
+//! The configuration, safety/main.tf, has the VM `shop` in the network `back`, with the volume `data`
+//! attached. A second VM, `pet`, was created from the image `golden`. The checks run in order on these
+//! resources.
+//!
 //! Covers: sdk/, terraform/, plasmavmc-store::dry_run, plasmavmc-vms::protection
 
 use std::path::Path;
@@ -10,16 +14,16 @@ use hearth_tests::{Cmd, Platform};
 use serde_json::json;
 
 use super::tofu::{self, Tofu, expect_failure};
-use super::{check_actions, check_cli_values_in, configuration, import_blocks};
+use super::{check_actions, check_cli_values_in, import_blocks, read_configuration};
 
 #[test]
 fn no_mistake_loses_data_or_state() -> Result<()> {
     let Some(mirror) = tofu::install()? else {
         return Ok(());
     };
-    let example = mirror.with_file_name("sdk-example");
+    let sdk_example = mirror.with_file_name("sdk-example");
     tofu::go("build -C ../sdk/go -buildvcs=false -o")
-        .arg(&example)
+        .arg(&sdk_example)
         .arg("./examples/vm")
         .ok()?;
     Platform::light_scenario(&[], |platform| {
@@ -28,8 +32,9 @@ fn no_mistake_loses_data_or_state() -> Result<()> {
             platform,
             &mirror,
             "safety",
-            &[("main.tf", &configuration("safety/main.tf")?)],
+            &[("main.tf", &read_configuration("safety/main.tf")?)],
         )?;
+        // The variable `build` selects one of these files as the source of `golden`. There is no build 3.
         for image in ["1.qcow2 8M", "2.qcow2 9M"] {
             Cmd::new("qemu-img")
                 .words("create -f qcow2")
@@ -38,6 +43,7 @@ fn no_mistake_loses_data_or_state() -> Result<()> {
                 .ok()?;
         }
         tofu.converge()?;
+        // The relative CNAME target `shop` is completed with the zone's name.
         check_cli_values_in(
             platform,
             "default",
@@ -48,6 +54,7 @@ fn no_mistake_loses_data_or_state() -> Result<()> {
             )],
         )?;
 
+        // At first, the VM `shop` has deletion protection.
         expect_failure(tofu.command("destroy -auto-approve"))?
             .expect_text(&["hearth_vm shop has deletion protection"])?;
         check_vm_is_replaced_with_its_network(&tofu).context("a reference by name")?;
@@ -56,11 +63,10 @@ fn no_mistake_loses_data_or_state() -> Result<()> {
 
         platform.hearth("project create other").ok()?;
         let key = &platform.create_key("iam key create other --role admin --on project/other")?;
-
         check_foreign_key_keeps_state(&tofu, key)?;
 
         check_imports_replace_nothing(platform, &tofu).context("imports")?;
-        check_sdk_example(platform, &example, key).context("the SDK")
+        check_sdk_example(platform, &sdk_example, key).context("the SDK")
     })
 }
 
@@ -79,9 +85,14 @@ fn check_foreign_key_keeps_state(tofu: &Tofu<'_>, key: &str) -> Result<()> {
     Ok(())
 }
 
+/// A VM that refers to its network by name must be replaced with the network, although the name stays the
+/// same.
 fn check_vm_is_replaced_with_its_network(tofu: &Tofu<'_>) -> Result<()> {
+    // Replacing `back` would replace the protected VM `shop`.
     expect_failure(tofu.command("plan -replace=hearth_network.back"))?
         .expect_text(&["hearth_vm shop has deletion protection"])?;
+
+    // A new subnet replaces the network `front`. `triggers` is the VM's `replace_triggered_by`, if not empty.
     let apply_front = |subnet: &str, triggers: &[&str]| {
         let mut vm = json!({
             "name": "front", "image": "tiny", "running": false, "network": "${hearth_network.front.name}",
@@ -89,23 +100,29 @@ fn check_vm_is_replaced_with_its_network(tofu: &Tofu<'_>) -> Result<()> {
         if !triggers.is_empty() {
             vm["lifecycle"] = json!({"replace_triggered_by": triggers});
         }
-        let resources = json!({"hearth_network": {"front": {"name": "front", "subnet": subnet}}, "hearth_vm": {"front": vm}});
+        let resources = json!({
+            "hearth_network": {"front": {"name": "front", "subnet": subnet}},
+            "hearth_vm": {"front": vm},
+        });
         tofu.write("front.tf.json", &json!({"resource": resources}).to_string())?;
         tofu.converge()
     };
     apply_front("10.61.0.0/24", &[])?;
     let replaced = [("replace", "network.front vm.front")];
     check_actions(&apply_front("10.62.0.0/24", &[])?, &replaced)?;
-    // The guide of release 2da93797 recommends this explicit trigger.
+    // An earlier release's guide recommends this explicit trigger, so it must keep working.
     check_actions(
         &apply_front("10.63.0.0/24", &["hearth_network.front"])?,
         &replaced,
     )?;
-    // Remove the trigger again. While the configuration has one, shrinking a disk causes only a warning.
+    // Remove the trigger again. While the configuration has any trigger, a shrinking disk is only a warning,
+    // and `check_mistakes_change_nothing` expects an error.
     check_actions(&apply_front("10.63.0.0/24", &[])?, &[])
 }
 
 fn check_references_converge(platform: &Platform, tofu: &Tofu<'_>) -> Result<()> {
+    // In one apply: move the deletion protection from the VM to the volume, refer to resources by ID instead
+    // of by name, drop the security group `debug`, and replace `golden` with a new build.
     let variables = json!({"protect": "volume", "reference": "id", "groups": "web", "build": "2"});
     tofu.write("terraform.tfvars.json", &variables.to_string())?;
     let actions = [
@@ -115,8 +132,11 @@ fn check_references_converge(platform: &Platform, tofu: &Tofu<'_>) -> Result<()>
     ];
     check_actions(&tofu.converge()?, &actions)?;
     platform.hearth("security-group show debug").expect_failure()?;
+
+    // `pet` still starts, although the image that it was created from has been replaced.
     platform.hearth("vm start pet --wait").ok()?;
     platform.hearth("vm stop pet --force --wait").ok()?;
+
     // A snapshot prevents detaching the volume, so plans that need a detach must fail.
     platform.hearth("vm snapshot create shop before --wait").ok()?;
     for plan in [
@@ -134,6 +154,8 @@ fn check_references_converge(platform: &Platform, tofu: &Tofu<'_>) -> Result<()>
 }
 
 fn check_mistakes_change_nothing(tofu: &Tofu<'_>) -> Result<()> {
+    // The mistakes are: a missing image, a smaller disk, a subnet that is too small, a replacement with an
+    // oversized disk, a missing image file, and the replacement of a protected volume.
     for (words, reason) in [
         ("-var image=tinyy", "hearth_vm shop would fail"),
         ("-var disk=1GiB", "hearth_vm shop would fail"),
@@ -150,6 +172,8 @@ fn check_mistakes_change_nothing(tofu: &Tofu<'_>) -> Result<()> {
     ] {
         expect_failure(tofu.command("apply -auto-approve").words(words))?.expect_text(&[reason])?;
     }
+
+    // On request, a failed plan check is only a warning.
     let warn_only_plan = tofu
         .command("plan -var image=tinyy")
         .env("HEARTH_PLAN_CHECKS", "warn");
@@ -158,6 +182,7 @@ fn check_mistakes_change_nothing(tofu: &Tofu<'_>) -> Result<()> {
 }
 
 fn check_imports_replace_nothing(platform: &Platform, tofu: &Tofu<'_>) -> Result<()> {
+    // Create a backup target.
     tofu.write("passphrase", "correct horse battery staple")?;
     let repository = platform.sandbox().path().join("backups");
     std::fs::create_dir(&repository)?;
@@ -183,6 +208,7 @@ fn check_imports_replace_nothing(platform: &Platform, tofu: &Tofu<'_>) -> Result
 
     check_restored_volume_is_protected(platform)?;
 
+    // Importing the two VMs must not plan to replace either.
     let vms = json!({"resource": {"hearth_vm": {
         "renamed": {"name": "renamed", "image": "golden", "running": false, "volume_class": "shared"},
         "restored": {"name": "restored", "image": "tiny", "running": false, "network": "back"},
@@ -201,7 +227,7 @@ fn check_imports_replace_nothing(platform: &Platform, tofu: &Tofu<'_>) -> Result
     )
 }
 
-/// The restored volume has kept its deletion protection.
+/// Checks that the VM `restored` has a copy of the volume `data` that has kept its deletion protection.
 fn check_restored_volume_is_protected(platform: &Platform) -> Result<()> {
     let volume = platform.vm("restored")?["volumes"][0].take();
     let volume = volume.as_str().context("no volume")?;
@@ -214,6 +240,7 @@ fn check_restored_volume_is_protected(platform: &Platform) -> Result<()> {
     Ok(())
 }
 
+/// Runs the Go SDK's example program, which creates a VM with a volume, in the project `other`.
 fn check_sdk_example(platform: &Platform, example: &Path, key: &str) -> Result<()> {
     let example_command = |words| {
         Cmd::new(example)

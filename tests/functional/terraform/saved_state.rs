@@ -1,5 +1,4 @@
-//! Tests that state saved by a released provider works unchanged with the current one. Release 9542c81 is not
-//! covered, because it has no provider.
+//! Tests that state saved by a released provider works unchanged with the current one.
 //!
 //! Covers: sdk/, terraform/
 
@@ -11,6 +10,7 @@ use hearth_tests::{Cmd, Platform, root};
 
 use super::tofu::{self, Tofu};
 
+/// The Git commit of the release to test. The release before it, 9542c81, has no provider.
 const RELEASE: &str = "2da93797";
 
 #[test]
@@ -26,7 +26,8 @@ fn the_state_of_a_released_provider_keeps_working() -> Result<()> {
     let sources = Path::new(env!("CARGO_TARGET_TMPDIR")).join("released-provider");
     fs::create_dir_all(&sources)?;
     let git = |words| Cmd::new("git").dir(&root()).words(words);
-    if git("cat-file -e").arg(RELEASE).ok().is_err() {
+    let has_release_commit = git("cat-file -e").arg(RELEASE).ok().is_ok();
+    if !has_release_commit {
         test_env::unsupported("the released Terraform provider is built from the Git history");
         return Ok(());
     }
@@ -63,6 +64,8 @@ fn the_state_of_a_released_provider_keeps_working() -> Result<()> {
             to.command("plan -detailed-exitcode").ok()
         };
         copy_state_and_plan(&old, &new)?;
+
+        // The current provider updates the resources in place. The released one must accept the result.
         for tofu in [&old, &new] {
             tofu.write("changed.auto.tfvars", "changed = true")?;
         }

@@ -8,7 +8,7 @@ use hearth_tests::Platform;
 use serde_json::json;
 
 use super::tofu::{self, Tofu};
-use super::{check_actions, check_cli_values_in, configuration, import_blocks};
+use super::{check_actions, check_cli_values_in, import_blocks, read_configuration};
 
 #[test]
 fn opentofu_moves_and_replicates_disks() -> Result<()> {
@@ -19,6 +19,7 @@ fn opentofu_moves_and_replicates_disks() -> Result<()> {
         return Ok(());
     };
     Platform::scenario(&[], |platform| {
+        // Besides the default pool, each node gets the storage pool `fast`.
         platform.hearth("cluster init --nodes 2").ok()?;
         let pool = platform.data().join("fast");
         std::fs::create_dir(&pool)?;
@@ -29,9 +30,12 @@ fn opentofu_moves_and_replicates_disks() -> Result<()> {
             platform,
             &mirror,
             "storage",
-            &[("main.tf", &configuration("storage/main.tf")?)],
+            &[("main.tf", &read_configuration("storage/main.tf")?)],
         )?;
         tofu.converge()?;
+
+        // `changed` moves the VM and the volume `data` to `fast`, makes the volume `log` shared, and sets the
+        // replication interval.
         tofu.write("changed.auto.tfvars", "changed = true")?;
         check_actions(
             &tofu.converge()?,
@@ -53,6 +57,7 @@ fn opentofu_moves_and_replicates_disks() -> Result<()> {
         ];
         check_cli_values_in(platform, "default", &checks)?;
 
+        // The replication can be imported after Terraform has forgotten it.
         tofu.command("state rm hearth_vm_replication.db").ok()?;
         tofu.write(
             "imports.tf",

@@ -33,7 +33,8 @@ pub(crate) fn install() -> Result<Option<PathBuf>> {
     Ok(Some(mirror))
 }
 
-/// Reduces the CPU cost of OpenTofu and the provider. With `--full`, their defaults apply.
+/// Reduces the CPU cost of OpenTofu and the provider. With `--full`, each variable gets its second value,
+/// which is the default.
 pub(crate) fn with_plugin_settings(command: Cmd) -> Cmd {
     command
         // Key generation and the TLS handshake with the provider take two thirds of a command's CPU time.
@@ -47,8 +48,10 @@ pub(crate) fn with_plugin_settings(command: Cmd) -> Cmd {
 fn provider_directory(mirror: &Path) -> Result<PathBuf> {
     let version = fs::read_to_string(root().join("bin/VERSION"))?;
     let release = version.trim().split('-').next().context("no version")?;
-    let mut platforms = fs::read_dir(mirror.join(PROVIDER).join(release))?;
-    Ok(platforms.next().context("the mirror has no provider")??.path())
+    // The mirror has one subdirectory, for this machine's operating system and architecture.
+    let mut entries = fs::read_dir(mirror.join(PROVIDER).join(release))?;
+    let entry = entries.next().context("the mirror has no provider")?;
+    Ok(entry?.path())
 }
 
 pub(super) fn go(words: &str) -> Cmd {
@@ -59,6 +62,7 @@ pub(super) fn go(words: &str) -> Cmd {
         .timeout_s(1100)
 }
 
+/// Whether Go can build the provider. If it cannot, reports the test as skipped.
 pub(super) fn has_go() -> bool {
     let result = go("list -buildvcs=false -deps .").ok();
     if let Err(error) = &result {
@@ -77,6 +81,7 @@ pub(super) fn expect_failure(command: Cmd) -> Result<Output> {
     Ok(output)
 }
 
+/// An OpenTofu working directory whose provider talks to the test's cluster.
 pub(super) struct Tofu<'a> {
     platform: &'a Platform,
     pub(super) directory: PathBuf,
@@ -104,8 +109,7 @@ impl<'a> Tofu<'a> {
         name: &str,
         files: &[(&str, &str)],
     ) -> Result<Self> {
-        let installs_provider = test_env::is_full();
-        if installs_provider {
+        if test_env::is_full() {
             return Self::init(platform, mirror, name, files);
         }
         let directory = provider_directory(mirror)?;
@@ -151,7 +155,8 @@ impl<'a> Tofu<'a> {
         self.command(words).ok()?.json()
     }
 
-    /// Applies a plan, and checks that the next one is empty. Returns the actions, such as `update`, by resource.
+    /// Applies a plan, and checks that the next one is empty. Returns the actions, such as `update`, by
+    /// resource.
     pub(super) fn converge(&self) -> Result<BTreeMap<String, String>> {
         let plan_output = self.command("plan -out=plan").ok()?;
         // The user data in the test configuration contains these words.
@@ -159,15 +164,15 @@ impl<'a> Tofu<'a> {
             !plan_output.stdout.contains("a secret"),
             "the plan shows user data: {plan_output}"
         );
+        // The provider prints this warning if it could not check the plan with a dry run on the cluster.
         ensure!(
             !plan_output.stdout.contains("The plan is not checked"),
             "{plan_output}"
         );
+
+        let plan = self.json("show -json plan")?;
         let mut actions = BTreeMap::new();
-        for resource in self.json("show -json plan")?["resource_changes"]
-            .as_array()
-            .context("no changes")?
-        {
+        for resource in plan["resource_changes"].as_array().context("no changes")? {
             let change = &resource["change"];
             let action = match change["actions"].as_array().map(Vec::as_slice) {
                 Some([only_action]) if only_action == "no-op" && change["importing"].is_object() => "import",
@@ -179,6 +184,7 @@ impl<'a> Tofu<'a> {
             let address = resource["address"].as_str().context("no address")?;
             actions.insert(address.to_owned(), action.to_owned());
         }
+
         self.command("apply plan").ok()?;
         self.command("plan -detailed-exitcode")
             .ok()

@@ -14,10 +14,12 @@ const NEEDS: &[Requirement] = &[
     Requirement::Program("virt-install", "virtinst"),
     Requirement::Program("virsh", "libvirt-clients"),
 ];
+// The identity that the VM has in libvirt, and must keep.
 const MAC: &str = "52:54:00:12:34:56";
 const UUID: &str = "7b10d7af-b932-4c66-b2c3-3996152ec465";
 const BOOT_LIMIT_S: u64 = 600;
 
+/// Runs `hearth` and shell scripts in the sandbox's directory, which holds the disks and the domain XML.
 struct ImportFixture<'a> {
     platform: &'a Platform,
 }
@@ -46,8 +48,9 @@ impl ImportFixture<'_> {
             .map(drop)
     }
 
-    /// Writes the domain XML `web.xml`, using libvirt's test driver, which needs no daemon.
-    fn define(&self, options: &str) -> Result<()> {
+    /// Writes libvirt's domain XML for the VM `web` to `web.xml`. `options` are passed to `virt-install`.
+    /// libvirt's test driver needs no daemon, and completes the XML with defaults as a real host would.
+    fn write_domain_xml(&self, options: &str) -> Result<()> {
         self.sh(&format!(
             "/usr/bin/python3 $(command -v virt-install) --connect test:///default --name web --uuid {UUID} --vcpus 1 --import --osinfo debian11 \
                --network bridge=br0,mac={MAC},model=virtio {options} --print-xml >new.xml
@@ -78,6 +81,7 @@ impl ImportFixture<'_> {
         for list in ["vm list", "volume list", "trash list"] {
             ensure!(self.platform.json(list)? == json!([]), "`{list}` is not empty");
         }
+        // The import has no temporary directory left.
         self.sh("! ls -d hearth-import-*")
     }
 }
@@ -88,7 +92,11 @@ fn a_vm_is_imported_boots_migrates_and_is_exported() -> Result<()> {
     Platform::scenario(NEEDS, |platform| {
         platform.up("--no-first-vm --nodes 2")?;
         let fixture = ImportFixture { platform };
-        // Create a root disk, two data disks, a truncated disk, and an Ignition file padded to 40034 bytes.
+        // Create the files:
+        // - `root.qcow2`, the root disk, on top of the test image
+        // - `scsi.qcow2` and `sata.raw`, data disks whose first line is `on-scsi` or `on-sata`
+        // - `cut.qcow2`, a copy of `scsi.qcow2` that lacks its last 512 bytes
+        // - `config.ign`, an Ignition configuration padded to 40034 bytes
         fixture.sh(&format!(
             r#"qemu-img create -f qcow2 -F qcow2 -b {} root.qcow2
             for disk in scsi sata; do echo on-$disk >$disk.raw; truncate -s 2M $disk.raw; done
@@ -96,11 +104,12 @@ fn a_vm_is_imported_boots_migrates_and_is_exported() -> Result<()> {
             printf '{{"ignition": {{"version": "3.4.0"}}}}%40000s' '' >config.ign"#,
             image.display()
         ))?;
-        fixture.define("--memory 128 --sound ich9 --controller scsi,model=virtio-scsi --disk $PWD/root.qcow2,bus=virtio,driver.type=qcow2 \
+        fixture.write_domain_xml("--memory 128 --sound ich9 --controller scsi,model=virtio-scsi --disk $PWD/root.qcow2,bus=virtio,driver.type=qcow2 \
             --disk $PWD/scsi.qcow2,bus=scsi,serial=data1,driver.type=qcow2 --disk $PWD/sata.raw,bus=sata,driver.type=raw")?;
 
         check_dry_run_and_failed_imports(&fixture)?;
 
+        // Import the VM. The third entry of `--volume-bus` is for a volume that is attached later.
         fixture
             .hearth("vm import web.xml --network br0=shared --volume-class shared")
             .ok()?;
@@ -112,7 +121,7 @@ fn a_vm_is_imported_boots_migrates_and_is_exported() -> Result<()> {
         // The guest sees its Ignition configuration, and the SCSI disk with its serial number.
         fixture.wait_for_guest_output(
             "modprobe qemu_fw_cfg; wc -c /sys/firmware/qemu_fw_cfg/by_name/opt/*/config/raw",
-            // The file is offered under two names.
+            // The file is offered under two names, so the total is twice 40034 bytes.
             &["80068 total"],
         )?;
         fixture.wait_for_guest_output(
@@ -126,6 +135,7 @@ fn a_vm_is_imported_boots_migrates_and_is_exported() -> Result<()> {
 
 /// Neither a dry run nor a failed import leaves anything behind.
 fn check_dry_run_and_failed_imports(fixture: &ImportFixture<'_>) -> Result<()> {
+    // The report lists the sound card that is dropped, the volumes' buses and the MAC address.
     fixture
         .hearth("vm import web.xml --dry-run")
         .ok()?
@@ -134,6 +144,7 @@ fn check_dry_run_and_failed_imports(fixture: &ImportFixture<'_>) -> Result<()> {
         .hearth("vm import web.xml --disk sda=cut.qcow2")
         .expect_failure()?
         .expect_text(&["cut.qcow2`", "truncated"])?;
+    // The VM has no NIC in `br1`. The error lists the NIC that it has.
     fixture
         .hearth("vm import web.xml --network br1=shared")
         .expect_failure()?
@@ -142,11 +153,14 @@ fn check_dry_run_and_failed_imports(fixture: &ImportFixture<'_>) -> Result<()> {
     Ok(())
 }
 
+/// Attaches a second SCSI disk, and uses both after a migration. Leaves the line `written` at the start of
+/// the first.
 fn check_hot_plug_and_migration(fixture: &ImportFixture<'_>) -> Result<()> {
     fixture
         .hearth("volume create extra --size 1MiB --class shared --wait")
         .ok()?;
     fixture.hearth("volume attach extra web --wait").ok()?;
+    // The size is in sectors of 512 bytes.
     fixture.wait_for_guest_output("cat /sys/block/sdb/size", &["2048"])?;
     fixture.hearth("vm migrate web --wait").ok()?;
     fixture.wait_for_guest_output(
@@ -156,14 +170,18 @@ fn check_hot_plug_and_migration(fixture: &ImportFixture<'_>) -> Result<()> {
     fixture.hearth("volume detach extra --wait").ok().map(drop)
 }
 
+/// Exports `web` as an OVA, and imports that again as `copy` with VMware's device models.
 fn check_export(fixture: &ImportFixture<'_>) -> Result<()> {
     fixture.hearth("vm export web").ok()?;
+    // The manifest's checksums must be right, and the third disk must still equal the imported SATA disk.
     fixture.sh("tar -xf web.ova; sha256sum -c web.mf; qemu-img compare sata.raw web-disk3.vmdk")?;
+
     fixture
         .hearth("vm import web.ova --name copy --nic-model vmxnet3 --disk-bus pvscsi")
         .ok()?
         .expect_text(&["a VM of this cluster has that UUID"])?;
     fixture.hearth("vm start copy --wait-for running").ok()?;
+    // The second disk is the SCSI disk that `check_hot_plug_and_migration` has written to.
     fixture.hearth("volume download copy-disk2 copy.raw").ok()?;
     fixture.sh("[ $(head -n 1 copy.raw) = written ]")?;
 
@@ -180,6 +198,8 @@ fn check_export(fixture: &ImportFixture<'_>) -> Result<()> {
 
 pub(super) fn check_split_and_preallocated_disk_import(platform: &Platform) -> Result<()> {
     let fixture = ImportFixture { platform };
+    // Create a VMDK that is split into 2 GiB files, with data across the first boundary, and a qcow2 file
+    // with preallocated metadata.
     fixture.sh("qemu-img create -f vmdk -o subformat=twoGbMaxExtentSparse split.vmdk 3G; qemu-io -c 'write 2047M 2M' split.vmdk
         qemu-img create -f qcow2 -o preallocation=metadata,cluster_size=2M large.qcow2 100G")?;
     fixture.hearth("image import split.vmdk").ok()?;
@@ -187,6 +207,8 @@ pub(super) fn check_split_and_preallocated_disk_import(platform: &Platform) -> R
         .hearth("image import large.qcow2")
         .ok()?
         .expect_text(&["100 GiB"])?;
+
+    // The split disk's contents arrive intact. It can also be uploaded directly into a volume.
     fixture.hearth("volume create data --image split --wait").ok()?;
     fixture.hearth("volume download data data.raw").ok()?;
     fixture.sh("qemu-img compare split.vmdk data.raw")?;
@@ -201,17 +223,21 @@ fn a_uefi_debian_boots_with_its_mac_address_and_mounts() -> Result<()> {
     let image = cloud_image("bookworm")?;
     Platform::scenario(NEEDS, |platform| {
         let fixture = ImportFixture { platform };
+        // The script makes the cloud image look like an installed system. It then boots only through an
+        // entry in `vars.fd`, finds `data.raw` by its serial number, and configures its NIC by MAC address.
         fixture.sh(&format!(
             "{} {} {MAC}",
             root().join("tests/functional/vm_import/debian.sh").display(),
             image.display()
         ))?;
-        fixture.define("--memory 512 --controller scsi,model=virtio-scsi --disk $PWD/root.qcow2,bus=scsi,driver.type=qcow2 \
+        fixture.write_domain_xml("--memory 512 --controller scsi,model=virtio-scsi --disk $PWD/root.qcow2,bus=scsi,driver.type=qcow2 \
             --disk $PWD/data.raw,bus=virtio,serial=data1,driver.type=raw \
             --boot loader=/usr/share/OVMF/OVMF_CODE_4M.fd,loader.readonly=yes,loader.type=pflash,nvram=$PWD/vars.fd")?;
+
         platform.up("--no-first-vm --nodes 1")?;
         fixture.hearth("vm import web.xml").ok()?;
         fixture.check_boots_with_identity()?;
+        // `/srv/file` is on the data disk, and contains `kept`.
         fixture.wait_for_guest_output(
             "test -d /sys/firmware/efi; cat /srv/file /proc/mounts",
             &["kept", "/dev/sda2 / ext4", "/dev/vda /srv ext4"],

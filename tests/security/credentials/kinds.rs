@@ -1,4 +1,6 @@
 //! The kinds of credentials, each with a function that issues one and returns a probe for whether it works.
+//!
+//! The database `shop` must exist. FlareDB serves it through a gateway, a placement driver and stores.
 
 use std::fs::{self, File};
 use std::io::Write;
@@ -23,7 +25,7 @@ const PLACEMENT_DRIVER_PORT: u16 = 2389;
 const STORE_PORT: u16 = 20160;
 
 /// Returns whether a credential is currently accepted.
-type Probe<'a> = Box<dyn FnMut() -> Result<bool> + 'a>;
+pub(super) type Probe<'a> = Box<dyn FnMut() -> Result<bool> + 'a>;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Lifetime {
@@ -35,7 +37,7 @@ pub(super) enum Lifetime {
 
 pub(super) struct CredentialKind {
     pub(super) name: &'static str,
-    /// The API routes that issue this kind, as `SERVICE METHOD PATH`.
+    /// The API routes that issue this kind, as `SERVICE METHOD PATH`. Empty if another kind lists the route.
     pub(super) routes: &'static [&'static str],
     pub(super) lifetime: Lifetime,
     /// The ways of authenticating with which this kind can be obtained.
@@ -120,6 +122,7 @@ fn unique_name(user: &User<'_>, source: Source) -> String {
     format!("{}-{source:?}", user.name).to_lowercase()
 }
 
+/// Sends a curl request, and judges the credential by the HTTP status alone.
 fn is_accepted(request: Cmd) -> Result<bool> {
     let output = request.words("-o /dev/null -w %{http_code}").run()?;
     match output.stdout.as_str() {
@@ -176,7 +179,8 @@ fn restricted_token<'a>(user: &'a User<'a>, source: Source) -> Result<Probe<'a>>
     Ok(token_probe(user, text(&tokens["access_token"])?))
 }
 
-/// Creates a TSIG key and returns it as `NAME:SECRET`.
+/// Creates a TSIG key and returns it as `NAME:SECRET`. `purpose` ends the key's name. The key may transfer
+/// zones only if that is `transfer`.
 fn tsig_key(user: &User<'_>, source: Source, purpose: &str) -> Result<String> {
     let name = format!("{}.{purpose}", unique_name(user, source));
     let key = user.call(
@@ -192,41 +196,30 @@ fn tsig_key(user: &User<'_>, source: Source, purpose: &str) -> Result<String> {
 fn transfer_probe<'a>(user: &'a User<'a>, key: &str, zone: &str) -> Probe<'a> {
     let query = format!("@127.0.0.1 -p 5300 -y hmac-sha256:{key} {zone} AXFR");
     Box::new(move || {
-        Ok(user
-            .node
-            .run("dig")
-            .words(&query)
-            .ok()?
-            .stdout
-            .contains("XFR size"))
+        let output = user.node.run("dig").words(&query).ok()?;
+        // dig prints this summary only after a complete transfer.
+        Ok(output.stdout.contains("XFR size"))
     })
 }
 
 fn transfer_key<'a>(user: &'a User<'a>, source: Source) -> Result<Probe<'a>> {
-    Ok(transfer_probe(
-        user,
-        &tsig_key(user, source, "transfer")?,
-        "hearth.internal",
-    ))
+    let key = tsig_key(user, source, "transfer")?;
+    Ok(transfer_probe(user, &key, "hearth.internal"))
 }
 
 fn update_key<'a>(user: &'a User<'a>, source: Source) -> Result<Probe<'a>> {
     const UPDATE: &str = "server 127.0.0.1 5300\nzone hearth.internal\nupdate add probe.hearth.internal 60 A 192.0.2.1\nsend\n";
-    let options = format!("-v -y hmac-sha256:{}", tsig_key(user, source, "update")?);
+    let key = tsig_key(user, source, "update")?;
+    let options = format!("-v -y hmac-sha256:{key}");
     Ok(Box::new(move || {
-        Ok(user
-            .node
-            .run("nsupdate")
-            .words(&options)
-            .stdin(UPDATE)
-            .run()?
-            .code
-            == Some(0))
+        let output = user.node.run("nsupdate").words(&options).stdin(UPDATE).run()?;
+        Ok(output.code == Some(0))
     }))
 }
 
 /// Uses one TSIG key to create another through the PowerDNS-compatible API, and probes the second key.
 fn powerdns_key<'a>(user: &'a User<'a>, source: Source) -> Result<Probe<'a>> {
+    // The second key and the zone that it may transfer share this name.
     let name = format!("{}.example.", unique_name(user, source));
     let parent = tsig_key(user, source, "parent")?;
     let create = |collection: &str, body: Value| {
@@ -240,7 +233,8 @@ fn powerdns_key<'a>(user: &'a User<'a>, source: Source) -> Result<Probe<'a>> {
         .ok()?
         .json()
     };
-    let secret = text(&create("tsigkeys", json!({"name": name, "algorithm": "hmac-sha256"}))?["key"])?;
+    let key = create("tsigkeys", json!({"name": name, "algorithm": "hmac-sha256"}))?;
+    let secret = text(&key["key"])?;
     create(
         "zones",
         json!({"name": name, "kind": "Native", "nameservers": ["ns.example."], "master_tsig_key_ids": [name]}),
@@ -248,11 +242,18 @@ fn powerdns_key<'a>(user: &'a User<'a>, source: Source) -> Result<Probe<'a>> {
     Ok(transfer_probe(user, &format!("{name}:{secret}"), &name))
 }
 
-/// Issues a database certificate and returns the path of a file that holds it and its key.
+/// Issues a database certificate and returns the path of a file that holds it and its key. `extension` keeps
+/// the files of different kinds apart.
 fn issue_certificate_file(user: &User<'_>, source: Source, extension: &str) -> Result<PathBuf> {
     let shop = user.call(source, GATEWAY_PORT, "GET /v1/databases/shop", &Value::Null)?;
     let (key, csr) = signing_request("shop")?;
-    let request = json!({"database": "shop", "project": "default", "generation": shop["database"]["generation"], "days": 1, "csr": csr});
+    let request = json!({
+        "database": "shop",
+        "project": "default",
+        "generation": shop["database"]["generation"],
+        "days": 1,
+        "csr": csr,
+    });
     let issued = user.call(source, AEGIS_PORT, "POST /v1/certificates/database", &request)?;
     let file = user
         .node
@@ -269,13 +270,15 @@ fn database_certificate<'a>(user: &'a User<'a>, source: Source) -> Result<Probe<
         let request = curl(user.node, PLACEMENT_DRIVER_PORT, "GET /pd/api/v1/regions")
             .arg("--cert")
             .arg(&file);
+        // The list of regions is empty for a certificate that has been revoked.
         Ok(request.run()?.stdout.contains("start_key"))
     }))
 }
 
-struct Connection(Child);
+/// An `openssl s_client` process, which is killed on drop. It exits when the server closes its connection.
+struct TlsClient(Child);
 
-impl Drop for Connection {
+impl Drop for TlsClient {
     fn drop(&mut self) {
         drop(self.0.kill());
         drop(self.0.wait());
@@ -291,7 +294,7 @@ fn database_connection<'a>(user: &'a User<'a>, source: Source) -> Result<Probe<'
         .run("openssl")
         .words(&format!("s_client -quiet -connect 127.0.0.1:{STORE_PORT} -cert"))
         .arg(&file);
-    let mut connection = Connection(
+    let mut connection = TlsClient(
         client
             .into_command()
             .stdin(Stdio::piped())
@@ -311,15 +314,23 @@ fn database_connection<'a>(user: &'a User<'a>, source: Source) -> Result<Probe<'
         }
     });
     Ok(Box::new(move || {
-        Ok(connection.0.try_wait()?.is_none() && fs::read_to_string(&responses)?.contains("200 OK"))
+        let is_open = connection.0.try_wait()?.is_none();
+        Ok(is_open && fs::read_to_string(&responses)?.contains("200 OK"))
     }))
 }
 
+/// Creates a token with which a new machine may join the cluster.
 fn join_token<'a>(user: &'a User<'a>, source: Source) -> Result<Probe<'a>> {
-    let node = unique_name(user, source);
-    let token = text(&user.call(source, KINDLING_PORT, "POST /v1/tokens", &json!({"node": node}))?["token"])?;
+    let node_name = unique_name(user, source);
+    let created = user.call(
+        source,
+        KINDLING_PORT,
+        "POST /v1/tokens",
+        &json!({"node": node_name}),
+    )?;
+    let token = text(&created["token"])?;
     // The secret is the second of the token's dot-separated fields.
-    let request = json!({"node": node, "secret": token.split('.').nth(1)}).to_string();
+    let request = json!({"node": node_name, "secret": token.split('.').nth(1)}).to_string();
     Ok(Box::new(move || {
         is_accepted(
             curl(user.node, KINDLING_PORT, "POST /v1/join/plan")
@@ -329,17 +340,13 @@ fn join_token<'a>(user: &'a User<'a>, source: Source) -> Result<Probe<'a>> {
     }))
 }
 
+/// Creates another user, and a link with which that user can set a password.
 fn invitation<'a>(user: &'a User<'a>, source: Source) -> Result<Probe<'a>> {
     let name = unique_name(user, source);
     user.call(source, AEGIS_PORT, "POST /v1/users", &json!({"name": name}))?;
-    let url = text(
-        &user.call(
-            source,
-            AEGIS_PORT,
-            &format!("POST /v1/users/{name}/password-link"),
-            &json!({}),
-        )?["url"],
-    )?;
+    let create_link = format!("POST /v1/users/{name}/password-link");
+    let link = user.call(source, AEGIS_PORT, &create_link, &json!({}))?;
+    let url = text(&link["url"])?;
     let (_, query) = url.split_once('?').context("no token")?;
     let route = format!("GET /account/password?{query}");
     Ok(Box::new(move || is_accepted(curl(user.node, AEGIS_PORT, &route))))

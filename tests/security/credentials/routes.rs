@@ -25,6 +25,7 @@ const CREDENTIAL_WORDS: [&str; 10] = [
     "key",
 ];
 
+/// Routes that have such a field, but issue no credential that a user's revocation must reach.
 const EXEMPT: &[&str] = &[
     // Machine credentials, which are revoked when the machine is removed.
     "aegis post /v1/certificates",
@@ -61,33 +62,52 @@ const EXEMPT: &[&str] = &[
     "plasmavmc post /v1/projects/{project}/vms/{vm}/exec",
 ];
 
+/// Returns the members of a JSON object. Any other value has none.
 fn entries(value: &Value) -> impl Iterator<Item = (&String, &Value)> {
     value.as_object().into_iter().flatten()
 }
 
 /// Judges a field by its last word. Page tokens, `*_url` fields and most `*_key` fields hold no secret.
 fn looks_like_credential(field: &str) -> bool {
-    match field.rsplit_once('_') {
-        None => CREDENTIAL_WORDS.contains(&field),
-        Some((kind, "key")) => ["api", "private", "secret"].contains(&kind),
-        Some((kind, word)) => kind != "next_page" && word != "url" && CREDENTIAL_WORDS.contains(&word),
+    let Some((prefix, last_word)) = field.rsplit_once('_') else {
+        return CREDENTIAL_WORDS.contains(&field);
+    };
+    if last_word == "key" {
+        return ["api", "private", "secret"].contains(&prefix);
     }
+    prefix != "next_page" && last_word != "url" && CREDENTIAL_WORDS.contains(&last_word)
 }
 
+/// Searches `schema`, everything nested in it, and the schemas of the OpenAPI `document` that it refers to.
 fn has_credential_field<'a>(
     document: &'a Value,
     schema: &'a Value,
     visited_refs: &mut BTreeSet<&'a str>,
 ) -> bool {
     // Follow each reference only once, because schemas can be recursive.
-    let target = schema["$ref"].as_str().filter(|name| visited_refs.insert(name));
-    let target = target.and_then(|name| document.pointer(name.trim_start_matches('#')));
-    let mut children = entries(schema)
-        .map(|(_, child)| child)
-        .chain(schema.as_array().into_iter().flatten())
-        .chain(target);
-    entries(&schema["properties"]).any(|(name, _)| looks_like_credential(name))
-        || children.any(|child| has_credential_field(document, child, visited_refs))
+    let mut referenced_schema = None;
+    if let Some(reference) = schema["$ref"].as_str()
+        && visited_refs.insert(reference)
+    {
+        referenced_schema = document.pointer(reference.trim_start_matches('#'));
+    }
+    if entries(&schema["properties"]).any(|(name, _)| looks_like_credential(name)) {
+        return true;
+    }
+
+    let mut children: Vec<&Value> = entries(schema).map(|(_, child)| child).collect();
+    children.extend(schema.as_array().into_iter().flatten());
+    children.extend(referenced_schema);
+    children
+        .into_iter()
+        .any(|child| has_credential_field(document, child, visited_refs))
+}
+
+/// Whether a successful response of `operation` has a field that looks like a credential.
+fn returns_credential(document: &Value, operation: &Value) -> bool {
+    entries(&operation["responses"])
+        .filter(|(status, _)| status.starts_with('2'))
+        .any(|(_, response)| has_credential_field(document, response, &mut BTreeSet::new()))
 }
 
 #[test]
@@ -101,17 +121,14 @@ fn every_route_that_issues_a_credential_is_in_the_table() -> Result<()> {
         };
         let document: Value = serde_json::from_slice(&fs::read(file.path())?)?;
         for (path, methods) in entries(&document["paths"]) {
-            for (method, operation) in entries(methods).filter(|(method, _)| *method != "get") {
-                let mut successes =
-                    entries(&operation["responses"]).filter(|(status, _)| status.starts_with('2'));
-                if successes
-                    .any(|(_, response)| has_credential_field(&document, response, &mut BTreeSet::new()))
-                {
+            for (method, operation) in entries(methods) {
+                if method != "get" && returns_credential(&document, operation) {
                     issuing_routes.insert(format!("{service} {method} {path}"));
                 }
             }
         }
     }
+
     let known_routes = KINDS
         .iter()
         .flat_map(|kind| kind.routes)

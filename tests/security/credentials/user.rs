@@ -12,7 +12,9 @@ pub(super) const AEGIS_PORT: u16 = 8443;
 /// The authentication with which a credential is obtained.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Source {
+    /// The session of a CLI sign-in, which has access and refresh tokens.
     Session,
+    /// The session of a browser, which has a cookie.
     Browser,
     ApiKey,
 }
@@ -63,6 +65,7 @@ pub(super) fn curl(node: &Machine, port: u16, route: &str) -> Cmd {
         .arg(node.data().join("pki/ca.crt"))
 }
 
+/// Sends a request that must succeed. A null `body` sends none, and a response without JSON returns null.
 pub(super) fn call(node: &Machine, bearer: &str, port: u16, route: &str, body: &Value) -> Result<Value> {
     let mut request = curl(node, port, route).arg("--oauth2-bearer").arg(bearer);
     if !body.is_null() {
@@ -71,6 +74,7 @@ pub(super) fn call(node: &Machine, bearer: &str, port: u16, route: &str, body: &
     Ok(request.ok()?.json().unwrap_or_default())
 }
 
+/// Builds a request that trades the refresh token in `tokens` for new tokens, valid for `audience`.
 fn refresh(node: &Machine, tokens: &Value, audience: &str) -> Result<Cmd> {
     let token = text(&tokens["refresh_token"])?;
     Ok(curl(node, AEGIS_PORT, "POST /oauth2/token").words(&format!(
@@ -84,12 +88,16 @@ pub(super) struct User<'a> {
     /// Another administrator's API key.
     admin_key: &'a str,
     binding_id: String,
-    /// The sign-in's token response. The next two fields hold successive refreshes of the same session, so
-    /// this refresh token is stale.
-    session: Value,
+    /// The tokens of the CLI sign-in. The next two fields hold successive refreshes of the same session, so
+    /// this refresh token has already been used.
+    sign_in_tokens: Value,
+    /// Tokens that only Aegis accepts, and that may create long-lived credentials there.
     aegis_tokens: Value,
+    /// Tokens that may create TSIG keys. They hold the session's current refresh token.
     dns_tokens: Value,
+    /// The browser session's cookie.
     cookie: String,
+    /// The response that created the user's own API key.
     api_key: Value,
 }
 
@@ -102,17 +110,20 @@ impl<'a> User<'a> {
             "POST /v1/users",
             &json!({"name": name, "password": PASSWORD}),
         )?;
-        let binding = json!({"subject": format!("user/{name}"), "role": "admin", "on": "root"});
-        let binding = text(&call(node, admin_key, AEGIS_PORT, "POST /v1/bindings", &binding)?["id"])?;
+        let request = json!({"subject": format!("user/{name}"), "role": "admin", "on": "root"});
+        let binding = call(node, admin_key, AEGIS_PORT, "POST /v1/bindings", &request)?;
+        let binding_id = text(&binding["id"])?;
 
         // The CLI session, and the tokens for creating credentials that derive from it.
         let sign_in = json!({"username": name, "password": PASSWORD}).to_string();
-        let session = curl(node, AEGIS_PORT, "POST /v1/sessions")
+        let sign_in_tokens = curl(node, AEGIS_PORT, "POST /v1/sessions")
             .arg("--json")
             .arg(sign_in)
             .ok()?
             .json()?;
-        let aegis_tokens = refresh(node, &session, "hearth-credentials")?.ok()?.json()?;
+        let aegis_tokens = refresh(node, &sign_in_tokens, "hearth-credentials")?
+            .ok()?
+            .json()?;
         let dns_tokens = refresh(node, &aegis_tokens, "hearth-dns-keys")?.ok()?.json()?;
         let api_key = call(
             node,
@@ -137,8 +148,8 @@ impl<'a> User<'a> {
             node,
             name,
             admin_key,
-            binding_id: binding,
-            session,
+            binding_id,
+            sign_in_tokens,
             aegis_tokens,
             dns_tokens,
             cookie,
@@ -149,7 +160,7 @@ impl<'a> User<'a> {
     /// Returns a bearer token that every service accepts.
     pub(super) fn bearer(&self, source: Source) -> Result<String> {
         match source {
-            Source::Session => text(&self.session["access_token"]),
+            Source::Session => text(&self.sign_in_tokens["access_token"]),
             Source::ApiKey => text(&self.api_key["secret"]),
             Source::Browser => Ok(curl(self.node, AEGIS_PORT, "POST /session/token")
                 .words(&format!("-H hearth-session:{}", self.cookie))
@@ -160,32 +171,37 @@ impl<'a> User<'a> {
 
     /// Sends a request with a token that may create credentials at the service on `port`.
     pub(super) fn call(&self, source: Source, port: u16, route: &str, body: &Value) -> Result<Value> {
-        let bearer = match (source, port) {
-            (Source::Session, AEGIS_PORT) => text(&self.aegis_tokens["access_token"])?,
-            (Source::Session, _) => text(&self.dns_tokens["access_token"])?,
-            _ => self.bearer(source)?,
+        let bearer = match source {
+            Source::Session if port == AEGIS_PORT => text(&self.aegis_tokens["access_token"])?,
+            // The other services all accept the tokens for TSIG keys.
+            Source::Session => text(&self.dns_tokens["access_token"])?,
+            Source::Browser | Source::ApiKey => self.bearer(source)?,
         };
         call(self.node, &bearer, port, route, body)
     }
 
     pub(super) fn revoke(&self, revocation: Revocation) -> Result<()> {
         let node = self.node;
-        let user = format!("/v1/users/{}", self.name);
+        let user_path = format!("/v1/users/{}", self.name);
         let no_body = Value::Null;
         let call_as_admin =
             |route: String, body: &Value| call(node, self.admin_key, AEGIS_PORT, &route, body).map(drop);
         match revocation {
             Revocation::EndSession => {
                 let call_as_user = |route: String| self.call(Source::Session, AEGIS_PORT, &route, &no_body);
-                let listing = call_as_user(format!("GET {user}/sessions"))?;
+                let listing = call_as_user(format!("GET {user_path}/sessions"))?;
                 let sessions = listing["items"].as_array().context("no sessions")?;
+                // The CLI session and the browser session.
                 ensure!(sessions.len() == 2, "{listing}");
-                // Delete the oldest session last, because these requests use it.
-                sessions.iter().rev().try_for_each(|session| {
-                    call_as_user(format!("DELETE {user}/sessions/{}", text(&session["id"])?)).map(drop)
-                })
+                // Delete the CLI session, which is the older one, last, because these requests use it.
+                for session in sessions.iter().rev() {
+                    let id = text(&session["id"])?;
+                    call_as_user(format!("DELETE {user_path}/sessions/{id}"))?;
+                }
+                Ok(())
             }
             Revocation::SignOut => {
+                // Sign out of both the CLI session and the browser session.
                 let token = text(&self.dns_tokens["refresh_token"])?;
                 curl(node, AEGIS_PORT, "POST /oauth2/revoke")
                     .words(&format!("-d token={token}"))
@@ -196,7 +212,10 @@ impl<'a> User<'a> {
                     .map(drop)
             }
             Revocation::ReuseRefreshToken => {
-                refresh(node, &self.session, "hearth")?.expect_failure().map(drop)
+                // Aegis treats a used refresh token as stolen, and ends its session.
+                refresh(node, &self.sign_in_tokens, "hearth")?
+                    .expect_failure()
+                    .map(drop)
             }
             Revocation::RevokeApiKey => call_as_admin(
                 format!("DELETE /v1/keys/{}", text(&self.api_key["key"]["id"])?),
@@ -208,10 +227,12 @@ impl<'a> User<'a> {
                     .map(drop)
             }
             Revocation::ResetPassword => {
-                call_as_admin(format!("PATCH {user}"), &json!({"password": NEW_PASSWORD}))
+                call_as_admin(format!("PATCH {user_path}"), &json!({"password": NEW_PASSWORD}))
             }
-            Revocation::DisableUser => call_as_admin(format!("PATCH {user}"), &json!({"disabled": true})),
-            Revocation::DeleteUser => call_as_admin(format!("DELETE {user}"), &no_body),
+            Revocation::DisableUser => {
+                call_as_admin(format!("PATCH {user_path}"), &json!({"disabled": true}))
+            }
+            Revocation::DeleteUser => call_as_admin(format!("DELETE {user_path}"), &no_body),
             Revocation::RemoveBinding => {
                 call_as_admin(format!("DELETE /v1/bindings/{}", self.binding_id), &no_body)
             }

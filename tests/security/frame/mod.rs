@@ -1,6 +1,8 @@
 //! Tests what the shared REST framework guarantees for every route in `openapi/`: audit records, size limits,
 //! and closing streams when access is revoked.
 //!
+//! The checks themselves are Python scripts in this directory. This file sets up the cluster for them.
+//!
 //! Covers: hearth-api, hearth-proxy, iam-client, plasmavmc-server::http, plasmavmc-backups, flaredb-gateway,
 //! hearth::audit
 
@@ -15,7 +17,7 @@ const NEEDS: &[Requirement] = &[
 
 /// Starts all services, and returns the administrator's API key.
 fn start(platform: &Platform) -> Result<String> {
-    // Kindling runs only on a node with an address.
+    // Kindling, the service that joins machines, runs only on a node that is started with `--address`.
     Cmd::new("ip").words("link add lan up type bridge").ok()?;
     Cmd::new("ip").words("address add 10.90.0.1/24 dev lan").ok()?;
     platform.up("--no-first-vm --address 10.90.0.1")?;
@@ -32,6 +34,7 @@ fn limit_socket_buffers() -> Result<()> {
     Ok(())
 }
 
+/// Runs a script of this directory. `words` is its file name, followed by its arguments.
 fn run_script(platform: &Platform, key: &str, words: &str) -> Result<()> {
     let python = Cmd::new("python3")
         .dir(&root().join("tests/security/frame"))
@@ -54,6 +57,7 @@ fn every_route_is_audited_and_bounded() -> Result<()> {
         run_script(platform, &key, "limits.py")?;
 
         // Requests made while Aegis is frozen are recorded exactly once, even if both services then crash.
+        // The script creates a VM and a security group, both named `unseen`.
         send_signal(platform.pid("aegis")?, Signal::SIGSTOP);
         run_script(platform, &key, "audit.py without-aegis")?;
         send_signal(platform.pid("plasmavmc")?, Signal::SIGKILL);
@@ -77,6 +81,10 @@ fn every_stream_ends_at_every_revocation() -> Result<()> {
         limit_socket_buffers()?;
         let key = start(platform)?;
         hearth_tests::backup_target::directory(platform, "nas")?;
+
+        // Create what `streams.py` streams from and to: the running VM `web`, a backup of `blank`, and the
+        // volumes `down` and `up`. The volume `noise` holds random data, so that the backup of it is too
+        // large for the socket buffers.
         let noise = platform.sandbox().path().join("noise");
         Cmd::new("dd")
             .words("if=/dev/urandom bs=1M count=24")
@@ -96,7 +104,10 @@ fn every_stream_ends_at_every_revocation() -> Result<()> {
         ] {
             platform.hearth("--project shop").words(words).ok()?;
         }
-        // Enforce the documented 5 s limit only with `--full`, where the host is idle enough.
-        run_script(platform, &key, &format!("streams.py {}", test_env::size(60, 5)))
+
+        // A revocation must end a stream within the documented 5 s. Only with `--full` is the host idle
+        // enough to enforce that.
+        let limit_s = test_env::size(60, 5);
+        run_script(platform, &key, &format!("streams.py {limit_s}"))
     })
 }

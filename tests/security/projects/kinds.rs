@@ -12,10 +12,11 @@ use serde_json::Value;
 pub(super) struct ResourceKind {
     /// The kind's name in `hearth quota show`.
     pub(super) name: &'static str,
-    /// The command that creates a resource. `{n}` is replaced with its number.
+    /// The command that creates a resource. `{n}` is replaced with its number. `Tenant::hearth` expands the
+    /// other placeholders.
     pub(super) create: &'static str,
-    /// The command that deletes resource 1 of the project `shop`. Set only for kinds that survive a forced
-    /// project deletion and block a normal one.
+    /// The command that deletes resource 1 of the project that was created as `shop`. It is set only for the
+    /// kinds that block a project's deletion. A forced deletion leaves those resources in place.
     pub(super) delete: Option<&'static str>,
     /// Space-separated OpenAPI IDs of the operations that create this kind.
     operations: &'static str,
@@ -144,7 +145,7 @@ pub(super) const AMOUNT_QUOTAS: &[(&str, &str, &str)] = &[
     ("dns_bytes", "dns-size", "dns_names"),
 ];
 
-/// POST and PUT operations that create no counted resource.
+/// The OpenAPI IDs of the POST and PUT operations that create no counted resource, separated by spaces.
 const EXEMPT: &[&str] = &[
     // These change or act on an existing resource.
     "cancel_backup_job cancel_operation explain_creation attach_floating_ip detach_floating_ip set_vm_security_groups",
@@ -164,31 +165,37 @@ const EXEMPT: &[&str] = &[
 
 #[test]
 fn every_creating_route_has_a_kind() -> Result<()> {
-    let mut routes = BTreeSet::new();
+    let mut documented_operations = BTreeSet::new();
     for service in ["aegis", "flaredb", "flashdns", "plasmavmc"] {
-        let document: Value = serde_json::from_slice(&fs::read(format!(
-            "{}/../openapi/{service}.json",
-            env!("CARGO_MANIFEST_DIR")
-        ))?)?;
+        let file = format!("{}/../openapi/{service}.json", env!("CARGO_MANIFEST_DIR"));
+        let document: Value = serde_json::from_slice(&fs::read(file)?)?;
         for (path, methods) in document["paths"].as_object().context("no paths")? {
             for operation in [&methods["post"], &methods["put"]] {
+                // Aegis and PlasmaVMC also have routes for the whole cluster, which mostly need no quota.
+                // Some of Aegis's routes create a project's resource without naming the project in the path.
                 let is_for_tenants = match service {
                     "aegis" => path.contains("{project}") || operation["responses"]["201"].is_object(),
                     "plasmavmc" => path.contains("{project}"),
                     _ => true,
                 };
                 if is_for_tenants && let Some(id) = operation["operationId"].as_str() {
-                    routes.insert(id.to_owned());
+                    documented_operations.insert(id.to_owned());
                 }
             }
         }
     }
-    let lists = KINDS
+
+    let id_lists = KINDS
         .iter()
         .map(|kind| kind.operations)
         .chain(EXEMPT.iter().copied());
-    let known_routes: BTreeSet<_> = lists.flat_map(str::split_whitespace).map(str::to_owned).collect();
-    let differing: Vec<_> = routes.symmetric_difference(&known_routes).collect();
+    let known_operations: BTreeSet<_> = id_lists
+        .flat_map(str::split_whitespace)
+        .map(str::to_owned)
+        .collect();
+    let differing: Vec<_> = documented_operations
+        .symmetric_difference(&known_operations)
+        .collect();
     ensure!(
         differing.is_empty(),
         "give these operations a kind or an exemption, or remove them here: {differing:?}"

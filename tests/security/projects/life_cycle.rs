@@ -1,6 +1,9 @@
 //! Tests deleting a project that has a resource of every kind, reusing its name, and restoring and purging
 //! it.
 //!
+//! A deleted project keeps its ID and its resources until it is purged, but its name is free at once. Each
+//! project has the DNS zone `PROJECT.hearth.internal`. Earlier releases are named by their commit hashes.
+//!
 //! Covers: iam-app, iam-client::projects, flashdns-server, flaredb-gateway, plasmavmc-networks, plasmavmc-backups,
 //! plasmavmc-store::project, hearth::iam
 
@@ -11,39 +14,43 @@ use nix::sys::signal::Signal;
 use super::kinds::KINDS;
 use super::{Dns, NEEDS, Tenant, start, text, wait_for_dns};
 
-/// The DNS names of the first resource of each kind, below the project's zone.
+/// The DNS names, in the project's zone, of its first record, VM, floating IP and load balancer.
 const DNS_NAMES: [&str; 4] = ["www1", "vm1", "ip1.ip", "lb1.lb"];
-const GATEWAY: &str = "127.0.0.1:8448";
+const DATABASE_GATEWAY: &str = "127.0.0.1:8448";
 
+/// Follows one project, administered by `ada`, through three names: `shop`, `mart` and `last`.
 #[test]
 fn a_reused_name_inherits_nothing_and_a_purge_leaves_nothing() -> Result<()> {
     Platform::light_scenario(NEEDS, |platform| {
         start(platform)?;
-        let old = Tenant::new(platform, "shop", "ada")?;
+        let original = Tenant::new(platform, "shop", "ada")?;
         let id = project_id(platform, "shop")?;
         for kind in KINDS {
-            old.create(kind, 1).ok()?;
+            original.create(kind, 1).ok()?;
         }
-        old.hearth("dns key create shop-key --project-only").ok()?;
-        old.as_root()
+        original.hearth("dns key create shop-key --project-only").ok()?;
+        original
+            .as_root()
             .hearth("quota set --vms 7 --images 7 --floating-ips 7")
             .ok()?;
         wait_for_project_dns("shop", Dns::Resolves)?;
-        check_deletion_is_refused(old, &id).context("a project in use")?;
+        check_deletion_is_refused(original, &id).context("a project in use")?;
 
-        old.hearth("volume update vol1 --deletion-protection true").ok()?;
-        let before = old.quotas()?;
-        // Send the request that `project delete --force` of release 2da93797 sends.
-        let status = send_as_released_cli(platform, "DELETE /v1/projects/shop")?;
+        original
+            .hearth("volume update vol1 --deletion-protection true")
+            .ok()?;
+        let before = original.quotas()?;
+        // Force the deletion as `project delete --force` of release 2da93797 does: with a plain DELETE.
+        let status = send_as_older_cli(platform, "DELETE /v1/projects/shop")?;
         ensure!(status == "204", "a plain DELETE gets {status}");
         wait_for_project_dns("shop", Dns::Absent)?;
-        // Nor do the records resolve under the placeholder name of the deleted project.
+        // A deleted project has a placeholder name. Its records must not resolve under that name either.
         wait_for_project_dns(&format!("deleted-{}", id.replace('-', "")), Dns::Absent)?;
 
         // A new project takes the name. The old one's resources are reported, and block its purge.
-        let new = Tenant::new(platform, "shop", "bob")?;
-        check_inherits_nothing(new).context("a reused name")?;
-        old.hearth("vm list").expect_failure()?;
+        let successor = Tenant::new(platform, "shop", "bob")?;
+        check_inherits_nothing(successor).context("a reused name")?;
+        original.hearth("vm list").expect_failure()?;
         check_stranded_resources_block_purge(platform, &id)?;
 
         // Under another name, the old project gets everything back.
@@ -56,17 +63,18 @@ fn a_reused_name_inherits_nothing_and_a_purge_leaves_nothing() -> Result<()> {
             .ok()?;
         let restored = Tenant {
             project: "mart",
-            ..old
+            ..original
         };
         let after = restored.quotas()?;
         ensure!(after == before, "{before:?} became {after:?}");
         check_protection_and_dns_are_restored(restored)?;
-        check_inherits_nothing(new).context("beside the restored project")?;
+        check_inherits_nothing(successor).context("beside the restored project")?;
 
+        // This step deletes `mart`, and restores it as `last`.
         check_repair_of_old_deletion(platform, &id).context("an upgrade")?;
         let restored_again = Tenant {
             project: "last",
-            ..old
+            ..original
         };
         check_purge_leaves_nothing(restored_again, &id).context("a purge")
     })
@@ -84,6 +92,8 @@ fn check_stranded_resources_block_purge(platform: &Platform, id: &str) -> Result
     Ok(())
 }
 
+/// Expects the project restored as `mart`. Removes the deletion protection of `vol1`, so that it can be
+/// purged.
 fn check_protection_and_dns_are_restored(restored: Tenant<'_>) -> Result<()> {
     restored
         .hearth("volume delete vol1")
@@ -120,8 +130,9 @@ fn a_single_service_cluster_queries_only_its_own_services() -> Result<()> {
         shop.hearth("dns record delete shop.hearth.internal www A").ok()?;
         platform.hearth("project delete shop").ok()?;
 
-        // Nothing listens on the gateway's port in this cluster.
-        redirect_services(platform, &["flashdns"], GATEWAY)?;
+        // If a service that the cluster does run is unreachable, Aegis can neither delete a project nor reuse
+        // a name. The gateway's port serves as a dead address, because this cluster has no gateway.
+        redirect_services(platform, &["flashdns"], DATABASE_GATEWAY)?;
         platform.hearth("project create lab").ok()?;
         for request in ["project delete lab", "project create shop"] {
             platform
@@ -133,7 +144,8 @@ fn a_single_service_cluster_queries_only_its_own_services() -> Result<()> {
     })
 }
 
-/// After a Chainfire restore, Aegis keeps its newer projects, while the DNS zones revert to the backup.
+/// After a Chainfire restore, Aegis keeps its newer projects, while the DNS zones revert to the backup. The
+/// restored records must go to the projects that created them, not to the current owners of the names.
 #[test]
 fn a_restore_gives_no_records_to_the_next_owner_of_a_name() -> Result<()> {
     const PROJECTS: [&str; 3] = ["deleted", "purged", "renamed"];
@@ -161,6 +173,7 @@ fn a_restore_gives_no_records_to_the_next_owner_of_a_name() -> Result<()> {
             hearth_ok(&format!("project create {name}"))?;
         }
 
+        // Restore the backup.
         hearth_ok("down")?;
         std::fs::rename(
             platform.data().join("chainfire-1"),
@@ -168,6 +181,8 @@ fn a_restore_gives_no_records_to_the_next_owner_of_a_name() -> Result<()> {
         )?;
         platform.hearth("chainfire restore").arg(&backup).ok()?;
         platform.up_command("--only dns").ok()?;
+
+        // The new projects still exist, and have none of the old records.
         wait_for_dns("www.mart", Dns::Resolves)?;
         for name in PROJECTS {
             project_id(platform, name)?;
@@ -181,11 +196,10 @@ fn a_restore_gives_no_records_to_the_next_owner_of_a_name() -> Result<()> {
 fn project_id(platform: &Platform, name: &str) -> Result<String> {
     let projects = platform.json("project list")?;
     let mut projects = projects.as_array().into_iter().flatten();
-    text(
-        &projects
-            .find(|project| project["name"] == name)
-            .context("no such project")?["id"],
-    )
+    let project = projects
+        .find(|project| project["name"] == name)
+        .context("no such project")?;
+    text(&project["id"])
 }
 
 fn wait_for_project_dns(project: &str, expected: Dns) -> Result<()> {
@@ -195,7 +209,7 @@ fn wait_for_project_dns(project: &str, expected: Dns) -> Result<()> {
     Ok(())
 }
 
-/// Restarts Aegis with `address` as the address of these services.
+/// Restarts Aegis so that its requests to these services go to `address` instead.
 fn redirect_services(platform: &Platform, roles: &[&str], address: &str) -> Result<()> {
     for role in roles {
         let change = format!("config set aegis.project_services.{role} [\"{address}\"]");
@@ -213,19 +227,20 @@ fn undo_redirection(platform: &Platform, roles: &[&str]) -> Result<()> {
 }
 
 fn etcdctl(platform: &Platform, words: &str) -> Cmd {
-    let files = [
-        ("--cacert", "ca.crt"),
-        ("--cert", "root.crt"),
-        ("--key", "root.key"),
-    ];
-    let command = store::etcdctl_for(&["https://127.0.0.1:2379"]).words(words);
-    files.into_iter().fold(command, |command, (flag, file)| {
-        command.arg(flag).arg(platform.data().join("pki").join(file))
-    })
+    let pki = platform.data().join("pki");
+    store::etcdctl_for(&["https://127.0.0.1:2379"])
+        .words(words)
+        .arg("--cacert")
+        .arg(pki.join("ca.crt"))
+        .arg("--cert")
+        .arg(pki.join("root.crt"))
+        .arg("--key")
+        .arg(pki.join("root.key"))
 }
 
-/// Sends a request without a `User-Agent`, like the released CLIs. Returns the response's status.
-fn send_as_released_cli(platform: &Platform, request: &str) -> Result<String> {
+/// Sends a request without a `User-Agent`, which is how Aegis recognises the CLIs of earlier releases.
+/// Returns the response's status.
+fn send_as_older_cli(platform: &Platform, request: &str) -> Result<String> {
     let (method, path) = request.split_once(' ').context("no path")?;
     let curl = Cmd::new("curl")
         .words("-sS --noproxy * -o /dev/null -w %{http_code} -H User-Agent: --cacert")
@@ -235,31 +250,39 @@ fn send_as_released_cli(platform: &Platform, request: &str) -> Result<String> {
     Ok(curl.ok()?.stdout)
 }
 
+/// Checks that the project `shop` cannot be deleted while it has resources, and that none can be added during
+/// a deletion.
 fn check_deletion_is_refused(tenant: Tenant<'_>, id: &str) -> Result<()> {
     let platform = tenant.platform;
     let quotas = tenant.quotas()?;
     let refusal = platform.hearth("project delete shop").expect_failure()?;
     refusal.expect_text(&["pass --force"])?;
-    // Imitate two concurrent `project delete` commands of release 42771329.
+
+    // Imitate two concurrent `project delete` commands of release 42771329. That CLI reads the default quotas
+    // first. Aegis tells by this read that the plain DELETE which follows is not meant to be forced.
     for _ in 0..2 {
-        send_as_released_cli(platform, "GET /v1/default-quotas")?;
+        send_as_older_cli(platform, "GET /v1/default-quotas")?;
     }
     for _ in 0..2 {
-        let status = send_as_released_cli(platform, "DELETE /v1/projects/shop")?;
+        let status = send_as_older_cli(platform, "DELETE /v1/projects/shop")?;
         ensure!(status == "412", "the previous release's CLI gets {status}");
     }
+
+    // The refusal lists every kind of resource that blocks the deletion.
     for resource in quotas.values().filter(|quota| quota["blocks_deletion"] == true) {
         refusal.expect_text(&[&text(&resource["description"])?])?;
     }
-    // Reproduce the state after a deletion has counted the resources and before it commits. A marker without
-    // a timestamp does not expire.
+
+    // A deletion closes the project with a marker before it counts the resources. Write that marker by hand,
+    // without a timestamp so that it does not expire. No blocking resource may then be created.
     let marker = format!("/aegis/v1/public/closed-projects/{id}");
     etcdctl(platform, &format!("put {marker} {{}}")).ok()?;
     // Skip databases, because `hearth db create` calls the placement driver directly as the operator.
-    for kind in KINDS
-        .iter()
-        .filter(|kind| kind.delete.is_some() && kind.name != "databases")
-    {
+    for kind in KINDS {
+        let blocks_deletion = kind.delete.is_some();
+        if !blocks_deletion || kind.name == "databases" {
+            continue;
+        }
         tenant
             .create(kind, 2)
             .expect_failure()?
@@ -267,11 +290,14 @@ fn check_deletion_is_refused(tenant: Tenant<'_>, id: &str) -> Result<()> {
     }
     etcdctl(platform, &format!("del {marker}")).ok()?;
 
+    // Service accounts and deny policies would block even the forced deletion that follows.
     tenant.hearth("iam serviceaccount delete sa1").ok()?;
     let deny = text(&tenant.json("iam deny list")?[0]["id"])?;
     tenant.hearth(&format!("iam deny delete {deny}")).ok().map(drop)
 }
 
+/// Checks that a new project named `shop` has none of the usage, limits or DNS data of the one that `ada`
+/// had.
 fn check_inherits_nothing(tenant: Tenant<'_>) -> Result<()> {
     for (kind, quota) in tenant.quotas()? {
         // The only resource is the binding of the project's own administrator.
@@ -284,6 +310,8 @@ fn check_inherits_nothing(tenant: Tenant<'_>) -> Result<()> {
         .ok()?
         .stdout;
     ensure!(!history.contains("ada"), "{history}");
+
+    // The original project's private zone still exists, but is not listed as a zone of `shop`.
     let zones = tenant.as_root().json("dns zones")?.to_string();
     ensure!(zones.contains("zone1.test"), "{zones}");
     ensure!(!zones.contains("@shop"), "{zones}");
@@ -291,11 +319,16 @@ fn check_inherits_nothing(tenant: Tenant<'_>) -> Result<()> {
 }
 
 /// Checks that services catch up on a deletion by an older Aegis, which did not notify them. To imitate that,
-/// the notifications are redirected to the gateway, which has no DNS names to move.
+/// the notifications are redirected to the database gateway, which has no DNS names to move.
+///
+/// Deletes the project `mart`, whose ID is `id`, and restores it as `last`.
 fn check_repair_of_old_deletion(platform: &Platform, id: &str) -> Result<()> {
     const ROLES: [&str; 2] = ["flashdns", "plasmavmc"];
-    redirect_services(platform, &ROLES, GATEWAY)?;
+    redirect_services(platform, &ROLES, DATABASE_GATEWAY)?;
+    // An older FlashDNS did not record which project a zone's records belong to.
     etcdctl(platform, "del --prefix /flashdns/owners/").ok()?;
+
+    // `eve`'s new project takes the name. As the services have not been told, it inherits the old DNS names.
     platform.hearth("project delete mart --force").ok()?;
     let successor = Tenant::new(platform, "mart", "eve")?;
     successor
@@ -305,7 +338,9 @@ fn check_repair_of_old_deletion(platform: &Platform, id: &str) -> Result<()> {
     wait_for_project_dns("mart", Dns::Resolves)?;
 
     undo_redirection(platform, &ROLES)?;
-    // The successor may rely on the records that it has inherited.
+
+    // The services now catch up. The history is split between the two projects, and the names of the old VM
+    // and load balancer disappear. `www1` stays, because the successor may have come to rely on it.
     wait::until_ok("the history is handed over", 30, || {
         let history = successor.hearth("dns history mart.hearth.internal").ok()?.stdout;
         ensure!(history.contains(" eve "), "{history}");
@@ -321,6 +356,8 @@ fn check_repair_of_old_deletion(platform: &Platform, id: &str) -> Result<()> {
     ] {
         wait_for_dns(&format!("{name}.mart"), expected)?;
     }
+
+    // The deleted project still has its resources. Once restored, it lacks only `www1`, which is added again.
     platform.hearth("project list --deleted").ok()?.expect_text(&[
         id,
         "VMs (1)",
@@ -337,6 +374,8 @@ fn check_repair_of_old_deletion(platform: &Platform, id: &str) -> Result<()> {
     wait_for_dns("own.last", Dns::Absent)
 }
 
+/// Empties the project `last`, deletes and purges it, and searches Chainfire and the backup target for its
+/// ID.
 fn check_purge_leaves_nothing(tenant: Tenant<'_>, id: &str) -> Result<()> {
     let platform = tenant.platform;
     // Delete dependents first. The project's deletion is refused until the last resource is gone.
@@ -353,6 +392,7 @@ fn check_purge_leaves_nothing(tenant: Tenant<'_>, id: &str) -> Result<()> {
         .hearth(&format!("project undelete {id}"))
         .expect_failure()?;
     wait_for_project_dns("last", Dns::Absent)?;
+
     // The audit log and the record of a deleted database are retained, and stored responses expire later.
     let is_history = |key: &str| {
         [
@@ -369,6 +409,8 @@ fn check_purge_leaves_nothing(tenant: Tenant<'_>, id: &str) -> Result<()> {
         let dump = etcdctl(platform, "get --prefix / --write-out fields")
             .ok()?
             .stdout;
+        // Each entry of the dump starts with its key, on a line of its own. The match may also be in the
+        // value.
         let entries = dump
             .split("\"Key\" : ")
             .filter(|entry| entry.contains(id) || entry.contains("last.hearth"));
@@ -379,6 +421,8 @@ fn check_purge_leaves_nothing(tenant: Tenant<'_>, id: &str) -> Result<()> {
             remaining_keys.iter().all(|key| is_history(key)),
             "{remaining_keys:#?}"
         );
+
+        // `vault` is the backup target's directory.
         let files = Cmd::new("find")
             .arg(platform.sandbox().path().join("vault"))
             .words("-type f")

@@ -19,7 +19,8 @@ const NEEDS: &[Requirement] = &[
 ];
 const PASSWORD: &str = "a quiet harbour at noon";
 
-/// Starts one node with a backup target and a shared pool of eight addresses.
+/// Starts one node with the backup target `vault` and a shared pool of eight addresses. Also writes
+/// `disk.raw`, the image that `{file}` stands for in a command.
 fn start(platform: &Platform) -> Result<()> {
     platform.up("--nodes 1 --no-first-vm")?;
     backup_target::directory(platform, "vault")?;
@@ -29,10 +30,9 @@ fn start(platform: &Platform) -> Result<()> {
     platform
         .hearth("ip-pool create public --range 192.0.2.101-192.0.2.108 --all-projects")
         .ok()?;
-    Ok(fs::write(
-        platform.sandbox().path().join("disk.raw"),
-        vec![7; 1 << 20],
-    )?)
+    let disk = platform.sandbox().path().join("disk.raw");
+    fs::write(disk, vec![7; 1 << 20])?;
+    Ok(())
 }
 
 /// A project and the user who administers it.
@@ -44,6 +44,7 @@ struct Tenant<'a> {
 }
 
 impl<'a> Tenant<'a> {
+    /// Creates the project and its administrator, and signs that user in.
     fn new(platform: &'a Platform, project: &'a str, user: &'a str) -> Result<Self> {
         let tenant = Self {
             platform,
@@ -66,7 +67,7 @@ impl<'a> Tenant<'a> {
             .arg(platform.data().join("pki/ca.crt"))
             .stdin(PASSWORD)
             .ok()?;
-        // Once every service has reported its usage, each of them knows the new binding.
+        // This request goes to every service. Once it succeeds, each of them knows the new binding.
         tenant.quotas()?;
         Ok(tenant)
     }
@@ -78,22 +79,21 @@ impl<'a> Tenant<'a> {
 
     /// Builds a CLI command in the project, expanding the placeholders `{project}`, `{file}` and `{cron}`.
     fn hearth(self, words: &str) -> Cmd {
+        // Databases and deny policies are managed as the cluster's administrator.
         let needs_root = words.starts_with("db ") || words.starts_with("iam deny");
-        let command = self
-            .platform
-            .hearth_as(if needs_root { "root" } else { self.user }, "--project")
-            .arg(self.project);
-        words
-            .replace("{project}", self.project)
-            .split(' ')
-            .fold(command, |command, word| match word {
+        let user = if needs_root { "root" } else { self.user };
+        let mut command = self.platform.hearth_as(user, "--project").arg(self.project);
+        for word in words.replace("{project}", self.project).split(' ') {
+            command = match word {
                 "{file}" => command
                     .arg(self.platform.sandbox().path().join("disk.raw"))
                     .words("--format raw"),
                 // 29 February, so that the schedule does not run during the test.
                 "{cron}" => command.arg("0 0 29 2 *"),
                 _ => command.arg(word),
-            })
+            };
+        }
+        command
     }
 
     fn create(self, kind: &ResourceKind, number: u32) -> Cmd {

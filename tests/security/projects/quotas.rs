@@ -1,6 +1,7 @@
 //! Tests that a tenant is stopped at the quota for every kind of resource, without affecting other tenants.
 //!
-//! `greedy` is the tenant that reaches the limits. The reserve is the disk space that Hearth keeps free.
+//! `greedy` is the tenant that reaches the limits. The checks run in order, and rely on resource 1 of every
+//! kind, such as `vol1`, which `check_count_quotas` creates for both tenants.
 //!
 //! Covers: iam-client::projects, flashdns-server, flaredb-gateway, plasmavmc-networks, plasmavmc-store::quota,
 //! plasmavmc-vms::quota, hearth::quota
@@ -15,6 +16,7 @@ use super::kinds::{AMOUNT_QUOTAS, KINDS, ResourceKind};
 use super::{NEEDS, Tenant, start};
 
 const MIB: u64 = 1 << 20;
+/// The size of the small file system on which the test stores images.
 const IMAGE_DISK_BYTES: u64 = 64 * MIB;
 
 #[test]
@@ -46,7 +48,8 @@ fn check_every_quota_is_tested(greedy: Tenant<'_>) -> Result<()> {
         .iter()
         .map(|kind| kind.name)
         .chain(AMOUNT_QUOTAS.iter().map(|(name, ..)| *name));
-    // Devices need hardware, which plasmavmc-server's tests simulate.
+    // The trash is tested by `check_trash_quota`. Devices need hardware, which plasmavmc-server's tests
+    // simulate.
     let tested: BTreeSet<_> = tested.chain(["trash_items", "devices"]).collect();
     let quotas = greedy.quotas()?;
     let limited: BTreeSet<_> = quotas
@@ -55,6 +58,8 @@ fn check_every_quota_is_tested(greedy: Tenant<'_>) -> Result<()> {
         .map(|(kind, _)| kind.as_str())
         .collect();
     ensure!(limited == tested, "the default quota has {limited:?}");
+
+    // TSIG keys are the only kind without a default limit.
     ensure!(
         quotas
             .keys()
@@ -80,8 +85,8 @@ fn quota_flags(limit: impl Fn(&str) -> &'static str) -> String {
 }
 
 fn check_count_quotas(greedy: Tenant<'_>, other: Tenant<'_>) -> Result<()> {
-    // These two kinds start at 1: the zone's apex counts as a DNS name, and the tenant's own role binding
-    // counts too.
+    // Leave room for exactly one resource of each kind. Two kinds already have a usage of 1: the zone's apex
+    // counts as a DNS name, and the tenant's own role binding counts too.
     let limits = quota_flags(|kind| {
         if matches!(kind, "dns_names" | "role_bindings") {
             "2"
@@ -93,6 +98,8 @@ fn check_count_quotas(greedy: Tenant<'_>, other: Tenant<'_>) -> Result<()> {
         .as_root()
         .hearth(&format!("quota default set {limits}"))
         .ok()?;
+
+    // A project's administrator cannot raise the limits.
     greedy
         .hearth("quota set --images 9")
         .expect_failure()?
@@ -112,6 +119,8 @@ fn check_count_quotas(greedy: Tenant<'_>, other: Tenant<'_>) -> Result<()> {
     }
 
     check_trash_quota(other)?;
+
+    // Return to the built-in defaults.
     greedy
         .as_root()
         .hearth(&format!("quota default set {}", quota_flags(|_| "default")))
@@ -172,6 +181,8 @@ fn check_concurrent_requests(greedy: Tenant<'_>) -> Result<()> {
             .as_root()
             .hearth(&format!("quota set --{} {limit}", name.replace('_', "-")))
             .ok()?;
+        // Each request has its own resource number. Their results are ignored, because the usage tells how
+        // many have succeeded.
         thread::scope(|scope| {
             for number in 2..6 {
                 scope.spawn(move || greedy.create(kind, number).run());
@@ -192,6 +203,8 @@ fn check_shared_pool(greedy: Tenant<'_>, other: Tenant<'_>) -> Result<()> {
     // Without a quota, one project can take the pool's last address.
     greedy.hearth("floating-ip create last --pool small").ok()?;
     greedy.hearth("floating-ip delete last").ok()?;
+
+    // With a quota, that address is left for the other project.
     let used = &greedy.quotas()?["floating_ips"]["used"];
     greedy
         .as_root()
@@ -207,14 +220,16 @@ fn check_shared_pool(greedy: Tenant<'_>, other: Tenant<'_>) -> Result<()> {
         .map(drop)
 }
 
-/// Checks that an image that would fit on the disk only by using the reserve is rejected, both when uploaded
-/// and when decompressed.
+/// The reserve is the disk space that Hearth keeps free. Checks that an image that would fit only by using it
+/// is rejected, both when uploaded and when decompressed.
 fn check_disk_reserve(greedy: Tenant<'_>, other: Tenant<'_>) -> Result<()> {
     let platform = greedy.platform;
     greedy.as_root().hearth("quota set --images none").ok()?;
     let space = nix::sys::statvfs::statvfs(&platform.data().join("plasmavmc/images"))?;
     let free_bytes = space.blocks_available() * space.fragment_size();
-    // Leave an eighth of the disk free, and round down to whole MiB.
+
+    // This image would leave only an eighth of the disk free, which is less than the reserve. Its size is
+    // rounded down to whole MiB.
     let oversized_bytes = (free_bytes - IMAGE_DISK_BYTES / 8) / MIB * MIB;
     let large = platform.sandbox().path().join("large.raw");
     fs::write(&large, vec![7; usize::try_from(oversized_bytes)?])?;
@@ -230,32 +245,39 @@ fn check_disk_reserve(greedy: Tenant<'_>, other: Tenant<'_>) -> Result<()> {
             .expect_text(&["the disk for images is full"])?;
     }
 
+    // Without a quota, one project can use nearly all the space outside the reserve. This image leaves a
+    // little more than a quarter of the disk free.
     let fitting = platform.sandbox().path().join("greedy.raw");
     let fitting_bytes = oversized_bytes - IMAGE_DISK_BYTES / 8 - 2 * MIB;
     fs::write(&fitting, vec![8; usize::try_from(fitting_bytes)?])?;
-    // Without a quota, one project can use nearly all the space outside the reserve.
     greedy.hearth("image import --format raw").arg(fitting).ok()?;
     greedy.hearth("image delete greedy").ok()?;
     other.create(kind_by_name("images")?, 2).ok().map(drop)
 }
 
 fn check_lowered_default(greedy: Tenant<'_>, other: Tenant<'_>) -> Result<()> {
-    // Lowering the default does not take away what a project already used.
+    // A project that uses more than a lowered default keeps its usage as its limit. `other` has one network,
+    // so it may replace that network.
     greedy.as_root().hearth("quota default set --networks 0").ok()?;
     other.hearth("network delete net1").ok()?;
     other.create(kind_by_name("networks")?, 1).ok()?;
-    Tenant {
+
+    // A project without a network gets the new limit.
+    let empty_project = Tenant {
         project: "default",
         ..greedy.as_root()
-    }
-    .create(kind_by_name("networks")?, 1)
-    .expect_failure()?
-    .expect_text(&["its quota is 0"])?;
+    };
+    empty_project
+        .create(kind_by_name("networks")?, 1)
+        .expect_failure()?
+        .expect_text(&["its quota is 0"])?;
     Ok(())
 }
 
 /// Checks that a schedule that only replaces its own backups keeps running at the quota limit.
 fn check_backup_rotation_at_limit(tenant: Tenant<'_>) -> Result<()> {
+    // The project already has one backup, so the first run reaches the limit. The second run replaces the
+    // first run's backup.
     tenant.as_root().hearth("quota set --backups 2").ok()?;
     tenant.hearth("backup schedule update plan1 --keep-last 1").ok()?;
     for _ in 0..2 {
