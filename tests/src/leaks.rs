@@ -48,8 +48,9 @@ pub fn wait_until_name_is_gone(vm: &str) -> Result<()> {
 
 /// Empties the trash, and then checks that no path in the data directory contains one of the VM IDs.
 ///
-/// The exception is the agent's tombstone, which is kept for a month. It records the VM's highest epoch, so
-/// that the agent rejects an assignment from before the deletion. It must not contain an assignment.
+/// The exception is the tombstone in the node agent's journal, which is kept for a month. The agent needs it
+/// to reject a stale order to run the VM (an assignment). A tombstone holds only the highest assignment epoch
+/// that the agent has seen, and must not contain an assignment.
 pub fn assert_no_vm_files(platform: &Platform, ids: &[String]) -> Result<()> {
     empty_trash(platform)?;
     let mut leaked = vec![];
@@ -77,8 +78,8 @@ fn is_tombstone(path: &Path) -> bool {
     let is_journal_entry =
         path.extension().is_some_and(|e| e == "vm") && path.parent().is_some_and(|p| p.ends_with("journal"));
     let text = fs::read_to_string(path).unwrap_or_default();
-    let value: serde_json::Value = serde_json::from_str(&text).unwrap_or_default();
-    is_journal_entry && value["gone"] == true && value["assignment"].is_null()
+    let entry: serde_json::Value = serde_json::from_str(&text).unwrap_or_default();
+    is_journal_entry && entry["gone"] == true && entry["assignment"].is_null()
 }
 
 fn walk(dir: &Path, visit: &mut impl FnMut(&Path)) -> Result<()> {

@@ -31,8 +31,11 @@ pub struct Machine {
     /// The machine's IP address on the link.
     pub address: String,
     data: PathBuf,
+    /// The `hearth` binary that commands use. [`Machine::install`] replaces it.
     hearth: Mutex<PathBuf>,
+    /// The guest image that `hearth up` registers as `tiny`.
     image: PathBuf,
+    /// Holds all of the machine's files, including the data directory.
     home: PathBuf,
     /// An idle process that keeps the machine's namespaces alive.
     namespace_holder: Child,
@@ -46,7 +49,8 @@ impl Machines {
         needs: &[Requirement],
         scenario: impl FnOnce(&Machines) -> Result<()>,
     ) -> Result<()> {
-        Self::run(count, needs, None, scenario)
+        let storage_dir = None;
+        Self::run(count, needs, storage_dir, scenario)
     }
 
     /// Like [`Machines::scenario`], but with each machine's files on its own tmpfs. The calling thread also
@@ -70,11 +74,12 @@ impl Machines {
         self.path().join("storage")
     }
 
-    /// With `storage`, each machine gets a tmpfs, and that directory backs their shared mount.
+    /// Creates the machines and runs `scenario`. If `storage_dir` is given, each machine's files are on a
+    /// tmpfs, and the mount that the machines share keeps its data in `storage_dir`.
     fn run(
         count: u8,
         needs: &[Requirement],
-        storage: Option<&Path>,
+        storage_dir: Option<&Path>,
         scenario: impl FnOnce(&Machines) -> Result<()>,
     ) -> Result<()> {
         let hearth = program("hearth")?;
@@ -89,18 +94,21 @@ impl Machines {
         let Some(sandbox) = Sandbox::enter(&needs)? else {
             return Ok(());
         };
-        if let Some(storage) = storage {
-            mount_storage(storage, &sandbox.path().join("storage"))?;
+        if let Some(storage_dir) = storage_dir {
+            mount_storage(storage_dir, &sandbox.path().join("storage"))?;
             for number in 1..=count {
                 sandbox.mount_tmpfs(&sandbox.path().join(format!("m{number}")), MEMORY_DISK_BYTES)?;
             }
         }
+
+        // The link is a bridge called `lan`.
         Cmd::new("ip").words("link add lan type bridge").ok()?;
         Cmd::new("ip").words("link set lan up").ok()?;
         let machines = (1..=count)
             .map(|number| Machine::create(&sandbox, number, &hearth, &image))
             .collect::<Result<_>>()?;
         let machines = Machines { machines, sandbox };
+
         let outcome = scenario(&machines);
         if outcome.is_err() {
             machines.machines.iter().for_each(Machine::print_logs);
@@ -136,8 +144,11 @@ impl Machines {
     }
 }
 
-/// Mounts the shared storage. It is a separate file system if loop devices are available, because agents
-/// purge their trash on a file system that is 95 % full, as the host's may be.
+/// Mounts the shared storage at `mount_point`, with its data in `directory`.
+///
+/// Node agents purge their trash when its file system is 95 % full, and the host's file system may be that
+/// full. So the storage gets its own file system on a loop device. If that fails, `directory` is
+/// bind-mounted.
 fn mount_storage(directory: &Path, mount_point: &Path) -> Result<()> {
     let image = directory.join("ext4");
     fs::create_dir(mount_point)?;
@@ -166,14 +177,15 @@ impl Machine {
     fn create(sandbox: &Sandbox, number: u8, hearth: &Path, image: &Path) -> Result<Machine> {
         let home = sandbox.path().join(format!("m{number}"));
         fs::create_dir_all(&home)?;
-        let anchor = home.join("anchor");
-        fs::write(&anchor, "")?;
-        // The process has this file's path on its command line, so that the sandbox can find and kill it.
+        let holder_marker = home.join("anchor");
+        fs::write(&holder_marker, "")?;
+        // The holder creates the namespaces, signals that by creating `anchor.up`, and then idles in `tail`.
+        // Its command line names a file in the sandbox, which is how the sandbox finds and kills it.
         let namespace_holder = Cmd::new("unshare")
             .words("--net --mount -- sh -c")
             .arg("ip link set lo up && touch \"$1.up\" && exec tail -f \"$1\"")
             .arg("sh")
-            .arg(&anchor)
+            .arg(&holder_marker)
             .into_command()
             .stdin(Stdio::null())
             .stdout(Stdio::null())
@@ -189,6 +201,8 @@ impl Machine {
         };
         let ready_marker = machine.home.join("anchor.up");
         wait::until_true("the machine's namespaces", 30, || Ok(ready_marker.exists()))?;
+
+        // A veth pair connects the machine's `eth0` to the bridge.
         let pid = machine.namespace_holder.id();
         Cmd::new("ip")
             .words(&format!(
@@ -255,8 +269,8 @@ impl Machine {
         self.hearth_in(&self.data, args)
     }
 
-    /// Like [`Machine::hearth`], but with another data directory. Its name must also start with `d`, so that
-    /// [`Machine::cut_power`] finds its processes.
+    /// Like [`Machine::hearth`], but with another data directory. [`Machine::cut_power`] finds processes by
+    /// the path prefix `<home>/d`, so the directory's name must start with `d`, as the default one does.
     #[must_use]
     pub fn hearth_in(&self, data: &Path, args: &str) -> Cmd {
         self.with_environment(self.run(self.hearth_path()), data)
@@ -269,9 +283,9 @@ impl Machine {
     #[must_use]
     pub fn shell(&self, script: &str) -> Cmd {
         let inherited = std::env::var("PATH").unwrap_or_default();
-        let programs = self.hearth_path().with_file_name("");
+        let programs_dir = self.hearth_path().with_file_name("");
         self.with_environment(self.run("bash"), &self.data)
-            .env("PATH", format!("{}:{inherited}", programs.display()))
+            .env("PATH", format!("{}:{inherited}", programs_dir.display()))
             .words("-euo pipefail -c")
             .arg(script)
             .timeout_s(600)
@@ -309,11 +323,8 @@ impl Machine {
     /// Returns the PID in a service's PID file. Fails if the service was never started.
     pub fn pid(&self, service: &str) -> Result<u32> {
         let text = fs::read_to_string(self.data.join(format!("run/{service}.pid")))?;
-        Ok(text
-            .split_whitespace()
-            .next()
-            .context("an empty pid file")?
-            .parse()?)
+        let pid = text.split_whitespace().next().context("an empty pid file")?;
+        Ok(pid.parse()?)
     }
 
     /// Returns the administrator's password, which only the first machine has.
@@ -327,6 +338,7 @@ impl Machine {
 
     /// Simulates a power cut by killing all of the machine's processes.
     pub fn cut_power(&self, machines: &Machines) -> Result<()> {
+        // Each of the machine's processes has one of its data directories on the command line.
         let data_prefix = self.home.display().to_string() + "/d";
         wait::until_true("everything on the machine has ended", 30, || {
             let mut remaining = machines.processes();
@@ -368,6 +380,9 @@ impl Drop for Machine {
 pub fn wait_for_failover(hearth: impl Fn(&str) -> Cmd) -> Result<()> {
     wait::until_ok("the cluster has failed over", 90, || {
         let reads = ["node machines", "iam project list", "vm list", "db list"];
-        reads.iter().try_for_each(|read| hearth(read).ok().map(drop))
+        for read in reads {
+            hearth(read).ok()?;
+        }
+        Ok(())
     })
 }

@@ -1,5 +1,5 @@
 //! Emulated bare-metal machines with blank disks, on the link of [`Machines`]. They boot real firmware, iPXE,
-//! a kernel and the installer.
+//! a kernel and the installer. Kindling is the Hearth service that netboots and installs such machines.
 
 use std::fs;
 use std::io::Write;
@@ -118,23 +118,11 @@ impl MetalMachine {
     pub fn power_on(&mut self, disks: &[&str]) -> Result<()> {
         self.cut_power();
 
+        let firmware_args = self.firmware_args()?;
         // An empty `romfile=` removes iPXE from the network card, so that UEFI uses its own PXE client.
-        let uefi = "-device virtio-rng-pci -fw_cfg name=opt/org.tianocore/IPv6Support,string=no";
-        let (rom, firmware) = match self.firmware {
-            Firmware::Bios => ("", "-boot reboot-timeout=1000".to_owned()),
-            Firmware::Uefi => (",romfile=", format!("{uefi} -bios /usr/share/ovmf/OVMF.fd")),
-            Firmware::UefiWithNvram => {
-                let nvram = self.dir.join("nvram");
-                if !nvram.exists() {
-                    fs::copy("/usr/share/OVMF/OVMF_VARS_4M.fd", &nvram)?;
-                }
-                let flash = "-drive if=pflash,format=raw,file=";
-                let code = "/usr/share/OVMF/OVMF_CODE_4M.fd,readonly=on";
-                (
-                    ",romfile=",
-                    format!("{uefi} {flash}{code} {flash}{}", nvram.display()),
-                )
-            }
+        let rom_option = match self.firmware {
+            Firmware::Bios => "",
+            Firmware::Uefi | Firmware::UefiWithNvram => ",romfile=",
         };
 
         let mut qemu = Cmd::new("qemu-system-x86_64")
@@ -142,11 +130,14 @@ impl MetalMachine {
             .words(&format!("-cpu {CPU} -smp {} -m 2560", self.cpus));
         if self.netboot {
             qemu = qemu.words(&format!(
-                "-netdev tap,id=lan,ifname={},script=no,downscript=no -device virtio-net-pci,netdev=lan,mac={},bootindex=0{rom}",
+                "-netdev tap,id=lan,ifname={},script=no,downscript=no -device virtio-net-pci,netdev=lan,mac={},bootindex=0{rom_option}",
                 self.name, self.mac
             ));
         }
-        qemu = qemu.words(&firmware).words(&self.devices).words("-serial stdio");
+        qemu = qemu
+            .words(&firmware_args)
+            .words(&self.devices)
+            .words("-serial stdio");
 
         for serial in disks {
             let boot_index = if disks.last() == Some(serial) {
@@ -158,11 +149,10 @@ impl MetalMachine {
                 "if=none,id={serial},format=raw,cache=unsafe,discard=unmap,detect-zeroes=unmap,file={}",
                 self.disk(serial)?.display()
             );
-            let mut controllers = self.controllers.iter();
-            let kind = match controllers.find(|(disk, _)| disk == serial) {
-                None | Some((_, Controller::Virtio)) => "virtio-blk-pci",
-                Some((_, Controller::Nvme4Kn)) => "nvme,logical_block_size=4096,physical_block_size=4096",
-                Some((_, Controller::MegaRaid)) => {
+            let kind = match self.controller_of(serial) {
+                Controller::Virtio => "virtio-blk-pci",
+                Controller::Nvme4Kn => "nvme,logical_block_size=4096,physical_block_size=4096",
+                Controller::MegaRaid => {
                     qemu = qemu.words("-device megasas-gen2");
                     "scsi-hd"
                 }
@@ -179,6 +169,32 @@ impl MetalMachine {
                 .context("cannot start QEMU")?,
         );
         Ok(())
+    }
+
+    /// Returns QEMU's arguments for the firmware, and creates the NVRAM file if it is needed and missing.
+    fn firmware_args(&self) -> Result<String> {
+        let uefi = "-device virtio-rng-pci -fw_cfg name=opt/org.tianocore/IPv6Support,string=no";
+        match self.firmware {
+            Firmware::Bios => Ok("-boot reboot-timeout=1000".to_owned()),
+            Firmware::Uefi => Ok(format!("{uefi} -bios /usr/share/ovmf/OVMF.fd")),
+            Firmware::UefiWithNvram => {
+                let nvram = self.dir.join("nvram");
+                if !nvram.exists() {
+                    fs::copy("/usr/share/OVMF/OVMF_VARS_4M.fd", &nvram)?;
+                }
+                let code_flash =
+                    "-drive if=pflash,format=raw,file=/usr/share/OVMF/OVMF_CODE_4M.fd,readonly=on";
+                let variables_flash = format!("-drive if=pflash,format=raw,file={}", nvram.display());
+                Ok(format!("{uefi} {code_flash} {variables_flash}"))
+            }
+        }
+    }
+
+    fn controller_of(&self, serial: &str) -> Controller {
+        match self.controllers.iter().find(|(disk, _)| *disk == serial) {
+            Some((_, controller)) => *controller,
+            None => Controller::Virtio,
+        }
     }
 
     /// Types a line on the console. Fails if the machine is off.
@@ -226,10 +242,14 @@ impl MetalMachine {
     /// Returns a measure of the console output and disk writes so far. While it changes, the machine is slow
     /// rather than stuck.
     fn progress(&self) -> u64 {
-        let files = fs::read_dir(&self.dir).into_iter().flatten().flatten();
+        let Ok(files) = fs::read_dir(&self.dir) else {
+            return 0;
+        };
+        // A write to a sparse disk adds blocks, and console output adds length.
         files
+            .flatten()
             .filter_map(|file| file.metadata().ok())
-            .map(|file| file.blocks() + file.len())
+            .map(|metadata| metadata.blocks() + metadata.len())
             .sum()
     }
 

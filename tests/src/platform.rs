@@ -19,7 +19,9 @@ const TAIL_LINES: usize = 15;
 pub struct Platform {
     sandbox: Sandbox,
     hearth: PathBuf,
+    /// The guest image that `hearth up` registers as `tiny`.
     image: PathBuf,
+    /// Whether `image` contains Linux.
     boots_linux: bool,
     data: PathBuf,
 }
@@ -42,6 +44,8 @@ impl Platform {
         let Some(mut platform) = Platform::enter(needs)? else {
             return Ok(());
         };
+        // Depending on the kind of test run, the light image is either the default Linux image, which
+        // `enter` has chosen, or an image without Linux.
         let image = light_image()?;
         platform.boots_linux = image == platform.image;
         platform.image = image;
@@ -73,6 +77,7 @@ impl Platform {
     /// # Errors
     /// Fails if the binaries are missing or the image cannot be built.
     pub fn enter(needs: &[Requirement]) -> Result<Option<Platform>> {
+        // Fail early if the server has not been built.
         program("hearthd")?;
         Platform::enter_with(program("hearth")?, needs)
     }
@@ -113,6 +118,7 @@ impl Platform {
 
     /// Runs `hearth up` with extra arguments.
     pub fn up(&self, args: &str) -> Result<()> {
+        // `hearth up` probes whether KVM works, which can be slow, so the tests share the probe's result.
         kvm_verdict::load(&self.data)?;
         self.up_command(args).ok()?;
         // Only a Linux image can pass the KVM probe, so the result for any other image must not be shared.
@@ -175,8 +181,8 @@ impl Platform {
         Ok(key["secret"].as_str().context("no secret")?.to_owned())
     }
 
-    /// Returns `hearth quota show` for VMs, volumes and addresses. Backups and the trash are omitted, because
-    /// they outlive those resources.
+    /// Returns the output of `hearth quota show` for VMs, volumes and addresses. The field `resources` is
+    /// cleared, because it counts backups and the trash, which outlive a deleted VM or volume.
     pub fn allocations(&self) -> Result<Value> {
         let mut quota = self.json("quota show")?;
         quota["resources"] = Value::Null;
@@ -255,9 +261,12 @@ impl Platform {
     /// Returns the PID of a VM's QEMU. Fails unless there is exactly one.
     pub fn guest_pid(&self, vm_id: &str) -> Result<u32> {
         let qemu_processes = self.guests();
-        let mut matching = qemu_processes.iter().filter(|(_, line)| line.contains(vm_id));
-        match (matching.next(), matching.next()) {
-            (Some((pid, _)), None) => Ok(*pid),
+        let matching: Vec<_> = qemu_processes
+            .iter()
+            .filter(|(_, line)| line.contains(vm_id))
+            .collect();
+        match matching.as_slice() {
+            [(pid, _)] => Ok(*pid),
             _ => anyhow::bail!("not exactly one QEMU of VM {vm_id}: {qemu_processes:?}"),
         }
     }
@@ -288,10 +297,11 @@ impl Platform {
 
 impl Drop for Platform {
     fn drop(&mut self) {
-        // Try a graceful shutdown first. The sandbox then kills whatever is left.
-        if !self.data.join("conf").exists() {
+        let was_started = self.data.join("conf").exists();
+        if !was_started {
             return;
         }
+        // Try a graceful shutdown first. The sandbox then kills whatever is left.
         let _ = self.hearth("down --guest-timeout 5").timeout_s(60).run();
     }
 }

@@ -28,6 +28,7 @@ pub(crate) const QEMU: Requirement = Requirement::Program("qemu-system-x86_64", 
 /// The namespaces that the calling thread has entered. Processes and threads that it starts inherit them.
 #[derive(Debug)]
 pub struct Sandbox {
+    /// `None` only once `drop` has taken the directory to delete it.
     dir: Option<TempDir>,
     path: PathBuf,
     /// Inode number of the network namespace.
@@ -44,7 +45,8 @@ impl Sandbox {
         let private = MsFlags::MS_REC | MsFlags::MS_PRIVATE;
         mount(None::<&str>, "/", None::<&str>, private, None::<&str>)
             .context("cannot make the mounts private")?;
-        // Hide the watchdog, because tests stop and kill fencing agents, which must not reset the real host.
+        // Hide the watchdog. Tests stop and kill the node agents that feed it, and that must not reset the
+        // real host.
         if Path::new("/dev/watchdog").exists() {
             mount(
                 Some("/dev/null"),
@@ -56,14 +58,15 @@ impl Sandbox {
             .context("cannot hide the watchdog")?;
         }
         // With a private /dev/shm, shared memory that killed processes leave behind is freed with the
-        // namespace.
+        // namespace. The mount is skipped if it would hide the workspace.
         if !crate::root().starts_with("/dev/shm") {
             let tmpfs = Some("tmpfs");
             mount(tmpfs, "/dev/shm", tmpfs, MsFlags::empty(), None::<&str>)
                 .context("cannot mount /dev/shm")?;
         }
-        // /sys still shows the host's network, as it does under `unshare --net`, so nothing may rely on it.
+        // Note that /sys still shows the host's network, so no test may read interfaces from there.
         Cmd::new("ip").words("link set lo up").ok()?;
+
         // Keep the path short, because Unix socket paths are limited to 107 bytes.
         let mut dir = tempfile::Builder::new().prefix("hearth-").tempdir_in("/tmp")?;
         dir.disable_cleanup(std::env::var_os("HEARTH_TEST_KEEP").is_some());
@@ -104,13 +107,13 @@ impl Sandbox {
             return vec![];
         };
         let pids = entries.filter_map(|e| e.ok()?.file_name().to_str()?.parse::<u32>().ok());
+        let dir = self.path.to_string_lossy();
+        let is_in_sandbox = |pid: u32, line: &str| {
+            netns_inode_of(&pid.to_string()) == Some(self.netns_inode) || line.contains(&*dir)
+        };
         pids.filter(|pid| *pid != own_pid && is_running(*pid))
             .filter_map(|pid| Some((pid, command_line(pid)?)))
-            .filter(|(_, line)| !line.starts_with("nft "))
-            .filter(|(pid, line)| {
-                netns_inode_of(&pid.to_string()) == Some(self.netns_inode)
-                    || line.contains(self.path.to_string_lossy().as_ref())
-            })
+            .filter(|(pid, line)| !line.starts_with("nft ") && is_in_sandbox(*pid, line))
             .collect()
     }
 
@@ -134,8 +137,10 @@ impl Sandbox {
         }
     }
 
+    /// Unmounts everything below the test's directory.
     fn unmount(&self) {
         let table = fs::read_to_string("/proc/thread-self/mountinfo").unwrap_or_default();
+        // The fifth field of a line is the mount point.
         let points = table.lines().filter_map(|line| line.split(' ').nth(4));
         for point in points.filter(|point| Path::new(point).starts_with(&self.path)) {
             if let Err(error) = umount2(point, MntFlags::MNT_DETACH) {
@@ -201,11 +206,14 @@ fn enter_namespaces(needs: &[Requirement]) -> bool {
             return false;
         }
     }
-    unshare(CloneFlags::CLONE_NEWNET | CloneFlags::CLONE_NEWNS)
-        .inspect_err(|error| test_env::unsupported(format_args!("no namespaces ({error})")))
-        .is_ok()
+    if let Err(error) = unshare(CloneFlags::CLONE_NEWNET | CloneFlags::CLONE_NEWNS) {
+        test_env::unsupported(format_args!("no namespaces ({error})"));
+        return false;
+    }
+    true
 }
 
+/// `process` is a directory name in /proc: a PID or `thread-self`.
 fn netns_inode_of(process: &str) -> Option<u64> {
     Some(fs::metadata(format!("/proc/{process}/ns/net")).ok()?.ino())
 }

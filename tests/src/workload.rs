@@ -4,7 +4,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::SeqCst};
 use std::thread;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Result, ensure};
 
 use crate::wait;
 
@@ -14,7 +14,9 @@ pub type Step<'a> = &'a (dyn Fn(usize) -> Result<()> + Sync);
 /// A set of running clients and their progress.
 #[derive(Debug)]
 pub struct Workload {
+    /// The number of steps that each client has completed.
     completed: Vec<AtomicUsize>,
+    /// Set when the faults are over, or as soon as a client fails.
     stopped: AtomicBool,
 }
 
@@ -33,21 +35,25 @@ impl Workload {
             stopped: AtomicBool::new(false),
         };
         thread::scope(|scope| {
-            let clients = clients.into_iter().zip(&workload.completed);
-            let threads: Vec<_> = clients
-                .map(|(step, completed)| scope.spawn(move || workload.run(step, completed)))
-                .collect();
+            let mut threads = vec![];
+            for (step, completed) in clients.into_iter().zip(&workload.completed) {
+                threads.push(scope.spawn(move || workload.run(step, completed)));
+            }
+
             // Stop the clients even if `faults` panics, or the scope would wait for them forever.
-            let outcome = catch_unwind(AssertUnwindSafe(|| {
-                workload.wait_for_progress().and_then(|()| faults(workload))
+            let caught = catch_unwind(AssertUnwindSafe(|| {
+                workload.wait_for_progress()?;
+                faults(workload)
             }));
             workload.stopped.store(true, SeqCst);
-            let outcome = outcome.unwrap_or_else(|panic| resume_unwind(panic));
+            let faults_result = caught.unwrap_or_else(|panic| resume_unwind(panic));
+
             let mut counts = [0; N];
             for (count, thread) in counts.iter_mut().zip(threads) {
                 *count = thread.join().unwrap_or_else(|panic| resume_unwind(panic))?;
             }
-            outcome.map(|()| counts)
+            faults_result?;
+            Ok(counts)
         })
     }
 
@@ -66,9 +72,10 @@ impl Workload {
     fn run(&self, step: Step<'_>, completed: &AtomicUsize) -> Result<usize> {
         let mut number = 0;
         while !self.stopped.load(SeqCst) {
-            step(number)
-                .inspect_err(|_| self.stopped.store(true, SeqCst))
-                .with_context(|| format!("step {number} of a client"))?;
+            if let Err(error) = step(number) {
+                self.stopped.store(true, SeqCst);
+                return Err(error.context(format!("step {number} of a client")));
+            }
             number += 1;
             completed.store(number, SeqCst);
         }

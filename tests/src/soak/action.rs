@@ -1,4 +1,6 @@
 //! The actions that the soak test can perform on a VM and its volumes, and their API routes.
+//!
+//! The test runs in parallel lanes. Each lane creates one VM, applies actions to it, and finally purges it.
 
 use clap::ValueEnum;
 
@@ -135,19 +137,25 @@ impl Action {
 
     /// Whether accepting this action may cause an unfinished operation of `earlier` to fail.
     pub(super) fn may_abort(self, earlier: Action) -> bool {
-        match (earlier, self) {
-            (_, Cancel) => true,
-            // A paused guest cannot release a device.
-            (Detach | RemoveNic, Pause) => true,
-            // A change of the power state may interrupt a transfer from the VM's disks.
-            (Download | Image | Export, _) => self.is_power(),
-            // These restart the guest, which supersedes an earlier power request.
-            (_, Rollback | Overwrite) => earlier.is_power(),
-            _ => {
-                (self.is_power() || self == Delete)
-                    && (earlier.is_power() || matches!(earlier, Migrate | MoveVolume | MoveRoot))
-            }
+        if self == Cancel {
+            return true;
         }
+        // A paused guest cannot release a device.
+        if self == Pause && matches!(earlier, Detach | RemoveNic) {
+            return true;
+        }
+        // A change of the power state may interrupt a transfer from the VM's disks.
+        if matches!(earlier, Download | Image | Export) {
+            return self.is_power();
+        }
+        // Restoring the disks in place restarts the guest, which supersedes an earlier power request.
+        if matches!(self, Rollback | Overwrite) {
+            return earlier.is_power();
+        }
+        // A power request or a deletion supersedes an earlier power request, and may interrupt a move.
+        let changes_power_state = self.is_power() || self == Delete;
+        let is_earlier_a_move = matches!(earlier, Migrate | MoveVolume | MoveRoot);
+        changes_power_state && (earlier.is_power() || is_earlier_a_move)
     }
 
     /// Whether the guest may write to its disks during this action without making the result ambiguous.
@@ -170,17 +178,20 @@ impl Action {
         )
     }
 
-    /// Returns the actions that may have to precede this one, apart from those that change the power state or
-    /// attach volumes.
+    /// Returns the actions that may be needed to reach a state in which this action is possible. Changing the
+    /// power state and attaching a volume are left out, because the planner tries those for every action.
     pub(super) fn prerequisites(self) -> &'static [Action] {
         match self {
             DeleteSnapshot | Rollback | CloneSnapshot => &[Snapshot],
             VerifyBackup | DeleteBackup | Restore | Overwrite => &[Backup],
             Unrescue => &[Rescue],
             RunReplication | Unreplicate => &[Replicate],
+            // The VM has at most one extra NIC, so adding and removing it alternate.
             AddNic => &[RemoveNic],
             RemoveNic => &[AddNic],
             Undelete => &[Delete],
+            // A volume must be detached before it is attached again or deleted, and it cannot be detached
+            // while a snapshot includes it.
             Attach | Detach | DeleteVolume => &[DeleteSnapshot, Detach],
             UndeleteVolume => &[DeleteSnapshot, Detach, DeleteVolume],
             _ => &[],
@@ -212,21 +223,32 @@ mod tests {
         ("PATCH vms/{vm}/nics/{index}", "changes only the node's filters and rate limits, as `secure` does"),
     ];
 
-    #[test]
-    fn every_mutating_vm_or_volume_route_has_an_action_or_a_reason() {
+    /// Returns every route of the OpenAPI document as `METHOD path`, without the project's path prefix.
+    fn documented_routes() -> BTreeSet<String> {
         let document = std::fs::read(crate::root().join("openapi/plasmavmc.json")).unwrap();
         let document: serde_json::Value = serde_json::from_slice(&document).unwrap();
         let mut routes = BTreeSet::new();
         for (path, methods) in document["paths"].as_object().unwrap() {
             let path = path.trim_start_matches("/v1/projects/{project}/");
-            routes.extend(
-                methods
-                    .as_object()
-                    .unwrap()
-                    .keys()
-                    .map(|method| format!("{} {path}", method.to_uppercase())),
-            );
+            for method in methods.as_object().unwrap().keys() {
+                routes.insert(format!("{} {path}", method.to_uppercase()));
+            }
         }
+        routes
+    }
+
+    fn may_change_vm_or_volume(route: &str) -> bool {
+        let words = Vec::from_iter(route.split([' ', '/']));
+        let method = words[0];
+        let collection = words[1];
+        let acts_directly = words.contains(&"vms") || words.contains(&"volumes");
+        let acts_indirectly = ["backups", "backup-jobs", "trash", "operations"].contains(&collection);
+        method != "GET" && (acts_directly || acts_indirectly)
+    }
+
+    #[test]
+    fn every_mutating_vm_or_volume_route_has_an_action_or_a_reason() {
+        let routes = documented_routes();
         let actions = Action::value_variants().iter().map(|action| action.route());
         let mut known: BTreeSet<_> = actions.map(|(method, path)| format!("{method} {path}")).collect();
         for (route, _) in EXEMPT {
@@ -235,15 +257,12 @@ mod tests {
                 "`{route}` has an action; remove it from EXEMPT"
             );
         }
-        let unknown = Vec::from_iter(routes.difference(&known).filter(|route| {
-            // The first segment is the method, and the second is the collection.
-            let segments = Vec::from_iter(route.split([' ', '/']));
-            let is_relevant = ["backups", "backup-jobs", "trash", "operations"].contains(&segments[1])
-                || segments
-                    .iter()
-                    .any(|segment| ["vms", "volumes"].contains(segment));
-            is_relevant && segments[0] != "GET"
-        }));
+
+        let unknown = Vec::from_iter(
+            routes
+                .difference(&known)
+                .filter(|route| may_change_vm_or_volume(route)),
+        );
         assert!(
             unknown.is_empty(),
             "give these an action, or a reason in EXEMPT: {unknown:?}"

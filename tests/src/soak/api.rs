@@ -18,24 +18,29 @@ use super::polling::TIMEOUT_S;
 
 /// A connection that has been idle for longer is not reused, because the server may be closing it.
 const MAX_IDLE: Duration = Duration::from_secs(2);
+/// The status of an [`Exchange`] before its first response head has been read.
+const NO_STATUS_YET: u16 = 0;
 
 type Stream = BufReader<StreamOwned<ClientConnection, TcpStream>>;
 
 #[derive(Clone)]
 pub(super) struct Credentials {
     tls: Arc<ClientConfig>,
-    key: String,
+    api_key: String,
 }
 
 impl Credentials {
-    pub(super) fn new(ca: &Path, key: String) -> Result<Credentials> {
+    pub(super) fn new(ca: &Path, api_key: String) -> Result<Credentials> {
         let mut roots = RootCertStore::empty();
         roots.add(CertificateDer::from_pem_file(ca)?)?;
         let tls = ClientConfig::builder_with_provider(rustls::crypto::aws_lc_rs::default_provider().into())
             .with_safe_default_protocol_versions()?
             .with_root_certificates(roots)
             .with_no_client_auth();
-        Ok(Credentials { tls: tls.into(), key })
+        Ok(Credentials {
+            tls: tls.into(),
+            api_key,
+        })
     }
 }
 
@@ -43,6 +48,7 @@ impl Credentials {
 pub(super) struct Response {
     pub(super) status: u16,
     pub(super) body: Vec<u8>,
+    /// The request's method and path, for error messages.
     request: String,
 }
 
@@ -61,13 +67,13 @@ impl Response {
         Ok(self.body)
     }
 
+    /// Parses the body of a successful response. An empty body gives `null`.
     pub(super) fn json(self) -> Result<Value> {
         let body = self.bytes()?;
-        Ok(if body.is_empty() {
-            Value::Null
-        } else {
-            serde_json::from_slice(&body)?
-        })
+        if body.is_empty() {
+            return Ok(Value::Null);
+        }
+        Ok(serde_json::from_slice(&body)?)
     }
 
     pub(super) fn error(&self) -> String {
@@ -87,8 +93,13 @@ pub(super) struct Api {
     credentials: Credentials,
     server: SocketAddr,
     prefix: String,
-    /// The keep-alive connection, and when it was last used.
-    idle: Arc<Mutex<Option<(Stream, Instant)>>>,
+    idle: Arc<Mutex<Option<IdleConnection>>>,
+}
+
+/// A keep-alive connection that waits for the next request.
+struct IdleConnection {
+    stream: Stream,
+    last_used_at: Instant,
 }
 
 impl Api {
@@ -114,9 +125,8 @@ impl Api {
     }
 
     pub(super) fn list(&self, path: &str) -> Result<Vec<Value>> {
-        Ok(serde_json::from_value(
-            self.get(&format!("{path}?limit=1000"))?["items"].take(),
-        )?)
+        let mut page = self.get(&format!("{path}?limit=1000"))?;
+        Ok(serde_json::from_value(page["items"].take())?)
     }
 
     pub(super) fn put_bytes(&self, path: &str, bytes: &[u8]) -> Result<Value> {
@@ -138,10 +148,12 @@ impl Api {
         self.begin(method, path, body)?.finish()
     }
 
-    /// Sends a request without waiting for its response.
+    /// Sends a request without waiting for its response. If `body` is `null`, the request has no body.
     pub(super) fn begin(&self, method: &str, path: &str, body: &Value) -> Result<Exchange> {
         if body.is_null() {
-            return self.send(method, path, "", 0, &[]);
+            let headers = "";
+            let content_length = 0;
+            return self.send(method, path, headers, content_length, &[]);
         }
         let body = body.to_string();
         self.send(
@@ -157,34 +169,40 @@ impl Api {
     /// body.
     pub(super) fn begin_upload(&self, path: &str, length: usize) -> Result<Exchange> {
         let headers = "Content-Type: application/octet-stream\r\nExpect: 100-continue\r\n";
-        let dedicated_api = Api::new(&self.credentials, self.server, &self.prefix);
-        dedicated_api.send("PUT", path, headers, length, &[])
+        // A new client has no idle connection, so the upload gets a connection of its own.
+        let upload_api = Api::new(&self.credentials, self.server, &self.prefix);
+        upload_api.send("PUT", path, headers, length, &[])
     }
 
+    /// Sends a request's head and `body`. Each line of `headers` ends with CRLF. `length` is the announced
+    /// `Content-Length`, which exceeds the length of `body` if the caller sends the body later.
     fn send(&self, method: &str, path: &str, headers: &str, length: usize, body: &[u8]) -> Result<Exchange> {
         let request = format!("{method} {path}");
-        let idle = lock(&self.idle)
-            .take()
-            .filter(|(_, since)| since.elapsed() < MAX_IDLE);
-        let stream = match idle {
-            Some((stream, _)) => stream,
-            None => self
-                .connect()
-                .with_context(|| format!("cannot connect to {}", self.server))?,
-        };
+        let stream = self.reuse_or_connect()?;
         let head = format!(
             "{method} {}/{path} HTTP/1.1\r\nHost: {}\r\nAuthorization: Bearer {}\r\n{headers}Content-Length: {length}\r\n\r\n",
-            self.prefix, self.server, self.credentials.key
+            self.prefix, self.server, self.credentials.api_key
         );
         let mut exchange = Exchange {
             api: self.clone(),
             stream,
             request,
-            status: 0,
-            length: BodyLength::Chunked,
+            status: NO_STATUS_YET,
+            body_length: BodyLength::Chunked,
         };
         exchange.write(&[head.as_bytes(), body].concat())?;
         Ok(exchange)
+    }
+
+    fn reuse_or_connect(&self) -> Result<Stream> {
+        let idle = lock(&self.idle).take();
+        if let Some(connection) = idle
+            && connection.last_used_at.elapsed() < MAX_IDLE
+        {
+            return Ok(connection.stream);
+        }
+        self.connect()
+            .with_context(|| format!("cannot connect to {}", self.server))
     }
 
     fn connect(&self) -> Result<Stream> {
@@ -206,10 +224,12 @@ enum BodyLength {
 pub(super) struct Exchange {
     api: Api,
     stream: Stream,
+    /// The request's method and path, for error messages.
     request: String,
-    /// The last status that was read, or 0 before the first.
+    /// The status in the last response head that was read.
     status: u16,
-    length: BodyLength,
+    /// The length that the last response head announced. It has no meaning before the first head.
+    body_length: BodyLength,
 }
 
 impl Exchange {
@@ -221,38 +241,44 @@ impl Exchange {
             .with_context(|| self.request.clone())
     }
 
-    /// Waits for the next status line and its headers.
+    /// Waits for the next status line and its headers, and returns the status.
     pub(super) fn read_head(&mut self) -> Result<u16> {
-        self.status = self
-            .read_line()?
-            .split(' ')
-            .nth(1)
-            .context("no status")?
-            .parse()?;
-        self.length = BodyLength::Bytes(0);
-        while let Some((name, value)) = self.read_line()?.to_ascii_lowercase().split_once(": ") {
+        let status_line = self.read_line()?;
+        let status = status_line.split(' ').nth(1).context("no status")?;
+        self.status = status.parse()?;
+        self.body_length = BodyLength::Bytes(0);
+        loop {
+            let line = self.read_line()?.to_ascii_lowercase();
+            // An empty line ends the headers.
+            let Some((name, value)) = line.split_once(": ") else {
+                break;
+            };
             match name {
-                "content-length" => self.length = BodyLength::Bytes(value.parse()?),
-                "transfer-encoding" => self.length = BodyLength::Chunked,
+                "content-length" => self.body_length = BodyLength::Bytes(value.parse()?),
+                "transfer-encoding" => self.body_length = BodyLength::Chunked,
                 _ => {}
             }
         }
         Ok(self.status)
     }
 
+    /// Reads the rest of the response.
     pub(super) fn finish(mut self) -> Result<Response> {
-        // Skip interim responses such as 100 Continue.
+        // Read the final head unless the caller already has. Interim responses (1xx) are skipped.
         while self.status < 200 {
             self.read_head()?;
         }
-        let body = match self.length {
+        let body = match self.body_length {
             BodyLength::Bytes(length) => self.read(length)?,
             BodyLength::Chunked => self.read_chunks()?,
         };
         // Reuse the connection only after a success, because after an error the server may not have read the
         // request body.
         if (200..300).contains(&self.status) {
-            *lock(&self.api.idle) = Some((self.stream, Instant::now()));
+            *lock(&self.api.idle) = Some(IdleConnection {
+                stream: self.stream,
+                last_used_at: Instant::now(),
+            });
         }
         Ok(Response {
             status: self.status,
@@ -266,6 +292,7 @@ impl Exchange {
         loop {
             let length = usize::from_str_radix(&self.read_line()?, 16)?;
             body.append(&mut self.read(length)?);
+            // Skip the line break that follows the chunk's data.
             self.read_line()?;
             if length == 0 {
                 return Ok(body);

@@ -1,4 +1,7 @@
 //! Compares a project with its model: the API's view, the guests' view, and the contents of every disk.
+//!
+//! The model is the state that the soak test expects after the requests so far. The VM's root disk is either
+//! a file of the VM itself or a volume, which the API calls its boot volume.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -10,14 +13,18 @@ use serde_json::Value;
 use super::api::{Api, text};
 use super::disk::Disk;
 use super::guest::{Guest, ROOT_SERIAL};
-use super::model::{Model, Power, Storage, Vm};
+use super::model::{ExpectedRestart, Model, Power, Storage, Vm};
 use super::polling::{TIMEOUT_S, poll};
 use super::project::Project;
 use super::records::resolve;
 use crate::machines::Machine;
 
-/// How long a disk file may be unreadable from outside while a merge is changing it.
+/// How long a disk file may be unreadable from outside while the node merges a deleted snapshot into it.
 const MERGE_TIMEOUT_S: u64 = 15;
+
+/// The result of probing during a fault. It is an error if a guest or a disk is unavailable, which the fault
+/// may legitimately cause.
+pub(super) type Availability = Result<()>;
 
 /// A project's VMs and volumes, as the API lists them.
 #[derive(Default)]
@@ -26,6 +33,7 @@ pub(super) struct Listing {
     volumes: Vec<Value>,
 }
 
+/// Returns `null` if no item has that name.
 fn find_by_name<'a>(items: &'a [Value], name: &str) -> &'a Value {
     items
         .iter()
@@ -60,22 +68,22 @@ impl Listing {
             } else {
                 text(&vm["state"])
             };
-            let size = vm["boot_volume"]
-                .as_str()
-                .map_or(&vm["disk_bytes"], |name| &self.volume(name)["size_bytes"]);
-            actual.insert(vm_line(
-                text(&vm["name"]),
-                state,
-                !vm["rescue_image"].is_null(),
-                size.clone(),
-            ));
+            let root_size = match vm["boot_volume"].as_str() {
+                Some(name) => &self.volume(name)["size_bytes"],
+                None => &vm["disk_bytes"],
+            };
+            let is_rescue = !vm["rescue_image"].is_null();
+            actual.insert(vm_line(text(&vm["name"]), state, is_rescue, root_size.clone()));
         }
+
+        // The model treats a boot volume as a part of its VM, so boot volumes get no line of their own.
+        let may_have_boot_volumes = model.storage == Storage::Shared || model.has_moved;
         for volume in &self.volumes {
             let [name, state, vm] = ["name", "state", "vm"].map(|field| text(&volume[field]));
-            // Ignore boot volumes. One can still be listed as `deleting` after its VM is gone.
-            let is_root = self.vms.iter().any(|vm| vm["boot_volume"] == name)
-                || ((model.storage == Storage::Shared || model.has_moved) && state == "deleting");
-            if !is_root {
+            let is_boot_volume = self.vms.iter().any(|vm| vm["boot_volume"] == name);
+            // After its VM is gone, a boot volume is still listed as `deleting` for a while.
+            let may_be_former_boot_volume = may_have_boot_volumes && state == "deleting";
+            if !is_boot_volume && !may_be_former_boot_volume {
                 actual.insert(format!(
                     "volume {name} {state} {vm} with {} bytes",
                     volume["size_bytes"]
@@ -130,10 +138,8 @@ fn describe_model(model: &Model) -> BTreeSet<String> {
 }
 
 pub(super) fn download(api: &Api, volume: &str) -> Result<Disk> {
-    Ok(Disk::from_bytes(
-        &api.call("GET", &format!("volumes/{volume}/contents"), &Value::Null)?
-            .bytes()?,
-    ))
+    let response = api.call("GET", &format!("volumes/{volume}/contents"), &Value::Null)?;
+    Ok(Disk::from_bytes(&response.bytes()?))
 }
 
 /// Reads the disk in `directory` without taking its lock, so the product is not affected.
@@ -161,16 +167,21 @@ struct GuestDevices {
     is_port_open: bool,
 }
 
+#[derive(PartialEq)]
+enum GuestHealth {
+    Up,
+    Failed,
+}
+
 impl Project<'_> {
+    /// Returns a client of the VM's guest, which sends from the VM's own node.
     pub(super) fn guest(&self, vm: &Vm) -> Result<Guest> {
         let actual = self.listing.vm(&vm.name);
         let socket = self.cluster.machine_of(text(&actual["node"]))?.udp_socket()?;
-        Guest::new(
-            socket,
-            text(&actual["address"])
-                .parse()
-                .context("the VM has no address")?,
-        )
+        let address = text(&actual["address"])
+            .parse()
+            .context("the VM has no address")?;
+        Guest::new(socket, address)
     }
 
     /// Waits until the API's listing matches the model, and then checks the contents.
@@ -187,19 +198,21 @@ impl Project<'_> {
         for vm in self.model.all_vms_mut() {
             let actual = self.listing.vm(&vm.name);
             let node = text(&actual["node"]);
-            let previous_host = self.hosts.insert(
-                text(&actual["id"]).to_owned(),
-                (node.to_owned(), self.cluster.boot_count(node)),
-            );
-            if previous_host.is_none() && !vm.is_deleted {
-                // A copy gets its source's settings from some moment during the copy, so take them from the
-                // API.
+            let id = text(&actual["id"]).to_owned();
+            let host = (node.to_owned(), self.cluster.boot_count(node));
+            let previous_host = self.hosts.insert(id, host);
+            let is_first_check = previous_host.is_none();
+            if is_first_check && !vm.is_deleted {
+                // A clone or a restored VM gets its source's settings as they were at some moment during the
+                // copy, so the model takes them from the API.
                 vm.has_second_nic = !actual["nics"][1].is_null();
                 vm.is_port_open = actual["security_groups"][0] == "open";
             }
             // If the VM's previous node has rebooted, the guest may or may not have restarted.
-            if previous_host.is_some_and(|(node, boots)| self.cluster.boot_count(&node) != boots) {
-                vm.has_booted = None;
+            if let Some((previous_node, previous_boot_count)) = previous_host
+                && self.cluster.boot_count(&previous_node) != previous_boot_count
+            {
+                vm.expected_restart = ExpectedRestart::Unknown;
             }
         }
     }
@@ -212,12 +225,14 @@ impl Project<'_> {
         }
         poll(MERGE_TIMEOUT_S, || self.check_files())?;
         poll(TIMEOUT_S, || self.check_dns_record(&self.model.vm))?;
+        // The running guests have just been checked, so from now on they must keep their memory.
         for vm in self.model.all_vms_mut().filter(|vm| vm.power == Power::Running) {
-            vm.has_booted = Some(false);
+            vm.expected_restart = ExpectedRestart::No;
         }
         Ok(())
     }
 
+    /// Checks a running guest's devices and disks, and whether it has restarted.
     pub(super) fn check_guest(&self, vm: &Vm) -> Result<()> {
         let mut guest = self.guest(vm)?;
         let expected = GuestDevices {
@@ -241,14 +256,18 @@ impl Project<'_> {
             Ok(info)
         })?;
         self.check_disks(vm, &mut guest)?;
-        // The mark lives in the guest's memory, so it is present only if the guest has not restarted since
-        // the last check.
+
+        // Each check leaves a mark in the guest's memory. The mark is present only if the guest has not
+        // restarted since the last check.
         if info.is_marked {
-            ensure!(vm.has_booted != Some(true), "the guest was not restarted");
+            ensure!(
+                vm.expected_restart != ExpectedRestart::Yes,
+                "the guest was not restarted"
+            );
             return Ok(());
         }
         ensure!(
-            vm.has_booted != Some(false),
+            vm.expected_restart != ExpectedRestart::No,
             "the guest has lost its memory: {}",
             self.crash_log(vm)?
         );
@@ -268,17 +287,12 @@ impl Project<'_> {
     }
 
     fn check_disks(&self, vm: &Vm, guest: &mut Guest) -> Result<()> {
-        let volumes = vm.attached().map(|volume| {
-            (
-                "a volume",
-                text(&self.listing.volume(&volume.name)["serial"]),
-                &volume.disk,
-            )
-        });
-        for (description, serial, disk) in [("a root disk", ROOT_SERIAL, &vm.root)]
-            .into_iter()
-            .chain(volumes)
-        {
+        let mut disks = vec![("a root disk", ROOT_SERIAL, &vm.root)];
+        for volume in vm.attached() {
+            let serial = text(&self.listing.volume(&volume.name)["serial"]);
+            disks.push(("a volume", serial, &volume.disk));
+        }
+        for (description, serial, disk) in disks {
             let actual = guest.read(serial)?;
             disk.check(&actual, description)?;
             ensure!(
@@ -303,10 +317,8 @@ impl Project<'_> {
             .volumes()
             .filter(|volume| !is_read_by_guest(&volume.name))
         {
-            volume.disk.check(
-                &self.read_disk("volumes", self.listing.volume(&volume.name))?,
-                "a volume",
-            )?;
+            let disk = self.read_disk("volumes", self.listing.volume(&volume.name))?;
+            volume.disk.check(&disk, "a volume")?;
         }
         for vm in self.model.vms().filter(|vm| vm.power != Power::Running) {
             let actual = self.listing.vm(&vm.name);
@@ -319,10 +331,12 @@ impl Project<'_> {
         Ok(())
     }
 
+    /// Reads the disk file of a listed VM or volume. `collection` is `vms` or `volumes`.
     fn read_disk(&self, collection: &str, resource: &Value) -> Result<Disk> {
         let storage = self.cluster.machines.storage();
         let node = text(&resource["node"]);
         let (machine, parent) = if resource["class"] == "shared" {
+            // Every machine mounts the shared storage, so any control-plane machine can read the file.
             (self.cluster.server(0)?, storage.join("shared"))
         } else {
             (
@@ -335,42 +349,56 @@ impl Project<'_> {
 
     /// Checks that a VM has a DNS record unless it is stopped.
     fn check_dns_record(&self, vm: &Vm) -> Result<()> {
+        let name_server = self.cluster.server(self.number)?;
         let actual = resolve(
-            self.cluster.server(self.number)?,
+            name_server,
             &format!("{}.p{}.hearth.internal", vm.name, self.number),
         )?;
-        let address = match vm.power {
+        let expected = match vm.power {
             Power::Stopped => None,
             Power::Running | Power::Paused => text(&self.listing.vm(&vm.name)["address"]).parse().ok(),
         };
         ensure!(
-            actual == address,
-            "wrong DNS record of a VM: {actual:?} instead of {address:?}"
+            actual == expected,
+            "wrong DNS record of a VM: {actual:?} instead of {expected:?}"
         );
         Ok(())
     }
 
-    /// Checks the project during a fault. The inner result says whether every guest replies and every disk is
-    /// available. The outer result is an error if a guest that replies has wrong disk contents, or if a guest
-    /// that does not reply is not reported as failed.
-    pub(super) fn probe(&mut self) -> Result<Result<()>> {
+    /// Returns whether the project's guests and disks are available during a fault.
+    ///
+    /// # Errors
+    /// Fails for what no fault excuses: a guest has wrong disk contents, or a guest does not reply although
+    /// the API does not report it as failed.
+    pub(super) fn probe(&mut self) -> Result<Availability> {
         self.reconnect()?;
-        let mut verdict = Ok(());
-        for vm in Vec::from_iter(self.model.vms().filter(|vm| vm.power != Power::Stopped).cloned()) {
-            let is_up = poll(TIMEOUT_S, || {
-                self.listing = Listing::read(&self.api)?;
-                let actual = self.listing.vm(&vm.name);
-                if actual["state"] != "failed" && actual["paused"] != true {
-                    self.guest(&vm)?.info()?;
-                }
-                Ok(actual["state"] != "failed")
-            })?;
-            if !is_up {
-                verdict = Err(anyhow::anyhow!("VM {} has failed", vm.name));
+        let mut availability = Ok(());
+        let powered_on = Vec::from_iter(self.model.vms().filter(|vm| vm.power != Power::Stopped).cloned());
+        for vm in powered_on {
+            if self.wait_until_up_or_failed(&vm)? == GuestHealth::Failed {
+                availability = Err(anyhow::anyhow!("VM {} has failed", vm.name));
             } else if vm.power == Power::Running {
                 self.check_disks(&vm, &mut self.guest(&vm)?)?;
             }
         }
-        Ok(verdict.and_then(|()| self.check_files()))
+        if availability.is_ok() {
+            availability = self.check_files();
+        }
+        Ok(availability)
+    }
+
+    /// Waits until the guest replies, or until the API reports the VM as paused or failed.
+    fn wait_until_up_or_failed(&mut self, vm: &Vm) -> Result<GuestHealth> {
+        poll(TIMEOUT_S, || {
+            self.listing = Listing::read(&self.api)?;
+            let actual = self.listing.vm(&vm.name);
+            if actual["state"] == "failed" {
+                return Ok(GuestHealth::Failed);
+            }
+            if actual["paused"] != true {
+                self.guest(vm)?.info()?;
+            }
+            Ok(GuestHealth::Up)
+        })
     }
 }

@@ -1,4 +1,7 @@
 //! The machines of a soak run and their cluster membership.
+//!
+//! Machines are identified by number, and machine N joins the cluster as the node `node0N`. A server is a
+//! machine that runs the control plane.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -20,17 +23,30 @@ use crate::machines::{Machine, Machines};
 
 pub(super) const PROXY_PORT: u16 = 8440;
 pub(super) const PLASMAVMC_PORT: u16 = 8444;
+/// The name of the guest image in the cluster.
 pub(super) const IMAGE: &str = "soak";
+
+/// Warnings of `hearth status` that are no fault of the cluster. After an upgrade, the soak keeps running at
+/// the previous release's feature level, and the disk's speed depends on the test host.
+const IGNORED_WARNINGS: [&str; 2] = ["warning: upgrade-not-finalized", "warning: disk-slow"];
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Role {
+    ControlPlane,
+    ComputeOnly,
+}
 
 pub(super) struct Cluster<'a> {
     pub(super) machines: &'a Machines,
+    /// The contents of the guest image.
     pub(super) image: Disk,
     pub(super) journal: Journal,
-    /// For each member's machine number, whether it is a control-plane node.
-    members: Mutex<BTreeMap<usize, bool>>,
+    /// The members' roles, by machine number.
+    members: Mutex<BTreeMap<usize, Role>>,
     /// How many times each node has been rebooted, by node name.
     boot_counts: Mutex<BTreeMap<String, u32>>,
-    /// Whether a control-plane machine, which held the cluster's keys, has been removed.
+    /// Whether a control-plane machine has been removed. Such a machine held the cluster's keys, so
+    /// `hearth status` must then warn that the keys are exposed.
     has_exposed_keys: Mutex<bool>,
     next_project_number: AtomicUsize,
     credentials: Credentials,
@@ -56,8 +72,10 @@ impl<'a> Cluster<'a> {
         let first = machines.get(1)?;
         let storage = machines.storage();
         fs::create_dir(storage.join("shared"))?;
+        // This file marks the directory as Hearth's shared storage.
         fs::write(storage.join("shared/.hearth-shared"), "")?;
         fs::write(storage.join("passphrase"), "a passphrase for tests")?;
+
         first.hearth_ok(&format!("cluster init --address {}", first.address))?;
         configure(first, &storage)?;
         first.hearth_ok("up --no-first-vm")?;
@@ -66,18 +84,20 @@ impl<'a> Cluster<'a> {
             "backup target create nas {}",
             repository_options(machines)
         ))?;
+
         let image = guest::build_image(&storage)?;
         let cluster = Cluster {
             machines,
             image: Disk::from_bytes(&image),
             journal,
-            members: Mutex::new([(1, true)].into()),
+            members: Mutex::new([(1, Role::ControlPlane)].into()),
             boot_counts: Mutex::default(),
             has_exposed_keys: Mutex::default(),
             next_project_number: AtomicUsize::new(1),
             credentials: Credentials::new(&first.data().join("pki/ca.crt"), text(&key["secret"]).to_owned())?,
             password: first.password()?,
         };
+
         let api = cluster.api(first, PROXY_PORT, "/v1")?;
         poll(TIMEOUT_S, || api.get("nodes"))?;
         api.put_bytes(&format!("images/{IMAGE}?format=raw"), &image)?;
@@ -92,11 +112,13 @@ impl<'a> Cluster<'a> {
     pub(super) fn control_plane(&self) -> Vec<usize> {
         lock(&self.members)
             .iter()
-            .filter_map(|(number, is_control)| is_control.then_some(*number))
+            .filter(|(_, role)| **role == Role::ControlPlane)
+            .map(|(number, _)| *number)
             .collect()
     }
 
-    /// Returns a control-plane machine. Different values of `spread` select the machines round-robin.
+    /// Returns a control-plane machine. Callers pass different values of `spread` to spread their requests
+    /// over the control plane, or 0 if any machine will do.
     pub(super) fn server(&self, spread: usize) -> Result<&'a Machine> {
         let numbers = self.control_plane();
         self.machines.get(numbers[spread % numbers.len()])
@@ -104,12 +126,8 @@ impl<'a> Cluster<'a> {
 
     /// Returns a control-plane machine other than `number`, or machine `number` if there is no other.
     pub(super) fn server_besides(&self, number: usize) -> Result<&'a Machine> {
-        self.machines.get(
-            self.control_plane()
-                .into_iter()
-                .find(|other| *other != number)
-                .unwrap_or(number),
-        )
+        let other = self.control_plane().into_iter().find(|other| *other != number);
+        self.machines.get(other.unwrap_or(number))
     }
 
     pub(super) fn number_of(&self, node: &str) -> Result<usize> {
@@ -149,10 +167,10 @@ impl<'a> Cluster<'a> {
         Ok(number)
     }
 
-    pub(super) fn join(&self, number: usize, is_control: bool) -> Result<()> {
+    pub(super) fn join(&self, number: usize, is_control_plane: bool) -> Result<()> {
         let machine = self.machines.get(number)?;
         let server = self.server(0)?;
-        let roles = if is_control {
+        let roles = if is_control_plane {
             "control-plane,compute"
         } else {
             "compute"
@@ -169,13 +187,18 @@ impl<'a> Cluster<'a> {
         ))?;
         configure(machine, &self.machines.storage())?;
         machine.hearth_ok("config apply")?;
-        if is_control {
+        if is_control_plane {
             machine
                 .hearth("login --username admin --password-stdin")
                 .stdin(self.password.as_str())
                 .ok()?;
         }
-        lock(&self.members).insert(number, is_control);
+        let role = if is_control_plane {
+            Role::ControlPlane
+        } else {
+            Role::ComputeOnly
+        };
+        lock(&self.members).insert(number, role);
         self.wait_for_nodes()
     }
 
@@ -183,8 +206,10 @@ impl<'a> Cluster<'a> {
         let server = self.server_besides(number)?;
         server.hearth_ok(&format!("node drain {} --wait", node_name(number)))?;
         server.hearth_ok(&format!("node remove {}", node_name(number)))?;
-        let was_control_plane = lock(&self.members).remove(&number) == Some(true);
-        *lock(&self.has_exposed_keys) |= was_control_plane;
+        let role = lock(&self.members).remove(&number);
+        if role == Some(Role::ControlPlane) {
+            *lock(&self.has_exposed_keys) = true;
+        }
         self.machines.get(number)?.hearth_ok("reset --yes")?;
         self.wait_for_nodes()
     }
@@ -200,6 +225,7 @@ impl<'a> Cluster<'a> {
         lock(&self.boot_counts).get(node).copied().unwrap_or(0)
     }
 
+    /// Waits until every server reports every member as ready.
     fn wait_for_nodes(&self) -> Result<()> {
         poll(TIMEOUT_S, || {
             for server in self.control_plane() {
@@ -219,35 +245,35 @@ impl<'a> Cluster<'a> {
         })
     }
 
-    /// Fails unless `hearth status` reports no problems. If keys have been exposed, it must report exactly
-    /// that warning.
+    /// Fails unless `hearth status` is green, which means that it reports no problems apart from
+    /// `IGNORED_WARNINGS`. If keys have been exposed, it must also warn of that.
     pub(super) fn expect_green_status(&self, machine: &Machine) -> Result<()> {
         let output = machine.hearth_output("status")?;
-        let findings = output
+        let findings: Vec<&str> = output
             .stdout
             .lines()
             .filter(|line| line.starts_with("critical") || line.starts_with("warning"))
-            // This warning depends on the test host's disk.
-            .filter(|line| !line.starts_with("warning: disk-slow"))
-            // After an upgrade, the soak runs at the previous release's feature level.
-            .filter(|line| !line.starts_with("warning: upgrade-not-finalized"));
-        // The number of findings that may remain after those filters, and a text that must be in the output.
-        let (count, expected) = if *lock(&self.has_exposed_keys) {
-            (1, "warning: keys-exposed")
-        } else if output.stdout.contains("warning: upgrade-not-finalized") {
-            (0, "warning: upgrade-not-finalized")
-        } else if output.stdout.contains("warning: disk-slow") {
-            (0, "warning: disk-slow")
+            .filter(|line| !IGNORED_WARNINGS.iter().any(|warning| line.starts_with(*warning)))
+            .collect();
+
+        let has_exposed_keys = *lock(&self.has_exposed_keys);
+        let expected_finding_count = if has_exposed_keys { 1 } else { 0 };
+        let expected_text = if has_exposed_keys {
+            "warning: keys-exposed"
         } else {
-            (0, "no problems found")
+            // The status says "no problems found" only if it has no warning at all.
+            let ignored_warning = IGNORED_WARNINGS
+                .into_iter()
+                .find(|warning| output.stdout.contains(*warning));
+            ignored_warning.unwrap_or("no problems found")
         };
         let is_green = output.code == Some(0)
-            && findings.clone().count() == count
-            && output.expect_text(&[expected]).is_ok();
+            && findings.len() == expected_finding_count
+            && output.expect_text(&[expected_text]).is_ok();
         ensure!(
             is_green,
             "status is not green: {} {}",
-            Vec::from_iter(findings).join("; "),
+            findings.join("; "),
             output.stderr.trim()
         );
         Ok(())
@@ -256,14 +282,19 @@ impl<'a> Cluster<'a> {
     /// Checks that no trace of a VM or volume remains on any machine or in Chainfire. All projects must have
     /// been emptied.
     pub(super) fn check_leaks(&self) -> Result<()> {
-        /// Prints the guests' tap devices, and the disk directories, which are named after UUIDs.
+        /// The first line prints the guests' tap devices, whose names start with `hv`. The second prints the
+        /// disk directories in the agent's directory and on the shared storage, which are named after UUIDs.
         const FIND_LEFTOVERS_SCRIPT: &str = r#"ip -brief link | grep -E '^hv[0-9a-f]{8}' || true
             find "$HEARTH_DATA_DIR"/agent-* "$STORAGE/shared" -regextype egrep -regex '.*/(vms|volumes|imports|shared|\.replicas|\.trash)/[0-9a-f]{8}-[^/]*'"#;
+        /// The key prefixes below `/plasmavmc/v1/` that must be empty, separated by spaces.
         const KEY_TABLES: &str = "vms observed assign evicted addresses networkaddresses macs snapshots volumes volumework vmnames \
             storagetasks volumenames names trash orphans backups/jobs jobs jobowners images-by-project";
         poll(TIMEOUT_S, || {
+            // QEMU processes.
             let mut leaked = Vec::from_iter(self.machines.processes().into_iter().map(|(_, line)| line));
             leaked.retain(|line| line.contains("qemu-"));
+
+            // Tap devices and disk directories.
             for number in self.members() {
                 let output = self
                     .machines
@@ -273,6 +304,8 @@ impl<'a> Cluster<'a> {
                     .ok()?;
                 leaked.extend(output.stdout.lines().map(str::to_owned));
             }
+
+            // Keys in Chainfire.
             let keys = self
                 .server(0)?
                 .run("etcdctl")

@@ -11,6 +11,7 @@ pub(super) const MIB: usize = 1 << 20;
 pub(super) const BLOCK_BYTES: usize = 16 << 10;
 const CLUSTER_BLOCKS: usize = 4;
 
+/// The word that each block repeats. A block that is not uniform is represented by a hash instead.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Disk(pub(super) Vec<u32>);
 
@@ -37,12 +38,11 @@ impl Disk {
     }
 
     pub(super) fn to_bytes(&self) -> Vec<u8> {
-        Vec::from_iter(
-            self.0
-                .iter()
-                .map(|word| word.to_le_bytes().repeat(BLOCK_BYTES / 4)),
-        )
-        .concat()
+        let mut bytes = Vec::with_capacity(self.size());
+        for word in &self.0 {
+            bytes.extend_from_slice(&word.to_le_bytes().repeat(BLOCK_BYTES / 4));
+        }
+        bytes
     }
 
     pub(super) fn size(&self) -> usize {
@@ -63,26 +63,34 @@ impl Disk {
     /// Returns two random writes: one zeroes or trims a range, and the other fills a range with data. Both
     /// avoid the first cluster, which holds the guest's program.
     pub(super) fn random_writes(&self, rng: &mut ChaCha8Rng) -> [Write; 2] {
+        // Trims are twice as likely as each of the other ways to clear a range.
         let clear = [Fill::Zero, Fill::Trim, Fill::Trim, Fill::Data(0)][rng.random_range(0..4)];
-        [clear, Fill::Data(rng.random())].map(|fill| {
-            // The range starts at a multiple of `unit` blocks, and is `count` units long.
-            let (unit, count) = match fill {
-                // qcow2 ignores a discard of less than a cluster.
-                Fill::Trim => (CLUSTER_BLOCKS, rng.random_range(2..6)),
-                Fill::Zero | Fill::Data(0) => (1, rng.random_range(8..24)),
-                Fill::Data(_) => (1, rng.random_range(1..8)),
-            };
-            let first = rng.random_range(CLUSTER_BLOCKS / unit..self.0.len() / unit) * unit;
-            let blocks = first..self.0.len().min(first + count * unit);
-            Write { blocks, fill }
-        })
+        let data = Fill::Data(rng.random());
+        [self.random_write(clear, rng), self.random_write(data, rng)]
+    }
+
+    fn random_write(&self, fill: Fill, rng: &mut ChaCha8Rng) -> Write {
+        // The range consists of whole units, and is aligned to a unit.
+        let (unit_blocks, unit_count) = match fill {
+            // qcow2 ignores a discard of less than a cluster.
+            Fill::Trim => (CLUSTER_BLOCKS, rng.random_range(2..6)),
+            Fill::Zero | Fill::Data(0) => (1, rng.random_range(8..24)),
+            Fill::Data(_) => (1, rng.random_range(1..8)),
+        };
+        let disk_blocks = self.0.len();
+        let first_unit = rng.random_range(CLUSTER_BLOCKS / unit_blocks..disk_blocks / unit_blocks);
+        let start = first_unit * unit_blocks;
+        let end = disk_blocks.min(start + unit_count * unit_blocks);
+        Write {
+            blocks: start..end,
+            fill,
+        }
     }
 
     pub(super) fn apply(&mut self, write: &Write) {
-        let word = if let Fill::Data(word) = write.fill {
-            word
-        } else {
-            0
+        let word = match write.fill {
+            Fill::Data(word) => word,
+            Fill::Zero | Fill::Trim => 0,
         };
         self.0[write.blocks.clone()].fill(word);
     }
@@ -91,8 +99,8 @@ impl Disk {
     /// until its next start.
     pub(super) fn check(&self, actual: &Disk, description: &str) -> Result<()> {
         let word = |disk: &Disk, block: usize| disk.0.get(block).copied().unwrap_or(0);
-        let mut differing =
-            (0..self.0.len().max(actual.0.len())).filter(|block| word(self, *block) != word(actual, *block));
+        let block_count = self.0.len().max(actual.0.len());
+        let mut differing = (0..block_count).filter(|block| word(self, *block) != word(actual, *block));
         let Some(first) = differing.next() else {
             return Ok(());
         };
@@ -106,6 +114,7 @@ impl Disk {
     }
 }
 
+/// Reads the bytes as little-endian 32-bit words.
 pub(super) fn words(bytes: &[u8]) -> impl Iterator<Item = u32> {
     bytes.as_chunks().0.iter().copied().map(u32::from_le_bytes)
 }
@@ -117,6 +126,7 @@ fn digest(block: &[u8]) -> u32 {
     if block.get(4..).is_some_and(|rest| block.starts_with(rest)) {
         return first;
     }
+    // A simple multiplicative hash. The guest computes the same one when it reports a disk's contents.
     let sum = words(block).fold(0_u32, |sum, word| {
         sum.rotate_left(5)
             .wrapping_mul(0x9e37_79b1)

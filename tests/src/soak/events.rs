@@ -2,6 +2,7 @@
 //! exactly when the probes succeed.
 //!
 //! The status is green if it reports no problem. The probes test the machines, guests and disks directly.
+//! A project's model is the state that the test expects the project to be in.
 
 use std::fs;
 
@@ -10,20 +11,21 @@ use nix::sys::statvfs::statvfs;
 
 use super::action::Action;
 use super::api::text;
-use super::check::{Listing, download, read_disk_file};
+use super::check::{Availability, Listing, download, read_disk_file};
 use super::cluster::{PLASMAVMC_PORT, PROXY_PORT, node_name, repository_options};
 use super::polling::{TIMEOUT_S, poll};
 use super::runner::Runner;
-use super::script::{Event, Line, Step};
+use super::script::{Event, Item, Line, Step};
 use crate::machines::{MEMORY_DISK_BYTES, Machine};
 
-/// Number of the machine that restore drills use.
+/// Number of the machine that restore drills use. A drill restores a backup of the whole cluster onto this
+/// machine, which is not a member, to prove that the backup works.
 pub(super) const SPARE_MACHINE: u8 = 4;
 
 impl Runner<'_> {
-    /// Runs an event on machine `number`, and checks that the cluster recovers. `next` is the script's next
-    /// line.
-    pub(super) fn run_event(&mut self, event: Event, number: usize, next: Option<&Line>) -> Result<()> {
+    /// Runs an event on machine `number`, and checks that the cluster recovers. `next_line` is the script's
+    /// line after the event.
+    pub(super) fn run_event(&mut self, event: Event, number: usize, next_line: Option<&Line>) -> Result<()> {
         let cluster = self.cluster;
         let removes_last_control_plane = event == Event::Remove && cluster.control_plane() == [number];
         let is_member = cluster.members().contains(&number);
@@ -32,10 +34,17 @@ impl Runner<'_> {
             return Ok(());
         }
         let machine = cluster.machines.get(number)?;
-        self.records
-            .change(&cluster.api(cluster.server(number)?, PROXY_PORT, "/v1")?)?;
+
+        // Change some database keys and DNS records, so that the check after the event has fresh data to
+        // read.
+        let server = cluster.server(number)?;
+        self.records.change(&cluster.api(server, PROXY_PORT, "/v1")?)?;
+
         match event {
-            Event::Join | Event::JoinCompute => cluster.join(number, event == Event::Join)?,
+            Event::Join | Event::JoinCompute => {
+                let is_control_plane = event == Event::Join;
+                cluster.join(number, is_control_plane)?;
+            }
             Event::Remove => {
                 self.make_movable()?;
                 cluster.remove(number)?;
@@ -56,10 +65,11 @@ impl Runner<'_> {
             Event::Upgrade => self.upgrade(number).context("in the upgrade")?,
             Event::Install => machine.install(crate::program("hearth")?),
             _ => {
-                // The remaining events are network faults. Consecutive ones on a machine share their guests.
+                // The remaining events are network faults, which need two extra guests. The guests are kept
+                // if the next line is another network fault on the same machine.
                 let keep_fixture = Event::HOST_NETWORK_FAULTS
                     .iter()
-                    .any(|fault| next == Some(&Line::Event(*fault, number)));
+                    .any(|fault| next_line == Some(&Line::Event(*fault, number)));
                 self.run_host_event(event, number, keep_fixture)?;
             }
         }
@@ -91,18 +101,21 @@ impl Runner<'_> {
         const FILLER_BYTES: usize = 256 << 20;
 
         // Agents purge the trash when the disk is full, so later steps must not depend on its contents.
+        // Drop the VM's copies if one of them has something in the trash, and restore the rest.
         for project in self.projects.values_mut() {
             let copies = &project.model.copies;
-            if copies
+            let copies_use_trash = copies
                 .iter()
-                .any(|vm| vm.is_deleted || vm.deleted_volume.is_some())
-            {
+                .any(|vm| vm.is_deleted || vm.deleted_volume.is_some());
+            if copies_use_trash {
                 project.run(&Step::Prune)?;
             }
             project.run_if_allowed(&[Action::UndeleteVolume, Action::Undelete])?;
+            // If the volume could not be restored, no later step may try to.
             project.model.vm.deleted_volume = None;
         }
 
+        // Shrink the file system until little is free, and then write more than fits.
         let disk = statvfs(machine.data())?;
         let used_bytes = (disk.blocks() - disk.blocks_free()) * disk.fragment_size();
         machine.resize_disk(used_bytes + FREE_BYTES)?;
@@ -137,26 +150,35 @@ impl Runner<'_> {
     /// Checks, during a fault of machine `number`, that `hearth status` is green exactly when the probes
     /// succeed.
     fn check_status(&mut self, number: usize) -> Result<()> {
-        let mut probes = self.probe_machines();
-        if probes.is_ok() {
+        let mut availability = self.probe_machines();
+        if availability.is_ok() {
+            // Every project is probed, and the first one that is unavailable gives the error.
             for project in self.projects.values_mut() {
-                probes = probes.and(project.probe()?);
+                let project_availability = project.probe()?;
+                availability = availability.and(project_availability);
             }
         }
+
         let observer = self.cluster.server_besides(number)?;
         poll(TIMEOUT_S, || {
-            match (&probes, self.cluster.expect_green_status(observer)) {
-                (Err(error), Ok(())) => anyhow::bail!("status is green although a probe fails: {error:#}"),
-                (Err(_), Err(_)) => Ok(()),
-                (Ok(()), status) => status,
-            }
+            let green_status = self.cluster.expect_green_status(observer);
+            let Err(error) = &availability else {
+                // The probes have succeeded, so the status must be green.
+                return green_status;
+            };
+            ensure!(
+                green_status.is_err(),
+                "status is green although a probe fails: {error:#}"
+            );
+            Ok(())
         })
     }
 
-    /// Checks that every member serves the API, directly or through its relay, and has free disk space.
-    fn probe_machines(&self) -> Result<()> {
+    /// Checks that every member accepts connections on the API's port, and has free disk space.
+    fn probe_machines(&self) -> Availability {
         for number in self.cluster.members() {
             let machine = self.cluster.machines.get(number)?;
+            // Redirecting from /dev/tcp makes bash open a connection. `fallocate` fails on a full disk.
             let probe = format!(
                 r#": </dev/tcp/127.0.0.1/{PLASMAVMC_PORT}; fallocate -l 64M "$HOME/probe"; rm "$HOME/probe""#
             );
@@ -165,8 +187,8 @@ impl Runner<'_> {
         Ok(())
     }
 
-    /// Prepares for a drain as an operator must, because a drain does not move detached local volumes,
-    /// replicas, the trash, or VMs in rescue mode.
+    /// Prepares for the drain of a node, as an operator would have to. A drain does not move detached local
+    /// volumes, replicas, the trash, or VMs in rescue mode, so none of these may be left.
     fn make_movable(&mut self) -> Result<()> {
         for project in self.projects.values_mut() {
             project.run(&Step::Prune)?;
@@ -176,15 +198,16 @@ impl Runner<'_> {
                 Action::Unrescue,
                 Action::Unreplicate,
             ])?;
-            // Move detached local volumes to shared storage. `choice` counts from the newest volume.
-            for (volume, choice) in project.model.vm.volumes.clone().iter().rev().zip(0..) {
+
+            // Move detached local volumes to shared storage. A request selects a volume by its position,
+            // counted from the newest.
+            let volumes = project.model.vm.volumes.clone();
+            for (volume, position) in volumes.iter().rev().zip(0..) {
                 if !volume.is_attached && project.listing.volume(&volume.name)["class"] == "local" {
-                    project.run(&Step::Group(vec![super::script::Item::Request(
-                        Action::MoveVolume,
-                        choice,
-                    )]))?;
+                    project.run(&Step::Group(vec![Item::Request(Action::MoveVolume, position)]))?;
                 }
             }
+
             project.empty_trash()?;
             project.model.vm.deleted_volume = None;
         }
@@ -209,6 +232,7 @@ impl Runner<'_> {
         spare.hearth_ok("reset --yes").map(drop)
     }
 
+    /// Compares the cluster on `spare` with the models. It must run in that machine's network namespace.
     fn check_restored(&self, spare: &Machine) -> Result<()> {
         self.records.check(&self.cluster.loopback_api("/v1"), spare)?;
         for project in self.projects.values() {

@@ -7,7 +7,9 @@ use super::disk::Disk;
 use super::model::Vm;
 use super::project::Project;
 
+/// Offset of the JSON metadata in the expanded stream.
 const METADATA_OFFSET: usize = 8;
+/// Each disk starts at a multiple of this many bytes. The metadata has the first such section to itself.
 const ALIGNMENT: usize = 1 << 20;
 
 /// Removes the first `length` bytes from `input`, and returns them.
@@ -23,8 +25,8 @@ fn take_u32(input: &mut &[u8]) -> Result<u32> {
     Ok(u32::from_be_bytes(take(input, 4)?.try_into()?))
 }
 
-/// Expands a sparse stream. It has a 16-byte header that ends with the stream's length, followed by extents:
-/// an offset, a length, and the data. An extent of length zero ends the list.
+/// Expands a sparse stream, which omits runs of zeros. Its header has a magic number and the expanded length.
+/// Each extent then has an offset, a length and the data. An extent of length zero ends the list.
 fn expand_sparse(mut body: &[u8]) -> Result<Vec<u8>> {
     let _magic = take_u64(&mut body)?;
     let mut stream = vec![0; take_u64(&mut body)? as usize];
@@ -59,8 +61,12 @@ pub(super) fn check(vm: &Vm, body: &[u8]) -> Result<()> {
     let mut disks = decode_disks(body)?;
     vm.root.check(&disks.remove(0), "an exported root disk")?;
     for volume in vm.attached() {
-        let index = disks.iter().position(|disk| volume.disk.check(disk, "").is_ok());
-        disks.remove(index.with_context(|| format!("wrong bytes in an export: no disk is {}", volume.name))?);
+        let is_this_volume = |disk: &Disk| volume.disk.check(disk, "an exported volume").is_ok();
+        let index = disks
+            .iter()
+            .position(is_this_volume)
+            .with_context(|| format!("wrong bytes in an export: no disk is {}", volume.name))?;
+        disks.remove(index);
     }
     ensure!(disks.is_empty(), "an export has a detached volume");
     Ok(())
@@ -75,11 +81,10 @@ impl Project<'_> {
             &format!("vm-imports?sparse=true&new_identity=true&name={name}"),
             body,
         )?;
-        let re_export = self
-            .api
-            .call("GET", &format!("vms/{name}/export?sparse=true"), &Value::Null)?;
+        let path = format!("vms/{name}/export?sparse=true");
+        let second_export = self.api.call("GET", &path, &Value::Null)?.bytes()?;
         ensure!(
-            decode_disks(&re_export.bytes()?)? == decode_disks(body)?,
+            decode_disks(&second_export)? == decode_disks(body)?,
             "wrong bytes in an imported VM"
         );
         self.purge("vms", name)

@@ -3,17 +3,19 @@
 //! A refused or failed request changes no data, and a request that is reported as done has taken effect.
 //! Accepted requests take effect in order. One may fail only if an earlier request has made it impossible or
 //! a later request may abort it.
+//!
+//! The model is the state that the test expects, and the listing is the state that the API reports.
 
 use std::time::Duration;
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result, ensure};
 use serde_json::json;
 
 use super::action::Action;
 use super::api::text;
 use super::check::{Listing, download};
 use super::disk::Disk;
-use super::model::{Model, Request};
+use super::model::{ExpectedRestart, Model, Request};
 use super::polling::{TIMEOUT_S, poll};
 use super::project::Project;
 use super::requests::{Outcome, Pending};
@@ -37,7 +39,7 @@ fn check_response_body(model: &Model, request: &Request, body: &[u8]) -> Result<
 /// Makes the next check accept the guest whether or not it has restarted.
 fn allow_restart(candidates: &mut [Model]) {
     for model in candidates {
-        model.vm.has_booted = None;
+        model.vm.expected_restart = ExpectedRestart::Unknown;
     }
 }
 
@@ -50,6 +52,7 @@ impl Project<'_> {
             && submitted
                 .iter()
                 .all(|(request, _)| request.action.allows_writes());
+
         let mut results = vec![];
         for (request, pending) in submitted {
             let outcome = self.wait_for_outcome(pending, guest_may_write)?;
@@ -60,19 +63,15 @@ impl Project<'_> {
             });
             results.push((request, outcome));
         }
-        self.check_outcomes(&results, &node, crashes).map_err(|error| {
-            let outcomes = results.iter().map(|(request, outcome)| match outcome {
-                Outcome::Done(_) => format!("{}: done", name(&request.action)),
-                Outcome::Refused(reason) => format!("{}: refused, {reason}", name(&request.action)),
-                Outcome::Failed(reason) => format!("{}: failed, {reason}", name(&request.action)),
-            });
-            anyhow::anyhow!("{error:#}: [{}]", Vec::from_iter(outcomes).join("; "))
-        })
+
+        self.check_outcomes(&results, &node, crashes)
+            .map_err(|error| anyhow::anyhow!("{error:#}: [{}]", describe_outcomes(&results)))
     }
 
     /// Starts each item without waiting for the earlier ones. `node` is the VM's node, which a crash hits.
     fn submit_all(&mut self, items: &[Item], node: &str) -> Result<Vec<(Request, Pending)>> {
-        // Later requests refer to what earlier ones will create.
+        // A later request may refer to what an earlier one will create. So each request is built from a model
+        // that assumes the success of the requests accepted before it.
         let mut expected = self.model.clone();
         let mut submitted: Vec<(Request, Pending)> = vec![];
         for item in items {
@@ -89,15 +88,17 @@ impl Project<'_> {
                     self.reconnect()?;
                 }
                 Item::Request(action, choice) => {
-                    let request = expected.request(action, choice, self.next_serial());
+                    let request = expected.request(action, choice, self.next_sequence());
                     let previous = submitted.last().map(|(_, pending)| pending);
                     let pending = self.submit(&request, previous)?;
+                    // This statistic shows how often two requests really overlapped.
                     if let Some(previous) = previous
                         && self.is_unfinished(previous)?
                     {
                         self.cluster.journal.count("requests answered during another");
                     }
-                    if !matches!(pending, Pending::Ended(Outcome::Refused(_))) {
+                    let is_refused = matches!(pending, Pending::Ended(Outcome::Refused(_)));
+                    if !is_refused {
                         expected.apply(&request);
                     }
                     submitted.push((request, pending));
@@ -107,55 +108,38 @@ impl Project<'_> {
         Ok(submitted)
     }
 
-    /// Checks the outcomes against the model, and advances the model. A failed request can leave several
-    /// valid states, so this tracks candidate models and finally adopts the first that the API confirms.
+    /// Checks the outcomes against the model, and advances the model. `node` is the VM's node before the
+    /// requests.
+    ///
+    /// A failed request can leave one of several valid states. So this function tracks a candidate model for
+    /// each, and finally adopts the first candidate that the API confirms.
     fn check_outcomes(&mut self, results: &[(Request, Outcome)], node: &str, crashed: bool) -> Result<()> {
         let mut root_disks = vec![];
         let mut candidates = vec![self.model.clone()];
         for (index, (request, outcome)) in results.iter().enumerate() {
-            let action = request.action;
             let action_name = name(&request.action);
-            let lacks_second_node =
-                matches!(action, Action::Migrate | Action::Replicate) && self.cluster.members().len() <= 1;
+            let lacks_second_node = matches!(request.action, Action::Migrate | Action::Replicate)
+                && self.cluster.members().len() <= 1;
             let is_allowed = candidates.iter().all(|model| model.allows(request));
-            let must_succeed = is_allowed && !crashed && !lacks_second_node;
-            let mut later_accepted = results[index + 1..]
-                .iter()
-                .filter(|(_, outcome)| !matches!(outcome, Outcome::Refused(_)));
-            let may_be_aborted = later_accepted.any(|(later, _)| later.may_abort(request));
+            let may_be_aborted = may_be_aborted_by(request, &results[index + 1..]);
+            let must_succeed = is_allowed && !crashed && !lacks_second_node && !may_be_aborted;
             match outcome {
-                // Only the first request must be accepted. A later one may conflict with one that still runs.
-                Outcome::Refused(_) if must_succeed && index == 0 && !may_be_aborted => {
-                    bail!("`{action_name}` was refused")
+                Outcome::Refused(_) => {
+                    // Only the first request must be accepted. A later request may conflict with a running
+                    // one.
+                    let must_be_accepted = must_succeed && index == 0;
+                    ensure!(!must_be_accepted, "`{action_name}` was refused");
                 }
-                Outcome::Failed(_) if must_succeed && !may_be_aborted => {
-                    bail!("`{action_name}` was accepted and then failed")
-                }
-                Outcome::Failed(_) if action.is_power() => {
-                    // A superseded power request may have been carried out in part.
-                    let carried_out = candidates
-                        .clone()
-                        .into_iter()
-                        .filter_map(|mut model| model.apply(request).map(|()| model));
-                    candidates.extend(carried_out);
-                    allow_restart(&mut candidates);
-                }
-                // The guest may still release the volume after the detach has failed.
-                Outcome::Failed(_) if action == Action::Detach && may_be_aborted => {
-                    self.may_drop_volume = true
-                }
-                // An in-place restore shuts the guest down before it writes, and starts it again afterwards,
-                // so even a failed one may have restarted the guest.
-                Outcome::Failed(_) if action == Action::Overwrite => {
-                    let mut restarted = candidates.clone();
-                    for model in &mut restarted {
-                        model.vm.restart_if_on();
+                Outcome::Failed(_) => {
+                    ensure!(!must_succeed, "`{action_name}` was accepted and then failed");
+                    add_candidates_after_failure(&mut candidates, request);
+                    // The guest may still release the volume after the detach has failed.
+                    if request.action == Action::Detach && may_be_aborted {
+                        self.may_drop_volume = true;
                     }
-                    candidates.extend(restarted);
-                    allow_restart(&mut candidates);
                 }
-                Outcome::Refused(_) | Outcome::Failed(_) => {}
                 Outcome::Done(body) => {
+                    // Apply the request to each candidate, and drop those in which it was impossible.
                     candidates.retain_mut(|model| model.apply(request).is_some());
                     let model = candidates.first().with_context(|| {
                         format!("`{action_name}` is reported as done, but was impossible")
@@ -183,8 +167,8 @@ impl Project<'_> {
         results: &[(Request, Outcome)],
         crashed: bool,
     ) -> Result<()> {
-        // Restores complete when the data is restored, without waiting for the node to report the
-        // VM's state, so the listing can lag behind.
+        // A restore completes as soon as the data is back, before the node reports the VM's state. The
+        // listing can also lag behind after a crash, or while a guest releases a volume late.
         let listing_may_lag = crashed || has_restore(results) || self.may_drop_volume;
         // A timeout of 0 allows a single attempt.
         let timeout_s = if listing_may_lag { TIMEOUT_S } else { 0 };
@@ -218,27 +202,31 @@ impl Project<'_> {
         Ok(())
     }
 
-    /// `roots` holds the expected root disk after each request.
+    /// Checks the exports and images that the requests created. `roots` holds the expected root disk after
+    /// each request.
     fn check_images_and_exports(&self, results: &[(Request, Outcome)], roots: &[Disk]) -> Result<()> {
         for ((request, outcome), root) in results.iter().zip(roots) {
             if let (Action::Export, Outcome::Done(body)) = (request.action, outcome) {
                 self.check_import(&request.new_name, body)?;
             }
-            let image = &request.new_name;
-            // Read the image by creating a volume from it and downloading that.
             if request.action == Action::Image && matches!(outcome, Outcome::Done(_)) {
-                self.wait_for_success(&self.api.post(
-                    "volumes",
-                    &json!({ "name": image, "image": image, "class": "shared" }),
-                )?)?;
-                root.check(&download(&self.api, image)?, "an image")?;
-                self.purge("volumes", image)?;
-                self.api.delete(&format!("images/{image}"))?;
+                self.check_and_delete_image(&request.new_name, root)?;
             }
         }
         Ok(())
     }
 
+    /// Reads the image through a temporary volume of the same name.
+    fn check_and_delete_image(&self, image: &str, expected: &Disk) -> Result<()> {
+        let volume = json!({ "name": image, "image": image, "class": "shared" });
+        self.wait_for_success(&self.api.post("volumes", &volume)?)?;
+        expected.check(&download(&self.api, image)?, "an image")?;
+        self.purge("volumes", image)?;
+        self.api.delete(&format!("images/{image}"))?;
+        Ok(())
+    }
+
+    /// Checks that the API lists exactly the model's snapshots, and that all of them are ready.
     fn check_snapshots(&mut self, results: &[(Request, Outcome)]) -> Result<()> {
         let has_snapshot_request = results
             .iter()
@@ -249,7 +237,8 @@ impl Project<'_> {
         }
         let listed = self.api.list(&format!("vms/{}/snapshots", vm.name))?;
 
-        // A volume that changed while the VM was in the trash may have left its snapshots. Follow the API.
+        // If a volume changed while the VM was in the trash, the VM's snapshots may no longer include that
+        // volume. Both results are valid, so the model adopts what the API lists.
         for volume in std::mem::take(&mut vm.changed_in_trash) {
             for saved in &mut vm.snapshots {
                 let is_included = listed
@@ -277,6 +266,7 @@ impl Project<'_> {
         Ok(())
     }
 
+    /// Checks that each backup that a request tried to create or delete exists exactly if the model has it.
     fn check_backups(&self, results: &[(Request, Outcome)]) -> Result<()> {
         let vm = &self.model.vm;
         for (request, _) in results {
@@ -302,6 +292,43 @@ impl Project<'_> {
             }
         }
         Ok(())
+    }
+}
+
+fn describe_outcomes(results: &[(Request, Outcome)]) -> String {
+    let outcomes = results.iter().map(|(request, outcome)| match outcome {
+        Outcome::Done(_) => format!("{}: done", name(&request.action)),
+        Outcome::Refused(reason) => format!("{}: refused, {reason}", name(&request.action)),
+        Outcome::Failed(reason) => format!("{}: failed, {reason}", name(&request.action)),
+    });
+    Vec::from_iter(outcomes).join("; ")
+}
+
+/// Whether one of the later requests was accepted and may abort `request`.
+fn may_be_aborted_by(request: &Request, later_results: &[(Request, Outcome)]) -> bool {
+    later_results.iter().any(|(later, outcome)| {
+        let is_accepted = !matches!(outcome, Outcome::Refused(_));
+        is_accepted && later.may_abort(request)
+    })
+}
+
+/// Adds the states that `request` may have left although it failed.
+fn add_candidates_after_failure(candidates: &mut Vec<Model>, request: &Request) {
+    if request.action.is_power() {
+        // A superseded power request may have been carried out in part.
+        let mut carried_out = candidates.clone();
+        carried_out.retain_mut(|model| model.apply(request).is_some());
+        candidates.extend(carried_out);
+        allow_restart(candidates);
+    } else if request.action == Action::Overwrite {
+        // An in-place restore shuts the guest down before it writes, and starts the guest again afterwards.
+        // So even a failed restore may have restarted the guest.
+        let mut restarted = candidates.clone();
+        for model in &mut restarted {
+            model.vm.restart_if_on();
+        }
+        candidates.extend(restarted);
+        allow_restart(candidates);
     }
 }
 

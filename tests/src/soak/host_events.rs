@@ -1,5 +1,8 @@
 //! Faults of a host's network. Two dedicated guests, one on the affected machine and one on another, show
 //! whether packets get through.
+//!
+//! The node's agent must repair most faults by itself. The others must show up in `hearth status`, and the
+//! test then repairs them. Throughout, the guests' service port is closed and must never answer.
 
 use std::time::Instant;
 
@@ -17,11 +20,14 @@ use crate::Cmd;
 use crate::machines::Machine;
 use crate::sandbox::send_signal;
 
-/// Deletes routes and rules, as systemd-networkd does with those that it has not configured.
+/// Deletes the route to the guests' range, and every routing rule except the kernel's own. systemd-networkd
+/// does this to routes and rules that it has not configured.
 const DELETE_ROUTES: &str = r"ip route delete 10.77.0.0/16
     for priority in $(ip -d rule | grep -v 'proto kernel' | cut -d: -f1); do ip rule delete priority $priority; done";
+/// Turns off the kernel settings that the guests' traffic depends on.
 const RESET_SYSCTLS: &str =
     "cd /proc/sys/net/ipv4; echo 0 | tee ip_forward fwmark_reflect conf/*/{forwarding,proxy_arp}";
+/// Adds another program's firewall table, which drops all forwarded packets.
 const DROP_FORWARDED: &str =
     "nft 'table ip other { chain c { type filter hook forward priority 0; policy drop; }; }'";
 /// Drops ARP for the guests' range, as a switch does that allows only the hosts' addresses.
@@ -42,8 +48,8 @@ pub(super) struct HostFaultFixture<'a> {
     machine: &'a Machine,
     /// The control-plane machine that runs the CLI. If possible, it is not the affected one.
     observer: &'a Machine,
-    /// The VM `near` runs on the affected machine and is probed from the other one. The VM `far` is the
-    /// reverse.
+    /// The clients of the VMs `near` and `far`, in this order. `near` runs on the affected machine and `far`
+    /// on another one. Each client sends from the other VM's machine, so that its packets cross the link.
     guests: Vec<Guest>,
 }
 
@@ -98,35 +104,38 @@ impl<'a> HostFaultFixture<'a> {
         }
         self.api
             .post("networks", &json!({ "name": "back", "subnet": "172.20.0.0/24" }))?;
-        for (name, host, client) in [("near", self.number, other), ("far", other, self.number)] {
-            let vm = json!({
-                "name": name, "image": IMAGE, "memory_bytes": 64 << 20, "disk_bytes": self.cluster.image.size(),
-                "security_groups": ["closed"], "nics": [{ "network": "back" }], "labels": { "soak": name },
-            });
-            // Cordon the other nodes, so that the VM is placed on `host`.
-            let for_other_nodes = |verb: &str| -> Result<()> {
-                for number in self.cluster.members() {
-                    if number != host {
-                        self.observer
-                            .hearth_ok(&format!("node {verb} {}", node_name(number)))?;
-                    }
-                }
-                Ok(())
-            };
-            for_other_nodes("cordon")?;
-            let created = self.api.post("vms", &vm)?;
-            for_other_nodes("uncordon")?;
-            ensure!(
-                created["node"] == node_name(host),
-                "the VM is on a cordoned node: {created}"
-            );
-            let address = text(&created["address"]).parse()?;
-            self.guests.push(Guest::new(
-                self.cluster.machines.get(client)?.udp_socket()?,
-                address,
-            )?);
-        }
+        self.create_guest("near", self.number, other)?;
+        self.create_guest("far", other, self.number)?;
         poll(TIMEOUT_S, || self.probe())
+    }
+
+    /// Creates a VM on machine `host`, and a client that sends to it from machine `client`.
+    fn create_guest(&mut self, name: &str, host: usize, client: usize) -> Result<()> {
+        let vm = json!({
+            "name": name, "image": IMAGE, "memory_bytes": 64 << 20, "disk_bytes": self.cluster.image.size(),
+            "security_groups": ["closed"], "nics": [{ "network": "back" }], "labels": { "soak": name },
+        });
+        // Cordon the other nodes, so that the VM is placed on `host`.
+        let for_other_nodes = |verb: &str| -> Result<()> {
+            for number in self.cluster.members() {
+                if number != host {
+                    self.observer
+                        .hearth_ok(&format!("node {verb} {}", node_name(number)))?;
+                }
+            }
+            Ok(())
+        };
+        for_other_nodes("cordon")?;
+        let created = self.api.post("vms", &vm)?;
+        for_other_nodes("uncordon")?;
+        ensure!(
+            created["node"] == node_name(host),
+            "the VM is on a cordoned node: {created}"
+        );
+        let address = text(&created["address"]).parse()?;
+        let socket = self.cluster.machines.get(client)?.udp_socket()?;
+        self.guests.push(Guest::new(socket, address)?);
+        Ok(())
     }
 
     fn delete(&self) -> Result<()> {
@@ -146,6 +155,7 @@ impl<'a> HostFaultFixture<'a> {
         Ok(())
     }
 
+    /// Fails unless both guests reply on the control port.
     fn probe(&mut self) -> Result<()> {
         for guest in &mut self.guests {
             guest.info()?;
@@ -170,8 +180,9 @@ impl<'a> HostFaultFixture<'a> {
                 self.set_group("open")?;
                 self.shell("(echo flush ruleset; nft list ruleset) >~/saved.nft")?;
                 self.set_group("closed")?;
-                // The agent has finished applying the change by the time it next reports its health.
+                // Wait for a green status, because by then the agent has finished applying the change.
                 poll(TIMEOUT_S, || self.cluster.expect_green_status(self.observer))?;
+                // The port was open on purpose, so its replies so far do not count.
                 self.guests[NEAR].service_ever_replied = false;
                 self.run_with_agent_stopped("nft -f ~/saved.nft")?;
             }
@@ -185,17 +196,19 @@ impl<'a> HostFaultFixture<'a> {
             }
             Event::TapDeleted => {
                 let address = self.api.get("vms/near")?["address"].take();
-                self.inject_unrepairable_fault(
-                    &format!("ip link delete $(ip route show {address} | cut -d' ' -f3)"),
-                    "host-network-drift",
-                )?;
+                // `ip route show` prints `ADDRESS dev TAP ...`, so the third word is the guest's tap device.
+                let delete_tap = format!("ip link delete $(ip route show {address} | cut -d' ' -f3)");
+                self.inject_unrepairable_fault(&delete_tap, "host-network-drift")?;
                 self.wait_for_trace_verdict("unknown")?;
+                // Starting the VM again creates a new tap device.
                 self.observer.hearth_ok("vm stop near --force --wait")?;
                 self.observer.hearth_ok("vm start near --wait")?;
             }
             Event::CablePulled => self.pull_cable()?,
             _ => bail!("not an event of a host's network"),
         }
+
+        // Traffic must recover, and the service port must have stayed closed.
         let started = Instant::now();
         poll(TIMEOUT_S, || self.probe())?;
         println!(
@@ -211,6 +224,7 @@ impl<'a> HostFaultFixture<'a> {
         poll(TIMEOUT_S, || self.cluster.expect_green_status(self.observer))
     }
 
+    /// Moves `near` to the security group `open` or `closed`, and waits until its service port follows.
     fn set_group(&mut self, group: &str) -> Result<()> {
         self.observer
             .hearth_ok(&format!("vm nic update near 0 --security-group {group} --wait"))?;
@@ -236,18 +250,18 @@ impl<'a> HostFaultFixture<'a> {
     }
 
     /// Injects a fault that the agent cannot repair. Checks that packets are lost and that `hearth status`
-    /// reports `check`.
-    fn inject_unrepairable_fault(&mut self, script: &str, check: &str) -> Result<()> {
+    /// reports `finding` as critical.
+    fn inject_unrepairable_fault(&mut self, script: &str, finding: &str) -> Result<()> {
         self.shell(script)?;
         ensure!(self.probe().is_err(), "the fault has no effect");
-        self.wait_for_critical_status(check)
+        self.wait_for_critical_status(finding)
     }
 
-    fn wait_for_critical_status(&self, check: &str) -> Result<()> {
+    fn wait_for_critical_status(&self, finding: &str) -> Result<()> {
         poll(TIMEOUT_S, || {
             self.observer
                 .hearth_output("status")?
-                .expect_text(&[&format!("critical: {check}")])
+                .expect_text(&[&format!("critical: {finding}")])
                 .map(drop)
         })
     }
@@ -266,8 +280,8 @@ impl<'a> HostFaultFixture<'a> {
         })
     }
 
-    /// Gives all machines a second link, creates a load balancer on it, and unplugs the node that hosts the
-    /// load balancer.
+    /// Gives all machines a second link, creates a load balancer on that link, and unplugs the node that
+    /// hosts the load balancer. The load balancer must move to another node.
     fn pull_cable(&self) -> Result<()> {
         add_public_link(self.cluster)?;
         self.observer
@@ -277,26 +291,28 @@ impl<'a> HostFaultFixture<'a> {
         ))?;
         let wait_for_balancer = || {
             poll(TIMEOUT_S, || {
-                Guest::new(
-                    std::net::UdpSocket::bind("10.91.0.254:0")?,
-                    BALANCER_ADDRESS.parse()?,
-                )?
-                .info()
+                // The test itself has this address on the second link.
+                let socket = std::net::UdpSocket::bind("10.91.0.254:0")?;
+                Guest::new(socket, BALANCER_ADDRESS.parse()?)?.info()
             })
         };
         wait_for_balancer()?;
-        let node = poll(TIMEOUT_S, || {
-            self.cluster
-                .number_of(text(&self.api.get("load-balancers/front")?["node"]))
+
+        // Unplug the load balancer's node.
+        let balancer_machine = poll(TIMEOUT_S, || {
+            let balancer = self.api.get("load-balancers/front")?;
+            self.cluster.number_of(text(&balancer["node"]))
         })?;
-        ip(&format!("link set public{node} down"))?;
+        ip(&format!("link set public{balancer_machine} down"))?;
         let started = Instant::now();
         wait_for_balancer().context("the load balancer stays on a node without carrier")?;
         println!(
             "  the load balancer answered again after {:.1?}",
             started.elapsed()
         );
-        self.wait_for_critical_status(&format!("uplink-down on {}", node_name(node)))?;
+        self.wait_for_critical_status(&format!("uplink-down on {}", node_name(balancer_machine)))?;
+
+        // Remove the load balancer and the second link.
         self.api.delete("load-balancers/front")?;
         self.observer.hearth_ok("ip-pool delete public")?;
         for number in self.cluster.members() {
@@ -310,11 +326,13 @@ fn ip(args: &str) -> Result<()> {
     Cmd::new("ip").words(args).ok().map(drop)
 }
 
+/// Creates the bridge `public`, and connects each member's new `eth1` to it through the port `public<N>`.
 fn add_public_link(cluster: &Cluster<'_>) -> Result<()> {
     ip("link add public address 02:00:00:00:91:fe up type bridge")?;
     ip("address add 10.91.0.254/24 dev public")?;
     for number in cluster.members() {
         let machine = cluster.machines.get(number)?;
+        // The agent's PID only serves to name the machine's network namespace.
         let pid = machine.pid(&format!("agent-{}", node_name(number)))?;
         ip(&format!(
             "link add public{number} up master public type veth peer name eth1 netns {pid}"

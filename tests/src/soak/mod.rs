@@ -2,7 +2,8 @@
 //! a model. See `docs/guides/soak.md`.
 //!
 //! A script consists of events, which affect a machine, and of lanes. A lane is a sequence of steps on one VM
-//! in a project of its own, and runs in parallel with the other lanes.
+//! in a project of its own, and runs in parallel with the other lanes. A pair is a step that combines two
+//! actions. The script of each failure is shortened to the lines that are needed to reproduce it.
 //!
 //! ```text
 //!  pairs, random ──script──> runner ──steps──> project ──> group ──requests──> the API
@@ -109,22 +110,8 @@ pub fn run(args: &Args) -> Result<()> {
             minutes,
             no_events,
         } => {
-            let deadline = Instant::now() + Duration::from_secs(60 * minutes);
-            let first_seed = seed.unwrap_or_else(|| rand::random::<u32>().into());
-            let mut failures = vec![];
-            for seed in first_seed.. {
-                println!("seed {seed}");
-                let script = random::script(seed, !no_events);
-                let logs = output.join(seed.to_string());
-                for mut failure in args.execute(&script, Some(&logs))? {
-                    failure.step = format!("seed {seed}, {}", failure.step);
-                    failures.push(failure);
-                }
-                if should_stop(deadline) {
-                    break;
-                }
-            }
-            failures
+            let has_events = !no_events;
+            args.run_random(*seed, *minutes, has_events, &output)?
         }
         Mode::Replay { script } => {
             let text =
@@ -137,8 +124,7 @@ pub fn run(args: &Args) -> Result<()> {
 
 /// Returns a script with one lane for each batch of the selected pairs.
 fn pairs_script(selection: &pairs::Selection) -> Result<Vec<Line>> {
-    // Join the other machines as compute-only, because one control-plane node causes a third of the load of
-    // three.
+    // The other machines join as compute-only nodes, because each control-plane node adds load to the host.
     let mut script = vec![
         Line::Event(Event::JoinCompute, 2),
         Line::Event(Event::JoinCompute, 3),
@@ -150,7 +136,8 @@ fn pairs_script(selection: &pairs::Selection) -> Result<Vec<Line>> {
     );
     println!("{} pairs", batches.concat().len());
     for (index, batch) in batches.into_iter().enumerate() {
-        // Lanes start in name order, so the `index % 7` prefix varies which actions run at the same time.
+        // Lanes start in the order of their names, and neighbouring batches have similar actions. The prefix
+        // interleaves the batches, so that different actions run at the same time.
         let lane = format!("{}-{index}", index % 7);
         script.push(Line::Lane(lane.clone(), Step::Create(selection.storage)));
         for pair in batch {
@@ -165,14 +152,41 @@ fn output_directory() -> Result<PathBuf> {
 }
 
 impl Args {
+    /// Runs a random script for each seed from `first_seed` on, until `minutes` have passed. At least one
+    /// script runs.
+    fn run_random(
+        &self,
+        first_seed: Option<u64>,
+        minutes: u64,
+        has_events: bool,
+        output: &Path,
+    ) -> Result<Vec<Failure>> {
+        let deadline = Instant::now() + Duration::from_secs(60 * minutes);
+        let first_seed = first_seed.unwrap_or_else(|| rand::random::<u32>().into());
+        let mut failures = vec![];
+        for seed in first_seed.. {
+            println!("seed {seed}");
+            let script = random::script(seed, has_events);
+            let logs = output.join(seed.to_string());
+            for mut failure in self.execute(&script, Some(&logs))? {
+                failure.step = format!("seed {seed}, {}", failure.step);
+                failures.push(failure);
+            }
+            if should_stop(deadline) {
+                break;
+            }
+        }
+        Ok(failures)
+    }
+
     /// Runs `body` on a new cluster. It runs on a separate thread, because that thread enters new namespaces.
     fn with_cluster(&self, body: impl FnOnce(&mut Runner<'_>) -> Result<()> + Send) -> Result<()> {
         let scenario = |machines: &Machines| {
+            // With `--from`, all machines except the last, spare one start with an earlier release.
             if let Some(programs) = &self.from {
+                let hearth = std::path::absolute(programs.join("hearth"))?;
                 for number in 1..SPARE_MACHINE {
-                    machines
-                        .get(number.into())?
-                        .install(std::path::absolute(programs.join("hearth"))?);
+                    machines.get(number.into())?.install(hearth.clone());
                 }
             }
             let cluster = Cluster::start(machines, Journal::new(self.verbose))?;
@@ -187,14 +201,16 @@ impl Args {
             Requirement::Program("mkfs.ext4", "e2fsprogs"),
             Requirement::Program("gcc", "build-essential"),
         ];
+        let machine_count = SPARE_MACHINE;
         let outcome = std::thread::scope(|scope| {
             scope
-                .spawn(|| Machines::scenario_in_memory(SPARE_MACHINE, &needs, scenario))
+                .spawn(|| Machines::scenario_in_memory(machine_count, &needs, scenario))
                 .join()
         });
         outcome.map_err(|_| anyhow!("the soak panicked"))?
     }
 
+    /// Runs a script on a new cluster, and returns its failures.
     fn execute(&self, script: &[Line], logs: Option<&Path>) -> Result<Vec<Failure>> {
         self.collect_failures(logs, |runner| {
             runner.run(script)?;
@@ -220,6 +236,7 @@ impl Args {
                 && !failures.is_empty()
             {
                 fs::create_dir_all(logs)?;
+                // Copy each machine's `m<N>/d/log` under the same relative path. `$0` is the destination.
                 let copy = Cmd::new("sh").arg("-c").arg(r#"cp -r --parents m*/d/log "$0""#);
                 copy.arg(logs).dir(cluster.machines.path()).ok()?;
             }
@@ -228,6 +245,7 @@ impl Args {
         Ok(failures)
     }
 
+    /// Shortens, saves and prints the script of each failure. Returns an error if there is any failure.
     fn report(&self, failures: &[Failure], output: &Path) -> Result<()> {
         let deadline = Instant::now() + Duration::from_secs(self.shorten);
         let from_flag = self
@@ -266,49 +284,74 @@ impl Args {
             return Ok(failure.script.clone());
         }
         println!("shortening the script of: {}", failure.step);
-        let is_same_failure =
-            |failures: Vec<Failure>| failures.iter().any(|other| other.kind() == failure.kind());
         // The joins at the start build the cluster, so they are always kept.
         let join_count = failure
             .script
             .iter()
             .take_while(|line| matches!(line, Line::Event(event, _) if event.is_join()))
             .count();
-        let (joins, rest) = failure.script.split_at(join_count);
-        let mut rest = rest.to_vec();
-        // A script with only requests leaves the cluster unchanged, so all such attempts can share one
-        // cluster.
-        let mut requests = rest.clone();
+        let (joins, lines) = failure.script.split_at(join_count);
+        let shortened = match self.shrink_on_one_cluster(failure, joins, lines, deadline)? {
+            Some(shortened) => shortened,
+            None => self.shrink_on_new_clusters(failure, joins, lines, deadline),
+        };
+        Ok([joins, shortened.as_slice()].concat())
+    }
+
+    /// Shrinks `lines` without their events and crashes. Plain requests leave the cluster unchanged, so all
+    /// attempts can share one cluster. Returns `None` if the failure cannot be reproduced this way.
+    fn shrink_on_one_cluster(
+        &self,
+        failure: &Failure,
+        joins: &[Line],
+        lines: &[Line],
+        deadline: Instant,
+    ) -> Result<Option<Vec<Line>>> {
+        let mut requests = lines.to_vec();
         requests.retain(|line| matches!(line, Line::Lane(_, step) if !step.crashes()));
-        let mut needs_events = true;
-        // That works only if the failing line, which is the last, is itself a request.
-        if self.from.is_none() && requests.last() == rest.last() {
-            self.with_cluster(|runner| {
-                runner.run(joins)?;
-                let mut fails = |lines: &[Line]| {
-                    if should_stop(deadline) || runner.run(lines).is_err() {
-                        return None;
-                    }
-                    Some(is_same_failure(runner.cluster.journal.take_failures()))
-                };
-                if requests == rest || fails(&requests) == Some(true) {
-                    rest = shorten::shorten(requests, fails);
-                    needs_events = false;
-                }
-                Ok(())
-            })?;
+        // The last line is the one that failed.
+        let has_failing_line = requests.last() == lines.last();
+        let is_upgrade_run = self.from.is_some();
+        if is_upgrade_run || !has_failing_line {
+            return Ok(None);
         }
-        // Otherwise, each attempt needs a new cluster.
-        if needs_events {
-            let attempt = |lines: &[Line]| {
-                if should_stop(deadline) {
+
+        let has_only_requests = requests == lines;
+        let mut shortened = None;
+        self.with_cluster(|runner| {
+            runner.run(joins)?;
+            // Returns whether the failure recurs, or `None` to end the search.
+            let mut fails = |attempt: &[Line]| {
+                if should_stop(deadline) || runner.run(attempt).is_err() {
                     return None;
                 }
-                let outcome = self.execute(&[joins, lines].concat(), None);
-                Some(outcome.is_ok_and(is_same_failure))
+                Some(failure.recurs_in(&runner.cluster.journal.take_failures()))
             };
-            rest = shorten::shorten(rest, attempt);
-        }
-        Ok([joins, &rest].concat())
+            if has_only_requests || fails(&requests) == Some(true) {
+                shortened = Some(shorten::shorten(requests, fails));
+            }
+            Ok(())
+        })?;
+        Ok(shortened)
+    }
+
+    /// Shrinks `lines` with a new cluster for each attempt.
+    fn shrink_on_new_clusters(
+        &self,
+        failure: &Failure,
+        joins: &[Line],
+        lines: &[Line],
+        deadline: Instant,
+    ) -> Vec<Line> {
+        // Returns whether the failure recurs, or `None` to end the search.
+        let fails = |attempt: &[Line]| {
+            if should_stop(deadline) {
+                return None;
+            }
+            let logs = None;
+            let outcome = self.execute(&[joins, attempt].concat(), logs);
+            Some(outcome.is_ok_and(|failures| failure.recurs_in(&failures)))
+        };
+        shorten::shorten(lines.to_vec(), fails)
     }
 }

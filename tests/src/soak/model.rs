@@ -8,6 +8,12 @@ use rand_chacha::ChaCha8Rng;
 use super::action::Action;
 use super::disk::{Disk, MIB};
 
+/// The `choice` that makes a request use the newest snapshot, backup or volume.
+pub(super) const NEWEST: u32 = 0;
+/// The `choice` that enlarges a disk by a whole backup chunk instead of 1 MiB.
+const LARGE_GROWTH_CHOICE: u32 = 3;
+const BACKUP_CHUNK_BYTES: usize = 4 * MIB;
+
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
 pub(super) enum Power {
     Running,
@@ -27,10 +33,20 @@ pub(super) enum Storage {
     Local,
 }
 
+/// Whether the next check must find that the guest has restarted since the last check.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(super) enum ExpectedRestart {
+    Yes,
+    No,
+    #[default]
+    Unknown,
+}
+
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Volume {
     pub(super) name: String,
-    /// The name of the first volume that had this volume's serial number.
+    /// The name under which the volume was first created. When a restore recreates the volume under another
+    /// name, `origin` stays the same, as the volume's serial number does in the product.
     origin: String,
     pub(super) disk: Disk,
     pub(super) is_attached: bool,
@@ -54,8 +70,7 @@ pub(super) struct Vm {
     pub(super) is_replicated: bool,
     /// Whether the VM's security group allows the guest's service port.
     pub(super) is_port_open: bool,
-    /// Whether the guest has booted since it was last checked, or `None` if that is unknown.
-    pub(super) has_booted: Option<bool>,
+    pub(super) expected_restart: ExpectedRestart,
     pub(super) root: Disk,
     /// All of the VM's volumes, including detached ones.
     pub(super) volumes: Vec<Volume>,
@@ -96,7 +111,9 @@ pub(super) struct Request {
     pub(super) new_name: String,
     /// The size in bytes of a new or enlarged disk.
     pub(super) size: usize,
+    /// Whether a `Secure` request opens the guest's service port rather than closing it.
     pub(super) opens_port: bool,
+    /// The contents that an `Upload` request sends.
     pub(super) upload: Disk,
 }
 
@@ -136,10 +153,10 @@ impl Vm {
         }
     }
 
-    /// Sets `has_booted` already, because the guest must boot before it can be checked again.
     fn power_off(&mut self) {
         self.power = Power::Stopped;
-        self.has_booted = Some(true);
+        // The guest can be checked again only after it has booted.
+        self.expected_restart = ExpectedRestart::Yes;
     }
 
     fn move_to_trash(&mut self) {
@@ -155,7 +172,7 @@ impl Vm {
 
     fn boot(&mut self) {
         self.power = Power::Running;
-        self.has_booted = Some(true);
+        self.expected_restart = ExpectedRestart::Yes;
     }
 
     pub(super) fn restart_if_on(&mut self) {
@@ -188,10 +205,9 @@ impl Model {
     /// Returns the state of a new project, for planning steps without running them.
     pub(super) fn for_planning(storage: Storage) -> Model {
         let mut model = Model::new(storage, &Disk::zeros(MIB));
-        let choice = 0;
-        let serial = 0;
+        let sequence = 0;
         for action in [Action::CreateVolume, Action::Attach] {
-            model.apply(&model.request(action, choice, serial));
+            model.apply(&model.request(action, NEWEST, sequence));
         }
         model
     }
@@ -214,11 +230,16 @@ impl Model {
             .chain(&self.volume_copies)
     }
 
-    /// Builds the request for an action. `choice` selects a snapshot, backup or volume, counting from the
-    /// newest. `serial` determines the name of any resource that is created.
-    pub(super) fn request(&self, action: Action, choice: u32, serial: u32) -> Request {
+    /// Builds the request for an action. `choice` selects a snapshot, backup or volume, counting back from
+    /// the newest. `sequence` numbers the request: it names a new resource and seeds the contents of an
+    /// upload.
+    pub(super) fn request(&self, action: Action, choice: u32, sequence: u32) -> Request {
+        /// Counts back from the last item, and wraps around.
         fn choose<T>(items: &[T], choice: u32) -> Option<&T> {
-            items.iter().rev().nth(choice as usize % items.len().max(1))
+            if items.is_empty() {
+                return None;
+            }
+            items.iter().rev().nth(choice as usize % items.len())
         }
         let vm = &self.vm;
         // With nothing to choose from, the request names `none`, which does not exist.
@@ -227,17 +248,20 @@ impl Model {
             Action::UndeleteVolume => vm.deleted_volume.as_ref(),
             _ => choose(&vm.volumes, choice),
         };
-        let size = match action {
+        let current_size = match action {
             Action::Grow => vm.root.size(),
             Action::Resize => volume.map_or(0, |volume| volume.disk.size()),
             _ => 0,
         };
-        // Choice 3 grows the disk by 4 MiB, which is the size of a backup chunk.
-        let growth = if choice == 3 { 4 * MIB } else { MIB };
+        let growth = if choice == LARGE_GROWTH_CHOICE {
+            BACKUP_CHUNK_BYTES
+        } else {
+            MIB
+        };
         let mut upload = Disk::default();
         if action == Action::Upload {
             upload.grow_to(MIB / 2);
-            for write in upload.random_writes(&mut ChaCha8Rng::seed_from_u64(serial.into())) {
+            for write in upload.random_writes(&mut ChaCha8Rng::seed_from_u64(sequence.into())) {
                 upload.apply(&write);
             }
         }
@@ -248,8 +272,8 @@ impl Model {
             volume: name_or_none(volume.map(|volume| &volume.name)),
             snapshot: name_or_none(choose(&vm.snapshots, choice).map(|saved| &saved.name)),
             backup: name_or_none(choose(&vm.backups, choice).map(|saved| &saved.name)),
-            new_name: format!("n{serial}"),
-            size: size + growth,
+            new_name: format!("n{sequence}"),
+            size: current_size + growth,
             opens_port: !vm.is_port_open,
             upload,
         }
@@ -266,15 +290,18 @@ impl Model {
         match request.action {
             // The operation may finish before the cancellation arrives.
             Cancel => false,
+            // These actions are possible even while the VM is in the trash.
             CreateVolume => true,
             VerifyBackup | DeleteBackup | Restore => has_backup,
             Resize | Download | CopyVolume | MoveVolume => volume.is_some(),
             Upload => is_detached || (volume.is_some() && vm.power == Power::Stopped),
             DeleteVolume => is_detached,
             UndeleteVolume => {
-                vm.deleted_volume.is_some() && self.volumes().all(|volume| volume.name != request.volume)
+                let is_name_free = self.volumes().all(|volume| volume.name != request.volume);
+                vm.deleted_volume.is_some() && is_name_free
             }
             Undelete => vm.is_deleted,
+
             // The remaining actions need the VM to exist under the requested name.
             _ if vm.is_deleted || vm.name != request.vm => false,
             Start => vm.power == Power::Stopped,
@@ -302,8 +329,8 @@ impl Model {
     }
 
     /// Returns the model after an action, or `None` if the action is not guaranteed to succeed.
-    pub(super) fn after(&self, action: Action, choice: u32, serial: u32) -> Option<Model> {
-        let request = self.request(action, choice, serial);
+    pub(super) fn after(&self, action: Action, choice: u32, sequence: u32) -> Option<Model> {
+        let request = self.request(action, choice, sequence);
         if !self.allows(&request) {
             return None;
         }
@@ -319,6 +346,7 @@ impl Model {
         self.has_moved |= matches!(request.action, MoveVolume | MoveRoot);
         let vm = &mut self.vm;
         let name = &request.new_name;
+        // `volume_index?` below rejects a request for a volume that does not exist.
         let volume_index = vm.volumes.iter().position(|volume| volume.name == request.volume);
         let new_volume = |disk| Volume {
             name: name.clone(),
@@ -326,20 +354,22 @@ impl Model {
             disk,
             is_attached: false,
         };
-        if vm.is_deleted
-            && matches!(
-                request.action,
-                Detach | Resize | Upload | DeleteVolume | MoveVolume
-            )
-        {
+        let changes_volume = matches!(
+            request.action,
+            Detach | Resize | Upload | DeleteVolume | MoveVolume
+        );
+        if vm.is_deleted && changes_volume {
             vm.changed_in_trash.push(request.volume.clone());
         }
+
         match request.action {
+            // These actions are possible even while the VM is in the trash.
             Cancel | VerifyBackup | Download | Image | Export | MoveVolume => {}
             CreateVolume => vm.volumes.push(new_volume(Disk::zeros(request.size))),
-            CopyVolume => self
-                .volume_copies
-                .push(new_volume(vm.volumes[volume_index?].disk.clone())),
+            CopyVolume => {
+                let disk = vm.volumes[volume_index?].disk.clone();
+                self.volume_copies.push(new_volume(disk));
+            }
             Detach => {
                 vm.volumes[volume_index?].is_attached = false;
                 vm.former_volumes.retain(|name| *name != request.volume);
@@ -352,6 +382,7 @@ impl Model {
             Restore => self.add_copy(name, find_restore_point(&self.vm.backups, &request.backup)?),
             // A VM in the trash is already in the state that these ask for.
             Delete | Stop | ForceStop | Unrescue if vm.is_deleted => {}
+            // Resuming does not start a stopped VM.
             Resume if vm.power == Power::Stopped => {}
             Undelete => {
                 vm.is_deleted = false;
@@ -359,6 +390,7 @@ impl Model {
                     volume.is_attached = vm.former_volumes.contains(&volume.name);
                 }
             }
+
             // The remaining actions are impossible on a VM in the trash.
             _ if vm.is_deleted => return None,
             Delete => vm.move_to_trash(),
@@ -366,12 +398,14 @@ impl Model {
             Stop | ForceStop => vm.power_off(),
             Pause => vm.power = Power::Paused,
             Reboot => vm.boot(),
-            Reset => vm.has_booted = Some(true),
-            // The VM is already in the requested mode, so it does not reboot.
-            Rescue | Unrescue if vm.is_rescue == (request.action == Rescue) => {}
+            Reset => vm.expected_restart = ExpectedRestart::Yes,
             Rescue | Unrescue => {
-                vm.is_rescue = request.action == Rescue;
-                vm.boot();
+                let wants_rescue = request.action == Rescue;
+                // A VM that is already in the requested mode does not reboot.
+                if vm.is_rescue != wants_rescue {
+                    vm.is_rescue = wants_rescue;
+                    vm.boot();
+                }
             }
             Migrate | MoveRoot | RunReplication => {}
             Replicate | Unreplicate => vm.is_replicated = request.action == Replicate,
@@ -404,17 +438,17 @@ impl Model {
     fn revert(&mut self, saved: RestorePoint) {
         self.vm.restart_if_on();
         self.vm.root.replace(&saved.root);
-        for old in saved.volumes {
+        for saved_volume in saved.volumes {
             let volumes = &self.vm.volumes;
             let by_name = volumes
                 .iter()
-                .position(|current| current.is_attached && current.name == old.name);
+                .position(|current| current.is_attached && current.name == saved_volume.name);
             let by_origin = volumes
                 .iter()
-                .position(|current| current.is_attached && current.origin == old.origin);
+                .position(|current| current.is_attached && current.origin == saved_volume.origin);
             match by_name.or(by_origin) {
-                Some(index) => self.vm.volumes[index].disk.replace(&old.disk),
-                None => self.vm.volumes.push(self.recreated(&self.vm.name, old)),
+                Some(index) => self.vm.volumes[index].disk.replace(&saved_volume.disk),
+                None => self.vm.volumes.push(self.recreated(&self.vm.name, saved_volume)),
             }
         }
     }
@@ -428,8 +462,7 @@ impl Model {
                 .into_iter()
                 .map(|volume| self.recreated(name, volume))
                 .collect(),
-
-            has_booted: Some(true),
+            expected_restart: ExpectedRestart::Yes,
             ..Vm::default()
         });
     }

@@ -1,4 +1,7 @@
 //! Enumerates the ordered pairs of actions, and brings a VM into the state that each pair needs.
+//!
+//! A pair runs two actions on a VM that is in a given power state. The second action either follows the first
+//! or overlaps it. The model predicts the effect of an action, so preparations are planned without a cluster.
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -6,7 +9,7 @@ use anyhow::{Context, Result, ensure};
 use clap::ValueEnum;
 
 use super::action::Action;
-use super::model::{Model, Power, Storage};
+use super::model::{Model, NEWEST, Power, Storage};
 use super::project::Project;
 use super::script::{Item, Pair, Step};
 
@@ -15,10 +18,9 @@ use super::script::{Item, Pair, Step};
 const MAX_PAIRS_PER_BATCH: usize = 24;
 /// A small selection is split into about this many batches, so that they run in parallel.
 const TARGET_BATCHES: usize = 8;
-/// Serial number for requests that are only simulated on the model. It is higher than that of any real name.
-const SIMULATED_SERIAL: u32 = 1 << 30;
-/// Makes a request use the newest snapshot, backup or volume.
-const NEWEST: u32 = 0;
+/// Sequence number of requests that are only simulated on the model. New resources are named after this
+/// number, so it is high enough never to clash with a real name.
+const SIMULATED_SEQUENCE: u32 = 1 << 30;
 
 /// Which pairs to run.
 #[derive(Debug, clap::Args)]
@@ -63,27 +65,28 @@ fn parse_shard(text: &str) -> Result<Shard> {
 
 impl Selection {
     /// Returns the selected pairs of this shard, in batches. Apart from the filters, a pair is omitted only
-    /// if its first action has no effect in its power state, or if it has nothing to cancel.
+    /// if its first action is impossible in its power state, or if it would cancel an action that has ended.
     pub(super) fn batches(&self) -> Vec<Vec<Pair>> {
-        let default = if self.all_actions {
+        let default_actions = if self.all_actions {
             Action::value_variants()
         } else {
             Action::MAIN
         };
-        let [firsts, seconds] =
-            [&self.first, &self.second].map(|selected| if selected.is_empty() { default } else { selected });
+        let firsts = if self.first.is_empty() {
+            default_actions
+        } else {
+            self.first.as_slice()
+        };
+        let seconds = if self.second.is_empty() {
+            default_actions
+        } else {
+            self.second.as_slice()
+        };
         let initial_model = Model::for_planning(self.storage);
         let mut pairs = vec![];
         for &first in firsts {
             for &power in &self.state {
-                // Whether a pair is possible depends only on its first action, so try that one with itself.
-                let repeated = Pair {
-                    power,
-                    first,
-                    second: first,
-                    overlaps: false,
-                };
-                if plan_preparation(&initial_model, repeated).is_none() {
+                if !is_possible(&initial_model, first, power) {
                     continue;
                 }
                 for &second in seconds {
@@ -98,10 +101,12 @@ impl Selection {
                 }
             }
         }
+        // `Cancel` needs a running operation, so it only makes sense in an overlapping pair.
         pairs.retain(|pair| pair.overlaps || pair.second != Action::Cancel);
         pairs.retain(|pair| self.overlap.is_none_or(|overlaps| overlaps == pair.overlaps));
 
         let batch_size = pairs.len().div_ceil(TARGET_BATCHES).clamp(1, MAX_PAIRS_PER_BATCH);
+        // The shards take the batches in turn.
         pairs
             .chunks(batch_size)
             .skip(self.shard.index - 1)
@@ -109,6 +114,18 @@ impl Selection {
             .map(<[Pair]>::to_vec)
             .collect()
     }
+}
+
+/// Whether the VM can be prepared so that `action` must succeed in the power state `power`.
+fn is_possible(model: &Model, action: Action, power: Power) -> bool {
+    // The second action only decides which preparation is preferred, so any action will do.
+    let pair = Pair {
+        power,
+        first: action,
+        second: action,
+        overlaps: false,
+    };
+    plan_preparation(model, pair).is_some()
 }
 
 /// The properties of a VM that the search distinguishes. The counts are capped so that the search ends.
@@ -120,6 +137,7 @@ struct SearchState {
     has_second_nic: bool,
     is_replicated: bool,
     has_deleted_volume: bool,
+    /// This field and the next describe the newest volume, and are `None` if the VM has no volume.
     is_volume_attached: Option<bool>,
     is_volume_in_snapshot: Option<bool>,
     snapshots: usize,
@@ -145,8 +163,48 @@ impl SearchState {
     }
 }
 
+/// A state that the search has reached.
+struct SearchNode {
+    model: Model,
+    /// The actions that lead to this state.
+    path: Vec<Action>,
+    next_sequence: u32,
+}
+
+/// How well a state suits a pair. Scores compare field by field, so the first field matters most.
+#[derive(PartialEq, PartialOrd)]
+struct Score {
+    allows_second_action: bool,
+    is_outside_trash: bool,
+    is_in_normal_mode: bool,
+    has_attached_volume: bool,
+}
+
+const PERFECT_SCORE: Score = Score {
+    allows_second_action: true,
+    is_outside_trash: true,
+    is_in_normal_mode: true,
+    has_attached_volume: true,
+};
+
+/// Scores the state for a pair. Returns `None` if the pair cannot start in this state.
+fn score_state(model: &Model, pair: Pair) -> Option<Score> {
+    let vm = &model.vm;
+    if vm.power != pair.power {
+        return None;
+    }
+    let after_first = model.after(pair.first, NEWEST, SIMULATED_SEQUENCE)?;
+    let after_second = after_first.after(pair.second, NEWEST, SIMULATED_SEQUENCE + 1);
+    Some(Score {
+        allows_second_action: after_second.is_some(),
+        is_outside_trash: !vm.is_deleted,
+        is_in_normal_mode: !vm.is_rescue,
+        has_attached_volume: vm.volumes.last().is_some_and(|volume| volume.is_attached),
+    })
+}
+
 /// Searches the model breadth-first for the shortest sequence of actions after which the pair's first action
-/// must succeed. Prefers a state in which the second action must succeed too and a volume is attached.
+/// must succeed. Prefers the state with the best [`Score`]. Returns `None` if there is no such sequence.
 fn plan_preparation(model: &Model, pair: Pair) -> Option<Vec<Action>> {
     use Action::{Attach, CreateVolume, ForceStop, Pause, Resume, Start, Undelete, Unrescue};
     let common = [
@@ -160,43 +218,39 @@ fn plan_preparation(model: &Model, pair: Pair) -> Option<Vec<Action>> {
         ForceStop,
     ];
     let candidate_actions = [pair.first.prerequisites(), pair.second.prerequisites(), &common].concat();
-    // Each entry holds a state, the actions that lead to it, and the next serial number. The pair itself uses
-    // the first two serial numbers.
-    let mut queue = VecDeque::from([(model.clone(), vec![], SIMULATED_SERIAL + 2)]);
+    let mut queue = VecDeque::from([SearchNode {
+        model: model.clone(),
+        path: vec![],
+        // The pair itself uses the first two sequence numbers.
+        next_sequence: SIMULATED_SEQUENCE + 2,
+    }]);
     let mut visited = BTreeSet::new();
-    let mut best = None;
-    while let Some((model, path, serial)) = queue.pop_front() {
-        let vm = &model.vm;
-        let volume = vm.volumes.last();
-        if !visited.insert(SearchState::of(&model)) {
+    let mut best: Option<(Score, Vec<Action>)> = None;
+    while let Some(node) = queue.pop_front() {
+        if !visited.insert(SearchState::of(&node.model)) {
             continue;
         }
-        if vm.power == pair.power
-            && let Some(next) = model.after(pair.first, NEWEST, SIMULATED_SERIAL)
-        {
-            let allows_second = next.after(pair.second, NEWEST, SIMULATED_SERIAL + 1).is_some();
-            // Scores compare lexicographically, so the first criterion matters most.
-            let score = [
-                allows_second,
-                !vm.is_deleted,
-                !vm.is_rescue,
-                volume.is_some_and(|volume| volume.is_attached),
-            ];
-            if score == [true; 4] {
-                return Some(path);
+        if let Some(score) = score_state(&node.model, pair) {
+            if score == PERFECT_SCORE {
+                return Some(node.path);
             }
-            if best.as_ref().is_none_or(|(best, _)| score > *best) {
-                best = Some((score, path.clone()));
+            if best.as_ref().is_none_or(|(best_score, _)| score > *best_score) {
+                best = Some((score, node.path.clone()));
             }
         }
         for &action in &candidate_actions {
-            if action == CreateVolume && volume.is_some() {
+            // One volume is enough for every action.
+            if action == CreateVolume && !node.model.vm.volumes.is_empty() {
                 continue;
             }
-            if let Some(next) = model.after(action, NEWEST, serial) {
-                let mut next_path = path.clone();
-                next_path.push(action);
-                queue.push_back((next, next_path, serial + 1));
+            if let Some(next_model) = node.model.after(action, NEWEST, node.next_sequence) {
+                let mut path = node.path.clone();
+                path.push(action);
+                queue.push_back(SearchNode {
+                    model: next_model,
+                    path,
+                    next_sequence: node.next_sequence + 1,
+                });
             }
         }
     }
@@ -208,18 +262,21 @@ impl Project<'_> {
     pub(super) fn run_pair(&mut self, pair: Pair) -> Result<()> {
         let Pair { first, second, .. } = pair;
         self.prepare(pair)?;
-        // A rollback or an overwrite is observable only if the disks have changed since they were saved.
+
+        // A rollback or an overwrite is observable only if the disks have changed since they were saved. A
+        // guest that is not running cannot have written, so run it briefly, and then prepare the VM again.
         let vm = &self.model.vm;
-        let is_unchanged = |action| match action {
+        let would_change_nothing = |action| match action {
             Action::Rollback => vm.snapshots.last().is_some_and(|saved| saved.root == vm.root),
             Action::Overwrite => vm.backups.last().is_some_and(|saved| saved.root == vm.root),
             _ => false,
         };
-        if vm.power != Power::Running && (is_unchanged(first) || is_unchanged(second)) {
+        if vm.power != Power::Running && (would_change_nothing(first) || would_change_nothing(second)) {
             self.run_if_allowed(&[Action::Start, Action::Resume])?;
             self.write_if_running()?;
             self.prepare(pair)?;
         }
+
         if pair.overlaps {
             self.run(&Step::Group(vec![
                 Item::Request(first, NEWEST),
@@ -255,7 +312,7 @@ impl Project<'_> {
         if !self.model.copies.is_empty() || !self.model.volume_copies.is_empty() {
             self.run(&Step::Prune)?;
         }
-        // Delete from the middle of the chain.
+        // Delete snapshots from the middle of the chain, not from its ends.
         while self.model.vm.snapshots.len() > MAX_SNAPSHOTS {
             self.run(&Step::Group(vec![Item::Request(
                 Action::DeleteSnapshot,
@@ -266,9 +323,9 @@ impl Project<'_> {
     }
 
     fn prepare(&mut self, pair: Pair) -> Result<()> {
-        for action in
-            plan_preparation(&self.model, pair).context("the first action is not possible in that state")?
-        {
+        let plan = plan_preparation(&self.model, pair);
+        let actions = plan.context("the first action is not possible in that state")?;
+        for action in actions {
             self.write_if_running()?;
             self.run(&action.into())?;
         }
@@ -279,13 +336,14 @@ impl Project<'_> {
         if self.model.vm.power != Power::Running {
             return Ok(());
         }
-        let seed = self.next_serial();
+        let seed = self.next_sequence();
         self.run(&Step::Write(seed))
     }
 
+    /// Runs each action in turn, but skips those that are not sure to succeed in the current state.
     pub(super) fn run_if_allowed(&mut self, actions: &[Action]) -> Result<()> {
         for &action in actions {
-            if self.model.after(action, NEWEST, SIMULATED_SERIAL).is_some() {
+            if self.model.after(action, NEWEST, SIMULATED_SEQUENCE).is_some() {
                 self.run(&action.into())?;
             }
         }
@@ -300,21 +358,15 @@ mod tests {
     #[test]
     fn every_action_can_be_prepared() {
         let initial_model = Model::for_planning(Storage::Mixed);
-        for &first in Action::value_variants()
-            .iter()
-            .filter(|action| **action != Action::Cancel)
-        {
-            let pair = |&power| Pair {
-                power,
-                first,
-                second: first,
-                overlaps: false,
-            };
+        for &action in Action::value_variants() {
+            // A cancellation is never sure to succeed, so it cannot start a pair.
+            if action == Action::Cancel {
+                continue;
+            }
+            let mut power_states = Power::value_variants().iter();
             assert!(
-                Power::value_variants()
-                    .iter()
-                    .any(|power| plan_preparation(&initial_model, pair(power)).is_some()),
-                "{first:?}"
+                power_states.any(|&power| is_possible(&initial_model, action, power)),
+                "{action:?}"
             );
         }
     }

@@ -4,7 +4,7 @@
 
 use std::collections::BTreeMap;
 
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
 use rand::SeedableRng;
 use rand_chacha::ChaCha8Rng;
 use serde_json::{Value, json};
@@ -15,12 +15,13 @@ use super::check::Listing;
 use super::cluster::{Cluster, IMAGE, PLASMAVMC_PORT};
 use super::disk::{Fill, MIB};
 use super::guest::{CONTROL_PORT, ROOT_SERIAL, SERVICE_PORT};
-use super::model::{Model, Power, Storage};
-use super::polling::{TIMEOUT_S, poll};
+use super::model::{Model, NEWEST, Power, Storage};
+use super::polling::{TIMEOUT_S, poll, poll_until_some};
 use super::script::{Item, Line, Step};
 
 pub(super) struct Project<'a> {
     pub(super) cluster: &'a Cluster<'a>,
+    /// The project's name is `p<number>`.
     pub(super) number: usize,
     pub(super) api: Api,
     pub(super) model: Model,
@@ -33,10 +34,10 @@ pub(super) struct Project<'a> {
     /// Set when a detach failed while the guest was paused. The guest may still release the volume later, and
     /// the node agent then attaches it again.
     pub(super) may_drop_volume: bool,
-    /// The name under which the script lists this project's steps.
+    /// The name of the script's lane, which is the sequence of steps that this project runs.
     lane: String,
     /// A counter for the names of new resources and the seeds of writes.
-    serial: u32,
+    sequence: u32,
 }
 
 fn connect(cluster: &Cluster<'_>, number: usize) -> Result<Api> {
@@ -60,7 +61,7 @@ impl<'a> Project<'a> {
             hosts: BTreeMap::new(),
             backup_ids: BTreeMap::new(),
             lane: lane.to_owned(),
-            serial: 0,
+            sequence: 0,
             may_drop_volume: false,
         })
     }
@@ -71,12 +72,13 @@ impl<'a> Project<'a> {
         Ok(())
     }
 
-    pub(super) fn next_serial(&mut self) -> u32 {
-        self.serial += 1;
-        self.serial
+    pub(super) fn next_sequence(&mut self) -> u32 {
+        self.sequence += 1;
+        self.sequence
     }
 
     pub(super) fn run(&mut self, step: &Step) -> Result<()> {
+        // A pair expands into other steps, and the journal records those instead.
         if !matches!(step, Step::Pair(_)) {
             self.cluster
                 .journal
@@ -86,6 +88,7 @@ impl<'a> Project<'a> {
             Step::Create(storage) => self.create(*storage),
             Step::Write(seed) => self.write(*seed),
             Step::Switch => {
+                // The newest copy becomes the VM under test.
                 if let Some(copy) = self.model.copies.last_mut() {
                     std::mem::swap(copy, &mut self.model.vm);
                 }
@@ -97,6 +100,7 @@ impl<'a> Project<'a> {
         }
     }
 
+    /// Creates the security groups, a network, and a running VM with one attached volume.
     fn create(&mut self, storage: Storage) -> Result<()> {
         // Servers learn of a new project asynchronously, through a watch.
         poll(TIMEOUT_S, || self.api.get("quota"))?;
@@ -110,16 +114,23 @@ impl<'a> Project<'a> {
         }
         self.api
             .post("networks", &json!({ "name": "back", "subnet": "172.20.0.0/24" }))?;
+
         self.model = Model::new(storage, &self.cluster.image);
+        // Without a class, the root disk is local.
+        let volume_class = if storage == Storage::Shared {
+            Some("shared")
+        } else {
+            None
+        };
         let vm = json!({
-            "name": self.model.vm.name, "image": IMAGE, "memory_bytes": 64 * MIB, "disk_bytes": self.cluster.image.size(),
-            "security_groups": ["closed"], "volume_class": (storage == Storage::Shared).then_some("shared"),
+                    "name": self.model.vm.name, "image": IMAGE, "memory_bytes": 64 * MIB, "disk_bytes": self.cluster.image.size(),
+                    "security_groups": ["closed"], "volume_class": volume_class,
         });
         self.wait_for_success(&self.api.post("vms", &vm)?)?;
         self.listing = Listing::read(&self.api)?;
-        let newest_volume = 0;
+
         for action in [Action::CreateVolume, Action::Attach] {
-            self.run_group(&[Item::Request(action, newest_volume)])?;
+            self.run_group(&[Item::Request(action, NEWEST)])?;
         }
         let seed = 0;
         self.write(seed)
@@ -134,21 +145,19 @@ impl<'a> Project<'a> {
         let mut guest = self.guest(&self.model.vm)?;
         let mut rng = ChaCha8Rng::seed_from_u64(seed.into());
         let vm = &mut self.model.vm;
-        let volumes = vm.volumes.iter_mut().filter(|volume| volume.is_attached);
-        let volumes = volumes.map(|volume| {
-            (
-                text(&self.listing.volume(&volume.name)["serial"]),
-                &mut volume.disk,
-            )
-        });
-        for (serial, disk) in [(ROOT_SERIAL, &mut vm.root)].into_iter().chain(volumes) {
+        let mut disks = vec![(ROOT_SERIAL, &mut vm.root)];
+        for volume in vm.volumes.iter_mut().filter(|volume| volume.is_attached) {
+            let serial = text(&self.listing.volume(&volume.name)["serial"]);
+            disks.push((serial, &mut volume.disk));
+        }
+        for (serial, disk) in disks {
             for write in disk.random_writes(&mut rng) {
                 guest.write(serial, &write)?;
-                // A trim is advisory, and QEMU ignores it while mirroring a disk. The model adopts whichever
-                // contents the guest reads next, and these must then persist.
-                let is_ignored =
-                    matches!(write.fill, Fill::Trim) && disk.check(&guest.read(serial)?, "").is_ok();
-                if !is_ignored {
+                // A trim is advisory, and QEMU ignores it while mirroring a disk. So the disk is read back
+                // after a trim. If it still has the old contents, the model keeps them too.
+                let is_ignored_trim =
+                    matches!(write.fill, Fill::Trim) && disk.check(&guest.read(serial)?, "a disk").is_ok();
+                if !is_ignored_trim {
                     disk.apply(&write);
                 }
             }
@@ -159,18 +168,18 @@ impl<'a> Project<'a> {
     /// Returns the operation if it has finished.
     pub(super) fn finished_operation(&self, id: &str) -> Result<Option<Value>> {
         let operation = self.api.get(&format!("operations/{id}"))?;
-        Ok(matches!(text(&operation["state"]), "done" | "failed").then_some(operation))
+        let is_finished = matches!(text(&operation["state"]), "done" | "failed");
+        if !is_finished {
+            return Ok(None);
+        }
+        Ok(Some(operation))
     }
 
     /// Waits for the operation that `response` refers to, and fails unless it succeeds.
     pub(super) fn wait_for_success(&self, response: &Value) -> Result<()> {
         let id = text(&response["operation"]);
-        // `poll` retries only while the operation is unfinished. An API error ends the wait at once.
-        let operation = poll(TIMEOUT_S, || {
-            self.finished_operation(id)
-                .transpose()
-                .ok_or_else(|| anyhow::anyhow!("an operation does not end: {response}"))
-        })??;
+        let operation = poll_until_some(TIMEOUT_S, || self.finished_operation(id))?
+            .with_context(|| format!("an operation does not end: {response}"))?;
         ensure!(
             operation["state"] == "done",
             "`{}` failed: {}",
@@ -180,6 +189,7 @@ impl<'a> Project<'a> {
         Ok(())
     }
 
+    /// Deletes a VM or a volume without keeping it in the trash. `collection` is `vms` or `volumes`.
     pub(super) fn purge(&self, collection: &str, name: &str) -> Result<()> {
         self.wait_for_success(&self.api.delete(&format!("{collection}/{name}?purge=true"))?)
     }
@@ -200,6 +210,7 @@ impl<'a> Project<'a> {
     }
 
     pub(super) fn empty_trash(&self) -> Result<()> {
+        // Each attempt deletes what it finds, and the wait ends when an attempt finds nothing.
         poll(TIMEOUT_S, || {
             let items = self.api.list("trash")?;
             for item in &items {
@@ -216,12 +227,12 @@ impl<'a> Project<'a> {
         self.run_if_allowed(&[Action::Undelete, Action::Start, Action::Resume])?;
         self.check()?;
         self.clear()?;
+
         let quota = self.api.get("quota")?;
         let mut fields = quota.as_object().into_iter().flatten();
-        ensure!(
-            fields.all(|(name, value)| !name.ends_with("_used") || value == 0),
-            "an empty project uses quota: {quota}"
-        );
+        let uses_quota = fields.any(|(name, value)| name.ends_with("_used") && value != 0);
+        ensure!(!uses_quota, "an empty project uses quota: {quota}");
+
         let mut operations = self.api.list("operations")?;
         operations.retain(|operation| operation["ended_at"].is_null());
         ensure!(
@@ -236,13 +247,10 @@ impl<'a> Project<'a> {
         for vm in self.api.list("vms")? {
             self.purge("vms", text(&vm["name"]))?;
         }
-        for volume in self
-            .api
-            .list("volumes")?
-            .iter()
-            .filter(|volume| volume["state"] != "deleting")
-        {
-            self.purge("volumes", text(&volume["name"]))?;
+        for volume in self.api.list("volumes")? {
+            if volume["state"] != "deleting" {
+                self.purge("volumes", text(&volume["name"]))?;
+            }
         }
         poll(TIMEOUT_S, || {
             let volumes = self.api.list("volumes")?;

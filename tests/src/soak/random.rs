@@ -7,7 +7,7 @@ use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 
 use super::action::Action;
-use super::model::{Model, Power, Storage};
+use super::model::{Model, NEWEST, Power, Storage};
 use super::script::{Event, Item, Line, Step};
 
 const LANES: [(&str, Storage); 4] = [
@@ -18,6 +18,10 @@ const LANES: [(&str, Storage); 4] = [
 ];
 /// Number of steps that each lane runs between two events.
 const STEPS_BETWEEN_EVENTS: usize = 5;
+/// A lane that has more copies of its VM and volumes than this deletes them.
+const MAX_COPIES: usize = 2;
+/// A step that has this many requests and sleeps gets no further request.
+const MAX_GROUP_ITEMS: usize = 4;
 
 /// What happens between two rounds of steps.
 #[derive(Clone, Copy)]
@@ -32,17 +36,17 @@ enum Disruption {
 pub(super) fn script(seed: u64, has_events: bool) -> Vec<Line> {
     let mut generator = Generator {
         rng: ChaCha8Rng::seed_from_u64(seed),
-        serial: 0,
+        sequence: 0,
     };
     let mut script = vec![Line::Event(Event::Join, 2), Line::Event(Event::Join, 3)];
-    let mut models = [const { None }; LANES.len()];
-    for disruption in generator.disruptions() {
+    // Each lane's model predicts the state of its VM, so that the generator can pick possible requests.
+    let mut models = LANES.map(|(_, storage)| Model::for_planning(storage));
+    for (round, disruption) in generator.disruptions().into_iter().enumerate() {
         for ((lane, storage), model) in LANES.iter().zip(&mut models) {
             let mut steps = vec![];
-            if model.is_none() {
+            if round == 0 {
                 steps.push(Step::Create(*storage));
             }
-            let model = model.get_or_insert_with(|| Model::for_planning(*storage));
             for _ in 0..STEPS_BETWEEN_EVENTS {
                 steps.push(generator.step(model));
                 if model.vm.power == Power::Running {
@@ -51,17 +55,18 @@ pub(super) fn script(seed: u64, has_events: bool) -> Vec<Line> {
             }
             script.extend(steps.into_iter().map(|step| Line::Lane((*lane).to_owned(), step)));
         }
-        let lane = generator.rng.random_range(0..LANES.len());
+
+        // The lane is drawn in every round, whether or not a crash follows.
+        let crash_lane = generator.rng.random_range(0..LANES.len());
         if !has_events {
             continue;
         }
         match disruption {
             Disruption::Event(event, machine) => script.push(Line::Event(event, machine)),
             Disruption::CrashDuringRequest => {
-                if let Some(model) = &mut models[lane] {
-                    let (name, _) = LANES[lane];
-                    script.push(Line::Lane(name.to_owned(), generator.crash(model)));
-                }
+                let (name, _) = LANES[crash_lane];
+                let step = generator.crash(&mut models[crash_lane]);
+                script.push(Line::Lane(name.to_owned(), step));
             }
         }
     }
@@ -72,7 +77,8 @@ pub(super) fn script(seed: u64, has_events: bool) -> Vec<Line> {
 /// refused, which tests the refusals too.
 struct Generator {
     rng: ChaCha8Rng,
-    serial: u32,
+    /// The number of requests so far, from which the model names new resources.
+    sequence: u32,
 }
 
 impl Generator {
@@ -112,34 +118,33 @@ impl Generator {
     /// Returns a lane's next step, and applies it to `model`. Most steps are one request or several that
     /// overlap.
     fn step(&mut self, model: &mut Model) -> Step {
-        if model.copies.len() + model.volume_copies.len() > 2 {
+        if model.copies.len() + model.volume_copies.len() > MAX_COPIES {
             model.copies.clear();
             model.volume_copies.clear();
             return Step::Prune;
         }
+        // Now and then, continue with the newest copy of the VM.
         if let Some(copy) = model.copies.last_mut()
             && self.rng.random_ratio(1, 12)
         {
             std::mem::swap(copy, &mut model.vm);
             return Step::Switch;
         }
+
         let mut items = vec![self.request(model, &[])];
-        // An undelete runs alone, because the model learns only from the API, before the next step, which
-        // volumes the VM's snapshots still include.
-        let max_items = if matches!(items[0], Item::Request(Action::Undelete, _)) {
-            1
-        } else {
-            4
-        };
+        // An undelete runs alone. The restored VM's snapshots may have lost volumes, and the running test
+        // learns which from the API only at the end of the step.
+        let is_undelete = matches!(items[0], Item::Request(Action::Undelete, _));
+        let max_items = if is_undelete { 1 } else { MAX_GROUP_ITEMS };
         while items.len() < max_items && self.rng.random_ratio(1, 3) {
             if self.rng.random() {
                 items.push(Item::SleepMs(self.rng.random_range(0..400)));
             }
             let cancels = self.rng.random_ratio(1, 10);
             items.push(if cancels {
-                Item::Request(Action::Cancel, 0)
+                Item::Request(Action::Cancel, NEWEST)
             } else {
-                // If an undelete were refused here, the lane would be left without a VM.
+                // An overlapping request may be refused. After a refused undelete, the lane would have no VM.
                 self.request(model, &[Action::Undelete])
             });
         }
@@ -148,7 +153,8 @@ impl Generator {
 
     /// Returns a request that is shortly followed by a power cut.
     fn crash(&mut self, model: &mut Model) -> Step {
-        // These actions report their outcome only in the HTTP response, which the crash may lose.
+        // Leave out the actions that report their outcome only in the HTTP response, which the crash may
+        // lose.
         let request = self.request(model, &[Action::Upload, Action::Image]);
         Step::Group(vec![
             request,
@@ -157,18 +163,19 @@ impl Generator {
         ])
     }
 
-    /// Picks a request that the model allows, and applies it to `model`. The main actions are twice as likely
-    /// as the others, and recovery actions are weighted so that the VM is usually running.
+    /// Picks a request that the model allows and whose action is not in `except`, and applies it to `model`.
     fn request(&mut self, model: &mut Model, except: &[Action]) -> Item {
+        // An action's weight is the number of times that it is in the list. The main actions are in it twice.
+        // The actions that bring the VM back to normal get six more entries, so that it is usually running.
         let recoveries = [Action::Start, Action::Resume, Action::Undelete, Action::Unrescue].repeat(6);
         let actions = [Action::value_variants(), Action::MAIN, &recoveries].concat();
-        self.serial += 1;
+        self.sequence += 1;
         loop {
             let action = actions[self.rng.random_range(0..actions.len())];
             let choice = self.rng.random_range(0..4);
             // Add no volume to a VM that has three or more.
             let max_volumes = model.vm.volumes.len().max(3);
-            if let Some(next) = model.after(action, choice, self.serial)
+            if let Some(next) = model.after(action, choice, self.sequence)
                 && next.vm.volumes.len() <= max_volumes
                 && !except.contains(&action)
             {

@@ -1,4 +1,4 @@
-//! The model of database keys and DNS records.
+//! Database keys and DNS records that the soak test changes before each fault and verifies afterwards.
 
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
@@ -18,17 +18,25 @@ const NXDOMAIN: u8 = 3;
 const RCODE_OFFSET: usize = 3;
 const ANSWER_COUNT_OFFSET: usize = 7;
 const RCODE_MASK: u8 = 0x0f;
+/// Bytes of an answer before its address: a compressed name, the type, class, TTL and length (RFC 1035,
+/// 4.1.3).
+const ANSWER_PREFIX_BYTES: usize = 12;
 
+/// The record of round N has this address plus N.
 const BASE_ADDRESS: Ipv4Addr = Ipv4Addr::new(198, 18, 0, 0);
 const ZONE: &str = "soak.test";
-/// Each database and mode has regions of its own, which FlareDB spreads over its stores.
+/// FlareDB, the database service, splits each database into separate key ranges for the modes `raw` and
+/// `txn`, and spreads the ranges over its stores. Several databases and both modes therefore reach several
+/// stores.
 const DATABASES: [&str; 2] = ["soak-a", "soak-b"];
 
 /// The expected database keys and DNS records. A value of `None` means that the entry was deleted.
 #[derive(Default)]
 pub(super) struct Records {
     round: u32,
+    /// The values, by the key's API path.
     keys: BTreeMap<String, Option<String>>,
+    /// The A records, by DNS name.
     addresses: BTreeMap<String, Option<Ipv4Addr>>,
 }
 
@@ -45,6 +53,7 @@ impl Records {
     /// only after the create request has returned.
     pub(super) fn wait_until_served(api: &Api) -> Result<()> {
         for name in DATABASES {
+            // Any request will do. This one changes nothing, because the key does not exist yet.
             poll(TIMEOUT_S, || api.delete(&format!("databases/{name}/keys/k0")))?;
         }
         Ok(())
@@ -56,27 +65,30 @@ impl Records {
         let round = self.round;
         // Round N overwrites key 0, and adds key N and record N. Every third round also deletes what the
         // previous one added.
-        let deleted_round = round.is_multiple_of(3).then(|| round - 1);
+        let deletes_previous = round.is_multiple_of(3);
+        let previous = round - 1;
         for (database, mode) in DATABASES.iter().flat_map(|name| [(name, "raw"), (name, "txn")]) {
-            let path_of = |key| format!("databases/{database}/keys/k{key}?mode={mode}");
-            for path in [0, round].map(path_of) {
+            let path_of = |key: u32| format!("databases/{database}/keys/k{key}?mode={mode}");
+            for path in [path_of(0), path_of(round)] {
                 api.put_bytes(&path, round.to_string().as_bytes())?;
                 self.keys.insert(path, Some(round.to_string()));
             }
-            if let Some(path) = deleted_round.map(path_of) {
+            if deletes_previous {
+                let path = path_of(previous);
                 api.delete(&path)?;
                 self.keys.insert(path, None);
             }
         }
+
         let address = Ipv4Addr::from(BASE_ADDRESS.to_bits() + round);
         api.post(
             &format!("zones/{ZONE}/records"),
             &json!({ "name": format!("r{round}.{ZONE}"), "type": "A", "data": address }),
         )?;
         self.addresses.insert(format!("r{round}.{ZONE}"), Some(address));
-        if let Some(old) = deleted_round {
-            api.delete(&format!("zones/{ZONE}/records/r{old}.{ZONE}/A"))?;
-            self.addresses.insert(format!("r{old}.{ZONE}"), None);
+        if deletes_previous {
+            api.delete(&format!("zones/{ZONE}/records/r{previous}.{ZONE}/A"))?;
+            self.addresses.insert(format!("r{previous}.{ZONE}"), None);
         }
         Ok(())
     }
@@ -85,15 +97,7 @@ impl Records {
     /// a wrong value fails at once.
     pub(super) fn check(&self, api: &Api, name_server: &Machine) -> Result<()> {
         for (path, expected) in &self.keys {
-            let actual = poll(TIMEOUT_S, || {
-                let response = api.call("GET", path, &Value::Null)?;
-                Ok(if response.status == 404 {
-                    None
-                } else {
-                    Some(String::from_utf8(response.bytes()?)?)
-                })
-            });
-            let actual = actual.context("a database key cannot be read")?;
+            let actual = poll(TIMEOUT_S, || read_key(api, path)).context("a database key cannot be read")?;
             ensure!(
                 actual == *expected,
                 "wrong database key: {path} is {actual:?} instead of {expected:?}"
@@ -113,6 +117,15 @@ impl Records {
     }
 }
 
+/// Returns `None` if the key does not exist.
+fn read_key(api: &Api, path: &str) -> Result<Option<String>> {
+    let response = api.call("GET", path, &Value::Null)?;
+    if response.status == 404 {
+        return Ok(None);
+    }
+    Ok(Some(String::from_utf8(response.bytes()?)?))
+}
+
 /// Resolves the first A record of `name` at the machine's own name server. The query is built by hand,
 /// because running `dig` would cost more than the step that is being checked.
 pub(super) fn resolve(machine: &Machine, name: &str) -> Result<Option<Ipv4Addr>> {
@@ -124,6 +137,7 @@ pub(super) fn resolve(machine: &Machine, name: &str) -> Result<Option<Ipv4Addr>>
     }
     // The root label, type A, class IN.
     query.extend([0, 0, 1, 0, 1]);
+
     let socket = machine.udp_socket()?;
     socket.set_read_timeout(Some(Duration::from_secs(2)))?;
     socket.send_to(&query, (Ipv4Addr::LOCALHOST, DNS_PORT))?;
@@ -131,13 +145,18 @@ pub(super) fn resolve(machine: &Machine, name: &str) -> Result<Option<Ipv4Addr>>
     socket
         .recv(&mut response)
         .context("the name server does not respond")?;
+
     let code = response[RCODE_OFFSET] & RCODE_MASK;
     let answers = response[ANSWER_COUNT_OFFSET];
     ensure!(
         code == NOERROR || code == NXDOMAIN,
         "the name server fails: code {code} for {name}"
     );
-    // RFC 1035, 4.1.3: a compressed name, the type, class, TTL and length come before the address.
-    let address: [u8; 4] = response[query.len() + 12..][..4].try_into()?;
-    Ok((answers > 0).then(|| address.into()))
+    if answers == 0 {
+        return Ok(None);
+    }
+    // The response repeats the query's header and question, and the first answer follows them.
+    let start = query.len() + ANSWER_PREFIX_BYTES;
+    let address: [u8; 4] = response[start..start + 4].try_into()?;
+    Ok(Some(address.into()))
 }

@@ -18,8 +18,13 @@ pub(super) struct Failure {
 impl Failure {
     /// Returns the message up to its first colon. By convention this part says what is wrong, and names and
     /// numbers follow the colon.
-    pub(super) fn kind(&self) -> &str {
+    fn kind(&self) -> &str {
         self.message.split(':').next().unwrap_or_default()
+    }
+
+    /// Whether one of `failures` is of the same kind as this failure.
+    pub(super) fn recurs_in(&self, failures: &[Failure]) -> bool {
+        failures.iter().any(|other| other.kind() == self.kind())
     }
 }
 
@@ -48,6 +53,7 @@ impl Journal {
         println!("{:7.1} s  {project}{text}", self.start.elapsed().as_secs_f64());
     }
 
+    /// Records an executed line. A line without a project is a cluster event, which is always printed.
     pub(super) fn record(&self, project: Option<usize>, line: Line) {
         if self.is_verbose || project.is_none() {
             self.print(project, &line.to_string());
@@ -55,6 +61,7 @@ impl Journal {
         lock(&self.lines).push((project, line));
     }
 
+    /// Increments a counter. After every 100 pairs of actions, all counters are printed to show progress.
     pub(super) fn count(&self, counter: &'static str) {
         let count = *lock(&self.counts)
             .entry(counter)
@@ -76,14 +83,18 @@ impl Journal {
 
     /// Records a failure. If it belongs to a project, its script omits the lines of other projects.
     pub(super) fn fail(&self, project: Option<usize>, step: &str, error: &anyhow::Error) {
+        // After Ctrl-C, waits give up early, so their errors are no real failures.
         if super::interrupt::is_requested() {
             return;
         }
         self.print(project, &format!("FAILED {step}: {error:#}"));
         let lines = lock(&self.lines);
-        let relevant_lines = lines
-            .iter()
-            .filter(|(owner, _)| owner.is_none() || project.is_none() || *owner == project);
+        let is_relevant = |owner: Option<usize>| {
+            let is_cluster_event = owner.is_none();
+            let is_cluster_failure = project.is_none();
+            is_cluster_event || is_cluster_failure || owner == project
+        };
+        let relevant_lines = lines.iter().filter(|(owner, _)| is_relevant(*owner));
         let script = relevant_lines.map(|(_, line)| line.clone()).collect();
         lock(&self.failures).push(Failure {
             step: step.to_owned(),

@@ -1,20 +1,25 @@
 //! Sends a request, and waits for its reported outcome.
+//!
+//! Most requests start an operation, which is a job on the server that the client polls. Transfers of disk
+//! contents instead last as long as their HTTP request.
 
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
-use anyhow::{Context, Result, anyhow, bail};
+use anyhow::{Result, anyhow, bail};
 use serde_json::{Value, json};
 
 use super::action::Action;
 use super::api::{Response, text};
 use super::cluster::IMAGE;
 use super::model::{Request, Storage};
-use super::polling::{MIN_POLL_INTERVAL, TIMEOUT_S, poll};
+use super::polling::{MIN_POLL_INTERVAL, TIMEOUT_S, poll_until_some};
 use super::project::Project;
 
 /// How long an upload delays its body, so that the next request arrives while the upload is running.
 const UPLOAD_DELAY: Duration = Duration::from_millis(100);
+/// How often to look for the operation of an image that is being created.
+const IMAGE_POLL_INTERVAL: Duration = Duration::from_millis(25);
 /// Maximum number of times that a guest writes during one operation.
 const WRITE_ROUNDS: u32 = 4;
 /// A well-formed id that matches no resource.
@@ -23,6 +28,7 @@ const NONEXISTENT_ID: &str = "00000000-0000-7000-8000-000000000000";
 /// A submitted request whose outcome may not be known yet.
 pub(super) enum Pending {
     Ended(Outcome),
+    /// The id of the operation that carries out the request.
     Operation(String),
     /// A transfer that runs within the HTTP request, on its own thread.
     Transfer(JoinHandle<Result<Response>>),
@@ -34,6 +40,16 @@ pub(super) enum Outcome {
     Failed(String),
     /// Holds the response body for a transfer, and is empty otherwise.
     Done(Vec<u8>),
+}
+
+fn join_transfer(thread: JoinHandle<Result<Response>>) -> Result<Outcome> {
+    let result = thread.join().map_err(|_| anyhow!("a transfer panicked"))?;
+    Ok(match result {
+        Ok(response) if response.is_success() => Outcome::Done(response.body),
+        Ok(response) if response.is_client_error() => Outcome::Refused(response.error()),
+        Ok(response) => Outcome::Failed(response.error()),
+        Err(error) => Outcome::Failed(format!("{error:#}")),
+    })
 }
 
 impl Project<'_> {
@@ -72,6 +88,8 @@ impl Project<'_> {
             Action::Image => return self.submit_image(method, &path, &body),
             _ => self.api.call(method, &path, &body)?,
         };
+
+        // The request was refused, has started an operation (202 Accepted), or is already done.
         let status = response.status;
         if response.is_client_error() {
             return Ok(Pending::Ended(Outcome::Refused(response.error())));
@@ -94,7 +112,7 @@ impl Project<'_> {
         let exchange = self.api.begin(method, path, body)?;
         let transfer = thread::spawn(|| exchange.finish());
         while !transfer.is_finished() && self.count_image_operations()? == before {
-            thread::sleep(UPLOAD_DELAY / 4);
+            thread::sleep(IMAGE_POLL_INTERVAL);
         }
         Ok(Pending::Transfer(transfer))
     }
@@ -113,38 +131,30 @@ impl Project<'_> {
         })
     }
 
-    /// Waits for the request to finish. If `writes` is set, the guest keeps writing in the meantime.
-    pub(super) fn wait_for_outcome(&mut self, pending: Pending, writes: bool) -> Result<Outcome> {
+    /// Waits for the request to finish. If `guest_writes` is set, the guest writes to its disks while the
+    /// operation runs.
+    pub(super) fn wait_for_outcome(&mut self, pending: Pending, guest_writes: bool) -> Result<Outcome> {
         let id = match pending {
             Pending::Ended(outcome) => return Ok(outcome),
             Pending::Operation(id) => id,
-            Pending::Transfer(thread) => {
-                return Ok(match thread.join().map_err(|_| anyhow!("a transfer panicked"))? {
-                    Ok(response) if response.is_success() => Outcome::Done(response.body),
-                    Ok(response) if response.is_client_error() => Outcome::Refused(response.error()),
-                    Ok(response) => Outcome::Failed(response.error()),
-                    Err(error) => Outcome::Failed(format!("{error:#}")),
-                });
-            }
+            Pending::Transfer(thread) => return join_transfer(thread),
         };
-        let mut writes_left = if writes { WRITE_ROUNDS } else { 0 };
+        let mut writes_left = if guest_writes { WRITE_ROUNDS } else { 0 };
         thread::sleep(MIN_POLL_INTERVAL);
-        let mut step = || {
+        let write_and_check = || {
             if writes_left > 0 {
                 writes_left -= 1;
-                let seed = self.next_serial();
+                let seed = self.next_sequence();
                 self.write(seed)?;
             }
             self.finished_operation(&id)
         };
-        // `poll` retries only while the operation is unfinished. An error of `step` ends the wait at once.
-        let Ok(operation) = poll(TIMEOUT_S, || step().transpose().context("unfinished")) else {
+        let Some(operation) = poll_until_some(TIMEOUT_S, write_and_check)? else {
             bail!(
                 "an operation does not end: {}",
                 self.api.get(&format!("operations/{id}"))?
             );
         };
-        let operation = operation?;
         Ok(match text(&operation["state"]) {
             "done" => Outcome::Done(vec![]),
             _ => Outcome::Failed(text(&operation["error"]).to_owned()),
@@ -153,28 +163,32 @@ impl Project<'_> {
 
     /// Fills in the action's path template. A resource that does not exist gets [`NONEXISTENT_ID`].
     fn path(&self, request: &Request, previous: Option<&Pending>) -> Result<String> {
-        let segments = request.action.path_template().split('/').map(|segment| {
-            let value = match (segment, previous) {
-                ("{vm}", _) => &request.vm,
-                ("{volume}", _) => &request.volume,
-                ("{snapshot}", _) => &request.snapshot,
-                ("{backup}", _) => self
-                    .backup_ids
-                    .get(&request.backup)
-                    .map_or(NONEXISTENT_ID, String::as_str),
+        let mut segments = vec![];
+        for segment in request.action.path_template().split('/') {
+            segments.push(match segment {
+                "{vm}" => request.vm.clone(),
+                "{volume}" => request.volume.clone(),
+                "{snapshot}" => request.snapshot.clone(),
+                "{backup}" => {
+                    let id = self.backup_ids.get(&request.backup);
+                    id.map_or(NONEXISTENT_ID, String::as_str).to_owned()
+                }
                 // Only the second NIC is ever removed.
-                ("{index}", _) => "1",
-                ("{item}", _) => return self.trash_item(request),
-                ("{operation}", Some(Pending::Operation(id))) => id,
-                ("{operation}", _) => return self.unfinished_operation(),
-                _ => segment,
-            };
-            Ok(value.to_owned())
-        });
-        Ok(segments.collect::<Result<Vec<_>>>()?.join("/"))
+                "{index}" => "1".to_owned(),
+                "{item}" => self.trash_item(request)?,
+                "{operation}" => self.operation_to_cancel(previous)?,
+                _ => segment.to_owned(),
+            });
+        }
+        Ok(segments.join("/"))
     }
 
-    fn unfinished_operation(&self) -> Result<String> {
+    /// Returns the id of the previous request's operation. A transfer has no operation id, so in that
+    /// case, or without a previous operation, any unfinished operation is chosen.
+    fn operation_to_cancel(&self, previous: Option<&Pending>) -> Result<String> {
+        if let Some(Pending::Operation(id)) = previous {
+            return Ok(id.clone());
+        }
         let operations = self.api.list("operations")?;
         let unfinished = operations
             .iter()
@@ -204,8 +218,10 @@ impl Project<'_> {
 
     /// Returns the request body that moves `volume` to the other storage class.
     fn move_body(&self, request: &Request, volume: &str) -> Value {
-        // A restored VM would not get back a volume that moved to another node while the VM was in the trash.
-        let moves_to_local = self.listing.volume(volume)["class"] == "shared" && !request.is_vm_deleted;
+        // While the VM is in the trash, volumes move only to shared storage. A local volume could end up on
+        // another node, and the restored VM would then not get the volume back.
+        let is_shared = self.listing.volume(volume)["class"] == "shared";
+        let moves_to_local = is_shared && !request.is_vm_deleted;
         let class = if moves_to_local { "local" } else { "shared" };
         let is_detached = self.listing.volume(volume)["vm"].is_null();
         // A detached volume has no node to follow, so send it to the node of the VM under test.
@@ -217,6 +233,7 @@ impl Project<'_> {
         json!({ "class": class, "node": node })
     }
 
+    /// Returns the request's JSON body, or `null` if the request has none.
     fn body(&self, request: &Request) -> Value {
         use Action::*;
         let Request {
@@ -241,10 +258,11 @@ impl Project<'_> {
             CreateVolume if self.model.storage == Storage::Local => {
                 json!({ "name": name, "size_bytes": size })
             }
+            CreateVolume => json!({ "name": name, "size_bytes": size, "class": "shared" }),
             MoveVolume => self.move_body(request, &request.volume),
+            // A root disk that is not a volume is not in the volume listing, so it counts as local.
             MoveRoot => self.move_body(request, text(&self.listing.vm(vm)["boot_volume"])),
             Replicate => json!({ "interval_s": 60 }),
-            CreateVolume => json!({ "name": name, "size_bytes": size, "class": "shared" }),
             CopyVolume => json!({ "name": name, "source": request.volume, "snapshot": true }),
             Resize => json!({ "size_bytes": size }),
             Start | Pause | Resume | Reset | Unrescue | DeleteSnapshot | Rollback | DeleteBackup

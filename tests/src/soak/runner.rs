@@ -19,6 +19,7 @@ pub(super) struct Runner<'a> {
     pub(super) cluster: &'a Cluster<'a>,
     /// The current project of each lane, by lane name.
     pub(super) projects: BTreeMap<String, Project<'a>>,
+    /// The database keys and DNS records that must survive every event.
     pub(super) records: Records,
     /// The guests for host network faults. Set only between two consecutive such events on one machine.
     pub(super) host_fault_fixture: Option<HostFaultFixture<'a>>,
@@ -58,35 +59,37 @@ impl<'a> Runner<'a> {
         self.run_part(script, AfterSteps::EmptyProject)
     }
 
-    /// Runs one part of a script.
+    /// Runs one part of a script. `after` says what happens to the lanes' projects at the end.
     pub(super) fn run_part(&mut self, script: &[Line], after: AfterSteps) -> Result<()> {
-        let mut steps = BTreeMap::<String, Vec<Step>>::new();
+        // Steps are collected per lane until an event, a crash or the end of the script, and then run
+        // together.
+        let mut queued_steps = BTreeMap::<String, Vec<Step>>::new();
         for (index, line) in script.iter().enumerate() {
             if interrupt::is_requested() {
                 break;
             }
             match line {
                 Line::Lane(lane, step) if step.crashes() => {
-                    self.run_lanes(std::mem::take(&mut steps), AfterSteps::KeepProject);
-                    self.run_lanes(
-                        [(lane.clone(), vec![step.clone()])].into(),
-                        AfterSteps::KeepProject,
-                    );
+                    self.run_lanes(std::mem::take(&mut queued_steps), AfterSteps::KeepProject);
+                    // A crash cuts a machine's power, so its step runs while no other lane is active.
+                    let crash_step = BTreeMap::from([(lane.clone(), vec![step.clone()])]);
+                    self.run_lanes(crash_step, AfterSteps::KeepProject);
                     self.check_recovered()?;
                 }
-                Line::Lane(lane, step) => steps.entry(lane.clone()).or_default().push(step.clone()),
+                Line::Lane(lane, step) => queued_steps.entry(lane.clone()).or_default().push(step.clone()),
                 Line::Event(event, machine) => {
-                    self.run_lanes(std::mem::take(&mut steps), AfterSteps::KeepProject);
-                    self.cluster.journal.record(None, line.clone());
+                    self.run_lanes(std::mem::take(&mut queued_steps), AfterSteps::KeepProject);
+                    let project = None;
+                    self.cluster.journal.record(project, line.clone());
                     self.run_event(*event, *machine, script.get(index + 1))?;
                 }
             }
         }
         // Include the lanes that have no steps left, so that `after` applies to them too.
         for lane in self.projects.keys() {
-            steps.entry(lane.clone()).or_default();
+            queued_steps.entry(lane.clone()).or_default();
         }
-        self.run_lanes(steps, after);
+        self.run_lanes(queued_steps, after);
         Ok(())
     }
 
@@ -102,19 +105,23 @@ impl<'a> Runner<'a> {
 
     /// Runs each lane's steps on the worker threads, and returns when all have finished.
     fn run_lanes(&mut self, steps: BTreeMap<String, Vec<Step>>, after: AfterSteps) {
-        let lane = |(name, steps)| Lane {
-            project: self.projects.remove(&name),
-            name,
-            steps,
-            after,
-        };
-        let mut lanes = Vec::from_iter(steps.into_iter().map(lane));
+        // Each lane owns its project while it runs, and hands it back afterwards.
+        let mut lanes = vec![];
+        for (name, lane_steps) in steps {
+            lanes.push(Lane {
+                project: self.projects.remove(&name),
+                name,
+                steps: lane_steps,
+                after,
+            });
+        }
         let queue = Mutex::new(lanes.iter_mut());
-        let next = || lock(&queue).next();
+        // This closure releases the queue's lock before the lane runs.
+        let next_lane = || lock(&queue).next();
         std::thread::scope(|scope| {
             for _ in 0..self.workers {
                 scope.spawn(|| {
-                    while let Some(lane) = next() {
+                    while let Some(lane) = next_lane() {
                         lane.run(self.cluster);
                     }
                 });
@@ -130,6 +137,7 @@ impl<'a> Runner<'a> {
 
 impl<'a> Lane<'a> {
     fn run(&mut self, cluster: &'a Cluster<'a>) {
+        // After a failure, the lane's new project uses the storage of the last `Create` step.
         let mut storage = Storage::default();
         for step in std::mem::take(&mut self.steps) {
             if interrupt::is_requested() {
@@ -163,19 +171,24 @@ impl<'a> Lane<'a> {
         project.run(step)
     }
 
+    /// Runs the final checks of the lane's project, if there is one, and drops the project.
     fn finish(&mut self, cluster: &Cluster<'_>) {
-        if let Some(Err(error)) = self.project.as_mut().map(Project::finish) {
+        if let Some(project) = &mut self.project
+            && let Err(error) = project.finish()
+        {
             self.fail(cluster, "the last check", &error);
         }
         self.project = None;
     }
 
+    /// Records the failure, and abandons the lane's project after deleting its resources.
     fn fail(&mut self, cluster: &Cluster<'_>, step: &str, error: &anyhow::Error) {
         let project = self.project.take();
-        cluster
-            .journal
-            .fail(project.as_ref().map(|project| project.number), step, error);
-        if let Some(Err(error)) = project.map(|project| project.clear()) {
+        let project_number = project.as_ref().map(|project| project.number);
+        cluster.journal.fail(project_number, step, error);
+        if let Some(project) = project
+            && let Err(error) = project.clear()
+        {
             println!("  cannot clean up after `{step}`: {error:#}");
         }
     }

@@ -8,7 +8,7 @@ use anyhow::{Context, Error, Result, anyhow, bail};
 use clap::ValueEnum;
 
 use super::action::Action;
-use super::model::{Power, Storage};
+use super::model::{NEWEST, Power, Storage};
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Line {
@@ -36,13 +36,16 @@ pub(super) enum Step {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Item {
-    /// An action, and a number that selects the snapshot, backup, volume or size to use.
+    /// An action, and a choice. The choice counts back from the newest snapshot, backup or volume, and also
+    /// selects how much a disk grows.
     Request(Action, u32),
     SleepMs(u32),
     /// Cuts the power of the VM's machine and starts it again.
     Crash,
 }
 
+/// Two actions on a VM that starts in the state `power`. If `overlaps` is set, the second action starts as
+/// soon as the first is accepted, and otherwise after the first has ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Pair {
     pub(super) power: Power,
@@ -59,10 +62,14 @@ pub(super) enum Event {
     Remove,
     Reboot,
     PowerCut,
+    // The machine boots without its data disk.
     MissingMount,
     FullDisk,
+    // A backup of the cluster is restored onto a spare machine.
     Drill,
+    // The cluster is upgraded to this build.
     Upgrade,
+    // The machine gets this build's binaries, but nothing is restarted.
     Install,
     LinkFlap,
     RoutesDeleted,
@@ -96,7 +103,7 @@ impl Event {
 
 impl From<Action> for Step {
     fn from(action: Action) -> Step {
-        Step::Group(vec![Item::Request(action, 0)])
+        Step::Group(vec![Item::Request(action, NEWEST)])
     }
 }
 
@@ -123,6 +130,7 @@ pub(super) fn print(lines: &[Line]) -> String {
     lines.iter().map(|line| line.to_string() + "\n").collect()
 }
 
+/// Returns the word that stands for the value in a script.
 pub(super) fn name(value: &impl ValueEnum) -> String {
     value
         .to_possible_value()
@@ -144,35 +152,41 @@ impl FromStr for Line {
     type Err = Error;
 
     fn from_str(line: &str) -> Result<Line> {
-        let Some((lane, step)) = line.split_once(':') else {
-            let (event, machine) = parse_word_and_number(line)?;
-            if !(1..=3).contains(&machine) {
-                bail!("an event needs a machine from 1 to 3");
-            }
-            return Ok(Line::Event(parse_name(event)?, machine as usize));
-        };
-        let item = |text| {
-            Ok(match parse_word_and_number(text)? {
-                ("sleep", ms) => Item::SleepMs(ms),
-                ("crash", _) => Item::Crash,
-                (action, choice) => Item::Request(parse_name(action)?, choice),
-            })
-        };
-        let step = match Vec::from_iter(step.split_whitespace())[..] {
-            ["create", storage] => Step::Create(parse_name(storage)?),
-            ["write", seed] => Step::Write(seed.parse()?),
-            ["switch"] => Step::Switch,
-            ["prune"] => Step::Prune,
-            ["pair", power, first, order @ ("&" | "then"), second] => Step::Pair(Pair {
-                power: parse_name(power)?,
-                first: parse_name(first)?,
-                second: parse_name(second)?,
-                overlaps: order == "&",
-            }),
-            _ => Step::Group(step.split('&').map(item).collect::<Result<_>>()?),
-        };
-        Ok(Line::Lane(lane.to_owned(), step))
+        if let Some((lane, step)) = line.split_once(':') {
+            return Ok(Line::Lane(lane.to_owned(), parse_step(step)?));
+        }
+        let (event, machine) = parse_word_and_number(line)?;
+        if !(1..=3).contains(&machine) {
+            bail!("an event needs a machine from 1 to 3");
+        }
+        Ok(Line::Event(parse_name(event)?, machine as usize))
     }
+}
+
+fn parse_step(text: &str) -> Result<Step> {
+    let words = Vec::from_iter(text.split_whitespace());
+    Ok(match words[..] {
+        ["create", storage] => Step::Create(parse_name(storage)?),
+        ["write", seed] => Step::Write(seed.parse()?),
+        ["switch"] => Step::Switch,
+        ["prune"] => Step::Prune,
+        ["pair", power, first, order @ ("&" | "then"), second] => Step::Pair(Pair {
+            power: parse_name(power)?,
+            first: parse_name(first)?,
+            second: parse_name(second)?,
+            overlaps: order == "&",
+        }),
+        // Anything else is a group, such as `backup & sleep 50 & delete`.
+        _ => Step::Group(text.split('&').map(parse_item).collect::<Result<_>>()?),
+    })
+}
+
+fn parse_item(text: &str) -> Result<Item> {
+    Ok(match parse_word_and_number(text)? {
+        ("sleep", ms) => Item::SleepMs(ms),
+        ("crash", _) => Item::Crash,
+        (action, choice) => Item::Request(parse_name(action)?, choice),
+    })
 }
 
 impl Display for Line {
@@ -187,7 +201,7 @@ impl Display for Line {
 impl Display for Step {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let item = |item: &Item| match item {
-            Item::Request(action, 0) => name(action),
+            Item::Request(action, NEWEST) => name(action),
             Item::Request(action, choice) => format!("{} {choice}", name(action)),
             Item::SleepMs(ms) => format!("sleep {ms}"),
             Item::Crash => "crash".to_owned(),

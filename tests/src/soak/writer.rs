@@ -1,4 +1,5 @@
-//! Makes the soak's guest and disk model available to single-machine scenarios.
+//! Makes the soak test's guest and disk model available to single-machine scenarios. That guest is a tiny
+//! program that reads and writes its disks on requests over UDP.
 
 use std::collections::BTreeMap;
 use std::net::UdpSocket;
@@ -50,11 +51,11 @@ impl Writer {
     /// Connects to a running VM, reads its root disk and `volumes`, and sets a mark in its memory to detect
     /// restarts.
     pub fn connect(platform: &Platform, vm: &str, volumes: &[&str]) -> Result<Self> {
-        let mut guest = Guest::new(
-            UdpSocket::bind("0.0.0.0:0")?,
-            text(&platform.vm(vm)?["address"]).parse()?,
-        )?;
-        let mut disks = BTreeMap::from([(guest::ROOT_SERIAL.to_owned(), guest.read(guest::ROOT_SERIAL)?)]);
+        let socket = UdpSocket::bind("0.0.0.0:0")?;
+        let address = text(&platform.vm(vm)?["address"]).parse()?;
+        let mut guest = Guest::new(socket, address)?;
+        let root_disk = guest.read(guest::ROOT_SERIAL)?;
+        let mut disks = BTreeMap::from([(guest::ROOT_SERIAL.to_owned(), root_disk)]);
         for volume in volumes {
             let serial = text(&platform.json(&format!("volume show {volume}"))?["serial"]).to_owned();
             disks.insert(serial.clone(), guest.read(&serial)?);
@@ -72,11 +73,11 @@ impl Writer {
         for (serial, disk) in &mut self.expected.0 {
             for write in disk.random_writes(&mut self.rng) {
                 self.guest.write(serial, &write)?;
-                // QEMU ignores a trim while it copies the disk. The model adopts whichever contents the guest
-                // reads next, and these must then persist.
-                let is_ignored =
-                    matches!(write.fill, Fill::Trim) && disk.check(&self.guest.read(serial)?, "").is_ok();
-                if !is_ignored {
+                // QEMU ignores a trim while it copies the disk. So the disk is read back after a trim. If it
+                // still has the old contents, they remain the expected ones.
+                let is_ignored_trim = matches!(write.fill, Fill::Trim)
+                    && disk.check(&self.guest.read(serial)?, "a disk").is_ok();
+                if !is_ignored_trim {
                     disk.apply(&write);
                 }
             }
@@ -86,8 +87,10 @@ impl Writer {
 
     /// Fills the given 16 KiB blocks of each volume with `word`.
     pub fn fill(&mut self, blocks: std::ops::Range<usize>, word: u32) -> Result<()> {
-        // Skip the root disk, whose empty serial number sorts first.
-        for (serial, disk) in self.expected.0.iter_mut().skip(1) {
+        for (serial, disk) in &mut self.expected.0 {
+            if serial == guest::ROOT_SERIAL {
+                continue;
+            }
             for first in blocks.clone().step_by(BUFFER_BLOCKS) {
                 let write = Write {
                     blocks: first..blocks.end.min(first + BUFFER_BLOCKS),
@@ -117,18 +120,20 @@ impl Writer {
             let writer_thread = scope.spawn(|| {
                 while !is_done.load(Ordering::Relaxed) {
                     self.write()?;
-                    std::thread::sleep(std::time::Duration::from_millis(test_env::size(80, 20)));
+                    // The full test run writes more often than the quick one.
+                    let pause_ms = test_env::size(80, 20);
+                    std::thread::sleep(std::time::Duration::from_millis(pause_ms));
                 }
+                // Write once more after `work` has ended.
                 self.write()
             });
-            let result = work();
+            let work_result = work();
             is_done.store(true, Ordering::Relaxed);
-            result.and(writer_thread.join().map_err(|_| anyhow!("the writer panicked"))?)
+            let write_result = writer_thread.join().map_err(|_| anyhow!("the writer panicked"))?;
+            work_result.and(write_result)
         })?;
-        ensure!(
-            poll(TIMEOUT_S, || self.guest.info())?.is_marked,
-            "the guest was restarted"
-        );
+        let info = poll(TIMEOUT_S, || self.guest.info())?;
+        ensure!(info.is_marked, "the guest was restarted");
         self.check()
     }
 }

@@ -22,23 +22,29 @@ pub(crate) const REQUIRED_TESTS: [&str; 13] = [
 mod tests {
     #[test]
     fn at_most_five_named_tests_are_retried() {
+        // Blank lines separate the sections of nextest's configuration.
         let sections = include_str!("../../../.config/nextest.toml").split("\n\n");
         let retried: Vec<_> = sections.filter(|section| section.contains("\nretries")).collect();
         assert!(retried.len() <= 5, "{retried:#?}");
         for section in retried {
-            let name = section
-                .lines()
-                .find_map(|line| line.strip_prefix("filter = \"test(=")?.strip_suffix(")\""));
-            let name = name
-                .filter(|name| !name.contains(')'))
-                .expect("a retry needs the exact name of one test");
+            let name = exact_test_name(section).expect("a retry needs the exact name of one test");
             assert!(section.starts_with('#'), "{name} needs a comment with the cause");
-            assert!(
-                !super::REQUIRED_TESTS
-                    .iter()
-                    .any(|required| name.contains(required)),
-                "{name} is in the gate"
-            );
+            let is_required = super::REQUIRED_TESTS
+                .iter()
+                .any(|required| name.contains(required));
+            assert!(!is_required, "{name} is in the gate");
         }
+    }
+
+    /// Returns `NAME` if the section's filter is exactly `test(=NAME)`.
+    fn exact_test_name(section: &str) -> Option<&str> {
+        let name = section
+            .lines()
+            .find_map(|line| line.strip_prefix("filter = \"test(=")?.strip_suffix(")\""))?;
+        let has_further_terms = name.contains(')');
+        if has_further_terms {
+            return None;
+        }
+        Some(name)
     }
 }

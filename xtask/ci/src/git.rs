@@ -19,7 +19,7 @@ pub(crate) fn files() -> Result<Vec<String>> {
 /// Returns the files that differ from the merge base of `HEAD` and `base`, including uncommitted and
 /// untracked ones. The default base is the upstream branch, or `HEAD` if there is none.
 pub(crate) fn changed_files(base: Option<&str>) -> Result<Vec<String>> {
-    let merge_base = |base: &str| git(&["merge-base", "--end-of-options", base, "HEAD"], "");
+    let merge_base = |base: &str| git(&["merge-base", "--end-of-options", base, "HEAD"]);
     let commit = match base {
         Some(base) => merge_base(base)
             .with_context(|| format!("cannot compare with `{base}`; name a commit or branch"))?,
@@ -29,8 +29,11 @@ pub(crate) fn changed_files(base: Option<&str>) -> Result<Vec<String>> {
     let mut files = list_paths(&["diff", "--name-only", "--no-renames", "-z", commit, "--"])?;
     files.extend(list_paths(&["ls-files", "--others", "--exclude-standard", "-z"])?);
     println!("files changed since {commit:.8}: {}", files.len());
-    let old_lock = git(&["show", &format!("{commit}:{LOCK_FILE}")], "")?;
-    if external_crates(&old_lock) == external_crates(&std::fs::read_to_string(LOCK_FILE)?) {
+
+    // The lock file counts as changed only if an external crate has changed.
+    let old_lock = git(&["show", &format!("{commit}:{LOCK_FILE}")])?;
+    let new_lock = std::fs::read_to_string(LOCK_FILE)?;
+    if external_crates(&old_lock) == external_crates(&new_lock) {
         files.retain(|file| file != LOCK_FILE);
     }
     Ok(files)
@@ -38,17 +41,20 @@ pub(crate) fn changed_files(base: Option<&str>) -> Result<Vec<String>> {
 
 /// Returns the hash of each file's contents. For the lock file, only the external crates are hashed.
 pub(crate) fn hash_files(files: &[String]) -> Result<Vec<String>> {
-    let output = git(&["hash-object", "--stdin-paths"], &files.join("\n"))?;
+    let output = git_with_input(&["hash-object", "--stdin-paths"], &files.join("\n"))?;
     let mut hashes: Vec<String> = output.lines().map(str::to_owned).collect();
     ensure!(hashes.len() == files.len(), "git did not hash every file");
     if let Some(index) = files.iter().position(|file| file == LOCK_FILE) {
-        hashes[index] = hash_text(&external_crates(&std::fs::read_to_string(LOCK_FILE)?).concat())?;
+        let lock = std::fs::read_to_string(LOCK_FILE)?;
+        hashes[index] = hash_text(&external_crates(&lock).concat())?;
     }
     Ok(hashes)
 }
 
 pub(crate) fn hash_text(text: &str) -> Result<String> {
-    Ok(git(&["hash-object", "--stdin"], text)?.trim().to_owned())
+    Ok(git_with_input(&["hash-object", "--stdin"], text)?
+        .trim()
+        .to_owned())
 }
 
 /// Returns the lock file's entries for external crates. The entries for workspace crates only repeat their
@@ -59,11 +65,15 @@ fn external_crates(lock: &str) -> Vec<&str> {
 }
 
 fn list_paths(arguments: &[&str]) -> Result<Vec<String>> {
-    let output = git(arguments, "")?;
+    let output = git(arguments)?;
     Ok(output.split_terminator('\0').map(str::to_owned).collect())
 }
 
-fn git(arguments: &[&str], input: &str) -> Result<String> {
+fn git(arguments: &[&str]) -> Result<String> {
+    git_with_input(arguments, "")
+}
+
+fn git_with_input(arguments: &[&str], input: &str) -> Result<String> {
     let mut child = Command::new("git")
         .args(arguments)
         .stdin(Stdio::piped())
@@ -91,6 +101,8 @@ mod tests {
 
     #[test]
     fn only_external_crates_count_in_the_lock_file() {
+        // A lock file with a workspace crate that has the extra line `own`, and an external crate of
+        // `version`.
         let lock = |own: &str, version: &str| {
             format!("[[package]]\nname = \"own\"\n{own}\n[[package]]\nversion = {version}\nsource = \"r\"\n")
         };

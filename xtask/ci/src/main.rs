@@ -5,6 +5,9 @@
 //! only once. It does not depend on the product: it only runs programs and counts the results that they
 //! report.
 //!
+//! A step is one shell command, such as the build or `clippy`. The level `--full` takes hours, so it is split
+//! into parts that run separately. A part is stale if its input files have changed since it last passed.
+//!
 //! Invariants:
 //! - No step is omitted silently.
 //! - No step leaves a process behind.
@@ -39,12 +42,14 @@ mod test_build;
 
 fn main() -> Result<ExitCode> {
     let arguments = Vec::from_iter(std::env::args_os().skip(1));
+    // The driver starts each step through a second instance of this program, which supervises the step.
     if arguments.first().is_some_and(|first| first == supervise::FLAG) {
         return supervise::run(&arguments[1..]);
     }
     let usage = format!("{USAGE}\n\nParts: {}", parts::names());
     let options = match Options::parse(std::env::args().skip(1)) {
         Ok(Some(options)) => options,
+        // Help was requested.
         Ok(None) => {
             println!("{usage}");
             return Ok(ExitCode::SUCCESS);
@@ -74,14 +79,15 @@ fn main() -> Result<ExitCode> {
 }
 
 fn enter_workspace() -> Result<()> {
+    // This crate is in `xtask/ci`, two levels below the root.
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).ancestors().nth(2);
-    Ok(std::env::set_current_dir(
-        root.context("the workspace has no root directory")?,
-    )?)
+    let root = root.context("the workspace has no root directory")?;
+    Ok(std::env::set_current_dir(root)?)
 }
 
 struct Driver {
     expected_skips: ExpectedSkips,
+    /// Cargo's target directory.
     target: PathBuf,
 }
 
@@ -111,11 +117,15 @@ impl Driver {
             };
             let mut results = self.run_steps(&options, self.log_dir().join(part.name))?;
             let counts = total(&results);
-            let pass = passes::Pass {
-                input_digest: digest,
-                skipped: counts.skipped,
-            };
-            passes::record(part, (counts.failed == 0).then_some(pass))?;
+            if counts.failed == 0 {
+                let pass = passes::Pass {
+                    input_digest: digest,
+                    skipped: counts.skipped,
+                };
+                passes::record_pass(part, pass)?;
+            } else {
+                passes::record_failure(part)?;
+            }
             for result in &mut results {
                 result.name = format!("{}: {}", part.name, result.name);
             }
@@ -125,12 +135,13 @@ impl Driver {
     }
 
     fn run_steps(&self, options: &Options, logs: PathBuf) -> Result<Vec<StepResult>> {
-        let changed = if options.changed {
+        // Without a selection, all checks run.
+        let selection = if options.changed {
             select_changed(options)?
         } else {
             None
         };
-        let steps = steps::all(options, changed.as_ref(), &self.target);
+        let steps = steps::all(options, selection.as_ref(), &self.target);
         let (steps, left_out) = steps::select(steps, &options.only)?;
         let runner = Runner {
             level: options.level,
@@ -169,12 +180,17 @@ impl Driver {
 /// Selects the checks that the changed files affect. Returns `None` if all checks must run.
 fn select_changed(options: &Options) -> Result<Option<Selection>> {
     let files = git::changed_files(options.base.as_deref())?;
-    let selection = Workspace::load(&git::files()?)?.select(&files);
-    match &selection {
-        Ok(selection) => println!("{selection}"),
-        Err(file) => println!("{file} can affect every check, so all are run"),
+    let workspace = Workspace::load(&git::files()?)?;
+    match workspace.select(&files) {
+        Ok(selection) => {
+            println!("{selection}");
+            Ok(Some(selection))
+        }
+        Err(file) => {
+            println!("{file} can affect every check, so all are run");
+            Ok(None)
+        }
     }
-    Ok(selection.ok())
 }
 
 fn total(results: &[StepResult]) -> Counts {

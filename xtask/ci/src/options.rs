@@ -54,12 +54,13 @@ impl Options {
         let mut options = Options::default();
         let mut args = args.peekable();
         while let Some(arg) = args.next() {
-            let (flag, inline) = match arg.split_once('=') {
+            // A value is given either inline, as in `--only=STEP`, or as the next argument.
+            let (flag, inline_value) = match arg.split_once('=') {
                 Some((flag, value)) => (flag, Some(value)),
                 None => (arg.as_str(), None),
             };
-            let mut value = || {
-                let value = inline.map(str::to_owned).or_else(|| args.next());
+            let mut take_value = || {
+                let value = inline_value.map(str::to_owned).or_else(|| args.next());
                 value.with_context(|| format!("`{flag}` needs a value"))
             };
             match flag {
@@ -73,27 +74,34 @@ impl Options {
                 }
                 "--part" => {
                     ensure!(options.part.is_none(), "give one --part for each run");
-                    options.part = Some(parts::find(&value()?)?);
+                    options.part = Some(parts::find(&take_value()?)?);
                 }
                 "--changed" => {
                     options.changed = true;
-                    options.base = inline
+                    // The value is optional, so the next argument is taken only if it is not a flag.
+                    options.base = inline_value
                         .map(str::to_owned)
                         .or_else(|| args.next_if(|next| !next.starts_with('-')));
                 }
                 "--stale" => options.stale = true,
-                "--only" => options.only.push(match value()? {
-                    // `release` is accepted as an alias of this step.
-                    name if name == "release" => parts::DIST.to_owned(),
-                    name => name,
-                }),
-                "--filter" => options.filter = Some(value()?),
+                "--only" => {
+                    let mut step = take_value()?;
+                    // `release` is an alias of the step that builds the release programs.
+                    if step == "release" {
+                        step = parts::DIST.to_owned();
+                    }
+                    options.only.push(step);
+                }
+                "--filter" => options.filter = Some(take_value()?),
                 // Accepted for compatibility and ignored: no step depends on the remaining time.
-                "--minutes" => drop(value()?),
+                "--minutes" => {
+                    take_value()?;
+                }
                 "--help" | "-h" => return Ok(None),
                 _ => bail!("unknown argument `{arg}`"),
             }
         }
+
         ensure!(
             options.part.is_none() || options.level == Level::Full,
             "--part needs --full"

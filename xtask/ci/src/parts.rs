@@ -1,4 +1,7 @@
 //! The parts into which `./test --full` is split. Together they run every step, and every test exactly once.
+//!
+//! A step is one command, such as `clippy` or `test`. The step `test` runs the tests that the part selects:
+//! scenarios, which are the end-to-end tests, or the tests of other crates.
 
 use anyhow::{Context, Result};
 
@@ -6,6 +9,8 @@ use crate::changed::{END_TO_END, Selection};
 
 /// Name of the step that builds the programs for the release packages.
 pub(crate) const DIST: &str = "dist";
+/// In a list of scenarios, this is the root module of the end-to-end crate, which contains all of them.
+const ALL_SCENARIOS: &str = "";
 
 /// Which test binaries a part builds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -29,7 +34,7 @@ pub(crate) struct Part {
     /// The steps that the part runs in addition to the build.
     pub(crate) steps: &'static [&'static str],
     pub(crate) build: Build,
-    /// The end-to-end modules or single tests that the part runs. The empty name matches all of them.
+    /// The end-to-end modules or single tests that the part runs.
     scenarios: &'static [&'static str],
     /// The other crates whose tests the part runs. A name that ends in `*` is a prefix.
     pub(crate) packages: &'static [&'static str],
@@ -37,6 +42,7 @@ pub(crate) struct Part {
     test_names: Option<&'static str>,
 }
 
+/// A part that runs only steps.
 const fn steps(name: &'static str, steps: &'static [&'static str], build: Build) -> Part {
     Part {
         name,
@@ -48,6 +54,7 @@ const fn steps(name: &'static str, steps: &'static [&'static str], build: Build)
     }
 }
 
+/// A part that runs end-to-end tests.
 const fn scenarios(name: &'static str, scenarios: &'static [&'static str]) -> Part {
     Part {
         scenarios,
@@ -55,6 +62,7 @@ const fn scenarios(name: &'static str, scenarios: &'static [&'static str]) -> Pa
     }
 }
 
+/// A part that runs the tests of crates.
 const fn packages(name: &'static str, packages: &'static [&'static str], build: Build) -> Part {
     Part {
         packages,
@@ -63,10 +71,12 @@ const fn packages(name: &'static str, packages: &'static [&'static str], build: 
 }
 
 impl Part {
+    /// Replaces the part's steps.
     const fn with_steps(self, steps: &'static [&'static str]) -> Part {
         Part { steps, ..self }
     }
 
+    /// Makes the part's scenarios run the release programs instead of the test build.
     const fn on_dist(self) -> Part {
         Part {
             steps: &[DIST, "test"],
@@ -132,7 +142,7 @@ pub(crate) static PARTS: &[Part] = &[
         "functional::vm_import", "functional::vm_update",
     ]),
     // All remaining scenarios.
-    scenarios("end-to-end", &[""]),
+    scenarios("end-to-end", &[ALL_SCENARIOS]),
     packages("chainfire-faults", &["chainfire-*"], Build::Standard).with_test_names("nemesis|differential|crash"),
     packages("chainfire", &["chainfire-*"], Build::Optimised),
     packages("flaredb-faults", &["flaredb-*"], Build::Standard).with_test_names("nemesis"),
@@ -166,24 +176,28 @@ impl Part {
     }
 
     /// Returns the nextest filter for all tests that the part matches, even those that an earlier part takes.
+    /// Returns `None` if the part has no tests.
     fn matching_tests(&self) -> Option<String> {
         let mut filters = vec![];
         match self.scenarios {
             [] => {}
-            [""] => filters.push(format!("package({END_TO_END})")),
+            [ALL_SCENARIOS] => filters.push(format!("package({END_TO_END})")),
+            // A test matches if its name is one of `names`, or lies in a module of that name.
             names => filters.push(format!(
                 "package({END_TO_END}) & test(/^({})(::|$)/)",
                 names.join("|")
             )),
         }
-        let names = self.test_names.map(|names| format!(" & test(/{names}/)"));
         for package in self.packages {
-            filters.push(format!(
-                "package({package}){}",
-                names.as_deref().unwrap_or_default()
-            ));
+            filters.push(match self.test_names {
+                Some(names) => format!("package({package}) & test(/{names}/)"),
+                None => format!("package({package})"),
+            });
         }
-        (!filters.is_empty()).then(|| filters.join(" | "))
+        if filters.is_empty() {
+            return None;
+        }
+        Some(filters.join(" | "))
     }
 
     /// Returns whether `selection` includes one of the part's steps or tests.
@@ -201,32 +215,33 @@ impl Part {
         has_step || has_package || has_module
     }
 
-    /// Whether the part runs any test of `package`. An earlier part with `test_names` takes only some of
-    /// them.
+    /// Whether the part runs any test of `package`.
     fn has_tests_of(&self, package: &str) -> bool {
         if package == END_TO_END {
             return !self.scenarios.is_empty();
         }
-        let matches = |part: &Part| {
-            part.packages
-                .iter()
-                .any(|pattern| match pattern.strip_suffix('*') {
-                    Some(prefix) => package.starts_with(prefix),
-                    None => *pattern == package,
-                })
-        };
+        // An earlier part takes all of the package's tests, unless it is limited to some test names.
         let is_taken_earlier = self
             .earlier_parts()
-            .any(|part| part.test_names.is_none() && matches(part));
-        matches(self) && !is_taken_earlier
+            .any(|part| part.test_names.is_none() && part.lists_package(package));
+        self.lists_package(package) && !is_taken_earlier
+    }
+
+    fn lists_package(&self, package: &str) -> bool {
+        self.packages
+            .iter()
+            .any(|pattern| match pattern.strip_suffix('*') {
+                Some(prefix) => package.starts_with(prefix),
+                None => *pattern == package,
+            })
     }
 
     /// Whether the part runs any end-to-end test in `module`.
     fn has_scenarios_of(&self, module: &str) -> bool {
-        let has_whole_module = |part: &Part| part.scenarios.iter().any(|name| is_in_module(module, name));
-        let overlaps_module =
-            has_whole_module(self) || self.scenarios.iter().any(|name| is_in_module(name, module));
-        overlaps_module && !self.earlier_parts().any(has_whole_module)
+        let lists_whole_module = |part: &Part| part.scenarios.iter().any(|listed| is_within(module, listed));
+        let lists_some_of_module = self.scenarios.iter().any(|listed| is_within(listed, module));
+        let is_taken_earlier = self.earlier_parts().any(lists_whole_module);
+        (lists_whole_module(self) || lists_some_of_module) && !is_taken_earlier
     }
 
     fn earlier_parts(&self) -> impl Iterator<Item = &'static Part> {
@@ -234,10 +249,13 @@ impl Part {
     }
 }
 
-/// Whether `name` is `module` or lies within it. The empty module is the crate's root.
-fn is_in_module(name: &str, module: &str) -> bool {
-    let rest = name.strip_prefix(module);
-    module.is_empty() || rest.is_some_and(|rest| rest.is_empty() || rest.starts_with("::"))
+/// Whether the test or module `inner` is the module `outer` or lies within it.
+fn is_within(inner: &str, outer: &str) -> bool {
+    if outer == ALL_SCENARIOS {
+        return true;
+    }
+    let rest = inner.strip_prefix(outer);
+    rest.is_some_and(|rest| rest.is_empty() || rest.starts_with("::"))
 }
 
 #[cfg(test)]

@@ -17,7 +17,8 @@ const HEADER: &str = "# Written by `./test --full`: each part's last pass, as th
 
 /// Returns a digest of the files in the work tree that can affect `part`.
 pub(crate) fn input_digest(part: &Part) -> Result<String> {
-    Ok(input_digests(&[part])?.concat())
+    let mut digests = input_digests(&[part])?;
+    Ok(digests.remove(0))
 }
 
 #[derive(Debug)]
@@ -33,27 +34,37 @@ pub(crate) fn stale<'a>(parts: &[&'a Part]) -> Result<Vec<&'a Part>> {
     let passes = load()?;
     let mut stale = vec![];
     for (part, digest) in parts.iter().zip(input_digests(parts)?) {
-        match passes.get(part.name).filter(|pass| pass.input_digest == digest) {
-            None => stale.push(*part),
-            Some(pass) if pass.skipped > 0 => {
-                println!(
-                    "the part {0} has passed with {1} skips; `./test --full --part {0}` runs it again",
-                    part.name, pass.skipped
-                );
-            }
-            Some(_) => {}
+        match passes.get(part.name) {
+            Some(pass) if pass.input_digest == digest => print_note_on_skips(part, pass),
+            _ => stale.push(*part),
         }
     }
     Ok(stale)
 }
 
-/// Records the result of a part. `None` means that it failed, and removes its last pass.
-pub(crate) fn record(part: &Part, pass: Option<Pass>) -> Result<()> {
+fn print_note_on_skips(part: &Part, pass: &Pass) {
+    if pass.skipped > 0 {
+        println!(
+            "the part {0} has passed with {1} skips; `./test --full --part {0}` runs it again",
+            part.name, pass.skipped
+        );
+    }
+}
+
+pub(crate) fn record_pass(part: &Part, pass: Pass) -> Result<()> {
     let mut passes = load()?;
-    match pass {
-        Some(pass) => passes.insert(part.name.to_owned(), pass),
-        None => passes.remove(part.name),
-    };
+    passes.insert(part.name.to_owned(), pass);
+    save(&passes)
+}
+
+/// Removes the part's last pass, so that the part is stale.
+pub(crate) fn record_failure(part: &Part) -> Result<()> {
+    let mut passes = load()?;
+    passes.remove(part.name);
+    save(&passes)
+}
+
+fn save(passes: &BTreeMap<String, Pass>) -> Result<()> {
     let mut text = HEADER.to_owned();
     for (name, pass) in passes {
         writeln!(text, "{name} {} {}", pass.input_digest, pass.skipped)?;
@@ -84,15 +95,17 @@ fn input_digests(parts: &[&Part]) -> Result<Vec<String>> {
     let mut files = git::files()?;
     files.retain(|file| file != FILE);
     let workspace = Workspace::load(&files)?;
+    // Each part's listing has one line for each file that can affect the part.
     let mut listings = vec![String::new(); parts.len()];
     for (file, hash) in files.iter().zip(git::hash_files(&files)?) {
-        // `None` means that the file can affect every part.
-        let selection = workspace.select(std::slice::from_ref(file)).ok();
+        let selection = workspace.select(std::slice::from_ref(file));
         for (part, listing) in parts.iter().zip(&mut listings) {
-            if selection
-                .as_ref()
-                .is_none_or(|selection| part.is_affected_by(selection))
-            {
+            let is_affected = match &selection {
+                Ok(selection) => part.is_affected_by(selection),
+                // The file can affect every part.
+                Err(_) => true,
+            };
+            if is_affected {
                 writeln!(listing, "{hash} {file}")?;
             }
         }

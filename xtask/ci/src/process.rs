@@ -1,4 +1,8 @@
-//! Runs the command of one step under a time limit and captures its output.
+//! Runs the command of one CI step under a time limit and captures its output.
+//!
+//! The command runs under a supervisor, which is a second instance of this program. The supervisor kills
+//! whatever the command leaves running. It sends all of the command's output to standard error, and prints
+//! only the CPU time, in milliseconds, to standard output.
 
 use std::fs::{self, File};
 use std::os::unix::process::CommandExt;
@@ -48,7 +52,6 @@ pub(crate) fn run(name: &str, command: &mut Command, limit: Duration, logs: &Pat
         kill(Pid::from_raw(i32::try_from(child.id())?), Signal::SIGTERM)?;
     }
     let report = child.wait_with_output()?;
-    // The supervisor prints only the CPU time to standard output.
     let cpu_ms = String::from_utf8_lossy(&report.stdout).trim().parse();
     Ok(Outcome {
         succeeded: report.status.success(),
@@ -78,6 +81,7 @@ fn exits_within(name: &str, child: &mut Child, limit: Duration) -> Result<bool> 
 mod tests {
     use super::*;
 
+    /// Runs a shell script in the place of the supervisor.
     fn run_script(name: &str, script: &str, limit: Duration) -> Outcome {
         let logs = std::env::temp_dir().join(format!("hearth-ci-{}-{name}", std::process::id()));
         let outcome = run(name, Command::new("sh").args(["-c", script]), limit, &logs).unwrap();
@@ -87,6 +91,7 @@ mod tests {
 
     #[test]
     fn output_status_and_cpu_time_are_captured() {
+        // The script imitates the supervisor: the CPU time goes to stdout, and the output to stderr.
         let outcome = run_script(
             "output",
             "echo 1500; echo why >&2; exit 3",

@@ -1,4 +1,6 @@
 //! Counts passed, failed and skipped checks, from nextest's JUnit report or from a step's exit status.
+//!
+//! A check may skip only for a reason on the committed list of expected skips. Any other skip is a failure.
 
 use std::fmt::Write;
 
@@ -22,23 +24,29 @@ pub(crate) struct Counts {
 }
 
 impl Counts {
-    const PASSED: Counts = Counts::new(1, 0, 0);
-    const FAILED: Counts = Counts::new(0, 1, 0);
-    pub(crate) const SKIPPED: Counts = Counts::new(0, 0, 1);
-
-    const fn new(passed: u64, failed: u64, skipped: u64) -> Counts {
-        Counts {
-            passed,
-            failed,
-            skipped,
-        }
-    }
+    const PASSED: Counts = Counts {
+        passed: 1,
+        failed: 0,
+        skipped: 0,
+    };
+    const FAILED: Counts = Counts {
+        passed: 0,
+        failed: 1,
+        skipped: 0,
+    };
+    pub(crate) const SKIPPED: Counts = Counts {
+        passed: 0,
+        failed: 0,
+        skipped: 1,
+    };
 }
 
 impl std::iter::Sum for Counts {
     fn sum<I: Iterator<Item = Counts>>(counts: I) -> Counts {
-        counts.fold(Counts::default(), |a, b| {
-            Counts::new(a.passed + b.passed, a.failed + b.failed, a.skipped + b.skipped)
+        counts.fold(Counts::default(), |a, b| Counts {
+            passed: a.passed + b.passed,
+            failed: a.failed + b.failed,
+            skipped: a.skipped + b.skipped,
         })
     }
 }
@@ -81,6 +89,16 @@ fn captured_output(element: Node<'_, '_>) -> String {
 }
 
 impl Check {
+    fn untimed(name: &str, succeeded: bool, output: &str) -> Check {
+        Check {
+            name: name.to_owned(),
+            seconds: 0.0,
+            succeeded,
+            output: output.to_owned(),
+            flaky_output: None,
+        }
+    }
+
     fn from_test_case(case: Node<'_, '_>) -> Check {
         let attribute = |name| case.attribute(name).unwrap_or_default();
         Check {
@@ -94,16 +112,25 @@ impl Check {
 
     /// Returns the reason of each skip that the check has printed.
     fn skips(&self) -> impl Iterator<Item = &str> {
-        // libtest may have written `test NAME ... ` on the same line.
+        // The marker may not start the line, because libtest can write `test NAME ... ` before it.
         self.output
             .lines()
-            .filter_map(|line| Some(line.split_once(SKIP_MARKER)?.1))
+            .filter_map(|line| line.split_once(SKIP_MARKER))
+            .map(|(_, reason)| reason)
+    }
+
+    fn has_skips(&self) -> bool {
+        self.skips().next().is_some()
+    }
+
+    fn unexpected_skip(&self, expected: &ExpectedSkips) -> Option<&str> {
+        self.skips().find(|reason| !expected.contains(reason))
     }
 
     fn count(&self, expected: &ExpectedSkips) -> Counts {
-        if !self.succeeded || self.skips().any(|reason| !expected.contains(reason)) {
+        if !self.succeeded || self.unexpected_skip(expected).is_some() {
             Counts::FAILED
-        } else if self.skips().next().is_some() {
+        } else if self.has_skips() {
             Counts::SKIPPED
         } else {
             Counts::PASSED
@@ -111,21 +138,22 @@ impl Check {
     }
 }
 
-/// The checks of one step, the slowest first.
-pub(crate) struct Results(Vec<Check>);
+/// The results of one step.
+pub(crate) struct Results {
+    /// The slowest check is first.
+    checks: Vec<Check>,
+}
 
 impl Results {
+    /// Returns the result of a step that counts as a single check.
     pub(crate) fn from_step(name: &str, succeeded: bool, output: &str) -> Results {
-        Results(vec![Check {
-            name: name.to_owned(),
-            seconds: 0.0,
-            succeeded,
-            output: output.to_owned(),
-            flaky_output: None,
-        }])
+        Results {
+            checks: vec![Check::untimed(name, succeeded, output)],
+        }
     }
 
-    /// Parses nextest's JUnit report. It omits ignored tests, which are entry points for child processes.
+    /// Parses nextest's JUnit report. Ignored tests are not in the report; here they only serve as entry
+    /// points for child processes.
     pub(crate) fn from_junit(xml: &str) -> Result<Results> {
         let document = roxmltree::Document::parse(xml).context("cannot parse nextest's report")?;
         let cases = document
@@ -133,71 +161,62 @@ impl Results {
             .filter(|node| node.has_tag_name("testcase"));
         let mut checks: Vec<Check> = cases.map(Check::from_test_case).collect();
         checks.sort_by(|a, b| b.seconds.total_cmp(&a.seconds));
-        Ok(Results(checks))
+        Ok(Results { checks })
     }
 
     /// Adds a failure unless a test whose name contains `name` ran without a skip.
     pub(crate) fn require(&mut self, name: &str) {
-        let ran = |check: &Check| check.name.contains(name) && check.skips().next().is_none();
-        if !self.0.iter().any(ran) {
+        let ran = |check: &Check| check.name.contains(name) && !check.has_skips();
+        if !self.checks.iter().any(ran) {
             let message = "this test is required (xtask/ci/src/gate.rs), but it was skipped or not found";
-            self.0.extend(Results::from_step(name, false, message).0);
+            let succeeded = false;
+            self.checks.push(Check::untimed(name, succeeded, message));
         }
     }
 
     pub(crate) fn counts(&self, expected: &ExpectedSkips) -> Counts {
-        self.0.iter().map(|check| check.count(expected)).sum()
+        self.checks.iter().map(|check| check.count(expected)).sum()
     }
 
     /// Formats the durations of the `count` slowest tests, one per line.
     pub(crate) fn times(&self, count: usize) -> String {
-        self.0.iter().take(count).fold(String::new(), |mut text, check| {
+        let mut text = String::new();
+        for check in self.checks.iter().take(count) {
             let _ = writeln!(text, "   {:>7.1} s  {}", check.seconds, check.name);
-            text
-        })
+        }
+        text
     }
 
     pub(crate) fn skips(&self) -> Vec<Skip> {
-        let skips_of = |check: &Check| {
-            let skips = check.skips().map(|reason| Skip {
+        let mut skips = vec![];
+        for check in &self.checks {
+            skips.extend(check.skips().map(|reason| Skip {
                 check: check.name.clone(),
                 reason: reason.trim_end().to_owned(),
-            });
-            skips.collect::<Vec<_>>()
-        };
-        self.0.iter().flat_map(skips_of).collect()
+            }));
+        }
+        skips
     }
 
     /// Formats every failure, including failed first attempts, with the end of its output.
     pub(crate) fn problems(&self, expected: &ExpectedSkips) -> String {
         let mut text = String::new();
-        for check in &self.0 {
+        for check in &self.checks {
             if let Some(output) = &check.flaky_output {
                 let _ = write!(text, "   FLAKY: {}\n{}", check.name, tail(output, TAIL_LINES));
             }
         }
-        for check in self
-            .0
-            .iter()
-            .filter(|check| check.count(expected) == Counts::FAILED)
-        {
-            let _ = if check.succeeded {
-                let mut unexpected = check.skips().filter(|reason| !expected.contains(reason));
-                let name = &check.name;
-                let reason = unexpected.next().unwrap_or_default();
-                writeln!(
+        for check in &self.checks {
+            let name = &check.name;
+            if !check.succeeded {
+                let _ = write!(text, "   FAILED: {name}\n{}", tail(&check.output, TAIL_LINES));
+            } else if let Some(reason) = check.unexpected_skip(expected) {
+                let _ = writeln!(
                     text,
                     "   FAILED: {name}: this skip is not in {}: {reason}",
                     skips::FILE
-                )
-            } else {
-                write!(
-                    text,
-                    "   FAILED: {}\n{}",
-                    check.name,
-                    tail(&check.output, TAIL_LINES)
-                )
-            };
+                );
+            }
         }
         text
     }
@@ -213,14 +232,12 @@ impl Results {
 
 /// Returns the last `count` lines of a program's output, each with a quotation prefix.
 pub(crate) fn tail(output: &str, count: usize) -> String {
-    let skipped = output.lines().count().saturating_sub(count);
-    output
-        .lines()
-        .skip(skipped)
-        .fold(String::new(), |mut text, line| {
-            let _ = writeln!(text, "   | {line}");
-            text
-        })
+    let omitted_lines = output.lines().count().saturating_sub(count);
+    let mut text = String::new();
+    for line in output.lines().skip(omitted_lines) {
+        let _ = writeln!(text, "   | {line}");
+    }
+    text
 }
 
 #[cfg(test)]
@@ -236,9 +253,11 @@ SKIPPED: not supported on this machine: no KVM</system-out></testcase>
 <testcase name="no_kvm" classname="a" time="1.0"><system-err>SKIPPED: not supported on this machine: no KVM</system-err></testcase>
 </testsuite></testsuites>"#;
 
+    /// The skip `no KVM` is expected at every level, and `no etcd` at every level except `Full`.
     fn expected(level: Level) -> ExpectedSkips {
         let text = "[every level]\nnot supported on this machine: no KVM\n[below full]\nno etcd";
-        ExpectedSkips::parse(text, level, true).unwrap()
+        let has_micromamba = true;
+        ExpectedSkips::parse(text, level, has_micromamba).unwrap()
     }
 
     #[test]
@@ -262,6 +281,7 @@ SKIPPED: not supported on this machine: no KVM</system-out></testcase>
             results.counts(&expected(Level::Standard)).to_string(),
             "1 passed, 1 failed, 2 skipped"
         );
+        // At this level, `no etcd` is unexpected, so `two_skips` fails.
         assert_eq!(
             results.counts(&expected(Level::Full)).to_string(),
             "1 passed, 2 failed, 1 skipped"
@@ -277,6 +297,8 @@ SKIPPED: not supported on this machine: no KVM</system-out></testcase>
             "{problems}"
         );
         assert!(!problems.contains("noise"), "{problems}");
+
+        // The tests are sorted by duration, so the skip of `no_kvm` precedes the two of `two_skips`.
         let skips = results.skips();
         assert_eq!(skips.len(), 3);
         assert_eq!(skips[1].to_string(), "a two_skips: no etcd");

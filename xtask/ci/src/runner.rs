@@ -1,13 +1,13 @@
 //! Runs the steps of each lane and counts their results. A lane is a group of steps that run in sequence.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
 use anyhow::Result;
 
 use crate::options::Level;
-use crate::process;
+use crate::process::{self, Outcome};
 use crate::report::{self, Counts, Results};
 use crate::skips::{ExpectedSkips, Skip};
 use crate::steps::{self, Lane, Step, StepKind};
@@ -51,20 +51,23 @@ impl Runner<'_> {
     /// other checks and the simulations run alongside them at idle priority.
     pub(crate) fn run_all(&self, steps: &[Step]) -> Result<Vec<StepResult>> {
         let mut results = self.run_lane(steps, Lane::First)?;
-        if results
+        let has_build_failed = results
             .iter()
-            .any(|step| step.name == steps::BUILD && step.counts.failed > 0)
-        {
+            .any(|step| step.name == steps::BUILD && step.counts.failed > 0);
+        if has_build_failed {
             let rest = steps.iter().filter(|step| step.lane != Lane::First);
             results.extend(rest.map(|step| StepResult::skipped(step.name, "the build failed")));
             return Ok(results);
         }
-        let (tests, background) = std::thread::scope(|scope| {
-            let background = scope.spawn(|| self.run_lane(steps, Lane::Background));
-            (self.run_lane(steps, Lane::Tests), background.join())
+
+        let (test_results, background_join) = std::thread::scope(|scope| {
+            let background_thread = scope.spawn(|| self.run_lane(steps, Lane::Background));
+            let test_results = self.run_lane(steps, Lane::Tests);
+            (test_results, background_thread.join())
         });
-        results.extend(tests?);
-        results.extend(background.unwrap_or_else(|panic| std::panic::resume_unwind(panic))?);
+        results.extend(test_results?);
+        let background_results = background_join.unwrap_or_else(|panic| std::panic::resume_unwind(panic));
+        results.extend(background_results?);
         Ok(results)
     }
 
@@ -80,34 +83,18 @@ impl Runner<'_> {
         }
         println!("== {}: {}", step.name, step.script);
         let outcome = process::run(step.name, &mut self.command(step), step.timeout, &self.logs)?;
+
         let (mut results, mut summary) = match &step.kind {
-            StepKind::Tests(junit) if junit.exists() => {
-                let mut results = Results::from_junit(&std::fs::read_to_string(junit)?)?;
-                step.required.iter().for_each(|name| results.require(name));
-                std::fs::write(
-                    self.logs.join(format!("{}-times.txt", step.name)),
-                    results.times(usize::MAX),
-                )?;
-                let summary = results.details(self.expected_skips);
-                (results, summary)
-            }
-            _ => {
-                let results = Results::from_step(step.name, outcome.succeeded, &outcome.output);
-                let summary = match step.kind {
-                    StepKind::WithSummary if outcome.succeeded => {
-                        report::tail(&outcome.output, SUMMARY_LINES)
-                    }
-                    _ => String::new(),
-                };
-                let summary = summary + &results.problems(self.expected_skips);
-                (results, summary)
-            }
+            StepKind::Tests(junit) if junit.exists() => self.evaluate_tests(step, junit)?,
+            // This includes a test step that ended before it wrote a report.
+            _ => self.evaluate_single_check(step, &outcome),
         };
         if !outcome.succeeded && results.counts(self.expected_skips).failed == 0 {
             // No test failed, so the test runner itself failed or was stopped.
-            results = Results::from_step(step.name, false, &outcome.output);
+            results = Results::from_step(step.name, outcome.succeeded, &outcome.output);
             summary += &results.problems(self.expected_skips);
         }
+
         let counts = results.counts(self.expected_skips);
         let seconds = outcome.elapsed.as_secs_f64();
         println!("{summary}   {} in {seconds:.1} s: {counts}", step.name);
@@ -118,6 +105,27 @@ impl Runner<'_> {
             counts,
             skips: results.skips(),
         })
+    }
+
+    /// Returns the results in a JUnit report and the summary to print, and saves the tests' durations.
+    fn evaluate_tests(&self, step: &Step, junit: &Path) -> Result<(Results, String)> {
+        let mut results = Results::from_junit(&std::fs::read_to_string(junit)?)?;
+        step.required.iter().for_each(|name| results.require(name));
+        let all_times = results.times(usize::MAX);
+        std::fs::write(self.logs.join(format!("{}-times.txt", step.name)), all_times)?;
+        let summary = results.details(self.expected_skips);
+        Ok((results, summary))
+    }
+
+    /// Returns the result of a step that counts as one check, and the summary to print.
+    fn evaluate_single_check(&self, step: &Step, outcome: &Outcome) -> (Results, String) {
+        let results = Results::from_step(step.name, outcome.succeeded, &outcome.output);
+        let mut summary = String::new();
+        if matches!(step.kind, StepKind::WithSummary) && outcome.succeeded {
+            summary = report::tail(&outcome.output, SUMMARY_LINES);
+        }
+        summary += &results.problems(self.expected_skips);
+        (results, summary)
     }
 
     fn command(&self, step: &Step) -> Command {

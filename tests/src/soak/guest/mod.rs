@@ -1,4 +1,7 @@
 //! Builds the guest of `guest.c`, and sends it requests.
+//!
+//! The guest is a tiny program without an operating system. It answers UDP requests on any port, so only the
+//! VM's security group decides whether a port is open.
 
 use std::fs;
 use std::net::{Ipv4Addr, UdpSocket};
@@ -29,11 +32,13 @@ const TRIM: u32 = 5;
 const STATUS_OK: u32 = 0;
 const STATUS_NO_DISK: u32 = 1;
 
-/// A datagram starts with a sequence number, a [`Request`], a 20-byte serial number and a status.
+/// Length of a datagram's header in 32-bit words: a sequence number (1), a [`Request`] (4), a disk's serial
+/// number (5) and a status (1).
 const HEADER_WORDS: usize = 11;
 /// Number of blocks in the reply to a read. The reply has the disk's block count, and then one word per
 /// block.
 const REPLY_BLOCKS: usize = 256;
+/// Requests and replies both have this size.
 const DATAGRAM_BYTES: usize = 4 * (HEADER_WORDS + 1 + REPLY_BLOCKS);
 const RESEND_INTERVAL: Duration = Duration::from_millis(400);
 
@@ -52,7 +57,7 @@ pub(super) fn build_image(scratch: &Path) -> Result<Vec<u8>> {
         .ok()?;
     let program = fs::read(scratch.join("guest.bin"))?;
     ensure!(program.len() <= BLOCK_BYTES, "the guest is larger than one block");
-    // 64 blocks, each filled with a different non-zero word.
+    // Each of the 64 blocks is filled with a different non-zero word.
     let mut image = Disk((0x1111_0000..0x1111_0040).collect()).to_bytes();
     image[..program.len()].copy_from_slice(&program);
     Ok(image)
@@ -63,7 +68,24 @@ struct Request {
     command: u32,
     first_block: u32,
     block_count: u32,
+    /// The word to fill the blocks with, or the mark to set.
     value: u32,
+}
+
+enum Reply {
+    /// The words that follow the header.
+    Payload(Vec<u32>),
+    /// The guest's disk has failed. Sending the request again must not hide this.
+    IoError,
+}
+
+impl Reply {
+    fn into_payload(self, serial: &str) -> Result<Vec<u32>> {
+        match self {
+            Reply::Payload(payload) => Ok(payload),
+            Reply::IoError => bail!("the guest got an I/O error on disk `{serial}`"),
+        }
+    }
 }
 
 /// The guest's view of its own state and devices.
@@ -100,8 +122,11 @@ impl Guest {
         })
     }
 
-    /// Queries the guest once, without retries. The service port is probed first and the guest replies in
-    /// order, so a closed port is detected without a timeout.
+    /// Queries the guest once, without retries.
+    ///
+    /// The query goes to the service port first, and then to the control port. The guest replies in order. So
+    /// if the control port's reply is the first to arrive, the service port is closed, and no timeout is
+    /// needed.
     pub(super) fn info(&mut self) -> Result<Info> {
         self.sequence += 1;
         self.service_replied = false;
@@ -112,15 +137,18 @@ impl Guest {
         // The send fails if the node's own firewall drops the packet, which also means that the port is
         // closed.
         let _ = self.send(SERVICE_PORT, request, ROOT_SERIAL);
-        let reply = self.exchange(request, ROOT_SERIAL)??;
-        // The guest's disk count includes the root disk and, in rescue mode, the rescue disk.
+        let reply = self.exchange(request, ROOT_SERIAL)?.into_payload(ROOT_SERIAL)?;
+        let mark = reply[0];
         let rescue_disks = reply[1];
         let all_disks = reply[2];
+        let nics = reply[3];
+        // The guest's disk count includes the root disk and, in rescue mode, the rescue disk.
+        let volumes = all_disks.saturating_sub(1 + rescue_disks);
         Ok(Info {
-            is_marked: reply[0] != 0,
+            is_marked: mark != 0,
             is_rescue: rescue_disks != 0,
-            volumes: all_disks.saturating_sub(1 + rescue_disks) as usize,
-            nics: reply[3] as usize,
+            volumes: volumes as usize,
+            nics: nics as usize,
             is_port_open: self.service_replied,
         })
     }
@@ -172,11 +200,13 @@ impl Guest {
     /// Sends a request until the guest replies, because a migration drops packets. Requests are idempotent.
     fn call(&mut self, request: Request, serial: &str) -> Result<Vec<u32>> {
         self.sequence += 1;
-        poll(TIMEOUT_S, || self.exchange(request, serial))?
+        let reply = poll(TIMEOUT_S, || self.exchange(request, serial))?;
+        reply.into_payload(serial)
     }
 
-    /// Sends a request once and waits for its reply. The outer error can be retried; the inner error cannot.
-    fn exchange(&mut self, request: Request, serial: &str) -> Result<Result<Vec<u32>>> {
+    /// Sends a request to the control port once, and waits for its reply. Errors may be retried. That
+    /// includes a missing disk, which the guest may not have noticed yet.
+    fn exchange(&mut self, request: Request, serial: &str) -> Result<Reply> {
         self.send(CONTROL_PORT, request, serial)?;
         let mut datagram = [0; DATAGRAM_BYTES];
         loop {
@@ -197,13 +227,9 @@ impl Guest {
                 continue;
             }
             match status {
-                STATUS_OK => return Ok(Ok(reply.split_off(HEADER_WORDS))),
+                STATUS_OK => return Ok(Reply::Payload(reply.split_off(HEADER_WORDS))),
                 STATUS_NO_DISK => bail!("the guest has no disk `{serial}`"),
-                _ => {
-                    return Ok(Err(anyhow::anyhow!(
-                        "the guest got an I/O error on disk `{serial}`"
-                    )));
-                }
+                _ => return Ok(Reply::IoError),
             }
         }
     }

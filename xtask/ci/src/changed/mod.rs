@@ -1,8 +1,12 @@
 //! Determines which checks a changed file affects, for `--changed` and `--full --stale`.
 //!
-//! There is no manual list of tests. The selection is derived from cargo's dependency graph, from the
-//! scenarios' `Covers:` headers, and from the paths that appear in source files. A file with no known reader
-//! selects every check. A scenario is a file of end-to-end tests.
+//! There is no manual list of tests. The selection is derived from three sources:
+//! - cargo's dependency graph;
+//! - the paths in string literals: a source file that names a path is a *reader* of that path;
+//! - the `Covers:` header of each *scenario*, which is a file of end-to-end tests. The header lists the
+//!   crates, modules and directories (the *subjects*) that the scenario tests.
+//!
+//! A file with no known reader selects every check. A *step* is one command of the CI run, such as `clippy`.
 
 use anyhow::{Context, Result};
 use hearth_ci::{SCENARIO_DIRECTORIES, Subject};
@@ -19,7 +23,7 @@ mod tests;
 
 /// The crate of the end-to-end scenarios.
 pub(crate) const END_TO_END: &str = "hearth-tests";
-/// The crate that has no tests and depends on all others.
+/// A crate that only makes cargo unify the workspace's features. It depends on all others and has no tests.
 pub(crate) const FEATURES: &str = "hearth-features";
 /// The programs that every scenario runs.
 const PROGRAMS: [&str; 2] = ["hearth", "hearthd"];
@@ -78,6 +82,15 @@ const STEPS_OF_CRATES: [(&str, &[&str]); 9] = [
     ),
 ];
 
+/// How far a change to a file can reach.
+#[derive(PartialEq, Eq)]
+enum Effect {
+    /// Only the checks that were added to the selection are affected.
+    Limited,
+    /// Every check may be affected.
+    Global,
+}
+
 /// What the selection needs to know about one Rust source file.
 #[derive(Debug)]
 struct SourceFile {
@@ -132,34 +145,33 @@ impl Workspace {
     pub(crate) fn select<'a>(&self, files: &'a [String]) -> Result<Selection, &'a str> {
         let mut selection = Selection::default();
         for file in files {
-            let has_limited_effect = self.add_file(file, &mut selection);
-            if !has_limited_effect {
+            if self.add_file(file, &mut selection) == Effect::Global {
                 return Err(file);
             }
         }
+
         for (step, crates) in STEPS_OF_CRATES {
-            let is_input = |file: &String| match file.as_str() {
-                "docs/benchmarks.md" => step == "speed",
-                "xtask/defences.toml" => step == "attacks",
-                _ => is_within(file, "xtask/src") || (step == "speed" && is_in_server_program(file)),
-            };
-            let is_step_edited = files.iter().any(is_input);
-            if is_step_edited || crates.iter().any(|name| selection.packages.contains(*name)) {
+            let has_changed_input = files.iter().any(|file| is_input_of_step(file, step));
+            let has_selected_crate = crates.iter().any(|name| selection.packages.contains(*name));
+            if has_changed_input || has_selected_crate {
                 selection.steps.insert(step);
             }
         }
+
         selection.steps.extend(["fmt", "tidy", "clippy", "test"]);
         selection.packages.extend(ALWAYS_TESTED.map(str::to_owned));
         selection.packages.remove(FEATURES);
         Ok(selection)
     }
 
-    /// Adds the checks that `file` affects to `selection`. Returns `false` if it can affect every check.
-    fn add_file(&self, file: &str, selection: &mut Selection) -> bool {
+    /// Adds the checks that `file` affects to `selection`.
+    fn add_file(&self, file: &str, selection: &mut Selection) -> Effect {
         let is_in = |paths: &[&str]| paths.iter().any(|path| is_within(file, path));
         if is_in(&GLOBAL_PATHS) {
-            return false;
+            return Effect::Global;
         }
+
+        // Select the steps that check this kind of file.
         let is_document = file.ends_with(".md") || is_within(file, "docs");
         if !is_document && !file.ends_with(".rs") {
             selection.steps.insert("lint");
@@ -170,59 +182,73 @@ impl Workspace {
         if is_in(&CONSOLE_INPUTS) {
             selection.steps.insert("console");
         }
+
+        // Select the tests of the file's readers. Programs only serve the documents and the console that they
+        // embed, and only checks read the files of another crate. So these files are mere data to a reader.
         let owner = self.packages.owner(file);
         let is_data = is_document || is_within(file, "console") || owner.is_some();
-        let is_read = self.add_readers(file, is_data, selection);
-        match owner {
-            // Scripts, fixtures and third-party clients affect only the tests that refer to them.
-            Some(package) if package.name == END_TO_END && is_read && !is_harness_or_scenario(file) => true,
-            Some(package) => {
-                self.add_file_of(package, file, selection);
-                true
-            }
+        let has_readers = self.add_readers(file, is_data, selection);
+
+        // Select the tests that depend on the file's own crate.
+        let Some(package) = owner else {
             // A Rust file outside every crate belongs to a crate that was moved or deleted.
-            None if file.ends_with(".rs") => false,
-            None => is_read || is_document || is_in(&LINT_ONLY_PATHS),
+            if file.ends_with(".rs") {
+                return Effect::Global;
+            }
+            let has_known_use = has_readers || is_document || is_in(&LINT_ONLY_PATHS);
+            return if has_known_use {
+                Effect::Limited
+            } else {
+                Effect::Global
+            };
+        };
+        // Scripts, fixtures and third-party clients in the end-to-end crate affect only their readers.
+        let affects_only_readers = package.name == END_TO_END && has_readers && !is_harness_or_scenario(file);
+        if !affects_only_readers {
+            self.add_file_of(package, file, selection);
         }
+        Effect::Limited
     }
 
-    /// Selects the tests of the sources that refer to `file`, and returns whether there are any.
+    /// Selects the tests of the sources that cover or name `file`, and returns whether there are any.
     ///
-    /// `is_data` means that the file cannot change the behaviour of its readers, so their dependents need not
-    /// be tested: programs only serve the documents that they embed, and only checks read the files of other
-    /// crates.
+    /// `is_data` means that the file cannot change the behaviour of a reader's crate, so the crates that
+    /// depend on that crate need not be tested.
     fn add_readers(&self, file: &str, is_data: bool, selection: &mut Selection) -> bool {
-        let mut is_read = false;
+        let covers_file = |subject: &Subject| matches!(subject, Subject::Path(path) if is_within(file, path));
+        // A reference to a directory stands for all files in it, except for the harness and the scenarios.
+        // Those must be named individually.
+        let names_file = |reference: &&Reference| {
+            reference.path == file || (!is_harness_or_scenario(file) && is_within(file, &reference.path))
+        };
+
+        let mut has_readers = false;
         for source in &self.sources {
-            let is_covered =
-                |subject: &Subject| matches!(subject, Subject::Path(path) if is_within(file, path));
-            if source.subjects.iter().any(is_covered) {
+            if source.subjects.iter().any(covers_file) {
                 self.add_module(source, selection);
-                is_read = true;
+                has_readers = true;
             }
-            // A reference to a directory does not cover the harness and scenario sources in it. Those must be
-            // referenced individually.
-            let names_file = |reference: &&Reference| {
-                reference.path == file || (!is_harness_or_scenario(file) && is_within(file, &reference.path))
-            };
             for reference in source.references.iter().filter(names_file) {
-                let Some(reader) = self.packages.owner(&source.path) else {
+                let Some(reader_crate) = self.packages.owner(&source.path) else {
                     continue;
                 };
-                is_read = true;
-                if reader.name != END_TO_END && (is_data || reference.is_in_test_module) {
-                    selection.packages.insert(reader.name.clone());
+                has_readers = true;
+                let affects_only_own_tests = is_data || reference.is_in_test_module;
+                if affects_only_own_tests && reader_crate.name != END_TO_END {
+                    selection.packages.insert(reader_crate.name.clone());
                 } else {
-                    self.add_file_of(reader, &source.path, selection);
+                    // Proceed as if the reader itself had changed. In the end-to-end crate, this avoids
+                    // running every scenario for a file that only a few of them read.
+                    self.add_file_of(reader_crate, &source.path, selection);
                 }
             }
         }
-        is_read
+        has_readers
     }
 
     /// Selects the tests that a change to `file`, which belongs to `package`, can affect.
     fn add_file_of(&self, package: &Package, file: &str, selection: &mut Selection) {
-        let relative = &file[package.directory.len() + 1..];
+        let relative = package.relative_path(file);
         if package.name == END_TO_END {
             self.add_scenario_file(file, selection);
         } else if is_test_code(relative) {
@@ -230,21 +256,24 @@ impl Workspace {
         } else {
             self.add_dependents(package, selection);
             self.add_covering(package, relative, selection);
+            // `proto-codegen` checks that the generated code is up to date.
             if relative.starts_with("generated/") {
                 selection.packages.insert("proto-codegen".to_owned());
             }
         }
     }
 
-    /// Selects the crates that link `changed`, and those whose tests use one of them as more than a fixture.
+    /// Selects `changed` and the crates that link it, and then the crates whose tests link one of those.
     fn add_dependents(&self, changed: &Package, selection: &mut Selection) {
         for package in self.packages.with_dependents(changed) {
             selection.packages.insert(package.name.clone());
-            let users = self.packages.dev_dependents(package);
-            // Skip the scenarios: they link a few base crates only for their types, and their headers state
-            // what they cover.
-            let users = users.filter(|user| user.name != END_TO_END && !user.uses_as_fixture(changed));
-            selection.packages.extend(users.map(|user| user.name.clone()));
+            for user in self.packages.dev_dependents(package) {
+                // The scenarios link a few base crates only for their types, and their headers state what
+                // they cover. Tests that only run on top of another service are not tests of that service.
+                if user.name != END_TO_END && !user.uses_as_fixture(changed) {
+                    selection.packages.insert(user.name.clone());
+                }
+            }
         }
         // The tests of all crates with a dev-dependency on `changed` must still compile.
         let importers = self.packages.dev_dependents(changed);
@@ -253,55 +282,39 @@ impl Workspace {
             .extend(importers.map(|user| user.name.clone()));
     }
 
-    /// Selects the scenarios that cover the file's crate or module. If no scenario names its module, any part
-    /// of the crate may depend on the file, so all scenarios that cover some part of the crate are selected.
+    /// Selects the scenarios whose headers cover the file at `relative` in `package`.
+    ///
+    /// A header that names the whole crate always matches. If some header names the file's module, headers
+    /// that name only other modules do not match. Otherwise any module may depend on the file, so they all
+    /// match.
     fn add_covering(&self, package: &Package, relative: &str, selection: &mut Selection) {
         let names_module = |subject: &Subject| subject.is_module_of(&package.name, relative);
-        let is_named = self
-            .sources
-            .iter()
-            .flat_map(|source| &source.subjects)
-            .any(names_module);
-        // Every scenario runs these programs, so any of them may depend on the file.
-        if !is_named && PROGRAMS.contains(&package.name.as_str()) {
+        let mut all_subjects = self.sources.iter().flat_map(|source| &source.subjects);
+        let is_module_named = all_subjects.any(names_module);
+        // Every scenario runs these programs, so any scenario may depend on the file.
+        if !is_module_named && PROGRAMS.contains(&package.name.as_str()) {
             selection.packages.insert(END_TO_END.to_owned());
         }
-        let covers = |subject: &Subject| match subject {
-            Subject::Module { .. } if is_named => names_module(subject),
+        let covers_file = |subject: &Subject| match subject {
+            Subject::Module { .. } if is_module_named => names_module(subject),
             _ => subject.package() == Some(&package.name),
         };
-        for source in self
-            .sources
-            .iter()
-            .filter(|source| source.subjects.iter().any(covers))
-        {
-            self.add_module(source, selection);
+        for source in &self.sources {
+            if source.subjects.iter().any(covers_file) {
+                self.add_module(source, selection);
+            }
         }
     }
 
-    /// Selects the scenarios of the file's group, and of the groups that import it directly or indirectly. A
-    /// harness file selects all scenarios.
+    /// Selects the scenarios that a file of the end-to-end crate can affect: those of the file's group (see
+    /// [`scenario_group`]), and of the groups that import that group.
     fn add_scenario_file(&self, file: &str, selection: &mut Selection) {
         let Some(group) = scenario_group(file) else {
+            // A file outside the groups belongs to the harness, which every scenario uses.
             selection.packages.insert(END_TO_END.to_owned());
             return;
         };
-        // A breadth-first search, in which `groups` is both the queue and the result.
-        let mut groups = vec![group];
-        let mut next = 0;
-        while let Some(imported_group) = groups.get(next) {
-            let name = imported_group.rsplit('/').next().unwrap_or_default();
-            let importers = self
-                .sources
-                .iter()
-                .filter(|source| source.imports.iter().any(|word| word == name));
-            for importer in importers.filter_map(|source| scenario_group(&source.path)) {
-                if !groups.contains(&importer) {
-                    groups.push(importer);
-                }
-            }
-            next += 1;
-        }
+        let groups = self.with_importing_groups(group);
         for source in self.sources.iter().filter(|source| source.is_scenario) {
             if scenario_group(&source.path).is_some_and(|group| groups.contains(&group)) {
                 self.add_module(source, selection);
@@ -310,12 +323,32 @@ impl Workspace {
         selection.compile_only.insert(END_TO_END.to_owned());
     }
 
+    /// Returns `group` and the groups that import it, directly or indirectly.
+    fn with_importing_groups<'a>(&'a self, group: &'a str) -> Vec<&'a str> {
+        let mut groups = vec![group];
+        let mut unsearched = vec![group];
+        while let Some(imported_group) = unsearched.pop() {
+            let module_name = imported_group.rsplit('/').next().unwrap_or_default();
+            let importers = self
+                .sources
+                .iter()
+                .filter(|source| source.imports.iter().any(|name| name == module_name));
+            for importer in importers.filter_map(|source| scenario_group(&source.path)) {
+                if !groups.contains(&importer) {
+                    groups.push(importer);
+                    unsearched.push(importer);
+                }
+            }
+        }
+        groups
+    }
+
     /// Selects the tests that are defined in `source`.
     fn add_module(&self, source: &SourceFile, selection: &mut Selection) {
         let Some(package) = self.packages.owner(&source.path) else {
             return;
         };
-        let relative = source.path[package.directory.len() + 1..].trim_start_matches("tests/");
+        let relative = package.relative_path(&source.path).trim_start_matches("tests/");
         let module = relative.trim_end_matches(".rs").trim_end_matches("/mod");
         selection.modules.insert(TestModule {
             package: package.name.clone(),
@@ -328,6 +361,19 @@ impl Workspace {
 fn is_within(file: &str, path: &str) -> bool {
     let rest = file.strip_prefix(path);
     rest.is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
+}
+
+/// Whether `file` affects one of the steps in `STEPS_OF_CRATES` directly, rather than through its crates.
+fn is_input_of_step(file: &str, step: &str) -> bool {
+    // A change to `xtask` selects all of these steps.
+    if is_within(file, "xtask/src") {
+        return true;
+    }
+    match step {
+        "speed" => file == "docs/benchmarks.md" || is_in_server_program(file),
+        "attacks" => file == "xtask/defences.toml",
+        _ => false,
+    }
 }
 
 /// Returns whether a file affects every server without being in a server's crate.
@@ -347,8 +393,9 @@ fn is_test_code(relative: &str) -> bool {
         || relative.ends_with("_tests.rs")
 }
 
-/// Returns the top-level scenario module that contains `file`, such as `tests/functional/machines` for
-/// `machines.rs` and `machines/*`.
+/// Returns the file's group, which is the top-level scenario module that contains it. For example, both
+/// `machines.rs` and `machines/*` belong to `tests/functional/machines`. Returns `None` for a file outside
+/// the scenario directories.
 fn scenario_group(file: &str) -> Option<&str> {
     let directory = SCENARIO_DIRECTORIES
         .iter()
@@ -357,16 +404,17 @@ fn scenario_group(file: &str) -> Option<&str> {
     Some(&file[..directory.len() + name.len()])
 }
 
-/// Returns the names in every path that starts with `crate::` or `super::`, including those in braces.
+/// Returns the names in every path that starts with `crate::` or `super::`, including those in braces. A path
+/// is taken to end at the next `;` or `(`, so the result may contain unrelated words.
 fn imports(source: &str) -> Vec<String> {
-    let paths = ["crate::", "super::"]
-        .into_iter()
-        .flat_map(|start| source.split(start).skip(1));
-    let is_word = |character: char| character.is_alphanumeric() || character == '_';
-    paths
-        .filter_map(|rest| rest.split([';', '(']).next())
-        .flat_map(|path| path.split(|character| !is_word(character)))
-        .filter(|word| !word.is_empty())
-        .map(str::to_owned)
-        .collect()
+    let is_separator = |character: char| !character.is_alphanumeric() && character != '_';
+    let mut names = vec![];
+    for prefix in ["crate::", "super::"] {
+        for after_prefix in source.split(prefix).skip(1) {
+            let path = after_prefix.split([';', '(']).next().unwrap_or_default();
+            let words = path.split(is_separator).filter(|word| !word.is_empty());
+            names.extend(words.map(str::to_owned));
+        }
+    }
+    names
 }

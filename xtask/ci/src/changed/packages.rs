@@ -17,35 +17,46 @@ pub(super) struct Package {
 }
 
 impl Package {
+    /// Parses one entry of `packages` in the output of `cargo metadata`.
     fn parse(metadata: &Value, root: &Path) -> Option<Package> {
         let manifest = Path::new(metadata["manifest_path"].as_str()?);
-        let dependencies = metadata["dependencies"].as_array()?;
-        let names = |is_dev: bool| {
-            let of_kind = dependencies
-                .iter()
-                .filter(|entry| (entry["kind"] == "dev") == is_dev);
-            of_kind
-                .filter_map(|entry| Some(entry["name"].as_str()?.to_owned()))
-                .collect()
-        };
+        let directory = manifest.parent()?.strip_prefix(root).ok()?;
+        let mut dependencies = BTreeSet::new();
+        let mut dev_dependencies = BTreeSet::new();
+        for entry in metadata["dependencies"].as_array()? {
+            let Some(name) = entry["name"].as_str() else {
+                continue;
+            };
+            if entry["kind"] == "dev" {
+                dev_dependencies.insert(name.to_owned());
+            } else {
+                dependencies.insert(name.to_owned());
+            }
+        }
         Some(Package {
             name: metadata["name"].as_str()?.to_owned(),
-            directory: manifest.parent()?.strip_prefix(root).ok()?.to_str()?.to_owned(),
-            dependencies: names(false),
-            dev_dependencies: names(true),
+            directory: directory.to_str()?.to_owned(),
+            dependencies,
+            dev_dependencies,
         })
     }
 
-    /// Returns the service that the crate belongs to, or `None` for the shared crates and the programs.
+    /// Returns the path of `file` within this crate's directory, which must contain the file.
+    pub(super) fn relative_path<'f>(&self, file: &'f str) -> &'f str {
+        &file[self.directory.len() + 1..]
+    }
+
+    /// Returns the service that the crate belongs to, which is the `SERVICE` in `crates/SERVICE/NAME`.
+    /// Returns `None` for the shared crates and the programs.
     fn service(&self) -> Option<&str> {
         let service = self.directory.strip_prefix("crates/")?.split('/').next()?;
         let is_shared = matches!(service, "base" | "platform");
-        (!is_shared).then_some(service)
+        if is_shared { None } else { Some(service) }
     }
 
     /// Returns whether `other` belongs to another service, which this crate's tests then use only as a
-    /// fixture. For example, nearly all tests run on a Chainfire without testing it. A test that does target
-    /// another service names it in a `Covers:` header.
+    /// fixture. For example, nearly all tests run on the key-value store Chainfire without testing it. A test
+    /// that does target another service says so in a `Covers:` line of its module comment.
     pub(super) fn uses_as_fixture(&self, other: &Package) -> bool {
         other.service().is_some() && other.service() != self.service()
     }
@@ -66,16 +77,16 @@ impl Packages {
             String::from_utf8_lossy(&output.stderr).trim()
         );
         let metadata: Value = serde_json::from_slice(&output.stdout)?;
-        let parse = || {
-            let root = Path::new(metadata["workspace_root"].as_str()?);
-            let packages = metadata["packages"].as_array()?.iter();
-            packages
-                .map(|package| Package::parse(package, root))
-                .collect::<Option<Vec<_>>>()
-        };
-        parse()
-            .map(Packages)
-            .context("cannot read the output of cargo metadata")
+        Packages::parse(&metadata).context("cannot read the output of cargo metadata")
+    }
+
+    fn parse(metadata: &Value) -> Option<Packages> {
+        let root = Path::new(metadata["workspace_root"].as_str()?);
+        let mut packages = vec![];
+        for entry in metadata["packages"].as_array()? {
+            packages.push(Package::parse(entry, root)?);
+        }
+        Some(Packages(packages))
     }
 
     /// Returns the innermost crate whose directory contains `file`.
@@ -89,6 +100,7 @@ impl Packages {
 
     /// Returns `changed` and every crate that depends on it, directly or indirectly.
     pub(super) fn with_dependents<'a>(&'a self, changed: &'a Package) -> Vec<&'a Package> {
+        // A breadth-first search, in which `dependents` is both the queue and the result.
         let mut dependents = vec![changed];
         let mut next = 0;
         while let Some(dependency) = dependents.get(next) {

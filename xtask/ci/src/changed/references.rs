@@ -36,29 +36,32 @@ impl<'a> Tree<'a> {
         let mut references = vec![];
         let mut is_in_test_module = false;
         let mut preceding_text = "";
-        // This also yields the code between literals, which is harmless because it resolves to no path.
-        for literal in source.split('"') {
+        // Splitting at quotes yields string literals and the code between them. Both are treated alike, which
+        // is harmless because code resolves to no path.
+        for piece in source.split('"') {
             is_in_test_module |= preceding_text.contains("#[cfg(test)]\nmod tests {");
-            let is_path = literal.contains('/') || preceding_text.ends_with("root().join(");
-            if is_path && let Some(path) = self.resolve(file, literal) {
+            // A word without a slash counts as a path only if it is joined to the workspace's root.
+            let may_be_path = piece.contains('/') || preceding_text.ends_with("root().join(");
+            if may_be_path && let Some(path) = self.resolve(file, piece) {
                 references.push(Reference {
                     path: self.widen_to_directory(&path).to_owned(),
                     is_in_test_module,
                 });
             }
-            preceding_text = literal;
+            preceding_text = piece;
         }
         references
     }
 
-    /// Resolves a literal that is relative to the source file, its crate or the workspace. A literal with a
-    /// format placeholder resolves to the directory before the placeholder.
+    /// Returns the existing repository path that a literal in `file` names. A literal with a format
+    /// placeholder resolves to the directory before the placeholder.
     fn resolve(&self, file: &str, literal: &str) -> Option<String> {
         let literal = match literal.split_once('{') {
             Some((start, _)) => parent(start),
             None => literal,
         };
-        // A literal that starts with `/../` is appended to the crate's directory by `concat!`.
+        // Remove the leading `../` components. They may also follow a slash, when `concat!` appends the
+        // literal to the crate's directory.
         let mut rest = literal
             .strip_prefix("/../")
             .unwrap_or(literal)
@@ -68,23 +71,31 @@ impl<'a> Tree<'a> {
             rest = remainder;
             directory = parent(directory);
         }
-        let beside_source = format!("{directory}/{rest}");
-        if literal.starts_with("../") && self.contains(&beside_source) {
-            return Some(beside_source);
+
+        // A literal that starts with `../` may be relative to the source file, as in `include_str!`.
+        let from_source_file = format!("{directory}/{rest}");
+        if literal.starts_with("../") && self.contains(&from_source_file) {
+            return Some(from_source_file);
         }
-        self.contains(rest).then(|| rest.to_owned())
+        // Otherwise, assume that any `../` components lead to the workspace's root.
+        if self.contains(rest) {
+            return Some(rest.to_owned());
+        }
+        None
     }
 
-    /// Widens a reference to a script or manifest to its directory, on the assumption that it reads
-    /// everything there.
+    /// Widens a reference to a script or manifest to its directory, on the assumption that such a file reads
+    /// everything beside it. Any other path is returned unchanged.
     fn widen_to_directory<'p>(&self, path: &'p str) -> &'p str {
         let is_data = [".md", ".json", ".rs", ".txt"]
             .iter()
             .any(|extension| path.ends_with(extension));
-        if is_data || !self.files.contains(path) || parent(path).is_empty() {
-            path
-        } else {
+        let is_script_or_manifest = self.files.contains(path) && !is_data;
+        let is_in_root = parent(path).is_empty();
+        if is_script_or_manifest && !is_in_root {
             parent(path)
+        } else {
+            path
         }
     }
 }
@@ -107,6 +118,7 @@ mod tests {
         ]
         .map(String::from);
         let tree = Tree::new(&files);
+        // Each case is the text of `a/c/tests/main.rs` and the one path that it refers to.
         let cases = [
             (r#"#[path = "../../b/tests/help.rs"]"#, "a/b/tests/help.rs"),
             (r#"include_str!("../../../guides/x.md")"#, "guides/x.md"),

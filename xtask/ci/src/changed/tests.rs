@@ -1,4 +1,7 @@
 //! Tests of change-based test selection, run against this repository.
+//!
+//! A selection consists of CI steps, whole crates, and scenarios (modules of end-to-end tests). The crate
+//! `hearth-tests` holds all scenarios, so selecting it means that every scenario runs.
 
 use super::*;
 use crate::parts;
@@ -20,10 +23,12 @@ fn selected_names(selection: &Selection) -> Vec<String> {
         .collect()
 }
 
-/// A changed file, and space-separated names in the form of [`selected_names`].
+/// What a change to `file` selects. Both lists are space-separated names in the form of [`selected_names`].
 struct Case {
     file: &'static str,
+    /// Some of the names that must be selected.
     selected: &'static str,
+    /// Some of the names that must not be selected.
     excluded: &'static str,
 }
 
