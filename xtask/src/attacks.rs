@@ -1,8 +1,11 @@
 //! `cargo xtask attacks`: checks that each of Aegis's attack tests fails when its defence is disabled.
 //!
-//! Aegis's crates are copied to `target/attacks`, a run-time switch is patched into each defence listed in
-//! `xtask/defences.toml`, and the copy is built once. Each test must pass with its defence enabled and fail
-//! with it disabled. This is not part of `ci`, because it checks the tests rather than the product.
+//! Aegis is Hearth's identity service. Its attack tests are divided into numbered groups, and
+//! `xtask/defences.toml` lists one defence and one test for each group.
+//!
+//! Aegis's crates are copied to `target/attacks`, a run-time switch is patched into each defence, and the
+//! copy is built once. Each test must pass with its defence enabled and fail with it disabled. Only
+//! `./test --full` runs this, because it checks the tests rather than the product.
 
 use std::fs;
 use std::os::unix::fs::symlink;
@@ -60,13 +63,11 @@ impl Defence {
             "std::env::var(\"{DISABLED_GROUP_ENV}\").is_ok_and(|group| group == \"{}\")",
             self.group
         );
-        Ok(text.replace(
-            &self.code,
-            &self
-                .without
-                .replace("OFF", &disabled_condition)
-                .replace("SAME", &self.code),
-        ))
+        let switchable_code = self
+            .without
+            .replace("OFF", &disabled_condition)
+            .replace("SAME", &self.code);
+        Ok(text.replace(&self.code, &switchable_code))
     }
 }
 
@@ -78,46 +79,53 @@ pub(crate) fn run() -> Result<()> {
         cargo_test_command(&dir).arg("--no-run").status()?.success(),
         "the copy does not build"
     );
-    let mut missed = Vec::new();
-    for Defence {
-        group,
-        test: (module, function),
-        ..
-    } in &defences
-    {
-        let run_test = |disabled_group: u32| {
-            let mut test = cargo_test_command(&dir);
-            test.args(["--", "--exact", &format!("{module}::{function}")])
-                .env(DISABLED_GROUP_ENV, disabled_group.to_string());
-            test.stderr(Stdio::null())
-                .output()
-                .map(|output| String::from_utf8_lossy(&output.stdout).into_owned())
-        };
-        let output_enabled = run_test(NO_GROUP)?;
-        let output_disabled = run_test(*group)?;
+    let mut undetected_groups = Vec::new();
+    for defence in &defences {
+        let group = defence.group;
+        let (module, function) = &defence.test;
+        let test_name = format!("{module}::{function}");
+        let output_enabled = run_test(&dir, &test_name, NO_GROUP)?;
+        let output_disabled = run_test(&dir, &test_name, group)?;
         ensure!(
             output_enabled.contains("ok. 1 passed"),
             "`{function}` does not pass with its defence:\n{output_enabled}"
         );
         println!("{group:>2} {function}");
+        // Without its defence, the test must panic.
         match output_disabled.split_once("panicked at ") {
-            Some((_, panic_message)) => panic_message
-                .lines()
-                .take_while(|line| !line.starts_with("note:"))
-                .take(4)
-                .for_each(|line| println!("   | {line:.140}")),
-            None => missed.push(group),
+            Some((_, panic_message)) => print_excerpt(panic_message),
+            None => undetected_groups.push(group),
         }
     }
     ensure!(
-        missed.is_empty(),
-        "without their defence these are still denied: {missed:?}"
+        undetected_groups.is_empty(),
+        "without their defence these are still denied: {undetected_groups:?}"
     );
     println!(
         "{} attacks, each denied with its defence and not without",
         defences.len()
     );
     Ok(())
+}
+
+/// Runs one test in the patched workspace `dir`, and returns its standard output.
+fn run_test(dir: &Path, test_name: &str, disabled_group: u32) -> Result<String> {
+    let output = cargo_test_command(dir)
+        .args(["--", "--exact", test_name])
+        .env(DISABLED_GROUP_ENV, disabled_group.to_string())
+        .stderr(Stdio::null())
+        .output()?;
+    Ok(String::from_utf8_lossy(&output.stdout).into_owned())
+}
+
+/// Prints the first lines of a panic message, without the note about backtraces.
+fn print_excerpt(panic_message: &str) {
+    let lines = panic_message
+        .lines()
+        .take_while(|line| !line.starts_with("note:"));
+    for line in lines.take(4) {
+        println!("   | {line:.140}");
+    }
 }
 
 fn cargo_test_command(dir: &Path) -> Command {
@@ -140,6 +148,8 @@ fn prepare_workspace(dir: &Path, defences: &[Defence]) -> Result<()> {
     let aegis = dir.join(AEGIS_DIR);
     copy_dir(&root().join(AEGIS_DIR), &aegis)?;
     fs::copy(root().join("Cargo.lock"), dir.join("Cargo.lock"))?;
+
+    // Link the entries of the root and of `crates` that have not been copied.
     for entry in fs::read_dir(root())?.chain(fs::read_dir(root().join("crates"))?) {
         let original = entry?.path();
         let link = dir.join(original.strip_prefix(root())?);
@@ -147,6 +157,7 @@ fn prepare_workspace(dir: &Path, defences: &[Defence]) -> Result<()> {
             symlink(original, link)?;
         }
     }
+
     for entry in fs::read_dir(&aegis)? {
         // A distinct version keeps cargo from confusing the weakened build artifacts with the real crates.
         let manifest = entry?.path().join("Cargo.toml");
@@ -157,6 +168,7 @@ fn prepare_workspace(dir: &Path, defences: &[Defence]) -> Result<()> {
             )?;
         }
     }
+
     for defence in defences {
         fs::write(aegis.join(&defence.file), defence.patched_source(&aegis)?)?;
     }

@@ -9,6 +9,7 @@
 
 use std::ffi::OsString;
 use std::os::unix::process::CommandExt;
+use std::process::ExitCode;
 
 use anyhow::Result;
 use clap::{Parser, Subcommand};
@@ -56,17 +57,18 @@ enum Command {
     Tidy,
 }
 
-fn main() -> Result<std::process::ExitCode> {
+fn main() -> Result<ExitCode> {
     match Cli::parse().command {
-        Command::Ci { args } => Err(exec("test", &args)),
-        Command::Release { args } => Err(exec("packaging/release/build.sh", &args)),
-        Command::Sim(args) => sim::run(&args).map(|()| std::process::ExitCode::SUCCESS),
-        Command::Soak(args) => soak::run(&args).map(|()| std::process::ExitCode::SUCCESS),
-        Command::Bench(args) => bench::run(&args).map(|()| std::process::ExitCode::SUCCESS),
-        Command::Mutants => mutants::run().map(|()| std::process::ExitCode::SUCCESS),
-        Command::Attacks => attacks::run().map(|()| std::process::ExitCode::SUCCESS),
-        Command::Tidy => tidy::run(),
+        Command::Ci { args } => return Err(exec("test", &args)),
+        Command::Release { args } => return Err(exec("packaging/release/build.sh", &args)),
+        Command::Tidy => return tidy::run(),
+        Command::Sim(args) => sim::run(&args)?,
+        Command::Soak(args) => soak::run(&args)?,
+        Command::Bench(args) => bench::run(&args)?,
+        Command::Mutants => mutants::run()?,
+        Command::Attacks => attacks::run()?,
     }
+    Ok(ExitCode::SUCCESS)
 }
 
 /// Replaces this process with a script from the workspace. Returns only if `exec` fails.

@@ -1,4 +1,4 @@
-//! `cargo xtask mutants`: checks that the differential test against other name servers detects injected bugs.
+//! `cargo xtask mutants`: checks that the differential test against other name servers detects planted bugs.
 //!
 //! Each bug changes one place in FlashDNS's answer code, in a copy of the crate under `target/mutants`. The
 //! differential test must fail with each bug and pass without any. It needs NSD, Knot or BIND, and takes a
@@ -18,8 +18,9 @@ const DIFFERENCE_MARKER: &str = "unexplained differences";
 /// Text that the differential test prints when it has compared against at least one server.
 const COMPARISON_MARKER: &str = "answers of";
 
-/// An injected bug, which replaces the text `before` with `after`.
+/// A planted bug, which replaces the text `before` with `after`.
 struct Bug {
+    /// Describes the wrong behaviour.
     name: &'static str,
     /// The path of the file, relative to `src`.
     file: &'static str,
@@ -122,10 +123,8 @@ fn run_differential_test(dir: &Path, bug: Option<&Bug>) -> Result<(bool, String)
             "flashdns-core",
             "--test",
             "integration",
-            "--",
-            "differential::",
-            "--nocapture",
         ])
+        .args(["--", "differential::", "--nocapture"])
         .current_dir(dir)
         .env("CARGO_TARGET_DIR", root().join("target"))
         .env("SEED", "1")

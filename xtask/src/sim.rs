@@ -1,6 +1,7 @@
-//! `cargo xtask sim`: runs the deterministic simulations, with one seed or thousands. They cover consensus
-//! alone, Chainfire's members, the replicas of a FlareDB region, FlareDB's stores with many regions, and the
-//! fencing rule that no disk is open twice.
+//! `cargo xtask sim`: runs the deterministic simulations, with one seed or thousands. They cover Raft
+//! consensus alone, the members of Chainfire (the metadata store), the replicas of a region of FlareDB (the
+//! key-value database), FlareDB's stores with many regions, and the fencing rule that no VM's disk is open
+//! twice.
 //!
 //! A planted bug is a deliberate defect that can be switched on, to show that the simulation detects it.
 //!
@@ -92,19 +93,19 @@ impl System {
     fn bugs(self) -> Vec<(Bug, u64)> {
         match self {
             System::Registers => registers::Bug::ALL
-                .map(|(bug, n)| (Bug::Registers(bug), n))
+                .map(|(bug, budget)| (Bug::Registers(bug), budget))
                 .to_vec(),
             System::Chainfire => chainfire_sim::Bug::ALL
-                .map(|(bug, n)| (Bug::Chainfire(bug), n))
+                .map(|(bug, budget)| (Bug::Chainfire(bug), budget))
                 .to_vec(),
             System::FlareDb => flaredb_sim::Bug::ALL
-                .map(|(bug, n)| (Bug::FlareDb(bug), n))
+                .map(|(bug, budget)| (Bug::FlareDb(bug), budget))
                 .to_vec(),
             System::Stores => flaredb_sim::stores::Bug::ALL
-                .map(|(bug, n)| (Bug::Stores(bug), n))
+                .map(|(bug, budget)| (Bug::Stores(bug), budget))
                 .to_vec(),
             System::Fence => plasmavmc_sim::Bug::ALL
-                .map(|(bug, n)| (Bug::Fence(bug), n))
+                .map(|(bug, budget)| (Bug::Fence(bug), budget))
                 .to_vec(),
         }
     }
@@ -118,6 +119,8 @@ impl System {
         })
     }
 
+    /// Runs one seed. A planted bug belongs to exactly one system, and `Self::bug` has taken it from this
+    /// one.
     fn run(self, seed: u64, members: u64, planted_bug: Option<Bug>) -> Result<Report> {
         let report = match (self, planted_bug) {
             (_, Some(Bug::Registers(bug))) => registers::run(seed, members, Some(bug)),
@@ -162,7 +165,8 @@ impl System {
         }
     }
 
-    /// Whether the simulation runs on testkit's simulated members.
+    /// Whether the simulation runs on testkit's simulated members. The fencing simulation does not, so it
+    /// takes neither a member count nor testkit's faults.
     fn has_members(self) -> bool {
         self != System::Fence
     }
@@ -172,7 +176,8 @@ impl System {
         let all = Fault::ALL.into_iter();
         match self {
             System::Fence => Vec::new(),
-            // This system has many Raft groups, so its group-level faults are counted as events instead.
+            // This system has many Raft groups. Faults that target one group are counted among its events
+            // (`required_event_kinds`), so only the faults of whole hosts remain here.
             System::Stores => all.filter(|fault| fault.is_host_level()).collect(),
             System::Registers | System::Chainfire | System::FlareDb => all.collect(),
         }
@@ -192,12 +197,16 @@ impl System {
 /// Runs the simulation. An error describes the violation and how to reproduce it.
 pub(crate) fn run(args: &Args) -> Result<()> {
     let system = args.system;
-    let planted_bug = args.plant.as_deref().map(|name| system.bug(name)).transpose()?;
+    let planted_bug = match &args.plant {
+        Some(name) => Some(system.bug(name)?),
+        None => None,
+    };
+    let members = args.members.unwrap_or(DEFAULT_MEMBERS);
+    let has_seed_count = args.seeds.is_some() || args.nightly;
     if let Some(seed) = args.seed
-        && args.seeds.is_none()
-        && !args.nightly
+        && !has_seed_count
     {
-        return run_single_seed(system, seed, args.members.unwrap_or(DEFAULT_MEMBERS), planted_bug);
+        return run_single_seed(system, seed, members, planted_bug);
     }
     let seeds = if args.nightly {
         NIGHTLY_SEEDS
@@ -207,10 +216,7 @@ pub(crate) fn run(args: &Args) -> Result<()> {
     let first_seed = args.seed.unwrap_or(0);
     let jobs = args.jobs.unwrap_or_else(core_count);
     if let Some(bug) = planted_bug {
-        println!(
-            "{}",
-            find_planted_bug(bug, first_seed, seeds, args.members.unwrap_or(DEFAULT_MEMBERS))?
-        );
+        println!("{}", find_planted_bug(bug, first_seed, seeds, members)?);
         return Ok(());
     }
     run_seed_range(system, first_seed, seeds, args.members, jobs)
@@ -249,11 +255,12 @@ fn find_planted_bug(bug: Bug, first_seed: u64, seeds: u64, members: u64) -> Resu
         Bug::Stores(bug) => flaredb_sim::stores::find_bug(bug, first_seed, seeds, members),
         Bug::Fence(bug) => plasmavmc_sim::find_bug(bug, first_seed, seeds),
     };
+    let report = result.context("the simulation could not run")?;
     let Some(Report {
         options,
         violation: Some(violation_text),
         ..
-    }) = result.context("the simulation could not run")?
+    }) = report
     else {
         bail!(
             "the planted bug {} was not found in {seeds} seeds from {first_seed} on",
@@ -320,22 +327,23 @@ fn run_on_cluster_sizes(
     members: Option<u64>,
     jobs: usize,
 ) -> Result<Summary> {
-    // The fencing simulation always has three members.
-    let members = if system.has_members() { members } else { Some(3) };
-    let three_member_seeds = match members {
-        None => seeds * THREE_MEMBER_TENTHS / 10,
-        Some(3) => seeds,
-        Some(_) => 0,
+    // The fencing simulation has a fixed size of three.
+    let fixed_members = if system.has_members() { members } else { Some(3) };
+    // Each batch is a first seed, a number of seeds and a number of members.
+    let batches = match fixed_members {
+        Some(members) => vec![(first_seed, seeds, members)],
+        None => {
+            let seeds_with_three = seeds * THREE_MEMBER_TENTHS / 10;
+            let seeds_with_five = seeds - seeds_with_three;
+            vec![
+                (first_seed, seeds_with_three, 3),
+                (first_seed + seeds_with_three, seeds_with_five, 5),
+            ]
+        }
     };
+
     let mut summary = Summary::default();
-    for (from, count, members) in [
-        (first_seed, three_member_seeds, 3),
-        (
-            first_seed + three_member_seeds,
-            seeds - three_member_seeds,
-            members.unwrap_or(5),
-        ),
-    ] {
+    for (from, count, members) in batches {
         if count == 0 {
             continue;
         }
@@ -377,14 +385,14 @@ fn find_all_planted_bugs(bugs: &[(Bug, u64)], jobs: usize) -> Result<Vec<String>
                 .iter()
                 .map(|(bug, budget)| scope.spawn(|| find_planted_bug(*bug, 0, *budget, DEFAULT_MEMBERS)))
                 .collect();
-            searches
-                .into_iter()
-                .map(|search| {
-                    search
-                        .join()
-                        .unwrap_or_else(|_| Err(anyhow!("a search panicked")))
-                })
-                .collect()
+            let mut results = Vec::new();
+            for search in searches {
+                let result = search
+                    .join()
+                    .unwrap_or_else(|_| Err(anyhow!("a search panicked")));
+                results.push(result);
+            }
+            results
         });
         for line in results {
             lines.push(line?);

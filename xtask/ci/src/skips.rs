@@ -29,7 +29,8 @@ impl std::fmt::Display for Skip {
 struct ExpectedSkip {
     /// The expected reason. If it ends in `*`, it matches as a prefix.
     reason: String,
-    /// What this skip leaves untested, if installing micromamba would avoid the skip.
+    /// The feature that this skip leaves untested. It is set only if the skip is due to a missing tool that
+    /// `./test` would install with the package manager micromamba.
     untested: Option<String>,
 }
 
@@ -45,8 +46,12 @@ impl ExpectedSkips {
         Self::parse(&text, level, has_micromamba)
     }
 
-    /// Parses the list. Each line is a skip reason, under a `[section]` that says in which runs it is
-    /// expected.
+    /// Parses the list, and keeps the reasons that are expected in this run.
+    ///
+    /// Each line is a skip reason, under a section header that says in which runs the skip is expected:
+    /// - `[every level]`: in all runs.
+    /// - `[below full]`: in all runs except `./test --full`.
+    /// - `[below full, without micromamba: FEATURE]`: the same, but only if micromamba is not installed.
     pub(crate) fn parse(text: &str, level: Level, has_micromamba: bool) -> Result<Self> {
         let mut expected = vec![];
         // Whether the current section applies to this run, or `None` before the first section.
@@ -57,10 +62,11 @@ impl ExpectedSkips {
             if let Some(section) = line.strip_prefix('[') {
                 let section = section.trim_end_matches(']');
                 untested = section.strip_prefix("below full, without micromamba: ");
+                let needs_micromamba = untested.is_some();
                 applies = Some(match section {
                     "every level" => true,
                     "below full" => level < Level::Full,
-                    _ if untested.is_some() => level < Level::Full && !has_micromamba,
+                    _ if needs_micromamba => level < Level::Full && !has_micromamba,
                     _ => bail!("{FILE}: unknown section `{line}`"),
                 });
                 continue;
@@ -92,10 +98,15 @@ impl ExpectedSkips {
 
     /// Returns a line that says what missing tools left untested, and how to install them.
     pub(crate) fn missing_tools_line(&self, skips: &[&Skip]) -> Option<String> {
-        let untested = skips
-            .iter()
-            .filter_map(|skip| self.find(&skip.reason)?.untested.as_deref());
-        let untested = Vec::from_iter(untested.collect::<BTreeSet<_>>());
+        let mut features = BTreeSet::new();
+        for skip in skips {
+            if let Some(expected) = self.find(&skip.reason)
+                && let Some(feature) = &expected.untested
+            {
+                features.insert(feature.as_str());
+            }
+        }
+        let untested = Vec::from_iter(features);
         if untested.is_empty() {
             return None;
         }
@@ -110,6 +121,7 @@ impl ExpectedSkips {
 pub(crate) fn sum_by_reason(skips: &[&Skip]) -> String {
     let mut checks: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
     for skip in skips {
+        // All tests that only `--full` runs share one line, although each has its own reason.
         let reason = if skip.reason.ends_with(FULL_ONLY_SUFFIX) {
             FULL_ONLY_SUFFIX
         } else {
@@ -132,13 +144,22 @@ mod tests {
 
     #[test]
     fn a_reason_is_expected_only_where_its_section_applies() {
-        let expected = |level, has_micromamba| {
+        let reasons = ["no KVM: denied", "long", "no tofu", "longer"];
+        let expected_reasons = |level, has_micromamba| {
             let skips = ExpectedSkips::parse(LIST, level, has_micromamba).unwrap();
-            ["no KVM: denied", "long", "no tofu", "longer"].map(|reason| skips.contains(reason))
+            Vec::from_iter(reasons.into_iter().filter(|reason| skips.contains(reason)))
         };
-        assert_eq!(expected(Level::Standard, false), [true, true, true, false]);
-        assert_eq!(expected(Level::Standard, true), [true, true, false, false]);
-        assert_eq!(expected(Level::Full, false), [true, false, false, false]);
+        let with_micromamba = |level| expected_reasons(level, true);
+        let without_micromamba = |level| expected_reasons(level, false);
+        // "longer" is never expected, because the entry "long" does not end in `*`.
+        assert_eq!(
+            without_micromamba(Level::Standard),
+            ["no KVM: denied", "long", "no tofu"]
+        );
+        assert_eq!(with_micromamba(Level::Standard), ["no KVM: denied", "long"]);
+        assert_eq!(without_micromamba(Level::Full), ["no KVM: denied"]);
+
+        // A reason outside a section and a misspelt section are errors.
         for bad in ["no section", "[ful]\nlong"] {
             assert!(ExpectedSkips::parse(bad, Level::Standard, true).is_err(), "{bad}");
         }
@@ -168,6 +189,7 @@ mod tests {
             line.starts_with("NOT TESTED: Terraform. To add them, install micromamba"),
             "{line}"
         );
+        // The last two skips are not due to a missing tool.
         assert_eq!(expected.missing_tools_line(&skips[3..]), None);
     }
 }

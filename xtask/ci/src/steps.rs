@@ -1,7 +1,8 @@
 //! Defines the steps that each test level runs.
 //!
 //! The levels are `./test --quick`, `./test` (standard) and `./test --full`. A part is a share of the full
-//! level that can run alone. `dist` is the build profile of the released programs.
+//! level that can run alone. `dist` is the build profile of the released programs. The baseline consists of
+//! earlier releases, from which the tests upgrade.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -74,7 +75,7 @@ pub(crate) fn all(options: &Options, changed: Option<&Selection>, target: &Path)
         plan.step("tidy", Lane::First, &plan.xtask("tidy")),
     ];
     if plan.is_full() {
-        steps.extend(plan.steps_on_other_builds());
+        steps.extend(plan.baseline_and_dist_steps());
     }
     steps.push(plan.test());
     steps.push(plan.clippy());
@@ -101,13 +102,16 @@ impl Plan<'_> {
         self.options.level == Level::Full
     }
 
+    /// Whether the step belongs to this run, which may be limited to one part or to what `--changed`
+    /// selected.
     fn includes(&self, step: &str) -> bool {
         let part = self.options.part;
         if step == BUILD {
             return part.is_none_or(|part| part.build != Build::None);
         }
-        part.is_none_or(|part| part.steps.contains(&step))
-            && self.changed.is_none_or(|changed| changed.steps.contains(step))
+        let is_in_part = part.is_none_or(|part| part.steps.contains(&step));
+        let is_affected = self.changed.is_none_or(|changed| changed.steps.contains(step));
+        is_in_part && is_affected
     }
 
     fn step(&self, name: &'static str, lane: Lane, script: &str) -> Step {
@@ -146,8 +150,8 @@ impl Plan<'_> {
             "{} --profile {level} --test-threads {threads}",
             self.build.nextest()
         );
-        let filters = filters.iter().chain(&self.options.filter);
-        let filters = Vec::from_iter(filters.map(|filter| format!("({filter})")));
+        let all_filters = filters.iter().chain(&self.options.filter);
+        let filters = Vec::from_iter(all_filters.map(|filter| format!("({filter})")));
         if !filters.is_empty() {
             script += &format!(
                 " --ignore-default-filter -E {}",
@@ -161,21 +165,37 @@ impl Plan<'_> {
         }
     }
 
+    /// Returns the main test step.
     fn test(&self) -> Step {
         let part = self.options.part;
-        let mut filters = Vec::from_iter(self.changed.map(Selection::filter));
-        filters.extend(part.and_then(Part::filter));
-        // The KVM tests run in their own step.
-        if self.is_full() && part.is_none() {
-            filters.extend(parts::KVM.filter().map(|kvm| format!("not ({kvm})")));
+        let mut filters = Vec::new();
+        if let Some(changed) = self.changed {
+            filters.push(changed.filter());
         }
+        if let Some(part_filter) = part.and_then(Part::filter) {
+            filters.push(part_filter);
+        }
+        // The KVM tests run in their own step. The filter of a part already excludes them.
+        if self.is_full()
+            && part.is_none()
+            && let Some(kvm_filter) = parts::KVM.filter()
+        {
+            filters.push(format!("not ({kvm_filter})"));
+        }
+
         let mut step = self.nextest("test", Lane::Tests, &filters);
         if self.is_full() {
-            let is_on_dist = part.is_some_and(|part| part.build == Build::StandardOnDist);
-            step.script = self.program_variables(is_on_dist) + &step.script;
+            let runs_dist_programs = part.is_some_and(|part| part.build == Build::StandardOnDist);
+            let variables = if runs_dist_programs {
+                self.variables_to_run_dist()
+            } else {
+                self.program_variables()
+            };
+            step.script = variables + &step.script;
         }
         // Only an unfiltered run can be expected to include every required test.
-        if self.options.level == Level::Standard && filters.is_empty() && self.options.filter.is_none() {
+        let is_unfiltered = filters.is_empty() && self.options.filter.is_none();
+        if self.options.level == Level::Standard && is_unfiltered {
             step.required = &gate::REQUIRED_TESTS;
         }
         step
@@ -183,14 +203,17 @@ impl Plan<'_> {
 
     /// Returns the environment assignments that tell the tests where the programs of earlier releases and of
     /// `dist` are.
-    fn program_variables(&self, is_on_dist: bool) -> String {
+    fn program_variables(&self) -> String {
         let baseline = self.build.path("baseline");
         let dist = self.build.path(DIST);
-        let mut variables = format!("HEARTH_BASELINE_PROGRAMS={baseline} HEARTH_RELEASE_PROGRAMS={dist} ");
-        if is_on_dist {
-            variables += &format!("HEARTH_TEST_PROGRAMS={dist} ");
-        }
-        variables
+        format!("HEARTH_BASELINE_PROGRAMS={baseline} HEARTH_RELEASE_PROGRAMS={dist} ")
+    }
+
+    /// Like [`Self::program_variables`], but also makes the tests run the `dist` programs instead of those of
+    /// the test build.
+    fn variables_to_run_dist(&self) -> String {
+        let dist = self.build.path(DIST);
+        format!("{}HEARTH_TEST_PROGRAMS={dist} ", self.program_variables())
     }
 
     fn clippy(&self) -> Step {
@@ -199,33 +222,34 @@ impl Plan<'_> {
             let clippy = "cargo clippy --locked --workspace --all-targets --profile test -- -D warnings";
             self.step("clippy", Lane::Background, clippy)
         } else {
-            // The build step has already run clippy, as a wrapper of rustc.
+            // The build step has already run clippy, as a wrapper of rustc, so only its warnings are checked.
             self.step("clippy", Lane::First, &self.build.check_warnings())
         }
     }
 
-    /// Returns the steps that build earlier releases and `dist`, and those that need exclusive use of the
-    /// host.
-    fn steps_on_other_builds(&self) -> [Step; 4] {
+    /// Returns the steps that build the baseline and `dist`, followed by the benchmarks (`speed`) and the KVM
+    /// tests. The last two run the `dist` programs and need exclusive use of the host.
+    fn baseline_and_dist_steps(&self) -> [Step; 4] {
         let baseline = self.build.path("baseline");
-        let builds =
+        let baseline_builds =
             BASELINE_RELEASES.map(|release| format!("scripts/build-commit {release} {baseline}/{release}"));
         // Build the packaged programs, and the installer that `./hearth metal image` uses.
         let dist = "cargo build --locked --profile dist -p hearth -p hearthd -p kindling-installer";
+        let target_dir = self.build.path("");
         let speed = format!(
-            "cargo xtask-release bench summary --check --hearthd {} --hearth {} --dir {}",
+            "cargo xtask-release bench summary --check --hearthd {} --hearth {} --dir {target_dir}",
             self.build.path("dist/hearthd"),
             self.build.path("dist/hearth"),
-            self.build.path("")
         );
-        let mut kvm = self.nextest("kvm", Lane::First, &Vec::from_iter(parts::KVM.filter()));
-        kvm.script = self.program_variables(true) + &kvm.script;
+        let kvm_filters = Vec::from_iter(parts::KVM.filter());
+        let mut kvm = self.nextest("kvm", Lane::First, &kvm_filters);
+        kvm.script = self.variables_to_run_dist() + &kvm.script;
         if self.options.filter.is_some() && self.options.part.is_none() {
-            // The filter may be meant for the `test` step alone.
+            // The user's filter may be meant for the `test` step alone, and then match no KVM test.
             kvm.script += " --no-tests pass";
         }
         [
-            self.step("baseline", Lane::First, &builds.join(" && ")),
+            self.step("baseline", Lane::First, &baseline_builds.join(" && ")),
             self.step(DIST, Lane::First, dist),
             self.step_with_summary("speed", Lane::First, &speed),
             kvm,
@@ -236,8 +260,8 @@ impl Plan<'_> {
         let deny = "cargo deny --locked --log-level error check bans licenses sources";
         let mut steps = vec![
             self.step("deny", Lane::Background, deny),
-            // Lint before the tests, so that they reuse the compiled Go packages. Run concurrently, both
-            // would compile them.
+            // The linter and the tests compile the same Go packages. The linter runs first, so that the tests
+            // reuse its packages instead of compiling them at the same time.
             self.step("lint", Lane::First, "scripts/lint"),
             self.step("console", Lane::Background, "scripts/check-console"),
         ];
@@ -275,9 +299,9 @@ pub(crate) fn select(steps: Vec<Step>, only: &[String]) -> Result<(Vec<Step>, Ve
             names.join(", ")
         );
     }
-    let (selected, left_out): (Vec<Step>, Vec<Step>) = steps
-        .into_iter()
-        .partition(|step| only.is_empty() || step.name == BUILD || only.iter().any(|name| name == step.name));
+    let is_selected =
+        |step: &Step| only.is_empty() || step.name == BUILD || only.iter().any(|name| name == step.name);
+    let (selected, left_out): (Vec<Step>, Vec<Step>) = steps.into_iter().partition(is_selected);
     Ok((selected, left_out.iter().map(|step| step.name).collect()))
 }
 
@@ -322,10 +346,9 @@ mod tests {
             };
             let steps = all(&options, None, Path::new("/target"));
             let uses_test_build = steps.iter().any(|step| {
-                step.name != BUILD
-                    && ["debug/xtask", "binaries.json"]
-                        .iter()
-                        .any(|file| step.script.contains(file))
+                let runs_xtask = step.script.contains("debug/xtask");
+                let runs_test_binaries = step.script.contains("binaries.json");
+                step.name != BUILD && (runs_xtask || runs_test_binaries)
             });
             // A part has the build step as well if one of its steps uses the build's output.
             let expected = part.steps.len() + usize::from(uses_test_build);
@@ -353,6 +376,7 @@ mod tests {
                 ..Options::default()
             };
             let steps = all(&options, None, Path::new("/target"));
+            // Each of these parts ends by building `dist` and then running it.
             let [.., build, run] = &steps[..] else {
                 panic!("{part} has too few steps");
             };

@@ -1,5 +1,5 @@
-//! A supervisor process between the driver and a step's command, which kills everything that the command has
-//! started.
+//! A supervisor process between the driver (the program behind `./test`) and a step's command. The supervisor
+//! kills everything that the command has started.
 //!
 //! Servers and guests detach from the tests that start them, so an interrupted test would leave them running.
 //! The supervisor is a subreaper, so they remain its descendants. It kills them when the command exits, when
@@ -25,15 +25,18 @@ pub(crate) const FLAG: &str = "--supervise";
 /// its descendants, in milliseconds, to standard output.
 pub(crate) fn run(command: &[OsString]) -> Result<ExitCode> {
     prctl::set_child_subreaper(true)?;
+    // The death of the driver then arrives as SIGTERM.
     prctl::set_pdeathsig(Signal::SIGTERM)?;
     let (program, arguments) = command.split_first().context("no command to supervise")?;
     let child = Command::new(program).args(arguments).stdout(stderr()).spawn();
     let child = child.with_context(|| format!("cannot start `{}`", program.display()))?;
-    let has_succeeded = wait_for(Pid::from_raw(i32::try_from(child.id())?));
+    // An error from waiting is returned only at the end, so that the descendants are killed in any case.
+    let wait_result = wait_for(Pid::from_raw(i32::try_from(child.id())?));
     kill_descendants()?;
     let usage = getrusage(UsageWho::RUSAGE_CHILDREN)?;
     println!("{}", (usage.user_time() + usage.system_time()).num_milliseconds());
-    Ok(if has_succeeded? {
+    let has_succeeded = wait_result?;
+    Ok(if has_succeeded {
         ExitCode::SUCCESS
     } else {
         ExitCode::FAILURE
@@ -49,6 +52,7 @@ fn wait_for(command: Pid) -> Result<bool> {
     loop {
         match waitpid(None, Some(WaitPidFlag::WNOHANG)) {
             Ok(WaitStatus::StillAlive) => {
+                // No child has exited. Sleep until one does, or until a termination signal arrives.
                 if signals.wait()? != Signal::SIGCHLD {
                     return Ok(false);
                 }

@@ -22,32 +22,26 @@ pub(crate) struct TestBuild {
 impl TestBuild {
     pub(crate) fn new(part: Option<&Part>, changed: Option<&Selection>, target: &Path) -> TestBuild {
         let kind = part.map_or(Build::Standard, |part| part.build);
-        let names = match (part, changed) {
-            (Some(part), _) if kind == Build::Optimised => Some(part.packages.to_vec()),
-            (_, Some(changed)) => Some(Vec::from_iter(changed.built_packages())),
-            _ => None,
-        };
-        // Including the crate `FEATURES` gives a subset of crates the same features as in a build of the
-        // whole workspace.
-        let arguments = |names: Vec<&str>| {
-            let names = [FEATURES].into_iter().chain(names);
-            names
-                .map(|name| format!("-p {}", shell_quote(name)))
-                .collect::<Vec<_>>()
-                .join(" ")
+        let selected_crates = if let Some(part) = part
+            && kind == Build::Optimised
+        {
+            Some(part.packages.to_vec())
+        } else {
+            changed.map(|changed| Vec::from_iter(changed.built_packages()))
         };
         TestBuild {
             kind,
             target: target.to_owned(),
-            packages: names.map(arguments),
+            packages: selected_crates.map(arguments_selecting),
         }
     }
 
     /// Returns the script of the build step. Programs and tests are built together, so that cargo resolves
     /// features once.
     pub(crate) fn script(&self) -> String {
-        let directory = self.profile_path("");
-        let mut commands = vec![format!("scripts/crate-cache restore {directory}")];
+        let output_dir = self.profile_path("");
+        // The crate cache holds compiled third-party crates outside the checkout.
+        let mut commands = vec![format!("scripts/crate-cache restore {output_dir}")];
         if self.kind == Build::Simulations {
             // `--examples` makes cargo resolve features with the dev-dependencies, as for the tests.
             commands
@@ -55,9 +49,12 @@ impl TestBuild {
             return self.environment() + &commands.join("; ");
         }
         commands.push(format!("{} --timings", self.compile()));
-        if self.packages.is_none() {
-            commands.push(format!("scripts/crate-cache save {directory}"));
+        let builds_whole_workspace = self.packages.is_none();
+        if builds_whole_workspace {
+            commands.push(format!("scripts/crate-cache save {output_dir}"));
         }
+
+        // Save the test binaries' list and cargo's metadata for the command that `nextest()` returns.
         let packages = self.package_arguments();
         let binaries = self.path("ci/binaries.json");
         let metadata = self.path("ci/metadata.json");
@@ -113,6 +110,7 @@ impl TestBuild {
         matches!(self.kind, Build::Optimised | Build::Simulations)
     }
 
+    /// Returns the `export` commands that precede the cargo commands.
     fn environment(&self) -> String {
         if self.is_optimised() {
             format!(
@@ -134,6 +132,15 @@ impl TestBuild {
         };
         self.path(format!("{directory}/{name}").trim_end_matches('/'))
     }
+}
+
+/// Returns cargo's `-p` arguments for a subset of the workspace's crates.
+fn arguments_selecting(crates: Vec<&str>) -> String {
+    // The crate `FEATURES` depends on all others. Selecting it too gives the subset the same features as in a
+    // build of the whole workspace.
+    let names = [FEATURES].into_iter().chain(crates);
+    let arguments: Vec<String> = names.map(|name| format!("-p {}", shell_quote(name))).collect();
+    arguments.join(" ")
 }
 
 pub(crate) fn shell_quote(word: &str) -> String {

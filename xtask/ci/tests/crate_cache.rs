@@ -2,24 +2,31 @@
 
 use std::process::Command;
 
-/// A shell script, in which `$0` is the script under test. It saves the build `a`, restores it as `b` and
-/// lists the result. It then checks that other compiler flags restore nothing, that a truncated cache is
-/// deleted and restores nothing, and that an unwritable cache is no error.
+/// A shell script, in which `$0` is the script under test. Any failing command fails the test.
 const SCENARIO: &str = r#"
-cd "$(mktemp -d)"; trap 'rm -rf "$PWD"' EXIT
-export HEARTH_CRATE_CACHE="$PWD/the cache"
-mkdir -p a/debug/{deps,build/serde_json-1a,.fingerprint/{serde_json-1a,hearth-ci-2b}}
-touch a/debug/deps/{libserde_json-1a.rlib,hearth_ci-2b}
-"$0" save "$PWD/a/debug"
-"$0" restore "$PWD/b/debug" >&2
-(cd b/debug; echo */* .fingerprint/*)
+    cd "$(mktemp -d)"; trap 'rm -rf "$PWD"' EXIT
+    export HEARTH_CRATE_CACHE="$PWD/the cache"
 
-CFLAGS=-Dother "$0" restore "$PWD/other/debug"
-test ! -e other/debug
-truncate -s -3 "$HEARTH_CRATE_CACHE"/*
-"$0" restore "$PWD/damaged/debug"
-rmdir damaged "$HEARTH_CRATE_CACHE"
-HEARTH_CRATE_CACHE=/dev/null/unwritable "$0" save "$PWD/a/debug"
+    # The build `a` has a third-party crate (serde_json) and a workspace crate (hearth-ci).
+    mkdir -p a/debug/{deps,build/serde_json-1a,.fingerprint/{serde_json-1a,hearth-ci-2b}}
+    touch a/debug/deps/{libserde_json-1a.rlib,hearth_ci-2b}
+
+    # Save it, restore it as `b`, and print the restored files for the test to compare.
+    "$0" save "$PWD/a/debug"
+    "$0" restore "$PWD/b/debug" >&2
+    (cd b/debug; echo */* .fingerprint/*)
+
+    # With other compiler flags, nothing is restored.
+    CFLAGS=-Dother "$0" restore "$PWD/other/debug"
+    test ! -e other/debug
+
+    # A truncated archive restores nothing and is deleted. `rmdir` checks that both directories are empty.
+    truncate -s -3 "$HEARTH_CRATE_CACHE"/*
+    "$0" restore "$PWD/damaged/debug"
+    rmdir damaged "$HEARTH_CRATE_CACHE"
+
+    # An unwritable cache is no error.
+    HEARTH_CRATE_CACHE=/dev/null/unwritable "$0" save "$PWD/a/debug"
 "#;
 
 #[test]

@@ -1,4 +1,7 @@
 //! Tests that a CI step leaves no process behind, however it ends.
+//!
+//! The driver (the program behind `./test`) runs each step under a supervisor, `hearth-ci --supervise`, which
+//! must kill whatever the step has started.
 
 use std::io::{BufRead, BufReader, Read};
 use std::path::Path;
@@ -10,52 +13,64 @@ use nix::unistd::Pid;
 /// Starts a daemon as `hearth up` does, orphaned and in its own session, and prints its PID.
 const START_DAEMON: &str = "(setsid sleep 600 >/dev/null 2>&1 & echo $!)";
 
-/// Runs the shell script `parent` with the supervisor and the step as its arguments, and asserts that the
-/// step's daemon is gone afterwards. If `signal` is given, it is sent to `parent` once the daemon is running.
-/// Returns whether `parent` exited successfully.
-fn assert_server_ends(parent: &str, step: &str, signal: Option<Signal>) -> bool {
+/// A launcher script that replaces itself with the supervisor, so that signals go to the supervisor.
+const EXEC_SUPERVISOR: &str = r#"exec "$@""#;
+/// A launcher script that stands in for the driver. `; true` keeps the shell alive as the supervisor's
+/// parent.
+const FAKE_DRIVER: &str = r#""$@"; true"#;
+
+/// Runs a supervised step that starts a daemon and then executes `step`. Asserts that the daemon is gone
+/// afterwards.
+///
+/// The shell script `launcher` starts the supervisor, whose command line it gets as `"$@"`. If `signal` is
+/// given, it is sent to the launcher once the daemon is running. Returns whether the launcher succeeded.
+fn run_and_assert_daemon_ends(launcher: &str, step: &str, signal: Option<Signal>) -> bool {
     let mut process = Command::new("sh")
-        .args(["-c", parent, "sh", env!("CARGO_BIN_EXE_hearth-ci"), "--supervise"])
+        .args([
+            "-c",
+            launcher,
+            "sh",
+            env!("CARGO_BIN_EXE_hearth-ci"),
+            "--supervise",
+        ])
         .args(["sh", "-c", &format!("{START_DAEMON}; {step}")])
         .stdout(Stdio::null())
         .stderr(Stdio::piped())
         .spawn()
         .unwrap();
+    // The supervisor redirects the step's output, which starts with the daemon's PID, to standard error.
     let mut log = BufReader::new(process.stderr.take().unwrap());
-    let mut server = String::new();
-    log.read_line(&mut server).unwrap();
-    let server = format!("/proc/{}", server.trim().parse::<u32>().unwrap());
+    let mut daemon_pid = String::new();
+    log.read_line(&mut daemon_pid).unwrap();
+    let daemon_proc_dir = format!("/proc/{}", daemon_pid.trim().parse::<u32>().unwrap());
     if let Some(signal) = signal {
-        assert!(Path::new(&server).exists());
+        assert!(Path::new(&daemon_proc_dir).exists());
         kill(Pid::from_raw(process.id().try_into().unwrap()), signal).unwrap();
     }
     // The log reaches EOF when the supervisor exits.
     log.read_to_end(&mut vec![]).unwrap();
-    assert!(!Path::new(&server).exists(), "the step's server still runs");
+    assert!(
+        !Path::new(&daemon_proc_dir).exists(),
+        "the step's server still runs"
+    );
     process.wait().unwrap().success()
 }
 
 #[test]
 fn daemon_is_killed_when_the_step_exits() {
-    assert!(assert_server_ends(r#"exec "$@""#, "true", None));
-    assert!(!assert_server_ends(r#"exec "$@""#, "exit 3", None));
+    let succeeds = |step| run_and_assert_daemon_ends(EXEC_SUPERVISOR, step, None);
+    assert!(succeeds("true"));
+    assert!(!succeeds("exit 3"));
 }
 
 #[test]
 fn daemon_is_killed_when_the_step_is_terminated() {
-    assert!(!assert_server_ends(
-        r#"exec "$@""#,
-        "sleep 600",
-        Some(Signal::SIGTERM)
-    ));
+    let has_succeeded = run_and_assert_daemon_ends(EXEC_SUPERVISOR, "sleep 600", Some(Signal::SIGTERM));
+    assert!(!has_succeeded);
 }
 
 #[test]
 fn daemon_is_killed_when_the_driver_is_killed() {
-    // `; true` keeps the shell alive as the supervisor's parent, so that it stands in for the driver.
-    assert!(!assert_server_ends(
-        r#""$@"; true"#,
-        "sleep 600",
-        Some(Signal::SIGKILL)
-    ));
+    let has_succeeded = run_and_assert_daemon_ends(FAKE_DRIVER, "sleep 600", Some(Signal::SIGKILL));
+    assert!(!has_succeeded);
 }

@@ -80,31 +80,34 @@ impl Drop for Cluster {
 
 impl Cluster {
     pub(super) fn start(product: Product, members: usize, programs: &Programs) -> Result<Cluster> {
-        let hearthd = &programs.hearthd;
-        let dir = &programs.dir;
         let ports = free_ports(2 * members)?;
-        let (clients, peers) = ports.split_at(members);
-        let dir = tempfile::Builder::new().prefix("bench-").tempdir_in(dir)?;
+        let (client_ports, peer_ports) = ports.split_at(members);
+        let dir = tempfile::Builder::new()
+            .prefix("bench-")
+            .tempdir_in(&programs.dir)?;
         let mut cluster = Cluster {
             children: Vec::new(),
-            client_ports: clients.to_vec(),
+            client_ports: client_ports.to_vec(),
             dir,
         };
-        let mut tls = String::new();
+        // All Chainfire members share the certificate `m`. etcd runs without TLS.
+        let mut tls_config = String::new();
         if product == Product::Chainfire {
             let authority = Authority::create("hearth.internal", SystemTime::now())?;
             let cert_dir = cluster.dir.path();
-            tls = write_certificate(cert_dir, &authority, "m", "service/chainfire")?;
+            tls_config = write_certificate(cert_dir, &authority, "m", "service/chainfire")?;
             // The DNS benchmark needs certificates for FlashDNS and for the operator who writes its records.
             write_certificate(cert_dir, &authority, "flashdns", "service/flashdns")?;
             write_certificate(cert_dir, &authority, "operator", "operator/root")?;
         }
-        for n in 0..members {
+        for index in 0..members {
             let mut command = match product {
-                Product::Etcd => cluster.etcd_command(n, peers, &programs.etcd),
-                Product::Chainfire => cluster.chainfire_command(n, peers, hearthd, &tls)?,
+                Product::Etcd => cluster.etcd_command(index, peer_ports, &programs.etcd),
+                Product::Chainfire => {
+                    cluster.chainfire_command(index, peer_ports, &programs.hearthd, &tls_config)?
+                }
             };
-            let log = std::fs::File::create(cluster.dir.path().join(format!("{n}.log")))?;
+            let log = std::fs::File::create(cluster.dir.path().join(format!("{index}.log")))?;
             let child = command
                 .stdin(Stdio::null())
                 .stdout(log.try_clone()?)
@@ -117,47 +120,59 @@ impl Cluster {
         Ok(cluster)
     }
 
-    fn etcd_command(&self, n: usize, peers: &[u16], program: &Path) -> Command {
+    fn etcd_command(&self, index: usize, peer_ports: &[u16], program: &Path) -> Command {
         let url = |port: u16| format!("http://127.0.0.1:{port}");
-        let initial_cluster: Vec<String> = peers
+        let initial_cluster: Vec<String> = peer_ports
             .iter()
             .enumerate()
-            .map(|(n, port)| format!("m{n}={}", url(*port)))
+            .map(|(other, port)| format!("m{other}={}", url(*port)))
             .collect();
         let mut command = Command::new(program);
         command
-            .args(["--log-level", "error", "--name", &format!("m{n}"), "--data-dir"])
-            .arg(self.dir.path().join(format!("m{n}")))
+            .args([
+                "--log-level",
+                "error",
+                "--name",
+                &format!("m{index}"),
+                "--data-dir",
+            ])
+            .arg(self.dir.path().join(format!("m{index}")))
             .args([
                 "--listen-client-urls",
-                &url(self.client_ports[n]),
+                &url(self.client_ports[index]),
                 "--advertise-client-urls",
-                &url(self.client_ports[n]),
+                &url(self.client_ports[index]),
             ])
             .args([
                 "--listen-peer-urls",
-                &url(peers[n]),
+                &url(peer_ports[index]),
                 "--initial-advertise-peer-urls",
-                &url(peers[n]),
+                &url(peer_ports[index]),
             ])
             .args(["--initial-cluster", &initial_cluster.join(",")]);
         command
     }
 
-    fn chainfire_command(&self, n: usize, peers: &[u16], hearthd: &Path, tls: &str) -> Result<Command> {
+    fn chainfire_command(
+        &self,
+        index: usize,
+        peer_ports: &[u16],
+        hearthd: &Path,
+        tls_config: &str,
+    ) -> Result<Command> {
         let dir = self.dir.path().display();
         let mut text = format!(
-            "[service]\nname = \"m{n}\"\ndata_dir = \"{dir}/m{n}\"\nlog_level = \"warn\"\nshutdown_grace_s = 5\n\
-             {tls}[chainfire]\nmember = \"m{n}\"\ncluster = \"bench\"\nlisten_client = \"127.0.0.1:{}\"\n\
+            "[service]\nname = \"m{index}\"\ndata_dir = \"{dir}/m{index}\"\nlog_level = \"warn\"\nshutdown_grace_s = 5\n\
+             {tls_config}[chainfire]\nmember = \"m{index}\"\ncluster = \"bench\"\nlisten_client = \"127.0.0.1:{}\"\n\
              listen_peer = \"127.0.0.1:{}\"\nplaintext_loopback = true\n",
-            self.client_ports[n], peers[n]
+            self.client_ports[index], peer_ports[index]
         );
-        for (n, (client, peer)) in self.client_ports.iter().zip(peers).enumerate() {
+        for (other, (client, peer)) in self.client_ports.iter().zip(peer_ports).enumerate() {
             text += &format!(
-                "[[chainfire.members]]\nname = \"m{n}\"\nclient = \"127.0.0.1:{client}\"\npeer = \"127.0.0.1:{peer}\"\n"
+                "[[chainfire.members]]\nname = \"m{other}\"\nclient = \"127.0.0.1:{client}\"\npeer = \"127.0.0.1:{peer}\"\n"
             );
         }
-        let path = self.dir.path().join(format!("m{n}.toml"));
+        let path = self.dir.path().join(format!("m{index}.toml"));
         std::fs::write(&path, text)?;
         let mut command = Command::new(hearthd);
         command.arg("chainfire").arg("--config").arg(path);
@@ -202,13 +217,11 @@ impl Cluster {
         let deadline = Instant::now() + START_TIMEOUT;
         for channel in &channels {
             let mut kv = KvClient::new(channel.clone());
-            while let Err(status) = kv
-                .range(RangeRequest {
-                    key: PROBE_KEY.into(),
-                    ..Default::default()
-                })
-                .await
-            {
+            let probe = RangeRequest {
+                key: PROBE_KEY.into(),
+                ..Default::default()
+            };
+            while let Err(status) = kv.range(probe.clone()).await {
                 ensure!(
                     Instant::now() < deadline,
                     "not serving: {status}; logs in {}",

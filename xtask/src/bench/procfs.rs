@@ -28,7 +28,7 @@ pub(super) fn usage(pids: &[u32]) -> Result<Usage> {
 
 /// Returns the CPU time that a process has used so far, including that of its exited children.
 pub(super) fn process_cpu_time(pid: u32) -> Result<Duration> {
-    let ticks = nix::unistd::sysconf(nix::unistd::SysconfVar::CLK_TCK)?.unwrap_or(100);
+    let ticks_per_second = nix::unistd::sysconf(nix::unistd::SysconfVar::CLK_TCK)?.unwrap_or(100);
     let stat = std::fs::read_to_string(format!("/proc/{pid}/stat"))?;
     // The command name can contain spaces, so fields are counted from its closing parenthesis. The four that
     // are summed are `utime`, `stime`, `cutime` and `cstime`.
@@ -37,7 +37,9 @@ pub(super) fn process_cpu_time(pid: u32) -> Result<Duration> {
         .skip(11)
         .take(4)
         .filter_map(|text| text.parse::<f64>().ok());
-    Ok(Duration::from_secs_f64(tick_counts.sum::<f64>() / ticks as f64))
+    Ok(Duration::from_secs_f64(
+        tick_counts.sum::<f64>() / ticks_per_second as f64,
+    ))
 }
 
 /// Reads the size on the line of `/proc/<pid>/<file>` that starts with `prefix`, in MiB.

@@ -16,6 +16,7 @@ use plasmavmc_core::{
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
 
+use super::measurement::micros_since;
 use super::procfs::load_average;
 
 /// Cluster sizes to measure.
@@ -25,15 +26,16 @@ const GIB: u64 = 1 << 30;
 pub(super) fn run(seconds: u64) -> Result<()> {
     println!("nodes  request     decisions/s  p50 us  p99 us  refused");
     for nodes in NODE_COUNTS {
-        for (name, constrained) in [("plain", false), ("grouped", true)] {
-            measure(nodes, name, constrained, Duration::from_secs(seconds))?;
+        for (request_name, constrained) in [("plain", false), ("grouped", true)] {
+            measure(nodes, request_name, constrained, Duration::from_secs(seconds))?;
         }
     }
     println!("load average {:.2}", load_average());
     Ok(())
 }
 
-fn measure(nodes: usize, name: &str, constrained: bool, duration: Duration) -> Result<()> {
+/// Places VMs for `duration`, or until the scheduler refuses one, and prints one row.
+fn measure(nodes: usize, request_name: &str, constrained: bool, duration: Duration) -> Result<()> {
     let mut rng = SmallRng::seed_from_u64(1);
     let mut cluster = Cluster::new(Policy::default());
     for number in 0..nodes {
@@ -61,12 +63,15 @@ fn measure(nodes: usize, name: &str, constrained: bool, duration: Duration) -> R
             updated_node.claimed = Resources::default();
         }
         cluster.upsert(updated_node);
-        // Every eighth decision moves the group's member, so that the excluded node varies.
-        if constrained && latencies_us.len().is_multiple_of(8) {
+        // On every eighth decision, the anti-affinity group's one member moves to the chosen node. The node
+        // that the group excludes therefore varies.
+        let decision_count = latencies_us.len();
+        if constrained && decision_count.is_multiple_of(8) {
             placement.groups = anti_affinity_groups(&decision.node);
         }
-        latencies_us.push(u32::try_from(decision_started_at.elapsed().as_micros()).unwrap_or(u32::MAX));
+        latencies_us.push(micros_since(decision_started_at));
     }
+
     let rate = latencies_us.len() as f64 / started_at.elapsed().as_secs_f64();
     latencies_us.sort_unstable();
     let percentile = |percent: usize| {
@@ -76,7 +81,7 @@ fn measure(nodes: usize, name: &str, constrained: bool, duration: Duration) -> R
             .unwrap_or(0)
     };
     println!(
-        "{nodes:>5}  {name:<10} {rate:>12.0} {:>7} {:>7} {refused:>8}",
+        "{nodes:>5}  {request_name:<10} {rate:>12.0} {:>7} {:>7} {refused:>8}",
         percentile(50),
         percentile(99)
     );
@@ -84,7 +89,7 @@ fn measure(nodes: usize, name: &str, constrained: bool, duration: Duration) -> R
 }
 
 fn node(number: usize, rng: &mut SmallRng) -> Result<NodeView> {
-    let gib = [32, 64, 128].get(number % 3).copied().unwrap_or(32);
+    let memory_gib = [32, 64, 128].get(number % 3).copied().unwrap_or(32);
     let rack = BTreeMap::from([("rack".to_owned(), format!("rack{}", number % 4))]);
     Ok(NodeView {
         pools: BTreeMap::new(),
@@ -94,7 +99,7 @@ fn node(number: usize, rng: &mut SmallRng) -> Result<NodeView> {
         schedulable: number % 20 != 13,
         capacity: Resources {
             vcpus: 32,
-            memory_bytes: gib * GIB,
+            memory_bytes: memory_gib * GIB,
             disk_bytes: 1000 * GIB,
         },
         claimed: Resources {
@@ -102,10 +107,11 @@ fn node(number: usize, rng: &mut SmallRng) -> Result<NodeView> {
             memory_bytes: rng.random_range(0..16) * GIB,
             disk_bytes: rng.random_range(0..100) * GIB,
         },
+        // Two equal NUMA cells.
         cells: vec![
             Cell {
                 vcpus: 16,
-                memory_bytes: gib / 2 * GIB
+                memory_bytes: memory_gib / 2 * GIB
             };
             2
         ],
@@ -124,6 +130,7 @@ fn node(number: usize, rng: &mut SmallRng) -> Result<NodeView> {
     })
 }
 
+/// Returns one anti-affinity group, whose only member runs on `node`.
 fn anti_affinity_groups(node: &str) -> Vec<Group> {
     vec![Group {
         name: "web".to_owned(),

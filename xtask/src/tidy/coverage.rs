@@ -1,5 +1,7 @@
 //! Checks that every end-to-end scenario declares what it covers, and that every product crate is covered.
-//! `./test --changed` selects scenarios by these headers.
+//!
+//! A scenario file has a `Covers:` line in its header, which lists its subjects: crates, modules or paths.
+//! `./test --changed` selects scenarios by these subjects.
 
 use hearth_ci::Subject;
 
@@ -19,6 +21,8 @@ pub(super) struct SourceFile {
 /// Checks the scenarios' headers. `exists` reports whether a file or directory exists in the workspace.
 pub(super) fn check(sources: &[SourceFile], exists: impl Fn(&str) -> bool) -> Vec<Finding> {
     let mut findings = vec![];
+    // Start with all product crates, and remove each one that a scenario covers. `dedup` is enough, because
+    // the files of one crate are adjacent.
     let mut uncovered: Vec<&str> = sources.iter().map(|source| source.package.as_str()).collect();
     uncovered.dedup();
     uncovered.retain(|name| layers::is_product(name));
@@ -32,7 +36,8 @@ pub(super) fn check(sources: &[SourceFile], exists: impl Fn(&str) -> bool) -> Ve
             ));
         }
         // A crate's asynchronous integration tests may have the header too.
-        if !subjects.is_empty() && !is_scenario && !source.text.contains("#[tokio::test") {
+        let has_async_tests = source.text.contains("#[tokio::test");
+        if !subjects.is_empty() && !is_scenario && !has_async_tests {
             findings.push(format!(
                 "{path} has a `//! Covers:` header but no test; move it to the file with the tests"
             ));
@@ -54,11 +59,9 @@ pub(super) fn check(sources: &[SourceFile], exists: impl Fn(&str) -> bool) -> Ve
         }
     }
     let advice = "name it in the `//! Covers:` header of the scenarios that test it";
-    findings.extend(
-        uncovered
-            .iter()
-            .map(|name| format!("no end-to-end scenario covers `{name}`; {advice}")),
-    );
+    for name in uncovered {
+        findings.push(format!("no end-to-end scenario covers `{name}`; {advice}"));
+    }
     findings
 }
 
@@ -66,6 +69,8 @@ pub(super) fn check(sources: &[SourceFile], exists: impl Fn(&str) -> bool) -> Ve
 mod tests {
     use super::*;
 
+    /// Checks a workspace with the product crate `iam-app`, the test support crate `testkit`, the directory
+    /// `sdk`, and one scenario file with the given text.
     fn findings(scenario: &str) -> String {
         let file = |package: &str, path: &str, text: &str| SourceFile {
             package: package.to_owned(),

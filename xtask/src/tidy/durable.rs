@@ -7,6 +7,7 @@ use super::finding::Finding;
 use super::sources::{is_test_file, without_tests};
 
 const DURABLE_MODULE: &str = "crates/base/hearth-disk/src/durable.rs";
+/// Calls that sync or rename, which only the durable module may make.
 const RAW_CALLS: [&str; 7] = [
     "sync_all",
     "sync_data",
@@ -16,7 +17,7 @@ const RAW_CALLS: [&str; 7] = [
     "fdatasync(",
     "syncfs(",
 ];
-/// Files that may call `fs::write`.
+/// Files that may call `fs::write`. An entry matches every path that contains it.
 const UNSYNCED_WRITERS: &[&str] = &[
     // These write to the kernel's pseudo-files.
     "plasmavmc-agent/src/net/sysctl.rs",
@@ -60,11 +61,10 @@ pub(super) fn check(path: &str, source: &str) -> Vec<Finding> {
         return vec![];
     }
     let may_write = UNSYNCED_WRITERS.iter().any(|writer| path.contains(writer));
-    let may_create = may_write
-        || UNSYNCED_CREATORS.iter().any(|creator| path.contains(creator))
-        || ["durable::commit(", "durable::sync_"]
-            .iter()
-            .any(|call| source.contains(call));
+    let is_listed_creator = UNSYNCED_CREATORS.iter().any(|creator| path.contains(creator));
+    // A file that calls these functions is assumed to sync whatever it creates.
+    let syncs_through_module = source.contains("durable::commit(") || source.contains("durable::sync_");
+    let may_create = may_write || is_listed_creator || syncs_through_module;
     let mut findings = vec![];
     for (number, line) in without_tests(source) {
         let code = line.split("//").next().unwrap_or_default();
@@ -101,6 +101,8 @@ mod tests {
             assert!(check(DURABLE_MODULE, line).is_empty());
             assert!(check("crates/a/b/tests/main.rs", line).is_empty());
         }
+        // These are allowed: a listed writer, a created file that is committed, and a call named in a
+        // comment.
         assert!(check("bin/hearthd/src/source.rs", "fs::write(a, b)?;").is_empty());
         assert!(check(product, "durable::commit(&File::create(a)?, a, b)?;").is_empty());
         assert!(check(product, "durable::rename(a, b)?; // Not fs::rename.").is_empty());

@@ -2,25 +2,20 @@
 //! enable. If one is missing, building a subset of the workspace recompiles third-party crates.
 
 use super::finding::Finding;
-use super::layers::Package;
+use super::layers::{Dependency, Package};
 
 const FEATURES_CRATE: &str = "hearth-features";
 
 pub(super) fn check(packages: &[Package]) -> Vec<Finding> {
-    let listed = packages.iter().filter(|package| package.name == FEATURES_CRATE);
-    let listed: Vec<_> = listed.flat_map(|package| &package.dependencies).collect();
+    let features_crate = packages.iter().filter(|package| package.name == FEATURES_CRATE);
+    let entries: Vec<_> = features_crate.flat_map(|package| &package.dependencies).collect();
     let mut findings = vec![];
     for dependency in packages.iter().flat_map(|package| &package.dependencies) {
-        let is_listed = listed.iter().any(|entry| {
-            entry.name == dependency.name
-                && dependency
-                    .features
-                    .iter()
-                    .all(|name| entry.features.contains(name))
-        });
-        let is_for_tests_on_linux = dependency.kind.as_deref() != Some("build")
-            && dependency.target.as_deref() != Some("cfg(windows)");
-        if is_for_tests_on_linux && !is_listed {
+        // Cargo resolves the features of build dependencies separately, and the tests run only on Linux.
+        let is_exempt = dependency.kind.as_deref() == Some("build")
+            || dependency.target.as_deref() == Some("cfg(windows)");
+        let is_listed = entries.iter().any(|entry| covers(entry, dependency));
+        if !is_exempt && !is_listed {
             findings.push(format!(
                 "xtask/features/Cargo.toml must list `{}` with the features {:?}",
                 dependency.name, dependency.features
@@ -30,6 +25,15 @@ pub(super) fn check(packages: &[Package]) -> Vec<Finding> {
     findings.sort();
     findings.dedup();
     findings
+}
+
+/// Whether `entry` is the same crate as `dependency`, with at least its features.
+fn covers(entry: &Dependency, dependency: &Dependency) -> bool {
+    let has_all_features = dependency
+        .features
+        .iter()
+        .all(|name| entry.features.contains(name));
+    entry.name == dependency.name && has_all_features
 }
 
 #[cfg(test)]
@@ -48,6 +52,7 @@ mod tests {
             .iter()
             .filter_map(|text| text.split('`').nth(1))
             .collect();
+        // `b` lacks a feature and `c` is missing. `d` is a build dependency.
         assert_eq!(names, ["b", "c"]);
     }
 }

@@ -26,9 +26,23 @@ enum Layer {
     Top,
 }
 
+/// A crate's place in the architecture.
+#[derive(Clone, Copy)]
+struct Position {
+    layer: Layer,
+    /// The service that owns the crate, or the empty string for a shared crate.
+    service: &'static str,
+}
+
+/// The position of a crate that has no entry in [`CRATE_LAYERS`] and on which only `hearthd` depends. Such a
+/// crate is a server that `hearthd` runs as one of its roles.
+const HEARTHD_ROLE: Position = Position {
+    layer: Layer::Server,
+    service: "",
+};
+
 /// Each workspace crate with its layer and its owning service, which is empty for shared crates. A new crate
-/// must be added here, so that its layer is a deliberate decision. A server role that only `hearthd` links
-/// needs no entry.
+/// must be added here, so that its layer is a deliberate decision. The only exception is [`HEARTHD_ROLE`].
 const CRATE_LAYERS: &[(&str, Layer, &str)] = &[
     ("hearth-types", Layer::Types, ""),
     ("hearth-text", Layer::Types, ""),
@@ -69,7 +83,7 @@ const CRATE_LAYERS: &[(&str, Layer, &str)] = &[
     ("plasmavmc-client", Layer::Client, "plasmavmc"),
     ("plasmavmc-dns", Layer::Client, "plasmavmc"),
     ("chainfire-server", Layer::Server, "chainfire"),
-    // For development only: only xtask and the crate's own tests may depend on a simulation.
+    // For development only: see `SIMULATIONS`.
     ("chainfire-sim", Layer::Server, "chainfire"),
     ("plasmavmc-sim", Layer::Server, "plasmavmc"),
     ("iam-server", Layer::Server, "aegis"),
@@ -174,8 +188,8 @@ impl Package {
     fn non_dev_dependencies(&self) -> impl Iterator<Item = &str> {
         self.dependencies
             .iter()
-            .filter(|d| d.kind.as_deref() != Some("dev"))
-            .map(|d| d.name.as_str())
+            .filter(|dependency| dependency.kind.as_deref() != Some("dev"))
+            .map(|dependency| dependency.name.as_str())
     }
 }
 
@@ -188,15 +202,20 @@ pub(crate) fn parse(metadata: &str) -> Result<Vec<Package>> {
 }
 
 pub(crate) fn is_pure_core(name: &str) -> bool {
-    matches!(layer_and_service(name), Some((Layer::Types | Layer::Core, _)))
+    position_of(name).is_some_and(|position| position.layer <= Layer::Core)
 }
 
 /// Whether a crate is part of a program that users run.
 pub(super) fn is_product(name: &str) -> bool {
-    let is_tool =
-        matches!(layer_and_service(name), Some((Layer::Top, _))) && !["hearth", "hearthd"].contains(&name);
-    let is_simulation = SIMULATIONS.iter().any(|(simulation, _)| *simulation == name);
-    !is_tool && !is_simulation && !is_support_crate(name)
+    let is_top = position_of(name).is_some_and(|position| position.layer == Layer::Top);
+    let is_tool = is_top && !["hearth", "hearthd"].contains(&name);
+    !is_tool && simulated_crate(name).is_none() && !is_support_crate(name)
+}
+
+/// Returns the crate that `name` simulates, or `None` if `name` is not a simulation.
+fn simulated_crate(name: &str) -> Option<&'static str> {
+    let (_, simulated) = SIMULATIONS.iter().find(|(simulation, _)| *simulation == name)?;
+    Some(*simulated)
 }
 
 /// Returns the server that a crate is part of, or the crate itself if it is not a part.
@@ -205,45 +224,48 @@ fn server_or_self(name: &str) -> &str {
     entry.map_or(name, |(server, _)| server)
 }
 
-fn layer_and_service(name: &str) -> Option<(Layer, &'static str)> {
-    CRATE_LAYERS
+/// Looks a crate up in [`CRATE_LAYERS`]. Returns `None` for a third-party crate or an unlisted one.
+fn position_of(name: &str) -> Option<Position> {
+    let listed_name = server_or_self(name);
+    let &(_, layer, service) = CRATE_LAYERS.iter().find(|(entry, ..)| *entry == listed_name)?;
+    Some(Position { layer, service })
+}
+
+fn is_used_only_by_hearthd(name: &str, packages: &[Package]) -> bool {
+    let dependents: Vec<&str> = packages
         .iter()
-        .find(|(n, ..)| *n == server_or_self(name))
-        .map(|(_, layer, service)| (*layer, *service))
+        .filter(|package| {
+            package
+                .non_dev_dependencies()
+                .any(|dependency| dependency == name)
+        })
+        .map(|package| package.name.as_str())
+        .collect();
+    dependents == ["hearthd"]
 }
 
 pub(crate) fn check(packages: &[Package]) -> Vec<Finding> {
     let mut findings = vec![];
     for package in packages {
-        let dependents = packages
-            .iter()
-            .filter(|dependent| dependent.non_dev_dependencies().any(|name| name == package.name));
-        // A server role that only `hearthd` links needs no entry in the table.
-        let is_role = dependents
-            .map(|dependent| dependent.name.as_str())
-            .eq(["hearthd"]);
-        let default_position = is_role.then_some((Layer::Server, ""));
-        let Some((layer, service)) = layer_and_service(&package.name).or(default_position) else {
-            findings.push(format!(
-                "`{}` is not in the layer table (xtask/src/tidy/layers.rs): say where it stands",
-                package.name
-            ));
-            continue;
+        let name = package.name.as_str();
+        let position = match position_of(name) {
+            Some(position) => position,
+            None if is_used_only_by_hearthd(name, packages) => HEARTHD_ROLE,
+            None => {
+                findings.push(format!(
+                    "`{name}` is not in the layer table (xtask/src/tidy/layers.rs): say where it stands"
+                ));
+                continue;
+            }
         };
         for dependency in package.non_dev_dependencies() {
-            if layer <= Layer::Core && IMPURE_CRATES.contains(&dependency) {
+            if position.layer <= Layer::Core && IMPURE_CRATES.contains(&dependency) {
                 findings.push(format!(
-                    "`{}` is pure (invariant 2) and may not depend on `{dependency}`",
-                    package.name
+                    "`{name}` is pure (invariant 2) and may not depend on `{dependency}`"
                 ));
             }
-            if let Some(dependency_position) = layer_and_service(dependency) {
-                findings.extend(check_edge(
-                    &package.name,
-                    (layer, service),
-                    dependency,
-                    dependency_position,
-                ));
+            if let Some(dependency_position) = position_of(dependency) {
+                findings.extend(check_edge(name, position, dependency, dependency_position));
             }
         }
     }
@@ -271,54 +293,62 @@ pub(crate) fn check_base_directory(packages: &[Package], root: &Path) -> Vec<Fin
     findings
 }
 
-/// Checks one dependency. `from` and `to` hold the layer and service of `name` and of `dependency`.
-fn check_edge(name: &str, from: (Layer, &str), dependency: &str, to: (Layer, &str)) -> Vec<Finding> {
-    let (from_layer, from_service) = from;
-    let (to_layer, to_service) = to;
+/// Checks one dependency between workspace crates. `from` is the position of `name`, and `to` that of
+/// `dependency`.
+fn check_edge(name: &str, from: Position, dependency: &str, to: Position) -> Vec<Finding> {
     let mut findings = vec![];
-    // xtask may use two top-layer crates: its benchmarks drive guests with the black-box test harness, and
-    // `tidy` parses scenario headers with the same code as `./test`.
+    let is_from_top = from.layer == Layer::Top;
+    let is_between_support_crates = is_support_crate(name) && is_support_crate(dependency);
+
+    // No crate may depend on the top layer, not even from within it. Test support crates may use each other,
+    // and xtask may use two crates: its benchmarks drive guests with the black-box test harness, and `tidy`
+    // parses scenario headers with the same code as `./test`.
     let is_xtask_exception = name == "xtask" && ["hearth-tests", "hearth-ci"].contains(&dependency);
-    let is_among_support = is_support_crate(name) && is_support_crate(dependency);
-    if to_layer > from_layer || (to_layer == Layer::Top && !is_xtask_exception && !is_among_support) {
+    let may_depend_on_top = is_xtask_exception || is_between_support_crates;
+    if to.layer > from.layer || (to.layer == Layer::Top && !may_depend_on_top) {
         findings.push(format!(
             "`{name}` -> `{dependency}` points up (invariant 1): arrows point down only"
         ));
     }
-    let simulated = SIMULATIONS.iter().find(|(simulation, _)| *simulation == name);
-    let depends_on_simulation = SIMULATIONS
-        .iter()
-        .any(|(simulation, _)| *simulation == dependency);
+
+    // Simulations and test support crates stay out of the product.
+    let depends_on_simulation = simulated_crate(dependency).is_some();
     if depends_on_simulation && name != "xtask" {
         findings.push(format!(
             "`{name}` -> `{dependency}`: a simulation is for xtask only"
         ));
     }
-    if is_support_crate(dependency) && !is_among_support && from_layer != Layer::Top && simulated.is_none() {
+    let is_simulation = simulated_crate(name).is_some();
+    let may_use_support = is_between_support_crates || is_from_top || is_simulation;
+    if is_support_crate(dependency) && !may_use_support {
         findings.push(format!("`{name}` -> `{dependency}`: it is a dev-dependency only"));
     }
-    let is_other_service = !to_service.is_empty() && to_service != from_service;
-    if is_other_service && from_layer != Layer::Top && to_layer != Layer::Client {
+
+    let is_shared_crate = to.service.is_empty();
+    let is_other_service = !is_shared_crate && to.service != from.service;
+    if is_other_service && !is_from_top && to.layer != Layer::Client {
         findings.push(format!(
             "`{name}` -> `{dependency}` (invariant 3): a service depends on another one's -client only"
         ));
     }
-    if from_service == "chainfire" && to_service == "aegis" {
+    // Aegis (identity) keeps its data in Chainfire (the store), so even Aegis's client would close a cycle.
+    if from.service == "chainfire" && to.service == "aegis" {
         findings.push(format!(
             "`{name}` -> `{dependency}` (invariant 3): Chainfire knows nothing of Aegis"
         ));
     }
+
     // Each server is a separate process, so it never links another server, even one of the same service.
     // A simulation counts as part of the server that it simulates.
-    let own_server = simulated.map_or(server_or_self(name), |(_, server)| server);
+    let own_server = simulated_crate(name).unwrap_or(server_or_self(name));
     let is_same_server = server_or_self(dependency) == own_server;
-    if from_layer == Layer::Server && to_layer == Layer::Server && !is_same_server {
+    if from.layer == Layer::Server && to.layer == Layer::Server && !is_same_server {
         findings.push(format!(
             "`{name}` -> `{dependency}`: servers are processes, not libraries"
         ));
     }
     // The CLI links client crates, never a server.
-    if name == "hearth" && to_layer == Layer::Server {
+    if name == "hearth" && to.layer == Layer::Server {
         findings.push(format!(
             "`hearth` -> `{dependency}`: the command line depends on clients only"
         ));
@@ -341,18 +371,19 @@ fn check_chain_length(packages: &[Package]) -> Option<Finding> {
             longest = chain;
         }
     }
-    (longest.len() > MAX_CHAIN_LENGTH).then(|| {
-        format!(
-            "chain of {} crates, at most {MAX_CHAIN_LENGTH} allowed: {}",
-            longest.len(),
-            longest.join(" -> ")
-        )
-    })
+    if longest.len() <= MAX_CHAIN_LENGTH {
+        return None;
+    }
+    Some(format!(
+        "chain of {} crates, at most {MAX_CHAIN_LENGTH} allowed: {}",
+        longest.len(),
+        longest.join(" -> ")
+    ))
 }
 
 /// Returns the longest dependency chain that starts at `name`. The graph has only tens of crates, so plain
-/// recursion is enough. `path` breaks cycles, such as the self-edge that a server gets from depending on its
-/// own parts.
+/// recursion is enough. `path` holds the crates that led here. It breaks cycles, such as the edge from a
+/// server to itself that results from depending on its own parts.
 fn longest_chain_from<'a>(
     name: &'a str,
     graph: &BTreeMap<&'a str, BTreeSet<&'a str>>,
@@ -363,12 +394,11 @@ fn longest_chain_from<'a>(
     }
     path.push(name);
     let mut best: Vec<&str> = vec![];
-    for dependency in graph
-        .get(name)
-        .into_iter()
-        .flatten()
-        .filter(|d| graph.contains_key(*d))
-    {
+    for &dependency in graph.get(name).into_iter().flatten() {
+        let is_workspace_crate = graph.contains_key(dependency);
+        if !is_workspace_crate {
+            continue;
+        }
         let chain = longest_chain_from(dependency, graph, path);
         if chain.len() > best.len() {
             best = chain;

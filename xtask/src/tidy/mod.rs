@@ -1,5 +1,5 @@
 //! `cargo xtask tidy`: checks the project's structural rules (crate layers, pure cores, manifests and crate
-//! headers), and reports file sizes.
+//! headers), and reports file sizes. A pure core is a crate that does no I/O.
 //!
 //! Each check is a function from text (metadata JSON, manifests, sources) to findings, so that tests can pass
 //! in fixtures that each break one rule.
@@ -35,23 +35,25 @@ pub(crate) fn run() -> Result<ExitCode> {
     let packages = layers::parse(&metadata(&root)?)?;
     findings.extend(layers::check(&packages));
     findings.extend(layers::check_base_directory(&packages, &root));
-    let workspace = fs::read_to_string(root.join("Cargo.toml"))?;
-    let dependencies = fs::read_to_string(root.join("docs/dependencies.md")).unwrap_or_default();
+    let root_manifest = fs::read_to_string(root.join("Cargo.toml"))?;
+    let dependency_docs = fs::read_to_string(root.join("docs/dependencies.md")).unwrap_or_default();
     findings.extend(manifests::check_dependencies_documented(
-        &workspace,
-        &dependencies,
+        &root_manifest,
+        &dependency_docs,
     )?);
-    findings.extend(profiles::check(&workspace)?);
+    findings.extend(profiles::check(&root_manifest)?);
     findings.extend(features::check(&packages));
-    let mut sources = vec![];
+
+    let mut all_files = vec![];
     for package in &packages {
-        let text = fs::read_to_string(&package.manifest)?;
-        findings.extend(manifests::check(&package.name, &text)?);
-        let files = check_sources(package, &text, &root, &mut findings)?;
+        let manifest = fs::read_to_string(&package.manifest)?;
+        findings.extend(manifests::check(&package.name, &manifest)?);
+        let files = check_sources(package, &manifest, &root, &mut findings)?;
         findings.extend(cycles::check(&files)?);
-        sources.extend(files);
+        all_files.extend(files);
     }
-    findings.extend(coverage::check(&sources, |path| root.join(path).exists()));
+    findings.extend(coverage::check(&all_files, |path| root.join(path).exists()));
+
     sizes::print(&rust_files(&root)?, &root)?;
     for finding in &findings {
         println!("tidy: {finding}");

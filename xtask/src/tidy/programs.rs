@@ -22,35 +22,47 @@ pub(super) fn check(path: &str, source: &str, list: &str) -> Vec<Finding> {
     if !is_product || path.contains("tests") || test_env::is_support_file(path) || path.contains(EXEMPT_DIR) {
         return vec![];
     }
-    // Leave out the unit tests at the end of the file.
-    let end = ["\nmod tests {", "\npub(crate) mod tests {"]
-        .into_iter()
-        .find_map(|start| source.find(start));
-    let code = &source[..end.unwrap_or(source.len())];
     let is_listed = |name: &str| {
         list.lines()
             .any(|row| row.split(';').next().map(str::trim) == Some(name))
     };
-    // Pair the text before each quote with the text after it.
-    let literals = code.split_inclusive('"').zip(code.split('"').skip(1));
-    let program_names = literals.filter_map(|(before, literal)| {
+    // The RBD code starts Ceph's tools through its own `run` method.
+    let is_rbd_code = path.contains("/rbd/");
+    let code = without_unit_tests(source);
+
+    // Pair the text up to each quote with the text that follows the quote. Closing quotes are paired too, but
+    // they never follow a call prefix.
+    let pairs = code.split_inclusive('"').zip(code.split('"').skip(1));
+    let mut findings = vec![];
+    for (before, literal) in pairs {
         let before: String = before.split_whitespace().collect();
         let is_call = CALL_PREFIXES.iter().any(|call| before.ends_with(call))
             && !before.ends_with("clap::Command::new(\"");
-        // The RBD code starts Ceph's tools through its own `run` method.
-        let is_ceph_call = path.contains("/rbd/") && before.ends_with(".run(\"");
+        let is_ceph_call = is_rbd_code && before.ends_with(".run(\"");
         if !is_call && !is_ceph_call {
-            return None;
+            continue;
         }
-        let program_path = literal.split(' ').next()?;
-        let name = program_path.rsplit('/').next()?;
+        let name = program_name(literal);
         // A name with a format placeholder is known only at run time.
-        (!name.contains('{')).then_some(name)
-    });
-    program_names
-        .filter(|name| !is_listed(name))
-        .map(|name| format!("{path} runs `{name}`; add it to packaging/host-programs"))
-        .collect()
+        if !name.contains('{') && !is_listed(name) {
+            findings.push(format!("{path} runs `{name}`; add it to packaging/host-programs"));
+        }
+    }
+    findings
+}
+
+/// Cuts off the unit tests at the end of a file.
+fn without_unit_tests(source: &str) -> &str {
+    let tests_start = ["\nmod tests {", "\npub(crate) mod tests {"]
+        .into_iter()
+        .find_map(|start| source.find(start));
+    &source[..tests_start.unwrap_or(source.len())]
+}
+
+/// Returns the program's name in a command line: `ip` for `/bin/ip link show`.
+fn program_name(command_line: &str) -> &str {
+    let program_path = command_line.split(' ').next().unwrap_or_default();
+    program_path.rsplit('/').next().unwrap_or_default()
 }
 
 #[cfg(test)]
@@ -59,6 +71,7 @@ mod tests {
 
     #[test]
     fn reports_only_unlisted_programs_in_product_code() {
+        // `ip` is listed, `ethtool` is not, and `sleep` is run only by the unit tests.
         let source = "Command::new(\"/bin/ip\"); ip::run(\n &format!(\"ethtool -K {x}\"));\nmod tests { Command::new(\"sleep\") }";
         let findings_for = |path| check(path, source, "ip ; required");
         assert_eq!(

@@ -11,30 +11,36 @@ const TOP_COUNT: usize = 5;
 const LONG_FUNCTION_LINES: usize = 70;
 
 pub(crate) fn print(files: &[PathBuf], root: &Path) -> Result<()> {
-    let mut lengths = vec![];
+    // Each entry is a line count and a name, so that sorting orders by length.
+    let mut file_lengths = vec![];
     let mut functions = vec![];
     for path in files {
         let text = fs::read_to_string(path)?;
         let display_path = path.strip_prefix(root).unwrap_or(path).display().to_string();
-        functions.extend(
-            function_lengths(&text)
-                .into_iter()
-                .map(|(name, lines)| (lines, format!("{display_path}: {name}"))),
-        );
-        lengths.push((text.lines().count(), display_path));
+        for (name, lines) in function_lengths(&text) {
+            functions.push((lines, format!("{display_path}: {name}")));
+        }
+        file_lengths.push((text.lines().count(), display_path));
     }
-    lengths.sort();
+    file_lengths.sort();
     functions.sort();
-    let percentile = |percent: usize| lengths.get(lengths.len() * percent / 100).map_or(0, |(n, _)| *n);
-    let long_count = functions.iter().filter(|(n, _)| *n > LONG_FUNCTION_LINES).count();
+    let percentile = |percent: usize| {
+        file_lengths
+            .get(file_lengths.len() * percent / 100)
+            .map_or(0, |(lines, _)| *lines)
+    };
+    let long_count = functions
+        .iter()
+        .filter(|(lines, _)| *lines > LONG_FUNCTION_LINES)
+        .count();
     println!(
         "files: {}, lines at the median {}, at the 90th percentile {}; functions: {}, over {LONG_FUNCTION_LINES} lines {long_count}",
-        lengths.len(),
+        file_lengths.len(),
         percentile(50),
         percentile(90),
         functions.len()
     );
-    for (lines, name) in lengths.iter().rev().take(TOP_COUNT) {
+    for (lines, name) in file_lengths.iter().rev().take(TOP_COUNT) {
         println!("  {lines:5} lines  {name}");
     }
     for (lines, name) in functions.iter().rev().take(TOP_COUNT) {
@@ -53,22 +59,26 @@ pub(crate) fn function_lengths(text: &str) -> Vec<(String, usize)> {
         let Some(name) = function_name(trimmed) else {
             continue;
         };
-        let closing = format!("{}}}", " ".repeat(line.len() - trimmed.len()));
-        let rest = || lines.iter().skip(start);
-        let closing_brace = rest().position(|line| *line == closing);
+        let indentation = " ".repeat(line.len() - trimmed.len());
+        let closing_line = format!("{indentation}}}");
+        let rest = &lines[start..];
+        let closing_brace = rest.iter().position(|line| *line == closing_line);
         // A declaration without a body has no closing brace.
-        let declaration_end = rest().position(|line| line.trim_end().ends_with(");"));
-        if let Some(length) = closing_brace.or(declaration_end) {
-            functions.push((name, length + 1));
+        let declaration_end = rest.iter().position(|line| line.trim_end().ends_with(");"));
+        if let Some(last_line_offset) = closing_brace.or(declaration_end) {
+            functions.push((name, last_line_offset + 1));
         }
     }
     functions
 }
 
+/// Returns the function's name if `line` starts a function's signature.
 fn function_name(line: &str) -> Option<String> {
     let (before, after) = line.split_once("fn ")?;
     let modifiers = ["pub", "pub(crate)", "pub(super)", "async", "const", "unsafe"];
-    if !before.split_whitespace().all(|w| modifiers.contains(&w)) || !line.trim_end().ends_with(['{', '(']) {
+    let follows_only_modifiers = before.split_whitespace().all(|word| modifiers.contains(&word));
+    let opens_body_or_parameters = line.trim_end().ends_with(['{', '(']);
+    if !follows_only_modifiers || !opens_body_or_parameters {
         return None;
     }
     let name: String = after

@@ -1,5 +1,5 @@
-//! Checks on source text: pure cores do no I/O, every `lib.rs` has a complete header, unit tests can run, and
-//! every to-do names an issue.
+//! Checks on source text: pure cores (the crates that hold only logic) do no I/O, every `lib.rs` has a
+//! complete header, unit tests can run, and every to-do names an issue.
 
 use std::path::Path;
 
@@ -58,9 +58,10 @@ pub(super) fn without_tests(text: &str) -> Vec<(usize, &str)> {
             product_lines.push((index + 1, line));
             continue;
         }
-        // In rustfmt's layout, the last line of an item, statement or field has the attribute's indentation.
-        for (_, inner) in lines.by_ref() {
-            if indentation(inner) == indentation(line) && inner.ends_with([';', ',', '}']) {
+        // Skip the marked item, statement or field. In rustfmt's layout, its last line has the same
+        // indentation as the attribute.
+        for (_, skipped) in lines.by_ref() {
+            if indentation(skipped) == indentation(line) && skipped.ends_with([';', ',', '}']) {
                 break;
             }
         }
@@ -84,38 +85,34 @@ pub(crate) fn check_tests_can_run(display_path: &str, text: &str, manifest: &str
     let is_test = |line: &str| line == "#[test]" || line.starts_with("#[tokio::test");
     let are_tests_disabled = manifest.lines().any(|line| line == "test = false");
     let has_tests = text.lines().map(str::trim).any(is_test);
-    (are_tests_disabled && has_tests).then(
-        || {
-            format!(
-                "{display_path}: its tests never run; move them to tests/, or remove `test = false` from Cargo.toml"
-            )
-        },
-    )
+    if !are_tests_disabled || !has_tests {
+        return None;
+    }
+    Some(format!(
+        "{display_path}: its tests never run; move them to tests/, or remove `test = false` from Cargo.toml"
+    ))
 }
 
 /// Checks that `lib.rs` starts by stating what the crate is, what it does not know, its entry points and its
 /// invariants.
 pub(crate) fn check_header(name: &str, lib: &str) -> Vec<Finding> {
-    let text: String = lib
+    let header: String = lib
         .lines()
         .take_while(|line| line.starts_with("//!"))
         .map(|line| line.trim_start_matches("//!").to_lowercase() + "\n")
         .collect();
     let mut missing = vec![];
-    if text.lines().next().is_none_or(|line| line.trim().len() < 20) {
+    if header.lines().next().is_none_or(|line| line.trim().len() < 20) {
         missing.push("a first line that says what it is");
     }
-    if !(text.contains("not know")
-        || text.contains("knows nothing")
-        || text.contains("nothing of")
-        || text.contains("does not"))
-    {
+    let limit_phrases = ["not know", "knows nothing", "nothing of", "does not"];
+    if !limit_phrases.iter().any(|phrase| header.contains(phrase)) {
         missing.push("what it does not know");
     }
-    if !text.contains("entry point") {
+    if !header.contains("entry point") {
         missing.push("its entry points");
     }
-    if !text.contains("invariant") {
+    if !header.contains("invariant") {
         missing.push("its invariants");
     }
     if missing.is_empty() {
@@ -136,7 +133,7 @@ pub(crate) fn check_to_dos(display_path: &str, text: &str) -> Vec<Finding> {
         };
         let has_issue = rest
             .strip_prefix("(#")
-            .is_some_and(|r| r.starts_with(|c: char| c.is_ascii_digit()));
+            .is_some_and(|number| number.starts_with(|c: char| c.is_ascii_digit()));
         if !has_issue {
             findings.push(format!(
                 "{display_path}:{}: {TO_DO_MARKER} without an issue number, as {TO_DO_MARKER}(#12)",

@@ -12,10 +12,14 @@ fn valid_metadata() -> serde_json::Value {
 const NORMAL: Option<&str> = None;
 const DEV: Option<&str> = Some("dev");
 
+/// Adds one dependency to the valid fixture, and returns the findings of the layer check.
 fn findings_after_adding(package: &str, dependency: &str, kind: Option<&str>) -> Vec<String> {
     let mut metadata = valid_metadata();
     let packages = metadata["packages"].as_array_mut().unwrap();
-    let entry = packages.iter_mut().find(|p| p["name"] == package).unwrap();
+    let entry = packages
+        .iter_mut()
+        .find(|entry| entry["name"] == package)
+        .unwrap();
     entry["dependencies"]
         .as_array_mut()
         .unwrap()
@@ -27,7 +31,7 @@ fn findings_after_adding(package: &str, dependency: &str, kind: Option<&str>) ->
 fn assert_violation(package: &str, dependency: &str, expected: &str) {
     let findings = findings_after_adding(package, dependency, NORMAL);
     assert!(
-        findings.iter().any(|f| f.contains(expected)),
+        findings.iter().any(|finding| finding.contains(expected)),
         "{package} -> {dependency}: {findings:?}"
     );
 }
@@ -41,6 +45,7 @@ fn valid_fixture_has_no_findings() {
 
 #[test]
 fn a_base_crate_depends_only_on_base_crates() {
+    // Moves the given crates of the fixture into `crates/base`. There, `iam-authn` depends on `hearth-types`.
     let findings_with_base = |base_crates: &[&str]| {
         let mut packages = layers::parse(&valid_metadata().to_string()).unwrap();
         for package in &mut packages {
@@ -71,6 +76,7 @@ fn invariant_1_rejects_upward_dependency() {
 
 #[test]
 fn invariant_1_rejects_overlong_chain() {
+    // Each of these eight crates depends on the next. The limit is seven.
     let names = [
         "hearth",
         "iam-client",
@@ -86,7 +92,7 @@ fn invariant_1_rejects_overlong_chain() {
         let next = names.get(index + 1);
         let dependencies: Vec<_> = next
             .iter()
-            .map(|n| serde_json::json!({"name": n, "kind": null}))
+            .map(|name| serde_json::json!({"name": name, "kind": null}))
             .collect();
         packages.push(
             serde_json::json!({"name": name, "manifest_path": "/x/Cargo.toml", "dependencies": dependencies}),
@@ -95,7 +101,9 @@ fn invariant_1_rejects_overlong_chain() {
     let metadata = serde_json::json!({ "packages": packages }).to_string();
     let findings = layers::check(&layers::parse(&metadata).unwrap());
     assert!(
-        findings.iter().any(|f| f.contains("chain of 8 crates")),
+        findings
+            .iter()
+            .any(|finding| finding.contains("chain of 8 crates")),
         "{findings:?}"
     );
 }
@@ -105,7 +113,9 @@ fn invariant_1_rejects_crate_missing_from_layer_table() {
     let metadata = r#"{"packages":[{"name":"common","manifest_path":"/x/Cargo.toml","dependencies":[]}]}"#;
     let findings = layers::check(&layers::parse(metadata).unwrap());
     assert!(
-        findings.iter().any(|f| f.contains("not in the layer table")),
+        findings
+            .iter()
+            .any(|finding| finding.contains("not in the layer table")),
         "{findings:?}"
     );
 }
@@ -182,10 +192,13 @@ fn findings_of_chain(chain: &str) -> String {
 
 #[test]
 fn server_parts_are_private_and_count_once_in_a_chain() {
+    // These are nine crates, but the server and its two parts count as one, which gives the limit of seven.
     let longest_allowed = "hearthd plasmavmc-server plasmavmc-vms plasmavmc-store iam-client chainfire-client \
                  hearth-node hearth-service hearth-macros";
     assert_eq!(findings_of_chain(longest_allowed), "");
     assert!(findings_of_chain(&format!("{longest_allowed} hearth-types")).contains("chain of 8"));
+
+    // `hearthd` and a server's simulation may depend on a part of that server. These others may not.
     assert_eq!(findings_of_chain("hearthd plasmavmc-hub"), "");
     assert_eq!(findings_of_chain("chainfire-sim chainfire-member"), "");
     for dependent in ["plasmavmc-agent", "plasmavmc-client", "iam-app", "hearth"] {
@@ -233,7 +246,7 @@ fn manifests_take_lints_and_versions_from_the_workspace() {
     for (from, to, expected) in violations {
         let findings = manifests::check("a", &valid.replace(from, to)).unwrap();
         assert!(
-            findings.iter().any(|f| f.contains(expected)),
+            findings.iter().any(|finding| finding.contains(expected)),
             "{expected}: {findings:?}"
         );
     }
@@ -245,8 +258,16 @@ fn third_party_crates_must_be_documented() {
     let document = "| `serde` | why | who | how |\n| `bad` | | | |\n";
     let findings = manifests::check_dependencies_documented(root, document).unwrap();
     assert_eq!(findings.len(), 2, "{findings:?}");
-    assert!(findings.iter().any(|f| f.contains("`bytes` has no line")));
-    assert!(findings.iter().any(|f| f.contains("`bad` comes from git")));
+    assert!(
+        findings
+            .iter()
+            .any(|finding| finding.contains("`bytes` has no line"))
+    );
+    assert!(
+        findings
+            .iter()
+            .any(|finding| finding.contains("`bad` comes from git"))
+    );
 }
 
 #[test]
@@ -266,13 +287,13 @@ fn crate_header_must_have_all_sections() {
 
 #[test]
 fn to_do_must_name_an_issue() {
-    let word = concat!("TO", "DO");
+    let marker = concat!("TO", "DO");
     assert_eq!(
-        sources::check_to_dos("a.rs", &format!("// {word}: later")).len(),
+        sources::check_to_dos("a.rs", &format!("// {marker}: later")).len(),
         1
     );
     assert_eq!(
-        sources::check_to_dos("a.rs", &format!("// {word}(#12): later")),
+        sources::check_to_dos("a.rs", &format!("// {marker}(#12): later")),
         Vec::<String>::new()
     );
 }

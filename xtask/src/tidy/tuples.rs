@@ -1,7 +1,7 @@
 //! Finds statements and parameters that pack separate values into a tuple.
 //!
-//! Destructuring a tuple that a function returns is allowed, and so are the parameters of closures, which often receive
-//! an iterator's pairs. Code inside macro calls is not checked.
+//! Destructuring a tuple that a function returns is allowed, and so are the parameters of closures, which
+//! often receive an iterator's pairs. Code inside macro calls is not checked.
 
 use syn::visit::{self, Visit};
 use syn::{Expr, ExprAssign, FnArg, Local, Pat, Signature};
@@ -26,10 +26,12 @@ pub(super) fn check(path: &str, source: &str) -> Vec<Finding> {
     finder.findings
 }
 
-/// A cheap filter that relies on rustfmt's layout.
+/// A cheap filter that relies on rustfmt's layout. False positives only cause the file to be parsed.
 fn may_pack_values(line: &str) -> bool {
     let line = line.trim_start();
+    // `(a, b) = (1, 2)`, whose right side may be on the next line.
     let assigns_tuple = line.contains(") = (") || line.ends_with(") =");
+    // `(a, b): Pair` among parameters, or the last line of such a pattern.
     let opens_tuple = line.starts_with('(') || line.contains("((") || line.contains(", (");
     let has_tuple_parameter = line.starts_with("): ") || (opens_tuple && line.contains("): "));
     assigns_tuple || has_tuple_parameter

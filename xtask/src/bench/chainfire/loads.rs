@@ -37,17 +37,17 @@ pub(super) struct BenchCase {
     pub(super) clients: usize,
 }
 
-fn key(n: usize) -> Bytes {
-    Bytes::from(format!("bench/{:08}", n % KEY_COUNT))
+fn key(key_number: usize) -> Bytes {
+    Bytes::from(format!("bench/{:08}", key_number % KEY_COUNT))
 }
 
 fn value() -> Bytes {
     Bytes::from(vec![b'x'; VALUE_BYTES])
 }
 
-fn put(n: usize) -> PutRequest {
+fn put(key_number: usize) -> PutRequest {
     PutRequest {
-        key: key(n),
+        key: key(key_number),
         value: value(),
         ..Default::default()
     }
@@ -59,8 +59,8 @@ pub(super) async fn fill(channels: &[Channel]) -> Result<()> {
     let fills = (0..workers).map(|worker| {
         let mut kv = KvClient::new(channels[worker % channels.len()].clone());
         async move {
-            for n in (worker..KEY_COUNT).step_by(workers) {
-                kv.put(put(n)).await?;
+            for key_number in (worker..KEY_COUNT).step_by(workers) {
+                kv.put(put(key_number)).await?;
             }
             Ok::<_, tonic::Status>(())
         }
@@ -87,6 +87,7 @@ pub(super) async fn measure(
         (latencies_us, started.elapsed())
     };
     let after = cluster.usage()?;
+    // The CPU time is that of this measurement alone. The memory is the current value.
     let resources = Usage {
         cpu: after.cpu.saturating_sub(before.cpu),
         ..after
@@ -101,45 +102,50 @@ async fn run_clients(channels: &[Channel], case: BenchCase, duration: Duration) 
     let workers = (0..case.clients).map(|worker| {
         let mut kv = KvClient::new(channels[worker % channels.len()].clone())
             .max_decoding_message_size(MAX_RESPONSE_BYTES);
-        // Each client is spawned as a separate task, so that the load generator can use every core.
         async move {
             let mut latencies_us = Vec::new();
             // A prime stride makes the clients start at different keys.
-            let mut n = worker * 7919;
+            let mut key_number = worker * 7919;
             while Instant::now() < deadline {
                 let sent_at = Instant::now();
-                send_request(&mut kv, case.load, n).await?;
+                send_request(&mut kv, case.load, key_number).await?;
                 latencies_us.push(micros_since(sent_at));
-                n += 1;
+                key_number += 1;
             }
             Ok::<_, tonic::Status>(latencies_us)
         }
     });
+    // Each client is a separate task, so that the load generator can use every core.
     let mut tasks = tokio::task::JoinSet::new();
     for worker in workers {
         tasks.spawn(worker);
     }
     let mut all_latencies_us = Vec::new();
-    while let Some(latencies_us) = tasks.join_next().await {
-        all_latencies_us.extend(latencies_us??);
+    while let Some(joined) = tasks.join_next().await {
+        let latencies_us = joined??;
+        all_latencies_us.extend(latencies_us);
     }
     Ok(all_latencies_us)
 }
 
-async fn send_request(kv: &mut KvClient<Channel>, load: Load, n: usize) -> Result<(), tonic::Status> {
+async fn send_request(
+    kv: &mut KvClient<Channel>,
+    load: Load,
+    key_number: usize,
+) -> Result<(), tonic::Status> {
     match load {
-        Load::Put => drop(kv.put(put(n)).await?),
+        Load::Put => drop(kv.put(put(key_number)).await?),
         Load::Get | Load::SerializableGet => {
             let range = RangeRequest {
-                key: key(n),
+                key: key(key_number),
                 serializable: load == Load::SerializableGet,
                 ..Default::default()
             };
             kv.range(range).await?;
         }
-        Load::Txn => drop(kv.txn(txn(n)).await?),
+        Load::Txn => drop(kv.txn(txn(key_number)).await?),
         Load::Range1000 => {
-            let first = n % (KEY_COUNT - RANGE_KEYS);
+            let first = key_number % (KEY_COUNT - RANGE_KEYS);
             let range = RangeRequest {
                 key: key(first),
                 range_end: key(first + RANGE_KEYS),
@@ -156,24 +162,27 @@ async fn send_request(kv: &mut KvClient<Channel>, load: Load, n: usize) -> Resul
     Ok(())
 }
 
-/// Returns a transaction that overwrites key `n` if it exists, and reads it either way.
-fn txn(n: usize) -> TxnRequest {
+/// Returns a transaction that overwrites a key if it exists, and reads it either way.
+fn txn(key_number: usize) -> TxnRequest {
     let op = |request| RequestOp {
         request: Some(request),
     };
     let read = RangeRequest {
-        key: key(n),
+        key: key(key_number),
         ..Default::default()
     };
     TxnRequest {
         compare: vec![Compare {
             result: CompareResult::Greater.into(),
             target: CompareTarget::Version.into(),
-            key: key(n),
+            key: key(key_number),
             target_union: Some(TargetUnion::Version(0)),
             range_end: Bytes::new(),
         }],
-        success: vec![op(Op::RequestPut(put(n))), op(Op::RequestRange(read.clone()))],
+        success: vec![
+            op(Op::RequestPut(put(key_number))),
+            op(Op::RequestRange(read.clone())),
+        ],
         failure: vec![op(Op::RequestRange(read))],
     }
 }
@@ -186,13 +195,15 @@ async fn run_watchers(
     duration: Duration,
 ) -> Result<(Vec<u32>, Duration)> {
     const PREFIX: &[u8] = b"watched/";
+    // Timestamps are in microseconds since `epoch`.
     let epoch = Instant::now();
+    // The writer waits here with the watchers, so that no watcher misses an event.
     let watches_created = tokio::sync::Barrier::new(watchers + 1);
 
-    // The number of events that each watcher must receive. The writer sets it when it has finished.
+    // The number of events that each watcher must receive. It is `usize::MAX` until the writer has finished.
     let expected_events = tokio::sync::watch::Sender::new(usize::MAX);
-    let listeners = (0..watchers).map(|n| {
-        let mut client = WatchClient::new(channels[n % channels.len()].clone());
+    let watcher_tasks = (0..watchers).map(|watcher| {
+        let mut client = WatchClient::new(channels[watcher % channels.len()].clone());
         let watches_created = &watches_created;
         let mut expected_events = expected_events.subscribe();
         async move {
@@ -212,8 +223,10 @@ async fn run_watchers(
             // The first response confirms that the watch exists.
             responses.message().await?;
             watches_created.wait().await;
+
             let mut latencies_us = Vec::new();
             while latencies_us.len() < *expected_events.borrow() {
+                // Also wake up when the writer sets the count, because no further event may arrive.
                 let message = tokio::select! {
                     message = responses.message() => message?,
                     _ = expected_events.changed() => continue,
@@ -222,14 +235,15 @@ async fn run_watchers(
                 for event in message.events {
                     // The writer stores the time of sending at the start of the value.
                     let timestamp = event.kv.and_then(|kv| kv.value.first_chunk().copied());
-                    let sent_at = timestamp.map_or(0, u64::from_le_bytes);
-                    let now = u64::try_from(epoch.elapsed().as_micros()).unwrap_or(u64::MAX);
-                    latencies_us.push(u32::try_from(now.saturating_sub(sent_at)).unwrap_or(u32::MAX));
+                    let sent_at_us = timestamp.map_or(0, u64::from_le_bytes);
+                    let latency_us = timestamp_us(epoch).saturating_sub(sent_at_us);
+                    latencies_us.push(u32::try_from(latency_us).unwrap_or(u32::MAX));
                 }
             }
             anyhow::Ok(latencies_us)
         }
     });
+
     let write = async {
         watches_created.wait().await;
         let started = Instant::now();
@@ -237,8 +251,7 @@ async fn run_watchers(
         let mut count = 0;
         while started.elapsed() < duration {
             let mut value = vec![b'x'; VALUE_BYTES];
-            let sent_at = u64::try_from(epoch.elapsed().as_micros()).unwrap_or(u64::MAX);
-            value[..8].copy_from_slice(&sent_at.to_le_bytes());
+            value[..8].copy_from_slice(&timestamp_us(epoch).to_le_bytes());
             let put = PutRequest {
                 key: Bytes::from(format!("watched/{:04}", count % 1000)),
                 value: value.into(),
@@ -250,11 +263,16 @@ async fn run_watchers(
         expected_events.send_replace(count);
         anyhow::Ok(started)
     };
-    let listen = async {
-        let all = futures::future::try_join_all(listeners).await?;
-        anyhow::Ok(all.into_iter().flatten().collect::<Vec<u32>>())
+
+    let watch = async {
+        let latencies_by_watcher = futures::future::try_join_all(watcher_tasks).await?;
+        anyhow::Ok(latencies_by_watcher.into_iter().flatten().collect::<Vec<u32>>())
     };
-    let both = async { futures::future::try_join(listen, write).await };
-    let (latencies_us, started) = tokio::time::timeout(duration + EVENT_TIMEOUT, both).await??;
+    let watch_and_write = futures::future::try_join(watch, write);
+    let (latencies_us, started) = tokio::time::timeout(duration + EVENT_TIMEOUT, watch_and_write).await??;
     Ok((latencies_us, started.elapsed()))
+}
+
+fn timestamp_us(epoch: Instant) -> u64 {
+    u64::try_from(epoch.elapsed().as_micros()).unwrap_or(u64::MAX)
 }

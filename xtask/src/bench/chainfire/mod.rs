@@ -3,10 +3,11 @@
 //! Both use the same disk (never a tmpfs, because fsync must be measured), plaintext client connections, and
 //! their own defaults. Chainfire's members use mutual TLS between themselves, while etcd's use plaintext.
 //!
-//! The client and the servers share the host, so only the ratios are meaningful. The servers' CPU time per
-//! operation is printed next to the rate, because sharing cores hides it. Rounds are interleaved (A B A B
-//! ...), and every row includes the load average. On a busy host the ratios are unreliable, and the report
-//! says so.
+//! The client and the servers share the host, so only the ratios are meaningful. The rate also depends on the
+//! client's share of the cores, so the servers' CPU time per operation is printed next to it.
+//!
+//! Rounds are interleaved (etcd, Chainfire, etcd, ...), and every row includes the load average. On a busy
+//! host the ratios are unreliable, and the report says so.
 //!
 //! Run it with `cargo xtask-release bench chainfire`, because an unoptimised client takes CPU time away from
 //! the servers.
@@ -33,9 +34,9 @@ const CLUSTER_SIZES: [usize; 2] = [1, 3];
 
 pub(super) fn run(args: &BenchArgs) -> Result<()> {
     let programs = programs_with_etcd(args)?;
-    let or_default = |requested: &[usize], all: &[usize]| {
+    let or_default = |requested: &[usize], default: &[usize]| {
         if requested.is_empty() {
-            all.to_vec()
+            default.to_vec()
         } else {
             requested.to_vec()
         }
@@ -45,7 +46,7 @@ pub(super) fn run(args: &BenchArgs) -> Result<()> {
     } else {
         args.load.clone()
     };
-    let clients = or_default(&args.clients, &CLIENT_COUNTS);
+    let client_counts = or_default(&args.clients, &CLIENT_COUNTS);
     let duration = Duration::from_secs(args.seconds());
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build()?;
     let mut measurements = Measurements::new();
@@ -60,7 +61,7 @@ pub(super) fn run(args: &BenchArgs) -> Result<()> {
                 let channels = runtime.block_on(cluster.connect())?;
                 runtime.block_on(loads::fill(&channels))?;
                 for load in &loads {
-                    for clients in &clients {
+                    for clients in &client_counts {
                         let case = BenchCase {
                             members,
                             load: *load,

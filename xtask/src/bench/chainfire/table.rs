@@ -44,7 +44,8 @@ pub(super) fn print(measurements: &Measurements, args: &BenchArgs, etcd_version_
         "| members | load | etcd op/s | ms | cpu us | MiB | chainfire op/s | ms | cpu us | MiB | ratio | load average |"
     );
     println!("|---|---|---|---|---|---|---|---|---|---|---|---|");
-    let mut highest_min_load: f64 = 0.0;
+    // The load average that persisted through all rounds of the busiest case.
+    let mut sustained_load: f64 = 0.0;
     for ((case, product), etcd_results) in measurements {
         if *product != Product::Etcd {
             continue;
@@ -54,15 +55,15 @@ pub(super) fn print(measurements: &Measurements, args: &BenchArgs, etcd_version_
         };
         let (etcd_rate, etcd_columns) = product_columns(etcd_results);
         let (chainfire_rate, chainfire_columns) = product_columns(chainfire_results);
-        let loads = || {
+        let load_averages = || {
             etcd_results
                 .iter()
                 .chain(chainfire_results)
                 .map(|measurement| measurement.load_average)
         };
-        let min_load = loads().fold(f64::INFINITY, f64::min);
-        let max_load = loads().fold(0.0, f64::max);
-        highest_min_load = highest_min_load.max(min_load);
+        let min_load = load_averages().fold(f64::INFINITY, f64::min);
+        let max_load = load_averages().fold(0.0, f64::max);
+        sustained_load = sustained_load.max(min_load);
         println!(
             "| {} | {:?}, {} | {etcd_columns} | {chainfire_columns} | {:.2} | {min_load:.1} to {max_load:.1} |",
             case.members,
@@ -73,9 +74,9 @@ pub(super) fn print(measurements: &Measurements, args: &BenchArgs, etcd_version_
     }
     // The benchmark itself raises the load average, so only a much higher value indicates other work on the
     // host.
-    if highest_min_load > 3.0 * cores as f64 {
+    if sustained_load > 3.0 * cores as f64 {
         println!(
-            "The machine was busy with other work (load average at least {highest_min_load:.1}): the ratios mean little."
+            "The machine was busy with other work (load average at least {sustained_load:.1}): the ratios mean little."
         );
     }
 }

@@ -47,6 +47,7 @@ impl Load {
 
 /// A server's query throughput, and the rate of concurrent edits.
 pub(super) struct Rate {
+    /// Queries answered per second of the server's CPU time.
     pub(super) per_cpu_second: f64,
     pub(super) edits_per_second: f64,
 }
@@ -57,7 +58,8 @@ pub(super) struct Latency {
     pub(super) p99_us: f64,
 }
 
-/// Measures throughput at the maximum query rate, and then latency at a fixed rate.
+/// Measures throughput at the maximum query rate, and then latency at a fixed rate. If `editor` is given, it
+/// changes records during both.
 pub(super) fn measure(
     server: &Server,
     query_file: &Path,
@@ -65,18 +67,20 @@ pub(super) fn measure(
     duration: Duration,
     editor: Option<&mut Editor>,
 ) -> Result<(Rate, Latency)> {
-    let work = || {
-        Ok((
-            measure_throughput(server, query_file, load, duration)?,
-            measure_latency(server, query_file, load, duration)?,
-        ))
+    let run_queries = || -> Result<(Rate, Latency)> {
+        let rate = measure_throughput(server, query_file, load, duration)?;
+        let latency = measure_latency(server, query_file, load, duration)?;
+        Ok((rate, latency))
     };
-    let Some(editor) = editor else { return work() };
-    let ((mut rate, latency), edits_per_second) = editor.edit_during(work)?;
+    let Some(editor) = editor else {
+        return run_queries();
+    };
+    let ((mut rate, latency), edits_per_second) = editor.edit_during(run_queries)?;
     rate.edits_per_second = edits_per_second;
     Ok((rate, latency))
 }
 
+/// Runs `dnsperf` against `server`, and returns its report.
 fn dnsperf(
     server: &Server,
     query_file: &Path,
@@ -85,23 +89,13 @@ fn dnsperf(
     extra_args: &[&str],
 ) -> Result<String> {
     let mut command = Command::new("dnsperf");
-    // Use EDNS (`-e`), a timeout of one second (`-t`) and one thread (`-T`).
     command
-        .args([
-            "-s",
-            "127.0.0.1",
-            "-e",
-            "-t",
-            "1",
-            "-T",
-            "1",
-            "-q",
-            MAX_OUTSTANDING_QUERIES,
-            "-p",
-        ])
-        .arg(server.port.to_string())
-        .arg("-l")
-        .arg(duration.as_secs().to_string())
+        .args(["-s", "127.0.0.1"])
+        // Use EDNS, a timeout of one second, and one thread.
+        .args(["-e", "-t", "1", "-T", "1"])
+        .args(["-q", MAX_OUTSTANDING_QUERIES])
+        .args(["-p", &server.port.to_string()])
+        .args(["-l", &duration.as_secs().to_string()])
         .arg("-d")
         .arg(query_file)
         .args(extra_args);
@@ -125,7 +119,8 @@ pub(super) fn measure_throughput(
     duration: Duration,
 ) -> Result<Rate> {
     let before = server.cpu_time()?;
-    // Without a rate limit, dnsperf 2.10 pauses between queries over TCP.
+    // Without a rate limit, dnsperf 2.10 pauses between queries over TCP. So set a limit (`-Q`) that is too
+    // high to be reached.
     let report = dnsperf(server, query_file, load, duration, &["-Q", "10000000"])?;
     let cpu_time = server.cpu_time()? - before;
     let code = if load == Load::Missing {
@@ -141,14 +136,14 @@ pub(super) fn measure_throughput(
 
 /// The number of responses in dnsperf's report. All must have the response code `code`.
 pub(super) fn completed_queries(report: &str, code: &str) -> Result<f64> {
-    let line = |label: &str| {
-        report
-            .lines()
-            .find_map(|line| Some(line.split_once(label)?.1.trim()))
+    let text_after = |label: &str| {
+        let (_, rest) = report.lines().find_map(|line| line.split_once(label))?;
+        Some(rest.trim())
     };
-    let completed = line(" completed:").and_then(|rest| rest.split(' ').next());
+    let completed = text_after(" completed:").and_then(|rest| rest.split(' ').next());
     let completed = completed.context("dnsperf's report has no query count")?;
-    let codes = line("Response codes:").unwrap_or_default();
+    // The line looks like `Response codes: NOERROR 1234 (100.00%)`.
+    let codes = text_after("Response codes:").unwrap_or_default();
     ensure!(
         codes.starts_with(&format!("{code} {completed} (")),
         "{completed} answers, and not all are {code}: {codes}"
@@ -164,7 +159,8 @@ fn measure_latency(server: &Server, query_file: &Path, load: Load, duration: Dur
         duration,
         &["-v", "-Q", &LATENCY_QUERIES_PER_SECOND.to_string()],
     )?;
-    // A response line looks like `> NOERROR h1.z1000.example. A 0.000147`.
+    // With `-v`, each response has a line like `> NOERROR h1.z1000.example. A 0.000147`, which ends in its
+    // latency in seconds.
     let answers = report.lines().filter(|line| line.starts_with("> "));
     let seconds = answers.filter_map(|line| line.rsplit(' ').next()?.parse::<f64>().ok());
     let mut micros: Vec<f64> = seconds.map(|seconds| seconds * 1e6).collect();
@@ -194,17 +190,14 @@ impl Drop for Editor<'_> {
 }
 
 impl<'a> Editor<'a> {
-    /// Creates an editor for the zone that has `records` records. Returns `None` if `records` is `None` or
-    /// the server does not accept edits.
+    /// Creates an editor for the zone that has `records` records. Returns `None` if the server does not
+    /// accept edits.
     pub(super) fn new(
         server: &Server,
         env: &DnsEnv,
         runtime: &'a Runtime,
-        records: Option<usize>,
+        records: usize,
     ) -> Result<Option<Self>> {
-        let Some(records) = records else {
-            return Ok(None);
-        };
         if !server.product.accepts_edits() {
             return Ok(None);
         }
@@ -222,24 +215,25 @@ impl<'a> Editor<'a> {
         Ok(Some(Self::DynamicUpdates { child, zone }))
     }
 
-    /// Makes edit number `n`, which gives one of the names an address derived from `n`.
-    fn edit(&mut self, n: u32) -> Result<()> {
-        let [.., a, b] = n.to_be_bytes();
-        let n = n % EDITED_NAMES;
+    /// Gives one of the names a new address. Both are derived from `edit_number`.
+    fn edit(&mut self, edit_number: u32) -> Result<()> {
+        let [.., high, low] = edit_number.to_be_bytes();
+        let vm_name = format!("vm{}", edit_number % EDITED_NAMES);
         match self {
             Self::DynamicUpdates { child, zone } => {
                 let input = child.stdin.as_mut().context("nsupdate has no input")?;
                 writeln!(
                     input,
-                    "zone {zone}\nupdate delete vm{n}.{zone} A\nupdate add vm{n}.{zone} 30 A 10.77.{a}.{b}\nsend"
+                    "zone {zone}\nupdate delete {vm_name}.{zone} A\n\
+                     update add {vm_name}.{zone} 30 A 10.77.{high}.{low}\nsend"
                 )?;
             }
             Self::VmNames { store, runtime } => {
                 let published = PublishedName {
                     project: "default".parse()?,
-                    name: format!("vm{n}").parse()?,
+                    name: vm_name.parse()?,
                     vm: "0190d0c0-0000-7000-8000-000000000001".parse()?,
-                    addresses: vec![[10, 77, a, b].into()],
+                    addresses: vec![[10, 77, high, low].into()],
                     ttl_s: DEFAULT_TTL_S,
                     network: 0,
                 };
@@ -260,8 +254,8 @@ impl<'a> Editor<'a> {
                 while !stop.load(Ordering::Relaxed) {
                     self.edit(edit_count)?;
                     edit_count += 1;
-                    let next = started_at + Duration::from_secs(1) * edit_count / EDITS_PER_SECOND;
-                    std::thread::sleep(next.saturating_duration_since(Instant::now()));
+                    let next_edit_at = started_at + Duration::from_secs(1) * edit_count / EDITS_PER_SECOND;
+                    std::thread::sleep(next_edit_at.saturating_duration_since(Instant::now()));
                 }
                 Ok(f64::from(edit_count) / started_at.elapsed().as_secs_f64())
             });

@@ -39,7 +39,7 @@ use crate::bench::summary::table::{SCALE_FACTOR, Sample, Side, Table};
 
 /// Default zone sizes, in records.
 const ZONE_SIZES: [usize; 3] = [1_000, 100_000, 1_000_000];
-/// The largest zone with at most this many records is also measured during edits.
+/// Of the zones with at most this many records, the largest is also measured during edits.
 const MAX_EDITED_ZONE_RECORDS: usize = 100_000;
 /// The core that runs everything except the server under test.
 const CLIENT_CORE: usize = 1;
@@ -116,7 +116,8 @@ pub(super) fn summarize(
         runtime.block_on(store.connect())?;
         let env = DnsEnv::new(&store, programs, &[records])?;
         servers::copy_zones(&env, &runtime)?;
-        for product in std::iter::repeat_n([Product::Knot, Product::FlashDns], rounds).flatten() {
+        let interleaved_products = std::iter::repeat_n([Product::Knot, Product::FlashDns], rounds).flatten();
+        for product in interleaved_products {
             let server = Server::start(product, &env)?;
             server.wait_until_serving(&env)?;
             std::thread::sleep(SETTLE_TIME);
@@ -139,15 +140,18 @@ pub(super) fn summarize(
     Ok(())
 }
 
+/// Runs three benchmarks: of primary zones, of FlashDNS's start with stored records, and of queries.
 pub(super) fn run(args: &BenchArgs) -> Result<()> {
     check_programs()?;
     let programs = resolve_programs(args)?;
-    // This benchmark enters new namespaces, so it runs on its own thread to keep the main thread out of them.
+    // The benchmark of primary zones enters new Linux namespaces. It runs on its own thread to keep the main
+    // thread out of them.
     let thread_result = std::thread::scope(|scope| scope.spawn(|| primary::run(args, &programs)).join());
     thread_result.map_err(|_| anyhow::anyhow!("the benchmark of primary zones panicked"))??;
     if args.primary_only {
         return Ok(());
     }
+
     prepare()?;
     let sizes = if args.records.is_empty() {
         ZONE_SIZES.to_vec()
@@ -156,7 +160,9 @@ pub(super) fn run(args: &BenchArgs) -> Result<()> {
     };
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build()?;
     let _entered = runtime.enter();
-    stored::run(&programs, &runtime, sizes.iter().copied().max().unwrap_or(1))?;
+    let largest_size = sizes.iter().copied().max().unwrap_or(1);
+    stored::run(&programs, &runtime, largest_size)?;
+
     let store = Cluster::start(cluster::Product::Chainfire, 1, &programs)?;
     runtime.block_on(store.connect())?;
     let env = DnsEnv::new(&store, &programs, &sizes)?;
@@ -190,7 +196,11 @@ pub(super) fn run(args: &BenchArgs) -> Result<()> {
                 let query_file = env.query_file(records, load);
                 // The editor is dropped after each case, which discards the edits that the server has not
                 // processed yet.
-                let mut editor = Editor::new(&server, &env, &runtime, is_edited.then_some(records))?;
+                let mut editor = if is_edited {
+                    Editor::new(&server, &env, &runtime, records)?
+                } else {
+                    None
+                };
                 let (rate, latency) = load::measure(&server, &query_file, load, duration, editor.as_mut())
                     .with_context(|| format!("{product:?}, {records} records, {load:?}"))?;
                 let key = (case, product);
@@ -264,32 +274,31 @@ fn print(measurements: &Measurements, args: &BenchArgs) {
 }
 
 fn print_row(measurements: &Measurements, case: BenchCase) {
-    let rate = |product| {
-        let rates = measurements.rates.get(&(case, product))?;
-        Some(median(rates, |rate| rate.per_cpu_second / 1000.0))
-    };
-    let BenchCase { records, load, .. } = case;
-    let edits = Product::ALL.into_iter().filter_map(|product| {
-        let rates = measurements.rates.get(&(case, product))?;
-        Some(median(rates, |rate| rate.edits_per_second))
-    });
-    // Show the lowest edit rate that any product reached.
-    let edits = edits.fold(f64::INFINITY, f64::min);
-    let mut line = format!("| {records} | {} | {edits:.0} |", load.name());
+    let mut kilo_rates = BTreeMap::new();
+    let mut lowest_edit_rate = f64::INFINITY;
+    let mut product_columns = String::new();
     for product in Product::ALL {
-        let latencies = measurements.latencies.get(&(case, product));
-        line += &match rate(product).zip(latencies) {
-            Some((rate, latencies)) => format!(
-                " {rate:.0} | {:.0} / {:.0} |",
-                median(latencies, |latency| latency.p50_us),
-                median(latencies, |latency| latency.p99_us)
-            ),
-            None => " - | - |".to_owned(),
+        let key = (case, product);
+        let (Some(rates), Some(latencies)) = (measurements.rates.get(&key), measurements.latencies.get(&key))
+        else {
+            // NSD is not measured during edits.
+            product_columns += " - | - |";
+            continue;
         };
+        let kilo_rate = median(rates, |rate| rate.per_cpu_second / 1000.0);
+        kilo_rates.insert(product, kilo_rate);
+        lowest_edit_rate = lowest_edit_rate.min(median(rates, |rate| rate.edits_per_second));
+        product_columns += &format!(
+            " {kilo_rate:.0} | {:.0} / {:.0} |",
+            median(latencies, |latency| latency.p50_us),
+            median(latencies, |latency| latency.p99_us)
+        );
     }
-    let ratio = rate(Product::FlashDns).zip(rate(Product::Knot));
+    let rate_of = |product: Product| kilo_rates.get(&product).copied().unwrap_or(f64::NAN);
+    let ratio = rate_of(Product::FlashDns) / rate_of(Product::Knot);
     println!(
-        "{line} {:.2} |",
-        ratio.map_or(f64::NAN, |(flashdns, knot)| flashdns / knot)
+        "| {} | {} | {lowest_edit_rate:.0} |{product_columns} {ratio:.2} |",
+        case.records,
+        case.load.name()
     );
 }

@@ -1,8 +1,9 @@
 //! Compares primary zones on `hearth up --only dns` with Knot: unsigned and signed queries, and dynamic
 //! updates.
 //!
-//! For queries, the server has the first core and `dnsperf` the second. Updates use both, since FlashDNS's also pass through
-//! Chainfire and Aegis's audit log. Both servers check TSIG, sign with ECDSA P-256, and sync an update before they respond.
+//! For queries, the server has the first core and `dnsperf` the second. Updates use both cores, because an
+//! update in FlashDNS also passes through the Chainfire store and the audit log. Both servers check TSIG,
+//! sign with ECDSA P-256, and sync an update to disk before they respond.
 
 use std::{
     fs,
@@ -32,17 +33,21 @@ const SIGNED_ZONE: &str = "signed.example";
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Load {
+    /// Queries for existing names, over UDP.
     Udp,
+    /// The same queries over TCP.
     Tcp,
     /// Queries for missing names spread over the zone, denied with the NSEC chain.
     Denials,
     /// The same queries with FlashDNS's default, compact denial, which signs each response. Knot still uses
     /// its chain.
     CompactDenials,
+    /// Dynamic updates (RFC 2136).
     Updates,
 }
 
-/// The label, zone and load of each row of the table.
+/// The label, zone and load of each row of the table. `CompactDenials` must come after `Denials`, because it
+/// switches FlashDNS's denial mode for good.
 const ROWS: [(&str, &str, Load); 7] = [
     ("unsigned answers per CPU-second, UDP", UNSIGNED_ZONE, Load::Udp),
     ("unsigned answers per CPU-second, TCP", UNSIGNED_ZONE, Load::Tcp),
@@ -65,6 +70,7 @@ const ROWS: [(&str, &str, Load); 7] = [
     ),
 ];
 
+/// A running `knotd`, which is killed on drop.
 struct Knot(Child);
 
 impl Drop for Knot {
@@ -114,8 +120,8 @@ fn start_flashdns(platform: &Platform, dir: &Path) -> Result<()> {
     platform.hearth(&format!("dns sign {SIGNED_ZONE}")).ok()?;
     platform
         .hearth(&format!("dns denial {SIGNED_ZONE} nsec --chain"))
-        .ok()
-        .map(drop)
+        .ok()?;
+    Ok(())
 }
 
 /// Waits until a server has finished its background work, that is, until it uses under 3 % of a core.
@@ -123,21 +129,24 @@ fn wait_until_idle(pid: u32) -> Result<()> {
     wait::until_true("the server is idle", 300, || {
         let before = process_cpu_time(pid)?;
         std::thread::sleep(Duration::from_millis(500));
-        Ok(process_cpu_time(pid)?.saturating_sub(before) < Duration::from_millis(15))
+        let used = process_cpu_time(pid)?.saturating_sub(before);
+        Ok(used < Duration::from_millis(15))
     })
 }
 
-/// Generates dnsperf's input. Each update changes the address of one name.
+/// Generates dnsperf's input, which goes over all names three times.
+///
+/// Missing names and new addresses include `round`, so that no round repeats those of an earlier one.
 fn dnsperf_input(zone: &str, load: Load, round: usize) -> String {
     let line = |n: usize| {
         let host = scattered_index(n, NAME_COUNT);
+        let pass = n / NAME_COUNT;
         match load {
             Load::Udp | Load::Tcp => format!("h{host}.{zone} A\n"),
             Load::Denials | Load::CompactDenials => format!("h{host}x{round}.{zone} A\n"),
-            Load::Updates => format!(
-                "{zone}\ndelete h{host} A\nadd h{host} 300 A 10.1.{round}.{}\nsend\n",
-                n / NAME_COUNT
-            ),
+            Load::Updates => {
+                format!("{zone}\ndelete h{host} A\nadd h{host} 300 A 10.1.{round}.{pass}\nsend\n")
+            }
         }
     };
     (0..3 * NAME_COUNT).map(line).collect()
@@ -150,11 +159,13 @@ fn measure(port: u16, pid: u32, zone: &str, load: Load, input: &Path, seconds: u
     } else {
         ("0", "1")
     };
+    // Pin all threads of the running server.
     Cmd::new("taskset")
         .words(&format!("-a -c -p {server_cores} {pid}"))
         .ok()?;
-    // `-u` sends updates, `-e` enables EDNS, and `-D` asks for signatures. `-c` is the number of clients, and
-    // `-q` the limit on outstanding requests.
+
+    // `-u` sends updates, `-e` enables EDNS, and `-D` asks for signatures. `-c` is the number of clients,
+    // `-q` the limit on outstanding requests, `-t` the timeout in seconds, and `-b` the socket buffer in KiB.
     let options = match load {
         Load::Updates => format!("-u -c 32 -q 32 -y hmac-sha256:bench:{TSIG_SECRET}"),
         Load::Tcp => "-e -t 1 -q 400 -m tcp -c 20".to_owned(),
@@ -163,12 +174,14 @@ fn measure(port: u16, pid: u32, zone: &str, load: Load, input: &Path, seconds: u
         }
         Load::Udp | Load::Denials | Load::CompactDenials => "-e -t 1 -q 400 -b 4096".to_owned(),
     };
-    let args =
+    // `taskset` runs dnsperf on the client's cores. The rate limit (`-Q`) is too high to be reached.
+    let taskset_args =
         format!("-c {client_cores} dnsperf -s 127.0.0.1 -p {port} -Q 10000000 -l {seconds} {options} -d");
+
     let before = process_cpu_time(pid)?;
     let started_at = Instant::now();
     let report = Cmd::new("taskset")
-        .words(&args)
+        .words(&taskset_args)
         .arg(input)
         .timeout_s(seconds + 60)
         .ok()?
@@ -179,7 +192,7 @@ fn measure(port: u16, pid: u32, zone: &str, load: Load, input: &Path, seconds: u
         process_cpu_time(pid)? - before
     };
     wait_until_idle(pid)?;
-    // A compact denial has the response code NOERROR.
+    // FlashDNS's compact denial has the response code NOERROR. Knot always answers NXDOMAIN.
     let expects_nxdomain = load == Load::Denials || (load == Load::CompactDenials && port == KNOT_PORT);
     let response_code = if expects_nxdomain { "NXDOMAIN" } else { "NOERROR" };
     Ok(completed_queries(&report, response_code)? / time.as_secs_f64())
@@ -197,6 +210,7 @@ fn ixfr_bytes(port: u16) -> Result<f64> {
     let report = dig(port, &format!("{key} +noall +stats {SIGNED_ZONE} IXFR={serial}"))
         .ok()?
         .stdout;
+    // dig's statistics end with `(messages 1, bytes 1234)`.
     let (_, bytes) = report.rsplit_once("bytes ").context("the transfer failed")?;
     Ok(bytes.trim_end_matches([')', '\n']).parse()?)
 }
@@ -214,44 +228,47 @@ pub(super) fn run(args: &BenchArgs, programs: &Programs) -> Result<()> {
         for (port, _) in servers {
             wait_until_signed(port)?;
         }
+
         println!("| primary zones of {NAME_COUNT} names | FlashDNS | Knot | ratio |\n|---|---|---|---|");
-        let print = |name: &str, flashdns_value: f64, knot_value: f64| {
+        let print_row = |name: &str, flashdns_value: f64, knot_value: f64| {
             println!(
                 "| {name} | {flashdns_value:.0} | {knot_value:.0} | {:.2} |",
                 flashdns_value / knot_value
             )
         };
-        let [flashdns_value, knot_value] = servers.map(|(_, pid)| process_cpu_time(pid));
-        print(
+        let [flashdns_cpu_time, knot_cpu_time] = servers.map(|(_, pid)| process_cpu_time(pid));
+        print_row(
             "CPU-seconds to load both zones and sign one",
-            flashdns_value?.as_secs_f64(),
-            knot_value?.as_secs_f64(),
+            flashdns_cpu_time?.as_secs_f64(),
+            knot_cpu_time?.as_secs_f64(),
         );
-        print(
+        print_row(
             "bytes of the signed IXFR for one new name",
             ixfr_bytes(FLASHDNS_PORT)?,
             ixfr_bytes(KNOT_PORT)?,
         );
+
         for (name, zone, load) in ROWS {
             if load == Load::CompactDenials {
                 platform
                     .hearth(&format!("dns denial {SIGNED_ZONE} compact"))
                     .ok()?;
             }
-            let file = dir.join("input");
+            let input = dir.join("input");
             let mut rates = Vec::new();
             for round in 0..args.rounds() {
-                fs::write(&file, dnsperf_input(zone, load, round))?;
-                let [flashdns_value, knot_value] = servers
-                    .map(|(port, pid)| measure(port, pid, zone, load, &file, args.seconds()).context(name));
-                rates.push((flashdns_value?, knot_value?));
+                fs::write(&input, dnsperf_input(zone, load, round))?;
+                let [flashdns_rate, knot_rate] = servers
+                    .map(|(port, pid)| measure(port, pid, zone, load, &input, args.seconds()).context(name));
+                rates.push((flashdns_rate?, knot_rate?));
             }
-            print(
+            print_row(
                 name,
                 median(&rates, |(flashdns, _)| *flashdns),
                 median(&rates, |(_, knot)| *knot),
             );
         }
+
         let rounds = args.rounds();
         let seconds = args.seconds();
         println!(
@@ -274,7 +291,8 @@ fn write_zone_file(dir: &Path) -> Result<()> {
 fn wait_until_signed(port: u16) -> Result<()> {
     wait::until_ok("the zone is signed", 600, || {
         std::thread::sleep(Duration::from_secs(1));
-        // `h7x` does not exist. Once the NSEC chain is built, the denial names its successor `h8`.
+        // `h7x` does not exist. In the NSEC chain it falls just before `h8`, so the denial names `h8` once
+        // the chain is built.
         dig(port, &format!("+dnssec h7x.{SIGNED_ZONE}"))
             .ok()?
             .expect_text(&["h8.signed"])

@@ -84,38 +84,53 @@ impl DnsEnv {
     pub(super) fn new(chainfire: &Cluster, programs: &Programs, sizes: &[usize]) -> Result<Self> {
         let dir = chainfire.dir().canonicalize()?;
         fs::create_dir_all(dir.join("knot"))?;
-        let ports = Product::ALL.map(|product| Ok((product, test_env::reserve_port()?)));
+        let mut ports = BTreeMap::new();
+        for product in Product::ALL {
+            ports.insert(product, test_env::reserve_port()?);
+        }
         let env = Self {
             dir,
             hearthd: programs.hearthd.clone(),
             chainfire_endpoint: chainfire.endpoint(),
             zones: sizes.iter().map(|size| zone(*size)).collect(),
-            ports: ports.into_iter().collect::<Result<_>>()?,
+            ports,
         };
-        for size in sizes {
-            ensure!(*size > 2, "a zone has at least 3 records");
+        for &records in sizes {
+            ensure!(records > 2, "a zone has at least 3 records");
             // The NS record and its address are the other two records.
-            let names = size - 2;
-            let zone = zone(*size);
-            let mut text = format!(
-                "$ORIGIN {zone}\n$TTL 300\n@ SOA ns h 1 3600 600 604800 60\n@ NS ns\nns A 192.0.2.53\n"
-            );
-            for n in 0..names {
-                let [_, a, b, c] = u32::try_from(n)?.to_be_bytes();
-                writeln!(text, "h{n} A 10.{a}.{b}.{c}")?;
-            }
-            fs::write(env.dir.join(format!("{zone}zone")), text)?;
-            for load in [Load::Found, Load::Missing] {
-                let mut text = String::new();
-                for n in 0..QUERIES_PER_FILE {
-                    let n = scattered_index(n, names);
-                    let label = if load == Load::Found { "h" } else { "no" };
-                    writeln!(text, "{label}{n}.{zone} A")?;
-                }
-                fs::write(env.query_file(*size, load), text)?;
-            }
+            let host_count = records - 2;
+            env.write_zone_file(records, host_count)?;
+            env.write_query_files(records, host_count)?;
         }
         Ok(env)
+    }
+
+    /// Writes a zone with the hosts `h0`, `h1` and so on.
+    fn write_zone_file(&self, records: usize, host_count: usize) -> Result<()> {
+        let zone = zone(records);
+        let mut text =
+            format!("$ORIGIN {zone}\n$TTL 300\n@ SOA ns h 1 3600 600 604800 60\n@ NS ns\nns A 192.0.2.53\n");
+        for host in 0..host_count {
+            let [_, a, b, c] = u32::try_from(host)?.to_be_bytes();
+            writeln!(text, "h{host} A 10.{a}.{b}.{c}")?;
+        }
+        // The zone's name ends in a dot, so the file's name ends in `.zone`.
+        fs::write(self.dir.join(format!("{zone}zone")), text)?;
+        Ok(())
+    }
+
+    /// Writes one file of queries for the zone's hosts, and one for names that do not exist.
+    fn write_query_files(&self, records: usize, host_count: usize) -> Result<()> {
+        let zone = zone(records);
+        for (load, prefix) in [(Load::Found, "h"), (Load::Missing, "no")] {
+            let mut text = String::new();
+            for query in 0..QUERIES_PER_FILE {
+                let host = scattered_index(query, host_count);
+                writeln!(text, "{prefix}{host}.{zone} A")?;
+            }
+            fs::write(self.query_file(records, load), text)?;
+        }
+        Ok(())
     }
 
     /// Returns the path of the query file for a zone and a kind of query.
@@ -173,15 +188,16 @@ impl DnsEnv {
         config
     }
 
-    /// Returns a configuration with all features enabled. The rate limit is too high to be reached.
+    /// Returns a configuration with all features enabled. The rate limit is too high to be reached. Port 1
+    /// stands for the identity service and the upstream resolver, which the benchmark does not need.
     fn flashdns_config(&self) -> Result<String> {
         let dir = self.dir.display();
-        let api = test_env::reserve_port()?;
+        let api_port = test_env::reserve_port()?;
         Ok(format!(
             "[service]\nname = \"flashdns\"\ndata_dir = \"{dir}/flashdns\"\nlog_level = \"warn\"\n\
              [tls]\nca = \"{dir}/ca\"\ncert = \"{dir}/flashdns.crt\"\nkey = \"{dir}/flashdns.key\"\n\
              [chainfire_client]\nendpoints = [\"{}\"]\n\
-             [flashdns]\nlisten_dns = [\"127.0.0.1:{}\"]\nlisten_api = \"127.0.0.1:{api}\"\ndomain = \"hearth.internal\"\n\
+             [flashdns]\nlisten_dns = [\"127.0.0.1:{}\"]\nlisten_api = \"127.0.0.1:{api_port}\"\ndomain = \"hearth.internal\"\n\
              aegis_url = \"https://127.0.0.1:1\"\n\
              [flashdns.response_rate]\nper_second = 1000000\n\
              [flashdns.forward]\nnetworks = [\"127.0.0.0/8\"]\nupstreams = [\"127.0.0.1:1\"]\n",
@@ -281,12 +297,14 @@ impl Server {
     /// Returns the PIDs of the server process and all its descendants.
     fn processes(&self) -> Vec<u32> {
         let mut pids = vec![self.child.id()];
+        // `pids` grows during the loop, so that the children of children are visited too.
         let mut index = 0;
         while let Some(process) = pids.get(index).copied() {
-            let text = fs::read_to_string(format!("/proc/{process}/task/{process}/children"));
-            let text = text.unwrap_or_default();
+            let children_file = format!("/proc/{process}/task/{process}/children");
+            let children = fs::read_to_string(children_file).unwrap_or_default();
             pids.extend(
-                text.split_whitespace()
+                children
+                    .split_whitespace()
                     .filter_map(|child| child.parse::<u32>().ok()),
             );
             index += 1;

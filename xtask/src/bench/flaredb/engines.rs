@@ -74,46 +74,57 @@ fn measure_rocksdb(dir: &Path) -> Result<Rates> {
         String::from_utf8_lossy(&out.stderr)
     );
     let report = String::from_utf8_lossy(&out.stdout);
-    // A result line looks like `fillrandom   :       5.123 micros/op 195198 ops/sec ...`.
-    let rate = |load: &&str| {
-        report
-            .lines()
-            .find(|line| line.starts_with(load))?
-            .split_whitespace()
-            .nth(4)?
-            .parse()
-            .ok()
-    };
-    let rates: Option<Rates> = LOADS.iter().map(rate).collect();
+    let rates: Option<Rates> = LOADS.iter().map(|load| parse_rate(&report, load)).collect();
     rates.with_context(|| format!("cannot parse db_bench's report: {report}"))
+}
+
+/// Returns the operations per second of `load` in a report of `db_bench`.
+fn parse_rate(report: &str, load: &str) -> Option<f64> {
+    // A result line looks like `fillrandom   :       5.123 micros/op 195198 ops/sec ...`.
+    let line = report.lines().find(|line| line.starts_with(load))?;
+    let ops_per_second = line.split_whitespace().nth(4)?;
+    ops_per_second.parse().ok()
 }
 
 fn measure_engine(dir: &Path) -> Result<Rates> {
     let engine = Engine::open(&dir.join("engine"), &EngineConfig::default())?;
     let keyspace = engine.keyspace("raw")?;
     let mut rng = SmallRng::seed_from_u64(1);
+    // The values are slices of 1 MiB of random bytes.
     let noise: Vec<u8> = (0..1 << 20).map(|_| rng.random()).collect();
     let mut values = noise.chunks_exact(VALUE_BYTES).cycle();
-    let mut rate = |count: u32, operation: &mut dyn FnMut(&[u8]) -> Result<()>| {
-        let started_at = Instant::now();
-        (0..count).try_for_each(|_| operation(&u128::from(rng.random_range(0..KEY_COUNT)).to_be_bytes()))?;
-        anyhow::Ok(f64::from(count) / started_at.elapsed().as_secs_f64())
-    };
-    let fill_rate = rate(KEY_COUNT, &mut |key| {
+
+    let fill_rate = rate_on_random_keys(&mut rng, KEY_COUNT, |key| {
+        let value = values.next().unwrap_or_default();
         let mut batch = Batch::new();
-        batch.put(
-            &keyspace,
-            key.to_vec(),
-            values.next().unwrap_or_default().to_vec(),
-        );
+        batch.put(&keyspace, key.to_vec(), value.to_vec());
         Ok(engine.write(batch)?)
     })?;
-    let read_rate = rate(READ_COUNT, &mut |key| Ok(engine.get(&keyspace, key).map(drop)?))?;
-    let seek_rate = rate(READ_COUNT, &mut |key| {
-        let pairs = engine
-            .snapshot()?
-            .range(&keyspace, (Bound::Included(key), Bound::Unbounded))?;
-        Ok(pairs.take(PAIRS_PER_SEEK).try_for_each(|pair| pair.map(drop))?)
+    let read_rate = rate_on_random_keys(&mut rng, READ_COUNT, |key| {
+        engine.get(&keyspace, key)?;
+        Ok(())
+    })?;
+    let seek_rate = rate_on_random_keys(&mut rng, READ_COUNT, |key| {
+        let from_key = (Bound::Included(key), Bound::Unbounded);
+        let pairs = engine.snapshot()?.range(&keyspace, from_key)?;
+        for pair in pairs.take(PAIRS_PER_SEEK) {
+            pair?;
+        }
+        Ok(())
     })?;
     Ok(vec![fill_rate, read_rate, seek_rate])
+}
+
+/// Runs `operation` on `count` random keys of 16 bytes, and returns the operations per second.
+fn rate_on_random_keys(
+    rng: &mut SmallRng,
+    count: u32,
+    mut operation: impl FnMut(&[u8]) -> Result<()>,
+) -> Result<f64> {
+    let started_at = Instant::now();
+    for _ in 0..count {
+        let key_number: u32 = rng.random_range(0..KEY_COUNT);
+        operation(&u128::from(key_number).to_be_bytes())?;
+    }
+    Ok(f64::from(count) / started_at.elapsed().as_secs_f64())
 }

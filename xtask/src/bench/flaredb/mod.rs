@@ -49,10 +49,11 @@ const SYSTEMS: [(System, &str); 5] = [
     (System::Engine, "the engine alone"),
 ];
 
+/// The result of every round, by workload, number of clients and system.
 type Measurements = BTreeMap<(Workload, usize, System), Vec<Measurement>>;
 
 pub(super) fn run(args: &BenchArgs, programs: &Programs) -> Result<()> {
-    let clients = if args.clients.is_empty() {
+    let client_counts = if args.clients.is_empty() {
         vec![DEFAULT_CLIENTS]
     } else {
         args.clients.clone()
@@ -69,6 +70,7 @@ pub(super) fn run(args: &BenchArgs, programs: &Programs) -> Result<()> {
                     .or_default()
                     .push(measurement);
             };
+            // pgbench generates PostgreSQL's load. All other systems use this program's YCSB client.
             if system == System::Postgres {
                 let Some(server) = Postgres::start(&args.postgres, programs)? else {
                     eprintln!(
@@ -78,7 +80,7 @@ pub(super) fn run(args: &BenchArgs, programs: &Programs) -> Result<()> {
                     continue;
                 };
                 for workload in Workload::ALL {
-                    for clients in &clients {
+                    for clients in &client_counts {
                         record(workload, *clients, server.measure(workload, *clients, duration)?);
                     }
                 }
@@ -88,16 +90,12 @@ pub(super) fn run(args: &BenchArgs, programs: &Programs) -> Result<()> {
                 let (database, servers) = start(system, programs).await?;
                 ycsb::fill(&database).await.context("filling")?;
                 for workload in Workload::ALL {
-                    for clients in &clients {
+                    for clients in &client_counts {
                         let measurement =
-                            ycsb::measure(&database, servers.as_ref(), workload, *clients, duration);
-                        record(
-                            workload,
-                            *clients,
-                            measurement
+                            ycsb::measure(&database, servers.as_ref(), workload, *clients, duration)
                                 .await
-                                .with_context(|| format!("{name}, {workload:?}"))?,
-                        );
+                                .with_context(|| format!("{name}, {workload:?}"))?;
+                        record(workload, *clients, measurement);
                     }
                 }
                 anyhow::Ok(())
@@ -122,17 +120,15 @@ pub(super) fn summarize(
             ycsb::fill(&database).await.context("filling")?;
             systems.push((side, database, servers));
         }
-        for workload in std::iter::repeat_n([Workload::A, Workload::F], rounds).flatten() {
+        let interleaved_workloads = std::iter::repeat_n([Workload::A, Workload::F], rounds).flatten();
+        for workload in interleaved_workloads {
             for (side, database, servers) in &systems {
                 let measurement =
                     ycsb::measure(database, servers.as_ref(), workload, DEFAULT_CLIENTS, duration).await?;
                 let title = format!("FlareDB, 3 stores: YCSB {workload:?}");
                 let p99_ms = f64::from(measurement.p99_us) / 1000.0;
-                table.add(
-                    &title,
-                    *side,
-                    Sample::rate(1e6 / measurement.cpu_us, Some(p99_ms)),
-                );
+                let ops_per_cpu_second = 1e6 / measurement.cpu_us;
+                table.add(&title, *side, Sample::rate(ops_per_cpu_second, Some(p99_ms)));
                 table.add(
                     &format!("{title}, a second"),
                     *side,
@@ -148,8 +144,9 @@ pub(super) fn summarize(
 async fn start(system: System, programs: &Programs) -> Result<(Database, Option<Servers>)> {
     Ok(match system {
         System::OneStore | System::ThreeStores => {
-            let stores = FlareDbCluster::start(if system == System::OneStore { 1 } else { 3 }, programs)?;
-            (stores.open().await?, Some(Servers::FlareDb(stores)))
+            let store_count = if system == System::OneStore { 1 } else { 3 };
+            let cluster = FlareDbCluster::start(store_count, programs)?;
+            (cluster.open().await?, Some(Servers::FlareDb(cluster)))
         }
         System::Engine => (Database::engine(&programs.dir)?, None),
         // PostgreSQL never gets here, because `run` starts it separately.
@@ -183,15 +180,16 @@ fn print(measurements: &Measurements, args: &BenchArgs) {
             .iter()
             .find(|(candidate, _)| candidate == system)
             .map_or("", |(_, name)| name);
+        let p50_ms = median(results, |measurement| f64::from(measurement.p50_us)) / 1000.0;
+        let p99_ms = median(results, |measurement| f64::from(measurement.p99_us)) / 1000.0;
         let cpu_us = median(results, |measurement| measurement.cpu_us);
+        let ops_per_cpu_second = 1e6 / cpu_us;
+        let memory_mib = median(results, |measurement| measurement.memory_mib);
+        let load_average = median(results, |measurement| measurement.load_average);
         println!(
-            "| {workload:?}, {clients} | {name} | {:.0} | {:.2} / {:.2} | {cpu_us:.0} | {:.0} | {:.0} | {ratio:.2} | {:.1} |",
+            "| {workload:?}, {clients} | {name} | {:.0} | {p50_ms:.2} / {p99_ms:.2} | {cpu_us:.0} | \
+             {ops_per_cpu_second:.0} | {memory_mib:.0} | {ratio:.2} | {load_average:.1} |",
             rate(results),
-            median(results, |measurement| f64::from(measurement.p50_us)) / 1000.0,
-            median(results, |measurement| f64::from(measurement.p99_us)) / 1000.0,
-            1e6 / cpu_us,
-            median(results, |measurement| measurement.memory_mib),
-            median(results, |measurement| measurement.load_average),
         );
     }
 }

@@ -7,16 +7,20 @@ use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
 use tempfile::TempDir;
 
 use super::ycsb::{MAX_SCAN, OperationKind, RECORDS, VALUE_BYTES, Workload};
 use crate::bench::cluster::free_ports;
 use crate::bench::measurement::{Measurement, SETTLE_TIME, summarize_latencies};
-use crate::bench::procfs::{Usage, load_average, usage};
+use crate::bench::procfs::{Usage, load_average, proc_field_mib, usage};
 use crate::bench::programs::Programs;
 
-/// The user that runs the server, because PostgreSQL refuses to run as root.
+/// The system user that runs the server, because PostgreSQL refuses to run as root.
 const USER: &str = "postgres";
+/// The database that `initdb` creates.
+const DATABASE: &str = "postgres";
 const START_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A running PostgreSQL server. Dropping it stops the server and deletes its data.
@@ -31,14 +35,15 @@ impl Drop for Postgres {
     fn drop(&mut self) {
         // SIGQUIT is an immediate shutdown: the server stops its child processes and writes nothing more.
         if let Ok(pid) = i32::try_from(self.server.id()) {
-            let _ =
-                nix::sys::signal::kill(nix::unistd::Pid::from_raw(pid), nix::sys::signal::Signal::SIGQUIT);
+            let _ = kill(Pid::from_raw(pid), Signal::SIGQUIT);
         }
         let _ = self.server.wait();
     }
 }
 
-fn as_user(program: &Path) -> Command {
+/// Returns a command that runs `program` as [`USER`] if this process is root, and otherwise as the current
+/// user.
+fn unprivileged_command(program: &Path) -> Command {
     if !nix::unistd::geteuid().is_root() {
         return Command::new(program);
     }
@@ -62,8 +67,8 @@ fn run_checked(command: &mut Command) -> Result<()> {
 impl Postgres {
     /// Starts a server and loads the records. Returns `None` if the directory does not contain PostgreSQL's
     /// programs.
-    pub(super) fn start(install_dir: &Path, programs: &Programs) -> Result<Option<Postgres>> {
-        if !install_dir.join("initdb").exists() {
+    pub(super) fn start(bin_dir: &Path, programs: &Programs) -> Result<Option<Postgres>> {
+        if !bin_dir.join("initdb").exists() {
             return Ok(None);
         }
         let dir = tempfile::Builder::new()
@@ -74,36 +79,27 @@ impl Postgres {
             let user = nix::unistd::User::from_name(USER)?.context("there is no user `postgres`")?;
             nix::unistd::chown(&dir_path, Some(user.uid), Some(user.gid))?;
         }
-        let data = dir_path.join("data");
+
+        let data_dir = dir_path.join("data");
         run_checked(
-            as_user(&install_dir.join("initdb"))
-                .args([
-                    "--username",
-                    USER,
-                    "--auth",
-                    "trust",
-                    "--encoding",
-                    "UTF8",
-                    "--locale",
-                    "C",
-                ])
+            unprivileged_command(&bin_dir.join("initdb"))
+                .args(["--username", USER])
+                .args(["--auth", "trust"])
+                .args(["--encoding", "UTF8"])
+                .args(["--locale", "C"])
                 .arg("--pgdata")
-                .arg(&data)
+                .arg(&data_dir)
                 .current_dir(&dir_path),
         )?;
+
         let port = free_ports(1)?.first().copied().context("no port")?;
         let log = fs::File::create(dir_path.join("log"))?;
-        let server = as_user(&install_dir.join("postgres"))
+        let server = unprivileged_command(&bin_dir.join("postgres"))
             .arg("-D")
-            .arg(&data)
-            .args([
-                "-p",
-                &port.to_string(),
-                "-c",
-                "listen_addresses=127.0.0.1",
-                "-c",
-                "unix_socket_directories=",
-            ])
+            .arg(&data_dir)
+            .args(["-p", &port.to_string()])
+            .args(["-c", "listen_addresses=127.0.0.1"])
+            .args(["-c", "unix_socket_directories="])
             .args(["-c", "max_connections=1100"])
             .current_dir(&dir_path)
             .stdin(Stdio::null())
@@ -112,7 +108,7 @@ impl Postgres {
             .spawn()?;
         let postgres = Postgres {
             server,
-            bin_dir: install_dir.to_owned(),
+            bin_dir: bin_dir.to_owned(),
             port,
             dir,
         };
@@ -151,13 +147,15 @@ impl Postgres {
     fn sql(&self, text: &str) -> Result<()> {
         run_checked(
             self.client("psql")
-                .args(["-v", "ON_ERROR_STOP=1", "-qc", text, USER]),
+                .args(["-v", "ON_ERROR_STOP=1", "-qc", text, DATABASE]),
         )
     }
 
     /// Writes the pgbench script for one kind of operation, and returns its path.
     fn script(&self, kind: OperationKind) -> Result<PathBuf> {
-        // pgbench's Zipfian parameter must be at least 1.001, whereas YCSB uses 0.99.
+        // `:k` is the key: a Zipfian rank, permuted so that the popular keys are spread out. `:v` is the
+        // value, which `measure` defines. pgbench's Zipfian parameter must be at least 1.001, whereas YCSB
+        // uses 0.99.
         let choose_key = format!(
             "\\set rank random_zipfian(1, {RECORDS}, 1.001) - 1\n\\set k permute(:rank, {RECORDS})\n"
         );
@@ -201,12 +199,14 @@ impl Postgres {
             .current_dir(logs.path());
         for (kind, percent) in workload.mix() {
             let script = self.script(*kind)?.canonicalize()?;
+            // The number after `@` is the script's weight.
             pgbench.arg(format!("--file={}@{percent}", script.display()));
         }
+
         let before = self.usage()?;
         let started = Instant::now();
         let mut child = pgbench
-            .arg(USER)
+            .arg(DATABASE)
             .stdout(Stdio::null())
             .stderr(Stdio::inherit())
             .spawn()?;
@@ -236,10 +236,7 @@ impl Postgres {
             // A child may have exited by now. Its CPU time is then counted as part of the server's.
             let Ok(resources) = usage(&[pid]) else { continue };
             sum.cpu += resources.cpu;
-            let memory = fs::read_to_string(format!("/proc/{pid}/smaps_rollup")).unwrap_or_default();
-            let pss = memory.lines().find_map(|line| line.strip_prefix("Pss:"));
-            let kib = pss.and_then(|rest| rest.split_whitespace().next()?.parse::<f64>().ok());
-            sum.memory_mib += kib.unwrap_or(0.0) / 1024.0;
+            sum.memory_mib += proc_field_mib(pid, "smaps_rollup", "Pss:").unwrap_or(0.0);
         }
         Ok(sum)
     }

@@ -22,7 +22,8 @@ const START_TIMEOUT: Duration = Duration::from_secs(60);
 #[derive(Debug)]
 pub(super) struct FlareDbCluster {
     children: Vec<Child>,
-    pd: String,
+    /// The address of the placement driver.
+    pd_address: String,
     dir: TempDir,
 }
 
@@ -36,71 +37,75 @@ impl Drop for FlareDbCluster {
 }
 
 impl FlareDbCluster {
-    pub(super) fn start(count: usize, programs: &Programs) -> Result<FlareDbCluster> {
+    pub(super) fn start(store_count: usize, programs: &Programs) -> Result<FlareDbCluster> {
         let dir = tempfile::Builder::new()
             .prefix("bench-")
             .tempdir_in(&programs.dir)?;
         let authority = Authority::create("hearth.internal", std::time::SystemTime::now())?;
-        let ports = free_ports(3 + count)?;
-        let [client, peer, pd, stores @ ..] = ports.as_slice() else {
+        let ports = free_ports(3 + store_count)?;
+        let [chainfire_port, chainfire_peer_port, pd_port, store_ports @ ..] = ports.as_slice() else {
             anyhow::bail!("no ports");
         };
+        let chainfire_address = format!("127.0.0.1:{chainfire_port}");
+        let peer_address = format!("127.0.0.1:{chainfire_peer_port}");
+        let pd_address = format!("127.0.0.1:{pd_port}");
         let mut cluster = FlareDbCluster {
             children: Vec::new(),
-            pd: format!("127.0.0.1:{pd}"),
+            pd_address: pd_address.clone(),
             dir,
         };
-        let member = format!("client = \"127.0.0.1:{client}\"\npeer = \"127.0.0.1:{peer}\"\n");
-        let chainfire = format!(
-            "[chainfire]\nmember = \"m\"\ncluster = \"bench\"\nlisten_client = \"127.0.0.1:{client}\"\n\
-             listen_peer = \"127.0.0.1:{peer}\"\n[[chainfire.members]]\nname = \"m\"\n{member}"
+
+        let chainfire_config = format!(
+            "[chainfire]\nmember = \"m\"\ncluster = \"bench\"\n\
+             listen_client = \"{chainfire_address}\"\nlisten_peer = \"{peer_address}\"\n\
+             [[chainfire.members]]\nname = \"m\"\n\
+             client = \"{chainfire_address}\"\npeer = \"{peer_address}\"\n"
         );
-        cluster.spawn_process("chainfire", "chainfire", &authority, &chainfire, programs)?;
-        let driver = format!(
-            "[chainfire_client]\nendpoints = [\"127.0.0.1:{client}\"]\n[flaredb_pd]\nname = \"pd\"\n\
-             listen = \"{}\"\nplaintext_loopback = true\nreplicas = {count}\n",
-            cluster.pd
+        cluster.spawn_process("chainfire", "chainfire", &authority, &chainfire_config, programs)?;
+
+        let pd_config = format!(
+            "[chainfire_client]\nendpoints = [\"{chainfire_address}\"]\n\
+             [flaredb_pd]\nname = \"pd\"\nlisten = \"{pd_address}\"\n\
+             plaintext_loopback = true\nreplicas = {store_count}\n"
         );
-        cluster.spawn_process("flaredb-pd", "flaredb-pd", &authority, &driver, programs)?;
-        for (number, port) in stores.iter().enumerate() {
-            let store = format!(
-                "[flaredb]\nstore = \"s{number}\"\nlisten = \"127.0.0.1:{port}\"\npd = [\"{}\"]\n\
-                 plaintext_loopback = true\n",
-                cluster.pd
+        cluster.spawn_process("flaredb-pd", "flaredb-pd", &authority, &pd_config, programs)?;
+
+        for (number, port) in store_ports.iter().enumerate() {
+            let name = format!("s{number}");
+            let store_config = format!(
+                "[flaredb]\nstore = \"{name}\"\nlisten = \"127.0.0.1:{port}\"\npd = [\"{pd_address}\"]\n\
+                 plaintext_loopback = true\n"
             );
-            cluster.spawn_process(
-                &format!("s{number}"),
-                "flaredb-server",
-                &authority,
-                &store,
-                programs,
-            )?;
+            cluster.spawn_process(&name, "flaredb-server", &authority, &store_config, programs)?;
         }
         Ok(cluster)
     }
 
+    /// Starts `hearthd ROLE`. `name` names the process and its files, and `role_config` holds the role's own
+    /// tables of the configuration.
     fn spawn_process(
         &mut self,
         name: &str,
         role: &str,
         authority: &Authority,
-        config_text: &str,
+        role_config: &str,
         programs: &Programs,
     ) -> Result<()> {
         let dir = self.dir.path();
+        // A service's certificate carries the name of its role, except for a store's.
         let identity = if role == "flaredb-server" { "flaredb" } else { role };
         let tls = write_certificate(dir, authority, name, &format!("service/{identity}"))?;
         let config_text = format!(
-            "[service]\nname = \"{name}\"\ndata_dir = \"{}/{name}\"\nlog_level = \"warn\"\n{tls}{config_text}",
+            "[service]\nname = \"{name}\"\ndata_dir = \"{}/{name}\"\nlog_level = \"warn\"\n{tls}{role_config}",
             dir.display()
         );
-        let config = dir.join(format!("{name}.toml"));
-        std::fs::write(&config, config_text)?;
+        let config_file = dir.join(format!("{name}.toml"));
+        std::fs::write(&config_file, config_text)?;
         let log = std::fs::File::create(dir.join(format!("{name}.log")))?;
         let child = Command::new(&programs.hearthd)
             .arg(role)
             .arg("--config")
-            .arg(config)
+            .arg(config_file)
             .stdin(Stdio::null())
             .stdout(log.try_clone()?)
             .stderr(log)
@@ -117,13 +122,16 @@ impl FlareDbCluster {
     /// Waits until the `DEFAULT` keyspace is served, and returns clients for it.
     pub(super) async fn open(&self) -> Result<Database> {
         let deadline = Instant::now() + START_TIMEOUT;
+        let pd_endpoints = std::slice::from_ref(&self.pd_address);
         let mut clients = Vec::new();
         while clients.len() < CONNECTIONS {
-            let result = Raw::open(std::slice::from_ref(&self.pd), None, "DEFAULT").await;
-            match result {
+            // The connections are plaintext, so the client has no TLS identity.
+            let opened = Raw::open(pd_endpoints, None, "DEFAULT").await;
+            match opened {
+                // Opening only asks the placement driver, so a read checks that the stores serve too.
                 Ok(raw) if raw.get(b"is it up?").await.is_ok() => clients.push(raw),
-                result => {
-                    ensure!(Instant::now() < deadline, "not serving: {:?}", result.err());
+                not_ready => {
+                    ensure!(Instant::now() < deadline, "not serving: {:?}", not_ready.err());
                     tokio::time::sleep(Duration::from_millis(100)).await;
                 }
             }
@@ -142,7 +150,7 @@ impl Servers {
     pub(super) fn pids(&self) -> Vec<u32> {
         match self {
             Servers::Etcd(cluster) => cluster.pids(),
-            Servers::FlareDb(stores) => stores.pids(),
+            Servers::FlareDb(cluster) => cluster.pids(),
         }
     }
 }

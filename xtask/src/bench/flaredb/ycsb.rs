@@ -1,4 +1,5 @@
-//! YCSB's core workloads (Cooper et al., "Benchmarking Cloud Serving Systems with YCSB", 2010, table 2), with our own generator.
+//! YCSB's core workloads (Cooper et al., "Benchmarking Cloud Serving Systems with YCSB", 2010, table 2), with
+//! our own generator.
 
 use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -73,6 +74,7 @@ impl Workload {
         }
     }
 
+    /// Draws a kind of operation according to the shares in `mix`.
     fn choose(self, rng: &mut SmallRng) -> OperationKind {
         let mut remaining = rng.random_range(0..100_u8);
         for (kind, percent) in self.mix() {
@@ -81,12 +83,14 @@ impl Workload {
             }
             remaining -= percent;
         }
+        // Not reached, because the shares add up to 100.
         OperationKind::Read
     }
 }
 
 /// A scrambled Zipfian generator: a few records are popular, and they are spread over the key space (Gray et
-/// al., "Quickly Generating Billion-Record Synthetic Databases", 1994).
+/// al., "Quickly Generating Billion-Record Synthetic Databases", 1994). The formulas and their symbols are
+/// the paper's.
 #[derive(Clone, Copy, Debug)]
 struct Zipfian {
     zeta: f64,
@@ -115,17 +119,20 @@ impl Zipfian {
         } else {
             (RECORDS as f64 * (self.eta * u - self.eta + 1.0).powf(self.alpha)) as u64
         };
+        // Hashing the rank scrambles it, so that the popular records are not neighbours.
         fnv_hash(rank) % RECORDS
     }
 }
 
 /// Returns the FNV-1a hash of a number, as YCSB computes it.
 fn fnv_hash(n: u64) -> u64 {
-    n.to_le_bytes()
-        .into_iter()
-        .fold(0xcbf2_9ce4_8422_2325, |hash, byte| {
-            (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3)
-        })
+    const OFFSET_BASIS: u64 = 0xcbf2_9ce4_8422_2325;
+    const PRIME: u64 = 0x0100_0000_01b3;
+    let mut hash = OFFSET_BASIS;
+    for byte in n.to_le_bytes() {
+        hash = (hash ^ u64::from(byte)).wrapping_mul(PRIME);
+    }
+    hash
 }
 
 fn key(record: u64) -> Vec<u8> {
@@ -267,7 +274,7 @@ pub(super) async fn fill(database: &Database) -> Result<()> {
     Ok(())
 }
 
-/// Runs one workload. Any failed operation fails the benchmark.
+/// Runs one workload. Any failed operation fails the benchmark. `servers` is `None` for the engine alone.
 pub(super) async fn measure(
     database: &Database,
     servers: Option<&Servers>,
@@ -283,19 +290,13 @@ pub(super) async fn measure(
     let zipfian = Zipfian::new();
     let value = Bytes::from(value());
     let started = Instant::now();
+    let deadline = started + duration;
     let mut tasks = tokio::task::JoinSet::new();
     for number in 0..clients {
         let client = database.client(number)?;
         let value = value.clone();
         // Each client is a separate task, so that the load generator can use every core.
-        tasks.spawn(run_client(
-            client,
-            number,
-            workload,
-            zipfian,
-            value,
-            started + duration,
-        ));
+        tasks.spawn(run_client(client, number, workload, zipfian, value, deadline));
     }
     let mut latencies_us = Vec::new();
     while let Some(client_result) = tasks.join_next().await {
@@ -313,6 +314,7 @@ pub(super) async fn measure(
 /// Number of the next record to insert, shared by all clients.
 static NEXT_INSERT_RECORD: AtomicU64 = AtomicU64::new(RECORDS);
 
+/// Runs operations one after another until `deadline`, and returns their latencies in microseconds.
 async fn run_client(
     mut client: Client,
     number: usize,
@@ -366,10 +368,13 @@ mod tests {
         // With 50 000 records and a skew of 0.99, the most popular record gets about 1 in 11.7 requests.
         assert!((7_500..9_500).contains(&by_count[0]), "{}", by_count[0]);
         assert!(by_count.len() > 10_000, "{}", by_count.len());
+
+        // Workload B has 5 % updates, so about 500 are expected.
         let updates = (0..10_000)
             .filter(|_| Workload::B.choose(&mut rng) == OperationKind::Update)
             .count();
         assert!((400..600).contains(&updates), "{updates}");
+
         for workload in Workload::ALL {
             assert_eq!(workload.mix().iter().map(|(_, percent)| percent).sum::<u8>(), 100);
         }

@@ -18,7 +18,9 @@ use tonic::transport::Channel;
 /// Counters shared by all simulated agents.
 #[derive(Debug, Default)]
 pub(super) struct Progress {
+    /// Number of agents whose session has begun.
     pub(super) connected: AtomicUsize,
+    /// Number of VMs that have been reported as running.
     pub(super) assignments: AtomicUsize,
 }
 
@@ -35,7 +37,8 @@ pub(super) async fn run(hub: Channel, node: String, progress: Arc<Progress>) -> 
         architecture: "x86_64".to_owned(),
         ..NodeStatus::default()
     };
-    send(Kind::Hello(Hello {
+    let hello = Hello {
+        // These IDs change only when the host or the agent restarts, which a simulated agent never does.
         boot_id: node.clone(),
         incarnation: node.clone(),
         node,
@@ -44,12 +47,13 @@ pub(super) async fn run(hub: Channel, node: String, progress: Arc<Progress>) -> 
         protocol_max: 1,
         status: Some(status),
         features: vec![plasmavmc_client::trash::FEATURE.to_owned()],
-    }))
-    .await?;
+    };
+    send(Kind::Hello(hello)).await?;
     let session = AgentHubClient::new(hub)
         .session(ReceiverStream::new(messages))
         .await?;
     let mut from_hub = session.into_inner();
+
     let mut seq = 0;
     while let Some(message) = from_hub.message().await? {
         let assignments = match message.kind {

@@ -19,7 +19,9 @@ use crate::bench::summary::table::{SCALE_FACTOR, Sample, Side, Table};
 const KEY_COUNT: usize = 20_000;
 const PREFIX: &str = "key/";
 const PAGE_SIZE: i64 = 500;
+/// Number of watchers in each of the `WATCHES`. Every put causes one event for each.
 const WATCHERS: usize = 1000;
+const KEYS_PER_FILL_TXN: usize = 100;
 
 /// One invocation of `benchmark`.
 struct Load {
@@ -81,13 +83,17 @@ pub(super) fn measure(
     duration: Duration,
 ) -> Result<()> {
     let runtime = tokio::runtime::Runtime::new()?;
-    // Each round measures one and three members. A last run on one member has more keys.
+    // Each round measures one and three members. A last run on one member has more keys, to show scaling.
     let regular_cases = std::iter::repeat_n([(1, KEY_COUNT), (3, KEY_COUNT)], rounds).flatten();
-    for (members, keys) in regular_cases.chain([(1, KEY_COUNT * SCALE_FACTOR)]) {
-        let title = match (members, keys) {
-            (1, KEY_COUNT) => "Chainfire, 1 member".to_owned(),
-            (_, KEY_COUNT) => format!("Chainfire, {members} members"),
-            _ => format!("Chainfire, {keys} keys"),
+    let scaling_case = (1, KEY_COUNT * SCALE_FACTOR);
+    for (members, keys) in regular_cases.chain([scaling_case]) {
+        let is_scaling_case = keys != KEY_COUNT;
+        let title = if is_scaling_case {
+            format!("Chainfire, {keys} keys")
+        } else if members == 1 {
+            "Chainfire, 1 member".to_owned()
+        } else {
+            format!("Chainfire, {members} members")
         };
         for product in [Product::Etcd, Product::Chainfire] {
             let cluster = Cluster::start(product, members, programs)?;
@@ -102,20 +108,19 @@ pub(super) fn measure(
                 run_benchmark(benchmark, &cluster, load, duration)
                     .with_context(|| format!("{product:?}, {}", load.name))
             };
-            let reads: &[Load] = if keys == KEY_COUNT { &READS } else { &[GET] };
+
+            let reads: &[Load] = if is_scaling_case { &[GET] } else { &READS };
             for load in reads {
                 add(load.name, run(load)?);
             }
             if members == 1 {
-                add(
-                    "key in a paged list",
-                    runtime.block_on(measure_paged_list(&cluster, channel, keys, duration))?,
-                );
+                let sample = runtime.block_on(measure_paged_list(&cluster, channel, keys, duration))?;
+                add("key in a paged list", sample);
             }
             // Measure memory before the writes, because the faster server would complete more of them and so
             // hold more data.
             add("memory, MiB", Sample::cost(cluster.usage()?.memory_mib));
-            if members == 1 && keys == KEY_COUNT {
+            if members == 1 && !is_scaling_case {
                 for load in &WATCHES {
                     add(load.name, run(load)?);
                 }
@@ -129,10 +134,10 @@ pub(super) fn measure(
 async fn fill(channel: Channel, keys: usize) -> Result<()> {
     let mut kv = KvClient::new(channel);
     let mut rng = SmallRng::seed_from_u64(1);
-    for first in (0..keys).step_by(100) {
+    for first in (0..keys).step_by(KEYS_PER_FILL_TXN) {
         let put = |n| Op::put(format!("{PREFIX}{n:07}"), rng.random::<[u8; 256]>());
-        kv.txn(TxnRequest::from(Txn::new().then((first..first + 100).map(put))))
-            .await?;
+        let txn = Txn::new().then((first..first + KEYS_PER_FILL_TXN).map(put));
+        kv.txn(TxnRequest::from(txn)).await?;
     }
     Ok(())
 }
@@ -149,18 +154,13 @@ fn run_benchmark(benchmark: &Path, cluster: &Cluster, load: &Load, duration: Dur
     let mut largest_run_p99_ms = 0.0;
     loop {
         let output = Command::new(benchmark)
-            .args([
-                "--conns",
-                "10",
-                "--clients",
-                "100",
-                "--endpoints",
-                &cluster.endpoints().join(","),
-            ])
+            .args(["--conns", "10", "--clients", "100"])
+            .args(["--endpoints", &cluster.endpoints().join(",")])
             .args(load.arguments.split(' '))
             .arg(next_requests.to_string())
             .output()?;
         let report = String::from_utf8_lossy(&output.stdout);
+        // The report has an error distribution only if requests failed.
         ensure!(
             output.status.success() && !report.contains("Error distribution"),
             "benchmark failed: {report}{}",
@@ -179,10 +179,9 @@ fn run_benchmark(benchmark: &Path, cluster: &Cluster, load: &Load, duration: Dur
         next_requests = load.initial_requests.max(estimate as usize);
     }
     let cpu = cluster.usage()?.cpu.saturating_sub(cpu_before);
-    Ok(Sample::rate(
-        (total_requests * load.operations_per_request) as f64 / cpu.as_secs_f64(),
-        Some(largest_run_p99_ms),
-    ))
+    let operations = total_requests * load.operations_per_request;
+    let per_cpu_second = operations as f64 / cpu.as_secs_f64();
+    Ok(Sample::rate(per_cpu_second, Some(largest_run_p99_ms)))
 }
 
 /// Parses the last line of the form `  99% in 0.0238 secs.`. The last is used because the watch command
@@ -192,7 +191,8 @@ fn p99_ms(report: &str) -> Option<f64> {
         .lines()
         .rev()
         .find_map(|line| line.trim().strip_prefix("99% in "))?;
-    Some(rest.split(' ').next()?.parse::<f64>().ok()? * 1000.0)
+    let seconds: f64 = rest.split(' ').next()?.parse().ok()?;
+    Some(seconds * 1000.0)
 }
 
 /// Measures keys listed per CPU-second. It lists as Kubernetes does: in pages, at a revision that is no
@@ -224,11 +224,12 @@ async fn measure_paged_list(
         loop {
             let page = kv.range(request.clone()).await?.into_inner();
             key_count += page.kvs.len();
-            match page.kvs.last() {
-                // Appending a zero byte gives the smallest key after the last one.
-                Some(last) if page.more => request.key = [&last.key[..], &[0]].concat().into(),
-                _ => break,
+            let Some(last) = page.kvs.last() else { break };
+            if !page.more {
+                break;
             }
+            // Appending a zero byte gives the smallest key after the last one.
+            request.key = [&last.key[..], &[0]].concat().into();
         }
         ensure!(key_count == keys, "a list had {key_count} of {keys} keys");
         lists += 1;

@@ -1,5 +1,5 @@
 //! Measures a one-node cloud started by `hearth up` in its own namespaces: first idle, and then while it
-//! creates VMs on 1000 simulated agents.
+//! creates VMs on 1000 simulated agents. An agent is the program on each node that runs the node's VMs.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -32,7 +32,9 @@ const PROJECTS: usize = 40;
 /// Time for the services to finish their startup work.
 const SETTLE_TIME: Duration = Duration::from_secs(15);
 const WAIT_TIMEOUT: Duration = Duration::from_secs(120);
+/// The address of the VM service, for both API clients and agents.
 const SERVER: &str = "127.0.0.1:8444";
+const CHAINFIRE: &str = "127.0.0.1:2379";
 
 pub(super) fn measure(
     table: &mut Table,
@@ -47,22 +49,9 @@ pub(super) fn measure(
         platform.up("--no-first-vm --nodes 1")?;
         std::thread::sleep(SETTLE_TIME);
         for _ in 0..rounds {
-            let before = total_cpu_time(platform)?;
-            std::thread::sleep(duration);
-            let share = total_cpu_time(platform)?
-                .saturating_sub(before)
-                .div_duration_f64(duration);
-            table.add(
-                "idle one-node cloud: % of a core",
-                Side::Hearth,
-                Sample::cost(100.0 * share),
-            );
-            table.add(
-                "idle one-node cloud: memory, MiB",
-                Side::Hearth,
-                Sample::cost(memory_mib(platform)?),
-            );
+            measure_idle(table, platform, duration)?;
         }
+
         // Keep the VMs off the real node.
         platform.hearth("node cordon node01").ok()?;
         let mut projects: Vec<Name> = Vec::new();
@@ -70,11 +59,26 @@ pub(super) fn measure(
             platform.hearth(&format!("iam project create p{number}")).ok()?;
             projects.push(format!("p{number}").parse()?);
         }
-        // The single-project rounds would exceed the default quota.
+        // The rounds that create all their VMs in `p0` would exceed its default quota.
         let unlimited = "quota set --project p0 --vms none --cpus none";
         platform.hearth(unlimited).ok()?;
         tokio::runtime::Runtime::new()?.block_on(measure_vm_creation(table, platform, &projects, rounds))
     })
+}
+
+fn measure_idle(table: &mut Table, platform: &Platform, duration: Duration) -> Result<()> {
+    let cpu_before = total_cpu_time(platform)?;
+    std::thread::sleep(duration);
+    let cpu_used = total_cpu_time(platform)?.saturating_sub(cpu_before);
+    let core_percent = 100.0 * cpu_used.div_duration_f64(duration);
+    table.add(
+        "idle one-node cloud: % of a core",
+        Side::Hearth,
+        Sample::cost(core_percent),
+    );
+    let memory = Sample::cost(memory_mib(platform)?);
+    table.add("idle one-node cloud: memory, MiB", Side::Hearth, memory);
+    Ok(())
 }
 
 fn pids(platform: &Platform) -> impl Iterator<Item = u32> {
@@ -105,22 +109,24 @@ async fn measure_vm_creation(
     let tls = tls_from_ca(authority.cert_pem().as_bytes())?;
     let token = Arc::new(StaticToken(platform.access_token()?));
     let client = PlasmaClient::new(&format!("https://{SERVER}"), tls, token)?;
+
     let mut created_count = 0;
-    // The rounds alternate between one project and all projects.
-    for round in 0..2 * rounds {
-        let (shape, projects) = match round % 2 {
+    // The rounds alternate between one project and all projects, so that each gets `rounds` samples.
+    let total_rounds = 2 * rounds;
+    for round in 0..total_rounds {
+        let (label, round_projects) = match round % 2 {
             0 => ("one project".to_owned(), &projects[..1]),
             _ => (format!("{PROJECTS} projects"), projects),
         };
-        let sample = create_vms(&client, projects, created_count).await?;
+        let sample = create_vms(&client, round_projects, created_count).await?;
         created_count += VMS_PER_ROUND;
-        table.add(&format!("VMs created a second, {shape}"), Side::Hearth, sample);
+        table.add(&format!("VMs created a second, {label}"), Side::Hearth, sample);
         agents
             .wait_until(|progress| progress.assignments.load(Ordering::Relaxed) >= created_count)
             .await?;
         wait_until_published(&chainfire, created_count).await?;
         // The first and the last round also show how the figures change as the VMs accumulate.
-        if round == 0 || round + 1 == 2 * rounds {
+        if round == 0 || round + 1 == total_rounds {
             let title = format!("{AGENTS} nodes, {created_count} VMs");
             table.add(&format!("{title}: VMs created a second"), Side::Hearth, sample);
             table.add(
@@ -133,15 +139,18 @@ async fn measure_vm_creation(
     Ok(())
 }
 
-/// Runs one round, and returns the number of VMs accepted and placed per second.
-async fn create_vms(client: &PlasmaClient, projects: &[Name], first: usize) -> Result<Sample> {
+/// Runs one round, and returns the number of VMs accepted and placed per second. The VMs are numbered from
+/// `first_number`.
+async fn create_vms(client: &PlasmaClient, projects: &[Name], first_number: usize) -> Result<Sample> {
     let started = Instant::now();
-    let requests = futures::stream::iter(first..first + VMS_PER_ROUND).map(async |number| {
+    let numbers = first_number..first_number + VMS_PER_ROUND;
+    let requests = futures::stream::iter(numbers).map(async |number| {
         let name = format!("vm-{number}");
         let sent_at = Instant::now();
         let project = &projects[number % projects.len()];
+        let idempotency_key = Some(name.as_str());
         client
-            .create_vm(project, &VmCreate::new(&name, "tiny"), Some(&name))
+            .create_vm(project, &VmCreate::new(&name, "tiny"), idempotency_key)
             .await?;
         anyhow::Ok(sent_at.elapsed())
     });
@@ -151,23 +160,21 @@ async fn create_vms(client: &PlasmaClient, projects: &[Name], first: usize) -> R
         .await?;
     let rate = VMS_PER_ROUND as f64 / started.elapsed().as_secs_f64();
     latencies.sort_unstable();
-    Ok(Sample::rate(
-        rate,
-        Some(latencies[VMS_PER_ROUND * 99 / 100].as_secs_f64() * 1000.0),
-    ))
+    let p99_ms = latencies[VMS_PER_ROUND * 99 / 100].as_secs_f64() * 1000.0;
+    Ok(Sample::rate(rate, Some(p99_ms)))
 }
 
 /// Waits until every VM has its DNS name, which shows that the server has processed the agents' reports.
 async fn wait_until_published(chainfire: &Client, vms: usize) -> Result<()> {
     let prefix = plasmavmc_client::names::PREFIX;
-    let count = chainfire_client::wire::etcdserverpb::RangeRequest {
+    let count_names = chainfire_client::wire::etcdserverpb::RangeRequest {
         key: prefix.into(),
         range_end: chainfire_client::prefix_end(prefix.as_bytes()),
         count_only: true,
         ..Default::default()
     };
     let started = Instant::now();
-    while chainfire.range(count.clone()).await?.count < i64::try_from(vms)? {
+    while chainfire.range(count_names.clone()).await?.count < i64::try_from(vms)? {
         ensure!(
             started.elapsed() < WAIT_TIMEOUT,
             "not all VMs got their DNS names"
@@ -188,10 +195,10 @@ struct Agents {
 }
 
 impl Agents {
-    /// Connects all agents, and returns the Chainfire client that wrote their session keys.
+    /// Connects all agents, and returns a Chainfire client. The caller needs it to count the DNS names.
     async fn connect(&mut self, platform: &Platform, authority: &Authority) -> Result<Client> {
         let dir = platform.sandbox().path();
-        let identity = |name: &str, path: &str| {
+        let issue_identity = |name: &str, path: &str| {
             write_certificate(dir, authority, name, path)?;
             anyhow::Ok(Identity::load(&TlsConfig {
                 ca: dir.join("ca"),
@@ -199,18 +206,19 @@ impl Agents {
                 key: dir.join(format!("{name}.key")),
             })?)
         };
-        let operator = identity("operator", "operator/root")?;
-        let chainfire = Client::connect(&ClientConfig::new(["127.0.0.1:2379".to_owned()]), Some(operator))?;
+        let operator = issue_identity("operator", "operator/root")?;
+        let chainfire = Client::connect(&ClientConfig::new([CHAINFIRE.to_owned()]), Some(operator))?;
         let lease = chainfire.lease_grant(3600).await?;
         for number in 1..=AGENTS {
             let node = format!("sim{number:04}");
-            // A node counts as alive while its session key exists.
+            // A node counts as alive while its session key exists. The simulated agents do not write theirs.
             chainfire
                 .put_with_lease(format!("/plasmavmc/v1/sessions/{node}"), "{}", lease.id())
                 .await?;
-            let identity = identity(&node, &format!("node/{node}"))?;
-            let hub = channel(SERVER, Some(&identity), &ChannelOptions::default())?;
-            self.sessions.spawn(agent::run(hub, node, self.progress.clone()));
+            let identity = issue_identity(&node, &format!("node/{node}"))?;
+            let connection = channel(SERVER, Some(&identity), &ChannelOptions::default())?;
+            self.sessions
+                .spawn(agent::run(connection, node, self.progress.clone()));
             if number % CONNECT_BATCH_SIZE == 0 {
                 self.wait_until(|progress| progress.connected.load(Ordering::Relaxed) >= number)
                     .await?;
@@ -219,6 +227,7 @@ impl Agents {
         Ok(chainfire)
     }
 
+    /// Polls the agents' counters until `is_reached` holds. Fails if a session ends or the time runs out.
     async fn wait_until(&mut self, is_reached: impl Fn(&Progress) -> bool) -> Result<()> {
         let started = Instant::now();
         while !is_reached(&self.progress) {

@@ -1,4 +1,5 @@
-//! Measures an authorization decision inside a service, which holds all bindings in memory.
+//! Measures an authorization decision inside a service, which holds all bindings in memory. A binding gives a
+//! user a role on a project or on an organisation.
 
 use std::time::{Duration, Instant, SystemTime};
 
@@ -33,22 +34,39 @@ struct Policy {
     bindings: usize,
 }
 
-/// Returns a deterministic id. Each type of entity passes another `kind`, so that their ids differ.
-fn id(kind: u128, n: usize) -> Uuid {
-    Uuid::from_u128(kind << 64 | n as u128)
+/// The types of entity. The number becomes the upper half of an id, so that the ids of two types differ.
+#[derive(Clone, Copy)]
+enum Entity {
+    User = 1,
+    Project = 2,
+    Organisation = 3,
+    Binding = 4,
+}
+
+/// Returns the deterministic id of entity number `n`.
+fn id(entity: Entity, n: usize) -> Uuid {
+    Uuid::from_u128(((entity as u128) << 64) | n as u128)
 }
 
 fn organisation(n: usize) -> OrganisationId {
-    OrganisationId::from_uuid(id(3, n % ORGANISATIONS))
+    OrganisationId::from_uuid(id(Entity::Organisation, n % ORGANISATIONS))
 }
 
 impl Policy {
+    fn user_count(self) -> usize {
+        self.bindings / 4
+    }
+
+    fn project_count(self) -> usize {
+        self.bindings / 10
+    }
+
     fn user(self, n: usize) -> PrincipalId {
-        PrincipalId::from_uuid(id(1, n % (self.bindings / 4)))
+        PrincipalId::from_uuid(id(Entity::User, n % self.user_count()))
     }
 
     fn project(self, n: usize) -> ProjectId {
-        ProjectId::from_uuid(id(2, n % (self.bindings / 10)))
+        ProjectId::from_uuid(id(Entity::Project, n % self.project_count()))
     }
 
     /// Builds the policy. Nine in ten bindings are on projects, and the rest are on organisations.
@@ -59,7 +77,7 @@ impl Policy {
             let name = format!("o{n}").parse()?;
             world.put_organisation(organisation(n), Organisation { name });
         }
-        for n in 0..self.bindings / 10 {
+        for n in 0..self.project_count() {
             let project = Project {
                 name: format!("p{n}").parse()?,
                 organisation: organisation(n),
@@ -67,7 +85,7 @@ impl Policy {
             };
             world.put_project(self.project(n), project);
         }
-        for n in 0..self.bindings / 4 {
+        for n in 0..self.user_count() {
             let user = Principal {
                 kind: PrincipalKind::User,
                 name: format!("u{n}").parse()?,
@@ -80,9 +98,9 @@ impl Policy {
         }
         for n in 0..self.bindings {
             world.put_binding(Binding {
-                id: BindingId::from_uuid(id(4, n)),
+                id: BindingId::from_uuid(id(Entity::Binding, n)),
                 subject: Subject::User(self.user(n)),
-                role: Role::ALL[n % 3].into(),
+                role: Role::ALL[n % Role::ALL.len()].into(),
                 node: match n % 10 {
                     0 => Node::Organisation(organisation(n / 10)),
                     _ => Node::Project(self.project(n * PROJECT_STRIDE)),
@@ -112,23 +130,29 @@ impl Policy {
 }
 
 pub(super) fn measure(table: &mut Table, rounds: usize) -> Result<()> {
-    let pair = rcgen::KeyPair::generate()?;
-    let key = SigningKey::from_pkcs8_der("bench", &pair.serialize_der());
-    let public = SigningKeyRecord {
+    let key_pair = rcgen::KeyPair::generate()?;
+    let key = SigningKey::from_pkcs8_der("bench", &key_pair.serialize_der());
+    let public_key_record = SigningKeyRecord {
         v: VERSION,
-        key: PublicKey::from_point("bench", pair.der_bytes())?,
+        key: PublicKey::from_point("bench", key_pair.der_bytes())?,
     };
-    let resident = || proc_field_mib(std::process::id(), "status", "RssAnon:");
+    let resident_mib = || proc_field_mib(std::process::id(), "status", "RssAnon:");
+
     // The authorizers stay alive, so that the larger policy cannot reuse the memory of the smaller one.
     let mut authorizers = Vec::new();
+    // The larger policy only shows how the figures scale, so it is measured once.
     for (bindings, rounds) in [(BINDINGS, rounds), (BINDINGS * SCALE_FACTOR, 1)] {
         let policy = Policy { bindings };
-        let before = resident()?;
+        let before = resident_mib()?;
         let mut snapshot = policy.snapshot()?;
-        let memory = resident()? - before;
-        snapshot.apply(&signing_key_key("bench"), Some(&serde_json::to_vec(&public)?));
+        let memory_mib = resident_mib()? - before;
+
+        // Publish the signing key, so that the authorizer accepts the benchmark's tokens.
+        let record = serde_json::to_vec(&public_key_record)?;
+        snapshot.apply(&signing_key_key("bench"), Some(&record));
         let config = AuthorizerConfig::new(ISSUER, "hearth.internal");
-        let authorizer = Authorizer::from_snapshot(config, snapshot, Duration::ZERO);
+        let staleness = Duration::ZERO;
+        let authorizer = Authorizer::from_snapshot(config, snapshot, staleness);
         for _ in 0..rounds {
             let micros = median_decision_us(&authorizer, policy, &key)?;
             table.add(
@@ -140,7 +164,7 @@ pub(super) fn measure(table: &mut Table, rounds: usize) -> Result<()> {
         table.add(
             &format!("Aegis, {bindings} bindings: memory, MiB"),
             Side::Hearth,
-            Sample::cost(memory),
+            Sample::cost(memory_mib),
         );
         authorizers.push(authorizer);
     }
@@ -151,20 +175,24 @@ pub(super) fn measure(table: &mut Table, rounds: usize) -> Result<()> {
 fn median_decision_us(authorizer: &Authorizer, policy: Policy, key: &SigningKey) -> Result<f64> {
     let mut actors = Vec::new();
     for n in 0..ACTORS {
-        actors.push(authorizer.authenticate(&policy.token(n * USER_STRIDE, key)?, SystemTime::now())?);
+        let token = policy.token(n * USER_STRIDE, key)?;
+        actors.push(authorizer.authenticate(&token, SystemTime::now())?);
     }
     let mut times = Vec::with_capacity(DECISIONS);
     let mut allowed = 0;
     for n in 0..DECISIONS {
-        // Every second request targets a project on which the user has a binding.
-        let binding = n % ACTORS * USER_STRIDE % (policy.bindings / 4);
+        let actor = n % ACTORS;
+        let user = (actor * USER_STRIDE) % policy.user_count();
+        // Every second request targets the project of binding number `user`, which belongs to this user. The
+        // other requests target an arbitrary project, and are mostly denied.
+        let project = if n % 2 == 0 { user * PROJECT_STRIDE } else { n };
         let vm = ResourceRef::Child {
-            project: policy.project(if n % 2 == 0 { binding * PROJECT_STRIDE } else { n }),
+            project: policy.project(project),
             kind: "vm",
             id: "one".to_owned(),
         };
         let started = Instant::now();
-        let decision = authorizer.check(&actors[n % ACTORS], "vmc.vm.get", &vm);
+        let decision = authorizer.check(&actors[actor], "vmc.vm.get", &vm);
         times.push(started.elapsed());
         if decision.is_ok() {
             allowed += 1;

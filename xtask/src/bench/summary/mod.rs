@@ -8,6 +8,7 @@ mod cloud;
 mod decisions;
 pub(super) mod table;
 
+use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
@@ -24,18 +25,11 @@ const FLAREDB_SECONDS: u64 = 10;
 
 pub(super) fn run(args: &BenchArgs) -> Result<()> {
     let mut programs = resolve_programs(args)?;
-    let tools = args.dir.canonicalize()?.join("etcd");
-    // Build etcd and its `benchmark` tool. The cloud part compares with nothing, so alone it needs neither.
+    let etcd_dir = args.dir.canonicalize()?.join("etcd");
+    // The cloud part has no peer, so a run of only that part does not need etcd.
     if args.part != [SummaryPart::Cloud] {
-        let status = Command::new("go")
-            .args(["build", "-gcflags=all=", "-o"])
-            .arg(tools.join(""))
-            .arg("tool")
-            .current_dir(hearth_tests::root().join("tests/compat/etcd"))
-            .status();
-        let status = status.context("cannot run Go, which builds etcd; `./test` installs it")?;
-        ensure!(status.success(), "building etcd ended with {status}");
-        programs.etcd = tools.join("server");
+        build_etcd(&etcd_dir)?;
+        programs.etcd = etcd_dir.join("server");
     }
 
     let rounds = args.rounds();
@@ -48,9 +42,13 @@ pub(super) fn run(args: &BenchArgs) -> Result<()> {
         }
         eprintln!("{part:?}, load average {:.2}", load_average());
         let measure = || match part {
-            SummaryPart::Chainfire => {
-                chainfire::measure(&mut table, &programs, &tools.join("benchmark"), rounds, duration)
-            }
+            SummaryPart::Chainfire => chainfire::measure(
+                &mut table,
+                &programs,
+                &etcd_dir.join("benchmark"),
+                rounds,
+                duration,
+            ),
             SummaryPart::Flaredb => flaredb::summarize(&mut table, &programs, rounds, flaredb_duration),
             SummaryPart::Dns => dns::summarize(&mut table, &programs, rounds, duration),
             SummaryPart::Aegis => decisions::measure(&mut table, rounds),
@@ -59,19 +57,33 @@ pub(super) fn run(args: &BenchArgs) -> Result<()> {
         // Each part runs on its own thread, because it may pin the thread to a core or move it into new
         // namespaces.
         let thread_result = std::thread::scope(|scope| scope.spawn(measure).join());
-        thread_result
-            .ok()
-            .context("the benchmark panicked")?
-            .with_context(|| format!("{part:?}"))?;
+        let part_result = thread_result.ok().context("the benchmark panicked")?;
+        part_result.with_context(|| format!("{part:?}"))?;
     }
     println!(
         "medians of {rounds} rounds of {duration:?}, for FlareDB {flaredb_duration:?}; {}\n\n{table}",
         etcd_version(&programs)
     );
     if args.check {
-        let specification = std::fs::read_to_string(hearth_tests::root().join("docs/benchmarks.md"))?;
-        let regressions = table.regressions(&specification);
+        let documented = std::fs::read_to_string(hearth_tests::root().join("docs/benchmarks.md"))?;
+        let regressions = table.regressions(&documented);
         ensure!(regressions.is_empty(), "{}", regressions.join("\n"));
     }
+    Ok(())
+}
+
+/// Builds etcd (`server`) and its load generator (`benchmark`) into `dir`.
+fn build_etcd(dir: &Path) -> Result<()> {
+    let status = Command::new("go")
+        // Empty `gcflags` override those in `GOFLAGS`, with which `./test` turns optimisation off.
+        .args(["build", "-gcflags=all=", "-o"])
+        // Joining "" adds a trailing slash, which tells Go that the output is a directory.
+        .arg(dir.join(""))
+        // This pattern selects the programs that `go.mod` lists as tools.
+        .arg("tool")
+        .current_dir(hearth_tests::root().join("tests/compat/etcd"))
+        .status();
+    let status = status.context("cannot run Go, which builds etcd; `./test` installs it")?;
+    ensure!(status.success(), "building etcd ended with {status}");
     Ok(())
 }

@@ -67,6 +67,36 @@ impl Row {
         };
         self.hearth.iter().zip(&self.peer).map(ratio).collect()
     }
+
+    /// Returns a message if the row's ratio is too far below the one in `document`, or is missing there.
+    fn regression(&self, document: &str) -> Option<String> {
+        let ratios = self.ratios();
+        if ratios.len() < 2 {
+            return None;
+        }
+        let name = &self.name;
+        let ratio = median(&ratios, |ratio| *ratio);
+        let Some(documented) = documented_ratio(document, name) else {
+            return Some(format!(
+                "`{name}` has no ratio in docs/benchmarks.md; add its row"
+            ));
+        };
+        if ratio >= REGRESSION_THRESHOLD * documented {
+            return None;
+        }
+        Some(format!(
+            "`{name}`: the ratio is {ratio:.2}, and documented is {documented}"
+        ))
+    }
+}
+
+/// Finds the row `name` in a Markdown table, and returns its ratio.
+fn documented_ratio(document: &str, name: &str) -> Option<f64> {
+    let row_start = format!("| {name} |");
+    let line = document.lines().find(|line| line.starts_with(&row_start))?;
+    // The line starts with `|`, so the first piece is empty.
+    let cell = line.split('|').nth(1 + RATIO_CELL)?;
+    cell.trim().parse().ok()
 }
 
 /// Formats a value with three significant digits, or as an integer if it has more.
@@ -109,18 +139,16 @@ pub(in crate::bench) struct Table(Vec<Row>);
 impl Table {
     /// Adds one round's sample for Hearth or for the peer.
     pub(in crate::bench) fn add(&mut self, name: &str, side: Side, sample: Sample) {
-        let index = self
-            .0
-            .iter()
-            .position(|row| row.name == name)
-            .unwrap_or(self.0.len());
-        if index == self.0.len() {
-            let name = name.to_owned();
-            self.0.push(Row {
-                name,
-                ..Row::default()
-            });
-        }
+        let index = match self.0.iter().position(|row| row.name == name) {
+            Some(index) => index,
+            None => {
+                self.0.push(Row {
+                    name: name.to_owned(),
+                    ..Row::default()
+                });
+                self.0.len() - 1
+            }
+        };
         let row = &mut self.0[index];
         match side {
             Side::Hearth => row.hearth.push(sample),
@@ -132,29 +160,7 @@ impl Table {
     /// that is missing there. Rows without a peer are skipped because they depend on the host, and rows with
     /// one round because they are too noisy.
     pub(super) fn regressions(&self, document: &str) -> Vec<String> {
-        let regression = |row: &Row| {
-            let ratios = row.ratios();
-            if ratios.len() < 2 {
-                return None;
-            }
-            let name = &row.name;
-            let ratio = median(&ratios, |ratio| *ratio);
-            let line = document
-                .lines()
-                .find(|line| line.starts_with(&format!("| {name} |")));
-            let documented =
-                line.and_then(|line| line.split('|').nth(1 + RATIO_CELL)?.trim().parse::<f64>().ok());
-            match documented {
-                None => Some(format!(
-                    "`{name}` has no ratio in docs/benchmarks.md; add its row"
-                )),
-                Some(documented) if ratio >= REGRESSION_THRESHOLD * documented => None,
-                Some(documented) => Some(format!(
-                    "`{name}`: the ratio is {ratio:.2}, and documented is {documented}"
-                )),
-            }
-        };
-        self.0.iter().filter_map(regression).collect()
+        self.0.iter().filter_map(|row| row.regression(document)).collect()
     }
 }
 
@@ -166,6 +172,7 @@ impl fmt::Display for Table {
         )?;
         for row in &self.0 {
             let ratios = row.ratios();
+            // A row without a peer has no ratios, so its spread is that of Hearth's values.
             let (ratio, spread) = if ratios.is_empty() {
                 let values: Vec<f64> = row.hearth.iter().map(|sample| sample.value).collect();
                 ("-".to_owned(), format_spread(&values))
@@ -188,6 +195,7 @@ impl fmt::Display for Table {
 mod tests {
     use super::*;
 
+    /// Returns three rounds with Hearth's given figures against a peer that scores 100. `idle` has no peer.
     fn table(puts: f64, memory: f64) -> Table {
         let mut table = Table::default();
         for noise in [0.1, 1.0, 1.5] {
@@ -212,10 +220,12 @@ mod tests {
 
     #[test]
     fn ratio_more_than_a_quarter_lower_is_a_regression() {
+        // The documented ratios are 4 for `put` and 2 for `memory`, so the limits are 3 and 1.5.
         let documented = table(400.0, 50.0).to_string();
         assert_eq!(table(300.0, 66.0).regressions(&documented), [""; 0]);
         assert_eq!(table(299.0, 50.0).regressions(&documented).len(), 1);
         assert_eq!(table(400.0, 67.0).regressions(&documented).len(), 1);
+        // Both rows that have a peer are missing from this document.
         assert_eq!(table(400.0, 50.0).regressions("no table").len(), 2);
     }
 }

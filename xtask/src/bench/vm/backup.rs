@@ -5,7 +5,7 @@
 //! random and half is text, and none of it can be deduplicated.
 
 use std::fs::{self, File};
-use std::io::{BufWriter, Write};
+use std::io::{BufWriter, Read, Write};
 use std::path::Path;
 use std::time::Instant;
 
@@ -27,22 +27,28 @@ type Measurements = Vec<(String, f64)>;
 
 pub(super) fn run(hearth: Hearth<'_>, parent: &Path, rounds: usize, sizes_gib: &[u32]) -> Result<()> {
     for &gib in sizes_gib {
-        let results = (0..rounds)
-            .map(|_| run_round(hearth, parent, gib))
-            .collect::<Result<Vec<_>>>()?;
-        println!("\n{gib} GiB: median (least to most)");
-        for (index, (label, _)) in results.first().into_iter().flatten().enumerate() {
-            let values: Vec<f64> = results
-                .iter()
-                .filter_map(|measurements| Some(measurements.get(index)?.1))
-                .collect();
-            let [median, min, max] = [50, 0, 100].map(|percent| percentile(&values, percent));
-            println!("{label:<42} {median:>7.2} ({min:.2} to {max:.2})");
+        let mut results = Vec::new();
+        for _ in 0..rounds {
+            results.push(run_round(hearth, parent, gib)?);
         }
+        println!("\n{gib} GiB: median (least to most)");
+        print_spreads(&results);
     }
     Ok(())
 }
 
+/// Prints the median and the range of each measurement. All rounds list their measurements in the same order.
+fn print_spreads(rounds: &[Measurements]) {
+    let Some(first_round) = rounds.first() else { return };
+    for (index, (label, _)) in first_round.iter().enumerate() {
+        let entries = rounds.iter().filter_map(|round| round.get(index));
+        let values: Vec<f64> = entries.map(|(_, value)| *value).collect();
+        let [median, min, max] = [50, 0, 100].map(|percent| percentile(&values, percent));
+        println!("{label:<42} {median:>7.2} ({min:.2} to {max:.2})");
+    }
+}
+
+/// Writes a file of `gib` GiB, in which 1 MiB of random bytes alternates with 1 MiB of a web server's log.
 fn write_data(path: &Path, gib: u32) -> Result<()> {
     let mut rng = SmallRng::seed_from_u64(1);
     let mut random = vec![0; 1 << 20];
@@ -58,13 +64,13 @@ fn write_data(path: &Path, gib: u32) -> Result<()> {
     }
     text.truncate(random.len());
     let mut out = BufWriter::new(File::create(path)?);
-    let mut noise = File::open("/dev/urandom")?;
+    let mut urandom = File::open("/dev/urandom")?;
     // Each pass writes 2 MiB.
     for _ in 0..gib * 512 {
-        std::io::Read::read_exact(&mut noise, &mut random)?;
+        urandom.read_exact(&mut random)?;
         // Start each page of text with random bytes, so that no two pages are equal.
         for (page, salt) in text.chunks_mut(4096).zip(random.chunks(8)) {
-            page.split_at_mut(8).0.copy_from_slice(salt);
+            page[..8].copy_from_slice(salt);
         }
         out.write_all(&random)?;
         out.write_all(&text)?;
@@ -74,12 +80,13 @@ fn write_data(path: &Path, gib: u32) -> Result<()> {
 
 /// Drops the files below `path` from the page cache.
 fn evict_page_cache(path: &Path) -> Result<()> {
+    // With `iflag=nocache count=0`, dd reads nothing and only evicts the file.
     Cmd::new("find")
         .arg(path)
         .words("-type f -exec dd if={} iflag=nocache count=0 status=none ;")
         .timeout_s(600)
-        .ok()
-        .map(drop)
+        .ok()?;
+    Ok(())
 }
 
 fn time_command(command: Cmd) -> Result<f64> {
@@ -93,7 +100,7 @@ struct ResticSeconds {
     restore: f64,
 }
 
-/// Times restic's backup and restore of the file `disk`.
+/// Times restic's backup and restore of the file `disk` in `directory`. The restored file stays there.
 fn measure_restic(directory: &Path) -> Result<ResticSeconds> {
     let restic = |args| {
         Cmd::new("restic")
@@ -115,40 +122,58 @@ fn measure_restic(directory: &Path) -> Result<ResticSeconds> {
 
 /// Makes the guest overwrite `mib` MiB of its volume, in scattered 4 MiB blocks.
 fn modify_volume(hearth: Hearth<'_>, mib: u32) -> Result<()> {
+    let last_block = mib / 4 - 1;
+    let wait_for_volume = "until [ -b /dev/vdb ]; do sleep 1; done";
+    let create_block = "dd if=/dev/urandom of=/tmp/block bs=1M count=4";
+    // Each copy of the block starts with its number, so that no two copies are equal.
+    let number_block = "echo $i | dd of=/tmp/block conv=notrunc";
+    // The copies go to every third block of the volume.
+    let write_block = "dd if=/tmp/block of=/dev/vdb bs=4M seek=$((i * 3)) oflag=direct";
     let script = format!(
-        "until [ -b /dev/vdb ]; do sleep 1; done; dd if=/dev/urandom of=/tmp/block bs=1M count=4 && for i in $(seq 0 {}); do \
-         echo $i | dd of=/tmp/block conv=notrunc && dd if=/tmp/block of=/dev/vdb bs=4M seek=$((i * 3)) oflag=direct || exit; done",
-        mib / 4 - 1
+        "{wait_for_volume}; {create_block} && \
+         for i in $(seq 0 {last_block}); do {number_block} && {write_block} || exit; done"
     );
     hearth
         .command(&format!("vm exec {NAME} -- sh -c"))
         .arg(script)
-        .ok()
-        .map(drop)
+        .ok()?;
+    Ok(())
 }
 
-/// Returns the peak memory of PlasmaVMC and of the largest agent since the last call, in MiB.
-fn take_peak_memory(hearth: Hearth<'_>) -> Result<[f64; 2]> {
+#[derive(Default)]
+struct PeakMemory {
+    /// The peak of the PlasmaVMC server.
+    server_mib: f64,
+    /// The highest peak among the nodes' agents.
+    agent_mib: f64,
+}
+
+/// Returns the peak memory since the last call, and resets it.
+fn take_peak_memory(hearth: Hearth<'_>) -> Result<PeakMemory> {
     let status = hearth.command("-o json status").run()?.json()?;
-    let [mut server, mut agent] = [0.0_f64; 2];
+    let mut peaks = PeakMemory::default();
     for service in status.as_array().context("no services")? {
         let peak = match service["name"].as_str() {
-            Some("plasmavmc") => &mut server,
-            Some(name) if name.starts_with("agent") => &mut agent,
+            Some("plasmavmc") => &mut peaks.server_mib,
+            Some(name) if name.starts_with("agent") => &mut peaks.agent_mib,
             _ => continue,
         };
-        let text = fs::read_to_string(format!("/proc/{}/status", service["pid"]))?;
+        let pid = &service["pid"];
+        let text = fs::read_to_string(format!("/proc/{pid}/status"))?;
         let kib = text
             .split_whitespace()
             .skip_while(|word| *word != "VmHWM:")
             .nth(1);
-        *peak = peak.max(kib.context("no VmHWM")?.parse::<f64>()? / 1024.0);
+        let mib = kib.context("no VmHWM")?.parse::<f64>()? / 1024.0;
+        *peak = peak.max(mib);
         // Writing 5 resets the process's peak resident set size.
-        fs::write(format!("/proc/{}/clear_refs", service["pid"]), "5")?;
+        fs::write(format!("/proc/{pid}/clear_refs"), "5")?;
     }
-    Ok([server, agent])
+    Ok(peaks)
 }
 
+/// Measures restic, and then Hearth on the same data: a full backup, incremental backups, replication to
+/// another node, and a restore.
 fn run_round(hearth: Hearth<'_>, parent: &Path, gib: u32) -> Result<Measurements> {
     let directory = tempfile::Builder::new()
         .prefix("bench-")
@@ -159,6 +184,7 @@ fn run_round(hearth: Hearth<'_>, parent: &Path, gib: u32) -> Result<Measurements
     write_data(&directory.join("disk"), gib)?;
     let restic = measure_restic(directory)?;
 
+    // Create a backup target, and a running VM whose volume holds the data.
     fs::write(directory.join("passphrase"), PASSPHRASE)?;
     command(format!(
         "backup target create {NAME} --passphrase-file passphrase --directory"
@@ -176,21 +202,27 @@ fn run_round(hearth: Hearth<'_>, parent: &Path, gib: u32) -> Result<Measurements
     let vm = hearth.create_vm()?;
     command(format!("vm start {NAME} --wait-for guest")).ok()?;
     command(format!("volume attach {NAME} {NAME} --wait")).ok()?;
-    let list = || hearth.json(&format!("backup list --target {NAME}"));
+    let list_backups = || hearth.json(&format!("backup list --target {NAME}"));
     // Open the repository before timing anything, because that runs the key derivation once per server start.
-    list()?;
+    list_backups()?;
     // This call only resets the peaks.
     take_peak_memory(hearth)?;
+
     let replicate = |verb: &str| time_command(command(format!("vm replication {verb} {NAME} --wait")));
     let back_up = || time_command(command(format!("backup create {NAME} --target {NAME} --wait")));
-    let backup = back_up()?;
-    // The full backup has index 0 in the list.
+    let backup_seconds = back_up()?;
+    // The full backup has index 0 in the list, so the incremental ones start at 1.
     for (index, mib) in (1..).zip(CHANGES_MIB) {
         modify_volume(hearth, mib)?;
         measurements.push((format!("incremental backup of {mib} MiB, s"), back_up()?));
-        ensure!(list()?[index]["incremental"] == true, "the backup was full");
+        ensure!(
+            list_backups()?[index]["incremental"] == true,
+            "the backup was full"
+        );
     }
-    let is_single_node = hearth.json("node list")?[1].is_null();
+
+    let nodes = hearth.json("node list")?;
+    let is_single_node = nodes[1].is_null();
     if is_single_node {
         println!("SKIPPED: replication needs a second node");
     } else {
@@ -205,20 +237,20 @@ fn run_round(hearth: Hearth<'_>, parent: &Path, gib: u32) -> Result<Measurements
     drop(vm);
     drop(volume);
     evict_page_cache(directory)?;
-    let restore = time_command(
-        command("vm restore --wait".to_owned()).arg(list()?[0]["id"].as_str().context("no backup")?),
-    )?;
-    // On return, these guards delete the restored VM and then its volume.
-    let _restored = (
-        Vm {
-            hearth,
-            view: Value::Null,
-        },
-        CleanupGuard::volume(hearth),
-    );
+    let backups = list_backups()?;
+    let full_backup_id = backups[0]["id"].as_str().context("no backup")?;
+    let restore_seconds = time_command(command("vm restore --wait".to_owned()).arg(full_backup_id))?;
+    // These guards exist only to be dropped, in reverse order: they delete the restored VM and then its
+    // volume.
+    let _restored_volume = CleanupGuard::volume(hearth);
+    let _restored_vm = Vm {
+        hearth,
+        view: Value::Null,
+    };
+
     for (label, hearth_seconds, restic_seconds) in [
-        ("full backup", backup, restic.backup),
-        ("restore", restore, restic.restore),
+        ("full backup", backup_seconds, restic.backup),
+        ("restore", restore_seconds, restic.restore),
     ] {
         measurements.extend([
             (format!("{label}, s"), hearth_seconds),
@@ -229,8 +261,8 @@ fn run_round(hearth: Hearth<'_>, parent: &Path, gib: u32) -> Result<Measurements
             ),
         ]);
     }
-    let [server_mib, agent_mib] = take_peak_memory(hearth)?;
-    measurements.push(("peak memory of the server, MiB".to_owned(), server_mib));
-    measurements.push(("peak memory of the agent, MiB".to_owned(), agent_mib));
+    let peaks = take_peak_memory(hearth)?;
+    measurements.push(("peak memory of the server, MiB".to_owned(), peaks.server_mib));
+    measurements.push(("peak memory of the agent, MiB".to_owned(), peaks.agent_mib));
     Ok(measurements)
 }

@@ -1,10 +1,11 @@
-//! The tiny guest under a plain QEMU command: q35, qcow2 on virtio-blk, virtio-net on a tap, and QEMU's defaults.
+//! Runs the tiny guest, a minimal Linux image for tests, under a plain QEMU command: q35, qcow2 on
+//! virtio-blk, virtio-net on a tap, and QEMU's defaults.
 //!
 //! The guest has two data disks: `vdb` uses direct I/O, as Hearth does, and `vdc` uses the host's page cache.
 
 use std::io::{BufRead, BufReader, Write};
 use std::path::Path;
-use std::process::Stdio;
+use std::process::{Child, Stdio};
 use std::time::Instant;
 
 use anyhow::{Context, Result, ensure};
@@ -16,6 +17,8 @@ use tempfile::TempDir;
 pub(super) const ADDRESS: &str = "192.0.2.2";
 /// QEMU arguments for the same emulated CPU that Hearth uses.
 const TCG_ARGS: &str = "-accel tcg,tb-size=128,thread=single -cpu qemu64,+cx16,+lahf_lm,+popcnt,+sse3,+ssse3,+sse4.1,+sse4.2,+rdrand";
+/// Creates the host's side of the guest's network, and then executes its own arguments, which are QEMU's
+/// command line.
 const TAP_SETUP_SCRIPT: &str = "ip tuntap add tap0 mode tap && ip address add 192.0.2.1/24 dev tap0 && ip link set tap0 up && exec \"$@\"";
 
 pub(super) struct BareQemu {
@@ -24,6 +27,7 @@ pub(super) struct BareQemu {
 }
 
 impl BareQemu {
+    /// Creates the guest's disks. The root disk is an overlay on `image`.
     pub(super) fn new(image: &Path, kvm: bool) -> Result<Self> {
         let directory = tempfile::Builder::new().prefix("bench-").tempdir()?;
         let create = || {
@@ -55,15 +59,7 @@ impl BareQemu {
         let mut command = command.dir(self.directory.path()).into_command();
         let started_at = Instant::now();
         let mut qemu = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?;
-        let mut query_status = || {
-            let requests = b"{\"execute\":\"qmp_capabilities\"}{\"execute\":\"query-status\"}";
-            qemu.stdin.as_mut()?.write_all(requests).ok()?;
-            let mut lines = BufReader::new(qemu.stdout.as_mut()?)
-                .lines()
-                .map_while(Result::ok);
-            lines.find(|line| line.contains("\"running\""))
-        };
-        let status = query_status();
+        let status = query_status(&mut qemu);
         let elapsed = started_at.elapsed();
         qemu.kill()?;
         qemu.wait()?;
@@ -76,6 +72,7 @@ impl BareQemu {
 
     /// Boots the guest and logs in. Dropping the console stops the guest.
     pub(super) fn boot(&self) -> Result<Console> {
+        // The second `sh` becomes the script's `$0`, so that `"$@"` starts with QEMU.
         let command = Cmd::new("unshare")
             .words("--net sh -c")
             .arg(TAP_SETUP_SCRIPT)
@@ -85,16 +82,27 @@ impl BareQemu {
             .words("-device virtio-net-pci,netdev=net0,romfile=");
         let mut console = Console::open(command.dir(self.directory.path()))?;
         console.log_in("tiny")?;
+        // There is no DHCP server in the namespace, so set the address by hand.
         console.run(&format!(
             "killall udhcpc; ip address add {ADDRESS}/24 dev eth0; ip link set eth0 up"
         ))?;
         Ok(console)
     }
 
-    /// Returns a shell command that runs in the guest's network namespace on the host.
-    pub(super) fn shell(&self) -> Result<Cmd> {
+    /// Returns a `bash -c` on the host, in QEMU's network namespace. The caller appends the script.
+    pub(super) fn host_shell(&self) -> Result<Cmd> {
         let pid =
             std::fs::read_to_string(self.directory.path().join("qemu.pid")).context("QEMU does not run")?;
         Ok(Cmd::new("nsenter").words(&format!("--net --target {pid} bash -c")))
     }
+}
+
+/// Asks QEMU's monitor for the guest's status. Returns the response line, or `None` if the monitor does not
+/// answer.
+fn query_status(qemu: &mut Child) -> Option<String> {
+    let requests = b"{\"execute\":\"qmp_capabilities\"}{\"execute\":\"query-status\"}";
+    qemu.stdin.as_mut()?.write_all(requests).ok()?;
+    let stdout = BufReader::new(qemu.stdout.as_mut()?);
+    let mut lines = stdout.lines().map_while(Result::ok);
+    lines.find(|line| line.contains("\"running\""))
 }

@@ -20,6 +20,7 @@ pub(super) fn run(args: &BenchArgs) -> Result<()> {
     ensure!(rounds > 0, "at least one round");
     let hearth = Hearth(&args.hearth);
     let image = hearth_tests::tiny_image()?;
+    // A short-lived VM shows which accelerator Hearth uses, so that the plain guest can use the same one.
     let kvm = hearth.create_vm()?.view["accelerator"] == "kvm";
     println!(
         "{rounds} rounds under {}, load average {:.2}",

@@ -13,35 +13,46 @@ use super::bare::BareQemu;
 use super::cli::Hearth;
 use crate::bench::measurement::percentile;
 
-pub(super) fn run(hearth: Hearth<'_>, bare: &BareQemu, rounds: usize) -> Result<()> {
-    let mut hearth_ms = Vec::new();
-    let mut bare_ms = Vec::new();
-    for _ in 0..rounds {
-        bare_ms.push(bare.time_start()?);
-        let vm = hearth.create_vm()?;
-        let operation = vm.view["operation"].as_str().context("no operation")?;
-        hearth_ms.push(step_durations_ms(&hearth.json(&format!("op show {operation}"))?)?);
+/// The phases of a VM's start, in milliseconds.
+struct StartPhases {
+    /// From accepting the request to the node's first report.
+    until_report_ms: f64,
+    /// From there to QEMU's start.
+    preparing_ms: f64,
+    /// From there to the end of the operation.
+    starting_ms: f64,
+}
+
+impl StartPhases {
+    fn total_ms(&self) -> f64 {
+        self.until_report_ms + self.preparing_ms + self.starting_ms
     }
-    let column = |n: usize| {
-        hearth_ms
-            .iter()
-            .filter_map(|steps| steps.get(n).copied())
-            .collect::<Vec<_>>()
-    };
-    let totals: Vec<f64> = hearth_ms.iter().map(|steps| steps.iter().sum()).collect();
-    let overhead = totals
-        .iter()
-        .zip(&bare_ms)
-        .map(|(hearth_ms, bare_ms)| hearth_ms - bare_ms)
-        .collect();
+}
+
+pub(super) fn run(hearth: Hearth<'_>, bare: &BareQemu, rounds: usize) -> Result<()> {
+    let mut hearth_starts = Vec::new();
+    let mut bare_times_ms = Vec::new();
+    let mut overheads_ms = Vec::new();
+    for _ in 0..rounds {
+        let bare_ms = bare.time_start()?;
+        let vm = hearth.create_vm()?;
+        let operation_id = vm.view["operation"].as_str().context("no operation")?;
+        let operation = hearth.json(&format!("op show {operation_id}"))?;
+        let phases = start_phases(&operation)?;
+        overheads_ms.push(phases.total_ms() - bare_ms);
+        bare_times_ms.push(bare_ms);
+        hearth_starts.push(phases);
+    }
+
+    let times_of = |time: fn(&StartPhases) -> f64| -> Vec<f64> { hearth_starts.iter().map(time).collect() };
     println!("\nstart, in milliseconds           p50 / p99");
     for (label, times) in [
-        ("until the node reports", column(0)),
-        ("image, disk, network", column(1)),
-        ("QEMU, until it is reported", column(2)),
-        ("from request to running", totals),
-        ("bare QEMU command", bare_ms),
-        ("overhead", overhead),
+        ("until the node reports", times_of(|start| start.until_report_ms)),
+        ("image, disk, network", times_of(|start| start.preparing_ms)),
+        ("QEMU, until it is reported", times_of(|start| start.starting_ms)),
+        ("from request to running", times_of(StartPhases::total_ms)),
+        ("bare QEMU command", bare_times_ms),
+        ("overhead", overheads_ms),
     ] {
         println!(
             "{label:<28} {:>7.0} / {:.0}",
@@ -52,25 +63,22 @@ pub(super) fn run(hearth: Hearth<'_>, bare: &BareQemu, rounds: usize) -> Result<
     Ok(())
 }
 
-/// Returns three durations in milliseconds: from acceptance to the first report, from there to QEMU's start,
-/// and from there to completion. A step that was too short to be reported counts as zero.
-fn step_durations_ms(operation: &Value) -> Result<Vec<f64>> {
+/// Computes the phases from the timestamps of an operation's steps.
+fn start_phases(operation: &Value) -> Result<StartPhases> {
     let steps = operation["steps"].as_array().context("no steps")?;
     let time_of_step = |name: &str| {
         let step = steps.iter().find(|step| step["name"] == name)?;
         OffsetDateTime::parse(step["at"].as_str()?, &Rfc3339).ok()
     };
     let done = time_of_step("done").with_context(|| format!("it is not done: {operation}"))?;
+    // A step that was too short to be reported takes the time of a later one, so its phase counts as zero.
     let starting = time_of_step("starting").unwrap_or(done);
-    let times = [
-        time_of_step("accepted").unwrap_or(done),
-        time_of_step("preparing").unwrap_or(starting),
-        starting,
-        done,
-    ];
-    let duration_ms = |pair: &[OffsetDateTime]| match pair {
-        [from, to] => (*to - *from).as_seconds_f64() * 1000.0,
-        _ => 0.0,
-    };
-    Ok(times.windows(2).map(duration_ms).collect())
+    let preparing = time_of_step("preparing").unwrap_or(starting);
+    let accepted = time_of_step("accepted").unwrap_or(done);
+    let ms_between = |from: OffsetDateTime, to: OffsetDateTime| (to - from).as_seconds_f64() * 1000.0;
+    Ok(StartPhases {
+        until_report_ms: ms_between(accepted, preparing),
+        preparing_ms: ms_between(preparing, starting),
+        starting_ms: ms_between(starting, done),
+    })
 }

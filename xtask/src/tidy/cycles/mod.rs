@@ -20,7 +20,7 @@ const MAX_CYCLE_FILES: usize = 5;
 /// refer to itself.
 const MAX_IMPORT_DEPTH: usize = 8;
 
-/// Maps each file to a set of files.
+/// Maps each file to the files that it depends on.
 type Graph<'a> = BTreeMap<&'a str, BTreeSet<&'a str>>;
 
 /// Checks the files of one crate.
@@ -43,14 +43,16 @@ pub(super) fn check(sources: &[SourceFile]) -> Result<Vec<Finding>> {
 
 /// Returns the strongly connected components: the sets in which every file reaches every other.
 fn cycles<'a>(graph: &Graph<'a>) -> BTreeSet<Vec<&'a str>> {
-    let reachable: Graph = graph
-        .keys()
-        .map(|file| (*file, reachable_from(graph, file)))
-        .collect();
+    let mut reachable = Graph::new();
+    for &file in graph.keys() {
+        reachable.insert(file, reachable_from(graph, file));
+    }
+    // Every file of a component yields the same list, which the set keeps once.
     let mut cycles = BTreeSet::new();
     for (file, targets) in &reachable {
         let leads_back = |target: &&str| reachable[target].contains(file);
-        cycles.insert(targets.iter().copied().filter(leads_back).collect());
+        let component: Vec<&str> = targets.iter().copied().filter(leads_back).collect();
+        cycles.insert(component);
     }
     cycles
 }
@@ -77,6 +79,8 @@ struct ModuleTree<'a> {
 }
 
 impl<'a> ModuleTree<'a> {
+    /// Loads the modules that are declared from `root_file` downwards. The tree is empty if the crate has no
+    /// such file.
     fn load(sources: &'a [SourceFile], root_file: &str) -> Result<Self> {
         let mut modules = BTreeMap::new();
         let mut pending = vec![ItemPath::new()];
@@ -108,6 +112,7 @@ impl<'a> ModuleTree<'a> {
     fn resolve(&self, scope: &[String], path: &[String], depth: usize) -> Option<&'a str> {
         let module = self.modules.get(scope)?;
         let Some((name, rest)) = path.split_first() else {
+            // The path names the module itself.
             return Some(module.file);
         };
         match name.as_str() {
@@ -132,15 +137,18 @@ impl<'a> ModuleTree<'a> {
         let imports = &module.contents.imports;
         let (name, rest) = path.split_first()?;
         if let Some(import) = imports.iter().find(|import| import.name == *name) {
-            return self.resolve(scope, &[&import.path, rest].concat(), depth + 1);
+            let full_path = [&import.path, rest].concat();
+            return self.resolve(scope, &full_path, depth + 1);
         }
         if module.contents.definitions.contains(name) {
             return Some(module.file);
         }
+        // Otherwise the name may come from a glob import: for `use a::b::*`, try `a::b::NAME`.
         let mut globs = imports.iter().filter(|import| import.name == GLOB);
         globs.find_map(|glob| {
             let (_, prefix) = glob.path.split_last()?;
-            self.resolve(scope, &[prefix, path].concat(), depth + 1)
+            let full_path = [prefix, path].concat();
+            self.resolve(scope, &full_path, depth + 1)
         })
     }
 }

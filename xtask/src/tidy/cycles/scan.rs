@@ -26,6 +26,7 @@ pub(super) struct ScannedFile {
     /// The modules that the file declares with `mod NAME;`.
     pub(super) children: Vec<String>,
     pub(super) imports: Vec<Import>,
+    /// The names of the items that the file defines.
     pub(super) definitions: BTreeSet<String>,
     /// The paths outside `use` declarations, including single identifiers.
     paths: BTreeSet<ItemPath>,
@@ -40,9 +41,11 @@ impl ScannedFile {
 
     /// Returns the paths that the file depends on. A re-export counts only if the file also uses the item.
     pub(super) fn used_paths(&self) -> Vec<&ItemPath> {
+        // A single identifier refers to another file only through an import, and imports are added next.
         let mut used: Vec<&ItemPath> = self.paths.iter().filter(|path| path.len() > 1).collect();
         for import in &self.imports {
-            if !import.is_reexport || self.paths.contains(std::slice::from_ref(&import.name)) {
+            let is_named_in_file = self.paths.contains(std::slice::from_ref(&import.name));
+            if !import.is_reexport || is_named_in_file {
                 used.push(&import.path);
             }
         }
@@ -64,10 +67,11 @@ impl ScannedFile {
         let item = skip_visibility(tokens);
         let is_public = item.len() < tokens.len();
         match item {
+            // `#[cfg(test)] ITEM`
             [hash, Group(attribute), rest @ ..] if is_punct(hash, '#') && is_cfg_test(attribute.stream()) => {
                 skip_item(rest)
             }
-            // `use<'a>` is a bound of a return type.
+            // `use TREE;`, but not `use<'a>`, which is a bound of a return type.
             [Ident(keyword), next, ..] if keyword == "use" && !is_punct(next, '<') => {
                 let end = item
                     .iter()
@@ -76,15 +80,19 @@ impl ScannedFile {
                 self.scan_use_tree(&item[1..end], vec![], is_public);
                 &item[end..]
             }
+            // `mod NAME;`
             [Ident(keyword), Ident(name), end, rest @ ..] if keyword == "mod" && is_punct(end, ';') => {
                 self.children.push(name.to_string());
                 rest
             }
+            // `fn NAME`, `struct NAME` and so on. Scanning continues after the keyword.
             [Ident(keyword), Ident(name), ..] if DEFINITION_KEYWORDS.iter().any(|known| keyword == known) => {
                 self.definitions.insert(name.to_string());
                 &item[1..]
             }
+            // Any other identifier starts a path.
             [Ident(first), rest @ ..] => self.scan_path(first.to_string(), rest),
+            // The contents of brackets of any kind.
             [Group(group), rest @ ..] => {
                 self.scan(group.stream());
                 rest
@@ -94,6 +102,7 @@ impl ScannedFile {
         }
     }
 
+    /// Records a path by adding each `::SEGMENT` at the start of `tokens`, and returns the tokens after it.
     fn scan_path<'a>(&mut self, first_segment: String, mut tokens: &'a [TokenTree]) -> &'a [TokenTree] {
         let mut path = vec![first_segment];
         while let [colon, second_colon, TokenTree::Ident(segment), rest @ ..] = tokens
@@ -128,6 +137,7 @@ impl ScannedFile {
                 _ => {}
             }
         }
+        // The import binds its alias, or else its last segment.
         if let Some(name) = alias.or_else(|| path.last().cloned()) {
             self.imports.push(Import {
                 name,
@@ -147,6 +157,7 @@ fn is_cfg_test(attribute: TokenStream) -> bool {
     matches!(&tokens[..], [TokenTree::Ident(name), condition] if name == "cfg" && condition.to_string() == "(test)")
 }
 
+/// Skips a leading `pub` or `pub(...)`.
 fn skip_visibility(tokens: &[TokenTree]) -> &[TokenTree] {
     match tokens {
         [TokenTree::Ident(word), TokenTree::Group(_), rest @ ..] if word == "pub" => rest,
@@ -155,7 +166,8 @@ fn skip_visibility(tokens: &[TokenTree]) -> &[TokenTree] {
     }
 }
 
-/// Returns the tokens after the first item or field. An item ends with a semicolon or a block.
+/// Returns the tokens after the first item or field. An item ends with a semicolon or a block, and a field
+/// with a comma.
 fn skip_item(tokens: &[TokenTree]) -> &[TokenTree] {
     let is_field = matches!(skip_visibility(tokens), [_, colon, ..] if is_punct(colon, ':'));
     let ends_item = |token: &TokenTree| match token {

@@ -12,8 +12,10 @@ fn source(name: &str, text: String) -> SourceFile {
     }
 }
 
-/// Checks a crate in which `m1` imports from `m2`, and so on. The last module contains `last_code`.
+/// Checks a crate with `length` modules, in which `m1` imports from `m2`, and so on. Module `mN` defines
+/// `ItemN`, and the last module also contains `last_code`.
 fn check_chain(length: usize, last_code: &str) -> Vec<Finding> {
+    // The root re-exports `Item1` by an alias and by a glob. It also uses the item, so it depends on `m1`.
     let mut root = "pub use m1::Item1 as First; pub use m1::*; struct Root(First);".to_owned();
     let mut sources = vec![];
     for index in 1..=length {
@@ -29,6 +31,7 @@ fn check_chain(length: usize, last_code: &str) -> Vec<Finding> {
             format!("pub struct Item{index}; {code}"),
         ));
     }
+    // The root is `main.rs`, which shows that a program's modules are checked even if there is a library.
     sources.push(source("lib", String::new()));
     sources.push(source("main", root));
     check(&sources).unwrap()
@@ -36,6 +39,7 @@ fn check_chain(length: usize, last_code: &str) -> Vec<Finding> {
 
 #[test]
 fn a_cycle_is_reported_only_above_the_limit() {
+    // Each of these refers to `m1`, and so closes the cycle.
     let references = [
         "use crate::m1::Item1;",
         "use super::{m1::{self as first},};",
@@ -57,6 +61,7 @@ fn a_cycle_is_reported_only_above_the_limit() {
 
 #[test]
 fn an_import_from_the_parent_counts() {
+    // The cycle runs through the root, which makes it one file longer than the limit.
     let findings = check_chain(MAX_CYCLE_FILES, "use super::Root;");
     assert!(findings[0].contains("src/main.rs"), "{findings:?}");
 }
