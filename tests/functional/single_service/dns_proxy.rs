@@ -5,7 +5,7 @@ use std::process::Stdio;
 use anyhow::{Context, Result};
 use hearth_tests::{Cmd, Platform, wait};
 
-use super::{ZONE, wait_until_resolves};
+use super::{ZONE, wait_until_www_resolves};
 
 /// The address of `www` in `ZONE`. The caller has created this record.
 const WWW_ADDRESS: &str = "192.0.2.7";
@@ -45,7 +45,7 @@ fn check_queries_through_proxy(platform: &Platform) -> Result<()> {
     let dig = |words: &str| Cmd::new("dig").words("@127.0.0.1").words(words);
 
     // Without the PROXY protocol, FlashDNS answers for its own zones and refuses other names.
-    wait_until_resolves(5301)?;
+    wait_until_www_resolves(5301)?;
     dig("-p 5301 foreign.test").ok()?.expect_text(&["REFUSED"])?;
 
     // A query with a PROXY header gets no answer while the proxy is not trusted.
