@@ -43,17 +43,21 @@ enum Command {
         #[arg(allow_hyphen_values = true)]
         args: Vec<OsString>,
     },
-    /// The consensus simulation: 500 seeds and every planted bug, or one seed with `--seed N`.
+    /// Runs a deterministic simulation with many seeds, and checks that it detects every deliberately planted
+    /// bug. With only `--seed N`, runs that one seed.
     Sim(sim::Args),
-    /// Pairs of VM operations, and random ones between faults, on a real cluster and against a model.
+    /// Runs pairs of VM operations, or random operations and faults, on a real cluster, and checks the
+    /// results against a model.
     Soak(hearth_tests::soak::Args),
-    /// Chainfire beside Debian's etcd, FlareDB beside etcd and PostgreSQL, or the scheduler's decisions a second.
+    /// Runs a benchmark. Most compare a Hearth service with similar products.
     Bench(Box<bench::BenchArgs>),
-    /// Bugs planted in FlashDNS's answers, each of which the comparison with NSD, Knot and BIND must find.
+    /// Plants bugs in FlashDNS's answer code, and checks that the differential test against NSD, Knot and
+    /// BIND detects each one.
     Mutants,
-    /// Aegis's defences taken out one by one: the attack that each is for must succeed then.
+    /// Disables Aegis's defences one at a time, and checks that the matching attack test then fails.
     Attacks,
-    /// The house's invariants: layers, pure cores, manifests, crate headers.
+    /// Checks the project's structural rules, such as crate layers, no I/O in core crates, manifests and
+    /// crate headers.
     Tidy,
 }
 

@@ -27,7 +27,7 @@ const NIGHTLY_SEEDS: u64 = 10_000;
 /// What is simulated.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
 enum System {
-    /// Consensus: raft-host with registers.
+    /// Raft consensus alone: raft-host replicating a set of registers.
     Registers,
     /// Chainfire: members with their clients, leases and watchers.
     Chainfire,
@@ -36,32 +36,34 @@ enum System {
     FlareDb,
     /// FlareDB: whole stores, whose regions are split, merged and moved.
     Stores,
-    /// PlasmaVMC's fencing: guards, take-over, openers of disks.
+    /// PlasmaVMC's fencing, which must keep a VM's disk from being open twice when another node takes over.
     Fence,
 }
 
 /// What to simulate.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// The system.
+    /// The system to simulate.
     #[arg(value_enum, default_value = "registers")]
     system: System,
-    /// Run from this seed on (with --seeds: so many; else only this one, with details).
+    /// Run only this seed, and print its details. With --seeds or --nightly, start at this seed instead.
     #[arg(long)]
     seed: Option<u64>,
-    /// Number of seeds.
+    /// Number of seeds to run (the default depends on the system).
     #[arg(long)]
     seeds: Option<u64>,
-    /// The nightly number of seeds, 10 000.
+    /// Run 10 000 seeds, as the nightly run does.
     #[arg(long, conflicts_with_all = ["seeds", "plant"])]
     nightly: bool,
-    /// Members: 3 or 5. Both in turn when left out (a single seed: 3).
+    /// Number of cluster members, from 3 to 5. By default, the seeds are divided between clusters of 3 and 5;
+    /// a single seed and --plant use 3. Ignored for `fence`.
     #[arg(long, value_parser = clap::value_parser!(u64).range(3..=5))]
     members: Option<u64>,
-    /// Plant a bug and look for it; an unknown name lists them.
+    /// Enable this deliberate bug, and search for a seed that exposes it. An unknown name lists the valid
+    /// names.
     #[arg(long, value_name = "BUG")]
     plant: Option<String>,
-    /// Seeds at a time.
+    /// Number of seeds to run in parallel (default: the number of CPU cores).
     #[arg(long)]
     jobs: Option<usize>,
 }

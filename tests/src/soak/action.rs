@@ -53,13 +53,13 @@ pub(super) enum Action {
     UndeleteVolume,
     /// Move a volume between local and shared storage
     MoveVolume,
-    /// The same for the root disk
+    /// Move the root disk between local and shared storage
     MoveRoot,
     /// Set up replication
     Replicate,
     RunReplication,
     Unreplicate,
-    /// Cancel the operation that it overlaps
+    /// Cancel the operation that is running at the same time
     Cancel,
 }
 

@@ -59,13 +59,13 @@ use crate::{Cmd, Requirement, store};
 pub struct Args {
     #[command(subcommand)]
     mode: Mode,
-    /// How many lanes run at once
+    /// Number of lanes to run in parallel (a lane is a sequence of steps on one VM)
     #[arg(long, global = true, default_value_t = 8, value_parser = clap::value_parser!(u16).range(1..))]
     workers: u16,
-    /// Seconds to spend on shortening the scripts of failures
+    /// Time limit for reducing failing scripts to the lines that reproduce the failure
     #[arg(long, global = true, default_value_t = 180, value_name = "SECONDS")]
     shorten: u64,
-    /// Start the cluster with the programs of an earlier release, for scripts with `upgrade`
+    /// Start the cluster with an earlier release's binaries from this directory, for scripts with `upgrade`
     #[arg(long, global = true, value_name = "DIRECTORY")]
     from: Option<PathBuf>,
     /// Print every step
@@ -79,17 +79,17 @@ enum Mode {
     Pairs(pairs::Selection),
     /// Run random requests between reboots, power cuts and other events
     Random {
-        /// The first seed (default: a new one)
+        /// The first seed (default: a random one)
         #[arg(long)]
         seed: Option<u64>,
-        /// Go on with further seeds until this time has passed
+        /// Keep running further seeds for this many minutes (0 runs one seed)
         #[arg(long, default_value_t = 0)]
         minutes: u64,
-        /// Leave out the events and crashes
+        /// Run only requests, without crashes or machine events such as reboots and power cuts
         #[arg(long)]
         no_events: bool,
     },
-    /// Run a script, such as that of a failure
+    /// Run a script file, such as one saved after a failure
     Replay { script: PathBuf },
 }
 

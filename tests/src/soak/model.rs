@@ -24,7 +24,7 @@ pub(super) enum Power {
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, ValueEnum)]
 pub(super) enum Storage {
-    /// A local root disk on the image, and shared volumes
+    /// A local root disk created from the image, and volumes on shared storage
     #[default]
     Mixed,
     /// Only shared disks

@@ -25,25 +25,25 @@ const SIMULATED_SEQUENCE: u32 = 1 << 30;
 /// Which pairs to run.
 #[derive(Debug, clap::Args)]
 pub(super) struct Selection {
-    /// Only pairs that start with one of these actions
+    /// Run only pairs whose first action is one of these
     #[arg(long, value_delimiter = ',')]
     first: Vec<Action>,
-    /// Only pairs that end with one of these actions
+    /// Run only pairs whose second action is one of these (same values as --first)
     #[arg(long, value_delimiter = ',', hide_possible_values = true)]
     second: Vec<Action>,
     /// Pair all actions, not only the main ones
     #[arg(long)]
     all_actions: bool,
-    /// Only on VMs in these states
+    /// Power states of the VM in which to run each pair
     #[arg(long, value_delimiter = ',', default_value = "running,paused,stopped")]
     state: Vec<Power>,
-    /// Only overlapping pairs, or only the others
+    /// Run only pairs whose actions overlap (true) or run one after the other (false) (default: both)
     #[arg(long)]
     overlap: Option<bool>,
-    /// Where the disks are
+    /// Whether the VMs' disks are on local or shared storage
     #[arg(long, default_value = "mixed")]
     pub(super) storage: Storage,
-    /// Only the Kth of N equal shares
+    /// Split the pairs into N shards of similar size, and run only shard K (counted from 1)
     #[arg(long, value_name = "K/N", default_value = "1/1", value_parser = parse_shard)]
     shard: Shard,
 }

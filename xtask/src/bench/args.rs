@@ -7,52 +7,56 @@ use std::path::PathBuf;
 pub(crate) struct BenchArgs {
     #[arg(value_enum)]
     pub(super) what: Benchmark,
-    /// Interleaved rounds; the median is shown (default: 3; for `summary`, 5).
+    /// Number of rounds, in which the compared products take turns. The median is reported (default: 3; 5 for
+    /// `summary`).
     #[arg(long)]
     pub(super) rounds: Option<usize>,
-    /// Seconds for each measurement (default: 4; for FlareDB in `summary`, 10).
+    /// Duration of each measurement in seconds (default: 4; 10 for FlareDB in `summary`).
     #[arg(long)]
     pub(super) seconds: Option<u64>,
-    /// Only these parts of the summary.
+    /// For `summary`: run only this part; can be repeated (default: all). For `vm`, see --parts.
     #[arg(long, value_enum)]
     pub(super) part: Vec<SummaryPart>,
-    /// Fail if a ratio of the summary is a quarter below the one in docs/benchmarks.md.
+    /// For `summary`: fail if Hearth's performance ratio against a compared product is more than 25% below
+    /// the ratio in docs/benchmarks.md, or is missing there. Needs at least two rounds.
     #[arg(long)]
     pub(super) check: bool,
-    /// Only these loads (put, get, serializable-get, txn, range-1000, watch); all when left out.
+    /// For `chainfire`: run only this workload; can be repeated (default: all).
     #[arg(long, value_enum)]
     pub(super) load: Vec<Load>,
-    /// Only these numbers of clients.
+    /// For `chainfire` and `flaredb`: number of concurrent clients. Repeat it to measure several counts.
     #[arg(long)]
     pub(super) clients: Vec<usize>,
-    /// Only these numbers of members.
+    /// For `chainfire`: number of cluster members. Repeat it to measure several cluster sizes.
     #[arg(long)]
     pub(super) members: Vec<usize>,
-    /// Only zones of these numbers of records.
+    /// For `dns`: number of records in the zone. Repeat it to measure several zone sizes.
     #[arg(long)]
     pub(super) records: Vec<usize>,
-    /// For `dns`: only the table of primary zones beside Knot, with DNSSEC and updates.
+    /// For `dns`: run only the comparison of primary zones with Knot, which covers DNSSEC and dynamic
+    /// updates.
     #[arg(long)]
     pub(super) primary_only: bool,
-    /// The hearthd to measure; `./hearth build` builds the default.
+    /// Path of the `hearthd` binary to measure. `./hearth build` creates it at the default path.
     #[arg(long, default_value = "target/release/hearthd")]
     pub(super) hearthd: PathBuf,
-    /// The command line of the platform that runs, for `vm`; or that is started, for `realm`.
+    /// Path of the `hearth` CLI binary. `vm` uses it to control the running cluster, and `realm` to start a
+    /// new one.
     #[arg(long, default_value = "target/release/hearth")]
     pub(super) hearth: PathBuf,
-    /// The parts of `vm` to run.
+    /// For `vm`: comma-separated list of the parts to run. For `summary`, see --part.
     #[arg(long, value_delimiter = ',', default_value = "start,throughput,backup")]
     pub(super) parts: Vec<VmPart>,
-    /// Disk sizes of snapshots and backups, for `vm`, in ascending order.
+    /// For `vm`: amounts of disk data in GiB at which to measure snapshots and backups, in ascending order.
     #[arg(long, value_delimiter = ',', default_value = "1,10", value_parser = clap::value_parser!(u32).range(1..=10))]
     pub(super) gib: Vec<u32>,
-    /// The etcd to compare with: Debian's, or one built from source.
+    /// The etcd binary to compare with, such as Debian's or one built from source.
     #[arg(long, default_value = "etcd")]
     pub(super) etcd: PathBuf,
-    /// Folder of PostgreSQL's programs, for `flaredb`.
+    /// For `flaredb`: directory that contains the PostgreSQL binaries.
     #[arg(long, default_value = "/usr/lib/postgresql/15/bin")]
     pub(super) postgres: PathBuf,
-    /// Folder for the data of all, on a disk.
+    /// Directory in which the measured programs store their data. It must be on a disk, not on a tmpfs.
     #[arg(long, default_value = "target")]
     pub(super) dir: PathBuf,
 }
@@ -70,24 +74,28 @@ impl BenchArgs {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 pub(super) enum Benchmark {
-    /// Every service beside its peer, in one table. Builds etcd with Go, and takes about 20 minutes.
+    /// Compare Hearth's services with similar products, and print one summary table. Builds etcd with Go, and
+    /// takes about 20 minutes.
     Summary,
-    /// Aegis's remote decisions and policy changes; no option counts.
+    /// Measure Aegis's remote authorization decisions and policy changes. Ignores all options.
     Aegis,
-    /// Chainfire beside etcd.
+    /// Compare Chainfire with etcd.
     Chainfire,
-    /// FlashDNS beside NSD and Knot. Needs root; --rounds, --seconds, --records and --primary-only count.
+    /// Compare FlashDNS with NSD and Knot. Needs root. Uses --rounds, --seconds, --records, --primary-only,
+    /// --hearthd and --dir.
     Dns,
-    /// One changed security group rule on a node with 1000 ports. Needs root; no option counts.
+    /// Measure a change to one security group rule on a node with 1000 ports. Needs root. Ignores all
+    /// options.
     Firewall,
-    /// FlareDB beside etcd, PostgreSQL and its own engine alone.
+    /// Compare FlareDB with etcd, PostgreSQL, and FlareDB's storage engine used without a server.
     Flaredb,
-    /// Imports of Keycloak realms with 5000 and 50000 users. Needs root; only --hearth counts.
+    /// Measure the import of Keycloak realms with 5000 and 50000 users. Needs root. Uses only --hearth.
     Realm,
-    /// Decisions of PlasmaVMC's scheduler; only --seconds counts.
+    /// Measure the placement decisions per second of PlasmaVMC's scheduler. Uses only --seconds.
     Scheduler,
-    /// A VM's start, disk and network beside bare QEMU, its snapshots, and its backups beside restic, on the cluster that
-    /// runs here. Needs root and 28 GiB of disk; only --rounds, --hearth, --dir, --parts and --gib count.
+    /// On the cluster running on this host, compare VM start time and disk and network throughput with plain
+    /// QEMU, measure snapshots, and compare backups with restic. Needs root and 28 GiB of disk space. Uses
+    /// only --rounds, --hearth, --dir, --parts and --gib.
     Vm,
 }
 
@@ -104,18 +112,18 @@ pub(super) enum Load {
     Txn,
     /// Linearizable reads of 1000 keys.
     Range1000,
-    /// Every client watches the same prefix, one writer writes: events delivered.
+    /// All clients watch the same prefix while one writer writes to it. Measures the events delivered.
     Watch,
 }
 
-/// A part of the table.
+/// A part of the `summary` benchmark.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 pub(super) enum SummaryPart {
     Chainfire,
     Flaredb,
     Dns,
     Aegis,
-    /// An idle one-node cloud, then VM creation. Needs root.
+    /// Measure a one-node cloud while it is idle, and then while it creates VMs. Needs root.
     Cloud,
 }
 
