@@ -91,7 +91,7 @@ async fn audited_update(app: &App, outbox: &Outbox, limits: &KeyLimits, job: &Up
         ..RequestMetadata::default()
     };
     let call = AuditedCall::new(outbox, RequestAccess::default(), origin);
-    let code = match call.observe(app.update(limits, job)).await {
+    let code = match call.run_as_current(app.update(limits, job)).await {
         Ok(()) => rcode::NOERROR,
         Err(code) => code,
     };

@@ -164,7 +164,7 @@ impl ApiMiddleware {
         };
 
         let _record_on_disconnect = RecordOnDrop(call.clone());
-        let mut response = call.observe(work).await;
+        let mut response = call.run_as_current(work).await;
         let status = response.status();
         if status == StatusCode::TEMPORARY_REDIRECT {
             // The server that the client is redirected to records the request.

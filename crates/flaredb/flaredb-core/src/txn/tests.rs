@@ -18,7 +18,8 @@ mod guards;
 
 const LOCK_TTL_MS: u64 = 100;
 
-/// An in-memory implementation of the three tables.
+/// An in-memory implementation of the three transaction tables: `locks`, `writes` (the records of commits and
+/// rollbacks) and `values`. The other fields are bookkeeping for the tests.
 #[derive(Clone, Default)]
 struct MemoryStore {
     locks: BTreeMap<Bytes, Lock>,
@@ -37,6 +38,7 @@ impl Reader for MemoryStore {
         Ok(self.locks.get(key).cloned())
     }
 
+    /// Looks up the newest record of `key` in `writes` at or before `max_ts`.
     fn write(&self, key: &[u8], max_ts: u64) -> Result<Option<(u64, Write)>, Infallible> {
         self.seeks.update(|seeks| seeks + 1);
         let from = (Bytes::copy_from_slice(key), Reverse(max_ts));
@@ -373,22 +375,32 @@ fn status_check_reports_live_expired_and_committed_transactions() {
 
 #[test]
 fn a_lock_blocks_only_readers_that_could_see_its_commit() {
-    // A lock does not block a reader if its commit was pushed past the read, or if the reader has resolved
-    // it.
+    let start_ts = 10;
     let mut lock = Lock {
-        start_ts: 10,
+        start_ts,
         min_commit_ts: 30,
         ..Lock::default()
     };
-    assert!(!blocks_read(&lock, b"k", 20, &[]));
-    assert!(blocks_read(&lock, b"k", 30, &[]));
-    assert!(!blocks_read(&lock, b"k", 30, &[10]));
-    // A read of the newest value passes only a primary lock that is not sealed.
+
+    // The transaction cannot commit before 30, so it does not block an earlier read.
+    let none_resolved: &[u64] = &[];
+    assert!(!blocks_read(&lock, b"k", 20, none_resolved));
+    assert!(blocks_read(&lock, b"k", 30, none_resolved));
+
+    // A reader ignores the locks of transactions that it knows to be rolled back or to commit after its read.
+    let resolved_txns = [start_ts];
+    assert!(!blocks_read(&lock, b"k", 30, &resolved_txns));
+
+    // A read of the newest value ignores a lock on the primary key, whose transaction has not committed yet.
+    // A lock on a secondary key, such as "j", still blocks it.
+    let newest_ts = u64::MAX;
     lock.primary = "k".into();
-    assert!(!blocks_read(&lock, b"k", u64::MAX, &[]));
-    assert!(blocks_read(&lock, b"j", u64::MAX, &[]));
+    assert!(!blocks_read(&lock, b"k", newest_ts, none_resolved));
+    assert!(blocks_read(&lock, b"j", newest_ts, none_resolved));
+
+    // Once the primary's lock is sealed, the transaction may be committed, so that lock blocks the read too.
     lock.sealed = true;
-    assert!(blocks_read(&lock, b"k", u64::MAX, &[]));
+    assert!(blocks_read(&lock, b"k", newest_ts, none_resolved));
 }
 
 /// The parameters of one transfer in a random history.
@@ -439,6 +451,22 @@ fn store_with_accounts() -> MemoryStore {
     db
 }
 
+/// Decides the outcome of an async commit from its secondaries. Returns the commit timestamp, or 0 if the
+/// transaction is rolled back.
+fn async_commit_outcome(db: &mut MemoryStore, primary_lock: &Lock, start_ts: u64) -> u64 {
+    let Ok(secondaries) = check_secondaries(db, &primary_lock.secondaries, start_ts);
+    db.apply(secondaries.changes);
+    let are_all_sealed = secondaries.locks.len() == primary_lock.secondaries.len();
+    if !are_all_sealed {
+        // A secondary is already committed or rolled back, and the transaction has the same outcome.
+        return secondaries.commit_ts;
+    }
+
+    // The transaction is committed at the highest seal timestamp, which each lock keeps in `min_commit_ts`.
+    let seals = secondaries.locks.iter().map(|(_, lock)| lock.min_commit_ts);
+    seals.max().unwrap_or(0).max(primary_lock.min_commit_ts)
+}
+
 /// Resolves the lock reported in `error` as a client would, from the status of its primary.
 fn resolve_blocking_lock(db: &mut MemoryStore, error: &KeyError, now: u64) {
     let KeyError::Locked(_, view) = error else { return };
@@ -455,20 +483,15 @@ fn resolve_blocking_lock(db: &mut MemoryStore, error: &KeyError, now: u64) {
         .map(|(key, lock)| (key.clone(), lock.clone()))
         .collect();
 
-    // A `commit_ts` of 0 makes `resolve` roll the locks back.
-    let mut commit_ts = status.commit_ts;
-    if let Some(lock) = &status.lock {
-        // Only a sealed lock survives the check. Its transaction is committed if all secondaries are sealed
-        // too, at the highest seal timestamp. A lock keeps its seal timestamp in `min_commit_ts`.
-        assert!(lock.sealed);
-        let Ok(secondaries) = check_secondaries(db, &lock.secondaries, view.start_ts);
-        db.apply(secondaries.changes);
-        commit_ts = secondaries.commit_ts;
-        if secondaries.locks.len() == lock.secondaries.len() {
-            let seals = secondaries.locks.iter().map(|(_, lock)| lock.min_commit_ts);
-            commit_ts = seals.max().unwrap_or(0).max(lock.min_commit_ts);
+    // For a transaction that is rolled back, `commit_ts` is 0, which makes `resolve` roll the locks back.
+    let commit_ts = match &status.lock {
+        Some(primary_lock) => {
+            // Only a sealed lock survives the status check.
+            assert!(primary_lock.sealed);
+            async_commit_outcome(db, primary_lock, view.start_ts)
         }
-    }
+        None => status.commit_ts,
+    };
     let Ok(changes) = resolve(db, &locked, |start| (start == view.start_ts).then_some(commit_ts));
     db.apply(changes);
 }
@@ -497,6 +520,9 @@ fn ignore_too_old(result: Result<(), KeyError>) -> Result<(), KeyError> {
 }
 
 impl Transfer {
+    /// The step in which a two-phase commit commits its primary.
+    const COMMIT_PRIMARY_STEP: usize = 3;
+
     fn new(plan: TransferPlan) -> Transfer {
         Transfer {
             plan,
@@ -541,41 +567,38 @@ impl Transfer {
         result
     }
 
-    /// Performs the next step of an async commit. Each key takes two steps: the prewrite and the seal.
-    fn advance_async_commit(&mut self, db: &mut MemoryStore, clock: &mut u64) -> Result<(), KeyError> {
-        let keys = [account(self.plan.from), account(self.plan.to)];
+    /// The keys of the source account, which is the primary, and of the destination account.
+    fn keys(&self) -> [String; 2] {
+        [account(self.plan.from), account(self.plan.to)]
+    }
+
+    /// Prewrites the account at `index` of [`Self::keys`] for an async commit.
+    fn prewrite_async(&self, db: &mut MemoryStore, index: usize) -> Result<(), KeyError> {
+        let keys = self.keys();
         let values = self.new_balances();
+        let request = Prewrite {
+            mutations: vec![Mutation {
+                op: Op::Put.into(),
+                key: keys[index].clone().into(),
+                value: values[index].to_string().into(),
+                has_pessimistic_lock: self.plan.pessimistic,
+            }],
+            primary: keys[0].clone().into(),
+            start_ts: self.start_ts,
+            ttl_ms: LOCK_TTL_MS,
+            async_commit: true,
+            secondaries: vec![keys[1].clone().into()],
+            ..Prewrite::default()
+        };
+        db.check_not_collected([&keys[index]], self.start_ts)
+            .map_err(first_error)?;
+        let Ok(result) = prewrite(db, &request);
+        result.map(|changes| db.apply(changes)).map_err(first_error)
+    }
 
-        // Steps 2 and 3 are for the first key, and steps 4 and 5 for the second. Step 6 commits both.
-        let index = (self.step - 2) / 2;
-        if index >= keys.len() {
-            // All locks are sealed, so the transaction is committed even if the client crashes now.
-            self.acknowledged = true;
-            self.is_finished = true;
-            return ignore_too_old(db.commit_all(&keys.map(Bytes::from), self.start_ts, self.commit_ts));
-        }
-        let is_prewrite_step = self.step.is_multiple_of(2);
-        if is_prewrite_step {
-            let request = Prewrite {
-                mutations: vec![Mutation {
-                    op: Op::Put.into(),
-                    key: keys[index].clone().into(),
-                    value: values[index].to_string().into(),
-                    has_pessimistic_lock: self.plan.pessimistic,
-                }],
-                primary: keys[0].clone().into(),
-                start_ts: self.start_ts,
-                ttl_ms: LOCK_TTL_MS,
-                async_commit: true,
-                secondaries: vec![keys[1].clone().into()],
-                ..Prewrite::default()
-            };
-            db.check_not_collected([&keys[index]], self.start_ts)
-                .map_err(first_error)?;
-            let Ok(result) = prewrite(db, &request);
-            return result.map(|changes| db.apply(changes)).map_err(first_error);
-        }
-
+    /// Seals the lock on the account at `index` of [`Self::keys`].
+    fn seal_lock(&mut self, db: &mut MemoryStore, clock: &mut u64, index: usize) -> Result<(), KeyError> {
+        let keys = self.keys();
         *clock += 1;
         let Ok(result) = seal(db, &[keys[index].clone().into()], self.start_ts, *clock);
         let (seal_ts, changes) = result?;
@@ -586,50 +609,75 @@ impl Transfer {
         Ok(())
     }
 
-    /// Performs the next step of the transfer, in the order that a real client uses.
-    fn advance(&mut self, db: &mut MemoryStore, clock: &mut u64) {
-        let from = account(self.plan.from);
-        let to = account(self.plan.to);
-        let keys = [from.as_str(), to.as_str()];
-        self.step += 1;
-        let result: Result<(), KeyError> = match self.step {
-            1 => self.start(db, clock),
-            // The numbered steps below are those of an ordinary two-phase commit.
-            _ if self.plan.asynchronous => self.advance_async_commit(db, clock),
+    /// Performs a step of an async commit, after the start in step 1.
+    fn advance_async_commit(&mut self, db: &mut MemoryStore, clock: &mut u64) -> Result<(), KeyError> {
+        const PRIMARY: usize = 0;
+        const SECONDARY: usize = 1;
+        match self.step {
+            2 => self.prewrite_async(db, PRIMARY),
+            3 => self.seal_lock(db, clock, PRIMARY),
+            4 => self.prewrite_async(db, SECONDARY),
+            5 => self.seal_lock(db, clock, SECONDARY),
+            _ => {
+                // All locks are sealed, so the transaction is committed even if the client crashes now.
+                self.acknowledged = true;
+                self.is_finished = true;
+                let keys = self.keys().map(Bytes::from);
+                ignore_too_old(db.commit_all(&keys, self.start_ts, self.commit_ts))
+            }
+        }
+    }
+
+    /// Performs a step of an ordinary two-phase commit, after the start in step 1.
+    fn advance_two_phase_commit(&mut self, db: &mut MemoryStore, clock: &mut u64) -> Result<(), KeyError> {
+        let [primary, secondary] = self.keys();
+        match self.step {
             // Prewrite both accounts.
             2 => {
                 let texts = self.new_balances().map(|balance| balance.to_string());
                 let mutations = [
-                    (keys[0], Op::Put, texts[0].as_str()),
-                    (keys[1], Op::Put, texts[1].as_str()),
+                    (primary.as_str(), Op::Put, texts[0].as_str()),
+                    (secondary.as_str(), Op::Put, texts[1].as_str()),
                 ];
                 db.prewrite_all(&mutations, self.start_ts, self.plan.pessimistic)
                     .map_err(first_error)
             }
             // Commit the primary, which commits the transaction.
-            3 => {
+            Self::COMMIT_PRIMARY_STEP => {
                 *clock += 1;
                 self.commit_ts = *clock;
-                db.commit(keys[0], self.start_ts, self.commit_ts)
+                db.commit(&primary, self.start_ts, self.commit_ts)
             }
             // Commit the secondary.
-            4 => ignore_too_old(db.commit(keys[1], self.start_ts, self.commit_ts)),
+            4 => ignore_too_old(db.commit(&secondary, self.start_ts, self.commit_ts)),
             _ => {
                 self.is_finished = true;
                 Ok(())
             }
+        }
+    }
+
+    /// Performs the next step of the transfer, in the order that a real client uses.
+    fn advance(&mut self, db: &mut MemoryStore, clock: &mut u64) {
+        self.step += 1;
+        let result = if self.step == 1 {
+            self.start(db, clock)
+        } else if self.plan.asynchronous {
+            self.advance_async_commit(db, clock)
+        } else {
+            self.advance_two_phase_commit(db, clock)
         };
 
         // A client whose step fails resolves the lock that blocked it, if any, and rolls its transfer back.
         if let Err(error) = result {
-            let is_primary_committed = !self.plan.asynchronous && self.step >= 4;
+            let is_primary_committed = !self.plan.asynchronous && self.step > Self::COMMIT_PRIMARY_STEP;
             assert!(
                 !self.acknowledged && !is_primary_committed,
                 "a committed transaction cannot fail: {error:?}"
             );
             resolve_blocking_lock(db, &error, *clock);
-            for key in keys {
-                let _ = db.rollback(key, self.start_ts);
+            for key in self.keys() {
+                let _ = db.rollback(&key, self.start_ts);
             }
             self.is_finished = true;
         }
@@ -708,18 +756,27 @@ fn a_read_skips_the_records_of_transactions_that_only_locked() {
     let mut db = MemoryStore::default();
     db.prewrite("k", "old", 1).unwrap();
     db.commit("k", 1, 2).unwrap();
+
+    // Each of these transactions only locks the key. Its commit leaves a lock-only record in `writes`.
     for start_ts in (10..1_000).step_by(10) {
         db.prewrite_optimistic(&[("k", Op::Lock, "")], start_ts).unwrap();
         db.commit("k", start_ts, start_ts + 1).unwrap();
     }
+
+    // A read after all those commits takes two lookups: the newest lock-only record, and the put to which
+    // that record points.
+    let read_ts = 2_000;
     db.seeks.set(0);
-    assert_eq!(db.get("k", 2_000), Ok(Some("old".to_owned())));
-    // The read finds the newest lock record, which points directly to the put.
+    assert_eq!(db.get("k", read_ts), Ok(Some("old".to_owned())));
     assert_eq!(db.seeks.get(), 2);
 
-    // A put that commits at an older timestamp than those records must not be skipped.
-    db.lock_pessimistic("k", 505, 2_000).unwrap();
-    db.prewrite_pessimistic(&[("k", Op::Put, "new")], 505).unwrap();
-    db.commit("k", 505, 506).unwrap();
-    assert_eq!(db.get("k", 2_000), Ok(Some("new".to_owned())));
+    // A new put commits between the lock-only records at 501 and 511. The later records pointed past it to
+    // the old put, but a read must not skip it. Its `for_update_ts` is late enough to avoid a conflict.
+    let start_ts = 505;
+    let for_update_ts = read_ts;
+    db.lock_pessimistic("k", start_ts, for_update_ts).unwrap();
+    db.prewrite_pessimistic(&[("k", Op::Put, "new")], start_ts)
+        .unwrap();
+    db.commit("k", start_ts, start_ts + 1).unwrap();
+    assert_eq!(db.get("k", read_ts), Ok(Some("new".to_owned())));
 }

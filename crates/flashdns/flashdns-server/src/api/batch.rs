@@ -106,7 +106,7 @@ impl Batch {
         let record = editor
             .audit
             .as_ref()
-            .and_then(|call| call.pending(StatusCode::OK));
+            .and_then(|call| call.build_success_record(StatusCode::OK));
         let is_audited = record.is_some();
         self.audit.extend(record);
         Ok(Some(AcceptedChange {

@@ -2,7 +2,9 @@
 //! The outbox is a queue in Chainfire, the cluster's key-value store. Aegis, the IAM service, moves records
 //! from there to the audit log.
 //!
-//! A *tenant* is whoever a limit applies to: one caller, or all service accounts of a project together.
+//! An [`AuditedCall`] tracks one request, and an [`Event`] is the content of its record. Each service has one
+//! outbox, in which every *tenant* has a limited share. A tenant is one caller, or all service accounts of a
+//! project together.
 
 use std::net::IpAddr;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
@@ -12,6 +14,7 @@ use axum::http::StatusCode;
 use chainfire_client::Op;
 use hearth_service::clock::now_ms;
 use hearth_service::error::ApiError;
+use hearth_types::ProjectId;
 use iam_client::access::RequestAccess;
 use iam_client::wire::AuditResult;
 use iam_client::{Actor, ProjectRef};
@@ -62,11 +65,11 @@ pub fn current() -> Option<AuditedCall> {
     CURRENT.try_with(AuditedCall::clone).ok()
 }
 
-/// Checks that the caller's outbox has space for the current request's record. Only handlers that do their
-/// own authentication need to call this.
+/// Checks that the tenant's share of the outbox has space for the current request's record. Only handlers
+/// that do their own authentication need to call this.
 ///
 /// # Errors
-/// Returns 429 while too many of the caller's records are waiting for Aegis.
+/// Returns 429 while too many of the tenant's records are waiting for Aegis.
 #[hearth_service::boxed]
 pub async fn admit() -> Result<(), ApiError> {
     let Some(call) = current() else { return Ok(()) };
@@ -79,22 +82,24 @@ pub async fn admit() -> Result<(), ApiError> {
     } = &*call.0;
     let admitted = outbox.admit(access, metadata.is_deletion).await;
     if admitted.is_err() {
-        // The outbox has no room for this caller, so the refusal is not recorded either.
+        // The tenant's share is full, so the refusal is not recorded either.
         is_finished.store(true, Relaxed);
     }
     admitted
 }
 
-/// Returns the success record of the current request, if that request is `operation` and the name of what it
-/// creates is known. The handler must commit the record together with its change, which saves the middleware
-/// a separate write.
+/// Returns the success record of the current request, and marks the success as recorded. The handler must
+/// commit the record together with its change, which saves the middleware a separate write.
+///
+/// Returns `None` and marks nothing unless the request is `operation`, its caller is authenticated, and the
+/// name of what it creates is known.
 #[must_use]
-pub fn in_transaction(operation: &str, status: StatusCode) -> Option<PendingRecord> {
+pub fn claim_success_record(operation: &str, status: StatusCode) -> Option<PendingRecord> {
     let call = current()?;
     if call.0.metadata.operation != operation || call.0.created_name.get().is_none() {
         return None;
     }
-    let record = call.pending(status)?;
+    let record = call.build_success_record(status)?;
     call.mark_recorded();
     Some(record)
 }
@@ -108,16 +113,29 @@ pub struct PendingRecord {
 }
 
 impl PendingRecord {
-    /// Returns the writes that store `records` in one transaction. Records of the same tenant share a key, so
-    /// there is at most one write per record.
+    /// Returns the writes that store `records` in one transaction. The records of each tenant are batched,
+    /// several to a write, so the number of writes never exceeds the number of records.
     pub fn writes<'a>(records: impl IntoIterator<Item = &'a Self>) -> Vec<Op> {
         let mut records = records.into_iter().peekable();
         let Some(&first) = records.peek() else {
             return Vec::new();
         };
-        // All records of a service belong to the same outbox.
+        // A service has only one outbox, so the first record's outbox serves for all of them.
         let events = records.map(|record| (record.tenant.as_str(), &record.event));
         first.outbox.put_ops(events)
+    }
+}
+
+/// A permission that was checked for a request.
+#[derive(Clone, Copy)]
+struct Permission {
+    action: &'static str,
+    project: Option<ProjectId>,
+}
+
+impl Permission {
+    fn from_pair((action, project): (&'static str, Option<ProjectId>)) -> Self {
+        Self { action, project }
     }
 }
 
@@ -147,8 +165,8 @@ impl AuditedCall {
         }))
     }
 
-    /// Runs `work` as the [`current`] request.
-    pub fn observe<F: Future>(&self, work: F) -> impl Future<Output = F::Output> + use<F> {
+    /// Runs `work` with this request as the [`current`] one, and tracks the permission checks that it makes.
+    pub fn run_as_current<F: Future>(&self, work: F) -> impl Future<Output = F::Output> + use<F> {
         CURRENT.scope(self.clone(), self.0.access.observe(work))
     }
 
@@ -163,10 +181,10 @@ impl AuditedCall {
         self.0.metadata.is_deletion
     }
 
-    /// Returns a success record for the handler to commit together with its change. The handler must then
-    /// call [`Self::mark_recorded`]. Returns `None` if the caller is not authenticated.
+    /// Builds a success record for the handler to commit together with its change. This marks nothing, so the
+    /// handler must then call [`Self::mark_recorded`]. Returns `None` if the caller is not authenticated.
     #[must_use]
-    pub fn pending(&self, status: StatusCode) -> Option<PendingRecord> {
+    pub fn build_success_record(&self, status: StatusCode) -> Option<PendingRecord> {
         Some(PendingRecord {
             outbox: self.0.outbox.clone(),
             tenant: self.0.access.tenant()?,
@@ -183,8 +201,8 @@ impl AuditedCall {
         &self.0.created_name
     }
 
-    /// Builds the event for a request that ends with `status`. A status of `None` means that the client has
-    /// disconnected.
+    /// Builds the record's content for a request that ends with `status`. A status of `None` means that the
+    /// client has disconnected.
     #[must_use]
     pub fn event(&self, status: Option<StatusCode>) -> Event {
         let Inner {
@@ -194,11 +212,12 @@ impl AuditedCall {
             ..
         } = &*self.0;
         let actor = access.actor();
-        // The write permission that was used and the last one that was denied, each as (action, project).
-        let granted = access.granted();
-        let denied = access.denied();
+        // `granted` is the write permission that the request used, and `denied` the last one that it lacked.
+        // Whichever of the two explains the result is reported as the record's action.
+        let granted = access.granted().map(Permission::from_pair);
+        let denied = access.denied().map(Permission::from_pair);
         let status = status.map(|status| status.as_u16());
-        let (result, permission) = match status {
+        let (result, reported) = match status {
             Some(..400) => (AuditResult::Success, granted),
             Some(401 | 403) => (AuditResult::Denied, denied.or(granted)),
             // A resource that the caller may not see is reported as 404, but the request was in fact denied.
@@ -211,9 +230,19 @@ impl AuditedCall {
             Some(name) => format!("{}/{name}", metadata.target),
             None => metadata.target.clone(),
         };
-        // The record names the project of the permission that it shows, or else that of the granted one.
-        let shown_project = permission.and_then(|(_, project)| project);
-        let granted_project = granted.and_then(|(_, project)| project);
+        let description = access.description();
+
+        // The record belongs to the first of these that applies: the project in the request's path, the one
+        // in the handler's description, that of the reported permission, or that of the granted permission.
+        let project_id = if let Some(project) = &metadata.project {
+            Some(project.id)
+        } else if let Some(description) = &description {
+            description.project
+        } else {
+            let reported_project = reported.and_then(|permission| permission.project);
+            let granted_project = granted.and_then(|permission| permission.project);
+            reported_project.or(granted_project)
+        };
 
         let mut event = Event {
             time_ms: now_ms(),
@@ -227,32 +256,29 @@ impl AuditedCall {
                 .map(|address| address.to_canonical().to_string())
                 .unwrap_or_default(),
             request_id: metadata.request_id.clone(),
-            action: permission
-                .map_or(metadata.operation.as_str(), |(action, _)| action)
+            action: reported
+                .map_or(metadata.operation.as_str(), |permission| permission.action)
                 .to_owned(),
             operation: metadata.operation.clone(),
             target,
-            project_id: shown_project.or(granted_project),
+            project_id,
             result,
             status,
             ..Event::default()
         };
         // A handler's own description takes precedence over what was derived from the request.
-        if let Some(description) = access.description() {
+        if let Some(description) = description {
             event.action = description.action.to_owned();
             event.target = description.target;
-            event.project_id = description.project;
             event.detail = format!("{:.500}", description.detail);
         }
-        // A project in the request's path takes precedence over both.
         if let Some(project) = &metadata.project {
-            event.project_id = Some(project.id);
             event.project = project.name.to_string();
         }
         event
     }
 
-    /// Submits the request's event to the outbox. Returns `None` if there is nothing to record.
+    /// Submits the request's record to the outbox. Returns `None` if there is nothing to record.
     fn enqueue(&self, status: Option<StatusCode>) -> Option<super::outbox::Receipt> {
         let succeeded = status.is_some_and(|status| status.as_u16() < 400);
         let was_finished = self.0.is_finished.swap(true, Relaxed);
@@ -302,8 +328,9 @@ impl AuditedCall {
         };
         if status.as_u16() < 400 {
             let is_stored = receipt.wait_until_stored().await;
-            // An unauthenticated success, such as a machine joining the cluster, is acknowledged even without
-            // a stored record, because that caller could not request the response again.
+            // An unauthenticated success is acknowledged even without a stored record. For example, a machine
+            // that joins the cluster has used up its single-use token. If the response were withheld, the
+            // machine could not repeat the request to get it.
             let is_anonymous = self.0.access.actor().is_none();
             return is_stored || is_anonymous;
         }

@@ -16,7 +16,7 @@ use iam_client::wire::AuditResult;
 use serde::{Deserialize, Serialize};
 
 pub(crate) use call::RecordOnDrop;
-pub use call::{AuditedCall, PendingRecord, RequestMetadata, admit, current, in_transaction};
+pub use call::{AuditedCall, PendingRecord, RequestMetadata, admit, claim_success_record, current};
 pub use outbox::Outbox;
 
 /// The key prefix of each service's outbox. The role table gives Aegis access to them.

@@ -75,7 +75,7 @@ pub async fn create(
 
 /// Returns the request's audit record. Writing it in the creation's transaction saves a separate write.
 fn audit_record() -> Option<PendingRecord> {
-    hearth_api::audit::in_transaction("create_vm", axum::http::StatusCode::ACCEPTED)
+    hearth_api::audit::claim_success_record("create_vm", axum::http::StatusCode::ACCEPTED)
 }
 
 /// A hook that edits a new VM's record and returns additional writes for its transaction.
