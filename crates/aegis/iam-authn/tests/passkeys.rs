@@ -14,7 +14,8 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use iam_authn::passkey::{Expectation, NewPasskey, PasskeyError, register, verify};
 use sha2::{Digest as _, Sha256};
 
-/// A test vector in hexadecimal.
+/// A test vector: one registration, and one sign-in (an *assertion*) with the registered passkey. All values
+/// are in hexadecimal.
 struct Vector {
     /// The client data and the authenticator data.
     registration: [&'static str; 2],
@@ -58,7 +59,7 @@ fn from_hex(text: &str) -> Vec<u8> {
     (0..text.len()).step_by(2).map(byte_at).collect()
 }
 
-fn challenge(client_data: &[u8]) -> String {
+fn challenge_in(client_data: &[u8]) -> String {
     let data: serde_json::Value = serde_json::from_slice(client_data).unwrap();
     data["challenge"].as_str().unwrap().to_owned()
 }
@@ -75,7 +76,7 @@ fn expectation_for(challenge: &str) -> Expectation<'_> {
 fn register_vector(vector: &Vector) -> NewPasskey {
     let [client_data, auth_data] = vector.registration.map(from_hex);
     register(
-        &expectation_for(&challenge(&client_data)),
+        &expectation_for(&challenge_in(&client_data)),
         &client_data,
         &auth_data,
     )
@@ -86,9 +87,10 @@ fn register_vector(vector: &Vector) -> NewPasskey {
 fn spec_vectors_verify_and_any_modified_byte_fails() {
     for (number, vector) in VECTORS.iter().enumerate() {
         let passkey = register_vector(vector);
-        assert_eq!(URL_SAFE_NO_PAD.decode(&passkey.id).unwrap().len(), 32);
+        let credential_id = URL_SAFE_NO_PAD.decode(&passkey.id).unwrap();
+        assert_eq!(credential_id.len(), 32);
         let [client_data, auth_data, signature] = vector.assertion.map(from_hex);
-        let challenge = challenge(&client_data);
+        let challenge = challenge_in(&client_data);
         let check = |client_data: &[u8], auth_data: &[u8], signature: &[u8]| {
             verify(
                 &expectation_for(&challenge),
@@ -105,10 +107,11 @@ fn spec_vectors_verify_and_any_modified_byte_fails() {
         let original = [&client_data, &auth_data, &signature];
         for part in 0..3 {
             for offset in 0..original[part].len() {
-                let mut parts = original.map(Clone::clone);
-                parts[part][offset] ^= 1;
+                let mut modified = original.map(Clone::clone);
+                modified[part][offset] ^= 1;
+                let [client_data, auth_data, signature] = modified;
                 assert!(
-                    check(&parts[0], &parts[1], &parts[2]).is_err(),
+                    check(&client_data, &auth_data, &signature).is_err(),
                     "byte {offset} of part {part}"
                 );
             }
@@ -133,67 +136,89 @@ fn spec_vectors_verify_and_any_modified_byte_fails() {
 #[test]
 fn rsa_keys_as_used_by_windows_are_accepted() {
     use aws_lc_rs::signature::{KeyPair as _, RSA_PKCS1_SHA256, RsaKeyPair};
+    const MODULUS_BYTES: usize = 2048 / 8;
+    const CHALLENGE: &str = "AAAA";
+    const REGISTRATION_COUNTER: u32 = 7;
+    const SIGN_IN_COUNTER: u32 = 8;
+    // The flags of the authenticator data.
+    const USER_PRESENT: u8 = 0x01;
+    const USER_VERIFIED: u8 = 0x04;
+    const HAS_CREDENTIAL_DATA: u8 = 0x40;
+
     let pair = RsaKeyPair::generate(aws_lc_rs::rsa::KeySize::Rsa2048).unwrap();
     // In the DER encoding (RFC 8017 appendix A.1.1), the modulus follows two four-byte headers and a zero
     // byte.
     let modulus_offset = 4 + 4 + 1;
-    let modulus = &pair.public_key().as_ref()[modulus_offset..modulus_offset + 256];
-    let client_data_json =
-        |kind: &str| format!(r#"{{"type":"{kind}","challenge":"AAAA","origin":"https://example.org"}}"#);
-    let create_data = client_data_json("webauthn.create");
-    let get_data = client_data_json("webauthn.get");
+    let modulus = &pair.public_key().as_ref()[modulus_offset..modulus_offset + MODULUS_BYTES];
+    let client_data_json = |kind: &str| {
+        format!(r#"{{"type":"{kind}","challenge":"{CHALLENGE}","origin":"https://example.org"}}"#)
+    };
+    let registration_client_data = client_data_json("webauthn.create");
+    let sign_in_client_data = client_data_json("webauthn.get");
 
-    // Register.
-    let head = [
-        from_hex(RP_ID_HASH),
-        from_hex("45"),       // Flags: user present, user verified, credential data follows.
-        from_hex("00000007"), // The signature counter.
-        vec![0; 16],          // The AAGUID.
-        from_hex("0001aa"),   // A credential ID of one byte, 0xaa.
+    // Register the key.
+    let cose_key = [
+        from_hex("a4"),       // A CBOR map with four entries.
+        from_hex("0103"),     // kty: RSA.
+        from_hex("03390100"), // alg: RS256.
+        from_hex("20590100"), // n: the 256 bytes that follow.
+        modulus.to_vec(),
+        from_hex("2143010001"), // e: 65537.
     ]
     .concat();
-    // The COSE key: {kty: RSA, alg: RS256, n: 256 bytes, e: 65537}.
-    let key = [
-        from_hex("a401030339010020590100"),
-        modulus.to_vec(),
-        from_hex("2143010001"),
+    let registration_auth_data = [
+        from_hex(RP_ID_HASH),
+        vec![USER_PRESENT | USER_VERIFIED | HAS_CREDENTIAL_DATA],
+        REGISTRATION_COUNTER.to_be_bytes().to_vec(),
+        vec![0; 16],        // The AAGUID, which identifies the authenticator's model.
+        from_hex("0001aa"), // A credential ID of one byte, 0xaa.
+        cose_key,
     ]
     .concat();
     let passkey = register(
-        &expectation_for("AAAA"),
-        create_data.as_bytes(),
-        &[head, key].concat(),
+        &expectation_for(CHALLENGE),
+        registration_client_data.as_bytes(),
+        &registration_auth_data,
     )
     .unwrap();
     // The credential ID 0xaa in base64url.
     assert_eq!(passkey.id.as_str(), "qg");
-    assert_eq!(passkey.counter, 7);
+    assert_eq!(passkey.counter, REGISTRATION_COUNTER);
 
-    // Sign in with the flags 0x05 (user present and verified) and counter 8.
-    let auth_data = [from_hex(RP_ID_HASH), from_hex("05"), from_hex("00000008")].concat();
-    let message = [auth_data.as_slice(), Sha256::digest(&get_data).as_slice()].concat();
-    let mut signature = vec![0; 256];
+    // Sign in. The response is accepted only while its counter is above the stored one.
+    let auth_data = [
+        from_hex(RP_ID_HASH),
+        vec![USER_PRESENT | USER_VERIFIED],
+        SIGN_IN_COUNTER.to_be_bytes().to_vec(),
+    ]
+    .concat();
+    let message = [
+        auth_data.as_slice(),
+        Sha256::digest(&sign_in_client_data).as_slice(),
+    ]
+    .concat();
+    let mut signature = vec![0; MODULUS_BYTES];
     let random = aws_lc_rs::rand::SystemRandom::new();
     pair.sign(&RSA_PKCS1_SHA256, &random, &message, &mut signature)
         .unwrap();
     let check = |stored_counter| {
         verify(
-            &expectation_for("AAAA"),
+            &expectation_for(CHALLENGE),
             &passkey.key,
             stored_counter,
-            get_data.as_bytes(),
+            sign_in_client_data.as_bytes(),
             &auth_data,
             &signature,
         )
     };
-    assert_eq!(check(7), Ok(8));
-    assert_eq!(check(8), Err(PasskeyError::CounterNotIncreased));
+    assert_eq!(check(REGISTRATION_COUNTER), Ok(SIGN_IN_COUNTER));
+    assert_eq!(check(SIGN_IN_COUNTER), Err(PasskeyError::CounterNotIncreased));
 }
 
 #[test]
 fn wrong_origin_rp_id_challenge_or_unverified_user_is_rejected() {
     let [client_data, auth_data, signature] = VECTORS[0].assertion.map(from_hex);
-    let challenge = challenge(&client_data);
+    let challenge = challenge_in(&client_data);
     let passkey = register_vector(&VECTORS[0]);
     let good = expectation_for(&challenge);
     let check = |expectation: Expectation<'_>, stored_counter| {
@@ -268,7 +293,8 @@ fn wrong_origin_rp_id_challenge_or_unverified_user_is_rejected() {
 #[test]
 fn truncated_registration_or_unsupported_key_is_rejected() {
     let [client_data, auth_data] = VECTORS[0].registration.map(from_hex);
-    let challenge = challenge(&client_data);
+    let challenge = challenge_in(&client_data);
+    // Every truncation of the authenticator data is rejected.
     for length in 0..auth_data.len() {
         assert!(
             register(&expectation_for(&challenge), &client_data, &auth_data[..length]).is_err(),
@@ -277,17 +303,18 @@ fn truncated_registration_or_unsupported_key_is_rejected() {
     }
     assert!(auth_data.starts_with(&from_hex(RP_ID_HASH)));
 
-    // Change the COSE key's curve identifier from P-256 to P-384. The key ends the authenticator data.
+    // Change the COSE key's curve from P-256 to the unsupported P-384. The key is the last part of the
+    // authenticator data. In the key, the curve follows the map header, `kty`, `alg` and its own label.
     const CURVE_P256: u8 = 1;
     const CURVE_P384: u8 = 2;
     let cose_key_len = 77;
     let curve_offset_in_key = 6;
     let curve_offset = auth_data.len() - cose_key_len + curve_offset_in_key;
-    let mut other = auth_data.clone();
-    assert_eq!(other[curve_offset], CURVE_P256);
-    other[curve_offset] = CURVE_P384;
+    let mut with_p384_key = auth_data.clone();
+    assert_eq!(with_p384_key[curve_offset], CURVE_P256);
+    with_p384_key[curve_offset] = CURVE_P384;
     assert_eq!(
-        register(&expectation_for(&challenge), &client_data, &other),
+        register(&expectation_for(&challenge), &client_data, &with_p384_key),
         Err(PasskeyError::Key)
     );
 

@@ -6,6 +6,7 @@
 //!   its ancestors.
 //! - A *cap* is an upper limit of one role on one scope, and acts as a forbid. A principal's cap is called
 //!   its *permission boundary*, and a token's cap its *token scope*.
+//! - A *slice* is the few policies of the [`World`] that can affect one request.
 
 use std::collections::BTreeSet;
 
@@ -105,7 +106,7 @@ enum Forbids {
     Ignore,
 }
 
-/// Evaluates a request against its slice, the policies that can affect it.
+/// Evaluates a request against its slice.
 fn evaluate(world: &World, request: &AuthzRequest<'_>, forbids: Forbids) -> Decision {
     let is_known_action = action(request.action).is_some() || world.is_application_action(request.action);
     if !is_known_action {
@@ -115,8 +116,7 @@ fn evaluate(world: &World, request: &AuthzRequest<'_>, forbids: Forbids) -> Deci
     if matches!(request.subject, Subject::Group(_)) {
         return Decision::DEFAULT_DENY;
     }
-    // The caller, followed by its groups.
-    let Some(subjects) = world.subjects_of(request.subject) else {
+    let Some(caller_and_groups) = world.subjects_of(request.subject) else {
         return Decision::DEFAULT_DENY;
     };
     let Some(chain) = world.chain(request.resource.node()) else {
@@ -125,7 +125,7 @@ fn evaluate(world: &World, request: &AuthzRequest<'_>, forbids: Forbids) -> Deci
 
     let principal = request.subject.id().and_then(|id| world.principal(id));
     let caller = Caller {
-        subjects: &subjects,
+        subjects: &caller_and_groups,
         disabled: principal.is_some_and(|principal| principal.disabled),
     };
     let target = Target {
@@ -134,9 +134,10 @@ fn evaluate(world: &World, request: &AuthzRequest<'_>, forbids: Forbids) -> Deci
         chain: &chain,
         attributes: request.attributes,
     };
-    let slice = build_slice(world, &subjects, &target, request.subject, forbids);
+    let slice = build_slice(world, &caller_and_groups, &target, request.subject, forbids);
 
-    // Try the fast path first. It returns `None` if the slice needs Cedar.
+    // `unconditional::verdict` is a fast path that avoids running Cedar. It returns `None` if the slice needs
+    // Cedar.
     let verdict = unconditional::verdict(&caller, &target, &request.context, &slice)
         .or_else(|| ENGINE.evaluate_slice(world, &caller, &target, &request.context, &slice));
     let Some(verdict) = verdict else {
@@ -184,18 +185,19 @@ fn build_slice<'a>(
         .iter()
         .map(|entry| entry.binding.role)
         .chain(boundary_cap.map(|cap| cap.role));
-    let roles: BTreeSet<_> = referenced_roles
-        .filter(|role| world.role_has(*role, target.action))
-        .filter_map(|role| match role {
-            RoleRef::BuiltIn(_) => None,
-            RoleRef::Custom(id) => Some(id),
-        })
-        .collect();
+    let mut custom_roles_with_action = BTreeSet::new();
+    for role in referenced_roles {
+        if let RoleRef::Custom(id) = role
+            && world.role_has(role, target.action)
+        {
+            custom_roles_with_action.insert(id);
+        }
+    }
     Slice {
         bindings,
         denies,
         boundary,
-        roles,
+        roles: custom_roles_with_action,
     }
 }
 
@@ -206,8 +208,10 @@ fn deny_by_token_scope(verdict: Verdict) -> Decision {
         allowed,
         mut determining,
     } = verdict;
-    // Permits no longer determine the result. Forbids that already denied the request stay.
-    if allowed || determining.iter().any(is_permit) {
+    // Permits no longer determine the result, but forbids that already denied the request stay. A verdict
+    // lists only one of the two kinds. A denial lists permits if only an evaluation error caused it.
+    let lists_permits = allowed || determining.iter().any(is_permit);
+    if lists_permits {
         determining.clear();
     }
     determining.push(PolicyRef::TokenScope);
@@ -231,72 +235,97 @@ fn is_permit(policy: &PolicyRef) -> bool {
 /// permission on the scope or a descendant. Other callers get the same response as for a missing scope.
 #[must_use]
 pub fn is_scope_visible(world: &World, subject: &Subject, resource: &ResourceRef, context: Context) -> bool {
-    let is_allowed = |action: &str, resource: &ResourceRef| {
-        decide(world, &AuthzRequest::new(subject, action, resource, context)).allowed
+    let check = VisibilityCheck {
+        world,
+        subject,
+        context,
     };
 
     // The common case: the caller may read the scope. Folders have no read permission of their own.
-    let node = resource.node();
-    let read_action = match node {
+    let scope = resource.node();
+    let read_action = match scope {
         Node::Root => return true,
         Node::Organisation(_) | Node::Folder(_) => "iam.organisation.get",
         Node::Project(_) => "iam.project.get",
     };
-    let scope_resource = node.as_resource();
-    if is_allowed(read_action, &scope_resource) {
+    if check.is_allowed(read_action, scope) {
         return true;
     }
 
-    let Some(chain) = world.chain(node) else {
+    // The caller's roles may lack the read permission, or a deny policy may block it. Any other allowed
+    // permission also makes the scope visible.
+    let Some(chain) = world.chain(scope) else {
         return false;
     };
-    let Some(subjects) = world.subjects_of(subject) else {
+    let Some(caller_and_groups) = world.subjects_of(subject) else {
         return false;
     };
-    // The caller's roles may lack the read permission, or a deny policy may block it. Any other permission
-    // that is allowed on the scope also makes it visible.
-    let has_usable_action = |role: RoleRef, target: &ResourceRef| {
-        world
-            .role_actions(role)
-            .into_iter()
-            .any(|action_name| is_allowed(action_name, target))
-    };
-    let mut checked_roles = BTreeSet::new();
-    for entry in world.applicable_bindings(&subjects, &chain) {
-        let role = entry.binding.role;
-        let is_new_role = checked_roles.insert(role);
-        if is_new_role && has_usable_action(role, &scope_resource) {
-            return true;
-        }
-    }
-
-    // Otherwise, look for a usable permission on a descendant. A project has no descendants.
-    if matches!(node, Node::Project(_)) {
-        return false;
-    }
-    world.bindings_of(&subjects).any(|binding| {
-        let bound_scope = binding.node;
-        let is_descendant = bound_scope != node
-            && world
-                .chain(bound_scope)
-                .is_some_and(|chain| chain.contains(&node));
-        if !is_descendant {
-            return false;
-        }
-        has_usable_action(binding.role, &bound_scope.as_resource())
-            || can_read_any_project(world, bound_scope, &is_allowed)
-    })
+    check.has_permission_on(scope, &chain, &caller_and_groups)
+        || check.has_permission_below(scope, &caller_and_groups)
 }
 
-/// Whether the caller may read any project under `scope`. That is possible even if a deny policy blocks every
-/// permission on the scope itself.
-fn can_read_any_project(
-    world: &World,
-    scope: Node,
-    is_allowed: &impl Fn(&str, &ResourceRef) -> bool,
-) -> bool {
-    world
-        .subtree(scope)
-        .into_iter()
-        .any(|node| matches!(node, Node::Project(_)) && is_allowed("iam.project.get", &node.as_resource()))
+/// Looks for a permission that `subject` is allowed, on behalf of [`is_scope_visible`].
+struct VisibilityCheck<'a> {
+    world: &'a World,
+    subject: &'a Subject,
+    context: Context,
+}
+
+impl VisibilityCheck<'_> {
+    fn is_allowed(&self, action_name: &str, scope: Node) -> bool {
+        let resource = scope.as_resource();
+        let request = AuthzRequest::new(self.subject, action_name, &resource, self.context);
+        decide(self.world, &request).allowed
+    }
+
+    fn may_use_any_action_of(&self, role: RoleRef, scope: Node) -> bool {
+        self.world
+            .role_actions(role)
+            .into_iter()
+            .any(|action_name| self.is_allowed(action_name, scope))
+    }
+
+    /// Whether a binding in the `chain` of `scope` gives the caller a permission that is allowed on `scope`.
+    fn has_permission_on(&self, scope: Node, chain: &[Node], caller_and_groups: &[Subject]) -> bool {
+        let mut checked_roles = BTreeSet::new();
+        for entry in self.world.applicable_bindings(caller_and_groups, chain) {
+            let role = entry.binding.role;
+            let is_new_role = checked_roles.insert(role);
+            if is_new_role && self.may_use_any_action_of(role, scope) {
+                return true;
+            }
+        }
+        false
+    }
+
+    /// Whether a binding on a descendant of `scope` gives the caller a permission that is allowed.
+    fn has_permission_below(&self, scope: Node, caller_and_groups: &[Subject]) -> bool {
+        // A project has no descendants.
+        if matches!(scope, Node::Project(_)) {
+            return false;
+        }
+        for binding in self.world.bindings_of(caller_and_groups) {
+            let bound_scope = binding.node;
+            if !is_descendant(self.world, bound_scope, scope) {
+                continue;
+            }
+            // A project under the bound scope may be readable even if everything on that scope is denied.
+            if self.may_use_any_action_of(binding.role, bound_scope) || self.may_read_project_in(bound_scope)
+            {
+                return true;
+            }
+        }
+        false
+    }
+
+    fn may_read_project_in(&self, scope: Node) -> bool {
+        self.world
+            .subtree(scope)
+            .into_iter()
+            .any(|node| matches!(node, Node::Project(_)) && self.is_allowed("iam.project.get", node))
+    }
+}
+
+fn is_descendant(world: &World, scope: Node, ancestor: Node) -> bool {
+    scope != ancestor && world.chain(scope).is_some_and(|chain| chain.contains(&ancestor))
 }

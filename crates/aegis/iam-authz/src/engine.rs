@@ -1,7 +1,8 @@
 //! The Cedar adapter, which evaluates one request against the policies and entities of its *slice*: the
 //! few policies that can match the request.
 //!
-//! Hearth's records become Cedar policies as follows:
+//! A *scope* ([`Node`]) is the root, an organisation, a folder or a project. Hearth's records become Cedar
+//! policies as follows:
 //!
 //! - A role, built-in or custom, is an action group `role/NAME`, and a template that permits that group.
 //! - A binding without a condition is a link of its role's template. A template has no slot for a condition,
@@ -216,8 +217,9 @@ pub(crate) fn compile_binding(binding: &Binding, condition: &Condition) -> Optio
     Policy::parse(Some(id), text).ok()
 }
 
-/// Parses a `forbid` policy. If its text could not be built or does not parse, the result forbids everything.
-fn parse_forbid(id: PolicyId, text: Option<String>) -> Policy {
+/// Parses a `forbid` policy. `text` is `None` if it could not be built. In that case, or if the text does not
+/// parse, the result forbids everything.
+fn parse_or_deny_all(id: PolicyId, text: Option<String>) -> Policy {
     if let Some(text) = text
         && let Ok(policy) = Policy::parse(Some(id.clone()), text)
     {
@@ -229,7 +231,7 @@ fn parse_forbid(id: PolicyId, text: Option<String>) -> Policy {
 /// Compiles a deny policy. If that fails, the result denies every request whose slice includes it.
 pub(crate) fn compile_deny(deny: &Deny) -> Policy {
     let id = PolicyId::new(format!("deny/{}", deny.id));
-    parse_forbid(id, deny_text(deny))
+    parse_or_deny_all(id, deny_policy_text(deny))
 }
 
 /// Returns a Cedar expression that tests whether the principal is one of `subjects` or a member of one.
@@ -241,9 +243,9 @@ fn principal_in(subjects: &[Subject]) -> Option<String> {
     Some(format!("principal in [{}]", uids.join(", ")))
 }
 
-fn deny_text(deny: &Deny) -> Option<String> {
-    // Always list `APPLICATION_ACTION`. This does not forbid too much, because the policy joins the slice of
-    // an application's permission only if it covers that permission.
+fn deny_policy_text(deny: &Deny) -> Option<String> {
+    // `APPLICATION_ACTION` stands for all application permissions, yet it is always listed. That does not
+    // forbid too much: a request's slice includes this policy only if it covers the requested permission.
     let actions: Vec<String> = ACTIONS
         .iter()
         .filter(|action| deny.covers(action.name))
@@ -258,24 +260,25 @@ fn deny_text(deny: &Deny) -> Option<String> {
         principal_in(&deny.subjects)?
     };
 
-    // A host's root shell is exempt, so that an operator can recover a cluster that has locked itself out.
-    let mut unless = vec![
-        "(principal == Iam::Workload::\"operator/root\" && context.authenticated_by == \"certificate\")"
-            .to_owned(),
-    ];
+    // Any one exemption lifts the denial. A host's root shell is always exempt, so that an operator can
+    // recover a cluster that has locked itself out.
+    let is_root_shell =
+        "(principal == Iam::Workload::\"operator/root\" && context.authenticated_by == \"certificate\")";
+    let mut exemptions = vec![is_root_shell.to_owned()];
     if !deny.except.is_empty() {
-        unless.push(format!("({})", principal_in(&deny.except)?));
+        let is_excepted = principal_in(&deny.except)?;
+        exemptions.push(format!("({is_excepted})"));
     }
     // An invalid condition is left out, so that it never lifts the denial.
     if let Some(condition) = &deny.unless
         && condition.check().is_ok()
     {
-        unless.push(format!("({})", condition.to_cedar()));
+        exemptions.push(format!("({})", condition.to_cedar()));
     }
 
     let actions = actions.join(", ");
     let scope = ENGINE.node_uid(&deny.node)?;
-    let unless = unless.join(" || ");
+    let unless = exemptions.join(" || ");
     Some(format!(
         "forbid(principal, action in [{actions}], resource in {scope}) when {{ {when} }} unless {{ {unless} }};"
     ))
@@ -284,7 +287,7 @@ fn deny_text(deny: &Deny) -> Option<String> {
 /// Compiles a permission boundary. If that fails, the result denies everything.
 pub(crate) fn compile_boundary(subject: &Subject, id: PrincipalId, cap: &Cap) -> Policy {
     let policy_id = PolicyId::new(format!("boundary/{id}"));
-    parse_forbid(policy_id, cap_text(subject, cap))
+    parse_or_deny_all(policy_id, cap_text(subject, cap))
 }
 
 /// Returns a Cedar policy that forbids `subject` everything outside the role and scope of `cap`.
@@ -413,7 +416,8 @@ impl Engine {
         })
     }
 
-    /// Adds the binding's permit to `policies`, which must already hold the template of its role.
+    /// Adds the binding's permit to `policies`, which must already hold the template of its role. Returns
+    /// `None` if Cedar rejects the permit.
     pub(crate) fn add_binding(&self, policies: &mut PolicySet, entry: &BindingEntry) -> Option<()> {
         if let Some(conditional_policy) = &entry.policy {
             return policies.add(conditional_policy.clone()).ok();
@@ -427,15 +431,14 @@ impl Engine {
         policies.link(template_id(binding.role), id, slots).ok()
     }
 
-    /// Returns the action's entity. Its parents are the built-in roles that include it, and the custom
-    /// `roles`.
-    pub(crate) fn action_entity(&self, action: &str, roles: &BTreeSet<RoleId>) -> Option<Entity> {
+    /// Returns the action's entity. Its parents are the built-in roles that include it, and `custom_roles`.
+    pub(crate) fn action_entity(&self, action: &str, custom_roles: &BTreeSet<RoleId>) -> Option<Entity> {
         let base_entity = self.action(action)?;
-        if roles.is_empty() {
+        if custom_roles.is_empty() {
             return Some(base_entity.clone());
         }
         let (uid, _attributes, mut parents) = base_entity.clone().into_inner();
-        for id in roles {
+        for id in custom_roles {
             let name = format!("role/{}", RoleRef::Custom(*id));
             parents.insert(EntityUid::from_type_name_and_id(
                 self.action_type.clone(),
@@ -470,7 +473,7 @@ impl Engine {
         &self,
         caller: &Caller<'_>,
         target: &Target<'_>,
-        roles: &BTreeSet<RoleId>,
+        custom_roles: &BTreeSet<RoleId>,
     ) -> Option<Entities> {
         let (subject, groups) = caller.subjects.split_first()?;
         let groups = groups
@@ -490,7 +493,7 @@ impl Engine {
         ancestors.remove(&uid);
         let resource = Entity::new_no_attrs(uid, ancestors);
 
-        let action = self.action_entity(target.action, roles)?;
+        let action = self.action_entity(target.action, custom_roles)?;
         let no_schema = None;
         Entities::from_entities([principal, resource, action], no_schema).ok()
     }
@@ -505,25 +508,25 @@ fn cedar_context(context: &Context, attributes: &Attributes<'_>) -> Option<Cedar
     };
     let mut pairs = vec![("authenticated_by", text(authenticated_by))];
 
-    let mut push_number =
-        |name: &'static str, value: i64| pairs.push((name, RestrictedExpression::new_long(value)));
-    if let Some(time) = context.time_s.and_then(|time| i64::try_from(time).ok()) {
-        push_number("time", time);
-        let minute_of_day = time / 60 % (24 * 60);
-        push_number("minute", minute_of_day);
+    let number = RestrictedExpression::new_long;
+    if let Some(time_s) = context.time_s.and_then(|time_s| i64::try_from(time_s).ok()) {
+        let minute_of_day = time_s / 60 % (24 * 60);
+        pairs.push(("time", number(time_s)));
+        pairs.push(("minute", number(minute_of_day)));
     }
-    if let Some(age) = context.mfa_age_s.and_then(|age| i64::try_from(age).ok()) {
-        push_number("mfa_age", age);
+    if let Some(age_s) = context.mfa_age_s.and_then(|age_s| i64::try_from(age_s).ok()) {
+        pairs.push(("mfa_age", number(age_s)));
     }
     if let Some(source) = context.source.map(|source| source.to_canonical()) {
         let bits = address_bits(source);
         if source.is_ipv4() {
-            push_number("ip4", i64::try_from(bits).ok()?);
+            let address = i64::try_from(bits).ok()?;
+            pairs.push(("ip4", number(address)));
         } else {
-            // Cedar's integers have only 64 bits.
+            // Cedar's integers have only 64 bits, so an IPv6 address takes two attributes.
             let (high, low) = ordered_halves(bits);
-            push_number("ip6h", high);
-            push_number("ip6l", low);
+            pairs.push(("ip6h", number(high)));
+            pairs.push(("ip6l", number(low)));
         }
     }
 
@@ -585,7 +588,8 @@ fn policy_ref(id: &PolicyId) -> Option<PolicyRef> {
         ("binding", id) => id.parse().ok().map(PolicyRef::Binding),
         ("deny", id) => id.parse().ok().map(PolicyRef::Deny),
         ("boundary", id) => id.parse().ok().map(PolicyRef::Boundary),
-        // Only the tests' reference implementation expresses the token's limit as a Cedar policy.
+        // The tests' reference implementation expresses a token's cap as a policy with the ID `scope/token`.
+        // Outside tests, the cap is checked without Cedar.
         ("scope", _) => Some(PolicyRef::TokenScope),
         // Look the name up to get it as a `&'static str`.
         ("platform", name) => PLATFORM_POLICIES

@@ -32,18 +32,18 @@ pub struct RequestAccess(Arc<Mutex<State>>);
 
 #[derive(Debug, Default)]
 struct State {
-    caller: Option<Caller>,
-    /// Set if the credential was rejected as unknown or revoked. The credential may simply be newer than this
-    /// authorizer's snapshot, so the snapshot is then refreshed. Both cases are treated alike, so that the
-    /// caller cannot tell them apart.
-    rejected_by: Option<Authorizer>,
+    caller: Option<AuthenticatedCaller>,
+    /// Set if the credential was rejected as unknown or revoked, because the credential may simply be newer
+    /// than this authorizer's snapshot. A revoked credential causes the same refresh as an unknown one, so
+    /// that the caller cannot tell the two apart.
+    authorizer_to_refresh: Option<Authorizer>,
     passed: Vec<Check>,
     last_denied: Option<Check>,
     description: Option<Description>,
 }
 
 #[derive(Clone, Debug)]
-struct Caller {
+struct AuthenticatedCaller {
     actor: Actor,
     authorizer: Authorizer,
     authenticated_at: Instant,
@@ -70,6 +70,26 @@ pub struct Description {
     pub project: Option<ProjectId>,
     /// Additional text for readers. It must not contain a secret.
     pub detail: String,
+}
+
+impl State {
+    fn record_passed(&mut self, check: Check) {
+        // `RequestAccess::granted` must know which project was checked last. A repeated check is therefore
+        // skipped only if no other project has been checked in between.
+        let mut latest_on_same_project = self
+            .passed
+            .iter()
+            .rev()
+            .take_while(|earlier| earlier.project() == check.project());
+        let is_repeat = latest_on_same_project.any(|earlier| *earlier == check);
+        if is_repeat {
+            return;
+        }
+        if self.passed.len() == MAX_CHECKS {
+            self.passed.pop();
+        }
+        self.passed.push(check);
+    }
 }
 
 impl Check {
@@ -101,9 +121,10 @@ fn with_current<T>(change: impl FnOnce(&mut State) -> T) -> Option<T> {
     CURRENT.try_with(|access| change(&mut access.state())).ok()
 }
 
+/// Records the current request's caller, unless one is already recorded.
 pub(crate) fn record_caller(actor: &Actor, authorizer: &Authorizer) {
     with_current(|state| {
-        state.caller.get_or_insert_with(|| Caller {
+        state.caller.get_or_insert_with(|| AuthenticatedCaller {
             actor: actor.clone(),
             authorizer: authorizer.clone(),
             authenticated_at: Instant::now(),
@@ -114,7 +135,7 @@ pub(crate) fn record_caller(actor: &Actor, authorizer: &Authorizer) {
 pub(crate) fn record_rejection(error: &AuthnError, authorizer: &Authorizer) {
     let is_unknown_or_revoked = matches!(error, AuthnError::Key | AuthnError::Revoked);
     if is_unknown_or_revoked {
-        with_current(|state| state.rejected_by = Some(authorizer.clone()));
+        with_current(|state| state.authorizer_to_refresh = Some(authorizer.clone()));
     }
 }
 
@@ -150,23 +171,10 @@ pub(crate) fn record_check(
             name: attributes.name.map(str::to_owned),
             tags: attributes.tags.cloned(),
         };
-        if !allowed {
+        if allowed {
+            state.record_passed(check);
+        } else {
             state.last_denied = Some(check);
-            return;
-        }
-
-        // Look for a repeat only among the latest checks on the same project. A check that returns to an
-        // earlier project is recorded again, because `RequestAccess::granted` reports the last project.
-        let is_repeat = state
-            .passed
-            .iter()
-            .rev()
-            .take_while(|earlier| earlier.project() == check.project())
-            .any(|earlier| *earlier == check);
-        if !is_repeat {
-            // If the list is full, drop its last entry to make room.
-            state.passed.truncate(MAX_CHECKS - 1);
-            state.passed.push(check);
         }
     });
 }
@@ -206,7 +214,7 @@ impl RequestAccess {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn caller(&self) -> Option<Caller> {
+    fn caller(&self) -> Option<AuthenticatedCaller> {
         self.state().caller.clone()
     }
 
@@ -225,21 +233,18 @@ impl RequestAccess {
     /// Returns the caller's tenant; see [`tenant_of`].
     #[must_use]
     pub fn tenant(&self) -> Option<String> {
-        let Caller {
-            actor, authorizer, ..
-        } = self.caller()?;
-        Some(tenant_of(&authorizer.snapshot(), &actor.subject().to_string()))
+        let caller = self.caller()?;
+        let snapshot = caller.authorizer.snapshot();
+        Some(tenant_of(&snapshot, &caller.actor.subject().to_string()))
     }
 
     /// Whether the caller administers the cluster, or is one of its processes.
     #[must_use]
     pub fn is_administrator(&self) -> bool {
-        let Some(Caller {
-            actor, authorizer, ..
-        }) = self.caller()
-        else {
+        let Some(caller) = self.caller() else {
             return false;
         };
+        let actor = &caller.actor;
         // Whoever may update any user counts as an administrator.
         let request = AuthzRequest::new(
             actor.subject(),
@@ -248,7 +253,7 @@ impl RequestAccess {
             actor.context(),
         );
         let is_cluster_process = actor.workload().is_some();
-        is_cluster_process || decide(authorizer.snapshot().world(), &request).allowed
+        is_cluster_process || decide(caller.authorizer.snapshot().world(), &request).allowed
     }
 
     /// Looks up a project by name. Returns `None` until the caller is authenticated.
@@ -260,17 +265,14 @@ impl RequestAccess {
     /// Whether the caller has any access to a project.
     #[must_use]
     pub fn can_see_project(&self, project: ProjectId) -> bool {
-        let Some(Caller {
-            actor, authorizer, ..
-        }) = self.caller()
-        else {
+        let Some(caller) = self.caller() else {
             return false;
         };
         is_scope_visible(
-            authorizer.snapshot().world(),
-            actor.subject(),
+            caller.authorizer.snapshot().world(),
+            caller.actor.subject(),
             &ResourceRef::Project(project),
-            actor.context(),
+            caller.actor.context(),
         )
     }
 
@@ -281,14 +283,11 @@ impl RequestAccess {
     /// A project that the caller may not see triggers a refresh just as a missing project does. The response
     /// time would otherwise reveal which projects exist.
     pub async fn refresh_if_unknown(&self, project: Option<&str>) -> bool {
-        let is_unknown = |name: &str| {
-            self.project_named(name)
-                .is_none_or(|project_ref| !self.can_see_project(project_ref.id))
-        };
-        let rejected_by = self.state().rejected_by.take();
-        let authorizer = if let Some(authorizer) = rejected_by {
+        let after_rejected_credential = self.state().authorizer_to_refresh.take();
+        let authorizer = if let Some(authorizer) = after_rejected_credential {
             authorizer
-        } else if project.is_some_and(is_unknown)
+        } else if let Some(name) = project
+            && !self.has_visible_project_named(name)
             && let Some(caller) = self.caller()
         {
             caller.authorizer
@@ -296,6 +295,11 @@ impl RequestAccess {
             return false;
         };
         crate::watch::refresh(&authorizer).await
+    }
+
+    fn has_visible_project_named(&self, name: &str) -> bool {
+        self.project_named(name)
+            .is_some_and(|project| self.can_see_project(project.id))
     }
 
     /// Returns the description that the handler set with [`describe`].
@@ -306,9 +310,9 @@ impl RequestAccess {
 
     /// Returns the write permission that the request used, with its project.
     ///
-    /// A handler may check other projects before it finds its target, so the project of the last write check
-    /// counts. Checks outside any project, such as on the root, count only if no project was checked. Of the
-    /// write checks on that project, the first is returned.
+    /// A handler may check other projects before it finds its target. The target is therefore taken to be the
+    /// last project with a passed write check, and the first write check on that project is returned. If no
+    /// write check was on a project, the first write check is returned, without a project.
     #[must_use]
     pub fn granted(&self) -> Option<(&'static str, Option<ProjectId>)> {
         let state = self.state();
@@ -334,14 +338,14 @@ impl RequestAccess {
     #[hearth_service::boxed]
     pub async fn revoked(&self) -> ApiError {
         loop {
-            let Some(Caller {
-                actor, authorizer, ..
-            }) = self.caller()
-            else {
+            let Some(caller) = self.caller() else {
                 // The request has not been authenticated yet.
                 tokio::time::sleep(RECHECK_PERIOD).await;
                 continue;
             };
+            let AuthenticatedCaller {
+                actor, authorizer, ..
+            } = caller;
             let snapshot = authorizer.snapshot();
             if let Err(error) = authorizer.revalidate(&actor) {
                 return error.into();

@@ -75,6 +75,8 @@ impl AuthorizerConfig {
     }
 
     /// Returns the second audience that this service accepts, whose tokens may create long-lived credentials.
+    /// For Aegis, that is [`CREDENTIALS_AUDIENCE`]. Every other service with the default audience accepts
+    /// [`DNS_KEYS_AUDIENCE`]. A service with an audience of its own accepts no second one.
     fn credentials_audience(&self) -> Option<&'static str> {
         if self.takes_credentials_tokens {
             Some(CREDENTIALS_AUDIENCE)
@@ -128,13 +130,13 @@ pub(crate) struct Inner {
     snapshot: ArcSwap<Snapshot>,
     pub(crate) progress: tokio::sync::watch::Sender<SyncProgress>,
     freshness: Mutex<Freshness>,
-    /// Requests an immediate freshness check.
+    /// Asks for an immediate freshness check.
     pub(crate) check_now: tokio::sync::Notify,
-    /// Requests a rate-limited freshness check. Used for requests that unauthenticated clients can trigger.
+    /// Like `check_now`, but rate-limited, because unauthenticated clients can trigger it.
     pub(crate) refresh: tokio::sync::Notify,
     /// Whether a request has used the snapshot since the last freshness check.
     pub(crate) used: AtomicBool,
-    /// Requests a full reload, because the watch has missed changes.
+    /// Asks for a full reload, because the watch has missed changes.
     pub(crate) reload: tokio::sync::Notify,
 }
 
@@ -146,6 +148,13 @@ enum Freshness {
     VerifiedAt(Instant),
     /// A constant age, for tests and the in-memory store.
     Fixed(Duration),
+}
+
+/// An access token whose signature and claims are valid. It may still have been revoked.
+struct VerifiedToken {
+    claims: token::AccessClaims,
+    /// Whether the token was issued for [`AuthorizerConfig::credentials_audience`].
+    has_credentials_audience: bool,
 }
 
 /// The identity of a project, as other services refer to it.
@@ -249,14 +258,14 @@ impl Authorizer {
         if config.trust_domain.is_empty() {
             return Err(StartError::Missing("trust domain"));
         }
-        let authorizer = Self::build(config, Snapshot::empty(), Freshness::NotLoaded);
+        let authorizer = Self::with_freshness(config, Snapshot::empty(), Freshness::NotLoaded);
         crate::watch::spawn(chainfire, authorizer.clone(), tasks);
         let mut progress = authorizer.inner.progress.subscribe();
         let loaded = progress.wait_for(|progress| progress.is_loaded());
-        if tokio::time::timeout(crate::watch::FIRST_LOAD_TIMEOUT, loaded)
+        let is_timed_out = tokio::time::timeout(crate::watch::FIRST_LOAD_TIMEOUT, loaded)
             .await
-            .is_err()
-        {
+            .is_err();
+        if is_timed_out {
             tracing::warn!(
                 "the policy snapshot is not loaded yet; permissions cannot be checked until it is"
             );
@@ -268,10 +277,10 @@ impl Authorizer {
     /// for Aegis on its in-memory store.
     #[must_use]
     pub fn from_snapshot(config: AuthorizerConfig, snapshot: Snapshot, staleness: Duration) -> Self {
-        Self::build(config, snapshot, Freshness::Fixed(staleness))
+        Self::with_freshness(config, snapshot, Freshness::Fixed(staleness))
     }
 
-    fn build(config: AuthorizerConfig, snapshot: Snapshot, freshness: Freshness) -> Self {
+    fn with_freshness(config: AuthorizerConfig, snapshot: Snapshot, freshness: Freshness) -> Self {
         let progress = SyncProgress {
             applied: snapshot.revision(),
             verified: snapshot.revision(),
@@ -382,7 +391,8 @@ impl Authorizer {
     #[hearth_service::boxed]
     pub async fn wait_for_revision(&self, revision: i64, timeout: Duration) -> Result<(), Denied> {
         let mut progress = self.inner.progress.subscribe();
-        // Borrow only once: a second borrow would deadlock behind a writer that is waiting for the first.
+        // Copy the value to release the channel's read lock at once. Borrowing again while that lock is held
+        // would deadlock behind a waiting writer.
         let current = *progress.borrow();
         if current.revision() >= revision {
             return Ok(());
@@ -410,17 +420,10 @@ impl Authorizer {
             return authenticate_api_key(&snapshot, &secret, now_s);
         }
 
-        let config = &self.inner.config;
-        let issuer = snapshot.expected_issuer(bearer, &config.issuer, now_s);
-        let verify =
-            |audience: &str| token::verify(bearer, snapshot.keys(), Expectation { issuer, audience }, now_s);
-        // Try the normal audience first. If the token is for another one, try the credentials audience.
-        let verified = verify(&config.audience);
-        let is_other_audience = matches!(verified, Err(token::TokenError::Audience));
-        let (claims, has_credentials_audience) = match config.credentials_audience() {
-            Some(audience) if is_other_audience => (verify(audience)?, true),
-            _ => (verified?, false),
-        };
+        let VerifiedToken {
+            claims,
+            has_credentials_audience,
+        } = verify_access_token(&snapshot, &self.inner.config, bearer, now_s)?;
 
         // The signature is valid, but the token may have been revoked since it was issued.
         let credential = Credential {
@@ -433,8 +436,13 @@ impl Authorizer {
         let subject = subject_of(principal.kind, claims.sub);
         // The `scope` claim holds the token's cap: the role and scope to which the token is limited. Reject a
         // claim that cannot be parsed, because ignoring it would leave the token unrestricted.
-        let cap = claims.scope.as_deref().map(str::parse).transpose();
-        let cap = cap.map_err(|_| token::TokenError::Malformed)?;
+        let cap = match claims.scope.as_deref() {
+            Some(text) => {
+                let cap: iam_authz::Cap = text.parse().map_err(|_| token::TokenError::Malformed)?;
+                Some(cap)
+            }
+            None => None,
+        };
         let name = principal.name.as_str().into();
         Ok(Actor {
             subject,
@@ -495,7 +503,9 @@ impl Authorizer {
         if credential.principal.is_none() {
             return Ok(());
         }
-        credential.owner(&self.snapshot(), clock::now_s()).map(drop)
+        // Looking up the owner fails if the credential is revoked.
+        credential.owner(&self.snapshot(), clock::now_s())?;
+        Ok(())
     }
 
     /// Waits until the snapshot is newer than `revision`, which is a [`Snapshot::revision`].
@@ -697,6 +707,33 @@ const fn subject_of(kind: PrincipalKind, id: PrincipalId) -> Subject {
         PrincipalKind::User => Subject::User(id),
         PrincipalKind::ServiceAccount => Subject::ServiceAccount(id),
     }
+}
+
+/// Verifies a token for the service's normal audience or, failing that, for its credentials audience.
+fn verify_access_token(
+    snapshot: &Snapshot,
+    config: &AuthorizerConfig,
+    bearer: &str,
+    now_s: u64,
+) -> Result<VerifiedToken, token::TokenError> {
+    let issuer = snapshot.expected_issuer(bearer, &config.issuer, now_s);
+    let verify_for =
+        |audience: &str| token::verify(bearer, snapshot.keys(), Expectation { issuer, audience }, now_s);
+
+    let for_normal_audience = verify_for(&config.audience);
+    let is_other_audience = matches!(for_normal_audience, Err(token::TokenError::Audience));
+    if is_other_audience && let Some(audience) = config.credentials_audience() {
+        let claims = verify_for(audience)?;
+        return Ok(VerifiedToken {
+            claims,
+            has_credentials_audience: true,
+        });
+    }
+    let claims = for_normal_audience?;
+    Ok(VerifiedToken {
+        claims,
+        has_credentials_audience: false,
+    })
 }
 
 /// Authenticates an API key. The secret is compared in constant time.

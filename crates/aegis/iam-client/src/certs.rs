@@ -67,18 +67,23 @@ enum CaRotation {
     InProgress,
 }
 
+/// Returns what `process` reports to Aegis: the CA that signed its certificate, and the CAs that it trusts.
+fn certificate_status(identity: &Identity, process: &str) -> CertificateStatus {
+    let mut trusted = identity.trusted_ca_names();
+    // The list also carries one entry that is not a CA: a label with this build's feature level, the version
+    // of the formats that it supports. The label tells Aegis whether the process has been upgraded.
+    trusted.push(feature_tables::FeatureLevel::NEWEST.label());
+    CertificateStatus {
+        process: process.to_owned(),
+        issuer: identity.issuer(),
+        trusted,
+    }
+}
+
 async fn renew_forever(identity: &Identity, process: &str, url: &str) {
     let mut was_failing = false;
     loop {
-        // The list of trusted CAs also carries one entry that is not a CA: a label with this build's feature
-        // level, the version of the formats that it supports. It tells Aegis whether the process is upgraded.
-        let mut trusted = identity.trusted_ca_names();
-        trusted.push(feature_tables::FeatureLevel::NEWEST.label());
-        let status = CertificateStatus {
-            process: process.to_owned(),
-            issuer: identity.issuer(),
-            trusted,
-        };
+        let status = certificate_status(identity, process);
         // Aegis advances a CA rotation based on this report. Other parts of this process notice new TLS files
         // only at their next reload check, so wait that long before reporting the files as in use.
         tokio::time::sleep(RELOAD_CHECK_INTERVAL).await;
@@ -107,7 +112,8 @@ async fn sync_with_aegis(
     let bundle = AegisClient::with_identity(url, identity)?
         .report_certificate_status(status)
         .await?;
-    // During a CA rotation, the bundle names the next or the previous CA besides the one that signs.
+    // `bundle.signing` is the CA that currently signs certificates. During a CA rotation, the bundle also
+    // names the next or the previous CA.
     let issuer = identity.issuer();
     let is_known_issuer = issuer == bundle.signing || Some(&issuer) == bundle.previous.as_ref();
     if !is_known_issuer {
@@ -178,10 +184,13 @@ pub fn recover(files: &TlsConfig) -> Result<(), RenewError> {
     let is_cert_staged = staged_cert.exists();
     let is_key_staged = staged_key.exists();
     if is_key_staged {
-        // Neither file was renamed, so the old pair is intact and a failed cleanup does no harm. The staged
-        // key is removed only after the staged certificate: the next recovery would install a certificate
-        // that remained alone, without its key.
-        if durable::remove_file(&staged_cert).is_ok() {
+        // Neither file was renamed, so the old pair is intact and a failed cleanup does no harm.
+        //
+        // A staged certificate without a staged key means that the key is already in place, so the next
+        // recovery would install that certificate. The staged key must therefore stay until the staged
+        // certificate is gone.
+        let is_staged_cert_gone = durable::remove_file(&staged_cert).is_ok();
+        if is_staged_cert_gone {
             let _unused = durable::remove_file(&staged_key);
         }
         return Ok(());
@@ -210,11 +219,13 @@ mod tests {
 
     #[test]
     fn due_at_two_thirds() {
-        let at = |s| SystemTime::UNIX_EPOCH + Duration::from_secs(s);
-        assert!(!is_due((at(0), at(300)), at(199)));
-        assert!(is_due((at(0), at(300)), at(200)));
+        let at = |seconds| SystemTime::UNIX_EPOCH + Duration::from_secs(seconds);
+        let validity = (at(0), at(300));
+        assert!(!is_due(validity, at(199)));
+        assert!(is_due(validity, at(200)));
+        let inverted_validity = (at(300), at(0));
         assert!(
-            is_due((at(300), at(0)), at(300)),
+            is_due(inverted_validity, at(300)),
             "an inverted validity period is renewed"
         );
     }
@@ -231,10 +242,14 @@ mod tests {
         let write = |name: &str, text: &str| std::fs::write(path(name), text).unwrap();
         let read = |name: &str| std::fs::read_to_string(path(name)).unwrap();
         // Crash while staging, before any rename: the old pair stays.
-        for staged in [&["key.next"][..], &["key.next", "cert.next"]] {
+        let only_key: &[&str] = &["key.next"];
+        let key_and_cert: &[&str] = &["key.next", "cert.next"];
+        for staged in [only_key, key_and_cert] {
             write("cert", "old");
             write("key", "old");
-            staged.iter().for_each(|name| write(name, "new"));
+            for name in staged {
+                write(name, "new");
+            }
             recover(&files).unwrap();
             assert_eq!(read("cert"), "old");
             assert_eq!(read("key"), "old");
@@ -249,8 +264,8 @@ mod tests {
         assert!(!path("cert.next").exists());
     }
 
-    /// The harness reruns this test under `strace`. At each `acknowledge`, it checks that all changes so far
-    /// have been synced to disk. `begin` returns a scenario only in the traced run.
+    /// `power_cut::begin` reruns this test under `strace`, and returns a scenario only in that traced run. At
+    /// each `acknowledge`, the trace must show that all changes so far have been synced to disk.
     #[test]
     fn trusted_cas_and_a_recovered_renewal_survive_a_power_cut() {
         let Some(scenario) = test_env::power_cut::begin() else {
@@ -282,7 +297,8 @@ mod tests {
             key: path("key"),
         };
         std::fs::write(path("key.next"), "new").unwrap();
-        // Removing a directory as a file fails, which simulates a crash at that step.
+        // A directory cannot be removed as a file. The recovery therefore stops at the staged certificate, as
+        // if it had crashed there, and must leave the staged key in place.
         std::fs::create_dir(path("cert.next")).unwrap();
         recover(&files).unwrap();
         assert!(path("key.next").exists());

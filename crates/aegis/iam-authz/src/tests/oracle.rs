@@ -1,8 +1,9 @@
 //! Differential test: deciding over a policy slice must agree with running Cedar over all policies and
 //! entities. A slice is the few policies that the indexes select for one request.
 //!
-//! A `World` holds all authorization records. A *cap* limits a token to one role on one scope; it is also
-//! called the token's scope. A *boundary* is the same kind of limit on a principal.
+//! A `World` holds all authorization records. A scope (`Node`) is the root, an organisation, a folder or a
+//! project. A *cap* limits a token to one role on one scope, and appears in decisions as
+//! `PolicyRef::TokenScope`. A *boundary* is the same kind of limit on a principal.
 
 use std::collections::{BTreeSet, HashSet};
 
@@ -56,15 +57,17 @@ impl Oracle {
                 scope_uids(&[vm.node()]),
             ));
         }
+        let no_schema = None;
         Self {
             policies,
-            entities: Entities::from_entities(entities, None).unwrap(),
+            entities: Entities::from_entities(entities, no_schema).unwrap(),
         }
     }
 
     fn decide(&self, request: &AuthzRequest<'_>) -> Decision {
         let mut policies = std::borrow::Cow::Borrowed(&self.policies);
-        // `crate::decide` checks a token's cap outside Cedar. Here the cap is one more forbid policy.
+        // `crate::decide` checks a token's cap outside Cedar. Here the cap is one more forbid policy. The
+        // engine reports a policy whose ID starts with `scope/` as `PolicyRef::TokenScope`.
         if let Some(cap) = &request.context.cap {
             let text = cap_text(request.subject, cap).unwrap();
             let policy = Policy::parse(Some(PolicyId::new("scope/token")), text).unwrap();
@@ -157,8 +160,7 @@ fn subject_entity(world: &World, subject: &Subject, disabled: bool) -> Entity {
 struct Coverage {
     requests: u64,
     allowed: u64,
-    /// Requests that a forbid policy denied.
-    denied: u64,
+    denied_by_forbid: u64,
     /// Requests that were denied because no policy matched.
     denied_by_default: u64,
     by_group: u64,
@@ -179,7 +181,7 @@ impl Coverage {
         } else if decision.determining.is_empty() {
             self.denied_by_default += 1;
         } else {
-            self.denied += 1;
+            self.denied_by_forbid += 1;
         }
         for policy in &decision.determining {
             match policy {
@@ -214,20 +216,50 @@ const DEFECT_CASES: u64 = 20_000;
 /// An arbitrary seed. It is fixed so that detecting the defects does not depend on chance.
 const DEFECT_SEED: u64 = 77 << 32;
 
-/// Injects a defect into a world. The second argument is that world before the random changes.
-type InjectDefect = fn(&mut World, &World);
-const NO_DEFECT: InjectDefect = |_, _| {};
+/// Injects a defect into `world`. `before` is that world before the random changes.
+type InjectDefect = fn(world: &mut World, before: &World);
 
-/// Evaluates at least `cases` random requests in random worlds. Returns the coverage and a description of the
-/// first disagreement between `decide_sliced` and the oracle, if there is one.
-///
-/// `decide_sliced` receives the correct world, a copy of it with the injected defect, and the request.
+fn no_defect(_world: &mut World, _before: &World) {}
+
+/// Decides `request` over a slice. `defective` is a copy of `correct` with the injected defect.
+type DecideSliced = fn(correct: &World, defective: &World, request: &AuthzRequest<'_>) -> Decision;
+
+fn decide_correctly(correct: &World, _defective: &World, request: &AuthzRequest<'_>) -> Decision {
+    decide(correct, request)
+}
+
+fn decide_in_defective_world(correct: &World, defective: &World, request: &AuthzRequest<'_>) -> Decision {
+    let mut decision = decide(defective, request);
+    // `Coverage::record` panics on a binding that the correct world lacks, so drop such bindings.
+    decision.determining.retain(|policy| match policy {
+        PolicyRef::Binding(id) => correct.binding(*id).is_some(),
+        _ => true,
+    });
+    decision
+}
+
+fn decide_ignoring_token_cap(correct: &World, _defective: &World, request: &AuthzRequest<'_>) -> Decision {
+    let context = Context {
+        cap: None,
+        ..request.context
+    };
+    decide(correct, &AuthzRequest { context, ..*request })
+}
+
+struct Comparison {
+    coverage: Coverage,
+    /// A description of the first disagreement with the oracle.
+    mismatch: Option<String>,
+}
+
+/// Compares `decide_sliced` with the oracle on at least `cases` random requests in random worlds. Stops at
+/// the first disagreement.
 fn compare(
     cases: u64,
     mut seed: u64,
     inject_defect: InjectDefect,
-    mut decide_sliced: impl FnMut(&World, &World, &AuthzRequest<'_>) -> Decision,
-) -> (Coverage, Option<String>) {
+    decide_sliced: DecideSliced,
+) -> Comparison {
     let mut coverage = Coverage::default();
     let tags = random::all_tags();
     while coverage.requests < cases {
@@ -235,7 +267,7 @@ fn compare(
         let mut rng = Rng::new(seed);
         let before = random::world(&mut rng);
         let mut world = before.clone();
-        // Update the world incrementally, as a watch would. The oracle is built from scratch afterwards.
+        // Update the world change by change, as a running server does. The oracle is then built from scratch.
         for _ in 0..rng.below(MAX_CHANGES_PER_WORLD) {
             world.apply(&random::change(&mut rng));
         }
@@ -257,27 +289,34 @@ fn compare(
             coverage.record(&world, &request, &actual);
             if actual != expected {
                 let mismatch = format!("seed {seed}: {request:?}: {actual:?} instead of {expected:?}");
-                return (coverage, Some(mismatch));
+                return Comparison {
+                    coverage,
+                    mismatch: Some(mismatch),
+                };
             }
         }
     }
-    (coverage, None)
+    Comparison {
+        coverage,
+        mismatch: None,
+    }
 }
 
 #[test]
 fn sliced_decisions_match_the_oracle() {
     let cases = super::case_count();
-    // Each world takes the next seed. The shift keeps runs with different `SEED`s from sharing worlds.
+    // The `SEED` variable overrides the default of 1. Each world takes the next seed, so the shift
+    // keeps runs with different `SEED`s from sharing worlds.
     let seed = super::seed(1) << 32;
     let started_at = std::time::Instant::now();
-    let (coverage, mismatch) = compare(cases, seed, NO_DEFECT, |world, _, request| decide(world, request));
+    let Comparison { coverage, mismatch } = compare(cases, seed, no_defect, decide_correctly);
     println!("{coverage:?} in {:?}", started_at.elapsed());
     assert!(mismatch.is_none(), "{}", mismatch.unwrap());
 
     // The comparison is only meaningful if each kind of outcome occurs in more than 0.2 % of the requests.
     let Coverage {
         allowed,
-        denied,
+        denied_by_forbid,
         denied_by_default,
         by_group,
         by_condition,
@@ -291,7 +330,7 @@ fn sliced_decisions_match_the_oracle() {
     let min_count = requests / 500;
     for (outcome, count) in [
         ("allowed", allowed),
-        ("denied", denied),
+        ("denied", denied_by_forbid),
         ("denied by default", denied_by_default),
         ("by group", by_group),
         ("by condition", by_condition),
@@ -372,30 +411,17 @@ fn comparison_detects_injected_defects() {
         ("role edits", revert_role_edits),
     ];
     for (name, inject_defect) in defects {
-        let (_, mismatch) = compare(
+        let mismatch = compare(
             DEFECT_CASES,
             DEFECT_SEED,
             inject_defect,
-            |world, defective, request| {
-                let mut decision = decide(defective, request);
-                // `Coverage::record` panics on a binding that the correct world lacks, so drop such bindings.
-                decision.determining.retain(|policy| match policy {
-                    PolicyRef::Binding(id) => world.binding(*id).is_some(),
-                    _ => true,
-                });
-                decision
-            },
-        );
+            decide_in_defective_world,
+        )
+        .mismatch;
         assert!(mismatch.is_some(), "ignoring {name} was not detected");
     }
 
     // The last defect is in the request instead of the world: the token's cap is ignored.
-    let (_, mismatch) = compare(DEFECT_CASES, DEFECT_SEED, NO_DEFECT, |world, _, request| {
-        let context = Context {
-            cap: None,
-            ..request.context
-        };
-        decide(world, &AuthzRequest { context, ..*request })
-    });
+    let mismatch = compare(DEFECT_CASES, DEFECT_SEED, no_defect, decide_ignoring_token_cap).mismatch;
     assert!(mismatch.is_some(), "ignoring the token scope was not detected");
 }

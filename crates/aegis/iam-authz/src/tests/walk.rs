@@ -5,11 +5,12 @@
 //! the *baseline*: the upper bound for every member. A scope that is created during the walk inherits the
 //! baseline of its parent.
 //!
-//! Records are numbered, and helpers such as `folder_id(n)` derive an ID from the number. A *boundary* limits
-//! a principal, and a *cap* limits a token, to one role on one scope.
+//! A *scope* (`Node`) is the root, an organisation, a folder or a project. A *boundary* limits a principal,
+//! and a *cap* limits a token, to one role on one scope. Records are numbered, and helpers such as
+//! `folder_id(n)` derive an ID from the number.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::mem::discriminant;
+use std::mem::{Discriminant, discriminant};
 
 use super::random::{
     self, Rng, binding_id, deny_id, folder_id, group_id, organisation_id, principal_id, project_id, role_id,
@@ -53,20 +54,20 @@ const MAX_PROJECTS: usize = 8;
 const MAX_ROLES: usize = 6;
 const MAX_PRINCIPALS: usize = 10;
 
-/// The request contexts: one without attributes, one with a time, address and MFA age, and the same later on.
+/// The request contexts in which permissions are compared.
 fn contexts() -> [Context; 3] {
-    let token = Context::new(AuthenticatedBy::Token);
-    let full = Context {
+    let without_attributes = Context::new(AuthenticatedBy::Token);
+    let with_attributes = Context {
         time_s: Some(1000),
         source: Some("10.1.2.3".parse().unwrap()),
         mfa_age_s: Some(10),
-        ..token
+        ..without_attributes
     };
-    let later = Context {
+    let at_later_time = Context {
         time_s: Some(5000),
-        ..full
+        ..with_attributes
     };
-    [token, full, later]
+    [without_attributes, with_attributes, at_later_time]
 }
 
 fn new_principal(kind: PrincipalKind, n: u64) -> Principal {
@@ -173,66 +174,62 @@ fn add_groups(world: &mut World) {
     world.put_group(group_id(ANNAS_GROUP), group(ANNAS_GROUP, vec![user(ANNA)]));
 }
 
+/// An initial binding, without its ID.
+struct Grant {
+    subject: Subject,
+    role: RoleRef,
+    scope: Node,
+    condition: Option<Condition>,
+}
+
+fn grant(subject: Subject, role: impl Into<RoleRef>, scope: Node) -> Grant {
+    Grant {
+        subject,
+        role: role.into(),
+        scope,
+        condition: None,
+    }
+}
+
 fn add_bindings(world: &mut World) {
     let organisation = Node::Organisation(organisation_id(0));
-    let annas_folder = Node::Folder(folder_id(0));
-    // Subject, role, scope and condition.
-    let bindings = [
-        (
-            user(ANNA),
-            RoleRef::Custom(role_id(DELEGATE_ROLE)),
-            Node::Root,
-            None,
-        ),
-        (user(ANNA), Role::Admin.into(), annas_folder, None),
-        (user(ANNA), Role::Viewer.into(), organisation, None),
-        (
-            user(ANNA),
-            Role::Operator.into(),
-            Node::Folder(folder_id(2)),
-            Some(r#"{"mfa_within_s":60}"#),
-        ),
-        (
-            user(ANNA),
-            RoleRef::Custom(role_id(VM_READER_ROLE)),
-            Node::Project(project_id(3)),
-            None,
-        ),
-        (user(BOB), Role::Admin.into(), Node::Root, None),
-        (user(CARL), Role::Admin.into(), organisation, None),
-        (user(OUTSIDER), Role::Admin.into(), Node::Root, None),
-        (
-            Subject::ServiceAccount(principal_id(PRIVILEGED_ACCOUNT)),
-            Role::Admin.into(),
-            organisation,
-            None,
-        ),
-        (
-            Subject::Group(group_id(OPERATORS_GROUP)),
-            Role::Operator.into(),
-            Node::Root,
-            None,
-        ),
+    let folder = |n: u64| Node::Folder(folder_id(n));
+    let project = |n: u64| Node::Project(project_id(n));
+    let custom_role = |n: u64| RoleRef::Custom(role_id(n));
+    let privileged_account = Subject::ServiceAccount(principal_id(PRIVILEGED_ACCOUNT));
+    let operators = Subject::Group(group_id(OPERATORS_GROUP));
+    let recent_mfa = Condition {
+        mfa_within_s: Some(60),
+        ..Condition::default()
+    };
+    let grants = [
+        grant(user(ANNA), custom_role(DELEGATE_ROLE), Node::Root),
+        grant(user(ANNA), Role::Admin, folder(0)),
+        grant(user(ANNA), Role::Viewer, organisation),
+        Grant {
+            condition: Some(recent_mfa),
+            ..grant(user(ANNA), Role::Operator, folder(2))
+        },
+        grant(user(ANNA), custom_role(VM_READER_ROLE), project(3)),
+        grant(user(BOB), Role::Admin, Node::Root),
+        grant(user(CARL), Role::Admin, organisation),
+        grant(user(OUTSIDER), Role::Admin, Node::Root),
+        grant(privileged_account, Role::Admin, organisation),
+        grant(operators, Role::Operator, Node::Root),
         // Anna may create things in folder 3, which Dora administers and which has no deny policy of its
         // own.
-        (
-            user(ANNA),
-            RoleRef::Custom(role_id(CREATOR_ROLE)),
-            Node::Folder(folder_id(3)),
-            None,
-        ),
-        (user(DORA), Role::Admin.into(), Node::Folder(folder_id(3)), None),
+        grant(user(ANNA), custom_role(CREATOR_ROLE), folder(3)),
+        grant(user(DORA), Role::Admin, folder(3)),
         // Moving a project into folder 1 brings the project under this binding.
-        (user(BOB), Role::Admin.into(), Node::Folder(folder_id(1)), None),
+        grant(user(BOB), Role::Admin, folder(1)),
     ];
-    for (n, (subject, role, node, condition)) in (FIRST_POLICY_NUMBER..).zip(bindings) {
-        let condition = condition.map(|json| serde_json::from_str(json).unwrap());
+    for (n, granted) in (FIRST_POLICY_NUMBER..).zip(grants) {
         world.put_binding(Binding {
             id: binding_id(n),
-            subject,
-            role,
-            node,
-            condition,
+            subject: granted.subject,
+            role: granted.role,
+            node: granted.scope,
+            condition: granted.condition,
         });
     }
 }
@@ -240,40 +237,55 @@ fn add_bindings(world: &mut World) {
 fn add_denies(world: &mut World) {
     let organisation = Node::Organisation(organisation_id(0));
     let annas_folder = Node::Folder(folder_id(0));
-    // Scope, action, the subjects that are denied (all if empty), and those that are exempt.
-    let denies = [
-        (annas_folder, "vmc.vm.delete", vec![], vec![]),
-        (
-            organisation,
-            "vmc.vm.console",
-            vec![Subject::Group(group_id(ANNAS_GROUP))],
-            vec![],
-        ),
-        (
-            organisation,
-            "dns.record.create",
-            vec![],
-            vec![Subject::Group(group_id(INNER_GROUP))],
-        ),
-    ];
-    for (n, (node, action, subjects, except)) in (FIRST_POLICY_NUMBER..).zip(denies) {
-        let actions = vec![action.to_owned()];
-        world.put_deny(Deny {
-            id: deny_id(n),
-            node,
-            actions,
-            subjects,
-            except,
-            unless: None,
-        });
+    let deny_everyone = |index: u64, action: &str, node: Node| Deny {
+        id: deny_id(FIRST_POLICY_NUMBER + index),
+        node,
+        actions: vec![action.to_owned()],
+        subjects: Vec::new(),
+        except: Vec::new(),
+        unless: None,
+    };
+    world.put_deny(deny_everyone(0, "vmc.vm.delete", annas_folder));
+    world.put_deny(Deny {
+        subjects: vec![Subject::Group(group_id(ANNAS_GROUP))],
+        ..deny_everyone(1, "vmc.vm.console", organisation)
+    });
+    world.put_deny(Deny {
+        except: vec![Subject::Group(group_id(INNER_GROUP))],
+        ..deny_everyone(2, "dns.record.create", organisation)
+    });
+}
+
+/// The escalation check that a walk leaves out, to prove that the walk would notice a missing check.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum DisabledCheck {
+    Nothing,
+    /// The check of every change of this variant.
+    ChangeKind(Discriminant<Change>),
+    /// The check of changes that re-enable a disabled principal.
+    Reenabling,
+    /// The check for obtaining a service account's secret.
+    AccountSecret,
+}
+
+impl DisabledCheck {
+    /// Returns whether `change` bypasses `check_no_escalation`.
+    fn exempts(self, world: &World, change: &Change) -> bool {
+        match self {
+            Self::ChangeKind(kind) => discriminant(change) == kind,
+            Self::Reenabling => reenables_principal(world, change),
+            Self::Nothing | Self::AccountSecret => false,
+        }
     }
 }
 
-/// Whether obtaining a service account's secret must pass the escalation check.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum SecretCheck {
-    Enforced,
-    Skipped,
+fn reenables_principal(world: &World, change: &Change) -> bool {
+    let Change::PutPrincipal(id, new) = change else {
+        return false;
+    };
+    world
+        .principal(*id)
+        .is_some_and(|old| old.disabled && !new.disabled)
 }
 
 struct Walk {
@@ -284,6 +296,7 @@ struct Walk {
     team: BTreeSet<Subject>,
     /// The team's initial permissions, by scope and index into `contexts`.
     baseline: BTreeMap<(Node, usize), BTreeSet<&'static str>>,
+    /// The highest number given to a record so far.
     last_number: u64,
     accepted_steps: u64,
 }
@@ -379,7 +392,7 @@ impl Walk {
         }
     }
 
-    /// Generates a change of any kind. The width of each arm is the weight of its kind.
+    /// Generates a change of any kind. A kind whose arm matches more numbers is more likely.
     fn random_change(&mut self) -> Change {
         match self.rng.below(14) {
             0..3 => {
@@ -402,8 +415,9 @@ impl Walk {
             9 => self.random_folder_change(),
             10 | 11 => self.random_project_change(),
             12 => {
-                // Keep the generated rule, but give it a fresh ID and a scope of this world.
-                let mut deny = random::deny(&mut self.rng, 0);
+                // `random::deny` knows nothing of this world, so its ID and scope are replaced.
+                let placeholder_number = 0;
+                let mut deny = random::deny(&mut self.rng, placeholder_number);
                 deny.id = deny_id(self.next_number());
                 deny.node = self.random_scope();
                 Change::PutDeny(deny)
@@ -423,7 +437,8 @@ impl Walk {
             .map(|(id, folder)| (id, folder.name.clone()))
             .collect();
         let (mut id, mut name) = self.rng.pick(&candidates).clone();
-        if candidates.len() < MAX_FOLDERS && self.rng.chance(20) {
+        let creates_new_folder = candidates.len() < MAX_FOLDERS && self.rng.chance(20);
+        if creates_new_folder {
             let n = self.next_number();
             id = folder_id(n);
             name = format!("f{n}").parse().unwrap();
@@ -445,7 +460,8 @@ impl Walk {
             .map(|(id, project)| (id, project.name.clone()))
             .collect();
         let (mut id, mut name) = self.rng.pick(&candidates).clone();
-        if candidates.len() < MAX_PROJECTS && self.rng.chance(20) {
+        let creates_new_project = candidates.len() < MAX_PROJECTS && self.rng.chance(20);
+        if creates_new_project {
             let n = self.next_number();
             id = project_id(n);
             name = format!("p{n}").parse().unwrap();
@@ -571,12 +587,11 @@ impl Walk {
         (subject, context)
     }
 
-    /// Attempts one random step as a team member. `skip_check` selects the changes that bypass
-    /// `check_no_escalation`.
-    fn try_step(&mut self, skip_check: &impl Fn(&World, &Change) -> bool, secret_check: SecretCheck) {
+    /// Attempts one random step as a team member: either obtaining a secret or making a change.
+    fn try_step(&mut self, disabled_check: DisabledCheck) {
         let (subject, context) = self.random_caller();
         if self.rng.chance(7) {
-            self.try_obtain_secret(&subject, context, secret_check);
+            self.try_obtain_secret(&subject, context, disabled_check);
             return;
         }
         let change = self.random_change();
@@ -596,7 +611,8 @@ impl Walk {
             subject: &subject,
             context,
         };
-        if !skip_check(&self.world, &change) && check_no_escalation(&self.world, &caller, &change).is_err() {
+        let is_checked = !disabled_check.exempts(&self.world, &change);
+        if is_checked && check_no_escalation(&self.world, &caller, &change).is_err() {
             return;
         }
 
@@ -626,7 +642,7 @@ impl Walk {
     }
 
     /// Tries to obtain the secret of a random service account. On success, the account joins the team.
-    fn try_obtain_secret(&mut self, subject: &Subject, context: Context, secret_check: SecretCheck) {
+    fn try_obtain_secret(&mut self, subject: &Subject, context: Context, disabled_check: DisabledCheck) {
         // Only service accounts belong to a project.
         let mut accounts = Vec::new();
         for (id, principal) in self.world.principals() {
@@ -649,7 +665,7 @@ impl Walk {
         ) {
             return;
         }
-        if secret_check == SecretCheck::Skipped
+        if disabled_check == DisabledCheck::AccountSecret
             || require_permissions_of(&self.world, &caller, &account).is_ok()
         {
             self.team.insert(account);
@@ -694,18 +710,15 @@ const STEPS_PER_WALK: u64 = 250;
 const SAMPLES_PER_ACCEPTED_STEP: u64 = 20;
 const SAMPLES_AFTER_WALK: u64 = 400;
 
-fn never_skip_check(_: &World, _: &Change) -> bool {
-    false
+struct WalksOutcome {
+    /// The accepted steps of all walks that ended without an escalation.
+    accepted: u64,
+    /// A description of the first escalation that was found.
+    escalation: Option<String>,
 }
 
-/// Runs walks until `steps` steps have been attempted. Returns the number of accepted steps and the first
-/// escalation.
-fn run_walks(
-    steps: u64,
-    seed: u64,
-    skip_check: &impl Fn(&World, &Change) -> bool,
-    secret_check: SecretCheck,
-) -> (u64, Option<String>) {
+/// Runs walks until `steps` steps have been attempted or an escalation is found.
+fn run_walks(steps: u64, seed: u64, disabled_check: DisabledCheck) -> WalksOutcome {
     let mut attempted = 0;
     let mut accepted = 0;
     let mut walk_seed = seed;
@@ -714,35 +727,40 @@ fn run_walks(
         let mut walk = Walk::new(walk_seed);
         for _ in 0..STEPS_PER_WALK.min(steps) {
             let accepted_before = walk.accepted_steps;
-            walk.try_step(skip_check, secret_check);
+            walk.try_step(disabled_check);
             attempted += 1;
             // A refused step changes nothing, so there is nothing new to sample.
             let was_accepted = walk.accepted_steps > accepted_before;
             if was_accepted && let Some(escalation) = walk.find_escalation(SAMPLES_PER_ACCEPTED_STEP) {
-                return (
+                return WalksOutcome {
                     accepted,
-                    Some(format!("seed {walk_seed}, step {attempted}: {escalation}")),
-                );
+                    escalation: Some(format!("seed {walk_seed}, step {attempted}: {escalation}")),
+                };
             }
         }
         if let Some(escalation) = walk.find_escalation(SAMPLES_AFTER_WALK) {
-            return (
+            return WalksOutcome {
                 accepted,
-                Some(format!("seed {walk_seed}, at the end: {escalation}")),
-            );
+                escalation: Some(format!("seed {walk_seed}, at the end: {escalation}")),
+            };
         }
         accepted += walk.accepted_steps;
     }
-    (accepted, None)
+    WalksOutcome {
+        accepted,
+        escalation: None,
+    }
 }
 
 #[test]
 fn a_limited_administrator_gains_nothing() {
+    // The smaller size applies to a normal run, and the larger one to a full run.
     let steps = test_env::size(500, 100_000);
     let started_at = std::time::Instant::now();
-    // Each walk takes the next seed. The shift keeps runs with different `SEED`s from sharing walks.
+    // The `SEED` environment variable overrides the default of 1. Each walk takes the next seed, so the shift
+    // keeps runs with different `SEED`s from sharing walks.
     let seed = super::seed(1) << 32;
-    let (accepted, escalation) = run_walks(steps, seed, &never_skip_check, SecretCheck::Enforced);
+    let WalksOutcome { accepted, escalation } = run_walks(steps, seed, DisabledCheck::Nothing);
     println!(
         "{steps} steps, {accepted} accepted, in {:?}",
         started_at.elapsed()
@@ -808,10 +826,10 @@ fn walk_detects_each_disabled_escalation_check() {
     if test_env::requires_full("the walk against planted defects") {
         return;
     }
+    let escalation_without = |check: DisabledCheck| run_walks(DEFECT_STEPS, DEFECT_SEED, check).escalation;
     for sample in one_change_of_each_kind() {
         let started_at = std::time::Instant::now();
-        let is_same_kind = |_: &World, change: &Change| discriminant(change) == discriminant(&sample);
-        let (_, escalation) = run_walks(DEFECT_STEPS, DEFECT_SEED, &is_same_kind, SecretCheck::Enforced);
+        let escalation = escalation_without(DisabledCheck::ChangeKind(discriminant(&sample)));
         println!("{:?}: {escalation:?}", started_at.elapsed());
         assert!(
             escalation.is_some(),
@@ -819,26 +837,16 @@ fn walk_detects_each_disabled_escalation_check() {
         );
     }
 
-    // Skip the check only for re-enabling, so that lifting a boundary cannot be the escalation that is found.
-    let reenables_principal = |world: &World, change: &Change| match change {
-        Change::PutPrincipal(id, new) => world
-            .principal(*id)
-            .is_some_and(|old| old.disabled && !new.disabled),
-        _ => false,
-    };
-    let (_, escalation) = run_walks(
-        DEFECT_STEPS,
-        DEFECT_SEED,
-        &reenables_principal,
-        SecretCheck::Enforced,
-    );
+    // Leaving all `PutPrincipal` changes unchecked above also lets a boundary be lifted, which may be the
+    // escalation that was found. Re-enabling a principal is therefore tested on its own.
+    let escalation = escalation_without(DisabledCheck::Reenabling);
     assert!(
         escalation.is_some(),
         "no escalation found by re-enabling a principal"
     );
 
     // Check all changes, but hand out the secrets of service accounts unchecked.
-    let (_, escalation) = run_walks(DEFECT_STEPS, DEFECT_SEED, &never_skip_check, SecretCheck::Skipped);
+    let escalation = escalation_without(DisabledCheck::AccountSecret);
     assert!(
         escalation.is_some(),
         "no escalation found through an account's secret"
