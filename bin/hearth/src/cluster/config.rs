@@ -40,10 +40,24 @@ impl Row for Setting {
     }
 }
 
-struct SettingChange<'a> {
-    key: &'a str,
-    /// The new value as the user typed it, or `None` to unset the key.
-    text: Option<&'a str>,
+#[derive(Clone, Copy)]
+enum SettingChange<'a> {
+    /// `text` is the new value as the user typed it.
+    Set {
+        key: &'a str,
+        text: &'a str,
+    },
+    Unset {
+        key: &'a str,
+    },
+}
+
+impl SettingChange<'_> {
+    const fn key(&self) -> &str {
+        match *self {
+            Self::Set { key, .. } | Self::Unset { key } => key,
+        }
+    }
 }
 
 pub(crate) async fn run(data: &Path, command: Config, out: Output) -> Result<()> {
@@ -51,34 +65,25 @@ pub(crate) async fn run(data: &Path, command: Config, out: Output) -> Result<()>
         Config::Show { process: None } => show_spec(&Layout::load(data)?, out),
         Config::Show { process: Some(name) } => show_settings(&Layout::load(data)?, &name, out),
         Config::Set { settings, restart } => {
-            let changes: Vec<_> = parse_pairs(&settings)?
-                .into_iter()
-                .map(|(key, text)| SettingChange {
-                    key,
-                    text: Some(text),
-                })
-                .collect();
-            change(data, &changes, restart).await
+            let mut changes = vec![];
+            for (key, text) in parse_pairs(&settings)? {
+                changes.push(SettingChange::Set { key, text });
+            }
+            save_changes(data, &changes, restart).await
         }
         Config::Unset { keys, restart } => {
-            let changes: Vec<_> = keys
-                .iter()
-                .map(|key| SettingChange {
-                    key: key.as_str(),
-                    text: None,
-                })
-                .collect();
-            change(data, &changes, restart).await
+            let changes: Vec<_> = keys.iter().map(|key| SettingChange::Unset { key }).collect();
+            save_changes(data, &changes, restart).await
         }
         Config::Apply => {
             let layout = Layout::load(data)?;
             init::complete_setup(&layout)?;
-            apply(&layout).await
+            restart_outdated_processes(&layout).await
         }
         Config::Validate => {
             // Fail early if there is no node, or if its spec cannot be loaded.
             Layout::load(data)?;
-            let process_count = validate(&SpecFile::path(data), &[])?;
+            let process_count = run_hearthd_validate(&SpecFile::path(data), &[])?;
             note(format!(
                 "the node spec and the configuration of all {process_count} processes are valid"
             ));
@@ -180,7 +185,7 @@ fn candidate_values(text: &str) -> Vec<Value> {
 }
 
 /// Runs `hearthd validate`, and returns the number of processes. The command prints one line for each.
-fn validate(spec: &Path, options: &[&str]) -> Result<usize> {
+fn run_hearthd_validate(spec: &Path, options: &[&str]) -> Result<usize> {
     let program = supervisor::hearthd_path()?;
     let output = Command::new(&program)
         .args(["validate", "--node"])
@@ -201,7 +206,7 @@ fn validate(spec: &Path, options: &[&str]) -> Result<usize> {
 }
 
 /// Validates a changed spec as a whole, using a temporary file so that the saved spec stays untouched.
-fn check_spec(old: &Layout, file: &SpecFile) -> Result<Layout> {
+fn check_changed_spec(old: &Layout, file: &SpecFile) -> Result<Layout> {
     let new = Layout::new(&old.data, file.parse()?)?;
     new.spec.validate()?;
     // Some settings, such as the domain, are fixed when the node is created.
@@ -226,7 +231,7 @@ fn check_spec(old: &Layout, file: &SpecFile) -> Result<Layout> {
     // `--spec-only` makes `hearthd` ignore edits.
     let temp_spec = old.data.join("conf/node.toml.candidate");
     write_private(&temp_spec, file.text().as_bytes())?;
-    let outcome = validate(&temp_spec, &["--spec-only"]);
+    let outcome = run_hearthd_validate(&temp_spec, &["--spec-only"]);
     let _ = std::fs::remove_file(&temp_spec);
     outcome?;
     Ok(new)
@@ -261,32 +266,42 @@ fn set_first_accepted(
 }
 
 /// Applies `changes` to a copy of the spec and validates the result.
-fn changed_spec(old: &Layout, changes: &[SettingChange<'_>]) -> Result<Layout> {
+fn layout_with_changes(old: &Layout, changes: &[SettingChange<'_>]) -> Result<Layout> {
     let mut file = SpecFile::from_spec(&old.data, &old.spec)?;
-    for SettingChange { key, text } in changes {
-        let Some(text) = text else {
-            let was_in_spec = file.unset(key)?;
-            if !was_in_spec && !old.has_edits(key)? {
-                let hint = "`hearth config show` lists what is set";
-                return Err(fail(ErrorKind::NotFound, format!("`{key}` is not set"), hint));
-            }
-            continue;
-        };
-
-        // Only `hearthd` knows the type of an override, so validate each interpretation with it. If none
-        // passes, set the key anyway, because it may be valid only together with a later key. The check after
-        // the loop decides that.
-        let accept_valid = |changed: &SpecFile| check_spec(old, changed).map(drop);
-        if set_first_accepted(&mut file, key, text, accept_valid).is_err() {
-            let accept_any = |_: &SpecFile| anyhow::Ok(());
-            set_first_accepted(&mut file, key, text, accept_any)?;
+    for change in changes {
+        match *change {
+            SettingChange::Set { key, text } => set_key(old, &mut file, key, text)?,
+            SettingChange::Unset { key } => unset_key(old, &mut file, key)?,
         }
     }
-    check_spec(old, &file)
+    check_changed_spec(old, &file)
+}
+
+/// Sets `key` in `file`, choosing the interpretation of `text` that makes the spec valid.
+fn set_key(old: &Layout, file: &mut SpecFile, key: &str, text: &str) -> Result<()> {
+    // Only `hearthd` knows the type of an override, so let it validate each interpretation.
+    let accept_valid = |changed: &SpecFile| check_changed_spec(old, changed).map(drop);
+    if set_first_accepted(file, key, text, accept_valid).is_ok() {
+        return Ok(());
+    }
+    // The value may be valid only together with a later change, so set it anyway. The caller validates the
+    // spec once all changes are made.
+    let accept_any = |_: &SpecFile| anyhow::Ok(());
+    set_first_accepted(file, key, text, accept_any)
+}
+
+/// Removes `key` from `file`. Fails if the key is set neither there nor by an edit.
+fn unset_key(old: &Layout, file: &mut SpecFile, key: &str) -> Result<()> {
+    let was_in_spec = file.unset(key)?;
+    if was_in_spec || old.has_edits(key)? {
+        return Ok(());
+    }
+    let hint = "`hearth config show` lists what is set";
+    Err(fail(ErrorKind::NotFound, format!("`{key}` is not set"), hint))
 }
 
 /// Rejects a changed volume or backup directory if it is on volatile storage, where the data would be lost.
-fn check_directories(old: &Layout, new: &Layout) -> Result<()> {
+fn check_directories_are_permanent(old: &Layout, new: &Layout) -> Result<()> {
     for process in new.processes() {
         let key = match process.role.name {
             "agent" => "shared_dir",
@@ -314,7 +329,7 @@ fn check_directories(old: &Layout, new: &Layout) -> Result<()> {
 }
 
 /// Validates and saves `changes`. With `restart`, also restarts the processes that they affect.
-async fn change(data: &Path, changes: &[SettingChange<'_>], restart: bool) -> Result<()> {
+async fn save_changes(data: &Path, changes: &[SettingChange<'_>], restart: bool) -> Result<()> {
     // Lock the data directory before loading the spec, or one of two concurrent changes would be lost. If
     // there is no node, both steps fail. The load has the better message, so its error is reported first.
     let lock_result = lock_directory(data);
@@ -322,11 +337,11 @@ async fn change(data: &Path, changes: &[SettingChange<'_>], restart: bool) -> Re
     let lock = lock_result.with_context(|| format!("cannot lock `{}`", data.display()))?;
 
     old.check_config_versions()?;
-    let new = changed_spec(&old, changes)?;
-    check_directories(&old, &new)?;
+    let new = layout_with_changes(&old, changes)?;
+    check_directories_are_permanent(&old, &new)?;
 
     new.save_spec()?;
-    for SettingChange { key, .. } in changes {
+    for key in changes.iter().map(SettingChange::key) {
         let was_edited = new.drop_edits(key)?;
         if was_edited {
             note(format!(
@@ -334,13 +349,14 @@ async fn change(data: &Path, changes: &[SettingChange<'_>], restart: bool) -> Re
             ));
         }
     }
+    // Regenerate the files in conf/ from the new spec.
     init::complete_setup(&new)?;
     drop(lock);
 
     warn_about_hidden_changes(&old, &new);
     note("saved");
     if restart {
-        return apply(&new).await;
+        return restart_outdated_processes(&new).await;
     }
     print_restart_advice(&old, &new);
     Ok(())
@@ -388,7 +404,8 @@ fn print_restart_advice(old: &Layout, new: &Layout) {
 fn outdated_processes(layout: &Layout) -> Vec<Process> {
     let mut processes = layout.processes();
     processes.retain(|process| {
-        let text = std::fs::read_to_string(layout.running_config(&process.name)).unwrap_or_default();
+        let config_file_at_start = layout.running_config(&process.name);
+        let text = std::fs::read_to_string(config_file_at_start).unwrap_or_default();
         let config_at_start = text.parse::<toml::Table>().ok();
         let is_running = ProcessHandle::from_file(&layout.pid_file(&process.name)).is_some();
         is_running && config_at_start != layout.config(process).ok()
@@ -398,8 +415,8 @@ fn outdated_processes(layout: &Layout) -> Vec<Process> {
 }
 
 /// Validates the saved spec, and restarts the processes whose configuration has changed.
-async fn apply(layout: &Layout) -> Result<()> {
-    validate(&SpecFile::path(&layout.data), &[])?;
+async fn restart_outdated_processes(layout: &Layout) -> Result<()> {
+    run_hearthd_validate(&SpecFile::path(&layout.data), &[])?;
     let outdated = outdated_processes(layout);
     // A process is restarted either by its own systemd unit or by Hearth's supervisor.
     let can_restart = super::systemd::runs_per_process_units(layout)

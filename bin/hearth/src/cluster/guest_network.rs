@@ -82,7 +82,18 @@ fn parse_routes(table: &str) -> Vec<Route<'_>> {
 /// Parses one line of the table. Returns `None` for the heading, or for a line that is malformed.
 fn parse_route(line: &str) -> Option<Route<'_>> {
     let columns: Vec<&str> = line.split_whitespace().collect();
-    let [interface, destination, gateway, _, _, _, _, mask, ..] = columns[..] else {
+    let [
+        interface,
+        destination,
+        gateway,
+        _flags,
+        _references,
+        _uses,
+        _metric,
+        mask,
+        ..,
+    ] = columns[..]
+    else {
         return None;
     };
     let destination = parse_hex_address(destination)?;
@@ -131,37 +142,60 @@ fn find_conflict<'a>(
 mod tests {
     use super::*;
 
+    /// How the host reaches a route's network.
+    #[derive(Clone, Copy)]
+    struct Reach {
+        has_gateway: bool,
+        /// Whether the route's interface has an address in the network.
+        is_attached: bool,
+    }
+
+    const ATTACHED: Reach = Reach {
+        has_gateway: false,
+        is_attached: true,
+    };
+    const VIA_GATEWAY: Reach = Reach {
+        has_gateway: true,
+        is_attached: false,
+    };
+    const ATTACHED_WITH_GATEWAY: Reach = Reach {
+        has_gateway: true,
+        is_attached: true,
+    };
+    const INTERFACE_ONLY: Reach = Reach {
+        has_gateway: false,
+        is_attached: false,
+    };
+
+    /// Returns whether such a route conflicts with the guest range 10.77.0.0/16.
+    fn conflicts(interface: &str, network: &str, reach: Reach) -> bool {
+        let guest_range = "10.77.0.0/16".parse().unwrap();
+        let routes = [Route {
+            interface,
+            network: network.parse().unwrap(),
+            has_gateway: reach.has_gateway,
+        }];
+        find_conflict(&routes, guest_range, |_| reach.is_attached).is_some()
+    }
+
     #[test]
     fn subnets_and_specific_routes_conflict_and_summary_routes_do_not() {
-        let guests = "10.77.0.0/16".parse().unwrap();
-        for (interface, network, has_gateway, attached, conflicts) in [
-            // Attached subnets inside, equal to and around the range conflict.
-            ("eth0", "10.77.0.0/24", false, true, true),
-            ("eth0", "10.77.0.0/16", false, true, true),
-            ("eth0", "10.0.0.0/8", false, true, true),
-            // So do routes that send a part of the range, or exactly the range, to a gateway.
-            ("eth0", "10.77.9.0/24", true, false, true),
-            ("eth0", "10.77.0.0/16", true, false, true),
-            // A route that Hearth left behind.
-            ("eth0", "10.77.0.0/16", false, false, false),
-            // A subnet beside the range.
-            ("eth0", "10.78.0.0/16", false, true, false),
-            // A default route and a summary route.
-            ("eth0", "0.0.0.0/0", true, true, false),
-            ("tun0", "10.0.0.0/8", true, false, false),
-            // Another cluster's guest.
-            ("hv0123", "10.77.0.2/32", false, false, false),
-        ] {
-            let routes = [Route {
-                interface,
-                network: network.parse().unwrap(),
-                has_gateway,
-            }];
-            assert_eq!(
-                find_conflict(&routes, guests, |_| attached).is_some(),
-                conflicts,
-                "{routes:?}"
-            );
-        }
+        // Attached subnets inside, equal to and around the range conflict.
+        assert!(conflicts("eth0", "10.77.0.0/24", ATTACHED));
+        assert!(conflicts("eth0", "10.77.0.0/16", ATTACHED));
+        assert!(conflicts("eth0", "10.0.0.0/8", ATTACHED));
+        // So do routes that send a part of the range, or exactly the range, to a gateway.
+        assert!(conflicts("eth0", "10.77.9.0/24", VIA_GATEWAY));
+        assert!(conflicts("eth0", "10.77.0.0/16", VIA_GATEWAY));
+
+        // A route that Hearth left behind.
+        assert!(!conflicts("eth0", "10.77.0.0/16", INTERFACE_ONLY));
+        // A subnet beside the range.
+        assert!(!conflicts("eth0", "10.78.0.0/16", ATTACHED));
+        // A default route and a summary route.
+        assert!(!conflicts("eth0", "0.0.0.0/0", ATTACHED_WITH_GATEWAY));
+        assert!(!conflicts("tun0", "10.0.0.0/8", VIA_GATEWAY));
+        // Another cluster's guest.
+        assert!(!conflicts("hv0123", "10.77.0.2/32", INTERFACE_ONLY));
     }
 }

@@ -46,8 +46,7 @@ pub(crate) fn run(data: &Path, options: &ClusterOptions) -> Result<(Layout, bool
                 "run `hearth join`",
             ));
         }
-        // Do not create a node over the data of an earlier one.
-        super::missing_data::check_unused(&layout)?;
+        super::missing_data::check_no_leftover_member(&layout)?;
         if let Some(address) = layout.spec.address {
             check_own_address(address)?;
         }

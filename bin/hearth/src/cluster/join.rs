@@ -93,11 +93,11 @@ fn load_joined_node(data: &Path, token: &Token) -> Result<Layout> {
 
 /// Starts a joined node that has its certificates. `hearth up` also calls this.
 pub(crate) async fn start(layout: &Layout, image: Option<&Path>, context: &Context) -> Result<()> {
-    // Create a CLI context for this cluster if the selected context is unusable. If the user named no context
-    // and another one already trusts this cluster's CA, a new one is not needed.
-    let needs_context =
-        context.settings().is_err() && (context.is_named() || !context.has_ca(&layout.pki("ca.crt")));
-    if needs_context {
+    // Save a CLI context (a named connection) for this cluster if the selected context is unusable. If the
+    // user named no context and another one already trusts this cluster's CA, a new one is not needed.
+    let is_context_unusable = context.settings().is_err();
+    let is_cluster_saved = || context.has_ca(&layout.pki("ca.crt"));
+    if is_context_unusable && (context.is_named() || !is_cluster_saved()) {
         let session = None;
         context.save_cluster(&super::sign_in::context_settings(layout, session))?;
     }
@@ -111,6 +111,7 @@ pub(crate) async fn start(layout: &Layout, image: Option<&Path>, context: &Conte
     }
 
     supervisor::start(layout)?;
+    // If `hearth up --address` has just changed this node's address, tell Chainfire.
     super::address::announce(layout).await?;
     if has_chainfire_member {
         promote(layout).await?;
@@ -125,6 +126,7 @@ pub(crate) async fn start(layout: &Layout, image: Option<&Path>, context: &Conte
         ));
     }
     supervisor::wait_registered(layout).await;
+    // Report resources that exist but have no record, as after the restore of an older backup.
     super::orphans::report(layout, context).await;
     print_summary(layout)
 }
@@ -156,32 +158,17 @@ async fn enroll(data: &Path, options: &Options) -> Result<Layout> {
     let url = format!("https://{server}");
     let ca = fetch_and_store_ca(&layout, &url, token).await?;
 
-    // Check that this machine can run the granted roles before the token is used.
+    // Fetching the plan does not use the token up, so a machine that fails the checks can try again.
     let kindling = KindlingClient::new(&url, &ca, None)?;
     let plan = fetch_plan(&kindling, token).await?;
-    let roles = plan.roles.iter().map(|role| role.parse::<RoleSet>());
-    layout.spec.roles = roles
-        .collect::<Result<_, _>>()
-        .context("the token grants a role that this version does not know")?;
-    if let Some(existing_spec) = &existing_spec {
-        check_spec(existing_spec, &layout.spec)?;
-    }
-
-    supervisor::check_ports_are_free(&layout)?;
-    if let Some(settings) = &plan.settings {
-        layout.spec.networks.routed = settings
-            .routed_network
-            .parse()
-            .context("the cluster's guest range")?;
-    }
-    super::guest_network::check(existing_spec.as_ref().unwrap_or(&layout.spec))?;
+    adopt_and_check_plan(&mut layout, &plan, existing_spec.as_ref())?;
 
     // Exchange the token for certificates.
     let request = JoinRequest {
         node: token.node.clone(),
         secret: token.secret.clone(),
         address,
-        requests: signing_requests(&layout, &plan)?,
+        requests: load_or_create_signing_requests(&layout, &plan)?,
     };
     let response = retry_while_unavailable(async || kindling.join(&request).await).await?;
     store_credentials(&layout, &url, &response).await?;
@@ -205,6 +192,32 @@ async fn enroll(data: &Path, options: &Options) -> Result<Layout> {
     Ok(layout)
 }
 
+/// Copies the plan's roles and guest range into the provisional spec of `layout`, and checks that this
+/// machine can run with them.
+fn adopt_and_check_plan(
+    layout: &mut Layout,
+    plan: &JoinPlan,
+    existing_spec: Option<&NodeSpec>,
+) -> Result<()> {
+    let roles = plan.roles.iter().map(|role| role.parse::<RoleSet>());
+    layout.spec.roles = roles
+        .collect::<Result<_, _>>()
+        .context("the token grants a role that this version does not know")?;
+    if let Some(existing_spec) = existing_spec {
+        check_describes_same_node(existing_spec, &layout.spec)?;
+    }
+    supervisor::check_ports_are_free(layout)?;
+
+    if let Some(settings) = &plan.settings {
+        layout.spec.networks.routed = settings
+            .routed_network
+            .parse()
+            .context("the cluster's guest range")?;
+    }
+    let spec_to_run = existing_spec.unwrap_or(&layout.spec);
+    super::guest_network::check(spec_to_run)
+}
+
 /// Fetches the CA certificate, which must match the hash in the token. Only then creates the node's
 /// directories and stores the certificate. Returns its path.
 async fn fetch_and_store_ca(layout: &Layout, url: &str, token: &Token) -> Result<PathBuf> {
@@ -225,13 +238,12 @@ async fn fetch_plan(kindling: &KindlingClient, token: &Token) -> Result<JoinPlan
         secret: token.secret.clone(),
     };
     match retry_while_unavailable(async || kindling.join_plan(&request).await).await {
-        Err(error) if error.kind() == Some(ErrorKind::NotFound) => Ok(first_release_plan(token)),
+        Err(error) if error.kind() == Some(ErrorKind::NotFound) => Ok(plan_of_kindling_0_1_0(token)),
         result => result,
     }
 }
 
-/// Returns the plan that Kindling 0.1.0 implies.
-fn first_release_plan(token: &Token) -> JoinPlan {
+fn plan_of_kindling_0_1_0(token: &Token) -> JoinPlan {
     let roles = [RoleSet::ControlPlane, RoleSet::Compute].map(|role| role.to_string());
     let processes = identities(&token.node).map(|(process, identity)| PlannedProcess {
         process: process.to_owned(),
@@ -253,7 +265,7 @@ fn mismatch_error(key: &str, existing: &str, required: &str) -> anyhow::Error {
 }
 
 /// Checks that an existing spec describes the same node as the token and the options.
-fn check_spec(existing: &NodeSpec, required: &NodeSpec) -> Result<()> {
+fn check_describes_same_node(existing: &NodeSpec, required: &NodeSpec) -> Result<()> {
     let fields = |spec: &NodeSpec| {
         let roles: BTreeSet<_> = spec.roles.iter().map(|role| role.as_str()).collect();
         let address = spec.address.map(|address| address.to_string());
@@ -332,35 +344,43 @@ fn inherit_cluster_settings(
         })
         .collect();
     spec.domain = response.domain;
-    spec.issuer = Some(response.issuer);
-    if let Some(settings) = settings {
-        let invalid = "Kindling sent an invalid guest network";
-        // The response has the public issuer, but the spec needs the one that applies without a public name.
-        spec.issuer = Some(settings.issuer);
-        spec.networks.routed = settings.routed_network.parse().context(invalid)?;
-        let routed6 = settings.routed_network6.map(|network| network.parse());
-        spec.networks.routed6 = routed6.transpose().context(invalid)?;
-        spec.networks.user = settings.user_network.parse().context(invalid)?;
-        spec.public.name = settings.public_name;
-        spec.public.url = settings.public_url;
-        spec.public.trusted_proxies = settings.trusted_proxies;
+    let Some(settings) = settings else {
+        // The response has only the public issuer of access tokens.
+        spec.issuer = Some(response.issuer);
+        return Ok(());
+    };
 
-        // Use the cluster's Raft timing. A member whose election timeout is shorter than the leader's
-        // heartbeat interval would keep starting elections.
-        let timing = [
-            ("heartbeat_interval_ms", settings.chainfire_heartbeat_interval_ms),
-            ("election_timeout_ms", settings.chainfire_election_timeout_ms),
-        ];
-        for (key, ms) in timing {
-            if let Some(ms) = ms
-                && spec.runs("chainfire")
-            {
-                let overrides = spec.overrides.entry("chainfire".to_owned()).or_default();
-                overrides.insert(key.to_owned(), i64::from(ms).into());
-            }
+    if spec.runs("chainfire") {
+        inherit_raft_timing(spec, &settings);
+    }
+    // This is the issuer that applies while the cluster has no public name.
+    spec.issuer = Some(settings.issuer);
+
+    let invalid_network = "Kindling sent an invalid guest network";
+    spec.networks.routed = settings.routed_network.parse().context(invalid_network)?;
+    let routed6 = settings.routed_network6.map(|network| network.parse());
+    spec.networks.routed6 = routed6.transpose().context(invalid_network)?;
+    spec.networks.user = settings.user_network.parse().context(invalid_network)?;
+
+    spec.public.name = settings.public_name;
+    spec.public.url = settings.public_url;
+    spec.public.trusted_proxies = settings.trusted_proxies;
+    Ok(())
+}
+
+/// Gives this node's Chainfire member the cluster's Raft timing. A member whose election timeout is shorter
+/// than the leader's heartbeat interval would keep starting elections.
+fn inherit_raft_timing(spec: &mut NodeSpec, settings: &ClusterSettings) {
+    let timing = [
+        ("heartbeat_interval_ms", settings.chainfire_heartbeat_interval_ms),
+        ("election_timeout_ms", settings.chainfire_election_timeout_ms),
+    ];
+    for (key, ms) in timing {
+        if let Some(ms) = ms {
+            let overrides = spec.overrides.entry("chainfire".to_owned()).or_default();
+            overrides.insert(key.to_owned(), i64::from(ms).into());
         }
     }
-    Ok(())
 }
 
 fn csr_file(layout: &Layout, name: &str) -> PathBuf {
@@ -373,7 +393,7 @@ fn csr_file(layout: &Layout, name: &str) -> PathBuf {
 /// The keys are generated only once, because the token's first use binds it to them, and a repeated join must
 /// present the same keys. Each key is written before its CSR, so an existing CSR file implies that its key is
 /// stored.
-fn signing_requests(layout: &Layout, plan: &JoinPlan) -> Result<Vec<SigningRequest>> {
+fn load_or_create_signing_requests(layout: &Layout, plan: &JoinPlan) -> Result<Vec<SigningRequest>> {
     let mut requests = vec![];
     for process in layout.processes() {
         let name = process.role.join_name();
@@ -435,7 +455,7 @@ fn source_address(server: SocketAddr) -> Result<IpAddr> {
     Ok(address.ip())
 }
 
-/// Returns a Chainfire client that uses this node's operator certificate.
+/// Returns a Chainfire client that uses the certificate of this node's local tools.
 fn connect_chainfire(layout: &Layout) -> Result<Client> {
     let identity = Identity::load(&layout.tls(&layout.operator()))?;
     // The local member is listed first. Move it to the end, because it may not be running yet, and serves few
@@ -461,10 +481,13 @@ fn find_member<'a>(members: &'a [Member], url: &str) -> Option<&'a Member> {
 /// Adds this node's member to Chainfire as a learner. Does nothing if the member has local state, so that a
 /// member which was removed from the cluster does not add itself again.
 async fn add_learner(layout: &Layout) -> Result<()> {
-    // On a joined node, `operator` is the name of the first process, which is the Chainfire member.
-    let member_dir = layout.state_dir(&layout.operator());
-    // Check both the identity file and the Raft log, because `hearth chainfire recover` leaves only the log.
-    let has_local_state = member_dir.join("member").exists() || member_dir.join("raft").exists();
+    // A joined node's tools use the certificate of its Chainfire member, so `operator` returns that name.
+    let member_name = layout.operator();
+    let member_dir = layout.state_dir(&member_name);
+    let identity_file = member_dir.join("member");
+    let raft_log = member_dir.join("raft");
+    // `hearth chainfire recover` leaves only the log, so either one counts.
+    let has_local_state = identity_file.exists() || raft_log.exists();
     if has_local_state {
         return Ok(());
     }
@@ -561,28 +584,43 @@ fn print_summary(layout: &Layout) -> Result<()> {
 mod tests {
     use super::*;
 
+    /// Returns, as TOML, the Chainfire overrides that a new node with `role` inherits from its cluster.
+    fn inherited_chainfire_overrides(role: RoleSet, election_timeout_ms: Option<u32>) -> Option<String> {
+        let response = serde_json::json!({
+                "machine": "m", "domain": "d", "issuer": "i", "certificates": [], "others": [],
+        });
+        let mut settings = serde_json::json!({
+            "issuer": "i", "routed_network": "10.77.0.0/16", "user_network": "127.77.0.0/16",
+        });
+        if let Some(ms) = election_timeout_ms {
+            settings["chainfire_election_timeout_ms"] = ms.into();
+        }
+        let response: JoinResponse = serde_json::from_value(response).unwrap();
+        let settings: ClusterSettings = serde_json::from_value(settings).unwrap();
+
+        let mut spec = NodeSpec::new("node02".parse().unwrap());
+        spec.roles = vec![role];
+        inherit_cluster_settings(&mut spec, response, Some(settings)).unwrap();
+        spec.overrides.get("chainfire").map(ToString::to_string)
+    }
+
     #[test]
     fn a_new_member_inherits_the_raft_timing() {
-        // Returns the Chainfire overrides of a node with `roles`. `timing` adds fields to the settings' JSON.
-        let inherited = |roles: &[RoleSet], timing: &str| {
-            let response = r#"{"machine":"m","domain":"d","issuer":"i","certificates":[],"others":[]}"#;
-            let settings = format!(
-                r#"{{"issuer":"i","routed_network":"10.77.0.0/16","user_network":"127.77.0.0/16"{timing}}}"#
-            );
-            let mut spec = NodeSpec::new("node02".parse().unwrap());
-            spec.roles = roles.to_vec();
-            let response = serde_json::from_str(response);
-            let settings = serde_json::from_str(&settings);
-            inherit_cluster_settings(&mut spec, response.unwrap(), settings.unwrap()).unwrap();
-            spec.overrides.get("chainfire").map(ToString::to_string)
-        };
-        let long_election_timeout = r#","chainfire_election_timeout_ms":5000"#;
+        let long_timeout_ms = Some(5000);
+        let default_timeout = None;
         assert_eq!(
-            inherited(&[RoleSet::ControlPlane], long_election_timeout).unwrap(),
+            inherited_chainfire_overrides(RoleSet::ControlPlane, long_timeout_ms).unwrap(),
             "election_timeout_ms = 5000\n"
         );
-        assert_eq!(inherited(&[RoleSet::ControlPlane], ""), None);
-        assert_eq!(inherited(&[RoleSet::Compute], long_election_timeout), None);
+        assert_eq!(
+            inherited_chainfire_overrides(RoleSet::ControlPlane, default_timeout),
+            None
+        );
+        // A compute-only node has no member to configure.
+        assert_eq!(
+            inherited_chainfire_overrides(RoleSet::Compute, long_timeout_ms),
+            None
+        );
     }
 
     #[test]
@@ -595,8 +633,10 @@ mod tests {
             roles: roles.to_vec(),
             ..required.clone()
         };
-        check_spec(&with_roles(&[RoleSet::Compute, RoleSet::ControlPlane]), &required).unwrap();
-        let error = check_spec(&with_roles(&[RoleSet::Compute]), &required)
+        // `required` has the default roles, control-plane and compute. Their order does not matter.
+        check_describes_same_node(&with_roles(&[RoleSet::Compute, RoleSet::ControlPlane]), &required)
+            .unwrap();
+        let error = check_describes_same_node(&with_roles(&[RoleSet::Compute]), &required)
             .unwrap_err()
             .to_string();
         assert!(error.contains("`roles` is `compute`"), "{error}");
@@ -613,7 +653,7 @@ mod tests {
         let accepts = |change: fn(&mut NodeSpec)| {
             let mut existing = required.clone();
             change(&mut existing);
-            check_spec(&existing, &required).is_ok()
+            check_describes_same_node(&existing, &required).is_ok()
         };
         assert!(accepts(|spec| spec.roles.reverse()));
         assert!(!accepts(|spec| spec.name = "node03".parse().unwrap()));

@@ -32,7 +32,10 @@ const NETBOOT_PORT: u16 = 8446;
 /// Where Debian and Fedora install iPXE.
 const IPXE_DIRECTORIES: [&str; 2] = ["/usr/lib/ipxe", "/usr/share/ipxe"];
 /// File names of iPXE's UEFI build on Debian and Fedora.
-const IPXE_UEFI: [&str; 2] = ["snponly.efi", "ipxe-snponly-x86_64.efi"];
+const IPXE_UEFI_FILE_NAMES: [&str; 2] = ["snponly.efi", "ipxe-snponly-x86_64.efi"];
+const IPXE_BIOS_FILE_NAME: &str = "undionly.kpxe";
+/// The supervisor starts a node's processes in numbered stages.
+const LAST_START_STAGE: u32 = 5;
 /// How long a process may take to exit or to restart.
 const PROCESS_TIMEOUT: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -55,37 +58,38 @@ pub(crate) async fn publish(data: &Path, source_dir: &Path, kernel_args: &str) -
     }
 
     let image = BootImage::find(source_dir)?;
-    // A NixOS image brings its own kernel arguments, including `console=`. The kernel uses the last
-    // `console=`, so appending the default arguments would override the image's choice.
-    let omit_default_args =
-        kernel_args == crate::cli::metal::DEFAULT_KERNEL_ARGS && !image.kernel_args.is_empty();
-    let mut all_args = image.kernel_args.clone();
-    if !omit_default_args {
-        all_args.push(kernel_args.to_owned());
-    }
+    let all_kernel_args = combine_kernel_args(&image, kernel_args);
 
     let key = load_or_create_manifest_key(&layout)?;
     let dir = layout.data.join("metal");
     copy_and_sign(&image, &dir, &key)?;
 
-    let netboot = toml::Table::from_iter(
-        [
-            ("listen", SocketAddr::new(address, NETBOOT_PORT).to_string()),
-            ("artifacts", dir.display().to_string()),
-            ("key", key.public()),
-            ("kernel_args", all_args.join(" ")),
-        ]
-        .map(|(name, value)| (name.to_owned(), value.into())),
-    );
+    let listen_address = SocketAddr::new(address, NETBOOT_PORT);
+    let mut netboot = toml::Table::new();
+    netboot.insert("listen".to_owned(), listen_address.to_string().into());
+    netboot.insert("artifacts".to_owned(), dir.display().to_string().into());
+    netboot.insert("key".to_owned(), key.public().into());
+    netboot.insert("kernel_args".to_owned(), all_kernel_args.into());
     let has_changed = set_netboot(&mut layout, netboot)?;
     if has_changed {
         restart_kindling(&layout).await?;
     }
     note(format!(
-        "serving http://{}/boot.ipxe; point DHCP at it with `hearth metal dhcp`",
-        SocketAddr::new(address, NETBOOT_PORT)
+        "serving http://{listen_address}/boot.ipxe; point DHCP at it with `hearth metal dhcp`"
     ));
     Ok(())
+}
+
+/// Returns the image's own kernel arguments, followed by those of `--kernel-args`.
+fn combine_kernel_args(image: &BootImage, option_args: &str) -> String {
+    // A NixOS image brings its own kernel arguments, including `console=`. The kernel uses the last
+    // `console=`, so appending the option's default value would override the image's choice.
+    let is_option_default = option_args == crate::cli::metal::DEFAULT_KERNEL_ARGS;
+    let mut all_args = image.kernel_args.clone();
+    if !is_option_default || image.kernel_args.is_empty() {
+        all_args.push(option_args.to_owned());
+    }
+    all_args.join(" ")
 }
 
 fn load_or_create_manifest_key(layout: &Layout) -> Result<ManifestKey> {
@@ -142,7 +146,7 @@ async fn terminate(process: ProcessHandle) {
     }
 }
 
-/// Runs dnsmasq under the supervisor.
+/// Runs dnsmasq under the supervisor, which starts and restarts the node's processes.
 pub(crate) async fn serve_dhcp(data: &Path, options: &Dhcp) -> Result<()> {
     let layout = Layout::load(data)?;
     let Some(program) = host_programs::find("dnsmasq") else {
@@ -173,16 +177,21 @@ pub(crate) async fn serve_dhcp(data: &Path, options: &Dhcp) -> Result<()> {
 fn add_dnsmasq_to_process_list(layout: &Layout, program: &Path, conf: &Path) -> Result<()> {
     let process_list = layout.conf("processes");
     // The supervisor needs a readiness URL, and dnsmasq has none. Use Kindling's URL, because booting
-    // machines depend on Kindling too. Stage 5 is the last stage of a node's start.
+    // machines depend on Kindling too.
     let entry = format!(
-        "\n[[process]]\nname = \"dhcp\"\nprogram = {program:?}\nargs = [\"--conf-file={}\"]\nstage = 5\n\
-         ready = \"https://127.0.0.1:{}/readyz\"\n",
-        conf.display(),
-        layout.port(hearth_node::roles::KINDLING)
+        "\n[[process]]\n\
+         name = \"dhcp\"\n\
+         program = {program:?}\n\
+         args = [\"--conf-file={conf}\"]\n\
+         stage = {LAST_START_STAGE}\n\
+         ready = \"https://127.0.0.1:{kindling_port}/readyz\"\n",
+        conf = conf.display(),
+        kindling_port = layout.port(hearth_node::roles::KINDLING)
     );
     let processes = fs::read_to_string(&process_list)
         .with_context(|| format!("cannot read `{}`", process_list.display()))?;
-    if !processes.contains("\nname = \"dhcp\"\n") {
+    let is_listed = processes.contains("\nname = \"dhcp\"\n");
+    if !is_listed {
         write_private(&process_list, (processes + &entry).as_bytes())?;
     }
     Ok(())
@@ -314,35 +323,57 @@ fn render_dnsmasq_config(address: IpAddr, options: &Dhcp) -> String {
         .as_deref()
         .or(installed_dir)
         .unwrap_or(IPXE_DIRECTORIES[0]);
-    let uefi_file = IPXE_UEFI
+    let uefi_file = IPXE_UEFI_FILE_NAMES
         .into_iter()
         .find(|name| Path::new(ipxe_dir).join(name).exists())
-        .unwrap_or(IPXE_UEFI[0]);
+        .unwrap_or(IPXE_UEFI_FILE_NAMES[0]);
 
     // The command line has either an address range or `--proxy`.
     let address_range = options.first.zip(options.last);
     let dhcp_settings = match address_range {
-        // Client architectures 7 and 9 are 64-bit UEFI. Other firmware gets the BIOS build, `undionly.kpxe`.
-        Some((first, last)) => format!(
-            "# Authoritative: this network must have no other DHCP server.\n\
-             # Leases are permanent, because they become the nodes' addresses.\n\
-             dhcp-range={first},{last},infinite\ndhcp-ignore-clid\ndhcp-authoritative\n{}{}\
-             dhcp-match=set:uefi,option:client-arch,7\ndhcp-match=set:uefi,option:client-arch,9\n\
-             dhcp-boot=tag:ipxe,{script_url}\n\
-             dhcp-boot=tag:!ipxe,tag:uefi,{uefi_file}\ndhcp-boot=tag:!ipxe,tag:!uefi,undionly.kpxe\n",
-            dhcp_option_line("router", options.router),
-            dhcp_option_line("dns-server", options.dns),
-        ),
+        Some((first, last)) => full_dhcp_settings(first..=last, options, uefi_file, &script_url),
         None => proxy_dhcp_settings(address, uefi_file, &script_url),
     };
     // `port=0` turns dnsmasq's DNS server off. Only iPXE sends DHCP option 175, so that option sets the tag
     // `ipxe`, which tells iPXE's requests from the firmware's.
     format!(
         "# PXE boot of Hearth's installer. Generated by `hearth metal dhcp`.\n\
-         port=0\ninterface={}\nbind-interfaces\n\
+         port=0\n\
+         interface={interface}\n\
+         bind-interfaces\n\
          # Firmware gets iPXE (Debian's package `ipxe`), iPXE gets its script.\n\
-         enable-tftp\ntftp-root={ipxe_dir}\ndhcp-match=set:ipxe,175\n{dhcp_settings}",
-        options.interface,
+         enable-tftp\n\
+         tftp-root={ipxe_dir}\n\
+         dhcp-match=set:ipxe,175\n\
+         {dhcp_settings}",
+        interface = options.interface,
+    )
+}
+
+/// Renders the settings with which dnsmasq both assigns addresses and offers boot files.
+fn full_dhcp_settings(
+    addresses: std::ops::RangeInclusive<Ipv4Addr>,
+    options: &Dhcp,
+    uefi_file: &str,
+    script_url: &str,
+) -> String {
+    let (first, last) = addresses.into_inner();
+    let router_line = dhcp_option_line("router", options.router);
+    let dns_line = dhcp_option_line("dns-server", options.dns);
+    // Client architectures 7 and 9 are 64-bit UEFI. Other firmware gets the BIOS build.
+    format!(
+        "# Authoritative: this network must have no other DHCP server.\n\
+         # Leases are permanent, because they become the nodes' addresses.\n\
+         dhcp-range={first},{last},infinite\n\
+         dhcp-ignore-clid\n\
+         dhcp-authoritative\n\
+         {router_line}\
+         {dns_line}\
+         dhcp-match=set:uefi,option:client-arch,7\n\
+         dhcp-match=set:uefi,option:client-arch,9\n\
+         dhcp-boot=tag:ipxe,{script_url}\n\
+         dhcp-boot=tag:!ipxe,tag:uefi,{uefi_file}\n\
+         dhcp-boot=tag:!ipxe,tag:!uefi,{IPXE_BIOS_FILE_NAME}\n"
     )
 }
 
@@ -359,7 +390,7 @@ fn dhcp_option_line(name: &str, address: Option<Ipv4Addr>) -> String {
 fn proxy_dhcp_settings(address: IpAddr, uefi_file: &str, script_url: &str) -> String {
     let mut settings = format!("# Proxy DHCP: assigns no addresses.\ndhcp-range={address},proxy\n");
     let boot_files = [
-        ("x86PC", "undionly.kpxe"),
+        ("x86PC", IPXE_BIOS_FILE_NAME),
         ("BC_EFI", uefi_file),
         ("x86-64_EFI", uefi_file),
     ];
@@ -374,23 +405,28 @@ fn proxy_dhcp_settings(address: IpAddr, uefi_file: &str, script_url: &str) -> St
 mod tests {
     use super::*;
 
+    /// Creates a node that has an address, and therefore runs Kindling.
+    fn node_with_kindling(data: &Path) -> Layout {
+        let mut spec = hearth_node::NodeSpec::new("first".parse().unwrap());
+        spec.address = Some([192, 0, 2, 1].into());
+        let layout = Layout::new(data, spec).unwrap();
+        layout.sync().unwrap();
+        layout
+    }
+
     #[test]
     fn netboot_settings_replace_those_in_kindlings_file() {
         let dir = tempfile::tempdir().unwrap();
-        let mut spec = hearth_node::NodeSpec::new("first".parse().unwrap());
-        spec.address = Some([192, 0, 2, 1].into());
-        let mut layout = Layout::new(dir.path(), spec).unwrap();
-        layout.sync().unwrap();
+        let mut layout = node_with_kindling(dir.path());
+        // Store a table in the generated file, as release 0.1.0 did.
         let file = layout.conf("kindling");
-        fs::write(
-            &file,
-            fs::read_to_string(&file).unwrap() + "\n[kindling.netboot]\nkey = \"old\"\n",
-        )
-        .unwrap();
-        let table = || "key = \"new\"".parse().unwrap();
+        let edited = fs::read_to_string(&file).unwrap() + "\n[kindling.netboot]\nkey = \"old\"\n";
+        fs::write(&file, edited).unwrap();
+
+        let new_table = || "key = \"new\"".parse().unwrap();
         // Only the first call changes the configuration.
-        assert!(set_netboot(&mut layout, table()).unwrap());
-        assert!(!set_netboot(&mut layout, table()).unwrap());
+        assert!(set_netboot(&mut layout, new_table()).unwrap());
+        assert!(!set_netboot(&mut layout, new_table()).unwrap());
         let layout = Layout::load(dir.path()).unwrap();
         let config = layout.config(&layout.process("kindling").unwrap()).unwrap();
         assert_eq!(config["kindling"]["netboot"]["key"].as_str(), Some("new"));
@@ -399,14 +435,13 @@ mod tests {
     #[test]
     fn netboot_settings_persist_when_the_spec_is_a_symlink() {
         let dir = tempfile::tempdir().unwrap();
-        let mut spec = hearth_node::NodeSpec::new("first".parse().unwrap());
-        spec.address = Some([192, 0, 2, 1].into());
-        let mut layout = Layout::new(dir.path(), spec).unwrap();
-        layout.sync().unwrap();
+        let mut layout = node_with_kindling(dir.path());
+        // Replace the spec with a link to it, as on NixOS.
         let link = hearth_node::SpecFile::path(dir.path());
         let stored = dir.path().join("stored");
         fs::rename(&link, &stored).unwrap();
         std::os::unix::fs::symlink(&stored, &link).unwrap();
+
         for (key, expect_change) in [("one", true), ("two", true), ("two", false)] {
             let table = format!("key = '{key}'").parse().unwrap();
             assert_eq!(set_netboot(&mut layout, table).unwrap(), expect_change);
@@ -434,7 +469,8 @@ mod tests {
 
     #[test]
     fn a_copied_image_file_survives_a_power_cut() {
-        // `begin` reruns this test under `strace` and checks the trace. Only the traced run gets a scenario.
+        // `begin` reruns this test under `strace`, and checks that the writes between `assume_durable` and
+        // `acknowledge` were synced. Only the traced run gets a scenario.
         let Some(scenario) = test_env::power_cut::begin() else {
             return;
         };

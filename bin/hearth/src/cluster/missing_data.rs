@@ -1,5 +1,8 @@
 //! Checks that keep `hearth up` from silently starting empty when data has disappeared, as when a file system
-//! is not mounted. See `hearth_node::stored`.
+//! is not mounted.
+//!
+//! A *store* is the data that one process keeps on disk. `hearth_node::stored` records which stores have
+//! existed, and so detects their loss.
 
 use std::fs;
 use std::path::Path;
@@ -29,11 +32,12 @@ fn print_finding(layout: &Layout, missing: &MissingNodeData) {
 /// evidence is a CLI context (a saved connection) that still refers to a CA file in that directory.
 ///
 /// `accepted_losses` holds the values of `--accept-data-loss`.
-pub(super) fn check_data_directory(data: &Path, accepted_losses: &[String], context: &Context) -> Result<()> {
-    check_mount_point(data, accepted_losses, |ca| context.has_ca(ca))
+pub(super) fn check_not_unmounted(data: &Path, accepted_losses: &[String], context: &Context) -> Result<()> {
+    check_not_unmounted_with(data, accepted_losses, |ca| context.has_ca(ca))
 }
 
-fn check_mount_point(
+/// Implements [`check_not_unmounted`]. `is_known_ca` tells whether a CLI context refers to a CA file.
+fn check_not_unmounted_with(
     data: &Path,
     accepted_losses: &[String],
     is_known_ca: impl Fn(&Path) -> bool,
@@ -79,13 +83,8 @@ pub(super) fn check_keys(layout: &Layout) -> Result<()> {
 
 /// Refuses to create a node in a directory that holds the data of a member of Chainfire (the cluster's Raft
 /// store), but has lost the node's spec file or CA certificate.
-pub(super) fn check_unused(layout: &Layout) -> Result<()> {
-    let mut entries = fs::read_dir(&layout.data).into_iter().flatten().flatten();
-    // Skip directories with a dot in their names: a restore or a recovery has set them aside.
-    let is_set_aside = |path: &Path| path.extension().is_some();
-    let has_raft_log = |path: &Path| path.join("raft/DISK").exists();
-    let member = entries.find(|entry| !is_set_aside(&entry.path()) && has_raft_log(&entry.path()));
-    let Some(member) = member else {
+pub(super) fn check_no_leftover_member(layout: &Layout) -> Result<()> {
+    let Some(member_dir) = find_member_dir(&layout.data) else {
         return Ok(());
     };
     for required_file in [SpecFile::path(&layout.data), layout.pki("ca.crt")] {
@@ -94,7 +93,7 @@ pub(super) fn check_unused(layout: &Layout) -> Result<()> {
                 ErrorKind::FailedPrecondition,
                 format!(
                     "`{}` holds a cluster's data, but `{}` is missing",
-                    member.path().display(),
+                    member_dir.display(),
                     required_file.display()
                 ),
                 "mount its file system or move it back; for a new cluster, use another --data-dir",
@@ -104,16 +103,30 @@ pub(super) fn check_unused(layout: &Layout) -> Result<()> {
     Ok(())
 }
 
+/// Returns a directory in `data` that holds a Chainfire member's Raft log.
+fn find_member_dir(data: &Path) -> Option<std::path::PathBuf> {
+    let entries = fs::read_dir(data).ok()?;
+    for entry in entries.flatten() {
+        let path = entry.path();
+        // A restore or a recovery sets a directory aside by adding a suffix, such as `.before-restore`.
+        let is_set_aside = path.extension().is_some();
+        if !is_set_aside && path.join("raft/DISK").exists() {
+            return Some(path);
+        }
+    }
+    None
+}
+
 /// Handles `--accept-data-loss`: lets the named processes start without their data.
 pub(super) fn accept_data_loss(layout: &Layout, names: &[String]) -> Result<()> {
     for name in names.iter().filter(|name| *name != WHOLE_NODE) {
-        let process = layout.process(name).ok_or_else(|| {
-            fail(
+        let Some(process) = layout.process(name) else {
+            return Err(fail(
                 ErrorKind::InvalidArgument,
                 format!("this node has no process `{name}`"),
                 "`hearth status` names the processes whose data is missing",
-            )
-        })?;
+            ));
+        };
         let config = layout.config(&process)?;
         // A Chainfire member that is not configured to join an existing cluster would bootstrap a new, empty
         // one. Refuse that.
@@ -132,14 +145,14 @@ pub(super) fn accept_data_loss(layout: &Layout, names: &[String]) -> Result<()> 
     Ok(())
 }
 
-/// Reports the processes whose data is missing. If one of them cannot start without it, starts the other
-/// services and returns an error.
-pub(super) fn report(layout: &Layout) -> Result<()> {
+/// Prints a finding for each missing store. If a process cannot start without its store, aborts `hearth up`
+/// with an error. The supervisor is started first, so that the node's other services run all the same.
+pub(super) fn abort_if_store_is_missing(layout: &Layout) -> Result<()> {
     let mut missing = layout.missing_stores();
     for store in &missing {
         print_finding(layout, store);
     }
-    // A process that may join its cluster as a new member starts without its data.
+    // A Chainfire member that may join an existing cluster gets its data from there, so it blocks nothing.
     missing.retain(|store| !store.may_join);
     if missing.is_empty() {
         return Ok(());
@@ -174,7 +187,7 @@ mod tests {
         let layout = node(data.path());
         // A member's directory that a restore has set aside does not count.
         write(&data.path().join("chainfire-1.before-restore/raft/DISK"));
-        check_unused(&layout).unwrap();
+        check_no_leftover_member(&layout).unwrap();
 
         write(&data.path().join("chainfire-1/raft/DISK"));
         let files = [SpecFile::path(data.path()), layout.pki("ca.crt")];
@@ -182,9 +195,13 @@ mod tests {
             for file in &files {
                 write(file);
             }
-            check_unused(&layout).unwrap();
+            check_no_leftover_member(&layout).unwrap();
             fs::remove_file(missing_file).unwrap();
-            assert!(check_unused(&layout).is_err(), "{}", missing_file.display());
+            assert!(
+                check_no_leftover_member(&layout).is_err(),
+                "{}",
+                missing_file.display()
+            );
         }
     }
 
@@ -198,11 +215,12 @@ mod tests {
         assert!(check_keys(&layout).is_err());
 
         // As long as nothing is missing, there is no loss to refuse.
-        let names = [layout.processes_of("chainfire").remove(0).name];
+        let member_name = layout.processes_of("chainfire").remove(0).name;
+        let names = [member_name.clone()];
         accept_data_loss(&layout, &names).unwrap();
 
         // State without a Raft log is a partial loss. The member would start a new cluster, so it is refused.
-        let leftover_file = layout.state_dir(&names[0]).join("state/file");
+        let leftover_file = layout.state_dir(&member_name).join("state/file");
         write(&leftover_file);
         assert!(accept_data_loss(&layout, &names).is_err());
         assert!(leftover_file.exists());
@@ -212,17 +230,22 @@ mod tests {
     fn an_empty_mount_point_of_a_known_cluster_needs_consent_for_the_whole_node() {
         let mount = tempfile::tempdir().unwrap();
         fs::create_dir(mount.path().join("lost+found")).unwrap();
-        let below = mount.path().join("hearth/data");
-        for data in [mount.path(), below.as_path()] {
-            let is_known = |ca: &Path| ca == data.join("pki/ca.crt");
-            assert!(check_mount_point(data, &[], is_known).is_err());
-            assert!(check_mount_point(data, &["chainfire-1".to_owned()], is_known).is_err());
-            check_mount_point(data, &[WHOLE_NODE.to_owned()], is_known).unwrap();
-            check_mount_point(data, &[], |_| false).unwrap();
+        let below_mount = mount.path().join("hearth/data");
+        let no_consent: &[String] = &[];
+        let consent_for_one_process = ["chainfire-1".to_owned()];
+        let consent_for_whole_node = [WHOLE_NODE.to_owned()];
+        let no_ca_is_known = |_: &Path| false;
+        let every_ca_is_known = |_: &Path| true;
+        for data in [mount.path(), below_mount.as_path()] {
+            let its_ca_is_known = |ca: &Path| ca == data.join("pki/ca.crt");
+            assert!(check_not_unmounted_with(data, no_consent, its_ca_is_known).is_err());
+            assert!(check_not_unmounted_with(data, &consent_for_one_process, its_ca_is_known).is_err());
+            check_not_unmounted_with(data, &consent_for_whole_node, its_ca_is_known).unwrap();
+            check_not_unmounted_with(data, no_consent, no_ca_is_known).unwrap();
         }
 
         // With a file in it, the directory no longer looks like a mount point.
         write(&mount.path().join("other"));
-        check_mount_point(&below, &[], |_| true).unwrap();
+        check_not_unmounted_with(&below_mount, no_consent, every_ca_is_known).unwrap();
     }
 }

@@ -11,7 +11,7 @@ use chainfire_client::{Client, ClientConfig, Member};
 use hearth_node::Process;
 use hearth_service::tls::Identity;
 use hearth_types::ErrorKind;
-use monitor_core::ProcessHealth;
+use monitor_core::{HealthReport, ProcessHealth};
 use monitor_probe::Probe;
 use serde::Serialize;
 
@@ -24,6 +24,8 @@ use crate::processes::ProcessHandle;
 
 /// Timeout for a request to Chainfire or to an agent.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
+/// The leader ID that a Chainfire member reports while it knows of no leader.
+const NO_LEADER: u64 = 0;
 
 /// The current state of one process.
 #[derive(Debug, Serialize)]
@@ -100,8 +102,9 @@ pub(super) struct MemberCount {
     pub(super) total: usize,
 }
 
-/// Queries this node's processes, using the operator certificate.
+/// Queries this node's processes and Chainfire, using the certificate of the node's local tools.
 pub(crate) struct Prober {
+    /// Collects the basic health of processes. `Prober` adds the details.
     probe: Probe,
     chainfire: Client,
     identity: Identity,
@@ -159,29 +162,22 @@ impl Prober {
             return;
         }
         let responses = self.chainfire.status().await;
-        let configured_count = MemberCount {
+        let count_of_configured_members = MemberCount {
             reachable: responses.iter().filter(|(_, response)| response.is_ok()).count(),
             total: responses.len(),
         };
-        let live_count = self.count_members(layout).await;
-        let MemberCount { reachable, total } = live_count.unwrap_or(configured_count);
+        let count_of_current_members = self.count_members(layout).await;
+        let MemberCount { reachable, total } =
+            count_of_current_members.unwrap_or(count_of_configured_members);
 
         for (endpoint, response) in responses {
             let Ok(status) = response else { continue };
             let role = match status.leader {
-                0 => "no leader",
+                NO_LEADER => "no leader",
                 leader if leader == status.id => "leader",
                 _ => "follower",
             };
-            // Only local members have a row. A member's row is the one whose first port is the endpoint's.
-            let local_port = endpoint
-                .strip_prefix("127.0.0.1:")
-                .and_then(|port| port.parse::<u16>().ok());
-            let Some(port) = local_port else { continue };
-            let member_row = rows
-                .iter_mut()
-                .find(|row| row.ready && row.ports.first() == Some(&port));
-            if let Some(row) = member_row {
+            if let Some(row) = local_member_row(rows, &endpoint) {
                 row.detail = format!(
                     "{role}, term {}, revision {}, {reachable} of {total} members reachable",
                     status.raft_term, status.revision
@@ -189,6 +185,14 @@ impl Prober {
             }
         }
     }
+}
+
+/// Returns the row of the ready Chainfire member at `endpoint`. Members on other machines have no row.
+fn local_member_row<'a>(rows: &'a mut [ProcessStatus], endpoint: &str) -> Option<&'a mut ProcessStatus> {
+    let client_port: u16 = endpoint.strip_prefix("127.0.0.1:")?.parse().ok()?;
+    // A member's client port is the first of its ports.
+    rows.iter_mut()
+        .find(|row| row.ready && row.ports.first() == Some(&client_port))
 }
 
 /// Marks the row of each agent that has not registered its node with the control plane. The state column does
@@ -230,28 +234,10 @@ pub(crate) async fn run(data: &Path, local_only: bool, context: &Context, out: O
     let probe = health::local_probe(data, context)?;
     let report = health::report(probe.as_ref(), context).await?;
     let local_node = probe.as_ref().map(Probe::layout);
-    let mut rows: Vec<ProcessStatus> = vec![];
-    for node in &report.nodes {
-        let is_listed = local_node.is_none_or(|layout| layout.spec.name.as_str() == node.name);
-        if !is_listed {
-            continue;
-        }
-        for process in &node.processes {
-            let mut row = ProcessStatus::from(process.clone());
-            if local_node.is_none() {
-                row.node = Some(node.name.clone());
-            }
-            rows.push(row);
-        }
-    }
-    if let Some(layout) = local_node {
-        add_agent_details(layout, &mut rows).await;
-        add_guard_details(layout, &mut rows).await;
-        // Without the operator certificate, the rows just lack the member details.
-        if let Ok(prober) = Prober::new(layout) {
-            prober.add_member_details(layout, &mut rows).await;
-        }
-    }
+    let rows = match local_node {
+        Some(layout) => rows_of_local_node(layout, &report).await,
+        None => rows_of_all_nodes(&report),
+    };
 
     out.list(&rows)?;
     if let Some(layout) = local_node {
@@ -259,6 +245,35 @@ pub(crate) async fn run(data: &Path, local_only: bool, context: &Context, out: O
     }
     health::show(&report, out)?;
     health::require_healthy(&report)
+}
+
+/// Returns the rows of this node's processes, with the details that only the node itself can supply.
+async fn rows_of_local_node(layout: &Layout, report: &HealthReport) -> Vec<ProcessStatus> {
+    let mut rows = vec![];
+    for node in &report.nodes {
+        if layout.spec.name.as_str() == node.name {
+            rows.extend(node.processes.iter().cloned().map(ProcessStatus::from));
+        }
+    }
+    add_agent_details(layout, &mut rows).await;
+    add_guard_details(layout, &mut rows).await;
+    // If the certificate cannot be loaded, the rows just lack the member details.
+    if let Ok(prober) = Prober::new(layout) {
+        prober.add_member_details(layout, &mut rows).await;
+    }
+    rows
+}
+
+fn rows_of_all_nodes(report: &HealthReport) -> Vec<ProcessStatus> {
+    let mut rows = vec![];
+    for node in &report.nodes {
+        for process in &node.processes {
+            let mut row = ProcessStatus::from(process.clone());
+            row.node = Some(node.name.clone());
+            rows.push(row);
+        }
+    }
+    rows
 }
 
 /// Prints what runs this node's processes, and where its data and logs are.

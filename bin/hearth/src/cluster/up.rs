@@ -42,17 +42,9 @@ pub(crate) async fn run(data: &Path, options: &Options, context: &Context) -> Re
 
     // Create or update the node's files.
     check_restore_finished(data)?;
-    missing_data::check_data_directory(data, &options.accept_data_loss, context)?;
+    missing_data::check_not_unmounted(data, &options.accept_data_loss, context)?;
     if let Some(address) = options.cluster.address {
-        // A single-machine node has no address. Giving it one renames its Chainfire member and the member's
-        // directory. A missing directory would not be renamed, so check for missing data first.
-        if let Ok(old_layout) = Layout::load(data)
-            && old_layout.spec.address.is_none()
-        {
-            missing_data::accept_data_loss(&old_layout, &options.accept_data_loss)?;
-            missing_data::report(&old_layout)?;
-        }
-        super::address::change(data, address).await?;
+        change_address(data, address, &options.accept_data_loss).await?;
     }
 
     let (layout, is_new) = init::run(data, &options.cluster)?;
@@ -61,7 +53,7 @@ pub(crate) async fn run(data: &Path, options: &Options, context: &Context) -> Re
     }
     missing_data::accept_data_loss(&layout, &options.accept_data_loss)?;
     unit_files::prepare(&layout, options.units, is_new).await?;
-    missing_data::report(&layout)?;
+    missing_data::abort_if_store_is_missing(&layout)?;
 
     // A node that has joined another machine's cluster has its own start procedure.
     if layout.spec.joined {
@@ -79,14 +71,16 @@ pub(crate) async fn run(data: &Path, options: &Options, context: &Context) -> Re
 
     // Sign in and, on a node that runs guests, boot the example VM.
     let is_signed_in = layout.spec.runs("aegis") && sign_in::run(&layout, context).await?;
+    let no_example_vm = None;
     if !is_signed_in || !runs_guests {
+        // Orphans are resources that exist but have no record, as after the restore of an older backup.
         super::orphans::report(&layout, context).await;
-        return print_summary(&layout, None);
+        return print_summary(&layout, no_example_vm);
     }
     let client = context.plasmavmc().await?;
     wait_nodes(&layout, &client).await?;
     super::orphans::report(&layout, context).await;
-    let has_image = register_image(&client, tiny_image_path).await?;
+    let has_image = ensure_tiny_image_registered(&client, tiny_image_path).await?;
     if !options.first_vm {
         // Record the choice, so that later runs do not create the VM either.
         first_vm::mark_done(&layout)?;
@@ -100,11 +94,26 @@ pub(crate) async fn run(data: &Path, options: &Options, context: &Context) -> Re
     print_summary(&layout, example_vm.as_ref())
 }
 
+/// Gives the node in `data` a new address, if there is a node and its address differs.
+async fn change_address(data: &Path, address: std::net::IpAddr, accepted_losses: &[String]) -> Result<()> {
+    // A single-machine node has no address. Giving it one renames its Chainfire member and the member's
+    // directory. A missing directory would not be renamed, so check for missing data first.
+    if let Ok(old_layout) = Layout::load(data)
+        && old_layout.spec.address.is_none()
+    {
+        missing_data::accept_data_loss(&old_layout, accepted_losses)?;
+        missing_data::abort_if_store_is_missing(&old_layout)?;
+    }
+    super::address::change(data, address).await
+}
+
 /// Starts the services, and waits until they are ready. The reported time is counted from `started`.
 async fn start_services(layout: &Layout, started: Instant) -> Result<()> {
     supervisor::start(layout)?;
+    // If the node's address has just changed, tell Chainfire.
     super::address::announce(layout).await?;
     supervisor::wait_ready(layout).await?;
+    // Record which processes have data by now, so that a later start notices if it disappears.
     layout.record_stores()?;
     super::database::wait_ready(layout).await?;
     note(format!(
@@ -127,7 +136,8 @@ fn check_restore_finished(data: &Path) -> Result<()> {
     ))
 }
 
-/// Waits until all nodes on this machine are ready, so that VMs can be placed.
+/// Waits until all nodes on this machine are ready, so that VMs can be placed. One machine may run several
+/// nodes, to simulate a cluster.
 async fn wait_nodes(layout: &Layout, client: &PlasmaClient) -> Result<()> {
     let started = Instant::now();
     let mut progress = Progress::new();
@@ -162,7 +172,7 @@ async fn wait_nodes(layout: &Layout, client: &PlasmaClient) -> Result<()> {
 }
 
 /// Registers the example image `tiny` unless it exists. Returns whether the cluster now has the image.
-async fn register_image(client: &PlasmaClient, image_file: Option<PathBuf>) -> Result<bool> {
+async fn ensure_tiny_image_registered(client: &PlasmaClient, image_file: Option<PathBuf>) -> Result<bool> {
     let name: Name = "tiny".parse().context("the image's name")?;
     match client.get_image(&name).await {
         Ok(_) => return Ok(true),
@@ -199,17 +209,45 @@ pub(super) fn reboot_summary(layout: &Layout) -> String {
     }
 }
 
-fn print_summary(layout: &Layout, vm: Option<&Vm>) -> Result<()> {
+/// A label and its value.
+type SummaryRow = (&'static str, String);
+
+fn print_summary(layout: &Layout, example_vm: Option<&Vm>) -> Result<()> {
+    let host = layout
+        .spec
+        .address
+        .unwrap_or(std::net::Ipv4Addr::LOCALHOST.into());
+    let mut rows = service_rows(layout, host);
+    rows.push(("data directory", layout.data.display().to_string()));
+    rows.push(("logs", layout.data.join("log").display().to_string()));
+    rows.push(("reboot", reboot_summary(layout)));
+    if let Some(vm) = example_vm {
+        rows.extend(example_vm_rows(layout, vm));
+    }
+    if layout.spec.runs("kindling") {
+        rows.push((
+            "add a node",
+            format!("hearth node token create; on that machine: hearth join {host} --token TOKEN"),
+        ));
+    }
+    let command = suggested_command(layout);
+    rows.push(("next", format!("{command}; hearth status; hearth down")));
+
+    let rows = rows.into_iter().map(|(name, value)| vec![name.to_owned(), value]);
+    print(&table(&["what", "where"], rows))
+}
+
+/// Returns the rows that tell how to reach the services which this node runs.
+fn service_rows(layout: &Layout, host: std::net::IpAddr) -> Vec<SummaryRow> {
     let spec = &layout.spec;
     let pd_port = layout.port(roles::FLAREDB_PD);
     let dns_port = layout.port(roles::DNS);
-    let host = spec.address.unwrap_or(std::net::Ipv4Addr::LOCALHOST.into());
     let api_address = std::net::SocketAddr::new(host, layout.port(roles::API));
     let api = layout
         .public_url()
         .unwrap_or_else(|| format!("https://{api_address}"));
 
-    // Each row has a role, a label and a value, and is printed only if this node runs the role.
+    // Each entry has the role that must run, a label and a value.
     let services = [
         ("api", "web console", api.clone()),
         ("api", "API", api),
@@ -240,39 +278,37 @@ fn print_summary(layout: &Layout, vm: Option<&Vm>) -> Result<()> {
         ),
     ];
     let running = services.into_iter().filter(|(role, ..)| spec.runs(role));
-    let mut rows: Vec<_> = running.map(|(_, name, value)| (name, value)).collect();
-    rows.push(("data directory", layout.data.display().to_string()));
-    rows.push(("logs", layout.data.join("log").display().to_string()));
-    rows.push(("reboot", reboot_summary(layout)));
-    if let Some(vm) = vm {
-        let address = vm.address.map_or_else(|| "-".to_owned(), |a| a.to_string());
-        rows.push(("first VM", format!("{} at {address}, {}", vm.name, vm.dns_name)));
-        rows.push((
+    running.map(|(_, label, value)| (label, value)).collect()
+}
+
+fn example_vm_rows(layout: &Layout, vm: &Vm) -> [SummaryRow; 3] {
+    let dns_port = layout.port(roles::DNS);
+    let address = vm.address.map_or_else(|| "-".to_owned(), |a| a.to_string());
+    [
+        ("first VM", format!("{} at {address}, {}", vm.name, vm.dns_name)),
+        (
             "serial console",
             format!("hearth vm console {} (exit with Ctrl-])", vm.name),
-        ));
-        rows.push((
+        ),
+        (
             "DNS lookup",
             format!("dig @127.0.0.1 -p {dns_port} {}", vm.dns_name),
-        ));
-    }
-    if spec.runs("kindling") {
-        rows.push((
-            "add a node",
-            format!("hearth node token create; on that machine: hearth join {host} --token TOKEN"),
-        ));
-    }
+        ),
+    ]
+}
 
-    // Suggest the first command whose role this node runs.
+/// Returns a command to try next: the first example whose role this node runs.
+fn suggested_command(layout: &Layout) -> &'static str {
     let examples = [
         ("agent", "hearth vm create web --image tiny --wait"),
         ("flashdns", "hearth dns zones"),
         ("flaredb-pd", "hearth db status"),
         ("aegis", "hearth whoami"),
     ];
-    let example = examples.into_iter().find(|(role, _)| spec.runs(role));
-    let example = example.map_or("hearth chainfire status", |(_, command)| command);
-    rows.push(("next", format!("{example}; hearth status; hearth down")));
-    let rows = rows.into_iter().map(|(name, value)| vec![name.to_owned(), value]);
-    print(&table(&["what", "where"], rows))
+    for (role, command) in examples {
+        if layout.spec.runs(role) {
+            return command;
+        }
+    }
+    "hearth chainfire status"
 }

@@ -2,7 +2,7 @@
 //! does not have to trust the server.
 //!
 //! The log is a Merkle tree of records. A checkpoint is its size and root hash, signed with the log's key.
-//! Old records expire; the server keeps only their part of the tree, as `AuditState::start`.
+//! Old records expire. The server then keeps only the hashes that stand for them, as `AuditState::start`.
 //!
 //! The log's key and the last verified checkpoint are saved next to the CLI's configuration. This detects a
 //! rollback: a log that was restored to an earlier state is consistent in itself, but does not extend the
@@ -41,6 +41,9 @@ const MAX_VERIFY_ATTEMPTS: usize = 3;
 /// for 30 s, and downloading a long log takes minutes.
 const TOKEN_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
+/// Whether the log passed verification, as opposed to whether it could be downloaded.
+type Verdict = Result<VerifiedLog, AuditLogError>;
+
 impl Row for AuditEntry {
     const HEADER: &'static [&'static str] = &[
         "number", "time", "actor", "address", "action", "target", "project", "result", "detail",
@@ -54,6 +57,7 @@ impl Row for AuditEntry {
         } else {
             &record.actor_name
         };
+        // A record from before the log had a tree was "adopted": imported without proof of its content.
         let predates_tree = record.adopted_ms.is_some();
         let detail = if predates_tree {
             format!(
@@ -122,28 +126,29 @@ impl SavedCheckpoint {
     }
 }
 
-pub(super) async fn list(env: &Env, list: AuditList) -> Result<()> {
+pub(super) async fn list(env: &Env, args: AuditList) -> Result<()> {
     let mut filter = AuditFilter::default();
-    filter.actor = list.actor;
-    filter.action = list.action;
-    filter.about = list.about;
-    filter.resource = list.resource;
-    filter.request_id = list.request;
-    filter.since_s = list.since;
-    filter.until_s = list.until;
-    filter.result = serde_json::from_value(list.result.into())?;
-    let page_size = u32::try_from(list.limit).unwrap_or(u32::MAX);
+    filter.actor = args.actor;
+    filter.action = args.action;
+    filter.about = args.about;
+    filter.resource = args.resource;
+    filter.request_id = args.request;
+    filter.since_s = args.since;
+    filter.until_s = args.until;
+    // Serde converts the option's word, such as `denied`, into the API's enum.
+    filter.result = serde_json::from_value(args.result.into())?;
+    let page_size = u32::try_from(args.limit).unwrap_or(u32::MAX);
     filter.limit = Some(page_size.clamp(1, MAX_PAGE_ENTRIES));
 
     // Filter by project only if the command line says so. The variable HEARTH_PROJECT is ignored, because it
     // would silently hide records.
     let project_flag = env.global.project_flag();
-    filter.project = list
+    filter.project = args
         .project_id
         .map(|id| id.to_string())
         .or_else(|| project_flag.map(ToString::to_string));
     let aegis = env.context.aegis().await?;
-    let mut entries = aegis.audit_entries(filter.clone(), list.limit).await;
+    let mut entries = aegis.audit_entries(filter.clone(), args.limit).await;
 
     // A user who may not read the whole log may still be allowed to read the current project's records.
     let is_denied = matches!(
@@ -158,7 +163,7 @@ pub(super) async fn list(env: &Env, list: AuditList) -> Result<()> {
         && let Ok(project) = env.project()
     {
         filter.project = Some(project.to_string());
-        if let Ok(project_entries) = aegis.audit_entries(filter, list.limit).await {
+        if let Ok(project_entries) = aegis.audit_entries(filter, args.limit).await {
             note(format!("showing the records of project `{project}`"));
             entries = Ok(project_entries);
         }
@@ -174,7 +179,7 @@ pub(super) async fn run(env: &Env, command: Audit) -> Result<()> {
             let earlier_checkpoints = earlier_checkpoints.collect::<Result<Vec<_>>>()?;
             match file {
                 Some(file) => verify_file(env, &file, key, &earlier_checkpoints),
-                None => verify(env, key, earlier_checkpoints).await,
+                None => verify_server_log(env, key, earlier_checkpoints).await,
             }
         }
         Audit::Export { file } => export(env, &file).await,
@@ -212,6 +217,7 @@ fn verify_checkpoints(key: &LogKey, texts: &[String]) -> Result<Vec<Checkpoint>>
 }
 
 fn print_verification(env: &Env, verified: &VerifiedLog) -> Result<()> {
+    // `continues` says that the log is proven to extend every earlier checkpoint.
     if !verified.continues {
         note(
             "an earlier checkpoint is older than the first retained record, so the period between them cannot be verified",
@@ -225,21 +231,22 @@ fn print_verification(env: &Env, verified: &VerifiedLog) -> Result<()> {
     env.out.show(verified, &fields)
 }
 
+/// Returns the key that an earlier verification of the server's log has saved.
+fn saved_key(env: &Env) -> Result<LogKey> {
+    let Some(saved) = SavedCheckpoint::read(&env.context.audit_checkpoint_file()?)? else {
+        return Err(fail(
+            ErrorKind::InvalidArgument,
+            "the audit log's key is not known on this computer",
+            "add `--key KEY`; `hearth audit key` prints it",
+        ));
+    };
+    Ok(saved.key)
+}
+
 fn verify_file(env: &Env, path: &Path, key: Option<LogKey>, earlier_checkpoints: &[String]) -> Result<()> {
     let key = match key {
         Some(key) => key,
-        None => {
-            let saved = SavedCheckpoint::read(&env.context.audit_checkpoint_file()?)?;
-            let saved = saved.ok_or_else(|| {
-                let message = "the audit log's key is not known on this computer";
-                fail(
-                    ErrorKind::InvalidArgument,
-                    message,
-                    "add `--key KEY`; `hearth audit key` prints it",
-                )
-            })?;
-            saved.key
-        }
+        None => saved_key(env)?,
     };
     let file = File::open(path).with_context(|| format!("cannot open `{}`", path.display()))?;
     let earlier_checkpoints = verify_checkpoints(&key, earlier_checkpoints)?;
@@ -249,21 +256,27 @@ fn verify_file(env: &Env, path: &Path, key: Option<LogKey>, earlier_checkpoints:
 }
 
 /// Verifies the server's log and, if it passes, saves its checkpoint for the next verification.
-async fn verify(env: &Env, key: Option<LogKey>, mut earlier_checkpoints: Vec<String>) -> Result<()> {
+async fn verify_server_log(
+    env: &Env,
+    key_option: Option<LogKey>,
+    mut earlier_checkpoints: Vec<String>,
+) -> Result<()> {
     let path: PathBuf = env.context.audit_checkpoint_file()?;
     let saved = SavedCheckpoint::read(&path)?;
     let mut state = fetch_state(env).await?;
 
     // Trust the key from `--key`, or else the saved key. Only a first verification trusts the server's key.
     let server_key: LogKey = state.key.parse()?;
-    let expected_key = key.or_else(|| saved.as_ref().map(|saved| saved.key.clone()));
-    if expected_key.is_none() {
-        note(format!(
-            "first verification of this audit log; its key is {server_key}"
-        ));
-    }
-
-    let key = expected_key.unwrap_or_else(|| server_key.clone());
+    let known_key = key_option.or_else(|| saved.as_ref().map(|saved| saved.key.clone()));
+    let key = match known_key {
+        Some(key) => key,
+        None => {
+            note(format!(
+                "first verification of this audit log; its key is {server_key}"
+            ));
+            server_key.clone()
+        }
+    };
     if key != server_key {
         return Err(fail(
             ErrorKind::DataLoss,
@@ -276,14 +289,16 @@ async fn verify(env: &Env, key: Option<LogKey>, mut earlier_checkpoints: Vec<Str
     }
     let earlier_checkpoints = verify_checkpoints(&key, &earlier_checkpoints)?;
 
-    // Verify the records, and start again if retention deleted some of them meanwhile.
+    // If records expire during the download, the verification fails although the log is intact. In that
+    // case, start again from the latest state.
     let mut attempts = 1;
     let verified = loop {
-        let outcome = verify_records(env, &key, &state, earlier_checkpoints.clone()).await?;
+        let verdict = verify_records(env, &key, &state, earlier_checkpoints.clone()).await?;
         let latest_state = fetch_state(env).await?;
-        let records_were_deleted = latest_state.start != state.start;
-        if outcome.is_ok() || !records_were_deleted || attempts >= MAX_VERIFY_ATTEMPTS {
-            break outcome.map_err(verification_failure)?;
+        let have_records_expired = latest_state.start != state.start;
+        let should_retry = verdict.is_err() && have_records_expired && attempts < MAX_VERIFY_ATTEMPTS;
+        if !should_retry {
+            break verdict.map_err(verification_failure)?;
         }
         state = latest_state;
         attempts += 1;
@@ -312,6 +327,7 @@ async fn for_each_record(
     let mut next = expired.size();
     while next < size {
         if token_checked_at.elapsed() >= TOKEN_CHECK_INTERVAL {
+            // Getting a client renews the access token if it is about to expire.
             aegis = env.context.aegis().await?;
             token_checked_at = Instant::now();
         }
@@ -331,24 +347,24 @@ async fn for_each_record(
     Ok(Ok(()))
 }
 
-/// Verifies all retained records against the current and the earlier checkpoints. The outer error is a failed
-/// request; the inner one is a failed verification.
+/// Downloads all retained records, and verifies them against the current and the earlier checkpoints. Fails
+/// only if a request fails.
 async fn verify_records(
     env: &Env,
     key: &LogKey,
     state: &AuditState,
     earlier_checkpoints: Vec<Checkpoint>,
-) -> Result<Result<VerifiedLog, AuditLogError>> {
+) -> Result<Verdict> {
     let checkpoint = match key.verify_checkpoint(&state.checkpoint) {
         Ok(checkpoint) => checkpoint,
         Err(error) => return Ok(Err(error.into())),
     };
     let mut verifier = Verifier::new(state.start.clone(), earlier_checkpoints);
-    let download = for_each_record(env, &state.start, checkpoint.size, |record| {
-        verifier.push(record.as_bytes())
-    });
-    let download_outcome = download.await?;
-    Ok(download_outcome.and_then(|()| verifier.finish(&checkpoint)))
+    let visit = |record: &str| verifier.push(record.as_bytes());
+    if let Err(error) = for_each_record(env, &state.start, checkpoint.size, visit).await? {
+        return Ok(Err(error));
+    }
+    Ok(verifier.finish(&checkpoint))
 }
 
 /// Writes a JSON header, one line per retained record, an empty line, and the signed checkpoint.
@@ -367,12 +383,9 @@ async fn export(env: &Env, path: &Path) -> Result<()> {
     let mut out = BufWriter::new(file);
     let header = ExportHeader::new(state.start.clone());
     writeln!(out, "{}", serde_json::to_string(&header)?)?;
-    let download = for_each_record(env, &state.start, checkpoint.size, |record| {
-        writeln!(out, "{record}").map_err(AuditLogError::from)
-    });
-    download
-        .await?
-        .with_context(|| format!("cannot write `{}`", path.display()))?;
+    let write_line = |record: &str| writeln!(out, "{record}").map_err(AuditLogError::from);
+    let write_result = for_each_record(env, &state.start, checkpoint.size, write_line).await?;
+    write_result.with_context(|| format!("cannot write `{}`", path.display()))?;
     write!(out, "\n{}", state.checkpoint)?;
     let file = out.into_inner().context("cannot finish writing the export")?;
     durable::sync_new_file(&file, path)?;
