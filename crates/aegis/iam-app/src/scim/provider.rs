@@ -1,6 +1,7 @@
 //! The SCIM operations: discovery, search, read, write and delete.
 
 use hearth_service::error::{ApiError, ErrorKind};
+use hearth_types::PrincipalId;
 use iam_authn::names::FoldedName;
 use iam_client::{IndexKey, OpContext, Snapshot};
 use serde_json::{Value, json};
@@ -16,7 +17,7 @@ use crate::errors::no_such;
 use crate::policy::members::group_ids;
 use crate::policy::paths::user_ids;
 use crate::policy::provision::{GroupSpec, UserSpec};
-use crate::users::admin::{Edit, Target};
+use crate::users::admin::{Edit, PrincipalWriteResult, Target};
 
 /// SCIM numbers the results of a list from 1.
 const FIRST_INDEX: usize = 1;
@@ -32,6 +33,17 @@ pub enum Write<'a> {
     Patch(&'a str),
 }
 
+impl Write<'_> {
+    /// Returns the error type to report if the resulting resource lacks a required attribute.
+    const fn missing_attribute_error(self) -> ScimType {
+        match self {
+            Self::Create | Self::Replace(_) => ScimType::InvalidValue,
+            // The patch has tried to remove the attribute (RFC 7644 section 3.5.2.2).
+            Self::Patch(_) => ScimType::Mutability,
+        }
+    }
+}
+
 fn list_response(total: usize, start: usize, resources: &[Value]) -> Value {
     json!({"schemas": ["urn:ietf:params:scim:api:messages:2.0:ListResponse"], "totalResults": total, "startIndex": start,
         "itemsPerPage": resources.len(), "Resources": resources})
@@ -43,22 +55,29 @@ fn is_name_attribute(attribute: &str, kinds: &[Kind]) -> bool {
     attribute == "userName" || (attribute == "displayName" && kinds == [Kind::Group])
 }
 
+/// Looks up the IDs that may match `filter` in an index. Returns `None` if no index applies to the filter.
+///
+/// Clients look up every user and group before creating it, so those searches must not render every resource.
+fn indexed_candidates(snapshot: &Snapshot, kinds: &[Kind], filter: &Filter) -> Option<Vec<PrincipalId>> {
+    let (attribute, value) = filter.equality()?;
+    let value = value.as_str()?;
+    if attribute == "externalId" {
+        Some(snapshot.candidates(IndexKey::ExternalId(value)))
+    } else if is_name_attribute(attribute, kinds) {
+        let name = FoldedName::new(value);
+        Some(snapshot.candidates(IndexKey::Name(name.as_str())))
+    } else {
+        None
+    }
+}
+
 /// Returns the resources that may match `filter`, sorted by ID.
 fn search_candidates(
     snapshot: &Snapshot,
     kinds: &[Kind],
     filter: Option<&Filter>,
-) -> Vec<(hearth_types::PrincipalId, Kind)> {
-    // Clients look up every user and group before creating it, so use an index for these filters instead
-    // of rendering every resource.
-    let indexed_ids = match filter.and_then(Filter::equality) {
-        Some(("externalId", Value::String(id))) => Some(snapshot.candidates(IndexKey::ExternalId(id))),
-        Some((attribute, Value::String(name))) if is_name_attribute(attribute, kinds) => {
-            Some(snapshot.candidates(IndexKey::Name(FoldedName::new(name).as_str())))
-        }
-        // No index applies, so every resource is a candidate.
-        _ => None,
-    };
+) -> Vec<(PrincipalId, Kind)> {
+    let indexed_ids = filter.and_then(|filter| indexed_candidates(snapshot, kinds, filter));
 
     let mut candidates = Vec::new();
     for &kind in kinds {
@@ -95,15 +114,16 @@ impl<'a> ScimProvider<'a> {
         format!("{}/scim/v2", self.aegis.issuer())
     }
 
-    /// Returns a discovery document, or its item with the given `id`. Returns `None` if there is no such
-    /// thing.
+    /// Returns the document at a discovery endpoint, or the item of that document with the given `id`.
+    /// Returns `None` for an unknown endpoint or ID.
     #[must_use]
     pub fn discovery(&self, endpoint: &str, id: Option<&str>) -> Option<Value> {
         let base = self.base_url();
-        let documents = match (endpoint, id) {
-            ("ServiceProviderConfig", None) => return Some(schema::service_provider_config(&base)),
-            ("ResourceTypes", _) => schema::resource_types(&base),
-            ("Schemas", _) => schema::schemas(&base),
+        let documents = match endpoint {
+            // This endpoint serves a single document, which has no items.
+            "ServiceProviderConfig" if id.is_none() => return Some(schema::service_provider_config(&base)),
+            "ResourceTypes" => schema::resource_types(&base),
+            "Schemas" => schema::schemas(&base),
             _ => return None,
         };
         match id {
@@ -122,7 +142,9 @@ impl<'a> ScimProvider<'a> {
         kinds.iter().try_for_each(|kind| kind.check_read(context))?;
         let filter = match &query["filter"] {
             Value::Null => None,
-            filter => Some(Filter::parse(filter.as_str().unwrap_or_default())?),
+            Value::String(text) => Some(Filter::parse(text)?),
+            // Any other JSON type is reported like an empty filter, which is a syntax error.
+            _ => Some(Filter::parse("")?),
         };
         let start = integer_parameter(query, "startIndex")?
             .unwrap_or(FIRST_INDEX)
@@ -183,42 +205,12 @@ impl<'a> ScimProvider<'a> {
         kind.check_read(context)?;
         let base = self.base_url();
         let projection = Projection::new(query)?;
-        // `missing_error` is the error type for a resource that lacks a required attribute. If a patch causes
-        // that, the patch has tried to remove the attribute (RFC 7644 section 3.5.2.2).
-        let (target, missing_error) = match write {
-            Write::Create => (Target::with_new_id(), ScimType::InvalidValue),
-            Write::Replace(id) => (Target::Id(kind.parse_id(id)?), ScimType::InvalidValue),
-            Write::Patch(id) => (Target::Id(kind.parse_id(id)?), ScimType::Mutability),
+        let target = match write {
+            Write::Create => Target::with_new_id(),
+            Write::Replace(id) | Write::Patch(id) => Target::Id(kind.parse_id(id)?),
         };
 
-        // A patch is applied to the resource as it is inside the transaction, so that concurrent patches do
-        // not undo each other.
-        let desired_resource = |snapshot: &Snapshot, id| match write {
-            Write::Patch(_) => {
-                let mut resource = kind.render(snapshot, &base, id);
-                patch::apply(&mut resource, body)?;
-                Ok::<_, ApiError>(resource)
-            }
-            Write::Create | Write::Replace(_) => Ok(body.clone()),
-        };
-        let edit_user: Edit<'_, UserSpec> = &|snapshot, id, spec| {
-            resources::read_user(&desired_resource(snapshot, id)?, missing_error, spec)?;
-            spec.resolve_email_conflict(snapshot, id);
-            Ok(())
-        };
-        let edit_group: Edit<'_, GroupSpec> = &|snapshot, id, spec| {
-            resources::read_group(snapshot, &desired_resource(snapshot, id)?, missing_error, spec)
-        };
-        let no_password_hash = None;
-        let result = match kind {
-            Kind::User => {
-                self.aegis
-                    .write_user(context, target, no_password_hash, edit_user)
-                    .await
-            }
-            Kind::Group => self.aegis.write_group(context, target, edit_group).await,
-        };
-        let rejection = match result {
+        let rejection = match self.save_resource(context, kind, target, write, body).await {
             Ok(written) => {
                 let (id, snapshot) = written.value;
                 return Ok(projection.apply(kind.render(&snapshot, &base, id)));
@@ -241,10 +233,56 @@ impl<'a> ScimProvider<'a> {
             }
             Write::Create | Write::Replace(_) => body.clone(),
         };
-        let error = self
+        let response_error = self
             .apply_revocations(rejection, context, kind, id, &valid_part)
             .await;
-        Err(error)
+        Err(response_error)
+    }
+
+    /// Stores the resource that the request describes as a user or group.
+    async fn save_resource(
+        &self,
+        context: &OpContext,
+        kind: Kind,
+        target: Target<'_>,
+        write: Write<'_>,
+        body: &Value,
+    ) -> Result<PrincipalWriteResult, ApiError> {
+        let base = self.base_url();
+        let missing_error = write.missing_attribute_error();
+        // A patch is applied to the resource as it is inside the transaction, so that concurrent patches do
+        // not undo each other.
+        let desired_resource = |snapshot: &Snapshot, id: PrincipalId| -> Result<Value, ApiError> {
+            match write {
+                Write::Patch(_) => {
+                    let mut resource = kind.render(snapshot, &base, id);
+                    patch::apply(&mut resource, body)?;
+                    Ok(resource)
+                }
+                Write::Create | Write::Replace(_) => Ok(body.clone()),
+            }
+        };
+        match kind {
+            Kind::User => {
+                let edit: Edit<'_, UserSpec> = &|snapshot, id, spec| {
+                    let resource = desired_resource(snapshot, id)?;
+                    resources::read_user(&resource, missing_error, spec)?;
+                    spec.resolve_email_conflict(snapshot, id);
+                    Ok(())
+                };
+                let no_password_hash = None;
+                self.aegis
+                    .write_user(context, target, no_password_hash, edit)
+                    .await
+            }
+            Kind::Group => {
+                let edit: Edit<'_, GroupSpec> = &|snapshot, id, spec| {
+                    let resource = desired_resource(snapshot, id)?;
+                    resources::read_group(snapshot, &resource, missing_error, spec)
+                };
+                self.aegis.write_group(context, target, edit).await
+            }
+        }
     }
 
     /// Deletes a resource.
@@ -262,12 +300,13 @@ impl<'a> ScimProvider<'a> {
             Err(rejection) if rejection.kind == ErrorKind::FailedPrecondition => {
                 // `active` applies to a user, and `members` to a group.
                 let without_access = |_: &Snapshot| json!({"active": false, "members": []});
-                let error = self
+                let response_error = self
                     .apply_revocations(rejection, context, kind, id, &without_access)
                     .await;
-                Err(error)
+                Err(response_error)
             }
-            result => result.map(drop),
+            Err(other) => Err(other),
+            Ok(_) => Ok(()),
         }
     }
 }

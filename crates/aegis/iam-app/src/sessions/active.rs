@@ -20,11 +20,28 @@ use crate::store::openid_records::{BROWSERS, BrowserRecord, CHAINS, ChainRecord,
 use crate::store::records::{SESSIONS, SessionRecord, session_key};
 use crate::store::{Commit, StoreError};
 
-/// Returns a session's start time. Its ID is a version 7 UUID, which contains the creation time.
+/// Returns a session's start time, or 0 if it is unknown. A session's ID is a version 7 UUID, which contains
+/// the creation time.
 fn session_start_ms(session_id: &str) -> u64 {
-    let stamp = session_id.parse::<Uuid>().ok().and_then(|id| id.get_timestamp());
-    let (seconds, nanos) = stamp.map_or((0, 0), |stamp| stamp.to_unix());
+    let Some(timestamp) = session_id.parse::<Uuid>().ok().and_then(|id| id.get_timestamp()) else {
+        return 0;
+    };
+    let (seconds, nanos) = timestamp.to_unix();
     seconds * 1000 + u64::from(nanos) / 1_000_000
+}
+
+/// Builds the view of the session that is stored under `key`, with `program` and `address` left empty.
+fn session_view(key: &str, kind: SignInKind, end_ms: u64) -> SignInView {
+    // The session's ID is the last segment of the key.
+    let id = key.rsplit('/').next().unwrap_or_default().to_owned();
+    SignInView {
+        began_ms: session_start_ms(&id),
+        id,
+        kind,
+        program: String::new(),
+        address: None,
+        end_ms,
+    }
 }
 
 impl Aegis {
@@ -71,56 +88,34 @@ impl Aegis {
 
     pub(crate) async fn sign_ins_of(&self, user_id: PrincipalId) -> Result<Vec<SignInView>, StoreError> {
         let now = now_ms();
-        // `program` is the name of the client that uses the session. Only browsers have an `address`.
-        let view = |key: &str, kind, program: &str, address: Option<String>, end_ms| {
-            // The session's ID is the last segment of its record's key.
-            let id = key.rsplit('/').next().unwrap_or_default().to_owned();
-            SignInView {
-                began_ms: session_start_ms(&id),
-                id,
-                kind,
-                program: program.to_owned(),
-                address,
-                end_ms,
-            }
-        };
         let mut sessions = Vec::new();
 
         for stored in self.store().list(BROWSERS).await? {
             let record: BrowserRecord = stored.read()?;
             if record.principal == user_id {
-                let address = Some(record.address);
-                let no_program = "";
-                sessions.push(view(
-                    &stored.key,
-                    SignInKind::Browser,
-                    no_program,
-                    address,
-                    record.end_ms,
-                ));
+                let mut view = session_view(&stored.key, SignInKind::Browser, record.end_ms);
+                view.address = Some(record.address);
+                sessions.push(view);
             }
         }
 
         for stored in self.store().list(SESSIONS).await? {
             let record: SessionRecord = stored.read()?;
             if record.principal == user_id {
-                let end = record.end_ms.min(record.idle_end_ms);
-                sessions.push(view(
-                    &stored.key,
-                    SignInKind::Cluster,
-                    &record.client_id,
-                    None,
-                    end,
-                ));
+                let end_ms = record.end_ms.min(record.idle_end_ms);
+                let mut view = session_view(&stored.key, SignInKind::Cluster, end_ms);
+                view.program = record.client_id;
+                sessions.push(view);
             }
         }
 
         for stored in self.store().list(CHAINS).await? {
             let record: ChainRecord = stored.read()?;
             if record.grant.principal == user_id {
-                let end = record.end_ms.min(record.idle_end_ms);
-                let name = record.grant.client_name.as_str();
-                sessions.push(view(&stored.key, SignInKind::Program, name, None, end));
+                let end_ms = record.end_ms.min(record.idle_end_ms);
+                let mut view = session_view(&stored.key, SignInKind::Program, end_ms);
+                view.program = record.grant.client_name.as_str().to_owned();
+                sessions.push(view);
             }
         }
 
@@ -168,6 +163,7 @@ impl Aegis {
         let audit = RevocationAudit {
             action: "session.end",
             target: &format!("session/{id}"),
+            // A browser session has no program, which leaves a trailing space.
             detail: detail.trim_end(),
         };
         self.revoke_session(user_id, id, commit, actor, audit).await?;

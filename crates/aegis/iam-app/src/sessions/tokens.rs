@@ -51,6 +51,8 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(7 * 24 * 3600);
 const MAX_SESSION_LIFETIME: Duration = Duration::from_secs(30 * 24 * 3600);
 /// Time after a sign-in during which a session can get tokens that create credentials.
 const CREDENTIALS_WINDOW_S: u64 = 15 * 60;
+/// The `client_id` claim of the tokens that [`Aegis::restricted_token`] issues.
+const RESTRICTED_CLIENT_ID: &str = "narrowed";
 /// Maximum number of attempts when concurrent requests present the same refresh token.
 const MAX_COMMIT_ATTEMPTS: u32 = 4;
 
@@ -100,7 +102,28 @@ pub(crate) struct TokenHolder {
     pub(crate) auth_at: Option<u64>,
 }
 
+impl TokenHolder {
+    /// Returns a holder that has no time of sign-in and no second factor, such as a service account.
+    const fn without_sign_in(principal: PrincipalId, epoch: u64) -> Self {
+        Self {
+            principal,
+            epoch,
+            mfa_at: None,
+            auth_at: None,
+        }
+    }
+}
+
 impl SessionRecord {
+    fn holder(&self) -> TokenHolder {
+        TokenHolder {
+            principal: self.principal,
+            epoch: self.epoch,
+            mfa_at: self.mfa_at,
+            auth_at: self.auth_at,
+        }
+    }
+
     fn family(&self) -> TokenFamily<'_> {
         TokenFamily {
             kind: SecretKind::Refresh,
@@ -108,6 +131,19 @@ impl SessionRecord {
             rotation: self.rotation.as_ref(),
         }
     }
+}
+
+/// Returns the cap that allows the most. Like every cap, it keeps a token from creating API keys.
+fn widest_cap() -> Cap {
+    Cap {
+        role: Role::Admin.into(),
+        node: Node::Root,
+    }
+}
+
+/// Returns whether a sign-in is recent enough for a token that creates credentials.
+const fn is_recent_sign_in(auth_at_s: u64, now_ms: u64) -> bool {
+    now_ms / 1000 < auth_at_s + CREDENTIALS_WINDOW_S
 }
 
 /// Validates the audience that a client requests.
@@ -139,15 +175,14 @@ impl Aegis {
             return Err(ApiError::new(ErrorKind::FailedPrecondition, message));
         };
         let snapshot = self.authorizer().snapshot();
-        let cap = match limit {
-            Some(limit) => Some(self.validate_cap(context, &snapshot, limit)?),
-            // A token derived from an API key always gets a cap, because a capped token cannot create new
-            // keys. This cap, `admin` on the root, is the widest one.
-            None if actor.cap().is_none() && actor.api_key().is_some() => Some(Cap {
-                role: Role::Admin.into(),
-                node: Node::Root,
-            }),
-            None => actor.cap(),
+        let is_uncapped_api_key = actor.cap().is_none() && actor.api_key().is_some();
+        let cap = if let Some(limit) = limit {
+            Some(self.validate_cap(context, &snapshot, limit)?)
+        } else if is_uncapped_api_key {
+            // A token that is derived from an API key must not create further keys, so it always gets a cap.
+            Some(widest_cap())
+        } else {
+            actor.cap()
         };
         let now = now_s();
         let end = end.min(now + self.inner.settings.access_token_lifetime_s);
@@ -158,7 +193,7 @@ impl Aegis {
             exp: end,
             iat: now,
             jti: TokenSource::token_id(actor.credential().source(), Uuid::now_v7()),
-            client_id: "narrowed".to_owned(),
+            client_id: RESTRICTED_CLIENT_ID.to_owned(),
             epoch: actor.credential().epoch(),
             scope: cap.map(|cap| cap.to_string()),
             mfa_at: actor.mfa_at(),
@@ -189,16 +224,16 @@ impl Aegis {
         if !is_scope_visible(world, actor.subject(), &node.as_resource(), actor.context()) {
             return Err(no_such("scope", &limit.on));
         }
-        let is_within = |cap: Cap| {
+        if let Some(callers_cap) = actor.cap() {
             let scope_and_ancestors = world.chain(node).unwrap_or_default();
-            scope_and_ancestors.contains(&cap.node)
-                && role.actions().all(|action| world.role_has(cap.role, action.name))
-        };
-        if let Some(callers_cap) = actor.cap()
-            && !is_within(callers_cap)
-        {
-            let message = "the token is already restricted to less than that";
-            return Err(ApiError::new(ErrorKind::PermissionDenied, message));
+            let is_within_callers_cap = scope_and_ancestors.contains(&callers_cap.node)
+                && role
+                    .actions()
+                    .all(|action| world.role_has(callers_cap.role, action.name));
+            if !is_within_callers_cap {
+                let message = "the token is already restricted to less than that";
+                return Err(ApiError::new(ErrorKind::PermissionDenied, message));
+            }
         }
         Ok(Cap {
             role: role.into(),
@@ -218,14 +253,9 @@ impl Aegis {
         client_id: &str,
         issued_at: SystemTime,
     ) -> Result<String, ApiError> {
-        let holder = TokenHolder {
-            principal,
-            epoch,
-            mfa_at: None,
-            auth_at: None,
-        };
+        let holder = TokenHolder::without_sign_in(principal, epoch);
         let no_source = None;
-        self.access_token(holder, no_source, client_id, DEFAULT_AUDIENCE, issued_at)
+        self.sign_access_token(holder, no_source, client_id, DEFAULT_AUDIENCE, issued_at)
     }
 
     /// Signs an access token for one request of the web console. If the request creates credentials, the
@@ -246,12 +276,11 @@ impl Aegis {
             auth_at: Some(browser.auth_at()),
         };
         let now = now_ms();
-        let is_recent = now / 1000 < browser.auth_at() + CREDENTIALS_WINDOW_S;
         let audience = match credentials_audience {
-            Some(audience) if is_recent => audience,
+            Some(audience) if is_recent_sign_in(browser.auth_at(), now) => audience,
             _ => DEFAULT_AUDIENCE,
         };
-        self.access_token(
+        self.sign_access_token(
             holder,
             Some(browser.handle()),
             "console",
@@ -260,7 +289,7 @@ impl Aegis {
         )
     }
 
-    fn access_token(
+    fn sign_access_token(
         &self,
         holder: TokenHolder,
         source: Option<&str>,
@@ -291,15 +320,14 @@ impl Aegis {
         self.sign_token(|key| sign(&claims, key))
     }
 
-    /// Creates a session and its audit record in one transaction with `commit`. `method` tells the audit log
-    /// how the user signed in.
+    /// Creates a session and its audit record in one transaction with `commit`.
     pub(crate) async fn open_session(
         &self,
         holder: TokenHolder,
         client_id: &str,
         commit: Commit,
         actor: &AuditActor,
-        method: &str,
+        audit_detail: &str,
     ) -> Result<TokenResponse, ApiError> {
         let handle = Uuid::now_v7().to_string();
         let secret = Secret::new(SecretKind::Refresh, &handle, &random_bytes()?);
@@ -321,7 +349,7 @@ impl Aegis {
             actor,
             "session.open",
             &format!("session/{handle}"),
-            method,
+            audit_detail,
         );
         // `commit` may delete the device code that the user signed in with. Sign the tokens first, so that
         // the code is not used up if signing fails.
@@ -338,8 +366,10 @@ impl Aegis {
         audience: &str,
         refresh: Option<&Secret>,
     ) -> Result<TokenResponse, ApiError> {
+        let access_token =
+            self.sign_access_token(holder, Some(source), client_id, audience, SystemTime::now())?;
         Ok(TokenResponse {
-            access_token: self.access_token(holder, Some(source), client_id, audience, SystemTime::now())?,
+            access_token,
             token_type: "Bearer".to_owned(),
             expires_in: self.inner.settings.access_token_lifetime_s,
             refresh_token: refresh.map(Secret::reveal),
@@ -347,8 +377,8 @@ impl Aegis {
         })
     }
 
-    /// Returns the principal if it is enabled and still at `epoch`. Fails if the snapshot is too stale to
-    /// tell.
+    /// Returns the principal if it is enabled and still at `epoch`. Fails if this server's snapshot of the
+    /// policy is too stale to tell.
     pub(crate) fn active_principal(
         &self,
         id: PrincipalId,
@@ -372,8 +402,9 @@ impl Aegis {
     /// Returns the principal if it is enabled, whatever its epoch. This is the check for a new sign-in.
     pub(crate) fn enabled_principal(&self, id: PrincipalId) -> Result<Option<Principal>, ApiError> {
         let snapshot = self.authorizer().snapshot();
-        let epoch = snapshot.world().principal(id).map(|principal| principal.epoch);
-        self.active_principal(id, epoch.unwrap_or_default())
+        let current_epoch = snapshot.world().principal(id).map(|principal| principal.epoch);
+        // For an unknown principal the result is `None` with any epoch.
+        self.active_principal(id, current_epoch.unwrap_or_default())
     }
 
     /// Exchanges a refresh token for a new access token and refresh token. A request may be repeated for a
@@ -403,7 +434,7 @@ impl Aegis {
             let outcome = record.family().refresh(&presented, now, random_bytes()?);
             let Some(RefreshOutcome { next, rotation }) = outcome else {
                 // The token has been used before, so it may have been stolen.
-                self.end_session(&stored, &record, "session.refresh-reuse", caller)
+                self.end_session_and_audit(&stored, &record, "session.refresh-reuse", caller)
                     .await?;
                 return Err(SessionError::Ended);
             };
@@ -412,26 +443,22 @@ impl Aegis {
             let lacks_mfa = record.mfa_at.is_none() && self.requires_mfa(record.principal);
             let is_revoked = self.active_principal(record.principal, record.epoch)?.is_none();
             if is_revoked || lacks_mfa {
-                self.end_session(&stored, &record, "session.end-revoked", caller)
+                self.end_session_and_audit(&stored, &record, "session.end-revoked", caller)
                     .await?;
                 return Err(SessionError::Ended);
             }
 
-            let is_recent = |auth_at_s: u64| now / 1000 < auth_at_s + CREDENTIALS_WINDOW_S;
+            let signed_in_recently = record
+                .auth_at
+                .is_some_and(|auth_at| is_recent_sign_in(auth_at, now));
             let creates_credentials = audience != DEFAULT_AUDIENCE;
-            if creates_credentials && !record.auth_at.is_some_and(is_recent) {
+            if creates_credentials && !signed_in_recently {
                 return Err(SessionError::TooOld);
             }
 
-            let holder = TokenHolder {
-                principal: record.principal,
-                epoch: record.epoch,
-                mfa_at: record.mfa_at,
-                auth_at: record.auth_at,
-            };
             // Sign before committing, so that the caller's refresh token stays valid if signing fails.
             let tokens = self.token_response(
-                holder,
+                record.holder(),
                 presented.handle(),
                 &record.client_id,
                 audience,
@@ -462,7 +489,7 @@ impl Aegis {
         Err(SessionError::Ended)
     }
 
-    async fn end_session(
+    async fn end_session_and_audit(
         &self,
         stored: &StoredEntry,
         record: &SessionRecord,
@@ -471,7 +498,8 @@ impl Aegis {
     ) -> Result<(), ApiError> {
         let subject = Subject::User(record.principal);
         // The audit log fills in the user's name.
-        let actor = AuditActor::principal(&subject, "", caller);
+        let no_name = "";
+        let actor = AuditActor::principal(&subject, no_name, caller);
         let handle = stored.key.trim_start_matches(SESSIONS);
         // No revision guard: the session must end even if it was refreshed in the meantime.
         let commit = Commit::default().delete(&stored.key);
@@ -498,7 +526,8 @@ impl Aegis {
         let record: SessionRecord = stored.read()?;
         // The token is not compared with the session's current one. A superseded token must end the session
         // too, because a thief may hold the current token.
-        self.end_session(&stored, &record, "session.revoke", caller).await
+        self.end_session_and_audit(&stored, &record, "session.revoke", caller)
+            .await
     }
 
     /// Issues an access token to a service account that presents its secret.
@@ -537,12 +566,13 @@ impl Aegis {
         let audience = parse_audience(requested_audience)?;
         let id: PrincipalId = client_id.parse().map_err(|_| SessionError::Client)?;
         // Try one key at a time, because the matching key becomes the token's source.
-        for key in self.account_keys(id).await? {
+        for public_key in self.account_keys(id).await? {
+            let only_this_key = std::slice::from_ref(&public_key);
             if self
-                .accepts_assertion(&id.to_string(), std::slice::from_ref(&key), assertion)
+                .accepts_assertion(&id.to_string(), only_this_key, assertion)
                 .await?
             {
-                return self.account_tokens(id, &key, audience);
+                return self.account_tokens(id, &public_key, audience);
             }
         }
         Err(SessionError::Client)
@@ -565,12 +595,7 @@ impl Aegis {
         if account.kind != PrincipalKind::ServiceAccount {
             return Err(SessionError::Client);
         }
-        let holder = TokenHolder {
-            principal: id,
-            epoch,
-            mfa_at: None,
-            auth_at: None,
-        };
+        let holder = TokenHolder::without_sign_in(id, epoch);
         let no_refresh_token = None;
         Ok(self.token_response(holder, source, &id.to_string(), audience, no_refresh_token)?)
     }

@@ -3,11 +3,7 @@
 //! Between the first and the second factor, a browser has a short-lived pending session. It is stored under a
 //! separate key, so its cookie is not accepted as a full session.
 //!
-//! Authentication methods are named by their `amr` values (RFC 8176): `pwd` is a password, `otp` a one-time
-//! code, `pop` a passkey, and `mfa` says that there were two factors.
-//!
-//! A session's *handle* is its ID, which is the non-secret part of its cookie. A parameter named `previous`
-//! is the session that the browser had before this sign-in.
+//! A `Browser` is one such session. Its *handle* is its ID, which is the non-secret part of its cookie.
 
 use std::time::Duration;
 
@@ -28,7 +24,13 @@ use crate::sessions::revocation::RevocationAudit;
 use crate::store::openid_records::{
     AuthenticationEvent, BrowserRecord, browser_key, pending_mfa_browser_key,
 };
-use crate::store::{Commit, StoreError, StoredEntry};
+use crate::store::{Commit, StoreError};
+
+// Authentication methods, as values of the `amr` claim (RFC 8176).
+const AMR_PASSWORD: &str = "pwd";
+const AMR_ONE_TIME_CODE: &str = "otp";
+const AMR_PASSKEY: &str = "pop";
+const AMR_MULTI_FACTOR: &str = "mfa";
 
 pub(crate) const SESSION_LIFETIME: Duration = Duration::from_secs(12 * 3600);
 
@@ -41,7 +43,7 @@ pub enum BrowserSignIn {
     /// The user is signed in.
     Complete(Browser),
     /// A second factor is still required, and the cookie identifies the pending session. If the same user was
-    /// already signed in, the cookie also continues that earlier session.
+    /// already signed in, that earlier session stays valid under the new cookie.
     NeedsSecondFactor(Browser),
 }
 
@@ -70,7 +72,7 @@ impl Aegis {
     /// # Errors
     /// If the store is unavailable, or the policy snapshot is too stale to decide.
     pub async fn browser(&self, cookie: &str) -> Result<Option<Browser>, ApiError> {
-        let Some(browser) = self.load_browser(cookie, browser_key).await? else {
+        let Some(browser) = self.load_session(cookie, browser_key).await? else {
             return Ok(None);
         };
         let lacks_required_mfa = !browser.proof.is_mfa() && self.requires_mfa(browser.principal);
@@ -85,33 +87,35 @@ impl Aegis {
     /// # Errors
     /// Same as [`Self::browser`].
     pub async fn pending_browser(&self, cookie: &str) -> Result<Option<Browser>, ApiError> {
-        self.load_browser(cookie, pending_mfa_browser_key).await
+        self.load_session(cookie, pending_mfa_browser_key).await
     }
 
     /// Returns the browser session with this ID, unless it has ended or expired.
     pub(crate) async fn browser_session(&self, handle: &str) -> Result<Option<BrowserRecord>, StoreError> {
-        let stored = self.store().get(&browser_key(handle)).await?;
-        let record = stored
-            .as_ref()
-            .map(StoredEntry::read::<BrowserRecord>)
-            .transpose()?;
-        Ok(record.filter(|record| now_ms() < record.end_ms))
+        let Some(stored) = self.store().get(&browser_key(handle)).await? else {
+            return Ok(None);
+        };
+        let record: BrowserRecord = stored.read()?;
+        if now_ms() >= record.end_ms {
+            return Ok(None);
+        }
+        Ok(Some(record))
     }
 
-    /// Prepares the session of a user who has just authenticated. A live previous session of the same user
-    /// continues; any other previous session is ended.
+    /// Prepares the session of a user who has just authenticated. `previous_session` is the one that the
+    /// browser had before. It continues if it is live and belongs to the same user, and is ended otherwise.
     async fn prepare_session(
         &self,
         user: AuthenticatedUser<'_>,
         methods: &[&str],
-        previous: Option<&Browser>,
+        previous_session: Option<&Browser>,
         mut commit: Commit,
     ) -> Result<PreparedSession, ApiError> {
         let AuthenticatedUser { principal, account } = user;
         let mut handle = Uuid::now_v7().to_string();
         let mut continued = None;
-        if let Some(previous) = previous
-            && let Some(stored) = self.store().get(&browser_key(&previous.handle)).await?
+        if let Some(previous_session) = previous_session
+            && let Some(stored) = self.store().get(&browser_key(&previous_session.handle)).await?
         {
             let record: BrowserRecord = stored.read()?;
             // A user's epoch is raised to revoke all of that user's sessions.
@@ -119,12 +123,12 @@ impl Aegis {
             if record.principal == principal && is_live {
                 // The guard keeps a concurrent sign-out from being undone.
                 commit = commit.guard(stored.key, stored.mod_revision);
-                handle = previous.handle.clone();
+                handle = previous_session.handle.clone();
                 continued = Some(record);
             } else {
                 self.end_browser_session(
                     record.principal,
-                    &previous.handle,
+                    &previous_session.handle,
                     &AuditActor::system(),
                     "replaced by a new session",
                 )
@@ -157,12 +161,13 @@ impl Aegis {
         user: AuthenticatedUser<'_>,
         methods: &[&str],
         audit_detail: &str,
-        previous: Option<&Browser>,
+        previous_session: Option<&Browser>,
         commit: Commit,
         caller: &Caller,
     ) -> Result<Browser, ApiError> {
-        let PreparedSession { browser, commit, .. } =
-            self.prepare_session(user, methods, previous, commit).await?;
+        let PreparedSession { browser, commit, .. } = self
+            .prepare_session(user, methods, previous_session, commit)
+            .await?;
         let commit = commit.put(
             browser_key(&browser.handle),
             &browser.record(SESSION_LIFETIME, caller),
@@ -180,7 +185,7 @@ impl Aegis {
 
     /// Returns the live session that the cookie identifies. `key_for_handle` selects full or pending
     /// sessions.
-    async fn load_browser(
+    async fn load_session(
         &self,
         cookie: &str,
         key_for_handle: fn(&str) -> String,
@@ -216,12 +221,19 @@ impl Aegis {
         &self,
         username: &str,
         password: &str,
-        previous: Option<&Browser>,
+        previous_session: Option<&Browser>,
         caller: &Caller,
     ) -> Result<BrowserSignIn, ApiError> {
         let (principal, account) = self.verify_password(username, password, caller).await?;
-        self.after_first_factor(principal, &account, "pwd", "by password", previous, caller)
-            .await
+        self.after_first_factor(
+            principal,
+            &account,
+            AMR_PASSWORD,
+            "by password",
+            previous_session,
+            caller,
+        )
+        .await
     }
 
     /// Continues a sign-in after the first factor: starts a session, or a pending session if a second factor
@@ -232,16 +244,24 @@ impl Aegis {
         account: &Principal,
         method: &str,
         audit_detail: &str,
-        previous: Option<&Browser>,
+        previous_session: Option<&Browser>,
         caller: &Caller,
     ) -> Result<BrowserSignIn, ApiError> {
         let user = AuthenticatedUser { principal, account };
         let methods = [method];
         let needs_second_factor = self.requires_mfa(principal) || self.has_factor(principal).await?;
         if !needs_second_factor {
-            let started =
-                self.start_session(user, &methods, audit_detail, previous, Commit::default(), caller);
-            return Ok(BrowserSignIn::Complete(started.await?));
+            let browser = self
+                .start_session(
+                    user,
+                    &methods,
+                    audit_detail,
+                    previous_session,
+                    Commit::default(),
+                    caller,
+                )
+                .await?;
+            return Ok(BrowserSignIn::Complete(browser));
         }
 
         let PreparedSession {
@@ -249,7 +269,7 @@ impl Aegis {
             mut commit,
             continued,
         } = self
-            .prepare_session(user, &methods, previous, Commit::default())
+            .prepare_session(user, &methods, previous_session, Commit::default())
             .await?;
         if let Some(mut session) = continued {
             // The existing session moves to the new cookie, and keeps its earlier authentication until the
@@ -285,14 +305,16 @@ impl Aegis {
     ) -> Result<Browser, ApiError> {
         let account = self.active_principal(pending.principal, pending.epoch)?;
         let account = account.ok_or_else(|| ApiError::new(ErrorKind::FailedPrecondition, "sign in again"))?;
-        let methods = [pending.first_method(), method, "mfa"];
+        let methods = [pending.first_method(), method, AMR_MULTI_FACTOR];
         let audit_detail = pending.describe_two_factors("code");
         let commit = commit.delete(pending_mfa_browser_key(&pending.handle));
         let user = AuthenticatedUser {
             principal: pending.principal,
             account: &account,
         };
-        self.start_session(user, &methods, &audit_detail, Some(pending), commit, caller)
+        // A full session with the same handle, if there is one, continues as the previous session.
+        let previous_session = Some(pending);
+        self.start_session(user, &methods, &audit_detail, previous_session, commit, caller)
             .await
     }
 
@@ -307,7 +329,7 @@ impl Aegis {
         caller: &Caller,
     ) -> Result<Browser, ApiError> {
         let pending = self
-            .load_browser(cookie, pending_mfa_browser_key)
+            .load_session(cookie, pending_mfa_browser_key)
             .await?
             .ok_or_else(|| {
                 ApiError::new(
@@ -316,7 +338,7 @@ impl Aegis {
                 )
             })?;
         self.check_factor(pending.principal, code, caller).await?;
-        self.complete_sign_in(&pending, "otp", Commit::default(), caller)
+        self.complete_sign_in(&pending, AMR_ONE_TIME_CODE, Commit::default(), caller)
             .await
     }
 
@@ -328,12 +350,12 @@ impl Aegis {
     pub async fn sign_in_with_passkey(
         &self,
         assertion: &PasskeyAssertion<'_>,
-        pending: Option<&str>,
-        previous: Option<&Browser>,
+        pending_cookie: Option<&str>,
+        previous_session: Option<&Browser>,
         caller: &Caller,
     ) -> Result<Browser, ApiError> {
-        let pending = match pending {
-            Some(cookie) => self.load_browser(cookie, pending_mfa_browser_key).await?,
+        let pending = match pending_cookie {
+            Some(cookie) => self.load_session(cookie, pending_mfa_browser_key).await?,
             None => None,
         };
         let (principal, mut commit) = self.check_passkey(assertion, caller).await?;
@@ -341,7 +363,7 @@ impl Aegis {
             .enabled_principal(principal)?
             .ok_or_else(|| ApiError::new(ErrorKind::Unauthenticated, "this passkey's account is disabled"))?;
 
-        let mut methods = vec!["pop", "mfa"];
+        let mut methods = vec![AMR_PASSKEY, AMR_MULTI_FACTOR];
         let mut audit_detail = "by passkey".to_owned();
         if let Some(pending) = &pending {
             commit = commit.delete(pending_mfa_browser_key(&pending.handle));
@@ -355,8 +377,9 @@ impl Aegis {
             principal,
             account: &account,
         };
-        let started = self.start_session(user, &methods, &audit_detail, previous, commit, caller);
-        let browser = started.await?;
+        let browser = self
+            .start_session(user, &methods, &audit_detail, previous_session, commit, caller)
+            .await?;
         self.inner.metrics.record_sign_in(true);
         Ok(browser)
     }
@@ -364,11 +387,12 @@ impl Aegis {
     /// Signs a browser out. This also ends the refresh tokens that OAuth clients got through its session,
     /// except those for offline access.
     pub async fn sign_out_browser(&self, browser: &Browser, caller: &Caller) -> Result<(), ApiError> {
+        let no_detail = "";
         self.end_browser_session(
             browser.principal,
             &browser.handle,
             &browser.audit_actor(caller),
-            "",
+            no_detail,
         )
         .await
     }

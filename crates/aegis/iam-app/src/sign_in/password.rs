@@ -28,6 +28,13 @@ fn invalid_credentials() -> ApiError {
     ApiError::new(ErrorKind::Unauthenticated, "incorrect username or password")
 }
 
+/// The result of comparing a password with the hash that Aegis stores.
+struct LocalCheck {
+    matches: bool,
+    /// The stored hash was imported, and uses another algorithm or cost than Aegis does.
+    is_imported_hash: bool,
+}
+
 impl Aegis {
     /// Verifies a password for a username or verified email address, locally or at the user's directory, and
     /// returns the user. An unknown name takes as long as a wrong password.
@@ -48,69 +55,55 @@ impl Aegis {
         let user = find_user(&snapshot, username).or_else(|| find_by_email(&snapshot, username));
         let user_id = user.map(|(id, _)| id);
 
-        // Check the local password. An unknown name causes the same reads, with an ID that no user has, and
-        // the same hashing. The response time therefore does not reveal whether the user exists.
+        // An unknown name causes the same reads, with an ID that no user has, and the same hashing. The
+        // response time therefore does not reveal whether the user exists.
         let nobody = PrincipalId::from_uuid(uuid::Uuid::nil());
-        let key = password_key(user_id.unwrap_or(nobody));
-        let stored = self.store().get(&key).await?;
-        let password_revision = stored
-            .as_ref()
-            .map_or(ABSENT_REVISION, |stored| stored.mod_revision);
-        let record = match stored {
-            Some(stored) => Some(stored.read::<PasswordRecord>()?),
-            None => None,
-        };
-        // An imported hash uses another algorithm or cost than Aegis does.
-        let is_imported_hash = record
-            .as_ref()
-            .is_some_and(|record| !password::is_current(&record.hash));
+        let (record, password_revision) = self.read_password_record(user_id.unwrap_or(nobody)).await?;
         let ldap = Ldap::new(self);
         let directories = ldap.stored_directories().await?;
-        let local_password_matches = self
-            .inner
-            .hashing
-            .verify(password, record.map(|record| record.hash))
-            .await?;
+        let local_check = self.check_local_password(password, record).await?;
 
-        // Decide whose password this is, if anyone's. The local check counts only for local users. A
-        // directory checks the password of its own users, and of names that Aegis does not know yet.
+        // The local check counts only for local users. A directory checks the password of its own users, and
+        // of names that Aegis does not know yet.
         let is_local = |id| {
             snapshot
                 .profile(id)
                 .is_none_or(|profile| profile.directory.is_none())
         };
-        let verified = match user {
-            Some((id, user)) if is_local(id) => {
-                if local_password_matches {
-                    Some((id, user.clone()))
-                } else {
-                    None
-                }
+        let mut verified_user = None;
+        if let Some((id, user)) = user
+            && is_local(id)
+        {
+            if local_check.matches {
+                verified_user = Some((id, user.clone()));
             }
-            _ => {
-                let verified_id = ldap
-                    .verify_password(&directories, user_id, username, password)
-                    .await
-                    .inspect_err(|_| count_failure())?;
-                // The directory may have just created or updated the user.
-                let latest = self.inner.authorizer.snapshot();
-                match verified_id {
-                    Some(id) => latest.world().principal(id).map(|user| (id, user.clone())),
-                    None => None,
-                }
+        } else {
+            let verified_id = ldap
+                .verify_password(&directories, user_id, username, password)
+                .await
+                .inspect_err(|_| count_failure())?;
+            // The directory may have just created or updated the user.
+            let latest = self.inner.authorizer.snapshot();
+            if let Some(id) = verified_id
+                && let Some(user) = latest.world().principal(id)
+            {
+                verified_user = Some((id, user.clone()));
             }
-        };
+        }
 
-        // Return on success. Otherwise find the user and the reason for the audit log.
-        let (failed_user, reason) = match verified {
-            Some((id, user)) if !user.disabled => {
-                self.inner.metrics.record_sign_in(true);
-                let needs_rehash = local_password_matches && is_imported_hash;
-                if needs_rehash && let Err(error) = self.rehash(id, password, password_revision).await {
-                    tracing::info!(%error, "an imported password hash stays until the next sign-in");
-                }
-                return Ok((id, user));
+        if let Some((id, user)) = &verified_user
+            && !user.disabled
+        {
+            self.inner.metrics.record_sign_in(true);
+            let needs_rehash = local_check.matches && local_check.is_imported_hash;
+            if needs_rehash && let Err(error) = self.rehash(*id, password, password_revision).await {
+                tracing::info!(%error, "an imported password hash stays until the next sign-in");
             }
+            return Ok((*id, user.clone()));
+        }
+
+        // The sign-in has failed. Only the audit log learns why.
+        let (failed_user, reason) = match verified_user {
             Some((id, _)) => (Some(id), "the user is disabled"),
             None if user_id.is_some() => (user_id, "incorrect password"),
             None => (None, "unknown username"),
@@ -119,6 +112,32 @@ impl Aegis {
         self.inner.metrics.record_sign_in(false);
         self.record_failed_sign_in(failed_user, reason, caller).await;
         Err(invalid_credentials())
+    }
+
+    /// Returns the user's password record, if there is one, and the revision that guards a write of it.
+    async fn read_password_record(
+        &self,
+        user: PrincipalId,
+    ) -> Result<(Option<PasswordRecord>, i64), ApiError> {
+        match self.store().get(&password_key(user)).await? {
+            Some(stored) => Ok((Some(stored.read()?), stored.mod_revision)),
+            None => Ok((None, ABSENT_REVISION)),
+        }
+    }
+
+    /// Compares the password with the stored hash. Without a record, this takes as long and does not match.
+    async fn check_local_password(
+        &self,
+        password: &str,
+        record: Option<PasswordRecord>,
+    ) -> Result<LocalCheck, ApiError> {
+        let hash = record.map(|record| record.hash);
+        let is_imported_hash = hash.as_ref().is_some_and(|hash| !password::is_current(hash));
+        let matches = self.inner.hashing.verify(password, hash).await?;
+        Ok(LocalCheck {
+            matches,
+            is_imported_hash,
+        })
     }
 
     /// Replaces an imported hash with one of Aegis's own, unless the password has changed since it was read.

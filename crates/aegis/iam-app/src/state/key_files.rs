@@ -6,8 +6,10 @@
 //!
 //! Keys are transferred between Aegis servers over mutual TLS. They never pass through Chainfire, where
 //! anyone who has the old key could decrypt them.
+//!
+//! Aegis is the identity service, and FlashDNS the DNS service. Each has its own file.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -26,8 +28,10 @@ use crate::store::records::VERSION;
 use crate::store::rotation_records::{KEY_HOLDERS, KeyHolderRecord, RotationRecord};
 use crate::store::{Commit, Store};
 
+/// The machine's name in a single-machine cluster.
+pub(crate) const LOCAL_MACHINE: &str = "local";
 /// FlashDNS's seal key file, in the same directory as Aegis's. Its new keys are derived from Aegis's keys.
-const DNS_FILE: &str = "dns-seal.key";
+const FLASHDNS_KEY_FILE: &str = "dns-seal.key";
 const FETCH_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The seal key files of this server's machine.
@@ -54,12 +58,18 @@ fn load(file: &Path) -> Result<Keyring, ApiError> {
     Keyring::load(file).map_err(|error| ApiError::internal("reading the seal key", error))
 }
 
-/// Adds keys to a keyring file, and makes `current` the sealing key unless a newer one is already active.
-fn extend_keyring_file(file: &Path, keys: impl Iterator<Item = Key>, current: &Key) -> Result<(), ApiError> {
+/// Adds keys to a keyring file, and activates `active_key` unless a newer key is already active.
+fn extend_keyring_file(
+    file: &Path,
+    keys: impl Iterator<Item = Key>,
+    active_key: &Key,
+) -> Result<(), ApiError> {
     let before = load(file)?;
     let mut keyring = before.clone();
-    keys.for_each(|key| keyring.add(key));
-    keyring.activate(current);
+    for key in keys {
+        keyring.add(key);
+    }
+    keyring.activate(active_key);
     if keyring == before {
         return Ok(());
     }
@@ -89,7 +99,10 @@ impl KeyFiles {
 
     /// Checks that the files are writable by rewriting them unchanged.
     pub(crate) fn check_writable(&self) -> Result<(), ApiError> {
-        let files = [self.seal_key.clone(), self.seal_key.with_file_name(DNS_FILE)];
+        let files = [
+            self.seal_key.clone(),
+            self.seal_key.with_file_name(FLASHDNS_KEY_FILE),
+        ];
         for file in &files {
             if file.exists() {
                 let keyring = load(file)?;
@@ -108,7 +121,7 @@ impl KeyFiles {
 
     /// Adds the keys of `keyring` to Aegis's file, and the keys derived from them to FlashDNS's.
     fn write_keyring(&self, keyring: &Keyring) -> Result<(), ApiError> {
-        let dns_file = self.seal_key.with_file_name(DNS_FILE);
+        let dns_file = self.seal_key.with_file_name(FLASHDNS_KEY_FILE);
         if dns_file.exists() {
             let derive = |key: &Key| hmac_sha256(key, b"flashdns seal key");
             // FlashDNS began with an independent key of its own. Only the keys that rotations have added are
@@ -119,12 +132,12 @@ impl KeyFiles {
         extend_keyring_file(&self.seal_key, keyring.keys().copied(), keyring.current())
     }
 
-    /// Builds this machine's report. `seal_key` is the ID of the rotation's key, if the machine has it.
-    pub(crate) fn report(&self, seal_key: Option<String>, is_active: bool) -> KeyHolderRecord {
+    /// Builds this machine's report. `stored_key_id` is the ID of the rotation's key, if the machine has it.
+    pub(crate) fn report(&self, stored_key_id: Option<String>, is_active: bool) -> KeyHolderRecord {
         KeyHolderRecord {
             v: VERSION,
             url: self.url.clone(),
-            seal_key,
+            seal_key: stored_key_id,
             is_active,
         }
     }
@@ -153,61 +166,86 @@ impl KeyFiles {
     /// 503 if the store is unavailable, or if a key that is already in use cannot be fetched.
     pub async fn sync(&self, store: &Store) -> Result<(), ApiError> {
         let (rotation, _) = RotationRecord::read(store).await?;
-        let holders = KeyHolderRecord::list(store).await?;
+        let reports = KeyHolderRecord::list(store).await?;
         let machine = self.machine();
-        // Until the rotation's key is found, report that it is neither stored nor active.
-        let mut report = self.report(None, false);
-        if let Some(new_key_id) = &rotation.seal_key {
-            let mut keyring = load(&self.seal_key)?;
-            let removed = self.removed_machines()?;
-            // If this machine lacks the key, fetch it from one that has reported it.
-            for (other_machine, holder) in &holders {
-                if find_key(&keyring, new_key_id).is_some() {
-                    break;
-                }
-                let is_source = *other_machine != machine
-                    && !removed.contains(other_machine)
-                    && rotation.is_stored_by(holder);
-                if is_source
-                    && let Some(url) = &holder.url
-                    && let Some(fetched) = self.fetch(url).await
-                {
-                    keyring = fetched;
-                }
-            }
-
-            // While the key is being distributed, some machines cannot decrypt with it yet. So no machine
-            // encrypts with it before that phase is over.
-            let is_active = rotation.phase != RotationPhase::DistributingSealKey;
-            if let Some(key) = find_key(&keyring, new_key_id) {
-                if is_active {
-                    keyring.activate(&key);
-                }
-                self.write_keyring(&keyring)?;
-                report = self.report(Some(new_key_id.clone()), is_active);
-            } else if is_active {
-                let message = format!(
-                    "`{}` lacks the current seal key; start another control-plane node, or copy the file from one",
-                    self.seal_key.display()
-                );
-                return Err(ApiError::new(ErrorKind::Unavailable, message));
-            }
-        }
+        let report = match &rotation.seal_key {
+            Some(new_key_id) => self.install_key(new_key_id, &rotation, &reports).await?,
+            None => self.report_without_key(),
+        };
 
         // A single machine has nothing to report before its first rotation.
         let is_multi_machine = self.url.is_some();
         let must_report = is_multi_machine || rotation.seal_key.is_some();
-        if must_report && holders.get(&machine) != Some(&report) {
+        if must_report && reports.get(&machine) != Some(&report) {
             store
                 .commit(Commit::default().put(format!("{KEY_HOLDERS}{machine}"), &report))
                 .await?;
         }
         Ok(())
     }
-}
 
-/// The machine's name in a single-machine cluster.
-pub(crate) const LOCAL_MACHINE: &str = "local";
+    fn report_without_key(&self) -> KeyHolderRecord {
+        let is_active = false;
+        self.report(None, is_active)
+    }
+
+    /// Writes the rotation's key to the key files, and activates it if the phase allows. Returns the report
+    /// that describes the result.
+    async fn install_key(
+        &self,
+        new_key_id: &str,
+        rotation: &RotationRecord,
+        reports: &BTreeMap<String, KeyHolderRecord>,
+    ) -> Result<KeyHolderRecord, ApiError> {
+        let mut keyring = self.find_keyring_with(new_key_id, rotation, reports).await?;
+        // While the key is being distributed, some machines cannot decrypt with it yet. So no machine
+        // encrypts with it before that phase is over.
+        let must_be_active = rotation.phase != RotationPhase::DistributingSealKey;
+        let Some(key) = find_key(&keyring, new_key_id) else {
+            if !must_be_active {
+                // Nothing is encrypted with the key yet, so a later call may still fetch it in time.
+                return Ok(self.report_without_key());
+            }
+            let message = format!(
+                "`{}` lacks the current seal key; start another control-plane node, or copy the file from one",
+                self.seal_key.display()
+            );
+            return Err(ApiError::new(ErrorKind::Unavailable, message));
+        };
+        if must_be_active {
+            keyring.activate(&key);
+        }
+        self.write_keyring(&keyring)?;
+        Ok(self.report(Some(new_key_id.to_owned()), must_be_active))
+    }
+
+    /// Returns this machine's keyring if it has the key. Otherwise fetches the keyrings of the machines that
+    /// have reported the key, until one has it. If none does, the returned keyring lacks the key.
+    async fn find_keyring_with(
+        &self,
+        new_key_id: &str,
+        rotation: &RotationRecord,
+        reports: &BTreeMap<String, KeyHolderRecord>,
+    ) -> Result<Keyring, ApiError> {
+        let own_machine = self.machine();
+        let mut keyring = load(&self.seal_key)?;
+        let removed = self.removed_machines()?;
+        for (machine, report) in reports {
+            if find_key(&keyring, new_key_id).is_some() {
+                break;
+            }
+            let is_other_member = *machine != own_machine && !removed.contains(machine);
+            if is_other_member
+                && rotation.is_stored_by(report)
+                && let Some(url) = &report.url
+                && let Some(fetched) = self.fetch(url).await
+            {
+                keyring = fetched;
+            }
+        }
+        Ok(keyring)
+    }
+}
 
 #[cfg(test)]
 mod tests {
@@ -221,9 +259,11 @@ mod tests {
             return;
         };
         let file = scenario.dir().join("seal.key");
-        std::fs::write(&file, Keyring::new([1; 32]).to_bytes()).unwrap();
+        let old_key = [1; 32];
+        let new_key = [2; 32];
+        std::fs::write(&file, Keyring::new(old_key).to_bytes()).unwrap();
         scenario.assume_durable();
-        extend_keyring_file(&file, std::iter::once([2; 32]), &[2; 32]).unwrap();
+        extend_keyring_file(&file, std::iter::once(new_key), &new_key).unwrap();
         scenario.acknowledge("add a key");
     }
 }

@@ -39,7 +39,7 @@ fn issuer_key(url: &str) -> String {
     format!("{ISSUERS}{}", SecretHash::of(url).as_str())
 }
 
-fn renewed_record(url: &str, now_s: u64) -> IssuerRecord {
+fn record_valid_from(url: &str, now_s: u64) -> IssuerRecord {
     IssuerRecord {
         v: VERSION,
         url: url.to_owned(),
@@ -87,6 +87,7 @@ impl Aegis {
             .accepted_issuers()
             .into_iter()
             .find(|url| is_same_origin(url, &requested));
+        // In a cluster without a public name, `node_url` directs the client to the node that it has reached.
         Self {
             inner: self.inner.clone(),
             address: self.address,
@@ -107,9 +108,13 @@ impl Aegis {
     pub(crate) fn accepted_issuers(&self) -> Vec<String> {
         let own_url = self.settings().public_url.as_str();
         let snapshot = self.authorizer().snapshot();
-        let published = snapshot.issuers(now_s()).map(|record| record.url.as_str());
-        let urls = std::iter::once(own_url).chain(published.filter(|url| *url != own_url));
-        urls.map(str::to_owned).collect()
+        let mut urls = vec![own_url.to_owned()];
+        for record in snapshot.issuers(now_s()) {
+            if record.url != own_url {
+                urls.push(record.url.clone());
+            }
+        }
+        urls
     }
 
     /// Returns the issuer to verify `token` against: the token's own issuer if that is accepted, and
@@ -123,23 +128,20 @@ impl Aegis {
     /// Publishes or renews this server's issuer and removes expired ones. Every replica calls this before it
     /// serves, and then periodically.
     ///
-    /// `previous` is the issuer that the cluster used under an older release, which did not publish issuers.
-    /// It is published too, but only at the first start after the upgrade.
+    /// `legacy_issuer` is the issuer that the cluster used under an older release, which did not publish
+    /// issuers. It is published too, but only at the first start after the upgrade.
     ///
     /// # Errors
     /// 409 if the policy changed concurrently.
-    pub async fn publish_issuer(&self, previous: Option<&str>, now_s: u64) -> Result<(), ApiError> {
-        let own_record = renewed_record(&self.settings().public_url, now_s);
-        let key = issuer_key(&own_record.url);
-        let PolicyVersion {
-            generation,
-            revision: policy_revision,
-        } = self.policy_version().await?;
+    pub async fn publish_issuer(&self, legacy_issuer: Option<&str>, now_s: u64) -> Result<(), ApiError> {
+        let own_record = record_valid_from(&self.settings().public_url, now_s);
+        let own_key = issuer_key(&own_record.url);
+        let policy_version = self.policy_version().await?;
         let stored_issuers = self.store().list(ISSUERS).await?;
         // The generation counts policy changes. A cluster that has had changes but has no published issuer
         // must have been running an older release.
-        let is_first_start_after_upgrade = stored_issuers.is_empty() && generation > 1;
-        let previous = match previous {
+        let is_first_start_after_upgrade = stored_issuers.is_empty() && policy_version.generation > 1;
+        let legacy_issuer = match legacy_issuer {
             Some(url) if is_first_start_after_upgrade && url != own_record.url => Some(url),
             _ => None,
         };
@@ -150,7 +152,7 @@ impl Aegis {
         let mut has_other_issuers = false;
         for stored in stored_issuers {
             let record: IssuerRecord = stored.read()?;
-            if stored.key == key {
+            if stored.key == own_key {
                 own_stored_record = Some(record);
             } else if record.expires_s <= now_s {
                 commit = commit.delete(stored.key);
@@ -159,31 +161,46 @@ impl Aegis {
             }
         }
 
-        let is_additional_issuer = own_stored_record.is_none() && (has_other_issuers || previous.is_some());
+        let is_additional_issuer =
+            own_stored_record.is_none() && (has_other_issuers || legacy_issuer.is_some());
         if is_additional_issuer {
-            return self.publish_additional_issuer(&own_record, previous, now_s).await;
+            return self
+                .publish_additional_issuer(&own_record, legacy_issuer, now_s)
+                .await;
         }
 
-        // Store the cluster's first issuer, or renew a stored one at most once a day.
-        let is_write_due =
-            own_stored_record.is_none_or(|record| record.expires_s + DAY_S <= own_record.expires_s);
+        let is_write_due = match own_stored_record {
+            // Renew a stored issuer only if that extends it by a day or more.
+            Some(stored) => stored.expires_s + DAY_S <= own_record.expires_s,
+            // This is the cluster's first issuer.
+            None => true,
+        };
         if is_write_due {
-            commit = commit.put(&key, &own_record);
+            commit = commit.put(&own_key, &own_record);
         }
         if commit.puts.is_empty() && commit.deletes.is_empty() {
             return Ok(());
         }
+        self.commit_without_audit(commit, policy_version).await
+    }
 
-        // This write does not change which issuers are accepted now, so it has no audit record.
-        //
-        // For that reason it must keep the generation. Each server saves the policy to a file whenever the
-        // audit log grows (see `restore.rs`). A new generation without an audit record would make that file
-        // look older than the next backup.
+    /// Commits writes that do not change which issuers are accepted now, and so need no audit record. Fails
+    /// if the policy has changed since `policy_version`.
+    async fn commit_without_audit(
+        &self,
+        commit: Commit,
+        policy_version: PolicyVersion,
+    ) -> Result<(), ApiError> {
+        // The generation must stay the same. Each server saves the policy to a file whenever the audit log
+        // grows (see `restore.rs`). A new generation without an audit record would make that file look older
+        // than the next backup.
         let policy = PolicyRecord {
             v: VERSION,
-            generation,
+            generation: policy_version.generation,
         };
-        let commit = commit.guard(POLICY_KEY, policy_revision).put(POLICY_KEY, &policy);
+        let commit = commit
+            .guard(POLICY_KEY, policy_version.revision)
+            .put(POLICY_KEY, &policy);
         let revision = self.store().commit(commit).await?;
         self.authorizer()
             .wait_for_revision(revision, CATCH_UP_TIMEOUT)
@@ -191,17 +208,17 @@ impl Aegis {
         Ok(())
     }
 
-    /// Publishes this server's issuer, and `previous` if given. An additional issuer changes which tokens
-    /// are valid, so this is an audited policy change.
+    /// Publishes this server's issuer, and `legacy_issuer` if given. An additional issuer changes which
+    /// tokens are valid, so this is an audited policy change.
     async fn publish_additional_issuer(
         &self,
         own_record: &IssuerRecord,
-        previous: Option<&str>,
+        legacy_issuer: Option<&str>,
         now_s: u64,
     ) -> Result<(), ApiError> {
         let mut commit = Commit::default().put(issuer_key(&own_record.url), own_record);
-        if let Some(url) = previous {
-            commit = commit.put(issuer_key(url), &renewed_record(url, now_s));
+        if let Some(url) = legacy_issuer {
+            commit = commit.put(issuer_key(url), &record_valid_from(url, now_s));
         }
         let plan = |_: &Snapshot| {
             Ok(Plan {
@@ -245,7 +262,7 @@ impl Aegis {
         context.check(MANAGE_ACTION, &ResourceRef::Root)?;
         refuse_ordinary_token(context)?;
         let now_s = now_s();
-        let record = renewed_record(validate_issuer_url(url)?, now_s);
+        let record = record_valid_from(validate_issuer_url(url)?, now_s);
         let providers = self.provider_records().await?;
         if providers.iter().any(|provider| provider.issuer == record.url) {
             let message = format!("`{}` is the issuer of an identity provider", record.url);
@@ -253,6 +270,7 @@ impl Aegis {
         }
 
         self.mutate(context, |snapshot| {
+            // Check again, on the snapshot that the change is committed against.
             context.check(MANAGE_ACTION, &ResourceRef::Root)?;
             let other_issuers = snapshot
                 .issuers(now_s)

@@ -32,8 +32,9 @@ const RESEAL_PAGE_RECORDS: usize = MAX_PAGE_RECORDS / 10;
 
 /// Returns the next step of the CA replacement, or `None` if it is complete.
 ///
-/// An administrator may have started a replacement before the rotation. That one is finished first. Its new
-/// CA is in `old_authorities` too, so a second replacement follows.
+/// `old_authorities` lists the CAs that the rotation must retire. If an administrator began a replacement
+/// before the rotation, that replacement is finished first. Its new CA is on the list too, so a second
+/// replacement follows.
 fn next_ca_step(rotation: &RotationRecord, authorities: &AuthoritiesRecord) -> Option<AuthorityStep> {
     if authorities.next.is_some() {
         Some(AuthorityStep::Activate)
@@ -60,12 +61,15 @@ impl Aegis {
         match rotation.phase {
             RotationPhase::DistributingSealKey | RotationPhase::ActivatingSealKey => {
                 let must_be_active = rotation.phase == RotationPhase::ActivatingSealKey;
-                let is_ready = |holder: &KeyHolderRecord| {
-                    rotation.is_stored_by(holder) && (holder.is_active || !must_be_active)
-                };
-                let mut members = self.member_reports().await?;
-                members.retain(|_, holder| !is_ready(holder));
-                Ok(members.into_keys().collect())
+                let mut blockers = Vec::new();
+                for (machine, report) in self.member_reports().await? {
+                    let lacks_key = !rotation.is_stored_by(&report);
+                    let lacks_activation = must_be_active && !report.is_active;
+                    if lacks_key || lacks_activation {
+                        blockers.push(machine);
+                    }
+                }
+                Ok(blockers)
             }
             RotationPhase::ReplacingCa => {
                 let (authorities, _) = self.authorities_record().await?;
@@ -106,13 +110,8 @@ impl Aegis {
         }
 
         let removed = self.removed_key_holders().await?;
-        // No machine has the new key if the rotation has just been requested, or if a crash has lost the key.
-        let is_key_missing = if rotation.phase == RotationPhase::DistributingSealKey {
-            let reports = self.member_reports().await?;
-            !reports.values().any(|holder| rotation.is_stored_by(holder))
-        } else {
-            false
-        };
+        let is_key_missing = rotation.phase == RotationPhase::DistributingSealKey
+            && !self.has_any_member_stored_key(&rotation).await?;
         // A machine that is removed during the rotation may already have the new keys, so the rotation
         // restarts.
         let has_newly_removed_machine = !removed.is_subset(&rotation.removed);
@@ -122,14 +121,22 @@ impl Aegis {
         } else if rotation.phase == RotationPhase::ReplacingCa {
             // The previous phase replaced the token signing key. Load the new one.
             self.sync_signing_keys().await?;
-            self.replace_ca(rotation, rotation_revision).await?;
+            self.advance_ca_replacement(rotation, rotation_revision).await?;
         } else if self.rotation_blockers(&rotation).await?.is_empty() {
             self.finish_seal_phase(rotation, rotation_revision).await?;
         }
         Ok(true)
     }
 
-    async fn record_step(
+    /// Returns whether any machine has the rotation's key. None has if the rotation has just been requested,
+    /// or if a crash has lost the key.
+    async fn has_any_member_stored_key(&self, rotation: &RotationRecord) -> Result<bool, ApiError> {
+        let reports = self.member_reports().await?;
+        Ok(reports.values().any(|report| rotation.is_stored_by(report)))
+    }
+
+    /// Stores `next` as the state of the rotation, in one transaction with `commit` and an audit record.
+    async fn commit_step(
         &self,
         commit: Commit,
         next: &RotationRecord,
@@ -143,10 +150,10 @@ impl Aegis {
         Ok(())
     }
 
-    /// Creates a new seal key.
+    /// Creates a new seal key, and starts the rotation from its first phase.
     ///
     /// The key's ID is committed before the key is written to disk, so that only one server's key wins. A
-    /// crash between the two loses the key. The machine then reports that it lacks the key, and another one
+    /// crash between the two loses the key. The machine then reports that it lacks the key, and a further key
     /// is created. No data is lost, because nothing is sealed with a key until every machine has it on disk.
     async fn create_seal_key(
         &self,
@@ -161,7 +168,7 @@ impl Aegis {
         let is_active = false;
         let report = files.report(rotation.seal_key.clone(), is_active);
         let commit = Commit::default().put(format!("{KEY_HOLDERS}{}", files.machine()), &report);
-        self.record_step(commit, &rotation, rotation_revision, "created a seal key")
+        self.commit_step(commit, &rotation, rotation_revision, "created a seal key")
             .await?;
         files.add(key)
     }
@@ -172,7 +179,6 @@ impl Aegis {
         mut rotation: RotationRecord,
         rotation_revision: i64,
     ) -> Result<(), ApiError> {
-        let mut commit = Commit::default();
         let description = match rotation.phase {
             RotationPhase::DistributingSealKey => {
                 rotation.phase = RotationPhase::ActivatingSealKey;
@@ -184,19 +190,37 @@ impl Aegis {
             }
             // `Resealing`. The caller handles the other phases.
             _ => {
-                self.reseal(rotation_revision).await?;
-                let (authorities, _) = self.authorities_record().await?;
-                rotation.old_authorities = authorities
-                    .all()
-                    .map(|authority| authority.name.clone())
-                    .collect();
-                commit = self.plan_immediate_signing_key().await?;
-                rotation.phase = RotationPhase::ReplacingCa;
-                "replaced the token signing key"
+                return self
+                    .reseal_and_replace_signing_key(rotation, rotation_revision)
+                    .await;
             }
         };
-        self.record_step(commit, &rotation, rotation_revision, description)
+        self.commit_step(Commit::default(), &rotation, rotation_revision, description)
             .await
+    }
+
+    /// Carries out the `Resealing` phase, and moves on to replacing the CA.
+    async fn reseal_and_replace_signing_key(
+        &self,
+        mut rotation: RotationRecord,
+        rotation_revision: i64,
+    ) -> Result<(), ApiError> {
+        self.reseal(rotation_revision).await?;
+        // The keys of all existing CAs were stored under the old seal key, so these CAs must be retired.
+        let (authorities, _) = self.authorities_record().await?;
+        rotation.old_authorities = authorities
+            .all()
+            .map(|authority| authority.name.clone())
+            .collect();
+        let commit = self.plan_immediate_signing_key().await?;
+        rotation.phase = RotationPhase::ReplacingCa;
+        self.commit_step(
+            commit,
+            &rotation,
+            rotation_revision,
+            "replaced the token signing key",
+        )
+        .await
     }
 
     /// Returns the writes that replace the token signing key with no grace period for the old one.
@@ -236,7 +260,11 @@ impl Aegis {
     }
 
     /// Takes the next step of the CA replacement if it is due. After the last step, completes the rotation.
-    async fn replace_ca(&self, mut rotation: RotationRecord, rotation_revision: i64) -> Result<(), ApiError> {
+    async fn advance_ca_replacement(
+        &self,
+        mut rotation: RotationRecord,
+        rotation_revision: i64,
+    ) -> Result<(), ApiError> {
         let (authorities, authorities_revision) = self.authorities_record().await?;
         let waited_ms = now_ms().abs_diff(rotation.since_ms);
         let force = rotation.force && waited_ms >= FORCE_AFTER_MS;
@@ -247,33 +275,34 @@ impl Aegis {
             }
         }
 
+        let Some(step) = next_ca_step(&rotation, &authorities) else {
+            rotation.phase = RotationPhase::Idle;
+            // The machines that were removed before this point now hold no valid keys.
+            rotation.locked_out = rotation.removed.clone();
+            return self
+                .commit_step(Commit::default(), &rotation, rotation_revision, "completed")
+                .await;
+        };
+
         // Aegis does not know of a newly started process until its first report. Activating the new CA before
         // that could lock the process out.
         let may_lack_reports = Duration::from_millis(waited_ms) < FIRST_REPORT_TIMEOUT;
-        match next_ca_step(&rotation, &authorities) {
-            Some(AuthorityStep::Activate) if may_lack_reports => Ok(()),
-            Some(step) => {
-                // Rewriting the rotation record restarts the waiting time for the following step.
-                let commit = self
-                    .with_rotation(Commit::default(), &rotation, rotation_revision)
-                    .await?;
-                self.step_authority(
-                    authorities,
-                    authorities_revision,
-                    &AuthorityChange { step, force },
-                    commit,
-                    &AuditActor::system(),
-                )
-                .await
-                .map(drop)
-            }
-            None => {
-                rotation.phase = RotationPhase::Idle;
-                // The machines that were removed before this point now hold no valid keys.
-                rotation.locked_out = rotation.removed.clone();
-                self.record_step(Commit::default(), &rotation, rotation_revision, "completed")
-                    .await
-            }
+        if matches!(step, AuthorityStep::Activate) && may_lack_reports {
+            return Ok(());
         }
+
+        // Rewriting the rotation record restarts the waiting time for the following step.
+        let commit = self
+            .with_rotation(Commit::default(), &rotation, rotation_revision)
+            .await?;
+        self.step_authority(
+            authorities,
+            authorities_revision,
+            &AuthorityChange { step, force },
+            commit,
+            &AuditActor::system(),
+        )
+        .await?;
+        Ok(())
     }
 }
