@@ -59,18 +59,18 @@ const MAX_EXPIRED_BLOCKS_PER_SWEEP: usize = 16;
 const LEGACY_IMPORT_BATCH_SIZE: usize = 50;
 /// Maximum number of records and deletions in one transaction. Chainfire accepts 128 operations.
 pub(crate) const MAX_BATCH_OPS: usize = 120;
-/// How long an expired block stays in FlareDB, because a backup of Chainfire may still point to it.
-const GRACE_S: u64 = 30 * 24 * 3600;
-/// The grace period of a block that expires because the log is full.
-const SHORT_GRACE_S: u64 = 3600;
+/// How long a block that expired by age stays in FlareDB, because a Chainfire backup may still point to it.
+const AGE_EXPIRY_GRACE_S: u64 = 30 * 24 * 3600;
+/// How long a block stays in FlareDB if it expired because the log is full.
+const SIZE_EXPIRY_GRACE_S: u64 = 3600;
 
 /// Why a block expires.
 #[derive(Clone, Copy)]
 enum Expiry {
-    /// All of the block's records are older than this time, in Unix milliseconds.
-    Age(u64),
-    /// The log has more records than this.
-    Size(u64),
+    /// All of the block's records are older than `before_ms` (Unix time).
+    Age { before_ms: u64 },
+    /// The log has more than `max_records` records.
+    Size { max_records: u64 },
 }
 
 /// Writes together with the audit records that describe them. Only an [`AuditLog`] can commit them.
@@ -270,12 +270,13 @@ impl AuditLog {
         mut audited: Audited,
         snapshot: &iam_client::Snapshot,
     ) -> Result<i64, StoreError> {
-        // The API request that this task is serving, if any.
-        let call = hearth_api::audit::current();
-        if let Some(call) = &call {
-            // The request has not ended, so it has no status yet.
-            let event = call.event(None);
+        let current_call = hearth_api::audit::current();
+        if let Some(call) = &current_call {
+            // The API request has not ended, so it has no status yet.
+            let status = None;
+            let event = call.event(status);
             let access = call.access();
+
             // A tenant that is throttled can still revoke access, and administrators are never throttled.
             let revokes_access = call.is_deletion() || event.operation == "change_password";
             let is_throttled = access
@@ -284,6 +285,7 @@ impl AuditLog {
             if is_throttled && !revokes_access && !access.is_administrator() {
                 return Err(StoreError::AuditFull);
             }
+
             let request = RequestFields {
                 operation: event.operation,
                 resource: event.target,
@@ -291,14 +293,16 @@ impl AuditLog {
                 ..RequestFields::default()
             };
             for record in &mut audited.records {
-                record.request.get_or_insert_with(|| request.clone());
+                if record.request.is_none() {
+                    record.request = Some(request.clone());
+                }
             }
         }
 
         let counts_by_tenant = self.shares.mark_excess(snapshot, &mut audited.records);
         let revision = self.commit(audited.with_full_names(snapshot)).await?;
         self.shares.record_appended(counts_by_tenant);
-        if let Some(call) = call {
+        if let Some(call) = current_call {
             call.mark_recorded();
         }
         Ok(revision)
@@ -413,7 +417,9 @@ impl AuditLog {
     pub(crate) async fn expire_before(&self, archive: &Archive, before_ms: u64) -> Result<u64, StoreError> {
         let mut expired = 0;
         for _ in 0..MAX_EXPIRED_BLOCKS_PER_SWEEP {
-            let has_expired = self.expire_oldest_block(archive, Expiry::Age(before_ms)).await?;
+            let has_expired = self
+                .expire_oldest_block(archive, Expiry::Age { before_ms })
+                .await?;
             if !has_expired {
                 break;
             }
@@ -428,35 +434,48 @@ impl AuditLog {
     /// the start's revision, so two servers cannot both expire the same block.
     async fn expire_oldest_block(&self, archive: &Archive, expiry: Expiry) -> Result<bool, StoreError> {
         let (start, start_revision) = self.read_start().await?;
-        let first = start.tree.size();
+        let first_number = start.tree.size();
         // Keep an incomplete block. Also keep a block with a gap, which is evidence for an investigation.
-        let Some(block) = archive.block(first).await? else {
+        let Some(block) = archive.block(first_number).await? else {
             return Ok(false);
         };
 
         let mut newest_ms = 0;
-        let mut prev_hashes = Vec::new();
+        // `hashes[i]` is computed from record `i`. `stored_hashes[i]` is the hash that its successor holds.
         let mut hashes = Vec::new();
-        for stored in &block {
+        let mut stored_hashes = Vec::new();
+        for (index, stored) in block.iter().enumerate() {
             let record: AuditRecord = stored.read()?;
             newest_ms = newest_ms.max(retention_start_ms(&record));
-            prev_hashes.push(record.prev);
             hashes.push(Hash::of_record(&stored.value));
+            // The first record's predecessor is not in this block.
+            if index > 0 {
+                stored_hashes.push(record.prev);
+            }
         }
-        if matches!(expiry, Expiry::Age(before_ms) if newest_ms >= before_ms) {
+        if let Expiry::Age { before_ms } = expiry
+            && newest_ms >= before_ms
+        {
             return Ok(false);
         }
-        // The first record of the next block holds the hash of this block's last record.
-        if let Some(stored) = archive.records_from(first + RECORDS_PER_BLOCK).await?.first() {
-            prev_hashes.push(stored.read::<AuditRecord>()?.prev);
+
+        // The successor of the block's last record is the first record of the next block.
+        let next_block = archive.records_from(first_number + RECORDS_PER_BLOCK).await?;
+        if let Some(successor) = next_block.first() {
+            stored_hashes.push(successor.read::<AuditRecord>()?.prev);
         }
 
-        // Each record holds the hash of its predecessor, so a mismatch means that a record was modified.
-        // Deleting the block would then make the rest of the log unverifiable for good, and would destroy the
-        // evidence. The first link is skipped, because it leads to a record before this block.
-        let mut links = prev_hashes.iter().skip(1).zip(&hashes);
-        if links.any(|(prev, hash)| prev != hash) {
-            tracing::error!(first, "the audit log was modified; its old records are kept");
+        // Deleting a block with a modified record would destroy the evidence, and would make the rest of the
+        // log unverifiable for good.
+        let was_modified = stored_hashes
+            .iter()
+            .zip(&hashes)
+            .any(|(stored, computed)| stored != computed);
+        if was_modified {
+            tracing::error!(
+                first = first_number,
+                "the audit log was modified; its old records are kept"
+            );
             return Ok(false);
         }
 
@@ -466,17 +485,20 @@ impl AuditLog {
             tree.push(hash);
         }
         let new_start = AuditStartRecord { v: VERSION, tree };
-        let (reason, grace_s) = match expiry {
-            Expiry::Age(_) => ("", GRACE_S),
-            Expiry::Size(limit) => {
-                // Append again the records that a flood from another tenant must not push out of the log.
-                self.carry_forward(&block, limit).await?;
-                ("the log is full: ", SHORT_GRACE_S)
-            }
+
+        // Append again the records that a flood from another tenant must not push out of the log.
+        if let Expiry::Size { max_records } = expiry {
+            self.carry_forward(&block, max_records).await?;
+        }
+
+        let last_number = first_number + RECORDS_PER_BLOCK - 1;
+        let expired_range = format!("records {first_number} to {last_number}");
+        let (detail, grace_s) = match expiry {
+            Expiry::Age { .. } => (expired_range, AGE_EXPIRY_GRACE_S),
+            Expiry::Size { .. } => (format!("the log is full: {expired_range}"), SIZE_EXPIRY_GRACE_S),
         };
-        let detail = format!("{reason}records {first} to {}", first + RECORDS_PER_BLOCK - 1);
         let commit = archive
-            .prepare_removal(first, &block, grace_s)
+            .prepare_removal(first_number, &block, grace_s)
             .await?
             .guard(AUDIT_START_KEY, start_revision)
             .put(AUDIT_START_KEY, &new_start);

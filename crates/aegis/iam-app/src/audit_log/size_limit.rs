@@ -43,10 +43,35 @@ struct TrimProgress {
     /// The number of the next record to examine. Earlier records have been carried forward or may be dropped.
     next: u64,
     /// Grows by one for each record that is carried forward, and shrinks by one for each that is dropped.
-    /// Carrying does not make the log smaller, so it stops once this reaches half the size limit.
+    /// Carrying does not make the log smaller, so it stops while this is at or above [`max_debt`].
     debt: u64,
     /// The time of the newest `excess` record seen so far, in Unix milliseconds.
     flooded_ms: u64,
+}
+
+/// Returns the [`TrimProgress::debt`] at which a record is dropped instead of being carried forward. Recent
+/// records may fill half of the log. Older records may fill a quarter, and only during a flood.
+const fn max_debt(max_records: u64, is_recent: bool, is_flooded: bool) -> u64 {
+    if is_recent {
+        max_records / 2
+    } else if is_flooded {
+        max_records / 4
+    } else {
+        0
+    }
+}
+
+/// Returns whether `count` exceeds `limit` by more than a margin. Being slightly over a limit is normal,
+/// because the log grows between two runs of maintenance.
+fn is_far_over(count: u64, limit: u64) -> bool {
+    let margin = (limit / 4).max(2 * MIN_RECORDS);
+    count.saturating_sub(limit) > margin
+}
+
+/// The numbers of records that count towards the two [`AuditLimits`].
+struct RecordCounts {
+    total: u64,
+    in_chainfire: u64,
 }
 
 impl AuditLog {
@@ -69,13 +94,7 @@ impl AuditLog {
         Ok((initial, revision))
     }
 
-    /// Returns whether the log has more than `total_limit` records. If it is far over either limit, also
-    /// turns on throttling, which rejects the changes of tenants that have used their share.
-    async fn check_size_and_throttle(
-        &self,
-        total_limit: u64,
-        chainfire_limit: u64,
-    ) -> Result<bool, StoreError> {
+    async fn count_records(&self) -> Result<RecordCounts, StoreError> {
         let (progress, _) = self.load_progress().await?;
         let counted_from = progress.counted_from;
         let log_size = self.read_head().await?.record.tree.size();
@@ -93,27 +112,34 @@ impl AuditLog {
         };
         let unarchived = log_size.saturating_sub(first_unarchived.max(counted_from));
 
-        // Being slightly over a limit is normal, because the log grows between two runs of maintenance.
-        let is_far_over =
-            |count: u64, limit: u64| count.saturating_sub(limit) > (limit / 4).max(2 * MIN_RECORDS);
-        let should_throttle = is_far_over(retained, total_limit) || is_far_over(unarchived, chainfire_limit);
-        self.shares.update_limit(Some(total_limit), should_throttle);
-        Ok(retained > total_limit)
+        Ok(RecordCounts {
+            total: retained,
+            in_chainfire: unarchived,
+        })
     }
 
     /// Expires the oldest blocks, at most `MAX_EXPIRED_BLOCKS_PER_SWEEP`, while the log is over its limit.
     /// Returns the number of records expired.
+    ///
+    /// While the log is far over either limit, this also turns on throttling, which rejects the changes of
+    /// tenants that have used their share.
     pub(crate) async fn trim(&self, archive: &Archive, limits: AuditLimits) -> Result<u64, StoreError> {
-        let total = limits.total.max(MIN_RECORDS);
+        let max_records = limits.total.max(MIN_RECORDS);
         let mut expired = 0;
         let max_expired = MAX_EXPIRED_BLOCKS_PER_SWEEP as u64 * RECORDS_PER_BLOCK;
         loop {
-            // The check comes first, so that throttling is also updated after the last block.
-            let is_over_limit = self.check_size_and_throttle(total, limits.in_chainfire).await?;
-            if !is_over_limit || expired >= max_expired {
+            // Throttling is updated first, so that it also reflects the expiry of the last block.
+            let counts = self.count_records().await?;
+            let should_throttle = is_far_over(counts.total, max_records)
+                || is_far_over(counts.in_chainfire, limits.in_chainfire);
+            self.shares.update_limit(Some(max_records), should_throttle);
+
+            if counts.total <= max_records || expired >= max_expired {
                 break;
             }
-            let has_expired = self.expire_oldest_block(archive, Expiry::Size(total)).await?;
+            let has_expired = self
+                .expire_oldest_block(archive, Expiry::Size { max_records })
+                .await?;
             if !has_expired {
                 break;
             }
@@ -126,11 +152,15 @@ impl AuditLog {
     ///
     /// Each batch is committed together with the progress and guarded by its revision. A retry after a crash,
     /// or a concurrent run on another server, therefore never appends a record twice.
-    pub(super) async fn carry_forward(&self, block: &[StoredEntry], limit: u64) -> Result<(), StoreError> {
+    pub(super) async fn carry_forward(
+        &self,
+        block: &[StoredEntry],
+        max_records: u64,
+    ) -> Result<(), StoreError> {
         let (mut progress, mut revision) = self.load_progress().await?;
         let now = now_ms();
 
-        // Look for a flood among the newest records.
+        // Look for a flood in the newest block's worth of records.
         let newest = self
             .store
             .list_descending(AUDIT_RECORDS, None, block.len())
@@ -152,20 +182,16 @@ impl AuditLog {
                 continue;
             }
             progress.next = record.n + 1;
+
             let is_recent = now.saturating_sub(record.time_ms) < RECENT_WINDOW_MS;
-            // Recent records may fill half of the log. Older records may fill a quarter, and only during a
-            // flood; otherwise they simply expire.
-            let max_debt = if is_recent {
-                limit / 2
-            } else if is_flooded {
-                limit / 4
-            } else {
-                0
-            };
+            let has_room = progress.debt < max_debt(max_records, is_recent, is_flooded);
             let is_log_maintenance = record.action.starts_with("audit.");
-            if !record.excess && !is_log_maintenance && progress.debt < max_debt {
-                // The copy gets a new number. It keeps the original number, however often it is carried.
-                record.original_n = record.original_n.or(Some(record.n));
+            let should_carry = has_room && !record.excess && !is_log_maintenance;
+            if should_carry {
+                // The copy gets a new number. It remembers its first number, however often it is carried.
+                if record.original_n.is_none() {
+                    record.original_n = Some(record.n);
+                }
                 record.logged_ms = Some(now);
                 batch.push(record);
                 batch_bytes += stored.value.len();

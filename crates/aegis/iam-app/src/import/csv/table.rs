@@ -124,13 +124,13 @@ fn read_records(text: &str, delimiter: u8, limit: usize) -> Vec<Record> {
         .has_headers(false)
         .flexible(true)
         .from_reader(text.as_bytes());
-    let mut parsed = Vec::new();
+    let mut records = Vec::new();
     let mut record = csv::StringRecord::new();
     // The byte offset and the line number at which the reader continues.
     let mut start = 0;
     let mut line = 1;
     // Reading valid UTF-8 from memory with flexible lengths cannot fail.
-    while parsed.len() < limit && reader.read_record(&mut record).unwrap_or(false) {
+    while records.len() < limit && reader.read_record(&mut record).unwrap_or(false) {
         // Take the text that the reader consumed. It includes the blank lines that the reader skipped.
         let end = usize::try_from(reader.position().byte()).unwrap_or(text.len());
         let raw = text.get(start..end).unwrap_or_default();
@@ -139,7 +139,7 @@ fn read_records(text: &str, delimiter: u8, limit: usize) -> Vec<Record> {
         let spans_lines = body.trim_end().contains('\n');
         let has_unpaired_quote = body.matches('"').count() % 2 == 1;
         if record.iter().any(|cell| !cell.trim().is_empty()) {
-            parsed.push(Record {
+            records.push(Record {
                 line: line + leading_blank_lines,
                 cells: record.iter().map(str::to_owned).collect(),
                 has_open_quote: spans_lines && has_unpaired_quote,
@@ -148,7 +148,7 @@ fn read_records(text: &str, delimiter: u8, limit: usize) -> Vec<Record> {
         start = end;
         line += raw.matches('\n').count() as u64;
     }
-    parsed
+    records
 }
 
 /// Normalizes a header, dropping the bracketed remarks that templates add and Okta's `user.` and `profile.`
@@ -167,9 +167,12 @@ fn normalize_header(header: &str) -> String {
 
 /// Returns the column that a header names, and the position of its spelling in [`HEADERS`].
 fn recognize(header: &str) -> Option<(Column, usize)> {
-    let word = normalize_header(header);
+    let normalized_header = normalize_header(header);
     for (column, spellings) in HEADERS {
-        if let Some(rank) = spellings.iter().position(|spelling| *spelling == word) {
+        if let Some(rank) = spellings
+            .iter()
+            .position(|spelling| *spelling == normalized_header)
+        {
             return Some((column, rank));
         }
     }
@@ -238,11 +241,11 @@ fn column_values(records: &[Record], index: usize) -> impl Iterator<Item = &str>
     records.iter().filter_map(move |record| record.text(index))
 }
 
-/// A column that says whether a user is blocked.
-struct Status<'a> {
+/// A column of the file that says whether a user is blocked.
+struct LocatedStatusColumn<'a> {
     index: usize,
     header: &'a str,
-    column: StatusColumn,
+    kind: StatusColumn,
     /// Whether the column marks enabled users with `x`, so that an empty cell means disabled.
     uses_check_marks: bool,
 }
@@ -250,13 +253,13 @@ struct Status<'a> {
 /// Finds the status columns among those that `columns` does not map, and adds a warning that lists the rest
 /// as ignored. Fails on an unknown column that might be a status, because ignoring it could import a blocked
 /// user as enabled.
-fn status_columns<'a>(
+fn find_status_columns<'a>(
     header_record: &'a Record,
     records: &[Record],
     columns: &BTreeMap<Column, usize>,
     warnings: &mut Vec<String>,
-) -> Result<Vec<Status<'a>>, ApiError> {
-    let mut statuses = Vec::new();
+) -> Result<Vec<LocatedStatusColumn<'a>>, ApiError> {
+    let mut status_columns = Vec::new();
     let mut unused = Vec::new();
     let has_expiry = header_record
         .cells
@@ -264,28 +267,33 @@ fn status_columns<'a>(
         .any(|cell| StatusColumn::of(&normalize_header(cell)) == Some(StatusColumn::Expiry));
     for (index, cell) in header_record.cells.iter().enumerate() {
         let header = cell.trim();
-        let word = normalize_header(cell);
+        let normalized_header = normalize_header(cell);
         let is_mapped = columns.values().any(|mapped_index| *mapped_index == index);
         if header.is_empty() || is_mapped {
             continue;
         }
 
-        // PowerShell exports `accountExpires` a second time, as a date in the local format. That column can
-        // be ignored if the original is there.
-        let is_local_expiry_date = word == "accountexpirationdate";
-        let is_redundant = is_local_expiry_date && has_expiry;
-        if let Some(column) = StatusColumn::of(&word)
+        if let Some(kind) = StatusColumn::of(&normalized_header)
             && !has_legend(header)
         {
-            let uses_check_marks = column == StatusColumn::Enabled
+            let uses_check_marks = kind == StatusColumn::Enabled
                 && column_values(records, index).any(|text| text.eq_ignore_ascii_case("x"));
-            statuses.push(Status {
+            status_columns.push(LocatedStatusColumn {
                 index,
                 header,
-                column,
+                kind,
                 uses_check_marks,
             });
-        } else if !is_redundant && is_ambiguous(&normalize(header), column_values(records, index)) {
+            continue;
+        }
+
+        // The column is unknown. PowerShell exports `accountExpires` a second time, as a date in the local
+        // format. That copy can be ignored if the original is there.
+        let is_local_expiry_date = normalized_header == "accountexpirationdate";
+        let is_redundant = is_local_expiry_date && has_expiry;
+        // A remark in brackets may be what suggests a status, so it is kept for this check.
+        let header_with_remarks = normalize(header);
+        if !is_redundant && is_ambiguous(&header_with_remarks, column_values(records, index)) {
             let hint = if is_local_expiry_date {
                 "its dates depend on the locale; export `accountExpires` too"
             } else {
@@ -295,9 +303,8 @@ fn status_columns<'a>(
                 "the column `{header:.60}` is ambiguous: it may say who is blocked"
             ))
             .hint(hint));
-        } else {
-            unused.push(format!("`{header:.60}`"));
         }
+        unused.push(format!("`{header:.60}`"));
     }
     if has_expiry {
         warnings.push("expired accounts are disabled; later expiry dates are not kept".to_owned());
@@ -305,7 +312,7 @@ fn status_columns<'a>(
     if !unused.is_empty() {
         warnings.push(format!("ignored columns: {}", unused.join(", ")));
     }
-    Ok(statuses)
+    Ok(status_columns)
 }
 
 /// Maps each recognised column to its cell index.
@@ -332,7 +339,8 @@ fn map_columns(
     for ((column, _rank), index) in ranked {
         columns.entry(column).or_insert(index);
     }
-    resolve_username_column(&mut columns, header, records, warnings)?;
+    resolve_username_column(&mut columns, records, warnings);
+    check_username_column(&columns, header, records, warnings)?;
     resolve_password_column(&mut columns, records)?;
     Ok(columns)
 }
@@ -340,10 +348,9 @@ fn map_columns(
 /// Decides whether a column `name` has usernames or full names, and falls back to the email addresses.
 fn resolve_username_column(
     columns: &mut BTreeMap<Column, usize>,
-    header: &Record,
     records: &[Record],
     warnings: &mut Vec<String>,
-) -> Result<(), ApiError> {
+) {
     if let Some(index) = columns.remove(&Column::Name) {
         let has_spaces = records
             .iter()
@@ -364,10 +371,21 @@ fn resolve_username_column(
         warnings.push("there is no column `username`, so the email addresses are the usernames".to_owned());
         columns.insert(Column::Username, email_index);
     }
+}
+
+/// Fails if the username column may hold full names, and warns if it seems to hold email addresses.
+fn check_username_column(
+    columns: &BTreeMap<Column, usize>,
+    header: &Record,
+    records: &[Record],
+    warnings: &mut Vec<String>,
+) -> Result<(), ApiError> {
+    let Some(&index) = columns.get(&Column::Username) else {
+        return Ok(());
+    };
 
     // Under a vague header, values with spaces may be full names. Refuse to guess.
-    if let Some(&index) = columns.get(&Column::Username)
-        && let Some(name) = header.cells.get(index)
+    if let Some(name) = header.cells.get(index)
         && matches!(normalize_header(name).as_str(), "name" | "user")
         && column_values(records, index).any(|text| text.contains(char::is_whitespace))
     {
@@ -378,11 +396,8 @@ fn resolve_username_column(
         .hint("rename it to `username` or `display name`"));
     }
 
-    // Usernames that are all addresses are not taken as email addresses, so point that out.
-    if let Some(&index) = columns.get(&Column::Username)
-        && !columns.contains_key(&Column::Email)
-        && column_values(records, index).all(|name| name.contains('@'))
-    {
+    // A username never becomes the user's email address, even if it looks like one.
+    if !columns.contains_key(&Column::Email) && column_values(records, index).all(|name| name.contains('@')) {
         warnings.push(
             "there is no column `email`; if the usernames are addresses, rename their column to it"
                 .to_owned(),
@@ -416,24 +431,28 @@ fn resolve_password_column(
 
 /// Combines the status columns. Any column that blocks the user wins. Returns `None` if no column gives a
 /// status.
-fn is_blocked(record: &Record, statuses: &[Status<'_>]) -> Result<Option<bool>, String> {
+fn combined_block_status(
+    record: &Record,
+    status_columns: &[LocatedStatusColumn<'_>],
+) -> Result<Option<bool>, String> {
     let mut blocked = None;
-    for status in statuses {
+    for status in status_columns {
         let header = status.header;
         if status.index >= record.cells.len() {
             return Err(format!("it ends before the column `{header:.60}`"));
         }
         let verdict = match record.text(status.index) {
             Some(text) => status
-                .column
+                .kind
                 .blocks(text)
                 .map_err(|reason| format!("column `{header:.60}`: {reason}"))?,
             // The user lacks the check mark that enabled users have.
             None if status.uses_check_marks => Some(true),
             None => None,
         };
-        // The order is `None < Some(false) < Some(true)`.
-        blocked = blocked.max(verdict);
+        if verdict.is_some() && blocked != Some(true) {
+            blocked = verdict;
+        }
     }
     Ok(blocked)
 }
@@ -462,11 +481,44 @@ fn parse_password(record: &Record, columns: &BTreeMap<Column, usize>) -> Result<
     Ok(untrimmed.cloned().map(Password::Plain))
 }
 
+/// Refuses a row that a spreadsheet has damaged, or that is a summary, a note or a formula instead of a user.
+/// `width` is the number of columns in the header.
+fn refuse_spreadsheet_artifact(
+    record: &Record,
+    username: &str,
+    has_email: bool,
+    width: usize,
+) -> Result<(), String> {
+    // A spreadsheet rounds a long number to a form like `1.04E+11`.
+    let is_rounded = username.contains(['.', ',', '+']) && username.replace(',', ".").parse::<f64>().is_ok();
+    if is_rounded {
+        return Err(format!(
+            "the username `{username:.40}` looks like a number that a spreadsheet has reformatted; format the column as text"
+        ));
+    }
+
+    let is_summary_word = ["total", "totals", "sum", "summe"].contains(&username.to_lowercase().as_str());
+    if is_summary_word && !has_email {
+        return Err(format!("`{username}` looks like a summary row; remove it"));
+    }
+
+    let is_only_cell = record.cells.iter().filter(|cell| !cell.trim().is_empty()).count() == 1;
+    let is_formula = username.starts_with('=');
+    let has_punctuation = username.contains([',', ':']);
+    let is_lone_remark = is_only_cell && width > 1 && username.contains([' ', '|']);
+    if is_formula || has_punctuation || is_lone_remark {
+        return Err(format!(
+            "`{username:.40}` looks like a note or a formula; remove it"
+        ));
+    }
+    Ok(())
+}
+
 /// Interprets one record. `width` is the number of columns in the header.
 fn parse_row(
     record: &Record,
     columns: &BTreeMap<Column, usize>,
-    statuses: &[Status<'_>],
+    status_columns: &[LocatedStatusColumn<'_>],
     width: usize,
 ) -> Result<Row, String> {
     if record.has_open_quote {
@@ -488,29 +540,8 @@ fn parse_row(
     // U+00A0 is the no-break space.
     let decoded = |column: Column| text(column).map(|text| cells::unhex(text).replace('\u{a0}', " "));
     let username = decoded(Column::Username).ok_or("the username is missing")?;
-
-    // Refuse rows that a spreadsheet has damaged or added. It rounds a long number to a form like `1.04E+11`.
-    let is_rounded = username.contains(['.', ',', '+']) && username.replace(',', ".").parse::<f64>().is_ok();
-    if is_rounded {
-        return Err(format!(
-            "the username `{username:.40}` looks like a number that a spreadsheet has reformatted; format the column as text"
-        ));
-    }
-    if ["total", "totals", "sum", "summe"].contains(&username.to_lowercase().as_str())
-        && text(Column::Email).is_none()
-    {
-        return Err(format!("`{username}` looks like a summary row; remove it"));
-    }
-
-    let is_only_cell = record.cells.iter().filter(|cell| !cell.trim().is_empty()).count() == 1;
-    let is_formula = username.starts_with('=');
-    let has_punctuation = username.contains([',', ':']);
-    let is_lone_remark = is_only_cell && width > 1 && username.contains([' ', '|']);
-    if is_formula || has_punctuation || is_lone_remark {
-        return Err(format!(
-            "`{username:.40}` looks like a note or a formula; remove it"
-        ));
-    }
+    let has_email = text(Column::Email).is_some();
+    refuse_spreadsheet_artifact(record, &username, has_email, width)?;
 
     let password = parse_password(record, columns)?;
     Ok(Row {
@@ -522,7 +553,7 @@ fn parse_row(
         email: decoded(Column::Email),
         groups: cells::groups(text(Column::Groups).unwrap_or_default())?,
         password,
-        disabled: is_blocked(record, statuses)?,
+        disabled: combined_block_status(record, status_columns)?,
     })
 }
 
@@ -541,14 +572,8 @@ fn blank_ignored_headers(header: &mut Record, ignored: &str) -> Result<(), ApiEr
     Ok(())
 }
 
-/// Reads the rows of a CSV file. Rows that cannot be parsed are added to `problems`.
-/// `ignored` is a comma-separated list of the columns to leave out.
-pub(super) fn read(
-    text: &str,
-    ignored: &str,
-    warnings: &mut Vec<String>,
-    problems: &mut Vec<(u64, String)>,
-) -> Result<Vec<Row>, ApiError> {
+/// Splits the file into its header and the records that follow the header.
+fn read_header_and_records(text: &str) -> Result<(Record, Vec<Record>), ApiError> {
     // The number of delimiters estimates the number of cells.
     if text.bytes().filter(|byte| DELIMITERS.contains(byte)).count() > MAX_CELLS {
         return Err(invalid(format!("the file has more than {MAX_CELLS} cells")).hint("export fewer columns"));
@@ -564,14 +589,26 @@ pub(super) fn read(
         .into_iter()
         .skip(header_index);
     let header = remaining.next();
-    let mut records = Vec::from_iter(remaining);
-    let mut header = match header {
+    let records = Vec::from_iter(remaining);
+    let header = match header {
         Some(header) if !records.is_empty() => header,
         _ => return Err(invalid("the file has a header but no users")),
     };
     if records.len() > MAX_USERS {
         return Err(invalid(format!("the file has more than {MAX_USERS} users")).hint("split it"));
     }
+    Ok((header, records))
+}
+
+/// Reads the rows of a CSV file. A row that cannot be parsed is added to `problems`, with its line number.
+/// `ignored` is a comma-separated list of the columns to leave out.
+pub(super) fn read(
+    text: &str,
+    ignored: &str,
+    warnings: &mut Vec<String>,
+    problems: &mut Vec<(u64, String)>,
+) -> Result<Vec<Row>, ApiError> {
+    let (mut header, mut records) = read_header_and_records(text)?;
 
     // The number of columns, without empty headers at the end.
     let width = header
@@ -580,9 +617,10 @@ pub(super) fn read(
         .rposition(|cell| !cell.trim().is_empty())
         .map_or(0, |last| last + 1);
 
-    // Drop repeated headers and comment lines.
     records.retain(|record| {
-        record.cells != header.cells && !record.cells.first().is_some_and(|cell| cell.starts_with("# "))
+        let repeats_header = record.cells == header.cells;
+        let is_comment = record.cells.first().is_some_and(|cell| cell.starts_with("# "));
+        !repeats_header && !is_comment
     });
     blank_ignored_headers(&mut header, ignored)?;
 
@@ -599,22 +637,22 @@ pub(super) fn read(
         }
     }
 
-    let statuses = status_columns(&header, &records, &columns, warnings)?;
+    let status_columns = find_status_columns(&header, &records, &columns, warnings)?;
     if let Some(&index) = columns.get(&Column::Groups) {
         cells::reject_duplicate_group_names(column_values(&records, index)).map_err(invalid)?;
     }
 
     let mut rows = Vec::new();
     for record in records {
-        match parse_row(&record, &columns, &statuses, width) {
+        match parse_row(&record, &columns, &status_columns, width) {
             Ok(row) => rows.push(row),
             Err(problem) => problems.push((record.line, problem)),
         }
     }
 
-    let has_enabled_column = statuses
+    let has_enabled_column = status_columns
         .iter()
-        .any(|status| status.column == StatusColumn::Enabled);
+        .any(|status| status.kind == StatusColumn::Enabled);
     if has_enabled_column && let Some(row) = rows.iter().find(|row| row.disabled.is_none()) {
         warnings.push(format!(
             "new users without a status are enabled, as on line {}",
@@ -698,6 +736,7 @@ mod tests {
 
     #[test]
     fn csvde_encodes_names_and_lists_groups_by_dn() {
+        // The name is UTF-8 in hex. The first group's DN has an escaped comma, with the backslash doubled.
         let file =
             b"sAMAccountName,memberOf\nX'6ac3b67267',\"CN=Sales\\\\, EMEA,DC=x;CN=ops,CN=Users,DC=x\"\n";
         let rows = parse(file).unwrap();
@@ -708,6 +747,7 @@ mod tests {
     #[test]
     fn errors_name_the_cause() {
         for (file, expected) in [
+            // The first bytes of an Excel workbook, which is a ZIP file.
             (&b"PK\x03\x04"[..], "workbook"),
             (b"username,Login locked?\nada,1\n", "`Login locked?` is ambiguous"),
             (b"username,State\nada,suspended\n", "`State` is ambiguous"),
@@ -722,6 +762,7 @@ mod tests {
                 b"username,memberOf\na,\"CN=x,OU=A\"\nb,\"CN=x,OU=B\"\n",
                 "two groups",
             ),
+            // An unsalted MD5 digest.
             (
                 b"username,password\nada,5f4dcc3b5aa765d61d8327deb882cf99\n",
                 "password hash",
@@ -731,6 +772,7 @@ mod tests {
                 "password hash",
             ),
             (b"ada,ada@example.org\n", "no header"),
+            // A name in Windows-1251.
             (b"username,name\nivan,\xc8\xe2\xe0\xed\n", "encoding"),
             (
                 b"username,name\n\n\nada,Lovelace, Ada\n",

@@ -1,6 +1,6 @@
 //! Imports the OAuth clients of a Keycloak realm. Existing clients are never modified.
 //!
-//! A *native* file is one that Hearth itself exported. *Notes* tell the administrator what was not imported.
+//! *Notes* tell the administrator what was not imported.
 //!
 //! `file::Client` is a client as Keycloak describes it, and `Client` is the Hearth client that is built from
 //! it.
@@ -8,6 +8,7 @@
 use std::collections::{BTreeSet, HashSet};
 
 use hearth_service::error::ApiError;
+use hearth_types::{Name, PrincipalId};
 use iam_authn::SecretHash;
 use iam_client::CLI_CLIENT;
 use iam_client::wire::people::{ImportOutcome, ImportedItem};
@@ -22,9 +23,9 @@ use crate::errors::invalid;
 use crate::openid::client_settings::{MAX_URIS, check_uri};
 use crate::openid::clients::{Client, MAX_CLIENTS, imported_secret};
 
-/// The client attribute in which an export stores a [`NativeClient`].
-pub(super) const NATIVE_CLIENT_ATTRIBUTE: &str = "hearth.client";
-const MAX_NATIVE_CLIENT_BYTES: usize = 256 << 10;
+/// The client attribute in which Hearth's own export stores a [`NativeClient`].
+pub(super) const HEARTH_CLIENT_ATTRIBUTE: &str = "hearth.client";
+const MAX_HEARTH_CLIENT_ATTRIBUTE_BYTES: usize = 256 << 10;
 
 /// The parts of a Hearth client that Keycloak has no fields for.
 #[derive(Serialize, Deserialize)]
@@ -36,15 +37,31 @@ pub(super) struct NativeClient {
 
 impl NativeClient {
     fn parse(json: &str) -> Result<Self, ApiError> {
-        if json.len() <= MAX_NATIVE_CLIENT_BYTES
+        if json.len() <= MAX_HEARTH_CLIENT_ATTRIBUTE_BYTES
             && let Ok(client) = serde_json::from_str(json)
         {
             return Ok(client);
         }
         Err(invalid(format!(
-            "the attribute `{NATIVE_CLIENT_ATTRIBUTE}` cannot be read"
+            "the attribute `{HEARTH_CLIENT_ATTRIBUTE}` cannot be read"
         )))
     }
+}
+
+/// Returns whether `uri` is an HTTP or HTTPS origin: `SCHEME://HOST`, without a path.
+fn is_bare_origin(uri: &str) -> bool {
+    // The only slashes are the two after the scheme.
+    uri.starts_with("http") && uri.trim_end_matches('/').matches('/').count() == 2
+}
+
+fn is_valid_if_http_is_allowed(uri: &str) -> bool {
+    let allow_http = true;
+    check_uri(uri, allow_http).is_ok()
+}
+
+fn is_valid_if_http_is_forbidden(uri: &str) -> bool {
+    let allow_http = false;
+    check_uri(uri, allow_http).is_ok()
 }
 
 impl file::Client {
@@ -69,8 +86,7 @@ impl file::Client {
                 ""
             };
             let exact_uri = format!("{root}{}", uri.trim_end_matches('*'));
-            let allow_http = true;
-            let is_usable = check_uri(&exact_uri, allow_http).is_ok() && usable.len() < MAX_URIS;
+            let is_usable = is_valid_if_http_is_allowed(&exact_uri) && usable.len() < MAX_URIS;
             if uri.contains('*') {
                 notes.push(format!(
                     "the {what} `{uri:.200}` has a wildcard; register the exact ones"
@@ -85,36 +101,51 @@ impl file::Client {
         usable
     }
 
-    /// Translates the Keycloak client's secret, origins and flow options into `client` and `settings`.
-    fn add_settings(&self, client: &mut Client, settings: &mut ClientSettings, notes: &mut Vec<String>) {
+    /// Returns the client's secret, if the client authenticates with one and the file has its real value.
+    fn usable_secret(&self) -> Option<&str> {
         let authenticates_by_secret = self
             .client_authenticator_type
             .as_ref()
             .is_none_or(|kind| kind == "client-secret");
-        let uses_secret = authenticates_by_secret && !self.public_client;
-        let secret = match self.secret.as_deref() {
-            Some(secret) if uses_secret && !is_placeholder(secret) => Some(secret),
-            _ => None,
-        };
-        if let Some(secret) = secret {
+        if self.public_client || !authenticates_by_secret {
+            return None;
+        }
+        self.secret.as_deref().filter(|secret| !is_placeholder(secret))
+    }
+
+    fn has_custom_browser_flow(&self) -> bool {
+        self.authentication_flow_binding_overrides
+            .get("browser")
+            .is_some_and(|flow| !setting_value(flow).is_empty())
+    }
+
+    fn has_pkce(&self) -> bool {
+        !self.attribute("pkce.code.challenge.method").is_empty()
+    }
+
+    fn id_token_algorithm(&self) -> String {
+        self.attribute("id.token.signed.response.alg")
+    }
+
+    /// Translates the Keycloak client's secret, URIs and flow options into `client` and `settings`.
+    fn translate_into(&self, client: &mut Client, settings: &mut ClientSettings, notes: &mut Vec<String>) {
+        if let Some(secret) = self.usable_secret() {
             client.record.secrets.push(imported_secret(secret));
         }
-
         // A custom browser flow usually restricts who may sign in, and that restriction cannot be imported.
         // The client therefore gets no redirect URIs, so nobody can sign in until an administrator sets them.
-        let has_custom_flow = self
-            .authentication_flow_binding_overrides
-            .get("browser")
-            .is_some_and(|flow| !setting_value(flow).is_empty());
-        if has_custom_flow {
+        if self.has_custom_browser_flow() {
             client.record.redirect_uris.clear();
         }
+        self.set_uri_settings(client, settings, notes);
+        self.set_flow_settings(settings);
+        self.note_unsupported_features(notes);
+    }
 
+    /// Sets the web origins and the back-channel logout URI, and allows plain HTTP if any URI needs it.
+    fn set_uri_settings(&self, client: &Client, settings: &mut ClientSettings, notes: &mut Vec<String>) {
         let mut origins = self.importable_uris("web origin", &self.web_origins, notes);
-        // Keep only bare origins, `SCHEME://HOST`, which have three slash-separated parts.
-        origins.retain(|origin| {
-            origin.starts_with("http") && origin.trim_end_matches('/').split('/').count() == 3
-        });
+        origins.retain(|origin| is_bare_origin(origin));
         let backchannel_uris = self.importable_uris(
             "back-channel logout URI",
             &[self.attribute("backchannel.logout.url")],
@@ -127,33 +158,34 @@ impl file::Client {
             .chain(&client.record.logout_uris)
             .chain(&origins)
             .chain(&backchannel_uris);
-        // All these URIs passed `check_uri` with plain HTTP allowed. If one of them fails without that
-        // allowance, the client needs it.
-        let allow_http = false;
-        let needs_http = all_uris.any(|uri| check_uri(uri, allow_http).is_err());
+        let needs_http = all_uris.any(|uri| !is_valid_if_http_is_forbidden(uri));
         settings.allow_http = Some(needs_http);
         settings.allowed_origins = Some(origins);
         settings.backchannel_logout_uri = Some(backchannel_uris.first().cloned().unwrap_or_default());
+    }
 
-        // The flows and token options.
-        let has_pkce = !self.attribute("pkce.code.challenge.method").is_empty();
-        let algorithm = self.attribute("id.token.signed.response.alg");
-        settings.require_pkce = Some(self.public_client || has_pkce);
+    fn set_flow_settings(&self, settings: &mut ClientSettings) {
+        let has_device_grant = self.attribute("oauth2.device.authorization.grant.enabled") == "true";
+        settings.require_pkce = Some(self.public_client || self.has_pkce());
         settings.first_party = Some(!self.consent_required);
-        settings.device_flow =
-            Some(!has_custom_flow && self.attribute("oauth2.device.authorization.grant.enabled") == "true");
+        settings.device_flow = Some(has_device_grant && !self.has_custom_browser_flow());
         settings.client_credentials =
             Some(self.service_accounts_enabled && !self.public_client && !self.bearer_only);
-        settings.id_token_algorithm = (algorithm == "ES256").then_some(IdTokenAlgorithm::Es256);
+        settings.id_token_algorithm = match self.id_token_algorithm().as_str() {
+            "ES256" => Some(IdTokenAlgorithm::Es256),
+            _ => None,
+        };
+    }
 
+    fn note_unsupported_features(&self, notes: &mut Vec<String>) {
         let mut note = |text: &str| notes.push(text.to_owned());
-        if secret.is_none() && !self.public_client {
+        if self.usable_secret().is_none() && !self.public_client {
             note("the file has no usable secret; run `hearth iam client secret` or `keys`");
         }
-        if has_custom_flow {
+        if self.has_custom_browser_flow() {
             note("has its own sign-in flow; set its allowed groups, then its redirect URIs");
         }
-        if self.public_client && !has_pkce {
+        if self.public_client && !self.has_pkce() {
             note("must use PKCE");
         }
         if self.implicit_flow_enabled {
@@ -165,15 +197,26 @@ impl file::Client {
         if self.authorization_services_enabled {
             note("authorization services are not imported");
         }
-        if !matches!(algorithm.as_str(), "" | "RS256" | "ES256") {
+        if !matches!(self.id_token_algorithm().as_str(), "" | "RS256" | "ES256") {
             note("its tokens are signed with RS256");
         }
     }
 }
 
+/// Fails if the cluster has no room for the client, or another client has its ID or name.
+fn check_can_create(client: Client, id: &str, taken_names: &HashSet<Name>) -> Result<Client, ApiError> {
+    if taken_names.len() >= MAX_CLIENTS {
+        return Err(invalid(format!("the limit is {MAX_CLIENTS} clients")));
+    }
+    if id == CLI_CLIENT || taken_names.contains(&client.record.name) {
+        return Err(invalid("another client has the ID"));
+    }
+    Ok(client)
+}
+
 impl DryRun<'_> {
     /// Restores the secrets and keys of an exported [`NativeClient`] into `client`, and returns its settings.
-    fn native_settings(&self, json: &str, client: &mut Client) -> Result<ClientSettings, ApiError> {
+    fn restore_exported_client(&self, json: &str, client: &mut Client) -> Result<ClientSettings, ApiError> {
         let NativeClient {
             mut settings,
             secrets,
@@ -222,8 +265,8 @@ impl DryRun<'_> {
         }
 
         // Hearth's export marks a client as disabled if Keycloak could not enforce its restrictions. Hearth
-        // can enforce them, so the flag is ignored in a native file.
-        let is_disabled = source.enabled == Some(false) && !self.realm.is_native();
+        // can enforce them, so the flag is ignored in such an export.
+        let is_disabled = source.enabled == Some(false) && !self.realm.is_hearth_export();
         if is_disabled || self.realm.enabled == Some(false) {
             return Err(invalid("it is disabled"));
         }
@@ -245,13 +288,13 @@ impl DryRun<'_> {
         }
         client.record.logout_uris = source.importable_uris("logout URI", &logout_uris, notes);
 
-        let mut settings = if let Some(json) = source.attributes[NATIVE_CLIENT_ATTRIBUTE].as_str()
-            && self.realm.is_native()
+        let mut settings = if let Some(json) = source.attributes[HEARTH_CLIENT_ATTRIBUTE].as_str()
+            && self.realm.is_hearth_export()
         {
-            self.native_settings(json, &mut client)?
+            self.restore_exported_client(json, &mut client)?
         } else {
             let mut settings = mappers::settings(self.realm, &self.groups, attribute_keys, source, notes);
-            source.add_settings(&mut client, &mut settings, notes);
+            source.translate_into(&mut client, &mut settings, notes);
             settings
         };
 
@@ -263,8 +306,9 @@ impl DryRun<'_> {
             .iter()
             .find(|user| user.service_account_client_id.as_ref() == Some(&source.client_id));
         if let Some(account) = service_account {
-            client.tokens.service_subject = preservable_id(account.id.as_deref())
-                .filter(|id| self.snapshot.name_of(*id).is_none() && !self.reserved_ids.contains(id));
+            let is_free =
+                |id: &PrincipalId| self.snapshot.name_of(*id).is_none() && !self.reserved_ids.contains(id);
+            client.tokens.service_subject = preservable_id(account.id.as_deref()).filter(is_free);
             client.tokens.service_groups = self.groups.resolve(account.group_keys()).into_iter().collect();
             if account.enabled != Some(true) {
                 // Leave the client credentials grant at its default, which is off.
@@ -323,27 +367,21 @@ impl DryRun<'_> {
                 .find(|client| client.id() == id && client.tokens.realm.as_ref() == Some(&realm.realm));
             let planned = self.plan_client(source, &attribute_keys, &mut notes);
 
-            // If the planned client is not used, the reason replaces the notes about its details.
             if let Some(previous) = previous {
-                // An earlier import created the client. Only report how the file differs from it.
+                // An earlier import created the client. If the file differs from it, report only that.
                 unchanged.push(ImportedItem::new(id.clone(), ImportOutcome::Unchanged));
                 if let Some(difference) = self.difference_note(planned, previous) {
                     notes = vec![difference];
                 }
             } else {
-                match planned {
-                    Err(error) => notes = vec![format!("not imported: {}", error.message)],
-                    Ok(_) if taken_names.len() >= MAX_CLIENTS => {
-                        notes = vec![format!("not imported: the limit is {MAX_CLIENTS} clients")];
-                    }
-                    Ok(client) if id == CLI_CLIENT || taken_names.contains(&client.record.name) => {
-                        notes = vec!["not imported: another client has the ID".to_owned()];
-                    }
+                match planned.and_then(|client| check_can_create(client, id, &taken_names)) {
                     Ok(client) => {
                         taken_names.insert(client.record.name.clone());
                         self.reserved_ids.insert(client.service_subject());
                         created.push(client);
                     }
+                    // The reason replaces the notes about the client's details.
+                    Err(error) => notes = vec![format!("not imported: {}", error.message)],
                 }
             }
             for note in notes {

@@ -17,11 +17,11 @@ use iam_client::wire::people::{UserExport, UserExportOptions};
 use iam_client::{OpContext, Snapshot};
 use serde_json::{Value, json};
 
-use super::clients::{NATIVE_CLIENT_ATTRIBUTE, NativeClient};
+use super::clients::{HEARTH_CLIENT_ATTRIBUTE, NativeClient};
 use super::credentials::{write_password, write_totp};
 use super::groups::role_prefix;
 use super::skipped::Skipped;
-use super::users::{DIRECTORY_ID, DISPLAY_NAME, REQUIRE_MFA};
+use super::users::{DIRECTORY_ID_ATTRIBUTE, DISPLAY_NAME_ATTRIBUTE, REQUIRE_MFA_ATTRIBUTE};
 use crate::aegis::Aegis;
 use crate::audit_log::actor::AuditActor;
 use crate::import::limits::run_blocking;
@@ -113,12 +113,14 @@ impl Export {
         json!({"realm": realm_roles, "client": client_roles})
     }
 
+    /// Like [`Self::render_roles`], with only the name of each role.
+    fn render_role_names(&self, ids: impl IntoIterator<Item = PrincipalId>) -> Value {
+        self.render_roles(ids, |_id, name| name.into())
+    }
+
     /// Renders the names of the roles that a group or a composite role grants.
-    fn roles_of_group(&self, id: PrincipalId) -> Value {
-        self.render_roles(
-            direct_groups(self.snapshot.world(), &Subject::Group(id)),
-            |_, name| name.into(),
-        )
+    fn render_granted_roles(&self, id: PrincipalId) -> Value {
+        self.render_role_names(direct_groups(self.snapshot.world(), &Subject::Group(id)))
     }
 
     /// Renders the groups below `parent` recursively. `None` stands for the top level.
@@ -129,7 +131,7 @@ impl Export {
     ) -> Vec<Value> {
         let render_group = |&id: &PrincipalId| {
             let path = self.name(id);
-            let roles = self.roles_of_group(id);
+            let roles = self.render_granted_roles(id);
             let name = match path.rsplit_once('/') {
                 Some((_, leaf)) if parent.is_some() => leaf,
                 _ => path,
@@ -140,7 +142,7 @@ impl Export {
                 .profile(id)
                 .is_some_and(|profile| profile.require_mfa)
             {
-                attributes.insert(REQUIRE_MFA, ["true"]);
+                attributes.insert(REQUIRE_MFA_ATTRIBUTE, ["true"]);
             }
             json!({
                 "id": id,
@@ -160,32 +162,71 @@ impl Export {
             .collect()
     }
 
-    /// Adds the groups and roles to a user's JSON. `direct` are the groups of which the user is a direct
+    /// Adds the groups and roles to a user's JSON. `direct_ids` are the groups of which the user is a direct
     /// member.
-    fn add_memberships(&self, user: &mut Value, direct: &BTreeSet<PrincipalId>) {
+    fn add_memberships(&self, user: &mut Value, direct_ids: &BTreeSet<PrincipalId>) {
         // All groups that the user is in, directly or through nesting, except those that represent roles.
-        let mut groups = direct.clone();
-        for id in direct {
+        let mut groups = direct_ids.clone();
+        for id in direct_ids {
             groups.extend(all_groups(self.snapshot.world(), &Subject::Group(*id)));
         }
         groups.retain(|id| self.tree_parents.contains_key(id));
 
         // In Keycloak, a member of a subgroup is in its parent too, so such a parent need not be listed.
-        let mut implied = BTreeSet::new();
+        let mut implied_parents = BTreeSet::new();
         for id in &groups {
             if let Some(Some(parent)) = self.tree_parents.get(id) {
-                implied.insert(*parent);
+                implied_parents.insert(*parent);
             }
         }
-        groups.retain(|id| direct.contains(id) || !implied.contains(id));
+        groups.retain(|id| direct_ids.contains(id) || !implied_parents.contains(id));
         user["groups"] = groups.iter().map(|id| format!("/{}", self.name(*id))).collect();
 
-        let mut roles = self.render_roles(direct.iter().copied(), |_, name| name.into());
+        let mut roles = self.render_role_names(direct_ids.iter().copied());
         user["realmRoles"] = roles["realm"].take();
         user["clientRoles"] = roles["client"].take();
     }
 
-    fn user(&self, id: PrincipalId, warnings: &mut Skipped) -> Value {
+    /// Returns the user's authenticator apps, unless the user has none or has not finished setting them up.
+    fn confirmed_factor(&self, id: PrincipalId) -> Option<&FactorRecord> {
+        self.factors.get(&id).filter(|factor| factor.confirmed)
+    }
+
+    /// Returns whether the cluster's settings or one of the user's groups require MFA.
+    fn inherits_mfa_requirement(&self, id: PrincipalId) -> bool {
+        let groups = all_groups(self.snapshot.world(), &Subject::User(id));
+        let is_required_by_group = groups
+            .iter()
+            .filter_map(|id| self.snapshot.profile(*id))
+            .any(|group| group.require_mfa);
+        is_required_by_group || self.snapshot.sign_in_settings().require_mfa
+    }
+
+    /// Renders the user's password hash and TOTP keys. The list is empty in an export without credentials.
+    fn render_credentials(&self, id: PrincipalId, username: &str, warnings: &mut Skipped) -> Vec<Value> {
+        if !self.include_credentials {
+            return Vec::new();
+        }
+        let hash = self
+            .passwords
+            .get(&id)
+            .and_then(|record| PasswordHash::parse(&record.hash).ok());
+        if matches!(hash, Some(PasswordHash::Bcrypt { .. })) {
+            warnings.add("user", username, "Keycloak needs an extension for a bcrypt hash");
+        }
+
+        let mut credentials = Vec::from_iter(hash.map(write_password));
+        if let Some(factor) = self.confirmed_factor(id) {
+            let parameters = factor.parameters.unwrap_or_default();
+            for key in &factor.other_keys {
+                credentials.push(write_totp(key, parameters));
+            }
+            credentials.push(write_totp(&factor.key, parameters));
+        }
+        credentials
+    }
+
+    fn render_user(&self, id: PrincipalId, warnings: &mut Skipped) -> Value {
         let snapshot = &self.snapshot;
         let UserSpec {
             name,
@@ -193,36 +234,12 @@ impl Export {
             profile,
             ..
         } = UserSpec::current(&self.snapshot, id);
-        let hash = self
-            .passwords
-            .get(&id)
-            .and_then(|record| PasswordHash::parse(&record.hash).ok());
-        if matches!(hash, Some(PasswordHash::Bcrypt { .. })) {
-            warnings.add("user", &name, "Keycloak needs an extension for a bcrypt hash");
-        }
+        let credentials = self.render_credentials(id, &name, warnings);
 
-        let mut credentials = Vec::from_iter(hash.map(write_password));
-        let factor = self.factors.get(&id).filter(|factor| factor.confirmed);
-        if let Some(factor) = factor
-            && self.include_credentials
-        {
-            let parameters = factor.parameters.unwrap_or_default();
-            for key in &factor.other_keys {
-                credentials.push(write_totp(key, parameters));
-            }
-            credentials.push(write_totp(&factor.key, parameters));
-        }
-
-        let groups = all_groups(snapshot.world(), &Subject::User(id));
-        let requires_mfa = profile.require_mfa
-            || snapshot.sign_in_settings().require_mfa
-            || groups
-                .iter()
-                .filter_map(|id| snapshot.profile(*id))
-                .any(|group| group.require_mfa);
+        let requires_mfa = profile.require_mfa || self.inherits_mfa_requirement(id);
         // A user whose second factor is left out of the export must set it up again. A user who has none
         // must set one up if MFA is required.
-        let must_enrol = if factor.is_some() {
+        let must_enrol = if self.confirmed_factor(id).is_some() {
             !self.include_credentials
         } else {
             requires_mfa
@@ -239,9 +256,9 @@ impl Export {
             .map(|record| record.attributes.clone())
             .unwrap_or_default();
         for (key, value) in [
-            (DISPLAY_NAME, profile.display_name),
-            (DIRECTORY_ID, profile.directory_id),
-            (REQUIRE_MFA, requires_mfa.then(|| "true".to_owned())),
+            (DISPLAY_NAME_ATTRIBUTE, profile.display_name),
+            (DIRECTORY_ID_ATTRIBUTE, profile.directory_id),
+            (REQUIRE_MFA_ATTRIBUTE, requires_mfa.then(|| "true".to_owned())),
         ] {
             attributes.remove(key);
             if let Some(value) = value {
@@ -266,7 +283,7 @@ impl Export {
     }
 
     /// Renders the user by which Keycloak represents a client's own identity.
-    fn service_account(&self, client: &Client) -> Value {
+    fn render_service_account(&self, client: &Client) -> Value {
         let mut user = json!({
             "id": client.service_subject(),
             "username": format!("service-account-{}", client.record.name),
@@ -277,7 +294,7 @@ impl Export {
         user
     }
 
-    fn client(&self, client: &Client, warnings: &mut Skipped) -> Value {
+    fn render_client(&self, client: &Client, warnings: &mut Skipped) -> Value {
         let record = &client.record;
         let options = &client.options;
         let tokens = &client.tokens;
@@ -296,7 +313,7 @@ impl Export {
         }
 
         // The full Hearth settings go into one attribute, from which an import into Hearth restores them.
-        let native = NativeClient {
+        let hearth_settings = NativeClient {
             settings: client.view(&self.snapshot).settings,
             secrets: if self.include_credentials {
                 record.secrets.clone()
@@ -306,7 +323,7 @@ impl Export {
             keys: record.keys.clone(),
         };
         // In Keycloak, `-` means no URIs, `##` separates URIs, and `+` stands for the redirect URIs.
-        let logout = if record.logout_uris.is_empty() {
+        let logout_uris = if record.logout_uris.is_empty() {
             "-".to_owned()
         } else {
             record.logout_uris.join("##")
@@ -324,12 +341,12 @@ impl Export {
             "directAccessGrantsEnabled": false,
             "serviceAccountsEnabled": tokens.client_credentials,
             "attributes": {
-                "post.logout.redirect.uris": logout,
+                "post.logout.redirect.uris": logout_uris,
                 "backchannel.logout.url": options.backchannel_logout_uri.as_deref().unwrap_or_default(),
                 "pkce.code.challenge.method": if options.require_pkce { "S256" } else { "" },
                 "oauth2.device.authorization.grant.enabled": options.device_flow.to_string(),
                 "id.token.signed.response.alg": options.algorithm,
-                NATIVE_CLIENT_ATTRIBUTE: json!(native).to_string(),
+                HEARTH_CLIENT_ATTRIBUTE: json!(hearth_settings).to_string(),
             },
         })
     }
@@ -349,22 +366,23 @@ impl Export {
     }
 
     /// Renders the whole file.
-    fn write(mut self) -> UserExport {
+    fn render_file(mut self) -> UserExport {
         self.classify_groups();
         let mut warnings = Skipped::default();
         let mut children = BTreeMap::<_, Vec<_>>::new();
         for (id, parent) in &self.tree_parents {
             children.entry(*parent).or_default().push(*id);
         }
-        let groups = json!(self.render_tree(&children, None));
+        let top_level = None;
+        let groups = json!(self.render_tree(&children, top_level));
         let roles = self.render_roles(
             self.roles.keys().copied(),
-            |id, name| json!({"id": id, "name": name, "composites": self.roles_of_group(id)}),
+            |id, name| json!({"id": id, "name": name, "composites": self.render_granted_roles(id)}),
         );
         let clients: Value = self
             .clients
             .iter()
-            .map(|client| self.client(client, &mut warnings))
+            .map(|client| self.render_client(client, &mut warnings))
             .collect();
 
         // Serialize one user at a time, because a JSON tree of all users takes ten times the memory.
@@ -372,25 +390,25 @@ impl Export {
         let has_duplicate_emails = self.has_duplicate_emails(&ids);
         let mut users = Vec::new();
         for id in ids {
-            users.push(self.user(id, &mut warnings).to_string());
+            users.push(self.render_user(id, &mut warnings).to_string());
         }
         for client in &self.clients {
             if client.tokens.client_credentials {
-                users.push(self.service_account(client).to_string());
+                users.push(self.render_service_account(client).to_string());
             }
         }
         let users = users.join(",\n");
 
         // The users are already text, so the document is assembled as text too. The attribute `hearth.export`
         // tells an import that Hearth wrote the file.
+        let allows_login_with_email = !has_duplicate_emails;
         let mut export = UserExport::default();
         export.document = format!(
-            r#"{{"realm": "hearth", "enabled": true, "duplicateEmailsAllowed": {has_duplicate_emails}, "loginWithEmailAllowed": {},
+            r#"{{"realm": "hearth", "enabled": true, "duplicateEmailsAllowed": {has_duplicate_emails}, "loginWithEmailAllowed": {allows_login_with_email},
 "attributes": {{"hearth.export": "1"}}, "groups": {groups:#}, "roles": {roles:#}, "clients": {clients:#}, "users": [
 {users}
 ]}}
-"#,
-            !has_duplicate_emails
+"#
         );
         export.warnings = warnings.lines();
         export
@@ -496,6 +514,6 @@ impl<'a> RealmExporter<'a> {
                 detail,
             ))
             .await?;
-        run_blocking(move || Ok(export.write())).await
+        run_blocking(move || Ok(export.render_file())).await
     }
 }

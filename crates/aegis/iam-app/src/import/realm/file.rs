@@ -236,7 +236,7 @@ pub(super) struct Mapper {
 impl Realm {
     /// Returns whether Hearth exported the file. Hearth's client settings and directory IDs are read from
     /// attributes only then, because Keycloak may let users set any attribute.
-    pub(super) fn is_native(&self) -> bool {
+    pub(super) fn is_hearth_export(&self) -> bool {
         self.attributes["hearth.export"] == "1" && self.components.is_null()
     }
 

@@ -16,7 +16,7 @@ use iam_client::wire::people::{ImportOutcome, ImportedItem};
 
 use super::dry_run::DryRun;
 use super::file::{ByClient, Group, Realm, Role, User, is_built_in};
-use super::users::{REQUIRE_MFA, derived_id, preservable_id};
+use super::users::{REQUIRE_MFA_ATTRIBUTE, derived_id, preservable_id};
 use crate::errors::invalid;
 use crate::policy::members::{can_join_group, direct_groups, group_ids};
 use crate::policy::paths::{find_group, subject_path};
@@ -73,7 +73,7 @@ impl User {
 
 /// A group or role of the realm file.
 #[derive(Default)]
-struct GroupNode {
+struct FileGroup {
     /// The ID in the file.
     file_id: Option<PrincipalId>,
     /// The keys of the groups that this one is a member of: its parent group and the roles that it grants.
@@ -130,7 +130,7 @@ impl GroupChange {
 /// The file's groups and roles, and the plan for importing them.
 #[derive(Default)]
 pub(super) struct Groups {
-    nodes: BTreeMap<String, GroupNode>,
+    file_groups: BTreeMap<String, FileGroup>,
     /// The local IDs of the groups that exist after the import, by key.
     ids: BTreeMap<String, PrincipalId>,
     pub(super) changes: Vec<GroupChange>,
@@ -148,14 +148,12 @@ impl Groups {
         groups.add_roles(None, &realm.roles.realm);
 
         // Add the groups and roles that the file refers to without defining them.
-        let parents: Vec<_> = groups
-            .nodes
-            .values()
-            .flat_map(|node| node.parents.clone())
-            .flatten()
-            .collect();
-        for key in realm.users.iter().flat_map(User::group_keys).chain(parents) {
-            groups.nodes.entry(key).or_default();
+        let mut parent_keys = Vec::new();
+        for file_group in groups.file_groups.values() {
+            parent_keys.extend(file_group.parents.iter().flatten().cloned());
+        }
+        for key in realm.users.iter().flat_map(User::group_keys).chain(parent_keys) {
+            groups.file_groups.entry(key).or_default();
         }
         groups
     }
@@ -167,12 +165,12 @@ impl Groups {
                 continue;
             };
             // A composite role grants other roles, so its group is a member of their groups.
-            let node = GroupNode {
+            let file_group = FileGroup {
                 file_id: preservable_id(role.id.as_deref()),
                 parents: Some(role_keys(&role.composites.realm, &role.composites.client)),
-                ..GroupNode::default()
+                ..FileGroup::default()
             };
-            self.nodes.insert(key, node);
+            self.file_groups.insert(key, file_group);
         }
     }
 
@@ -188,13 +186,13 @@ impl Groups {
             let mut parents = role_keys(&group.realm_roles, &group.client_roles);
             parents.extend(parent.map(str::to_owned));
             self.add_tree(Some(&path), &group.sub_groups);
-            self.nodes.insert(
+            self.file_groups.insert(
                 path,
-                GroupNode {
+                FileGroup {
                     file_id: preservable_id(group.id.as_deref()),
                     parents: Some(parents),
-                    has_attributes: group.attributes.keys().any(|key| key != REQUIRE_MFA),
-                    require_mfa: group.attributes.contains_key(REQUIRE_MFA),
+                    has_attributes: group.attributes.keys().any(|key| key != REQUIRE_MFA_ATTRIBUTE),
+                    require_mfa: group.attributes.contains_key(REQUIRE_MFA_ATTRIBUTE),
                 },
             );
         }
@@ -220,10 +218,10 @@ impl Groups {
         while let Some(key) = keys.pop() {
             if let Some(id) = self.id(&key) {
                 resolved.insert(id);
-            } else if let Some(node) = self.nodes.get(&key)
+            } else if let Some(file_group) = self.file_groups.get(&key)
                 && seen.insert(key)
             {
-                keys.extend(node.parents.iter().flatten().cloned());
+                keys.extend(file_group.parents.iter().flatten().cloned());
             }
         }
         resolved
@@ -242,18 +240,18 @@ impl DryRun<'_> {
 
     /// Finds or creates the local group for a key. An unrelated local group of the same name is never reused,
     /// because the realm's members would gain its role bindings.
-    fn find_or_create_group(&mut self, key: &str, node: &GroupNode) -> Result<PrincipalId, ApiError> {
+    fn find_or_create_group(&mut self, key: &str, file_group: &FileGroup) -> Result<PrincipalId, ApiError> {
         let id = derived_id(&self.realm.realm, "group", key);
         let short_name = key.strip_prefix('/').unwrap_or(key);
-        let name_holder = find_group(&self.snapshot, short_name).map(|(id, _)| id);
+        let same_name_group = find_group(&self.snapshot, short_name).map(|(id, _)| id);
         // An earlier import created the group.
         if self.snapshot.world().group(id).is_some() {
             return Ok(id);
         }
         // A local group has both the name and the ID from the file, so the file was exported from this
         // cluster.
-        if let Some(existing) = name_holder
-            && node.file_id == Some(existing)
+        if let Some(existing) = same_name_group
+            && file_group.file_id == Some(existing)
         {
             return Ok(existing);
         }
@@ -261,10 +259,11 @@ impl DryRun<'_> {
             return Err(invalid("a user, a policy or a deleted project refers to its ID"));
         }
 
-        // Create the group. It is named by its path without the leading slash, unless another group has that
-        // name or it would look like a role. A role's key has no slash, so both names are the same for it.
-        let is_taken = name_holder.is_some() || is_role(short_name);
-        let name = if is_taken { key } else { short_name };
+        // Create the group. A role's group is named by its key. Any other group is named by its path without
+        // the leading slash. The slash is kept if that name is in use, or would look like a role's.
+        let must_use_key = same_name_group.is_some() || is_role(short_name);
+        let name = if must_use_key { key } else { short_name };
+
         // A deleted group's ID stays in its parents until they are next written. Rewrite them now, so that
         // the new group does not inherit those memberships.
         for parent in direct_groups(self.snapshot.world(), &Subject::Group(id)) {
@@ -273,7 +272,7 @@ impl DryRun<'_> {
         self.change_group(GroupChange {
             creation: Some(NewGroup {
                 name: name.to_owned(),
-                require_mfa: node.require_mfa,
+                require_mfa: file_group.require_mfa,
             }),
             ..GroupChange::empty(id)
         })?;
@@ -288,10 +287,10 @@ impl DryRun<'_> {
     /// file.
     pub(super) async fn plan_groups(&mut self) -> Vec<ImportedItem> {
         let before = self.snapshot.clone();
-        // The nodes are moved out for the loop, which needs `&mut self`.
-        let nodes = std::mem::take(&mut self.groups.nodes);
-        for (key, node) in &nodes {
-            match self.find_or_create_group(key, node) {
+        // The map is moved out for the loop, which needs `&mut self`.
+        let file_groups = std::mem::take(&mut self.groups.file_groups);
+        for (key, file_group) in &file_groups {
+            match self.find_or_create_group(key, file_group) {
                 Ok(id) => {
                     self.groups.ids.insert(key.clone(), id);
                 }
@@ -299,12 +298,12 @@ impl DryRun<'_> {
                     .skipped
                     .add("group", key, format!("not imported: {}", error.message)),
             }
-            if node.has_attributes {
+            if file_group.has_attributes {
                 self.skipped.add("group", key, "attributes are not imported");
             }
             tokio::task::coop::consume_budget().await;
         }
-        self.groups.nodes = nodes;
+        self.groups.file_groups = file_groups;
 
         self.groups.foreign_roles = self.foreign_roles_in(&before);
         let changed = self.plan_memberships().await;
@@ -379,11 +378,11 @@ impl DryRun<'_> {
     /// Pairs each group and user of the file with the keys of the groups that it should be in.
     fn desired_memberships(&self) -> Vec<(Subject, Vec<String>)> {
         let mut memberships = Vec::new();
-        for (key, node) in &self.groups.nodes {
+        for (key, file_group) in &self.groups.file_groups {
             // A group's parents are changed only if an import created it and the file defines it.
             let id = derived_id(&self.realm.realm, "group", key);
             let was_created_by_import = self.groups.id(key) == Some(id);
-            if was_created_by_import && let Some(parents) = &node.parents {
+            if was_created_by_import && let Some(parents) = &file_group.parents {
                 memberships.push((Subject::Group(id), parents.clone()));
             }
         }
@@ -393,8 +392,9 @@ impl DryRun<'_> {
         memberships
     }
 
-    /// Returns whether an import of this realm created the group, even if the realm no longer has it. The
-    /// group's ID is then derived from its key, which is its name with or without a leading slash.
+    /// Returns whether an import of this realm created the group, even if the realm no longer has it. Such a
+    /// group's ID is derived from its key. The key is not stored, so both candidates are tried: the group's
+    /// name, and the name with a leading slash.
     fn is_created_by_import(&self, id: PrincipalId) -> bool {
         let realm = &self.realm.realm;
         let name = self.snapshot.name_of(id).unwrap_or_default();
@@ -404,7 +404,7 @@ impl DryRun<'_> {
     /// Computes the membership changes in order: removals, added groups, added users. Removals are separate
     /// changes, so that they apply even if an addition exceeds a limit.
     fn membership_changes(&self) -> Vec<GroupChange> {
-        let ids_in_file: HashSet<PrincipalId> = self.groups.ids.values().copied().collect();
+        let local_ids_of_file_groups: HashSet<PrincipalId> = self.groups.ids.values().copied().collect();
         // The map is sorted by phase first, which yields the order of the result.
         let mut changes = BTreeMap::new();
         for (member, keys) in self.desired_memberships() {
@@ -412,7 +412,7 @@ impl DryRun<'_> {
             let desired = self.groups.resolve(keys);
             for &id in current.difference(&desired) {
                 // Memberships in groups that have nothing to do with the realm are left alone.
-                if ids_in_file.contains(&id) || self.is_created_by_import(id) {
+                if local_ids_of_file_groups.contains(&id) || self.is_created_by_import(id) {
                     changes
                         .entry((Phase::RemoveMembers, id))
                         .or_insert_with(|| GroupChange::empty(id))

@@ -138,7 +138,11 @@ impl<'a> RealmImporter<'a> {
 
         report_absent_users(&mut dry_run, &snapshot);
         let accounts = &dry_run.accounts;
-        limit_plain_passwords(accounts.iter().filter_map(|account| account.password.as_ref()))?;
+        limit_plain_passwords(
+            accounts
+                .iter()
+                .filter_map(|account| account.changed_password.as_ref()),
+        )?;
         let invitation_count = accounts
             .iter()
             .filter(|account| account.needs_invitation())
@@ -195,7 +199,7 @@ impl<'a> RealmImporter<'a> {
             if account.previous_import.is_none() {
                 self.drop_stale_memberships(context, account.id).await?;
             }
-            let hash = stored_hash(self.aegis, account.password.as_ref()).await?;
+            let hash = stored_hash(self.aegis, account.changed_password.as_ref()).await?;
             users.push((account, hash));
         }
         write_users(self.aegis, context, &users, &|snapshot, (account, hash)| {

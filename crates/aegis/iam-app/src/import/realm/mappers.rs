@@ -19,13 +19,32 @@ const STANDARD_CLAIMS: [(&str, &str); 5] = [
     ("email", "email"),
     ("email_verified", "emailVerified"),
 ];
-/// The other claims of Keycloak's scope `profile`, separated by spaces. Each is imported only if some user
-/// has a value for it.
-const PROFILE_CLAIMS: &str =
-    "middle_name nickname profile picture website gender birthdate zoneinfo locale updated_at";
-/// Space-separated scopes that are built into Keycloak or Aegis, so the import does not warn about them.
-const DEFAULT_SCOPES: &str =
-    "openid profile email groups roles web-origins acr basic role_list service_account";
+/// The other claims of Keycloak's scope `profile`. Each is imported only if some user has a value for it.
+const PROFILE_CLAIMS: [&str; 10] = [
+    "middle_name",
+    "nickname",
+    "profile",
+    "picture",
+    "website",
+    "gender",
+    "birthdate",
+    "zoneinfo",
+    "locale",
+    "updated_at",
+];
+/// Scopes that are built into Keycloak or Aegis, so the import does not warn about them.
+const BUILT_IN_SCOPES: [&str; 10] = [
+    "openid",
+    "profile",
+    "email",
+    "groups",
+    "roles",
+    "web-origins",
+    "acr",
+    "basic",
+    "role_list",
+    "service_account",
+];
 /// Built-in Keycloak mappers that need no translation.
 const IMPLIED_MAPPERS: [&str; 7] = [
     "oidc-full-name-mapper",
@@ -37,7 +56,7 @@ const IMPLIED_MAPPERS: [&str; 7] = [
     "oidc-usersessionmodel-note-mapper",
 ];
 /// Optional scopes that Keycloak gives every client, whether or not the client uses them.
-const OPTIONAL_SCOPES: [&str; 7] = [
+const STOCK_OPTIONAL_SCOPES: [&str; 7] = [
     "address",
     "phone",
     "offline_access",
@@ -104,12 +123,12 @@ impl MapperTranslator<'_> {
         self.add_claim(name, &format!("groups:{}", role_prefix(None)))
     }
 
-    /// Adds a claim for each client that has roles, or only for the client `client_filter` if that is not
-    /// empty. `${client_id}` in `name_template` stands for the client's ID.
+    /// Adds a claim for each client that has roles, or only for the client with the ID `only_client`.
+    /// `${client_id}` in `name_template` stands for the client's ID.
     fn add_client_roles_claims(
         &mut self,
         name_template: &str,
-        client_filter: &str,
+        only_client: Option<&str>,
     ) -> Result<(), Untranslatable> {
         let mut clients = vec![self.client];
         if self.has_full_scope() {
@@ -117,7 +136,7 @@ impl MapperTranslator<'_> {
         }
         for client in clients {
             let id = &client.client_id;
-            let is_selected = client_filter.is_empty() || client_filter == id;
+            let is_selected = only_client.is_none_or(|only_id| only_id == id.as_str());
             if is_selected && self.groups.has_roles(id) {
                 // A dot in a claim's name nests the claim, so dots in the client's ID are escaped.
                 let name = name_template.replace("${client_id}", &id.replace('.', "\\."));
@@ -142,7 +161,8 @@ impl MapperTranslator<'_> {
         }
         let is_in_any_token = is_enabled_for("id") || is_enabled_for("access") || is_enabled_for("userinfo");
         if !is_in_any_token {
-            // A claim or audience that is in no token can be ignored. Other mappers may still have an effect.
+            // A mapper that only adds a claim or an audience does nothing if it is enabled for no token. Any
+            // other mapper may still have an effect, which Aegis cannot reproduce.
             let adds_claim_or_audience = !claim_name.is_empty() || kind == "oidc-audience-mapper";
             if adds_claim_or_audience {
                 return Ok(());
@@ -177,17 +197,19 @@ impl MapperTranslator<'_> {
                 let encoding = if has_text_value(mapper) { "text" } else { "json" };
                 self.add_claim(&claim_name, &format!("{encoding}:{}", config("claim.value")))
             }
-            // Aegis cannot put a prefix before role names, so a mapper with a prefix falls through to the
-            // error.
-            "oidc-usermodel-realm-role-mapper"
-                if config("usermodel.realmRoleMapping.rolePrefix").is_empty() =>
-            {
+            "oidc-usermodel-realm-role-mapper" => {
+                refuse_role_prefix(&config("usermodel.realmRoleMapping.rolePrefix"))?;
                 self.add_realm_roles_claim(&claim_name)
             }
-            "oidc-usermodel-client-role-mapper"
-                if config("usermodel.clientRoleMapping.rolePrefix").is_empty() =>
-            {
-                self.add_client_roles_claims(&claim_name, &config("usermodel.clientRoleMapping.clientId"))
+            "oidc-usermodel-client-role-mapper" => {
+                refuse_role_prefix(&config("usermodel.clientRoleMapping.rolePrefix"))?;
+                let client_id = config("usermodel.clientRoleMapping.clientId");
+                let only_client = if client_id.is_empty() {
+                    None
+                } else {
+                    Some(client_id.as_str())
+                };
+                self.add_client_roles_claims(&claim_name, only_client)
             }
             "oidc-usermodel-property-mapper" | "oidc-usermodel-attribute-mapper" => {
                 self.translate_user_field_mapper(mapper, &claim_name)
@@ -219,7 +241,7 @@ impl MapperTranslator<'_> {
         }
 
         // The field is a custom attribute. A stock profile claim for which no user has a value is left out.
-        let is_profile_claim = PROFILE_CLAIMS.split(' ').any(|claim| claim == claim_name);
+        let is_profile_claim = PROFILE_CLAIMS.contains(&claim_name);
         if is_profile_claim && !self.attribute_keys.contains(field) {
             return Ok(());
         }
@@ -229,6 +251,15 @@ impl MapperTranslator<'_> {
         let is_multivalued = setting_value(&mapper.config["multivalued"]) == "true";
         let source = if is_multivalued { "attributes" } else { "attribute" };
         self.add_claim(claim_name, &format!("{source}:{field}"))
+    }
+}
+
+/// Fails if a mapper puts a prefix before the role names in its claim, which Aegis cannot do.
+fn refuse_role_prefix(prefix: &str) -> Result<(), Untranslatable> {
+    if prefix.is_empty() {
+        Ok(())
+    } else {
+        Err(Untranslatable)
     }
 }
 
@@ -244,18 +275,16 @@ fn has_text_value(mapper: &Mapper) -> bool {
 fn scopes_to_import(realm: &Realm, client: &Client, notes: &mut Vec<String>) -> Vec<String> {
     let mut scopes = match &client.default_client_scopes {
         Some(scopes) => scopes.clone(),
-        // The client lists no scopes, so it gets the realm's defaults.
+        // Keycloak adds its own scopes to a realm that has none.
+        None if realm.client_scopes.is_empty() => ["profile", "email", "roles"].map(str::to_owned).to_vec(),
+        // These are the realm's defaults for a client's default scopes.
         None => realm.default_default_client_scopes.clone(),
     };
-    // Keycloak adds its own scopes to a realm that has none.
-    if realm.client_scopes.is_empty() && client.default_client_scopes.is_none() {
-        scopes = ["profile", "email", "roles"].map(str::to_owned).into();
-    }
 
     for scope in client
         .optional_client_scopes
         .iter()
-        .filter(|scope| !OPTIONAL_SCOPES.contains(&scope.as_str()))
+        .filter(|scope| !STOCK_OPTIONAL_SCOPES.contains(&scope.as_str()))
     {
         if matches!(scope.as_str(), "groups" | "roles") {
             scopes.push(scope.clone());
@@ -306,7 +335,7 @@ pub(super) fn settings(
     // If the file defines no scopes, supply the mappers of Keycloak's built-in scope `roles`.
     if realm.client_scopes.is_empty() && scopes.iter().any(|scope| scope == "roles") {
         let realm_roles = translator.add_realm_roles_claim("realm_access.roles");
-        let all_clients = "";
+        let all_clients = None;
         let client_roles =
             translator.add_client_roles_claims("resource_access.${client_id}.roles", all_clients);
         if realm_roles.is_err() || client_roles.is_err() {
@@ -317,9 +346,9 @@ pub(super) fn settings(
         notes.push("its tokens have only its own roles; scope mappings are not imported".to_owned());
     }
 
-    // Aegis keeps only two of the scopes by name. The mappers of the others were translated above.
+    // Aegis keeps only the scopes `profile` and `email`. The mappers of the others were translated above.
     for scope in &scopes {
-        let is_built_in = DEFAULT_SCOPES.split(' ').any(|built_in| built_in == scope);
+        let is_built_in = BUILT_IN_SCOPES.contains(&scope.as_str());
         if !is_built_in {
             notes.push(format!("the scope `{scope:.60}` is not named in tokens"));
         }

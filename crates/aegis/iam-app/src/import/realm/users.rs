@@ -35,10 +35,15 @@ use crate::users::attributes::check_attributes;
 const MAX_AUTHENTICATOR_APPS: usize = 5;
 /// Stands in for the digest of a password in plain text, because a fast digest of it could be cracked.
 const PLAIN_PASSWORD_DIGEST: u64 = 0;
-/// The attributes in which an export stores values that Keycloak has no field for.
-pub(super) const DISPLAY_NAME: &str = "hearth.displayName";
-pub(super) const DIRECTORY_ID: &str = "hearth.directoryId";
-pub(super) const REQUIRE_MFA: &str = "hearth.requireMfa";
+/// Maximum length of a directory ID in a file that Hearth exported.
+const MAX_DIRECTORY_ID_BYTES: usize = 1024;
+/// Maximum length of Keycloak's attribute `LDAP_ID`.
+const MAX_LDAP_ID_BYTES: usize = 64;
+
+// The attributes in which an export stores values that Keycloak has no field for.
+pub(super) const DISPLAY_NAME_ATTRIBUTE: &str = "hearth.displayName";
+pub(super) const DIRECTORY_ID_ATTRIBUTE: &str = "hearth.directoryId";
+pub(super) const REQUIRE_MFA_ATTRIBUTE: &str = "hearth.requireMfa";
 
 /// Parses an ID from the file if the user or group can keep it. It must be a UUID in Aegis's canonical form,
 /// so that the `sub` claim stays the same string. The nil UUID is reserved, and so are the IDs of shards: the
@@ -62,10 +67,9 @@ pub(super) fn derived_id(realm: &str, kind: &str, name: &str) -> PrincipalId {
     PrincipalId::from_uuid(uuid::Builder::from_custom_bytes(bytes).into_uuid())
 }
 
-/// Returns the upper 64 bits of the digest, for a field of an [`ImportRecord`]. The result is always `Some`;
-/// those fields use `None` for a part that the user does not have.
-fn short_digest(value: &impl serde::Serialize) -> Option<u64> {
-    u64::try_from(digest(value) >> 64).ok()
+/// Returns the upper 64 bits of the digest, for a field of an [`ImportRecord`].
+fn short_digest(value: &impl serde::Serialize) -> u64 {
+    (digest(value) >> 64) as u64
 }
 
 struct SecondFactor {
@@ -93,7 +97,9 @@ impl User {
             .collect();
         ExternalUser {
             name: self.username.clone(),
-            display_name: self.attribute(DISPLAY_NAME).or_else(|| Some(names.join(" "))),
+            display_name: self
+                .attribute(DISPLAY_NAME_ATTRIBUTE)
+                .or_else(|| Some(names.join(" "))),
             given_name: self.first_name.clone(),
             family_name: self.last_name.clone(),
             email: self.email.clone(),
@@ -105,15 +111,19 @@ impl User {
     fn directory_id(&self, realm: &Realm) -> Option<String> {
         let Some(federation_id) = &self.federation_link else {
             // Without a Keycloak user federation, only a file that Hearth itself exported can supply the ID.
-            if !realm.is_native() {
+            if !realm.is_hearth_export() {
                 return None;
             }
-            return self.attribute(DIRECTORY_ID).filter(|id| id.len() <= 1024);
+            return self
+                .attribute(DIRECTORY_ID_ATTRIBUTE)
+                .filter(|id| id.len() <= MAX_DIRECTORY_ID_BYTES);
         };
         let federation = realm
             .user_federations()
             .find(|provider| provider["id"] == federation_id.as_str())?;
-        let id = self.attribute("LDAP_ID").filter(|id| id.len() <= 64)?;
+        let id = self
+            .attribute("LDAP_ID")
+            .filter(|id| id.len() <= MAX_LDAP_ID_BYTES)?;
         let id_attribute = setting_value(&federation["config"]["uuidLDAPAttribute"]).to_lowercase();
         match id_attribute.as_str() {
             // Keycloak stores the GUID as text. The LDAP sync compares its raw bytes, escaped.
@@ -144,6 +154,37 @@ impl User {
             return Err("the email address had to be verified first".to_owned());
         }
         credential.password()
+    }
+
+    /// Returns the password to import. If there is none, adds a note with the reason.
+    fn importable_password(
+        &self,
+        realm: &Realm,
+        is_from_directory: bool,
+        notes: &mut Vec<String>,
+    ) -> Option<Password> {
+        if is_from_directory {
+            notes.push("no password until you add the LDAP directory".to_owned());
+            return None;
+        }
+        match self.password(realm) {
+            Ok(password) => Some(password),
+            Err(reason) => {
+                notes.push(format!("no password, because {reason}; send an invitation"));
+                None
+            }
+        }
+    }
+
+    fn profile_digest(&self) -> u64 {
+        short_digest(&(
+            &self.username,
+            &self.first_name,
+            &self.last_name,
+            self.attribute(DISPLAY_NAME_ATTRIBUTE),
+            &self.email,
+            self.email_verified,
+        ))
     }
 
     /// Returns the attributes except Hearth's own. If they are invalid, returns none and adds a note.
@@ -217,10 +258,10 @@ pub(super) struct ImportedAccount<'a> {
     was_deleted: bool,
     directory_id: Option<String>,
     attributes: Attributes,
-    /// Set only if it differs from the previous import.
-    pub(super) password: Option<Password>,
-    /// Set only if it differs from the previous import.
-    factor: Option<FactorRecord>,
+    /// The password in the file, if it differs from that of the previous import.
+    pub(super) changed_password: Option<Password>,
+    /// The second factor in the file, if it differs from that of the previous import.
+    changed_factor: Option<FactorRecord>,
 }
 
 impl<'a> ImportedAccount<'a> {
@@ -234,22 +275,11 @@ impl<'a> ImportedAccount<'a> {
         notes: &mut Vec<String>,
     ) -> Self {
         let directory_id = user.directory_id(realm);
-        let password_or_note = if directory_id.is_some() {
-            Err("no password until you add the LDAP directory".to_owned())
-        } else {
-            user.password(realm)
-                .map_err(|reason| format!("no password, because {reason}; send an invitation"))
-        };
-        let mut password = match password_or_note {
-            Ok(password) => Some(password),
-            Err(note) => {
-                notes.push(note);
-                None
-            }
-        };
+        let is_from_directory = directory_id.is_some();
+        let password = user.importable_password(realm, is_from_directory, notes);
 
         let second_factor = user.second_factor(notes);
-        let mut factor = second_factor.importable;
+        let factor = second_factor.importable;
         let must_enrol = factor.is_none()
             && (second_factor.exists_in_realm
                 || user.has_required_action("CONFIGURE_TOTP")
@@ -278,7 +308,7 @@ impl<'a> ImportedAccount<'a> {
             .iter()
             .any(|credential| credential.kind == "password");
         let password_digest = match &password {
-            Some(Password::Hash(hash)) => short_digest(hash),
+            Some(Password::Hash(hash)) => Some(short_digest(hash)),
             Some(Password::Plain(_)) => Some(PLAIN_PASSWORD_DIGEST),
             // The file has a password that cannot be imported, for example after a reset in the realm. A
             // password from an earlier import is then outdated and must be removed.
@@ -286,7 +316,7 @@ impl<'a> ImportedAccount<'a> {
             None => old.password,
         };
         let factor_digest = match &factor {
-            Some(factor) => short_digest(&(&factor.key, &factor.other_keys)),
+            Some(factor) => Some(short_digest(&(&factor.key, &factor.other_keys))),
             // A file without credentials says nothing about the factor.
             None if user.credentials.is_empty() => old.factor,
             None => None,
@@ -298,28 +328,21 @@ impl<'a> ImportedAccount<'a> {
             realm: realm.realm.clone(),
             enabled: user.enabled == Some(true) && realm.enabled != Some(false),
             require_mfa: must_enrol
-                || user.attributes.contains_key(REQUIRE_MFA)
+                || user.attributes.contains_key(REQUIRE_MFA_ATTRIBUTE)
                 || realm.flow_requires_mfa(sign_in_flow, &mut visited_flows),
-            profile: short_digest(&(
-                &user.username,
-                &user.first_name,
-                &user.last_name,
-                user.attribute(DISPLAY_NAME),
-                &user.email,
-                user.email_verified,
-            )),
-            attributes: short_digest(&attributes),
+            profile: Some(user.profile_digest()),
+            attributes: Some(short_digest(&attributes)),
             password: password_digest,
             factor: factor_digest,
         };
 
         // Credentials that the file has not changed must not overwrite local changes.
-        if record.password == old.password {
-            password = None;
-        }
-        if record.factor == old.factor {
-            factor = None;
-        }
+        let changed_password = if password_digest == old.password {
+            None
+        } else {
+            password
+        };
+        let changed_factor = if factor_digest == old.factor { None } else { factor };
         Self {
             user,
             position,
@@ -328,8 +351,8 @@ impl<'a> ImportedAccount<'a> {
             previous_import,
             directory_id,
             attributes,
-            password,
-            factor,
+            changed_password,
+            changed_factor,
             record,
         }
     }
@@ -343,7 +366,7 @@ impl<'a> ImportedAccount<'a> {
     }
 
     /// Plans the writes for the parts that differ from the previous import. `password_hash` is the hash of
-    /// `self.password`; a dry run passes `None`.
+    /// `self.changed_password`; a dry run passes `None`.
     pub(super) fn plan(
         &self,
         context: &OpContext,
@@ -375,9 +398,13 @@ impl<'a> ImportedAccount<'a> {
         if new.require_mfa && !old.require_mfa {
             spec.profile.require_mfa = true;
         }
-        spec.revoke_tokens = old.password != new.password || old.factor != new.factor;
+        let has_password_changed = old.password != new.password;
+        let has_factor_changed = old.factor != new.factor;
+        let have_attributes_changed = old.attributes != new.attributes;
+        let have_credentials_changed = has_password_changed || has_factor_changed;
+        spec.revoke_tokens = have_credentials_changed;
         // Whoever sets a user's credentials or attributes can pose as that user.
-        if !is_new && (spec.revoke_tokens || old.attributes != new.attributes) {
+        if !is_new && (have_credentials_changed || have_attributes_changed) {
             refuse_acting_as(context, snapshot, &Subject::User(id))?;
         }
         // The profile of a user whom an LDAP directory manages comes from there.
@@ -396,18 +423,21 @@ impl<'a> ImportedAccount<'a> {
         }
 
         // Plan the user without a password, and then add the credentials and attributes that have changed.
-        let mut plan = plan_user(context, snapshot, id, spec, None)?;
+        let no_password = None;
+        let mut plan = plan_user(context, snapshot, id, spec, no_password)?;
         plan.commit = plan.commit.put(import_key(id), new);
         if let Some(hash) = password_hash {
             plan.commit = plan.commit.put_password(id, hash);
-        } else if old.password != new.password {
+        } else if has_password_changed {
             plan.commit = plan.commit.delete(password_key(id));
         }
-        if old.factor != new.factor {
-            // This deletes the factor if the file no longer has one. The old value is not needed for that.
-            plan.commit = plan.commit.replace(factor_key(id), None, self.factor.as_ref());
+        if has_factor_changed {
+            plan.commit = match &self.changed_factor {
+                Some(factor) => plan.commit.put(factor_key(id), factor),
+                None => plan.commit.delete(factor_key(id)),
+            };
         }
-        if old.attributes != new.attributes {
+        if have_attributes_changed {
             plan.commit = plan.commit.put_attributes(id, &self.attributes);
         }
         Ok(plan)
@@ -449,6 +479,19 @@ impl<'a> DryRun<'a> {
         Ok(())
     }
 
+    /// Fails if the ID or the name of a new user is not free.
+    fn check_can_create_user(&self, id: PrincipalId, username: &str) -> Result<(), ApiError> {
+        if self.reserved_ids.contains(&id) {
+            return Err(invalid(
+                "a policy, a deleted project or a client refers to the ID",
+            ));
+        }
+        if find_user(&self.snapshot, username).is_some() {
+            return Err(invalid("another user has the name; rename that one and repeat"));
+        }
+        Ok(())
+    }
+
     /// Plans the import of one user and applies it to the dry run's snapshot.
     pub(super) fn plan_account(&mut self, position: u64, user: &'a User) -> Result<(), ApiError> {
         let realm = &self.realm.realm;
@@ -461,8 +504,8 @@ impl<'a> DryRun<'a> {
             return Err(invalid("an earlier user in the file has the same ID"));
         }
 
-        // An existing user must come from an earlier import of this realm. A new user needs a free ID and
-        // name.
+        // An existing user must come from an earlier import of this realm. A user who was deleted after an
+        // earlier import is treated as new.
         let exists = self.snapshot.name_of(id).is_some();
         let earlier_record = self.previous_imports.remove(&id);
         let was_deleted = !exists && earlier_record.is_some();
@@ -475,14 +518,7 @@ impl<'a> DryRun<'a> {
             }
             earlier_record
         } else {
-            if self.reserved_ids.contains(&id) {
-                return Err(invalid(
-                    "a policy, a deleted project or a client refers to the ID",
-                ));
-            }
-            if find_user(&self.snapshot, &user.username).is_some() {
-                return Err(invalid("another user has the name; rename that one and repeat"));
-            }
+            self.check_can_create_user(id, &user.username)?;
             None
         };
 
