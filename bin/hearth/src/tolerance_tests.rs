@@ -8,7 +8,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
-use hearth_service::rest::tolerance::{LIST_MAPS, TEXT_MAPS, Tolerance};
+use hearth_service::rest::tolerance::{LIST_MAPS, TEXT_MAPS, Tolerance, WriteBack};
 use serde_json::Value;
 
 /// Paths whose request shares a type with a GET response, but that need no `WriteBack` rule because no Rust
@@ -23,8 +23,22 @@ const NOT_WRITTEN_BACK: [&str; 2] = [
 /// The JSON pointer to a whole body.
 const WHOLE_BODY: &str = "";
 
+/// The parts of a JSON body that are objects. Maps each part's JSON pointer to the `$ref` of its schema.
+type BodyParts<'a> = BTreeMap<String, &'a str>;
+
 fn workspace_root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../..")
+}
+
+/// Returns the name and the OpenAPI document of each service.
+fn openapi_documents() -> Vec<(String, Value)> {
+    let directory = workspace_root().join("openapi");
+    let mut documents = Vec::new();
+    for service in api_baseline::openapi::services(&directory).unwrap() {
+        let text = std::fs::read_to_string(directory.join(format!("{service}.json"))).unwrap();
+        documents.push((service, serde_json::from_str(&text).unwrap()));
+    }
+    documents
 }
 
 fn tolerance_of(service: &str) -> Tolerance {
@@ -46,15 +60,15 @@ fn object_schema<'a>(document: &'a Value, schema: &'a Value) -> Option<&'a str> 
         let is_object = target.get("properties").is_some();
         return is_object.then_some(reference);
     }
-    // A nullable value is a `oneOf` of null and the value's schema.
+    // A nullable value is a `oneOf` of null and the value's schema. An array has its schema in `items`.
     let alternatives = schema["oneOf"].as_array().into_iter().flatten();
     let mut nested = alternatives.chain(schema.get("items"));
     nested.find_map(|schema| object_schema(document, schema))
 }
 
-/// Returns the object schemas of a JSON body and of its top-level fields, keyed by JSON pointer. The map is
-/// empty if there is no such body.
-fn body_schemas<'a>(document: &'a Value, body: &'a Value) -> BTreeMap<String, &'a str> {
+/// Returns the whole body and its top-level fields, as far as they are objects. The map is empty if there is
+/// no JSON body.
+fn body_parts<'a>(document: &'a Value, body: &'a Value) -> BodyParts<'a> {
     let Some(body_schema) = object_schema(document, &body["content"]["application/json"]["schema"]) else {
         return BTreeMap::new();
     };
@@ -68,59 +82,101 @@ fn body_schemas<'a>(document: &'a Value, body: &'a Value) -> BTreeMap<String, &'
     parts
 }
 
-fn response_schemas<'a>(document: &'a Value, path: &str) -> BTreeMap<String, &'a str> {
-    body_schemas(document, &document["paths"][path]["get"]["responses"]["200"])
+/// Returns the parts of the response to `GET path`.
+fn response_parts<'a>(document: &'a Value, path: &str) -> BodyParts<'a> {
+    body_parts(document, &document["paths"][path]["get"]["responses"]["200"])
+}
+
+/// A request that may send back what a client has read.
+struct WriteRequest<'a> {
+    method: &'static str,
+    path: &'a str,
+    path_has_get: bool,
+    parts: BodyParts<'a>,
+}
+
+/// Returns the PUT, PATCH and POST requests that have a JSON object as their body.
+fn write_requests(document: &Value) -> Vec<WriteRequest<'_>> {
+    let mut requests = Vec::new();
+    for (path, operations) in document["paths"].as_object().unwrap() {
+        for method in ["PUT", "PATCH", "POST"] {
+            let parts = body_parts(document, &operations[method.to_lowercase()]["requestBody"]);
+            if !parts.is_empty() {
+                requests.push(WriteRequest {
+                    method,
+                    path,
+                    path_has_get: operations.get("get").is_some(),
+                    parts,
+                });
+            }
+        }
+    }
+    requests
+}
+
+/// Asserts that `rule` connects a part of the request and a part of a response that have the same schema.
+fn assert_same_schema(document: &Value, request: &WriteRequest<'_>, rule: &WriteBack) {
+    let response = response_parts(document, rule.read_path);
+    assert!(request.parts.contains_key(rule.request_part), "{rule:?}");
+    assert_eq!(
+        request.parts.get(rule.request_part),
+        response.get(rule.response_part),
+        "{rule:?}"
+    );
+}
+
+/// Returns the JSON pointers of the request's parts that a client may have read with a GET before.
+fn written_back_pointers<'a>(document: &Value, request: &'a WriteRequest<'_>) -> Vec<&'a str> {
+    // A POST to a path that has a GET creates an item in a collection, so nothing was read before.
+    let is_create = request.method == "POST" && request.path_has_get;
+    if is_create || NOT_WRITTEN_BACK.contains(&request.path) {
+        return Vec::new();
+    }
+    // If a path has no GET, its resource is read at the parent path.
+    let (parent, _) = request.path.rsplit_once('/').unwrap();
+    let resource_path = if request.path_has_get {
+        request.path
+    } else {
+        parent
+    };
+    let resource_parts = response_parts(document, resource_path);
+
+    let mut pointers = Vec::new();
+    for (pointer, schema) in &request.parts {
+        if resource_parts
+            .values()
+            .any(|resource_schema| resource_schema == schema)
+        {
+            pointers.push(pointer.as_str());
+        }
+    }
+    pointers
 }
 
 /// A request may be a read-modify-write if a part of its body has the same schema as a part of the resource's
 /// GET response. This test finds all such requests in the OpenAPI documents.
 #[test]
 fn every_read_modify_write_request_has_a_write_back_rule() {
-    let directory = workspace_root().join("openapi");
     let mut missing = Vec::new();
-    for service in api_baseline::openapi::services(&directory).unwrap() {
-        let text = std::fs::read_to_string(directory.join(format!("{service}.json"))).unwrap();
-        let document: Value = serde_json::from_str(&text).unwrap();
+    for (service, document) in openapi_documents() {
         let rules = tolerance_of(&service).write_backs;
         let mut matched_rules = BTreeSet::new();
-        for (path, operations) in document["paths"].as_object().unwrap() {
-            // If a path has no GET, its resource is read at the parent path.
-            let (parent, _) = path.rsplit_once('/').unwrap();
-            let has_get = operations.get("get").is_some();
-            let resource_path = if has_get { path.as_str() } else { parent };
-            let resource_parts = response_schemas(&document, resource_path);
-            for method in ["PUT", "PATCH", "POST"] {
-                let request_parts =
-                    body_schemas(&document, &operations[method.to_lowercase()]["requestBody"]);
-                // Each rule for this operation must connect two parts that have the same schema.
-                let mut covered_pointers = BTreeSet::new();
-                for (index, rule) in rules.iter().enumerate() {
-                    if rule.write_path == path && rule.applies_to(method, path) && !request_parts.is_empty() {
-                        let response_parts = response_schemas(&document, rule.read_path);
-                        assert!(request_parts.contains_key(rule.request_part), "{rule:?}");
-                        assert_eq!(
-                            request_parts.get(rule.request_part),
-                            response_parts.get(rule.response_part),
-                            "{rule:?}"
-                        );
-                        matched_rules.insert(index);
-                        covered_pointers.insert(rule.request_part);
-                    }
+        for request in write_requests(&document) {
+            let WriteRequest { method, path, .. } = request;
+            let mut covered_pointers = BTreeSet::new();
+            for (index, rule) in rules.iter().enumerate() {
+                if rule.write_path == path && rule.applies_to(method, path) {
+                    assert_same_schema(&document, &request, rule);
+                    matched_rules.insert(index);
+                    covered_pointers.insert(rule.request_part);
                 }
-
-                // A POST to a path that has a GET creates an item in a collection, so nothing was read
-                // before.
-                let is_create = method == "POST" && has_get;
-                let is_fully_covered = covered_pointers.contains(WHOLE_BODY);
-                if is_create || is_fully_covered || NOT_WRITTEN_BACK.contains(&path.as_str()) {
-                    continue;
-                }
-                // Any other part that the request shares with the resource lacks a rule.
-                for (pointer, schema) in &request_parts {
-                    let is_shared = resource_parts.values().any(|shared| shared == schema);
-                    if is_shared && !covered_pointers.contains(pointer.as_str()) {
-                        missing.push(format!("{service}: `{pointer}` of {method} {path}"));
-                    }
+            }
+            if covered_pointers.contains(WHOLE_BODY) {
+                continue;
+            }
+            for pointer in written_back_pointers(&document, &request) {
+                if !covered_pointers.contains(pointer) {
+                    missing.push(format!("{service}: `{pointer}` of {method} {path}"));
                 }
             }
         }
@@ -154,12 +210,9 @@ fn collect_maps(schema: &Value, entry_type: &str, names: &mut BTreeSet<String>) 
 /// maps, and those lists must agree with the OpenAPI documents.
 #[test]
 fn decoder_lists_every_map_field() {
-    let directory = workspace_root().join("openapi");
     let mut text_maps = BTreeSet::new();
     let mut list_maps = BTreeSet::new();
-    for service in api_baseline::openapi::services(&directory).unwrap() {
-        let text = std::fs::read_to_string(directory.join(format!("{service}.json"))).unwrap();
-        let document: Value = serde_json::from_str(&text).unwrap();
+    for (_, document) in openapi_documents() {
         collect_maps(&document["components"], "string", &mut text_maps);
         collect_maps(&document["components"], "array", &mut list_maps);
     }

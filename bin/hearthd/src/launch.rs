@@ -14,12 +14,14 @@ use hearth_service::tls::Identity;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use crate::source::{self, Source};
+use crate::source::{self, NodeProcess, Source};
 use crate::{RoleArgs, certificate, roles, store_check, supervise};
 
 /// Roles that run on a single-threaded runtime. They have little work and no deadlines, so several workers
-/// would only wake each other. The guard (fencing agent) also has little work, but it needs several threads:
-/// otherwise a certificate renewal on a slow disk would block its lease renewals.
+/// would only wake each other.
+///
+/// The guard (the fencing agent) is left out of this list although it also has little work. On one
+/// thread, a certificate renewal on a slow disk would block its lease renewals.
 const SINGLE_THREADED_ROLES: [&str; 3] = ["metrics", "monitor", "node-monitor"];
 
 /// An action to perform on a process's configuration. `roles::dispatch` supplies the configuration's type.
@@ -118,16 +120,19 @@ impl Job<'_> {
                 );
                 Ok(())
             }
-            Action::Serve { supervised } => self.serve(format, supervised, |tasks| {
-                let group = tasks.clone();
-                tasks.spawn("role", Kind::Critical, async move {
-                    run_role(config, group.clone()).await?;
-                    // A role may return as soon as it has spawned its tasks. Keep this critical task alive
-                    // until the group stops.
-                    group.stopping().await;
-                    Ok(())
-                });
-            }),
+            Action::Serve { supervised } => {
+                let spawn_role = |tasks: &Tasks| {
+                    let role_tasks = tasks.clone();
+                    tasks.spawn("role", Kind::Critical, async move {
+                        run_role(config, role_tasks.clone()).await?;
+                        // A role may return as soon as it has spawned its own tasks. Keep this critical task
+                        // alive until the process shuts down.
+                        role_tasks.stopping().await;
+                        Ok(())
+                    });
+                };
+                self.serve(format, supervised, spawn_role)
+            }
         }
     }
 
@@ -155,6 +160,28 @@ impl Job<'_> {
         builder.enable_all().build()
     }
 
+    /// Returns the process's place in its node, or `None` if it runs from a standalone configuration file.
+    fn node(&self) -> Option<&NodeProcess> {
+        match self.source {
+            Source::Node(node) => Some(node.as_ref()),
+            Source::File(_) => None,
+        }
+    }
+
+    /// Spawns the background tasks that only a process of a node has.
+    fn spawn_node_tasks(&self, node: &NodeProcess, tls: &TlsConfig, supervised: bool, tasks: &Tasks) {
+        // An old supervisor does not know the roles that later releases added. Kindling, the service that
+        // carries out upgrades, runs these roles in its place.
+        if supervised && self.role.name == supervise::KINDLING {
+            supervise::spawn_added_roles(&node.layout.data, tasks);
+        }
+        if uses_node_certificate(node, tls) {
+            certificate::spawn_lapse_check(node.layout.clone(), &node.process, tasks);
+        }
+        // Record that the process has data, so that a later start notices if the data has gone missing.
+        store_check::spawn_recorder(node.layout.clone(), node.process.clone(), tasks);
+    }
+
     /// Runs the role until a signal or the failure of a critical task.
     fn serve(&self, format: Format, supervised: bool, spawn_role: impl FnOnce(&Tasks)) -> Result<()> {
         let CommonConfig { service, tls } = self.source.load()?;
@@ -172,49 +199,24 @@ impl Job<'_> {
         );
         let runtime = self.build_runtime()?;
 
-        // A process with a standalone configuration file is not part of a node, and skips the node's upkeep.
-        let node = match self.source {
-            Source::Node(node) => Some(node),
-            Source::File(_) => None,
-        };
-        if let Some(node) = node
-            && let Err(error) = node.record_config()
-        {
-            tracing::warn!(
-                error = format!("{error:#}"),
-                "cannot record the configuration for `hearth config apply`"
-            );
-        }
-
-        // The node provides the certificate, unless the configuration points to other files than the node's.
-        let certificate_provider = node.filter(|node| node.layout.tls(&node.process.name) == tls);
-        if let Some(node) = certificate_provider {
-            runtime.block_on(certificate::ensure(&node.layout, &node.process))?;
+        if let Some(node) = self.node() {
+            if let Err(error) = node.record_config() {
+                tracing::warn!(
+                    error = format!("{error:#}"),
+                    "cannot record the configuration for `hearth config apply`"
+                );
+            }
+            if uses_node_certificate(node, &tls) {
+                runtime.block_on(certificate::ensure(&node.layout, &node.process))?;
+            }
         }
 
         // Spawn the background tasks and the role, and run them until shutdown.
         let outcome = runtime.block_on(async {
             let tasks = Tasks::new();
-            if let Some(aegis) = &service.renew_certificate_at {
-                match Identity::load(&tls) {
-                    Ok(identity) => iam_client::certs::spawn_renewer(identity, &service.name, aegis, &tasks),
-                    // The role loads the same files, so it will report this error itself.
-                    Err(error) => tracing::debug!(%error, "no renewal"),
-                }
-            }
-            // An old supervisor does not know the roles that later releases added. Kindling, the service that
-            // carries out upgrades, runs these roles in its place.
-            if let Some(node) = node
-                && supervised
-                && self.role.name == supervise::KINDLING
-            {
-                supervise::spawn_added_roles(&node.layout.data, &tasks);
-            }
-            if let Some(node) = certificate_provider {
-                certificate::spawn_lapse_check(node.layout.clone(), &node.process, &tasks);
-            }
-            if let Some(node) = node {
-                store_check::spawn_recorder(node.layout.clone(), node.process.clone(), &tasks);
+            spawn_certificate_renewer(&service, &tls, &tasks);
+            if let Some(node) = self.node() {
+                self.spawn_node_tasks(node, &tls, supervised, &tasks);
             }
             spawn_role(&tasks);
             tasks
@@ -235,5 +237,22 @@ impl Job<'_> {
             }
         }
         Ok(outcome?)
+    }
+}
+
+/// Returns whether `tls` names the certificate files that the node manages, rather than an operator's own.
+fn uses_node_certificate(node: &NodeProcess, tls: &TlsConfig) -> bool {
+    node.layout.tls(&node.process.name) == *tls
+}
+
+/// Spawns the routine renewal of the certificate, if the configuration says where to renew it.
+fn spawn_certificate_renewer(service: &ServiceConfig, tls: &TlsConfig, tasks: &Tasks) {
+    let Some(aegis_url) = &service.renew_certificate_at else {
+        return;
+    };
+    match Identity::load(tls) {
+        Ok(identity) => iam_client::certs::spawn_renewer(identity, &service.name, aegis_url, tasks),
+        // The role loads the same files, so it will report this error itself.
+        Err(error) => tracing::debug!(%error, "no renewal"),
     }
 }

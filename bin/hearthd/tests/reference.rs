@@ -15,20 +15,22 @@ use quote::ToTokens;
 use syn::{Attribute, Expr, GenericArgument, Item, Lit, Meta, PathArguments, Type};
 use toml::{Table, Value};
 
-const MARKER: &str =
+const GENERATED_MARKER: &str =
     "<!-- Generated from here on by `UPDATE_EXPECT=1 cargo test -p hearthd reference`. -->\n";
 const CONTROL_PLANE_SPEC: &str = "name = 'node01'\naddress = '10.0.0.1'";
 const COMPUTE_SPEC: &str = "name = 'node02'\naddress = '10.0.0.2'\nroles = ['compute']\njoined = true\n\
                        peers = [{ name = 'node01', address = '10.0.0.1' }]";
-const HEADER: &str = "\n| key | default | description |\n|---|---|---|\n";
+const KEY_TABLE_HEADER: &str = "\n| key | default | description |\n|---|---|---|\n";
+/// The tables that several roles have. They are documented once, with the values of `SHARED_EXAMPLE_ROLE`.
 const SHARED_TABLES: [&str; 3] = ["service", "tls", "chainfire_client"];
+const SHARED_EXAMPLE_ROLE: &str = "flashdns";
 
-fn root() -> PathBuf {
+fn workspace_root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../..")
 }
 
 /// Returns the sorted entries of `directory`, or nothing if the path is not a directory.
-fn children(directory: &Path) -> Vec<PathBuf> {
+fn sorted_entries(directory: &Path) -> Vec<PathBuf> {
     let mut paths: Vec<_> = fs::read_dir(directory)
         .into_iter()
         .flatten()
@@ -36,6 +38,13 @@ fn children(directory: &Path) -> Vec<PathBuf> {
         .collect();
     paths.sort();
     paths
+}
+
+/// A struct or an enum, with the file that defines it.
+#[derive(Clone, Copy)]
+struct Definition<'a> {
+    file: &'a Path,
+    item: &'a Item,
 }
 
 /// The files of the workspace that define configuration types.
@@ -48,11 +57,15 @@ impl Sources {
     fn read() -> Self {
         let mut pending = vec![];
         let mut files = vec![];
-        for group in children(&root().join("crates")) {
-            pending.extend(children(&group).into_iter().map(|member| member.join("src")));
+        for group in sorted_entries(&workspace_root().join("crates")) {
+            pending.extend(
+                sorted_entries(&group)
+                    .into_iter()
+                    .map(|member| member.join("src")),
+            );
         }
         while let Some(path) = pending.pop() {
-            pending.extend(children(&path));
+            pending.extend(sorted_entries(&path));
             let text = fs::read_to_string(&path).unwrap_or_default();
             if path.extension().is_some_and(|extension| extension == "rs") && text.contains("Deserialize") {
                 files.push((path, syn::parse_file(&text).unwrap().items));
@@ -63,7 +76,7 @@ impl Sources {
 
     /// Finds the deserializable type `name` whose file shares the longest path prefix with `near`. Ties go to
     /// `config.rs`.
-    fn find(&self, name: &str, near: &Path) -> Option<(&Path, &Item)> {
+    fn find(&self, name: &str, near: &Path) -> Option<Definition<'_>> {
         let is_wanted_type = |item: &&Item| {
             let (ident, attributes) = match item {
                 Item::Struct(item) => (&item.ident, &item.attrs),
@@ -73,16 +86,20 @@ impl Sources {
             ident == name && attribute_text(attributes, "derive").contains("Deserialize")
         };
         let mut candidates = vec![];
-        for (path, items) in &self.files {
+        for (file, items) in &self.files {
             if let Some(item) = items.iter().find(is_wanted_type) {
-                candidates.push((path.as_path(), item));
+                candidates.push(Definition { file, item });
             }
         }
-        candidates.into_iter().max_by_key(|(path, _)| {
-            let stem = path.with_extension("");
-            let near = near.with_extension("");
-            let shared_components = stem.iter().zip(&near).take_while(|(a, b)| a == b).count();
-            (shared_components, path.ends_with("config.rs"))
+        let near_module = near.with_extension("");
+        candidates.into_iter().max_by_key(|candidate| {
+            let module = candidate.file.with_extension("");
+            let shared_components = module
+                .iter()
+                .zip(&near_module)
+                .take_while(|(a, b)| a == b)
+                .count();
+            (shared_components, candidate.file.ends_with("config.rs"))
         })
     }
 
@@ -132,36 +149,57 @@ fn description(attributes: &[Attribute]) -> String {
         .replace("`].", "`.")
 }
 
-/// Strips `Option` and `Vec` from a type. Returns the inner type's name and the wrappers, outermost first.
-fn unwrap_type(ty: &Type) -> (String, Vec<String>) {
-    let Type::Path(path) = ty else {
-        return Default::default();
-    };
-    let last = path.path.segments.last().unwrap();
-    if let PathArguments::AngleBracketed(arguments) = &last.arguments
-        && let Some(GenericArgument::Type(inner)) = arguments.args.first()
-        && (last.ident == "Option" || last.ident == "Vec")
-    {
-        let (name, wrappers) = unwrap_type(inner);
-        return (name, [vec![last.ident.to_string()], wrappers].concat());
-    }
-    (last.ident.to_string(), vec![])
+/// A field's type with `Option` and `Vec` stripped off.
+#[derive(Default)]
+struct FieldType {
+    name: String,
+    /// Whether the outermost type is an `Option`.
+    is_option: bool,
+    /// Whether any of the stripped types is a `Vec`.
+    is_list: bool,
 }
 
-/// The values of a configuration table: the effective ones, and the subset that is derived from the node
-/// spec.
+impl FieldType {
+    /// A type that is not a path, such as a tuple, gets an empty name.
+    fn of(ty: &Type) -> Self {
+        let Type::Path(path) = ty else {
+            return Self::default();
+        };
+        let outermost = path.path.segments.last().unwrap();
+        let is_option = outermost.ident == "Option";
+        let is_vec = outermost.ident == "Vec";
+        if (is_option || is_vec)
+            && let PathArguments::AngleBracketed(arguments) = &outermost.arguments
+            && let Some(GenericArgument::Type(argument)) = arguments.args.first()
+        {
+            let inner = Self::of(argument);
+            return Self {
+                name: inner.name,
+                is_option,
+                is_list: is_vec || inner.is_list,
+            };
+        }
+        Self {
+            name: outermost.ident.to_string(),
+            ..Self::default()
+        }
+    }
+}
+
+/// The example values of one key or table. A value is `None` if the example does not have it.
 #[derive(Clone, Copy, Default)]
 struct Values<'a> {
+    /// The value that the process runs with, which may be a default.
     effective: Option<&'a Value>,
+    /// The value that is computed from the node spec.
     derived: Option<&'a Value>,
 }
 
 impl<'a> Values<'a> {
     fn get(self, key: &str) -> Self {
-        let get = |value: Option<&'a Value>| value?.get(key);
         Self {
-            effective: get(self.effective),
-            derived: get(self.derived),
+            effective: self.effective.and_then(|table| table.get(key)),
+            derived: self.derived.and_then(|table| table.get(key)),
         }
     }
 }
@@ -176,12 +214,13 @@ fn key_of(field: &syn::Field) -> String {
     }
 }
 
-/// Returns whether a type is documented as a nested table. Such structs reject unknown fields.
+/// Returns whether a type is a configuration table. Only those structs have `deny_unknown_fields`; other
+/// structs are documented as one value.
 fn is_table(item: &Item) -> bool {
     matches!(item, Item::Struct(item) if attribute_text(&item.attrs, "serde").contains("deny_unknown_fields"))
 }
 
-/// Appends an enum's choices to a description, if the file spells them in lower case or snake case.
+/// Appends an enum's variants to a description, if serde spells them in lower case or snake case.
 fn append_choices(choices: &syn::ItemEnum, text: &mut String) {
     let serde = attribute_text(&choices.attrs, "serde");
     if serde.contains("lowercase") || serde.contains("snake_case") {
@@ -211,57 +250,54 @@ fn default_cell(values: Values, is_nested_table: bool, is_optional: bool) -> Str
     }
 }
 
-/// Appends one row for each key of a struct that [`Sources::find`] returned.
+/// Appends one row to `page` for each key of a struct. `prefix` is the dotted path of the struct's table.
 fn write_key_rows(
     sources: &Sources,
-    definition: (&Path, &Item),
+    definition: Definition<'_>,
     prefix: &str,
     values: Values,
     page: &mut String,
 ) {
-    let (file, item) = definition;
-    let Item::Struct(item) = item else { return };
-    let all_optional = attribute_text(&item.attrs, "serde").contains("default");
+    let Item::Struct(item) = definition.item else {
+        return;
+    };
+    let struct_has_defaults = has_serde_default(&item.attrs);
     for field in &item.fields {
         let key = key_of(field);
-        let (type_name, wrappers) = unwrap_type(&field.ty);
-        let values = values.get(&key);
-        let is_list = wrappers.iter().any(|wrapper| wrapper == "Vec");
+        let key_values = values.get(&key);
+        let field_type = FieldType::of(&field.ty);
+        let type_definition = sources.find(&field_type.name, definition.file);
+        let nested_table = type_definition.filter(|found| is_table(found.item));
+
         let mut text = description(&field.attrs);
         assert!(
             !text.is_empty(),
             "`{prefix}{key}` in {} has no description",
-            file.display()
+            definition.file.display()
         );
-        let field_type = sources.find(&type_name, file);
-        let table = field_type.filter(|(_, item)| is_table(item));
-        if let Some((_, Item::Enum(choices))) = field_type {
+        if let Some(found) = type_definition
+            && let Item::Enum(choices) = found.item
+        {
             append_choices(choices, &mut text);
         }
-        let is_optional = all_optional
-            || attribute_text(&field.attrs, "serde").contains("default")
-            || wrappers.first().is_some_and(|outermost| outermost == "Option");
-        let default = default_cell(values, table.is_some(), is_optional);
-        writeln!(
-            page,
-            "| `{prefix}{key}` | {default} | {} |",
-            text.replace('|', "\\|")
-        )
-        .unwrap();
+        let escaped_text = text.replace('|', "\\|");
+        let is_optional = struct_has_defaults || has_serde_default(&field.attrs) || field_type.is_option;
+        let default = default_cell(key_values, nested_table.is_some(), is_optional);
+        writeln!(page, "| `{prefix}{key}` | {default} | {escaped_text} |").unwrap();
 
-        // The keys of a nested table follow its row. The tables in a list have no example values.
-        match table {
-            Some(table) if is_list => write_key_rows(
-                sources,
-                table,
-                &format!("{prefix}{key}[]."),
-                Values::default(),
-                page,
-            ),
-            Some(table) => write_key_rows(sources, table, &format!("{prefix}{key}."), values, page),
-            None => {}
+        // The keys of a nested table follow its row.
+        let Some(table) = nested_table else { continue };
+        if field_type.is_list {
+            let no_values = Values::default();
+            write_key_rows(sources, table, &format!("{prefix}{key}[]."), no_values, page);
+        } else {
+            write_key_rows(sources, table, &format!("{prefix}{key}."), key_values, page);
         }
     }
+}
+
+fn has_serde_default(attributes: &[Attribute]) -> bool {
+    attribute_text(attributes, "serde").contains("default")
 }
 
 fn snake_case(name: &str) -> String {
@@ -300,6 +336,7 @@ fn example_config(role: &Role) -> (Value, Value) {
         .output()
         .unwrap();
     assert!(dump.status.success(), "{dump:?}");
+    // The guide writes the data directory as `DATA`.
     let parse = |text: &str| {
         let text = text.replace(data.path().to_str().unwrap(), "DATA");
         Value::Table(text.parse().unwrap())
@@ -310,27 +347,34 @@ fn example_config(role: &Role) -> (Value, Value) {
     )
 }
 
-/// Finds the `Config` struct of the function that `src/roles.rs` runs for `role`.
-fn config_of<'a>(sources: &'a Sources, role: &Role) -> (&'a Path, &'a Item) {
-    // The role's match arm looks like `"relay" => job.run(STATELESS, kindling_server::relay::run)`. The
-    // module is the word before `::run`.
-    let (_, arm) = include_str!("../src/roles.rs")
+/// Returns the module whose `run` function starts `role`, by searching the text of `src/roles.rs`. The match
+/// arm `"relay" => job.run(STATELESS, kindling_server::relay::run)` gives `kindling_server::relay`.
+fn entry_module(role: &Role) -> &'static str {
+    let dispatch_source = include_str!("../src/roles.rs");
+    let (_, arm) = dispatch_source
         .split_once(&format!("\"{}\" =>", role.name))
         .unwrap();
     let (before_run, _) = arm.split_once("::run").unwrap();
-    let module = before_run.rsplit([' ', '\n']).next().unwrap();
-    let mut segments = module.split("::");
-    let server_source = sources.crate_source(segments.next().unwrap());
+    before_run.rsplit([' ', '\n']).next().unwrap()
+}
 
-    // A server may re-export its `Config` with `pub use ORIGIN::config::{Config, ..}`. `ORIGIN` is another
-    // crate if it has an underscore, as all crate names do.
-    let lib = fs::read_to_string(server_source.join("lib.rs")).unwrap();
-    let reexport = lib
-        .lines()
-        .find_map(|line| line.strip_prefix("pub use ")?.split_once("::config::{Config"));
-    let mut module_path = match reexport {
-        Some((origin, _)) if origin.contains('_') => sources.crate_source(origin),
-        _ => server_source,
+/// Returns `CRATE` if the `lib.rs` in `source_directory` has a line `pub use CRATE::config::{Config, ..}`.
+fn crate_of_reexported_config(source_directory: &Path) -> Option<String> {
+    let lib = fs::read_to_string(source_directory.join("lib.rs")).unwrap();
+    let mut reexports = lib.lines().filter_map(|line| line.strip_prefix("pub use "));
+    let (origin, _) = reexports.find_map(|path| path.split_once("::config::{Config"))?;
+    // All crate names have an underscore, unlike `crate` and `self`.
+    let is_other_crate = origin.contains('_');
+    is_other_crate.then(|| origin.to_owned())
+}
+
+/// Finds the `Config` struct that is closest to the role's entry module.
+fn config_of<'a>(sources: &'a Sources, role: &Role) -> Definition<'a> {
+    let mut segments = entry_module(role).split("::");
+    let server_source = sources.crate_source(segments.next().unwrap());
+    let mut module_path = match crate_of_reexported_config(&server_source) {
+        Some(origin) => sources.crate_source(&origin),
+        None => server_source,
     };
     module_path.extend(segments);
     sources.find("Config", &module_path).unwrap()
@@ -364,20 +408,16 @@ fn node_spec_section(sources: &Sources) -> String {
     spec.remove("name");
     spec.insert("joined".to_owned(), false.into());
     let spec = Value::Table(spec);
-    let mut page = format!("\n## Keys of the node spec\n{HEADER}");
-    let item = sources
+    let mut page = format!("\n## Keys of the node spec\n{KEY_TABLE_HEADER}");
+    let definition = sources
         .find("NodeSpec", &sources.crate_source("hearth-node"))
         .unwrap();
-    write_key_rows(
-        sources,
-        item,
-        "",
-        Values {
-            effective: Some(&spec),
-            derived: None,
-        },
-        &mut page,
-    );
+    let values = Values {
+        effective: Some(&spec),
+        derived: None,
+    };
+    let no_prefix = "";
+    write_key_rows(sources, definition, no_prefix, values, &mut page);
 
     page
 }
@@ -393,30 +433,28 @@ fn process_keys_section(sources: &Sources) -> String {
             effective: Some(&effective),
             derived: Some(&derived),
         };
-        let (file, Item::Struct(config)) = config_of(sources, role) else {
+        let config = config_of(sources, role);
+        let Item::Struct(config_struct) = config.item else {
             unreachable!()
         };
         let heading = format!(
-            "\n### {}\n\n{}. Its table in the file is `[{}]`.\n{HEADER}",
+            "\n### {}\n\n{}. Its table in the file is `[{}]`.\n{KEY_TABLE_HEADER}",
             role.name, role.about, role.table
         );
         page.push_str(&heading);
-        for field in &config.fields {
+        // Each field of `Config` is a table: either the role's own, or one of `SHARED_TABLES`.
+        for field in &config_struct.fields {
             let table = field.ident.as_ref().unwrap().to_string();
-            let (type_name, _) = unwrap_type(&field.ty);
-            let item = sources.find(&type_name, file).unwrap();
-            if !SHARED_TABLES.contains(&table.as_str()) {
-                write_key_rows(
-                    sources,
-                    item,
-                    &format!("{}.", role.name),
-                    values.get(&table),
-                    &mut page,
-                );
-            } else if role.name == "flashdns" {
-                // The shared tables are documented once, with this role as the example.
-                let rows = shared_rows.entry(table.clone()).or_default();
-                write_key_rows(sources, item, &format!("ROLE.{table}."), values.get(&table), rows);
+            let definition = sources.find(&FieldType::of(&field.ty).name, config.file).unwrap();
+            let table_values = values.get(&table);
+            let is_shared = SHARED_TABLES.contains(&table.as_str());
+            if !is_shared {
+                let prefix = format!("{}.", role.name);
+                write_key_rows(sources, definition, &prefix, table_values, &mut page);
+            } else if role.name == SHARED_EXAMPLE_ROLE {
+                let prefix = format!("ROLE.{table}.");
+                let rows = shared_rows.entry(table).or_default();
+                write_key_rows(sources, definition, &prefix, table_values, rows);
             }
         }
     }
@@ -427,7 +465,7 @@ fn process_keys_section(sources: &Sources) -> String {
         .collect();
     write!(
         page,
-        "\n### Keys of every role\n\nThe values are those of `flashdns`. Only clients of Chainfire have `chainfire_client`.\n{HEADER}{rows}"
+        "\n### Keys of every role\n\nThe values are those of `flashdns`. Only clients of Chainfire have `chainfire_client`.\n{KEY_TABLE_HEADER}{rows}"
     )
     .unwrap();
 
@@ -443,8 +481,8 @@ fn the_reference_is_up_to_date() {
         process_keys_section(&sources),
     ]
     .concat();
-    let path = root().join("docs/guides/configuration.md");
+    let path = workspace_root().join("docs/guides/configuration.md");
     let current = fs::read_to_string(&path).unwrap();
-    let (prose, _) = current.split_once(MARKER).unwrap();
-    expect_test::expect_file![path].assert_eq(&format!("{prose}{MARKER}{page}"));
+    let (prose, _) = current.split_once(GENERATED_MARKER).unwrap();
+    expect_test::expect_file![path].assert_eq(&format!("{prose}{GENERATED_MARKER}{page}"));
 }

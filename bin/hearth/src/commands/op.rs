@@ -53,20 +53,20 @@ pub(super) async fn run(env: &Env, command: Command) -> Result<()> {
             env.out.list(&operations)
         }
         Command::Show { id } => {
-            let (_, operation) = find(&client, &project, &id).await?;
-            show(env, &operation)
+            let found = find(&client, &project, &id).await?;
+            show(env, &found.operation)
         }
-        Command::Cancel { id, wait } => {
-            let (owning_project, _) = find(&client, &project, &id).await?;
-            let mut operation = client.cancel_operation(owning_project, &id).await?;
+        Command::Cancel { id, wait: options } => {
+            let found = find(&client, &project, &id).await?;
+            let mut operation = client.cancel_operation(found.project, &id).await?;
             let started = Instant::now();
-            let limit = Duration::from_secs(wait.timeout);
-            while wait.wait && operation.ended_at.is_none() {
+            let limit = Duration::from_secs(options.timeout);
+            while options.wait && operation.ended_at.is_none() {
                 if started.elapsed() >= limit {
                     return Err(timed_out(&id, limit));
                 }
                 tokio::time::sleep(POLL_INTERVAL).await;
-                (_, operation) = find(&client, &project, &id).await?;
+                operation = find(&client, &project, &id).await?.operation;
             }
             show(env, &operation)
         }
@@ -80,22 +80,35 @@ pub(super) async fn run(env: &Env, command: Command) -> Result<()> {
     }
 }
 
-/// Looks up an operation in the project, then among the cluster's operations. The returned project is `None`
-/// for a cluster operation.
+struct FoundOperation<'a> {
+    /// `None` for an operation of the cluster, which belongs to no project.
+    project: Option<&'a Name>,
+    operation: Operation,
+}
+
+/// Looks up an operation in the project, then among the cluster's operations.
 async fn find<'a>(
     client: &PlasmaClient,
     project: &'a Name,
     id: &str,
-) -> Result<(Option<&'a Name>, Operation), ClientError> {
-    match client.get_operation(project, id).await {
-        Err(project_error) if project_error.kind() == Some(ErrorKind::NotFound) => {
-            match client.get_cluster_operation(id).await {
-                Ok(operation) => Ok((None, operation)),
-                // Most users may not read cluster operations, so the project's error is more useful.
-                Err(_) => Err(project_error),
-            }
+) -> Result<FoundOperation<'a>, ClientError> {
+    let not_in_project = match client.get_operation(project, id).await {
+        Ok(operation) => {
+            return Ok(FoundOperation {
+                project: Some(project),
+                operation,
+            });
         }
-        result => Ok((Some(project), result?)),
+        Err(error) if error.kind() == Some(ErrorKind::NotFound) => error,
+        Err(error) => return Err(error),
+    };
+    match client.get_cluster_operation(id).await {
+        Ok(operation) => Ok(FoundOperation {
+            project: None,
+            operation,
+        }),
+        // Most users may not read cluster operations, so the project's error is more useful.
+        Err(_) => Err(not_in_project),
     }
 }
 
@@ -142,39 +155,44 @@ pub(super) async fn wait(
     let started = Instant::now();
     let mut failing_since = None;
     while started.elapsed() < limit {
-        match find(client, project, id).await {
-            Ok((_, operation)) if operation.state == OperationState::Done => return Ok(operation),
-            Ok((_, operation)) => {
-                let kind = &operation.kind;
-                let target = describe_target(&operation);
-                let reason = operation.error.clone().unwrap_or_default();
-                if operation.state == OperationState::Failed {
-                    return Err(fail(
-                        ErrorKind::FailedPrecondition,
-                        format!("`{kind}` of the {target} failed: {reason}"),
-                        format!("`hearth op show {id}` shows its steps and its result"),
-                    ));
-                }
-                progress.show(format!("{target}: {kind}: {}", describe_progress(&operation)));
-
-                // A running operation has an error while its node retries a step that failed.
-                if reason.is_empty() {
-                    failing_since = None;
-                } else {
-                    let first_failure = *failing_since.get_or_insert_with(Instant::now);
-                    if first_failure.elapsed() > ERROR_GRACE_PERIOD {
-                        return Err(fail(
-                            ErrorKind::FailedPrecondition,
-                            format!("the {target} did not reach the requested state: {reason}"),
-                            retry_hint(&operation),
-                        ));
-                    }
-                }
-            }
+        let operation = match find(client, project, id).await {
+            Ok(found) => found.operation,
             Err(error) if error.kind() == Some(ErrorKind::Unavailable) => {
                 progress.show("waiting for PlasmaVMC".to_owned());
+                tokio::time::sleep(POLL_INTERVAL).await;
+                continue;
             }
             Err(error) => return Err(error.into()),
+        };
+        if operation.state == OperationState::Done {
+            return Ok(operation);
+        }
+
+        let kind = &operation.kind;
+        let target = describe_target(&operation);
+        let reason = operation.error.clone().unwrap_or_default();
+        if operation.state == OperationState::Failed {
+            return Err(fail(
+                ErrorKind::FailedPrecondition,
+                format!("`{kind}` of the {target} failed: {reason}"),
+                format!("`hearth op show {id}` shows its steps and its result"),
+            ));
+        }
+        progress.show(format!("{target}: {kind}: {}", describe_progress(&operation)));
+
+        // A running operation has an error while its node retries a step that failed.
+        let is_retrying = !reason.is_empty();
+        if is_retrying {
+            let first_failure = *failing_since.get_or_insert_with(Instant::now);
+            if first_failure.elapsed() > ERROR_GRACE_PERIOD {
+                return Err(fail(
+                    ErrorKind::FailedPrecondition,
+                    format!("the {target} did not reach the requested state: {reason}"),
+                    retry_hint(&operation),
+                ));
+            }
+        } else {
+            failing_since = None;
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }

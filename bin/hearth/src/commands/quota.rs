@@ -17,12 +17,14 @@ use super::env::Env;
 use crate::cli::quota::{DefaultQuota, Limit, Quota as Command, QuotaSetting};
 use crate::output::{bytes, note};
 
+/// The limits that the user asked to change.
 type Settings = [(Kind, QuotaSetting)];
 
-/// Passed to an `apply_*` function to read the quotas without changing them.
-const NO_CHANGES: &Settings = &[];
-/// Passed to [`apply_in_aegis`] in place of a project to select the default quota.
-const DEFAULT_QUOTA: Option<&Name> = None;
+/// The quotas of a project that PlasmaVMC stores.
+struct PlasmaQuotas {
+    compute: Quota,
+    network: NetworkQuota,
+}
 
 /// All quotas of a project. `compute` and `network` are `None` in a cluster without PlasmaVMC.
 #[derive(Serialize)]
@@ -34,14 +36,18 @@ struct Quotas<'a> {
 }
 
 pub(super) async fn run(env: &Env, command: Command) -> Result<()> {
-    let defaults = match command {
-        Command::Show => return apply_and_show_project(env, NO_CHANGES).await,
-        Command::Set(args) => return apply_and_show_project(env, &args.settings()).await,
-        Command::Default(DefaultQuota::Show) => apply_in_aegis(env, DEFAULT_QUOTA, NO_CHANGES).await?,
-        Command::Default(DefaultQuota::Set(args)) => {
-            apply_in_aegis(env, DEFAULT_QUOTA, &args.settings()).await?
-        }
-    };
+    match command {
+        Command::Show => update_and_show_project(env, &[]).await,
+        Command::Set(args) => update_and_show_project(env, &args.settings()).await,
+        Command::Default(DefaultQuota::Show) => update_and_show_default(env, &[]).await,
+        Command::Default(DefaultQuota::Set(args)) => update_and_show_default(env, &args.settings()).await,
+    }
+}
+
+/// Applies the settings, if any, to the default quota, and prints that quota.
+async fn update_and_show_default(env: &Env, settings: &Settings) -> Result<()> {
+    let no_project = None;
+    let defaults = apply_in_aegis(env, no_project, settings).await?;
     let format_limit = |resource: &ResourceQuota| match resource.limit {
         Some(limit) => format_amount(resource, limit),
         None => "no limit".to_owned(),
@@ -60,35 +66,27 @@ fn is_stored_in_plasmavmc(kind: Kind) -> bool {
 }
 
 /// Applies the settings, if any, to the current project, and prints its quotas.
-async fn apply_and_show_project(env: &Env, settings: &Settings) -> Result<()> {
+async fn update_and_show_project(env: &Env, settings: &Settings) -> Result<()> {
     let project = env.project()?;
+
+    // Apply the settings, first in PlasmaVMC and then in Aegis.
     let mut plasmavmc_quotas = None;
     if settings.iter().any(|(kind, _)| is_stored_in_plasmavmc(*kind)) {
         plasmavmc_quotas = Some(apply_in_plasmavmc(env, &project, settings).await?);
     }
-
-    // Aegis receives every setting except the numeric limits that PlasmaVMC has just stored. It does receive
-    // `default` and `none` for PlasmaVMC's kinds, because it records whether the default quota applies.
-    let mut aegis_settings = settings.to_vec();
-    aegis_settings.retain(|(kind, setting)| {
-        let is_numeric = matches!(setting, QuotaSetting::Explicit(Limit(Some(_))));
-        !(is_stored_in_plasmavmc(*kind) && is_numeric)
-    });
+    let aegis_settings = settings_for_aegis(settings);
     let aegis_result = match apply_in_aegis(env, Some(&project), &aegis_settings).await {
-        Err(error) if !is_aegis_error_harmless(&error, &aegis_settings) => return Err(error),
-        result => result,
+        Ok(quotas) => Ok(quotas),
+        // A harmless error becomes a warning below.
+        Err(error) if is_aegis_error_harmless(&error, &aegis_settings) => Err(error),
+        Err(error) => return Err(error),
     };
 
     // Read PlasmaVMC's limits too, unless Aegis's list shows that the cluster has no PlasmaVMC.
-    let may_have_plasmavmc = match &aegis_result {
-        Ok(quotas) => quotas
-            .resources
-            .iter()
-            .any(|resource| resource.kind == Kind::Vms.info().name),
-        Err(_) => true,
-    };
-    if plasmavmc_quotas.is_none() && may_have_plasmavmc {
-        plasmavmc_quotas = Some(apply_in_plasmavmc(env, &project, NO_CHANGES).await?);
+    let is_without_plasmavmc = aegis_result.as_ref().is_ok_and(|quotas| !has_vm_quota(quotas));
+    if plasmavmc_quotas.is_none() && !is_without_plasmavmc {
+        let no_changes: &Settings = &[];
+        plasmavmc_quotas = Some(apply_in_plasmavmc(env, &project, no_changes).await?);
     }
 
     // If Aegis failed, show what PlasmaVMC knows.
@@ -96,7 +94,7 @@ async fn apply_and_show_project(env: &Env, settings: &Settings) -> Result<()> {
         Ok(quotas) => (quotas.resources, quotas.warnings),
         Err(error) => {
             let resources = match &plasmavmc_quotas {
-                Some((compute, network)) => Vec::from(quotas_from_plasmavmc(compute, network)),
+                Some(quotas) => Vec::from(quotas_from_plasmavmc(&quotas.compute, &quotas.network)),
                 None => Vec::new(),
             };
             (resources, vec![error.to_string()])
@@ -105,18 +103,43 @@ async fn apply_and_show_project(env: &Env, settings: &Settings) -> Result<()> {
     for warning in warnings {
         note(format!("warning: some quotas are not shown: {warning}"));
     }
+    show_project(env, &project, &resources, plasmavmc_quotas)
+}
 
+/// Returns every setting except the numeric limits that PlasmaVMC stores. Aegis does receive `default` and
+/// `none` for PlasmaVMC's kinds, because it records whether the default quota applies.
+fn settings_for_aegis(settings: &Settings) -> Vec<(Kind, QuotaSetting)> {
+    let mut aegis_settings = settings.to_vec();
+    aegis_settings.retain(|(kind, setting)| {
+        let is_numeric = matches!(setting, QuotaSetting::Explicit(Limit(Some(_))));
+        !(is_stored_in_plasmavmc(*kind) && is_numeric)
+    });
+    aegis_settings
+}
+
+fn has_vm_quota(quotas: &ResourceQuotas) -> bool {
+    let vm_kind = Kind::Vms.info().name;
+    quotas.resources.iter().any(|resource| resource.kind == vm_kind)
+}
+
+fn show_project(
+    env: &Env,
+    project: &Name,
+    resources: &[ResourceQuota],
+    plasmavmc_quotas: Option<PlasmaQuotas>,
+) -> Result<()> {
     let mut lines = vec![("project".to_owned(), project.to_string())];
-    lines.extend(
-        resources
-            .iter()
-            .map(|resource| (label(resource), format_usage(resource))),
-    );
-    let (compute, network) = plasmavmc_quotas.unzip();
+    for resource in resources {
+        lines.push((label(resource), format_usage(resource)));
+    }
+    let (compute, network) = match plasmavmc_quotas {
+        Some(quotas) => (Some(quotas.compute), Some(quotas.network)),
+        None => (None, None),
+    };
     let all_quotas = Quotas {
         compute: compute.as_ref(),
         network,
-        resources: &resources,
+        resources,
     };
     print_labelled(env, &all_quotas, &lines)
 }
@@ -168,15 +191,15 @@ async fn apply_in_aegis(env: &Env, project: Option<&Name>, settings: &Settings) 
 }
 
 /// Applies the settings that PlasmaVMC stores, and returns the resulting quotas.
-async fn apply_in_plasmavmc(env: &Env, project: &Name, settings: &Settings) -> Result<(Quota, NetworkQuota)> {
+async fn apply_in_plasmavmc(env: &Env, project: &Name, settings: &Settings) -> Result<PlasmaQuotas> {
     let client = env.plasmavmc().await?;
-    let mut quota = client.get_quota(project).await?;
+    let mut compute = client.get_quota(project).await?;
     let mut network = match client.get_network_quota(project).await {
-        // An older server has no external addresses.
+        // An older server has neither floating IPs nor load balancers, and so no quota for them.
         Err(error) if error.is_not_found() => NetworkQuota::default(),
         other => other?,
     };
-    let mut compute_limits = quota.limits;
+    let mut compute_limits = compute.limits;
     let mut network_limits = network.limits;
     for (kind, setting) in settings {
         // PlasmaVMC has no defaults: both `default` and `none` remove the project's own limit.
@@ -184,22 +207,22 @@ async fn apply_in_plasmavmc(env: &Env, project: &Name, settings: &Settings) -> R
             QuotaSetting::Default => None,
             QuotaSetting::Explicit(Limit(limit)) => *limit,
         };
-        // A size in bytes may not fit in `u32`. That is an error only in the arms that use `count`.
-        let count = limit.map(u32::try_from).transpose();
+        let limit_as_u32 = || limit.map(u32::try_from).transpose();
         match kind {
-            Kind::Vms => compute_limits.vms = count?,
-            Kind::Vcpus => compute_limits.vcpus = count?,
+            Kind::Vms => compute_limits.vms = limit_as_u32()?,
+            Kind::Vcpus => compute_limits.vcpus = limit_as_u32()?,
             Kind::MemoryBytes => compute_limits.memory_bytes = limit,
             Kind::DiskBytes => compute_limits.disk_bytes = limit,
-            Kind::Volumes => compute_limits.volumes = count?,
+            Kind::Volumes => compute_limits.volumes = limit_as_u32()?,
             Kind::VolumeBytes => compute_limits.volume_bytes = limit,
-            Kind::FloatingIps => network_limits.floating_ips = count?,
-            Kind::LoadBalancers => network_limits.load_balancers = count?,
+            Kind::FloatingIps => network_limits.floating_ips = limit_as_u32()?,
+            Kind::LoadBalancers => network_limits.load_balancers = limit_as_u32()?,
+            // Aegis stores the other kinds.
             _ => {}
         }
     }
     if network_limits != network.limits {
-        // This is a second request, so it needs its own idempotency key.
+        // The request for the compute limits below uses the command's idempotency key, so derive another.
         let network_client = match &env.global.idempotency_key {
             Some(key) => client.with_idempotency_key(&format!("{key}-network")),
             None => client.clone(),
@@ -207,41 +230,42 @@ async fn apply_in_plasmavmc(env: &Env, project: &Name, settings: &Settings) -> R
         network = network_client.set_network_quota(project, &network_limits).await?;
     }
     if !settings.is_empty() {
-        quota = client.set_quota(project, &compute_limits).await?;
+        compute = client.set_quota(project, &compute_limits).await?;
     }
-    Ok((quota, network))
+    Ok(PlasmaQuotas { compute, network })
 }
 
 /// Builds the quota list from PlasmaVMC's data alone, for when the request to Aegis failed.
 fn quotas_from_plasmavmc(quota: &Quota, network: &NetworkQuota) -> [ResourceQuota; 8] {
-    let size = |kind, used, limit| {
+    let size_quota = |kind, used, limit| {
         let mut resource = ResourceQuota::new(kind, &Limits::default(), Some(used));
         resource.limit = limit;
         resource.is_default = false;
         resource
     };
-    let count = |kind, used: u32, limit: Option<u32>| size(kind, used.into(), limit.map(u64::from));
+    let count_quota =
+        |kind, used: u32, limit: Option<u32>| size_quota(kind, used.into(), limit.map(u64::from));
     [
-        count(Kind::Vms, quota.vms_used, quota.limits.vms),
-        count(Kind::Vcpus, quota.vcpus_used, quota.limits.vcpus),
-        size(
+        count_quota(Kind::Vms, quota.vms_used, quota.limits.vms),
+        count_quota(Kind::Vcpus, quota.vcpus_used, quota.limits.vcpus),
+        size_quota(
             Kind::MemoryBytes,
             quota.memory_bytes_used,
             quota.limits.memory_bytes,
         ),
-        size(Kind::DiskBytes, quota.disk_bytes_used, quota.limits.disk_bytes),
-        count(Kind::Volumes, quota.volumes_used, quota.limits.volumes),
-        size(
+        size_quota(Kind::DiskBytes, quota.disk_bytes_used, quota.limits.disk_bytes),
+        count_quota(Kind::Volumes, quota.volumes_used, quota.limits.volumes),
+        size_quota(
             Kind::VolumeBytes,
             quota.volume_bytes_used,
             quota.limits.volume_bytes,
         ),
-        count(
+        count_quota(
             Kind::FloatingIps,
             network.floating_ips_used,
             network.limits.floating_ips,
         ),
-        count(
+        count_quota(
             Kind::LoadBalancers,
             network.load_balancers_used,
             network.limits.load_balancers,

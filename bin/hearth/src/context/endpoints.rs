@@ -48,17 +48,17 @@ impl Service {
         }
     }
 
-    /// Returns the service's URL on its default port, on the same host as the Aegis URL `aegis`.
-    pub(crate) fn direct_url(self, aegis: &str) -> String {
+    /// Returns the service's URL on its default port, on the host of Aegis, the identity service.
+    pub(crate) fn direct_url(self, aegis_url: &str) -> String {
         let port = match self {
-            Self::Aegis => return aegis.to_owned(),
+            Self::Aegis => return aegis_url.to_owned(),
             Self::PlasmaVmc => roles::PLASMAVMC,
             Self::FlashDns => roles::FLASHDNS_API,
             Self::FlareDb => roles::FLAREDB_GATEWAY,
             Self::Kindling => roles::KINDLING,
             Self::Monitor => roles::MONITOR,
         };
-        with_port(aegis, port)
+        with_port(aegis_url, port)
     }
 }
 
@@ -96,9 +96,9 @@ impl Settings {
         }
     }
 
-    /// Returns the API address on the context's host. Returns `None` for a node's local context, which must
-    /// not fail over to another node.
-    fn api_url(&self) -> Option<String> {
+    /// Returns the URL to ask for the list of nodes: the API address on the context's host. Returns `None`
+    /// for a node's local context, which must not fail over to another node.
+    fn discovery_url(&self) -> Option<String> {
         if self.is_api_address() {
             return Some(self.aegis.clone());
         }
@@ -112,12 +112,19 @@ impl Settings {
     }
 }
 
+/// A context's `aegis` URL and `ca` path, which together identify its cluster.
+type ClusterIdentity = (String, PathBuf);
+
+fn cluster_identity(settings: &Settings) -> ClusterIdentity {
+    (settings.aegis.clone(), settings.ca.clone())
+}
+
 /// The contents of the node cache file. The file is ignored if it is corrupt or belongs to another cluster.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 struct KnownNodes {
-    /// The context's `aegis` and `ca` when the cache was written, which identify the cluster.
-    context: (String, PathBuf),
+    /// The cluster of the context that wrote this cache.
+    context: ClusterIdentity,
     /// The API addresses of the control-plane nodes.
     nodes: Vec<String>,
     /// The CA of the nodes' certificates, if the context's CA file does not contain it.
@@ -129,28 +136,61 @@ struct KnownNodes {
 impl KnownNodes {
     fn new(settings: &Settings) -> Self {
         Self {
-            context: (settings.aegis.clone(), settings.ca.clone()),
+            context: cluster_identity(settings),
             ..Self::default()
         }
     }
 
     fn read(settings: &Settings, file: &Path) -> Self {
-        let empty = Self::new(settings);
-        let stored = fs::read(file)
-            .ok()
-            .and_then(|bytes| serde_json::from_slice::<Self>(&bytes).ok());
-        stored
-            .filter(|stored| stored.context == empty.context)
-            .unwrap_or(empty)
+        if let Ok(bytes) = fs::read(file)
+            && let Ok(stored) = serde_json::from_slice::<Self>(&bytes)
+            && stored.context == cluster_identity(settings)
+        {
+            return stored;
+        }
+        Self::new(settings)
     }
 
     fn write(&self, file: &Path) -> Result<()> {
         Ok(write_private(file, &serde_json::to_vec_pretty(self)?)?)
     }
 
+    /// Runs discovery at the context's `own_api` and at the known nodes, and updates `self` from the result.
+    /// Returns the node to try first if another node was chosen instead of `own_api`.
+    async fn refresh(
+        &mut self,
+        settings: &Settings,
+        own_api: &str,
+        cache_file: &Path,
+    ) -> Result<Option<String>> {
+        let mut urls = vec![own_api];
+        urls.extend(
+            self.nodes
+                .iter()
+                .map(String::as_str)
+                .filter(|node| *node != own_api),
+        );
+        let client = discovery::client(&self.trusted_cas(cache_file)?)?;
+        let Some((index, discovery)) = discovery::first_ready(&client, &urls).await else {
+            // Do not delay every command by probing an API port that may not exist.
+            let has_never_responded = self.nodes.is_empty() && !settings.is_api_address();
+            if has_never_responded {
+                self.retry_at_s = now_s() + DISCOVERY_RETRY_INTERVAL_S;
+            }
+            return Ok(None);
+        };
+        let chosen_url = urls[index].to_owned();
+        self.update_from(&discovery);
+        if chosen_url == own_api {
+            return Ok(None);
+        }
+        note(format!("{own_api} is unavailable; using {chosen_url}"));
+        Ok(Some(chosen_url))
+    }
+
     fn update_from(&mut self, discovery: &Discovery) {
         if let Some(nodes) = &discovery.nodes {
-            // Clients take their URLs as one comma-separated string.
+            // Clients take their URLs as one comma-separated string, so a URL must not contain a comma.
             let is_usable = |url: &&String| url.starts_with("https://") && !url.contains(',');
             self.nodes = nodes.iter().filter(is_usable).cloned().collect();
         }
@@ -188,7 +228,11 @@ pub(crate) fn read_ca(path: &Path) -> Result<String> {
 
 /// Replaces the cache after `hearth login --url`. The discovery came over a verified connection, so the CA
 /// that it reports is trusted.
-pub(super) fn save_discovery(settings: &Settings, discovery: Option<&Discovery>, file: &Path) -> Result<()> {
+pub(super) fn save_discovery(
+    settings: &Settings,
+    discovery: Option<&Discovery>,
+    cache_file: &Path,
+) -> Result<()> {
     let mut cache = KnownNodes::new(settings);
     if let Some(discovery) = discovery {
         let strip_whitespace = |pem: &str| pem.split_whitespace().collect::<String>();
@@ -199,91 +243,63 @@ pub(super) fn save_discovery(settings: &Settings, discovery: Option<&Discovery>,
         }
         cache.update_from(discovery);
     }
-    cache.write(file)
+    cache.write(cache_file)
 }
 
 /// The nodes that one command sends its requests to.
 #[derive(Debug)]
 pub(super) struct Endpoints {
-    /// The `aegis` and `ca` of the context that these endpoints were resolved for.
-    context: (String, PathBuf),
+    /// The cluster that these endpoints were resolved for.
+    cluster: ClusterIdentity,
     /// The node to try before the context's own address. It is set if that address is unavailable.
     preferred: Option<String>,
     /// The nodes to try after the context's own address.
-    others: Vec<String>,
+    fallbacks: Vec<String>,
     pub(super) ca: PathBuf,
 }
 
 impl Endpoints {
-    /// Finds a node that is ready, and updates the cache `file` from its response.
-    pub(super) async fn resolve(settings: &Settings, file: &Path) -> Result<Self> {
-        let stored = KnownNodes::read(settings, file);
-        let mut updated = stored.clone();
+    /// Finds a node that is ready, and updates `cache_file` from its response.
+    pub(super) async fn resolve(settings: &Settings, cache_file: &Path) -> Result<Self> {
+        let stored = KnownNodes::read(settings, cache_file);
+        let mut known = stored.clone();
         let mut preferred = None;
-        let api = settings.api_url();
-        if let Some(api) = api.as_deref()
+        let own_api = settings.discovery_url();
+        if let Some(own_api) = &own_api
             && now_s() >= stored.retry_at_s
         {
-            let mut urls = vec![api];
-            urls.extend(
-                stored
-                    .nodes
-                    .iter()
-                    .map(String::as_str)
-                    .filter(|node| *node != api),
-            );
-            let client = discovery::client(&stored.trusted_cas(file)?)?;
-            match discovery::first_ready(&client, &urls).await {
-                Some((index, discovery)) => {
-                    updated.update_from(&discovery);
-                    // The first URL is the context's own address.
-                    if index > 0 {
-                        preferred = urls.get(index).map(|url| (*url).to_owned());
-                    }
-                }
-                // The API port has never responded, so do not delay every command by probing it.
-                None if stored.nodes.is_empty() && !settings.is_api_address() => {
-                    updated.retry_at_s = now_s() + DISCOVERY_RETRY_INTERVAL_S
-                }
-                None => {}
-            }
-            if let Some(node) = &preferred {
-                note(format!("{api} is unavailable; using {node}"));
-            }
+            preferred = known.refresh(settings, own_api, cache_file).await?;
         }
-        if updated != stored {
+        if known != stored {
             // The configuration directory may be read-only; the command works without the cache.
-            let _ = updated.write(file);
+            let _ = known.write(cache_file);
         }
 
-        let ca = updated.trusted_cas(file)?;
-        // `others` must not repeat the preferred node or the context's own address.
-        updated
-            .nodes
-            .retain(|node| Some(node) != preferred.as_ref() && Some(node) != api.as_ref());
+        let ca = known.trusted_cas(cache_file)?;
+        let mut fallbacks = known.nodes;
+        fallbacks.retain(|node| Some(node) != preferred.as_ref() && Some(node) != own_api.as_ref());
         Ok(Self {
-            context: updated.context,
-            others: updated.nodes,
+            cluster: known.context,
             preferred,
+            fallbacks,
             ca,
         })
     }
 
     /// Returns whether these endpoints were resolved for the same cluster as `settings`.
     pub(super) fn is_for_cluster(&self, settings: &Settings) -> bool {
-        let (aegis, ca) = &self.context;
-        *aegis == settings.aegis && *ca == settings.ca
+        self.cluster == cluster_identity(settings)
     }
 
     /// Returns the API addresses of the context and of all known nodes.
     pub(super) fn api_urls(&self, settings: &Settings) -> Vec<String> {
         let context_url = settings
-            .api_url()
+            .discovery_url()
             .unwrap_or_else(|| with_port(&settings.aegis, roles::API));
         [context_url]
             .into_iter()
             .chain(self.preferred.clone())
-            .chain(self.others.clone())
+            .chain(self.fallbacks.clone())
             .collect()
     }
 
@@ -292,7 +308,7 @@ impl Endpoints {
         let url_on_node = |node: &String| service.proxied_url(node);
         let mut urls: Vec<String> = self.preferred.iter().map(url_on_node).collect();
         urls.push(settings.own_url(service));
-        urls.extend(self.others.iter().map(url_on_node));
+        urls.extend(self.fallbacks.iter().map(url_on_node));
         urls.join(",")
     }
 }
@@ -317,20 +333,23 @@ mod tests {
     fn contexts_of_either_kind_have_a_url_for_each_service() {
         let ca = Path::new("ca.crt");
         let per_service_ports = settings("https://[fd00::1]:8443", "https://[fd00::1]:8444", ca);
-        assert_eq!(per_service_ports.api_url().unwrap(), "https://[fd00::1]:8440");
+        assert_eq!(
+            per_service_ports.discovery_url().unwrap(),
+            "https://[fd00::1]:8440"
+        );
         let api_address = settings("https://cloud.example", "https://cloud.example", ca);
         assert_eq!(api_address.own_url(Service::Kindling), "https://cloud.example");
         // A node's local context has no API address to fail over from.
         assert_eq!(
-            settings("https://127.0.0.1:8443", "https://127.0.0.1:8444", ca).api_url(),
+            settings("https://127.0.0.1:8443", "https://127.0.0.1:8444", ca).discovery_url(),
             None
         );
 
         // The order is the preferred node, the context's own address, and then the other nodes.
         let endpoints = Endpoints {
-            context: Default::default(),
+            cluster: ClusterIdentity::default(),
             preferred: Some("https://b".to_owned()),
-            others: vec!["https://c".to_owned()],
+            fallbacks: vec!["https://c".to_owned()],
             ca: ca.to_owned(),
         };
         assert_eq!(
@@ -350,12 +369,19 @@ mod tests {
             nodes: Some(vec!["https://n".to_owned(), "http://plain".to_owned()]),
             ca: ca.to_owned(),
         };
-        // The cluster's CA rotates from ONE to TWO. A context whose CA file has ONE (apart from line endings)
-        // keeps trusting only that file. A context with a public trust store follows the rotation.
-        for (ca_contents, expected_bundle) in [("ONE\r\n", "ONE\r\n"), ("PUBLIC", "PUBLIC\nTWO\n")] {
+        // The cluster's CA rotates from ONE to TWO. Each case is the context's CA file and the CAs that are
+        // trusted after the rotation.
+        let cases = [
+            // A file that has ONE, apart from line endings, remains the only source of trust.
+            ("ONE\r\n", "ONE\r\n"),
+            // A public trust store lacks ONE, so the cluster's CA is cached and follows the rotation.
+            ("PUBLIC", "PUBLIC\nTWO\n"),
+        ];
+        for (ca_contents, expected_bundle) in cases {
             fs::write(&ca, ca_contents).unwrap();
             save_discovery(&own_settings, Some(&discovery("ONE\n")), &file).unwrap();
             let mut cache = KnownNodes::read(&own_settings, &file);
+            // The node without HTTPS is left out.
             assert_eq!(cache.nodes, ["https://n"]);
             cache.update_from(&discovery("TWO\n"));
             assert_eq!(

@@ -1,5 +1,5 @@
 //! `hearth vm replication`: periodic replication of a VM's disks to another node, and failover to the
-//! replica.
+//! replica. A *run* is one transfer that brings the replica up to date.
 
 use std::time::{Duration, Instant};
 
@@ -7,6 +7,7 @@ use anyhow::Result;
 use hearth_types::{ErrorKind, Name};
 use plasmavmc_client::PlasmaClient;
 use plasmavmc_client::replication::{Replication, ReplicationSettings};
+use plasmavmc_client::settings::VmDetails;
 use serde::Serialize;
 
 use super::wait::wait_and_show;
@@ -71,37 +72,21 @@ impl Row for VmReplication {
 }
 
 pub(super) async fn run(env: &Env, client: &PlasmaClient, project: &Name, command: Command) -> Result<()> {
-    // `run` and `set` start a replication run, and continue below the `match`. The other commands return.
-    let (mut details, wait) = match command {
-        Command::List => {
-            let vms = client.all_vm_details(project, LIST_LIMIT).await?;
-            let mut rows = vec![];
-            for details in vms {
-                if let Some(replication) = details.replication {
-                    rows.push(VmReplication {
-                        vm: details.vm.name,
-                        replication,
-                    });
-                }
-            }
-            return env.out.list(&rows);
-        }
+    match command {
+        Command::List => list(env, client, project).await,
         Command::Failover { name, wait } => {
-            return wait_and_show(env, client, client.fail_over(project, &name).await?, &wait).await;
+            let vm = client.fail_over(project, &name).await?;
+            wait_and_show(env, client, vm, &wait).await
         }
-        Command::Delete { name } => {
-            let had_ha = client.get_vm_details(project, &name).await?.ha;
-            let updated = client.delete_replication(project, &name).await?;
-            let ha_suffix = if had_ha && !updated.ha {
-                ", and HA is off"
-            } else {
-                ""
-            };
-            note(format!("`{name}` is no longer replicated{ha_suffix}"));
-            return Ok(());
+        Command::Delete { name } => delete(client, project, &name).await,
+        Command::Show { name } => {
+            let replication = client.get_replication(project, &name).await?;
+            show(env, replication, name)
         }
-        Command::Show { name } => return show(env, client.get_replication(project, &name).await?, name),
-        Command::Run { name, wait } => (client.run_replication(project, &name).await?, wait),
+        Command::Run { name, wait } => {
+            let details = client.run_replication(project, &name).await?;
+            show_after_run(env, client, project, details, &wait).await
+        }
         Command::Set {
             name,
             to,
@@ -111,15 +96,53 @@ pub(super) async fn run(env: &Env, client: &PlasmaClient, project: &Name, comman
             let mut settings = ReplicationSettings::default();
             settings.node = to;
             settings.interval_s = every.map(|seconds| seconds.try_into().unwrap_or(u32::MAX));
-            (client.set_replication(project, &name, &settings).await?, wait)
+            let details = client.set_replication(project, &name, &settings).await?;
+            show_after_run(env, client, project, details, &wait).await
         }
+    }
+}
+
+async fn list(env: &Env, client: &PlasmaClient, project: &Name) -> Result<()> {
+    let vms = client.all_vm_details(project, LIST_LIMIT).await?;
+    let mut rows = vec![];
+    for details in vms {
+        if let Some(replication) = details.replication {
+            rows.push(VmReplication {
+                vm: details.vm.name,
+                replication,
+            });
+        }
+    }
+    env.out.list(&rows)
+}
+
+/// Stops replicating a VM, and tells the user if that has turned off its high availability (HA).
+async fn delete(client: &PlasmaClient, project: &Name, name: &Name) -> Result<()> {
+    let had_ha = client.get_vm_details(project, name).await?.ha;
+    let updated = client.delete_replication(project, name).await?;
+    let ha_suffix = if had_ha && !updated.ha {
+        ", and HA is off"
+    } else {
+        ""
     };
+    note(format!("`{name}` is no longer replicated{ha_suffix}"));
+    Ok(())
+}
+
+/// Waits for the run that was just requested if `--wait` is in effect, then prints the replication.
+async fn show_after_run(
+    env: &Env,
+    client: &PlasmaClient,
+    project: &Name,
+    mut details: VmDetails,
+    wait: &Wait,
+) -> Result<()> {
     if wait.wait {
         if let Some(id) = &details.operation {
             let limit = Duration::from_secs(wait.timeout);
             op::wait(client, project, id, limit, &mut Progress::new()).await?;
         }
-        wait_for_run(client, project, &details.name, &wait).await?;
+        wait_for_run(client, project, &details.name, wait).await?;
         details = client.get_vm_details(project, &details.name).await?;
     }
     details.warnings.into_iter().for_each(note);

@@ -11,8 +11,8 @@
 //! A request's `properties` and `context` are supplied by the caller. They are only inputs to conditions, and
 //! do not change any subject's permissions.
 //!
-//! Three kinds of context occur here. `context: &OpContext` is the authenticated caller, `request.context` is
-//! AuthZEN's field, and `auth_context` is the [`Context`] in which conditions are evaluated.
+//! `request.context` is AuthZEN's field of that name. It is distinct from `auth_context`, the [`Context`] in
+//! which conditions are evaluated.
 
 mod target;
 
@@ -26,7 +26,7 @@ use iam_client::{Denied, OpContext};
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
 
-use self::target::{Target, find_subject, find_type};
+use self::target::{ApplicationType, Target, find_application_type, find_subject};
 use super::applications::verbs;
 use super::queries::{assumed_context, default_authentication};
 use crate::aegis::Aegis;
@@ -94,24 +94,24 @@ fn parse_assumptions(request_context: &Map<String, Value>) -> AssumedAttributes 
 
 /// Returns the caller's real context if the subject is the caller, and otherwise one built from the
 /// assumptions.
-fn evaluation_context(context: &OpContext, subject: &Subject, assumptions: &AssumedAttributes) -> Context {
-    if subject == context.actor().subject() {
-        return context.actor().context();
+fn evaluation_context(caller: &OpContext, subject: &Subject, assumptions: &AssumedAttributes) -> Context {
+    if subject == caller.actor().subject() {
+        return caller.actor().context();
     }
     assumed_context(assumptions, default_authentication(subject))
 }
 
-/// Checks that the caller may ask about `subject` on the scope `node`. Callers may always ask about
-/// themselves. Asking about another subject requires permission to list the scope's bindings. `subject` is
-/// `None` if it does not exist or is being searched for; both count as another subject.
+/// Checks that the caller may ask about `subject` on `scope`. Callers may always ask about themselves. Asking
+/// about another subject requires permission to list the scope's bindings. `subject` is `None` if it does not
+/// exist or is being searched for; both count as another subject.
 ///
 /// Returns false if the caller cannot see the scope, which must look like an ordinary denial. Returns an
 /// error if the caller can see the scope but lacks the permission.
-fn may_query(context: &OpContext, subject: Option<&Subject>, node: Node) -> Result<bool, ApiError> {
-    if subject == Some(context.actor().subject()) {
+fn may_query(caller: &OpContext, subject: Option<&Subject>, scope: Node) -> Result<bool, ApiError> {
+    if subject == Some(caller.actor().subject()) {
         return Ok(true);
     }
-    match context.check("iam.binding.list", &node.as_resource()) {
+    match caller.check("iam.binding.list", &scope.as_resource()) {
         Ok(_) => Ok(true),
         Err(Denied::Invisible) => Ok(false),
         Err(other) => Err(other.into()),
@@ -133,7 +133,7 @@ impl Aegis {
     /// # Errors
     /// 400 for an incomplete request; 403 for a request about another subject if the caller may not list the
     /// scope's bindings.
-    pub fn evaluate(&self, context: &OpContext, request: &AccessRequest) -> Result<Decision, ApiError> {
+    pub fn evaluate(&self, caller: &OpContext, request: &AccessRequest) -> Result<Decision, ApiError> {
         let snapshot = self.authorizer().snapshot();
         let (Some(subject_entity), Some(action), Some(resource)) =
             (&request.subject, &request.action, &request.resource)
@@ -154,14 +154,14 @@ impl Aegis {
         target.add_properties("subject", &subject_entity.properties);
         target.add_properties("action", &action.properties);
         let permission = target.permission(&action.name);
-        if !may_query(context, subject.as_ref(), target.node)? {
+        if !may_query(caller, subject.as_ref(), target.scope)? {
             return Ok(denial);
         }
 
         // An unknown subject is denied only after `may_query`, so that a 403 does not reveal whether it
         // exists.
         let Some(subject) = subject else { return Ok(denial) };
-        let auth_context = evaluation_context(context, &subject, &parse_assumptions(&request.context));
+        let auth_context = evaluation_context(caller, &subject, &parse_assumptions(&request.context));
         let authz_request = AuthzRequest {
             attributes: target.attributes(),
             ..AuthzRequest::new(&subject, &permission, &target.resource, auth_context)
@@ -187,7 +187,7 @@ impl Aegis {
     /// 400 for more than 100 items; 403 as in [`Self::evaluate`].
     pub fn evaluate_all(
         &self,
-        context: &OpContext,
+        caller: &OpContext,
         defaults: &Map<String, Value>,
         items: Vec<Map<String, Value>>,
         semantic: Semantic,
@@ -201,7 +201,7 @@ impl Aegis {
         for item in items {
             let mut fields = defaults.clone();
             fields.extend(item.into_iter().filter(|(_, value)| !value.is_null()));
-            let result = AccessRequest::parse(fields).and_then(|request| self.evaluate(context, &request));
+            let result = AccessRequest::parse(fields).and_then(|request| self.evaluate(caller, &request));
             let outcome = match result {
                 Ok(decision) => decision,
                 Err(error) if error.kind == ErrorKind::InvalidArgument => invalid_item_denial(&error),
@@ -226,7 +226,7 @@ impl Aegis {
     /// As [`Self::evaluate`].
     pub fn search_subjects(
         &self,
-        context: &OpContext,
+        caller: &OpContext,
         request: &AccessRequest,
     ) -> Result<SearchResponse<EntityRef>, ApiError> {
         let snapshot = self.authorizer().snapshot();
@@ -243,7 +243,7 @@ impl Aegis {
         };
         target.add_properties("action", &action.properties);
         let any_subject = None;
-        if !may_query(context, any_subject, target.node)? {
+        if !may_query(caller, any_subject, target.scope)? {
             return Ok(SearchResponse::default());
         }
         let auth_context = assumed_context(
@@ -268,7 +268,7 @@ impl Aegis {
     /// As [`Self::evaluate`].
     pub fn search_resources(
         &self,
-        context: &OpContext,
+        caller: &OpContext,
         request: &AccessRequest,
     ) -> Result<SearchResponse<EntityRef>, ApiError> {
         let snapshot = self.authorizer().snapshot();
@@ -280,39 +280,19 @@ impl Aegis {
             ));
         };
         require_ids(&[subject_entity])?;
-        // For an application's type, evaluate the request once for each resource that the application lists.
-        if let Some((application, application_kind)) = find_type(&snapshot, &resource.kind, &action.name) {
-            let mut resource_request = request.clone();
-            let mut allowed = SearchResponse::default();
-            for listed in application
-                .resources
-                .iter()
-                .filter(|listed| listed.kind == application_kind)
-            {
-                // Results use the type as the request spelled it, which may include the application's name.
-                let kind = resource.kind.clone();
-                let id = listed.id.clone();
-                resource_request.resource = Some(Entity {
-                    kind: kind.clone(),
-                    id: Some(id.clone()),
-                    properties: Map::new(),
-                });
-                if self.evaluate(context, &resource_request)?.decision {
-                    allowed.results.push(EntityRef { kind, id });
-                }
-            }
-            return Ok(allowed);
+        if let Some(application_type) = find_application_type(&snapshot, &resource.kind, &action.name) {
+            return self.search_listed_resources(caller, request, application_type, &resource.kind);
         }
 
-        // Otherwise search the scopes. For another subject, omit those whose bindings the caller may not
-        // list.
+        // The type is not an application's, so search the scopes. For another subject, omit the scopes whose
+        // bindings the caller may not list.
         let Some(subject) = find_subject(&snapshot, subject_entity) else {
             return Ok(SearchResponse::default());
         };
-        let auth_context = evaluation_context(context, &subject, &parse_assumptions(&request.context));
+        let auth_context = evaluation_context(caller, &subject, &parse_assumptions(&request.context));
         let is_visible = |node: &Node| {
-            subject == *context.actor().subject()
-                || context.check("iam.binding.list", &node.as_resource()).is_ok()
+            subject == *caller.actor().subject()
+                || caller.check("iam.binding.list", &node.as_resource()).is_ok()
         };
         let allowed = allowed_scopes(snapshot.world(), &subject, &action.name, auth_context);
         let paths = allowed
@@ -326,13 +306,41 @@ impl Aegis {
         Ok(entities_of_type(paths, &resource.kind))
     }
 
+    /// Evaluates `request` once for each resource of the type that its application lists. The results use
+    /// `requested_kind`, the type as the request spelled it, which may include the application's name.
+    fn search_listed_resources(
+        &self,
+        caller: &OpContext,
+        request: &AccessRequest,
+        application_type: ApplicationType<'_>,
+        requested_kind: &str,
+    ) -> Result<SearchResponse<EntityRef>, ApiError> {
+        let ApplicationType { application, kind } = application_type;
+        let mut resource_request = request.clone();
+        let mut results = Vec::new();
+        for listed in application.resources.iter().filter(|listed| listed.kind == kind) {
+            resource_request.resource = Some(Entity {
+                kind: requested_kind.to_owned(),
+                id: Some(listed.id.clone()),
+                properties: Map::new(),
+            });
+            if self.evaluate(caller, &resource_request)?.decision {
+                results.push(EntityRef {
+                    kind: requested_kind.to_owned(),
+                    id: listed.id.clone(),
+                });
+            }
+        }
+        Ok(SearchResponse { results })
+    }
+
     /// Searches for the actions that the subject may perform on the resource.
     ///
     /// # Errors
     /// As [`Self::evaluate`].
     pub fn search_actions(
         &self,
-        context: &OpContext,
+        caller: &OpContext,
         request: &AccessRequest,
     ) -> Result<SearchResponse<ActionName>, ApiError> {
         let snapshot = self.authorizer().snapshot();
@@ -346,14 +354,15 @@ impl Aegis {
             return Ok(SearchResponse::default());
         };
         target.add_properties("subject", &subject_entity.properties);
-        if !may_query(context, subject.as_ref(), target.node)? {
+        if !may_query(caller, subject.as_ref(), target.scope)? {
             return Ok(SearchResponse::default());
         }
 
+        // `may_query` comes first, so that a 403 does not reveal whether the subject exists.
         let Some(subject) = subject else {
             return Ok(SearchResponse::default());
         };
-        let auth_context = evaluation_context(context, &subject, &parse_assumptions(&request.context));
+        let auth_context = evaluation_context(caller, &subject, &parse_assumptions(&request.context));
         let is_allowed = |verb: &&str| {
             let permission = target.permission(verb);
             let authz_request = AuthzRequest {
@@ -364,8 +373,10 @@ impl Aegis {
         };
         // The candidates are the application's verbs for its own resources, and Hearth's permissions
         // otherwise.
-        let actions = match target.application {
-            Some((application, kind)) => verbs(application, kind).filter(is_allowed).collect(),
+        let actions = match target.application_type {
+            Some(ApplicationType { application, kind }) => {
+                verbs(application, kind).filter(is_allowed).collect()
+            }
             None => allowed_actions(
                 snapshot.world(),
                 &subject,

@@ -15,16 +15,24 @@ use serde_json::{Map, Value};
 use crate::access::applications::{find_application, verbs};
 use crate::policy::paths::{parse_scope, parse_subject};
 
-/// The kind used for every resource inside a project. No policy depends on it.
+/// The `kind` of every `ResourceRef::Child`, which is a resource inside a project. No policy depends on it.
 const CHILD_KIND: &str = "resource";
+
+/// A resource type that an application defines.
+#[derive(Clone, Copy)]
+pub(super) struct ApplicationType<'a> {
+    pub(super) application: &'a ApplicationRecord,
+    /// The type's name without the application's: `page` for `wiki.page`.
+    pub(super) kind: &'a str,
+}
 
 /// A resolved resource, with its attributes from the request and from the application's definition.
 pub(super) struct Target<'a> {
     /// The scope whose policies apply: the resource itself, or the scope that contains it.
-    pub(super) node: Node,
+    pub(super) scope: Node,
     pub(super) resource: ResourceRef,
-    /// The application that owns the resource, and the resource's type in that application.
-    pub(super) application: Option<(&'a ApplicationRecord, &'a str)>,
+    /// Set if the resource belongs to an application.
+    pub(super) application_type: Option<ApplicationType<'a>>,
     name: Option<String>,
     tags: Option<BTreeMap<String, String>>,
 }
@@ -42,22 +50,23 @@ pub(super) fn find_subject(snapshot: &Snapshot, entity: &Entity) -> Option<Subje
         && let Ok(user_id) = id.parse()
     {
         let user = Subject::User(user_id);
-        if snapshot.world().subjects_of(&user).is_some() {
+        let user_exists = snapshot.world().subjects_of(&user).is_some();
+        if user_exists {
             return Some(user);
         }
     }
     parse_subject(snapshot, &format!("{}/{id}", entity.kind)).ok()
 }
 
-/// Finds the application that defines a resource type, and returns it with the type's bare name.
+/// Finds the application that defines the resource type `kind`.
 ///
 /// The request can name the application in the type (`wiki.page`) or in the action (`wiki.page.edit`). If it
 /// does neither, exactly one application must define the type.
-pub(super) fn find_type<'a>(
+pub(super) fn find_application_type<'a>(
     snapshot: &'a Snapshot,
     kind: &'a str,
     action: &str,
-) -> Option<(&'a ApplicationRecord, &'a str)> {
+) -> Option<ApplicationType<'a>> {
     let is_built_in = iam_authz::action(action).is_some() || is_scope(kind);
     if is_built_in {
         return None;
@@ -72,11 +81,11 @@ pub(super) fn find_type<'a>(
     let defines_type = |application: &&ApplicationRecord| verbs(application, kind).next().is_some();
     if let Some(name) = application_name {
         let application = find_application(snapshot, name).filter(defines_type)?;
-        return Some((application, kind));
+        return Some(ApplicationType { application, kind });
     }
-    let mut candidates = snapshot.applications().filter(defines_type);
-    match (candidates.next(), candidates.next()) {
-        (Some(only), None) => Some((only, kind)),
+    let candidates: Vec<_> = snapshot.applications().filter(defines_type).collect();
+    match candidates[..] {
+        [application] => Some(ApplicationType { application, kind }),
         _ => None,
     }
 }
@@ -94,58 +103,85 @@ fn scalars(properties: &Map<String, Value>) -> impl Iterator<Item = (&String, St
     })
 }
 
+/// Returns the scope that `entity` is or lies in.
+fn find_scope(
+    snapshot: &Snapshot,
+    entity: &Entity,
+    id: &str,
+    application_type: Option<ApplicationType<'_>>,
+) -> Option<Node> {
+    if entity.kind == "root" {
+        return Some(Node::Root);
+    }
+    if is_scope(&entity.kind) {
+        return parse_scope(snapshot, &format!("{}/{id}", entity.kind)).ok();
+    }
+    if let Some(project_name) = text_property(entity, "project") {
+        let (project, _) = snapshot.world().project_by_name(&project_name.parse().ok()?)?;
+        return Some(Node::Project(project));
+    }
+    // A resource that names no project is in its application's scope.
+    Some(application_type?.application.node)
+}
+
+fn text_property<'a>(entity: &'a Entity, key: &str) -> Option<&'a str> {
+    entity.properties.get(key)?.as_str()
+}
+
+/// Returns the entity's property `tags`, if that is a map of strings.
+fn request_tags(entity: &Entity) -> Option<BTreeMap<String, String>> {
+    let tags = entity.properties.get("tags")?;
+    serde_json::from_value(tags.clone()).ok()
+}
+
+/// Merges the tags of an application's resource from three sources. Later ones override earlier ones: the
+/// application's list of resources, the request's plain properties, and the request's `tags`.
+fn application_resource_tags(
+    application_type: ApplicationType<'_>,
+    entity: &Entity,
+    id: &str,
+) -> BTreeMap<String, String> {
+    let ApplicationType { application, kind } = application_type;
+    let listed = application
+        .resources
+        .iter()
+        .find(|entry| entry.kind == kind && entry.id == id);
+    let mut tags = listed.map(|entry| entry.tags.clone()).unwrap_or_default();
+    tags.extend(scalars(&entity.properties).map(|(key, value)| (key.clone(), value)));
+    tags.extend(request_tags(entity).unwrap_or_default());
+    // `Target::add_properties` uses these two prefixes. An application's users may control the names of a
+    // resource's properties, so drop any that would pose as subject or action properties.
+    tags.retain(|key, _| !key.starts_with("subject.") && !key.starts_with("action."));
+    tags
+}
+
 impl<'a> Target<'a> {
     /// Resolves a resource entity. `action` only helps to select the application that defines its type.
     pub(super) fn find(snapshot: &'a Snapshot, entity: &'a Entity, action: &str) -> Option<Self> {
         let id = entity.id.as_deref()?;
-        let text_property = |key: &str| entity.properties.get(key).and_then(Value::as_str);
-        let application = find_type(snapshot, &entity.kind, action);
-        let node = if entity.kind == "root" {
-            Node::Root
-        } else if is_scope(&entity.kind) {
-            parse_scope(snapshot, &format!("{}/{id}", entity.kind)).ok()?
-        } else if let Some(project_name) = text_property("project") {
-            let (project, _) = snapshot.world().project_by_name(&project_name.parse().ok()?)?;
-            Node::Project(project)
-        } else {
-            // A resource that names no project is in its application's scope.
-            let (owner, _) = application?;
-            owner.node
-        };
-        let resource = match node {
+        let application_type = find_application_type(snapshot, &entity.kind, action);
+        let scope = find_scope(snapshot, entity, id, application_type)?;
+        let resource = match scope {
             Node::Project(project) if !is_scope(&entity.kind) => ResourceRef::Child {
                 project,
                 kind: CHILD_KIND,
                 id: format!("{}/{id}", entity.kind),
             },
-            scope => scope.as_resource(),
+            _ => scope.as_resource(),
         };
 
         // Collect the name and tags that conditions can test.
-        let mut name = text_property("name");
-        let request_tags = entity.properties.get("tags").cloned();
-        let mut tags: Option<BTreeMap<String, String>> =
-            request_tags.and_then(|tags| serde_json::from_value(tags).ok());
-        if let Some((application, kind)) = application {
-            // An application's resource has three sources of tags. Later ones override earlier ones: the
-            // application's list of resources, the request's plain properties, and the request's `tags`.
-            let listed = application
-                .resources
-                .iter()
-                .find(|entry| entry.kind == kind && entry.id == id);
-            let mut merged_tags = listed.map(|entry| entry.tags.clone()).unwrap_or_default();
-            merged_tags.extend(scalars(&entity.properties).map(|(key, value)| (key.clone(), value)));
-            merged_tags.extend(tags.unwrap_or_default());
-            // `add_properties` uses these two prefixes. An application's users may control the names of a
-            // resource's properties, so drop any that would pose as subject or action properties.
-            merged_tags.retain(|key, _| !key.starts_with("subject.") && !key.starts_with("action."));
+        let mut name = text_property(entity, "name");
+        let tags = if let Some(application_type) = application_type {
             name = name.or(Some(id));
-            tags = Some(merged_tags);
-        }
+            Some(application_resource_tags(application_type, entity, id))
+        } else {
+            request_tags(entity)
+        };
         Some(Self {
-            node,
+            scope,
             resource,
-            application,
+            application_type,
             name: name.map(str::to_owned),
             tags,
         })
@@ -154,7 +190,7 @@ impl<'a> Target<'a> {
     /// Adds the subject's or the action's properties as tags named `PREFIX.KEY`, so that conditions can test
     /// them. Does nothing unless the target is an application's resource.
     pub(super) fn add_properties(&mut self, prefix: &str, properties: &Map<String, Value>) {
-        if self.application.is_some()
+        if self.application_type.is_some()
             && let Some(tags) = self.tags.as_mut()
         {
             tags.extend(scalars(properties).map(|(key, value)| (format!("{prefix}.{key}"), value)));
@@ -164,8 +200,8 @@ impl<'a> Target<'a> {
     /// Returns the full permission name for an action. On an application's resource, the action may be just
     /// the verb.
     pub(super) fn permission(&self, action: &str) -> String {
-        match self.application {
-            Some((application, kind)) if !action.contains('.') => {
+        match self.application_type {
+            Some(ApplicationType { application, kind }) if !action.contains('.') => {
                 format!("{}.{kind}.{action}", application.name)
             }
             _ => action.to_owned(),
