@@ -80,15 +80,19 @@ impl Snapshot {
     /// otherwise `configured`. The claim is not authenticated yet; the caller must verify the signature.
     #[must_use]
     pub fn expected_issuer<'a>(&'a self, token: &str, configured: &'a str, now_s: u64) -> &'a str {
-        let published = self.issuers(now_s).map(|record| record.url.as_str());
-        let mut other_issuers = published.filter(|url| *url != configured).peekable();
-        // Usually there is no other issuer, so avoid parsing the token twice.
+        let mut other_issuers = self
+            .issuers(now_s)
+            .map(|record| record.url.as_str())
+            .filter(|url| *url != configured)
+            .peekable();
+        // Usually there is no other issuer. Return early then, because reading the claim means parsing the
+        // token, which the caller will do again.
         if other_issuers.peek().is_none() {
             return configured;
         }
         let claimed = claimed_issuer(token);
         other_issuers
-            .find(|url| Some(*url) == claimed.as_deref())
+            .find(|url| claimed.as_deref() == Some(*url))
             .unwrap_or(configured)
     }
 
@@ -98,18 +102,21 @@ impl Snapshot {
         self.profiles.get(&id).map(Arc::as_ref)
     }
 
-    /// The display form of a principal's or group's name, such as `Jane.Doe@example.org`.
+    /// The name of a principal or group as it was entered, such as `Jane.Doe@example.org`. If the profile has
+    /// no such name, returns the label.
     #[must_use]
     pub fn name_of(&self, id: PrincipalId) -> Option<&str> {
         let label = self.label_of(id)?;
-        let name = self.profile(id).and_then(|profile| profile.name.as_deref());
-        Some(name.unwrap_or(label.as_str()))
+        let entered_name = self.profile(id).and_then(|profile| profile.name.as_deref());
+        Some(entered_name.unwrap_or(label.as_str()))
     }
 
-    /// Returns the DNS-safe form of a principal's or group's name.
+    /// The label of a principal or group: the DNS-safe form of its name, which the policy model stores.
     pub(crate) fn label_of(&self, id: PrincipalId) -> Option<&hearth_types::Name> {
-        let principal = self.world.principal(id).map(|principal| &principal.name);
-        principal.or_else(|| self.world.group(id).map(|group| &group.name))
+        match self.world.principal(id) {
+            Some(principal) => Some(&principal.name),
+            None => self.world.group(id).map(|group| &group.name),
+        }
     }
 
     /// Returns the principals and groups that may have this key. The result can contain false positives, so
@@ -176,38 +183,15 @@ impl Snapshot {
         else {
             return;
         };
-        // If the index has been built, remember the hashes under which it lists the principal or group now.
-        let mut old_index_entry = None;
-        if matches!(kind, "principals" | "groups" | "profiles")
-            && let Ok(id) = parse_id(id)
-            && let Some(index) = self.index.get()
-        {
-            old_index_entry = Some((id, index.hashes(self, id)));
-        }
-
+        let old_index_entry = self.affected_index_entry(kind, id);
         let is_readable = self.apply_record(kind, id, value).is_ok();
-
-        // Deny policies reach principals through groups, and projects through folders and organisations.
-        // Dropping such a record could lift a deny policy, so everything is denied while the record is
-        // unreadable. The stand-in deny policy gets the record's ID, so the record's next change removes it.
-        if matches!(kind, "groups" | "folders" | "organisations")
-            && let Ok(stand_in_id) = parse_id::<DenyId>(id)
-        {
-            self.world.remove_deny(stand_in_id);
-            if !is_readable {
-                self.deny_everything(stand_in_id);
-            }
+        self.update_stand_in_deny(kind, id, is_readable);
+        if let Some(old_entry) = old_index_entry {
+            self.update_index(&old_entry);
         }
 
-        // The index is taken out during the update, which needs to borrow the whole snapshot.
-        if let Some((id, old_hashes)) = old_index_entry
-            && let Some(mut index) = self.index.take()
-        {
-            index.update(self, id, &old_hashes);
-            self.index = OnceLock::from(index);
-        }
-
-        // `read` has already enforced the format version. It is checked again only for a better log message.
+        // Log a rejected record. `parse_record` discards its errors, so the format version is checked again
+        // for the more precise message.
         if let Some(value) = value
             && let Err(error) = FORMAT.check_json(key, VERSION_FIELD, value)
         {
@@ -220,6 +204,42 @@ impl Snapshot {
         }
     }
 
+    /// Returns the index entry that a change of this record would affect. Returns `None` if such records are
+    /// not indexed, or if the index has not been built yet.
+    fn affected_index_entry(&self, kind: &str, id: &str) -> Option<IndexedPrincipal> {
+        if !matches!(kind, "principals" | "groups" | "profiles") {
+            return None;
+        }
+        let id = parse_id(id).ok()?;
+        let hashes = self.index.get()?.hashes(self, id);
+        Some(IndexedPrincipal { id, hashes })
+    }
+
+    /// Replaces `old_entry` in the index with an entry for the current records.
+    fn update_index(&mut self, old_entry: &IndexedPrincipal) {
+        // The index is taken out during the update, which needs to borrow the whole snapshot.
+        if let Some(mut index) = self.index.take() {
+            index.update(self, old_entry.id, &old_entry.hashes);
+            self.index = OnceLock::from(index);
+        }
+    }
+
+    /// Denies everything for as long as a group, folder or organisation is unreadable.
+    ///
+    /// Deny policies reach principals through groups, and projects through folders and organisations, so
+    /// merely dropping such a record could lift a deny policy. A stand-in deny policy takes the record's
+    /// place. The stand-in has the record's ID, so that the record's next change can find and remove it.
+    fn update_stand_in_deny(&mut self, kind: &str, id: &str, is_readable: bool) {
+        if matches!(kind, "groups" | "folders" | "organisations")
+            && let Ok(stand_in_id) = parse_id::<DenyId>(id)
+        {
+            self.world.remove_deny(stand_in_id);
+            if !is_readable {
+                self.deny_everything(stand_in_id);
+            }
+        }
+    }
+
     /// Each `apply_*` method first removes the old value, so that an unreadable record cannot leave it in force.
     fn apply_record(&mut self, kind: &str, id: &str, value: Option<&[u8]>) -> Result<(), UnreadableRecord> {
         match kind {
@@ -229,10 +249,8 @@ impl Snapshot {
             "projects" => self.apply_project(id, value),
             "folders" => self.apply_folder(id, value),
             "roles" => self.apply_role(id, value),
-            "bindings" | "conditional-bindings" => {
-                let has_conditional_key = kind == "conditional-bindings";
-                self.apply_binding(id, value, has_conditional_key)
-            }
+            "bindings" => self.apply_binding(id, value, BindingKind::Unconditional),
+            "conditional-bindings" => self.apply_binding(id, value, BindingKind::Conditional),
             "denies" => self.apply_deny(id, value),
             "keys" => self.apply_signing_key(id, value),
             "api-keys" => self.apply_api_key(id, value),
@@ -257,7 +275,7 @@ impl Snapshot {
             project,
             boundary,
             ..
-        } = read(value)?;
+        } = parse_record(value)?;
         self.world.put_principal(
             id,
             Principal {
@@ -276,7 +294,7 @@ impl Snapshot {
         let id = parse_id(id)?;
         self.profiles.remove(&id);
         let Some(value) = value else { return Ok(()) };
-        let Ok(record) = read(value) else {
+        let Ok(record) = parse_record(value) else {
             self.profiles.insert(id, Arc::new(ProfileRecord::unreadable()));
             return Err(UnreadableRecord);
         };
@@ -288,7 +306,7 @@ impl Snapshot {
         let id = parse_id(id)?;
         self.revocations.remove(&id);
         let Some(value) = value else { return Ok(()) };
-        let Ok(list) = read(value) else {
+        let Ok(list) = parse_record(value) else {
             self.revocations
                 .insert(id, Arc::new(RevocationList::unreadable()));
             return Err(UnreadableRecord);
@@ -300,7 +318,7 @@ impl Snapshot {
     fn apply_sign_in_settings(&mut self, value: Option<&[u8]>) -> Result<(), UnreadableRecord> {
         self.sign_in_settings = SignInSettingsRecord::default();
         let Some(value) = value else { return Ok(()) };
-        let Ok(record) = read(value) else {
+        let Ok(record) = parse_record(value) else {
             self.sign_in_settings = SignInSettingsRecord::unreadable();
             return Err(UnreadableRecord);
         };
@@ -312,7 +330,7 @@ impl Snapshot {
         let id = parse_id(id)?;
         self.world.remove_group(id);
         let Some(value) = value else { return Ok(()) };
-        let GroupRecord { name, members, .. } = read(value)?;
+        let GroupRecord { name, members, .. } = parse_record(value)?;
         self.world.put_group(id, Group { name, members });
         Ok(())
     }
@@ -321,7 +339,7 @@ impl Snapshot {
         let id = parse_id(id)?;
         self.world.remove_organisation(id);
         let Some(value) = value else { return Ok(()) };
-        let OrganisationRecord { name, .. } = read(value)?;
+        let OrganisationRecord { name, .. } = parse_record(value)?;
         self.world.put_organisation(id, Organisation { name });
         Ok(())
     }
@@ -335,7 +353,7 @@ impl Snapshot {
             organisation,
             folder,
             ..
-        } = read(value)?;
+        } = parse_record(value)?;
         self.world.put_project(
             id,
             Project {
@@ -351,7 +369,7 @@ impl Snapshot {
         let id = parse_id(id)?;
         self.world.remove_folder(id);
         let Some(value) = value else { return Ok(()) };
-        let FolderRecord { name, parent, .. } = read(value)?;
+        let FolderRecord { name, parent, .. } = parse_record(value)?;
         self.world.put_folder(id, Folder { name, parent });
         Ok(())
     }
@@ -362,7 +380,7 @@ impl Snapshot {
         let Some(value) = value else { return Ok(()) };
         let RoleRecord {
             name, owner, actions, ..
-        } = read(value)?;
+        } = parse_record(value)?;
         // The record has one list for applications' actions, which carry a prefix, and for built-in actions.
         // Built-in actions that this build does not know are dropped.
         let application_actions = actions
@@ -391,7 +409,7 @@ impl Snapshot {
         &mut self,
         id: &str,
         value: Option<&[u8]>,
-        has_conditional_key: bool,
+        kind_in_key: BindingKind,
     ) -> Result<(), UnreadableRecord> {
         let id = parse_id(id)?;
         self.world.remove_binding(id);
@@ -402,9 +420,12 @@ impl Snapshot {
             node,
             condition,
             ..
-        } = read(value)?;
-        // The record must match its key: only `conditional-bindings` have a condition, and all of them do.
-        if has_conditional_key != condition.is_some() {
+        } = parse_record(value)?;
+        let kind_in_record = match condition {
+            Some(_) => BindingKind::Conditional,
+            None => BindingKind::Unconditional,
+        };
+        if kind_in_record != kind_in_key {
             return Err(UnreadableRecord);
         }
         self.world.put_binding(Binding {
@@ -423,7 +444,7 @@ impl Snapshot {
         let id: DenyId = parse_id(id)?;
         self.world.remove_deny(id);
         let Some(value) = value else { return Ok(()) };
-        let Ok(record) = read::<DenyRecord>(value) else {
+        let Ok(record) = parse_record::<DenyRecord>(value) else {
             self.deny_everything(id);
             return Err(UnreadableRecord);
         };
@@ -461,16 +482,16 @@ impl Snapshot {
         let id = parse_id(id)?;
         self.api_keys.remove(&id);
         let Some(value) = value else { return Ok(()) };
-        self.api_keys.insert(id, Arc::new(read(value)?));
+        self.api_keys.insert(id, Arc::new(parse_record(value)?));
         Ok(())
     }
 
     fn apply_application(&mut self, name: &str, value: Option<&[u8]>) -> Result<(), UnreadableRecord> {
         self.applications.remove(name);
-        // An empty list removes the application's actions.
-        self.world.put_application(name, []);
+        let no_actions = [];
+        self.world.put_application(name, no_actions);
         let Some(value) = value else { return Ok(()) };
-        let record: ApplicationRecord = read(value)?;
+        let record: ApplicationRecord = parse_record(value)?;
         self.world.put_application(name, &record.actions);
         self.applications.insert(name.to_owned(), Arc::new(record));
         Ok(())
@@ -479,19 +500,32 @@ impl Snapshot {
     fn apply_issuer(&mut self, id: &str, value: Option<&[u8]>) -> Result<(), UnreadableRecord> {
         self.issuers.remove(id);
         let Some(value) = value else { return Ok(()) };
-        self.issuers.insert(id.to_owned(), Arc::new(read(value)?));
+        self.issuers.insert(id.to_owned(), Arc::new(parse_record(value)?));
         Ok(())
     }
 
     fn apply_signing_key(&mut self, kid: &str, value: Option<&[u8]>) -> Result<(), UnreadableRecord> {
         self.keys.remove(kid);
         let Some(value) = value else { return Ok(()) };
-        let record: SigningKeyRecord = read(value)?;
+        let record: SigningKeyRecord = parse_record(value)?;
         if record.key.kid != kid {
             return Err(UnreadableRecord);
         }
         self.keys.insert(record.key).map_err(|_| UnreadableRecord)
     }
+}
+
+/// A principal or group, with the hashes under which the index lists it.
+struct IndexedPrincipal {
+    id: PrincipalId,
+    hashes: Vec<u64>,
+}
+
+/// Each kind of binding is stored under its own key prefix.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum BindingKind {
+    Unconditional,
+    Conditional,
 }
 
 /// A record is malformed or has a newer format.
@@ -501,7 +535,7 @@ fn parse_id<T: FromStr>(text: &str) -> Result<T, UnreadableRecord> {
     text.parse().map_err(|_| UnreadableRecord)
 }
 
-fn read<T: DeserializeOwned>(value: &[u8]) -> Result<T, UnreadableRecord> {
+fn parse_record<T: DeserializeOwned>(value: &[u8]) -> Result<T, UnreadableRecord> {
     // The error is discarded, so its message needs no location.
     let no_location = "";
     FORMAT
@@ -557,6 +591,7 @@ mod tests {
             .allowed
         };
         assert!(is_allowed("vmc.vm.start") && !is_allowed("iam.binding.create"));
+
         // A record that uses no newer field must serialize exactly as it did in the first release.
         let parsed: BindingRecord = serde_json::from_str(&binding).unwrap();
         assert_eq!(serde_json::to_string(&parsed).unwrap(), binding);

@@ -26,7 +26,8 @@ const IDLE_CHECK_PERIOD: Duration = Duration::from_secs(2);
 const IDLE_AFTER: Duration = Duration::from_secs(10);
 /// The minimum pause between two scheduled freshness checks.
 const MIN_CHECK_PAUSE: Duration = Duration::from_millis(250);
-/// A snapshot that is older than this at the end of a check shows that the check was slow or failed.
+/// A check that succeeds resets the snapshot's age to the time that the check took. A snapshot that is older
+/// than this right after a check therefore shows that the check was slow or failed.
 const SLOW_CHECK_AGE: Duration = MIN_CHECK_PAUSE;
 /// The minimum interval between the checks that [`refresh`] triggers.
 const MIN_REFRESH_INTERVAL: Duration = Duration::from_millis(10);
@@ -121,7 +122,7 @@ async fn check_freshness_forever(client: &Client, authorizer: &Authorizer) {
     let client = client.with_deadline(CHECK_TIMEOUT);
     let mut progress = authorizer.inner.progress.subscribe();
     let mut schedule = CheckSchedule {
-        busy_at: Instant::now(),
+        last_busy_at: Instant::now(),
     };
     loop {
         let sent_at = Instant::now();
@@ -133,8 +134,8 @@ async fn check_freshness_forever(client: &Client, authorizer: &Authorizer) {
                 let has_caught_up = tokio::time::timeout(MAX_LAG, caught_up).await.is_ok();
                 if has_caught_up {
                     authorizer.mark_verified(sent_at, outcome.revision);
-                } else if authorizer.staleness().is_some() {
-                    // The snapshot has an age, so the first load is over and the watch must have stalled.
+                } else if is_first_load_complete(authorizer) {
+                    // The watch has stalled.
                     authorizer.inner.reload.notify_one();
                 }
             }
@@ -142,18 +143,26 @@ async fn check_freshness_forever(client: &Client, authorizer: &Authorizer) {
         }
 
         // Wait until the next check is due, or until a request asks for one.
-        let was_used = authorizer.inner.used.swap(false, Ordering::Relaxed);
-        let age = authorizer.staleness().unwrap_or(Duration::MAX);
-        let pause = schedule.next_pause(Instant::now(), since_epoch(), was_used, age);
+        let last_check = CheckReport {
+            was_used: authorizer.inner.used.swap(false, Ordering::Relaxed),
+            snapshot_age: authorizer.staleness().unwrap_or(Duration::MAX),
+        };
+        let pause = schedule.next_pause(Instant::now(), since_epoch(), last_check);
         tokio::select! {
             () = tokio::time::sleep(pause) => {}
+            // A request is waiting for a certain revision.
             () = authorizer.inner.check_now.notified() => {}
-            // Unauthenticated clients can trigger a refresh, so its rate is limited.
+            // A request has called `refresh`. Unauthenticated clients can cause that, so the rate is limited.
             () = authorizer.inner.refresh.notified() => {
                 tokio::time::sleep(MIN_REFRESH_INTERVAL.saturating_sub(sent_at.elapsed())).await;
             }
         }
     }
+}
+
+/// The snapshot has no age until it has been loaded.
+fn is_first_load_complete(authorizer: &Authorizer) -> bool {
+    authorizer.staleness().is_some()
 }
 
 /// Waits until the snapshot has every change that was committed before this call. Concurrent calls share one
@@ -171,28 +180,42 @@ pub(crate) async fn refresh(authorizer: &Authorizer) -> bool {
     }
     let mut progress = authorizer.inner.progress.subscribe();
     authorizer.inner.refresh.notify_one();
-    // Only a check that was sent after this call proves anything. Each successful check updates `progress`.
-    let verified = progress.wait_for(|_| authorizer.verified_at().is_some_and(|at| at >= called_at));
+    // Only a check that was sent after this call proves anything. The value of `progress` is not needed: each
+    // successful check updates it, and so wakes this wait.
+    let is_verified_since_call = || authorizer.verified_at().is_some_and(|at| at >= called_at);
+    let verified = progress.wait_for(|_| is_verified_since_call());
     tokio::time::timeout(MAX_LAG, verified).await.is_ok()
+}
+
+/// The state of the snapshot at the end of a freshness check.
+#[derive(Clone, Copy)]
+struct CheckReport {
+    /// Whether a request has used the snapshot since the previous check.
+    was_used: bool,
+    snapshot_age: Duration,
 }
 
 /// Decides when the next freshness check is due.
 struct CheckSchedule {
     /// When the service last handled a request or had a slow or failed check.
-    busy_at: Instant,
+    last_busy_at: Instant,
 }
 
 impl CheckSchedule {
-    /// Returns the pause between the check that has just ended and the next one. `was_used` says whether a
-    /// request has used the snapshot since the previous check, and `age` is the age of the snapshot.
+    /// Returns the pause between the check that has just ended and the next one. `wall_clock` is the time
+    /// since the Unix epoch.
     ///
     /// All services check on the full second of the wall clock, so that their reads share one round of Raft
     /// messages.
-    fn next_pause(&mut self, now: Instant, wall_clock: Duration, was_used: bool, age: Duration) -> Duration {
-        let was_idle = now - self.busy_at >= IDLE_AFTER;
-        let was_slow_or_failed = age > SLOW_CHECK_AGE;
+    fn next_pause(&mut self, now: Instant, wall_clock: Duration, last_check: CheckReport) -> Duration {
+        let CheckReport {
+            was_used,
+            snapshot_age,
+        } = last_check;
+        let was_idle = now - self.last_busy_at >= IDLE_AFTER;
+        let was_slow_or_failed = snapshot_age > SLOW_CHECK_AGE;
         if was_used || was_slow_or_failed {
-            self.busy_at = now;
+            self.last_busy_at = now;
         }
         if was_idle && was_slow_or_failed {
             // An idle service skips every other check, so its snapshot is a second older than a busy
@@ -211,6 +234,20 @@ impl CheckSchedule {
 mod tests {
     use super::*;
 
+    /// A fast, successful check, with no request since the previous one.
+    const QUIET: CheckReport = CheckReport {
+        was_used: false,
+        snapshot_age: Duration::ZERO,
+    };
+    const AFTER_REQUEST: CheckReport = CheckReport {
+        was_used: true,
+        ..QUIET
+    };
+    const FAILED: CheckReport = CheckReport {
+        snapshot_age: Duration::from_secs(4),
+        ..QUIET
+    };
+
     #[test]
     fn checks_align_to_full_seconds_after_a_minimum_pause() {
         for (wall_clock_ms, pause_ms) in [
@@ -222,10 +259,8 @@ mod tests {
             (7_999, 1001),
         ] {
             let now = Instant::now();
-            let mut schedule = CheckSchedule { busy_at: now };
-            let was_used = false;
-            let age = Duration::ZERO;
-            let pause = schedule.next_pause(now, Duration::from_millis(wall_clock_ms), was_used, age);
+            let mut schedule = CheckSchedule { last_busy_at: now };
+            let pause = schedule.next_pause(now, Duration::from_millis(wall_clock_ms), QUIET);
             assert_eq!(pause, Duration::from_millis(pause_ms), "{wall_clock_ms}");
         }
     }
@@ -234,21 +269,22 @@ mod tests {
     fn only_an_idle_service_skips_checks() {
         let start = Instant::now();
         let seconds = Duration::from_secs;
-        let mut schedule = CheckSchedule { busy_at: start };
-        for (at_s, was_used, age_s, pause_s) in [
-            (8, false, 0, 1),
+        let mut schedule = CheckSchedule { last_busy_at: start };
+        for (at_s, last_check, pause_s) in [
+            (8, QUIET, 1),
             // Idle after ten seconds.
-            (10, false, 0, 2),
+            (10, QUIET, 2),
             // A request makes the service busy for another ten.
-            (12, true, 0, 1),
-            (20, false, 0, 1),
-            (22, false, 0, 2),
-            // A failed check is retried at once, and also makes the service busy.
-            (26, false, 4, 0),
-            (26, false, 4, 1),
-            (28, false, 0, 1),
+            (12, AFTER_REQUEST, 1),
+            (20, QUIET, 1),
+            (22, QUIET, 2),
+            // A failed check of an idle service is retried at once.
+            (26, FAILED, 0),
+            // That failure has made the service busy, so the next one waits for the usual second.
+            (26, FAILED, 1),
+            (28, QUIET, 1),
         ] {
-            let pause = schedule.next_pause(start + seconds(at_s), seconds(at_s), was_used, seconds(age_s));
+            let pause = schedule.next_pause(start + seconds(at_s), seconds(at_s), last_check);
             assert_eq!(pause, seconds(pause_s), "at {at_s} s");
         }
     }

@@ -15,20 +15,23 @@ use iam_app::{Aegis, AuditLimits};
 use tokio::sync::Notify;
 use tokio::time::sleep;
 
-/// How long the collector waits, so that several records go into one transaction. This does not delay readers
-/// of the log.
+/// How long the collector waits, so that several records go into one transaction. Readers of the log are not
+/// delayed, because a read collects the outboxes first.
 const BATCH_DELAY: Duration = Duration::from_millis(500);
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 const MAINTENANCE_PERIOD: Duration = Duration::from_secs(60);
-/// The default limit on the number of records, if there is an archive database.
+/// The default limit on the number of records in the whole log, if there is an archive database.
 const DEFAULT_MAX_WITH_ARCHIVE: u64 = 2_000_000;
+/// The default limit on the number of records in Chainfire. A small Chainfire quota lowers it.
 const DEFAULT_MAX_IN_CHAINFIRE: u64 = 200_000;
 /// The log may keep one record in Chainfire for every 16 KiB of Chainfire's quota. A record is smaller than
 /// 1 KiB, so the log then uses at most a sixteenth of the quota.
 const QUOTA_BYTES_PER_RECORD: u64 = 16 << 10;
+/// The value of `max_records` that turns the size limit off.
+const UNLIMITED: u64 = 0;
 
-/// Starts the audit tasks. `max_records` is the configured size limit of the log: `None` selects a default,
-/// and 0 means unlimited.
+/// Starts the audit tasks. `max_records` is the configured size limit of the log, if the configuration has
+/// one.
 pub(crate) fn spawn(aegis: &Aegis, client: &Client, max_records: Option<u64>, tasks: &Tasks) {
     let new_records = Arc::new(Notify::new());
     for outbox in OUTBOXES {
@@ -93,19 +96,26 @@ async fn collect(aegis: Aegis, new_records: Arc<Notify>) {
     }
 }
 
+/// Returns Chainfire's storage quota in bytes, or `u64::MAX` if no member reports one. If the members differ,
+/// the largest quota counts, so that one misconfigured member does not cause records to be deleted.
+async fn chainfire_quota_bytes(client: &Client) -> u64 {
+    let member_statuses = client.status().await;
+    let largest_quota = member_statuses
+        .into_iter()
+        .filter_map(|(_endpoint, status)| status.ok())
+        .map(|status| status.db_size_quota)
+        .max()
+        .unwrap_or(0);
+    match u64::try_from(largest_quota) {
+        Ok(bytes) if bytes > 0 => bytes,
+        _ => u64::MAX,
+    }
+}
+
 /// Computes the audit log's size limits from the configuration and Chainfire's quota.
 async fn audit_limits(aegis: &Aegis, client: &Client, max_records: Option<u64>) -> AuditLimits {
-    let members = client.status().await.into_iter();
-    let statuses = members.filter_map(|(_, status)| status.ok());
-    // Use the largest quota, so that one misconfigured member does not cause records to be deleted.
-    let largest_quota = statuses.map(|status| status.db_size_quota).max().unwrap_or(0);
-    let quota_bytes = match u64::try_from(largest_quota) {
-        Ok(bytes) if bytes > 0 => bytes,
-        // No member has reported a quota, so the quota sets no limit.
-        _ => u64::MAX,
-    };
-
-    let in_chainfire = DEFAULT_MAX_IN_CHAINFIRE.min(quota_bytes / QUOTA_BYTES_PER_RECORD);
+    let records_within_quota = chainfire_quota_bytes(client).await / QUOTA_BYTES_PER_RECORD;
+    let in_chainfire = DEFAULT_MAX_IN_CHAINFIRE.min(records_within_quota);
     if aegis.settings().audit_database.is_some() {
         return AuditLimits {
             total: max_records.unwrap_or(DEFAULT_MAX_WITH_ARCHIVE),
@@ -120,37 +130,42 @@ async fn audit_limits(aegis: &Aegis, client: &Client, max_records: Option<u64>) 
     }
 }
 
-/// Logs the outcome of a maintenance step, and returns whether it processed any records.
-fn log_progress(outcome: Result<u64, StoreError>) -> bool {
+/// Logs the outcome of a maintenance step, which is the number of records that the step has processed.
+fn log_outcome(outcome: &Result<u64, StoreError>) {
     match outcome {
-        Ok(0) => false,
-        Ok(records) => {
-            tracing::info!(records, "audit records were imported, archived or expired");
-            true
-        }
-        Err(error) => {
-            tracing::warn!(error = %chain(&error), "audit log maintenance failed; retrying later");
-            false
-        }
+        Ok(0) => {}
+        Ok(records) => tracing::info!(records, "audit records were imported, archived or expired"),
+        Err(error) => tracing::warn!(error = %chain(error), "audit log maintenance failed; retrying later"),
     }
 }
 
-/// Trims the log to its size limit, and archives and expires old records.
+/// Removes some of the oldest records if the log is over its size limit. Returns whether it removed any.
+async fn trim_once(aegis: &Aegis, client: &Client, max_records: Option<u64>) -> bool {
+    if max_records == Some(UNLIMITED) {
+        return false;
+    }
+    let limits = audit_limits(aegis, client, max_records).await;
+    let outcome = aegis.trim_audit(limits).await;
+    log_outcome(&outcome);
+    outcome.is_ok_and(|records| records > 0)
+}
+
+/// Keeps the log within its size limit, and archives and expires old records.
 async fn maintain(aegis: Aegis, client: Client, max_records: Option<u64>) {
-    let is_unlimited = max_records == Some(0);
     loop {
-        let mut has_trimmed = false;
-        if !is_unlimited {
-            let limits = audit_limits(&aegis, &client, max_records).await;
-            has_trimmed = log_progress(aegis.trim_audit(limits).await);
-        }
         // One round trims only some of the excess records, so pause only after a round that trimmed none.
+        let has_trimmed = trim_once(&aegis, &client, max_records).await;
         if !has_trimmed {
             tokio::select! {
                 () = sleep(MAINTENANCE_PERIOD) => {}
+                // The log has grown enough to need maintenance early.
                 () = aegis.audit_maintenance_due() => {}
             }
         }
-        log_progress(aegis.maintain_audit_log().await);
+
+        // Import the records that predate the signed log, archive old records, and delete those that are
+        // past their retention period.
+        let outcome = aegis.maintain_audit_log().await;
+        log_outcome(&outcome);
     }
 }

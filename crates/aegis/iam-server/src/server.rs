@@ -1,9 +1,8 @@
-//! Startup of the Aegis process: binds the port, opens the store, spawns the background tasks and then serves
-//! requests.
+//! Startup of the process of Aegis, the identity service: binds the port, opens the store, spawns the
+//! background tasks and then serves requests. The store is in Chainfire, the cluster's key-value store.
 //!
 //! The *revocation snapshot* is a local file from which Aegis learns, after a restore of the store, what has
-//! been revoked since the backup. The *seal key* encrypts the secrets in the store. A *restore drill* is a
-//! trial restore of a cluster, which must change nothing outside its own machines.
+//! been revoked since the backup. The *seal key* encrypts the secrets in the store.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
@@ -98,13 +97,15 @@ fn settings(config: &Config, identity: &Identity) -> Result<Settings, RunError> 
         });
     }
 
-    // Older audit records are archived in FlareDB's keyspace `IAM`, if FlareDB is configured.
+    // If FlareDB, the cluster's database, is configured, older audit records are archived there. A client
+    // reaches FlareDB through its placement drivers (PD).
     let placement_drivers = config.aegis.audit_pd.as_slice();
     let audit_database = if placement_drivers.is_empty() {
         None
     } else {
         let pd = Pd::connect(placement_drivers, Some(identity.clone()))?;
-        Some(Raw::new(pd, Some(identity.clone()), IAM))
+        let keyspace = IAM;
+        Some(Raw::new(pd, Some(identity.clone()), keyspace))
     };
 
     Ok(Settings {
@@ -136,11 +137,7 @@ pub fn run(config: Config, tasks: Tasks) -> RoleFuture<RunError> {
         let client = chainfire_client::Client::connect(&config.chainfire_client, Some(identity.clone()))?;
         let authorizer_config = AuthorizerConfig::new(&settings.public_url, &settings.domain).for_aegis();
         let authorizer = Authorizer::start(client.clone(), authorizer_config, &tasks).await?;
-        let caller_authorizer = authorizer.clone();
-        let requests = RequestStore::new(&client, REQUEST_STORE_PREFIX, &tasks, move |parts| {
-            caller_authorizer.caller_scope(parts)
-        })
-        .sealed(&secrets.sealer.derive_key("idempotency records"));
+        let requests = open_request_store(&client, authorizer.clone(), &secrets, &tasks);
         let store = Store::Chainfire(ChainfireStore::new(client.clone(), secrets.sealer.clone()));
         let key_files = sync_key_files(&config, &identity, &store).await;
         let aegis = open_with_retry(store, authorizer, settings, &secrets, &tasks).await?;
@@ -149,11 +146,9 @@ pub fn run(config: Config, tasks: Tasks) -> RoleFuture<RunError> {
 
         // Repair the store if it was restored from a backup. Without a usable revocation snapshot, the repair
         // falls back to the CA in this node's own files.
-        let local_authority = secrets
-            .ca_key
-            .as_ref()
-            .and_then(|key| Authority::load(&secrets.ca_cert, key).ok());
-        let mut revocation_snapshot = RevocationSnapshotFile::new(&config.service.data_dir, local_authority);
+        let fallback_authority = local_authority(&secrets);
+        let mut revocation_snapshot =
+            RevocationSnapshotFile::new(&config.service.data_dir, fallback_authority);
         drop(secrets);
         // The issuer of tokens is the public URL. A cluster that was renamed may still accept its old issuer.
         let previous_issuer = config
@@ -170,23 +165,8 @@ pub fn run(config: Config, tasks: Tasks) -> RoleFuture<RunError> {
         // Start the background tasks.
         let health = Health::new(&config.service.name);
         health.register(|registry| aegis.metrics().register(registry));
-        watch_readiness(&aegis, &health, &tasks);
-        crate::user_tasks::spawn(&aegis, &tasks);
-        crate::key_tasks::spawn(
-            &aegis,
-            hearth_service::grants::revoked_file(&config.tls.ca),
-            &tasks,
-        );
-        crate::project_tasks::spawn(&aegis, &identity, &config.aegis.project_services, &tasks);
-        spawn_sweep_task(&aegis, &tasks);
-        crate::audit_tasks::spawn(&aegis, &client, config.aegis.audit_max_records, &tasks);
-        // A restore drill sends no logout tokens, because the applications' sessions belong to the original
-        // cluster.
-        if !identity.is_drill() {
-            spawn_logout_task(&aegis, &tasks);
-        }
-        spawn_refresh_task(&aegis, revocation_snapshot, config.aegis.ca_key.clone(), &tasks);
-        spawn_certificate_renewers(&config, &identity, &tasks);
+        spawn_readiness_task(&aegis, &health, &tasks);
+        spawn_maintenance_tasks(&aegis, &config, &identity, &client, revocation_snapshot, &tasks);
 
         // Serve requests.
         let router = api::router(aegis, requests, health::router(health));
@@ -200,6 +180,48 @@ pub fn run(config: Config, tasks: Tasks) -> RoleFuture<RunError> {
     })
 }
 
+/// Opens the store of responses to requests that have an idempotency key. The responses are kept apart by
+/// caller, and are encrypted because they may contain secrets.
+fn open_request_store(
+    client: &chainfire_client::Client,
+    authorizer: Authorizer,
+    secrets: &Secrets,
+    tasks: &Tasks,
+) -> RequestStore {
+    let requests = RequestStore::new(client, REQUEST_STORE_PREFIX, tasks, move |parts| {
+        authorizer.caller_scope(parts)
+    });
+    requests.sealed(&secrets.sealer.derive_key("idempotency records"))
+}
+
+/// Loads the CA from this node's own files. Returns `None` if the key is missing or the CA cannot be loaded.
+fn local_authority(secrets: &Secrets) -> Option<Authority> {
+    let key = secrets.ca_key.as_ref()?;
+    Authority::load(&secrets.ca_cert, key).ok()
+}
+
+fn spawn_maintenance_tasks(
+    aegis: &Aegis,
+    config: &Config,
+    identity: &Identity,
+    client: &chainfire_client::Client,
+    revocation_snapshot: RevocationSnapshotFile,
+    tasks: &Tasks,
+) {
+    crate::user_tasks::spawn(aegis, tasks);
+    crate::key_tasks::spawn(aegis, hearth_service::grants::revoked_file(&config.tls.ca), tasks);
+    crate::project_tasks::spawn(aegis, identity, &config.aegis.project_services, tasks);
+    spawn_sweep_task(aegis, tasks);
+    crate::audit_tasks::spawn(aegis, client, config.aegis.audit_max_records, tasks);
+    // A drill is a trial restore of a cluster. It sends no logout tokens, because the applications' sessions
+    // belong to the original cluster.
+    if !identity.is_drill() {
+        spawn_logout_task(aegis, tasks);
+    }
+    spawn_refresh_task(aegis, revocation_snapshot, config.aegis.ca_key.clone(), tasks);
+    spawn_certificate_renewers(config, identity, tasks);
+}
+
 fn load_secrets(config: &Config) -> Result<Secrets, RunError> {
     Ok(Secrets {
         sealer: Arc::new(Sealer::load(&config.aegis.seal_key_file)?),
@@ -211,8 +233,8 @@ fn load_secrets(config: &Config) -> Result<Secrets, RunError> {
     })
 }
 
-/// Spawns the tasks that renew Aegis's own certificate and, if it exists, that of the root shell. They call
-/// Aegis's renewal endpoint, as every other service does.
+/// Spawns the tasks that renew Aegis's own certificate and, if this node has it, the certificate that root
+/// uses in a shell. They call Aegis's renewal endpoint, as every other service does.
 fn spawn_certificate_renewers(config: &Config, identity: &Identity, tasks: &Tasks) {
     let url = local_url(config.aegis.listen);
     certs::spawn_renewer(identity.clone(), &config.service.name, &url, tasks);
@@ -223,15 +245,16 @@ fn spawn_certificate_renewers(config: &Config, identity: &Identity, tasks: &Task
 
 /// Returns this server's own URL. The public URL may lead to another replica, which may be down.
 fn local_url(listen: SocketAddr) -> String {
-    let ip = match listen.ip() {
-        ip if ip.is_unspecified() => IpAddr::V4(Ipv4Addr::LOCALHOST),
-        ip => ip,
+    let ip = if listen.ip().is_unspecified() {
+        IpAddr::V4(Ipv4Addr::LOCALHOST)
+    } else {
+        listen.ip()
     };
     format!("https://{}", SocketAddr::new(ip, listen.port()))
 }
 
-/// Describes this node's seal key files, and fetches a seal key that was introduced while the node was
-/// joining. A failure is only logged here: if a key is still missing, opening the store fails afterwards.
+/// Fetches any seal key that was introduced while this node was joining, and returns the handle for later
+/// updates of the key files. A failure is only logged: if a key is missing, opening the store fails next.
 async fn sync_key_files(config: &Config, identity: &Identity, store: &Store) -> KeyFiles {
     // Other servers reach this one at this address. A single-machine cluster has no such address.
     let address = config
@@ -272,22 +295,27 @@ async fn open_with_retry(
 }
 
 /// Reports the server as ready while its policy snapshot is fresh enough to authorize writes.
-fn watch_readiness(aegis: &Aegis, health: &Health, tasks: &Tasks) {
+fn spawn_readiness_task(aegis: &Aegis, health: &Health, tasks: &Tasks) {
     let aegis = aegis.clone();
     let health = health.clone();
     let stop = tasks.clone();
     tasks.spawn("aegis-readiness", Kind::Background, async move {
         loop {
             let age = aegis.authorizer().staleness();
-            // `None` if the policy is too old already, or has never been loaded.
+            // How much longer the policy stays fresh. `None` if it is too old already, or was never loaded.
             let fresh_for = age.and_then(|age| iam_client::MAX_STALE_MUTATION.checked_sub(age));
-            match fresh_for {
-                Some(_) => health.set_ready(),
-                None => health.set_not_ready("the policy snapshot is too old; is Chainfire available?"),
-            }
-            // Check again when the policy would become too old.
+            let until_next_check = match fresh_for {
+                Some(fresh_for) => {
+                    health.set_ready();
+                    fresh_for
+                }
+                None => {
+                    health.set_not_ready("the policy snapshot is too old; is Chainfire available?");
+                    RETRY_INTERVAL
+                }
+            };
             tokio::select! {
-                () = tokio::time::sleep(fresh_for.unwrap_or(RETRY_INTERVAL)) => {}
+                () = tokio::time::sleep(until_next_check) => {}
                 () = stop.stopping() => return Ok(()),
             }
         }
@@ -349,47 +377,48 @@ async fn initial_refresh(
     }
 }
 
-/// Writes the private key of the signing CA to `file`.
+/// Writes the private key of the signing CA to `key_file`.
 ///
 /// Every control-plane node uses this file to renew certificates that expired while the whole cluster was
-/// off. It exposes nothing new: the seal key next to it decrypts the same key in Chainfire.
-async fn update_ca_key_file(aegis: &Aegis, file: &Path) -> Result<(), ApiError> {
-    let key_in_file = std::fs::read_to_string(file).unwrap_or_default();
-    let (authority, _) = aegis.signing_authority().await?;
-    let trusted_certs = std::fs::read_to_string(file.with_extension("crt")).unwrap_or_default();
+/// off. The file exposes nothing new: Chainfire holds the same key, and the node's seal key decrypts it.
+async fn update_ca_key_file(aegis: &Aegis, key_file: &Path) -> Result<(), ApiError> {
+    let key_in_file = std::fs::read_to_string(key_file).unwrap_or_default();
+    let (authority, _trust_bundle) = aegis.signing_authority().await?;
+    let trusted_certs_file = key_file.with_extension("crt");
+    let trusted_certs = std::fs::read_to_string(trusted_certs_file).unwrap_or_default();
     let is_up_to_date = key_in_file == authority.key_pem();
     // During a CA rotation, the file keeps the old key until this node trusts the new CA.
     let node_trusts_authority = trusted_certs.contains(authority.cert_pem());
     if is_up_to_date || !node_trusts_authority {
         return Ok(());
     }
-    write_private(file, authority.key_pem().as_bytes())
+    write_private(key_file, authority.key_pem().as_bytes())
         .map_err(|error| ApiError::internal("writing the CA key", error))
 }
 
 fn spawn_refresh_task(
     aegis: &Aegis,
     mut revocation_snapshot: RevocationSnapshotFile,
-    ca_key: PathBuf,
+    ca_key_file: PathBuf,
     tasks: &Tasks,
 ) {
     let aegis = aegis.clone();
     let stop = tasks.clone();
     tasks.spawn("aegis-tend", Kind::Background, async move {
         loop {
-            // Refresh once more at shutdown. A restore starts by stopping the servers, and needs a current
-            // revocation snapshot.
+            // Wait for one period, or until shutdown. At shutdown there is one last refresh, because a
+            // restore starts by stopping the servers and needs a current revocation snapshot.
             let is_stopping = tokio::time::timeout(REFRESH_PERIOD, stop.stopping()).await.is_ok();
             if is_stopping {
-                // The rate at which a large snapshot is rewritten is limited. Lift that limit, because this
-                // is the last chance to write.
+                // After writing a large snapshot, the file pauses its writes for a while. End that pause,
+                // because this is the last chance to write.
                 revocation_snapshot.end_pause();
             }
 
             // Only the first refresh, at startup, publishes a previous issuer.
             let previous_issuer = None;
             let refresh_result = refresh_state(&aegis, &mut revocation_snapshot, previous_issuer).await;
-            let ca_key_result = update_ca_key_file(&aegis, &ca_key).await;
+            let ca_key_result = update_ca_key_file(&aegis, &ca_key_file).await;
             if let Err(error) = refresh_result.and(ca_key_result) {
                 tracing::warn!(error = %chain(&error), "cannot refresh keys, issuers or the revocation snapshot; retrying later");
             }

@@ -34,32 +34,42 @@ fn respond_ok(body: Value) -> Response {
 }
 
 fn error_body(status: StatusCode, scim_type: Option<String>, detail: &str) -> Value {
-    let mut body = json!({"schemas": ["urn:ietf:params:scim:api:messages:2.0:Error"], "status": status.as_str(), "detail": detail});
+    let mut body = json!({
+        "schemas": ["urn:ietf:params:scim:api:messages:2.0:Error"],
+        "status": status.as_str(),
+        "detail": detail
+    });
     if let Some(scim_type) = scim_type {
         body["scimType"] = scim_type.into();
     }
     body
 }
 
+/// Returns the `scimType` that classifies `error`, if SCIM has one for its kind.
+fn scim_type_of(error: &ApiError) -> Option<String> {
+    match error.kind {
+        ErrorKind::InvalidArgument => {
+            // The application can name a more precise type by attaching it as the error's source.
+            let attached_type = error
+                .source
+                .as_ref()
+                .and_then(|source| source.downcast_ref::<ScimType>());
+            Some(attached_type.unwrap_or(&ScimType::InvalidValue).to_string())
+        }
+        ErrorKind::AlreadyExists => Some("uniqueness".to_owned()),
+        ErrorKind::FailedPrecondition => Some(ScimType::Mutability.to_string()),
+        _ => None,
+    }
+}
+
 /// Builds an error response with a SCIM error body (section 3.12). Its status and headers are those that the
 /// rest of the API sends for `error`.
 fn error_response(mut error: ApiError) -> Response {
-    // The application can name the `scimType` by attaching it as the error's source.
-    let explicit_type = error
-        .source
-        .as_ref()
-        .and_then(|source| source.downcast_ref::<ScimType>())
-        .map(ToString::to_string);
-    let scim_type = match error.kind {
-        ErrorKind::InvalidArgument => explicit_type.or_else(|| Some(ScimType::InvalidValue.to_string())),
-        ErrorKind::AlreadyExists => Some("uniqueness".to_owned()),
-        // In SCIM, 412 means a failed `If-Match`, so this error is sent as 400 instead.
-        ErrorKind::FailedPrecondition => {
-            error.kind = ErrorKind::InvalidArgument;
-            Some(ScimType::Mutability.to_string())
-        }
-        _ => None,
-    };
+    let scim_type = scim_type_of(&error);
+    // A failed precondition is normally sent as 412. SCIM reserves that for `If-Match`, so send 400 instead.
+    if error.kind == ErrorKind::FailedPrecondition {
+        error.kind = ErrorKind::InvalidArgument;
+    }
 
     // Build the ordinary error response, and replace its body.
     let detail = error.to_string();
@@ -104,7 +114,43 @@ async fn serve(
     response.await.unwrap_or_else(error_response)
 }
 
-/// Dispatches a request by its method and its `path`, which is `ENDPOINT` or `ENDPOINT/ID`.
+/// A request body that has not been read yet, with its size limit.
+struct UnreadBody {
+    body: Body,
+    max_bytes: usize,
+}
+
+impl UnreadBody {
+    async fn read_json(self) -> Result<Value, ApiError> {
+        let bytes = upload::read(self.body, self.max_bytes).await?;
+        parse_body(&bytes)
+    }
+}
+
+/// Only a caller who may update groups can make the server buffer a large body.
+fn max_body_bytes(context: &OpContext, endpoint: &str, method: &Method) -> usize {
+    let allows_large_body = endpoint == "Groups"
+        && method != Method::GET
+        && context
+            .check("iam.group.update", &iam_client::ResourceRef::Root)
+            .is_ok();
+    if allows_large_body {
+        MAX_GROUP_BODY_BYTES
+    } else {
+        MAX_BODY_BYTES
+    }
+}
+
+/// A request for `/scim/v2/ENDPOINT` or `/scim/v2/ENDPOINT/ID`.
+struct ScimRequest<'a> {
+    method: &'a Method,
+    endpoint: &'a str,
+    id: Option<&'a str>,
+    query: &'a Value,
+    body: UnreadBody,
+}
+
+/// Dispatches a request by its endpoint. `path` is `ENDPOINT` or `ENDPOINT/ID`.
 async fn route(
     scim: ScimProvider<'_>,
     context: &OpContext,
@@ -118,73 +164,85 @@ async fn route(
         Some((endpoint, id)) => (endpoint, Some(id)),
         None => (path, None),
     };
-
-    // Only a caller who may update groups can make the server buffer a large body.
-    let allows_large_body = endpoint == "Groups"
-        && method != Method::GET
-        && context
-            .check("iam.group.update", &iam_client::ResourceRef::Root)
-            .is_ok();
-    let limit = if allows_large_body {
-        MAX_GROUP_BODY_BYTES
-    } else {
-        MAX_BODY_BYTES
+    let max_bytes = max_body_bytes(context, endpoint, method);
+    let body = UnreadBody { body, max_bytes };
+    let request = ScimRequest {
+        method,
+        endpoint,
+        id,
+        query,
+        body,
     };
-    // This future reads and parses the body, but only in the branches that await it.
-    let json_body = async { parse_body(&upload::read(body, limit).await?) };
 
-    // Only `Users` and `Groups` hold resources. Requests to other endpoints are answered right here.
-    let kind = match endpoint {
-        "Users" => Kind::User,
-        "Groups" => Kind::Group,
+    match endpoint {
+        "Users" => serve_resources(scim, context, Kind::User, request).await,
+        "Groups" => serve_resources(scim, context, Kind::Group, request).await,
         ".search" if method == Method::POST && id.is_none() => {
-            let search = json_body.await?;
+            let search = request.body.read_json().await?;
             let results = scim.search(context, &[Kind::User, Kind::Group], &search).await?;
-            return Ok(respond_ok(results));
+            Ok(respond_ok(results))
         }
-        "Bulk" | "Me" => {
-            return Err(ApiError::new(
-                ErrorKind::Unimplemented,
-                format!("/{endpoint} is not supported"),
-            ));
-        }
+        "Bulk" | "Me" => Err(ApiError::new(
+            ErrorKind::Unimplemented,
+            format!("/{endpoint} is not supported"),
+        )),
         _ => {
-            let document = scim
-                .discovery(endpoint, id)
-                .ok_or_else(|| ApiError::new(ErrorKind::NotFound, "no such SCIM endpoint"))?;
-            return Ok(if method == Method::GET {
-                respond_ok(document)
-            } else {
-                method_not_allowed()
-            });
+            let Some(document) = scim.discovery(endpoint, id) else {
+                return Err(ApiError::new(ErrorKind::NotFound, "no such SCIM endpoint"));
+            };
+            if method != Method::GET {
+                return Ok(method_not_allowed());
+            }
+            Ok(respond_ok(document))
         }
-    };
+    }
+}
 
-    // Reads and deletions are answered right here. The three kinds of write share the code below.
-    let write = match (method.as_str(), id) {
-        ("GET", None) => return scim.search(context, &[kind], query).await.map(respond_ok),
+/// Dispatches a request for users or groups by its method.
+async fn serve_resources(
+    scim: ScimProvider<'_>,
+    context: &OpContext,
+    kind: Kind,
+    request: ScimRequest<'_>,
+) -> Result<Response, ApiError> {
+    let ScimRequest {
+        method,
+        endpoint,
+        id,
+        query,
+        body,
+    } = request;
+    match (method.as_str(), id) {
+        ("GET", None) => scim.search(context, &[kind], query).await.map(respond_ok),
+        ("GET", Some(id)) => scim.get(context, kind, id, query).await.map(respond_ok),
         ("POST", Some(".search")) => {
-            let search = json_body.await?;
-            return scim.search(context, &[kind], &search).await.map(respond_ok);
+            let search = body.read_json().await?;
+            scim.search(context, &[kind], &search).await.map(respond_ok)
         }
-        ("GET", Some(id)) => return scim.get(context, kind, id, query).await.map(respond_ok),
+        ("POST", None) => {
+            let input = body.read_json().await?;
+            let resource = scim.write(context, kind, Write::Create, &input, query).await?;
+            let new_id = resource["id"].as_str().unwrap_or_default();
+            let location = format!("{}/{endpoint}/{new_id}", scim.base_url());
+            let response = respond(StatusCode::CREATED, &resource);
+            Ok(([(header::LOCATION, location)], response).into_response())
+        }
+        ("PUT", Some(id)) => {
+            let input = body.read_json().await?;
+            let resource = scim
+                .write(context, kind, Write::Replace(id), &input, query)
+                .await?;
+            Ok(respond_ok(resource))
+        }
+        ("PATCH", Some(id)) => {
+            let input = body.read_json().await?;
+            let resource = scim.write(context, kind, Write::Patch(id), &input, query).await?;
+            Ok(respond_ok(resource))
+        }
         ("DELETE", Some(id)) => {
             scim.delete(context, kind, id).await?;
-            return Ok(StatusCode::NO_CONTENT.into_response());
+            Ok(StatusCode::NO_CONTENT.into_response())
         }
-        ("POST", None) => Write::Create,
-        ("PUT", Some(id)) => Write::Replace(id),
-        ("PATCH", Some(id)) => Write::Patch(id),
-        _ => return Ok(method_not_allowed()),
-    };
-    let input = json_body.await?;
-    let resource = scim.write(context, kind, write, &input, query).await?;
-    if !matches!(write, Write::Create) {
-        return Ok(respond_ok(resource));
+        _ => Ok(method_not_allowed()),
     }
-
-    let new_id = resource["id"].as_str().unwrap_or_default();
-    let location = format!("{}/{endpoint}/{new_id}", scim.base_url());
-    let response = respond(StatusCode::CREATED, &resource);
-    Ok(([(header::LOCATION, location)], response).into_response())
 }

@@ -73,7 +73,7 @@ pub(super) struct AccountForm {
 /// The result of a successful action.
 enum Outcome {
     /// Show the account page with this confirmation message.
-    Done(&'static str),
+    Confirmation(&'static str),
     /// Show a different page.
     Page(Response),
 }
@@ -104,7 +104,10 @@ async fn render_account_page(
     ))]
 pub(super) async fn show(aegis: Aegis, headers: HeaderMap) -> Response {
     match browser_session(&aegis, &headers).await {
-        Ok(Some(browser)) => render_account_page(&aegis, &browser, StatusCode::OK, Notice::NONE, None).await,
+        Ok(Some(browser)) => {
+            let failed_action = None;
+            render_account_page(&aegis, &browser, StatusCode::OK, Notice::NONE, failed_action).await
+        }
         Ok(None) => SignInPage::new(&aegis, &ReturnTo::Account).respond(StatusCode::OK),
         Err(response) => *response,
     }
@@ -145,8 +148,16 @@ pub(super) async fn change(
 
     match outcome {
         Ok(Outcome::Page(response)) => response,
-        Ok(Outcome::Done(text)) => {
-            render_account_page(&aegis, &browser, StatusCode::OK, Notice::success(text), None).await
+        Ok(Outcome::Confirmation(text)) => {
+            let failed_action = None;
+            render_account_page(
+                &aegis,
+                &browser,
+                StatusCode::OK,
+                Notice::success(text),
+                failed_action,
+            )
+            .await
         }
         Err(error) if matches!(error.kind, ErrorKind::Internal | ErrorKind::DataLoss) => error_page(error),
         // The user may be able to correct any other error, so show the form again.
@@ -213,12 +224,27 @@ async fn perform_action(
             aegis.end_own_session(browser, &input.id, caller).await?;
             "The session has ended."
         }
-        // Removes the authenticator app (TOTP).
+        // `begin`, `confirm` and `remove` are the actions for an authenticator app (TOTP).
+        "begin" => {
+            let factor = aegis.begin_factor(browser, password, caller).await?;
+            let setup_page = SetupPage::new(&factor, csrf_token(browser)).show();
+            return Ok(Outcome::Page(setup_page));
+        }
+        "confirm" => {
+            let next_page = confirm_authenticator_app(aegis, browser, input, caller).await?;
+            return Ok(Outcome::Page(next_page));
+        }
         "remove" => {
             aegis
                 .remove_factor(browser, password, &input.code, caller)
                 .await?;
             "The authenticator app is removed."
+        }
+        "begin-passkey" => {
+            let challenge = aegis.begin_passkey(browser, password, caller).await?;
+            let existing_passkeys = aegis.passkeys(browser.principal()).await?;
+            let next_page = registration_page(browser, &csrf_token(browser), &challenge, &existing_passkeys);
+            return Ok(Outcome::Page(next_page));
         }
         "add-passkey" => {
             aegis
@@ -239,44 +265,36 @@ async fn perform_action(
             "The passkey is removed."
         }
         _ => {
-            let next_page = second_factor_setup_step(aegis, browser, input, caller).await?;
-            return Ok(Outcome::Page(next_page));
+            return Err(ApiError::new(
+                ErrorKind::InvalidArgument,
+                "unknown action; use one of the buttons",
+            ));
         }
     };
-    Ok(Outcome::Done(confirmation))
+    Ok(Outcome::Confirmation(confirmation))
 }
 
-/// Handles the actions that set up a second factor, each of which responds with a separate page. `begin` and
-/// `confirm` set up an authenticator app. Any unknown action ends here too, as an error.
-async fn second_factor_setup_step(
+/// Returns the CSRF token for a form that posts to [`change`].
+fn csrf_token(browser: &Browser) -> String {
+    browser.form_token(ACCOUNT_FORM, NO_BOUND_CONTENT)
+}
+
+/// Checks the first code of a new authenticator app, and returns the next page: the recovery codes on
+/// success, or the setup page for another try.
+async fn confirm_authenticator_app(
     aegis: &Aegis,
     browser: &Browser,
     input: &AccountForm,
     caller: &Caller,
 ) -> Result<Response, ApiError> {
-    let token = browser.form_token(ACCOUNT_FORM, NO_BOUND_CONTENT);
-    match input.act.as_str() {
-        "begin" => {
-            let factor = aegis.begin_factor(browser, &input.password, caller).await?;
-            Ok(SetupPage::new(&factor, token).show())
-        }
-        "confirm" => match aegis.confirm_factor(browser, &input.code, caller).await {
-            Ok(recovery_codes) => Ok(recovery_codes_page(&recovery_codes, &ReturnTo::Account)),
-            // The form carries the TOTP key that was displayed. If the setup of that key is still unfinished,
-            // the user can try another code.
-            Err(error) => match aegis.pending_factor(browser, &input.key).await? {
-                Some(factor) => Ok(SetupPage::new(&factor, token).reject(&error.message)),
-                None => Err(error),
-            },
-        },
-        "begin-passkey" => {
-            let challenge = aegis.begin_passkey(browser, &input.password, caller).await?;
-            let existing_passkeys = aegis.passkeys(browser.principal()).await?;
-            Ok(registration_page(browser, &token, &challenge, &existing_passkeys))
-        }
-        _ => Err(ApiError::new(
-            ErrorKind::InvalidArgument,
-            "unknown action; use one of the buttons",
-        )),
+    let error = match aegis.confirm_factor(browser, &input.code, caller).await {
+        Ok(recovery_codes) => return Ok(recovery_codes_page(&recovery_codes, &ReturnTo::Account)),
+        Err(error) => error,
+    };
+    // The form carries the TOTP key that was displayed. If the setup of that key is still unfinished, the
+    // user can try another code.
+    match aegis.pending_factor(browser, &input.key).await? {
+        Some(factor) => Ok(SetupPage::new(&factor, csrf_token(browser)).reject(&error.message)),
+        None => Err(error),
     }
 }

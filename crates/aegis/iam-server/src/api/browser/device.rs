@@ -2,7 +2,7 @@
 //!
 //! The user enters the code that the device displays, reviews the device's request, and then approves or
 //! denies it. Both forms post to [`decide`], which tells them apart by their CSRF tokens: only the token of
-//! the review page is bound to the code.
+//! the review page is bound to the code. A [`Browser`] is the user's signed-in browser session.
 
 use askama::Template;
 use axum::http::{HeaderMap, StatusCode};
@@ -40,6 +40,33 @@ pub(super) struct DecisionForm {
 const DEVICE_FORM: &str = "device";
 /// The content of a CSRF token that is not bound to a user code.
 const ANY_CODE: &str = "";
+
+/// The page that a submitted form came from.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum SourcePage {
+    CodeEntry,
+    Review,
+}
+
+impl SourcePage {
+    /// Identifies the page by the form's CSRF token. Returns `None` if neither page has issued the token.
+    fn from_token(browser: &Browser, code: &str, token: &str) -> Option<Self> {
+        if browser.verify_form_token(DEVICE_FORM, code, token) {
+            Some(Self::Review)
+        } else if browser.verify_form_token(DEVICE_FORM, ANY_CODE, token) {
+            Some(Self::CodeEntry)
+        } else {
+            None
+        }
+    }
+}
+
+/// What a submitted form asks for.
+#[derive(Clone, Copy)]
+enum Action {
+    ShowReview,
+    Decide(Decision),
+}
 
 #[derive(Template)]
 #[template(path = "device_code.html")]
@@ -107,7 +134,8 @@ pub(super) async fn show(
         Err(response) => return *response,
     };
     let Some(code) = code else {
-        return code_entry_page(StatusCode::OK, &browser, "", Notice::NONE);
+        let empty_code = "";
+        return code_entry_page(StatusCode::OK, &browser, empty_code, Notice::NONE);
     };
     match aegis.device_summary(&code, &caller).await {
         Ok(device) => review_page(&browser, &code, &device),
@@ -149,19 +177,17 @@ pub(super) async fn decide(
         code_entry_page(status, &browser, &input.user_code, Notice::failure(error_message))
     };
 
-    let is_reviewed = browser.verify_form_token(DEVICE_FORM, &code, &input.token);
-    let is_from_entry_page = browser.verify_form_token(DEVICE_FORM, ANY_CODE, &input.token);
-    if !is_reviewed && !is_from_entry_page {
+    let Some(source_page) = SourcePage::from_token(&browser, &code, &input.token) else {
         return retry_page(StatusCode::FORBIDDEN, "the page has expired; try again");
-    }
+    };
 
-    let decision = match input.decision.as_str() {
-        "approve" => Some(Decision::Approve),
-        "deny" => Some(Decision::Deny),
-        "review" => None,
+    let action = match input.decision.as_str() {
+        "approve" => Action::Decide(Decision::Approve),
+        "deny" => Action::Decide(Decision::Deny),
+        "review" => Action::ShowReview,
         _ => return retry_page(StatusCode::BAD_REQUEST, "choose Approve or Deny"),
     };
-    match submit(&aegis, &browser, &code, is_reviewed, decision, &caller).await {
+    match perform_action(&aegis, &browser, &code, source_page, action, &caller).await {
         Ok(response) => response,
         Err(error) if matches!(error.kind, ErrorKind::Internal | ErrorKind::DataLoss) => error_page(error),
         Err(error) if error.kind == ErrorKind::Unauthenticated => {
@@ -174,23 +200,28 @@ pub(super) async fn decide(
     }
 }
 
-/// Records `decision`, or shows the review page if there is no decision yet or it needs a review first.
-async fn submit(
+/// Records the user's decision or shows the review page, and returns the next page.
+async fn perform_action(
     aegis: &Aegis,
     browser: &Browser,
     code: &str,
-    is_reviewed: bool,
-    decision: Option<Decision>,
+    source_page: SourcePage,
+    action: Action,
     caller: &Caller,
 ) -> Result<Response, ApiError> {
     let device = aegis.device_summary(code, caller).await?;
-    // Only an OAuth client requests scopes, and its approval always needs the review page. The CLI can be
-    // approved without a review, because existing scripts approve it in one step.
-    let is_cli = device.scopes.is_none();
-    let decision = match decision {
-        Some(decision) if is_reviewed || is_cli => decision,
-        _ => return Ok(review_page(browser, code, &device)),
+    let Action::Decide(decision) = action else {
+        return Ok(review_page(browser, code, &device));
     };
+
+    // A device is either an OAuth client, which requests scopes, or Hearth's CLI, which does not.
+    let is_cli = device.scopes.is_none();
+    // The user must review an OAuth client before deciding. The CLI is exempt, because existing scripts
+    // approve it in one step.
+    if !is_cli && source_page != SourcePage::Review {
+        return Ok(review_page(browser, code, &device));
+    }
+
     aegis.device_decide(code, browser, decision, caller).await?;
     Ok(match decision {
         Decision::Approve => message_page(

@@ -1,7 +1,8 @@
 //! Sign-out of a browser, by the user or at an OAuth client's request (OpenID Connect RP-Initiated Logout).
 //!
-//! A client sends the browser to [`logout`]. If the user has to confirm, the confirmation page then posts to
-//! [`sign_out`].
+//! A client sends the browser to [`logout`], the endpoint of the protocol. The client may name the session to
+//! end with a *hint*, an ID token of that session. If the user has to confirm, the confirmation page then
+//! posts to [`sign_out`].
 
 use askama::Template;
 use axum::extract::rejection::StringRejection;
@@ -35,24 +36,31 @@ struct SignOutPage<'a> {
     token: String,
 }
 
-/// Renders the page that asks the user to confirm the sign-out. `request` is the query string of the logout
-/// request.
-pub(super) fn confirm_sign_out_page(browser: &Browser, request: &str) -> Response {
+/// Renders the page that asks the user to confirm the sign-out. `query_string` holds the logout request.
+pub(super) fn confirm_sign_out_page(browser: &Browser, query_string: &str) -> Response {
     let body = SignOutPage {
         username: browser.username(),
-        request,
-        token: browser.form_token(SIGN_OUT_FORM, request),
+        request: query_string,
+        token: browser.form_token(SIGN_OUT_FORM, query_string),
     };
     page(StatusCode::OK, "Sign out?", &body)
 }
 
-/// Clears the session cookie, and either forwards the browser to the given URL or shows the "Signed out"
-/// page.
-pub(super) fn signed_out_response(return_to: Option<&str>, navigation: Navigation) -> Response {
-    let response = match return_to {
-        Some(url) => navigation.redirect(url),
-        None => message_page("Signed out", "You can close this page."),
-    };
+/// Shows the "Signed out" page, and deletes the session cookie.
+fn signed_out_page() -> Response {
+    delete_session_cookie(message_page("Signed out", "You can close this page."))
+}
+
+/// Deletes the session cookie, and forwards the browser to the client's `redirect_url`. Without that URL,
+/// shows the "Signed out" page. `navigation` says whether a link or a form has led here.
+fn finish_sign_out(redirect_url: Option<&str>, navigation: Navigation) -> Response {
+    match redirect_url {
+        Some(url) => delete_session_cookie(navigation.redirect(url)),
+        None => signed_out_page(),
+    }
+}
+
+fn delete_session_cookie(response: Response) -> Response {
     // An empty value deletes the cookie.
     set_cookie(response, "")
 }
@@ -74,7 +82,7 @@ pub(super) async fn sign_out(
 ) -> Response {
     let browser = match browser_session(&aegis, &headers).await {
         Ok(Some(browser)) => browser,
-        Ok(None) => return signed_out_response(None, Navigation::Form),
+        Ok(None) => return signed_out_page(),
         Err(response) => return *response,
     };
     if !browser.verify_form_token(SIGN_OUT_FORM, &input.request, &input.token) {
@@ -84,8 +92,8 @@ pub(super) async fn sign_out(
             "This page has expired. Reload it.",
         );
     }
-    let Some(request) = parse_query(&input.request) else {
-        return signed_out_response(None, Navigation::Form);
+    let Some(request) = parse_query::<LogoutRequest>(&input.request) else {
+        return signed_out_page();
     };
     let validated = match aegis.check_sign_out(&request, Some(&browser)).await {
         Ok(validated) => validated,
@@ -94,7 +102,7 @@ pub(super) async fn sign_out(
     if let Err(error) = aegis.sign_out_browser(&browser, &caller).await {
         return error_page(error);
     }
-    signed_out_response(validated.redirect_url.as_deref(), Navigation::Form)
+    finish_sign_out(validated.redirect_url.as_deref(), Navigation::Form)
 }
 
 /// Start sign-out
@@ -140,11 +148,14 @@ pub(super) async fn logout(aegis: Aegis, caller: Caller, headers: HeaderMap, uri
         return confirm_sign_out_page(browser, raw_query(&uri));
     }
 
-    let has_nothing_to_do = browser.is_none() && validated.hint.is_none() && validated.redirect_url.is_none();
-    if !has_nothing_to_do {
-        return signed_out_response(validated.redirect_url.as_deref(), Navigation::Link);
+    let has_session = browser.is_some() || validated.hint.is_some();
+    if has_session || validated.redirect_url.is_some() {
+        return finish_sign_out(validated.redirect_url.as_deref(), Navigation::Link);
     }
-    if request.id_token_hint.is_some() {
+
+    // There was no session to end, and there is no client to return to.
+    let has_invalid_hint = request.id_token_hint.is_some();
+    if has_invalid_hint {
         return error_page(ApiError::new(
             ErrorKind::InvalidArgument,
             "the id_token_hint is not valid, so nobody was signed out",
