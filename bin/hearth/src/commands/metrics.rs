@@ -131,42 +131,62 @@ fn rates(samples: &[(u64, f64)]) -> Vec<(u64, f64)> {
 /// Draws the samples between `since_ms` and `now_ms` as a sparkline. Each column shows the mean of its
 /// samples, or is blank if it has none.
 pub(super) fn sparkline(samples: &[(u64, f64)], since_ms: u64, now_ms: u64) -> String {
-    // Sum and count the samples of each column.
-    let mut columns = [(0.0, 0_u32); SPARKLINE_COLUMNS];
-    let span = now_ms.saturating_sub(since_ms).max(1);
-    for (time_ms, value) in samples {
-        let column = time_ms
-            .saturating_sub(since_ms)
-            .saturating_mul(SPARKLINE_COLUMNS as u64)
-            / span;
-        let column = usize::try_from(column)
-            .unwrap_or(SPARKLINE_COLUMNS)
-            .min(SPARKLINE_COLUMNS - 1);
-        if let Some((sum, count)) = columns.get_mut(column) {
-            *sum += value;
-            *count += 1;
-        }
-    }
-
-    // Scale the means so that the lowest gets the first symbol and the highest the last.
-    let means = columns.map(|(sum, count)| (count > 0).then(|| sum / f64::from(count)));
+    let means = column_means(samples, since_ms, now_ms);
     let min = means.iter().flatten().copied().fold(f64::INFINITY, f64::min);
     let max = means.iter().flatten().copied().fold(f64::NEG_INFINITY, f64::max);
-    let symbol = |mean: Option<f64>| {
-        let Some(mean) = mean else { return ' ' };
-        let fraction = if max > min {
-            (mean - min) / (max - min)
-        } else {
-            0.0
-        };
-        // The symbol is the last one whose index does not exceed the level.
-        let level = (fraction * (SPARKLINE_LEVELS.len() - 1) as f64).round();
-        let symbols_up_to_level = (0_u32..)
-            .zip(SPARKLINE_LEVELS)
-            .take_while(|(index, _)| f64::from(*index) <= level);
-        symbols_up_to_level.last().map_or(' ', |(_, symbol)| symbol)
+    means
+        .iter()
+        .map(|mean| match mean {
+            Some(mean) => symbol_for(*mean, min, max),
+            None => ' ',
+        })
+        .collect()
+}
+
+#[derive(Clone, Copy, Default)]
+struct Column {
+    sum: f64,
+    sample_count: u32,
+}
+
+impl Column {
+    fn mean(self) -> Option<f64> {
+        if self.sample_count == 0 {
+            return None;
+        }
+        Some(self.sum / f64::from(self.sample_count))
+    }
+}
+
+/// Divides the time from `since_ms` to `now_ms` into equal columns, and returns the mean of each.
+fn column_means(samples: &[(u64, f64)], since_ms: u64, now_ms: u64) -> [Option<f64>; SPARKLINE_COLUMNS] {
+    let mut columns = [Column::default(); SPARKLINE_COLUMNS];
+    let last_index = SPARKLINE_COLUMNS - 1;
+    let span_ms = now_ms.saturating_sub(since_ms).max(1);
+    for &(time_ms, value) in samples {
+        let offset_ms = time_ms.saturating_sub(since_ms);
+        let index = offset_ms.saturating_mul(SPARKLINE_COLUMNS as u64) / span_ms;
+        // A sample from `now_ms` or later belongs to the last column.
+        let index = usize::try_from(index).unwrap_or(last_index).min(last_index);
+        columns[index].sum += value;
+        columns[index].sample_count += 1;
+    }
+    columns.map(Column::mean)
+}
+
+/// Returns the bar for `value`, on a scale where `min` has the lowest bar and `max` the highest.
+fn symbol_for(value: f64, min: f64, max: f64) -> char {
+    let fraction = if max > min {
+        (value - min) / (max - min)
+    } else {
+        0.0
     };
-    means.map(symbol).iter().collect()
+    if fraction.is_nan() {
+        return ' ';
+    }
+    let top_level = SPARKLINE_LEVELS.len() - 1;
+    let level = (fraction * top_level as f64).round() as usize;
+    SPARKLINE_LEVELS[level.min(top_level)]
 }
 
 #[cfg(test)]
@@ -175,18 +195,22 @@ mod tests {
 
     #[test]
     fn rates_are_per_second_and_handle_counter_resets() {
+        // The counter rises by 4 in 2 s, stands still, and then restarts and reaches 6 in 2 s.
         let samples = [(0, 10.0), (2_000, 14.0), (3_000, 14.0), (5_000, 6.0)];
         assert_eq!(rates(&samples), [(2_000, 2.0), (3_000, 0.0), (5_000, 3.0)]);
     }
 
     #[test]
     fn a_sparkline_is_scaled_and_has_gaps() {
+        // The minimum is at the start, the maximum in the middle, and a value halfway between at the end.
         let samples = [(0, 0.0), (500, 7.0), (999, 3.5), (1_000, 3.5)];
         let line = sparkline(&samples, 0, 1_000);
         assert_eq!(line.chars().count(), SPARKLINE_COLUMNS);
         assert!(line.starts_with("▁ "), "{line}");
         assert!(line.ends_with('▅'), "{line}");
-        assert_eq!(line.chars().nth(12), Some('█'));
+        assert_eq!(line.chars().nth(SPARKLINE_COLUMNS / 2), Some('█'));
+
+        // A single sample has no range to scale to, and gets the lowest bar.
         assert_eq!(sparkline(&[(1, 5.0)], 0, 1_000).trim_end(), "▁");
     }
 }

@@ -23,15 +23,16 @@ use crate::commands::node::maintenance;
 use crate::failure::fail;
 use crate::output::{Row, note};
 
-/// Timeout for one step: staging an image, or two shutdowns and boots. The rollout's health timeout is added
-/// to it.
+/// Timeout for one step of a node: staging an image, or a trial boot. A failed trial boot takes two reboots,
+/// because the node falls back to its old image. The rollout's health timeout is added to this timeout.
 const STEP_TIMEOUT: Duration = Duration::from_secs(3600);
 /// How long the API may take to become available after a reboot.
 const API_RECOVERY_TIMEOUT: Duration = Duration::from_secs(600);
+const MIGRATION_TIMEOUT_S: u64 = 4 * 3600;
 /// How to wait for VMs to migrate off a node and back.
 const MIGRATION_WAIT: Wait = Wait {
     wait: true,
-    timeout: 4 * 3600,
+    timeout: MIGRATION_TIMEOUT_S,
 };
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
 const SECONDS_PER_DAY: u64 = 86_400;
@@ -175,6 +176,26 @@ fn previous_image(nodes: &[(&Machine, OsStatus)]) -> Result<Release> {
     })
 }
 
+/// Sorts the nodes into the order in which they reboot.
+///
+/// An update starts with the control-plane nodes. A rollback runs in the opposite order, and so starts with
+/// the compute-only nodes. The local node goes last in its group, because rebooting it ends this command.
+fn sort_for_rollout(nodes: &mut [(&Machine, OsStatus)], is_rollback: bool, local_node: Option<&Name>) {
+    if is_rollback {
+        nodes.reverse();
+    }
+    // The sort is stable, and `false` sorts first.
+    nodes.sort_by_key(|(machine, _)| {
+        let is_in_second_group = if is_rollback {
+            !machine.compute_only
+        } else {
+            machine.compute_only
+        };
+        let is_local = local_node == Some(&machine.node);
+        (is_in_second_group, is_local)
+    });
+}
+
 /// Moves the selected nodes to the image of `goal`, one at a time.
 async fn run_rollout(env: &Env, data_dir: &Path, rollout: &Rollout, goal: Goal<'_>) -> Result<()> {
     let machines = Machine::list_in_upgrade_order(env).await?;
@@ -186,24 +207,10 @@ async fn run_rollout(env: &Env, data_dir: &Path, rollout: &Rollout, goal: Goal<'
         Goal::Rollback { to: None } => (previous_image(&selected)?, None),
     };
 
-    // An update starts with the control-plane nodes. A rollback runs in the opposite order, and so starts
-    // with the compute-only nodes. The local node goes last in its group, because rebooting it ends this
-    // command.
-    if is_rollback {
-        selected.reverse();
-    }
     let local_node = hearth_node::Layout::load(data_dir)
         .ok()
         .map(|layout| layout.spec.name);
-    let is_local = |machine: &Machine| local_node.as_ref() == Some(&machine.node);
-    selected.sort_by_key(|(machine, _)| {
-        let is_in_second_group = if is_rollback {
-            !machine.compute_only
-        } else {
-            machine.compute_only
-        };
-        (is_in_second_group, is_local(machine))
-    });
+    sort_for_rollout(&mut selected, is_rollback, local_node.as_ref());
 
     for (machine, _) in selected {
         let node = &machine.node;
@@ -217,12 +224,12 @@ async fn run_rollout(env: &Env, data_dir: &Path, rollout: &Rollout, goal: Goal<'
                 })?;
                 stage(env, machine, image, rollout).await?;
             }
-            if is_local(machine) {
+            if local_node.as_ref() == Some(node) {
                 note(format!(
                     "this machine is next; afterwards run `hearth node maintenance disable {node}`, and this command again"
                 ));
             }
-            reboot(env, &machines, machine, &target, rollout).await?;
+            reboot_into_image(env, &machines, machine, &target, rollout).await?;
         }
         note(format!("{node} runs image {target}"));
         let node_status = env.context.plasmavmc().await?.get_node(node).await;
@@ -235,20 +242,21 @@ async fn run_rollout(env: &Env, data_dir: &Path, rollout: &Rollout, goal: Goal<'
     Ok(())
 }
 
-/// Returns the bare-metal nodes among `machines` with their OS status, restricted to `only` unless that is
-/// empty.
+/// Returns the bare-metal nodes among `requested_nodes`, with their OS status. An empty list selects all
+/// `machines`.
 async fn select_nodes<'a>(
     env: &Env,
     machines: &'a [Machine],
-    only: &[Name],
+    requested_nodes: &[Name],
 ) -> Result<Vec<(&'a Machine, OsStatus)>> {
-    for node in only {
+    // Reject unknown node names.
+    for node in requested_nodes {
         find_machine(machines, node)?;
     }
     let mut selected = Vec::new();
     for machine in machines
         .iter()
-        .filter(|machine| only.is_empty() || only.contains(&machine.node))
+        .filter(|machine| requested_nodes.is_empty() || requested_nodes.contains(&machine.node))
     {
         let os = os_status(env, machine).await?;
         let is_bare_metal = os.running.is_some();
@@ -306,46 +314,40 @@ async fn stage(env: &Env, machine: &Machine, image: &Image, rollout: &Rollout) -
 
 /// Drains the node, starts a trial boot of `image`, and moves the VMs back, even if the node falls back to
 /// its old image.
-async fn reboot(
+async fn reboot_into_image(
     env: &Env,
     machines: &[Machine],
     machine: &Machine,
     image: &Release,
     rollout: &Rollout,
 ) -> Result<()> {
-    let name = &machine.node;
+    let node = &machine.node;
     check_quorum_during_reboot(machines, machine, rollout)?;
     wait_until_healthy(env, machines, machine).await?;
     let client = env.context.plasmavmc().await?;
     // A node that the VM service does not know hosts no VMs, so there is nothing to drain.
-    let vm_host = match client.get_node(name).await {
+    let vm_host = match client.get_node(node).await {
         Err(error) if error.is_not_found() => None,
         result => Some(result?),
     };
     let was_in_service = vm_host.as_ref().is_some_and(|host| host.schedulable);
     if was_in_service {
-        client.set_maintenance(name, true).await?;
+        client.set_maintenance(node, true).await?;
     }
 
-    // An error in this block is not returned at once, because the node must first leave maintenance again.
+    // An error is not returned at once, because the node must first leave maintenance again.
     let boot_result = async {
         if vm_host.is_some() {
-            drain_for_reboot(env, &client, name, rollout).await?;
+            drain_for_reboot(env, &client, node, rollout).await?;
         }
         // Check the cluster again, because a drain can take hours.
         wait_until_healthy(env, machines, machine).await?;
-        note(format!("rebooting {name} into image {image}"));
-        let step = OsUpdate::Boot(TrialBoot {
-            image: image.clone(),
-            health_timeout_s: rollout.health_timeout,
-        });
-        machine.kindling(env).await?.update_os(&step).await?;
-        anyhow::Ok(())
+        start_trial_boot(env, machine, image, rollout).await
     }
     .await;
     let after = wait_until_idle(env, machine, rollout).await?;
     if was_in_service {
-        end_maintenance(env, name).await?;
+        end_maintenance(env, node).await?;
     }
 
     // Check the running image before `boot_result`, because the reboot may have dropped the response to a
@@ -358,22 +360,32 @@ async fn reboot(
     let reason = after.failure.unwrap_or_default();
     Err(fail(
         ErrorKind::FailedPrecondition,
-        format!("{name} fell back to image {running}, and the update has stopped: {reason}"),
+        format!("{node} fell back to image {running}, and the update has stopped: {reason}"),
         format!(
             "see its console and logs; `hearth metal os rollback --to {running}` returns the nodes that were already updated"
         ),
     ))
 }
 
+async fn start_trial_boot(env: &Env, machine: &Machine, image: &Release, rollout: &Rollout) -> Result<()> {
+    note(format!("rebooting {} into image {image}", machine.node));
+    let step = OsUpdate::Boot(TrialBoot {
+        image: image.clone(),
+        health_timeout_s: rollout.health_timeout,
+    });
+    machine.kindling(env).await?.update_os(&step).await?;
+    Ok(())
+}
+
 /// Fails, unless `--restart-vms` was given, if the reboot would leave other machines without a quorum.
 fn check_quorum_during_reboot(machines: &[Machine], machine: &Machine, rollout: &Rollout) -> Result<()> {
-    let name = &machine.node;
+    let node = &machine.node;
     let control_plane_count = machines.iter().filter(|other| !other.compute_only).count();
     // A majority survives the loss of one member only if there are at least three.
     let loses_quorum = !machine.compute_only && control_plane_count < 3;
     if loses_quorum && machines.len() > 1 && !rollout.restart_vms {
         let message =
-            format!("while {name} reboots there is no quorum, so the other nodes would kill their HA guests");
+            format!("while {node} reboots there is no quorum, so the other nodes would kill their HA guests");
         return Err(fail(
             ErrorKind::FailedPrecondition,
             message,
@@ -388,20 +400,20 @@ fn check_quorum_during_reboot(machines: &[Machine], machine: &Machine, rollout: 
 async fn drain_for_reboot(
     env: &Env,
     client: &plasmavmc_client::PlasmaClient,
-    name: &Name,
+    node: &Name,
     rollout: &Rollout,
 ) -> Result<()> {
-    let Err(error) = drain(env, client, name, &MIGRATION_WAIT).await else {
+    let Err(error) = drain(env, client, node, &MIGRATION_WAIT).await else {
         return Ok(());
     };
-    let remaining = client.node_vms(name).await?.items;
+    let remaining = client.node_vms(node).await?.items;
     // `stays` is the reason why a VM cannot be live-migrated.
     let has_migratable_vms = remaining.iter().any(|vm| vm.stays.is_none());
     if has_migratable_vms {
         return Err(error);
     }
     if !rollout.restart_vms {
-        let message = format!("{name} was not updated, because the VMs above cannot leave it");
+        let message = format!("{node} was not updated, because the VMs above cannot leave it");
         return Err(fail(
             ErrorKind::FailedPrecondition,
             message,
@@ -412,19 +424,19 @@ async fn drain_for_reboot(
 }
 
 /// Takes the node out of maintenance once it is ready again, and waits for its VMs to migrate back.
-async fn end_maintenance(env: &Env, name: &Name) -> Result<()> {
+async fn end_maintenance(env: &Env, node: &Name) -> Result<()> {
     let result = retry_for(API_RECOVERY_TIMEOUT, async || {
         let client = env.context.plasmavmc().await?;
-        let state = client.get_node(name).await?.state;
+        let state = client.get_node(node).await?.state;
         ensure!(
             state == plasmavmc_client::types::NodeState::Ready,
             "it is not ready"
         );
-        Ok(client.set_maintenance(name, false).await?)
+        Ok(client.set_maintenance(node, false).await?)
     })
     .await;
-    let status = result.with_context(|| format!("{name} stays in maintenance"))?;
+    let status = result.with_context(|| format!("{node} stays in maintenance"))?;
     let client = env.context.plasmavmc().await?;
-    maintenance::wait_for_vms_to_return(&client, name, status, &MIGRATION_WAIT).await?;
+    maintenance::wait_for_vms_to_return(&client, node, status, &MIGRATION_WAIT).await?;
     Ok(())
 }

@@ -1,6 +1,10 @@
 //! `hearth bridge`: bridged networks, which attach VMs directly to a LAN that the hosts are on.
 //!
-//! A network's grants are the extra addresses, VLANs and privileges that it allows its projects.
+//! A network's grants are the extra addresses, VLANs and privileges that it allows its projects. The server
+//! reports the grants in effect in `network.grants`. A request sets `config.grants` only to replace them.
+//!
+//! A network uses either an existing bridge of the nodes, or an uplink: an interface that each node adds to a
+//! new bridge.
 
 use std::time::{Duration, Instant};
 
@@ -19,25 +23,25 @@ use crate::output::{Row, note};
 const SETUP_TIMEOUT: Duration = Duration::from_secs(90);
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-fn interface(config: &BridgedNetworkConfig) -> String {
+fn format_interface(config: &BridgedNetworkConfig) -> String {
     match &config.uplink {
         Some(uplink) => format!("{uplink} (uplink)"),
         None => config.bridge.clone().unwrap_or_else(|| "-".to_owned()),
     }
 }
 
-fn vlan(config: &BridgedNetworkConfig) -> String {
+fn format_vlan(config: &BridgedNetworkConfig) -> String {
     config
         .vlan
         .map_or_else(|| "-".to_owned(), |vlan| vlan.to_string())
 }
 
-fn addresses(config: &BridgedNetworkConfig) -> String {
+fn format_addresses(config: &BridgedNetworkConfig) -> String {
     let range = config.addresses.as_ref().map(|addresses| addresses.range.clone());
     range.unwrap_or_else(|| "LAN DHCP".to_owned())
 }
 
-fn projects(config: &BridgedNetworkConfig) -> String {
+fn format_projects(config: &BridgedNetworkConfig) -> String {
     if config.all_projects {
         "all".to_owned()
     } else {
@@ -60,10 +64,10 @@ impl Row for BridgedNetwork {
         };
         vec![
             self.name.clone(),
-            interface(config),
-            vlan(config),
-            addresses(config),
-            projects(config),
+            format_interface(config),
+            format_vlan(config),
+            format_addresses(config),
+            format_projects(config),
             ready,
         ]
     }
@@ -115,7 +119,6 @@ pub(crate) async fn run(env: &Env, command: Command) -> Result<()> {
                 config.addresses = None;
             }
             for list in clear {
-                // `network.grants` are the grants in effect; `config.grants` requests a change to them.
                 let grants = config.grants.get_or_insert_with(|| network.grants.clone());
                 match list {
                     BridgeList::StaticRanges => grants.static_ranges.clear(),
@@ -153,22 +156,7 @@ fn apply_settings(
         config.uplink = settings.uplink;
     }
     for pair in &settings.node_interface {
-        let invalid = || {
-            fail(
-                ErrorKind::InvalidArgument,
-                format!("`{pair}` is not NODE=INTERFACE"),
-                "write it like node02=eno1",
-            )
-        };
-        let (node, interface) = pair.split_once('=').ok_or_else(invalid)?;
-        // `NODE=` without an interface removes the node's override.
-        if interface.is_empty() {
-            config.node_interfaces.remove(node);
-        } else {
-            config
-                .node_interfaces
-                .insert(node.to_owned(), interface.to_owned());
-        }
+        apply_node_interface(pair, config)?;
     }
     if settings.all_projects || !settings.allow_project.is_empty() {
         config.all_projects = settings.all_projects;
@@ -176,7 +164,9 @@ fn apply_settings(
     }
 
     config.vlan = settings.vlan.or(config.vlan);
+    config.custom_macs = settings.custom_macs.unwrap_or(config.custom_macs);
 
+    // `config.grants` is already set if `--clear` has emptied some of the lists.
     let mut grants = config.grants.take().unwrap_or_else(|| current_grants.clone());
     replace_unless_empty(&mut grants.static_ranges, settings.static_range);
     replace_unless_empty(&mut grants.ipv6_prefixes, settings.ipv6_prefix);
@@ -187,8 +177,6 @@ fn apply_settings(
         config.grants = Some(grants);
     }
 
-    config.custom_macs = settings.custom_macs.unwrap_or(config.custom_macs);
-
     let changes_addresses = settings.range.is_some()
         || settings.subnet.is_some()
         || settings.gateway.is_some()
@@ -198,9 +186,7 @@ fn apply_settings(
         addresses.range = settings.range.unwrap_or(addresses.range);
         addresses.subnet = settings.subnet.unwrap_or(addresses.subnet);
         addresses.gateway = settings.gateway.or(addresses.gateway);
-        if !settings.dns.is_empty() {
-            addresses.dns_servers = settings.dns;
-        }
+        replace_unless_empty(&mut addresses.dns_servers, settings.dns);
         if addresses.range.is_empty() || addresses.subnet.is_empty() {
             return Err(fail(
                 ErrorKind::InvalidArgument,
@@ -213,15 +199,37 @@ fn apply_settings(
     Ok(())
 }
 
+/// Applies `--node-interface NODE=INTERFACE`, which names the bridge or uplink on one node. `NODE=` without
+/// an interface makes the node use the network's default again.
+fn apply_node_interface(pair: &str, config: &mut BridgedNetworkConfig) -> Result<()> {
+    let Some((node, interface)) = pair.split_once('=') else {
+        return Err(fail(
+            ErrorKind::InvalidArgument,
+            format!("`{pair}` is not NODE=INTERFACE"),
+            "write it like node02=eno1",
+        ));
+    };
+    if interface.is_empty() {
+        config.node_interfaces.remove(node);
+    } else {
+        config
+            .node_interfaces
+            .insert(node.to_owned(), interface.to_owned());
+    }
+    Ok(())
+}
+
 /// Waits until every node has reported its state, and shows the network. Fails if no node has it ready.
 async fn wait_for_setup(env: &Env, client: &PlasmaClient, name: &Name) -> Result<()> {
     let started = Instant::now();
     let network = loop {
-        // Retry on errors: the node that serves the request may be moving its own address to the bridge.
         match client.get_bridged_network(name).await {
             Ok(network) if count_nodes_in_state(&network, "pending") == 0 => break network,
             Err(error) if error.is_not_found() => return Err(error.into()),
+            // After the timeout, show the network with its pending nodes, or report the last error.
             last_result if started.elapsed() > SETUP_TIMEOUT => break last_result?,
+            // Other errors are retried: the node that serves the request may be moving its own address to
+            // the bridge.
             _ => tokio::time::sleep(POLL_INTERVAL).await,
         }
     };
@@ -243,9 +251,9 @@ fn show(env: &Env, network: &BridgedNetwork) -> Result<()> {
     let grants = &network.grants;
     let mut fields = vec![
         ("name", network.name.clone()),
-        ("interface", interface(config)),
-        ("vlan", vlan(config)),
-        ("addresses", addresses(config)),
+        ("interface", format_interface(config)),
+        ("vlan", format_vlan(config)),
+        ("addresses", format_addresses(config)),
     ];
     if let Some(addresses) = &config.addresses {
         fields.extend([
@@ -260,7 +268,7 @@ fn show(env: &Env, network: &BridgedNetwork) -> Result<()> {
         ("static ranges", grants.static_ranges.join(", ")),
         ("ipv6 prefixes", grants.ipv6_prefixes.join(", ")),
         ("trunk vlans", vlans(&grants.trunk_vlans)),
-        ("projects", projects(config)),
+        ("projects", format_projects(config)),
         ("trusted projects", grants.trusted_projects.join(", ")),
         ("vms", network.vms.join(", ")),
     ]);

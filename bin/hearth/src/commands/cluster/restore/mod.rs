@@ -102,8 +102,8 @@ fn describe_backup(source: &RestoreSource) {
 }
 
 pub(crate) async fn run(data: &Path, options: Options, env: &Env) -> Result<()> {
-    let mut target = target::request_for_location(&options.location)?;
-    let repository = source::open(&mut target).await?;
+    let mut repository_target = target::request_for_location(&options.location)?;
+    let repository = source::open(&mut repository_target).await?;
     if options.list {
         return env.out.list(&source::list(&repository).await?);
     }
@@ -126,16 +126,17 @@ pub(crate) async fn run(data: &Path, options: Options, env: &Env) -> Result<()> 
         Some(choices) => (Layout::load(data)?, choices),
         None => node::create(data, &options, &source).await?,
     };
-    let needs_databases = layout.data.join(RESTORING_FILE).exists();
-    if needs_databases {
+    let is_before_handover = layout.data.join(RESTORING_FILE).exists();
+    if is_before_handover {
         node::restore_chainfire(&layout, &source, &choices.id).await?;
         leases::revoke(&layout).await?;
         let lost_data = databases::restore(&layout, &source).await?;
         services::stop(&layout).await?;
-        hand_over(&layout, &source, &choices, target, lost_data)?;
+        let handover = plasmavmc_handover(&layout, &source, &choices, repository_target, lost_data)?;
+        hand_over(&layout, &choices, &handover)?;
     }
 
-    start(&layout, &options, env).await?;
+    start_and_sign_in(&layout, &options, env).await?;
     let WaitOutcome { restore, is_stuck } = wait_for_data(&layout).await?;
     show_restore(env.out, &restore)?;
     print_next_steps(&layout, &source, &choices);
@@ -150,20 +151,15 @@ pub(crate) async fn run(data: &Path, options: Options, env: &Env) -> Result<()> 
     Ok(())
 }
 
-/// Writes the files that tell PlasmaVMC, Kindling (which admits machines) and Aegis (the identity service)
-/// about the restore. Then renames `restoring` to `restored`, which lets those services start. The rename
-/// comes last, so after a crash the next run writes the files again.
-fn hand_over(
+/// Builds the instructions with which PlasmaVMC restores the images and disks. `lost_data` describes the
+/// database contents that could not be restored.
+fn plasmavmc_handover(
     layout: &Layout,
     source: &RestoreSource,
     choices: &RestoreChoices,
-    mut target: BackupTargetCreate,
+    mut repository_target: BackupTargetCreate,
     lost_data: Vec<String>,
-) -> Result<()> {
-    // PlasmaVMC reads the images and disks from the repository, so it gets the repository's location and
-    // secrets, encrypted with the cluster's seal key.
-    target.name.clone_from(&source.metadata.target);
-    let sealer = Sealer::new(Keyring::load(&layout.pki("seal.key"))?);
+) -> Result<Handover> {
     let mut handover = Handover::default();
     handover.version = VERSION;
     handover.id = choices.id.clone();
@@ -175,8 +171,16 @@ fn hand_over(
         .iter()
         .map(|file| (file.name.clone(), file.size_bytes))
         .collect();
-    handover.target = sealer.seal(HANDOVER_FILE, &serde_json::to_vec(&target)?)?;
+
+    // PlasmaVMC needs the repository's location and secrets. They are passed as a backup target of the
+    // original name, encrypted with the cluster's seal key.
+    repository_target.name.clone_from(&source.metadata.target);
+    let sealer = Sealer::new(Keyring::load(&layout.pki("seal.key"))?);
+    let target_json = serde_json::to_vec(&repository_target)?;
+    handover.target = sealer.seal(HANDOVER_FILE, &target_json)?;
+
     if choices.single_node {
+        // This node takes over the VMs and volumes of all other nodes.
         handover.move_to = Some(layout.spec.name.to_string());
     }
     if choices.drill {
@@ -185,6 +189,22 @@ fn hand_over(
     handover.keep_shared_volumes = choices.keep_shared_volumes;
     handover.data_missing = Some(!lost_data.is_empty());
     handover.not_restored = [choices.not_restored.clone(), lost_data].concat();
+    Ok(handover)
+}
+
+fn write_state_file(layout: &Layout, process: &str, name: &str, contents: &[u8]) -> Result<()> {
+    let directory = layout.state_dir(process);
+    durable::create_dir_all(&directory, durable::DEFAULT_DIR_MODE)
+        .with_context(|| format!("cannot create `{}`", directory.display()))?;
+    write_private(&directory.join(name), contents)?;
+    Ok(())
+}
+
+/// Writes the files that tell PlasmaVMC, Kindling (which admits machines) and Aegis (the identity service)
+/// about the restore. Then renames `restoring` to `restored`, which lets those services start. The rename
+/// comes last, so after a crash the next run writes the files again.
+fn hand_over(layout: &Layout, choices: &RestoreChoices, handover: &Handover) -> Result<()> {
+    write_state_file(layout, "plasmavmc", HANDOVER_FILE, &serde_json::to_vec(handover)?)?;
 
     // This empty file tells Kindling that the machines in its restored records are lost. The file is named
     // after the incarnation (the id of this restore), so that no other cluster acts on it.
@@ -192,23 +212,15 @@ fn hand_over(
         Some(incarnation) => incarnation.to_string(),
         None => RESTORED_FILE.to_owned(),
     };
-    let mut files = vec![
-        ("plasmavmc", HANDOVER_FILE, serde_json::to_vec(&handover)?),
-        ("kindling", lost_machines_marker.as_str(), Vec::new()),
-    ];
+    write_state_file(layout, "kindling", &lost_machines_marker, &[])?;
 
     // Aegis cannot know which credentials were revoked after the backup, so by default it revokes every key
     // and secret. This empty file tells it to keep them.
     if !choices.revoke_credentials {
-        files.push(("aegis", "keep-credentials", Vec::new()));
-    }
-    for (process, name, contents) in files {
-        let directory = layout.state_dir(process);
-        durable::create_dir_all(&directory, durable::DEFAULT_DIR_MODE)
-            .with_context(|| format!("cannot create `{}`", directory.display()))?;
-        write_private(&directory.join(name), &contents)?;
+        write_state_file(layout, "aegis", "keep-credentials", &[])?;
     }
 
+    // Keep `hearth up` from creating the example VM that a new cluster gets.
     first_vm::mark_done(layout)?;
     durable::rename(
         &layout.data.join(RESTORING_FILE),
@@ -217,7 +229,7 @@ fn hand_over(
     .context("cannot mark the node as restored")
 }
 
-async fn start(layout: &Layout, options: &Options, env: &Env) -> Result<()> {
+async fn start_and_sign_in(layout: &Layout, options: &Options, env: &Env) -> Result<()> {
     if layout.spec.runs("agent") {
         tiny_image::ensure_image(layout, options.tiny_image.as_deref())?;
     }
@@ -242,7 +254,7 @@ struct WaitOutcome {
 
 /// Waits until all data that needs no other machine is restored.
 async fn wait_for_data(layout: &Layout) -> Result<WaitOutcome> {
-    // Authenticate with the operator certificate, because the CLI may not be signed in.
+    // Authenticate with the operator certificate, which is named `root`. The CLI may not be signed in.
     let identity = Identity::load(&layout.tls("root"))?;
     let tls = rustls::ClientConfig::clone(&identity.client_config());
     let server = Server {
@@ -257,18 +269,20 @@ async fn wait_for_data(layout: &Layout) -> Result<WaitOutcome> {
         tokio::time::sleep(POLL_INTERVAL).await;
         let request = rest.request(reqwest::Method::GET, "/v1/cluster/restore");
         let restore: ClusterRestore = match rest.strict_json(request).await {
+            Ok(restore) => restore,
+            // PlasmaVMC may still be starting.
             Err(_) if last_progress_at.elapsed() < STUCK_TIMEOUT => continue,
-            restore => restore?,
+            Err(error) => return Err(error.into()),
         };
 
-        // An item without a node can be restored on any node. The server retries items that have an error,
-        // but only an item without an error counts as progress.
+        // An item without a node can be restored on any node, including this one.
         let local_pending: Vec<_> = restore
             .pending
             .iter()
             .filter(|item| item.node.as_ref().is_none_or(|node| local_nodes.contains(node)))
             .collect();
         let remaining = local_pending.len();
+        // The server keeps retrying the items that have an error, but that does not count as progress.
         if let Some(item) = local_pending.iter().find(|item| item.error.is_none()) {
             last_progress_at = Instant::now();
             progress.show(format!("restoring {} ({remaining} left)", item.name));

@@ -33,6 +33,7 @@ use crate::failure::fail;
 /// The directory in which the specs of all control-plane nodes are saved for the operator's reference.
 const SPECS_DIRECTORY: &str = "restored-specs";
 
+/// Returns the specs of the backup's control-plane nodes, in the order of `metadata.specs`.
 fn parse_specs(source: &RestoreSource) -> Result<Vec<NodeSpec>> {
     let parse = |(node, text): (&String, &String)| {
         parse_toml(text).with_context(|| {
@@ -48,7 +49,7 @@ fn choose_spec(specs: &[NodeSpec], options: &Options) -> Result<NodeSpec> {
     let candidates = specs
         .iter()
         .filter(|spec| options.node.as_ref().is_none_or(|node| spec.name == *node));
-    // Prefer the cluster's first node. It is the only one that has not joined, and `false` sorts first.
+    // Prefer the cluster's first node, which is the only one that has not joined. `false` sorts first.
     let chosen = candidates.min_by_key(|spec| spec.joined);
     chosen.cloned().ok_or_else(|| {
         let names = Vec::from_iter(specs.iter().map(|spec| spec.name.as_str())).join(", ");
@@ -61,8 +62,12 @@ fn choose_spec(specs: &[NodeSpec], options: &Options) -> Result<NodeSpec> {
 }
 
 /// Turns `spec` into the spec of a cluster's first node on this machine. Returns descriptions of the settings
-/// that had to be dropped.
-fn adapt_spec(spec: &mut NodeSpec, options: &Options, single_node: bool) -> Result<Vec<String>> {
+/// that had to be dropped. With `single_node`, this node takes over the VMs and volumes of all nodes.
+fn adapt_spec_to_this_machine(
+    spec: &mut NodeSpec,
+    options: &Options,
+    single_node: bool,
+) -> Result<Vec<String>> {
     let mut dropped = Vec::new();
     let old_address = spec.address;
     // A drill never keeps the old address, even if no new one was given.
@@ -108,8 +113,8 @@ fn adapt_spec(spec: &mut NodeSpec, options: &Options, single_node: bool) -> Resu
 fn adapt_overrides(spec: &mut NodeSpec, options: &Options) -> Vec<String> {
     let mut dropped = Vec::new();
     for (process, mut settings) in std::mem::take(&mut spec.overrides) {
-        // Kindling (which admits machines) serves the network boot files. They are not in the backup, and
-        // Kindling does not start if the address in these settings is missing.
+        // The files for network boot are not in the backup. The `netboot` settings also name an address of
+        // the old machine, and Kindling (the provisioning service) does not start if that address is missing.
         if settings.remove("netboot").is_some() {
             dropped.push("network boot: publish it again with `hearth metal publish`".to_owned());
         }
@@ -121,7 +126,8 @@ fn adapt_overrides(spec: &mut NodeSpec, options: &Options) -> Vec<String> {
         if settings.is_empty() {
             continue;
         }
-        // Put the overrides back one by one. If the spec is then invalid, this node lacks that process.
+        // A spec is invalid if it has overrides for a process that the node does not run. Put the overrides
+        // back one process at a time, to find those processes.
         spec.overrides.insert(process.clone(), settings);
         if spec.validate().is_err() {
             spec.overrides.remove(&process);
@@ -139,8 +145,7 @@ fn keeps_shared_volumes(layout: &Layout, options: &Options, source: &RestoreSour
     if options.drill {
         return Ok(false);
     }
-    let mut entries = fs::read_dir(layout.shared_dir()).into_iter().flatten().flatten();
-    let has_files = entries.any(|entry| !entry.file_name().to_string_lossy().starts_with('.'));
+    let has_files = has_visible_files(&layout.shared_dir());
     match options.shared_volumes {
         Some(choice) => Ok(choice == SharedVolumes::Keep),
         None if has_files || source.metadata.has_rbd_volumes => Err(fail(
@@ -152,6 +157,25 @@ fn keeps_shared_volumes(layout: &Layout, options: &Options, source: &RestoreSour
     }
 }
 
+/// Returns whether `directory` has an entry that is not hidden. An unreadable directory counts as empty.
+fn has_visible_files(directory: &Path) -> bool {
+    let Ok(entries) = fs::read_dir(directory) else {
+        return false;
+    };
+    entries
+        .flatten()
+        .any(|entry| !entry.file_name().to_string_lossy().starts_with('.'))
+}
+
+/// Returns whether this node takes over the VMs and volumes of all the cluster's nodes.
+fn restores_onto_single_node(original: &NodeSpec, options: &Options) -> bool {
+    // A machine without an address can simulate several nodes. A machine with an address cannot.
+    let merges_local_nodes = options.address.is_some() && original.local_nodes > 1;
+    // Other machines cannot join a drill that has no address.
+    let is_isolated_drill = options.drill && options.address.is_none();
+    options.single_node || merges_local_nodes || is_isolated_drill
+}
+
 /// Creates the node's data directory from the backup. All checks run first, so that a failed check leaves the
 /// directory unchanged.
 pub(super) async fn create(
@@ -160,20 +184,17 @@ pub(super) async fn create(
     source: &RestoreSource,
 ) -> Result<(Layout, RestoreChoices)> {
     let specs = parse_specs(source)?;
-    let original = Layout::new(data, choose_spec(&specs, options)?)?;
-    let mut layout = original.clone();
+    let original_layout = Layout::new(data, choose_spec(&specs, options)?)?;
+    let mut layout = original_layout.clone();
 
-    // A machine with an address runs only one node, so several local nodes are merged into one.
-    let merges_local_nodes = options.address.is_some() && original.spec.local_nodes > 1;
-    // Other machines cannot join a drill that has no address.
-    let is_isolated_drill = options.drill && options.address.is_none();
-    let single_node = options.single_node || merges_local_nodes || is_isolated_drill;
-    let mut not_restored = adapt_spec(&mut layout.spec, options, single_node)?;
+    // Decide what to restore, and check that this machine can run it.
+    let single_node = restores_onto_single_node(&original_layout.spec, options);
+    let mut not_restored = adapt_spec_to_this_machine(&mut layout.spec, options, single_node)?;
     not_restored.extend(describe_overrides_of_other_nodes(&layout, &specs));
     not_restored.push("stored metrics and logs: backups do not include them".to_owned());
-    let id: u64 = rand::random();
+    let restore_id: u64 = rand::random();
     let choices = RestoreChoices {
-        id: format!("{id:016x}"),
+        id: format!("{restore_id:016x}"),
         drill: options.drill,
         backup: source.manifest.id.clone(),
         single_node,
@@ -186,6 +207,22 @@ pub(super) async fn create(
         guest_network::check(&layout.spec)?;
     }
 
+    prepare_data_directory(&layout, &original_layout, &choices)?;
+    extract_node_files(&mut layout, source).await?;
+    // An incarnation is an id in a cluster's certificates. It tells the restored cluster from the original.
+    pki::record_incarnation(&layout, &Incarnation::new(restore_id, options.drill))?;
+    download_chainfire(&layout, source).await?;
+    let is_multi_machine = layout.spec.address.is_some();
+    if is_multi_machine {
+        pki::name_machine(&layout, &new_machine_name(layout.spec.name.as_str()))?;
+    }
+    layout.save_spec()?;
+    init::complete_setup(&layout)?;
+    Ok((layout, choices))
+}
+
+/// Creates the directories, and the marker files which say that a restore is in progress.
+fn prepare_data_directory(layout: &Layout, original_layout: &Layout, choices: &RestoreChoices) -> Result<()> {
     if layout.data.join(RESTORING_FILE).exists() {
         // An interrupted attempt may have left files from a different backup.
         for directory in ["pki", "conf"] {
@@ -193,25 +230,20 @@ pub(super) async fn create(
         }
     }
 
-    // `create_directories` marks the directory for shared volumes as usable only in a single-machine cluster.
-    // Pass the original layout, so that a cluster which ran on one machine keeps that mark.
-    init::create_directories(&original)?;
-    write_private(&layout.data.join(RESTORING_FILE), &serde_json::to_vec(&choices)?)?;
-    // This marker tells the supervisor that Chainfire will hold the original cluster's leases.
+    // `create_directories` enables the directory for shared volumes only in a single-machine cluster. It gets
+    // the original layout, so that such a cluster keeps its shared volumes even if it now has an address.
+    init::create_directories(original_layout)?;
+    write_private(&layout.data.join(RESTORING_FILE), &serde_json::to_vec(choices)?)?;
+    // The restored store will still hold the original cluster's leases. Until they are revoked, this marker
+    // keeps every process but Chainfire from starting.
     write_private(&layout.data.join(STALE_LEASES_FILE), &[])?;
-    write_files(&mut layout, source).await?;
-    // The incarnation tells this restored cluster apart from the original one.
-    pki::record_incarnation(&layout, &Incarnation::new(id, options.drill))?;
-    download_chainfire(&layout, source).await?;
-    if layout.spec.address.is_some() {
-        // The old machine's name is revoked, so append a random suffix. The node's name is cut to 54
-        // characters, so that the result fits in a DNS label (63).
-        let machine_name = format!("{:.54}-{:08x}", layout.spec.name.as_str(), rand::random::<u32>());
-        pki::name_machine(&layout, &machine_name)?;
-    }
-    layout.save_spec()?;
-    init::complete_setup(&layout)?;
-    Ok((layout, choices))
+    Ok(())
+}
+
+/// Returns the name for this machine's certificates. The lost machine's name is revoked, so the new name has
+/// a random suffix. `node_name` is cut to 54 characters, so that the result fits in a DNS label (63).
+fn new_machine_name(node_name: &str) -> String {
+    format!("{node_name:.54}-{:08x}", rand::random::<u32>())
 }
 
 /// Tells the operator, for each other node that had overrides, where to find them.
@@ -234,8 +266,8 @@ fn describe_overrides_of_other_nodes(layout: &Layout, specs: &[NodeSpec]) -> Vec
     descriptions
 }
 
-/// Extracts the node's keys and certificates from the backup, and saves the specs in [`SPECS_DIRECTORY`].
-async fn write_files(layout: &mut Layout, source: &RestoreSource) -> Result<()> {
+/// Extracts the node's keys and certificates from the backup, and saves the specs of all nodes.
+async fn extract_node_files(layout: &mut Layout, source: &RestoreSource) -> Result<()> {
     for file in &source.manifest.files {
         let Some(path) = file.name.strip_prefix(NODE_FILE_PREFIX).map(Path::new) else {
             continue;
@@ -256,6 +288,10 @@ async fn write_files(layout: &mut Layout, source: &RestoreSource) -> Result<()> 
     fs::set_permissions(layout.pki("ca.crt"), fs::Permissions::from_mode(0o644))
         .context("the backup has no CA certificate")?;
     use_restored_public_certificate(layout);
+    save_specs_for_reference(layout, source)
+}
+
+fn save_specs_for_reference(layout: &Layout, source: &RestoreSource) -> Result<()> {
     let directory = layout.data.join(SPECS_DIRECTORY);
     durable::create_dir_all(&directory, durable::DEFAULT_DIR_MODE)
         .with_context(|| format!("cannot create `{}`", directory.display()))?;

@@ -5,10 +5,12 @@
 //! user to it, mostly about settings that are not imported.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, bail, ensure};
 use flashdns_client::dnssec::{Denial, DenialMode};
 use flashdns_client::import::ImportZone;
+use flashdns_client::keys::CreateKey;
 use flashdns_client::zones::{CreateZone, ZoneUpdate};
 use flashdns_core::{DnsName, Rtype, user_input};
 
@@ -38,6 +40,8 @@ const RESOLVER_ZONE_TYPES: [&str; 7] = [
 /// Zones that distributions configure for BIND's resolver (RFC 6303).
 const LOCAL_ZONES: &str = "localhost. localhost.localdomain. 0.in-addr.arpa. 127.in-addr.arpa. 0.0.127.in-addr.arpa. \
     1.0.0.127.in-addr.arpa. 255.in-addr.arpa. 0.ip6.arpa. 1.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.ip6.arpa.";
+/// The names under which distributions ship the file of a zone that is meant to be empty.
+const EMPTY_ZONE_FILES: [&str; 3] = ["db.empty", "empty.db", "named.empty"];
 
 pub(super) struct Bind {
     pub(super) zones: BTreeMap<DnsName, Statement>,
@@ -169,13 +173,13 @@ impl Bind {
     }
 
     /// Returns the zone's own setting, or else the default from the view or `options`.
-    fn setting<'a>(&'a self, zone: &'a Statement, name: &'static str) -> Option<&'a Statement> {
+    fn zone_setting<'a>(&'a self, zone: &'a Statement, name: &'static str) -> Option<&'a Statement> {
         zone.get(name).or_else(|| self.defaults.get(name))
     }
 
     /// Returns whether a setting is on, or `None` if neither the zone nor the defaults have it.
     fn is_enabled(&self, zone: &Statement, name: &'static str) -> Option<bool> {
-        let value = self.setting(zone, name)?.word(1).to_lowercase();
+        let value = self.zone_setting(zone, name)?.word(1).to_lowercase();
         Some(!["no", "false", "0", "off", "none"].contains(&value.as_str()))
     }
 
@@ -188,13 +192,13 @@ impl Bind {
 
     /// Returns whether this is a local, empty or response policy zone, which only BIND's resolver needs.
     fn is_resolver_data(&self, zone: &Statement, name: &DnsName) -> bool {
-        let is_empty = zone.get("file").is_some_and(|file| {
-            ["db.empty", "empty.db", "named.empty"]
+        let is_local_zone = LOCAL_ZONES.split(' ').any(|local| local == name.to_string());
+        let uses_empty_zone_file = zone.get("file").is_some_and(|file| {
+            EMPTY_ZONE_FILES
                 .iter()
                 .any(|suffix| file.word(1).ends_with(suffix))
         });
-        let is_local = LOCAL_ZONES.split(' ').any(|local| local == name.to_string());
-        is_local || is_empty || self.is_listed_in(zone, "response-policy")
+        is_local_zone || uses_empty_zone_file || self.is_listed_in(zone, "response-policy")
     }
 
     /// Reads one zone. Returns `None` if the zone is skipped, and adds the reason to `notes`.
@@ -225,17 +229,11 @@ impl Bind {
             other => bail!("unknown zone type `{other}`"),
         };
 
-        let find_key = |key_name: &str| {
-            let key = self.definitions.find_named("key", key_name)?;
-            Some(tsig_key(
-                key_name,
-                key.get("algorithm")?.word(1),
-                key.get("secret")?.word(1),
-            ))
-        };
         let mut tsig_keys = Vec::new();
         for key_name in referenced_key_names(&contents, &options) {
-            let key = find_key(&key_name).with_context(|| format!("the key `{key_name}` is not defined"))?;
+            let key = self
+                .find_tsig_key(&key_name)
+                .with_context(|| format!("the key `{key_name}` is not defined"))?;
             tsig_keys.push(key);
         }
         Ok(Some(SourceZone {
@@ -243,6 +241,13 @@ impl Bind {
             contents,
             options,
         }))
+    }
+
+    fn find_tsig_key(&self, name: &str) -> Option<CreateKey> {
+        let definition = self.definitions.find_named("key", name)?;
+        let algorithm = definition.get("algorithm")?.word(1);
+        let secret = definition.get("secret")?.word(1);
+        Some(tsig_key(name, algorithm, secret))
     }
 
     /// Fails if BIND answers only some clients for the zone, unless `--publish-restricted` was given.
@@ -253,7 +258,7 @@ impl Bind {
             "match-clients",
             "match-destinations",
         ] {
-            let is_unrestricted = match self.setting(zone, rule) {
+            let is_unrestricted = match self.zone_setting(zone, rule) {
                 Some(list) => Acl::read(&self.definitions, list).is_ok_and(|acl| acl.allows_all()),
                 None => true,
             };
@@ -276,12 +281,11 @@ impl Bind {
             "FlashDNS does not sign secondary zones"
         );
         let list = zone.get("primaries masters").context("it has no `primaries`")?;
-        let (primaries, key) =
-            read_server_list(&self.definitions, list).context("cannot import `primaries`")?;
+        let primaries = read_server_list(&self.definitions, list).context("cannot import `primaries`")?;
         // `CreateZone::primary` only supplies the defaults. Setting `primaries` makes the zone a secondary.
         let mut secondary = CreateZone::primary(name.to_string(), None);
-        secondary.primaries = Some(primaries);
-        secondary.key = key;
+        secondary.primaries = Some(primaries.addresses);
+        secondary.key = primaries.key;
         secondary.catalog = self.is_listed_in(zone, "catalog-zones");
         if secondary.catalog {
             notes.push("its members are transferred from the catalog's own primaries".to_owned());
@@ -290,9 +294,9 @@ impl Bind {
     }
 
     /// Reads the access rule `rule` of a zone. Returns `None` if the rule is absent or FlashDNS cannot
-    /// express it. In that case a new zone denies all clients, and an existing zone keeps its options.
-    fn acl(&self, zone: &Statement, rule: &'static str, notes: &mut Vec<String>) -> Option<Acl> {
-        let list = self.setting(zone, rule)?;
+    /// express it.
+    fn importable_acl(&self, zone: &Statement, rule: &'static str, notes: &mut Vec<String>) -> Option<Acl> {
+        let list = self.zone_setting(zone, rule)?;
         let acl = match Acl::read(&self.definitions, list) {
             Ok(acl) => acl,
             Err(error) => {
@@ -306,10 +310,11 @@ impl Bind {
         Some(acl)
     }
 
-    /// Converts `allow-transfer`, `also-notify` and `notify` to zone options.
+    /// Converts `allow-transfer`, `also-notify` and `notify` to zone options. If `allow-transfer` cannot be
+    /// imported, a new zone denies all transfers, and an existing zone keeps its transfer options.
     fn transfer_options(&self, zone: &Statement, notes: &mut Vec<String>) -> ZoneUpdate {
         let mut options = ZoneUpdate::default();
-        if let Some(acl) = self.acl(zone, "allow-transfer", notes) {
+        if let Some(acl) = self.importable_acl(zone, "allow-transfer", notes) {
             options.allow_transfer = Some(acl.networks);
             options.transfer_keys = Some(acl.keys);
         } else {
@@ -320,41 +325,56 @@ impl Bind {
         }
 
         let notify_is_off = self.is_enabled(zone, "notify") == Some(false);
-        if !notify_is_off && let Some(list) = self.setting(zone, "also-notify") {
+        if !notify_is_off && let Some(list) = self.zone_setting(zone, "also-notify") {
             match read_server_list(&self.definitions, list) {
-                Ok((servers, key)) => {
-                    options.notify = Some(servers);
-                    options.notify_key = key;
+                Ok(servers) => {
+                    options.notify = Some(servers.addresses);
+                    options.notify_key = servers.key;
                 }
                 Err(error) => notes.push(format!("not imported: also-notify, because {error}")),
             }
         }
 
-        let notify_mode = self
-            .setting(zone, "notify")
-            .map(|notify| notify.word(1).to_lowercase());
-        let is_primary = zone.get("primaries masters").is_none();
-        options.notify_nameservers = Some(match notify_mode.as_deref() {
-            // BIND's default is `yes`.
-            None | Some("yes" | "true" | "1") => true,
-            Some("primary-only" | "master-only") => is_primary,
-            Some(_) => false,
-        });
+        options.notify_nameservers = Some(self.notifies_nameservers(zone));
         options
     }
 
-    /// Returns the keys that may update the whole zone. A narrower `update-policy` rule is reported in
-    /// `notes` and not imported, as is every rule of a policy that contains a `deny`.
-    fn update_keys(&self, zone: &Statement, name: &DnsName, notes: &mut Vec<String>) -> Result<Vec<String>> {
-        let Some(policy) = zone.get("update-policy") else {
-            let acl = self.acl(zone, "allow-update", notes).unwrap_or_default();
-            if !acl.networks.is_empty() {
-                notes.push(
-                    "not imported: the addresses in allow-update, because updates need a key".to_owned(),
-                );
-            }
-            return Ok(acl.keys);
+    /// Returns whether BIND sends NOTIFY to the name servers in the zone's NS records.
+    fn notifies_nameservers(&self, zone: &Statement) -> bool {
+        let Some(notify) = self.zone_setting(zone, "notify") else {
+            // BIND's default is `yes`.
+            return true;
         };
+        let is_primary = zone.get("primaries masters").is_none();
+        match notify.word(1).to_lowercase().as_str() {
+            "yes" | "true" | "1" => true,
+            "primary-only" | "master-only" => is_primary,
+            _ => false,
+        }
+    }
+
+    /// Returns the keys that may update the whole zone.
+    fn update_keys(&self, zone: &Statement, name: &DnsName, notes: &mut Vec<String>) -> Result<Vec<String>> {
+        if let Some(policy) = zone.get("update-policy") {
+            return self.keys_of_update_policy(policy, name, notes);
+        }
+        let acl = self
+            .importable_acl(zone, "allow-update", notes)
+            .unwrap_or_default();
+        if !acl.networks.is_empty() {
+            notes.push("not imported: the addresses in allow-update, because updates need a key".to_owned());
+        }
+        Ok(acl.keys)
+    }
+
+    /// Returns the keys to which an `update-policy` grants the whole zone. A narrower rule is reported in
+    /// `notes` and not imported. If the policy contains a `deny`, none of its rules is imported.
+    fn keys_of_update_policy(
+        &self,
+        policy: &Statement,
+        name: &DnsName,
+        notes: &mut Vec<String>,
+    ) -> Result<Vec<String>> {
         let mut keys = Vec::new();
         let has_deny_rule = policy.get("deny").is_some();
 
@@ -369,7 +389,9 @@ impl Bind {
             // A rule has the form `grant KEY MATCH-TYPE [NAME] RECORD-TYPES`.
             let covers_zone = match Vec::from_iter(text.split(' '))[..] {
                 ["grant", _, "zonesub", "any"] => true,
-                ["grant", _, "subdomain", subdomain, "any"] => subdomain.parse().as_ref() == Ok(name),
+                ["grant", _, "subdomain", subdomain, "any"] => subdomain
+                    .parse::<DnsName>()
+                    .is_ok_and(|subdomain| subdomain == *name),
                 _ => false,
             };
             let key_name = rule.word(1);
@@ -389,7 +411,7 @@ impl Bind {
     fn dnssec_policy_definition(&self, zone: &Statement) -> Option<&Statement> {
         // The zone refers to its policy with `dnssec-policy NAME;`. The definition starts with the same two
         // words, but also has a block.
-        let reference = self.setting(zone, "dnssec-policy")?;
+        let reference = self.zone_setting(zone, "dnssec-policy")?;
         self.definitions
             .find_all("dnssec-policy")
             .find(|policy| policy.words == reference.words && !policy.block.is_empty())
@@ -402,18 +424,15 @@ impl Bind {
         name: &DnsName,
         notes: &mut Vec<String>,
     ) -> Result<SourceContents> {
-        let path_of = |statement: &Statement| self.paths.resolve(statement.word(1));
-        let file = path_of(zone.get("file").context("it has no `file`")?);
+        let file_setting = zone.get("file").context("it has no `file`")?;
+        let file = self.path_in(file_setting);
         let mut records = ImportZone::default();
         (records.file, records.includes) =
             files::read_with_root(self.paths.root.as_deref(), &file, Some(&self.paths.directory))?;
         let apex = journal::read_apex(name, &records).with_context(|| format!("`{}`", file.display()))?;
         ensure!(apex.soa.is_some(), "`{}` has no SOA record", file.display());
-        let journal_file = match zone.get("journal") {
-            Some(statement) => path_of(statement),
-            None => journal::with_suffix(&file, ".jnl"),
-        };
-        journal::check(&journal_file, name, &records)?;
+        // Fail if BIND's journal has changes that the zone file lacks.
+        journal::check(&self.journal_file(zone, &file), name, &records)?;
 
         // Determine whether the zone is signed, either by BIND or in its file.
         let apex_rrset = |rtype| apex.names.get(name)?.iter().find(|rrset| rrset.rtype() == rtype);
@@ -429,7 +448,7 @@ impl Bind {
         }
 
         let is_being_unsigned = self
-            .setting(zone, "dnssec-policy")
+            .zone_setting(zone, "dnssec-policy")
             .is_some_and(|policy| policy.word(1) == "insecure");
         if is_being_unsigned {
             notes.push("BIND is unsigning it; check that the parent zone has no DS".to_owned());
@@ -443,37 +462,57 @@ impl Bind {
             });
         }
 
-        // The zone is signed. Its keys are in BIND's key directory, or else beside the zone file.
-        let key_directory = match self.setting(zone, "key-directory") {
-            Some(statement) => path_of(statement),
-            None => self.paths.directory.clone(),
-        };
-        let mut directories = vec![key_directory];
-        if let Some(zone_directory) = file.parent() {
-            directories.push(zone_directory.to_path_buf());
-        }
-        directories.dedup();
+        // The zone is signed, so import its keys too.
+        let directories = self.key_directories(zone, &file);
         let dnskeys = apex_rrset(Rtype::DNSKEY);
         let keys = bind_keys::find_published_keys(&directories, name, dnskeys, bind_manages_keys)?;
-
-        // With `auto-dnssec`, NSEC3 may have been chosen with rndc, which leaves no trace in the zone file.
-        // Such a zone is therefore assumed to use NSEC3.
-        let policy = self.dnssec_policy_definition(zone);
-        let uses_nsec3 = apex_rrset(Rtype::NSEC3PARAM).is_some()
-            || policy.is_some_and(|policy| policy.get("nsec3param").is_some())
-            || self.is_enabled(zone, "auto-dnssec") == Some(true);
-        if policy.is_some() {
+        if self.dnssec_policy_definition(zone).is_some() {
             notes.push("not imported: the key lifetimes of its dnssec-policy".to_owned());
         }
-        let denial = Denial::new(if uses_nsec3 {
+        let file_uses_nsec3 = apex_rrset(Rtype::NSEC3PARAM).is_some();
+        let denial_mode = if file_uses_nsec3 || self.settings_imply_nsec3(zone) {
             DenialMode::Nsec3
         } else {
             DenialMode::Nsec
-        });
+        };
         Ok(SourceContents::Primary {
             records,
-            signing: Some((keys, denial)),
+            signing: Some((keys, Denial::new(denial_mode))),
             served_serial,
         })
+    }
+
+    /// Resolves the path in a statement such as `file "db.example";`.
+    fn path_in(&self, statement: &Statement) -> PathBuf {
+        self.paths.resolve(statement.word(1))
+    }
+
+    fn journal_file(&self, zone: &Statement, zone_file: &Path) -> PathBuf {
+        match zone.get("journal") {
+            Some(statement) => self.path_in(statement),
+            None => journal::with_suffix(zone_file, ".jnl"),
+        }
+    }
+
+    /// Returns where to look for the zone's DNSSEC keys: in BIND's key directory, and beside the zone file.
+    fn key_directories(&self, zone: &Statement, zone_file: &Path) -> Vec<PathBuf> {
+        let key_directory = match self.zone_setting(zone, "key-directory") {
+            Some(statement) => self.path_in(statement),
+            None => self.paths.directory.clone(),
+        };
+        let mut directories = vec![key_directory];
+        if let Some(zone_directory) = zone_file.parent() {
+            directories.push(zone_directory.to_path_buf());
+        }
+        directories.dedup();
+        directories
+    }
+
+    fn settings_imply_nsec3(&self, zone: &Statement) -> bool {
+        let policy = self.dnssec_policy_definition(zone);
+        let policy_uses_nsec3 = policy.is_some_and(|policy| policy.get("nsec3param").is_some());
+        // With `auto-dnssec`, NSEC3 may have been chosen with rndc, which leaves no trace in the zone file.
+        // Such a zone is therefore assumed to use NSEC3.
+        policy_uses_nsec3 || self.is_enabled(zone, "auto-dnssec") == Some(true)
     }
 }

@@ -106,6 +106,7 @@ struct TsigKey {
 pub(super) struct PowerDns {
     /// PowerDNS's zone ID, by zone name.
     pub(super) zones: BTreeMap<DnsName, String>,
+    /// The server-wide settings from pdns.conf.
     settings: Vec<Setting>,
     http: reqwest::Client,
     url: Url,
@@ -131,7 +132,8 @@ fn normalize_key_names(names: &[String]) -> Result<Vec<String>> {
     names.iter().map(|name| normalize_key_name(name)).collect()
 }
 
-/// Removes one kind of metadata and returns its values. Kinds that are never taken are reported as omitted.
+/// Removes one kind of metadata and returns its values. The kinds that remain in `metadata` at the end are
+/// reported as not imported.
 fn take_metadata(metadata: &mut Metadata, kind: &str) -> Vec<String> {
     metadata.remove(kind).unwrap_or_default()
 }
@@ -232,9 +234,9 @@ impl PowerDns {
         notes: &mut Vec<String>,
     ) -> Result<Option<SourceZone>> {
         let zone_id = self.zones.get(name).context("the zone is not listed")?;
-        let path = format!("zones/{}", segment(zone_id));
-        let details: ZoneResponse = self.get(&path).await?;
-        let entries: Vec<MetadataEntry> = self.get(&format!("{path}/metadata")).await?;
+        let zone_path = format!("zones/{}", segment(zone_id));
+        let details: ZoneResponse = self.get(&zone_path).await?;
+        let entries: Vec<MetadataEntry> = self.get(&format!("{zone_path}/metadata")).await?;
         let mut metadata: Metadata = entries
             .into_iter()
             .map(|entry| (entry.kind, entry.metadata))
@@ -257,13 +259,7 @@ impl PowerDns {
                 return Ok(None);
             }
             ("slave" | "secondary" | "consumer", _) => {
-                // `CreateZone::primary` only supplies defaults. With `primaries`, the zone is a secondary.
-                let mut secondary = CreateZone::primary(name.to_string(), None);
-                secondary.primaries = Some(server_addresses(&details.masters)?);
-                let key_names = take_metadata(&mut metadata, "AXFR-MASTER-TSIG");
-                if let Some(key_name) = key_names.first() {
-                    secondary.key = Some(normalize_key_name(key_name)?);
-                }
+                let mut secondary = secondary_zone(name, &details, &mut metadata)?;
                 secondary.catalog = kind == "consumer";
                 SourceContents::Secondary(Box::new(secondary))
             }
@@ -271,28 +267,20 @@ impl PowerDns {
                 if let Some(catalog) = catalog {
                     notes.push(format!("not imported: its membership in the catalog `{catalog}`"));
                 }
-                let mode = if metadata.contains_key("NSEC3PARAM") {
-                    DenialMode::Nsec3
-                } else {
-                    DenialMode::Nsec
-                };
-                let signing = if details.dnssec {
-                    Some((self.signing_keys(&path).await?, Denial::new(mode)))
-                } else {
-                    None
-                };
-                SourceContents::Primary {
-                    records: zone_file(&details.rrsets, notes)?,
-                    signing,
-                    served_serial: details.edited_serial.filter(|edited| *edited != details.serial),
-                }
+                self.read_primary(&zone_path, &details, &metadata, notes).await?
             }
             (other, _) => bail!("unknown zone kind `{other}`"),
         };
 
-        let is_primary = matches!(contents, SourceContents::Primary { .. });
-        let mut options = self.zone_options(metadata, is_primary, notes)?;
+        let mut options = ZoneUpdate::default();
+        self.set_transfer_options(&mut options, &mut metadata, notes)?;
+        self.set_notify_options(&mut options, &mut metadata)?;
+        if matches!(contents, SourceContents::Primary { .. }) {
+            self.set_update_options(&mut options, &mut metadata, notes)?;
+        }
+        report_remaining_metadata(metadata, notes);
         options.notify_nameservers = Some(self.notifies_nameservers(&kind));
+
         let mut tsig_keys = Vec::new();
         for key_name in referenced_key_names(&contents, &options) {
             let key: TsigKey = self.get(&format!("tsigkeys/{}", segment(&key_name))).await?;
@@ -303,6 +291,31 @@ impl PowerDns {
             options,
             tsig_keys,
         }))
+    }
+
+    /// Reads the records of a primary zone, and its DNSSEC keys if it is signed.
+    async fn read_primary(
+        &self,
+        zone_path: &str,
+        details: &ZoneResponse,
+        metadata: &Metadata,
+        notes: &mut Vec<String>,
+    ) -> Result<SourceContents> {
+        let denial_mode = if metadata.contains_key("NSEC3PARAM") {
+            DenialMode::Nsec3
+        } else {
+            DenialMode::Nsec
+        };
+        let signing = if details.dnssec {
+            Some((self.signing_keys(zone_path).await?, Denial::new(denial_mode)))
+        } else {
+            None
+        };
+        Ok(SourceContents::Primary {
+            records: zone_file(&details.rrsets, notes)?,
+            signing,
+            served_serial: details.edited_serial.filter(|edited| *edited != details.serial),
+        })
     }
 
     /// Returns whether PowerDNS sends NOTIFY to the name servers of a zone of this kind.
@@ -340,76 +353,101 @@ impl PowerDns {
         Ok(keys)
     }
 
-    /// Converts the zone's metadata and the server's settings to transfer, notify and update options.
-    fn zone_options(
+    /// Sets who may transfer the zone. The zone's metadata adds to the server-wide setting.
+    fn set_transfer_options(
         &self,
-        mut metadata: Metadata,
-        is_primary: bool,
+        options: &mut ZoneUpdate,
+        metadata: &mut Metadata,
         notes: &mut Vec<String>,
-    ) -> Result<ZoneUpdate> {
-        // Who may transfer the zone. The zone's metadata adds to the server-wide setting.
-        let mut sources = take_metadata(&mut metadata, "ALLOW-AXFR-FROM");
-        sources.extend(self.setting("allow-axfr-ips"));
-        let mut transfer_keys = normalize_key_names(&take_metadata(&mut metadata, "TSIG-ALLOW-AXFR"))?;
+    ) -> Result<()> {
+        let mut clients = take_metadata(metadata, "ALLOW-AXFR-FROM");
+        clients.extend(self.setting("allow-axfr-ips"));
+        let mut transfer_keys = normalize_key_names(&take_metadata(metadata, "TSIG-ALLOW-AXFR"))?;
 
         // Drop PowerDNS's default entries, which refer to its own host.
-        sources.retain(|source| !["127.0.0.0/8", "::1"].contains(&source.as_str()));
+        clients.retain(|client| !["127.0.0.0/8", "::1"].contains(&client.as_str()));
         if self.is_enabled("disable-axfr") {
-            sources.clear();
+            clients.clear();
             transfer_keys.clear();
         }
 
-        // Omitting only a negated entry would widen access, so a list that contains one is omitted entirely.
-        let has_negation = sources.iter().any(|source| source.starts_with('!'));
-        let (importable, omitted): (Vec<_>, Vec<_>) = sources
-            .into_iter()
-            .partition(|source| !has_negation && normalize_network(source).is_some());
+        // FlashDNS has no negated entries. Omitting only those would widen access, so the whole list is
+        // omitted if it has any.
+        let has_negation = clients.iter().any(|client| client.starts_with('!'));
+        let mut networks = Vec::new();
+        let mut omitted = Vec::new();
+        for client in clients {
+            match normalize_network(&client) {
+                Some(network) if !has_negation => networks.push(network),
+                _ => omitted.push(client),
+            }
+        }
         if !omitted.is_empty() {
             notes.push(format!("not imported: transfers to {}", omitted.join(", ")));
         }
-        let mut options = ZoneUpdate::default();
-        options.allow_transfer = Some(
-            importable
-                .iter()
-                .filter_map(|source| normalize_network(source))
-                .collect(),
-        );
+        options.allow_transfer = Some(networks);
+        options.transfer_keys = Some(transfer_keys);
+        Ok(())
+    }
 
-        // Who is notified of changes. PowerDNS signs a NOTIFY with the zone's first transfer key.
-        let mut notify_targets = take_metadata(&mut metadata, "ALSO-NOTIFY");
-        notify_targets.extend(self.setting("also-notify"));
-        options.notify = Some(server_addresses(&notify_targets)?);
+    /// Sets who is notified of changes. PowerDNS signs a NOTIFY with the zone's first transfer key, so
+    /// `options` must already have the transfer keys.
+    fn set_notify_options(&self, options: &mut ZoneUpdate, metadata: &mut Metadata) -> Result<()> {
+        let mut targets = take_metadata(metadata, "ALSO-NOTIFY");
+        targets.extend(self.setting("also-notify"));
+        options.notify = Some(server_addresses(&targets)?);
         if self.is_enabled("send-signed-notify") {
+            let transfer_keys = options.transfer_keys.as_deref().unwrap_or_default();
             options.notify_key = transfer_keys.first().cloned();
         }
-        options.transfer_keys = Some(transfer_keys);
+        Ok(())
+    }
 
-        // Who may send dynamic updates: nobody, unless PowerDNS accepts them and requires a key.
-        if is_primary {
-            options.update_keys = Some(Vec::new());
+    /// Sets who may send dynamic updates: nobody, unless PowerDNS accepts them and requires a key.
+    fn set_update_options(
+        &self,
+        options: &mut ZoneUpdate,
+        metadata: &mut Metadata,
+        notes: &mut Vec<String>,
+    ) -> Result<()> {
+        options.update_keys = Some(Vec::new());
+        if !self.is_enabled("dnsupdate") {
+            return Ok(());
         }
-        if is_primary && self.is_enabled("dnsupdate") {
-            let mut update_sources = take_metadata(&mut metadata, "ALLOW-DNSUPDATE-FROM");
-            update_sources.extend(self.setting("allow-dnsupdate-from"));
-            let key_names = take_metadata(&mut metadata, "TSIG-ALLOW-DNSUPDATE");
-            let accepts_updates = !update_sources.is_empty();
-            if accepts_updates && key_names.is_empty() {
-                notes.push("not imported: dynamic updates without a key".to_owned());
-            } else if accepts_updates {
-                options.allow_update = Some(update_sources);
-                options.update_keys = Some(normalize_key_names(&key_names)?);
-            }
+        let mut clients = take_metadata(metadata, "ALLOW-DNSUPDATE-FROM");
+        clients.extend(self.setting("allow-dnsupdate-from"));
+        let key_names = take_metadata(metadata, "TSIG-ALLOW-DNSUPDATE");
+        if clients.is_empty() {
+            return Ok(());
         }
+        if key_names.is_empty() {
+            notes.push("not imported: dynamic updates without a key".to_owned());
+        } else {
+            options.allow_update = Some(clients);
+            options.update_keys = Some(normalize_key_names(&key_names)?);
+        }
+        Ok(())
+    }
+}
 
-        let unhandled_kinds = Vec::from_iter(
-            metadata
-                .into_keys()
-                .filter(|kind| !AUTOMATIC_METADATA_KINDS.contains(&kind.as_str())),
-        );
-        if !unhandled_kinds.is_empty() {
-            notes.push(format!("not imported: {}", unhandled_kinds.join(", ")));
-        }
-        Ok(options)
+fn secondary_zone(name: &DnsName, details: &ZoneResponse, metadata: &mut Metadata) -> Result<CreateZone> {
+    // `CreateZone::primary` only supplies defaults. With `primaries`, the zone is a secondary.
+    let mut secondary = CreateZone::primary(name.to_string(), None);
+    secondary.primaries = Some(server_addresses(&details.masters)?);
+    let key_names = take_metadata(metadata, "AXFR-MASTER-TSIG");
+    if let Some(key_name) = key_names.first() {
+        secondary.key = Some(normalize_key_name(key_name)?);
+    }
+    Ok(secondary)
+}
+
+fn report_remaining_metadata(metadata: Metadata, notes: &mut Vec<String>) {
+    let unhandled_kinds: Vec<String> = metadata
+        .into_keys()
+        .filter(|kind| !AUTOMATIC_METADATA_KINDS.contains(&kind.as_str()))
+        .collect();
+    if !unhandled_kinds.is_empty() {
+        notes.push(format!("not imported: {}", unhandled_kinds.join(", ")));
     }
 }
 

@@ -28,6 +28,9 @@ use crate::output::note;
 const CLIENT_RENEWAL_INTERVAL: Duration = Duration::from_secs(15);
 /// The DNSKEY data of a key-signing key (KSK) begins with the flags 257 and the protocol 3.
 const KSK_FLAGS_AND_PROTOCOL: &str = "257 3 ";
+/// The fields of [`ZoneDetails`] that hold options. A primary zone has `primary`. A secondary zone has its
+/// primaries and their key in `copy`, and its other options in `secondary`.
+const OPTION_SECTIONS: [&str; 3] = ["primary", "secondary", "copy"];
 
 /// The FlashDNS side of an import.
 pub(super) struct Target<'a> {
@@ -38,21 +41,21 @@ pub(super) struct Target<'a> {
     project: Name,
     /// The zones that existed before the import, by name. Of two zones with the same name, this holds the
     /// public one.
-    existing: BTreeMap<String, ZoneDetails>,
-    /// The TSIG keys that this run has already dealt with. Several zones may share one.
-    handled_keys: BTreeSet<String>,
+    existing_zones: BTreeMap<String, ZoneDetails>,
+    /// The TSIG keys that this run has imported, or reported in a dry run. Several zones may share a key.
+    imported_key_names: BTreeSet<String>,
 }
 
-/// Returns whether `zone` already has every value that `options` sets. The two are compared as JSON, where an
-/// option has the same name in both, and `options` lacks those that are not set.
+/// Returns whether `zone` already has every value that `options` sets.
+///
+/// The two are compared as JSON, because each option has the same field name in both. Options that are not
+/// set do not appear in the JSON of `options`.
 fn has_options(zone: &ZoneDetails, options: &ZoneUpdate) -> bool {
     let zone = json!(zone);
     let options = json!(options);
     let empty_list = Value::Array(Vec::new());
     for (name, desired) in options.as_object().into_iter().flatten() {
-        // A primary zone has its options in `primary`. A secondary zone has some in `secondary`, and the
-        // others in `copy`.
-        let actual = ["primary", "secondary", "copy"]
+        let actual = OPTION_SECTIONS
             .into_iter()
             .find_map(|section| zone.get(section)?.get(name));
         // The server may omit an option whose value is an empty list.
@@ -96,10 +99,10 @@ impl<'a> Target<'a> {
         // that the map keeps it.
         zones.sort_by_key(is_public);
         Ok(Self {
-            existing: zones.into_iter().map(|zone| (zone.name.clone(), zone)).collect(),
+            existing_zones: zones.into_iter().map(|zone| (zone.name.clone(), zone)).collect(),
             project: env.project()?,
             client_renewed_at: Instant::now(),
-            handled_keys: BTreeSet::new(),
+            imported_key_names: BTreeSet::new(),
             env,
             args,
             client,
@@ -119,8 +122,15 @@ impl<'a> Target<'a> {
             self.client_renewed_at = Instant::now();
         }
 
-        let existing = self.existing.remove(name);
+        let existing = self.existing_zones.remove(name);
         if let Some(existing) = &existing {
+            self.check_replaceable(existing, &zone.contents)?;
+            // An existing secondary zone is not created again. Its primaries and key are therefore compared
+            // and updated together with its other options.
+            if let SourceContents::Secondary(secondary) = &zone.contents {
+                zone.options.primaries = secondary.primaries.clone();
+                zone.options.key = secondary.key.clone();
+            }
             let Some(difference) = self.find_difference(existing, &mut zone).await? else {
                 // The zone matches, but the old server's serial may have advanced since the last import.
                 self.raise_serial(name, &zone.contents).await?;
@@ -140,7 +150,6 @@ impl<'a> Target<'a> {
         match &mut zone.contents {
             SourceContents::Primary { records, .. } => self.add_records(name, records, notes).await?,
             SourceContents::Secondary(secondary) => {
-                // An existing secondary zone gets its new primaries and key from `configure`.
                 if existing.is_none() && !self.args.dry_run {
                     self.client.create_zone_with(secondary).await?;
                 }
@@ -157,27 +166,17 @@ impl<'a> Target<'a> {
         })
     }
 
-    /// Returns which part differs between `existing` and `zone`, in the words of the error message, or `None`
-    /// if they match. Fails if `existing` is a kind of zone that the import must not replace.
-    ///
-    /// For a secondary zone, this also copies the primaries and key into `zone.options`, so that they are
-    /// compared and later updated.
-    async fn find_difference(
-        &self,
-        existing: &ZoneDetails,
-        zone: &mut SourceZone,
-    ) -> Result<Option<&'static str>> {
-        match &mut zone.contents {
-            SourceContents::Secondary(secondary) => {
+    /// Fails if `existing` is a kind of zone that the import must not replace with `contents`.
+    fn check_replaceable(&self, existing: &ZoneDetails, contents: &SourceContents) -> Result<()> {
+        match contents {
+            SourceContents::Secondary(_) => {
                 let is_secondary = existing.copy.is_some();
                 ensure!(
                     is_secondary,
                     "a primary zone has this name; leave it out with --zones"
                 );
-                zone.options.primaries = secondary.primaries.clone();
-                zone.options.key = secondary.key.clone();
             }
-            SourceContents::Primary { records, signing, .. } => {
+            SourceContents::Primary { .. } => {
                 let is_primary_in_project =
                     existing.primary.is_some() && existing.project.as_ref() == Some(&self.project);
                 ensure!(
@@ -185,20 +184,31 @@ impl<'a> Target<'a> {
                     "a zone of this name exists and is not a public primary zone of the project `{}`",
                     self.project
                 );
-                // The server compares the records in a dry run of their import.
-                records.dry_run = true;
-                let report = self.client.import_zone_with(&existing.id, records).await?;
-                if report.added + report.changed + report.removed > 0 {
-                    return Ok(Some("records"));
+            }
+        }
+        Ok(())
+    }
+
+    /// Names the first part that differs between `existing` and `zone`. Returns `None` if they match.
+    async fn find_difference(
+        &self,
+        existing: &ZoneDetails,
+        zone: &mut SourceZone,
+    ) -> Result<Option<&'static str>> {
+        if let SourceContents::Primary { records, signing, .. } = &mut zone.contents {
+            // The server compares the records in a dry run of their import.
+            records.dry_run = true;
+            let report = self.client.import_zone_with(&existing.id, records).await?;
+            if report.added + report.changed + report.removed > 0 {
+                return Ok(Some("records"));
+            }
+            if let Some((keys, denial)) = signing {
+                if !existing.signed {
+                    return Ok(Some("DNSSEC keys"));
                 }
-                if let Some((keys, denial)) = signing {
-                    if !existing.signed {
-                        return Ok(Some("DNSSEC keys"));
-                    }
-                    let status = self.client.dnssec_status(&existing.id).await?;
-                    if !has_same_signing_config(&status, keys, denial) {
-                        return Ok(Some("DNSSEC keys"));
-                    }
+                let status = self.client.dnssec_status(&existing.id).await?;
+                if !has_same_signing_config(&status, keys, denial) {
+                    return Ok(Some("DNSSEC keys"));
                 }
             }
         }
@@ -209,7 +219,7 @@ impl<'a> Target<'a> {
     }
 
     async fn add_key(&mut self, key: &CreateKey) -> Result<()> {
-        if self.handled_keys.contains(&key.name) {
+        if self.imported_key_names.contains(&key.name) {
             return Ok(());
         }
         ensure!(
@@ -236,7 +246,7 @@ impl<'a> Target<'a> {
             key::create(self.env, &self.client, key).await?;
             note(format!("imported the TSIG key `{}`", key.name));
         }
-        self.handled_keys.insert(key.name.clone());
+        self.imported_key_names.insert(key.name.clone());
         Ok(())
     }
 
@@ -277,8 +287,8 @@ impl<'a> Target<'a> {
 
     /// Raises the zone's serial above the one that the old server served.
     ///
-    /// A server that signs a zone raises the served serial without changing the zone's records, and
-    /// secondaries only transfer a zone with a higher serial.
+    /// A server that signs a zone serves a higher serial than the one in the zone's records. Its secondaries
+    /// have that higher serial, and transfer from FlashDNS only once FlashDNS's serial exceeds it.
     async fn raise_serial(&self, name: &str, contents: &SourceContents) -> Result<()> {
         let SourceContents::Primary {
             served_serial: Some(served_serial),
