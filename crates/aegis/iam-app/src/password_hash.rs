@@ -3,6 +3,7 @@
 
 use std::fmt;
 use std::num::NonZeroU32;
+use std::ops::RangeInclusive;
 
 use aws_lc_rs::pbkdf2;
 use base64::Engine as _;
@@ -17,6 +18,24 @@ const MAX_ARGON2_KIB: u32 = 256 << 10;
 const MAX_ARGON2_WORK_KIB: u32 = 1 << 20;
 /// Argon2 1.0 and 1.3.
 const ARGON2_VERSIONS: [u32; 2] = [0x10, 0x13];
+
+// The accepted sizes of a hash's parts.
+const MAX_PBKDF2_SALT_BYTES: usize = 256;
+const PBKDF2_HASH_BYTES: RangeInclusive<usize> = 16..=256;
+const ARGON2_SALT_BYTES: RangeInclusive<usize> = 8..=48;
+const ARGON2_HASH_BYTES: RangeInclusive<usize> = 16..=64;
+const ARGON2_LANES: RangeInclusive<u32> = 1..=64;
+const MIN_ARGON2_KIB_PER_LANE: u32 = 8;
+
+/// A PHC string (the Password Hashing Competition's format) for Argon2 has the most `$`-separated fields.
+const MAX_FIELDS: usize = 6;
+
+// Lengths in characters, by which `looks_like_hash` recognises a digest.
+const MD5_CRYPT_CHARS: usize = 22;
+const DES_CRYPT_CHARS: usize = 13;
+const HEX_128_BIT_CHARS: usize = 32;
+const PADDED_BASE64_128_BIT_CHARS: usize = 24;
+const MIN_UNPADDED_BASE64_CHARS: usize = 40;
 
 /// Returns the algorithm of a supported PBKDF2 variant, and its block length in bytes.
 fn pbkdf2_variant(name: &str) -> Option<(pbkdf2::Algorithm, usize)> {
@@ -61,7 +80,7 @@ pub(crate) enum PasswordHash {
 }
 
 /// Decodes base64, including Passlib's variant, which uses `.` for `+`.
-fn decode(text: &str) -> Option<Vec<u8>> {
+fn decode_base64(text: &str) -> Option<Vec<u8>> {
     STANDARD_NO_PAD
         .decode(text.trim_end_matches('=').replace('.', "+"))
         .ok()
@@ -86,7 +105,6 @@ impl PasswordHash {
         Ok(parsed)
     }
 
-    /// Checks the scheme's parameters, and the lengths of the salt and the digest in bytes.
     fn is_valid(&self) -> bool {
         match self {
             Self::Pbkdf2 {
@@ -97,8 +115,8 @@ impl PasswordHash {
             } => {
                 pbkdf2_variant(name).is_some()
                     && *iterations > 0
-                    && salt.len() <= 256
-                    && (16..=256).contains(&hash.len())
+                    && salt.len() <= MAX_PBKDF2_SALT_BYTES
+                    && PBKDF2_HASH_BYTES.contains(&hash.len())
             }
             Self::Bcrypt { cost, text } => {
                 *cost >= MIN_BCRYPT_COST && text.parse::<bcrypt::HashParts>().is_ok()
@@ -115,11 +133,10 @@ impl PasswordHash {
                 matches!(variant.as_str(), "id" | "i" | "d")
                     && ARGON2_VERSIONS.contains(version)
                     && *passes > 0
-                    && (1..=64).contains(lanes)
-// Argon2 requires at least 8 KiB per lane.
-                    && *memory_kib >= 8 * lanes
-                    && (8..=48).contains(&salt.len())
-                    && (16..=64).contains(&hash.len())
+                    && ARGON2_LANES.contains(lanes)
+                    && *memory_kib >= MIN_ARGON2_KIB_PER_LANE * lanes
+                    && ARGON2_SALT_BYTES.contains(&salt.len())
+                    && ARGON2_HASH_BYTES.contains(&hash.len())
             }
         }
     }
@@ -143,38 +160,40 @@ impl PasswordHash {
             .find_map(|prefix| text.strip_prefix(prefix))
             .unwrap_or(text);
         // Turns Django's `pbkdf2_sha256` into `pbkdf2-sha256`, and `pbkdf2_sha1` into `pbkdf2`.
-        let canonical = |name: &str| name.replace('_', "-").trim_end_matches("-sha1").to_owned();
+        let pbkdf2_name = |name: &str| name.replace('_', "-").trim_end_matches("-sha1").to_owned();
 
-        // The number of fields identifies the scheme. No scheme has more than six, so a seventh means no
-        // match. A leading `$` makes the first field empty.
-        let fields: Vec<&str> = text.splitn(7, '$').collect();
+        // The number of fields identifies the scheme. A leading `$` makes the first field empty. The split
+        // stops at one field too many, which matches no scheme.
+        let fields: Vec<&str> = text.splitn(MAX_FIELDS + 1, '$').collect();
         Some(match fields[..] {
+            // `$2y$COST$SALTHASH`. It has as many fields as Django's form, so this arm comes first.
             ["", "2a" | "2b" | "2y", cost, _salt_and_hash] if text.is_ascii() => Self::Bcrypt {
                 cost: cost.parse().ok()?,
                 text: text.to_owned(),
             },
-            // Django's form has no leading `$`, and its salt is not encoded.
+            // Django's `pbkdf2_sha256$ITERATIONS$SALT$HASH`. Its salt is not encoded.
             [name, iterations, salt, hash] => Self::Pbkdf2 {
-                name: canonical(name),
+                name: pbkdf2_name(name),
                 iterations: iterations.parse().ok()?,
                 salt: salt.into(),
-                hash: decode(hash)?,
+                hash: decode_base64(hash)?,
             },
-            // PHC writes the cost as `i=1000`, and Passlib as a bare number.
+            // `$pbkdf2-sha256$COST$SALT$HASH`. PHC writes the cost as `i=1000`, and Passlib as a bare number.
             ["", name, cost, salt, hash] => Self::Pbkdf2 {
-                name: canonical(name),
+                name: pbkdf2_name(name),
                 iterations: parameter(cost, "i").or_else(|| cost.parse().ok())?,
-                salt: decode(salt)?,
-                hash: decode(hash)?,
+                salt: decode_base64(salt)?,
+                hash: decode_base64(hash)?,
             },
+            // `$argon2id$v=19$m=256,t=2,p=2$SALT$HASH`
             ["", name, version, cost, salt, hash] => Self::Argon2 {
                 variant: name.strip_prefix("argon2")?.to_owned(),
                 version: parameter(version, "v")?,
                 memory_kib: parameter(cost, "m")?,
                 passes: parameter(cost, "t")?,
                 lanes: parameter(cost, "p")?,
-                salt: decode(salt)?,
-                hash: decode(hash)?,
+                salt: decode_base64(salt)?,
+                hash: decode_base64(hash)?,
             },
             _ => return None,
         })
@@ -230,38 +249,38 @@ fn has_delimited_scheme(text: &str) -> bool {
                 .chars()
                 .all(|c| c.is_ascii_alphanumeric() || "-_".contains(c))
     };
-    // The shortest digests have 22 characters (MD5 crypt) and 13 characters (DES crypt).
     let has_scheme = |open: char, close: char, min_digest_len: usize| {
         let parts = text.strip_prefix(open).and_then(|rest| rest.split_once(close));
         parts.is_some_and(|(name, digest)| is_scheme(name) && digest.len() >= min_digest_len)
     };
-    has_scheme('$', '$', 22) || has_scheme('{', '}', 13)
+    // Each form is paired with the shortest digest that it can have.
+    has_scheme('$', '$', MD5_CRYPT_CHARS) || has_scheme('{', '}', DES_CRYPT_CHARS)
 }
 
 fn contains_digest(text: &str) -> bool {
-    // A 128-bit digest has 32 characters in hex, and 24 in padded base64.
-    let has_hex = text
-        .split(|c: char| !c.is_ascii_hexdigit())
-        .any(|run| run.len() >= 32);
-    let has_base64 = text
-        .split(|c: char| !c.is_ascii_alphanumeric() && !"+/=.-_".contains(c))
-        .any(|run| {
-            let capitals = run.matches(char::is_uppercase).count();
-            let is_padded_digest = run.len() >= 24 && run.ends_with('=');
-            // In random base64, well over one character in six is a capital. A long passphrase has fewer.
-            let looks_random = run.len() >= 40 && capitals * 6 >= run.len();
-            is_padded_digest || looks_random
-        });
-    has_hex || has_base64
+    let is_base64_char = |c: char| c.is_ascii_alphanumeric() || "+/=.-_".contains(c);
+    let mut hex_runs = text.split(|c: char| !c.is_ascii_hexdigit());
+    let mut base64_runs = text.split(|c: char| !is_base64_char(c));
+    hex_runs.any(|run| run.len() >= HEX_128_BIT_CHARS) || base64_runs.any(is_base64_digest)
+}
+
+/// Guesses whether a run of base64 characters is a digest rather than a passphrase.
+fn is_base64_digest(run: &str) -> bool {
+    let is_padded_digest = run.len() >= PADDED_BASE64_128_BIT_CHARS && run.ends_with('=');
+    // In random base64, well over one character in six is a capital. A long passphrase has fewer.
+    let capitals = run.matches(char::is_uppercase).count();
+    let looks_random = run.len() >= MIN_UNPADDED_BASE64_CHARS && capitals * 6 >= run.len();
+    is_padded_digest || looks_random
 }
 
 /// Like [`password::verify`], but also accepts imported hashes. `stored` is `None` for an unknown user.
 pub(crate) fn verify(candidate: &str, stored: Option<&str>) -> bool {
-    // `password::verify` handles an unknown user, Aegis's own hashes and a password that is too long.
-    let Some(imported) = stored else {
+    let Some(stored_hash) = stored else {
         return password::verify(candidate, None);
     };
-    if password::is_current(imported) || candidate.len() > password::MAX_LENGTH {
+    let is_own_hash = password::is_current(stored_hash);
+    let is_too_long = candidate.len() > password::MAX_LENGTH;
+    if is_own_hash || is_too_long {
         return password::verify(candidate, stored);
     }
 
@@ -271,7 +290,7 @@ pub(crate) fn verify(candidate: &str, stored: Option<&str>) -> bool {
     if candidate.is_empty() {
         return false;
     }
-    match PasswordHash::parse(imported) {
+    match PasswordHash::parse(stored_hash) {
         Ok(PasswordHash::Pbkdf2 {
             name,
             iterations,
@@ -288,7 +307,8 @@ pub(crate) fn verify(candidate: &str, stored: Option<&str>) -> bool {
             hash.truncate(block_len);
             pbkdf2::verify(algorithm, iterations, &salt, candidate.as_bytes(), &hash).is_ok()
         }
-        Ok(PasswordHash::Bcrypt { .. }) => bcrypt::verify(candidate, imported).unwrap_or(false),
+        Ok(PasswordHash::Bcrypt { .. }) => bcrypt::verify(candidate, stored_hash).unwrap_or(false),
+        // Aegis's own hashes are Argon2 too, so the same function verifies an imported Argon2 hash.
         Ok(PasswordHash::Argon2 { .. }) => password::verify(candidate, stored),
         Err(_) => false,
     }
@@ -298,23 +318,23 @@ pub(crate) fn verify(candidate: &str, stored: Option<&str>) -> bool {
 mod tests {
     use super::*;
 
-    /// Hashes of the password `seven blue kettles sing`, made with Python's hashlib and libxcrypt.
-    const HASHES: [&str; 3] = [
-        "pbkdf2_sha256$1000$salt$Mo9oLKJSFKhQ6YA0iIPVZCrRFA3rNxHmpjg0rxii09w=",
-        "$pbkdf2$1000$c2FsdA$Egs1fASrTge86xyJkzJBGKxCk3I",
-        "{CRYPT}$2y$04$abcdefghijklmnopqrstuu1Ic5u/rElRXWrv5SYteOWe5Y4mog5he",
-    ];
+    /// The password of the next three hashes, which were made with Python's hashlib and libxcrypt.
+    const PASSWORD: &str = "seven blue kettles sing";
+    const DJANGO_PBKDF2: &str = "pbkdf2_sha256$1000$salt$Mo9oLKJSFKhQ6YA0iIPVZCrRFA3rNxHmpjg0rxii09w=";
+    const PASSLIB_PBKDF2: &str = "$pbkdf2$1000$c2FsdA$Egs1fASrTge86xyJkzJBGKxCk3I";
+    const OPENLDAP_BCRYPT: &str = "{CRYPT}$2y$04$abcdefghijklmnopqrstuu1Ic5u/rElRXWrv5SYteOWe5Y4mog5he";
     /// A test vector of Argon2's reference implementation, for the password `password`.
     const ARGON2: &str =
         "$argon2i$v=19$m=256,t=2,p=2$c29tZXNhbHQ$T/XOJ2mh1/TIpJHfCdQan76Q5esCFVoT5MAeIM1Oq2E";
 
     #[test]
     fn the_password_verifies_and_the_hash_does_not() {
-        for (hash, password) in HASHES
-            .map(|hash| (hash, "seven blue kettles sing"))
-            .into_iter()
-            .chain([(ARGON2, "password")])
-        {
+        for (hash, password) in [
+            (DJANGO_PBKDF2, PASSWORD),
+            (PASSLIB_PBKDF2, PASSWORD),
+            (OPENLDAP_BCRYPT, PASSWORD),
+            (ARGON2, "password"),
+        ] {
             let stored = PasswordHash::parse(hash).unwrap().to_string();
             assert!(looks_like_hash(hash) && verify(password, Some(&stored)), "{hash}");
             assert!(!verify(hash, Some(&stored)), "{hash}");
@@ -324,10 +344,11 @@ mod tests {
     #[test]
     fn costs_are_limited_and_digests_are_long_enough() {
         for (hash, expected) in [
-            (HASHES[0].replace("$1000$", "$2000001$"), HashError::TooCostly),
-            (HASHES[2].replace("$04$", "$15$"), HashError::TooCostly),
+            (DJANGO_PBKDF2.replace("$1000$", "$2000001$"), HashError::TooCostly),
+            (OPENLDAP_BCRYPT.replace("$04$", "$15$"), HashError::TooCostly),
             (ARGON2.replace("m=256", "m=4194304"), HashError::TooCostly),
             (ARGON2.replace("t=2", "t=4294967295"), HashError::TooCostly),
+            // The digest is empty.
             ("pbkdf2_sha256$1000$salt$".to_owned(), HashError::Unsupported),
         ] {
             assert_eq!(PasswordHash::parse(&hash).err(), Some(expected), "{hash}");

@@ -4,6 +4,9 @@
 //! An entry is matched by its stable ID, never by its name, so it cannot take over a local user or group.
 //! Nothing is deleted: a user who has left the directory is disabled, and a group that is gone is emptied.
 //! An entry that cannot be stored, for example because its name is taken, is *skipped* and reported.
+//!
+//! A *snapshot* is this server's copy of the users, groups and permissions. A user or group has a *spec*, its
+//! desired state, which is turned into the writes of a `Commit`.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
@@ -72,17 +75,23 @@ fn fresh_id() -> PrincipalId {
 /// Returns the new name for a user or group whose entry is gone and whose name another entry has taken.
 fn former_name(name: &str, id: PrincipalId) -> String {
     // The last 32 bits of the ID tell former holders of the same name apart.
-    format!("{name:.50} (former {:08x})", id.as_uuid().as_u128() & 0xffff_ffff)
+    let id_suffix = id.as_uuid().as_u128() & 0xffff_ffff;
+    format!("{name:.50} (former {id_suffix:08x})")
 }
 
-/// Applies the directory's disabled state. A user is re-enabled only if the directory disabled them, not if
-/// an administrator did.
-fn apply_disabled_state(spec: &mut UserSpec, disabled: bool) {
-    let should_disable = disabled && !spec.disabled;
-    let should_enable = !disabled && spec.profile.disabled_by_directory;
-    if should_disable || should_enable {
-        spec.disabled = disabled;
-        spec.profile.disabled_by_directory = disabled;
+/// Disables a user on the directory's behalf. A user whom an administrator has disabled is left unchanged.
+fn disable_by_directory(spec: &mut UserSpec) {
+    if !spec.disabled {
+        spec.disabled = true;
+        spec.profile.disabled_by_directory = true;
+    }
+}
+
+/// Enables a user whom the directory has disabled. A user whom an administrator has disabled stays disabled.
+fn enable_by_directory(spec: &mut UserSpec) {
+    if spec.profile.disabled_by_directory {
+        spec.disabled = false;
+        spec.profile.disabled_by_directory = false;
     }
 }
 
@@ -94,13 +103,18 @@ fn plan_user(snapshot: &Snapshot, directory: &str, entry: &LdapUser) -> Result<(
     spec.profile.directory = Some(directory.to_owned());
     spec.profile.directory_id = Some(entry.id.clone());
     spec.apply_external_profile(snapshot, id, &entry.user);
-    apply_disabled_state(&mut spec, entry.disabled);
-    // If the password has changed in the directory, the user's tokens are revoked.
-    spec.revoke_tokens = update_password_stamp(
+    if entry.disabled {
+        disable_by_directory(&mut spec);
+    } else {
+        enable_by_directory(&mut spec);
+    }
+    let has_password_changed = update_password_stamp(
         &mut spec.profile.directory_password_stamp,
         entry.password_stamp,
         now_s(),
     );
+    spec.revoke_tokens = has_password_changed;
+
     let renamed = UserSpec {
         name: entry.user.name.clone(),
         ..spec.clone()
@@ -110,6 +124,36 @@ fn plan_user(snapshot: &Snapshot, directory: &str, entry: &LdapUser) -> Result<(
         Err(_) if existing_id.is_some() => Commit::default().put_user(snapshot, id, &spec)?,
         planned => planned?,
     };
+    Ok((Subject::User(id), commit))
+}
+
+/// Plans the disabling of a user who has left the directory. If the user is among the `name_holders` or the
+/// `email_holders`, the name or the verified address is given up, so that a current entry can take it.
+fn plan_departure(
+    snapshot: &Snapshot,
+    id: PrincipalId,
+    name_holders: &BTreeSet<PrincipalId>,
+    email_holders: &BTreeSet<PrincipalId>,
+) -> Result<(Subject, Commit), ApiError> {
+    let mut spec = UserSpec::current(snapshot, id);
+    disable_by_directory(&mut spec);
+    if email_holders.contains(&id) {
+        spec.profile.email_verified = false;
+    }
+
+    // The spec has no name if the user was deleted meanwhile. Giving it one would recreate the user.
+    let still_exists = !spec.name.is_empty();
+    if name_holders.contains(&id) && still_exists {
+        let renamed = UserSpec {
+            name: former_name(&spec.name, id),
+            ..spec.clone()
+        };
+        // If the new name is refused, the user is disabled under the old name below.
+        if let Ok(commit) = Commit::default().put_user(snapshot, id, &renamed) {
+            return Ok((Subject::User(id), commit));
+        }
+    }
+    let commit = Commit::default().put_user(snapshot, id, &spec)?;
     Ok((Subject::User(id), commit))
 }
 
@@ -146,9 +190,67 @@ fn plan_members(
     Ok((Subject::Group(id), commit))
 }
 
+/// Plans making a user or group local, because its directory was deleted. A user is also disabled.
+fn plan_detachment(snapshot: &Snapshot, id: PrincipalId) -> Result<(Subject, Commit), ApiError> {
+    let is_group = snapshot.world().principal(id).is_none();
+    if is_group {
+        let mut profile = snapshot.profile(id).cloned().unwrap_or_default();
+        profile.directory = None;
+        let commit = Commit::default().put_profile(snapshot, id, profile)?;
+        return Ok((Subject::Group(id), commit));
+    }
+    let mut spec = UserSpec::current(snapshot, id);
+    spec.profile.directory = None;
+    disable_by_directory(&mut spec);
+    let commit = Commit::default().put_user(snapshot, id, &spec)?;
+    Ok((Subject::User(id), commit))
+}
+
+/// Returns whether an error concerns only one entry, so that the synchronization can go on without it.
+fn is_entry_error(error: &ApiError) -> bool {
+    matches!(
+        error.kind,
+        ErrorKind::InvalidArgument | ErrorKind::AlreadyExists | ErrorKind::FailedPrecondition
+    )
+}
+
+/// One directory's answer to a name and a password.
+enum PasswordCheck {
+    UnknownName,
+    WrongPassword,
+    MustChange,
+    Accepted {
+        entry: Box<LdapUser>,
+        groups: Vec<LdapGroup>,
+    },
+}
+
+async fn check_password_at(
+    directory: &StoredDirectory,
+    name: &str,
+    password: &str,
+) -> Result<PasswordCheck, ApiError> {
+    let record = &directory.record;
+    let mut connection = Connection::open(&record.server).await?;
+    let Some(entry) = connection.find_user(record, name).await? else {
+        return Ok(PasswordCheck::UnknownName);
+    };
+    // Read the groups before binding as the user, who may not be allowed to read them.
+    let groups = connection.groups_of(record, &entry).await?;
+    let bind = connection.bind(&entry.dn, password).await?;
+    Ok(match bind {
+        BindResult::Refused => PasswordCheck::WrongPassword,
+        BindResult::MustChange => PasswordCheck::MustChange,
+        BindResult::Accepted => PasswordCheck::Accepted {
+            entry: Box::new(entry),
+            groups,
+        },
+    })
+}
+
 /// Which new members an attempt to write a group includes. Every attempt includes the removals.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum NewMembers {
+enum Additions {
     All,
     UsersOnly,
     Nobody,
@@ -197,12 +299,7 @@ impl<'a> SyncRun<'a> {
                 }
                 Ok(Some(subject))
             }
-            Err(error)
-                if matches!(
-                    error.kind,
-                    ErrorKind::InvalidArgument | ErrorKind::AlreadyExists | ErrorKind::FailedPrecondition
-                ) =>
-            {
+            Err(error) if is_entry_error(&error) => {
                 if self.report.skipped.len() < MAX_REPORTED_SKIPS {
                     self.report
                         .skipped
@@ -231,8 +328,7 @@ impl<'a> SyncRun<'a> {
             return Ok(());
         }
 
-        // Find the local users who hold a name or an email address that a current entry has. A departed user
-        // among them is renamed, or has the address marked as unverified, so that the entry can take it.
+        // Find the local users who hold a name or an email address that a current entry has.
         let mut name_holders = BTreeSet::new();
         let mut email_holders = BTreeSet::new();
         for LdapUser { user, .. } in entries {
@@ -247,29 +343,7 @@ impl<'a> SyncRun<'a> {
         }
 
         for id in departed {
-            let step: SyncStep<'_> = &|snapshot| {
-                let mut spec = UserSpec::current(snapshot, id);
-                let disabled = true;
-                apply_disabled_state(&mut spec, disabled);
-                if email_holders.contains(&id) {
-                    spec.profile.email_verified = false;
-                }
-                let renamed = UserSpec {
-                    name: former_name(&spec.name, id),
-                    ..spec.clone()
-                };
-                // The spec has no name if the user was deleted meanwhile. Giving it one would recreate the
-                // user.
-                let still_exists = !spec.name.is_empty();
-                if name_holders.contains(&id)
-                    && still_exists
-                    && let Ok(commit) = Commit::default().put_user(snapshot, id, &renamed)
-                {
-                    return Ok((Subject::User(id), commit));
-                }
-                let commit = Commit::default().put_user(snapshot, id, &spec)?;
-                Ok((Subject::User(id), commit))
-            };
+            let step: SyncStep<'_> = &|snapshot| plan_departure(snapshot, id, &name_holders, &email_holders);
             self.apply_or_skip(snapshot.name_of(id).unwrap_or_default(), step)
                 .await?;
         }
@@ -326,7 +400,7 @@ impl<'a> SyncRun<'a> {
     }
 
     /// Renames each group whose entry is gone and whose name another entry now uses.
-    async fn free_group_names(&mut self, entries: &[LdapGroup]) -> Result<(), ApiError> {
+    async fn rename_departed_groups(&mut self, entries: &[LdapGroup]) -> Result<(), ApiError> {
         let directory_name = self.directory_name();
         let snapshot = self.aegis.authorizer().snapshot();
         let current_groups: BTreeSet<_> = entries
@@ -358,7 +432,11 @@ impl<'a> SyncRun<'a> {
 
     /// Resolves the members of an entry. `skipped_groups` has the entries without a local group, by
     /// normalized DN. A nested group among them is replaced by its own members.
-    fn members(&self, entry: &LdapGroup, skipped_groups: &HashMap<String, &LdapGroup>) -> BTreeSet<Subject> {
+    fn resolve_members(
+        &self,
+        entry: &LdapGroup,
+        skipped_groups: &HashMap<String, &LdapGroup>,
+    ) -> BTreeSet<Subject> {
         let mut members = BTreeSet::new();
         let mut pending = vec![entry];
         let mut seen = BTreeSet::new();
@@ -389,21 +467,22 @@ impl<'a> SyncRun<'a> {
         members
     }
 
-    /// Removes from `members` the new ones that `attempt` does not include. A member is new if the group `id`
-    /// does not have it in `snapshot`.
+    /// Removes from `members` the additions that `attempt` does not include. An addition is a member that the
+    /// group `id` does not have in `snapshot`, which was taken before any group's members were written.
     fn narrow_members(
         &self,
         members: &mut BTreeSet<Subject>,
-        attempt: NewMembers,
+        attempt: Additions,
         snapshot: &Snapshot,
         id: PrincipalId,
     ) {
-        if attempt == NewMembers::All {
+        if attempt == Additions::All {
             return;
         }
+        // A user's limit on memberships must also count the groups that were written since `snapshot`.
         let latest_snapshot = self.aegis.authorizer().snapshot();
         let old_members: BTreeSet<_> = GroupSpec::current(snapshot, id).members.into_iter().collect();
-        let keeps_new_users = attempt == NewMembers::UsersOnly;
+        let keeps_new_users = attempt == Additions::UsersOnly;
         let can_add = |member: &Subject| {
             matches!(member, Subject::User(_)) && can_join_group(latest_snapshot.world(), member, id)
         };
@@ -412,7 +491,7 @@ impl<'a> SyncRun<'a> {
 
     /// Creates and renames the groups, and then sets their members. The users must be synchronized first.
     async fn sync_groups(&mut self, entries: &[LdapGroup]) -> Result<(), ApiError> {
-        self.free_group_names(entries).await?;
+        self.rename_departed_groups(entries).await?;
         let entry_by_id = self.sync_group_names(entries).await?;
         let mut skipped_groups: HashMap<_, _> = entries
             .iter()
@@ -420,20 +499,20 @@ impl<'a> SyncRun<'a> {
             .collect();
         skipped_groups.retain(|dn, _| !self.by_dn.contains_key(dn));
 
-        // A group whose entry is gone gets no members.
         let snapshot = self.aegis.authorizer().snapshot();
         let directory_groups: Vec<_> = group_ids(snapshot.world())
             .filter(|id| belongs_to(&snapshot, *id, self.directory_name()))
             .collect();
         for id in directory_groups {
-            let mut members = entry_by_id
-                .get(&id)
-                .map(|entry| self.members(entry, &skipped_groups))
-                .unwrap_or_default();
+            let mut members = match entry_by_id.get(&id) {
+                Some(entry) => self.resolve_members(entry, &skipped_groups),
+                // The group's entry is gone, so the group is emptied.
+                None => BTreeSet::new(),
+            };
             let label = snapshot.name_of(id).unwrap_or_default();
             // If the change fails on a cycle or a limit, retry without new nested groups, and then without
             // any new members, so that removals from the group always take effect.
-            for attempt in [NewMembers::All, NewMembers::UsersOnly, NewMembers::Nobody] {
+            for attempt in [Additions::All, Additions::UsersOnly, Additions::Nobody] {
                 self.narrow_members(&mut members, attempt, &snapshot, id);
                 let step: SyncStep<'_> = &|snapshot| plan_members(snapshot, id, &members);
                 let applied = self.apply_or_skip(label, step).await?;
@@ -459,6 +538,7 @@ impl<'a> SyncRun<'a> {
                 continue;
             }
 
+            // The result has this one group, or is empty if the group was skipped.
             let mut synced = self.sync_group_names(std::slice::from_ref(&group)).await?;
             if let Some((id, _)) = synced.pop_first() {
                 desired_groups.insert(id);
@@ -537,7 +617,8 @@ impl Ldap<'_> {
                 detail: directory.to_owned(),
             })
         });
-        Ok((mutation.await?.value, true))
+        let subject = mutation.await?.value;
+        Ok((subject, true))
     }
 
     /// Runs a full synchronization and stores its report.
@@ -631,23 +712,12 @@ impl Ldap<'_> {
             if existing_user.is_some_and(|id| !belongs_to(&snapshot, id, record.name.as_str())) {
                 continue;
             }
-            // Yields `None` if the directory does not know the name.
-            let attempt = async {
-                let mut connection = Connection::open(&record.server).await?;
-                let Some(entry) = connection.find_user(record, name).await? else {
-                    return Ok(None);
-                };
-                // Read the groups before binding as the user, who may not be allowed to read them.
-                let groups = connection.groups_of(record, &entry).await?;
-                let bind = connection.bind(&entry.dn, password).await?;
-                Ok::<_, ApiError>(Some((bind, entry, groups)))
-            };
-            match attempt.await {
-                Ok(Some((BindResult::MustChange, ..))) => {
+            match check_password_at(directory, name, password).await {
+                Ok(PasswordCheck::MustChange) => {
                     let error = ApiError::new(ErrorKind::Unauthenticated, "your password must be changed");
                     return Err(error.hint("change it in your organisation's directory, then sign in again"));
                 }
-                Ok(Some((BindResult::Accepted, entry, groups))) => {
+                Ok(PasswordCheck::Accepted { entry, groups }) => {
                     let user = SyncRun::new(self.aegis, directory)
                         .sync_single_user(&entry, &groups)
                         .await?;
@@ -658,7 +728,7 @@ impl Ldap<'_> {
                     return Ok(user);
                 }
                 // Try the next directory.
-                Ok(None | Some((BindResult::Refused, ..))) => {}
+                Ok(PasswordCheck::UnknownName | PasswordCheck::WrongPassword) => {}
                 Err(error) => {
                     tracing::warn!(directory = %record.name, error = error.message, "cannot check a password at the directory");
                     unavailable_error = Some(
@@ -685,22 +755,7 @@ impl Ldap<'_> {
             .filter(|id| belongs_to(&snapshot, *id, directory))
             .collect();
         for &id in &directory_principals {
-            let step: SyncStep<'_> = &|snapshot| {
-                // Users and groups have the same kind of profile, so this also reads that of a group.
-                let mut spec = UserSpec::current(snapshot, id);
-                spec.profile.directory = None;
-                let is_group = snapshot.world().principal(id).is_none();
-                if is_group {
-                    return Ok((
-                        Subject::Group(id),
-                        Commit::default().put_profile(snapshot, id, spec.profile)?,
-                    ));
-                }
-                let disabled = true;
-                apply_disabled_state(&mut spec, disabled);
-                let commit = Commit::default().put_user(snapshot, id, &spec)?;
-                Ok((Subject::User(id), commit))
-            };
+            let step: SyncStep<'_> = &|snapshot| plan_detachment(snapshot, id);
             // The step requires the directory's record to be absent, so it fails if the directory is added
             // again meanwhile.
             self.apply_step(directory, actor, ABSENT_REVISION, step).await?;
@@ -718,10 +773,9 @@ mod tests {
         for is_disabled_locally in [true, false] {
             let mut spec = UserSpec::current(&Snapshot::empty(), fresh_id());
             spec.disabled = is_disabled_locally;
-            // The directory disables the user, and then enables the user again.
-            apply_disabled_state(&mut spec, true);
+            disable_by_directory(&mut spec);
             assert!(spec.disabled);
-            apply_disabled_state(&mut spec, false);
+            enable_by_directory(&mut spec);
             assert_eq!(spec.disabled, is_disabled_locally);
         }
     }

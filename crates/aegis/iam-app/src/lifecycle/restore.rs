@@ -4,6 +4,7 @@
 //! the latest identity and policy records. A restore gives Chainfire a new cluster ID. Aegis records the ID
 //! in the store, and detects a restore when the actual ID differs from the recorded ID.
 //!
+//! The *repair* then brings the restored records up to date:
 //! ```text
 //!  new cluster ID ──> all sessions end ─┬─ usable snapshot ──> permissions and credentials are reset to it
 //!                                       └─ none ─────────────> keys, secrets and the signing key are revoked
@@ -157,64 +158,79 @@ impl Aegis {
             Some(stored) => Some(stored.read::<ClusterIdRecord>()?.cluster_id),
             None => None,
         };
-        // The ID is missing or different on the first start and after a restore.
         if recorded_id != Some(cluster_id) {
-            snapshot_file.end_pause();
-            let mut saved_snapshot = self.read_revocation_snapshot(&snapshot_file.file)?;
-
-            // If the operator trusts the backup, the restored records serve as the snapshot.
-            let keep_credentials_marker = snapshot_file.file.with_file_name(KEEP_CREDENTIALS_FILE);
-            if saved_snapshot.is_none() && keep_credentials_marker.exists() {
-                let generation = self.policy_version().await?.generation;
-                let records = self.read_snapshot_records().await?;
-                saved_snapshot = Some(RevocationSnapshot {
-                    cluster_id,
-                    generation,
-                    records,
-                });
-            }
-
-            // If neither the store nor the file has an ID, this is the first start and nothing needs repair.
-            let snapshot_id = saved_snapshot.as_ref().map(|saved| saved.cluster_id);
-            let previous_id = recorded_id.or(snapshot_id).unwrap_or(cluster_id);
-
-            // Claim the repair by writing the previous ID. On the first start, this simply records the ID.
             let record_revision = stored.map_or(ABSENT_REVISION, |stored| stored.mod_revision);
-            let previous_record = ClusterIdRecord {
-                v: VERSION,
-                cluster_id: previous_id,
-            };
-            let claim = Commit::default()
-                .guard(CLUSTER_ID_KEY, record_revision)
-                .put(CLUSTER_ID_KEY, &previous_record);
-            let claim_revision = self.store().commit(claim).await?;
-            if previous_id != cluster_id {
-                // Every transaction of the repair starts from this empty commit. They all fail once another
-                // replica has claimed the repair, so only one replica repairs at a time.
-                let guarded_commit = Commit::default().guard(CLUSTER_ID_KEY, claim_revision);
-                self.repair_after_restore(
-                    guarded_commit,
-                    cluster_id,
-                    saved_snapshot,
-                    snapshot_file.authority.as_ref(),
-                )
+            self.adopt_cluster_id(snapshot_file, cluster_id, recorded_id, record_revision)
                 .await?;
-            }
         }
         self.write_revocation_snapshot(snapshot_file, cluster_id).await
+    }
+
+    /// Records `cluster_id` in the store, on the first start or after a restore. A restored store is
+    /// repaired first. `recorded_id` is the ID that the store had at `record_revision`, if it had any.
+    async fn adopt_cluster_id(
+        &self,
+        snapshot_file: &mut RevocationSnapshotFile,
+        cluster_id: u64,
+        recorded_id: Option<u64>,
+        record_revision: i64,
+    ) -> Result<(), ApiError> {
+        snapshot_file.end_pause();
+        let mut saved_snapshot = self.read_revocation_snapshot(&snapshot_file.file)?;
+
+        // If the operator trusts the backup, the restored records serve as the snapshot.
+        let keep_credentials_marker = snapshot_file.file.with_file_name(KEEP_CREDENTIALS_FILE);
+        if saved_snapshot.is_none() && keep_credentials_marker.exists() {
+            let generation = self.policy_version().await?.generation;
+            let records = self.read_snapshot_records().await?;
+            saved_snapshot = Some(RevocationSnapshot {
+                cluster_id,
+                generation,
+                records,
+            });
+        }
+
+        // If neither the store nor the file has an ID, this is the first start. The current ID then counts as
+        // the previous ID, so the claim below records it and no repair follows.
+        let snapshot_id = saved_snapshot.as_ref().map(|saved| saved.cluster_id);
+        let previous_id = recorded_id.or(snapshot_id).unwrap_or(cluster_id);
+
+        // Claim the repair by writing the record, which gives it a new revision. The record still holds the
+        // previous ID, so that the restore is detected again if the repair is interrupted.
+        let previous_record = ClusterIdRecord {
+            v: VERSION,
+            cluster_id: previous_id,
+        };
+        let claim = Commit::default()
+            .guard(CLUSTER_ID_KEY, record_revision)
+            .put(CLUSTER_ID_KEY, &previous_record);
+        let claim_revision = self.store().commit(claim).await?;
+
+        let was_restored = previous_id != cluster_id;
+        if was_restored {
+            // Every transaction of the repair starts from this empty commit. They all fail once another
+            // replica has claimed the repair, so only one replica repairs at a time.
+            let guarded_commit = Commit::default().guard(CLUSTER_ID_KEY, claim_revision);
+            let authority = snapshot_file.authority.as_ref();
+            self.repair_after_restore(guarded_commit, cluster_id, saved_snapshot, authority)
+                .await?;
+        }
+        Ok(())
     }
 
     /// Returns `None` if the file is missing, or cannot be decrypted or parsed. A file in a newer format is
     /// an error.
     fn read_revocation_snapshot(&self, file: &Path) -> Result<Option<RevocationSnapshot>, ApiError> {
         let bytes = match std::fs::read(file) {
+            Ok(bytes) => bytes,
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(None),
-            bytes => bytes.map_err(|error| ApiError::internal("reading the revocation snapshot", error))?,
+            Err(error) => return Err(ApiError::internal("reading the revocation snapshot", error)),
         };
         let plaintext = self.inner.sealer.open(SEAL_PURPOSE.as_bytes(), &bytes);
         if let Some(plaintext) = &plaintext {
+            let version_field = "v";
             FORMAT
-                .check_json(file.display(), "v", plaintext)
+                .check_json(file.display(), version_field, plaintext)
                 .map_err(StoreError::from)?;
         }
         let saved_snapshot = plaintext.and_then(|plaintext| serde_json::from_slice(&plaintext).ok());
@@ -252,8 +268,8 @@ impl Aegis {
         write_private(&snapshot_file.file, &bytes)
             .map_err(|error| ApiError::internal("writing the revocation snapshot", error))?;
         snapshot_file.written_revision = head_revision;
-        snapshot_file.paused_until =
-            Some(Instant::now() + Duration::from_secs(bytes.len() as u64 / MAX_WRITE_BYTES_PER_SECOND));
+        let pause = Duration::from_secs(bytes.len() as u64 / MAX_WRITE_BYTES_PER_SECOND);
+        snapshot_file.paused_until = Some(Instant::now() + pause);
         // The marker applies only while there is no snapshot, so a failure to remove it is harmless.
         let _ = std::fs::remove_file(snapshot_file.file.with_file_name(KEEP_CREDENTIALS_FILE));
         Ok(())
@@ -261,19 +277,21 @@ impl Aegis {
 
     async fn serialize_revocation_snapshot(&self, cluster_id: u64) -> Result<Vec<u8>, ApiError> {
         let generation = self.policy_version().await?.generation;
-        // Build the JSON of a `RevocationSnapshot` by concatenating the stored values. Parsing the records of many
-        // users would take ten times the memory.
+        // Build the JSON of a `RevocationSnapshot` by concatenating the stored values. Parsing the records of
+        // many users would take ten times the memory. The result is:
+        // {"v":N,"cluster_id":N,"generation":N,"records":{"KEY":VALUE,"KEY":VALUE}}
         let head = format!(r#"{{"v":{VERSION},"cluster_id":{cluster_id},"generation":{generation}"#);
         let mut json_bytes = head.into_bytes();
-        let mut separator = "";
         json_bytes.extend(br#","records":{"#);
+        let mut separator = "";
         for prefix in SNAPSHOT_PREFIXES {
             for stored in self.store().list(prefix).await? {
                 // Validate the value first, because one damaged record would make the whole file unreadable.
                 stored.read::<serde::de::IgnoredAny>()?;
                 // The policy record holds only the generation, which is already in the head.
                 if stored.key != POLICY_KEY {
-                    json_bytes.extend(format!("{separator}{}:", Value::from(stored.key)).bytes());
+                    let quoted_key = Value::from(stored.key);
+                    json_bytes.extend(format!("{separator}{quoted_key}:").bytes());
                     json_bytes.extend(stored.value);
                     separator = ",";
                 }
@@ -308,7 +326,7 @@ impl Aegis {
         authority: Option<&Authority>,
     ) -> Result<(), ApiError> {
         let restored_generation = self.policy_version().await?.generation;
-        let present = self.read_snapshot_records().await?;
+        let restored = self.read_snapshot_records().await?;
         let usable_snapshot = saved_snapshot.filter(|saved| saved.generation >= restored_generation);
         let (generation, desired, summary) = match usable_snapshot {
             Some(saved) => (
@@ -317,7 +335,7 @@ impl Aegis {
                 "rights and credentials are as last seen",
             ),
             None => {
-                let remaining = self.revoke_all_credentials(present.clone(), authority).await;
+                let remaining = self.revoke_all_credentials(restored.clone(), authority).await;
                 let remaining =
                     remaining.map_err(|error| ApiError::internal("revoking credentials", error))?;
                 (
@@ -329,9 +347,10 @@ impl Aegis {
         };
 
         let changed_count = self
-            .write_record_differences(&guarded_commit, &present, &desired)
+            .write_record_differences(&guarded_commit, &restored, &desired)
             .await?;
 
+        // Finish in one transaction: end all sign-ins, record the new ID and announce the policy change.
         let cluster_id_record = ClusterIdRecord {
             v: VERSION,
             cluster_id,
@@ -344,12 +363,12 @@ impl Aegis {
             delete_prefixes: SIGN_IN_PREFIXES.map(str::to_owned).into(),
             ..guarded_commit
         };
-        let last = end_sign_ins
+        let final_commit = end_sign_ins
             .put(CLUSTER_ID_KEY, &cluster_id_record)
             .put(POLICY_KEY, &policy_record);
         let detail = format!("{summary} ({changed_count} records changed)");
         let revision = self
-            .commit(last.audit(&AuditActor::system(), "cluster.restored", "root", &detail))
+            .commit(final_commit.audit(&AuditActor::system(), "cluster.restored", "root", &detail))
             .await?;
         tracing::warn!(detail, "Chainfire was restored; all users must sign in again");
         self.authorizer()
@@ -428,6 +447,7 @@ impl Aegis {
         };
         records.insert(ROOT_KEY.to_owned(), json!(root));
 
+        // The backup may list CAs that were retired since. Trust only the CA in this node's own files.
         if let Some(authority) = authority {
             let authorities = AuthoritiesRecord::only(seal_authority(&self.inner.sealer, authority)?);
             records.insert(AUTHORITIES_KEY.to_owned(), json!(authorities));

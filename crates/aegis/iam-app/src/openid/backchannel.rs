@@ -3,6 +3,8 @@
 //! A logout record is written when a client with a logout URI signs a user in. A periodic scan compares these
 //! records with the sessions, so the client is notified regardless of what ended the sign-in, even after a
 //! crash. A session that merely expires causes no notification.
+//!
+//! A record's *grant* says which user signed in to which client, and from which browser session.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -10,7 +12,7 @@ use std::time::Duration;
 use hearth_service::clock::{now_ms, now_s};
 use hearth_service::error::ApiError;
 use hearth_service::http_client;
-use hearth_service::tasks::chain;
+use hearth_service::tasks::chain as error_chain;
 use hearth_types::Backoff;
 use iam_authn::openid::{LogoutClaims, sign_logout};
 use tokio::task::JoinSet;
@@ -31,7 +33,8 @@ const MAX_ATTEMPTS: u32 = 10;
 const MAX_BATCH: usize = 64;
 const TOKEN_LIFETIME_S: u64 = 120;
 
-/// A logout token whose delivery this server has claimed, by postponing the record's `retry_ms`.
+/// A logout token that this server is about to send. The server has claimed the delivery by postponing the
+/// record's `retry_ms`, so other replicas skip the record until then.
 struct Delivery {
     uri: String,
     token: String,
@@ -51,8 +54,8 @@ impl Aegis {
         let _ = tokio::time::timeout(SCAN_PERIOD, self.inner.openid.session_ended.notified()).await;
     }
 
-    /// Extends `commit`, which revokes a chain of refresh tokens, so that the chain's client is sent a logout
-    /// token.
+    /// Takes a `commit` that revokes a *chain*, the refresh tokens of one sign-in. Adds the write that marks
+    /// the sign-in as ended, so that the next scan notifies the client.
     pub(crate) async fn with_logout_of_chain(
         &self,
         commit: Commit,
@@ -88,31 +91,29 @@ impl Aegis {
             requests.spawn(async move { (delivery, request.send().await) });
         }
 
-        let mut confirmed = 0;
+        let mut acknowledged = 0;
         for (Delivery { record, revision, .. }, response) in requests.join_all().await {
-            let failure_reason = match response {
-                Ok(response) if response.status().is_success() => None,
-                Ok(response) => Some(response.status().to_string()),
-                Err(error) => Some(chain(&error.without_url()).to_string()),
+            let outcome = match response {
+                Ok(response) if response.status().is_success() => Ok(()),
+                Ok(response) => Err(response.status().to_string()),
+                Err(error) => Err(error_chain(&error.without_url()).to_string()),
             };
-            if let Some(error) = &failure_reason {
-                let client = record.grant.client_name.as_str();
-                let attempt = record.attempts;
-                tracing::warn!(
-                    client,
-                    attempt,
+            match &outcome {
+                Ok(()) => acknowledged += 1,
+                Err(error) => tracing::warn!(
+                    client = record.grant.client_name.as_str(),
+                    attempt = record.attempts,
                     of = MAX_ATTEMPTS,
                     error,
                     "back-channel logout failed"
-                );
-            } else {
-                confirmed += 1;
+                ),
             }
-            if failure_reason.is_none() || record.attempts >= MAX_ATTEMPTS {
+            let is_finished = outcome.is_ok() || record.attempts >= MAX_ATTEMPTS;
+            if is_finished {
                 self.delete_logout(&record, revision).await?;
             }
         }
-        Ok(confirmed)
+        Ok(acknowledged)
     }
 
     /// Scans the logout records, deletes the obsolete ones, and claims those that are due for delivery.
@@ -138,59 +139,81 @@ impl Aegis {
         for stored in &records {
             let mut record = stored.read::<LogoutRecord>()?;
             let revision = stored.mod_revision;
-            let session = match sessions.get(browser_key(&record.grant.browser).as_str()) {
+            let session_key = browser_key(&record.grant.browser);
+            let session = match sessions.get(session_key.as_str()) {
                 Some(stored_session) => Some(stored_session.read::<BrowserRecord>()?),
                 None => None,
             };
-            let end_ms = session
+            // A repeated sign-in may have extended the session. The record's copy of the expiry is used only
+            // once the session is gone.
+            let session_end_ms = session
                 .as_ref()
                 .map_or(record.session_end_ms, |session| session.end_ms);
 
             // The record is obsolete if the session has merely expired, or if no client is left to notify.
-            if !record.ended && now >= end_ms {
+            let has_merely_expired = !record.ended && now >= session_end_ms;
+            if has_merely_expired {
                 self.delete_logout(&record, revision).await?;
                 continue;
             }
             let client = clients.get(&record.grant.client).copied();
             let uri = client.and_then(|client| client.options.backchannel_logout_uri.clone());
-            let Some((client, uri)) = client.zip(uri) else {
+            let (Some(client), Some(uri)) = (client, uri) else {
                 self.delete_logout(&record, revision).await?;
                 continue;
             };
 
+            // While the user is signed in, only keep the record's copy of the expiry up to date.
             let is_still_signed_in =
                 !record.ended && session.is_some() && self.is_grant_valid(client, &record.grant)?;
             if is_still_signed_in {
-                // A repeated sign-in may have extended the session.
-                if record.session_end_ms != end_ms {
-                    record.session_end_ms = end_ms;
+                if record.session_end_ms != session_end_ms {
+                    record.session_end_ms = session_end_ms;
                     self.update_logout(&record, revision).await?;
                 }
-            } else if deliveries.len() == MAX_BATCH {
-                // The batch is full. Wake the next scan at once, to send the rest.
+                continue;
+            }
+
+            // The sign-in has ended, so the client must be notified.
+            if deliveries.len() == MAX_BATCH {
+                // Wake the next scan at once, to send the rest.
                 self.notify_session_ended();
                 break;
-            } else if now >= record.retry_ms {
-                let token = self.logout_token(client, &record).await?;
-                // Claim the delivery before sending it: other replicas skip the record until `retry_ms`.
-                record.retry_ms = now + duration_ms(RETRY_BACKOFF.delay(record.attempts));
-                record.ended = true;
-                record.attempts += 1;
-                let claim_revision = self.update_logout(&record, revision).await?;
-                if let Some(revision) = claim_revision {
-                    deliveries.push(Delivery {
-                        uri,
-                        token,
-                        record,
-                        revision,
-                    });
-                }
+            }
+            let is_due = now >= record.retry_ms;
+            if is_due && let Some(delivery) = self.claim_delivery(client, uri, record, revision, now).await? {
+                deliveries.push(delivery);
             }
         }
         Ok(deliveries)
     }
 
-    async fn logout_token(&self, client: &Client, record: &LogoutRecord) -> Result<String, ApiError> {
+    /// Signs a logout token, and claims its delivery. Returns `None` if another writer has changed the record
+    /// since `revision`.
+    async fn claim_delivery(
+        &self,
+        client: &Client,
+        uri: String,
+        mut record: LogoutRecord,
+        revision: i64,
+        now: u64,
+    ) -> Result<Option<Delivery>, ApiError> {
+        let token = self.sign_logout_token(client, &record).await?;
+        record.retry_ms = now + duration_ms(RETRY_BACKOFF.delay(record.attempts));
+        record.ended = true;
+        record.attempts += 1;
+        let Some(claim_revision) = self.update_logout(&record, revision).await? else {
+            return Ok(None);
+        };
+        Ok(Some(Delivery {
+            uri,
+            token,
+            record,
+            revision: claim_revision,
+        }))
+    }
+
+    async fn sign_logout_token(&self, client: &Client, record: &LogoutRecord) -> Result<String, ApiError> {
         let iat = now_s();
         let claims = LogoutClaims {
             iss: &record.issuer,

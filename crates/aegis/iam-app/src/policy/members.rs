@@ -4,6 +4,8 @@
 //! hides from users. Every service, even of an older release, treats a shard as an ordinary group, so role
 //! bindings and deny policies apply to all members.
 //!
+//! The `World` is the in-memory form of all users, groups and permissions.
+//!
 //! A member never moves between records. If a change to several shards is interrupted, some of the intended
 //! additions and removals have been applied, and no other member is affected.
 
@@ -22,19 +24,23 @@ use crate::store::Commit;
 /// Maximum number of direct members of a group.
 pub(crate) const MAX_MEMBERS: usize = 100_000;
 const MEMBERS_PER_RECORD: usize = 1000;
-/// The first 32 bits of a shard's ID. No other group's ID begins like this: it begins with the group's
-/// creation time, or with a zero byte if the group was imported.
+
+// A shard's 128-bit ID consists of the prefix (32 bits), a hash of its group's ID, and the shard's number.
+const GROUP_HASH_BITS: u32 = 88;
+const SHARD_NUMBER_BITS: u32 = 8;
+const PREFIX_SHIFT: u32 = GROUP_HASH_BITS + SHARD_NUMBER_BITS;
+/// The ID of an ordinary group never has this prefix. It begins with the group's creation time, or with a
+/// zero byte if the group was imported.
 const SHARD_ID_PREFIX: u128 = 0xffff_ffff;
 
 pub(crate) fn is_shard(id: PrincipalId) -> bool {
-    id.as_uuid().as_u128() >> 96 == SHARD_ID_PREFIX
+    id.as_uuid().as_u128() >> PREFIX_SHIFT == SHARD_ID_PREFIX
 }
 
-/// Returns all possible shard IDs of a group: the 32-bit prefix, 88 bits of the group ID's hash, and an 8-bit
-/// shard number.
+/// Returns all possible shard IDs of a group.
 fn shard_ids(group: PrincipalId) -> impl Iterator<Item = PrincipalId> {
-    let group_hash = digest(&group) >> (128 - 88);
-    let base = (SHARD_ID_PREFIX << 96) | (group_hash << 8);
+    let group_hash = digest(&group) >> (u128::BITS - GROUP_HASH_BITS);
+    let base = (SHARD_ID_PREFIX << PREFIX_SHIFT) | (group_hash << SHARD_NUMBER_BITS);
     // Numbering starts at 1, because the group's own record holds the first members.
     (1..MAX_MEMBERS / MEMBERS_PER_RECORD)
         .map(move |n| PrincipalId::from_uuid(Uuid::from_u128(base | n as u128)))
@@ -61,14 +67,14 @@ pub(crate) fn members(world: &World, id: PrincipalId) -> impl Iterator<Item = &S
 /// The groups that a subject is a direct member of.
 pub(crate) fn direct_groups(world: &World, subject: &Subject) -> BTreeSet<PrincipalId> {
     // A shard is a member of exactly one group: the one that it belongs to.
-    let owner = |id| {
+    let shard_to_group = |id| {
         if is_shard(id) {
             world.direct_groups(&Subject::Group(id)).next()
         } else {
             Some(id)
         }
     };
-    world.direct_groups(subject).filter_map(owner).collect()
+    world.direct_groups(subject).filter_map(shard_to_group).collect()
 }
 
 /// The groups that a subject is in, directly or through others.
@@ -83,19 +89,37 @@ pub(crate) fn all_groups(world: &World, subject: &Subject) -> Vec<PrincipalId> {
         .collect()
 }
 
-/// Returns whether the subject stays within the limit on group memberships if it joins `group`, even through
-/// a shard.
+/// Returns whether the subject stays within the limit on group memberships if it joins `group`. The subject
+/// may be placed in a shard, which counts as one more membership.
 pub(crate) fn can_join_group(world: &World, subject: &Subject, group: PrincipalId) -> bool {
     // Each list has the subject or group itself, followed by all the groups that it is in.
     let current = world.subjects_of(subject).unwrap_or_default();
     let gained = world.subjects_of(&Subject::Group(group)).unwrap_or_default();
     let after_joining: BTreeSet<&Subject> = current.iter().chain(&gained).collect();
-    // The subject is not a group but is counted too. That reserves one membership for a shard.
+    // The set has one entry too many, the subject itself. That entry stands in for the possible shard.
     after_joining.len() <= iam_authz::MAX_GROUPS_PER_PRINCIPAL
 }
 
+/// Returns the new members of one record: those of its `old` members that are still `desired`, and as many
+/// members as fit from `unplaced`, which is advanced past them.
+fn refill_record<'a>(
+    old: &[Subject],
+    desired: &HashSet<&Subject>,
+    unplaced: &mut impl Iterator<Item = &'a Subject>,
+) -> Vec<Subject> {
+    let mut record_members: Vec<_> = old
+        .iter()
+        .filter(|member| desired.contains(*member))
+        .cloned()
+        .collect();
+    let free_slots = MEMBERS_PER_RECORD.saturating_sub(record_members.len());
+    record_members.extend(unplaced.by_ref().take(free_slots).cloned());
+    record_members
+}
+
 impl Commit {
-    /// Adds the writes that turn the stored group `id` into `group`, for the records that change.
+    /// Adds the writes that turn the stored group `id` into `group`. Unchanged records are not written.
+    ///
     /// `group.members` lists all members, without shards and without duplicates.
     pub(crate) fn put_members(
         mut self,
@@ -112,25 +136,13 @@ impl Commit {
         let desired: HashSet<_> = group.members.iter().collect();
         let present: HashSet<_> = members(world, id).collect();
         let mut unplaced = group.members.iter().filter(|member| !present.contains(member));
-        // Returns the new members of one record: its old members that stay, and as many of the `unplaced`
-        // members as fit. Each call consumes the members that it places.
-        let mut retain_and_fill = |old: &[Subject]| {
-            let mut record_members: Vec<_> = old
-                .iter()
-                .filter(|member| desired.contains(member))
-                .cloned()
-                .collect();
-            let free_slots = MEMBERS_PER_RECORD.saturating_sub(record_members.len());
-            record_members.extend(unplaced.by_ref().take(free_slots).cloned());
-            record_members
-        };
 
         // The group's own record is filled first.
-        let mut own_record = Group {
+        let mut group_record = Group {
             name: group.name.clone(),
-            members: retain_and_fill(stored_members(world, id)),
+            members: refill_record(stored_members(world, id), &desired, &mut unplaced),
         };
-        // The shards are validated against `next_world`, which will have the group's new record.
+        // `next_world` follows the change as it is planned, so that the shards can be validated against it.
         let mut next_world = world.clone();
         let mut shards = Vec::new();
 
@@ -139,29 +151,30 @@ impl Commit {
             let is_linked = world
                 .direct_groups(&Subject::Group(shard))
                 .any(|owner| owner == id);
-            if !is_linked && world.group(shard).is_some() {
+            let is_orphaned = !is_linked && world.group(shard).is_some();
+            if is_orphaned {
                 // An interrupted change wrote this shard, but did not list it in the group's record. The
                 // shard's members are not members of the group, so treat the shard as empty.
                 next_world.remove_group(shard);
             }
 
-            let members = retain_and_fill(stored_members(&next_world, shard));
+            let members = refill_record(stored_members(&next_world, shard), &desired, &mut unplaced);
             if members.is_empty() {
                 self = self.delete_shard(world, shard);
             } else {
-                own_record.members.push(Subject::Group(shard));
+                group_record.members.push(Subject::Group(shard));
                 shards.push((shard, members));
             }
         }
         if shards.is_empty() {
-            // Without shards, preserve the order that the caller gave.
-            own_record.members.clone_from(&group.members);
+            // All members fit into the group's record, which then has them in the caller's order.
+            group_record.members.clone_from(&group.members);
         }
 
-        if world.group(id) != Some(&own_record) {
-            next_world.check_group(id, &own_record).map_err(graph_error)?;
-            next_world.put_group(id, own_record.clone());
-            self = self.change(world, &Change::PutGroup(id, own_record));
+        if world.group(id) != Some(&group_record) {
+            next_world.check_group(id, &group_record).map_err(graph_error)?;
+            next_world.put_group(id, group_record.clone());
+            self = self.change(world, &Change::PutGroup(id, group_record));
         }
         self.stage_shards(world, &next_world, group, shards)
     }
@@ -176,7 +189,8 @@ impl Commit {
         shards: Vec<(PrincipalId, Vec<Subject>)>,
     ) -> Result<Self, ApiError> {
         for (shard, members) in shards {
-            if stored_members(next_world, shard) == members {
+            let keeps_members = stored_members(next_world, shard) == members;
+            if keeps_members {
                 continue;
             }
 
@@ -189,6 +203,7 @@ impl Commit {
             record.name = format!("shard-{shard}")
                 .parse::<hearth_types::Name>()
                 .map_err(|error| ApiError::internal("naming a shard", error))?;
+            // An orphaned shard is missing from `next_world`, but may be stored with just these members.
             if world.group(shard) != Some(&record) {
                 self.staged
                     .push(Self::default().change(world, &Change::PutGroup(shard, record)));

@@ -5,6 +5,9 @@
 //! A user or group has a *name*, such as `Jane.Doe@example.org`, and a *label*: a form of that name which is
 //! a valid resource name. The `name` field of a `Principal` or `Group` holds the label. The profile stores
 //! the name, and only if the two differ.
+//!
+//! The `Snapshot` is this server's copy of the users, groups and permissions. The methods that this module
+//! adds to `Commit` compare a spec with the snapshot, and add only the writes that change something.
 
 use std::collections::BTreeMap;
 
@@ -31,7 +34,7 @@ pub(crate) struct UserSpec {
     pub(crate) disabled: bool,
     /// Revokes all sessions and API keys even if `disabled` does not change.
     pub(crate) revoke_tokens: bool,
-    /// The new user's ID was imported, so a deleted user may have had the same one.
+    /// The new user's ID comes from an import, so a user who was deleted earlier may have had the same ID.
     pub(crate) has_imported_id: bool,
     pub(crate) profile: ProfileRecord,
 }
@@ -78,12 +81,14 @@ impl UserSpec {
     /// Ensures that only one user has an address as verified. An unverified address cannot be used to sign in
     /// or to receive reset links.
     ///
-    /// If this user's address is confirmed but another user has it already, it is marked as unverified and
-    /// copied to `shared_email`. A later call finds it there, and marks it as verified once it is free.
+    /// An address is *confirmed* if a directory or an import has vouched for it. If another user already has
+    /// that address as verified, this user's stays unverified, and `shared_email` remembers that it is
+    /// confirmed. A later call can then verify the address once the other user has given it up.
     pub(crate) fn resolve_email_conflict(&mut self, snapshot: &Snapshot, id: PrincipalId) {
         let profile = &mut self.profile;
         let was_confirmed_earlier = profile.shared_email == profile.email;
         let is_confirmed = profile.email_verified || was_confirmed_earlier;
+
         profile.email_verified = false;
         profile.shared_email = None;
         if is_confirmed && let Some(email) = &profile.email {
@@ -104,11 +109,11 @@ impl UserSpec {
         id: PrincipalId,
         user: &ExternalUser,
     ) {
-        let valid_or_none = |text: &Option<String>| clean_text("name", text.as_deref()).unwrap_or_default();
+        let valid_or_none = |text: &Option<String>| clean_text("name", text.as_deref()).ok().flatten();
         self.profile.display_name = valid_or_none(&user.display_name);
         self.profile.given_name = valid_or_none(&user.given_name);
         self.profile.family_name = valid_or_none(&user.family_name);
-        self.profile.email = clean_email(user.email.as_deref()).unwrap_or_default();
+        self.profile.email = clean_email(user.email.as_deref()).ok().flatten();
         self.profile.email_verified = user.email_verified;
         self.profile.shared_email = None;
         self.resolve_email_conflict(snapshot, id);
@@ -170,8 +175,8 @@ fn refuse_taken_email(snapshot: &Snapshot, id: PrincipalId, email: &str) -> Resu
     }
 }
 
-/// Validates a name, and returns its stored form and its label. Fails if another user or group has the same
-/// name or a confusable one.
+/// Validates a name, and returns the validated name and its label. Fails if another principal of the same
+/// `kind` has the same name or a confusable one.
 fn check_new_name(
     snapshot: &Snapshot,
     id: PrincipalId,
@@ -195,7 +200,7 @@ fn check_new_name(
         NameKind::User => find_user(snapshot, name).map(|(id, _)| id),
         NameKind::Group => find_group(snapshot, name).map(|(id, _)| id),
     };
-    let conflict = |message| Err(ApiError::new(ErrorKind::AlreadyExists, message));
+    let already_exists = |message| Err(ApiError::new(ErrorKind::AlreadyExists, message));
 
     // Neither the name nor its label may already find another user or group.
     for form in [name.as_str(), label.as_str()] {
@@ -203,7 +208,7 @@ fn check_new_name(
             && other != id
         {
             let other_name = snapshot.name_of(other).unwrap_or_default();
-            return conflict(format!("{noun} `{other_name}` already exists"));
+            return already_exists(format!("{noun} `{other_name}` already exists"));
         }
     }
 
@@ -214,7 +219,7 @@ fn check_new_name(
         .filter(|other| *other != id && is_same_kind(*other))
         .filter_map(|other| snapshot.name_of(other));
     match others.find(|other| names::confusable(&name, other)) {
-        Some(other) => conflict(format!(
+        Some(other) => already_exists(format!(
             "`{name}` looks like the existing {noun} `{other}`; choose another name"
         )),
         None => Ok((name, label)),
@@ -235,10 +240,51 @@ fn assign_name(
     Ok(label)
 }
 
-/// Only the profiles that SCIM has written have a modification time. Other profiles are left without one.
+/// Updates a profile's modification time, if it has one. Only the profiles that SCIM has written do.
 fn update_modified_time(profile: &mut ProfileRecord) {
     if profile.modified_ms.is_some() {
         profile.modified_ms = Some(now_ms());
+    }
+}
+
+/// Returns whether a profile has nothing but its format version.
+fn is_empty_profile(profile: &ProfileRecord) -> bool {
+    let mut empty = ProfileRecord::default();
+    empty.v = profile.v;
+    *profile == empty
+}
+
+/// Trims and validates the texts in a user's profile. A verified address must not be another user's.
+fn clean_user_profile(
+    snapshot: &Snapshot,
+    id: PrincipalId,
+    profile: &mut ProfileRecord,
+) -> Result<(), ApiError> {
+    profile.display_name = clean_text("display name", profile.display_name.as_deref())?;
+    profile.given_name = clean_text("given name", profile.given_name.as_deref())?;
+    profile.family_name = clean_text("family name", profile.family_name.as_deref())?;
+    profile.external_id = clean_text("external ID", profile.external_id.as_deref())?;
+    profile.email = clean_email(profile.email.as_deref())?;
+    match &profile.email {
+        Some(email) if profile.email_verified => refuse_taken_email(snapshot, id, email)?,
+        _ => profile.email_verified = false,
+    }
+    Ok(())
+}
+
+/// Returns the user's epoch after the change. Credentials carry the epoch at the time of their issue, so
+/// raising the epoch revokes them. `old` is `None` for a new user.
+fn next_epoch(old: Option<&Principal>, spec: &UserSpec) -> u64 {
+    let Some(old) = old else {
+        // A deleted user may have had an imported ID, and that user's credentials must stay invalid. The
+        // current time is higher than any epoch that the deleted user reached.
+        return if spec.has_imported_id { now_ms() } else { 1 };
+    };
+    let revokes_credentials = spec.revoke_tokens || old.disabled != spec.disabled;
+    if revokes_credentials {
+        old.epoch + 1
+    } else {
+        old.epoch
     }
 }
 
@@ -258,6 +304,8 @@ impl Commit {
         next
     }
 
+    /// Applies the writes to `snapshot`. The `staged` writes, which are earlier transactions of a change that
+    /// is too large for one, come first.
     pub(crate) fn apply_to(&self, snapshot: &mut Snapshot) {
         for stage in &self.staged {
             stage.apply_to(snapshot);
@@ -282,9 +330,7 @@ impl Commit {
         if old.is_some_and(|old| old.v > VERSION) {
             return Err(StoreError::Record(profile_key(id)).into());
         }
-        // The default profile has the format version 0, so the comparison uses that version.
-        profile.v = 0;
-        let is_empty = profile == ProfileRecord::default();
+        let is_empty = is_empty_profile(&profile);
         profile.v = VERSION;
         if old != Some(&profile) {
             update_modified_time(&mut profile);
@@ -321,30 +367,13 @@ impl Commit {
             Some(old) if keeps_name => old.name.clone(),
             _ => assign_name(snapshot, id, &spec.name, NameKind::User, &mut profile)?,
         };
-        profile.display_name = clean_text("display name", profile.display_name.as_deref())?;
-        profile.given_name = clean_text("given name", profile.given_name.as_deref())?;
-        profile.family_name = clean_text("family name", profile.family_name.as_deref())?;
-        profile.external_id = clean_text("external ID", profile.external_id.as_deref())?;
-        profile.email = clean_email(profile.email.as_deref())?;
-        match &profile.email {
-            Some(email) if profile.email_verified => refuse_taken_email(snapshot, id, email)?,
-            _ => profile.email_verified = false,
-        }
+        clean_user_profile(snapshot, id, &mut profile)?;
 
-        // Credentials carry the user's epoch at the time of their issue. Raising the epoch revokes them.
-        let epoch = match old {
-            Some(old) if spec.revoke_tokens || old.disabled != spec.disabled => old.epoch + 1,
-            Some(old) => old.epoch,
-            // A deleted user may have had this imported ID, and that user's credentials must stay invalid.
-            // The current time is higher than any epoch that the deleted user reached.
-            None if spec.has_imported_id => now_ms(),
-            None => 1,
-        };
         let user = Principal {
             kind: PrincipalKind::User,
             name: label,
             disabled: spec.disabled,
-            epoch,
+            epoch: next_epoch(old, spec),
             project: None,
             boundary: old.and_then(|old| old.boundary),
         };
@@ -446,13 +475,14 @@ impl Commit {
     ) -> Result<Self, ApiError> {
         let member = Subject::User(user);
         let current = direct_groups(snapshot.world(), &member);
-        for (&id, &is_member) in desired {
-            if snapshot.world().group(id).is_none() || current.contains(&id) == is_member {
+        for (&id, &should_be_member) in desired {
+            let is_deleted = snapshot.world().group(id).is_none();
+            if is_deleted || current.contains(&id) == should_be_member {
                 continue;
             }
             let mut spec = GroupSpec::current(snapshot, id);
             spec.members.retain(|other| *other != member);
-            if is_member {
+            if should_be_member {
                 spec.members.push(member.clone());
             }
             self = self.put_group(snapshot, id, &spec)?;

@@ -28,13 +28,16 @@ use crate::policy::paths::find_organisation;
 use crate::policy::writes::MAX_BINDINGS_PER_TXN;
 use crate::store::records::VERSION;
 use crate::store::user_records::{DELETED_PROJECTS, DeletedProjectRecord};
-use crate::store::{Commit, StoreError};
+use crate::store::{ABSENT_REVISION, Commit, StoreError};
+
+/// The deletion time of a project that has no stored tombstone.
+const UNKNOWN_DELETION_MS: u64 = 0;
 
 /// The record of a deleted project.
 pub(crate) struct Tombstone {
     name: Name,
     record: DeletedProjectRecord,
-    /// The record's revision, or 0 if it is not stored.
+    /// The record's revision, or [`ABSENT_REVISION`] if it is not stored.
     revision: i64,
 }
 
@@ -44,22 +47,22 @@ pub(crate) fn tombstone_key(name: &Name, id: ProjectId) -> String {
 
 impl Tombstone {
     /// Creates a tombstone that is not stored, for a project that has stranded resources but no tombstone.
-    /// This happens when a restore of Chainfire from a backup brings back the resources of a purged project.
+    /// This happens when the cluster's store is restored from a backup that has a purged project's resources.
     fn unrecorded(id: ProjectId) -> Self {
-        let organisation = OrganisationId::from_uuid(Uuid::nil());
+        let unknown_organisation = OrganisationId::from_uuid(Uuid::nil());
         let record = DeletedProjectRecord {
             v: VERSION,
             id,
-            organisation,
+            organisation: unknown_organisation,
             folder: None,
-            deleted_ms: 0,
+            deleted_ms: UNKNOWN_DELETION_MS,
             bindings: Vec::new(),
             purging: false,
         };
         Self {
             name: placeholder_name(id),
             record,
-            revision: 0,
+            revision: ABSENT_REVISION,
         }
     }
 
@@ -111,11 +114,12 @@ fn has_subject_and_role(world: &World, binding: &BindingRecord) -> bool {
     has_subject && has_role
 }
 
-/// Returns the changes that recreate those saved role bindings that the caller could create by hand.
-/// `restored` is the policy with the project already in it.
+/// Returns the changes that recreate the tombstone's role bindings. A binding is left out if its subject or
+/// role is gone, or if the caller would not be allowed to create it.
+/// `restored_snapshot` is the policy with the project already in it.
 fn restorable_bindings(
     context: &OpContext,
-    restored: &Snapshot,
+    restored_snapshot: &Snapshot,
     record: &DeletedProjectRecord,
 ) -> Vec<Change> {
     let mut changes = Vec::new();
@@ -123,7 +127,7 @@ fn restorable_bindings(
         return changes;
     }
     for (id, saved) in &record.bindings {
-        if !has_subject_and_role(restored.world(), saved) {
+        if !has_subject_and_role(restored_snapshot.world(), saved) {
             continue;
         }
         let change = Change::PutBinding(Binding {
@@ -133,11 +137,72 @@ fn restorable_bindings(
             node: saved.node,
             condition: saved.condition.clone(),
         });
-        if refuse_escalation(context, restored, &change).is_ok() {
+        if refuse_escalation(context, restored_snapshot, &change).is_ok() {
             changes.push(change);
         }
     }
     changes
+}
+
+/// The result of the first transaction of a restore.
+struct RestoredProject {
+    view: ProjectView,
+    /// The role bindings that did not fit into that transaction.
+    remaining_bindings: Vec<Change>,
+}
+
+/// Plans the first transaction of a restore. It replaces the tombstone with a project called `name`, and
+/// restores as many role bindings as fit.
+fn plan_restore(
+    context: &OpContext,
+    snapshot: &Snapshot,
+    tombstone: &Tombstone,
+    name: &Name,
+    options: &UndeleteOptions,
+) -> Result<Plan<RestoredProject>, ApiError> {
+    let world = snapshot.world();
+    let record = &tombstone.record;
+    let id = record.id;
+    if world.project_by_name(name).is_some() {
+        return Err(already_exists("project", name).hint(format!(
+            "restore it under another name: `hearth project undelete {id} --name NAME`"
+        )));
+    }
+
+    let project = restored_project(snapshot, record, name)?;
+    let change = Change::PutProject(id, project.clone());
+    authorize_change(context, snapshot, &change, ApiError::from)?;
+    let view = project_view(snapshot, id, &project);
+
+    let mut restored_snapshot = snapshot.clone();
+    restored_snapshot.world_mut().put_project(id, project);
+    let bindings = if options.without_bindings {
+        Vec::new()
+    } else {
+        restorable_bindings(context, &restored_snapshot, record)
+    };
+    let (first_batch, remaining) = bindings.split_at(bindings.len().min(MAX_BINDINGS_PER_TXN));
+
+    // The deletion left a marker at `closed_key`, which stops the project from accepting new resources.
+    let commit = tombstone
+        .guarded_commit()
+        .change(world, &change)
+        .delete(tombstone.key())
+        .delete(closed_key(id));
+    Ok(Plan {
+        value: RestoredProject {
+            view,
+            remaining_bindings: remaining.to_vec(),
+        },
+        commit: commit.changes(world, first_batch),
+        action: "iam.project.create",
+        target: format!("project/{id}"),
+        detail: format!(
+            "{name}, restored with {} of {} role bindings",
+            bindings.len(),
+            record.bindings.len()
+        ),
+    })
 }
 
 /// Places a restored project where it was. A deleted organisation is replaced by the default one, and a
@@ -179,7 +244,7 @@ impl Aegis {
     }
 
     /// Finds the deleted project with this ID, or the most recently deleted one with this name.
-    async fn tombstone(&self, id_or_name: &str) -> Result<Tombstone, ApiError> {
+    async fn find_tombstone(&self, id_or_name: &str) -> Result<Tombstone, ApiError> {
         let id = id_or_name.parse::<ProjectId>().ok();
         let latest = self
             .tombstones()
@@ -206,13 +271,13 @@ impl Aegis {
     ) -> Result<Vec<DeletedProject>, ApiError> {
         self.catch_up().await?;
         for resources in stranded.values_mut() {
-            // A count of `None` is unknown, so the resource is kept.
+            // Drop the kinds that are known to be unused. A kind whose count is unknown (`None`) stays.
             resources.retain(|resource| resource.used != Some(0));
         }
-        // A service whose copy of the policy lags behind takes a new project for a deleted one. This server's
-        // copy has just caught up, so drop the projects that exist in it.
-        stranded
-            .retain(|id, resources| !resources.is_empty() && self.authorizer().project_by_id(*id).is_none());
+        // A service that has not yet heard of a new project reports its resources as stranded. This server
+        // has just caught up with the store, so it can drop such projects.
+        let is_deleted = |id: ProjectId| self.authorizer().project_by_id(id).is_none();
+        stranded.retain(|id, resources| !resources.is_empty() && is_deleted(*id));
 
         let mut projects = Vec::new();
         for Tombstone { name, record, .. } in self.tombstones().await? {
@@ -224,12 +289,11 @@ impl Aegis {
             ));
         }
         // The remaining resources belong to projects without a tombstone.
-        let unknown_deletion_ms = 0;
         for (id, resources) in stranded {
             projects.push(DeletedProject::new(
                 id,
                 placeholder_name(id),
-                unknown_deletion_ms,
+                UNKNOWN_DELETION_MS,
                 resources,
             ));
         }
@@ -257,10 +321,9 @@ impl Aegis {
         // Fail fast if this server's copy of the policy is stale, as it is when the store has no quorum.
         self.authorizer().check_freshness("iam.project.delete")?;
         // Do not call the services if there is no tombstone at all.
-        let first_tombstone = self
-            .store()
-            .list_from(DELETED_PROJECTS, DELETED_PROJECTS, 1)
-            .await?;
+        let start_key = DELETED_PROJECTS;
+        let limit = 1;
+        let first_tombstone = self.store().list_from(DELETED_PROJECTS, start_key, limit).await?;
         if first_tombstone.is_empty() {
             return Ok(Vec::new());
         }
@@ -270,8 +333,8 @@ impl Aegis {
         Ok(projects)
     }
 
-    /// Returns whether a deleted project had this name. If so, it first waits until no service stores
-    /// anything under the name.
+    /// Makes the other services release `name` if a deleted project had it, so that a new project can take
+    /// it. Returns whether a deleted project had the name.
     pub(crate) async fn release_former_name(&self, name: &Name) -> Result<bool, ApiError> {
         let prefix = format!("{DELETED_PROJECTS}{name}/");
         if self.store().list(&prefix).await?.is_empty() {
@@ -299,7 +362,7 @@ impl Aegis {
         options: &UndeleteOptions,
     ) -> Result<WithRevision<ProjectView>, ApiError> {
         context.check("iam.project.create", &ResourceRef::Root)?;
-        let tombstone = self.tombstone(id_or_name).await?;
+        let tombstone = self.find_tombstone(id_or_name).await?;
         let record = &tombstone.record;
         let name = options.name.as_ref().unwrap_or(&tombstone.name);
         let id = record.id;
@@ -317,52 +380,19 @@ impl Aegis {
         // Remove the role bindings that the deletion left behind. They would otherwise take effect again.
         self.remove_dangling_bindings(context, id).await?;
 
-        // The first transaction replaces the tombstone with the project, and restores as many role bindings
-        // as fit. Its result is the project's view and the bindings that did not fit.
         let plan = |snapshot: &Snapshot| {
-            let world = snapshot.world();
-            if world.project(id).is_some() {
+            let is_already_restored = snapshot.world().project(id).is_some();
+            if is_already_restored {
                 return Err(not_found(id_or_name));
             }
-            if world.project_by_name(name).is_some() {
-                return Err(already_exists("project", name).hint(format!(
-                    "restore it under another name: `hearth project undelete {id} --name NAME`"
-                )));
-            }
-
-            let project = restored_project(snapshot, record, name)?;
-            let change = Change::PutProject(id, project.clone());
-            authorize_change(context, snapshot, &change, ApiError::from)?;
-            let view = project_view(snapshot, id, &project);
-            let mut restored_snapshot = snapshot.clone();
-            restored_snapshot.world_mut().put_project(id, project);
-            let bindings = if options.without_bindings {
-                Vec::new()
-            } else {
-                restorable_bindings(context, &restored_snapshot, record)
-            };
-            // Deleting `closed_key` lets the project accept new resources again.
-            let commit = tombstone
-                .guarded_commit()
-                .change(world, &change)
-                .delete(tombstone.key())
-                .delete(closed_key(id));
-            let (first_batch, remaining) = bindings.split_at(bindings.len().min(MAX_BINDINGS_PER_TXN));
-            Ok(Plan {
-                value: (view, remaining.to_vec()),
-                commit: commit.changes(world, first_batch),
-                action: "iam.project.create",
-                target: format!("project/{id}"),
-                detail: format!(
-                    "{name}, restored with {} of {} role bindings",
-                    bindings.len(),
-                    record.bindings.len()
-                ),
-            })
+            plan_restore(context, snapshot, &tombstone, name, options)
         };
-        let first_result = self.mutate(context, plan).await?;
-        let mut revision = first_result.revision;
-        let (view, remaining_bindings) = first_result.value;
+        let first_transaction = self.mutate(context, plan).await?;
+        let mut revision = first_transaction.revision;
+        let RestoredProject {
+            view,
+            remaining_bindings,
+        } = first_transaction.value;
         self.announce_project_change().await;
 
         // Further transactions restore the remaining role bindings.
@@ -384,22 +414,8 @@ impl Aegis {
         })
     }
 
-    /// Destroys everything that was retained for restoring an empty deleted project.
-    ///
-    /// The tombstone is marked `purging` before any service deletes data, and is removed last. An interrupted
-    /// purge can therefore be repeated, and a partly purged project cannot be restored.
-    ///
-    /// # Errors
-    /// 412 if the project still has resources.
-    #[hearth_service::boxed]
-    pub async fn purge_project(&self, context: &OpContext, id: &str) -> Result<WithRevision<()>, ApiError> {
-        context.check("iam.project.delete", &ResourceRef::Root)?;
-        context.check("vmc.backup.delete", &ResourceRef::Root)?;
-        let id: ProjectId = id.parse().map_err(|_| not_found(id))?;
-        let mut tombstone = self.tombstone(&id.to_string()).await?;
-        self.sync_project_names().await?;
-
-        // The project must be empty.
+    /// Fails if a deleted project has resources that block a purge, or backups that cannot be reached.
+    async fn check_purgeable(&self, id: ProjectId) -> Result<(), ApiError> {
         let remaining = self.blocking_resources(id).await?;
         if !remaining.is_empty() {
             let message = format!(
@@ -413,19 +429,41 @@ impl Aegis {
             );
         }
 
-        // Backups do not block the purge, which deletes them. Their targets must respond for that.
-        let backups = self
+        // Backups do not block the purge, because the purge deletes them. It can do so only if the targets
+        // that store them respond. If a target does not, the number of backups is unknown.
+        let backup_usage = self
             .usage(id, &[ResourceKind::Backups])
             .await?
             .require_complete()?;
-        // `used` is `None` if the service could not count the backups.
-        if backups.values().flatten().any(|backups| backups.used.is_none()) {
+        let is_count_unknown = backup_usage
+            .values()
+            .flatten()
+            .any(|backups| backups.used.is_none());
+        if is_count_unknown {
             return Err(ApiError::new(
                 ErrorKind::FailedPrecondition,
                 "a backup target of the project is not responding",
             )
             .hint("find it with `hearth backup target check`, then repair or delete it"));
         }
+        Ok(())
+    }
+
+    /// Destroys everything that was retained for restoring an empty deleted project.
+    ///
+    /// The tombstone is marked `purging` before any service deletes data, and is removed last. An interrupted
+    /// purge can therefore be repeated, and a partly purged project cannot be restored.
+    ///
+    /// # Errors
+    /// 412 if the project still has resources.
+    #[hearth_service::boxed]
+    pub async fn purge_project(&self, context: &OpContext, id: &str) -> Result<WithRevision<()>, ApiError> {
+        context.check("iam.project.delete", &ResourceRef::Root)?;
+        context.check("vmc.backup.delete", &ResourceRef::Root)?;
+        let id: ProjectId = id.parse().map_err(|_| not_found(id))?;
+        let mut tombstone = self.find_tombstone(&id.to_string()).await?;
+        self.sync_project_names().await?;
+        self.check_purgeable(id).await?;
         self.remove_dangling_bindings(context, id).await?;
 
         // Mark the tombstone, let the services delete their data, and then remove the tombstone.

@@ -1,4 +1,6 @@
 //! The default quota and per-project limits. Each service enforces the limits for its own resource kinds.
+//! Aegis, this service, stores the limits and enforces them for service accounts, role bindings and deny
+//! policies.
 //!
 //! A project's limit for a kind is its own limit if it has one, and otherwise the default.
 //!
@@ -27,7 +29,7 @@ const GET_ACTION: &str = "vmc.quota.get";
 const SET_ACTION: &str = "vmc.quota.set";
 /// This key exists once floors have been set for the projects that predate the default quota.
 const MIGRATED_KEY: &str = "/aegis/v1/migrations/default-quota";
-/// A project that predates the default quota may grow to this multiple of its usage.
+/// A project that predates the default quota may grow to this multiple of its usage, its *headroom*.
 const UPGRADE_HEADROOM: u64 = 2;
 /// When a default is lowered, a project keeps only what it already uses.
 const NO_HEADROOM: u64 = 1;
@@ -52,14 +54,23 @@ impl FloorReason<'_> {
         }
     }
 
-    /// The default limit to compare the usage with, or `None` if the resource needs no floor.
-    fn default_limit(self, resource: &ResourceQuota) -> Option<u64> {
+    /// The default limit that a floor must exceed to be needed, or `None` if the resource needs no floor.
+    fn limit_to_exceed(self, resource: &ResourceQuota) -> Option<u64> {
         let kind = ResourceKind::named(&resource.kind)?;
         match self {
             Self::LoweredDefaults(defaults) => defaults.get(kind),
             Self::Upgrade if resource.is_default => resource.limit,
             // The project has a limit of its own.
             Self::Upgrade => None,
+        }
+    }
+
+    /// Returns whether a project's earlier floor for the kind `name` is discarded when floors are set for
+    /// `kinds`. Lowering the default of a kind discards its floors, whereas the upgrade discards none.
+    fn discards_floor(self, kinds: &[ResourceKind], name: &str) -> bool {
+        match self {
+            Self::LoweredDefaults(_) => kinds.iter().any(|kind| kind.info().name == name),
+            Self::Upgrade => false,
         }
     }
 }
@@ -94,7 +105,10 @@ pub(crate) fn check_quota(
 
 /// Validates an update of a project's quota, or of the default quota if `project` is `None`. Returns the
 /// resource kinds that the update names.
-fn validate(update: &ResourceQuotasUpdate, project: Option<&str>) -> Result<Vec<ResourceKind>, ApiError> {
+fn validate_update(
+    update: &ResourceQuotasUpdate,
+    project: Option<&str>,
+) -> Result<Vec<ResourceKind>, ApiError> {
     let mut kinds = Vec::new();
     for name in update.limits.keys().chain(&update.unlimited).chain(&update.reset) {
         let kind = ResourceKind::named(name).ok_or_else(|| {
@@ -108,6 +122,7 @@ fn validate(update: &ResourceQuotasUpdate, project: Option<&str>) -> Result<Vec<
 
         let info = kind.info();
         let limit = update.limits.get(name);
+        // Only the kinds that are limited per project have a default.
         let is_per_user = info.default.is_none();
         if is_per_user {
             return Err(invalid(format!(
@@ -115,8 +130,8 @@ fn validate(update: &ResourceQuotasUpdate, project: Option<&str>) -> Result<Vec<
                 info.noun
             )));
         }
-        // Aegis stores only the default of a kind that has a `limit_route`. A project's own limit is set
-        // through that route of PlasmaVMC, the VM service.
+        // For some kinds, Aegis stores only the default. PlasmaVMC, the VM service, stores a project's own
+        // limit. Such a kind has a `limit_route`, the path in PlasmaVMC's API that sets the limit.
         if limit.is_some()
             && let Some(project) = project
             && let Some(route) = info.limit_route
@@ -140,7 +155,7 @@ fn validate(update: &ResourceQuotasUpdate, project: Option<&str>) -> Result<Vec<
 
 /// Applies an update to a record. In `record.limits`, an entry of `None` means unlimited, and a kind without
 /// an entry has the default limit.
-fn apply(update: &ResourceQuotasUpdate, record: &mut QuotaRecord) {
+fn apply_update(update: &ResourceQuotasUpdate, record: &mut QuotaRecord) {
     record.limits.retain(|name, _| !update.reset.contains(name));
     record.floors.retain(|name, _| !update.reset.contains(name));
     for (name, limit) in &update.limits {
@@ -169,8 +184,8 @@ impl Aegis {
         Ok(Limits::new(defaults, project_quota))
     }
 
-    /// Returns the limits to pass to [`check_quota`] for the scope with this path. If the scope is not a
-    /// project, the result is a placeholder that [`check_quota`] ignores.
+    /// Returns the limits to pass to [`check_quota`] for the scope with this path. Only projects have quotas.
+    /// For any other scope, such as a folder, the result is a placeholder that [`check_quota`] ignores.
     pub(crate) async fn limits_for_scope(&self, scope: &str) -> Result<Limits, ApiError> {
         match parse_scope(&self.authorizer().snapshot(), scope) {
             Ok(Node::Project(project)) => self.limits(project).await,
@@ -200,6 +215,7 @@ impl Aegis {
         Ok(responses)
     }
 
+    /// Describes a project's limits and usage, or the default quota if `project` is `None`.
     async fn quotas_view(&self, project: Option<ProjectId>) -> Result<ResourceQuotas, ApiError> {
         let kinds = self.offered_kinds();
         let mut view = ResourceQuotas::default();
@@ -251,36 +267,53 @@ impl Aegis {
     ) -> Result<ResourceQuotas, ApiError> {
         self.catch_up().await?;
         context.check(SET_ACTION, &ResourceRef::Root)?;
-        let find_project = |name: &str| {
-            let parsed_name = name.parse().ok();
-            match parsed_name.and_then(|parsed_name| self.authorizer().project(&parsed_name)) {
-                Some(project) => Ok(project.id),
-                None => Err(no_such("project", name)),
-            }
+        let project_id = match project {
+            Some(name) => Some(self.project_id_by_name(name)?),
+            None => None,
         };
-        let id = project.map(find_project).transpose()?;
         let actor = AuditActor::from_context(context);
-        let mut kinds = validate(update, project)?;
+        let kinds = validate_update(update, project)?;
 
-        let is_default_quota = id.is_none();
+        let is_default_quota = project_id.is_none();
         if is_default_quota {
-            let (mut record, _) = self.quota_record(DEFAULT_QUOTA_KEY).await?;
-            let old = Limits::new(record.clone(), QuotaRecord::default());
-            apply(update, &mut record);
-            let new = Limits::new(record, QuotaRecord::default());
-            // For each lowered default, first protect the projects that already use more.
-            let is_lowered = |kind: &ResourceKind| {
-                let old_limit = old.get(*kind).unwrap_or(UNLIMITED);
-                let new_limit = new.get(*kind).unwrap_or(UNLIMITED);
-                new_limit < old_limit
-            };
-            kinds.retain(is_lowered);
-            self.set_floors(&actor, FloorReason::LoweredDefaults(&new), &kinds)
+            self.set_floors_for_lowered_defaults(&actor, update, kinds)
                 .await?;
         }
-        self.edit_quota(&actor, id, &|record| apply(update, record))
+        self.edit_quota(&actor, project_id, &|record| apply_update(update, record))
             .await?;
-        self.quotas_view(id).await
+        self.quotas_view(project_id).await
+    }
+
+    fn project_id_by_name(&self, name: &str) -> Result<ProjectId, ApiError> {
+        let parsed_name = name.parse().ok();
+        match parsed_name.and_then(|parsed_name| self.authorizer().project(&parsed_name)) {
+            Some(project) => Ok(project.id),
+            None => Err(no_such("project", name)),
+        }
+    }
+
+    /// Runs before `update` changes the default quota of `kinds`. For each default that it lowers, gives a
+    /// floor to the projects that already use more.
+    async fn set_floors_for_lowered_defaults(
+        &self,
+        actor: &AuditActor,
+        update: &ResourceQuotasUpdate,
+        mut kinds: Vec<ResourceKind>,
+    ) -> Result<(), ApiError> {
+        // Apply the update to a copy of the record, only to compare the limits.
+        let (mut record, _) = self.quota_record(DEFAULT_QUOTA_KEY).await?;
+        let old = Limits::new(record.clone(), QuotaRecord::default());
+        apply_update(update, &mut record);
+        let new = Limits::new(record, QuotaRecord::default());
+
+        let is_lowered = |kind: &ResourceKind| {
+            let old_limit = old.get(*kind).unwrap_or(UNLIMITED);
+            let new_limit = new.get(*kind).unwrap_or(UNLIMITED);
+            new_limit < old_limit
+        };
+        kinds.retain(is_lowered);
+        self.set_floors(actor, FloorReason::LoweredDefaults(&new), &kinds)
+            .await
     }
 
     /// Edits a project's quota record, or the default quota for `None`. A record that becomes empty is
@@ -321,6 +354,9 @@ impl Aegis {
     }
 
     /// Sets a floor for every project whose usage, with headroom, exceeds the default limit.
+    ///
+    /// # Errors
+    /// `FailedPrecondition` if some usage is unknown. All other floors have been set in that case.
     async fn set_floors(
         &self,
         actor: &AuditActor,
@@ -337,47 +373,46 @@ impl Aegis {
             .projects()
             .map(|(id, _)| id)
             .collect();
-        // The description of a resource whose usage is unknown, if there is any.
-        let mut unmeasured = None;
+        let mut unmeasured_resource = None;
         for project in projects {
             let mut floors = BTreeMap::new();
             let mut inventory = self.usage(project, kinds).await?.require_complete()?;
             for resource in inventory.remove(&project).unwrap_or_default() {
                 let Some(used) = resource.used else {
                     // Set the other floors first, and fail at the end.
-                    unmeasured = Some(resource.description);
+                    unmeasured_resource = Some(resource.description);
                     continue;
                 };
                 let floor = used.saturating_mul(reason.headroom());
-                if reason
-                    .default_limit(&resource)
-                    .is_some_and(|default| floor > default)
+                if let Some(default_limit) = reason.limit_to_exceed(&resource)
+                    && floor > default_limit
                 {
                     floors.insert(resource.kind, floor);
                 }
             }
 
-            // Lowering the default of a kind discards the earlier floors of that kind.
-            let is_replaced = |name: &String| {
-                matches!(reason, FloorReason::LoweredDefaults(_))
-                    && kinds.iter().any(|kind| kind.info().name == name)
-            };
             // Skip the write if there is no floor to add and none to discard.
             if floors.is_empty() {
                 let (stored, _) = self.quota_record(&quota_key(project)).await?;
-                if !stored.floors.keys().any(is_replaced) {
+                let has_floor_to_discard = stored
+                    .floors
+                    .keys()
+                    .any(|name| reason.discards_floor(kinds, name));
+                if !has_floor_to_discard {
                     continue;
                 }
             }
 
             let edit = |record: &mut QuotaRecord| {
-                record.floors.retain(|name, _| !is_replaced(name));
+                record
+                    .floors
+                    .retain(|name, _| !reason.discards_floor(kinds, name));
                 record.floors.extend(floors.clone());
             };
             self.edit_quota(actor, Some(project), &edit).await?;
         }
 
-        if let Some(description) = unmeasured {
+        if let Some(description) = unmeasured_resource {
             let message = format!("cannot measure the projects' {description}");
             return Err(ApiError::new(ErrorKind::FailedPrecondition, message)
                 .hint("`hearth status` shows whether a backup target is unreachable"));
@@ -398,17 +433,16 @@ impl Aegis {
         // Image storage already had a limit before the default quota existed.
         let mut kinds = self.offered_kinds();
         kinds.retain(|kind| *kind != ResourceKind::ImageBytes);
-        match self
-            .set_floors(&AuditActor::system(), FloorReason::Upgrade, &kinds)
-            .await
-        {
+        let actor = AuditActor::system();
+        match self.set_floors(&actor, FloorReason::Upgrade, &kinds).await {
+            Ok(()) => {}
             // This error means that some usage is unknown, because a backup target is unreachable. The target
             // may never return, so the migration goes on.
             Err(error) if error.kind == ErrorKind::FailedPrecondition => tracing::warn!(
                 error = error.message,
                 "the default quota applies regardless of this usage"
             ),
-            outcome => outcome?,
+            Err(other) => return Err(other),
         }
         self.store()
             .commit(Commit::default().put(MIGRATED_KEY, &serde_json::json!({ "v": VERSION })))
