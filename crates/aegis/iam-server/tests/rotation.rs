@@ -2,11 +2,10 @@
 //! old backup, which must not revive revoked credentials.
 //!
 //! A revocation snapshot is a file outside the store that records what has been revoked.
-//! `sync_revocation_snapshot` updates that file. If the store was restored from a backup, the same call first
-//! repairs the store from the file.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, SystemTime};
 
 use crate::common;
 use crate::common::relying_party::RelyingParty;
@@ -40,15 +39,16 @@ async fn rotate(server: &Server, token: &str, rotation: Rotation) -> u16 {
     response.status.as_u16()
 }
 
-/// Moves the next signing key's activation time to `ago_ms` milliseconds ago, then runs key maintenance.
-async fn backdate_next_key(server: &Server, ago_ms: u128) {
+/// Pretends that the next signing key began to sign `elapsed` ago, then runs key maintenance.
+async fn backdate_next_key(server: &Server, elapsed: Duration) {
     let store = memory_store(server);
+    // This record holds the current signing key and the next one.
     let stored = store.get("/aegis/v1/secret/root").await.unwrap().unwrap();
-    let mut root_record: Value = stored.read().unwrap();
-    let now = std::time::SystemTime::UNIX_EPOCH.elapsed().unwrap().as_millis();
-    root_record["next"]["from_ms"] = json!(u64::try_from(now - ago_ms).unwrap());
+    let mut keys_record: Value = stored.read().unwrap();
+    let signs_from = SystemTime::UNIX_EPOCH.elapsed().unwrap() - elapsed;
+    keys_record["next"]["from_ms"] = json!(u64::try_from(signs_from.as_millis()).unwrap());
     store
-        .commit(Commit::default().put(&stored.key, &root_record))
+        .commit(Commit::default().put(&stored.key, &keys_record))
         .await
         .unwrap();
     server.aegis.sync_signing_keys().await.unwrap();
@@ -114,7 +114,7 @@ async fn no_valid_token_is_refused_and_no_retired_key_accepted() {
     );
 
     // Once the next key signs, tokens of both keys are valid.
-    backdate_next_key(&server, 1).await;
+    backdate_next_key(&server, Duration::from_millis(1)).await;
     let new_key_token = server.sign_in("root").await;
     assert_ne!(signing_key_id(&new_key_token), old_key_id);
     for token in [&root, &old_key_token, &new_key_token] {
@@ -122,7 +122,7 @@ async fn no_valid_token_is_refused_and_no_retired_key_accepted() {
     }
 
     // Give the background client time to refresh several times with the new key.
-    tokio::time::sleep(std::time::Duration::from_millis(200)).await;
+    tokio::time::sleep(Duration::from_millis(200)).await;
     stop.store(true, Ordering::Relaxed);
     println!(
         "{} calls while the key was replaced",
@@ -130,7 +130,7 @@ async fn no_valid_token_is_refused_and_no_retired_key_accepted() {
     );
 
     // The old key is accepted for 15 minutes after the switch. Sixteen minutes later, it is retired.
-    backdate_next_key(&server, 16 * 60 * 1000).await;
+    backdate_next_key(&server, Duration::from_secs(16 * 60)).await;
     assert_eq!(published_key_count(&server).await, 1);
     for (token, status) in [(&root, 401), (&old_key_token, 401), (&new_key_token, 200)] {
         assert_eq!(server.get("/v1/whoami", token).await.status, status);
@@ -141,10 +141,10 @@ async fn no_valid_token_is_refused_and_no_retired_key_accepted() {
 
 /// An immediate rotation, as for a stolen key, invalidates access tokens but keeps sessions.
 async fn check_immediate_rotation(server: &Server, access_token: &str) {
-    let refresh = server.session_tokens("root").await.str("/refresh_token");
+    let refresh_token = server.session_tokens("root").await.str("/refresh_token");
     assert_eq!(rotate(server, access_token, Rotation::Immediate).await, 204);
     assert_eq!(server.get("/v1/whoami", access_token).await.status, 401);
-    let refreshed = server.token_for_credentials(&refresh).await;
+    let refreshed = server.token_for_credentials(&refresh_token).await;
     let response = server.get("/v1/whoami", &refreshed.str("/access_token")).await;
     assert_eq!(response.status, 200);
     assert_eq!(published_key_count(server).await, 1);
@@ -157,17 +157,20 @@ async fn check_immediate_rotation(server: &Server, access_token: &str) {
 async fn a_refresh_token_stays_valid_after_a_failed_refresh() {
     let (server, _) = bootstrapped().await;
     let tokens = server.session_tokens("root").await;
-    let refresh = tokens.str("/refresh_token");
+    let refresh_token = tokens.str("/refresh_token");
     let store = memory_store(&server);
-    let key = signing_key_key(&signing_key_id(&tokens.str("/access_token")));
-    let key_record: Value = store.get(&key).await.unwrap().unwrap().read().unwrap();
-    store.commit(Commit::default().delete(&key)).await.unwrap();
-    assert_eq!(server.token_for_credentials(&refresh).await.status, 503);
+    let key_id = signing_key_id(&tokens.str("/access_token"));
+    let store_key = signing_key_key(&key_id);
+    let published_key: Value = store.get(&store_key).await.unwrap().unwrap().read().unwrap();
+    store.commit(Commit::default().delete(&store_key)).await.unwrap();
+    assert_eq!(server.token_for_credentials(&refresh_token).await.status, 503);
+
+    // Once the key is published again, the same refresh token works.
     store
-        .commit(Commit::default().put(&key, &key_record))
+        .commit(Commit::default().put(&store_key, &published_key))
         .await
         .unwrap();
-    assert_eq!(server.token_for_credentials(&refresh).await.status, 200);
+    assert_eq!(server.token_for_credentials(&refresh_token).await.status, 200);
 }
 
 /// A CA rotation has three steps: `prepare` creates the new CA, `activate` makes it sign, and `retire`
@@ -180,7 +183,7 @@ async fn a_ca_rotation_step_waits_for_every_process() {
     let force_step = async |name: &str| send_step(json!({"step": name, "force": true})).await;
 
     // A node's agent reports which CA has issued its certificate, and which CAs it trusts.
-    let report = async |issuer: &str, trusted: &[&str]| {
+    let report_agent_certificates = async |issuer: &str, trusted: &[&str]| {
         let certificate_status =
             json!({"process": "agent", "issuer": issuer, "trusted": trusted}).to_string();
         let node = common::RequestAuth::Certificate("node/node01");
@@ -199,10 +202,10 @@ async fn a_ca_rotation_step_waits_for_every_process() {
 
     // The new CA can sign only once the agent trusts it. The refusal names the process, on the machine
     // `local`.
-    report(&old_ca, &[&old_ca]).await;
+    report_agent_certificates(&old_ca, &[&old_ca]).await;
     let refused = step("activate").await;
     assert!(refused.text.contains("lock out local/node/node01/agent"));
-    report(&old_ca, &[&old_ca, &new_ca]).await;
+    report_agent_certificates(&old_ca, &[&old_ca, &new_ca]).await;
     assert_eq!(step("activate").await.str("/signing"), new_ca);
 
     // The agent's certificate is still from the old CA, so retiring the old CA needs `force`.
@@ -211,8 +214,8 @@ async fn a_ca_rotation_step_waits_for_every_process() {
     assert!(!trusted_certificates.contains(&server.ca_cert));
 }
 
-/// Replaces the store's contents with `backup` and records a different cluster ID, so that Aegis detects a
-/// restore.
+/// Replaces the store's contents with `backup`. Aegis detects a restore by a changed cluster ID, so this also
+/// records a different ID.
 async fn restore(server: &Server, backup: &[StoredEntry]) {
     let store = memory_store(server);
     let entries = store.list("/aegis/").await.unwrap();
@@ -249,7 +252,9 @@ fn revocation_snapshot_in(dir: &std::path::Path) -> RevocationSnapshotFile {
     RevocationSnapshotFile::new(dir, authority)
 }
 
-async fn sync_snapshot(server: &Server, snapshot: &mut RevocationSnapshotFile) {
+/// Repairs the store from `snapshot` if the store was restored from a backup. Then brings `snapshot` up to
+/// date with the store.
+async fn repair_store_and_update_snapshot(server: &Server, snapshot: &mut RevocationSnapshotFile) {
     server.aegis.sync_revocation_snapshot(snapshot).await.unwrap();
 }
 
@@ -260,16 +265,17 @@ async fn a_restored_backup_does_not_revive_revoked_credentials() {
         let dir = tempfile::tempdir().unwrap();
         let create_key =
             async |name: &str| server.post("/v1/keys", Some(&root), &json!({"name": name})).await;
-        let revoked = create_key("revoked").await;
-        let retained = create_key("kept").await;
+        let revoked_key = create_key("revoked").await;
+        let retained_key = create_key("kept").await;
         server.create_user(&root, "ada").await;
         let binding = server.bind(&root, "user/ada", "admin", "root").await;
-        let refresh = server.session_tokens("root").await.str("/refresh_token");
+        let refresh_token = server.session_tokens("root").await.str("/refresh_token");
         let backup = memory_store(&server).list("/aegis/").await.unwrap();
 
         // After the backup, revoke an API key, a binding, a session and the signing key.
-        // The key's ID is the second part of its secret.
-        let key_id = revoked.str("/secret").split('.').nth(1).unwrap().to_owned();
+        let secret = revoked_key.str("/secret");
+        // The secret has the form `KIND.ID.RANDOM`.
+        let key_id = secret.split('.').nth(1).unwrap();
         for path in [format!("/v1/keys/{key_id}"), format!("/v1/bindings/{binding}")] {
             let response = server
                 .send_without_body("DELETE", &path, &common::RequestAuth::Token(root.clone()))
@@ -277,35 +283,41 @@ async fn a_restored_backup_does_not_revive_revoked_credentials() {
             assert_eq!(response.status, 204);
         }
         server
-            .post_form("/oauth2/revoke", &format!("token={refresh}"))
+            .post_form("/oauth2/revoke", &format!("token={refresh_token}"))
             .await;
         assert_eq!(rotate(&server, &root, Rotation::Immediate).await, 204);
 
         // Restore the backup and let Aegis repair the store, with or without a snapshot of those revocations.
         let mut revocation_snapshot = revocation_snapshot_in(dir.path());
         if has_snapshot {
-            sync_snapshot(&server, &mut revocation_snapshot).await;
+            repair_store_and_update_snapshot(&server, &mut revocation_snapshot).await;
         }
         restore(&server, &backup).await;
-        sync_snapshot(&server, &mut revocation_snapshot).await;
+        repair_store_and_update_snapshot(&server, &mut revocation_snapshot).await;
 
         let is_accepted = async |token: &str| server.get("/v1/users", token).await.status == 200;
         assert!(
-            !is_accepted(&revoked.str("/secret")).await,
+            !is_accepted(&revoked_key.str("/secret")).await,
             "the revoked key must be refused"
         );
         assert!(
             !is_accepted(&root).await,
             "the retired signing key must be refused"
         );
-        assert_eq!(server.token_for_credentials(&refresh).await.status, 400);
+        assert_eq!(server.token_for_credentials(&refresh_token).await.status, 400);
 
-        // Without a snapshot, Aegis cannot tell which API keys were revoked, so it refuses them all.
-        assert_eq!(is_accepted(&retained.str("/secret")).await, has_snapshot);
-
-        // Without a revocation snapshot, the backup is the only record of role bindings, so the deleted
-        // binding returns.
-        assert_eq!(is_accepted(&server.sign_in("ada").await).await, !has_snapshot);
+        let is_retained_key_accepted = is_accepted(&retained_key.str("/secret")).await;
+        let ada_token = server.sign_in("ada").await;
+        let ada_has_binding = is_accepted(&ada_token).await;
+        if has_snapshot {
+            assert!(is_retained_key_accepted);
+            assert!(!ada_has_binding);
+        } else {
+            // Aegis cannot tell which API keys were revoked, so it refuses them all.
+            assert!(!is_retained_key_accepted);
+            // The backup is the only record of role bindings, so the deleted binding returns.
+            assert!(ada_has_binding);
+        }
     }
 }
 
@@ -324,44 +336,50 @@ async fn a_restore_ends_all_sessions_and_keeps_secrets_only_with_a_current_revoc
         "user-codes",
     ];
     let secret_kinds = ["service-accounts", "account-keys"];
-    let key_of_kind = |kind: &str| format!("/aegis/v1/secret/{kind}/sample");
-    for is_current in [true, false] {
+    let sample_key = |kind: &str| format!("/aegis/v1/secret/{kind}/sample");
+    for is_snapshot_current in [true, false] {
         let (server, root) = bootstrapped().await;
         let store = memory_store(&server);
         let dir = tempfile::tempdir().unwrap();
         let wiki = RelyingParty::confidential(&server, &root, "wiki").await;
+        // Store one placeholder record of each kind.
         for kind in session_kinds.into_iter().chain(secret_kinds) {
-            let commit = Commit::default().put(key_of_kind(kind), &json!({"v": 1}));
+            let commit = Commit::default().put(sample_key(kind), &json!({"v": 1}));
             store.commit(commit).await.unwrap();
         }
 
         let mut revocation_snapshot = revocation_snapshot_in(dir.path());
-        sync_snapshot(&server, &mut revocation_snapshot).await;
+        repair_store_and_update_snapshot(&server, &mut revocation_snapshot).await;
 
         // A further change makes the snapshot older than the backup.
-        if !is_current {
+        if !is_snapshot_current {
             server.create_project(&root, "later").await;
         }
         let backup = store.list("/aegis/").await.unwrap();
         restore(&server, &backup).await;
-        sync_snapshot(&server, &mut revocation_snapshot).await;
+        repair_store_and_update_snapshot(&server, &mut revocation_snapshot).await;
 
         for kind in session_kinds {
-            assert!(store.get(&key_of_kind(kind)).await.unwrap().is_none(), "{kind}");
+            assert!(store.get(&sample_key(kind)).await.unwrap().is_none(), "{kind}");
         }
         for kind in secret_kinds {
             assert_eq!(
-                store.get(&key_of_kind(kind)).await.unwrap().is_some(),
-                is_current,
+                store.get(&sample_key(kind)).await.unwrap().is_some(),
+                is_snapshot_current,
                 "{kind}"
             );
         }
 
-        // The same holds for an OAuth client's secret: the request succeeds only if that secret is still
-        // valid.
+        // An OAuth client's secret is kept or lost like the other secrets. `wiki` authenticates this request
+        // with its secret, so the status shows whether that secret is still valid.
         let introspection = wiki
             .post(&server, "/oauth2/introspect", &[("token", "unknown")])
             .await;
-        assert_eq!(introspection.status == 200, is_current, "{}", introspection.text);
+        assert_eq!(
+            introspection.status == 200,
+            is_snapshot_current,
+            "{}",
+            introspection.text
+        );
     }
 }

@@ -1,9 +1,8 @@
 //! Browser session lifecycle: re-authentication, step-up, logout, back-channel logout and revocation.
 //!
-//! The `acr` value `2` means two factors. The form field `then` is the path to continue at after signing in.
-//! The claim `sid` identifies the browser session. In the store, `browsers` are browser sessions, `chains`
-//! are the refresh tokens of OAuth clients, and `logouts` are back-channel logouts that may have to be
-//! delivered.
+//! The form field `then` is the path to continue at after signing in. The claim `sid` identifies the browser
+//! session. In the store, `browsers` are browser sessions, `chains` are the refresh tokens of OAuth clients,
+//! and `logouts` are back-channel logouts that may have to be delivered.
 
 use std::sync::{Arc, Mutex};
 
@@ -19,7 +18,14 @@ use crate::common::relying_party::{RelyingParty, call, claims, edit_records, jwt
 use crate::common::{Server, TestResponse, URL, bootstrapped, memory_store};
 use crate::oauth_clients::approve_device;
 
-const PROMPT_LOGIN: [(&str, Option<&str>); 1] = [("prompt", Some("login"))];
+/// A query parameter of an authorization request. `None` would remove the parameter from the request.
+type Parameter = (&'static str, Option<&'static str>);
+
+const PROMPT_LOGIN: Parameter = ("prompt", Some("login"));
+const PROMPT_NONE: Parameter = ("prompt", Some("none"));
+const MAX_AGE_ZERO: Parameter = ("max_age", Some("0"));
+/// The `acr` value of a sign-in with two factors.
+const TWO_FACTOR_ACR: &str = "2";
 const TOTP_PERIOD_S: u64 = 30;
 
 async fn is_access_token_valid(server: &Server, tokens: &TestResponse) -> bool {
@@ -30,9 +36,9 @@ async fn is_access_token_valid(server: &Server, tokens: &TestResponse) -> bool {
         == 200
 }
 
-/// Writes a confirmed TOTP factor for `root` into the store, and returns an unused code.
-async fn enrol_totp(server: &Server, root: &str) -> String {
-    let root_id = server.get("/v1/whoami", root).await.str("/id");
+/// Writes a confirmed TOTP factor for root into the store, and returns an unused code.
+async fn enrol_totp(server: &Server, root_token: &str) -> String {
+    let root_id = server.get("/v1/whoami", root_token).await.str("/id");
     let store_key = factor_key(root_id.parse().unwrap());
     let factor = FactorRecord {
         v: 1,
@@ -58,7 +64,7 @@ async fn signing_in_again_keeps_the_other_applications_signed_in() {
 
     // `chat` demands a new sign-in in two ways. The session continues with a new cookie, so `wiki` stays
     // signed in.
-    for changes in [PROMPT_LOGIN, [("max_age", Some("0"))]] {
+    for sign_in_demand in [PROMPT_LOGIN, MAX_AGE_ZERO] {
         // Backdate the last sign-in, so that a new `auth_time` can be told from it.
         edit_records(&server, "browsers/", |session| {
             session["proof"]["at_s"] = json!(now_s() - 100)
@@ -66,7 +72,9 @@ async fn signing_in_again_keeps_the_other_applications_signed_in() {
         .await;
         let mut browser_with_old_cookie = browser.clone();
         let started_at_s = now_s();
-        let code = chat.authorization_code(&server, &mut browser, &changes).await;
+        let code = chat
+            .authorization_code(&server, &mut browser, &[sign_in_demand])
+            .await;
         let tokens = chat.redeem(&server, &code).await;
         let id_claims = claims(&tokens.str("/id_token"));
         assert!(id_claims["auth_time"].as_u64().unwrap() >= started_at_s);
@@ -78,9 +86,8 @@ async fn signing_in_again_keeps_the_other_applications_signed_in() {
         );
     }
 
-    let page = browser
-        .get(&server, &chat.authorize_path(&[("max_age", Some("0"))]))
-        .await;
+    // `chat` demands yet another sign-in, and this time Ada signs in instead of root.
+    let page = browser.get(&server, &chat.authorize_path(&[MAX_AGE_ZERO])).await;
     assert!(
         has_sign_in_form(&page),
         "max_age=0 must prompt even within the same second"
@@ -92,10 +99,10 @@ async fn signing_in_again_keeps_the_other_applications_signed_in() {
         "signing in as another user must end the session"
     );
 
-    // After Ada has consented to `wiki`, a silent request fails only because its hint names root.
+    // Ada consents to `wiki`. A silent request then fails only because its hint names root.
     wiki.authorization_code(&server, &mut browser, &[]).await;
-    let hint = wiki_tokens.str("/id_token");
-    let silent_request = wiki.authorize_path(&[("prompt", Some("none")), ("id_token_hint", Some(&hint))]);
+    let root_id_token = wiki_tokens.str("/id_token");
+    let silent_request = wiki.authorize_path(&[PROMPT_NONE, ("id_token_hint", Some(&root_id_token))]);
     let location = redirect_target(&browser.get(&server, &silent_request).await).unwrap();
     assert_eq!(parameter(&location, "error").unwrap(), "login_required");
 }
@@ -120,7 +127,7 @@ async fn a_client_that_requires_mfa_gets_no_code_without_it() {
     // A client demands MFA through its settings or in its request. The sign-in then stops at a second page.
     for request in [
         vault.authorize_path(&[]),
-        wiki.authorize_path(&[("acr_values", Some("2"))]),
+        wiki.authorize_path(&[("acr_values", Some(TWO_FACTOR_ACR))]),
     ] {
         let page = browser.get(&server, &request).await;
         let page = browser.sign_in(&server, &page, "root").await;
@@ -135,20 +142,20 @@ async fn a_client_that_requires_mfa_gets_no_code_without_it() {
     let second_factor_page = browser.sign_in(&server, &page, "root").await;
     let return_path = field(&second_factor_page.text, "then").unwrap();
 
-    // Until the code is entered, the session keeps its single-factor level: enough for `wiki`, but not for
-    // `vault`.
-    wiki.authorization_code(&server, &mut browser, &[("prompt", Some("none"))])
+    // Until the TOTP code is entered, the session keeps its single-factor level. `wiki` still gets an
+    // authorization code without a prompt, but `vault` does not.
+    wiki.authorization_code(&server, &mut browser, &[PROMPT_NONE])
         .await;
-    let silent_request = vault.authorize_path(&[("prompt", Some("none"))]);
+    let silent_request = vault.authorize_path(&[PROMPT_NONE]);
     let location = redirect_target(&browser.get(&server, &silent_request).await).unwrap();
     assert_eq!(parameter(&location, "error").unwrap(), "login_required");
 
-    // The code raises the same session to two factors.
+    // The TOTP code raises the same session to two factors.
     let fields = [("code", totp_code.as_str()), ("then", &return_path)];
     let response = browser.submit(&server, "/second-factor", &fields).await;
     let code = parameter(&redirect_target(&response).unwrap(), "code").unwrap();
     let tokens = vault.redeem(&server, &code).await;
-    assert_eq!(claims(&tokens.str("/id_token"))["acr"], "2");
+    assert_eq!(claims(&tokens.str("/id_token"))["acr"], TWO_FACTOR_ACR);
     assert!(is_access_token_valid(&server, &wiki_tokens).await);
 }
 
@@ -164,26 +171,29 @@ async fn a_user_without_a_second_factor_sets_one_up_for_a_client() {
     let mut browser = Browser::default();
     let page = browser.get(&server, &vault.authorize_path(&[])).await;
     let page = browser.sign_in(&server, &page, "root").await;
-    let [token, key, return_path] = ["token", "key", "then"].map(|name| field(&page.text, name).unwrap());
+    let csrf_token = field(&page.text, "token").unwrap();
+    let totp_key = field(&page.text, "key").unwrap();
+    let return_path = field(&page.text, "then").unwrap();
     let stored = memory_store(&server)
         .list("/aegis/v1/secret/factors/")
         .await
         .unwrap();
     let factor: FactorRecord = stored[0].read().unwrap();
-    let code = totp::code(&factor.key, now_s() / TOTP_PERIOD_S);
-    let fields = [
-        ("token", token.as_str()),
-        ("key", &key),
-        ("then", &return_path),
-        ("code", &code),
-    ];
+    let totp_code = totp::code(&factor.key, now_s() / TOTP_PERIOD_S);
+    let submit_enrolment = async |browser: &mut Browser, csrf_token: &str| {
+        let fields = [
+            ("token", csrf_token),
+            ("key", totp_key.as_str()),
+            ("then", return_path.as_str()),
+            ("code", totp_code.as_str()),
+        ];
+        browser.submit(&server, "/second-factor/enrol", &fields).await
+    };
 
-    // The form needs its CSRF token, which is the first field.
-    let mut forged = fields;
-    forged[0] = ("token", "forged");
-    let refused = browser.submit(&server, "/second-factor/enrol", &forged).await;
+    // The form needs its CSRF token.
+    let refused = submit_enrolment(&mut browser, "forged").await;
     assert_eq!(refused.status, 401, "{}", refused.text);
-    let response = browser.submit(&server, "/second-factor/enrol", &fields).await;
+    let response = submit_enrolment(&mut browser, &csrf_token).await;
     assert_eq!(response.status, 200, "{}", response.text);
 
     // The authorization request then continues with two factors.
@@ -191,7 +201,7 @@ async fn a_user_without_a_second_factor_sets_one_up_for_a_client() {
     let tokens = vault
         .redeem(&server, &parameter(&location, "code").unwrap())
         .await;
-    assert_eq!(claims(&tokens.str("/id_token"))["acr"], "2");
+    assert_eq!(claims(&tokens.str("/id_token"))["acr"], TWO_FACTOR_ACR);
 }
 
 #[tokio::test]
@@ -211,18 +221,18 @@ async fn an_id_token_ends_its_session_without_a_cookie() {
             let path = format!("/oauth2/logout?{query}");
             Browser::default().send(&server, method, &path, None, query).await
         };
-        let hint = tokens.str("/id_token");
+        let id_token = tokens.str("/id_token");
         let other_id_token = other_session_tokens.str("/id_token");
 
         // An ID token with another token's signature ends nothing.
-        let (signed_part, _) = hint.rsplit_once('.').unwrap();
+        let (signed_part, _) = id_token.rsplit_once('.').unwrap();
         let (_, other_signature) = other_id_token.rsplit_once('.').unwrap();
         let forged = format!("{signed_part}.{other_signature}");
         assert!(!logout(&forged).await.text.contains("Signed out"));
         assert!(is_access_token_valid(&server, &tokens).await);
 
         // The genuine ID token ends the refresh token, the unredeemed code and the browser session.
-        logout(&hint).await;
+        logout(&id_token).await;
         let response = wiki.refresh(&server, &tokens.str("/refresh_token")).await;
         assert_eq!(response.str("/error"), "invalid_grant");
         assert_eq!(wiki.redeem(&server, &code).await.str("/error"), "invalid_grant");
@@ -245,8 +255,8 @@ async fn revocation_fails_for_tokens_that_it_cannot_revoke() {
         name: "hearth-cli",
         secret: None,
     };
-    let tokens = wiki.sign_in(&server, &mut Browser::default()).await;
-    let session = server.session_tokens("root").await;
+    let wiki_tokens = wiki.sign_in(&server, &mut Browser::default()).await;
+    let cli_tokens = server.session_tokens("root").await;
     let api_key = server
         .post("/v1/keys", Some(&root), &json!({"name": "ci"}))
         .await
@@ -254,29 +264,32 @@ async fn revocation_fails_for_tokens_that_it_cannot_revoke() {
     for (client, token, error) in [
         (&cli, api_key.clone(), "unsupported_token_type"),
         (&wiki, api_key, "unsupported_token_type"),
-        (&cli, session.str("/access_token"), "unsupported_token_type"),
-        (&wiki, tokens.str("/id_token"), "unsupported_token_type"),
+        (&cli, cli_tokens.str("/access_token"), "unsupported_token_type"),
+        (&wiki, wiki_tokens.str("/id_token"), "unsupported_token_type"),
         // Each of these refresh tokens belongs to the other client.
-        (&wiki, session.str("/refresh_token"), "invalid_grant"),
-        (&cli, tokens.str("/refresh_token"), "invalid_grant"),
+        (&wiki, cli_tokens.str("/refresh_token"), "invalid_grant"),
+        (&cli, wiki_tokens.str("/refresh_token"), "invalid_grant"),
     ] {
         let response = client.post(&server, "/oauth2/revoke", &[("token", &token)]).await;
         assert_eq!(response.str("/error"), error, "{token}");
     }
 
     // A refresh token that was just rotated is still usable, so revoking it must end the session.
-    let refreshed = wiki.refresh(&server, &tokens.str("/refresh_token")).await;
+    let refreshed = wiki.refresh(&server, &wiki_tokens.str("/refresh_token")).await;
     // Keep the old token's grace period from ending during the test.
     edit_records(&server, "chains/", |chain| {
         chain["rotation"]["until_ms"] = json!(u64::MAX)
     })
     .await;
+
     // An unknown token is answered with 200 too, but ends nothing.
-    for token in ["unknown", &tokens.str("/refresh_token")] {
-        assert!(is_access_token_valid(&server, &refreshed).await);
-        let response = wiki.post(&server, "/oauth2/revoke", &[("token", token)]).await;
-        assert_eq!(response.status, 200);
-    }
+    let revoke = async |token: &str| wiki.post(&server, "/oauth2/revoke", &[("token", token)]).await;
+    assert!(is_access_token_valid(&server, &refreshed).await);
+    assert_eq!(revoke("unknown").await.status, 200);
+    assert!(is_access_token_valid(&server, &refreshed).await);
+
+    let rotated_token = wiki_tokens.str("/refresh_token");
+    assert_eq!(revoke(&rotated_token).await.status, 200);
     assert!(!is_access_token_valid(&server, &refreshed).await);
 }
 
@@ -339,7 +352,7 @@ async fn clients_get_a_logout_token_whenever_a_session_is_ended() {
     assert!(!has_pending_delivery);
 }
 
-/// The endpoint must still respond with 503. It responds with 200 afterwards.
+/// Expects the endpoint to be failing with 503, and switches it to 200 for the later checks.
 async fn check_logout_is_delivered_with_retries(
     server: &Server,
     wiki: &RelyingParty,
@@ -347,6 +360,8 @@ async fn check_logout_is_delivered_with_retries(
 ) {
     let id_token = sign_in_ada(server, wiki).await;
     assert_eq!(deliver_logout_tokens(server, inbox).await.len(), 0);
+
+    // The sign-out causes one attempt, which the endpoint records and answers with 503.
     Browser::default()
         .get(server, &format!("/oauth2/logout?id_token_hint={id_token}"))
         .await;
@@ -359,7 +374,8 @@ async fn check_logout_is_delivered_with_retries(
     // Once it is due, any server repeats it.
     edit_records(server, "logouts/", |record| record["retry_ms"] = json!(0)).await;
     inbox.lock().unwrap().response_status = StatusCode::OK;
-    let delivered = deliver_logout_tokens(&server.replica("https://other.test").await, inbox).await;
+    let other_replica = server.replica("https://other.test").await;
+    let delivered = deliver_logout_tokens(&other_replica, inbox).await;
     check_logout_token(server, &delivered[0], &id_token).await;
 }
 

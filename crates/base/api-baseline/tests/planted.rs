@@ -9,18 +9,24 @@ use api_baseline::{Facts, command_line, config, grpc, openapi, rust_api, terrafo
 use clap::{Arg, ArgAction, Command};
 use serde_json::{Value, json};
 
-/// The expectation for a compatible change.
-const NO_BREAKS: &str = "";
+use self::Expected::{Break, Compatible};
 
-/// Asserts that one of `breaks` contains `expected`. If `expected` is [`NO_BREAKS`], `breaks` must be empty.
+/// What a check must report about a change.
+#[derive(Clone, Copy, Debug)]
+enum Expected {
+    /// No break at all.
+    Compatible,
+    /// A break whose message contains this text.
+    Break(&'static str),
+}
+
 #[track_caller]
-fn assert_breaks(breaks: &[String], expected: &str) {
-    let is_as_expected = if expected == NO_BREAKS {
-        breaks.is_empty()
-    } else {
-        breaks.iter().any(|message| message.contains(expected))
+fn assert_breaks(breaks: &[String], expected: Expected) {
+    let is_as_expected = match expected {
+        Compatible => breaks.is_empty(),
+        Break(text) => breaks.iter().any(|message| message.contains(text)),
     };
-    assert!(is_as_expected, "expected `{expected}`, got {breaks:?}");
+    assert!(is_as_expected, "expected {expected:?}, got {breaks:?}");
 }
 
 /// Writes `source` to `file` in a temporary directory, and takes its description as the baseline. Then, for
@@ -30,7 +36,7 @@ fn check_edits(
     source: &str,
     describe: impl Fn(&Path) -> Facts,
     compare: fn(&Facts, &Facts) -> Vec<String>,
-    edits: &[(&str, &str, &str)],
+    edits: &[(&str, &str, Expected)],
 ) {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join(file);
@@ -41,14 +47,15 @@ fn check_edits(
     for (from, to, expected) in edits {
         assert!(source.contains(from), "{from}");
         fs::write(&path, source.replace(from, to)).unwrap();
-        assert_breaks(&compare(&old, &describe(dir.path())), expected);
+        assert_breaks(&compare(&old, &describe(dir.path())), *expected);
     }
 }
 
 #[test]
 fn command_line_breaks_are_found() {
-    // The baseline is `p create NAME [--size VALUE] [--kind a|b]...`. Each case is a changed `create`
-    // command.
+    // The baseline is the program `p` with the command `create NAME [--size VALUE] [--kind a|b]...`. Each
+    // case is a changed `create` command. In a message, `#1` and `#2` are the first and second positional
+    // argument.
     let create = || {
         Command::new("create")
             .alias("new")
@@ -71,39 +78,48 @@ fn command_line_breaks_are_found() {
     let with_size_arg = |change: fn(Arg) -> Arg| create().mut_arg("size", change);
     let new_arg = || Arg::new("zone").long("zone");
     for (changed, expected) in [
-        (create().arg(new_arg()), NO_BREAKS),
-        (create().name("make").alias("create"), NO_BREAKS),
-        (with_size_arg(|arg| arg.long("bytes").alias("size")), NO_BREAKS),
-        (create().mut_arg("name", |arg| arg.required(false)), NO_BREAKS),
-        (create().name("make"), "`p create` is gone"),
-        (create().alias(None), "`p new` is gone"),
-        (with_size_arg(|arg| arg.long("bytes")), "`--size VALUE` is gone"),
-        (with_size_arg(|arg| arg.short(None)), "`-s VALUE` is gone"),
-        (with_size_arg(|arg| arg.env(None)), "$PLANTED_SIZE` is gone"),
+        (create().arg(new_arg()), Compatible),
+        (create().name("make").alias("create"), Compatible),
+        (with_size_arg(|arg| arg.long("bytes").alias("size")), Compatible),
+        (create().mut_arg("name", |arg| arg.required(false)), Compatible),
+        (create().name("make"), Break("`p create` is gone")),
+        (create().alias(None), Break("`p new` is gone")),
+        (
+            with_size_arg(|arg| arg.long("bytes")),
+            Break("`--size VALUE` is gone"),
+        ),
+        (with_size_arg(|arg| arg.short(None)), Break("`-s VALUE` is gone")),
+        (
+            with_size_arg(|arg| arg.env(None)),
+            Break("$PLANTED_SIZE` is gone"),
+        ),
         (
             with_size_arg(|arg| arg.action(ArgAction::SetTrue)),
-            "`--size VALUE` is gone",
+            Break("`--size VALUE` is gone"),
         ),
         (
             create().mut_arg("name", |arg| arg.long("name")),
-            "`#1 VALUE` is gone",
+            Break("`#1 VALUE` is gone"),
         ),
         (
             create().mut_arg("kind", |arg| arg.value_parser(["a"])),
-            "`--kind = b` is gone",
+            Break("`--kind = b` is gone"),
         ),
         (
             create().mut_arg("kind", |arg| arg.action(ArgAction::Set)),
-            "`--kind repeats` is gone",
+            Break("`--kind repeats` is gone"),
         ),
-        (create().arg(new_arg().required(true)), "`--zone` is now required"),
+        (
+            create().arg(new_arg().required(true)),
+            Break("`--zone` is now required"),
+        ),
         (
             create().arg(new_arg().required_unless_present("size")),
-            "`--zone` is now required",
+            Break("`--zone` is now required"),
         ),
         (
             create().arg(Arg::new("second").required(true)),
-            "`#2` is now required",
+            Break("`#2` is now required"),
         ),
     ] {
         assert_breaks(&describe(create()).breaks(&describe(changed)), expected);
@@ -135,67 +151,67 @@ fn rest_breaks_are_found() {
             format!("{vms}/get"),
             "parameters",
             Edit::Append(parameter(false)),
-            NO_BREAKS,
+            Compatible,
         ),
         (
             format!("{schemas}/Vm/properties"),
             "zone",
             Edit::Set(json!({"type": "string"})),
-            NO_BREAKS,
+            Compatible,
         ),
         (
             vms.to_owned(),
             "post",
             Edit::Remove,
-            "POST /v1/projects/{project}/vms is gone",
+            Break("POST /v1/projects/{project}/vms is gone"),
         ),
         (
             format!("{vms}/get"),
             "parameters",
             Edit::Remove,
-            "parameter \"project\" is gone",
+            Break("parameter \"project\" is gone"),
         ),
         (
             format!("{vms}/get"),
             "parameters",
             Edit::Append(parameter(true)),
-            "\"zone\" is now required",
+            Break("\"zone\" is now required"),
         ),
         (
             format!("{schemas}/Vm/properties"),
             "address",
             Edit::Remove,
-            ".address is gone",
+            Break(".address is gone"),
         ),
         (
             format!("{schemas}/Vm"),
             "required",
             Edit::Remove,
-            ".name may now be missing",
+            Break(".name may now be missing"),
         ),
         (
             format!("{schemas}/Vm/properties"),
             "name",
             Edit::Set(json!({"type": "integer"})),
-            ".name changed its type",
+            Break(".name changed its type"),
         ),
         (
             format!("{schemas}/VmCreate/properties"),
             "user_data",
             Edit::Remove,
-            "request .user_data is gone",
+            Break("request .user_data is gone"),
         ),
         (
             format!("{schemas}/VmCreate"),
             "required",
             Edit::Append(json!("user_data")),
-            ".user_data is now required",
+            Break(".user_data is now required"),
         ),
         (
             schemas.to_owned(),
             "VmState",
             Edit::Set(json!({"type": "string", "enum": ["running"]})),
-            "value \"stopped\" is gone",
+            Break("value \"stopped\" is gone"),
         ),
     ] {
         let mut new = old.clone();
@@ -216,11 +232,11 @@ fn terraform_breaks_are_found() {
     let source = r#"{"provider_schemas": {"p": {"resource_schemas": {"vm": {"block": {"attributes": {
         "name": {"type": "string", "required": true}, "cpus": {"type": "number", "optional": true}}}}}}}}"#;
     let edits = [
-        ("required", "optional", NO_BREAKS),
-        ("optional", "required", "`cpus` is now required"),
-        ("optional", "computed", "`cpus can be set` is gone"),
-        ("number", "string", r#"`cpus: "number"` is gone"#),
-        ("vm", "instance", "`resource vm` is gone"),
+        ("required", "optional", Compatible),
+        ("optional", "required", Break("`cpus` is now required")),
+        ("optional", "computed", Break("`cpus can be set` is gone")),
+        ("number", "string", Break(r#"`cpus: "number"` is gone"#)),
+        ("vm", "instance", Break("`resource vm` is gone")),
     ];
     let describe = |dir: &Path| {
         terraform::describe(&serde_json::from_slice(&fs::read(dir.join("a.json")).unwrap()).unwrap())
@@ -232,12 +248,16 @@ fn terraform_breaks_are_found() {
 fn grpc_breaks_are_found() {
     let source = "syntax = \"proto3\"; service S { rpc Get(M) returns (M); } message M { string a = 1; } enum E { X = 0; Y = 1; }";
     let edits = [
-        ("a = 1;", "a = 1; bool b = 2;", NO_BREAKS),
-        ("rpc Get", "rpc Read", "`Get(M) -> M` is gone"),
-        ("returns (M)", "returns (stream M)", "`Get(M) -> M` is gone"),
-        ("string a = 1;", "", "`string a = 1` is gone"),
-        ("a = 1", "a = 2", "`string a = 1` is gone"),
-        ("Y = 1;", "", "`Y = 1` is gone"),
+        ("a = 1;", "a = 1; bool b = 2;", Compatible),
+        ("rpc Get", "rpc Read", Break("`Get(M) -> M` is gone")),
+        (
+            "returns (M)",
+            "returns (stream M)",
+            Break("`Get(M) -> M` is gone"),
+        ),
+        ("string a = 1;", "", Break("`string a = 1` is gone")),
+        ("a = 1", "a = 2", Break("`string a = 1` is gone")),
+        ("Y = 1;", "", Break("`Y = 1` is gone")),
     ];
     check_edits(
         "a.proto",
@@ -253,18 +273,19 @@ fn client_crate_breaks_are_found() {
     let source =
         "pub struct S { pub a: u8 } pub enum E { X, Y } impl S { pub fn get(&self, n: u8) {} } pub fn f() {}";
     let edits = [
-        ("n: u8", "count: u8", NO_BREAKS),
+        ("n: u8", "count: u8", Compatible),
         (
             "pub fn f() {}",
             "mod m { pub fn f() {} } pub use m::f;",
-            NO_BREAKS,
+            Compatible,
         ),
-        ("pub fn f() {}", "mod m { pub fn f() {} }", "`f` is gone"),
-        ("n: u8", "n: u8, m: u8", "`fn get(&Self, u8)` is gone"),
-        ("pub a: u8", "pub a: u8, pub b: u8", "`b` is now required"),
-        ("pub a: u8", "pub a: u8, b: u8", "`struct literal` is gone"),
-        (", Y", "", "`c E::Y` is gone"),
+        ("pub fn f() {}", "mod m { pub fn f() {} }", Break("`f` is gone")),
+        ("n: u8", "n: u8, m: u8", Break("`fn get(&Self, u8)` is gone")),
+        ("pub a: u8", "pub a: u8, pub b: u8", Break("`b` is now required")),
+        ("pub a: u8", "pub a: u8, b: u8", Break("`struct literal` is gone")),
+        (", Y", "", Break("`c E::Y` is gone")),
     ];
+    // The crate is named `c`, and the messages use that name.
     let describe = |dir: &Path| rust_api::describe(dir, &["c"]).unwrap();
     check_edits("c/src/lib.rs", source, describe, Facts::breaks, &edits);
 }
@@ -276,8 +297,8 @@ const RELEASED_CLIENT: &str = "
     pub struct Name(pub u8);
     pub fn send(hello: &Hello) -> Fate {}";
 
-/// The same crate after its three types were renamed, each with a correct alias. `Lookalike` is an unrelated
-/// type with the same fields as `Request`.
+/// The same crate after three renames, each with a correct alias: `Hello` to `Request`, `Fate` to `Status`,
+/// and `Name` to `Label`. `Lookalike` is an unrelated type with the same fields as `Request`.
 const RENAMED_CLIENT: &str = "
     pub struct Request { pub a: u8 }
     pub struct Lookalike { pub a: u8 }
@@ -298,7 +319,7 @@ fn a_renamed_type_needs_an_equivalent_alias_at_its_old_path() {
         rust_api::describe(root.path(), &["c"]).unwrap()
     };
     let released = describe(RELEASED_CLIENT);
-    assert_breaks(&released.breaks(&describe(RENAMED_CLIENT)), NO_BREAKS);
+    assert_breaks(&released.breaks(&describe(RENAMED_CLIENT)), Compatible);
 
     // Each case replaces one text in `RENAMED_CLIENT`, and thereby spoils an alias.
     for (from, to, expected) in [
@@ -306,25 +327,41 @@ fn a_renamed_type_needs_an_equivalent_alias_at_its_old_path() {
         (
             "#[deprecated] pub type Hello = crate::Request;",
             "",
-            "`c Hello` is gone",
+            Break("`c Hello` is gone"),
         ),
-        ("#[deprecated] pub use Status as Fate;", "", "`enum Fate` is gone"),
-        ("pub use deprecated::Hello;", "", "mod c: `Hello` is gone"),
+        (
+            "#[deprecated] pub use Status as Fate;",
+            "",
+            Break("`enum Fate` is gone"),
+        ),
+        ("pub use deprecated::Hello;", "", Break("mod c: `Hello` is gone")),
         // The alias points to another type, or its target has changed.
         (
             "crate::Request",
             "crate::Lookalike",
-            "`fn send(&Hello) -> Fate` is gone",
+            Break("`fn send(&Hello) -> Fate` is gone"),
         ),
-        ("Status as Fate", "Lookalike as Fate", "`enum Fate` is gone"),
+        (
+            "Status as Fate",
+            "Lookalike as Fate",
+            Break("`enum Fate` is gone"),
+        ),
         (
             "Request { pub a: u8 }",
             "Request { pub a: u16 }",
-            "`a: u8` is gone",
+            Break("`a: u8` is gone"),
         ),
         // A type alias would break `use Fate::*` and `Name(1)`.
-        ("use Status as Fate", "type Fate = Status", "`enum Fate` is gone"),
-        ("use Label as Name", "type Name = Label", "`struct Name` is gone"),
+        (
+            "use Status as Fate",
+            "type Fate = Status",
+            Break("`enum Fate` is gone"),
+        ),
+        (
+            "use Label as Name",
+            "type Name = Label",
+            Break("`struct Name` is gone"),
+        ),
     ] {
         let changed = describe(&RENAMED_CLIENT.replace(from, to));
         assert_breaks(&released.breaks(&changed), expected);
@@ -336,16 +373,16 @@ fn breaks_in_json_and_routes_without_a_schema_are_found() {
     let source = r#"#[derive(Serialize)] struct Row { id: u8, size: u8 }
         fn f() { json!({"event": 1, "at": 2}); router.route("/a", get(a).post(b)); }"#;
     let edits = [
-        ("Row", "Line", NO_BREAKS),
+        ("Row", "Line", Compatible),
         (
             "size: u8",
             r#"#[serde(rename = "size")] bytes: u8, more: u8"#,
-            NO_BREAKS,
+            Compatible,
         ),
-        ("size: u8", "bytes: u8", "`size` is gone"),
-        ("size: u8", "#[serde(skip)] size: u8", "`size` is gone"),
-        (r#", "at": 2"#, "", "`at` is gone"),
-        (".post(b)", "", "`POST /a` is gone"),
+        ("size: u8", "bytes: u8", Break("`size` is gone")),
+        ("size: u8", "#[serde(skip)] size: u8", Break("`size` is gone")),
+        (r#", "at": 2"#, "", Break("`at` is gone")),
+        (".post(b)", "", Break("`POST /a` is gone")),
     ];
     let describe = |dir: &Path| unlisted::describe(dir, &["a.rs"]).unwrap();
     check_edits("a.rs", source, describe, Facts::breaks_ignoring_names, &edits);
@@ -360,7 +397,8 @@ fn configuration_breaks_are_found() {
     fn describe<T: serde::de::DeserializeOwned>() -> anyhow::Result<Facts> {
         let parser = |text: &str| Ok(toml::from_str::<T>(text).err().map(|error| error.to_string()));
         let mut facts = Facts::default();
-        config::describe_file("f", &"mode = 'A'".parse()?, &parser, &mut facts)?;
+        let sample: toml::Table = "mode = 'A'".parse()?;
+        config::describe_file("f", &sample, &parser, &mut facts)?;
         Ok(facts)
     }
     #[derive(Deserialize)]
@@ -374,23 +412,23 @@ fn configuration_breaks_are_found() {
     }
     #[derive(Deserialize)]
     #[serde(deny_unknown_fields)]
-    struct File<T> {
+    struct WithMode<T> {
         mode: T,
     }
     #[derive(Deserialize)]
     #[serde(deny_unknown_fields)]
-    struct Renamed {
+    struct ModeRenamedToKind {
         kind: Option<TwoVariants>,
     }
     #[derive(Deserialize)]
     #[serde(deny_unknown_fields)]
-    struct Extended<T> {
+    struct WithAddedKey<T> {
         mode: Option<TwoVariants>,
         added: T,
     }
 
     // In the baseline, `mode` is optional and has two variants.
-    let old = describe::<File<Option<TwoVariants>>>().unwrap();
+    let old = describe::<WithMode<Option<TwoVariants>>>().unwrap();
     // A new type that rejects the sample file cannot be described. Its error then counts as the break.
     let breaks = |new: anyhow::Result<Facts>| match new {
         Ok(new) => old.breaks(&new),
@@ -398,16 +436,22 @@ fn configuration_breaks_are_found() {
     };
 
     // A new key must be optional.
-    assert_breaks(&breaks(describe::<Extended<Option<u8>>>()), NO_BREAKS);
-    assert_breaks(&breaks(describe::<Extended<u8>>()), "missing field `added`");
-    // An existing key must keep its name, stay optional, and keep its variants.
-    assert_breaks(&breaks(describe::<Renamed>()), "unknown field `mode`");
+    assert_breaks(&breaks(describe::<WithAddedKey<Option<u8>>>()), Compatible);
     assert_breaks(
-        &breaks(describe::<File<TwoVariants>>()),
-        "`mode is optional` is gone",
+        &breaks(describe::<WithAddedKey<u8>>()),
+        Break("missing field `added`"),
+    );
+    // An existing key must keep its name, stay optional, and keep its variants.
+    assert_breaks(
+        &breaks(describe::<ModeRenamedToKind>()),
+        Break("unknown field `mode`"),
     );
     assert_breaks(
-        &breaks(describe::<File<Option<OneVariant>>>()),
-        "`mode = B` is gone",
+        &breaks(describe::<WithMode<TwoVariants>>()),
+        Break("`mode is optional` is gone"),
+    );
+    assert_breaks(
+        &breaks(describe::<WithMode<Option<OneVariant>>>()),
+        Break("`mode = B` is gone"),
     );
 }

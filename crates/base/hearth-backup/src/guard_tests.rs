@@ -13,6 +13,7 @@ use crate::lock::{Lock, LockMode};
 use crate::{BackupError, Location, Manifest, Repository};
 
 const PASSPHRASE: &str = "correct horse";
+/// The namespace of the tests' backups. A namespace has its own chunks and locks.
 const PROJECT: &str = "project";
 
 async fn new_repository() -> (tempfile::TempDir, Repository) {
@@ -24,6 +25,7 @@ async fn new_repository() -> (tempfile::TempDir, Repository) {
     (directory, repository)
 }
 
+/// Commits the backup `id`, with one file named `disk` that contains `data`.
 async fn back_up(repository: &Repository, id: &str, data: &[u8]) -> Manifest {
     let mut backup = repository.begin(PROJECT, id).await.unwrap();
     let mut file = backup.file("disk", data.len() as u64, None).await.unwrap();
@@ -84,8 +86,8 @@ async fn check_corrupt_chunk_is_quarantined(
         "{error}"
     );
 
-    // `verify_replacement` verifies `first` as the successor of the `replaced` backups. It skips a chunk that
-    // all of those contain, so it misses the damage only if `first` is the only replaced backup.
+    // `verify_replacement` verifies `first` before the `replaced` backups would be deleted in its favor. It
+    // skips the chunks that every replaced backup contains.
     let count_damaged = async |replaced: &[&Manifest]| {
         repository
             .verify_replacement(first, replaced)
@@ -93,9 +95,12 @@ async fn check_corrupt_chunk_is_quarantined(
             .unwrap()
             .damaged_chunks
     };
+    // The only replaced backup contains the corrupt chunk, so the chunk is skipped.
     assert_eq!(count_damaged(&[first]).await, 0);
+    // `second` lacks the chunk, so the chunk is read, whatever the order of the backups.
     assert_eq!(count_damaged(&[first, second]).await, 1);
     assert_eq!(count_damaged(&[second, first]).await, 1);
+    // If no backup is replaced, nothing is skipped.
     assert_eq!(count_damaged(&[]).await, 1);
 
     // `first` still references the chunk, so garbage collection keeps the quarantined copy.
@@ -142,19 +147,20 @@ async fn check_damaged_index_stops_collection(
     repository: &Repository,
     second: &Manifest,
 ) {
-    let index = directory
+    let index_path = directory
         .path()
         .join(object_name(PROJECT, &second.files[0].index[0].id));
-    let intact = fs::read(&index).unwrap();
-    fs::write(&index, "damaged").unwrap();
+    let intact = fs::read(&index_path).unwrap();
+    fs::write(&index_path, "damaged").unwrap();
     assert!(matches!(
         repository.collect_garbage(PROJECT).await,
         Err(BackupError::Damaged { .. })
     ));
-    fs::write(&index, intact).unwrap();
+    fs::write(&index_path, intact).unwrap();
 }
 
-/// Tries every operation that takes a lock in `mode`, and returns their outcomes.
+/// Tries every operation that takes a lock in `mode`, and returns their outcomes. The backup `first` must
+/// exist.
 async fn try_operations_that_lock(repository: &Repository, mode: LockMode) -> Vec<Result<(), BackupError>> {
     if mode == LockMode::Exclusive {
         return vec![repository.collect_garbage(PROJECT).await.map(drop)];
@@ -229,7 +235,8 @@ async fn nothing_is_written_to_a_replaced_unmounted_or_read_only_repository() {
         Err(BackupError::Refused(_))
     ));
 
-    // The key file now has another id, as if another repository had replaced this one.
+    // `repository.json` is the key file, which holds the repository's id and its encrypted key. Give it
+    // another id, as if another repository had replaced this one.
     let key_file = directory.path().join("repository.json");
     let original_key_file = fs::read_to_string(&key_file).unwrap();
     fs::write(&key_file, original_key_file.replace(repository.id(), "another")).unwrap();
@@ -262,27 +269,27 @@ async fn nothing_is_written_to_a_replaced_unmounted_or_read_only_repository() {
 #[tokio::test]
 async fn backup_with_an_invalid_or_failed_write_is_never_committed() {
     let (directory, repository) = new_repository().await;
-    let base = back_up(&repository, "base", b"four").await;
+    let base_data = b"four";
+    let base = back_up(&repository, "base", base_data).await;
+    let size_bytes = base_data.len() as u64;
 
-    // The arguments of `file` are a name, a size, and the file to start from. The base file has 4 bytes.
+    // A file either starts from a base, which is the same file in an earlier backup, or starts empty.
+    let base_file = base.file("disk");
+    let no_base = None;
     let mut backup = repository.begin(PROJECT, "wrong").await.unwrap();
     assert!(
-        backup.file("disk", 3, base.file("disk")).await.is_err(),
+        backup.file("disk", size_bytes - 1, base_file).await.is_err(),
         "a file must not be smaller than its base"
     );
-    backup
-        .file("disk", 4, base.file("disk"))
-        .await
-        .unwrap()
-        .finish()
-        .await
-        .unwrap();
+    let unchanged_file = backup.file("disk", size_bytes, base_file).await.unwrap();
+    unchanged_file.finish().await.unwrap();
     assert!(
-        backup.file("disk", 4, None).await.is_err(),
+        backup.file("disk", size_bytes, no_base).await.is_err(),
         "a file name must be unique"
     );
-    // Writes must ascend, so the second one fails.
-    let mut file = backup.file("other", 4, None).await.unwrap();
+
+    // The offsets of writes must ascend, so the second write fails. That fails the whole backup.
+    let mut file = backup.file("other", size_bytes, no_base).await.unwrap();
     file.write(2, b"ab").await.unwrap();
     file.write(0, b"ab").await.unwrap_err();
     drop(file);
@@ -292,7 +299,7 @@ async fn backup_with_an_invalid_or_failed_write_is_never_committed() {
     let mut backup = repository.begin(PROJECT, "failed").await.unwrap();
     let chunk = object_name(PROJECT, &chunk_id(&repository, b"data"));
     fs::create_dir_all(directory.path().join(chunk)).unwrap();
-    let mut file = backup.file("disk", 4, None).await.unwrap();
+    let mut file = backup.file("disk", size_bytes, no_base).await.unwrap();
     file.write(0, b"data").await.unwrap();
     file.finish().await.unwrap_err();
     backup.commit(Value::Null).await.unwrap_err();

@@ -7,8 +7,6 @@
 //! - `left`, who is disabled
 //! - `counter`, who has a counter-based factor, which cannot be imported
 //! - `reset`, who must change the password
-//!
-//! The second argument of `import` is the query string with the import's options.
 
 use hearth_service::clock::now_s;
 use iam_authn::totp::{Algorithm, Parameters};
@@ -17,12 +15,22 @@ use serde_json::{Value, json};
 use super::import::{import, outcomes};
 use super::{Api, NEW_PASSWORD, open_browser, sign_in};
 use crate::common::relying_party::{RelyingParty, claims};
-use crate::common::{PASSWORD, Server, bootstrapped};
+use crate::common::{PASSWORD, Server, TestResponse, bootstrapped};
 
 const REALM: &str = include_str!("realm.json");
 const REALM_USERS: usize = 5;
 /// The ID of the user `moved` in the realm.
 const MOVED_USER_ID: &str = "5b0c7a52-3f0e-4d0b-9c55-000000000001";
+/// The users' positions in the file's `users` array.
+const MOVED_INDEX: usize = 0;
+const CODED_INDEX: usize = 1;
+const RESET_INDEX: usize = 4;
+
+/// Imports `document` without any options, and returns the report.
+async fn import_realm(api: Api<'_>, document: &str) -> TestResponse {
+    let query = "";
+    import(api, query, document).await
+}
 
 /// Returns the stored password record of the user `moved`.
 fn stored_hash(server: &Server) -> String {
@@ -108,8 +116,8 @@ async fn a_realm_is_imported_and_exported_with_its_credentials() {
 
     // A dry run writes nothing, and reports what cannot be imported.
     let before_dry_run = server.store.dump();
-    let planned = import(api, "dry_run=true", REALM).await;
-    assert_eq!(outcomes(&planned), ["created"; REALM_USERS]);
+    let dry_run_report = import(api, "dry_run=true", REALM).await;
+    assert_eq!(outcomes(&dry_run_report), ["created"; REALM_USERS]);
     assert!(server.store.dump() == before_dry_run);
     for note in [
         "`legacy`: not imported",
@@ -119,18 +127,25 @@ async fn a_realm_is_imported_and_exported_with_its_credentials() {
         "`reset`: no password",
         "`coded`: the email",
     ] {
-        assert!(planned.text.contains(note), "{note}: {}", planned.text);
+        assert!(
+            dry_run_report.text.contains(note),
+            "{note}: {}",
+            dry_run_report.text
+        );
     }
 
-    // The import keeps Keycloak's password hash, and the first sign-in replaces it.
-    assert_eq!(import(api, "", REALM).await.text, planned.text);
+    // The real import reports the same as the dry run.
+    assert_eq!(import_realm(api, REALM).await.text, dry_run_report.text);
+
+    // The import has kept Keycloak's password hash. `assert_realm_imported` signs `moved` in, and that first
+    // sign-in replaces the hash.
     assert!(stored_hash(&server).contains("$pbkdf2-sha256$"));
     assert_realm_imported(&server).await;
     assert!(stored_hash(&server).contains("$argon2id$"));
 
     // Importing the realm again changes nothing.
     let before = server.store.dump();
-    let reimport = import(api, "", REALM).await;
+    let reimport = import_realm(api, REALM).await;
     assert_eq!(outcomes(&reimport), ["unchanged"; REALM_USERS]);
     assert!(server.store.dump() == before);
     assert!(!reimport.text.contains("differs"));
@@ -156,12 +171,12 @@ async fn check_export_round_trip(server: &Server, api: Api<'_>) {
     );
 
     let before = server.store.dump();
-    assert_eq!(import(api, "", &export.str("/document")).await.status, 200);
+    assert_eq!(import_realm(api, &export.str("/document")).await.status, 200);
     assert!(server.store.dump() == before);
 
     let (second_server, second_root) = bootstrapped().await;
     let second_api = Api::new(&second_server, &second_root);
-    let report = import(second_api, "", &export.str("/document")).await;
+    let report = import_realm(second_api, &export.str("/document")).await;
     assert_eq!(outcomes(&report), ["created"; REALM_USERS]);
     assert_realm_imported(&second_server).await;
     let client = second_api.get("/v1/clients/My_App").await;
@@ -173,7 +188,7 @@ async fn reimporting_a_realm_applies_its_changes_and_keeps_local_ones() {
     let (server, root) = bootstrapped().await;
     let api = Api::new(&server, &root);
     let mut realm = REALM.parse::<Value>().unwrap();
-    import(api, "", REALM).await;
+    import_realm(api, REALM).await;
 
     // Make local changes in Aegis.
     api.expect(200, "PATCH /v1/users/moved", json!({"password": NEW_PASSWORD}))
@@ -183,15 +198,12 @@ async fn reimporting_a_realm_applies_its_changes_and_keeps_local_ones() {
 
     // Make other changes in the realm. The name `root` is taken in Aegis, so `coded` will keep its old name.
     let mut users = realm["users"].take();
-    // The users' positions in the file.
-    let moved: usize = 0;
-    let coded: usize = 1;
-    let reset: usize = 4;
-    users[moved]["lastName"] = json!("King");
-    users[moved]["groups"] = json!(["/admins"]);
-    users[coded]["enabled"] = json!(false);
-    users[coded]["username"] = json!("root");
-    users[reset]["requiredActions"] = json!([]);
+    users[MOVED_INDEX]["lastName"] = json!("King");
+    users[MOVED_INDEX]["groups"] = json!(["/admins"]);
+    users[CODED_INDEX]["enabled"] = json!(false);
+    users[CODED_INDEX]["username"] = json!("root");
+    // `reset` no longer has to change the password, so the password can be imported.
+    users[RESET_INDEX]["requiredActions"] = json!([]);
 
     // Split the realm into several files, as `kc.sh export --dir` does, and upload them concatenated.
     let files = [
@@ -199,7 +211,8 @@ async fn reimporting_a_realm_applies_its_changes_and_keeps_local_ones() {
         json!({"realm": "example", "users": users}),
         json!({"realm": "master"}),
     ];
-    let report = import(api, "", &files.map(|file| file.to_string()).concat()).await;
+    let report = import_realm(api, &files.map(|file| file.to_string()).concat()).await;
+    // The outcomes are those of `moved`, `coded`, `left`, `counter` and `reset`.
     assert_eq!(
         outcomes(&report),
         ["updated", "updated", "unchanged", "unchanged", "updated"]
@@ -233,7 +246,7 @@ async fn an_import_cannot_take_over_existing_principals_or_revive_credentials() 
         (MOVED_USER_ID, "ROOT"),
     ] {
         let user = json!({"id": id, "username": name, "enabled": true});
-        let report = import(api, "", &json!({"realm": "x", "users": [user]}).to_string()).await;
+        let report = import_realm(api, &json!({"realm": "x", "users": [user]}).to_string()).await;
         assert!(outcomes(&report).is_empty(), "{}", report.text);
         assert!(report.text.contains("not imported"), "{}", report.text);
     }
@@ -244,13 +257,13 @@ async fn an_import_cannot_take_over_existing_principals_or_revive_credentials() 
 
 /// Another realm cannot claim this realm's users or roles.
 async fn check_realms_are_separate(api: Api<'_>) {
-    import(api, "", REALM).await;
+    import_realm(api, REALM).await;
     let renamed_realm = REALM.replace("\"example\"", "\"other\"");
-    let report = import(api, "", &renamed_realm).await;
+    let report = import_realm(api, &renamed_realm).await;
     assert!(outcomes(&report).is_empty());
 
     let second = json!({"realm": "second", "clients": [{"clientId": "shop"}]});
-    import(api, "", &second.to_string()).await;
+    import_realm(api, &second.to_string()).await;
     assert_eq!(
         api.get("/v1/clients/shop").await["settings"]["claims"],
         json!(null),
@@ -263,12 +276,16 @@ async fn check_realms_are_separate(api: Api<'_>) {
 
 /// Deletes the user `moved`, whom `check_realms_are_separate` has imported, and imports the user again with
 /// the same ID. The old tokens and local group memberships must not return.
+///
+/// A token is valid only while it has the same epoch as its user. The epoch is a counter that every write of
+/// `disabled` raises. The original and the re-created user each get one such write. If the counter started
+/// afresh for the re-created user, both would have the same epoch, and the old tokens would be valid again.
 async fn check_reimport_revives_no_credentials(server: &Server, api: Api<'_>) {
-    // A token carries its user's epoch, a counter that every write of `disabled` raises. The token is valid
-    // only while the two match. The user gets one such write here, and another after being re-created below.
-    // If the counter started afresh for the re-created user, the old tokens would match again.
-    api.expect(200, "PATCH /v1/users/moved", json!({"disabled": false}))
-        .await;
+    let enable_and_raise_epoch = async || {
+        api.expect(200, "PATCH /v1/users/moved", json!({"disabled": false}))
+            .await;
+    };
+    enable_and_raise_epoch().await;
     let old_tokens = server.session_tokens("moved").await;
     // The status is 403 and not 401: the token is valid, and only the permission is missing.
     let response = server.get("/v1/users", &old_tokens.str("/access_token")).await;
@@ -287,11 +304,11 @@ async fn check_reimport_revives_no_credentials(server: &Server, api: Api<'_>) {
 
     // A user who was deleted in Aegis returns disabled.
     api.expect(204, "DELETE /v1/users/moved", Value::Null).await;
-    assert_eq!(outcomes(&import(api, "", REALM).await)[0], "created");
+    assert_eq!(outcomes(&import_realm(api, REALM).await)[MOVED_INDEX], "created");
     assert_eq!(api.get("/v1/users/moved").await["disabled"], true);
-    api.expect(200, "PATCH /v1/users/moved", json!({"disabled": false}))
-        .await;
+    enable_and_raise_epoch().await;
 
+    // Neither the memberships nor the tokens of the deleted user have returned.
     assert!(!api.get("/v1/users/moved").await.to_string().contains("local-"));
     let response = server.get("/v1/whoami", &old_tokens.str("/access_token")).await;
     assert_eq!(response.status, 401);
@@ -306,16 +323,22 @@ async fn only_a_signed_in_administrator_gets_hashes() {
     let (server, root) = bootstrapped().await;
     let api = Api::new(&server, &root);
     let help_desk = api.create_help_desk_user().await;
-    assert_eq!(import(Api::new(&server, &help_desk), "", REALM).await.status, 403);
-    import(api, "", REALM).await;
+    assert_eq!(
+        import_realm(Api::new(&server, &help_desk), REALM).await.status,
+        403
+    );
+    import_realm(api, REALM).await;
 
-    // Three callers have the role `admin` but are restricted in some way: root's API key, a token of root
-    // that was not issued for creating credentials, and an administrator to whom a deny rule applies.
+    // Three callers have the role `admin`, but may not export credentials either.
+    // The first is root's API key.
     let api_key = api
         .expect(201, "POST /v1/keys", json!({"name": "k"}))
         .await
         .str("/secret");
+    // The second is root's ordinary access token. Handling credentials needs a token that was requested for
+    // that purpose, as `root` was.
     let ordinary_token = server.session_tokens("root").await.str("/access_token");
+    // The third is an administrator to whom a deny rule applies.
     let limited_admin = server.create_user(&root, "limited").await;
     server.bind(&root, "user/limited", "admin", "root").await;
     let deny = json!({"on": "project/default", "actions": ["vmc.*"], "subjects": ["user/limited"]});

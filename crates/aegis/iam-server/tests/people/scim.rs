@@ -10,7 +10,8 @@ use super::{Api, sign_in};
 use crate::common::browser::encode;
 use crate::common::{PASSWORD, bootstrapped, tls};
 
-fn patch(operations: &[Value]) -> Value {
+/// Returns the body of a SCIM `PATCH` request.
+fn patch_request(operations: &[Value]) -> Value {
     json!({"schemas": ["urn:ietf:params:scim:api:messages:2.0:PatchOp"], "Operations": operations})
 }
 
@@ -70,14 +71,15 @@ async fn a_provisioning_client_manages_users_and_groups() {
         .expect(201, "POST /scim/v2/Groups", json!({"displayName": "Site Admins"}))
         .await
         .str("/id");
-    let membership_patch = |op| patch(&[json!({"op": op, "path": "members", "value": [{"value": user_id}]})]);
+    let membership_patch =
+        |op| patch_request(&[json!({"op": op, "path": "members", "value": [{"value": user_id}]})]);
     scim.expect(
         200,
         &format!("PATCH /scim/v2/Groups/{group_id}"),
         membership_patch("Add"),
     )
     .await;
-    let changes = patch(&[
+    let changes = patch_request(&[
         json!({"op": "Replace", "path": "emails[type eq \"work\"].value", "value": "jane@example.org"}),
         json!({"op": "Add", "path": format!("{enterprise}:department"), "value": "R&D"}),
         json!({"op": "Add", "path": "phoneNumbers[type eq \"work\"].value", "value": "1"}),
@@ -131,29 +133,43 @@ async fn check_user_search(scim: Api<'_>, id: &str) {
 async fn deactivation_and_member_removal_apply_despite_other_conflicts() {
     let (server, root) = bootstrapped().await;
     let scim = Api::new(&server, &root);
-    let mut ids = Vec::new();
-    for name in ["amie@example.org", "arnie@example.org", "front desk"] {
+    let create_user = async |name: &str| {
         let new_user = json!({"userName": name, "emails": [{"value": "team@example.org"}]});
-        ids.push(scim.expect(201, "POST /scim/v2/Users", new_user).await.str("/id"));
-    }
+        scim.expect(201, "POST /scim/v2/Users", new_user).await.str("/id")
+    };
+    let user_ids = UserIds {
+        amie: create_user("amie@example.org").await,
+        arnie: create_user("arnie@example.org").await,
+        front_desk: create_user("front desk").await,
+    };
 
-    let amie = &ids[0];
-    let arnie = &ids[1];
-    let front_desk = &ids[2];
+    check_deactivation_always_applies(scim, &user_ids).await;
+    check_group_replacement(scim, &user_ids).await;
+}
 
-    // Each request deactivates a user, which takes effect even if the other operation fails. The other
-    // operation takes a name that is in use, changes the read-only ID, or sets an address that all three
-    // share.
+/// The IDs of three users who share the email address `team@example.org`.
+struct UserIds {
+    amie: String,
+    arnie: String,
+    front_desk: String,
+}
+
+/// Each request combines a deactivation with a conflicting operation. The user is deactivated whatever the
+/// response is.
+async fn check_deactivation_always_applies(scim: Api<'_>, user_ids: &UserIds) {
     let replace = |path: &str, value: &str| json!({"op": "Replace", "path": path, "value": value});
-    for (id, status, other_operation) in [
-        (amie, 409, replace("userName", "root")),
-        (arnie, 400, replace("id", "x")),
-        (front_desk, 200, replace("emails.value", "TEAM@example.org")),
+    let take_used_name = replace("userName", "root");
+    let change_read_only_id = replace("id", "x");
+    let set_shared_address = replace("emails.value", "TEAM@example.org");
+    for (id, other_operation, status) in [
+        (&user_ids.amie, take_used_name, 409),
+        (&user_ids.arnie, change_read_only_id, 400),
+        (&user_ids.front_desk, set_shared_address, 200),
     ] {
         scim.expect(
             status,
             &format!("PATCH /scim/v2/Users/{id}"),
-            patch(&[other_operation, replace("active", "False")]),
+            patch_request(&[other_operation, replace("active", "False")]),
         )
         .await;
         assert_eq!(scim.get(&format!("/scim/v2/Users/{id}")).await["active"], false);
@@ -165,66 +181,74 @@ async fn deactivation_and_member_removal_apply_despite_other_conflicts() {
         scim.get(&format!("/scim/v2/Users?filter={filter}")).await["totalResults"],
         3
     );
+}
 
-    // The group `Dev/Test` starts with all three users, and then `front desk` is deleted.
-    let group_body = |name: &str, ids: &[String]| {
-        let members: Vec<_> = ids.iter().map(|id| json!({"value": id})).collect();
+/// Replaces a group with `PUT` several times, and checks its members after each request.
+async fn check_group_replacement(scim: Api<'_>, user_ids: &UserIds) {
+    let amie = user_ids.amie.as_str();
+    let arnie = user_ids.arnie.as_str();
+    let front_desk = user_ids.front_desk.as_str();
+    let group_body = |name: &str, member_ids: &[&str]| {
+        let members: Vec<_> = member_ids.iter().map(|id| json!({"value": id})).collect();
         json!({"displayName": name, "members": members})
     };
-    scim.expect(201, "POST /scim/v2/Groups", group_body("Sales – EMEA", &[]))
+
+    // The group `Dev/Test` starts with all three users, and then `front desk` is deleted.
+    let taken_name = "Sales – EMEA";
+    scim.expect(201, "POST /scim/v2/Groups", group_body(taken_name, &[]))
         .await;
     let group_id = scim
-        .expect(201, "POST /scim/v2/Groups", group_body("Dev/Test", &ids))
+        .expect(
+            201,
+            "POST /scim/v2/Groups",
+            group_body("Dev/Test", &[amie, arnie, front_desk]),
+        )
         .await
         .str("/id");
     scim.expect(204, &format!("DELETE /scim/v2/Users/{front_desk}"), Value::Null)
         .await;
 
-    // Each case replaces the group, and names the members that the group must have afterwards.
-    for (status, body, members) in [
-        // A deleted member is ignored.
-        (
-            200,
-            group_body("Dev/Test", &[arnie.clone(), front_desk.clone()]),
-            json!(["user/arnie@example.org"]),
-        ),
-        // Repeated members count once.
-        (
-            200,
-            group_body("Dev/Test", &vec![arnie.clone(); 25_000]),
-            json!(["user/arnie@example.org"]),
-        ),
-        // An invalid request must not empty the group.
-        (400, json!({}), json!(["user/arnie@example.org"])),
-        // The name is taken: Arnie is removed, but Amie is not added.
-        (
-            409,
-            group_body("Sales – EMEA", std::slice::from_ref(amie)),
-            json!([]),
-        ),
-    ] {
-        scim.expect(status, &format!("PUT /scim/v2/Groups/{group_id}"), body)
-            .await;
-        assert_eq!(scim.get("/v1/groups/Dev%2FTest").await["members"], members);
-    }
+    let put_group = format!("PUT /scim/v2/Groups/{group_id}");
+    let current_members = async || scim.get("/v1/groups/Dev%2FTest").await["members"].clone();
+    let only_arnie = json!(["user/arnie@example.org"]);
+
+    // A deleted member is ignored.
+    scim.expect(200, &put_group, group_body("Dev/Test", &[arnie, front_desk]))
+        .await;
+    assert_eq!(current_members().await, only_arnie);
+
+    // Repeated members count once.
+    let repeated_member = vec![arnie; 25_000];
+    scim.expect(200, &put_group, group_body("Dev/Test", &repeated_member))
+        .await;
+    assert_eq!(current_members().await, only_arnie);
+
+    // An invalid request must not empty the group.
+    scim.expect(400, &put_group, json!({})).await;
+    assert_eq!(current_members().await, only_arnie);
+
+    // The request fails because of the name. Arnie is removed nonetheless, but Amie is not added.
+    scim.expect(409, &put_group, group_body(taken_name, &[amie]))
+        .await;
+    assert_eq!(current_members().await, json!([]));
 }
 
 #[tokio::test]
 async fn scim_requires_the_same_permissions_as_the_rest_api() {
     let (server, root) = bootstrapped().await;
     let admin = Api::new(&server, &root);
-    let desk = admin.create_help_desk_user().await;
-    let unprivileged = server.create_user(&root, "kim").await;
+    let desk_token = admin.create_help_desk_user().await;
+    let unprivileged_token = server.create_user(&root, "kim").await;
     let group_id = admin
         .expect(200, "PUT /v1/groups/admins", json!({"members": []}))
         .await
         .str("/id");
     server.bind(&root, "group/admins", "admin", "root").await;
-    let desk_id = server.get("/v1/whoami", &desk).await.str("/id");
+    let desk_id = server.get("/v1/whoami", &desk_token).await.str("/id");
     let root_id = server.get("/v1/whoami", &root).await.str("/id");
 
     // The help desk cannot change an administrator or the administrators' group.
-    let join = patch(&[json!({"op": "add", "path": "members", "value": [{"value": desk_id}]})]);
+    let join = patch_request(&[json!({"op": "add", "path": "members", "value": [{"value": desk_id}]})]);
     let change_email = json!({"userName": "root", "emails": [{"value": "desk@example.org"}]});
     let root_path = format!("/scim/v2/Users/{root_id}");
     let admins_path = format!("/scim/v2/Groups/{group_id}");
@@ -235,7 +259,9 @@ async fn scim_requires_the_same_permissions_as_the_rest_api() {
         (format!("DELETE {admins_path}"), Value::Null),
     ];
     for (request, body) in &writes {
-        Api::new(&server, &desk).expect(403, request, body.clone()).await;
+        Api::new(&server, &desk_token)
+            .expect(403, request, body.clone())
+            .await;
     }
 
     // Without permissions or a valid token, every request is refused.
@@ -251,7 +277,7 @@ async fn scim_requires_the_same_permissions_as_the_rest_api() {
     let other_requests =
         other_requests.map(|request| (request.to_owned(), json!({"userName": "x", "displayName": "x"})));
     for (request, body) in writes.into_iter().chain(other_requests) {
-        Api::new(&server, &unprivileged)
+        Api::new(&server, &unprivileged_token)
             .expect(403, &request, body.clone())
             .await;
         let refused = Api::new(&server, "junk").expect(401, &request, body).await;

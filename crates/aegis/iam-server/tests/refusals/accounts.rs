@@ -11,9 +11,16 @@ use crate::common::browser::{Browser, field, parameter, redirect_target};
 use crate::common::relying_party::{POST_LOGOUT_URI, RelyingParty, edit_records};
 use crate::common::{PASSWORD, Server, bootstrapped, memory_store};
 
+/// An epoch above that of a new user. Setting it revokes the user's credentials.
+const RAISED_EPOCH: u64 = 9;
+/// The number of credentials in [`Credentials`], which is every field except `wiki`.
+const CREDENTIAL_COUNT: usize = 7;
+
 /// One credential of each kind that `root` can obtain by signing in.
 struct Credentials {
+    /// The OAuth client to which the client tokens and the code belong.
     wiki: RelyingParty,
+    /// Holds the session cookie.
     browser: Browser,
     access_token: String,
     refresh_token: String,
@@ -71,18 +78,17 @@ impl Credentials {
 
 #[tokio::test]
 async fn being_disabled_and_a_new_epoch_each_end_every_credential() {
-    for (field, value, remaining) in [
-        // The control case changes nothing, so all seven credentials work.
-        ("disabled", json!(false), 7),
+    for (field, value, expected_count) in [
+        // The control case changes nothing, so all credentials work.
+        ("disabled", json!(false), CREDENTIAL_COUNT),
         ("disabled", json!(true), 0),
-        // Root's epoch is 1, so any higher value revokes.
-        ("epoch", json!(9), 0),
+        ("epoch", json!(RAISED_EPOCH), 0),
     ] {
         let (server, root) = bootstrapped().await;
         let credentials = Credentials::create(&server, &root).await;
         set_principal_field(&server, "root", field, value).await;
         let accepted = credentials.accepted(&server).await;
-        assert_eq!(accepted.len(), remaining, "{field}: {accepted:?}");
+        assert_eq!(accepted.len(), expected_count, "{field}: {accepted:?}");
     }
 }
 
@@ -154,7 +160,7 @@ async fn a_password_link_lasts_only_while_its_creator_could_create_it() {
     server.bind(&root, "user/desk", "help-desk", "root").await;
     assert!(link_is_valid().await);
 
-    set_principal_field(&server, "desk", "epoch", json!(9)).await;
+    set_principal_field(&server, "desk", "epoch", json!(RAISED_EPOCH)).await;
     assert!(!link_is_valid().await, "the creator's credentials were revoked");
 }
 
@@ -182,8 +188,8 @@ async fn a_restricted_token_and_an_api_key_do_not_manage_their_account() {
     let restricted = response["access_token"].as_str().unwrap();
     let api_key = key.str("/secret");
 
-    // `status` is what root's unrestricted token gets. The ID `ghost` does not exist.
-    for (request, body, status) in [
+    // Only root's unrestricted token gets past the check. It then finds no item with the ID `ghost`.
+    for (request, body, unrestricted_status) in [
         ("GET /v1/whoami/sessions", Value::Null, 200),
         ("DELETE /v1/whoami/sessions/ghost", Value::Null, 404),
         ("PATCH /v1/whoami/profile", json!({"display_name": "Root"}), 200),
@@ -193,7 +199,7 @@ async fn a_restricted_token_and_an_api_key_do_not_manage_their_account() {
     ] {
         expect(&server, restricted, 403, request, body.clone()).await;
         expect(&server, &api_key, 403, request, body.clone()).await;
-        expect(&server, &root, status, request, body).await;
+        expect(&server, &root, unrestricted_status, request, body).await;
     }
     let revoke = format!("DELETE /v1/keys/{}", key.str("/key/id"));
     expect(&server, restricted, 403, &revoke, Value::Null).await;
@@ -231,7 +237,7 @@ async fn a_restricted_token_stays_within_its_scope_and_ends_with_its_source() {
         assert_eq!(response.json()["active"], is_active);
     }
 
-    // The other token ends when its API key expires.
+    // The token that came from the API key ends when that key expires. Move the expiry into the past.
     let store = memory_store(&server);
     let stored = store.list("/aegis/v1/public/api-keys/").await.unwrap().remove(0);
     let mut record: Value = stored.read().unwrap();
@@ -248,7 +254,7 @@ async fn the_account_page_needs_its_form_token_and_the_password() {
     let (server, _) = bootstrapped().await;
     let mut browser = browser_for_user(&server, "root").await;
     let valid_form_token = field(&browser.get(&server, "/account").await.text, "token").unwrap();
-    // `begin` starts to set up an authenticator app.
+    // The form field `act` selects the action: setting up an authenticator app, or a passkey.
     for act in ["begin", "begin-passkey"] {
         for (form_token, password, status) in [
             ("x", PASSWORD, 403),
@@ -262,6 +268,17 @@ async fn the_account_page_needs_its_form_token_and_the_password() {
     }
 }
 
+/// Opens the authorization request `path` in `browser`. Returns the OAuth error in the redirect back to the
+/// client, if there is one.
+async fn authorize(server: &Server, browser: &mut Browser, path: &str) -> Result<(), String> {
+    let response = browser.get(server, path).await;
+    let redirect = redirect_target(&response).unwrap();
+    match parameter(&redirect, "error") {
+        Some(error) => Err(error),
+        None => Ok(()),
+    }
+}
+
 #[tokio::test]
 async fn consent_and_hints_are_for_one_client_scope_and_session() {
     let (server, root) = bootstrapped().await;
@@ -269,66 +286,59 @@ async fn consent_and_hints_are_for_one_client_scope_and_session() {
     let other = RelyingParty::confidential(&server, &root, "other").await;
 
     // Root has consented to `wiki` only. Ada is signed in to her own browser and has consented to nothing.
-    let mut browser = Browser::default();
-    let id_token = wiki.sign_in(&server, &mut browser).await.str("/id_token");
+    let mut root_browser = Browser::default();
+    let id_token = wiki.sign_in(&server, &mut root_browser).await.str("/id_token");
     server.create_user(&root, "ada").await;
     let mut ada_browser = browser_for_user(&server, "ada").await;
 
+    // A silent request shows no page, so it fails if the user would have to sign in or to consent.
     let silent = ("prompt", Some("none"));
-    let hint = ("id_token_hint", Some(id_token.as_str()));
-
-    // Returns the `error` parameter of the redirect back to the client, which is empty on success.
-    let no_error = "";
-    let authorization_error = async |browser: &mut Browser, request: String| {
-        let response = browser.get(&server, &request).await;
-        let redirect = redirect_target(&response).unwrap();
-        parameter(&redirect, "error").unwrap_or_default()
-    };
+    let login_required = Err("login_required".to_owned());
+    let consent_required = Err("consent_required".to_owned());
 
     // The hint names root, so it works only in root's browser.
-    assert_eq!(
-        authorization_error(&mut browser, wiki.authorize_path(&[silent, hint])).await,
-        no_error
-    );
-    assert_eq!(
-        authorization_error(&mut ada_browser, wiki.authorize_path(&[silent, hint])).await,
-        "login_required"
-    );
+    let path = wiki.authorize_path(&[silent, ("id_token_hint", Some(id_token.as_str()))]);
+    assert_eq!(authorize(&server, &mut root_browser, &path).await, Ok(()));
+    assert_eq!(authorize(&server, &mut ada_browser, &path).await, login_required);
 
     // Root's consent covers neither another user, another client nor a wider scope.
+    let path = wiki.authorize_path(&[silent]);
     assert_eq!(
-        authorization_error(&mut ada_browser, wiki.authorize_path(&[silent])).await,
-        "consent_required"
+        authorize(&server, &mut ada_browser, &path).await,
+        consent_required
     );
+    let path = other.authorize_path(&[silent]);
     assert_eq!(
-        authorization_error(&mut browser, other.authorize_path(&[silent])).await,
-        "consent_required"
+        authorize(&server, &mut root_browser, &path).await,
+        consent_required
     );
-    let wider_scope = ("scope", Some("openid email"));
+    let path = wiki.authorize_path(&[silent, ("scope", Some("openid email"))]);
     assert_eq!(
-        authorization_error(&mut browser, wiki.authorize_path(&[silent, wider_scope])).await,
-        "consent_required"
-    );
-
-    // The `acr` value 2 demands two factors, and root has signed in with one.
-    let mfa = ("acr_values", Some("2"));
-    assert_eq!(
-        authorization_error(&mut browser, wiki.authorize_path(&[silent, mfa])).await,
-        "login_required"
+        authorize(&server, &mut root_browser, &path).await,
+        consent_required
     );
 
-    // As a hint for signing out, the ID token works only for its own client and its own browser session. Both
-    // clients have registered this logout URI.
-    let logout = |client: &str| {
+    // Root has signed in with only one factor.
+    let demand_two_factors = ("acr_values", Some("2"));
+    let path = wiki.authorize_path(&[silent, demand_two_factors]);
+    assert_eq!(authorize(&server, &mut root_browser, &path).await, login_required);
+
+    check_logout_hint(&server, &mut root_browser, &id_token).await;
+}
+
+/// As a hint for signing out, an ID token works only for its own client and its own browser session.
+/// `id_token` was issued to `wiki` in `root_browser`. Both clients have registered [`POST_LOGOUT_URI`].
+async fn check_logout_hint(server: &Server, root_browser: &mut Browser, id_token: &str) {
+    let logout_path = |client: &str| {
         format!(
             "/oauth2/logout?id_token_hint={id_token}&client_id={client}&post_logout_redirect_uri={POST_LOGOUT_URI}"
         )
     };
-    assert_eq!(browser.get(&server, &logout("other")).await.status, 400);
-    let mut second_browser = browser_for_user(&server, "root").await;
-    second_browser.get(&server, &logout("wiki")).await;
+    assert_eq!(root_browser.get(server, &logout_path("other")).await.status, 400);
+    let mut second_browser = browser_for_user(server, "root").await;
+    second_browser.get(server, &logout_path("wiki")).await;
     assert!(
-        is_signed_in(&server, &second_browser).await,
+        is_signed_in(server, &second_browser).await,
         "the hint names another session"
     );
 }

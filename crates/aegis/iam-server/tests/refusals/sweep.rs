@@ -1,9 +1,11 @@
 //! The sweep of expired records must keep each record for as long as a decision depends on it.
 //!
+//! `sweep` returns the number of records that it has deleted. A record's field `v` is its format version.
+//!
 //! In the store, `chains` are the token families of OAuth clients, `half-browsers` are sign-ins that await a
 //! second factor, and `certificate-grants` record under whose permissions a database certificate was issued.
 
-use std::pin::pin;
+use std::pin::{Pin, pin};
 use std::task::{Context, Waker};
 
 use hearth_service::clock::now_s;
@@ -33,21 +35,26 @@ async fn server_with_live_records() -> Server {
         name: "hearth-cli",
         secret: None,
     };
+    // A sign-in at a client creates a browser session, a code and a chain.
     wiki.sign_in(&server, &mut Browser::default()).await;
+    // Device requests are stored under `devices` for the CLI, and under `client-devices` for other clients.
     for client in [&cli, &wiki] {
         client.post(&server, "/oauth2/device_authorization", &[]).await;
     }
+    // A database certificate creates a grant.
     let (_, csr) = signing_request("client").unwrap();
     let body = json!({"database": "shop", "project": "default", "generation": 1, "days": 1, "csr": csr});
     server.post("/v1/certificates/database", Some(&root), &body).await;
 
-    // Write two kinds directly: a sign-in that awaits its second factor, and a used client assertion.
+    // The remaining two kinds are written directly. A sign-in that awaits its second factor has the format of
+    // a browser session, so a copy of one will do.
     let browsers = memory_store(&server)
         .list(&format!("{SECRETS}browsers/"))
         .await
         .unwrap();
     let browser: Value = browsers[0].read().unwrap();
     put(&server, &format!("{SECRETS}half-browsers/copy"), &browser).await;
+    // A used client assertion is recorded so that it cannot be replayed.
     let assertion = json!({"v": 1, "end_ms": now_s() * 1000});
     put(&server, &format!("{SECRETS}assertions/used"), &assertion).await;
     server
@@ -76,13 +83,16 @@ async fn a_record_is_swept_only_after_its_deadline_and_its_grace() {
         let live = store.list(&format!("{SECRETS}{prefix}")).await.unwrap();
         assert!(!live.is_empty(), "{prefix}");
 
-        // The sweep keeps a record whose deadline is after `cutoff_ms`, and deletes a record whose deadline
-        // is before it.
-        let cutoff_ms = now_s() * 1000 - grace_ms;
-        for (deadline_ms, swept) in [(cutoff_ms + MINUTE_MS, 0), (cutoff_ms - MINUTE_MS, live.len())] {
+        let sweep_with_deadline = async |deadline_ms: u64| {
             edit_records(&server, prefix, |record| record[field] = json!(deadline_ms)).await;
-            assert_eq!(server.aegis.sweep().await.unwrap(), swept, "{field} of {prefix}");
-        }
+            server.aegis.sweep().await.unwrap()
+        };
+        // The grace period of a record with this deadline ends right now.
+        let cutoff_ms = now_s() * 1000 - grace_ms;
+        let deleted_count = sweep_with_deadline(cutoff_ms + MINUTE_MS).await;
+        assert_eq!(deleted_count, 0, "{field} of {prefix}");
+        let deleted_count = sweep_with_deadline(cutoff_ms - MINUTE_MS).await;
+        assert_eq!(deleted_count, live.len(), "{field} of {prefix}");
 
         // Restore the records for the next case.
         for stored in live {
@@ -96,13 +106,12 @@ async fn a_record_is_swept_only_after_its_deadline_and_its_grace() {
 async fn a_revocation_list_is_swept_only_after_its_tokens_have_expired() {
     let server = server().await;
     let key = format!("{REVOCATIONS}{}", Uuid::now_v7());
-    // A revocation list names ended sessions, each for 15 minutes. `sweep` returns the number of deleted
-    // records.
-    for (age_s, swept) in [(14 * 60, 0), (16 * 60, 1)] {
+    // A revocation list names ended sessions, each for 15 minutes.
+    for (age_s, deleted_count) in [(14 * 60, 0), (16 * 60, 1)] {
         let mut list = RevocationList::default();
         list.add(Uuid::now_v7(), now_s() - age_s);
         put(&server, &key, &json!(list)).await;
-        assert_eq!(server.aegis.sweep().await.unwrap(), swept, "{age_s}");
+        assert_eq!(server.aegis.sweep().await.unwrap(), deleted_count, "{age_s}");
     }
 }
 
@@ -170,11 +179,21 @@ async fn an_unreadable_record_does_not_stop_the_sweep() {
     }
 }
 
+/// Polls `future` at most `max_polls` times, and returns whether it has finished.
+fn finishes_within(mut future: Pin<&mut impl Future>, max_polls: u32) -> bool {
+    let mut context = Context::from_waker(Waker::noop());
+    for _ in 0..max_polls {
+        if future.as_mut().poll(&mut context).is_ready() {
+            return true;
+        }
+    }
+    false
+}
+
 #[tokio::test]
 async fn a_record_that_is_renewed_during_the_sweep_is_kept() {
     let server = server_with_live_records().await;
     let store = memory_store(&server);
-    let mut context = Context::from_waker(Waker::noop());
     for kind in ["sessions", "devices", "assertions"] {
         let stored = store.list(&format!("{SECRETS}{kind}/")).await.unwrap().remove(0);
         let mut record: Value = stored.read().unwrap();
@@ -186,8 +205,7 @@ async fn a_record_that_is_renewed_during_the_sweep_is_kept() {
             record["end_ms"] = json!(0);
             put(&server, &stored.key, &record).await;
             let mut sweep = pin!(server.aegis.sweep());
-            let finished_before_renewal = (0..polls).any(|_| sweep.as_mut().poll(&mut context).is_ready());
-            if finished_before_renewal {
+            if finishes_within(sweep.as_mut(), polls) {
                 break;
             }
 

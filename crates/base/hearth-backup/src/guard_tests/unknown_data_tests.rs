@@ -31,7 +31,7 @@ fn lengthen(path: &Path) {
 
 /// Replaces the file with a symlink to itself. It is still listed, but reading it fails as on a failing disk,
 /// even for root.
-fn fail_reads(path: &Path) {
+fn make_unreadable(path: &Path) {
     remove(path);
     symlink(path, path).unwrap();
 }
@@ -68,12 +68,17 @@ async fn nothing_is_collected_while_any_manifest_or_index_is_unreadable() {
     let chunks = repository.list_chunks(PROJECT).await.unwrap();
 
     // Damage each index and each manifest in turn. Collection must fail and remove nothing.
-    let damages: [Damage; 2] = [truncate, fail_reads];
+    let damages: [Damage; 2] = [truncate, make_unreadable];
     for backup in &backups {
-        let indexes = backup.files.iter().flat_map(|file| &file.index);
-        let mut objects = Vec::from_iter(indexes.map(|chunk| object_name(PROJECT, &chunk.id)));
-        objects.push(backup.object_name());
-        for object in objects {
+        let mut manifest_and_indexes = Vec::new();
+        for file in &backup.files {
+            for index_chunk in &file.index {
+                manifest_and_indexes.push(object_name(PROJECT, &index_chunk.id));
+            }
+        }
+        manifest_and_indexes.push(backup.object_name());
+
+        for object in manifest_and_indexes {
             let path = directory.path().join(&object);
             let intact = fs::read(&path).unwrap();
             for damage in damages {
@@ -85,7 +90,8 @@ async fn nothing_is_collected_while_any_manifest_or_index_is_unreadable() {
         }
     }
 
-    // A namespace whose only backup is unreadable must not be treated as empty.
+    // `PROJECT` is a namespace, which is collected on its own. In a second namespace, the only backup becomes
+    // unreadable. That namespace must not be treated as empty.
     let mut writer = repository.begin("other", "only").await.unwrap();
     let mut file = writer.file("disk", 3, None).await.unwrap();
     file.write(0, b"one").await.unwrap();
@@ -94,7 +100,8 @@ async fn nothing_is_collected_while_any_manifest_or_index_is_unreadable() {
     truncate(&directory.path().join(only_backup.object_name()));
     repository.collect_garbage("other").await.unwrap_err();
 
-    // Only the deleted backup's data chunk and index chunk are collected. A file that is not a chunk stays.
+    // `PROJECT` is intact again. Its collection removes two objects: the deleted backup's data chunk and
+    // index chunk. A file that is not a chunk stays.
     let foreign = directory.path().join("chunks").join(PROJECT).join("notes");
     fs::write(&foreign, "not a chunk").unwrap();
     assert_eq!(repository.collect_garbage(PROJECT).await.unwrap().objects, 2);
@@ -115,7 +122,7 @@ async fn every_chunk_of_a_base_must_have_its_recorded_size() {
     // A base is the earlier backup that an incremental one starts from. Damage to any of its data chunks must
     // fail both the check of the whole base and the start of the affected file.
     let damages: [Damage; 3] = [remove, truncate, lengthen];
-    for (name, data) in [("root", b"a"), ("root", b"b"), ("volume", b"c"), ("volume", b"d")] {
+    for (file_name, data) in [("root", b"a"), ("root", b"b"), ("volume", b"c"), ("volume", b"d")] {
         let object = object_name(PROJECT, &chunk_id(&repository, data));
         let path = directory.path().join(&object);
         let intact = fs::read(&path).unwrap();
@@ -127,7 +134,10 @@ async fn every_chunk_of_a_base_must_have_its_recorded_size() {
                 matches!(check_result, Err(BackupError::Damaged { .. })),
                 "{check_result:?}"
             );
-            let file_result = next.file(name, size_bytes, base.file(name)).await.map(drop);
+            let file_result = next
+                .file(file_name, size_bytes, base.file(file_name))
+                .await
+                .map(drop);
             assert!(
                 matches!(file_result, Err(BackupError::Damaged { .. })),
                 "{file_result:?}"
@@ -137,11 +147,22 @@ async fn every_chunk_of_a_base_must_have_its_recorded_size() {
         }
     }
 
+    check_damage_during_a_backup(&directory, &repository, &base).await;
+}
+
+/// Damages a chunk of `base` after the new backup has checked it. `base` comes from [`back_up_four_chunks`].
+async fn check_damage_during_a_backup(
+    directory: &tempfile::TempDir,
+    repository: &Repository,
+    base: &Manifest,
+) {
+    let size_bytes = base.files[0].size_bytes;
     let mut next = repository.begin(PROJECT, "next").await.unwrap();
-    next.check_base(&base).await.unwrap();
-    // A chunk is damaged after the check. Writing one byte into that chunk needs the rest of it, and fails.
-    let base_chunk = object_name(PROJECT, &chunk_id(&repository, b"a"));
-    truncate(&directory.path().join(base_chunk));
+    next.check_base(base).await.unwrap();
+    let first_chunk_of_root = object_name(PROJECT, &chunk_id(repository, b"a"));
+    truncate(&directory.path().join(first_chunk_of_root));
+
+    // Writing one byte into that chunk needs the rest of its contents, and fails.
     let mut file = next.file("root", size_bytes, base.file("root")).await.unwrap();
     file.write(1, b"x").await.unwrap_err();
     // After one failed write, every later step fails too.
@@ -154,42 +175,50 @@ async fn every_chunk_of_a_base_must_have_its_recorded_size() {
 #[tokio::test]
 async fn verification_distinguishes_damage_from_io_errors_and_destroys_no_chunk() {
     let (directory, repository) = new_repository().await;
-    let old = back_up(&repository, "old", b"one").await;
-    let new = back_up_four_chunks(&repository).await;
-    let path = |object: String| directory.path().join(object);
-    // The last data chunk of `new`.
-    let chunk = path(object_name(PROJECT, &chunk_id(&repository, b"d")));
-    let intact = fs::read(&chunk).unwrap();
+    let one_chunk = back_up(&repository, "old", b"one").await;
+    let four_chunks = back_up_four_chunks(&repository).await;
+    let path_of = |object: String| directory.path().join(object);
+    // The last data chunk of `four_chunks`.
+    let chunk_path = path_of(object_name(PROJECT, &chunk_id(&repository, b"d")));
+    let intact = fs::read(&chunk_path).unwrap();
 
     // A read error says nothing about the chunk, so it is not reported as damage.
-    fail_reads(&chunk);
-    let result = repository.verify(&new).await;
+    make_unreadable(&chunk_path);
+    let result = repository.verify(&four_chunks).await;
     assert!(matches!(result, Err(BackupError::Unavailable(_))), "{result:?}");
-    repair(&chunk, &intact);
+    repair(&chunk_path, &intact);
 
     // Verification moves a damaged chunk into the directory `damaged`. A file of that name makes the move
     // fail, and the chunk must then stay in place.
     fs::write(directory.path().join("damaged"), "").unwrap();
-    lengthen(&chunk);
-    assert_eq!(repository.verify(&new).await.unwrap().damaged_chunks, 1);
-    assert!(chunk.exists());
+    lengthen(&chunk_path);
+    assert_eq!(repository.verify(&four_chunks).await.unwrap().damaged_chunks, 1);
+    assert!(chunk_path.exists());
 
-    // `verify_replacement` skips the data chunks that all the listed backups contain. With the index of `old`
-    // damaged, its chunks are unknown. Nothing is skipped, and the chunk that is still damaged is found.
-    truncate(&path(object_name(PROJECT, &old.files[0].index[0].id)));
-    let report = repository.verify_replacement(&new, &[&new, &old]).await.unwrap();
+    // `verify_replacement` verifies a backup, but skips the data chunks that all the listed backups contain.
+    // With its index damaged, no chunk is known to be in `one_chunk`. Nothing is skipped, so the lengthened
+    // chunk is found again.
+    truncate(&path_of(object_name(PROJECT, &one_chunk.files[0].index[0].id)));
+    let report = repository
+        .verify_replacement(&four_chunks, &[&four_chunks, &one_chunk])
+        .await
+        .unwrap();
     assert_eq!(report.damaged_chunks, 1);
-    repair(&chunk, &intact);
-    assert_eq!(repository.verify(&new).await.unwrap().damaged_chunks, 0);
+    repair(&chunk_path, &intact);
+    assert_eq!(repository.verify(&four_chunks).await.unwrap().damaged_chunks, 0);
 
-    // Compared with itself, `new` has no data chunk to read. A damaged index must be found nonetheless.
-    truncate(&path(object_name(PROJECT, &new.files[1].index[0].id)));
-    let report = repository.verify_replacement(&new, &[&new]).await.unwrap();
+    // If `four_chunks` is the only listed backup, all its data chunks are skipped. A damaged index must be
+    // found nonetheless.
+    truncate(&path_of(object_name(PROJECT, &four_chunks.files[1].index[0].id)));
+    let report = repository
+        .verify_replacement(&four_chunks, &[&four_chunks])
+        .await
+        .unwrap();
     assert_eq!(report.damaged_chunks, 1, "indexes are always read");
 
-    // A missing key file is what an unmounted repository looks like.
+    // Without its key file, `repository.json`, the repository looks as if it were unmounted.
     remove(&directory.path().join("repository.json"));
-    let unmounted = repository.verify(&new).await;
+    let unmounted = repository.verify(&four_chunks).await;
     assert!(matches!(unmounted, Err(BackupError::NoRepository(_))));
     let namespaces = repository.namespaces().await;
     assert!(matches!(namespaces, Err(BackupError::NoRepository(_))));
@@ -230,15 +259,15 @@ async fn check_interrupted_copy(
     source: &Location,
     backup: &Manifest,
 ) {
-    let empty = tempfile::tempdir().unwrap();
-    let destination = Location::Directory(empty.path().to_owned());
+    let destination_dir = tempfile::tempdir().unwrap();
+    let destination = Location::Directory(destination_dir.path().to_owned());
     let object = object_name(PROJECT, &chunk_id(repository, b"one"));
-    let chunk = directory.path().join(object);
-    let intact = fs::read(&chunk).unwrap();
-    fail_reads(&chunk);
+    let chunk_path = directory.path().join(object);
+    let intact = fs::read(&chunk_path).unwrap();
+    make_unreadable(&chunk_path);
     source.copy_to(&destination).await.unwrap_err();
-    assert!(!empty.path().join(backup.object_name()).exists());
-    repair(&chunk, &intact);
+    assert!(!destination_dir.path().join(backup.object_name()).exists());
+    repair(&chunk_path, &intact);
     source.copy_to(&destination).await.unwrap();
     let copy = Repository::open(&destination, PASSPHRASE, "test").await.unwrap();
     assert_eq!(copy.ids(PROJECT).await.unwrap(), ["first"]);
@@ -266,7 +295,7 @@ async fn every_entry_point_rejects_invalid_names_passphrases_and_sizes() {
             );
         }
     }
-    let longest_valid = &too_long[1..];
+    let longest_valid = &too_long[..128];
     repository.stored_bytes(longest_valid).await.unwrap();
 
     // A passphrase needs 8 characters, and a directory needs an absolute path.
