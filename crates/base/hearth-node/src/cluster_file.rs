@@ -1,4 +1,4 @@
-//! `conf/cluster.toml`: the settings that a node was created with, in the format of release 0.1.0.
+//! `conf/cluster.toml`: the settings that a node was created with, in the format of the first release, 0.1.0.
 //!
 //! The file is written as the last step of creating a node, so its existence marks the node as complete. It
 //! is rewritten only when the address changes.
@@ -20,26 +20,27 @@ pub(crate) struct ClusterFile {
     domain: String,
     /// Number of nodes that run on this machine.
     nodes: u32,
-    /// Number of members of the Chainfire store on this machine; 0 on a compute-only node.
+    /// Number of members of Chainfire, the cluster's replicated store, on this machine; 0 on a compute-only
+    /// node.
     members: u32,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     base_port: Option<u16>,
-    /// Set if the node has an address, at which other machines can reach it.
+    /// Set if the node can be part of a multi-machine cluster.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     machine: Option<Machine>,
-    /// The node's name, which is used if `machine` is unset. It is stored in a TOML comment, because 0.1.0
-    /// rejects unknown keys. `None` means that the comment holds an invalid name.
+    /// The node's name on a single machine; otherwise [`Machine::node`] has it. Release 0.1.0 rejects unknown
+    /// keys, so this name is stored in a TOML comment. `None` means that the comment holds an invalid name.
     #[serde(skip)]
     name: Option<Name>,
 }
 
-/// The settings of a node that has an address.
+/// The settings of a node that other machines can reach.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Machine {
     /// The node's name.
     node: Name,
-    /// The machine's name in its certificates.
+    /// The name that identifies the machine in its certificates. It differs from the node's name.
     name: String,
     address: IpAddr,
     /// The issuer of user tokens.
@@ -58,7 +59,7 @@ struct PeerEntry {
 
 /// The name of a node whose file has no name comment. Release 0.1.0 named the nodes of a single machine
 /// `node01`, `node02` and so on.
-const FIRST_RELEASE_NAME: &str = "node01";
+const DEFAULT_NODE_NAME: &str = "node01";
 const NAME_COMMENT: &str = "# Node name: ";
 
 impl ClusterFile {
@@ -71,17 +72,17 @@ impl ClusterFile {
         let path = Self::path(data);
         // Parsing drops comments, so the name is taken from the raw text.
         let text = document::read(&path)?.unwrap_or_default();
-        let name = text
-            .lines()
-            .find_map(|line| line.strip_prefix(NAME_COMMENT))
-            .unwrap_or(FIRST_RELEASE_NAME);
+        let name_in_comment = text.lines().find_map(|line| line.strip_prefix(NAME_COMMENT));
+        let name = name_in_comment.unwrap_or(DEFAULT_NODE_NAME);
         let Some(mut file) = document::load::<Self>(&path)? else {
             return Ok(None);
         };
+        // An invalid name is reported by `node_name`, and only if the name is needed.
         file.name = name.trim().parse().ok();
         Ok(Some(file))
     }
 
+    /// Returns the comments at the top of the file, which include the node's name.
     pub(crate) fn header(name: &Name) -> String {
         format!(
             "# The choices that this node was created with. Do not edit; its settings are in node.toml.\n{NAME_COMMENT}{name}\n"
@@ -98,6 +99,21 @@ impl ClusterFile {
 
     pub(crate) fn machine_name(self) -> Option<String> {
         self.machine.map(|machine| machine.name)
+    }
+
+    fn address(&self) -> Option<IpAddr> {
+        self.machine.as_ref().map(|machine| machine.address)
+    }
+
+    fn peers(&self) -> Vec<Peer> {
+        let Some(machine) = &self.machine else {
+            return Vec::new();
+        };
+        let to_peer = |entry: &PeerEntry| Peer {
+            name: entry.node.clone(),
+            address: entry.address,
+        };
+        machine.others.iter().map(to_peer).collect()
     }
 
     pub(crate) fn from_layout(layout: &Layout) -> Self {
@@ -125,22 +141,16 @@ impl ClusterFile {
     /// Infers a spec from this file, for a node that has no `node.toml`, such as one created by release
     /// 0.1.0.
     pub(crate) fn to_spec(&self) -> Result<NodeSpec, NodeError> {
-        let others = self.machine.iter().flat_map(|machine| &machine.others);
         let mut spec = NodeSpec {
             domain: self.domain.clone(),
-            address: self.machine.as_ref().map(|machine| machine.address),
+            address: self.address(),
             joined: self.joined(),
             issuer: self.machine.as_ref().map(|machine| machine.issuer.clone()),
             local_nodes: self.nodes,
             // A spec needs at least 1 here, even if the node's roles start no member.
             local_members: self.members.max(1),
             base_port: self.base_port,
-            peers: others
-                .map(|other| Peer {
-                    name: other.node.clone(),
-                    address: other.address,
-                })
-                .collect(),
+            peers: self.peers(),
             ..NodeSpec::new(self.node_name()?.clone())
         };
         // A node that never had a Chainfire member must not start one just because its spec was deleted.
@@ -159,14 +169,14 @@ impl ClusterFile {
 
     /// Fails if `spec` changes a setting that is fixed when the node is created.
     pub(crate) fn check_unchanged(&self, spec: &NodeSpec) -> Result<(), NodeError> {
-        let address = self.machine.as_ref().map(|machine| machine.address);
         ensure_same("domain", &self.domain, &spec.domain)?;
-        ensure_same_optional("address", address, spec.address)?;
+        ensure_same_optional("address", self.address(), spec.address)?;
         ensure_same_optional("base_port", self.base_port, spec.base_port)?;
         ensure_same("joined", self.joined(), spec.joined)?;
         ensure_same("local_nodes", self.nodes, spec.local_nodes)?;
 
-        // Whether the node has a Chainfire member at all follows from its roles, so report that key.
+        // A node gains or loses its Chainfire member through a change of its roles. The error therefore names
+        // `roles` instead of `local_members`.
         let had_member = self.members > 0;
         let has_member = member_count(spec) > 0;
         if had_member != has_member {
@@ -194,6 +204,7 @@ fn ensure_same_optional<T: PartialEq + ToString>(
     Err(NodeError::Immutable { key, value })
 }
 
+/// Returns the number of Chainfire members that `spec` runs on this machine.
 fn member_count(spec: &NodeSpec) -> u32 {
     if spec.runs("chainfire") {
         spec.local_members

@@ -1,7 +1,7 @@
 //! [`Layout`]: the processes, ports, URLs and paths that follow from a node's spec and data directory.
 //!
-//! The spec is the node's configuration, and a role is a kind of process. A node that can be part of a
-//! multi-machine cluster has an address. Without one, a single machine may simulate several nodes.
+//! The spec is the node's configuration, and a role is a kind of process. If the spec has an `address`, other
+//! machines can reach the node. Otherwise the cluster is a single machine, which may simulate several nodes.
 //!
 //! Chainfire is the cluster's etcd-compatible store, FlareDB its database, and Aegis its identity service.
 
@@ -11,6 +11,7 @@ use std::path::{Component, Path, PathBuf};
 
 use hearth_service::config::TlsConfig;
 
+use crate::pki::OPERATOR_CERTIFICATE;
 use crate::roles::{self, Port, Role, Scale};
 use crate::{NodeError, NodeSpec};
 
@@ -32,7 +33,7 @@ pub struct Process {
     /// The name on this host. It names the process's configuration file, certificate, log, pid file and data
     /// directory.
     pub name: String,
-    /// The process's cluster-wide name, for logs and metrics. Unlike `name`, no two machines share it.
+    /// The name in logs and metrics. Unlike `name`, no two machines share it.
     pub cluster_name: String,
     /// The process's entry in the role table.
     pub role: &'static Role,
@@ -45,6 +46,13 @@ pub struct Process {
 }
 
 impl Process {
+    /// Returns the loopback address of the first port, which serves `/readyz` and `/metrics`. Returns `None`
+    /// if the role has no ports.
+    #[must_use]
+    pub fn main_address(&self) -> Option<SocketAddr> {
+        self.listen(0)
+    }
+
     /// Returns the loopback address for the port at `index` in [`Self::ports`].
     #[must_use]
     pub fn listen(&self, index: usize) -> Option<SocketAddr> {
@@ -98,14 +106,7 @@ impl Layout {
     /// Describes the process `name`, which is number `index`, from 0, among this machine's processes of
     /// `role`.
     fn new_process(&self, role: &'static Role, name: String, index: u16) -> Process {
-        // A role with `Scale::Nodes` has one process for each node on this machine.
-        let node = if role.scale == Scale::Nodes
-            && let Some(node) = self.spec.node_names().get(usize::from(index))
-        {
-            node.clone()
-        } else {
-            self.spec.name.to_string()
-        };
+        let node = self.node_of_process(role, index);
 
         // Names such as `aegis` and `flaredb-1` repeat on every machine, so the node's name is appended.
         let is_multi_machine = self.spec.address.is_some();
@@ -129,6 +130,15 @@ impl Layout {
             node,
             ports: ports.collect(),
         }
+    }
+
+    /// Returns the name of the node that the process number `index` of `role` belongs to.
+    fn node_of_process(&self, role: &Role, index: u16) -> String {
+        let has_process_per_node = role.scale == Scale::Nodes;
+        if has_process_per_node && let Some(node) = self.spec.node_names().get(usize::from(index)) {
+            return node.clone();
+        }
+        self.spec.name.to_string()
     }
 
     /// Returns the processes of one role.
@@ -175,11 +185,11 @@ impl Layout {
         if is_multi_machine {
             return self.endpoints(roles::CHAINFIRE_CLIENT);
         }
-        // All members run on this machine. The first port of each is its client port.
+        // All members run on this machine. A member's main port is its client port.
         let members = self.processes_of("chainfire");
         members
             .iter()
-            .filter_map(|member| member.listen(0))
+            .filter_map(Process::main_address)
             .map(|address| address.to_string())
             .collect()
     }
@@ -227,8 +237,10 @@ impl Layout {
             .unwrap_or_else(|| self.host_url(roles::AEGIS))
     }
 
-    /// Returns the name of the certificate that local tools use. On the cluster's first node that is `root`,
-    /// the operator certificate. A node that joined has none, and uses the certificate of its first process.
+    /// Returns the name of the certificate with which local tools act as the operator.
+    ///
+    /// The cluster's first node has a dedicated certificate for that. A node that joined has none, and uses
+    /// the certificate of its first process instead.
     #[must_use]
     pub fn operator(&self) -> String {
         if self.spec.joined
@@ -236,13 +248,17 @@ impl Layout {
         {
             return first.name;
         }
-        "root".to_owned()
+        OPERATOR_CERTIFICATE.to_owned()
     }
 
     /// Like [`Self::operator`], for FlareDB. A node that joined uses its placement driver's certificate.
     #[must_use]
     pub const fn database_operator(&self) -> &'static str {
-        if self.spec.joined { "flaredb-pd" } else { "root" }
+        if self.spec.joined {
+            "flaredb-pd"
+        } else {
+            OPERATOR_CERTIFICATE
+        }
     }
 
     /// Returns the paths of the certificate `name`, its key and the CA certificate.
@@ -290,13 +306,13 @@ impl Layout {
         self.data.join(name)
     }
 
-    /// Returns the path of the control socket of an agent, which runs VMs, or of a guard, which fences them.
+    /// Returns the path of the control socket of a process that has no ports.
     #[must_use]
     pub fn control_socket(&self, name: &str) -> PathBuf {
         self.state_dir(name).join("control.sock")
     }
 
-    /// Returns the path of the image whose kernel agents boot to test KVM.
+    /// Returns the path of the image whose kernel is booted to test whether KVM works.
     #[must_use]
     pub fn probe_image(&self) -> PathBuf {
         self.data.join("probe.qcow2")
@@ -309,12 +325,13 @@ impl Layout {
     }
 }
 
-/// Returns the host's total memory, or 4 GiB if the system does not report it.
+/// Returns the host's total memory, or an assumed size if the system does not report it.
 fn machine_memory_mib() -> u64 {
+    const ASSUMED_MIB: u64 = 4096;
     let text = fs::read_to_string("/proc/meminfo").unwrap_or_default();
     // The line looks like `MemTotal:  16384000 kB`.
     let total = text.lines().find_map(|line| line.strip_prefix("MemTotal:"));
     let number = total.and_then(|rest| rest.split_whitespace().next());
     let kib = number.and_then(|number| number.parse::<u64>().ok());
-    kib.map_or(4096, |kib| kib / 1024)
+    kib.map_or(ASSUMED_MIB, |kib| kib / 1024)
 }

@@ -25,7 +25,7 @@ use crate::{Layout, NodeError, Process};
 const MIN_REMAINING_VALIDITY: Duration = Duration::from_secs(3 * 24 * 3600);
 
 /// The name in `pki/` of the certificate that local administration tools use.
-const OPERATOR_CERTIFICATE: &str = "root";
+pub(crate) const OPERATOR_CERTIFICATE: &str = "root";
 /// The identity in that certificate.
 const OPERATOR_IDENTITY: &str = "operator/root";
 /// The file in `pki/` that holds the incarnation on the nodes of a restored cluster.
@@ -49,7 +49,8 @@ pub fn machine_name(layout: &Layout) -> String {
     if let Some(recorded) = layout.recorded_machine_name() {
         return recorded;
     }
-    // The cluster's first node names itself. The result is a DNS label, so it must fit in 63 characters.
+    // The cluster's first node names itself. The result is a DNS label of at most 63 characters, so the
+    // node's name is cut to the 57 that the suffix leaves.
     format!("{:.57}-first", layout.spec.name.as_str())
 }
 
@@ -167,8 +168,8 @@ pub fn renew_lapsed(layout: &Layout) -> Result<(), NodeError> {
     Ok(())
 }
 
-/// Issues the operator certificate with the machine name `machine`. On a cluster's first node this names the
-/// machine, because [`machine_name`] reads that certificate when the others are issued.
+/// Issues the operator certificate with the machine name `machine`. On a cluster's first node, certificates
+/// that are issued later get the same name, because [`machine_name`] reads it from this certificate.
 pub fn name_machine(layout: &Layout, machine: &str) -> Result<(), NodeError> {
     let public_name = None;
     issue(
@@ -204,7 +205,6 @@ pub fn ensure_operator(layout: &Layout) -> Result<(), NodeError> {
     if is_valid(layout, OPERATOR_CERTIFICATE) {
         return Ok(());
     }
-    // Passing the current machine name reissues the certificate without renaming the machine.
     name_machine(layout, &machine_name(layout))
 }
 

@@ -10,7 +10,6 @@
 //! machines with one node each, or runs on a single machine, which may simulate several nodes.
 //!
 //! Each `*_settings` function returns its role's own TOML table. A key whose value is `None` is left out.
-//! `process.listen(n)` is the loopback address of entry `n` in the role's `ports`.
 
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -198,14 +197,17 @@ pub struct Role {
     /// Derived keys that release 0.1.0 does not know. They take effect like any other, because
     /// [`Layout::config`] derives a process's settings from the spec and takes only edits from its file.
     ///
-    /// They are not written to that file, `conf/NAME.toml`. Release 0.1.0 must read the file after a
-    /// rollback. Scripts also append lines to it, which would break if it already had the key or ended in a
-    /// new table.
+    /// These keys are left out of that file, `conf/NAME.toml`, for two reasons. Release 0.1.0 must be able to
+    /// read the file after a rollback. And scripts append keys to the file, which would break if it already
+    /// had the key or ended in another table.
     pub newer_keys: &'static [&'static str],
 }
 
 /// The identity of roles that act for their node. [`Role::identity_on`] replaces `NODE` with the node's name.
 pub const NODE_IDENTITY: &str = "node/NODE";
+/// The position, in a role's `ports`, of Chainfire's Raft port and of FlashDNS's DNS port.
+const CHAINFIRE_PEER_INDEX: usize = 1;
+const DNS_INDEX: usize = 1;
 /// Number of leading entries in [`ROLES`] that release 0.1.0 has.
 const FIRST_RELEASE_ROLE_COUNT: usize = 11;
 /// The Chainfire prefix under which Aegis publishes the access policy.
@@ -472,7 +474,7 @@ pub static ROLES: &[Role] = &[
         enabled_if: |spec| !spec.roles.contains(&RoleSet::ControlPlane),
         needs: &[],
         ports: &[NODE_MONITOR],
-        settings: |layout, process| json!({ "listen": process.listen(0), "node_dir": layout.data }),
+        settings: |layout, process| json!({ "listen": process.main_address(), "node_dir": layout.data }),
         ..ROLE_DEFAULTS
     },
 ];
@@ -528,17 +530,22 @@ fn chainfire_settings(layout: &Layout, process: &Process) -> Value {
     for (name, index) in spec.process_names(process.role).iter().zip(0_u16..) {
         members.push(member(name, address, index));
     }
-    // A node that joined also lists its peers, each of which has one member. For the cluster's first node,
-    // `initial_peers` stays empty: the cluster id is derived from that node's list, which must not change.
+    // A node that joined also lists its peers. The cluster's first node never does: the cluster id is derived
+    // from its member list, so that list must not change.
     for peer in spec.initial_peers() {
-        members.push(member(&format!("chainfire-{}", peer.name), peer.address, 0));
+        let index_on_machine = 0;
+        members.push(member(
+            &format!("chainfire-{}", peer.name),
+            peer.address,
+            index_on_machine,
+        ));
     }
 
     json!({
         "member": process.name,
         "cluster": "hearth",
-        "listen_client": process.listen(0),
-        "listen_peer": process.listen(1),
+        "listen_client": process.main_address(),
+        "listen_peer": process.listen(CHAINFIRE_PEER_INDEX),
         "plaintext_loopback": true,
         "initial_cluster_state": spec.joined.then_some("existing"),
         "members": members,
@@ -565,9 +572,10 @@ fn aegis_settings(layout: &Layout, process: &Process) -> Value {
     let has_public_url = layout.public_url().is_some();
     let previous_issuer = has_public_url.then(|| layout.internal_issuer());
     let serves_console = layout.spec.roles.contains(&RoleSet::ControlPlane);
+    // Aegis archives audit records in FlareDB, which it reaches through the placement drivers (`audit_pd`).
     let can_archive_audit_records = layout.spec.runs("flaredb-pd");
     json!({
-        "listen": process.listen(0),
+        "listen": process.main_address(),
         "public_url": layout.issuer(),
         "previous_public_url": previous_issuer,
         "domain": layout.spec.domain,
@@ -598,13 +606,13 @@ fn reverse_networks(spec: &NodeSpec) -> Vec<String> {
 
 fn flashdns_settings(layout: &Layout, process: &Process) -> Value {
     let spec = &layout.spec;
-    let mut listen_dns = Vec::from_iter(process.listen(1));
+    let mut listen_dns = Vec::from_iter(process.listen(DNS_INDEX));
     if let Some(address) = spec.address {
         listen_dns.push(SocketAddr::new(address, layout.port(DNS)));
     }
-    // FlashDNS resolves other names for clients in these networks. Guests' queries arrive on loopback, so
-    // loopback is allowed where VMs are served. Anywhere else, that would offer recursion to the clients of a
-    // local proxy.
+    // FlashDNS acts as a recursive resolver for the clients in `forward_networks`. Guests' queries arrive on
+    // loopback, so a node that serves guests lists it. Other nodes must not: a proxy on the node would pass
+    // on the queries of any outside client from loopback too.
     let serves_guests = spec.runs("plasmavmc") || spec.runs("agent");
     let forward_networks = if serves_guests {
         vec!["127.0.0.0/8"]
@@ -613,7 +621,7 @@ fn flashdns_settings(layout: &Layout, process: &Process) -> Value {
     };
     json!({
         "listen_dns": listen_dns,
-        "listen_api": process.listen(0),
+        "listen_api": process.main_address(),
         "domain": spec.domain,
         "reverse_networks": reverse_networks(spec),
         "aegis_url": layout.issuer(),
@@ -624,7 +632,7 @@ fn flashdns_settings(layout: &Layout, process: &Process) -> Value {
 
 fn plasmavmc_settings(layout: &Layout, process: &Process) -> Value {
     json!({
-        "listen": process.listen(0),
+        "listen": process.main_address(),
         "domain": layout.spec.domain,
         "routed_network": layout.spec.networks.routed.to_string(),
         "routed_network6": layout.spec.networks.routed6.map(|network| network.to_string()),
@@ -639,7 +647,7 @@ fn plasmavmc_settings(layout: &Layout, process: &Process) -> Value {
 fn kindling_settings(layout: &Layout, process: &Process) -> Value {
     json!({
         "node": process.node,
-        "listen": process.listen(0),
+        "listen": process.main_address(),
         "domain": layout.spec.domain,
         "aegis_url": layout.issuer(),
         // The local Aegis signs the certificates of joining machines.
@@ -653,9 +661,8 @@ fn kindling_settings(layout: &Layout, process: &Process) -> Value {
 fn flaredb_pd_settings(layout: &Layout, process: &Process) -> Value {
     let multi_machine = is_multi_machine(&layout.spec);
     json!({
-        // The process's cluster-wide name.
         "name": process.cluster_name,
-        "listen": process.listen(0),
+        "listen": process.main_address(),
         "v1_txn_port": layout.port(FLAREDB_V1_TXN),
         "v1_raw_port": layout.port(FLAREDB_V1_RAW),
         "replicas": if multi_machine { 3 } else { layout.spec.local_members },
@@ -669,7 +676,7 @@ fn flaredb_pd_settings(layout: &Layout, process: &Process) -> Value {
 fn flaredb_server_settings(layout: &Layout, process: &Process) -> Value {
     json!({
         "store": process.cluster_name,
-        "listen": process.listen(0),
+        "listen": process.main_address(),
         "pd": layout.placement_drivers(),
         "plaintext_loopback": true,
     })
@@ -677,7 +684,7 @@ fn flaredb_server_settings(layout: &Layout, process: &Process) -> Value {
 
 fn flaredb_gateway_settings(layout: &Layout, process: &Process) -> Value {
     json!({
-        "listen": process.listen(0),
+        "listen": process.main_address(),
         "pd": layout.placement_drivers(),
         "aegis_url": layout.issuer(),
         "domain": layout.spec.domain,
@@ -689,13 +696,13 @@ fn metrics_settings(layout: &Layout, process: &Process) -> Value {
     let mut scrape_targets = Vec::new();
     for other in layout.processes() {
         if other.name != process.name
-            && let Some(address) = other.listen(0)
+            && let Some(address) = other.main_address()
         {
             scrape_targets.push(json!({ "process": other.cluster_name, "address": address }));
         }
     }
     json!({
-        "listen": process.listen(0),
+        "listen": process.main_address(),
         "pd": layout.placement_drivers(),
         "scrape": scrape_targets,
     })
@@ -703,7 +710,7 @@ fn metrics_settings(layout: &Layout, process: &Process) -> Value {
 
 fn monitor_settings(layout: &Layout, process: &Process) -> Value {
     json!({
-        "listen": process.listen(0),
+        "listen": process.main_address(),
         "node_dir": layout.data,
         "domain": layout.spec.domain,
         "aegis_url": layout.issuer(),
@@ -720,7 +727,7 @@ fn relay_settings(layout: &Layout, process: &Process) -> Value {
         .collect();
     let control_plane: Vec<IpAddr> = layout.spec.peers.iter().map(|peer| peer.address).collect();
     json!({
-        "listen": process.listen(0),
+        "listen": process.main_address(),
         "control_plane": control_plane,
         "forward_ports": forward_ports,
         "kindling_port": layout.port(KINDLING),
@@ -742,14 +749,14 @@ fn api_settings(layout: &Layout, process: &Process) -> Value {
     let mut backends = Vec::new();
     for name in services {
         if let Some(backend) = layout.processes_of(name).first()
-            && let Some(address) = backend.listen(0)
+            && let Some(address) = backend.main_address()
         {
             backends.push(json!({ "name": name, "address": address }));
         }
     }
     let public = &layout.spec.public;
     json!({
-        "listen": process.listen(0),
+        "listen": process.main_address(),
         "public_name": public.name,
         "public_url": layout.public_url(),
         "certificate": public.certificate,
@@ -817,8 +824,8 @@ json!({ "address": address, "guests": guests.network(), "guests_prefix": guests.
         "resolvers": remote_resolvers,
         "vcpus": DETECT_FROM_HOST,
         "memory_mib": memory_mib,
-        // The agent tests KVM by booting this image's kernel. The agents of one machine share the result,
-        // the verdict, through a directory.
+        // The agent tests KVM by booting this image's kernel. The agents of one machine share the result
+        // through `verdict_dir`.
         "probe_image": layout.probe_image(),
         "verdict_dir": layout.data.join("accelerator"),
         "guard_dir": layout.state_dir(&format!("guard-{}", process.node)),

@@ -66,18 +66,17 @@ impl Layout {
     pub fn settings(&self, process: &Process) -> Result<Vec<Setting>, NodeError> {
         let overrides = self.overrides(process);
         let edits = self.edits(process)?;
-        let touches =
-            |changes: &[Change], key: &Key| changes.iter().any(|(changed, _)| merge::overlap(changed, key));
 
         // The effective configuration lacks the settings that an edit removed, so those are appended.
         let mut entries = merge::leaves(&self.config(process)?);
-        entries.extend(edits.iter().filter(|(_, value)| value.is_none()).cloned());
+        let removals = edits.iter().filter(|(_, new_value)| new_value.is_none());
+        entries.extend(removals.cloned());
 
         let mut settings = vec![];
         for (key, value) in entries {
-            let source = if touches(&edits, &key) {
+            let source = if affects_key(&edits, &key) {
                 Source::FileEdit
-            } else if touches(&overrides, &key) {
+            } else if affects_key(&overrides, &key) {
                 Source::Override
             } else {
                 Source::Derived
@@ -101,7 +100,7 @@ impl Layout {
     ) -> Result<Vec<String>, NodeError> {
         let edits = self.edits(process)?;
         let mut changes = merge::diff(old, new);
-        changes.retain(|(key, _)| edits.iter().any(|(edited, _)| merge::overlap(edited, key)));
+        changes.retain(|(key, _)| affects_key(&edits, key));
         Ok(changes.iter().map(|(key, _)| dotted_key(process, key)).collect())
     }
 
@@ -117,7 +116,6 @@ impl Layout {
         // `None` becomes `null`, and `from_json` omits keys whose value is `null`.
         let config = json!({
             "service": {
-                // The process's cluster-wide name, not the name of the cluster.
                 "name": process.cluster_name,
                 "data_dir": self.state_dir(&process.name),
                 "log_level": "info",
@@ -151,21 +149,21 @@ impl Layout {
         changes
     }
 
-    /// Returns the contents of `conf/NAME.toml` without edits: the derived keys that release 0.1.0 knows,
-    /// with their effective values.
+    /// Returns the contents of `conf/NAME.toml` without edits. The file has only the derived keys that
+    /// release 0.1.0 knows. Their values include the spec's overrides.
     pub(crate) fn generated(&self, process: &Process) -> Table {
         let mut table = self.derived(process);
-        let effective = self.config_from_spec(process);
+        let with_overrides = self.config_from_spec(process);
         // Remove the derived keys that release 0.1.0 does not know.
         for key in process.role.newer_keys {
             let path = [process.role.table.to_owned(), (*key).to_owned()];
             let no_value = None;
             merge::put(&mut table, &path, no_value);
         }
-        // Copy the effective value of each remaining key. Applying the overrides directly could add a key
+        // Copy the overridden value of each remaining key. Applying the overrides directly could add a key
         // that release 0.1.0 would reject.
         for (key, _) in merge::leaves(&table) {
-            merge::put(&mut table, &key, merge::get(&effective, &key));
+            merge::put(&mut table, &key, merge::get(&with_overrides, &key));
         }
         table
     }
@@ -194,19 +192,26 @@ impl Layout {
         };
         let baseline = match document::load(&self.baseline_path(&process.name))? {
             Some(baseline) => baseline,
-            None => {
-                // Release 0.1.0 wrote no baseline, so reconstruct the file that it generated.
-                if let Some(old_layout) = self.first_release_layout()?
-                    && let Some(old_process) = old_layout.process(&process.name)
-                {
-                    old_layout.generated(&old_process)
-                } else {
-                    self.generated(process)
-                }
-            }
+            None => self.reconstruct_baseline(process)?,
         };
         Ok(merge::diff(&baseline, &current))
     }
+
+    /// Returns the file that release 0.1.0, which wrote no baselines, generated for a process. If that
+    /// release did not run the process, returns the file that would be generated now.
+    fn reconstruct_baseline(&self, process: &Process) -> Result<Table, NodeError> {
+        if let Some(old_layout) = self.first_release_layout()?
+            && let Some(old_process) = old_layout.process(&process.name)
+        {
+            return Ok(old_layout.generated(&old_process));
+        }
+        Ok(self.generated(process))
+    }
+}
+
+/// Returns whether any of `changes` sets or removes `key`, a table that contains it, or a key inside it.
+fn affects_key(changes: &[Change], key: &[String]) -> bool {
+    changes.iter().any(|(changed, _)| merge::overlap(changed, key))
 }
 
 fn is_chainfire_client(process: &Process) -> bool {
@@ -229,8 +234,8 @@ fn dotted_key(process: &Process, key: &[String]) -> String {
     dotted
 }
 
-/// Maps the override `target.key` to a key in the process's file. Returns `None` if the override does not
-/// apply to the process.
+/// Maps the override `target.key` to a key in the process's file. The target is `all`, a role or a process.
+/// Returns `None` if the override does not apply to the process.
 pub(crate) fn file_key(process: &Process, target: &str, key: &[String]) -> Option<Key> {
     let first_part = key.first()?.as_str();
     if ![ALL_TARGET, process.role.name, &process.name].contains(&target) {

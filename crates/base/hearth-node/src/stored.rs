@@ -8,6 +8,9 @@
 //!
 //! A part of a store is *absent* if it is not on disk, as before the first start. It is *missing* if it is also
 //! known to have existed.
+//!
+//! Chainfire is the cluster's etcd-compatible database, FlareDB its distributed database, and PlasmaVMC its
+//! VM service.
 
 use std::fs::{self, File};
 use std::io;
@@ -18,8 +21,8 @@ use hearth_disk::durable;
 use crate::{Layout, NodeError, Process};
 
 const RECORDS_DIR: &str = "conf/.stores";
-/// A file in the records directory. Releases that kept no records may have created stores too. This file
-/// shows that records have been written for those stores.
+/// Releases before the records were introduced created stores without recording them. This file in the
+/// records directory is written once those stores have been recorded too.
 const RECORDS_COMPLETE_FILE: &str = ".complete";
 /// On a node from an earlier release, any of these paths shows that its processes have run.
 const EARLIER_RUN_PATHS: [&str; 5] = [
@@ -33,6 +36,10 @@ const EARLIER_RUN_PATHS: [&str; 5] = [
 const CHAINFIRE_IDENTITY_FILE: &str = "member";
 /// The file in which a FlareDB store keeps its identity.
 const FLAREDB_IDENTITY_FILE: &str = "store";
+/// The file with which Chainfire reserves disk space.
+const CHAINFIRE_BALLAST_FILE: &str = "reserve";
+/// The file in which a FlareDB store keeps its access rules.
+const FLAREDB_RULES_FILE: &str = "rules";
 
 /// The kinds of data that a process keeps in its data directory and cannot rebuild by itself.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -101,16 +108,26 @@ impl StoreKind {
     /// Returns the missing part of a store whose remaining files prove that it was once complete.
     #[must_use]
     pub fn missing_part(self, dir: &Path) -> Option<PathBuf> {
-        // Each of the files below exists only after the first start has created all parts of the store. The
-        // Raft log files are created last, and Chainfire writes its state only once `raft/` has contents.
-        // `reserve` is Chainfire's ballast file, and `rules` holds FlareDB's access rules.
+        if self.was_once_complete(dir) {
+            self.absent_part(dir)
+        } else {
+            None
+        }
+    }
+
+    /// Returns whether `dir` has a file that is written only after the first start has created all parts of
+    /// the store.
+    fn was_once_complete(self, dir: &Path) -> bool {
+        // The first start creates the Raft log last.
         let has_log = has_entry(&dir.join("raft"), |name| name.ends_with(".raftlog"));
-        let was_complete = match self {
-            Self::Chainfire => has_log || !is_empty(&dir.join("state")) || dir.join("reserve").exists(),
-            Self::FlareDb => has_log || dir.join("rules").exists(),
+        match self {
+            // Chainfire writes its state only once `raft/` has contents.
+            Self::Chainfire => {
+                has_log || !is_empty(&dir.join("state")) || dir.join(CHAINFIRE_BALLAST_FILE).exists()
+            }
+            Self::FlareDb => has_log || dir.join(FLAREDB_RULES_FILE).exists(),
             Self::Images => false,
-        };
-        if was_complete { self.absent_part(dir) } else { None }
+        }
     }
 }
 
@@ -123,13 +140,14 @@ pub struct MissingNodeData {
     pub cause: String,
     /// How to recover the data, and what to do if it is lost.
     pub fix: String,
-    /// Whether the process may start despite the missing data. This applies to a Chainfire member of an
-    /// existing cluster, which creates a new store only if the cluster has added it as a new member.
+    /// Whether the process may start despite the missing data. Only a Chainfire member that joined an
+    /// existing cluster may. That is safe, because it creates a new store only if the cluster has added it
+    /// again.
     pub may_join: bool,
 }
 
 impl MissingNodeData {
-    fn store(kind: StoreKind, process: &str, path: &Path) -> Self {
+    fn for_store(kind: StoreKind, process: &str, path: &Path) -> Self {
         let accept = format!("`hearth up --accept-data-loss {process}`");
         let if_lost = match kind {
             StoreKind::Chainfire => "replace the member or restore a backup".to_owned(),
@@ -155,7 +173,7 @@ impl MissingNodeData {
     pub fn in_directory(role: &str, process: &str, dir: &Path) -> Option<Self> {
         let kind = StoreKind::of(role)?;
         let missing_path = kind.missing_part(dir)?;
-        Some(Self::store(kind, process, &missing_path))
+        Some(Self::for_store(kind, process, &missing_path))
     }
 }
 
@@ -185,30 +203,36 @@ impl Layout {
         self.record_path(&process.name).exists() || self.was_created_by_earlier_release(process, dir)
     }
 
-    /// Earlier releases kept no records, so this looks for signs that the process has run.
+    /// Returns whether a release that kept no records has created the store in `dir`, judging by the signs
+    /// that the process has run.
     fn was_created_by_earlier_release(&self, process: &Process, dir: &Path) -> bool {
-        if self.record_path(RECORDS_COMPLETE_FILE).exists() {
+        let are_earlier_stores_recorded = self.record_path(RECORDS_COMPLETE_FILE).exists();
+        if are_earlier_stores_recorded {
             return false;
         }
         let has_run = self.conf(&process.name).exists()
             && EARLIER_RUN_PATHS.iter().any(|path| self.data.join(path).exists());
-        // If the identity file is still there, the directory was not lost as a whole. The first start may
-        // merely have been interrupted, so `StoreKind::missing_part` decides from the remaining files.
+        if !has_run {
+            return false;
+        }
+        // If an identity file is there, the directory was not lost, and the first start may merely have been
+        // interrupted. The run then proves nothing, and only `StoreKind::was_once_complete` can.
         let identity_files = [CHAINFIRE_IDENTITY_FILE, FLAREDB_IDENTITY_FILE];
-        has_run && !identity_files.iter().any(|file| dir.join(file).exists())
+        let has_identity_file = identity_files.iter().any(|file| dir.join(file).exists());
+        !has_identity_file
     }
 
     /// Returns what is missing from a process's store, if anything.
     #[must_use]
     pub fn missing_store(&self, process: &Process) -> Option<MissingNodeData> {
         let (kind, dir) = self.store_location(process)?;
-        let missing_part = kind.missing_part(&dir);
+        let proven_missing = kind.missing_part(&dir);
         let initial_state = self.text_setting(process, "chainfire", "initial_cluster_state");
         let is_joined_member = initial_state.as_deref() == Some("existing");
 
         // Leftover files prove that the store was once complete.
-        if let Some(path) = missing_part {
-            return Some(MissingNodeData::store(kind, &process.name, &path));
+        if let Some(path) = proven_missing {
+            return Some(MissingNodeData::for_store(kind, &process.name, &path));
         }
 
         // Without such proof, an absent part is missing only if the process is known to have had a store.
@@ -219,7 +243,7 @@ impl Layout {
         Some(MissingNodeData {
             // A joined Chainfire member without leftover files can get its data from the cluster.
             may_join: is_joined_member,
-            ..MissingNodeData::store(kind, &process.name, &absent_part)
+            ..MissingNodeData::for_store(kind, &process.name, &absent_part)
         })
     }
 
@@ -232,8 +256,8 @@ impl Layout {
             .collect()
     }
 
-    /// Reports a missing CA certificate or seal key. They must not be regenerated, because new ones could not
-    /// open the cluster's data.
+    /// Reports a missing CA certificate or seal key, which encrypts a service's secrets. They must not be
+    /// regenerated, because new ones could not open the cluster's data.
     #[must_use]
     pub fn missing_keys(&self) -> Option<MissingNodeData> {
         let mut required = vec!["ca.crt"];
@@ -309,8 +333,9 @@ impl Layout {
             return Ok(());
         }
         self.record_stores()?;
-        // While the record exists, the store counts as missing and the process does not start. So the record
-        // is created first and removed last, and a crash cannot let the process start on half-moved files.
+        // The process does not start while the record exists and the store is incomplete. The record is
+        // therefore kept until all files have been moved, so that after a crash the process cannot start on
+        // half-moved files. A partial store may have no record yet, so one is created first.
         let record = self.record_path(&process.name);
         create_record(&record).map_err(NodeError::io("create", &record))?;
         if kind != StoreKind::Images && !is_empty(&dir) {

@@ -14,7 +14,7 @@ use hearth_service::tls::Identity;
 
 /// Creates a single-machine node in `dir` that has its configuration files, but no stores or keys yet.
 fn new_node(dir: &Path) -> Layout {
-    let mut spec = crate::load(&crate::unpack(crate::SINGLE)).spec;
+    let mut spec = crate::load(&crate::unpack(crate::SINGLE_MACHINE_CONF)).spec;
     spec.local_nodes = 1;
     spec.local_members = 1;
     let layout = Layout::new(dir, spec).unwrap();
@@ -42,6 +42,7 @@ fn any_missing_part_of_a_recorded_store_is_reported_until_the_loss_is_accepted()
         layout.record_stores().unwrap();
         assert_eq!(layout.missing_store(&process), None, "{name} is new");
 
+        // Accepting a loss leaves a complete store alone.
         create_store();
         layout.record_stores().unwrap();
         layout.accept_loss(&process).unwrap();
@@ -87,11 +88,8 @@ fn a_partial_unrecorded_store_is_detected_and_its_files_are_preserved() {
         layout.accept_loss(&process).unwrap();
         assert_eq!(layout.missing_store(&process), None);
         // The leftover file was moved into a subdirectory, which is now the only entry.
-        let archive_dir = fs::read_dir(layout.state_dir(name))
-            .unwrap()
-            .next()
-            .unwrap()
-            .unwrap();
+        let mut entries = fs::read_dir(layout.state_dir(name)).unwrap();
+        let archive_dir = entries.next().unwrap().unwrap();
         assert!(archive_dir.path().join(file).exists());
     }
 }
@@ -136,13 +134,17 @@ fn any_sign_of_an_earlier_release_run_makes_an_absent_store_count_as_missing() {
 
 #[test]
 fn only_a_joined_member_without_leftover_files_may_start_empty() {
-    for (fixture, may_join) in [(crate::SINGLE, false), (crate::JOINED, true)] {
+    for (fixture, may_join) in [
+        (crate::SINGLE_MACHINE_CONF, false),
+        (crate::JOINED_NODE_CONF, true),
+    ] {
         let data = crate::unpack(fixture);
         let layout = crate::load(&data);
         let member = layout.processes_of("chainfire").remove(0);
         // This file shows that the node has run, so its absent store counts as missing.
         create_file(&data.path().join("run/started"));
         assert_eq!(layout.missing_store(&member).unwrap().may_join, may_join);
+        // A leftover Raft log shows that only a part of the store is lost.
         create_file(&layout.state_dir(&member.name).join("raft/1.raftlog"));
         assert!(!layout.missing_store(&member).unwrap().may_join);
     }
@@ -217,7 +219,7 @@ fn settings_that_stored_data_depends_on_are_immutable() {
 
 #[test]
 fn a_compute_node_without_a_spec_does_not_run_chainfire() {
-    let data = crate::unpack(crate::JOINED);
+    let data = crate::unpack(crate::JOINED_NODE_CONF);
     assert!(crate::load(&data).spec.runs("chainfire"));
     // The fixture has no `node.toml`, so the spec is inferred from `cluster.toml`. There, a compute-only node
     // has no Chainfire members.

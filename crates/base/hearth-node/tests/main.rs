@@ -1,4 +1,8 @@
 //! Tests of spec validation, the role table, and how `conf/` behaves across upgrades and edits.
+//!
+//! The *spec*, `conf/node.toml`, configures a node. A *sync* generates each process's file in `conf/` from
+//! it. An *override* is a process's setting in the spec, and an *edit* is a manual change in a generated
+//! file.
 
 #![expect(clippy::unwrap_used, reason = "tests")]
 
@@ -15,11 +19,10 @@ use hearth_node::{Layout, NodeError, NodeSpec, RoleSet, Source, SpecFile};
 use tempfile::TempDir;
 use toml::Table;
 
-// The `conf/` directories that the first release, 0.1.0, wrote: for a single machine, for the first node of
-// a cluster, and for a joined node.
-const SINGLE: &str = include_str!("fixtures/single.txt");
-const FIRST: &str = include_str!("fixtures/first.txt");
-const JOINED: &str = include_str!("fixtures/joined.txt");
+// The `conf/` directories that the first release, 0.1.0, wrote.
+const SINGLE_MACHINE_CONF: &str = include_str!("fixtures/single.txt");
+const FIRST_NODE_CONF: &str = include_str!("fixtures/first.txt");
+const JOINED_NODE_CONF: &str = include_str!("fixtures/joined.txt");
 /// The memory of the machine that wrote the fixtures.
 const FIXTURE_MEMORY_MIB: u64 = 24102;
 
@@ -50,19 +53,16 @@ fn parse_spec(text: &str) -> Result<NodeSpec, NodeError> {
 }
 
 /// Returns the layout of the spec `text`, for a data directory that is never accessed.
-fn layout(text: &str) -> Layout {
+fn layout_of_spec(text: &str) -> Layout {
     Layout::new(Path::new("/d"), parse_spec(text).unwrap()).unwrap()
 }
 
+/// Returns the names of the processes whose roles the first release has, separated by spaces.
 fn first_release_process_names(layout: &Layout) -> String {
-    let processes = layout
-        .processes()
-        .into_iter()
-        .filter(|process| process.role.is_in_first_release());
-    processes
-        .map(|process| process.name)
-        .collect::<Vec<_>>()
-        .join(" ")
+    let mut processes = layout.processes();
+    processes.retain(|process| process.role.is_in_first_release());
+    let names: Vec<_> = processes.into_iter().map(|process| process.name).collect();
+    names.join(" ")
 }
 
 fn replace(path: &Path, from: &str, to: &str) {
@@ -72,7 +72,7 @@ fn replace(path: &Path, from: &str, to: &str) {
 }
 
 /// Sets `key` in the spec to the TOML `value`, rewrites `conf/`, and returns the reloaded node.
-fn set(data: &TempDir, key: &str, value: &str) -> Layout {
+fn set_in_spec(data: &TempDir, key: &str, value: &str) -> Layout {
     let mut layout = load(data);
     let mut file = SpecFile::from_spec(data.path(), &layout.spec).unwrap();
     file.set(key, &value.parse().unwrap()).unwrap();
@@ -82,19 +82,20 @@ fn set(data: &TempDir, key: &str, value: &str) -> Layout {
     load(data)
 }
 
-/// Returns the value and source of a setting. The value is empty if an edit removed the setting.
+/// What [`setting`] returns as the value of a setting that an edit removed.
+const REMOVED: &str = "";
+
+/// Returns the value, as TOML, and the source of the setting `PROCESS.KEY`.
 fn setting(layout: &Layout, key: &str) -> (String, Source) {
-    let process = layout.process(key.split('.').next().unwrap()).unwrap();
-    let entry = layout
-        .settings(&process)
-        .unwrap()
-        .into_iter()
-        .find(|setting| setting.key == key)
-        .unwrap();
-    (
-        entry.value.map(|value| value.to_string()).unwrap_or_default(),
-        entry.source,
-    )
+    let (process_name, _) = key.split_once('.').unwrap();
+    let process = layout.process(process_name).unwrap();
+    let settings = layout.settings(&process).unwrap();
+    let entry = settings.into_iter().find(|setting| setting.key == key).unwrap();
+    let value = match entry.value {
+        Some(value) => value.to_string(),
+        None => REMOVED.to_owned(),
+    };
+    (value, entry.source)
 }
 
 /// Returns the text of each file directly in `conf/`, by file name.
@@ -123,30 +124,34 @@ fn keys(text: &str) -> BTreeSet<String> {
     keys
 }
 
+fn assert_no_edits(layout: &Layout) {
+    for process in layout.processes() {
+        assert_eq!(
+            layout.config(&process).unwrap(),
+            layout.config_from_spec(&process)
+        );
+    }
+}
+
 /// Fails if a derived value differs from what the first release wrote, or if a new derived key is not listed
 /// in its role's `newer_keys`.
 #[test]
 fn unedited_files_of_the_first_release_have_no_edits_and_stay_readable_for_it() {
-    for fixture in [SINGLE, FIRST, JOINED] {
+    for fixture in [SINGLE_MACHINE_CONF, FIRST_NODE_CONF, JOINED_NODE_CONF] {
         let data = unpack(fixture);
         let before = conf_files(&data);
         let layout = load(&data);
         layout.spec.validate().unwrap();
-        // No edit may be detected, either before the first sync or after it.
-        for _ in 0..2 {
-            for process in layout.processes() {
-                assert_eq!(
-                    layout.config(&process).unwrap(),
-                    layout.config_from_spec(&process)
-                );
-            }
-            layout.sync().unwrap();
-        }
+        // The first sync is the upgrade. No edit may be detected, either before it or after it.
+        assert_no_edits(&layout);
+        layout.sync().unwrap();
+        assert_no_edits(&layout);
+        layout.sync().unwrap();
         assert_eq!(load(&data).spec, layout.spec);
 
         // Newer settings must add no key to the files that the first release reads.
-        set(&data, "public.name", "'cloud.example.com'");
-        set(&data, "aegis.key_of_a_later_release", "1");
+        set_in_spec(&data, "public.name", "'cloud.example.com'");
+        set_in_spec(&data, "aegis.key_of_a_later_release", "1");
         let after = conf_files(&data);
         for (name, text) in &before {
             assert_eq!(keys(&after[name]), keys(text), "{name}");
@@ -176,16 +181,13 @@ fn edit_first_release_files(data: &TempDir, layout: &Layout) {
     );
     let dhcp =
         "\n[[process]]\nname = 'dhcp'\nprogram = '/bin/dnsmasq'\nargs = []\nstage = 5\nready = 'unix:/x'\n";
-    fs::write(
-        layout.conf("processes"),
-        conf_files(data)["processes.toml"].clone() + dhcp,
-    )
-    .unwrap();
+    let plan_with_dhcp = conf_files(data)["processes.toml"].clone() + dhcp;
+    fs::write(layout.conf("processes"), plan_with_dhcp).unwrap();
 }
 
 #[test]
 fn edits_survive_the_upgrade_and_later_changes_of_the_spec() {
-    let data = unpack(FIRST);
+    let data = unpack(FIRST_NODE_CONF);
     let layout = load(&data);
     edit_first_release_files(&data, &layout);
     // The first sync is the upgrade.
@@ -197,19 +199,20 @@ fn edits_survive_the_upgrade_and_later_changes_of_the_spec() {
         "[aegis]\n",
         "[aegis]\naudit_keep_days = 9\n",
     );
-    set(&data, "networks.routed", "'10.9.2.0/23'");
-    set(&data, "all.service.log_level", "'debug'");
-    set(&data, "agent-node01.memory_mib", "1");
-    set(&data, "agent.memory_mib", "2");
-    let layout = set(&data, "agent.vcpus", "4");
+    set_in_spec(&data, "networks.routed", "'10.9.2.0/23'");
+    set_in_spec(&data, "all.service.log_level", "'debug'");
+    set_in_spec(&data, "agent-node01.memory_mib", "1");
+    set_in_spec(&data, "agent.memory_mib", "2");
+    let layout = set_in_spec(&data, "agent.vcpus", "4");
 
-    // An edit wins over an override, and an override for a process wins over one for its role. The empty
-    // value stands for the table that the edit removed.
     for (key, value, source) in [
+        // An edit wins over an override.
         ("agent-node01.vcpus", "8", Source::FileEdit),
+        // An override for a process wins over one for its role.
         ("agent-node01.memory_mib", "1", Source::Override),
+        ("flashdns.forward", REMOVED, Source::FileEdit),
+        // These two follow from `networks.routed`. The last reverse network is the default `networks.user`.
         ("agent-node01.lan.guests", "\"10.9.2.0\"", Source::Derived),
-        ("flashdns.forward", "", Source::FileEdit),
         (
             "flashdns.reverse_networks",
             r#"["10.9.2.0/24", "10.9.3.0/24", "127.77.0.0/16"]"#,
@@ -230,19 +233,15 @@ fn edits_survive_the_upgrade_and_later_changes_of_the_spec() {
     );
 
     // The added process survives a change of roles.
-    set(&data, "roles", "['dns']");
-    let plan: Vec<_> = Plan::read(data.path())
-        .unwrap()
-        .process
-        .into_iter()
-        .map(|entry| entry.name)
-        .collect();
-    assert_eq!(plan, ["chainfire-node01", "aegis", "flashdns", "dhcp"]);
+    set_in_spec(&data, "roles", "['dns']");
+    let plan = Plan::read(data.path()).unwrap();
+    let names: Vec<_> = plan.process.into_iter().map(|entry| entry.name).collect();
+    assert_eq!(names, ["chainfire-node01", "aegis", "flashdns", "dhcp"]);
 }
 
 #[test]
 fn a_malformed_file_is_kept_and_fails_only_its_own_process() {
-    let data = unpack(SINGLE);
+    let data = unpack(SINGLE_MACHINE_CONF);
     let layout = load(&data);
     fs::write(layout.conf("aegis"), "[aegis\n").unwrap();
     layout.sync().unwrap();
@@ -259,7 +258,7 @@ fn a_malformed_file_is_kept_and_fails_only_its_own_process() {
 
 #[test]
 fn a_change_keeps_the_comments_of_the_spec_and_refuses_what_is_immutable() {
-    let data = unpack(JOINED);
+    let data = unpack(JOINED_NODE_CONF);
     load(&data).sync().unwrap();
     let path = SpecFile::path(data.path());
     replace(
@@ -267,10 +266,10 @@ fn a_change_keeps_the_comments_of_the_spec_and_refuses_what_is_immutable() {
         "[networks]\n",
         "# Agreed with the network team.\n[networks]\n",
     );
-    set(&data, "public.trusted_proxies", "['192.0.2.1']");
+    set_in_spec(&data, "public.trusted_proxies", "['192.0.2.1']");
     assert!(conf_files(&data)["node.toml"].contains("# Agreed with the network team.\n[networks]\n"));
 
-    // Each of these edits makes the spec fail to load.
+    // Renaming the node, removing its control plane, or a newer format makes the spec fail to load.
     for (from, to, expected) in [
         (
             "name = \"rack-b\"",
@@ -293,6 +292,7 @@ fn a_single_machine_remembers_its_name() {
     let data = tempfile::tempdir().unwrap();
     let mut layout = Layout::new(data.path(), parse_spec("name = 'lab'").unwrap()).unwrap();
     layout.sync().unwrap();
+    // The spec that is inferred from the record of the node's creation has the same name.
     assert_eq!(Layout::as_created(data.path()).unwrap().spec, load(&data).spec);
     layout.spec.name = "node01".parse().unwrap();
     assert!(layout.save_spec().unwrap_err().to_string().contains("keep `lab`"));
@@ -300,7 +300,7 @@ fn a_single_machine_remembers_its_name() {
 
 #[test]
 fn a_linked_spec_is_never_replaced() {
-    let data = unpack(FIRST);
+    let data = unpack(FIRST_NODE_CONF);
     fs::write(
         data.path().join("spec"),
         "name = 'node01'\naddress = '10.0.0.1'\n",
@@ -329,23 +329,26 @@ fn role_sets_include_their_dependencies_for_any_node_name() {
         ),
         (&format!("roles = ['compute']\n{joined}"), "guard-lab agent-lab"),
     ] {
-        let layout = layout(&format!("name = 'lab'\n{text}"));
+        let layout = layout_of_spec(&format!("name = 'lab'\n{text}"));
         assert_eq!(first_release_process_names(&layout), expected);
-        assert_eq!(layout.spec.runs("relay"), text.contains("compute"), "{text}");
+        // The relay is newer than the first release, and only a compute-only node runs it.
+        let is_compute_only = text.contains("compute");
+        assert_eq!(layout.spec.runs("relay"), is_compute_only, "{text}");
     }
 }
 
 #[test]
 fn local_nodes_and_processes_are_named_after_the_node() {
     assert_eq!(
-        layout("name = 'lab'\nlocal_nodes = 2").spec.node_names(),
+        layout_of_spec("name = 'lab'\nlocal_nodes = 2").spec.node_names(),
         ["lab", "lab2"]
     );
     assert_eq!(
-        layout("name = 'r09'\nlocal_nodes = 2").spec.node_names(),
+        layout_of_spec("name = 'r09'\nlocal_nodes = 2").spec.node_names(),
         ["r09", "r10"]
     );
-    let dns = layout("name = 'dns'\naddress = '10.0.0.1'");
+    let dns = layout_of_spec("name = 'dns'\naddress = '10.0.0.1'");
+    // A process's cluster-wide name ends in the name of its node.
     assert_eq!(dns.process("flashdns").unwrap().cluster_name, "flashdns-dns");
 }
 
@@ -358,7 +361,7 @@ fn the_role_table_is_consistent() {
         &format!("{three_nodes_spec}\nbase_port = 20000"),
         "name = 'a'\naddress = '10.0.0.1'",
     ] {
-        let ports: Vec<u16> = layout(text)
+        let ports: Vec<u16> = layout_of_spec(text)
             .processes()
             .into_iter()
             .flat_map(|process| process.ports)
@@ -371,7 +374,7 @@ fn the_role_table_is_consistent() {
     }
 
     // Further processes of a role count up from the role's standard ports.
-    let three_nodes = layout(three_nodes_spec);
+    let three_nodes = layout_of_spec(three_nodes_spec);
     assert_eq!(
         three_nodes.chainfire_endpoints(),
         ["127.0.0.1:2379", "127.0.0.1:2381", "127.0.0.1:2383"]

@@ -50,7 +50,7 @@ pub enum RestError {
     /// The server sent a response that this client cannot parse.
     #[error("{} sent a response that this version cannot parse (HTTP {status})", .server.name)]
     Unexpected { server: Server, status: u16 },
-    /// The server rejected the request, or the client rejected the server.
+    /// The server rejected the request. A client also uses this for a server that it refuses to work with.
     #[error("{}", .0.message)]
     Refused(ErrorDetail),
 }
@@ -212,7 +212,8 @@ impl RestClient {
     /// Returns [`RestError::Unreachable`] if there are several endpoints and none responds.
     pub async fn reachable_url(&self) -> Result<&str, RestError> {
         if self.endpoints.len() > 1 {
-            // A response with any status makes its endpoint the current one.
+            // The probe needs no bearer token, so it is built like the request for a file. A response with
+            // any status makes its endpoint the current one.
             let probe = self.file(&format!("{}/healthz", self.url()));
             let probe = probe.build().map_err(|error| self.unreachable(error))?;
             self.fail_over(probe).await?;
@@ -257,16 +258,10 @@ impl RestClient {
             self.reachable_url().await?;
         }
 
-        // If the body sends back a resource that was read earlier, restore the fields that decoding dropped.
         // The path is empty for a URL outside the API, and then matches no resource.
         let path_and_query = self.endpoints.path_and_query(request.url()).unwrap_or_default();
         let path = path_and_query.split('?').next().unwrap_or_default();
-        let method = request.method().as_str();
-        if let Some(body) = request.body().and_then(reqwest::Body::as_bytes)
-            && let Some(restored_body) = self.decoder.restore_unknown_parts(method, path, body)
-        {
-            *request.body_mut() = Some(restored_body.into());
-        }
+        self.restore_unknown_fields(&mut request, path);
 
         let is_read = request.method() == Method::GET;
         let mut response = self.fail_over(request).await?;
@@ -274,6 +269,17 @@ impl RestClient {
             response.extensions_mut().insert(ReadPath(path.to_owned()));
         }
         Ok(response)
+    }
+
+    /// If the request sends back a resource that was read earlier, adds the fields that decoding dropped to
+    /// its body. `path` is the request's API path.
+    fn restore_unknown_fields(&self, request: &mut Request, path: &str) {
+        let method = request.method().as_str();
+        if let Some(body) = request.body().and_then(reqwest::Body::as_bytes)
+            && let Some(restored_body) = self.decoder.restore_unknown_parts(method, path, body)
+        {
+            *request.body_mut() = Some(restored_body.into());
+        }
     }
 
     /// Sends the request to each endpoint in turn, starting with the current one. A URL outside the API is
@@ -306,16 +312,10 @@ impl RestClient {
             let next_index = (index + 1) % self.endpoints.len();
             let is_end_of_round = next_index == first_index;
             let is_last_attempt = is_end_of_round && round == self.rounds;
-            let may_retry = should_retry(&outcome, is_repeatable) && !is_last_attempt;
-            let next_request = if may_retry { request_copy } else { None };
-            let Some(next_request) = next_request else {
-                return match outcome {
-                    Ok(response) => {
-                        self.endpoints.set_current(index);
-                        Ok(response)
-                    }
-                    Err(error) => last_response.ok_or_else(|| self.unreachable(error)),
-                };
+            let wants_retry = should_retry(&outcome, is_repeatable) && !is_last_attempt;
+            let next_request = match request_copy {
+                Some(copy) if wants_retry => copy,
+                _ => return self.finish_attempts(index, outcome, last_response),
             };
 
             if let Ok(response) = outcome {
@@ -327,6 +327,22 @@ impl RestClient {
             }
             request = next_request;
             index = next_index;
+        }
+    }
+
+    /// Returns the result of a call whose final attempt, at the endpoint `index`, ended with `outcome`.
+    fn finish_attempts(
+        &self,
+        index: usize,
+        outcome: reqwest::Result<Response>,
+        earlier_response: Option<Response>,
+    ) -> Result<Response, RestError> {
+        match outcome {
+            Ok(response) => {
+                self.endpoints.set_current(index);
+                Ok(response)
+            }
+            Err(error) => earlier_response.ok_or_else(|| self.unreachable(error)),
         }
     }
 
@@ -355,15 +371,14 @@ impl RestClient {
         request: RequestBuilder,
     ) -> Result<T, RestError> {
         let payload = self.payload(request).await?;
-        // A successful response with an unexpected body comes from something other than the intended server.
-        self.decode(&payload).map_err(|_| self.unexpected(200))
+        self.decode(&payload).map_err(|_| self.unexpected_body())
     }
 
     /// Like [`Self::json`], but without tolerance. Used for responses that a host acts on, such as the plan
     /// for partitioning its disks.
     pub async fn strict_json<T: DeserializeOwned>(&self, request: RequestBuilder) -> Result<T, RestError> {
         let payload = self.payload(request).await?;
-        serde_json::from_slice(&payload.bytes).map_err(|_| self.unexpected(200))
+        serde_json::from_slice(&payload.bytes).map_err(|_| self.unexpected_body())
     }
 
     /// Decodes a body as JSON, with [`tolerance`] for newer releases. An empty body is read as `null`, for
@@ -384,7 +399,7 @@ impl RestClient {
     /// Sends the request and returns the body of a successful response as text.
     pub async fn text(&self, request: RequestBuilder) -> Result<String, RestError> {
         let body = self.body(request).await?;
-        String::from_utf8(body).map_err(|_| self.unexpected(200))
+        String::from_utf8(body).map_err(|_| self.unexpected_body())
     }
 
     /// Builds the error for a connection that could not be established or that broke.
@@ -397,6 +412,12 @@ impl RestClient {
             url: origin.unwrap_or_else(|| self.url().to_owned()),
             source,
         }
+    }
+
+    /// Builds the error for a successful response whose body cannot be parsed. Such a response comes from
+    /// something other than the intended server. The error names the status 200 for every success.
+    const fn unexpected_body(&self) -> RestError {
+        self.unexpected(StatusCode::OK.as_u16())
     }
 
     /// Builds the error for a response that cannot be parsed.

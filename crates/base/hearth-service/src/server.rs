@@ -106,8 +106,8 @@ pub struct Listener {
     address: SocketAddr,
     /// A second socket on the same port, bound to the address that other hosts use.
     external_socket: Option<TcpListener>,
-    /// Set only if the users behind plain-text connections are identified. The owner of the server's data
-    /// directory then counts as [`LoopbackUser::Owner`].
+    /// The server's data directory, whose owner counts as [`LoopbackUser::Owner`]. With `None`, the users
+    /// behind plain-text connections are not identified.
     data_dir: Option<PathBuf>,
     /// Replaces the TLS configuration of the server's identity.
     tls_config: Option<Arc<rustls::ServerConfig>>,
@@ -342,10 +342,7 @@ struct ListenerSettings {
 
 /// Authenticates the peer of an accepted connection, then serves the connection.
 ///
-/// Certificates are verified only in the handshake, so a long-lived connection is also monitored: it is
-/// dropped at once if the peer's grant is revoked or expires or its machine is removed, and shut down
-/// gracefully if its CA is no longer trusted. A grant is the credential and permissions that a user's
-/// certificate was issued under.
+/// The connection is served with TLS or as plain text, depending on what `options` allow for this client.
 async fn handle_connection(
     stream: TcpStream,
     remote: SocketAddr,
@@ -354,15 +351,6 @@ async fn handle_connection(
     settings: ListenerSettings,
     tasks: &Tasks,
 ) -> Result<(), ConnectionError> {
-    let ListenerSettings {
-        data_dir,
-        tls_config,
-        connection_options,
-    } = settings;
-    let reject = |reason: &'static str| {
-        log_rejected(&remote, &reason);
-        ConnectionError::from(reason)
-    };
     stream.set_nodelay(true)?;
 
     // Decide between TLS and plain text.
@@ -372,30 +360,61 @@ async fn handle_connection(
         (true, true) => starts_with_tls_handshake(&stream).await?,
         (true, false) => true,
         (false, true) => false,
-        (false, false) => return Err(reject("plain text from another machine is refused")),
+        (false, false) => return Err(reject(remote, "plain text from another machine is refused")),
     };
-
-    if !is_encrypted {
-        // The listener has a data directory only if it identifies users, which works only on Linux.
-        let user = match data_dir {
-            #[cfg(target_os = "linux")]
-            Some(data_dir) => Some(loopback_user::identify(&stream, data_dir).await),
-            #[cfg(not(target_os = "linux"))]
-            Some(_) => Some(LoopbackUser::Other),
-            None => None,
-        };
-        let peer = Peer::Plaintext(user);
-        let shutdown = Box::pin(tasks.stopping());
-        return serve_connection(
-            Box::new(stream),
-            remote,
-            peer,
-            router,
-            connection_options,
-            shutdown,
-        )
-        .await;
+    if is_encrypted {
+        return serve_tls_connection(stream, remote, router, options, settings, tasks).await;
     }
+
+    let user = match settings.data_dir {
+        #[cfg(target_os = "linux")]
+        Some(data_dir) => Some(loopback_user::identify(&stream, data_dir).await),
+        // Only Linux can tell which user owns a socket.
+        #[cfg(not(target_os = "linux"))]
+        Some(_) => Some(LoopbackUser::Other),
+        // This listener does not identify users.
+        None => None,
+    };
+    let peer = Peer::Plaintext(user);
+    let shutdown = Box::pin(tasks.stopping());
+    serve_connection(
+        Box::new(stream),
+        remote,
+        peer,
+        router,
+        settings.connection_options,
+        shutdown,
+    )
+    .await
+}
+
+/// Logs that a client was rejected, and returns the error that ends its connection.
+fn reject(remote: SocketAddr, reason: &'static str) -> ConnectionError {
+    log_rejected(&remote, &reason);
+    ConnectionError::from(reason)
+}
+
+/// Performs the TLS handshake, then serves the connection.
+///
+/// The handshake verifies the client's certificate only once, so the connection is also monitored:
+///
+/// - If the certificate's CA is no longer trusted, the connection is shut down gracefully.
+/// - If the client's machine is removed from the cluster, the connection is dropped at once.
+/// - A user's certificate names a *grant*, the credential and permissions that it was issued under. If the
+///   grant is revoked or the certificate expires, the connection is dropped at once.
+async fn serve_tls_connection(
+    stream: TcpStream,
+    remote: SocketAddr,
+    router: Router,
+    options: &ServeOptions,
+    settings: ListenerSettings,
+    tasks: &Tasks,
+) -> Result<(), ConnectionError> {
+    let ListenerSettings {
+        tls_config,
+        connection_options,
+        ..
+    } = settings;
 
     // Perform the handshake, and identify the client by its certificate.
     let Some((identity, client_auth)) = &options.tls else {
@@ -409,7 +428,7 @@ async fn handle_connection(
     let client_certs = session.peer_certificates().unwrap_or_default().to_vec();
     let peer = match client_certs.first() {
         None => Peer::Anonymous,
-        Some(cert) => certificate_peer(cert, options).map_err(reject)?,
+        Some(cert) => certificate_peer(cert, options).map_err(|reason| reject(remote, reason))?,
     };
 
     // Serve until the server stops or, if the client has a certificate, its CA is no longer trusted.
@@ -430,10 +449,13 @@ async fn handle_connection(
     let names = names.clone();
     let grant = crate::grants::grant_of(&names);
     if grant.is_some_and(|grant| identity.is_grant_revoked(grant)) {
-        return Err(reject("the client's certificate was revoked"));
+        return Err(reject(remote, "the client's certificate was revoked"));
     }
     if identity.is_removed_machine(&names) {
-        return Err(reject("the client's machine was removed from the cluster"));
+        return Err(reject(
+            remote,
+            "the client's machine was removed from the cluster",
+        ));
     }
     tokio::select! {
         () = wait_for_revocation(identity, grant, &client_certs) => {
@@ -462,7 +484,7 @@ fn certificate_peer(cert: &CertificateDer<'_>, options: &ServeOptions) -> Result
         return Err("the client's certificate carries no spiffe:// identity");
     }
     bare_common_name(cert)
-        .map(Peer::Named)
+        .map(Peer::CommonName)
         .ok_or("the client's certificate carries neither a spiffe:// identity nor a common name")
 }
 
@@ -522,7 +544,7 @@ enum Peer {
     /// A client whose certificate has a SPIFFE identity.
     Certificate(PeerIdentity, PeerNames),
     /// A client whose certificate has only a common name.
-    Named(CommonName),
+    CommonName(CommonName),
     /// A client of a server outside Hearth's PKI.
     External(ExternalClient, Option<CommonName>),
 }
@@ -536,18 +558,15 @@ async fn serve_connection(
     connection_options: ConnectionOptions,
     shutdown: BoxFuture<'_, ()>,
 ) -> Result<(), ConnectionError> {
-    // Wrap the stream. `linger_timeout` is how long to wait for the client to close its side, and is set
-    // below, once shutdown begins.
+    // At shutdown the socket *lingers*: it stays open until the client has closed its side. The time limit
+    // for that depends on the HTTP version, so it is set only when shutdown begins.
     let linger_timeout = Arc::new(OnceLock::new());
     let stream = linger::LingeringStream::new(stream, linger_timeout.clone());
+    // Some etcd clients send an invalid HTTP/2 `:authority`, which hyper would reject.
     let stream = authority::AuthorityRepairStream::new(Box::new(stream));
     // Only inline dispatch has a driver, which polls the requests' futures along with the connection.
     let (mut driver, stream, executor) = match connection_options.dispatch {
-        Dispatch::Spawned => (
-            None,
-            Box::new(stream) as Box<dyn Stream>,
-            inline::Executor::default(),
-        ),
+        Dispatch::Spawned => (None, Box::new(stream) as Box<dyn Stream>, inline::Executor::Spawn),
         Dispatch::Inline | Dispatch::Direct(_) => {
             let (driver, stream, executor) = inline::Driver::new(Box::new(stream));
             (Some(driver), stream, executor)
@@ -639,13 +658,15 @@ struct Handler {
 impl Handler {
     fn new(router: Router, remote: SocketAddr, peer: Peer, dispatch: &Dispatch) -> Self {
         let direct = match dispatch {
-            // The fast path identifies the client once per connection, in `origin`. The API proxy forwards
-            // requests from many clients over one connection, so it cannot use that path.
+            // The fast path identifies the client once per connection. The API proxy forwards requests from
+            // many clients over one connection, so it cannot use that path.
             Dispatch::Direct(service) if !forwarded::is_proxy(&peer) => {
-                let mut origin = Extensions::new();
-                insert_client_extensions(&mut origin, remote, peer.clone());
-                let service = service.clone();
-                Some(unary::DirectDispatcher { service, origin })
+                let mut client_extensions = Extensions::new();
+                insert_client_extensions(&mut client_extensions, remote, peer.clone());
+                Some(unary::DirectDispatcher {
+                    service: service.clone(),
+                    origin: client_extensions,
+                })
             }
             _ => None,
         };
@@ -676,7 +697,8 @@ impl Handler {
                 },
                 _ => request.map(Body::new),
             };
-            // The router's future has its own box, which keeps the box of a fast-path call small.
+            // The router's future is large. Boxing it separately keeps the outer box small, which is the only
+            // one that a fast-path call allocates.
             let routed = Box::pin(handle_request(
                 self.router.clone(),
                 request,
@@ -714,8 +736,8 @@ async fn handle_request(router: Router, request: Request<Body>, remote: SocketAd
         response = span.in_scope(|| finish_error(response, &error, &id));
     }
 
-    // The client's own id is always echoed. To keep successful gRPC calls cheap, a generated id is sent only
-    // with gRPC errors, which have their status in the headers instead of the trailers.
+    // The client's own id is always echoed. A generated id is left out of successful gRPC responses, to keep
+    // them cheap. A gRPC error is recognized by its status, which is in the headers instead of the trailers.
     let is_grpc_error = is_grpc && response.headers().contains_key("grpc-status");
     let sends_generated_id = !is_grpc || is_grpc_error;
     if let Some(value) = id_header_from_client {
@@ -756,7 +778,7 @@ fn insert_client_extensions(extensions: &mut Extensions, remote: SocketAddr, pee
             extensions.insert(identity);
             extensions.insert(names);
         }
-        Peer::Named(name) => {
+        Peer::CommonName(name) => {
             extensions.insert(name);
         }
         Peer::External(client, name) => {

@@ -34,6 +34,10 @@ const AUTHORITY_INDEX: usize = 1;
 const FLAG_HUFFMAN: u8 = 0x80;
 /// A string literal's length starts in the low bits of its first byte, after the Huffman flag.
 const STRING_LENGTH_PREFIX_BITS: u8 = 7;
+/// As the index of a literal field, means that the field's name follows as a string.
+const NO_NAME_INDEX: usize = 0;
+/// The Huffman code of the character `0` is this many zero bits.
+const ZERO_CODE_BITS: usize = 5;
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum State {
@@ -142,10 +146,10 @@ fn repair(frame: &[u8]) -> Option<Vec<u8>> {
     Some(repaired)
 }
 
-/// Encodes a string literal of `count` `0` characters, which is a valid host name. The Huffman code for `0`,
-/// five zero bits, is among the shortest, so the frame never grows.
+/// Encodes a string literal of `count` `0` characters, which is a valid host name. No Huffman code is shorter
+/// than that of `0`, so the replacement never makes the frame grow.
 fn zeros_literal(count: usize) -> Vec<u8> {
-    let code_bits = 5 * count;
+    let code_bits = ZERO_CODE_BITS * count;
     let mut literal = encode_integer(code_bits.div_ceil(8), STRING_LENGTH_PREFIX_BITS);
     literal[0] |= FLAG_HUFFMAN;
     let whole_bytes = code_bits / 8;
@@ -180,10 +184,11 @@ impl HeaderBlockReader<'_> {
                 continue;
             }
 
-            // Index 0 means that the name follows as a string.
-            let is_authority = match index {
-                0 => self.read_string().and_then(decode)? == b":authority",
-                index => index == AUTHORITY_INDEX,
+            let is_authority = if index == NO_NAME_INDEX {
+                let name = decode(self.read_string()?)?;
+                name == b":authority"
+            } else {
+                index == AUTHORITY_INDEX
             };
             let start = self.offset;
             let value = self.read_string()?;
@@ -324,26 +329,31 @@ mod tests {
     /// An empty SETTINGS frame.
     const SETTINGS: &[u8] = &[0, 0, 0, 4, 0, 0, 0, 0, 0];
 
-    /// Wraps a header block in a HEADERS frame for stream 1, with the flag END_HEADERS (4).
+    /// Wraps a header block in a HEADERS frame for stream 1.
     fn headers(block: &[u8]) -> Vec<u8> {
+        const FLAG_END_HEADERS: u8 = 4;
         let length = u32::try_from(block.len()).unwrap().to_be_bytes();
-        [&length[1..], &[FRAME_TYPE_HEADERS, 4, 0, 0, 0, 1], block].concat()
+        let length_24_bits = &length[1..];
+        let stream_id = 1_u32.to_be_bytes();
+        [
+            length_24_bits,
+            &[FRAME_TYPE_HEADERS, FLAG_END_HEADERS],
+            &stream_id,
+            block,
+        ]
+        .concat()
     }
 
-    /// Builds a POST request with `authority` as an incrementally indexed literal, followed by another
-    /// header.
+    /// Builds a request with the headers `:method: POST`, `:authority` and `te: x`.
     fn request(authority: &str) -> Vec<u8> {
-        let length = encode_integer(authority.len(), 7);
-        // 0x83 is `:method: POST`, 0x41 starts the `:authority` literal, and the last part is `te: x`.
-        headers(
-            &[
-                &[0x83, 0x41],
-                &length[..],
-                authority.as_bytes(),
-                b"\x40\x02te\x01x",
-            ]
-            .concat(),
-        )
+        const METHOD_POST: u8 = 0x83;
+        const AUTHORITY_LITERAL: u8 = 0x41;
+        const TE_HEADER: &[u8] = b"\x40\x02te\x01x";
+        let mut block = vec![METHOD_POST, AUTHORITY_LITERAL];
+        block.extend(encode_integer(authority.len(), STRING_LENGTH_PREFIX_BITS));
+        block.extend_from_slice(authority.as_bytes());
+        block.extend_from_slice(TE_HEADER);
+        headers(&block)
     }
 
     /// Feeds `input` to a new filter, `piece_len` bytes at a time.
@@ -372,13 +382,13 @@ mod tests {
             let frames = &output[PREFACE.len() + SETTINGS.len()..];
             let (first, second) = frames.split_at(frames.len() / 2);
             assert_eq!(first, second);
-            // The frame's header has the repaired block's length.
-            assert_eq!(first, headers(&first[FRAME_HEADER_BYTES..]));
+            // The length in the frame's header is that of the repaired block.
+            let block = &first[FRAME_HEADER_BYTES..];
+            assert_eq!(first, headers(block));
             // The headers are `:method`, `:authority` and `te`.
-            let decoded = loona_hpack::Decoder::new()
-                .decode(&first[FRAME_HEADER_BYTES..])
-                .unwrap();
-            assert_eq!(decoded[1].1, "0".repeat(target.len()).as_bytes());
+            let decoded = loona_hpack::Decoder::new().decode(block).unwrap();
+            let (_, authority) = &decoded[1];
+            assert_eq!(*authority, "0".repeat(target.len()).as_bytes());
             assert_eq!(decoded[2], (b"te".to_vec(), b"x".to_vec()));
         }
     }

@@ -1,11 +1,11 @@
-//! Runs an HTTP/2 connection and all its streams in one task.
+//! Runs an HTTP/2 connection and all its requests in one task.
 //!
-//! With one task per stream, most of a short request's CPU time is spent on waking threads, on h2's
-//! connection lock and on one write per response. Here the streams are polled between two polls of the
+//! With one task per request, most of a short request's CPU time is spent on waking threads, on h2's
+//! connection lock and on one write per response. Here the requests are polled between two polls of the
 //! connection, and all their output is sent in a single write.
 //!
-//! The [`Driver`] polls two *parts*: hyper's connection future, and the set of stream futures, one for each
-//! request. Each part has its own waker, so that only a part with work is polled.
+//! The [`Driver`] polls two *parts*: hyper's connection future, and the set of request futures. Each part has
+//! its own waker, so that only a part with work is polled.
 
 use std::io;
 use std::pin::Pin;
@@ -31,33 +31,40 @@ const MAX_ROUNDS: usize = 16;
 
 // The bits of `Wakeups::state`.
 /// The connection needs to be polled.
-const CONNECTION: u8 = 1;
-/// The streams need to be polled.
-const STREAMS: u8 = 2;
+const CONNECTION_WOKEN: u8 = 1;
+/// The requests need to be polled.
+const REQUESTS_WOKEN: u8 = 2;
 /// The task is inside [`Driver::poll`].
 const RUNNING: u8 = 4;
 
-/// Hands hyper's stream futures to a [`Driver`]. The default value spawns them on the runtime instead.
-#[derive(Clone, Default)]
-pub(super) struct Executor(Option<Arc<Shared>>);
+/// Decides where the future that hyper creates for each HTTP/2 request runs.
+#[derive(Clone)]
+pub(super) enum Executor {
+    /// In a task of its own.
+    Spawn,
+    /// In the connection's task, polled by the [`Driver`].
+    Inline(Arc<Shared>),
+}
 
 impl<F: Future<Output = ()> + Send + 'static> hyper::rt::Executor<F> for Executor {
-    fn execute(&self, stream: F) {
-        match &self.0 {
-            Some(shared) => {
-                // hyper uses the executor only for HTTP/2.
+    fn execute(&self, request: F) {
+        match self {
+            Self::Spawn => TokioExecutor::new().execute(request),
+            Self::Inline(shared) => {
+                // hyper calls the executor only for HTTP/2, so this call reveals the protocol.
                 shared.is_http2.store(true, Ordering::Relaxed);
-                lock(&shared.new_streams).push(Box::pin(stream));
+                lock(&shared.new_requests).push(Box::pin(request));
             }
-            None => TokioExecutor::new().execute(stream),
         }
     }
 }
 
-struct Shared {
-    new_streams: Mutex<Vec<BoxFuture<'static, ()>>>,
-    /// Whether output is buffered, which is done only for HTTP/2. An upgraded HTTP/1 connection outlives the
-    /// driver, so nothing would flush its buffer.
+/// The state that a connection's [`Driver`], [`Executor`] and [`BufferedSocket`] share.
+pub(super) struct Shared {
+    /// The requests that the executor has received and the driver has not picked up yet.
+    new_requests: Mutex<Vec<BoxFuture<'static, ()>>>,
+    /// Output is buffered only for HTTP/2. An HTTP/1 connection may be upgraded and then outlives the driver,
+    /// so nothing would flush its buffer.
     is_http2: AtomicBool,
     socket: Mutex<Socket>,
 }
@@ -66,6 +73,7 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
+/// The client's byte stream, with the output that waits to be written to it.
 struct Socket {
     stream: Box<dyn Stream>,
     buffer: Vec<u8>,
@@ -132,7 +140,8 @@ impl AsyncWrite for BufferedSocket {
         let mut bytes_buffered = 0;
         for slice in slices {
             let count = slice.len().min(MAX_BUFFERED_BYTES - buffer.len());
-            // Grow a large buffer to its limit in one step, so that doubling cannot exceed the limit.
+            // `Vec` grows by doubling, which could allocate more than the limit. So once the buffer is no
+            // longer small, it is grown to exactly the limit.
             if buffer.len() + count > MAX_IDLE_CAPACITY_BYTES {
                 buffer.reserve_exact(MAX_BUFFERED_BYTES - buffer.len());
             }
@@ -161,8 +170,10 @@ impl AsyncWrite for BufferedSocket {
     }
 }
 
-/// Tracks whether the connection or the streams need to be polled. A wake-up that arrives while the task is
-/// running only sets a bit, because tokio would move a task that is woken then to another thread.
+/// Tracks whether the connection or the requests need to be polled.
+///
+/// If a task is woken while it is running, tokio moves it to another thread. To avoid that, a wake-up that
+/// arrives during [`Driver::poll`] only sets a bit.
 #[derive(Default)]
 struct Wakeups {
     state: AtomicU8,
@@ -183,20 +194,21 @@ impl Wakeups {
 
     /// Returns whether any part needs to be polled. Only the running task calls this.
     fn has_work(&self) -> bool {
-        self.state.load(Ordering::Acquire) != RUNNING
+        let state = self.state.load(Ordering::Acquire);
+        state & (CONNECTION_WOKEN | REQUESTS_WOKEN) != 0
     }
 
     /// Clears [`RUNNING`], and returns whether any part still needs to be polled.
     fn stop_running(&self) -> bool {
         let previous = self.state.fetch_and(!RUNNING, Ordering::AcqRel);
-        previous != RUNNING
+        previous & (CONNECTION_WOKEN | REQUESTS_WOKEN) != 0
     }
 }
 
 /// A waker that sets one bit of [`Wakeups::state`], and wakes the task if it was idle.
 struct PartWaker {
     wakeups: Arc<Wakeups>,
-    /// [`CONNECTION`] or [`STREAMS`].
+    /// [`CONNECTION_WOKEN`] or [`REQUESTS_WOKEN`].
     part: u8,
 }
 
@@ -214,20 +226,20 @@ impl Wake for PartWaker {
     }
 }
 
-/// Polls a connection and its streams.
+/// Polls a connection and its requests.
 pub(super) struct Driver {
     shared: Arc<Shared>,
-    streams: FuturesUnordered<BoxFuture<'static, ()>>,
+    requests: FuturesUnordered<BoxFuture<'static, ()>>,
     wakeups: Arc<Wakeups>,
     connection_waker: Waker,
-    streams_waker: Waker,
+    requests_waker: Waker,
 }
 
 impl Driver {
     /// Creates a driver, and the socket and executor to pass to hyper.
     pub(super) fn new(stream: Box<dyn Stream>) -> (Self, Box<dyn Stream>, Executor) {
         let shared = Arc::new(Shared {
-            new_streams: Mutex::default(),
+            new_requests: Mutex::default(),
             is_http2: AtomicBool::new(false),
             socket: Mutex::new(Socket {
                 stream,
@@ -244,15 +256,15 @@ impl Driver {
         };
         let driver = Self {
             shared: shared.clone(),
-            streams: FuturesUnordered::new(),
-            connection_waker: waker(CONNECTION),
-            streams_waker: waker(STREAMS),
+            requests: FuturesUnordered::new(),
+            connection_waker: waker(CONNECTION_WOKEN),
+            requests_waker: waker(REQUESTS_WOKEN),
             wakeups,
         };
         (
             driver,
             Box::new(BufferedSocket(shared.clone())),
-            Executor(Some(shared)),
+            Executor::Inline(shared),
         )
     }
 
@@ -266,25 +278,26 @@ impl Driver {
         wakeups.task.register(context.waker());
         // Always poll the connection, because the caller may have changed it without a wake-up, as a graceful
         // shutdown does.
-        wakeups.set(RUNNING | CONNECTION);
+        wakeups.set(RUNNING | CONNECTION_WOKEN);
         let mut connection_context = Context::from_waker(&self.connection_waker);
-        let mut streams_context = Context::from_waker(&self.streams_waker);
+        let mut requests_context = Context::from_waker(&self.requests_waker);
 
-        // The streams and the connection wake each other, so alternate until neither has work.
+        // The requests and the connection wake each other, so alternate until neither has work.
         for _ in 0..MAX_ROUNDS {
-            if wakeups.take(STREAMS) {
-                // Poll the streams until all remaining ones are pending.
-                while self.streams.poll_next_unpin(&mut streams_context) == Poll::Ready(Some(())) {}
+            if wakeups.take(REQUESTS_WOKEN) {
+                // Each `Ready(Some(()))` is a finished request. Continue until all remaining ones are
+                // pending.
+                while self.requests.poll_next_unpin(&mut requests_context) == Poll::Ready(Some(())) {}
             }
-            if wakeups.take(CONNECTION) {
+            if wakeups.take(CONNECTION_WOKEN) {
                 if let Poll::Ready(result) = connection.as_mut().poll(&mut connection_context) {
                     return Poll::Ready(result);
                 }
                 // Polling the connection may have handed new requests to the executor.
-                let mut new_streams = lock(&self.shared.new_streams);
-                if !new_streams.is_empty() {
-                    self.streams.extend(new_streams.drain(..));
-                    wakeups.set(STREAMS);
+                let mut new_requests = lock(&self.shared.new_requests);
+                if !new_requests.is_empty() {
+                    self.requests.extend(new_requests.drain(..));
+                    wakeups.set(REQUESTS_WOKEN);
                 }
             }
             if !wakeups.has_work() {
@@ -299,7 +312,7 @@ impl Driver {
             let is_flushed = socket.poll_flush(&mut connection_context)?.is_ready();
             // h2 may be waiting for space in the full buffer. Nothing else tells it that there is space now.
             if was_full && is_flushed {
-                wakeups.set(CONNECTION);
+                wakeups.set(CONNECTION_WOKEN);
             }
         }
 
