@@ -11,8 +11,7 @@ use std::path::Path;
 use std::process::Command;
 use std::time::Instant;
 
-use crate::common;
-use crate::common::{PASSWORD, RequestAuth, Server, bootstrapped, memory_store};
+use crate::common::{PASSWORD, RequestAuth, Server, URL, bootstrapped, memory_store};
 use iam_client::trail::{ExportHeader, LogKey, Tree, verify_export};
 use iam_server::app::AuditLimits;
 use iam_server::store::{Commit, StoredEntry};
@@ -31,7 +30,7 @@ struct Export {
     /// The audit log in the format of `hearth audit export`.
     log: String,
     /// The public key that verifies checkpoints.
-    key: String,
+    verifier_key: String,
     checkpoint: String,
 }
 
@@ -40,7 +39,7 @@ async fn export(server: &Server, root: &str) -> Export {
     let state = server.get("/v1/audit/checkpoint", root).await;
     let start: Tree = serde_json::from_value(state.json()["start"].clone()).unwrap();
     let mut next_number = start.size();
-    let mut text = serde_json::to_string(&ExportHeader::new(start)).unwrap() + "\n";
+    let mut export_text = serde_json::to_string(&ExportHeader::new(start)).unwrap() + "\n";
     loop {
         let path = format!("/v1/audit/records?from={next_number}");
         let page = server.get(&path, root).await.json();
@@ -49,7 +48,7 @@ async fn export(server: &Server, root: &str) -> Export {
             break;
         };
         for record in records {
-            text += &format!("{}\n", record.as_str().unwrap());
+            export_text += &format!("{}\n", record.as_str().unwrap());
         }
         // Each record is a JSON text whose field `n` is its sequence number.
         let last_record: Value = serde_json::from_str(last_line.as_str().unwrap()).unwrap();
@@ -57,16 +56,25 @@ async fn export(server: &Server, root: &str) -> Export {
     }
     let checkpoint = state.str("/checkpoint");
     Export {
-        log: text + "\n" + &checkpoint,
-        key: state.str("/key"),
+        log: export_text + "\n" + &checkpoint,
+        verifier_key: state.str("/key"),
         checkpoint,
     }
 }
 
+fn verify(log: &str, verifier_key: &str) -> Result<(), String> {
+    run_both_verifiers(log, verifier_key, None)
+}
+
+/// Like [`verify`], but also requires that the log begins with the records of `earlier_checkpoint`.
+fn verify_extends(log: &str, verifier_key: &str, earlier_checkpoint: &str) -> Result<(), String> {
+    run_both_verifiers(log, verifier_key, Some(earlier_checkpoint))
+}
+
 /// Runs the Rust and Python verifiers and asserts that they agree. Returns their error messages if the log is
 /// invalid. `since` is an earlier checkpoint that the log must extend.
-fn verify(log: &str, key: &str, since: Option<&str>) -> Result<(), String> {
-    let public_key: LogKey = key.parse().unwrap();
+fn run_both_verifiers(log: &str, verifier_key: &str, since: Option<&str>) -> Result<(), String> {
+    let public_key: LogKey = verifier_key.parse().unwrap();
     let earlier_checkpoints = since
         .iter()
         .map(|checkpoint| public_key.verify_checkpoint(checkpoint).unwrap())
@@ -79,7 +87,7 @@ fn verify(log: &str, key: &str, since: Option<&str>) -> Result<(), String> {
     std::fs::write(dir.path().join("since"), since.unwrap_or_default()).unwrap();
     let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../../scripts/verify-audit");
     let mut command = Command::new(PYTHON);
-    command.arg(script).args(["trail", "--key", key]);
+    command.arg(script).args(["trail", "--key", verifier_key]);
     if since.is_some() {
         command.args(["--since", "since"]);
     }
@@ -100,10 +108,10 @@ fn verify(log: &str, key: &str, since: Option<&str>) -> Result<(), String> {
     }
 }
 
-/// Updates the role that [`server_with_role`] created, which appends one record. Consecutive values of `n`
-/// give the role different permissions.
-async fn perform_audited_action(server: &Server, root: &str, n: usize) {
-    let alternating_action = if n.is_multiple_of(2) {
+/// Appends one audit record by updating the role that [`server_with_role`] created. Even and odd turns set
+/// different permissions, so each of a series of updates changes the role.
+async fn perform_audited_action(server: &Server, root: &str, turn: usize) {
+    let alternating_action = if turn.is_multiple_of(2) {
         "vmc.vm.start"
     } else {
         "vmc.vm.stop"
@@ -123,7 +131,7 @@ async fn server_with_role() -> (Server, String) {
     (server, root)
 }
 
-fn text(value: &[u8]) -> String {
+fn utf8_string(value: &[u8]) -> String {
     String::from_utf8(value.to_vec()).unwrap()
 }
 
@@ -140,7 +148,7 @@ fn raw_commit(puts: Vec<(&String, String)>) -> Commit {
 
 /// Forges a record by replacing the actor `root` with `eve`.
 fn attribute_to_eve(record: &[u8]) -> String {
-    text(record).replace("\"root\"", "\"eve\"")
+    utf8_string(record).replace("\"root\"", "\"eve\"")
 }
 
 #[tokio::test]
@@ -148,24 +156,24 @@ async fn both_verifiers_detect_tampering() {
     let (server, root) = server_with_role().await;
 
     // Take two checkpoints, five records apart. The untouched log extends the early checkpoint.
-    for n in 0..5 {
-        perform_audited_action(&server, &root, n).await;
+    for turn in 0..5 {
+        perform_audited_action(&server, &root, turn).await;
     }
     let Export {
-        key,
+        verifier_key,
         checkpoint: early_checkpoint,
         ..
     } = export(&server, &root).await;
-    for n in 0..5 {
-        perform_audited_action(&server, &root, n).await;
+    for turn in 0..5 {
+        perform_audited_action(&server, &root, turn).await;
     }
     let Export {
         log,
         checkpoint: late_checkpoint,
         ..
     } = export(&server, &root).await;
-    assert_eq!(verify(&log, &key, None), Ok(()));
-    assert_eq!(verify(&log, &key, Some(&early_checkpoint)), Ok(()));
+    assert_eq!(verify(&log, &verifier_key), Ok(()));
+    assert_eq!(verify_extends(&log, &verifier_key, &early_checkpoint), Ok(()));
 
     let last_record = memory_store(&server)
         .list(RECORDS_PREFIX)
@@ -173,21 +181,21 @@ async fn both_verifiers_detect_tampering() {
         .unwrap()
         .pop()
         .unwrap();
-    check_modified_records_are_detected(&server, &root, &key, &last_record).await;
+    check_modified_records_are_detected(&server, &root, &verifier_key, &last_record).await;
 
     // The check above has undone its modifications, so the log is valid again.
     let restored = export(&server, &root).await.log;
-    assert_eq!(verify(&restored, &key, Some(&late_checkpoint)), Ok(()));
+    assert_eq!(verify_extends(&restored, &verifier_key, &late_checkpoint), Ok(()));
 
     check_planted_record_blocks_changes(&server, &root, &late_checkpoint, &last_record).await;
-    check_rollback_is_detected(&log, &key, &early_checkpoint, &late_checkpoint);
+    check_rollback_is_detected(&log, &verifier_key, &early_checkpoint, &late_checkpoint);
 }
 
 /// Each modification of the stored records causes its own error, and is then undone.
 async fn check_modified_records_are_detected(
     server: &Server,
     root: &str,
-    key: &str,
+    verifier_key: &str,
     last_record: &StoredEntry,
 ) {
     let store = memory_store(server);
@@ -195,40 +203,36 @@ async fn check_modified_records_are_detected(
     let record_3 = record(3).await;
     let record_4 = record(4).await;
 
-    // Each row has a part of the error that the verifiers must report, and the commit that causes the error.
-    let tamperings = [
-        (
-            "record 3 was changed",
-            raw_commit(vec![(&record_3.key, attribute_to_eve(&record_3.value))]),
-        ),
-        ("found record 4", Commit::default().delete(&record_3.key)),
-        (
-            "record 3 is missing or out of order",
-            raw_commit(vec![
-                (&record_3.key, text(&record_4.value)),
-                (&record_4.key, text(&record_3.value)),
-            ]),
-        ),
-        ("were signed", Commit::default().delete(&last_record.key)),
-        (
-            "not those that were signed",
-            raw_commit(vec![(&last_record.key, attribute_to_eve(&last_record.value))]),
-        ),
-    ];
-    for (expected, tampering) in tamperings {
-        let before = server.store.dump();
+    let edit_middle = raw_commit(vec![(&record_3.key, attribute_to_eve(&record_3.value))]);
+    let delete_middle = Commit::default().delete(&record_3.key);
+    let swap_neighbours = raw_commit(vec![
+        (&record_3.key, utf8_string(&record_4.value)),
+        (&record_4.key, utf8_string(&record_3.value)),
+    ]);
+    let delete_last = Commit::default().delete(&last_record.key);
+    let edit_last = raw_commit(vec![(&last_record.key, attribute_to_eve(&last_record.value))]);
+
+    for (tampering, expected_error) in [
+        (edit_middle, "record 3 was changed"),
+        (delete_middle, "found record 4"),
+        (swap_neighbours, "record 3 is missing or out of order"),
+        // The whole message is "N records are there and M were signed".
+        (delete_last, "were signed"),
+        (edit_last, "not those that were signed"),
+    ] {
+        let store_before = server.store.dump();
         store.commit(tampering).await.unwrap();
         let tampered = export(server, root).await.log;
-        let error = verify(&tampered, key, None).unwrap_err();
-        assert!(error.contains(expected), "{expected}: {error}");
+        let error = verify(&tampered, verifier_key).unwrap_err();
+        assert!(error.contains(expected_error), "{expected_error}: {error}");
 
         // Undo the modification.
-        for stored in before
+        for stored in store_before
             .iter()
             .filter(|stored| stored.key.starts_with(RECORDS_PREFIX))
         {
-            let rollback = raw_commit(vec![(&stored.key, text(&stored.value))]);
-            store.commit(rollback).await.unwrap();
+            let undo = raw_commit(vec![(&stored.key, utf8_string(&stored.value))]);
+            store.commit(undo).await.unwrap();
         }
     }
 }
@@ -265,13 +269,13 @@ async fn check_planted_record_blocks_changes(
 }
 
 /// An older, correctly signed copy of the log is detected only by a verifier that has a later checkpoint.
-fn check_rollback_is_detected(log: &str, key: &str, early_checkpoint: &str, late_checkpoint: &str) {
+fn check_rollback_is_detected(log: &str, verifier_key: &str, early_checkpoint: &str, late_checkpoint: &str) {
     let lines: Vec<_> = log.lines().collect();
     // Cut the log back to the header line and the records that the early checkpoint covers.
     let size = checkpoint_size(early_checkpoint);
-    let rollback = lines[..=size].join("\n") + "\n\n" + early_checkpoint;
-    assert_eq!(verify(&rollback, key, None), Ok(()));
-    let error = verify(&rollback, key, Some(late_checkpoint)).unwrap_err();
+    let rolled_back_log = lines[..=size].join("\n") + "\n\n" + early_checkpoint;
+    assert_eq!(verify(&rolled_back_log, verifier_key), Ok(()));
+    let error = verify_extends(&rolled_back_log, verifier_key, late_checkpoint).unwrap_err();
     assert!(error.contains("it was rolled back"), "{error}");
 }
 
@@ -323,11 +327,7 @@ async fn record_has_actor_address_changes_and_authorizing_binding() {
     server.send_json("PATCH", "/v1/users/zoe", &auth, body).await;
 
     // The newest record describes how root disabled zoe.
-    let newest = async |query: &str| {
-        let response = server.get(&format!("/v1/audit?limit=1{query}"), &root).await;
-        response.json()["items"][0].clone()
-    };
-    let record = newest("").await;
+    let record = newest_record(&server, &root).await;
     assert_eq!(record["actor_name"], "root");
     assert_eq!(record["action"], "iam.user.update");
     assert_eq!(record["credential"], "token");
@@ -348,44 +348,68 @@ async fn record_has_actor_address_changes_and_authorizing_binding() {
         }])
     );
 
-    // Each filter finds a matching record.
-    for query in [
-        "&actor=root&action=iam.user.*",
-        "&action=iam.user.create",
-        "&about=zoe",
-        "&since_s=1",
+    check_filters(&server, &root).await;
+    check_sign_in_record(&server, &root).await;
+    check_records_of_rejected_requests(&server, &root).await;
+}
+
+async fn newest_record(server: &Server, root: &str) -> Value {
+    server.get("/v1/audit?limit=1", root).await.json()["items"][0].clone()
+}
+
+/// Returns the newest record that matches the query parameters in `filter`, or null if there is none.
+async fn newest_match(server: &Server, root: &str, filter: &str) -> Value {
+    let response = server.get(&format!("/v1/audit?limit=1&{filter}"), root).await;
+    response.json()["items"][0].clone()
+}
+
+/// Expects that root has created the user zoe and has just disabled her.
+async fn check_filters(server: &Server, root: &str) {
+    // Each of these filters finds a record of an action on a user.
+    for filter in [
+        "actor=root&action=iam.user.*",
+        "action=iam.user.create",
+        "about=zoe",
+        "since_s=1",
     ] {
-        let matching = newest(query).await;
+        let matching = newest_match(server, root, filter).await;
         assert!(
             matching["action"].as_str().unwrap().starts_with("iam.user."),
-            "{query}: {matching}"
+            "&{filter}: {matching}"
         );
     }
-    // These match nothing: another actor, a prefix without `*`, and times outside the log.
-    for query in [
-        "&actor=zoe&action=iam.user.update",
-        "&action=iam.user",
-        "&until_s=1",
-        "&since_s=99999999999",
-    ] {
-        assert_eq!(newest(query).await, Value::Null, "{query}");
-    }
 
-    // `create_user` has also signed in as zoe.
-    let sign_in = newest("&actor=zoe&action=session.open").await;
+    // These match nothing: another actor, a prefix without `*`, and times outside the log.
+    for filter in [
+        "actor=zoe&action=iam.user.update",
+        "action=iam.user",
+        "until_s=1",
+        "since_s=99999999999",
+    ] {
+        assert_eq!(newest_match(server, root, filter).await, Value::Null, "&{filter}");
+    }
+}
+
+/// Checks the record of zoe's sign-in, which `create_user` has performed.
+async fn check_sign_in_record(server: &Server, root: &str) {
+    let sign_in = newest_match(server, root, "actor=zoe&action=session.open").await;
     assert_eq!(sign_in["detail"], "by password");
     assert!(sign_in["address"].is_string());
+}
 
-    // Aegis itself records a rejected sign-in. Other rejected requests are recorded by the `hearth-api`
-    // middleware, whose auditing is off in this harness, so the duplicate user adds no record.
+async fn check_records_of_rejected_requests(server: &Server, root: &str) {
+    // Aegis itself records a rejected sign-in.
     let wrong = json!({"username": "root", "password": "wrong wrong wrong"});
     assert_eq!(server.post("/v1/sessions", None, &wrong).await.status, 401);
-    assert_eq!(newest("").await["action"], "user.sign-in-failed");
-    let before = newest("").await["id"].clone();
+    assert_eq!(newest_record(server, root).await["action"], "user.sign-in-failed");
+
+    // Other rejected requests are recorded by the `hearth-api` middleware. Its auditing is off in this
+    // harness, so an attempt to create zoe again adds no record.
+    let newest_id_before = newest_record(server, root).await["id"].clone();
     let duplicate_user = json!({"name": "zoe", "password": PASSWORD});
-    let response = server.post("/v1/users", Some(&root), &duplicate_user).await;
+    let response = server.post("/v1/users", Some(root), &duplicate_user).await;
     assert_eq!(response.status, 409);
-    assert_eq!(newest("").await["id"], before);
+    assert_eq!(newest_record(server, root).await["id"], newest_id_before);
 }
 
 /// With two servers and many concurrent callers, every successful action has a record and the log has no
@@ -394,17 +418,8 @@ async fn record_has_actor_address_changes_and_authorizing_binding() {
 async fn concurrent_servers_write_one_consistent_log() {
     let (server, root) = server_with_role().await;
 
-    // Start a second server on the same store.
-    let secrets = iam_server::app::Secrets {
-        ca_cert: server.ca_cert.clone(),
-        ..common::secrets()
-    };
-    let authorizer = server.aegis.authorizer().clone();
-    let second_aegis =
-        iam_server::app::Aegis::open(memory_store(&server), authorizer, common::settings(), &secrets)
-            .await
-            .unwrap();
-    let routers = [server.router.clone(), common::router(&second_aegis)];
+    let second_server = server.replica(URL).await;
+    let routers = [server.router.clone(), second_server.router.clone()];
 
     // Create 60 projects at once, alternating between the servers. Contention may make some requests fail.
     let before = record_count(&server).await;
@@ -421,15 +436,11 @@ async fn concurrent_servers_write_one_consistent_log() {
                 .header("content-type", "application/json")
                 .body(axum::body::Body::from(body))
                 .unwrap();
-            router.oneshot(request).await.unwrap().status() == 201
+            router.oneshot(request).await.unwrap().status()
         });
     }
-    let created = requests
-        .join_all()
-        .await
-        .into_iter()
-        .filter(|created| *created)
-        .count();
+    let statuses = requests.join_all().await;
+    let created = statuses.into_iter().filter(|status| *status == 201).count();
     println!(
         "{created} of 60 concurrent actions succeeded in {:?}",
         started_at.elapsed()
@@ -438,8 +449,10 @@ async fn concurrent_servers_write_one_consistent_log() {
 
     let after = record_count(&server).await;
     assert_eq!(after - before, created);
-    let Export { log, key, .. } = export(&server, &root).await;
-    assert_eq!(verify(&log, &key, None), Ok(()));
+    let Export {
+        log, verifier_key, ..
+    } = export(&server, &root).await;
+    assert_eq!(verify(&log, &verifier_key), Ok(()));
 }
 
 /// An attacker with write access to the store deletes the oldest records and stores their correct hashes as
@@ -448,10 +461,12 @@ async fn concurrent_servers_write_one_consistent_log() {
 async fn deleting_the_oldest_records_is_detected() {
     let (server, root) = server_with_role().await;
     let Export {
-        key,
+        verifier_key,
         checkpoint: early_checkpoint,
         ..
     } = export(&server, &root).await;
+
+    // Delete the first two records, as if they had expired.
     let store = memory_store(&server);
     let mut tree = Tree::default();
     let mut truncation = Commit::default();
@@ -462,8 +477,9 @@ async fn deleting_the_oldest_records_is_detected() {
     let start = json!({"v": 1, "tree": tree});
     let truncation = truncation.put("/aegis/v1/trail/start", &start);
     store.commit(truncation).await.unwrap();
+
     let log = export(&server, &root).await.log;
-    let error = verify(&log, &key, Some(&early_checkpoint)).unwrap_err();
+    let error = verify_extends(&log, &verifier_key, &early_checkpoint).unwrap_err();
     assert!(error.contains("before 2 are missing"), "{error}");
 }
 
@@ -480,46 +496,43 @@ fn checkpoint_size(checkpoint: &str) -> usize {
 async fn old_records_expire_and_the_rest_still_verifies() {
     let (server, root) = server_with_role().await;
     let started_at = Instant::now();
-    for n in 0..EXPIRY_BATCH {
-        perform_audited_action(&server, &root, n).await;
+    for turn in 0..EXPIRY_BATCH {
+        perform_audited_action(&server, &root, turn).await;
     }
     println!(
         "an audited action takes {:?}",
         started_at.elapsed() / EXPIRY_BATCH as u32
     );
     let Export {
-        key,
+        verifier_key,
         checkpoint: early_checkpoint,
         ..
     } = export(&server, &root).await;
-    assert_eq!(
-        server.aegis.maintain_audit_log().await.unwrap(),
-        0,
-        "nothing is old enough"
-    );
+    let affected_records = server.aegis.maintain_audit_log().await.unwrap();
+    assert_eq!(affected_records, 0, "nothing is old enough");
 
     check_tampered_record_does_not_expire(&server).await;
 
-    // With the record restored, the expiry succeeds and is itself recorded.
-    assert_eq!(
-        server.aegis.expire_audit_records(END_OF_TIME_MS).await.unwrap(),
-        EXPIRY_BATCH as u64
-    );
-    // The remaining records do not fill another batch.
-    assert_eq!(
-        server.aegis.expire_audit_records(END_OF_TIME_MS).await.unwrap(),
-        0
-    );
+    // With the record restored, one batch expires. The remaining records do not fill another batch.
+    assert_eq!(expire_regardless_of_age(&server).await, EXPIRY_BATCH as u64);
+    assert_eq!(expire_regardless_of_age(&server).await, 0);
+
+    // The shortened log can still grow and be verified, and it has a record of the expiry.
     perform_audited_action(&server, &root, 0).await;
     let log = export(&server, &root).await.log;
-    assert_eq!(verify(&log, &key, Some(&early_checkpoint)), Ok(()));
+    assert_eq!(verify_extends(&log, &verifier_key, &early_checkpoint), Ok(()));
     let expiry_records = server.get("/v1/audit?action=audit.forget", &root).await;
     assert_eq!(expiry_records.str("/items/0/detail"), "records 0 to 255");
 
     check_legacy_record_is_imported(&server, &root).await;
 
     let log = export(&server, &root).await.log;
-    assert_eq!(verify(&log, &key, Some(&early_checkpoint)), Ok(()));
+    assert_eq!(verify_extends(&log, &verifier_key, &early_checkpoint), Ok(()));
+}
+
+/// Returns the number of records that have expired.
+async fn expire_regardless_of_age(server: &Server) -> u64 {
+    server.aegis.expire_audit_records(END_OF_TIME_MS).await.unwrap()
 }
 
 /// A tampered record does not expire, however old its timestamp is.
@@ -530,15 +543,12 @@ async fn check_tampered_record_does_not_expire(server: &Server) {
     backdated["time_ms"] = json!(1);
     let tampering = Commit::default().put(&record_3.key, &backdated);
     store.commit(tampering).await.unwrap();
-    assert_eq!(
-        server.aegis.expire_audit_records(END_OF_TIME_MS).await.unwrap(),
-        0
-    );
+    assert_eq!(expire_regardless_of_age(server).await, 0);
 
     // Restore the record for the caller.
-    let mut rollback = Commit::default();
-    rollback.puts.push((record_3.key, record_3.value));
-    store.commit(rollback).await.unwrap();
+    let mut undo = Commit::default();
+    undo.puts.push((record_3.key, record_3.value));
+    store.commit(undo).await.unwrap();
 }
 
 /// A record that an older release left outside the log is imported exactly once.
@@ -583,8 +593,17 @@ const EVE: Actor = Actor {
     age_ms: 0,
 };
 
-/// Puts `count` records into a service's outbox and returns whether Aegis collected all of them.
-async fn submit_and_collect(server: &Server, actor: Actor, count: usize) -> bool {
+/// The state of the outboxes after Aegis has collected records from them.
+#[derive(Debug, PartialEq)]
+enum Outbox {
+    Drained,
+    RecordsLeft,
+}
+
+/// Puts `count` records into a service's outbox and lets Aegis collect them.
+async fn submit_and_collect(server: &Server, actor: Actor, count: usize) -> Outbox {
+    const EVENTS_PER_ENTRY: usize = 32;
+
     let Actor { name: user, age_ms } = actor;
     let event = json!({
         "time_ms": iam_server::app::now_ms() - age_ms,
@@ -593,12 +612,21 @@ async fn submit_and_collect(server: &Server, actor: Actor, count: usize) -> bool
         "action": "vmc.vm.stop",
     });
     let mut commit = Commit::default();
-    for events in vec![event; count].chunks(32) {
+    for events in vec![event; count].chunks(EVENTS_PER_ENTRY) {
         let key = format!("/plasmavmc/v1/api/audit/user-{user}/{}", uuid::Uuid::now_v7());
         commit = commit.put(key, &json!({"v": 1, "events": events}));
     }
     memory_store(server).commit(commit).await.unwrap();
-    server.aegis.collect_audit_records().await
+    collect(server).await
+}
+
+async fn collect(server: &Server) -> Outbox {
+    let has_collected_all = server.aegis.collect_audit_records().await;
+    if has_collected_all {
+        Outbox::Drained
+    } else {
+        Outbox::RecordsLeft
+    }
 }
 
 #[tokio::test]
@@ -610,11 +638,11 @@ async fn flood_stays_within_the_limit_and_keeps_other_users_records() {
     };
     // The first trim puts the limit into effect. A trim returns the number of records that it has expired.
     assert_eq!(server.aegis.trim_audit(limits).await.unwrap(), 0);
-    assert!(submit_and_collect(&server, ADA, 5).await);
+    assert_eq!(submit_and_collect(&server, ADA, 5).await, Outbox::Drained);
 
     // Eve exceeds the limit twice. Each trim drops her records, and keeps those of root and ada.
     for _ in 0..2 {
-        assert!(submit_and_collect(&server, EVE, 1500).await);
+        assert_eq!(submit_and_collect(&server, EVE, 1500).await, Outbox::Drained);
         assert!(server.aegis.trim_audit(limits).await.unwrap() > 0);
         assert!(record_count(&server).await <= 1024);
         let recent = server.get("/v1/audit?action=iam.role.create", &root).await;
@@ -624,8 +652,10 @@ async fn flood_stays_within_the_limit_and_keeps_other_users_records() {
         // The log can only be cut at its start, where Ada's records were. They survived by being appended
         // again, and `original_id` is the low sequence number that they had at first.
         assert!(retained["items"][0]["original_id"].as_u64().unwrap() < 20);
-        let Export { log, key, .. } = export(&server, &root).await;
-        assert_eq!(verify(&log, &key, None), Ok(()));
+        let Export {
+            log, verifier_key, ..
+        } = export(&server, &root).await;
+        assert_eq!(verify(&log, &verifier_key), Ok(()));
     }
 }
 
@@ -637,16 +667,21 @@ async fn only_the_flooding_user_is_delayed_while_archiving_is_unavailable() {
         in_chainfire: 10,
     };
     server.aegis.trim_audit(limits).await.unwrap();
-    // Older records normally move from Chainfire to an archive in FlareDB. This server has no archive, so
-    // eve's flood leaves Chainfire far above its limit. The next trim notices that and starts to throttle.
-    assert!(submit_and_collect(&server, EVE, 2100).await);
+
+    // The newest records are in Chainfire, the cluster's store. Older records normally move to an archive in
+    // the database FlareDB. This server has no archive, so eve's flood leaves Chainfire far above its limit.
+    // The next trim notices that and starts to throttle.
+    assert_eq!(submit_and_collect(&server, EVE, 2100).await, Outbox::Drained);
     server.aegis.trim_audit(limits).await.unwrap();
 
-    // Eve's next seven records stay in the outbox; those of ada and root are written.
+    // Eve's next records stay in the outbox. One record of ada and one of root are written at once.
     let before = record_count(&server).await;
     let delayed = 7;
     let written_at_once = 2;
-    assert!(!submit_and_collect(&server, EVE, delayed).await);
+    assert_eq!(
+        submit_and_collect(&server, EVE, delayed).await,
+        Outbox::RecordsLeft
+    );
     submit_and_collect(&server, ADA, 1).await;
     perform_audited_action(&server, &root, 0).await;
     assert_eq!(record_count(&server).await, before + written_at_once);
@@ -654,14 +689,14 @@ async fn only_the_flooding_user_is_delayed_while_archiving_is_unavailable() {
     // Once there is room, eve's records follow.
     limits.in_chainfire = limits.total;
     server.aegis.trim_audit(limits).await.unwrap();
-    assert!(server.aegis.collect_audit_records().await);
+    assert_eq!(collect(&server).await, Outbox::Drained);
     assert_eq!(record_count(&server).await, before + written_at_once + delayed);
 }
 
 #[tokio::test]
 async fn records_written_before_the_limit_was_set_do_not_count() {
     let (server, _) = server_with_role().await;
-    assert!(submit_and_collect(&server, ADA, 1500).await);
+    assert_eq!(submit_and_collect(&server, ADA, 1500).await, Outbox::Drained);
 
     // The log has more records than the new limit allows, yet the trim expires none.
     let limits = AuditLimits {

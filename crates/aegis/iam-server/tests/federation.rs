@@ -1,8 +1,7 @@
 //! Federation with external issuers over real TLS: a second Aegis at which users sign in, and a fake provider
 //! that signs any claims.
 //!
-//! A *link* maps an external identity (a provider and a `sub` claim) to a local user or service account. A
-//! sign-in in a browser ends with status 303 if it succeeds, and with 401 if it is refused.
+//! A *link* maps an external identity (a provider and a `sub` claim) to a local user or service account.
 
 mod refusals;
 
@@ -25,6 +24,10 @@ const ROBOT: &str = "service-account/default/robot";
 /// The `sub` claim of the fake provider's tokens, unless a test overrides it. It has the form that a CI job's
 /// `sub` has.
 const DEFAULT_SUB: &str = "repo:acme/web:ref:refs/heads/main";
+
+/// The statuses with which a sign-in in a browser ends.
+const SIGNED_IN: u16 = 303;
+const SIGN_IN_REFUSED: u16 = 401;
 
 /// Links the identity `sub` at `provider` to the local account `subject`. Returns the HTTP status.
 async fn link(server: &Server, token: &str, subject: &str, provider: &str, sub: &str) -> u16 {
@@ -86,31 +89,24 @@ struct ProviderState {
 impl ProviderState {
     /// Answers a request for `path` at the provider whose base URL is `url`.
     fn respond(&self, url: &str, path: &str) -> Response {
-        if path == "/userinfo" {
-            return axum::Json(self.userinfo.clone()).into_response();
+        match path {
+            "/userinfo" => axum::Json(self.userinfo.clone()).into_response(),
+            // The issuer `{url}/moved` keeps a valid discovery document behind a redirect. Discovery would
+            // therefore succeed if Aegis followed the redirect.
+            "/moved/.well-known/openid-configuration" => Redirect::to("/inside").into_response(),
+            "/inside" => self.combined_document(url, &format!("{url}/moved")),
+            _ => self.combined_document(url, url),
         }
+    }
 
-        // The discovery document of the issuer `{url}/moved` is behind a redirect. It is valid, so discovery
-        // would succeed if Aegis followed the redirect.
-        if path == "/moved/.well-known/openid-configuration" {
-            return Redirect::to("/inside").into_response();
-        }
-        let issuer = if path == "/inside" {
-            format!("{url}/moved")
-        } else {
-            url.to_owned()
-        };
-
+    /// Returns one JSON object that serves as the discovery document, the key set and the token response.
+    fn combined_document(&self, url: &str, issuer: &str) -> Response {
         let jwk = PublicKey::from_point("k", self.key.der_bytes()).unwrap().to_jwk();
         // The key set also publishes the HMAC key "secret", which Aegis must ignore.
         let hmac_jwk = json!({"kty": "oct", "k": "c2VjcmV0"});
-        let access_token = if self.userinfo.is_object() {
-            Some("t")
-        } else {
-            None
-        };
+        let offers_userinfo = self.userinfo.is_object();
+        let access_token = if offers_userinfo { Some("t") } else { None };
 
-        // One JSON object serves as the discovery document, the key set and the token response.
         let document = json!({
             "issuer": issuer,
             "jwks_uri": url,
@@ -172,63 +168,83 @@ impl FakeProvider {
         fake
     }
 
+    fn set_userinfo(&self, userinfo: Value) {
+        self.state.lock().unwrap().userinfo = userinfo;
+    }
+
     /// Returns claims that are valid for a token exchange. Each JSON object in `overrides` adds or replaces
     /// claims.
-    fn claims(&self, overrides: &[Value]) -> Value {
+    fn token_claims(&self, overrides: &[Value]) -> Value {
         let expires_at_s = UNIX_EPOCH.elapsed().unwrap().as_secs() + 600;
         let mut claims = json!({"iss": self.url, "sub": DEFAULT_SUB, "aud": URL, "exp": expires_at_s});
-        for (name, value) in overrides.iter().flat_map(|change| change.as_object().unwrap()) {
-            claims[name] = value.clone();
+        for object in overrides {
+            for (name, value) in object.as_object().unwrap() {
+                claims[name] = value.clone();
+            }
         }
         claims
     }
 
-    /// Signs a token with the result of [`Self::claims`].
+    /// Signs a token with the result of [`Self::token_claims`].
     fn token(&self, overrides: &[Value]) -> String {
         let key = EncodingKey::from_ec_der(&self.state.lock().unwrap().key.serialize_der());
-        jsonwebtoken::encode(&Header::new(Algorithm::ES256), &self.claims(overrides), &key).unwrap()
+        jsonwebtoken::encode(
+            &Header::new(Algorithm::ES256),
+            &self.token_claims(overrides),
+            &key,
+        )
+        .unwrap()
     }
 
-    /// Starts a federated sign-in in `browser`, prepares an ID token with `claims` and returns the callback
-    /// URL.
+    /// Starts a federated sign-in in `browser` and returns the callback URL. The provider will answer with a
+    /// valid ID token, to which `claim_overrides` are applied.
     async fn begin_sign_in(
         &self,
-        provider: &str,
+        provider_name: &str,
         server: &Server,
         browser: &mut Browser,
-        claims: Value,
+        claim_overrides: Value,
     ) -> String {
-        let redirect = browser.get(server, &format!("/federation/{provider}")).await;
+        let redirect = browser.get(server, &format!("/federation/{provider_name}")).await;
         let authorization_url = redirect_target(&redirect).unwrap();
         let token = self.token(&[
             json!({"aud": "hearth", "nonce": parameter(&authorization_url, "nonce")}),
-            claims,
+            claim_overrides,
         ]);
         self.state.lock().unwrap().id_token = token;
         format!(
-            "/federation/{provider}/callback?code=c&state={}",
+            "/federation/{provider_name}/callback?code=c&state={}",
             parameter(&authorization_url, "state").unwrap()
         )
     }
 
-    /// Runs a whole sign-in with `claims` in a new browser. Returns the browser and the callback's response.
+    /// Runs a whole sign-in in a new browser. Returns the browser and the callback's response.
     async fn complete_sign_in(
         &self,
-        provider: &str,
+        provider_name: &str,
         server: &Server,
-        claims: Value,
+        claim_overrides: Value,
     ) -> (Browser, TestResponse) {
         let mut browser = Browser::default();
-        let callback = self.begin_sign_in(provider, server, &mut browser, claims).await;
+        let callback = self
+            .begin_sign_in(provider_name, server, &mut browser, claim_overrides)
+            .await;
         let response = browser.get(server, &callback).await;
         (browser, response)
     }
 
-    /// Signs in with `claims` and returns the resulting username, or `None` if the sign-in is rejected.
-    async fn try_sign_in(&self, provider: &str, server: &Server, claims: Value) -> Option<String> {
-        let (browser, response) = self.complete_sign_in(provider, server, claims).await;
+    /// Signs in and returns the resulting username, or `None` if the sign-in is refused.
+    async fn try_sign_in(
+        &self,
+        provider_name: &str,
+        server: &Server,
+        claim_overrides: Value,
+    ) -> Option<String> {
+        let (browser, response) = self
+            .complete_sign_in(provider_name, server, claim_overrides)
+            .await;
         assert!(
-            response.status == 303 || response.status == 401,
+            response.status == SIGNED_IN || response.status == SIGN_IN_REFUSED,
             "{}",
             response.text
         );
@@ -281,7 +297,7 @@ async fn user_signs_in_through_another_aegis() {
     // An unlinked identity is refused, and the page shows its `sub`.
     let sub = upstream.get("/v1/whoami", &upstream_root).await.str("/id");
     let (page, _) = federated_sign_in().await;
-    assert_eq!(page.status, 401, "{}", page.text);
+    assert_eq!(page.status, SIGN_IN_REFUSED, "{}", page.text);
     assert!(page.text.contains(&sub), "{}", page.text);
 
     // It can be linked to only one user, and then signs in as that user.
@@ -311,7 +327,7 @@ async fn identities_are_not_linked_by_username_or_another_issuers_sub() {
     let (server, root) = bootstrapped().await;
     let corp = FakeProvider::start_registered("corp", &server, &root).await;
     let evil = FakeProvider::start_registered("evil", &server, &root).await;
-    for (fake, provider, sub, claimed_name, expected_user) in [
+    for (fake_provider, provider_name, sub, claimed_name, expected_user) in [
         // The first sign-in creates a user.
         (&corp, "corp", "1", "Ada@corp.example", Some("Ada@corp.example")),
         // A known identity keeps its user, whatever name it claims.
@@ -327,17 +343,21 @@ async fn identities_are_not_linked_by_username_or_another_issuers_sub() {
             "email_verified": true,
         });
         assert_eq!(
-            fake.try_sign_in(provider, &server, claims).await.as_deref(),
+            fake_provider
+                .try_sign_in(provider_name, &server, claims)
+                .await
+                .as_deref(),
             expected_user,
-            "{sub} of {provider}"
+            "{sub} of {provider_name}"
         );
     }
 
-    // Reusing a provider's name does not carry over its links either. An existing provider cannot be given
-    // another CA, and a successor with the same name starts without links.
+    // The name `corp` cannot be used to take over its links either. The provider cannot be given another CA.
     let other_ca = json!({"issuer": corp.url, "ca": evil.ca});
     let response = call(&server, &root, "PUT", "/v1/providers/corp", other_ca).await;
     assert_eq!(response.status, 412);
+
+    // A new provider with the same name starts without links.
     let response = call(&server, &root, "DELETE", "/v1/providers/corp", Value::Null).await;
     assert_eq!(response.status, 204);
     let successor = FakeProvider::start_registered("corp", &server, &root).await;
@@ -358,8 +378,8 @@ async fn callback_is_valid_only_for_the_sign_in_that_started_it() {
     let callback = corp
         .begin_sign_in("corp", &server, &mut attacker, json!({}))
         .await;
-    assert_eq!(victim.get(&server, &callback).await.status, 401);
-    assert_eq!(attacker.get(&server, &callback).await.status, 303);
+    assert_eq!(victim.get(&server, &callback).await.status, SIGN_IN_REFUSED);
+    assert_eq!(attacker.get(&server, &callback).await.status, SIGNED_IN);
 
     // The ID token is for another sign-in or another client, or the user authenticated too long ago.
     for wrong_claims in [
@@ -412,12 +432,14 @@ async fn check_refusals_look_alike(
     unregistered: &FakeProvider,
     access_token: String,
 ) {
-    // The first refusal, for an account that does not exist, is the reference for the others.
+    // This token is signed with the HMAC key that the provider publishes in its key set.
     let hmac_token = jsonwebtoken::encode(
         &Header::default(),
-        &ci.claims(&[]),
+        &ci.token_claims(&[]),
         &EncodingKey::from_secret(b"secret"),
     );
+
+    // The first refusal, for an account that does not exist, is the reference for the others.
     let refusal = exchange(server, &ci.token(&[]), "service-account/default/ghost").await;
     assert_eq!(refusal.status, 400);
     // This account exists, but the job is not linked to it.
@@ -501,9 +523,11 @@ async fn vm_token_can_only_be_exchanged_for_its_linked_account() {
     let linked_vm = uuid::Uuid::now_v7().to_string();
     let other_vm = uuid::Uuid::now_v7().to_string();
     assert_eq!(link(&server, &root, ROBOT, "vm", &linked_vm).await, 204);
+    let default_audience = None;
     for (vm, audience, status) in [
-        (&linked_vm, None, 200),
-        (&other_vm, None, 400),
+        (&linked_vm, default_audience, 200),
+        (&other_vm, default_audience, 400),
+        // A token that was issued for a third party cannot be exchanged at Aegis.
         (&linked_vm, Some("https://vault"), 400),
     ] {
         let request =
@@ -554,7 +578,7 @@ async fn new_users_get_their_username_from_the_provider() {
     ];
     for (index, name) in names.into_iter().enumerate() {
         let sub = format!("s{index}");
-        corp.state.lock().unwrap().userinfo = json!({"sub": sub, "preferred_username": name});
+        corp.set_userinfo(json!({"sub": sub, "preferred_username": name}));
         assert_eq!(
             corp.try_sign_in("corp", &server, json!({"sub": sub}))
                 .await
@@ -576,7 +600,7 @@ async fn new_users_get_their_username_from_the_provider() {
         (json!({"sub": "only-a-sub"}), "only-a-sub"),
     ] {
         let claims = json!({"sub": userinfo["sub"]});
-        corp.state.lock().unwrap().userinfo = userinfo;
+        corp.set_userinfo(userinfo);
         assert_eq!(
             corp.try_sign_in("corp", &server, claims).await.as_deref(),
             Some(name)
@@ -584,10 +608,14 @@ async fn new_users_get_their_username_from_the_provider() {
     }
 
     // A name that differs from an existing one only in case is refused.
-    corp.state.lock().unwrap().userinfo = json!({"sub": "c", "preferred_username": "ROOT"});
+    corp.set_userinfo(json!({"sub": "c", "preferred_username": "ROOT"}));
     let (_, page) = corp.complete_sign_in("corp", &server, json!({"sub": "c"})).await;
     assert!(page.text.contains("user `root` already exists"), "{}", page.text);
 }
+
+/// Values of the claim `acr` in Aegis's ID tokens.
+const ACR_ONE_FACTOR: &str = "1";
+const ACR_TWO_FACTORS: &str = "2";
 
 #[tokio::test]
 async fn profile_groups_and_mfa_follow_the_provider() {
@@ -616,16 +644,15 @@ async fn profile_groups_and_mfa_follow_the_provider() {
     assert_eq!(provider["settings"]["group_mappings"], mappings);
     crate::common::assert_readable_by_released_clients("ProviderSettings", &provider["settings"]);
 
-    // Signs ada in through the provider, and returns what an application then learns about her. In `amr`, the
-    // provider lists the methods by which she authenticated. The application's `acr` is "2" after a second
-    // factor and "1" without one.
+    // Signs ada in through the provider, which reports `userinfo` and her `auth_methods`. Returns what the
+    // application `wiki` then learns about her.
     let wiki = RelyingParty::confidential(&server, &root, "wiki").await;
-    let profile_after_sign_in = async |userinfo: Value, amr: Value| {
-        corp.state.lock().unwrap().userinfo = userinfo;
+    let profile_after_sign_in = async |userinfo: Value, auth_methods: Value| {
+        corp.set_userinfo(userinfo);
         let (mut browser, page) = corp
-            .complete_sign_in("corp", &server, json!({"sub": "ada", "amr": amr}))
+            .complete_sign_in("corp", &server, json!({"sub": "ada", "amr": auth_methods}))
             .await;
-        assert_eq!(page.status, 303, "{}", page.text);
+        assert_eq!(page.status, SIGNED_IN, "{}", page.text);
         let code = wiki
             .authorization_code(
                 &server,
@@ -652,7 +679,7 @@ async fn profile_groups_and_mfa_follow_the_provider() {
     });
     assert_eq!(
         profile_after_sign_in(initial_userinfo, json!(["pwd", "otp"])).await,
-        json!({"name": "Ada", "email": "ada@corp.example", "groups": ["developers"], "acr": "2"})
+        json!({"name": "Ada", "email": "ada@corp.example", "groups": ["developers"], "acr": ACR_TWO_FACTORS})
     );
 
     // The next sign-in updates the name. Ada loses the mapped group, which the provider no longer reports,
@@ -661,7 +688,7 @@ async fn profile_groups_and_mfa_follow_the_provider() {
     let updated_userinfo = json!({"sub": "ada", "name": "Ada Lovelace"});
     assert_eq!(
         profile_after_sign_in(updated_userinfo.clone(), json!(["pwd"])).await,
-        json!({"name": "Ada Lovelace", "email": "ada@corp.example", "groups": ["local"], "acr": "1"})
+        json!({"name": "Ada Lovelace", "email": "ada@corp.example", "groups": ["local"], "acr": ACR_ONE_FACTOR})
     );
 
     // The provider's report of a second factor counts only while it is trusted.
@@ -670,7 +697,7 @@ async fn profile_groups_and_mfa_follow_the_provider() {
         200
     );
     let profile = profile_after_sign_in(updated_userinfo, json!(["mfa"])).await;
-    assert_eq!(profile["acr"], "1");
+    assert_eq!(profile["acr"], ACR_ONE_FACTOR);
 }
 
 #[tokio::test]
@@ -679,7 +706,7 @@ async fn provider_claims_grant_no_more_than_is_configured() {
     let corp = FakeProvider::start_registered("corp", &server, &root).await;
     create_user_with_profile(&server, &root, "ada", "Ada", "ada@corp.example").await;
 
-    // An external identity with ada's email address tries to sign in as the local user ada.
+    // Two external identities, with the `sub` "1" and "2", claim the email address of the local user ada.
     let verified = true;
     let unverified = false;
     let sign_in_as = async |sub: &str, is_verified: bool| {
@@ -692,6 +719,8 @@ async fn provider_claims_grant_no_more_than_is_configured() {
         corp.try_sign_in("corp", &server, claims).await
     };
     assert_eq!(sign_in_as("1", verified).await, None, "links by email are off");
+
+    // With linking by email, the first identity that has verified the address is linked to ada.
     assert_eq!(
         configure_corp(&server, &root, json!({"link_by_email": true})).await,
         200
@@ -707,7 +736,9 @@ async fn provider_claims_grant_no_more_than_is_configured() {
         None,
         "the provider has reassigned the address"
     );
-    corp.state.lock().unwrap().userinfo = json!({"sub": "2"});
+
+    // The provider's userinfo endpoint now describes another identity than its ID token does.
+    corp.set_userinfo(json!({"sub": "2"}));
     assert_eq!(
         sign_in_as("1", verified).await,
         None,
@@ -728,16 +759,19 @@ async fn check_provider_settings_cannot_escalate(server: &Server, root: &str) {
     }
     server.bind(root, "group/admins", "admin", "root").await;
 
-    // Eve may map only to the group without permissions. Linking by email could reach any user.
+    // Eve may map only to `guests`, which has no permissions.
     let mapping = |group: &str| json!({"group_mappings": [{"external": "x", "group": group}]});
     assert_eq!(configure_corp(server, &eve, mapping("guests")).await, 200);
     assert_eq!(configure_corp(server, &eve, mapping("admins")).await, 403);
+
+    // She may not turn on linking by email, because that could link an identity to any user.
     assert_eq!(
         configure_corp(server, &eve, json!({"link_by_email": true})).await,
         403
     );
 
-    // Once `admins` is mapped, another groups claim could select other members for it.
+    // Root maps a group to `admins`. Eve may then not change which claim lists the groups, because that would
+    // let her choose who joins `admins`.
     assert_eq!(configure_corp(server, root, mapping("admins")).await, 200);
     assert_eq!(
         configure_corp(server, &eve, json!({"groups_claim": "nickname"})).await,
@@ -796,13 +830,14 @@ async fn entra_id_links_by_its_object_id_or_a_trusted_address() {
     .await;
     assert_eq!(response.status, 403);
 
-    // `trust_email` below builds on linking by email.
+    // The setting `trust_email`, which is tested below, has an effect only while linking by email is on.
     assert_eq!(
         configure_corp(&server, &root, json!({"link_by_email": true})).await,
         200
     );
 
-    // Each way of linking works only after root has enabled it, and only with matching claims.
+    // Each way of linking works only after root has enabled it, and only with matching claims. Eve may not
+    // enable it. An object ID must match in case too.
     for (name, setting, right_claims, wrong_claims) in [
         (
             "bob",
@@ -850,7 +885,7 @@ async fn a_sign_in_at_another_provider_expires() {
     let sealer = crate::common::sealer();
 
     let sign_in_lifetime_s = 600;
-    for (age_s, status) in [(sign_in_lifetime_s, 401), (1, 303)] {
+    for (age_s, status) in [(sign_in_lifetime_s, SIGN_IN_REFUSED), (1, SIGNED_IN)] {
         let mut browser = Browser::default();
         let callback = corp.begin_sign_in("corp", &server, &mut browser, json!({})).await;
 

@@ -26,8 +26,9 @@ async fn only_one_of_several_concurrent_bootstraps_succeeds() {
     );
 
     // Eight valid requests for different usernames race.
-    let body = |n: u32| json!({"token": TOKEN, "username": format!("root{n}"), "password": PASSWORD});
-    let bodies: Vec<_> = (0..8).map(body).collect();
+    let bootstrap_request =
+        |n: u32| json!({"token": TOKEN, "username": format!("root{n}"), "password": PASSWORD});
+    let bodies: Vec<_> = (0..8).map(bootstrap_request).collect();
     let racing = bodies.iter().map(|body| server.post("/v1/bootstrap", None, body));
 
     let mut successes = 0;
@@ -41,7 +42,7 @@ async fn only_one_of_several_concurrent_bootstraps_succeeds() {
 
     // A restart neither allows another bootstrap nor initializes the cluster again.
     let restarted = restart_without_bootstrap_secrets(&server).await;
-    let unused_username = body(9);
+    let unused_username = bootstrap_request(9);
     assert_eq!(
         restarted
             .post("/v1/bootstrap", None, &unused_username)
@@ -50,25 +51,31 @@ async fn only_one_of_several_concurrent_bootstraps_succeeds() {
         StatusCode::PRECONDITION_FAILED
     );
 
-    let user_count = server
-        .store
-        .dump()
-        .iter()
-        .filter(|stored| stored.key.contains("/public/principals/"))
-        .count();
-    assert_eq!(user_count, 1);
+    assert_eq!(count_records(&server, "/public/principals/"), 1);
 }
 
+/// Counts the records in the store whose key contains `key_part`.
+fn count_records(server: &Server, key_part: &str) -> usize {
+    let records = server.store.dump();
+    records
+        .iter()
+        .filter(|stored| stored.key.contains(key_part))
+        .count()
+}
+
+/// Opens the store of `server` again, without the CA key and the bootstrap token that the first start needed.
 async fn restart_without_bootstrap_secrets(server: &Server) -> Server {
+    let secrets = iam_server::app::Secrets {
+        ca_cert: server.ca_cert.clone(),
+        ca_key: None,
+        bootstrap_token: None,
+        ..common::secrets()
+    };
     let reopened = iam_server::app::Aegis::open(
         server.store.clone().into_store(),
         server.aegis.authorizer().clone(),
         common::settings(),
-        &iam_server::app::Secrets {
-            ca_key: None,
-            bootstrap_token: None,
-            ..initial_secrets(server)
-        },
+        &secrets,
     )
     .await
     .unwrap();
@@ -79,14 +86,6 @@ async fn restart_without_bootstrap_secrets(server: &Server) -> Server {
         store: server.store.clone(),
         ca_key: String::new(),
         ca_cert: String::new(),
-    }
-}
-
-/// Returns the secrets of a first start, with the CA certificate that matches the server's imported key.
-fn initial_secrets(server: &Server) -> iam_server::app::Secrets {
-    iam_server::app::Secrets {
-        ca_cert: server.ca_cert.clone(),
-        ..common::secrets()
     }
 }
 
@@ -117,7 +116,7 @@ async fn join_all<T>(futures: impl Iterator<Item = impl Future<Output = T>>) -> 
 #[tokio::test]
 async fn reuse_of_a_refresh_token_after_its_successor_ends_the_session() {
     let (server, _) = bootstrapped().await;
-    let first = server.session_tokens("root").await.str("/refresh_token");
+    let first_token = server.session_tokens("root").await.str("/refresh_token");
     let refresh = async |token: &str| {
         server
             .post_form(
@@ -128,10 +127,10 @@ async fn reuse_of_a_refresh_token_after_its_successor_ends_the_session() {
     };
 
     // The user refreshes twice, so the first token's successor has been used too.
-    let response = refresh(&first).await;
+    let response = refresh(&first_token).await;
     assert_eq!(response.status, StatusCode::OK, "{}", response.text);
     assert_eq!(response.headers["cache-control"], "no-store");
-    let second = response.str("/refresh_token");
+    let second_token = response.str("/refresh_token");
     assert_eq!(
         server
             .get("/v1/whoami", &response.str("/access_token"))
@@ -139,13 +138,13 @@ async fn reuse_of_a_refresh_token_after_its_successor_ends_the_session() {
             .status,
         StatusCode::OK
     );
-    let third = refresh(&second).await.str("/refresh_token");
+    let third_token = refresh(&second_token).await.str("/refresh_token");
 
     // A thief replays the first token, which ends the session for both the thief and the user.
-    let stolen = refresh(&first).await;
+    let stolen = refresh(&first_token).await;
     assert_eq!(stolen.status, StatusCode::BAD_REQUEST);
     assert_eq!(stolen.str("/error"), "invalid_grant");
-    assert_eq!(refresh(&third).await.str("/error"), "invalid_grant");
+    assert_eq!(refresh(&third_token).await.str("/error"), "invalid_grant");
     let audit_log = server.get("/v1/audit", &server.sign_in("root").await).await;
     assert!(
         audit_log.text.contains("session.refresh-reuse"),
@@ -158,8 +157,8 @@ async fn reuse_of_a_refresh_token_after_its_successor_ends_the_session() {
         "",
         "x",
         "hearth-rt.a.b",
-        &first.replace("hearth-rt", "hearth-sa"),
-        &format!("{first}x"),
+        &first_token.replace("hearth-rt", "hearth-sa"),
+        &format!("{first_token}x"),
     ] {
         assert_eq!(
             refresh(invalid_token).await.str("/error"),
@@ -225,7 +224,8 @@ async fn disabling_a_user_revokes_tokens_and_sessions_immediately() {
     let tokens = server.session_tokens("ada").await;
     let access_token = tokens.str("/access_token");
     let refresh_token = tokens.str("/refresh_token");
-    // Returns the revision of the policy that contains the change.
+
+    // Disables or enables ada. Returns the revision of the policy that contains the change.
     let set_disabled = async |disabled: bool| {
         let body = json!({"disabled": disabled}).to_string();
         let response = server
@@ -325,12 +325,17 @@ async fn password_guessing_is_throttled_and_reveals_nothing() {
     assert_eq!(known.text, unknown.text);
 
     // Throttling starts after six failures, so the seventh guess for root is throttled.
-    let mut last = known;
+    let mut last_response = known;
     for _ in 0..6 {
-        last = guess("root").await;
+        last_response = guess("root").await;
     }
-    assert_eq!(last.status, StatusCode::TOO_MANY_REQUESTS, "{}", last.text);
-    assert!(last.text.contains("wait"), "{}", last.text);
+    assert_eq!(
+        last_response.status,
+        StatusCode::TOO_MANY_REQUESTS,
+        "{}",
+        last_response.text
+    );
+    assert!(last_response.text.contains("wait"), "{}", last_response.text);
 
     // The correct password is throttled too, so the response does not reveal whether a guess was right.
     let right = json!({"username": "root", "password": PASSWORD});
@@ -353,6 +358,7 @@ async fn begin_device_flow(server: &Server) -> (String, String) {
     (response.str("/device_code"), response.str("/user_code"))
 }
 
+/// Asks the token endpoint, as the device does, whether the user has approved the device code `code`.
 async fn poll_for_tokens(server: &Server, code: &str) -> common::TestResponse {
     let form = format!(
         "grant_type=urn%3Aietf%3Aparams%3Aoauth%3Agrant-type%3Adevice_code&client_id=hearth-cli&device_code={code}"
@@ -375,7 +381,8 @@ async fn user_approves_a_device() {
         "slow_down"
     );
 
-    // The user code from the link survives the sign-in.
+    // The browser is not signed in, so the link leads to the sign-in form. That form's field `then` holds the
+    // path to return to, so the user code from the link survives the sign-in.
     let mut browser = Browser::default();
     let page = browser
         .get(&server, &format!("/device?user_code={user_code}"))
@@ -447,21 +454,27 @@ async fn user_denies_a_device_and_other_sites_cannot_approve_it() {
         "expired_token"
     );
 
-    // Invalid device codes look like expired ones, and an unknown client cannot start a flow.
+    // Invalid device codes look like expired ones.
     for invalid_token in ["", "x", "hearth-dc.a.b"] {
         assert_eq!(
             poll_for_tokens(&server, invalid_token).await.str("/error"),
             "expired_token"
         );
     }
+
+    // An unknown client cannot start a flow.
     let response = server
         .post_form("/oauth2/device_authorization", "client_id=evil")
         .await;
     assert_eq!(response.str("/error"), "invalid_client");
 
-    // An approval needs Aegis's origin, the CSRF token and a session.
-    let (_, user_code) = begin_device_flow(&server).await;
-    let page = browser.get(&server, "/device").await;
+    check_forged_approvals_are_refused(&server, &mut browser).await;
+}
+
+/// An approval needs Aegis's origin, the CSRF token and a session. `browser` must be signed in.
+async fn check_forged_approvals_are_refused(server: &Server, browser: &mut Browser) {
+    let (_, user_code) = begin_device_flow(server).await;
+    let page = browser.get(server, "/device").await;
     let csrf_token = field(&page.text, "token").unwrap();
     let approve = |csrf_token: &str| {
         form(&[
@@ -471,24 +484,22 @@ async fn user_denies_a_device_and_other_sites_cannot_approve_it() {
         ])
     };
     for (origin, csrf_token) in [
+        // The origin is foreign, opaque or missing.
         (Some("https://evil.test"), csrf_token.as_str()),
         (Some("null"), &csrf_token),
         (None, &csrf_token),
+        // The CSRF token is wrong.
         (Some(common::URL), "x"),
     ] {
         let response = browser
-            .send(&server, "POST", "/device", origin, approve(csrf_token))
+            .send(server, "POST", "/device", origin, approve(csrf_token))
             .await;
         assert_eq!(response.status, StatusCode::FORBIDDEN, "{origin:?}");
     }
+
+    // The origin and the token are right, but this browser has no session.
     let anonymous = Browser::default()
-        .send(
-            &server,
-            "POST",
-            "/device",
-            Some(common::URL),
-            approve(&csrf_token),
-        )
+        .send(server, "POST", "/device", Some(common::URL), approve(&csrf_token))
         .await;
     assert_eq!(anonymous.status, StatusCode::UNAUTHORIZED);
 }
@@ -639,8 +650,9 @@ async fn ended_sessions_and_devices_are_swept_and_live_ones_stay() {
         }
     }
 
-    // The server remembers each client assertion that has been used until it expires. These records are
-    // deleted in batches, so one sweep removes more of them than its limit of 500 transactions.
+    // To prevent replays, the server keeps a record of each client assertion until the assertion expires. A
+    // sweep runs at most 500 transactions, but it deletes these records in batches. One sweep therefore
+    // removes all 600.
     let expired_record = json!({"v": 1, "end_ms": 1});
     let mut used_assertions = iam_server::store::Commit::default();
     let expired_assertions = 600;
@@ -648,21 +660,14 @@ async fn ended_sessions_and_devices_are_swept_and_live_ones_stay() {
         used_assertions = used_assertions.put(format!("/aegis/v1/secret/assertions/{n}"), &expired_record);
     }
     store.commit(used_assertions).await.unwrap();
+
     let session_and_device = 2;
     assert_eq!(
         server.aegis.sweep().await.unwrap(),
         expired_assertions + session_and_device
     );
 
-    let count_remaining = |text: &str| {
-        server
-            .store
-            .dump()
-            .iter()
-            .filter(|stored| stored.key.contains(text))
-            .count()
-    };
-    assert_eq!(count_remaining("/sessions/"), 0);
-    assert_eq!(count_remaining("/devices/"), 0);
-    assert_eq!(count_remaining("/user-codes/"), 0);
+    assert_eq!(count_records(&server, "/sessions/"), 0);
+    assert_eq!(count_records(&server, "/devices/"), 0);
+    assert_eq!(count_records(&server, "/user-codes/"), 0);
 }

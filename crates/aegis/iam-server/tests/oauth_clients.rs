@@ -51,9 +51,14 @@ async fn send_with_headers(
     (response.status().as_u16(), response.headers().clone())
 }
 
+async fn published_jwks(server: &Server) -> TestResponse {
+    let no_token = "";
+    server.get("/jwks.json", no_token).await
+}
+
 /// Returns whether a key of the published JWKS verifies an ID token for the client `wiki`.
 async fn is_valid_id_token(server: &Server, token: &str) -> bool {
-    let jwks = server.get("/jwks.json", "").await.json();
+    let jwks = published_jwks(server).await.json();
     let keys: Vec<_> = jwks["keys"]
         .as_array()
         .unwrap()
@@ -64,7 +69,8 @@ async fn is_valid_id_token(server: &Server, token: &str) -> bool {
         issuer: URL,
         audience: "wiki",
     };
-    let now_s = 0; // No token has expired at this time.
+    // The token is verified as of 1970, so it cannot have expired.
+    let now_s = 0;
     iam_authn::federation::verify(token, &keys, expect, now_s).is_ok()
 }
 
@@ -86,22 +92,11 @@ async fn new_clients_get_rs256_and_older_ones_keep_es256_and_pkce() {
     let first_id_token = wiki.sign_in(&server, &mut browser).await.str("/id_token");
     assert_eq!(jwt_header(&first_id_token)["alg"], "RS256");
     assert!(is_valid_id_token(&server, &first_id_token).await);
-    // Version 2 makes an older release reject the record instead of ignoring settings that restrict access.
+    // The record has format version 2, which an older release rejects. That release would otherwise ignore
+    // the settings that restrict access.
     assert_eq!(client_record_version(&server), 2);
 
-    // The RSA key rotates together with the signing key. A gradual rotation publishes the new key beside the
-    // old key, so earlier ID tokens stay valid. An immediate rotation withdraws all earlier keys.
-    let rotate_and_count_rsa_keys = async |token: &str, options: Value| {
-        let rotated = server.post("/v1/signing-keys", Some(token), &options).await;
-        assert!(rotated.status.is_success(), "{}", rotated.text);
-        server.get("/jwks.json", "").await.text.matches("\"RSA\"").count()
-    };
-    let rsa_keys_after_gradual_rotation = rotate_and_count_rsa_keys(&root, json!({"at_once": false})).await;
-    assert_eq!(rsa_keys_after_gradual_rotation, 2);
-    assert!(is_valid_id_token(&server, &first_id_token).await);
-    let rsa_keys_after_immediate_rotation = rotate_and_count_rsa_keys(&root, json!({"at_once": true})).await;
-    assert_eq!(rsa_keys_after_immediate_rotation, 1);
-    assert!(!is_valid_id_token(&server, &first_id_token).await);
+    check_rsa_key_rotation(&server, &root, &first_id_token).await;
     let new_id_token = wiki.sign_in(&server, &mut browser).await.str("/id_token");
     assert!(is_valid_id_token(&server, &new_id_token).await);
 
@@ -120,6 +115,25 @@ async fn new_clients_get_rs256_and_older_ones_keep_es256_and_pkce() {
             .unwrap(),
         "invalid_request"
     );
+}
+
+/// The RSA key for ID tokens rotates together with the cluster's signing key.
+async fn check_rsa_key_rotation(server: &Server, root: &str, earlier_id_token: &str) {
+    let rotate = async |options: Value| {
+        let rotated = server.post("/v1/signing-keys", Some(root), &options).await;
+        assert!(rotated.status.is_success(), "{}", rotated.text);
+    };
+    let rsa_key_count = async || published_jwks(server).await.text.matches("\"RSA\"").count();
+
+    // A gradual rotation publishes the new key beside the old key, so earlier ID tokens stay valid.
+    rotate(json!({"at_once": false})).await;
+    assert_eq!(rsa_key_count().await, 2);
+    assert!(is_valid_id_token(server, earlier_id_token).await);
+
+    // An immediate rotation withdraws all earlier keys.
+    rotate(json!({"at_once": true})).await;
+    assert_eq!(rsa_key_count().await, 1);
+    assert!(!is_valid_id_token(server, earlier_id_token).await);
 }
 
 #[tokio::test]
@@ -189,39 +203,44 @@ async fn scopes_release_the_profile_and_the_email_address() {
         signed_in.text
     );
 
-    let profile = json!({"preferred_username": "Jane.Doe@example.org", "name": "Jane Doe"});
-    let email = json!({"email": "jane@example.org", "email_verified": true});
-    // Each case: the requested scope, the client's default scopes, and the claims released besides `sub`.
-    for (scope, default_scopes, expected) in [
-        ("openid profile", json!([]), &profile),
-        ("openid email phone", json!([]), &email),
-        ("openid", json!([]), &json!({})),
-        ("openid", json!(["email"]), &email),
-        ("profile", json!([]), &profile),
+    let profile_claims = json!({"preferred_username": "Jane.Doe@example.org", "name": "Jane Doe"});
+    let email_claims = json!({"email": "jane@example.org", "email_verified": true});
+    let no_claims = json!({});
+    for (scope, default_scopes, expected_besides_sub) in [
+        ("openid profile", json!([]), &profile_claims),
+        ("openid email phone", json!([]), &email_claims),
+        ("openid", json!([]), &no_claims),
+        // The client's default scopes are added to the requested ones.
+        ("openid", json!(["email"]), &email_claims),
+        // Without `openid` there is no ID token, but the userinfo endpoint still answers.
+        ("profile", json!([]), &profile_claims),
     ] {
         wiki.configure(&server, &root, json!({"default_scopes": default_scopes}))
             .await;
 
-        // Parameters without a value count as omitted.
-        let mut changes = ["max_age", "response_mode", "request", "request_uri"]
-            .map(|name| (name, Some("")))
-            .to_vec();
-        changes.push(("scope", Some(scope)));
+        // The server must treat the parameters that have no value as omitted.
+        let changes = [
+            ("max_age", Some("")),
+            ("response_mode", Some("")),
+            ("request", Some("")),
+            ("request_uri", Some("")),
+            ("scope", Some(scope)),
+        ];
         let code = wiki.authorization_code(&server, &mut browser, &changes).await;
         let tokens = wiki.redeem(&server, &code).await;
 
         // The ID token and the userinfo endpoint release the same claims.
         let userinfo_form = form(&[("access_token", &tokens.str("/access_token"))]);
-        let mut info = server.post_form("/oauth2/userinfo", &userinfo_form).await.json();
+        let mut userinfo = server.post_form("/oauth2/userinfo", &userinfo_form).await.json();
         let id_claims = tokens.json()["id_token"].as_str().map(claims);
         assert_eq!(id_claims.is_some(), scope.contains("openid"));
         if let Some(id_claims) = &id_claims {
             for name in ["sub", "preferred_username", "name", "email", "email_verified"] {
-                assert_eq!(id_claims[name], info[name], "{name} with {scope}");
+                assert_eq!(id_claims[name], userinfo[name], "{name} with {scope}");
             }
         }
-        info.as_object_mut().unwrap().remove("sub");
-        assert_eq!(&info, expected, "{scope}");
+        userinfo.as_object_mut().unwrap().remove("sub");
+        assert_eq!(&userinfo, expected_besides_sub, "{scope}");
     }
 }
 
@@ -232,29 +251,21 @@ async fn basic_credentials_are_form_decoded() {
         .await
         .secret
         .unwrap();
-    let encoded = secret.replace('-', "%2D").replace('.', "%2E").replace('_', "%5F");
+    let plain = format!("my-wiki:{secret}");
+    let encoded_secret = secret.replace('-', "%2D").replace('.', "%2E").replace('_', "%5F");
+    let percent_encoded = format!("my%2Dwiki:{encoded_secret}");
+    let not_utf8 = format!("{plain}%FF");
+    let repeated_credentials = format!("&client_id=my-wiki&client_secret={secret}");
+
     for (name_and_secret, extra_params, status) in [
-        (format!("my%2Dwiki:{encoded}"), String::new(), 200),
+        (&percent_encoded, "", 200),
         // The form may repeat the credentials or leave them empty, but not contradict them.
-        (
-            format!("my-wiki:{secret}"),
-            format!("&client_id=my-wiki&client_secret={secret}"),
-            200,
-        ),
-        (
-            format!("my-wiki:{secret}"),
-            "&client_id=&client_secret=".to_owned(),
-            200,
-        ),
-        (
-            format!("my-wiki:{secret}"),
-            "&client_secret=other".to_owned(),
-            400,
-        ),
-        // The decoded secret is not UTF-8.
-        (format!("my-wiki:{secret}%FF"), String::new(), 401),
+        (&plain, repeated_credentials.as_str(), 200),
+        (&plain, "&client_id=&client_secret=", 200),
+        (&plain, "&client_secret=other", 400),
+        (&not_utf8, "", 401),
     ] {
-        let basic = format!("Basic {}", STANDARD.encode(&name_and_secret));
+        let basic = format!("Basic {}", STANDARD.encode(name_and_secret));
         let headers = [("authorization", basic.as_str())];
         let body = format!("token=x{extra_params}");
         let (actual_status, _) =
@@ -266,19 +277,18 @@ async fn basic_credentials_are_form_decoded() {
 /// Returns the origin that CORS allows for a request from `origin`, or `None` if CORS allows none. Asserts
 /// that the preflight and the request itself get the same answer.
 async fn allowed_origin(server: &Server, path: &str, origin: &str) -> Option<String> {
-    let mut allowed = Vec::new();
-    for method in ["OPTIONS", "POST"] {
-        let headers = [("origin", origin), ("access-control-request-method", "POST")];
-        let (_, headers) = send_with_headers(server, method, path, &headers, String::new()).await;
+    let allowed_for = async |method: &str| {
+        let request_headers = [("origin", origin), ("access-control-request-method", "POST")];
+        let (_, headers) = send_with_headers(server, method, path, &request_headers, String::new()).await;
         assert!(!headers.contains_key("access-control-allow-credentials"));
-        allowed.push(
-            headers
-                .get("access-control-allow-origin")
-                .map(|value| value.to_str().unwrap().to_owned()),
-        );
-    }
-    assert_eq!(allowed[0], allowed[1], "{path}");
-    allowed.remove(0)
+        headers
+            .get("access-control-allow-origin")
+            .map(|value| value.to_str().unwrap().to_owned())
+    };
+    let by_preflight = allowed_for("OPTIONS").await;
+    let by_request = allowed_for("POST").await;
+    assert_eq!(by_preflight, by_request, "{path}");
+    by_request
 }
 
 #[tokio::test]
@@ -392,14 +402,16 @@ pub(crate) async fn approve_device(
         .await;
     let user_code = authorization.str("/user_code");
 
-    // The first form leads to the review page even if it submits `approve`. That page names the client and
-    // the address of the device, which is `0.0.0.0` because the harness uses no socket.
+    // The first submission only leads to a review page, even though it says `approve`. That page names the
+    // client and the device's address, which is `0.0.0.0` because the harness uses no socket.
     let review = browser
         .submit_device_decision(server, &user_code, "approve")
         .await;
     let client_label = format!("<strong>{}</strong> at <code>0.0.0.0</code>", client.name);
     assert!(review.text.contains(&client_label), "{}", review.text);
     assert!(review.text.contains("group memberships"), "{}", review.text);
+
+    // Submitting the review page approves the device.
     let csrf_token = field(&review.text, "token").unwrap();
     let fields = [
         ("user_code", user_code.as_str()),
@@ -411,7 +423,7 @@ pub(crate) async fn approve_device(
     (device_code, result_page)
 }
 
-async fn poll(server: &Server, client: &RelyingParty, code: &str) -> TestResponse {
+async fn poll_for_tokens(server: &Server, client: &RelyingParty, code: &str) -> TestResponse {
     client
         .token(server, &[("grant_type", DEVICE_GRANT), ("device_code", code)])
         .await
@@ -422,7 +434,7 @@ async fn a_device_code_gives_its_own_client_tokens_once_and_no_session() {
     let (server, root) = bootstrapped().await;
     let wiki = RelyingParty::confidential(&server, &root, "wiki").await;
     let other = RelyingParty::public(&server, &root, "other").await;
-    let (code, page) = approve_device(&server, &wiki, &mut Browser::default()).await;
+    let (device_code, page) = approve_device(&server, &wiki, &mut Browser::default()).await;
     assert!(page.text.contains("Device approved"), "{}", page.text);
 
     // To any other client the code looks expired. Its own client must present the secret.
@@ -433,7 +445,7 @@ async fn a_device_code_gives_its_own_client_tokens_once_and_no_session() {
         (&without_secret("wiki"), "invalid_client"),
     ] {
         assert_eq!(
-            poll(&server, client, &code).await.str("/error"),
+            poll_for_tokens(&server, client, &device_code).await.str("/error"),
             error,
             "{}",
             client.name
@@ -441,11 +453,14 @@ async fn a_device_code_gives_its_own_client_tokens_once_and_no_session() {
     }
 
     // The client gets its tokens once. The access token is not valid for the cluster's API.
-    let tokens = poll(&server, &wiki, &code).await;
+    let tokens = poll_for_tokens(&server, &wiki, &device_code).await;
     assert!(is_valid_id_token(&server, &tokens.str("/id_token")).await);
     let response = server.get("/v1/whoami", &tokens.str("/access_token")).await;
     assert_eq!(response.status, 401);
-    assert_eq!(poll(&server, &wiki, &code).await.str("/error"), "expired_token");
+    assert_eq!(
+        poll_for_tokens(&server, &wiki, &device_code).await.str("/error"),
+        "expired_token"
+    );
 
     // A setting turns the device flow off for a client.
     other
@@ -493,7 +508,7 @@ async fn allowed_groups_apply_to_every_grant() {
     assert_eq!(response.str("/error"), "invalid_grant");
     assert_eq!(wiki.redeem(&server, &code).await.str("/error"), "invalid_grant");
     assert_eq!(
-        poll(&server, &wiki, &device_code).await.str("/error"),
+        poll_for_tokens(&server, &wiki, &device_code).await.str("/error"),
         "access_denied"
     );
     let (_, page) = approve_device(&server, &wiki, &mut browser).await;

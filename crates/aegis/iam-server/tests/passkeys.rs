@@ -1,7 +1,5 @@
 //! Passkey registration and sign-in through the HTML pages, using a software authenticator. Covers both
 //! normal use and attacks. Tests with a real browser are in `chromium.rs`.
-//!
-//! A successful sign-in responds with a redirect (303), and a refused one with 401.
 
 mod refusals;
 
@@ -17,15 +15,19 @@ const FLAGS_USER_VERIFIED: u8 = 0x05;
 const FLAG_USER_PRESENT: u8 = 0x01;
 const FLAG_HAS_CREDENTIAL_DATA: u8 = 0x40;
 
+/// The statuses with which a sign-in ends.
+const SIGNED_IN: u16 = 303;
+const SIGN_IN_REFUSED: u16 = 401;
+
 /// A software WebAuthn authenticator, in place of a phone or a security key.
 pub(crate) struct Device {
     key_pair: EcdsaKeyPair,
     /// The credential ID, which the device chooses.
     id: &'static str,
-    /// The WebAuthn user handle, which the registration page supplies.
-    user: String,
-    /// The signature counter. Every signature raises it.
-    counter: u32,
+    /// Identifies the user to whom the passkey belongs. The registration page supplies it.
+    user_handle: String,
+    /// Every signature raises this counter.
+    signature_counter: u32,
 }
 
 /// Returns the value of the first HTML attribute called `name` in `page`.
@@ -36,7 +38,7 @@ fn attribute(page: &str, name: &str) -> String {
     rest.split('"').next().unwrap().to_owned()
 }
 
-fn encode(bytes: impl AsRef<[u8]>) -> String {
+fn base64url(bytes: impl AsRef<[u8]>) -> String {
     URL_SAFE_NO_PAD.encode(bytes)
 }
 
@@ -52,12 +54,44 @@ fn client_data(kind: &str, challenge: &str) -> String {
 }
 
 impl Device {
+    fn new(id: &'static str, user_handle: String) -> Self {
+        Self {
+            key_pair: EcdsaKeyPair::generate(&ECDSA_P256_SHA256_ASN1_SIGNING).unwrap(),
+            id,
+            user_handle,
+            signature_counter: 1,
+        }
+    }
+
+    /// Returns the public key as the CBOR of the COSE key `{kty: EC2, alg: ES256, crv: P-256, x, y}`.
+    fn cose_public_key(&self) -> Vec<u8> {
+        const CBOR_BEFORE_X: &[u8] = b"\xa5\x01\x02\x03\x26\x20\x01\x21\x58\x20";
+        const CBOR_BEFORE_Y: &[u8] = b"\x22\x58\x20";
+
+        // An uncompressed P-256 point is a tag byte and two 32-byte coordinates.
+        let (x, y) = self.key_pair.public_key().as_ref()[1..].split_at(32);
+        [CBOR_BEFORE_X, x, CBOR_BEFORE_Y, y].concat()
+    }
+
+    /// Returns the authenticator data of a registration, which also describes the new credential.
+    fn registration_data(&self) -> Vec<u8> {
+        let device_model_id = [0_u8; 16];
+        let id_length = u16::try_from(self.id.len()).unwrap();
+
+        let mut data = self.authenticator_data(FLAGS_USER_VERIFIED | FLAG_HAS_CREDENTIAL_DATA);
+        data.extend_from_slice(&device_model_id);
+        data.extend_from_slice(&id_length.to_be_bytes());
+        data.extend_from_slice(self.id.as_bytes());
+        data.extend_from_slice(&self.cose_public_key());
+        data
+    }
+
     /// Returns the fixed part of the authenticator data: relying party ID hash, flags and signature counter.
     fn authenticator_data(&self, flags: u8) -> Vec<u8> {
         [
             sha256(b"aegis.test"),
             vec![flags],
-            self.counter.to_be_bytes().to_vec(),
+            self.signature_counter.to_be_bytes().to_vec(),
         ]
         .concat()
     }
@@ -70,12 +104,7 @@ impl Device {
         id: &'static str,
     ) -> (Self, TestResponse) {
         let page = begin_registration(server, browser).await;
-        let device = Self {
-            key_pair: EcdsaKeyPair::generate(&ECDSA_P256_SHA256_ASN1_SIGNING).unwrap(),
-            id,
-            user: attribute(&page.text, "data-user"),
-            counter: 1,
-        };
+        let device = Self::new(id, attribute(&page.text, "data-user"));
         let response = device
             .submit_registration(server, browser, &attribute(&page.text, "data-challenge"))
             .await;
@@ -90,34 +119,12 @@ impl Device {
         challenge: &str,
     ) -> TestResponse {
         let page = browser.get(server, "/account").await;
-        let token = field(&page.text, "token").unwrap();
+        let csrf_token = field(&page.text, "token").unwrap();
 
-        // An uncompressed P-256 point is a tag byte and two 32-byte coordinates.
-        let (x, y) = self.key_pair.public_key().as_ref()[1..].split_at(32);
-        let id_length = u16::try_from(self.id.len()).unwrap().to_be_bytes();
-        let header = self.authenticator_data(FLAGS_USER_VERIFIED | FLAG_HAS_CREDENTIAL_DATA);
-
-        // The attested credential data follows the header: the device model (AAGUID), the ID and the public
-        // key.
-        let aaguid = [0_u8; 16];
-        // The CBOR of the COSE key `{kty: EC2, alg: ES256, crv: P-256, x, y}`, around its two coordinates.
-        let cose_before_x = b"\xa5\x01\x02\x03\x26\x20\x01\x21\x58\x20";
-        let cose_before_y = b"\x22\x58\x20";
-        let data_parts = [
-            header.as_slice(),
-            &aaguid,
-            &id_length,
-            self.id.as_bytes(),
-            cose_before_x,
-            x,
-            cose_before_y,
-            y,
-        ];
-
-        let encoded_client_data = encode(client_data("create", challenge));
-        let data = encode(data_parts.concat());
+        let encoded_client_data = base64url(client_data("create", challenge));
+        let data = base64url(self.registration_data());
         let fields = [
-            ("token", token.as_str()),
+            ("token", csrf_token.as_str()),
             ("act", "add-passkey"),
             ("name", "<laptop>"),
             ("client_data", &encoded_client_data),
@@ -128,18 +135,18 @@ impl Device {
 
     /// Signs `challenge` and returns the form fields that the sign-in page's script would send.
     fn sign(&mut self, challenge: &str, flags: u8) -> Vec<(&'static str, String)> {
-        self.counter += 1;
+        self.signature_counter += 1;
         let client_json = client_data("get", challenge);
         let data = self.authenticator_data(flags);
         let message = [data.clone(), sha256(client_json.as_bytes())].concat();
         let signature = self.key_pair.sign(&SystemRandom::new(), &message).unwrap();
         vec![
             ("then", "/account".to_owned()),
-            ("id", encode(self.id)),
-            ("user", self.user.clone()),
-            ("client_data", encode(client_json)),
-            ("device_data", encode(data)),
-            ("signature", encode(signature)),
+            ("id", base64url(self.id)),
+            ("user", self.user_handle.clone()),
+            ("client_data", base64url(client_json)),
+            ("device_data", base64url(data)),
+            ("signature", base64url(signature)),
         ]
     }
 }
@@ -147,9 +154,9 @@ impl Device {
 /// Starts to add a passkey on the account page. Returns the page that has the registration challenge.
 async fn begin_registration(server: &Server, browser: &mut Browser) -> TestResponse {
     let page = browser.get(server, "/account").await;
-    let token = field(&page.text, "token").unwrap();
+    let csrf_token = field(&page.text, "token").unwrap();
     let fields = [
-        ("token", token.as_str()),
+        ("token", csrf_token.as_str()),
         ("act", "begin-passkey"),
         ("password", PASSWORD),
     ];
@@ -214,11 +221,11 @@ async fn a_passkey_signs_its_user_in_until_it_is_removed() {
     assert!(audit_log.text.contains("by passkey"), "{}", audit_log.text);
 
     // Removing the passkey needs the password.
-    let token = field(&page.text, "token").unwrap();
+    let csrf_token = field(&page.text, "token").unwrap();
     let passkey_id = field(&page.text, "passkey").unwrap();
     let remove = |password| {
         [
-            ("token", token.as_str()),
+            ("token", csrf_token.as_str()),
             ("act", "remove-passkey"),
             ("passkey", passkey_id.as_str()),
             ("password", password),
@@ -231,7 +238,7 @@ async fn a_passkey_signs_its_user_in_until_it_is_removed() {
     let after_removal = other_browser.submit(&server, "/account", &remove(PASSWORD)).await;
     assert!(!after_removal.text.contains("laptop"), "{}", after_removal.text);
     let refused = sign_in_with_passkey(&server, &mut device).await;
-    assert_eq!(refused.status, 401, "{}", refused.text);
+    assert_eq!(refused.status, SIGN_IN_REFUSED, "{}", refused.text);
 
     // An administrator can remove a user's passkeys, for example when one is lost or was added by an
     // attacker.
@@ -241,7 +248,7 @@ async fn a_passkey_signs_its_user_in_until_it_is_removed() {
     let response = server.send_without_body("DELETE", path, &admin).await;
     assert_eq!(response.status, 204);
     let refused = sign_in_with_passkey(&server, &mut device).await;
-    assert_eq!(refused.status, 401, "{}", refused.text);
+    assert_eq!(refused.status, SIGN_IN_REFUSED, "{}", refused.text);
 }
 
 #[tokio::test]
@@ -250,12 +257,14 @@ async fn replayed_unverified_and_cloned_passkeys_are_refused() {
     server.create_user(&root, "eve").await;
     let mut browser = signed_in_browser(&server, "root").await;
     let (mut device, _) = Device::register(&server, &mut browser, "one").await;
+
+    // A signed challenge works once, and cannot be replayed.
     let fields = device.sign(&fetch_challenge(&server).await, FLAGS_USER_VERIFIED);
     let response = submit_assertion(&server, &mut Browser::default(), &fields).await;
-    assert_eq!(response.status, 303);
+    assert_eq!(response.status, SIGNED_IN);
     let replay = submit_assertion(&server, &mut Browser::default(), &fields).await;
     assert_eq!(
-        replay.status, 401,
+        replay.status, SIGN_IN_REFUSED,
         "a signature must be accepted only once: {}",
         replay.text
     );
@@ -263,16 +272,16 @@ async fn replayed_unverified_and_cloned_passkeys_are_refused() {
     // A stolen device without its PIN reports "user present" but not "user verified".
     let unverified = device.sign(&fetch_challenge(&server).await, FLAG_USER_PRESENT);
     let response = submit_assertion(&server, &mut Browser::default(), &unverified).await;
-    assert_eq!(response.status, 401);
+    assert_eq!(response.status, SIGN_IN_REFUSED);
 
     // A cloned device has a signature counter that is behind the original's.
-    device.counter = 0;
+    device.signature_counter = 0;
     let cloned = device.sign(&fetch_challenge(&server).await, FLAGS_USER_VERIFIED);
     let response = submit_assertion(&server, &mut Browser::default(), &cloned).await;
     assert!(response.text.contains("cloned"));
 
     // Move the counter ahead again, so that it does not cause the refusals below.
-    device.counter = 100;
+    device.signature_counter = 100;
 
     check_challenges_are_bound_to_their_purpose(&server, &mut browser, &mut device).await;
 }
@@ -291,17 +300,14 @@ async fn check_challenges_are_bound_to_their_purpose(
     for challenge in ["AAAA", &registration_challenge] {
         let fields = root_device.sign(challenge, FLAGS_USER_VERIFIED);
         let refused = submit_assertion(server, &mut Browser::default(), &fields).await;
-        assert_eq!(refused.status, 401, "{challenge}");
+        assert_eq!(refused.status, SIGN_IN_REFUSED, "{challenge}");
     }
 
     // A registration challenge adds only one passkey.
     for (id, status) in [("three", 200), ("four", 401)] {
-        let new_device = Device {
-            key_pair: EcdsaKeyPair::generate(&ECDSA_P256_SHA256_ASN1_SIGNING).unwrap(),
-            id,
-            user: String::new(),
-            counter: 1,
-        };
+        // A registration does not send the user handle.
+        let unused_user_handle = String::new();
+        let new_device = Device::new(id, unused_user_handle);
         let response = new_device
             .submit_registration(server, &mut eve_browser, &registration_challenge)
             .await;
@@ -329,14 +335,14 @@ async fn a_passkey_does_not_sign_in_another_user() {
     let (mut eve_device, response) = Device::register(&server, &mut eve_browser, "one").await;
     assert_eq!(response.status, 200, "{}", response.text);
     let own_sign_in = sign_in_with_passkey(&server, &mut eve_device).await;
-    assert_eq!(own_sign_in.status, 303, "{}", own_sign_in.text);
+    assert_eq!(own_sign_in.status, SIGNED_IN, "{}", own_sign_in.text);
 
     // Each device now claims the other's user handle.
-    std::mem::swap(&mut eve_device.user, &mut root_device.user);
+    std::mem::swap(&mut eve_device.user_handle, &mut root_device.user_handle);
     for device in [&mut eve_device, &mut root_device] {
         let fields = device.sign(&fetch_challenge(&server).await, FLAGS_USER_VERIFIED);
         let refused = submit_assertion(&server, &mut Browser::default(), &fields).await;
-        assert_eq!(refused.status, 401, "{}", refused.text);
+        assert_eq!(refused.status, SIGN_IN_REFUSED, "{}", refused.text);
     }
 }
 
@@ -352,7 +358,7 @@ async fn after_a_change_of_issuer_a_passkey_works_at_the_old_address_only() {
     new_server.aegis.publish_issuer(Some(URL), now_s).await.unwrap();
 
     // The device always signs for the old host, to which its passkey is bound.
-    for (host, status) in [("cloud.test:8440", 401), ("aegis.test", 303)] {
+    for (host, status) in [("cloud.test:8440", SIGN_IN_REFUSED), ("aegis.test", SIGNED_IN)] {
         let server = new_server.with_host(host);
         let fields = device.sign(&fetch_challenge(&server).await, FLAGS_USER_VERIFIED);
         let fields: Vec<_> = fields
@@ -374,12 +380,13 @@ async fn a_challenge_expires() {
     let mut browser = signed_in_browser(&server, "root").await;
     let (mut device, _) = Device::register(&server, &mut browser, "one").await;
     let now_ms = iam_server::app::now_ms();
-    // The first challenge has just expired, and the second has ten minutes left.
-    for (expires_ms, status) in [(now_ms - 1, 401), (now_ms + 600_000, 303)] {
+    let just_expired_ms = now_ms - 1;
+    let in_ten_minutes_ms = now_ms + 600_000;
+    for (expires_ms, status) in [(just_expired_ms, SIGN_IN_REFUSED), (in_ten_minutes_ms, SIGNED_IN)] {
         // Build the challenge as the server does, by encrypting its expiry time and its purpose.
         let payload = format!("{expires_ms} sign-in");
         let challenge = crate::common::sealer().seal(b"passkey challenge", payload.as_bytes());
-        let fields = device.sign(&encode(challenge.unwrap()), FLAGS_USER_VERIFIED);
+        let fields = device.sign(&base64url(challenge.unwrap()), FLAGS_USER_VERIFIED);
         let response = submit_assertion(&server, &mut Browser::default(), &fields).await;
         assert_eq!(response.status, status);
     }

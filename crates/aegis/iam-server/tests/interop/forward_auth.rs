@@ -34,51 +34,79 @@ fn guide_code_block(language: &str) -> &'static str {
     rest.split("```").next().unwrap()
 }
 
+#[derive(Clone, Copy)]
+enum Proxy {
+    Nginx,
+    Traefik,
+    Caddy,
+}
+
+impl Proxy {
+    fn program(self) -> &'static str {
+        match self {
+            Self::Nginx => "nginx",
+            Self::Traefik => "traefik",
+            Self::Caddy => "caddy",
+        }
+    }
+
+    /// The language of the guide's code block for this proxy.
+    fn guide_language(self) -> &'static str {
+        match self {
+            Self::Nginx => "nginx",
+            Self::Traefik => "yaml",
+            Self::Caddy => "caddy",
+        }
+    }
+
+    /// Completes the guide's `block` to a whole configuration for serving HTTPS on `port`.
+    fn config(self, block: &str, port: u16) -> String {
+        match self {
+            Self::Nginx => super::nginx::config(port, &format!("proxy_ssl_name localhost;\n{block}")),
+            Self::Traefik => {
+                let tls =
+                    "tls: {stores: {default: {defaultCertificate: {certFile: api.crt, keyFile: api.key}}}}\n";
+                block.replace("wiki.example.org", "127.0.0.1") + tls
+            }
+            Self::Caddy => {
+                let global_options = "{\nadmin off\nauto_https off\ndefault_sni localhost\n}";
+                let site_opening = format!("https://:{port} {{\nbind 127.0.0.1\ntls api.crt api.key");
+                let site = block.replace("wiki.example.org {", &site_opening);
+                format!("{global_options}\n{site}")
+            }
+        }
+    }
+
+    /// Returns the program's arguments, separated by spaces. Every proxy reads the file `proxy.yml`.
+    fn arguments(self, port: u16) -> String {
+        match self {
+            Self::Nginx => "-e stderr -c proxy.yml -p .".to_owned(),
+            Self::Traefik => {
+                let offline = "--global.checkNewVersion=false --global.sendAnonymousUsage=false";
+                let listen = format!("--entryPoints.web.address=127.0.0.1:{port}");
+                format!("{offline} --providers.file.filename=proxy.yml {listen}")
+            }
+            Self::Caddy => "run --adapter caddyfile --config proxy.yml".to_owned(),
+        }
+    }
+}
+
 /// Starts `proxy` with its configuration from the guide. Returns `None` if the program is unavailable.
-async fn start_proxy(proxy: &str, provider: &Provider, port: u16) -> Option<Process> {
-    let mut command = find_program(proxy)?;
+async fn start_proxy(proxy: Proxy, provider: &Provider, port: u16) -> Option<Process> {
+    let mut command = find_program(proxy.program())?;
     let dir = provider.dir();
     let application = tls::serve_plain(axum::Router::new().fallback(echo)).await;
     // The reverse proxy reaches Aegis through Hearth's own API proxy.
     let api_address = format!("127.0.0.1:{}", provider.start_api_proxy(&[]).await);
 
     // Adapt the guide's configuration to the test's addresses and certificates.
-    let language = if proxy == "traefik" { "yaml" } else { proxy };
-    let block = guide_code_block(language)
+    let block = guide_code_block(proxy.guide_language())
         .replace("http://127.0.0.1:3000", &application)
-        .replace("/etc/hearth/ca.crt", "ca.crt");
-    let block = block.replace("cloud.example.org:8440", &api_address);
+        .replace("/etc/hearth/ca.crt", "ca.crt")
+        .replace("cloud.example.org:8440", &api_address);
 
-    // Complete the guide's block to a whole configuration. Every proxy reads it from the file `proxy.yml`.
-    let (config, arguments) = match proxy {
-        "nginx" => (
-            super::nginx::config(port, &format!("proxy_ssl_name localhost;\n{block}")),
-            "-e stderr -c proxy.yml -p .".to_owned(),
-        ),
-        "caddy" => {
-            let site = block.replace(
-                "wiki.example.org {",
-                &format!("https://:{port} {{\nbind 127.0.0.1\ntls api.crt api.key"),
-            );
-            (
-                format!("{{\nadmin off\nauto_https off\ndefault_sni localhost\n}}\n{site}"),
-                "run --adapter caddyfile --config proxy.yml".to_owned(),
-            )
-        }
-
-        // Traefik.
-        _ => {
-            let tls =
-                "tls: {stores: {default: {defaultCertificate: {certFile: api.crt, keyFile: api.key}}}}\n";
-            let options = "--global.checkNewVersion=false --global.sendAnonymousUsage=false --providers.file.filename=proxy.yml";
-            (
-                block.replace("wiki.example.org", "127.0.0.1") + tls,
-                format!("{options} --entryPoints.web.address=127.0.0.1:{port}"),
-            )
-        }
-    };
-
-    std::fs::write(dir.join("proxy.yml"), config).unwrap();
+    std::fs::write(dir.join("proxy.yml"), proxy.config(&block, port)).unwrap();
+    let arguments = proxy.arguments(port);
     let mut process = Process::spawn(command.args(arguments.split(' ')).env("HOME", dir), dir);
 
     // A proxy may listen before it has loaded its routes, and responds with 404 until then.
@@ -108,7 +136,7 @@ async fn set_members(provider: &Provider, members: Value) {
     assert_eq!(updated.status, 200, "{}", updated.text);
 }
 
-async fn assert_proxy_protects_application(proxy: &str) {
+async fn assert_proxy_protects_application(proxy: Proxy) {
     let provider = Provider::start().await;
     let port = test_env::reserve_port().unwrap();
     let origin = format!("https://127.0.0.1:{port}");
@@ -124,57 +152,64 @@ async fn assert_proxy_protects_application(proxy: &str) {
     };
 
     // Requests without a session are refused, and so are users outside the group.
-    let mut web = provider.new_browser();
+    let mut browser = provider.new_browser();
     let url = format!("{origin}/a%20page?x=1&y=%2F");
-    let forged = [
+    let forged_headers = [
         ("remote-user", "root"),
         ("remote-groups", "admins"),
         ("remote-roles", "Admin"),
         ("x-forwarded-host", "other.invalid"),
     ];
-    let page = web.get_with_headers(&url, &forged).await;
+    let page = browser.get_with_headers(&url, &forged_headers).await;
     assert!(page.is_sign_in(), "{page:?}");
-    assert_eq!(web.http.post(&url).body("x").send().await.unwrap().status(), 401);
-    assert_eq!(web.sign_in(&url).await.status, 403);
+    assert_eq!(
+        browser.http.post(&url).body("x").send().await.unwrap().status(),
+        401
+    );
+    assert_eq!(browser.sign_in(&url).await.status, 403);
 
     // A member reaches the application, and cannot forge the identity headers.
     let member = json!([format!("user/{USER}")]);
     set_members(&provider, member.clone()).await;
-    let expected_headers = format!(
+    let expected_identity = format!(
         "remote-email=jane@example.org remote-groups=Büro%2Cadmins remote-name=Jane Doe remote-subject={} remote-user={USER}",
         provider.sub
     );
-    let page = web.get(&url).await;
+    let page = browser.get(&url).await;
     assert_eq!(page.url.as_str(), url.as_str());
-    assert_eq!(page.text, expected_headers);
-    assert_eq!(web.get_with_headers(&url, &forged).await.text, expected_headers);
+    assert_eq!(page.text, expected_identity);
+    assert_eq!(
+        browser.get_with_headers(&url, &forged_headers).await.text,
+        expected_identity
+    );
     // Some applications read `_` in a header name as `-`, so this header must be refused or dropped.
-    let page = web.get_with_headers(&url, &[("remote_user", "root")]).await;
-    assert!(page.status == 403 || page.text == expected_headers, "{page:?}");
+    let page = browser.get_with_headers(&url, &[("remote_user", "root")]).await;
+    assert!(page.status == 403 || page.text == expected_identity, "{page:?}");
 
     // Leaving the group ends the access immediately.
     set_members(&provider, json!([])).await;
-    assert_eq!(web.get(&url).await.status, 403);
+    assert_eq!(browser.get(&url).await.status, 403);
     set_members(&provider, member).await;
 
-    check_sign_outs(&provider, &mut web, &origin, &url, &expected_headers).await;
+    check_sign_outs(&provider, &mut browser, &origin, &url, &expected_identity).await;
 }
 
 /// Each way of signing out also invalidates copies of the cookie.
 async fn check_sign_outs(
     provider: &Provider,
-    web: &mut HttpBrowser,
+    browser: &mut HttpBrowser,
     origin: &str,
     url: &str,
-    expected_headers: &str,
+    expected_identity: &str,
 ) {
     // A request from the application's own page signs out without a confirmation.
-    let mut old_session = web.clone();
-    web.get_with_headers(
-        &format!("{origin}/.hearth/sign-out"),
-        &[("sec-fetch-site", "same-origin")],
-    )
-    .await;
+    let mut old_session = browser.clone();
+    browser
+        .get_with_headers(
+            &format!("{origin}/.hearth/sign-out"),
+            &[("sec-fetch-site", "same-origin")],
+        )
+        .await;
     assert!(old_session.get(url).await.is_sign_in());
 
     // Otherwise the user confirms the sign-out, at the application's address or at Aegis's.
@@ -182,27 +217,27 @@ async fn check_sign_outs(
         format!("{origin}/.hearth/sign-out"),
         format!("{}/oauth2/logout", provider.issuer),
     ] {
-        assert_eq!(web.sign_in(url).await.text, expected_headers);
-        let mut old_session = web.clone();
-        let confirmation = web.get(&sign_out).await;
-        web.submit(&confirmation, "/sign-out", &[]).await;
+        assert_eq!(browser.sign_in(url).await.text, expected_identity);
+        let mut old_session = browser.clone();
+        let confirmation = browser.get(&sign_out).await;
+        browser.submit(&confirmation, "/sign-out", &[]).await;
         assert!(old_session.get(url).await.is_sign_in(), "{sign_out}");
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn nginx_protects_an_application() {
-    assert_proxy_protects_application("nginx").await;
+    assert_proxy_protects_application(Proxy::Nginx).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn traefik_protects_an_application() {
-    assert_proxy_protects_application("traefik").await;
+    assert_proxy_protects_application(Proxy::Traefik).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn caddy_protects_an_application() {
-    assert_proxy_protects_application("caddy").await;
+    assert_proxy_protects_application(Proxy::Caddy).await;
 }
 
 /// Aegis's response to a proxy's forward-auth request. A missing header is empty.
@@ -212,16 +247,18 @@ struct AuthResponse {
     cookie: String,
 }
 
-/// Asks Aegis about a request for `uri` with `cookie`, as a reverse proxy does. `client` is the application's
-/// name, optionally followed by `/check`.
+const NO_COOKIE: &str = "";
+
+/// Asks Aegis about a request for `uri` with `cookie`, as a reverse proxy does. For a request without a
+/// session, the `endpoint` `APPLICATION` redirects to the sign-in, and `APPLICATION/check` responds with 401.
 async fn forward_auth(
     http: &reqwest::Client,
     provider: &Provider,
-    client: &str,
+    endpoint: &str,
     uri: &str,
     cookie: &str,
 ) -> AuthResponse {
-    let request = http.get(format!("{}/forward-auth/{client}", provider.issuer));
+    let request = http.get(format!("{}/forward-auth/{endpoint}", provider.issuer));
     let response = request
         .header("x-forwarded-uri", uri)
         .header("cookie", cookie)
@@ -256,63 +293,74 @@ async fn a_session_is_for_one_browser_and_one_application() {
     }
 
     // A request without a session gets a redirect to the sign-in, and a cookie with the PKCE verifier.
-    let start = forward_auth(&http, &provider, "wiki", "/", "").await;
-    let verifier = start.cookie;
+    let start = forward_auth(&http, &provider, "wiki", "/", NO_COOKIE).await;
+    let verifier_cookie = start.cookie;
     let authorize_path = start.location.strip_prefix(&provider.issuer).unwrap();
     let page = browser.get(server, authorize_path).await;
     browser.sign_in(server, &page, USER).await;
 
-    // Returns a callback path with a new authorization code.
-    let mut new_callback = async |authorize_path: &str, state: &str| {
+    // Returns a callback path with a new authorization code. The OAuth `state` holds the path to return to.
+    let mut new_callback = async |authorize_path: &str, return_path: &str| {
         let redirect = browser.get(server, authorize_path).await;
         let code = parameter(&redirect_target(&redirect).unwrap(), "code").unwrap();
-        format!("/.hearth/callback?code={code}&state={}", encode(state))
+        format!("/.hearth/callback?code={code}&state={}", encode(return_path))
     };
 
     // The callback needs this browser's verifier, even if the PKCE challenge was stripped from the request.
-    let other_verifier = forward_auth(&http, &provider, "wiki", "/", "").await.cookie;
+    let other_browsers_cookie = forward_auth(&http, &provider, "wiki", "/", NO_COOKIE)
+        .await
+        .cookie;
+    let empty_verifier_cookie = "__Host-hearth-pkce-wiki=";
     let path_without_pkce = authorize_path.split("&code_challenge").next().unwrap();
     for path in [authorize_path, path_without_pkce] {
-        // The verifier's cookie is missing, empty or that of another browser.
-        for cookie in ["", "__Host-hearth-pkce-wiki=", &other_verifier] {
+        for cookie in [NO_COOKIE, empty_verifier_cookie, &other_browsers_cookie] {
             let callback = new_callback(path, "/").await;
             let response = forward_auth(&http, &provider, "wiki", &callback, cookie).await;
             assert_eq!(response.status, 403);
         }
     }
 
-    // The state holds the return path, which cannot lead to another host.
-    for state in [
+    // With the right verifier the callback succeeds, but its return path cannot lead to another host.
+    for return_path in [
         "https://other.invalid/",
         "//other.invalid",
         "@other.invalid",
         ".other.invalid",
     ] {
-        let callback = new_callback(authorize_path, state).await;
+        let callback = new_callback(authorize_path, return_path).await;
         let AuthResponse { location, cookie, .. } =
-            forward_auth(&http, &provider, "wiki", &callback, &verifier).await;
+            forward_auth(&http, &provider, "wiki", &callback, &verifier_cookie).await;
         assert!(location.starts_with("https://wiki.example/"), "{location}");
-
-        // The callback has set a session cookie. It is valid for the wiki, even next to a non-ASCII cookie.
-        let session_token = cookie
-            .strip_prefix("__Host-hearth-app-wiki=")
-            .unwrap()
-            .strip_suffix("; Path=/; HttpOnly; SameSite=Lax; Secure")
-            .unwrap();
-        let with_non_ascii_cookie = format!("name=Jörg; {cookie}");
-        let response = forward_auth(&http, &provider, "wiki", "/", &with_non_ascii_cookie).await;
-        assert_eq!(response.status, 200);
-
-        // It is not valid for the shop. Without a session, `/check` responds with 401 instead of a redirect.
-        let shop_cookie = cookie.replace("app-wiki", "app-shop");
-        let response = forward_auth(&http, &provider, "shop/check", "/", &shop_cookie).await;
-        assert_eq!(response.status, 401);
-
-        // Nor can it be redeemed as a refresh token.
-        let client = RelyingParty {
-            name: "wiki",
-            secret: None,
-        };
-        assert_eq!(client.refresh(server, session_token).await.status, 401);
+        check_session_is_only_for_the_wiki(&http, &provider, &cookie).await;
     }
+}
+
+/// `session_cookie` is the `Set-Cookie` value of a successful callback for the wiki.
+async fn check_session_is_only_for_the_wiki(
+    http: &reqwest::Client,
+    provider: &Provider,
+    session_cookie: &str,
+) {
+    let session_token = session_cookie
+        .strip_prefix("__Host-hearth-app-wiki=")
+        .unwrap()
+        .strip_suffix("; Path=/; HttpOnly; SameSite=Lax; Secure")
+        .unwrap();
+
+    // The session is valid for the wiki, even next to a non-ASCII cookie.
+    let with_non_ascii_cookie = format!("name=Jörg; {session_cookie}");
+    let response = forward_auth(http, provider, "wiki", "/", &with_non_ascii_cookie).await;
+    assert_eq!(response.status, 200);
+
+    // It is not valid for the shop.
+    let shop_cookie = session_cookie.replace("app-wiki", "app-shop");
+    let response = forward_auth(http, provider, "shop/check", "/", &shop_cookie).await;
+    assert_eq!(response.status, 401);
+
+    // Nor can it be redeemed as a refresh token.
+    let client = RelyingParty {
+        name: "wiki",
+        secret: None,
+    };
+    assert_eq!(client.refresh(&provider.server, session_token).await.status, 401);
 }
