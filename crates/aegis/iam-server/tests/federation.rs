@@ -830,7 +830,7 @@ async fn entra_id_links_by_its_object_id_or_a_trusted_address() {
     .await;
     assert_eq!(response.status, 403);
 
-    // The setting `trust_email`, which is tested below, has an effect only while linking by email is on.
+    // The setting `trust_email`, which is tested below, leads to a link only while linking by email is on.
     assert_eq!(
         configure_corp(&server, &root, json!({"link_by_email": true})).await,
         200
