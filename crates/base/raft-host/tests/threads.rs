@@ -1,5 +1,5 @@
-//! Tests of the threaded host, with real files and an in-process transport. Unless a test says otherwise,
-//! every host runs the one Raft group `GROUP`.
+//! Tests of the threaded host, with real files and an in-process transport. A *host* runs the Raft groups of
+//! one node. Unless a test says otherwise, every host runs the one group `GROUP`.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "tests")]
 
 #[path = "threads/removal.rs"]
@@ -25,6 +25,10 @@ use test_env::wait;
 const GROUP: u64 = 1;
 const UNKNOWN_GROUP: u64 = 9;
 const UNKNOWN_NODE: NodeId = 77;
+/// The node that joins a cluster of the nodes 1 to 3.
+const NEW_NODE: NodeId = 4;
+/// The initial voters that a node is given when it joins a running group.
+const NO_INITIAL_VOTERS: &[Peer] = &[];
 const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A state machine that records every command as a line of text. Clones share the state, so a test can
@@ -159,7 +163,7 @@ fn peer(id: NodeId) -> Peer {
     }
 }
 
-/// `initial` lists the group's first voters. It is empty for a node that joins a running group.
+/// `initial` lists the group's first voters.
 fn group_config(initial: &[Peer], machine: &LineMachine) -> GroupConfig {
     GroupConfig {
         id: GROUP,
@@ -168,18 +172,18 @@ fn group_config(initial: &[Peer], machine: &LineMachine) -> GroupConfig {
     }
 }
 
-fn start(node: NodeId, dir: &Path, initial: &[Peer], lines: &LineMachine, routes: &Routes) -> HostHandle {
-    start_with_config(config(node, dir), initial, lines, routes)
+fn start(node: NodeId, dir: &Path, initial: &[Peer], machine: &LineMachine, routes: &Routes) -> HostHandle {
+    start_with_config(config(node, dir), initial, machine, routes)
 }
 
 fn start_with_config(
     config: HostConfig,
     initial: &[Peer],
-    lines: &LineMachine,
+    machine: &LineMachine,
     routes: &Routes,
 ) -> HostHandle {
     let node = config.node;
-    let group = group_config(initial, lines);
+    let group = group_config(initial, machine);
     let file_system = Arc::new(DefaultFileSystem);
     let handle = raft_host::start(config, file_system, LocalTransport(routes.clone()), vec![group]).unwrap();
     routes.lock().unwrap().insert(node, handle.clone());
@@ -189,10 +193,10 @@ fn start_with_config(
 /// Stops a host and waits until it has released its files.
 async fn stop(handle: HostHandle, routes: &Routes, node: NodeId) {
     routes.lock().unwrap().remove(&node);
-    let mut failed = handle.failed();
+    let mut failure_watch = handle.failed();
     handle.shutdown();
-    // The channel closes when the host thread stops, which is slightly before the log is closed.
-    while failed.changed().await.is_ok() {}
+    // The watch closes when the host thread stops, which is slightly before the log is closed.
+    while failure_watch.changed().await.is_ok() {}
     tokio::time::sleep(Duration::from_millis(100)).await;
 }
 
@@ -267,7 +271,7 @@ async fn every_member_accepts_proposals_and_reads() {
     let leader = wait_for_leader(&cluster.hosts[&1]).await;
 
     // Each node proposes one line, so the response to node `id` is a line count of `id`.
-    let mut index = 0;
+    let mut last_index = 0;
     for id in 1..=3 {
         wait_until("a leader is known", async || {
             known_leader(&cluster.hosts[&id]) == Some(leader)
@@ -279,21 +283,22 @@ async fn every_member_accepts_proposals_and_reads() {
             id.to_string(),
             "the response of this node's own state machine"
         );
-        assert!(applied.index > index);
-        index = applied.index;
+        assert!(applied.index > last_index);
+        last_index = applied.index;
         assert_eq!(cluster.machines[&id].lines().len() as u64, id);
     }
 
     // After a linearizable read, every node has all three lines.
     for id in 1..=3 {
-        assert!(cluster.hosts[&id].read_index(GROUP).await.unwrap() >= index);
+        assert!(cluster.hosts[&id].read_index(GROUP).await.unwrap() >= last_index);
         assert_eq!(cluster.machines[&id].lines(), ["from 1", "from 2", "from 3"]);
     }
 
     let status = cluster.hosts[&leader].status(GROUP).await.unwrap();
     assert_eq!(status.leader.leader, Some(leader));
-    assert!(status.applied >= index && !status.fsyncs.is_empty());
-    assert_eq!(status.progress.len(), 2);
+    assert!(status.applied >= last_index && !status.fsyncs.is_empty());
+    let follower_count = 2;
+    assert_eq!(status.progress.len(), follower_count);
     assert_eq!(status.membership.voters().collect::<Vec<_>>(), [1, 2, 3]);
 
     // One byte more than the default `max_proposal_bytes`.
@@ -437,35 +442,46 @@ async fn leadership_transfer_and_membership_changes_work_with_snapshots() {
         Err(ConfChangeError::IsLeader)
     );
     assert!(matches!(
-        host.conf_change(GROUP, ConfChange::Promote(4)).await,
+        host.conf_change(GROUP, ConfChange::Promote(NEW_NODE)).await,
         Err(ConfChangeError::Invalid(_))
     ));
 
-    // Node 4 joins as a learner, becomes a voter, and replaces an old voter.
-    let lines = LineMachine::default();
-    let joined = start(4, cluster.dir.path(), &[], &lines, &cluster.routes);
+    // The new node joins as a learner, becomes a voter, and replaces an old voter.
+    let new_machine = LineMachine::default();
+    let new_host = start(
+        NEW_NODE,
+        cluster.dir.path(),
+        NO_INITIAL_VOTERS,
+        &new_machine,
+        &cluster.routes,
+    );
     let members = host
-        .conf_change(GROUP, ConfChange::AddLearner(peer(4)))
+        .conf_change(GROUP, ConfChange::AddLearner(peer(NEW_NODE)))
         .await
         .unwrap();
-    assert!(members.get(4).unwrap().learner);
-    wait_until("the learner has caught up", async || lines.lines().len() == 200).await;
-    host.conf_change(GROUP, ConfChange::Promote(4)).await.unwrap();
+    assert!(members.get(NEW_NODE).unwrap().learner);
+    wait_until("the learner has caught up", async || {
+        new_machine.lines().len() == 200
+    })
+    .await;
+    host.conf_change(GROUP, ConfChange::Promote(NEW_NODE))
+        .await
+        .unwrap();
     let removed_id = (1..=3).find(|id| *id != new_leader).unwrap();
     let members = host
         .conf_change(GROUP, ConfChange::Remove(removed_id))
         .await
         .unwrap();
     assert_eq!(members.get(removed_id), None);
-    assert_eq!(members.get(4).unwrap().address, "node-4");
+    assert_eq!(members.get(NEW_NODE).unwrap().address, "node-4");
 
-    check_address_change(&host, &joined, members.voters().count()).await;
+    check_address_change(&host, &new_host, members.voters().count()).await;
 
     // The group works without the removed node.
     let removed = cluster.hosts.remove(&removed_id).unwrap();
     stop(removed, &cluster.routes, removed_id).await;
-    propose(&joined, "from the new one".to_owned()).await;
-    assert_eq!(lines.lines().last().unwrap(), "from the new one");
+    propose(&new_host, "from the new one".to_owned()).await;
+    assert_eq!(new_machine.lines().last().unwrap(), "from the new one");
 }
 
 /// Only the leader can transfer leadership, and only to a voter.
@@ -493,18 +509,17 @@ async fn check_leadership_transfer(cluster: &TestCluster, first_leader: NodeId, 
     .await;
 }
 
-/// Changes the address of node 4 through the `leader`, and checks that the voters stay as they are. `joined`
-/// is node 4's host.
-async fn check_address_change(leader: &HostHandle, joined: &HostHandle, voters_before: usize) {
+/// Changes the address of `NEW_NODE` through the `leader`, and checks that the voters stay as they are.
+async fn check_address_change(leader: &HostHandle, new_host: &HostHandle, voters_before: usize) {
     let moved = Peer {
-        id: 4,
+        id: NEW_NODE,
         address: "elsewhere".to_owned(),
     };
     let members = leader
         .conf_change(GROUP, ConfChange::Update(moved))
         .await
         .unwrap();
-    assert_eq!(members.get(4).unwrap().address.as_str(), "elsewhere");
+    assert_eq!(members.get(NEW_NODE).unwrap().address.as_str(), "elsewhere");
     assert_eq!(members.voters().count(), voters_before);
     let update_of_non_member = ConfChange::Update(peer(UNKNOWN_NODE));
     assert!(matches!(
@@ -512,11 +527,11 @@ async fn check_address_change(leader: &HostHandle, joined: &HostHandle, voters_b
         Err(ConfChangeError::Invalid(_))
     ));
     wait_until("the new member knows its own address", async || {
-        joined
+        new_host
             .membership(GROUP)
             .unwrap()
             .borrow()
-            .get(4)
+            .get(NEW_NODE)
             .is_some_and(|m| m.address == "elsewhere")
     })
     .await;
@@ -545,7 +560,7 @@ async fn a_removed_group_is_deleted_and_can_be_added_again() {
     assert!(host.status(GROUP).await.is_none() && cluster.machines[&follower].lines().is_empty());
 
     // The node joins again with an empty log.
-    let empty_group = group_config(&[], &cluster.machines[&follower]);
+    let empty_group = group_config(NO_INITIAL_VOTERS, &cluster.machines[&follower]);
     host.add_group(empty_group).await.unwrap();
     change_members(ConfChange::AddLearner(peer(follower)))
         .await
@@ -580,11 +595,11 @@ async fn a_restarted_host_replays_its_log_and_a_locked_directory_is_refused() {
     stop(host, &routes, 1).await;
 
     // Restart with an empty state machine, so that the whole log is replayed.
-    let lines = LineMachine::default();
-    let host = start(1, dir.path(), &[peer(1)], &lines, &routes);
+    let machine = LineMachine::default();
+    let host = start(1, dir.path(), &[peer(1)], &machine, &routes);
     wait_for_leader(&host).await;
     host.read_barrier(GROUP).await.unwrap();
-    assert_eq!(lines.lines().len(), 30);
+    assert_eq!(machine.lines().len(), 30);
     stop(host.clone(), &routes, 1).await;
     assert_eq!(host.read_barrier(GROUP).await, Err(raft_host::ReadError::Stopped));
 }
@@ -594,14 +609,14 @@ async fn shared_barriers_see_every_acknowledged_write() {
     let cluster = Arc::new(start_cluster());
     // Thirty concurrent tasks each write through one node and then read through the next node. Concurrent
     // calls of `read_barrier` share one read-index request.
-    let mut readers = tokio::task::JoinSet::new();
-    for reader in 0..30 {
+    let mut tasks = tokio::task::JoinSet::new();
+    for task in 0..30 {
         let cluster = cluster.clone();
-        readers.spawn(async move {
-            let write_node = 1 + reader % 3;
-            let read_node = 1 + (reader + 1) % 3;
+        tasks.spawn(async move {
+            let write_node = 1 + task % 3;
+            let read_node = 1 + (task + 1) % 3;
             for round in 0..5 {
-                let text = format!("{reader}/{round}");
+                let text = format!("{task}/{round}");
                 propose(&cluster.hosts[&write_node], text.clone()).await;
                 cluster.hosts[&read_node].read_barrier(GROUP).await.unwrap();
                 assert!(
@@ -611,7 +626,7 @@ async fn shared_barriers_see_every_acknowledged_write() {
             }
         });
     }
-    readers.join_all().await;
+    tasks.join_all().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -660,9 +675,12 @@ async fn a_sole_member_stops_ticking_until_it_has_a_peer() {
     // `status` returns only after the host has sent its first append to node 2. That append is lost, because
     // node 2 is not running yet. Only a heartbeat, which needs ticks, can then reach the learner.
     host.status(GROUP).await.unwrap();
-    let lines = LineMachine::default();
-    let learner = start(2, dir.path(), &[], &lines, &routes);
-    wait_until("the learner has caught up", async || lines.lines() == ["first"]).await;
+    let learner_machine = LineMachine::default();
+    let learner = start(2, dir.path(), NO_INITIAL_VOTERS, &learner_machine, &routes);
+    wait_until("the learner has caught up", async || {
+        learner_machine.lines() == ["first"]
+    })
+    .await;
     assert!(host.is_ticking() && learner.is_ticking());
 
     stop(learner, &routes, 2).await;
@@ -703,8 +721,8 @@ async fn write_closed_log(dir: &Path) {
 }
 
 /// Starts node 1 again on the log that `write_closed_log` left in `dir`.
-fn open(dir: &Path, lines: LineMachine) -> Result<HostHandle, OpenError> {
-    let group = group_config(&[peer(1)], &lines);
+fn reopen_host(dir: &Path, machine: LineMachine) -> Result<HostHandle, OpenError> {
+    let group = group_config(&[peer(1)], &machine);
     raft_host::start(
         config(1, dir),
         Arc::new(DefaultFileSystem),
@@ -733,7 +751,7 @@ async fn a_damaged_log_is_refused_with_its_directory_and_a_remedy() {
 
     // The first attempt may truncate the damaged tail. The second must still refuse the log.
     for attempt in 0..2 {
-        let error = open(dir.path(), LineMachine::default()).unwrap_err();
+        let error = reopen_host(dir.path(), LineMachine::default()).unwrap_err();
         assert!(
             matches!(error, OpenError::Damaged { .. }),
             "attempt {attempt}: {error}"
@@ -752,7 +770,7 @@ async fn a_state_ahead_of_its_log_is_refused() {
     write_closed_log(dir.path()).await;
     let ahead = LineMachine::default();
     ahead.state.lock().unwrap().applied_index = 5_000;
-    let error = open(dir.path(), ahead).unwrap_err();
+    let error = reopen_host(dir.path(), ahead).unwrap_err();
     assert!(
         matches!(error, OpenError::Mismatch { group: GROUP, .. }),
         "{error}"
@@ -795,37 +813,40 @@ async fn malformed_messages_of_a_peer_change_nothing() {
 }
 
 fn malformed_bodies(term: u64) -> Vec<Option<Body>> {
-    let raft = |kind, index, entries| {
+    let message = |kind, previous_index, entries| {
         Body::Raft(RaftMessage {
             kind,
             term,
-            index,
+            index: previous_index,
             entries,
             ..RaftMessage::default()
         })
     };
-    let entry = |index, term| Entry {
+    let empty_message = |kind| message(kind, 0, vec![]);
+    let append_after_index_1 = |entry| message(MessageType::MsgAppend as i32, 1, vec![entry]);
+    let entry_at = |index, term| Entry {
         index,
         term,
         ..Entry::default()
     };
 
     let unknown_kind = 99;
+    let future_term = term + 9;
     vec![
         // A message without a body.
         None,
         // Kinds that peers may not send.
-        Some(raft(MessageType::MsgHup as i32, 0, vec![])),
-        Some(raft(MessageType::MsgPropose as i32, 0, vec![entry(1, 1)])),
-        Some(raft(MessageType::MsgSnapshot as i32, 0, vec![])),
-        Some(raft(unknown_kind, 0, vec![])),
-        // An append that skips from index 1 to 5.
-        Some(raft(MessageType::MsgAppend as i32, 1, vec![entry(5, term)])),
-        // An entry from a future term.
-        Some(raft(MessageType::MsgAppend as i32, 1, vec![entry(2, term + 9)])),
+        Some(empty_message(MessageType::MsgHup as i32)),
+        Some(message(MessageType::MsgPropose as i32, 0, vec![entry_at(1, 1)])),
+        Some(empty_message(MessageType::MsgSnapshot as i32)),
+        Some(empty_message(unknown_kind)),
+        // An append that skips the indexes 2 to 4.
+        Some(append_after_index_1(entry_at(5, term))),
+        // An entry whose term is later than the message's.
+        Some(append_after_index_1(entry_at(2, future_term))),
         // Reads without a context.
-        Some(raft(MessageType::MsgReadIndex as i32, 0, vec![])),
-        Some(raft(MessageType::MsgReadIndexResp as i32, 0, vec![])),
+        Some(empty_message(MessageType::MsgReadIndex as i32)),
+        Some(empty_message(MessageType::MsgReadIndexResp as i32)),
     ]
 }
 
@@ -859,27 +880,30 @@ async fn the_log_is_retained_for_a_member_that_receives_a_snapshot() {
     }
 
     // Add a learner whose snapshot transfer stalls.
-    let lines = LineMachine::default();
+    let learner_machine = LineMachine::default();
     let deliver_acks = Arc::new(AtomicBool::new(false));
-    let group = group_config(&[], &lines);
+    let group = group_config(NO_INITIAL_VOTERS, &learner_machine);
     let transport = AckDroppingTransport {
         inner: LocalTransport(cluster.routes.clone()),
         deliver_acks: deliver_acks.clone(),
     };
-    let joined = raft_host::start(
-        config(4, cluster.dir.path()),
+    let new_host = raft_host::start(
+        config(NEW_NODE, cluster.dir.path()),
         Arc::new(DefaultFileSystem),
         transport,
         vec![group],
     )
     .unwrap();
-    cluster.routes.lock().unwrap().insert(4, joined);
-    host.conf_change(GROUP, ConfChange::AddLearner(peer(4)))
+    cluster.routes.lock().unwrap().insert(NEW_NODE, new_host);
+    host.conf_change(GROUP, ConfChange::AddLearner(peer(NEW_NODE)))
         .await
         .unwrap();
     let transfer_started = async || {
         let status = host.status(GROUP).await.unwrap();
-        status.progress.iter().any(|p| p.id == 4 && p.snapshot)
+        status
+            .progress
+            .iter()
+            .any(|follower| follower.id == NEW_NODE && follower.snapshot)
     };
     wait_until("the snapshot transfer has started", transfer_started).await;
 
@@ -897,12 +921,21 @@ async fn the_log_is_retained_for_a_member_that_receives_a_snapshot() {
 
     // Once the transfer finishes, the leader may compact again.
     deliver_acks.store(true, Ordering::SeqCst);
-    wait_until("the learner has caught up", async || lines.lines().len() == 500).await;
+    wait_until("the learner has caught up", async || {
+        learner_machine.lines().len() == 500
+    })
+    .await;
     wait_until("the log is compacted again", async || {
         propose(&host, "more".to_owned()).await;
         host.status(GROUP).await.unwrap().first_index > applied_at_start + 100
     })
     .await;
+}
+
+/// When a round sent messages, relative to the sync of its log writes.
+struct Sent {
+    before_sync: bool,
+    after_sync: bool,
 }
 
 #[test]
@@ -914,14 +947,18 @@ fn appends_are_sent_before_the_sync_only_if_their_term_is_durable() {
         let group = group_config(&[peer(1)], &LineMachine::default());
         Host::open(config(1, dir.path()), Arc::new(DefaultFileSystem), vec![group]).unwrap()
     };
-    // Runs a round, and returns whether it sent messages before the sync and after it.
+    // This test drives the host without a thread. A round handles the inputs and syncs the log.
     let round = |host: &mut Host<_>, inputs| {
-        let mut early = Vec::new();
-        let late = host
-            .round(inputs, &mut |output| early.append(&mut output.messages))
+        let mut early_messages = Vec::new();
+        let final_output = host
+            .round(inputs, &mut |output| early_messages.append(&mut output.messages))
             .unwrap();
-        (!early.is_empty(), !late.messages.is_empty())
+        Sent {
+            before_sync: !early_messages.is_empty(),
+            after_sync: !final_output.messages.is_empty(),
+        }
     };
+
     // Set up a sole voter with a learner, node 2.
     let mut host = open();
     round(&mut host, vec![Input::Campaign { group: GROUP }]);
@@ -939,15 +976,14 @@ fn appends_are_sent_before_the_sync_only_if_their_term_is_durable() {
     // After a restart, the voter wins a new term and appends in the same round.
     let mut host = open();
     round(&mut host, Vec::new());
-    let propose = |id| Input::Propose {
+    let propose = |request_id| Input::Propose {
         group: GROUP,
-        id,
+        id: request_id,
         data: "x".into(),
     };
-    let (sent_before_sync, sent_after_sync) =
-        round(&mut host, vec![Input::Campaign { group: GROUP }, propose(2)]);
-    assert!(!sent_before_sync, "the new term is not durable yet");
-    assert!(sent_after_sync);
+    let sent = round(&mut host, vec![Input::Campaign { group: GROUP }, propose(2)]);
+    assert!(!sent.before_sync, "the new term is not durable yet");
+    assert!(sent.after_sync);
 
     // The learner acknowledges everything, so that the leader sends the next entry at once.
     let status = host.status(GROUP).unwrap();
@@ -965,20 +1001,20 @@ fn appends_are_sent_before_the_sync_only_if_their_term_is_durable() {
     };
     round(&mut host, vec![Input::Peer(Box::new(message))]);
     // The term is durable now, so the append need not wait for the sync.
-    let (sent_before_sync, _) = round(&mut host, vec![propose(3)]);
-    assert!(sent_before_sync);
+    let sent = round(&mut host, vec![propose(3)]);
+    assert!(sent.before_sync);
 }
 
 #[tokio::test]
 async fn a_log_of_few_large_entries_is_trimmed() {
     let dir = tempfile::tempdir().unwrap();
     let routes = Routes::default();
-    let lines = LineMachine::default();
+    let machine = LineMachine::default();
     let config = HostConfig {
         keep_entries: 1_000,
         ..config(1, dir.path())
     };
-    let host = start_with_config(config.clone(), &[peer(1)], &lines, &routes);
+    let host = start_with_config(config.clone(), &[peer(1)], &machine, &routes);
     // A trim drops the entries that were applied before the previous trim, but only if the log is larger than
     // `purge_bytes`.
     let trim = async || {
@@ -1004,7 +1040,7 @@ async fn a_log_of_few_large_entries_is_trimmed() {
 
     // The host restarts on the trimmed log.
     stop(host, &routes, 1).await;
-    let host = start_with_config(config, &[peer(1)], &lines, &routes);
+    let host = start_with_config(config, &[peer(1)], &machine, &routes);
     // One small line, 101 large ones, and this one.
     assert_eq!(propose(&host, "after".to_owned()).await.response, "103");
 }
@@ -1016,19 +1052,20 @@ async fn applied_proposals_survive_a_power_cut() {
     let Some(scenario) = test_env::power_cut::begin() else {
         return;
     };
-    // Neither file needs to be durable. `MARK` is only a lower bound for the end of the log, and the lock
-    // does not survive a reboot anyway.
+    // Neither file needs to be durable. `MARK` records a lower bound for the end of the log, so an older
+    // value is still correct. The lock does not survive a reboot anyway.
     scenario.ignore("MARK");
     scenario.ignore("LOCK");
-    // In this test the rewrite file holds only its header, which raft-engine rewrites if it is torn.
+    // raft-engine copies old entries into `*.rewrite` files. Here that file holds only its header, which
+    // raft-engine writes again if it is torn.
     scenario.ignore("*.rewrite");
     let routes = Routes::default();
     let host = start(1, scenario.dir(), &[peer(1)], &LineMachine::default(), &routes);
     // These proposals fill several log files.
     for _ in 0..4 {
         // Pseudo-random text, so that the log's compression does not shrink it much.
-        let noise = (0..10_000_u32).map(|n| format!("{:x}", n.wrapping_mul(0x9e37_79b9)));
-        propose(&host, noise.collect()).await;
+        let incompressible_text = (0..10_000_u32).map(|n| format!("{:x}", n.wrapping_mul(0x9e37_79b9)));
+        propose(&host, incompressible_text.collect()).await;
         scenario.acknowledge("propose");
     }
     stop(host, &routes, 1).await;

@@ -32,18 +32,18 @@ struct View {
     store: Client,
     /// The header of the first response from the store. It holds the base revision.
     base_header: Option<ResponseHeader>,
-    /// Number of transactions that have written to the view.
-    commits: i64,
+    /// The number of the last transaction that has written to the view. Those transactions count from 1.
+    last_commit: i64,
     /// Cached responses, keyed by encoded request.
     read_cache: HashMap<Vec<u8>, RangeResponse>,
     /// The view's own writes. `None` marks a deleted key.
     writes: BTreeMap<Bytes, Option<KeyValue>>,
     /// The written keys that do not exist in the underlying store.
-    created: BTreeSet<Bytes>,
+    absent_from_store: BTreeSet<Bytes>,
     /// The keys written or deleted since the last `take_changed`.
-    changed: BTreeSet<Bytes>,
+    unreported_changes: BTreeSet<Bytes>,
     /// Bytes read and written so far, limited by [`MAX_BYTES`].
-    charged_bytes: usize,
+    used_bytes: usize,
 }
 
 /// The operations that a transaction's comparisons have selected.
@@ -79,12 +79,12 @@ impl Overlay {
         Self(Mutex::new(View {
             store,
             base_header: None,
-            commits: 0,
+            last_commit: 0,
             read_cache: HashMap::new(),
             writes: BTreeMap::new(),
-            created: BTreeSet::new(),
-            changed: BTreeSet::new(),
-            charged_bytes: 0,
+            absent_from_store: BTreeSet::new(),
+            unreported_changes: BTreeSet::new(),
+            used_bytes: 0,
         }))
     }
 
@@ -97,12 +97,12 @@ impl Overlay {
     pub(crate) async fn txn(&self, txn: TxnRequest) -> Result<TxnOutcome> {
         let mut view = self.0.lock().await;
         let branch = view.choose_branch(txn).await?;
-        let commit_number = view.commits + 1;
+        let commit_number = view.last_commit + 1;
         view.apply(branch, commit_number).await
     }
 
     pub(crate) async fn take_changed(&self) -> BTreeSet<Bytes> {
-        std::mem::take(&mut self.0.lock().await.changed)
+        std::mem::take(&mut self.0.lock().await.unreported_changes)
     }
 }
 
@@ -115,16 +115,28 @@ fn range_contains(range: &RangeRequest, key: &Bytes) -> bool {
     }
 }
 
+fn is_sorted_or_filtered(range: &RangeRequest) -> bool {
+    // In all these fields, 0 is the protocol's default: key order, and no bound on the revision.
+    let filters = [
+        range.min_mod_revision,
+        range.max_mod_revision,
+        range.min_create_revision,
+        range.max_create_revision,
+    ];
+    let is_sorted = range.sort_order != 0 || range.sort_target != 0;
+    is_sorted || filters.iter().any(|revision| *revision != 0)
+}
+
 impl View {
     /// Returns the simulated revision: the base revision, plus one for each transaction that wrote.
     fn revision(&self) -> i64 {
-        self.base_header.map_or(0, |header| header.revision) + self.commits
+        self.base_header.map_or(0, |header| header.revision) + self.last_commit
     }
 
     /// Counts `bytes` against [`MAX_BYTES`].
-    fn charge(&mut self, bytes: usize) -> Result<()> {
-        self.charged_bytes += bytes;
-        if self.charged_bytes > MAX_BYTES {
+    fn count_bytes(&mut self, bytes: usize) -> Result<()> {
+        self.used_bytes += bytes;
+        if self.used_bytes > MAX_BYTES {
             return Err(Error::Etcd {
                 code: Code::ResourceExhausted,
                 message: format!("a dry run may read and write at most {} MiB", MAX_BYTES >> 20),
@@ -149,7 +161,7 @@ impl View {
             async move { Ok(kv_stub(channel).range(message).await?.into_inner()) }
         });
         let response = read.await?;
-        self.charge(cache_key.len() + response.encoded_len())?;
+        self.count_bytes(cache_key.len() + response.encoded_len())?;
         if self.base_header.is_none() {
             self.base_header = response.header;
         }
@@ -169,7 +181,7 @@ impl View {
         let mut response = if written.is_empty() {
             self.read_store(range).await?
         } else {
-            self.merge(range, written).await?
+            self.read_merged(range, written).await?
         };
         response.header = self.base_header.map(|header| ResponseHeader {
             revision: self.revision(),
@@ -180,44 +192,28 @@ impl View {
 
     /// Reads `range` from the underlying store and applies `written`, the view's writes within that range.
     /// Sorting and revision filters are not supported.
-    async fn merge(
+    async fn read_merged(
         &mut self,
         range: RangeRequest,
         written: Vec<(Bytes, Option<KeyValue>)>,
     ) -> Result<RangeResponse> {
-        let filters = [
-            range.min_mod_revision,
-            range.max_mod_revision,
-            range.min_create_revision,
-            range.max_create_revision,
-        ];
-        let is_sorted = range.sort_order != 0 || range.sort_target != 0;
-        let is_filtered = filters.iter().any(|revision| *revision != 0);
-        if is_sorted || is_filtered {
+        if is_sorted_or_filtered(&range) {
             return Err(unsupported());
         }
         let has_limit = range.limit > 0;
 
-        // Raise the limit by one per deleted key so that the page is still full after the merge, and compute
-        // how the writes change the total count.
-        let mut widened = range.clone();
-        let mut count_delta = 0;
-        for (key, kv) in &written {
-            let is_in_store = !self.created.contains(key);
+        // Raise the limit by one per deleted key, so that the page is still full after the merge.
+        let mut store_request = range.clone();
+        for (_, kv) in &written {
             let is_deleted = kv.is_none();
-            if is_in_store && is_deleted {
-                count_delta -= 1;
-            } else if !is_in_store && !is_deleted {
-                count_delta += 1;
-            }
             if has_limit && is_deleted {
-                widened.limit += 1;
+                store_request.limit += 1;
             }
         }
+        let stored = self.read_store(store_request).await?;
+        let count = stored.count + self.key_count_change(&written);
 
         // The view's writes replace the stored pairs. Deleted keys are `None`, so `flatten` drops them.
-        let stored = self.read_store(widened).await?;
-        let count = stored.count + count_delta;
         let mut merged: BTreeMap<_, _> = stored
             .kvs
             .into_iter()
@@ -247,6 +243,21 @@ impl View {
         })
     }
 
+    /// Returns the number of keys that `written` adds to the store, less the number that it deletes from it.
+    fn key_count_change(&self, written: &[(Bytes, Option<KeyValue>)]) -> i64 {
+        let mut change = 0;
+        for (key, kv) in written {
+            let is_in_store = !self.absent_from_store.contains(key);
+            let is_deleted = kv.is_none();
+            if is_in_store && is_deleted {
+                change -= 1;
+            } else if !is_in_store && !is_deleted {
+                change += 1;
+            }
+        }
+        change
+    }
+
     /// Returns the pairs that the view has in a range. An empty `range_end` selects only `key`.
     async fn read_pairs(&mut self, key: Bytes, range_end: Bytes, values: Values) -> Result<Vec<KeyValue>> {
         // A single key is always read with its value, because that response is usually cached already.
@@ -266,7 +277,7 @@ impl View {
     async fn choose_branch(&mut self, txn: TxnRequest) -> Result<Branch> {
         let mut succeeded = true;
         for compare in &txn.compare {
-            if !self.holds(compare).await? {
+            if !self.comparison_holds(compare).await? {
                 succeeded = false;
                 break;
             }
@@ -275,19 +286,19 @@ impl View {
         let mut steps = Vec::new();
         let ops = if succeeded { txn.success } else { txn.failure };
         for op in ops {
-            steps.push(match op.request.ok_or_else(unsupported)? {
+            let step = match op.request.ok_or_else(unsupported)? {
                 Request::RequestRange(range) => Step::Get(range),
                 Request::RequestPut(put) => Step::Put(put),
                 Request::RequestDeleteRange(delete) => Step::Delete(delete),
                 Request::RequestTxn(nested) => Step::Txn(Box::pin(self.choose_branch(nested)).await?),
-            });
+            };
+            steps.push(step);
         }
         Ok(Branch { succeeded, steps })
     }
 
-    /// Runs the steps of a transaction, whose sequence number is `commit_number`. Each step that writes sets
-    /// `self.commits` to that number. The revision therefore advances once for a transaction that writes, and
-    /// not at all for one that only reads.
+    /// Runs the steps of a transaction. Each step that writes sets `last_commit` to `commit_number`. The
+    /// revision therefore advances once for a transaction that writes, and not at all for one that only reads.
     async fn apply(&mut self, branch: Branch, commit_number: i64) -> Result<TxnOutcome> {
         let mut responses = Vec::new();
         for step in branch.steps {
@@ -311,7 +322,7 @@ impl View {
     }
 
     /// Whether the comparison holds for every key in its range.
-    async fn holds(&mut self, compare: &Compare) -> Result<bool> {
+    async fn comparison_holds(&mut self, compare: &Compare) -> Result<bool> {
         let target = compare.target_union.as_ref().ok_or_else(unsupported)?;
         let compares_value = matches!(target, TargetUnion::Value(_));
         let values = if compares_value {
@@ -350,13 +361,14 @@ impl View {
             .read_pairs(put.key.clone(), no_range_end, Values::Optional)
             .await?
             .pop();
-        self.charge(put.encoded_len())?;
-        // A key that this view has deleted is also missing, but may still be in the store.
-        let was_written_by_view = self.writes.contains_key(&put.key);
-        if old.is_none() && !was_written_by_view {
-            self.created.insert(put.key.clone());
+        self.count_bytes(put.encoded_len())?;
+        // A missing key is either absent from the store or deleted by this view. Only a deleted key has an
+        // entry in `writes`.
+        let was_deleted_by_view = self.writes.contains_key(&put.key);
+        if old.is_none() && !was_deleted_by_view {
+            self.absent_from_store.insert(put.key.clone());
         }
-        self.commits = commit_number;
+        self.last_commit = commit_number;
         let revision = self.revision();
         let kv = KeyValue {
             key: put.key.clone(),
@@ -366,7 +378,7 @@ impl View {
             version: old.map_or(1, |old| old.version + 1),
             lease: put.lease,
         };
-        self.changed.insert(put.key.clone());
+        self.unreported_changes.insert(put.key.clone());
         self.writes.insert(put.key, Some(kv));
         Ok(OpOutcome::Put)
     }
@@ -377,9 +389,9 @@ impl View {
             .read_pairs(delete.key, delete.range_end, Values::Optional)
             .await?;
         for kv in kvs {
-            self.commits = commit_number;
+            self.last_commit = commit_number;
             deleted += 1;
-            self.changed.insert(kv.key.clone());
+            self.unreported_changes.insert(kv.key.clone());
             self.writes.insert(kv.key, None);
         }
         Ok(OpOutcome::Delete { deleted })

@@ -8,12 +8,15 @@ use std::{
 };
 
 use chainfire_client::{
-    Client, ClientConfig, Compare, Error, Op, Table, TableError, Txn, Update, WatchEvent, WatchUpdate,
+    Client, ClientConfig, Compare, Error, KeyValue, Op, Table, TableError, Txn, Update, WatchEvent,
+    WatchUpdate,
 };
 use hearth_service::{format::Format, tasks::Tasks};
 use tokio::time::timeout;
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
+/// An empty store is at revision 1, and each of the dry-run test's 11 setup transactions adds one.
+const REVISION_AFTER_SETUP: i64 = 12;
 
 /// A single-member etcd process that is killed on drop.
 struct Etcd {
@@ -34,7 +37,7 @@ fn free_port() -> u16 {
     test_env::reserve_port().unwrap()
 }
 
-fn spawn(dir: &std::path::Path, port: u16, peer_port: u16) -> Child {
+fn spawn_etcd(dir: &std::path::Path, port: u16, peer_port: u16) -> Child {
     Command::new("etcd")
         .args([
             "--data-dir",
@@ -59,7 +62,7 @@ fn spawn(dir: &std::path::Path, port: u16, peer_port: u16) -> Child {
 }
 
 /// Starts etcd, which is not ready yet on return. Returns `None` if etcd is not installed.
-fn start() -> Option<(Etcd, Client)> {
+fn start_etcd() -> Option<(Etcd, Client)> {
     let version_check = Command::new("etcd")
         .arg("--version")
         .stdout(Stdio::null())
@@ -71,7 +74,7 @@ fn start() -> Option<(Etcd, Client)> {
     let dir = tempfile::tempdir().unwrap();
     let port = free_port();
     let peer_port = free_port();
-    let child = spawn(dir.path(), port, peer_port);
+    let child = spawn_etcd(dir.path(), port, peer_port);
     let client = Client::connect(&ClientConfig::new([format!("127.0.0.1:{port}")]), None).unwrap();
     Some((
         Etcd {
@@ -101,7 +104,9 @@ async fn next_update(watcher: &mut chainfire_client::Watcher) -> WatchUpdate {
 
 #[tokio::test]
 async fn keys_lists_and_transactions() {
-    let Some((_etcd, client)) = start() else { return };
+    let Some((_etcd, client)) = start_etcd() else {
+        return;
+    };
     wait_until_ready(&client).await;
     assert_eq!(client.get("a").await.unwrap(), None);
     let put = client.put("a", "1").await.unwrap();
@@ -128,6 +133,7 @@ async fn check_list_of_several_pages(client: &Client) {
     assert_eq!(deleted, i64::try_from(KEY_COUNT).unwrap());
 }
 
+/// Checks that only the first of two transactions claims a key, and that no key can be written twice.
 async fn check_transactions(client: &Client) {
     let claim = |value: &'static str| {
         Txn::new()
@@ -152,7 +158,9 @@ async fn check_transactions(client: &Client) {
 
 #[tokio::test]
 async fn a_watcher_survives_a_restart_without_gap_or_duplicate() {
-    let Some((mut etcd, client)) = start() else { return };
+    let Some((mut etcd, client)) = start_etcd() else {
+        return;
+    };
     wait_until_ready(&client).await;
 
     // The watcher sees `w/0` to `w/5`.
@@ -167,7 +175,7 @@ async fn a_watcher_survives_a_restart_without_gap_or_duplicate() {
     // The watcher resumes after a restart.
     etcd.child.kill().unwrap();
     etcd.child.wait().unwrap();
-    etcd.child = spawn(etcd.dir.path(), etcd.port, etcd.peer_port);
+    etcd.child = spawn_etcd(etcd.dir.path(), etcd.port, etcd.peer_port);
     wait_until_ready(&client).await;
     for n in 6..=9 {
         client.put(format!("w/{n}"), "x").await.unwrap();
@@ -204,16 +212,19 @@ async fn collect_keys(watcher: &mut chainfire_client::Watcher, keys: &mut Vec<St
 
 #[tokio::test]
 async fn revoking_a_lease_deletes_its_keys_and_elects_the_next_candidate() {
-    let Some((_etcd, client)) = start() else { return };
+    let Some((_etcd, client)) = start_etcd() else {
+        return;
+    };
     wait_until_ready(&client).await;
     let tasks = Tasks::new();
 
-    // Two candidates campaign, each under its own lease. The first wins, so its lease holds the election key.
+    // Two candidates campaign, each under its own lease. The first wins, so the election's key is attached to
+    // its lease.
     let first_lease = client.lease_grant(5).await.unwrap();
     let mut keep_alive = first_lease.keep_alive_in(&tasks);
     let second_lease = client.lease_grant(60).await.unwrap();
     let election = client.election("leader");
-    let leader = election.campaign(&first_lease, "first").await.unwrap();
+    let first_leader = election.campaign(&first_lease, "first").await.unwrap();
     let lease_status = client.lease_time_to_live(first_lease.id()).await.unwrap();
     assert_eq!(lease_status.keys.len(), 1);
 
@@ -226,18 +237,24 @@ async fn revoking_a_lease_deletes_its_keys_and_elects_the_next_candidate() {
             .is_err(),
         "the second candidate must wait"
     );
-    let guarded = Txn::new().when([leader.guard()]).then([Op::put("act", "1")]);
-    assert!(client.txn(guarded.clone()).await.unwrap().succeeded);
 
-    // Revoking the lease elects the second candidate and fences the first.
+    // A leader's guard is a comparison that holds only during its term, and its token grows with each term.
+    let write_as_first_leader = Txn::new()
+        .when([first_leader.guard()])
+        .then([Op::put("act", "1")]);
+    assert!(client.txn(write_as_first_leader.clone()).await.unwrap().succeeded);
+
+    // Revoking the lease elects the second candidate, and the first can no longer write.
     first_lease.clone().revoke().await.unwrap();
     let successor = timeout(WAIT_TIMEOUT, second_campaign).await.unwrap().unwrap();
-    assert!(successor.token() > leader.token(), "tokens must grow");
-    timeout(WAIT_TIMEOUT, leader.lost()).await.unwrap().unwrap();
+    assert!(successor.token() > first_leader.token(), "tokens must grow");
+    timeout(WAIT_TIMEOUT, first_leader.lost()).await.unwrap().unwrap();
     assert!(
-        !client.txn(guarded).await.unwrap().succeeded,
+        !client.txn(write_as_first_leader).await.unwrap().succeeded,
         "the old leader's guard must fail"
     );
+
+    // The revoked lease is gone for every call.
     timeout(WAIT_TIMEOUT, keep_alive.lost())
         .await
         .expect("the loss of the lease must be seen");
@@ -247,8 +264,9 @@ async fn revoking_a_lease_deletes_its_keys_and_elects_the_next_candidate() {
         Err(Error::LeaseNotFound)
     );
 
-    // A late resignation has no effect.
-    leader.clone().resign().await.unwrap();
+    // The former leader resigns late. The successor must keep its term, so campaigning again returns the
+    // same token.
+    first_leader.clone().resign().await.unwrap();
     let repeated_campaign = timeout(WAIT_TIMEOUT, election.campaign(&second_lease, "second"))
         .await
         .unwrap()
@@ -259,17 +277,7 @@ async fn revoking_a_lease_deletes_its_keys_and_elects_the_next_candidate() {
         "a former leader must not depose its successor"
     );
 
-    // Resigning deletes the key. The watch starts only when it is polled, so the resignation is delayed.
-    let from_now = 0;
-    let mut watcher = client.watch("leader", from_now);
-    let (update, ()) = tokio::join!(next_update(&mut watcher), async {
-        tokio::time::sleep(Duration::from_millis(300)).await;
-        successor.resign().await.unwrap();
-    });
-    let WatchUpdate::Events { events, .. } = update else {
-        panic!("expected events, got {update:?}");
-    };
-    assert!(matches!(events[..], [WatchEvent::Delete { .. }]));
+    check_resignation_deletes_the_key(&client, async { successor.resign().await.unwrap() }).await;
     tasks.stop("end of test");
     assert!(tasks.finished(WAIT_TIMEOUT).await);
 
@@ -277,10 +285,27 @@ async fn revoking_a_lease_deletes_its_keys_and_elects_the_next_candidate() {
     tables_lose_no_update_and_keep_unreadable_records(&client).await;
 }
 
+/// Checks that running `resign` deletes the election's key.
+async fn check_resignation_deletes_the_key(client: &Client, resign: impl Future<Output = ()>) {
+    let from_now = 0;
+    let mut watcher = client.watch("leader", from_now);
+    // The watch starts only when it is polled, so the resignation waits for it.
+    let delayed_resignation = async {
+        tokio::time::sleep(Duration::from_millis(300)).await;
+        resign.await;
+    };
+    let (update, ()) = tokio::join!(next_update(&mut watcher), delayed_resignation);
+    let WatchUpdate::Events { events, .. } = update else {
+        panic!("expected events, got {update:?}");
+    };
+    assert!(matches!(events[..], [WatchEvent::Delete { .. }]));
+}
+
 async fn tables_lose_no_update_and_keep_unreadable_records(client: &Client) {
     let counters = Table::<u64>::new(client, "counters/");
     let increment = |count: Option<u64>| Ok::<_, TableError>((Update::Put(count.unwrap_or(0) + 1), ()));
-    // The first round races to create the record, the second to replace it.
+    // Each round runs two increments at once. The first round races to create the record, the second to
+    // replace it.
     for expected in [2, 4] {
         let (first, second) = tokio::join!(counters.update("a", increment), counters.update("a", increment));
         first.unwrap();
@@ -314,7 +339,9 @@ async fn tables_lose_no_update_and_keep_unreadable_records(client: &Client) {
 
 #[tokio::test]
 async fn a_dead_endpoint_is_skipped_and_calls_fail_when_all_are_dead() {
-    let Some((etcd, client)) = start() else { return };
+    let Some((etcd, client)) = start_etcd() else {
+        return;
+    };
     wait_until_ready(&client).await;
 
     // Nothing listens on the first endpoint.
@@ -333,64 +360,83 @@ async fn a_dead_endpoint_is_skipped_and_calls_fail_when_all_are_dead() {
     assert_eq!(member.leader, member.id);
 
     // The only endpoint is dead. The write was never sent, so its outcome is not unknown.
-    let dead_client =
+    let offline_client =
         Client::connect(&ClientConfig::new([format!("127.0.0.1:{}", free_port())]), None).unwrap();
-    let dead_client = dead_client.with_deadline(Duration::from_millis(500));
+    let offline_client = offline_client.with_deadline(Duration::from_millis(500));
     assert!(matches!(
-        dead_client.put("k", "v").await,
+        offline_client.put("k", "v").await,
         Err(Error::Unavailable { .. })
     ));
     assert!(matches!(
-        dead_client.get("k").await,
+        offline_client.get("k").await,
         Err(Error::Unavailable { .. } | Error::Timeout)
     ));
 }
 
+/// The result of a transaction, and the state in which it leaves the store.
+#[derive(PartialEq)]
+struct Observation {
+    succeeded: bool,
+    revision: i64,
+    /// The pair that the transaction's second operation has read, if that operation is a get.
+    pair_read: Option<KeyValue>,
+    pairs_afterwards: Vec<KeyValue>,
+}
+
+/// Runs a fixed series of transactions. Expects the keys `/k/NN/NN` with the value `old`, all written by
+/// [`REVISION_AFTER_SETUP`].
+async fn run_transactions(client: &Client) -> Vec<Observation> {
+    let nested = Txn::new()
+        .when([Compare::absent("/k/new")])
+        .then([Op::put("/k/nested", "1")]);
+    let unchanged_since_setup = Compare::mod_revision("/k/05/")
+        .with_prefix()
+        .less(REVISION_AFTER_SETUP + 1);
+    let transactions = [
+        // The nested comparison does not see the put before it.
+        Txn::new().then([
+            Op::put("/k/new", "1"),
+            Op::txn(nested),
+            Op::delete_prefix("/k/01/"),
+        ]),
+        // The comparison fails, because the first transaction deleted the key.
+        Txn::new()
+            .when([Compare::exists("/k/01/00")])
+            .otherwise([Op::put("/k/01/00", "back"), Op::delete("/k/new")]),
+        // The get sees the put before it.
+        Txn::new()
+            .when([Compare::value("/k/05/00").equal("old")])
+            .then([Op::put("/k/05/00", "2"), Op::get("/k/05/00")]),
+        // The comparison fails, because the previous transaction changed `/k/05/00`.
+        Txn::new()
+            .when([unchanged_since_setup])
+            .then([Op::delete_prefix("/k/")]),
+    ];
+
+    let mut observations = Vec::new();
+    for txn in transactions {
+        let outcome = client.txn(txn).await.unwrap();
+        observations.push(Observation {
+            succeeded: outcome.succeeded,
+            revision: outcome.revision,
+            pair_read: outcome.get(1).cloned(),
+            pairs_afterwards: client.list("/k/").await.unwrap().kvs,
+        });
+    }
+    observations
+}
+
 #[tokio::test]
 async fn a_dry_run_sees_what_etcd_would_and_writes_nothing() {
-    let Some((_etcd, client)) = start() else { return };
+    let Some((_etcd, client)) = start_etcd() else {
+        return;
+    };
     wait_until_ready(&client).await;
-    // Write more keys than fit in one page. An empty store is at revision 1, so these 11 transactions leave
-    // it at revision 12.
+    // Write more keys than fit in one page.
     for batch in 0..11 {
         let puts = (0..100).map(|key| Op::put(format!("/k/{batch:02}/{key:02}"), "old"));
         client.txn(Txn::new().then(puts)).await.unwrap();
     }
-
-    // Runs a fixed series of transactions, and records each outcome with the resulting keys.
-    let run_transactions = async |client: &Client| {
-        let nested = Txn::new()
-            .when([Compare::absent("/k/new")])
-            .then([Op::put("/k/nested", "1")]);
-        let mut results = Vec::new();
-        for txn in [
-            // The nested comparison does not see the put before it.
-            Txn::new().then([
-                Op::put("/k/new", "1"),
-                Op::txn(nested),
-                Op::delete_prefix("/k/01/"),
-            ]),
-            // Fails, because the first transaction deleted the key.
-            Txn::new()
-                .when([Compare::exists("/k/01/00")])
-                .otherwise([Op::put("/k/01/00", "back"), Op::delete("/k/new")]),
-            // The get sees the put before it.
-            Txn::new()
-                .when([Compare::value("/k/05/00").equal("old")])
-                .then([Op::put("/k/05/00", "2"), Op::get("/k/05/00")]),
-            // Fails, because `/k/05/00` changed after the setup, which ended at revision 12.
-            Txn::new()
-                .when([Compare::mod_revision("/k/05/").with_prefix().less(13)])
-                .then([Op::delete_prefix("/k/")]),
-        ] {
-            let outcome = client.txn(txn).await.unwrap();
-            // Only the third transaction has a get at index 1.
-            let pair_read = outcome.get(1).cloned();
-            let pairs_afterwards = client.list("/k/").await.unwrap().kvs;
-            results.push((outcome.succeeded, outcome.revision, pair_read, pairs_afterwards));
-        }
-        results
-    };
 
     // The dry run leaves the store unchanged, and refuses a call that it cannot simulate.
     let before = client.list("/k/").await.unwrap().kvs;

@@ -61,12 +61,23 @@ pub(super) fn parse(trace: &str, work_dir: &Path) -> Result<Vec<Call>, String> {
     let work_dir_text = work_dir.to_string_lossy();
     let mut calls = Vec::new();
     for text in trace.lines().filter(|text| text.contains(&*work_dir_text)) {
-        let Some(line_calls) = Line::split(text, work_dir).and_then(|line| line.calls()) else {
-            return Err(format!("cannot interpret this system call: {text}"));
-        };
-        calls.extend(line_calls);
+        match Line::parse(text, work_dir).map(|line| line.meaning()) {
+            Some(Meaning::Calls(line_calls)) => calls.extend(line_calls),
+            Some(Meaning::Irrelevant) => {}
+            Some(Meaning::NotUnderstood) | None => {
+                return Err(format!("cannot interpret this system call: {text}"));
+            }
+        }
     }
     Ok(calls)
+}
+
+/// What a line of the trace means for the scenario's directory.
+enum Meaning {
+    Calls(Vec<Call>),
+    /// The line changes nothing in that directory.
+    Irrelevant,
+    NotUnderstood,
 }
 
 /// One line of the trace: `PID NAME(ARGUMENT, ...) = RESULT`.
@@ -78,7 +89,7 @@ struct Line<'a> {
 }
 
 impl<'a> Line<'a> {
-    fn split(text: &'a str, work_dir: &'a Path) -> Option<Self> {
+    fn parse(text: &'a str, work_dir: &'a Path) -> Option<Self> {
         let (_pid, text) = text.split_once(' ')?;
         let (name, text) = text.trim_start().split_once('(')?;
         let (arguments, result) = text.rsplit_once(" = ")?;
@@ -91,40 +102,31 @@ impl<'a> Line<'a> {
         })
     }
 
-    /// Returns the calls that this line stands for, or `None` if it is not understood. The numbers are the
-    /// positions of the arguments that name the affected file.
-    fn calls(&self) -> Option<Vec<Call>> {
-        // `call` is `None` if the line is understood but changes nothing in the scenario's directory. A link
-        // or rename with a path outside that directory counts as not understood.
-        let call = match self.name {
-            "open" | "openat" | "creat" => return Some(self.open_calls()),
-            "write" if self.writes_mark() => Some(Call::Mark),
+    /// Interprets the line. The numbers are the positions of the arguments that name the affected file.
+    fn meaning(&self) -> Meaning {
+        match self.name {
+            "open" | "openat" | "creat" => Meaning::Calls(self.open_calls()),
+            "write" if self.writes_mark() => Meaning::Calls(vec![Call::Mark]),
             // With this flag, `fallocate` only reserves space and does not change the contents.
-            "fallocate" if self.arguments.get(1) == Some(&"FALLOC_FL_KEEP_SIZE") => None,
+            "fallocate" if self.arguments.get(1) == Some(&"FALLOC_FL_KEEP_SIZE") => Meaning::Irrelevant,
             "write" | "writev" | "pwrite64" | "pwritev" | "pwritev2" | "ftruncate" | "fallocate"
-            | "sendfile" => self.descriptor(0).map(Call::Write),
-            "copy_file_range" | "splice" => self.descriptor(2).map(Call::Write),
-            "truncate" => self.path(0).map(Call::Write),
-            "fsync" | "fdatasync" => self.descriptor(0).map(Call::Sync),
-            "mkdir" => self.path(0).map(Call::CreateDir),
-            "mkdirat" => self.path_at(0).map(Call::CreateDir),
-            "symlink" => self.path(1).map(Call::Create),
-            "symlinkat" => self.path_at(1).map(Call::Create),
-            "unlink" | "rmdir" => self.path(0).map(Call::Remove),
-            "unlinkat" => self.path_at(0).map(Call::Remove),
-            "link" | "rename" => {
-                let from = self.path(0)?;
-                let to = self.path(1)?;
-                Some(self.link_or_rename(from, to))
-            }
+            | "sendfile" => call_on(Call::Write, self.resolve_descriptor(0)),
+            "copy_file_range" | "splice" => call_on(Call::Write, self.resolve_descriptor(2)),
+            // `truncate` may set any length, so it counts as a write. `Call::Truncate` empties the file.
+            "truncate" => call_on(Call::Write, self.resolve_path(0)),
+            "fsync" | "fdatasync" => call_on(Call::Sync, self.resolve_descriptor(0)),
+            "mkdir" => call_on(Call::CreateDir, self.resolve_path(0)),
+            "mkdirat" => call_on(Call::CreateDir, self.resolve_dir_and_path(0)),
+            "symlink" => call_on(Call::Create, self.resolve_path(1)),
+            "symlinkat" => call_on(Call::Create, self.resolve_dir_and_path(1)),
+            "unlink" | "rmdir" => call_on(Call::Remove, self.resolve_path(0)),
+            "unlinkat" => call_on(Call::Remove, self.resolve_dir_and_path(0)),
+            "link" | "rename" => self.link_or_rename(self.resolve_path(0), self.resolve_path(1)),
             "linkat" | "renameat" | "renameat2" => {
-                let from = self.path_at(0)?;
-                let to = self.path_at(2)?;
-                Some(self.link_or_rename(from, to))
+                self.link_or_rename(self.resolve_dir_and_path(0), self.resolve_dir_and_path(2))
             }
-            _ => return None,
-        };
-        Some(call.into_iter().collect())
+            _ => Meaning::NotUnderstood,
+        }
     }
 
     /// Whether the first argument is a descriptor of the marks file.
@@ -139,7 +141,7 @@ impl<'a> Line<'a> {
     /// Returns the changes that opening a file makes. The file's path is taken from the returned descriptor.
     fn open_calls(&self) -> Vec<Call> {
         let mut calls = Vec::new();
-        if let Some(path) = descriptor_path(self.result).and_then(|path| self.relative(&path)) {
+        if let Some(path) = descriptor_path(self.result).and_then(|path| self.scenario_path(&path)) {
             if self.name == "creat" || self.has_flag("O_CREAT") {
                 calls.push(Call::Create(path.clone()));
             }
@@ -150,8 +152,13 @@ impl<'a> Line<'a> {
         calls
     }
 
-    fn link_or_rename(&self, from: PathBuf, to: PathBuf) -> Call {
-        if self.name.starts_with("link") {
+    /// A path is `None` if it is outside the scenario's directory. The model cannot follow a file across that
+    /// boundary, so such a line is not understood.
+    fn link_or_rename(&self, from: Option<PathBuf>, to: Option<PathBuf>) -> Meaning {
+        let (Some(from), Some(to)) = (from, to) else {
+            return Meaning::NotUnderstood;
+        };
+        let call = if self.name.starts_with("link") {
             Call::Link { from, to }
         } else if self.has_flag("RENAME_EXCHANGE") {
             Call::Exchange {
@@ -160,7 +167,8 @@ impl<'a> Line<'a> {
             }
         } else {
             Call::Rename { from, to }
-        }
+        };
+        Meaning::Calls(vec![call])
     }
 
     fn has_flag(&self, flag: &str) -> bool {
@@ -169,26 +177,26 @@ impl<'a> Line<'a> {
     }
 
     /// Resolves the argument at `index`, which is a descriptor.
-    fn descriptor(&self, index: usize) -> Option<PathBuf> {
+    fn resolve_descriptor(&self, index: usize) -> Option<PathBuf> {
         let path = descriptor_path(self.arguments.get(index)?)?;
-        self.relative(&path)
+        self.scenario_path(&path)
     }
 
     /// Resolves the argument at `index`, which is a quoted path.
-    fn path(&self, index: usize) -> Option<PathBuf> {
+    fn resolve_path(&self, index: usize) -> Option<PathBuf> {
         let path = self.arguments.get(index)?.trim_matches('"');
-        self.relative(Path::new(path))
+        self.scenario_path(Path::new(path))
     }
 
     /// Resolves the two arguments at `index`: a directory descriptor, and a path that may be relative to it.
-    fn path_at(&self, index: usize) -> Option<PathBuf> {
+    fn resolve_dir_and_path(&self, index: usize) -> Option<PathBuf> {
         let dir = descriptor_path(self.arguments.get(index)?).unwrap_or_default();
         let path = self.arguments.get(index + 1)?.trim_matches('"');
-        self.relative(&dir.join(path))
+        self.scenario_path(&dir.join(path))
     }
 
     /// Makes `path` relative to the scenario's directory, or returns `None` if it is outside.
-    fn relative(&self, path: &Path) -> Option<PathBuf> {
+    fn scenario_path(&self, path: &Path) -> Option<PathBuf> {
         let mut normalized = PathBuf::new();
         for component in path.components() {
             if component == Component::ParentDir {
@@ -199,6 +207,14 @@ impl<'a> Line<'a> {
         }
         let relative = normalized.strip_prefix(self.work_dir.join(DATA_DIR)).ok()?;
         Some(relative.to_owned())
+    }
+}
+
+/// Builds a call on `path`, which is `None` if the file is not in the scenario's directory.
+fn call_on(build_call: fn(PathBuf) -> Call, path: Option<PathBuf>) -> Meaning {
+    match path {
+        Some(path) => Meaning::Calls(vec![build_call(path)]),
+        None => Meaning::Irrelevant,
     }
 }
 

@@ -128,7 +128,7 @@ fn check_progress<S: Service>(world: &mut World<'_, S>, options: &Options) {
             "no progress: {successes} of {REQUIRED_SUCCESSES} operations in {} ms after healing, leader {:?}\n{}",
             options.heal_ms,
             world.leader(),
-            world.describe_members()
+            world.describe_nodes()
         ));
     }
 }

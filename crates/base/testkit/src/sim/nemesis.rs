@@ -3,7 +3,7 @@
 //!
 //! Times are in microseconds, and the argument of `chance` is per mille. A *dead* node has found its log
 //! corrupt, and must be replaced. A *link* is a pair `(from, to)` of nodes, and a partition is a set of
-//! blocked links.
+//! blocked links. The fault phase of a run ends when the world is *healed*.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -25,6 +25,10 @@ const MIN_VOTERS: usize = 3;
 const ADMIN_TIMEOUT_US: u64 = 3_000 * MS;
 /// The number of the partition that never ends. All others are numbered from 1.
 const PERMANENT_PARTITION: u64 = 0;
+/// The probability that a fault is aimed at the leader instead of a random node.
+const TARGET_LEADER_PER_MILLE: u64 = 400;
+/// A probability of one half.
+const HALF_PER_MILLE: u64 = 500;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum CrashKind {
@@ -36,24 +40,31 @@ enum CrashKind {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum AdminAction {
-    Transfer,
+    TransferLeadership,
     AddLearner,
-    Promote,
-    Remove,
-    Joint,
+    PromoteLearner,
+    RemoveMember,
+    /// Replaces a voter with a new voter in one joint change.
+    ReplaceVoter,
 }
 
+/// An action whose reply the administrator is waiting for.
+#[derive(Clone, Copy, Debug)]
+struct PendingAction {
+    action: AdminAction,
+    started_at: u64,
+}
+
+/// The state of the fault injector and of the administrator.
 #[derive(Debug)]
 pub(crate) struct Nemesis {
     rng: SimRng,
-    /// The number of the newest partition.
-    partition_count: u64,
-    /// The administrative action in progress and its start time.
-    pending_action: Option<(AdminAction, u64)>,
+    last_partition_number: u64,
+    pending_action: Option<PendingAction>,
     /// The membership that the administrator last read from a leader.
-    members: Membership,
+    membership: Membership,
     /// The leader's applied index at that read. Reads with a lower index are stale and ignored.
-    members_index: u64,
+    membership_index: u64,
     /// Every node that has ever been seen as a member.
     all_time_members: BTreeSet<u64>,
 }
@@ -62,16 +73,16 @@ impl Nemesis {
     pub(crate) fn new(rng: SimRng) -> Nemesis {
         Nemesis {
             rng,
-            partition_count: 0,
+            last_partition_number: 0,
             pending_action: None,
-            members: Membership::default(),
-            members_index: 0,
+            membership: Membership::default(),
+            membership_index: 0,
             all_time_members: BTreeSet::new(),
         }
     }
 
     /// Ends the pending action without a reply, because the node that handled it has stopped.
-    pub(crate) fn admin_done(&mut self) {
+    pub(crate) fn abandon_admin_action(&mut self) {
         self.pending_action = None;
     }
 }
@@ -92,7 +103,7 @@ impl<S: Service> World<'_, S> {
         };
         // Target the leader more often, because it runs most of the protocol.
         let victim = match self.leader() {
-            Some(leader) if self.nemesis.rng.chance(400) => leader,
+            Some(leader) if self.nemesis.rng.chance(TARGET_LEADER_PER_MILLE) => leader,
             _ => random_node,
         };
         let duration_us = self.nemesis.rng.between(300, 4_000) * MS;
@@ -158,6 +169,7 @@ impl<S: Service> World<'_, S> {
         self.enqueue(self.now + downtime_us, Event::Restart { node: id, generation });
     }
 
+    /// Starts a partition of a random shape, and schedules its end.
     fn partition(&mut self, victim: u64, duration_us: u64) {
         let node_ids: Vec<u64> = self.nodes.keys().copied().collect();
         let others = || node_ids.iter().copied().filter(|other| *other != victim);
@@ -172,7 +184,7 @@ impl<S: Service> World<'_, S> {
             }
             2 => {
                 self.faults.add(Fault::PartitionOneWay, 1);
-                let is_outbound = self.nemesis.rng.chance(500);
+                let is_outbound = self.nemesis.rng.chance(HALF_PER_MILLE);
                 for other in others() {
                     let link = if is_outbound {
                         (victim, other)
@@ -187,7 +199,7 @@ impl<S: Service> World<'_, S> {
                 // Put each node on a random side, and block all links between the sides.
                 let mut left_side = BTreeSet::new();
                 for &id in &node_ids {
-                    if self.nemesis.rng.chance(500) {
+                    if self.nemesis.rng.chance(HALF_PER_MILLE) {
                         left_side.insert(id);
                     }
                 }
@@ -200,8 +212,8 @@ impl<S: Service> World<'_, S> {
                 }
             }
         }
-        self.nemesis.partition_count += 1;
-        let number = self.nemesis.partition_count;
+        self.nemesis.last_partition_number += 1;
+        let number = self.nemesis.last_partition_number;
         self.partitions.insert(number, blocked_links);
         self.enqueue(self.now + duration_us, Event::EndPartition { number });
     }
@@ -212,18 +224,20 @@ impl<S: Service> World<'_, S> {
     /// which names the last durable batch. A power cut could lose the update of that file, and the flipped
     /// bit would then look like a harmless torn write.
     fn flip_bit(&mut self, id: u64) {
-        let has_corrupt_node = self
-            .nodes
-            .values()
-            .any(|node| (node.state == State::Dead || node.has_flipped_bit) && node.state != State::Removed);
-        if has_corrupt_node || self.nemesis.members.voters().count() < MIN_VOTERS {
+        let has_corrupt_node = self.nodes.values().any(|node| match node.state {
+            State::Up | State::Down => node.has_flipped_bit,
+            State::Dead => true,
+            State::Removed => false,
+        });
+        if has_corrupt_node || self.nemesis.membership.voters().count() < MIN_VOTERS {
             return;
         }
         self.crash(id, CrashKind::ProcessKill, 200 * MS);
         let Some(node) = self.nodes.get_mut(&id) else {
             return;
         };
-        if node.disk.flip_bit(&mut self.nemesis.rng).is_some() {
+        let flipped_location = node.disk.flip_bit(&mut self.nemesis.rng);
+        if flipped_location.is_some() {
             node.has_flipped_bit = true;
             self.faults.add(Fault::BitFlipped, 1);
         }
@@ -234,8 +248,8 @@ impl<S: Service> World<'_, S> {
     pub(crate) fn run_admin_step(&mut self) {
         let delay_us = self.nemesis.rng.between(400, 2_000) * MS;
         self.enqueue(self.now + delay_us, Event::Admin);
-        if let Some((_, started_at)) = self.nemesis.pending_action
-            && self.now < started_at + ADMIN_TIMEOUT_US
+        if let Some(pending) = self.nemesis.pending_action
+            && self.now < pending.started_at + ADMIN_TIMEOUT_US
         {
             return;
         }
@@ -243,122 +257,129 @@ impl<S: Service> World<'_, S> {
 
         let Some(leader) = self.leader() else { return };
         self.refresh_membership(leader);
-        let membership = self.nemesis.members.clone();
-        let dead = membership
+        let membership = self.nemesis.membership.clone();
+        let dead_member = membership
             .members
             .iter()
-            .map(|m| m.id)
+            .map(|member| member.id)
             .find(|id| self.is_dead(*id));
         if self.healed {
             // After healing, only remove members whose log is corrupt, so that the group can recover.
-            if let Some(dead) = dead {
-                self.set_pending_action(AdminAction::Remove);
-                self.propose_conf_change(leader, ConfChange::Remove(dead));
+            if let Some(dead_member) = dead_member {
+                self.set_pending_action(AdminAction::RemoveMember);
+                self.propose_conf_change(leader, ConfChange::Remove(dead_member));
             }
             return;
         }
 
-        let action = self.choose_admin_action(dead);
-        self.start_admin_action(action, leader, &membership, dead);
+        // Each of these does nothing if the membership does not allow the action.
+        let voters: Vec<u64> = membership.voters().collect();
+        match self.choose_admin_action(dead_member) {
+            AdminAction::TransferLeadership => self.try_transfer_leadership(leader, &voters),
+            AdminAction::AddLearner => self.try_add_learner(leader, &membership),
+            AdminAction::PromoteLearner => self.try_promote_learner(leader, &membership),
+            AdminAction::RemoveMember => match dead_member {
+                Some(dead_member) => self.try_remove_dead_member(leader, &voters, dead_member),
+                None => self.try_remove_random_voter(leader, &voters),
+            },
+            AdminAction::ReplaceVoter => self.try_replace_voter(leader, &voters),
+        }
     }
 
-    /// Chooses a weighted random action, preferring the removal of the `dead` member.
-    fn choose_admin_action(&mut self, dead: Option<u64>) -> AdminAction {
+    /// Chooses a weighted random action. If a member is dead, its removal takes the place of leadership
+    /// transfers and new learners.
+    fn choose_admin_action(&mut self, dead_member: Option<u64>) -> AdminAction {
         let roll = self.nemesis.rng.below(10);
-        if dead.is_some() && roll <= 5 {
-            return AdminAction::Remove;
+        if dead_member.is_some() && roll <= 5 {
+            return AdminAction::RemoveMember;
         }
         match roll {
-            0..=3 => AdminAction::Transfer,
+            0..=3 => AdminAction::TransferLeadership,
             4..=5 => AdminAction::AddLearner,
-            6..=7 => AdminAction::Promote,
-            8 => AdminAction::Remove,
-            _ => AdminAction::Joint,
+            6..=7 => AdminAction::PromoteLearner,
+            8 => AdminAction::RemoveMember,
+            _ => AdminAction::ReplaceVoter,
         }
     }
 
-    /// Sends `action` to the leader, or does nothing if the membership does not allow it. `dead` is a member
-    /// that must be replaced, if there is one.
-    fn start_admin_action(
-        &mut self,
-        action: AdminAction,
-        leader: u64,
-        membership: &Membership,
-        dead: Option<u64>,
-    ) {
-        let voters: Vec<u64> = membership.voters().collect();
-        let rng = &mut self.nemesis.rng;
-        match action {
-            AdminAction::Transfer => {
-                if let Some(&to) = rng.pick(&voters)
-                    && to != leader
-                {
-                    self.set_pending_action(action);
-                    self.submit_request(leader, Waiter::Admin, |id| Input::Transfer {
-                        group: GROUP,
-                        id,
-                        to,
-                    });
-                }
-            }
-            AdminAction::AddLearner if membership.members.len() >= MAX_MEMBERS => {}
-            AdminAction::AddLearner => {
-                let peer = self.spare_peer();
-                self.set_pending_action(action);
-                self.propose_conf_change(leader, ConfChange::AddLearner(peer));
-            }
-            AdminAction::Promote => {
-                if let Some(learner) = membership.members.iter().find(|m| m.learner)
-                    && !self.is_dead(learner.id)
-                {
-                    self.set_pending_action(action);
-                    self.propose_conf_change(leader, ConfChange::Promote(learner.id));
-                }
-            }
-            AdminAction::Remove => {
-                let victim = dead.or_else(|| rng.pick(&voters).copied());
-                let has_enough_voters = match dead {
-                    // A dead voter may go even if only two voters remain. A dead learner can always go.
-                    Some(dead) if voters.contains(&dead) => voters.len() >= MIN_VOTERS,
-                    Some(_) => true,
-                    None => voters.len() > MIN_VOTERS,
-                };
-                if let Some(victim) = victim
-                    && victim != leader
-                    && has_enough_voters
-                {
-                    self.set_pending_action(action);
-                    self.propose_conf_change(leader, ConfChange::Remove(victim));
-                }
-            }
-            AdminAction::Joint => {
-                // Replace a random voter with a new voter in one step.
-                if let Some(&victim) = rng.pick(&voters)
-                    && victim != leader
-                    && voters.len() >= MIN_VOTERS
-                {
-                    let peer = self.spare_peer();
-                    self.set_pending_action(action);
-                    let changes = vec![ConfChange::AddVoter(peer), ConfChange::Remove(victim)];
-                    self.propose_conf_change(leader, ConfChange::Joint(changes));
-                }
-            }
+    fn try_transfer_leadership(&mut self, leader: u64, voters: &[u64]) {
+        if let Some(&to) = self.nemesis.rng.pick(voters)
+            && to != leader
+        {
+            self.set_pending_action(AdminAction::TransferLeadership);
+            self.submit_request(leader, Waiter::Admin, |id| Input::Transfer {
+                group: GROUP,
+                id,
+                to,
+            });
+        }
+    }
+
+    fn try_add_learner(&mut self, leader: u64, membership: &Membership) {
+        if membership.members.len() < MAX_MEMBERS {
+            let peer = self.spare_peer();
+            self.set_pending_action(AdminAction::AddLearner);
+            self.propose_conf_change(leader, ConfChange::AddLearner(peer));
+        }
+    }
+
+    fn try_promote_learner(&mut self, leader: u64, membership: &Membership) {
+        if let Some(learner) = membership.members.iter().find(|member| member.learner)
+            && !self.is_dead(learner.id)
+        {
+            self.set_pending_action(AdminAction::PromoteLearner);
+            self.propose_conf_change(leader, ConfChange::Promote(learner.id));
+        }
+    }
+
+    fn try_remove_dead_member(&mut self, leader: u64, voters: &[u64], dead_member: u64) {
+        // A dead voter no longer votes, so its removal may leave one voter fewer than `MIN_VOTERS`.
+        let is_learner = !voters.contains(&dead_member);
+        let has_enough_voters = is_learner || voters.len() >= MIN_VOTERS;
+        if dead_member != leader && has_enough_voters {
+            self.set_pending_action(AdminAction::RemoveMember);
+            self.propose_conf_change(leader, ConfChange::Remove(dead_member));
+        }
+    }
+
+    fn try_remove_random_voter(&mut self, leader: u64, voters: &[u64]) {
+        if let Some(&victim) = self.nemesis.rng.pick(voters)
+            && victim != leader
+            && voters.len() > MIN_VOTERS
+        {
+            self.set_pending_action(AdminAction::RemoveMember);
+            self.propose_conf_change(leader, ConfChange::Remove(victim));
+        }
+    }
+
+    fn try_replace_voter(&mut self, leader: u64, voters: &[u64]) {
+        if let Some(&victim) = self.nemesis.rng.pick(voters)
+            && victim != leader
+            && voters.len() >= MIN_VOTERS
+        {
+            let peer = self.spare_peer();
+            self.set_pending_action(AdminAction::ReplaceVoter);
+            let changes = vec![ConfChange::AddVoter(peer), ConfChange::Remove(victim)];
+            self.propose_conf_change(leader, ConfChange::Joint(changes));
         }
     }
 
     fn set_pending_action(&mut self, action: AdminAction) {
-        self.nemesis.pending_action = Some((action, self.now));
+        self.nemesis.pending_action = Some(PendingAction {
+            action,
+            started_at: self.now,
+        });
     }
 
     /// Returns a running node that has never been a member: either one whose addition failed earlier, or a
     /// new one.
     fn spare_peer(&mut self) -> Peer {
-        let members = &self.nemesis.members;
+        let membership = &self.nemesis.membership;
         let all_time_members = &self.nemesis.all_time_members;
         let idle = self.nodes.values().find(|node| {
             node.state == State::Up
                 && !node.has_flipped_bit
-                && members.get(node.id).is_none()
+                && membership.get(node.id).is_none()
                 && !all_time_members.contains(&node.id)
         });
         let id = match idle.map(|node| node.id) {
@@ -388,13 +409,13 @@ impl<S: Service> World<'_, S> {
         let Some(status) = host.and_then(|host| host.status(GROUP)) else {
             return;
         };
-        if status.applied < self.nemesis.members_index {
+        if status.applied < self.nemesis.membership_index {
             return;
         }
-        self.nemesis.members_index = status.applied;
-        self.nemesis.members = status.membership;
+        self.nemesis.membership_index = status.applied;
+        self.nemesis.membership = status.membership;
 
-        let member_ids: BTreeSet<u64> = self.nemesis.members.members.iter().map(|m| m.id).collect();
+        let member_ids: BTreeSet<u64> = self.membership().members.iter().map(|member| member.id).collect();
         let removed: Vec<u64> = self
             .nemesis
             .all_time_members
@@ -413,28 +434,29 @@ impl<S: Service> World<'_, S> {
         }
     }
 
-    pub(crate) fn members(&self) -> &Membership {
-        &self.nemesis.members
+    pub(crate) fn membership(&self) -> &Membership {
+        &self.nemesis.membership
     }
 
     /// Ends the pending action, and counts it in the run's statistics if it succeeded.
     pub(crate) fn on_admin_reply(&mut self, reply: &Reply) {
-        let Some((action, _)) = self.nemesis.pending_action.take() else {
+        let Some(pending) = self.nemesis.pending_action.take() else {
             return;
         };
         let succeeded = matches!(
             reply,
             Reply::ConfChanged(_, Ok(_)) | Reply::Transferred(_, Ok(()))
         );
-        let fault = match action {
-            AdminAction::Transfer => Fault::LeaderTransferred,
+        // `faults` counts every notable event of a run, not only failures.
+        let event = match pending.action {
+            AdminAction::TransferLeadership => Fault::LeaderTransferred,
             AdminAction::AddLearner => Fault::LearnerAdded,
-            AdminAction::Promote => Fault::LearnerPromoted,
-            AdminAction::Remove => Fault::MemberRemoved,
-            AdminAction::Joint => Fault::JointChange,
+            AdminAction::PromoteLearner => Fault::LearnerPromoted,
+            AdminAction::RemoveMember => Fault::MemberRemoved,
+            AdminAction::ReplaceVoter => Fault::JointChange,
         };
         if succeeded {
-            self.faults.add(fault, 1);
+            self.faults.add(event, 1);
         }
     }
 
@@ -465,13 +487,15 @@ impl<S: Service> World<'_, S> {
         if let Some(leader) = self.leader() {
             self.refresh_membership(leader);
         }
-        let members = self.nemesis.members.clone();
-        let voters: Vec<u64> = members.voters().collect();
+        let membership = self.nemesis.membership.clone();
+        let voters: Vec<u64> = membership.voters().collect();
         // The group may need all its voters if it is in a joint configuration or has a corrupt member. A dead
         // node counts even if it is not a voter, because a pending change may promote it.
-        let can_lose_voter = members.outgoing.is_empty()
+        let is_joint = !membership.outgoing.is_empty();
+        let has_dead_node = self.nodes.values().any(|node| node.state == State::Dead);
+        let can_lose_voter = !is_joint
             && voters.len() >= MIN_VOTERS
-            && self.nodes.values().all(|node| node.state != State::Dead)
+            && !has_dead_node
             && voters.iter().all(|voter| self.is_up_and_intact(*voter));
         let Some(victim) = self.nemesis.rng.pick(&voters).copied() else {
             return;
@@ -486,6 +510,7 @@ impl<S: Service> World<'_, S> {
             .filter(|other| *other != victim)
             .collect();
         match self.nemesis.rng.below(3) {
+            // A node in the state `Removed` is never restarted, although it stays in the membership.
             0 => self.kill(victim, State::Removed),
             1 => {
                 let outbound = other_ids.iter().map(|other| (victim, *other)).collect();

@@ -1,11 +1,11 @@
-//! The simulation's event loop, with its members, network and virtual clock.
+//! The simulation's event loop, with its nodes, network and virtual clock.
 //!
-//! Times are in microseconds, and the argument of `chance` is per mille. "Node" and "member" both mean a
-//! simulated machine. Its *generation* changes whenever its process starts or stops, so that events for an
-//! earlier process are ignored. A *round* is one run of a member's Raft host over its queued inputs.
+//! Times are in microseconds, and the argument of `chance` is per mille. A node's *generation* changes
+//! whenever its process starts or stops, so that events for an earlier process are ignored. A *round* is one
+//! run of a node's Raft host over its queued inputs.
 //!
-//! The *nemesis* injects faults, and the *administrator* changes the membership and transfers leadership. A
-//! *violation* is a broken invariant, which fails the run.
+//! The *nemesis* injects faults until the world is *healed*, and the *administrator* changes the membership
+//! and transfers leadership. A *violation* is a broken invariant, which fails the run.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
@@ -31,6 +31,8 @@ const ROUND_CPU_US: u64 = 30;
 const MIN_DELAY_US: u64 = 100;
 /// The probability that a node's clock runs too fast or too slow.
 const CLOCK_SKEW_PER_MILLE: u64 = 300;
+/// The multiplier of the trace checksum.
+const FNV_PRIME: u64 = 0x0100_0000_01B3;
 
 /// Microseconds in a millisecond.
 pub const MS: u64 = 1_000;
@@ -73,7 +75,7 @@ impl<E> Ord for QueuedEvent<E> {
     }
 }
 
-/// The state of a simulation: members, network, clock and event queue, and the service under test.
+/// The state of a simulation: nodes, network, clock and event queue, and the service under test.
 pub struct World<'a, S: Service> {
     pub(crate) options: &'a Options,
     /// Simulated time since the start of the run, in microseconds.
@@ -86,15 +88,15 @@ pub struct World<'a, S: Service> {
     last_seq: u64,
     pub(crate) nodes: BTreeMap<u64, Node<S>>,
     dir: &'a Path,
-    pub(crate) next_node: u64,
+    pub(crate) next_node_id: u64,
     /// The blocked links `(from, to)` of each active partition, by partition number.
     pub(crate) partitions: BTreeMap<u64, BTreeSet<(u64, u64)>>,
     /// The latest scheduled arrival time on each link, used to count reordered messages.
-    last_delivery: BTreeMap<(u64, u64), u64>,
+    last_arrivals: BTreeMap<(u64, u64), u64>,
     pub(crate) nemesis: Nemesis,
-    /// The record of what the members have applied.
+    /// The record of what the nodes have applied.
     pub journal: SharedJournal,
-    /// Counts of injected faults and service-specific events.
+    /// Counts of injected faults, and of other notable events such as log compactions.
     pub faults: Faults,
     /// The leader that was observed for each group and term.
     leaders: BTreeMap<(GroupId, u64), u64>,
@@ -102,7 +104,7 @@ pub struct World<'a, S: Service> {
     pub(crate) trace: u64,
     /// Whether the fault-injection phase has ended.
     pub healed: bool,
-    pub(crate) next_request: u64,
+    pub(crate) next_request_id: u64,
 }
 
 impl<S: Service> std::fmt::Debug for World<'_, S> {
@@ -132,16 +134,16 @@ impl<'a, S: Service> World<'a, S> {
             last_seq: 0,
             nodes: BTreeMap::new(),
             dir,
-            next_node: 1,
+            next_node_id: 1,
             partitions: BTreeMap::new(),
-            last_delivery: BTreeMap::new(),
+            last_arrivals: BTreeMap::new(),
             nemesis,
             journal: SharedJournal::default(),
             faults: Faults::default(),
             leaders: BTreeMap::new(),
             trace: 0,
             healed: false,
-            next_request: 1,
+            next_request_id: 1,
         };
 
         let initial: Vec<Peer> = (1..=options.members)
@@ -163,8 +165,8 @@ impl<'a, S: Service> World<'a, S> {
 
     /// Creates and starts a node with empty disks, and returns its id.
     pub(crate) fn add_node(&mut self, initial: Vec<Peer>) -> u64 {
-        let id = self.next_node;
-        self.next_node += 1;
+        let id = self.next_node_id;
+        self.next_node_id += 1;
         let dir = self.dir.join(format!("node-{id}"));
         let mut node = Node::new(id, dir, initial, self.options.planted_bug);
         if self.rng.chance(CLOCK_SKEW_PER_MILLE) {
@@ -197,9 +199,7 @@ impl<'a, S: Service> World<'a, S> {
     /// Mixes `numbers` into the trace checksum, which detects nondeterministic runs.
     pub fn record_trace(&mut self, numbers: &[u64]) {
         for number in numbers {
-            self.trace = (self.trace ^ number)
-                .wrapping_mul(0x0100_0000_01B3)
-                .rotate_left(5);
+            self.trace = (self.trace ^ number).wrapping_mul(FNV_PRIME).rotate_left(5);
         }
     }
 
@@ -229,72 +229,78 @@ impl<'a, S: Service> World<'a, S> {
             Event::Tick { node, generation } => self.tick_node(node, generation),
             Event::Wake { node, generation } => self.run_round(node, generation),
             Event::Deliver(message) => self.deliver(message),
-            Event::Restart { node, generation } => {
-                let is_still_down = self
-                    .nodes
-                    .get(&node)
-                    .is_some_and(|member| member.generation == generation && member.state == State::Down);
-                if is_still_down {
-                    self.start(node);
-                }
-            }
+            Event::Restart { node, generation } => self.restart_if_down(node, generation),
             Event::Service(event) => S::on_event(self, event),
             Event::Nemesis => self.inject_fault(),
             Event::Admin => self.run_admin_step(),
             Event::EndPartition { number } => {
                 self.partitions.remove(&number);
             }
-            Event::EndDiskFull { node } => self.with_node(node, |member| member.disk.set_full(false)),
-            Event::EndSlowSync { node } => self.with_node(node, |member| {
-                member.disk.set_sync_delay(std::time::Duration::ZERO)
-            }),
+            Event::EndDiskFull { node: id } => self.with_node(id, |node| node.disk.set_full(false)),
+            Event::EndSlowSync { node: id } => {
+                self.with_node(id, |node| node.disk.set_sync_delay(std::time::Duration::ZERO))
+            }
         }
     }
 
-    fn tick_node(&mut self, node: u64, generation: u64) {
-        let Some(member) = self.nodes.get_mut(&node) else {
+    fn restart_if_down(&mut self, id: u64, generation: u64) {
+        let is_still_down = self
+            .nodes
+            .get(&id)
+            .is_some_and(|node| node.generation == generation && node.state == State::Down);
+        if is_still_down {
+            self.start(id);
+        }
+    }
+
+    fn tick_node(&mut self, id: u64, generation: u64) {
+        let Some(node) = self.nodes.get_mut(&id) else {
             return;
         };
-        if member.generation != generation {
+        if node.generation != generation {
             return;
         }
-        let tick_interval_us = member.tick_us;
+        let tick_interval_us = node.tick_us;
         // A paused process gets no ticks, and the missed ones are not delivered later.
-        if self.now >= member.paused_until {
-            member.inbox.push(Input::Tick);
+        if self.now >= node.paused_until {
+            node.inbox.push(Input::Tick);
             if (self.now / tick_interval_us).is_multiple_of(TRIM_TICKS) {
-                member.inbox.push(Input::TrimLog);
+                node.inbox.push(Input::TrimLog);
             }
-            self.wake(node);
+            self.wake(id);
         }
-        self.enqueue(self.now + tick_interval_us, Event::Tick { node, generation });
+        self.enqueue(self.now + tick_interval_us, Event::Tick { node: id, generation });
     }
 
-    pub(crate) fn with_node(&mut self, node: u64, action: impl FnOnce(&mut Node<S>)) {
-        if let Some(node) = self.nodes.get_mut(&node) {
+    pub(crate) fn with_node(&mut self, id: u64, action: impl FnOnce(&mut Node<S>)) {
+        if let Some(node) = self.nodes.get_mut(&id) {
             action(node);
         }
     }
 
-    /// Schedules a round for the member as soon as it is neither busy nor paused.
-    pub(crate) fn wake(&mut self, node: u64) {
-        let now = self.now;
-        let Some(member) = self.nodes.get_mut(&node) else {
-            return;
-        };
-        let at = now.max(member.busy_until).max(member.paused_until);
-        let is_already_scheduled = member.wake_at.is_some_and(|wake_at| wake_at <= at);
-        if member.state != State::Up || is_already_scheduled {
-            return;
-        }
-        member.wake_at = Some(at);
-        let generation = member.generation;
-        self.enqueue(at, Event::Wake { node, generation });
+    fn running_node(&self, id: u64) -> Option<&Node<S>> {
+        self.nodes.get(&id).filter(|node| node.state == State::Up)
     }
 
-    /// Starts a member's process from what is on its disks.
+    /// Schedules a round for the node as soon as it is neither busy nor paused.
+    pub(crate) fn wake(&mut self, id: u64) {
+        let now = self.now;
+        let Some(node) = self.nodes.get_mut(&id) else {
+            return;
+        };
+        let at = now.max(node.busy_until).max(node.paused_until);
+        let is_already_scheduled = node.wake_at.is_some_and(|wake_at| wake_at <= at);
+        if node.state != State::Up || is_already_scheduled {
+            return;
+        }
+        node.wake_at = Some(at);
+        let generation = node.generation;
+        self.enqueue(at, Event::Wake { node: id, generation });
+    }
+
+    /// Starts a node's process from what is on its disks.
     pub(crate) fn start(&mut self, id: u64) {
-        // A random number by which the Raft host tells this process from the member's earlier ones.
+        // A random number by which the Raft host tells this process from the node's earlier ones.
         let incarnation = self.rng.next();
         let seed = self.options.seed;
         let planted_bug = self.options.planted_bug;
@@ -343,16 +349,16 @@ impl<'a, S: Service> World<'a, S> {
         let Some(node) = self.nodes.get_mut(&id) else {
             return;
         };
-        let mut early_messages = Vec::new();
+        let mut messages_before_sync = Vec::new();
         let now = self.now;
-        let outcome = node.round(now, &mut early_messages);
+        let outcome = node.round(now, &mut messages_before_sync);
 
         // The host reports how long it had spent in syncs when it sent a message or ended the round.
         let time_after = |elapsed: std::time::Duration| {
             now + ROUND_CPU_US + u64::try_from(elapsed.as_micros()).unwrap_or(0)
         };
         // Messages that left before the sync are delivered even if the sync then failed.
-        for (message, elapsed) in early_messages {
+        for (message, elapsed) in messages_before_sync {
             self.send(message, time_after(elapsed));
         }
         match outcome {
@@ -372,25 +378,28 @@ impl<'a, S: Service> World<'a, S> {
         };
         let sync_failed = node.disk.take_sync_failed();
         let is_disk_full = reason.contains("no space left");
-        if !sync_failed && !is_disk_full && !node.has_flipped_bit {
+        let has_disk_fault = sync_failed || is_disk_full;
+        let new_state = if has_disk_fault {
+            State::Down
+        } else if node.has_flipped_bit {
+            self.faults.add(Fault::DamageDetected, 1);
+            State::Dead
+        } else {
             self.fail(format!("node {id} stopped without a reason: {reason}"));
             return;
-        }
-        let is_corrupt = node.has_flipped_bit && !sync_failed && !is_disk_full;
-        if is_corrupt {
-            self.faults.add(Fault::DamageDetected, 1);
-        }
-        // A dead member must be replaced. The restart below applies only to a member that is down.
-        self.kill(id, if is_corrupt { State::Dead } else { State::Down });
+        };
+        self.kill(id, new_state);
         // After a failed sync, any unsynced write may or may not have reached the disk. Model that as a power
         // cut.
         self.cut_power(id);
+
+        // The restart has no effect on a dead node, which must be replaced.
         let generation = self.generation(id);
         let restart_delay = self.rng.between(300, 2_000) * MS;
         self.enqueue(self.now + restart_delay, Event::Restart { node: id, generation });
     }
 
-    /// Stops a member's process. Its pending requests never get a reply.
+    /// Stops a node's process. Its pending requests never get a reply.
     pub(crate) fn kill(&mut self, id: u64, state: State) {
         let Some(node) = self.nodes.get_mut(&id) else {
             return;
@@ -401,12 +410,12 @@ impl<'a, S: Service> World<'a, S> {
         for waiter in waiters {
             match waiter {
                 Waiter::Service(context) => S::on_request_lost(self, context),
-                Waiter::Admin => self.nemesis.admin_done(),
+                Waiter::Admin => self.nemesis.abandon_admin_action(),
             }
         }
     }
 
-    /// Drops a random suffix of the unsynced writes on a stopped member's disks.
+    /// Drops a random suffix of the unsynced writes on a stopped node's disks.
     pub(crate) fn cut_power(&mut self, id: u64) {
         let Some(node) = self.nodes.get_mut(&id) else {
             return;
@@ -462,15 +471,17 @@ impl<'a, S: Service> World<'a, S> {
     }
 
     fn dispatch_reply(&mut self, id: u64, reply: Reply, at: u64) {
-        let node = self.nodes.get_mut(&id);
-        match node.and_then(|member| member.waiting.remove(&reply.id())) {
+        let Some(node) = self.nodes.get_mut(&id) else {
+            return;
+        };
+        match node.waiting.remove(&reply.id()) {
             Some(Waiter::Service(context)) => S::on_reply(self, context, id, reply, at),
             Some(Waiter::Admin) => self.on_admin_reply(&reply),
             None => {}
         }
     }
 
-    /// Counts the log compactions and snapshot installs since the member's previous round.
+    /// Counts the log compactions and snapshot installs since the node's previous round.
     fn track_log_changes(&mut self, id: u64) {
         let Some(node) = self.nodes.get_mut(&id) else {
             return;
@@ -478,10 +489,11 @@ impl<'a, S: Service> World<'a, S> {
         let Some(status) = node.host.as_ref().and_then(|h| h.status(GROUP)) else {
             return;
         };
-        // `first_index` is 0 in the first round after a start, when there is nothing to compare with.
-        if node.first_index > 0 && status.first_index > node.first_index {
+        // In the first round after a start, there is no earlier index to compare with.
+        let is_first_round = node.first_index == 0;
+        if !is_first_round && status.first_index > node.first_index {
             // Compaction keeps the newest applied entries. If those are gone too, or if the log skips entries
-            // that the member had not applied by its previous round, a snapshot replaced the log.
+            // that the node had not applied by its previous round, a snapshot replaced the log.
             let has_no_applied_entries = status.first_index == status.applied + 1;
             let skips_unapplied_entries = status.first_index > node.applied + 1;
             let kind = if has_no_applied_entries || skips_unapplied_entries {
@@ -516,7 +528,7 @@ impl<'a, S: Service> World<'a, S> {
                 self.faults.add(Fault::MessageLate, 1);
             }
             let arrival_time = at + delay;
-            let last_arrival = self.last_delivery.entry(link).or_default();
+            let last_arrival = self.last_arrivals.entry(link).or_default();
             let reordered = arrival_time < *last_arrival;
             *last_arrival = arrival_time.max(*last_arrival);
             if reordered {
@@ -540,20 +552,21 @@ impl<'a, S: Service> World<'a, S> {
         }
     }
 
-    /// Queues a request in a member's inbox and registers `waiter` for its reply.
+    /// Queues a request in a node's inbox and registers `waiter` for its reply. `build_input` is given the
+    /// request's id.
     pub(crate) fn submit_request(
         &mut self,
-        node: u64,
+        id: u64,
         waiter: Waiter<S::RequestContext>,
-        input: impl FnOnce(u64) -> Input,
+        build_input: impl FnOnce(u64) -> Input,
     ) {
-        let id = self.next_request;
-        self.next_request += 1;
-        self.with_node(node, |member| {
-            member.waiting.insert(id, waiter);
-            member.inbox.push(input(id));
+        let request_id = self.next_request_id;
+        self.next_request_id += 1;
+        self.with_node(id, |node| {
+            node.waiting.insert(request_id, waiter);
+            node.inbox.push(build_input(request_id));
         });
-        self.wake(node);
+        self.wake(id);
     }
 
     pub(crate) fn propose_conf_change(&mut self, leader: u64, change: ConfChange) {
@@ -568,44 +581,30 @@ impl<'a, S: Service> World<'a, S> {
     pub fn running_nodes(&self) -> Vec<u64> {
         self.nodes
             .values()
-            .filter(|member| member.state == State::Up)
-            .map(|member| member.id)
+            .filter(|node| node.state == State::Up)
+            .map(|node| node.id)
             .collect()
     }
 
-    /// Returns the member that is leader in the highest term.
+    /// Returns the node that is leader in the highest term.
     pub fn leader(&self) -> Option<u64> {
         let leading = self
             .nodes
             .values()
-            .filter_map(|member| member.leader_term().map(|term| (term, member.id)));
+            .filter_map(|node| node.leader_term().map(|term| (term, node.id)));
         leading.max().map(|(_, id)| id)
     }
 
-    /// Describes the state of every member and partition, for a violation report.
-    pub(crate) fn describe_members(&self) -> String {
-        let lines = self.nodes.values().map(|node| {
+    /// Describes the state of every node and partition, for a violation report.
+    pub(crate) fn describe_nodes(&self) -> String {
+        let mut lines = Vec::new();
+        for node in self.nodes.values() {
             let status = node.host.as_ref().and_then(|host| host.status(GROUP));
-            let status = status.map_or_else(String::new, |status| {
-                let voters: Vec<u64> = status.membership.voters().collect();
-                format!(
-                    ", {:?} of term {} behind {:?}, log {}..={} committed {} applied {}, voters {voters:?} and {:?}",
-                    status.leader.role,
-                    status.leader.term,
-                    status.leader.leader,
-                    status.first_index,
-                    status.last_index,
-                    status.commit,
-                    status.applied,
-                    status.membership.outgoing,
-                )
-            });
-            format!("node {} is {:?}{status}", node.id, node.state)
-        });
-        lines
-            .chain([format!("cut: {:?}", self.partitions)])
-            .collect::<Vec<_>>()
-            .join("\n")
+            let details = status.as_ref().map(describe_status).unwrap_or_default();
+            lines.push(format!("node {} is {:?}{details}", node.id, node.state));
+        }
+        lines.push(format!("cut: {:?}", self.partitions));
+        lines.join("\n")
     }
 
     pub fn options(&self) -> &Options {
@@ -617,49 +616,48 @@ impl<'a, S: Service> World<'a, S> {
         self.enqueue(at, Event::Service(event));
     }
 
-    /// Sends a request to a member's host. `context` is handed back to the service with the reply.
-    pub fn send_request(&mut self, node: u64, context: S::RequestContext, input: impl FnOnce(u64) -> Input) {
-        self.submit_request(node, Waiter::Service(context), input);
+    /// Sends a request to a node's host. `context` is handed back to the service with the reply.
+    pub fn send_request(&mut self, id: u64, context: S::RequestContext, input: impl FnOnce(u64) -> Input) {
+        self.submit_request(id, Waiter::Service(context), input);
     }
 
-    /// Sends a member's host an input that has no reply.
-    pub fn send_input(&mut self, node: u64, input: Input) {
-        self.with_node(node, |member| member.inbox.push(input));
-        self.wake(node);
+    /// Sends a node's host an input that has no reply.
+    pub fn send_input(&mut self, id: u64, input: Input) {
+        self.with_node(id, |node| node.inbox.push(input));
+        self.wake(id);
     }
 
-    /// Opens another group on a member. Returns false if the member is not running or its host stopped as a
+    /// Opens another group on a node. Returns false if the node is not running or its host stopped as a
     /// result.
-    pub fn add_group(&mut self, node: u64, group: GroupConfig) -> bool {
-        let added = self.with_host(node, |host| host.add_group(group).map_err(|e| e.to_string()));
+    pub fn add_group(&mut self, id: u64, group: GroupConfig) -> bool {
+        let added = self.with_host(id, |host| host.add_group(group).map_err(|e| e.to_string()));
         added.is_some()
     }
 
-    /// Removes a group from a member. Returns false if the group has a leader and therefore stays, or if the
+    /// Removes a group from a node. Returns false if the group has a leader and therefore stays, or if the
     /// host has stopped.
-    pub fn remove_group(&mut self, node: u64, group: GroupId) -> bool {
-        let removed = self.with_host(node, |host| host.remove_group(group).map_err(|e| e.reason));
-        // The outer `None` is a stopped host, and the inner one a group that has a leader.
-        let Some(Some(replies)) = removed else {
+    pub fn remove_group(&mut self, id: u64, group: GroupId) -> bool {
+        let Some(removal) = self.with_host(id, |host| host.remove_group(group).map_err(|e| e.reason)) else {
+            return false;
+        };
+        let Some(replies) = removal else {
+            // The host has kept the group, because the group has a leader.
             return false;
         };
         let now = self.now;
         for reply in replies {
-            self.dispatch_reply(node, reply, now);
+            self.dispatch_reply(id, reply, now);
         }
         true
     }
 
-    /// Calls `action` on a member's host. Returns `None` if the member is not running or the host fails.
+    /// Calls `action` on a node's host. Returns `None` if the node is not running or the host fails.
     fn with_host<T>(
         &mut self,
         id: u64,
         action: impl FnOnce(&mut raft_host::Host<super::disk::SimFileSystem>) -> Result<T, String>,
     ) -> Option<T> {
-        let node = self
-            .nodes
-            .get_mut(&id)
-            .filter(|member| member.state == State::Up)?;
+        let node = self.nodes.get_mut(&id).filter(|node| node.state == State::Up)?;
         match node.with_host(action) {
             Ok(value) => Some(value),
             Err(reason) => {
@@ -669,70 +667,60 @@ impl<'a, S: Service> World<'a, S> {
         }
     }
 
-    /// Returns the status of `group` on a running member.
-    pub fn status(&self, node: u64, group: GroupId) -> Option<Status> {
-        let node = self.nodes.get(&node).filter(|member| member.state == State::Up)?;
-        node.host.as_ref()?.status(group)
+    /// Returns the status of `group` on a running node.
+    pub fn status(&self, id: u64, group: GroupId) -> Option<Status> {
+        self.running_node(id)?.host.as_ref()?.status(group)
     }
 
-    /// Returns the view of a member's state, if its process is running.
-    pub fn view(&self, node: u64) -> Option<&S::View> {
-        let node = self.nodes.get(&node).filter(|member| member.state == State::Up)?;
-        node.view.as_ref()
+    /// Returns the service's handle for inspecting a node's state, if the node's process is running.
+    pub fn view(&self, id: u64) -> Option<&S::View> {
+        self.running_node(id)?.view.as_ref()
     }
 
     /// Like [`World::view`], but mutable and together with the service.
-    pub fn view_mut(&mut self, node: u64) -> Option<(&mut S::View, &mut S)> {
-        let node = self
-            .nodes
-            .get_mut(&node)
-            .filter(|member| member.state == State::Up)?;
+    pub fn view_mut(&mut self, id: u64) -> Option<(&mut S::View, &mut S)> {
+        let node = self.nodes.get_mut(&id).filter(|node| node.state == State::Up)?;
         Some((node.view.as_mut()?, &mut self.service))
     }
 
-    /// Returns the generation of a member's process, which changes on every start and stop.
-    pub fn generation(&self, node: u64) -> u64 {
-        self.nodes.get(&node).map_or(0, |member| member.generation)
+    /// Returns the generation of a node's process, which changes on every start and stop.
+    pub fn generation(&self, id: u64) -> u64 {
+        self.nodes.get(&id).map_or(0, |node| node.generation)
     }
 
-    /// Returns the earliest time at which a member can run again. It may be paused or waiting for its disk.
-    pub fn free_at(&self, node: u64) -> u64 {
+    /// Returns the earliest time at which a node can run again. It may be paused or waiting for its disk.
+    pub fn free_at(&self, id: u64) -> u64 {
         let busy = self
             .nodes
-            .get(&node)
-            .map(|member| member.busy_until.max(member.paused_until));
+            .get(&id)
+            .map(|node| node.busy_until.max(node.paused_until));
         busy.unwrap_or(0).max(self.now)
     }
 
-    /// Returns the simulation time, in microseconds, that passes while a member's clock advances by 100 ms.
-    pub fn tick_us(&self, node: u64) -> u64 {
-        self.nodes
-            .get(&node)
-            .map_or(NOMINAL_TICK_US, |member| member.tick_us)
+    /// Returns the simulation time, in microseconds, that passes while a node's clock advances by 100 ms.
+    pub fn tick_us(&self, id: u64) -> u64 {
+        self.nodes.get(&id).map_or(NOMINAL_TICK_US, |node| node.tick_us)
     }
 
-    /// Pauses a member's process for `duration_us` microseconds.
-    pub fn pause(&mut self, node: u64, duration_us: u64) {
+    /// Pauses a node's process for `duration_us` microseconds.
+    pub fn pause(&mut self, id: u64, duration_us: u64) {
         self.faults.add(Fault::Paused, 1);
         let until = self.now + duration_us;
-        self.with_node(node, |member| {
-            member.paused_until = until.max(member.paused_until)
-        });
-        self.wake(node);
+        self.with_node(id, |node| node.paused_until = until.max(node.paused_until));
+        self.wake(id);
     }
 
-    /// Returns the leader of [`GROUP`] according to a member.
-    pub fn leader_of(&self, node: u64) -> Option<LeaderInfo> {
-        self.leader_in(node, GROUP)
+    /// Returns the leader of [`GROUP`] according to a node.
+    pub fn leader_of(&self, id: u64) -> Option<LeaderInfo> {
+        self.leader_in(id, GROUP)
     }
 
-    /// Returns the leader of `group` according to a member.
-    pub fn leader_in(&self, node: u64, group: GroupId) -> Option<LeaderInfo> {
-        let node = self.nodes.get(&node).filter(|member| member.state == State::Up)?;
-        node.host.as_ref()?.leader(group)
+    /// Returns the leader of `group` according to a node.
+    pub fn leader_in(&self, id: u64, group: GroupId) -> Option<LeaderInfo> {
+        self.running_node(id)?.host.as_ref()?.leader(group)
     }
 
-    /// Returns the member that was observed as leader in `term`, if any.
+    /// Returns the node that was observed as leader in `term`, if any.
     pub fn leader_of_term(&self, term: u64) -> Option<u64> {
         self.leaders.get(&(GROUP, term)).copied()
     }
@@ -745,10 +733,14 @@ impl<'a, S: Service> World<'a, S> {
             .any(|blocked_links| blocked_links.contains(&(from, to)))
     }
 
-    /// Simulates a service-level message between two members that is sent at time `at`. Returns its arrival
+    /// Simulates a service-level message between two nodes that is sent at time `at`. Returns its arrival
     /// time, or `None` if it is lost.
     pub fn simulate_delivery(&mut self, from: u64, to: u64, at: u64) -> Option<u64> {
-        if !self.connected(from, to) || (!self.healed && self.rng.chance(self.options.loss_per_mille)) {
+        if !self.connected(from, to) {
+            return None;
+        }
+        let is_lost = !self.healed && self.rng.chance(self.options.loss_per_mille);
+        if is_lost {
             return None;
         }
         Some(at + MIN_DELAY_US + self.rng.below(self.options.delay_us))
@@ -756,13 +748,29 @@ impl<'a, S: Service> World<'a, S> {
 
     /// Returns whether a node belongs to the group, according to the membership that the administrator last
     /// read.
-    pub fn is_member(&self, node: u64) -> bool {
+    pub fn is_member(&self, id: u64) -> bool {
         // A membership holds an empty address for a node whose address it was never given.
-        self.members().get(node).is_some_and(|m| !m.address.is_empty())
+        self.membership().get(id).is_some_and(|m| !m.address.is_empty())
     }
 
     /// Returns whether a node is a learner, according to the membership that the administrator last read.
-    pub fn is_learner(&self, node: u64) -> bool {
-        self.members().get(node).is_some_and(|m| m.learner)
+    pub fn is_learner(&self, id: u64) -> bool {
+        self.membership().get(id).is_some_and(|m| m.learner)
     }
+}
+
+/// Formats a Raft status as the continuation of a node's line in a violation report.
+fn describe_status(status: &Status) -> String {
+    let voters: Vec<u64> = status.membership.voters().collect();
+    format!(
+        ", {:?} of term {} behind {:?}, log {}..={} committed {} applied {}, voters {voters:?} and {:?}",
+        status.leader.role,
+        status.leader.term,
+        status.leader.leader,
+        status.first_index,
+        status.last_index,
+        status.commit,
+        status.applied,
+        status.membership.outgoing,
+    )
 }

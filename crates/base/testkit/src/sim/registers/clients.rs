@@ -1,7 +1,8 @@
-//! Simulated clients. Each runs one operation at a time against a random member, and the results are recorded
-//! as a history.
+//! Simulated clients. Each runs one operation at a time against a random node, and the results are recorded
+//! as a history, which is later checked for linearizability.
 //!
-//! Every operation has a unique number. Times are in simulated microseconds.
+//! Every operation has a unique number, which events and commands carry in their field `op`. Times are in
+//! simulated microseconds, and an argument `at` is the time at which the client gets its reply.
 
 use std::collections::BTreeSet;
 
@@ -19,16 +20,16 @@ use crate::sim::world::{MS, World};
 /// How long a client waits for a reply. After that, the operation's outcome is unknown and the client moves
 /// on.
 const REQUEST_TIMEOUT_US: u64 = 3_500 * MS;
-/// Number of registers in use at a time. The set changes every few seconds, because an operation with an
-/// unknown outcome may take effect at any later time and would otherwise slow down the linearizability search
-/// for the rest of the run.
+/// Number of registers in use at a time.
 const ACTIVE_KEYS: u64 = 3;
-/// How long one set of registers stays in use.
+/// How long one set of registers stays in use. An operation with an unknown outcome may take effect at any
+/// later time, which slows down the linearizability search for its register. Moving on to new registers
+/// limits that cost.
 const KEY_EPOCH_US: u64 = 4_000 * MS;
 /// The extra time that a client waits after an operation that did not succeed.
 const FAILURE_PAUSE_US: u64 = 50 * MS;
 /// The time that a client waits before it tries again when no node is running.
-const NO_MEMBER_PAUSE_US: u64 = 100 * MS;
+const NO_NODE_PAUSE_US: u64 = 100 * MS;
 /// The time that a read takes when it does not consult the leader.
 const STALE_READ_US: u64 = 50;
 
@@ -53,12 +54,13 @@ pub(crate) struct Clients {
     rng: SimRng,
     /// The operation in flight of each client.
     in_flight: Vec<Option<InFlightOp>>,
-    next_op: u64,
+    next_op_number: u64,
     /// The last value that any client tried to write to each active key. It is used as the expected value, so
     /// that compare-and-sets often succeed.
     last_written: Vec<u64>,
+    /// The history.
     pub(crate) records: Vec<Record>,
-    /// Operations that were rejected with a guarantee that they will never be applied.
+    /// The numbers of the operations that were rejected with a guarantee that they will never be applied.
     rejected: BTreeSet<u64>,
     pub(crate) successes: u64,
     is_quiescing: bool,
@@ -69,7 +71,7 @@ impl Clients {
         Clients {
             rng,
             in_flight: vec![None; options.clients as usize],
-            next_op: 1,
+            next_op_number: 1,
             last_written: vec![0; ACTIVE_KEYS as usize],
             records: Vec::new(),
             rejected: BTreeSet::new(),
@@ -78,15 +80,15 @@ impl Clients {
         }
     }
 
-    /// Removes the client's operation number `op`. Returns `None` if it has already completed or timed out.
-    fn take_in_flight(&mut self, client: u32, op: u64) -> Option<InFlightOp> {
+    /// Removes the client's operation. Returns `None` if it has already completed or timed out.
+    fn take_in_flight(&mut self, client: u32, op_number: u64) -> Option<InFlightOp> {
         let slot = self.in_flight.get_mut(client as usize)?;
-        let is_same_op = slot.is_some_and(|in_flight| in_flight.number == op);
+        let is_same_op = slot.is_some_and(|in_flight| in_flight.number == op_number);
         if is_same_op { slot.take() } else { None }
     }
 
     fn is_idle(&self, client: u32) -> bool {
-        self.in_flight.get(client as usize).is_some_and(Option::is_none)
+        matches!(self.in_flight.get(client as usize), Some(None))
     }
 
     /// Chooses a random register and a random request. A write stores the operation's unique number.
@@ -96,8 +98,8 @@ impl Clients {
         let key_offset = self.rng.below(ACTIVE_KEYS);
         let key = epoch * ACTIVE_KEYS + key_offset;
 
-        let number = self.next_op;
-        self.next_op += 1;
+        let number = self.next_op_number;
+        self.next_op_number += 1;
 
         // 40 % are puts, 40 % reads and 20 % compare-and-sets.
         let request = match self.rng.below(10) {
@@ -145,7 +147,10 @@ impl Clients {
     fn record_unknown_outcome(&mut self, client: u32, in_flight: InFlightOp) -> bool {
         let op = match in_flight.request {
             OpRequest::Put(value) => Op::Put(value),
-            OpRequest::Cas { old, new } => Op::Cas(old, new, None),
+            OpRequest::Cas { old, new } => {
+                let unknown_result = None;
+                Op::Cas(old, new, unknown_result)
+            }
             OpRequest::Get => return false,
         };
         self.records.push(Record {
@@ -166,18 +171,15 @@ impl World<'_, Registers> {
         }
 
         let leader = self.leader();
-        let Some(node) = self.choose_member(leader) else {
-            self.schedule(self.now + NO_MEMBER_PAUSE_US, Event::StartOperation { client });
+        let Some(node) = self.choose_node(leader) else {
+            self.schedule(self.now + NO_NODE_PAUSE_US, Event::StartOperation { client });
             return;
         };
 
         let operation = self.service.clients.choose_operation(self.now);
-        let InFlightOp {
-            number: op,
-            key,
-            request,
-            ..
-        } = operation;
+        let op = operation.number;
+        let key = operation.key;
+        let request = operation.request;
         if let Some(slot) = self.service.clients.in_flight.get_mut(client as usize) {
             *slot = Some(operation);
         }
@@ -207,7 +209,7 @@ impl World<'_, Registers> {
     }
 
     /// Chooses the leader in half of the cases, and otherwise any running node.
-    fn choose_member(&mut self, leader: Option<u64>) -> Option<u64> {
+    fn choose_node(&mut self, leader: Option<u64>) -> Option<u64> {
         let running_nodes = self.running_nodes();
         let rng = &mut self.service.clients.rng;
         let leader_per_mille = 500;
@@ -218,9 +220,10 @@ impl World<'_, Registers> {
         }
     }
 
-    /// Completes a read with the register's current value on `node`.
-    fn finish_read(&mut self, client: u32, op: u64, node: u64, at: u64) {
-        let Some(in_flight) = self.service.clients.take_in_flight(client, op) else {
+    /// Completes a read with the register's current value on `node`. If the node cannot be read, the
+    /// operation is left out of the history.
+    fn finish_read(&mut self, client: u32, op_number: u64, node: u64, at: u64) {
+        let Some(in_flight) = self.service.clients.take_in_flight(client, op_number) else {
             return;
         };
         if let Some(view) = self.view(node)
@@ -249,44 +252,48 @@ impl World<'_, Registers> {
         self.schedule(at + pause, Event::StartOperation { client });
     }
 
-    pub(crate) fn on_client_reply(&mut self, client: u32, op: u64, node: u64, reply: Reply, at: u64) {
+    pub(crate) fn on_client_reply(&mut self, client: u32, op_number: u64, node: u64, reply: Reply, at: u64) {
         match reply {
             // The read index has been confirmed, so the member's local state may be read.
-            Reply::Read(_, Ok(_)) => self.finish_read(client, op, node, at),
+            Reply::Read(_, Ok(_)) => self.finish_read(client, op_number, node, at),
             Reply::Proposed(_, Ok(applied)) => {
-                let Some(in_flight) = self.service.clients.take_in_flight(client, op) else {
+                let Some(in_flight) = self.service.clients.take_in_flight(client, op_number) else {
                     return;
                 };
                 // The response is one byte, which is 1 if the command took effect.
-                let exchanged = applied.response.first().map(|byte| *byte == 1);
+                let took_effect = applied.response.first().map(|byte| *byte == 1);
                 let observed = match in_flight.request {
                     OpRequest::Put(value) => Op::Put(value),
-                    OpRequest::Cas { old, new } => Op::Cas(old, new, exchanged),
+                    OpRequest::Cas { old, new } => Op::Cas(old, new, took_effect),
+                    // A read is never proposed.
                     OpRequest::Get => return,
                 };
                 self.record_success(client, in_flight, observed, at);
                 self.schedule_next_operation(client, at);
             }
+            // The proposal may or may not be applied.
             Reply::Proposed(_, Err(ProposeError::Unknown | ProposeError::Stopped)) => {
-                self.on_unknown_outcome(client, op);
+                self.on_unknown_outcome(client, op_number);
             }
             // Every other error promises that the proposal is never applied.
             Reply::Proposed(_, Err(_)) => {
-                self.service.clients.rejected.insert(op);
-                self.service.clients.take_in_flight(client, op);
-                self.schedule_next_operation(client, at + FAILURE_PAUSE_US);
+                self.service.clients.rejected.insert(op_number);
+                self.abandon_operation(client, op_number, at);
             }
             // A failed read has no effect, so it is not recorded.
-            _ => {
-                self.service.clients.take_in_flight(client, op);
-                self.schedule_next_operation(client, at + FAILURE_PAUSE_US);
-            }
+            _ => self.abandon_operation(client, op_number, at),
         }
     }
 
+    /// Ends an operation that has certainly had no effect, without recording it in the history.
+    fn abandon_operation(&mut self, client: u32, op_number: u64, at: u64) {
+        self.service.clients.take_in_flight(client, op_number);
+        self.schedule_next_operation(client, at + FAILURE_PAUSE_US);
+    }
+
     /// Handles an operation whose outcome is unknown, because the member stopped or could not determine it.
-    pub(crate) fn on_unknown_outcome(&mut self, client: u32, op: u64) {
-        let Some(in_flight) = self.service.clients.take_in_flight(client, op) else {
+    pub(crate) fn on_unknown_outcome(&mut self, client: u32, op_number: u64) {
+        let Some(in_flight) = self.service.clients.take_in_flight(client, op_number) else {
             return;
         };
         let is_recorded = self.service.clients.record_unknown_outcome(client, in_flight);
@@ -296,8 +303,8 @@ impl World<'_, Registers> {
         self.schedule_next_operation(client, self.now + FAILURE_PAUSE_US);
     }
 
-    pub(crate) fn on_client_timeout(&mut self, client: u32, op: u64) {
-        self.on_unknown_outcome(client, op);
+    pub(crate) fn on_client_timeout(&mut self, client: u32, op_number: u64) {
+        self.on_unknown_outcome(client, op_number);
     }
 
     /// Checks that no member applied an operation that was definitively rejected.

@@ -16,6 +16,12 @@ use crate::sim::journal::SharedJournal;
 const KIND_PUT: u64 = 0;
 const KIND_CAS: u64 = 1;
 
+/// The arbitrary checksums with which the journal records entries that have no command.
+const NOOP_CHECKSUM: u32 = 1;
+const MEMBERSHIP_CHECKSUM: u32 = 2;
+
+const FNV_PRIME: u64 = 0x0100_0000_01B3;
+
 /// A register command. `op` is the operation's unique number, which is used to detect a command that is
 /// applied twice.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -48,7 +54,7 @@ impl Command {
         }
         Ok(match numbers {
             [KIND_PUT, op, key, value, _] => Command::Put { op, key, value },
-            [_, op, key, old, new] => Command::Cas { op, key, old, new },
+            [_kind_cas, op, key, old, new] => Command::Cas { op, key, old, new },
         })
     }
 
@@ -69,13 +75,11 @@ pub(super) struct View {
 
 impl super::RegisterReader for View {
     fn get(&self, key: u64) -> Result<Option<u64>, String> {
-        let value = self.engine.get(&self.registers, &key.to_be_bytes());
-        let value = value.map_err(|e| e.to_string())?;
-        Ok(value.and_then(|mut v| v.try_get_u64().ok()))
+        read_u64(&self.engine, &self.registers, &key.to_be_bytes()).map_err(|e| e.to_string())
     }
 
     fn digest(&self) -> Result<u64, String> {
-        digest(self).map_err(|e| e.to_string())
+        checksum_registers(self).map_err(|e| e.to_string())
     }
 }
 
@@ -83,12 +87,15 @@ pub(crate) struct RegisterMachine {
     node: u64,
     engine: Engine,
     registers: Keyspace,
+    /// Holds `applied` and `checksum`.
     meta: Keyspace,
+    /// The index of the last log entry that was applied.
     applied: u64,
     /// Rolling checksum of all applied commands and their results.
     checksum: u64,
     journal: SharedJournal,
-    /// Planted bug: commands whose log index is a multiple of this number have no effect on this node.
+    /// A deliberate bug that the simulator must detect: commands whose log index is a multiple of this number
+    /// have no effect on this node.
     lose_every: Option<u64>,
 }
 
@@ -119,44 +126,73 @@ impl RegisterMachine {
             journal,
             lose_every,
         };
-        machine.load()?;
+        machine.load_progress()?;
         Ok((machine, view))
     }
 
     /// Reads the applied index and the checksum from the engine. Both are 0 in an empty engine.
-    fn load(&mut self) -> Result<(), EngineError> {
-        let read_u64 = |key| -> Result<u64, EngineError> {
-            let stored = self.engine.get(&self.meta, key)?;
-            Ok(stored.and_then(|mut bytes| bytes.try_get_u64().ok()).unwrap_or(0))
-        };
-        let applied = read_u64(APPLIED_KEY)?;
-        let checksum = read_u64(CHECKSUM_KEY)?;
+    fn load_progress(&mut self) -> Result<(), EngineError> {
+        let applied = read_u64(&self.engine, &self.meta, APPLIED_KEY)?.unwrap_or(0);
+        let checksum = read_u64(&self.engine, &self.meta, CHECKSUM_KEY)?.unwrap_or(0);
         self.applied = applied;
         self.checksum = checksum;
         Ok(())
     }
 
-    /// Executes `command` against the stored registers and the batch's `pending` writes, and returns whether
-    /// it took effect.
-    fn execute(&self, command: Command, pending: &mut BTreeMap<u64, u64>) -> Result<bool, EngineError> {
+    /// Executes `command` and returns whether it took effect. `batch_writes` holds the registers that the
+    /// current batch of entries has changed but not stored yet.
+    fn execute(&self, command: Command, batch_writes: &mut BTreeMap<u64, u64>) -> Result<bool, EngineError> {
         let key = match command {
             Command::Put { key, .. } | Command::Cas { key, .. } => key,
         };
-        let current = match pending.get(&key) {
+        let current = match batch_writes.get(&key) {
             Some(value) => Some(*value),
-            None => {
-                let value = self.engine.get(&self.registers, &key.to_be_bytes())?;
-                value.and_then(|mut v| v.try_get_u64().ok())
-            }
+            None => read_u64(&self.engine, &self.registers, &key.to_be_bytes())?,
         };
         let (succeeded, value) = match command {
             Command::Put { value, .. } => (true, value),
             Command::Cas { old, new, .. } => (current == Some(old), new),
         };
         if succeeded {
-            pending.insert(key, value);
+            batch_writes.insert(key, value);
         }
         Ok(succeeded)
+    }
+
+    /// Executes the command of log entry `index`, and adds it to the checksum. Returns whether the client is
+    /// told that it took effect.
+    fn apply_command(
+        &mut self,
+        index: u64,
+        command: Command,
+        batch_writes: &mut BTreeMap<u64, u64>,
+    ) -> Result<bool, EngineError> {
+        let is_lost = self.lose_every.is_some_and(|n| index.is_multiple_of(n));
+        // A lost command is reported as successful without being executed.
+        let succeeded = if is_lost {
+            true
+        } else {
+            self.execute(command, batch_writes)?
+        };
+        let effect = [index, command.op(), u64::from(succeeded), u64::from(is_lost)];
+        self.checksum = mix(self.checksum, &effect);
+        Ok(succeeded)
+    }
+
+    /// Stores the changed registers, the applied index and the checksum in one atomic write.
+    fn store(&self, batch_writes: BTreeMap<u64, u64>) -> Result<(), MachineError> {
+        let mut batch = Batch::new();
+        for (key, value) in batch_writes {
+            batch.put(
+                &self.registers,
+                key.to_be_bytes().to_vec(),
+                value.to_be_bytes().to_vec(),
+            );
+        }
+        batch.put(&self.meta, APPLIED_KEY, self.applied.to_be_bytes().to_vec());
+        batch.put(&self.meta, CHECKSUM_KEY, self.checksum.to_be_bytes().to_vec());
+        self.engine.write(batch)?;
+        Ok(())
     }
 }
 
@@ -168,14 +204,13 @@ impl StateMachine for RegisterMachine {
     fn apply(&mut self, entries: &[Committed<'_>]) -> Result<Vec<Bytes>, MachineError> {
         let shared_journal = self.journal.clone();
         let mut journal = shared_journal.lock();
-        let mut pending = BTreeMap::new();
+        let mut batch_writes = BTreeMap::new();
         let mut responses = Vec::new();
         for entry in entries {
-            // Entries without a command get an arbitrary fixed checksum.
             let payload_checksum = match entry.payload {
                 Payload::Command(bytes) => crc32fast::hash(bytes),
-                Payload::Noop => 1,
-                Payload::Membership(_) => 2,
+                Payload::Noop => NOOP_CHECKSUM,
+                Payload::Membership(_) => MEMBERSHIP_CHECKSUM,
             };
             journal.record_entry(self.node, entry.index, entry.term, payload_checksum);
 
@@ -183,22 +218,7 @@ impl StateMachine for RegisterMachine {
             if let Payload::Command(bytes) = entry.payload {
                 let command = Command::decode(bytes)?;
                 journal.record_op(self.node, command.op(), entry.index);
-                let is_lost = self.lose_every.is_some_and(|n| entry.index.is_multiple_of(n));
-                // With the planted bug, the command is reported as successful without being executed.
-                let succeeded = if is_lost {
-                    true
-                } else {
-                    self.execute(command, &mut pending)?
-                };
-                self.checksum = mix(
-                    self.checksum,
-                    &[
-                        entry.index,
-                        command.op(),
-                        u64::from(succeeded),
-                        u64::from(is_lost),
-                    ],
-                );
+                let succeeded = self.apply_command(entry.index, command, &mut batch_writes)?;
                 response = Bytes::copy_from_slice(&[u8::from(succeeded)]);
             }
             journal.record_state(self.node, entry.index, self.checksum);
@@ -206,18 +226,7 @@ impl StateMachine for RegisterMachine {
             responses.push(response);
         }
 
-        // The registers and the applied index change in one atomic write.
-        let mut batch = Batch::new();
-        for (key, value) in pending {
-            batch.put(
-                &self.registers,
-                key.to_be_bytes().to_vec(),
-                value.to_be_bytes().to_vec(),
-            );
-        }
-        batch.put(&self.meta, APPLIED_KEY, self.applied.to_be_bytes().to_vec());
-        batch.put(&self.meta, CHECKSUM_KEY, self.checksum.to_be_bytes().to_vec());
-        self.engine.write(batch)?;
+        self.store(batch_writes)?;
         Ok(responses)
     }
 
@@ -228,23 +237,23 @@ impl StateMachine for RegisterMachine {
 
     fn snapshot(&mut self) -> Result<Box<dyn SnapshotSource>, MachineError> {
         let keyspaces = [self.registers.clone(), self.meta.clone()];
-        Ok(Box::new(Source {
+        Ok(Box::new(SnapshotExport {
             export: self.engine.snapshot()?.export(&keyspaces),
         }))
     }
 
     fn receive(&mut self) -> Result<Box<dyn SnapshotSink>, MachineError> {
         let import = self.engine.import(&[self.registers.clone(), self.meta.clone()])?;
-        Ok(Box::new(Sink { import }))
+        Ok(Box::new(SnapshotImport { import }))
     }
 
     fn restore(&mut self, index: u64, sink: Box<dyn SnapshotSink>) -> Result<(), MachineError> {
         let sink: Box<dyn Any> = sink;
         let sink = sink
-            .downcast::<Sink>()
+            .downcast::<SnapshotImport>()
             .map_err(|_| "the sink is not of this machine")?;
         sink.import.finish()?;
-        self.load()?;
+        self.load_progress()?;
 
         // A new group's log starts after index 1, while its empty state machine reports index 0. A snapshot
         // at index 1 therefore holds an applied index of 0.
@@ -260,49 +269,56 @@ impl StateMachine for RegisterMachine {
     }
 }
 
-struct Sink {
+struct SnapshotImport {
     import: Import,
 }
 
-impl SnapshotSink for Sink {
+impl SnapshotSink for SnapshotImport {
     fn feed(&mut self, data: &[u8]) -> Result<(), MachineError> {
         Ok(self.import.feed(data)?)
     }
 }
 
-struct Source {
+struct SnapshotExport {
     export: Export,
 }
 
-impl SnapshotSource for Source {
+impl SnapshotSource for SnapshotExport {
     fn next_chunk(&mut self, max: usize) -> Result<Option<Bytes>, MachineError> {
         Ok(self.export.next_chunk(max)?)
     }
 }
 
-/// Folds `numbers` into a rolling checksum. The multiplier is the 64-bit FNV prime.
-fn mix(state: u64, numbers: &[u64]) -> u64 {
-    numbers.iter().fold(state, |s, n| {
-        (s ^ n).wrapping_mul(0x0100_0000_01B3).rotate_left(23) ^ 0x9E37
-    })
+/// Reads a big-endian number. Returns `None` if the key is missing or its value is too short.
+fn read_u64(engine: &Engine, keyspace: &Keyspace, key: &[u8]) -> Result<Option<u64>, EngineError> {
+    let stored = engine.get(keyspace, key)?;
+    Ok(stored.and_then(|mut bytes| bytes.try_get_u64().ok()))
+}
+
+/// Folds `numbers` into a rolling checksum. The rotation and the final constant only scramble the bits.
+fn mix(mut checksum: u64, numbers: &[u64]) -> u64 {
+    for number in numbers {
+        checksum = (checksum ^ number).wrapping_mul(FNV_PRIME).rotate_left(23) ^ 0x9E37;
+    }
+    checksum
 }
 
 /// Returns a checksum of all registers in `view`, for comparing members.
-fn digest(view: &View) -> Result<u64, EngineError> {
+fn checksum_registers(view: &View) -> Result<u64, EngineError> {
     let range = view
         .engine
         .snapshot()?
         .range(&view.registers, (Bound::Unbounded, Bound::Unbounded))?;
-    let mut state = 0;
+    let mut checksum = 0;
     for pair in range {
         let (key, value) = pair?;
-        state = mix(
-            state,
+        checksum = mix(
+            checksum,
             &[
                 u64::from(crc32fast::hash(&key)),
                 u64::from(crc32fast::hash(&value)),
             ],
         );
     }
-    Ok(state)
+    Ok(checksum)
 }
