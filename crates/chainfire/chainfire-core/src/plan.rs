@@ -1,6 +1,8 @@
 //! Executes range reads in two steps. Planning uses the in-memory index under the store's lock. Fetching then
 //! reads values and past versions from storage without the lock.
 //!
+//! A [`Version`] is the metadata of one write to a key: its revisions, its lease and the key's write count.
+//!
 //! Branches on `planted::is` are deliberate bugs that verify the tests. Only test builds can take them.
 
 use std::ops::ControlFlow;
@@ -43,7 +45,7 @@ impl RangePlan {
     ) -> RangePlan {
         let mut selector = Selector::new(range);
         for (key, version) in keys {
-            selector.offer(key, version);
+            selector.count_and_collect(key, version);
         }
         RangePlan {
             store_revision,
@@ -82,7 +84,7 @@ impl RangePlan {
                 let mut selector = Selector::new(&self.range);
                 let is_readable =
                     storage.versions_at(&self.range.keys, read_revision, &mut |key, version| {
-                        selector.offer(key, version);
+                        selector.count_and_collect(key, version);
                         ControlFlow::Continue(())
                     })?;
                 if !is_readable {
@@ -103,19 +105,53 @@ pub struct Page {
     selection: PageSelection,
 }
 
+/// The keys of a page, without their values.
+#[derive(Debug, Clone)]
+struct PageEntries {
+    entries: Vec<(Bytes, Version)>,
+    /// Whether the range has more keys after `entries`.
+    more: bool,
+}
+
 #[derive(Debug, Clone)]
 enum PageSelection {
-    Current {
-        entries: Vec<(Bytes, Version)>,
-        /// Whether the range has more keys after `entries`.
-        more: bool,
-    },
-    /// Up to `limit` keys of the range, at the past revision `revision`.
+    /// A page at the current revision, already selected from the index.
+    Current(PageEntries),
+    /// Up to `limit` keys of the range at a past revision, which only storage can resolve.
     Past {
         keys: KeyRange,
         revision: i64,
         limit: usize,
     },
+}
+
+impl PageSelection {
+    /// Returns the page's keys, or `None` if its past revision has been compacted.
+    fn resolve<S: RevisionReader>(self, storage: &S) -> Result<Option<PageEntries>, S::Error> {
+        match self {
+            PageSelection::Current(selected) => Ok(Some(selected)),
+            PageSelection::Past {
+                keys,
+                revision,
+                limit,
+            } => {
+                let mut entries = Vec::new();
+                let mut more = false;
+                let is_readable = storage.versions_at(&keys, revision, &mut |key, version| {
+                    if entries.len() == limit {
+                        more = true;
+                        return ControlFlow::Break(());
+                    }
+                    entries.push((key.clone(), version));
+                    ControlFlow::Continue(())
+                })?;
+                if !is_readable {
+                    return Ok(None);
+                }
+                Ok(Some(PageEntries { entries, more }))
+            }
+        }
+    }
 }
 
 impl Page {
@@ -132,7 +168,7 @@ impl Page {
         let more = keys.next().is_some();
         Page {
             store_revision,
-            selection: PageSelection::Current { entries, more },
+            selection: PageSelection::Current(PageEntries { entries, more }),
         }
     }
 
@@ -156,38 +192,16 @@ impl Page {
         keys_only: bool,
         max_bytes: usize,
     ) -> Result<Option<(Vec<KeyValue>, bool)>, S::Error> {
-        // Select the versions.
-        let (entries, more) = match self.selection {
-            PageSelection::Current { entries, more } => (entries, more),
-            PageSelection::Past {
-                keys,
-                revision: read_revision,
-                limit,
-            } => {
-                let mut entries = Vec::new();
-                let mut more = false;
-                let is_readable = storage.versions_at(&keys, read_revision, &mut |key, version| {
-                    if entries.len() == limit {
-                        more = true;
-                        return ControlFlow::Break(());
-                    }
-                    entries.push((key.clone(), version));
-                    ControlFlow::Continue(())
-                })?;
-                if !is_readable {
-                    return Ok(None);
-                }
-                (entries, more)
-            }
+        let Some(PageEntries { entries, mut more }) = self.selection.resolve(storage)? else {
+            return Ok(None);
         };
 
-        // Fetch their values, up to the size limit.
         let mut kvs = Vec::new();
         let mut fetched_bytes = 0;
         for (key, version) in entries {
             if fetched_bytes >= max_bytes {
-                let is_cut_short = true;
-                return Ok(Some((kvs, is_cut_short)));
+                more = true;
+                break;
             }
             let value = if keys_only {
                 Bytes::new()
@@ -215,14 +229,16 @@ struct Selector<'a> {
 
 impl<'a> Selector<'a> {
     fn new(range: &'a Range) -> Selector<'a> {
-        // Sorting and filtering need every entry. Otherwise one entry beyond the limit is enough to tell
-        // whether the response has `more`. A request with a sort target but no sort order is sorted too, but
-        // as in etcd, only the entries collected here take part.
         let max_entries = if range.count_only {
             0
         } else if range.sort_order != SortOrder::None || is_filtered(range) {
+            // Sorting and filtering need every entry.
             usize::MAX
         } else {
+            // One entry beyond the limit is enough to tell whether the response has `more`.
+            //
+            // A request that has a sort target but no sort order also takes this branch. As in etcd, it is
+            // then sorted among these first entries only.
             effective_limit(range).saturating_add(1)
         };
         Selector {
@@ -234,7 +250,7 @@ impl<'a> Selector<'a> {
     }
 
     /// Counts a key, and collects it if it passes the filters and there is room.
-    fn offer(&mut self, key: &Bytes, version: Version) {
+    fn count_and_collect(&mut self, key: &Bytes, version: Version) {
         self.count += 1;
         if self.entries.len() < self.max_entries && matches_filters(self.range, &version) {
             self.entries.push((key.clone(), version));
@@ -261,7 +277,7 @@ fn build_outcome<S: RevisionReader>(
     // Sorting by value needs every value, so in that case the limit applies only after fetching.
     let sorts_by_value = range.sort_target == SortTarget::Value;
     let more = entries.len() > limit;
-    sort_entries(range, &mut entries);
+    sort_by_key_or_metadata(range, &mut entries);
     if !sorts_by_value {
         entries.truncate(limit);
     }
@@ -281,11 +297,7 @@ fn build_outcome<S: RevisionReader>(
     }
 
     if sorts_by_value {
-        if is_descending(range) {
-            kvs.sort_by(|a, b| b.value.cmp(&a.value));
-        } else {
-            kvs.sort_by(|a, b| a.value.cmp(&b.value));
-        }
+        sort_by_value(range, &mut kvs);
         kvs.truncate(limit);
     }
     if range.keys_only {
@@ -350,29 +362,36 @@ fn is_descending(range: &Range) -> bool {
     match range.sort_order {
         SortOrder::Ascend => false,
         SortOrder::Descend => true,
-        SortOrder::None => planted::is(Bug::SortDescends) && range.sort_target != SortTarget::Key,
+        SortOrder::None if planted::is(Bug::SortDescends) => range.sort_target != SortTarget::Key,
+        SortOrder::None => false,
     }
 }
 
 /// Sorts `entries`, which arrive in ascending key order, by the request's sort target. Does nothing if the
 /// target is the value, because values have not been fetched yet.
-fn sort_entries(range: &Range, entries: &mut [(Bytes, Version)]) {
-    let sort_field: fn(&Version) -> i64 = match range.sort_target {
-        SortTarget::Version => |version: &Version| version.version,
-        SortTarget::Create => |version: &Version| version.create_revision,
-        SortTarget::Mod => |version: &Version| version.revision.main,
-        SortTarget::Key => {
-            if is_descending(range) {
-                entries.reverse();
-            }
-            return;
-        }
-        SortTarget::Value => return,
-    };
+fn sort_by_key_or_metadata(range: &Range, entries: &mut [(Bytes, Version)]) {
+    match range.sort_target {
+        SortTarget::Key if is_descending(range) => entries.reverse(),
+        SortTarget::Key | SortTarget::Value => {}
+        SortTarget::Version => sort_by_field(range, entries, |metadata| metadata.version),
+        SortTarget::Create => sort_by_field(range, entries, |metadata| metadata.create_revision),
+        SortTarget::Mod => sort_by_field(range, entries, |metadata| metadata.revision.main),
+    }
+}
+
+fn sort_by_field(range: &Range, entries: &mut [(Bytes, Version)], field: fn(&Version) -> i64) {
     if is_descending(range) {
-        entries.sort_by_key(|(_, version)| std::cmp::Reverse(sort_field(version)));
+        entries.sort_by_key(|(_, version)| std::cmp::Reverse(field(version)));
     } else {
-        entries.sort_by_key(|(_, version)| sort_field(version));
+        entries.sort_by_key(|(_, version)| field(version));
+    }
+}
+
+fn sort_by_value(range: &Range, kvs: &mut [KeyValue]) {
+    if is_descending(range) {
+        kvs.sort_by(|a, b| b.value.cmp(&a.value));
+    } else {
+        kvs.sort_by(|a, b| a.value.cmp(&b.value));
     }
 }
 

@@ -14,6 +14,11 @@ use crate::{
     storage::RevisionStore,
 };
 
+/// Stands in for the oldest readable revision until the first compaction.
+const NEVER_COMPACTED: i64 = -1;
+/// The lease ID of a key that has no lease.
+const NO_LEASE: i64 = 0;
+
 /// The whole replicated state, with its event history in the storage `S`.
 #[derive(Debug, Clone)]
 pub struct Store<S> {
@@ -22,7 +27,7 @@ pub struct Store<S> {
     leases: Leases,
     auth: Auth,
     revision: i64,
-    /// Oldest readable revision, or -1 before the first compaction.
+    /// Oldest readable revision, or [`NEVER_COMPACTED`].
     compacted: i64,
     alarms: Alarms,
     #[cfg(feature = "planted-bugs")]
@@ -102,7 +107,7 @@ impl<S: RevisionStore> Store<S> {
             leases: Leases::default(),
             auth: Auth::default(),
             revision: 1,
-            compacted: -1,
+            compacted: NEVER_COMPACTED,
             alarms: Alarms::default(),
             #[cfg(feature = "planted-bugs")]
             planted: None,
@@ -249,7 +254,7 @@ impl<S: RevisionStore> Store<S> {
     pub fn page(&self, keys: &KeyRange, revision: i64, limit: usize) -> Result<Page, OpError> {
         let read_revision = plan::resolve_revision(revision, self.revision, self.compacted)?;
         Ok(if read_revision == self.revision {
-            Page::current(read_revision, self.index.range(keys), limit)
+            Page::current(self.revision, self.index.range(keys), limit)
         } else {
             Page::past(self.revision, keys, read_revision, limit)
         })
@@ -282,50 +287,9 @@ impl<S: RevisionStore> Store<S> {
         }
 
         let revision_before = self.revision;
-        // The handlers record their effects in `applied`. Its reply is a placeholder until they return.
-        let mut applied = ApplyOutcome::new(Reply::Revoked);
-        let reply = match command {
-            Command::Put(put) => self.write(&mut applied, |writer| {
-                writer.check_lease(put.lease)?;
-                writer.put(put).map(Reply::Put)
-            }),
-            Command::Delete(delete) => {
-                self.write(&mut applied, |writer| writer.delete(delete).map(Reply::Delete))
-            }
-            Command::Txn(txn) => self.write(&mut applied, |writer| writer.txn(txn).map(Reply::Txn)),
-            Command::Compact { revision } => self.compact(*revision, &mut applied),
-            Command::Alarm(change) => Ok(Reply::Alarms(self.change_alarms(*change, &mut applied))),
-            Command::LeaseGrant {
-                id,
-                ttl_s,
-                generation,
-            } => self.grant_lease(*id, *ttl_s, *generation, &mut applied),
-            Command::LeaseRevoke { id } => match self.end_lease(*id, &mut applied) {
-                Ok(true) => Ok(Reply::Revoked),
-                Ok(false) => Err(OpError::LeaseNotFound.into()),
-                Err(error) => Err(StoreFailure::Storage(error)),
-            },
-            Command::LeaseCheckpoint { leases } => {
-                for (lease, remaining_s) in leases {
-                    if let Some(saved) = self.leases.checkpoint(*lease, *remaining_s) {
-                        applied.checkpoints.push(saved);
-                    }
-                }
-                Ok(Reply::Checkpointed)
-            }
-            Command::LeaseExpire { leases } => self
-                .expire_leases(leases, &mut applied)
-                .map_err(StoreFailure::Storage),
-            Command::Auth(command) => match self.auth.apply(command) {
-                Ok(changes) => {
-                    applied.auth = changes;
-                    Ok(Reply::Auth)
-                }
-                Err(error) => Err(error.into()),
-            },
-        };
-
-        applied.reply = match reply {
+        let placeholder_reply = Reply::Revoked;
+        let mut outcome = ApplyOutcome::new(placeholder_reply);
+        outcome.reply = match self.execute(command, &mut outcome) {
             Ok(reply) => reply,
             Err(StoreFailure::Refused(error)) => {
                 assert_eq!(
@@ -336,13 +300,60 @@ impl<S: RevisionStore> Store<S> {
             }
             Err(StoreFailure::Storage(error)) => return Err(error),
         };
-        Ok(applied)
+        Ok(outcome)
+    }
+
+    /// Executes a command and returns its reply. Its other effects are recorded in `outcome`.
+    fn execute(
+        &mut self,
+        command: &Command,
+        outcome: &mut ApplyOutcome,
+    ) -> Result<Reply, StoreFailure<S::Error>> {
+        match command {
+            Command::Put(put) => self.write_revision(outcome, |writer| {
+                writer.check_lease(put.lease)?;
+                writer.put(put).map(Reply::Put)
+            }),
+            Command::Delete(delete) => {
+                self.write_revision(outcome, |writer| writer.delete(delete).map(Reply::Delete))
+            }
+            Command::Txn(txn) => self.write_revision(outcome, |writer| writer.txn(txn).map(Reply::Txn)),
+            Command::Compact { revision } => self.compact(*revision, outcome),
+            Command::Alarm(change) => Ok(Reply::Alarms(self.change_alarms(*change, outcome))),
+            Command::LeaseGrant {
+                id,
+                ttl_s,
+                generation,
+            } => self.grant_lease(*id, *ttl_s, *generation, outcome),
+            Command::LeaseRevoke { id } => {
+                let lease_existed = self.end_lease(*id, outcome).map_err(StoreFailure::Storage)?;
+                if !lease_existed {
+                    return Err(OpError::LeaseNotFound.into());
+                }
+                Ok(Reply::Revoked)
+            }
+            Command::LeaseCheckpoint { leases } => {
+                for (lease, remaining_s) in leases {
+                    if let Some(saved) = self.leases.checkpoint(*lease, *remaining_s) {
+                        outcome.checkpoints.push(saved);
+                    }
+                }
+                Ok(Reply::Checkpointed)
+            }
+            Command::LeaseExpire { leases } => {
+                self.expire_leases(leases, outcome).map_err(StoreFailure::Storage)
+            }
+            Command::Auth(command) => {
+                outcome.auth = self.auth.apply(command).map_err(StoreFailure::Refused)?;
+                Ok(Reply::Auth)
+            }
+        }
     }
 
     /// Calls `run` with a writer for the next revision. The revision advances only if something was written.
-    fn write(
+    fn write_revision(
         &mut self,
-        applied: &mut ApplyOutcome,
+        outcome: &mut ApplyOutcome,
         run: impl FnOnce(&mut Writer<'_, S>) -> Result<Reply, StoreFailure<S::Error>>,
     ) -> Result<Reply, StoreFailure<S::Error>> {
         let mut writer = Writer {
@@ -351,10 +362,10 @@ impl<S: RevisionStore> Store<S> {
         };
         let reply = run(&mut writer)?;
         let events = writer.events;
-        let is_planted_bug = planted::is(Bug::EmptyDeleteCounts) && matches!(reply, Reply::Delete(_));
-        if !events.is_empty() || is_planted_bug {
+        let forces_new_revision = planted::is(Bug::EmptyDeleteCounts) && matches!(reply, Reply::Delete(_));
+        if !events.is_empty() || forces_new_revision {
             self.revision += 1;
-            applied.changes.push((self.revision, events));
+            outcome.changes.push((self.revision, events));
         }
         Ok(reply)
     }
@@ -364,7 +375,7 @@ impl<S: RevisionStore> Store<S> {
     fn compact(
         &mut self,
         revision: i64,
-        applied: &mut ApplyOutcome,
+        outcome: &mut ApplyOutcome,
     ) -> Result<Reply, StoreFailure<S::Error>> {
         if revision <= self.compacted {
             return Err(OpError::Compacted.into());
@@ -378,7 +389,7 @@ impl<S: RevisionStore> Store<S> {
             self.drop_one_live_version(revision)
                 .map_err(StoreFailure::Storage)?;
         }
-        applied.compacted = Some(revision);
+        outcome.compacted = Some(revision);
         Ok(Reply::Compacted {
             revision: self.revision,
         })
@@ -401,19 +412,21 @@ impl<S: RevisionStore> Store<S> {
 
     /// Raises or clears an alarm. Returns the alarms to list in the reply: the alarm itself, unless the
     /// command cleared one that was not active.
-    fn change_alarms(&mut self, change: AlarmChange, applied: &mut ApplyOutcome) -> Vec<Alarm> {
+    fn change_alarms(&mut self, change: AlarmChange, outcome: &mut ApplyOutcome) -> Vec<Alarm> {
         match change {
             AlarmChange::Raise(alarm) => {
-                if self.alarms.raise(alarm) {
-                    applied.alarms.push((alarm, true));
+                let is_newly_raised = self.alarms.raise(alarm);
+                if is_newly_raised {
+                    outcome.alarms.push((alarm, true));
                 }
                 vec![alarm]
             }
             AlarmChange::Clear(alarm) => {
-                if !self.alarms.clear(alarm) {
+                let was_active = self.alarms.clear(alarm);
+                if !was_active {
                     return Vec::new();
                 }
-                applied.alarms.push((alarm, false));
+                outcome.alarms.push((alarm, false));
                 vec![alarm]
             }
         }
@@ -424,10 +437,10 @@ impl<S: RevisionStore> Store<S> {
         id: i64,
         requested_ttl_s: i64,
         generation: u64,
-        applied: &mut ApplyOutcome,
+        outcome: &mut ApplyOutcome,
     ) -> Result<Reply, StoreFailure<S::Error>> {
         let ttl_s = self.leases.grant(id, requested_ttl_s, generation)?;
-        applied.granted = Some(SavedLease {
+        outcome.granted = Some(SavedLease {
             id,
             generation,
             ttl_s,
@@ -437,15 +450,15 @@ impl<S: RevisionStore> Store<S> {
         Ok(Reply::Granted { id, ttl_s })
     }
 
-    fn expire_leases(&mut self, leases: &[LeaseRef], applied: &mut ApplyOutcome) -> Result<Reply, S::Error> {
+    fn expire_leases(&mut self, leases: &[LeaseRef], outcome: &mut ApplyOutcome) -> Result<Reply, S::Error> {
         let mut ended = 0;
         for lease in leases {
             // The lease may have been revoked, and its ID reused, since the expiry was proposed.
             if !self.leases.contains(*lease) {
                 continue;
             }
-            let has_ended = self.end_lease(lease.id, applied)?;
-            if has_ended {
+            let lease_existed = self.end_lease(lease.id, outcome)?;
+            if lease_existed {
                 ended += 1;
             }
         }
@@ -453,12 +466,12 @@ impl<S: RevisionStore> Store<S> {
     }
 
     /// Ends a lease and deletes its keys in one revision. Returns `false` if the lease does not exist.
-    fn end_lease(&mut self, id: i64, applied: &mut ApplyOutcome) -> Result<bool, S::Error> {
+    fn end_lease(&mut self, id: i64, outcome: &mut ApplyOutcome) -> Result<bool, S::Error> {
         let Some(lease) = self.leases.remove(id) else {
             return Ok(false);
         };
-        applied.ended_leases.push(id);
-        let result = self.write(applied, |writer| {
+        outcome.ended_leases.push(id);
+        let result = self.write_revision(outcome, |writer| {
             for key in lease.keys {
                 writer.delete(&DeleteRange {
                     keys: KeyRange::single(key),
@@ -498,9 +511,9 @@ impl<S: RevisionStore> Writer<'_, S> {
         }
     }
 
-    /// Checks that the lease exists. ID 0 means no lease, and always passes.
+    /// Checks that the lease exists, unless `id` is [`NO_LEASE`].
     pub(crate) fn check_lease(&self, id: i64) -> Result<(), OpError> {
-        if id != 0 && self.store.leases.get(id).is_none() {
+        if id != NO_LEASE && self.store.leases.get(id).is_none() {
             Err(OpError::LeaseNotFound)
         } else {
             Ok(())
@@ -508,7 +521,7 @@ impl<S: RevisionStore> Writer<'_, S> {
     }
 
     /// Reads a live version from storage. Live versions are never reclaimed, so a missing one is corruption.
-    fn fetch(&self, version: Version) -> Result<KeyValue, StoreFailure<S::Error>> {
+    fn read_live_pair(&self, version: Version) -> Result<KeyValue, StoreFailure<S::Error>> {
         let event = self
             .store
             .storage
@@ -531,7 +544,7 @@ impl<S: RevisionStore> Writer<'_, S> {
         }
         // `old` is only metadata. The old value is in storage, and is fetched only if it is needed.
         let old_kv = match old {
-            Some(version) if put.ignore_value || put.prev_kv => Some(self.fetch(version)?),
+            Some(version) if put.ignore_value || put.prev_kv => Some(self.read_live_pair(version)?),
             _ => None,
         };
         let value = match &old_kv {
@@ -569,7 +582,7 @@ impl<S: RevisionStore> Writer<'_, S> {
         let mut prev_kvs = Vec::new();
         if delete.prev_kv {
             for (_, version) in &to_delete {
-                prev_kvs.push(self.fetch(*version)?);
+                prev_kvs.push(self.read_live_pair(*version)?);
             }
         }
         let deleted = i64::try_from(to_delete.len()).unwrap_or(i64::MAX);

@@ -4,13 +4,15 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use chainfire_core::storage::RevisionReader;
 use chainfire_core::{
-    Command, Compare, CompareOp, CompareTarget, DeleteRange, EventKind, EventRevision, KeyRange, KeyValue,
-    LeaseRef, Op, OpError, OpReply, Put, Range, Reply, SavedLease, SavedState, Store, Txn, Version, check,
-    storage::MemoryStore,
+    Command, Compare, CompareOp, CompareTarget, DeleteRange, Event, EventKind, EventRevision, KeyRange,
+    KeyValue, LeaseRef, Op, OpError, OpReply, Put, Range, Reply, SavedLease, SavedState, Store, Txn, Version,
+    check, storage::MemoryStore,
 };
 use proptest::prelude::*;
 
 const NEVER_COMPACTED: i64 = -1;
+const NO_LEASE: i64 = 0;
+const NO_LIMIT: i64 = 0;
 
 type Pairs = BTreeMap<Bytes, KeyValue>;
 
@@ -74,7 +76,7 @@ impl Model {
     }
 
     fn put_error(&self, put: &Put) -> Option<OpError> {
-        if put.lease != 0 && !self.leases.contains(&put.lease) {
+        if put.lease != NO_LEASE && !self.leases.contains(&put.lease) {
             return Some(OpError::LeaseNotFound);
         }
         let needs_existing_key = put.ignore_value || put.ignore_lease;
@@ -83,6 +85,19 @@ impl Model {
         }
         None
     }
+}
+
+fn pairs_in(pairs: &Pairs, keys: &KeyRange) -> Vec<KeyValue> {
+    pairs
+        .values()
+        .filter(|kv| keys.contains(&kv.key))
+        .cloned()
+        .collect()
+}
+
+/// Generates a value of one digit, so that comparisons often find it equal.
+fn arb_value() -> impl Strategy<Value = Bytes> {
+    (0u8..5).prop_map(|digit| Bytes::from(vec![b'0' + digit]))
 }
 
 fn arb_key() -> impl Strategy<Value = Bytes> {
@@ -109,15 +124,15 @@ fn arb_put() -> impl Strategy<Value = Put> {
         1 => Keep::Lease,
         _ => Keep::Nothing,
     });
-    (arb_key(), 0u8..5, 0i64..4, any::<bool>(), keep).prop_map(|(key, value, lease, prev_kv, keep)| Put {
+    // Half of the rolls yield no lease.
+    let lease = (0i64..4).prop_map(|roll| match roll {
+        1 | 2 => roll,
+        _ => NO_LEASE,
+    });
+    (arb_key(), arb_value(), lease, any::<bool>(), keep).prop_map(|(key, value, lease, prev_kv, keep)| Put {
         key,
-        value: if keep == Keep::Value {
-            Bytes::new()
-        } else {
-            Bytes::from(vec![b'0' + value])
-        },
-        // The modulo makes 0, which means no lease, twice as likely as lease 1 or 2.
-        lease: if keep == Keep::Lease { 0 } else { lease % 3 },
+        value: if keep == Keep::Value { Bytes::new() } else { value },
+        lease: if keep == Keep::Lease { NO_LEASE } else { lease },
         prev_kv,
         ignore_value: keep == Keep::Value,
         ignore_lease: keep == Keep::Lease,
@@ -129,7 +144,7 @@ fn arb_compare() -> impl Strategy<Value = Compare> {
         (0i64..3).prop_map(CompareTarget::Version),
         (0i64..9).prop_map(CompareTarget::Create),
         (0i64..9).prop_map(CompareTarget::Mod),
-        (0u8..5).prop_map(|value| CompareTarget::Value(Bytes::from(vec![b'0' + value]))),
+        arb_value().prop_map(CompareTarget::Value),
         (0i64..3).prop_map(CompareTarget::Lease),
     ];
     let op = prop::sample::select(vec![
@@ -170,17 +185,13 @@ fn arb_command() -> impl Strategy<Value = Command> {
 }
 
 fn compare_holds(pairs: &Pairs, compare: &Compare) -> bool {
-    let mut matching: Vec<&KeyValue> = pairs
-        .values()
-        .filter(|kv| compare.keys.contains(&kv.key))
-        .collect();
+    let mut matching = pairs_in(pairs, &compare.keys);
     // If no key exists, a value comparison fails, and the numeric fields compare as 0.
-    let missing = KeyValue::default();
     if matching.is_empty() {
         if matches!(compare.target, CompareTarget::Value(_)) {
             return false;
         }
-        matching.push(&missing);
+        matching.push(KeyValue::default());
     }
     matching.into_iter().all(|kv| {
         let ordering = match &compare.target {
@@ -199,8 +210,7 @@ fn compare_holds(pairs: &Pairs, compare: &Compare) -> bool {
     })
 }
 
-/// Applies a command to the model and compares the reply.
-fn step(model: &mut Model, command: &Command, reply: &Reply) {
+fn apply_and_check_reply(model: &mut Model, command: &Command, reply: &Reply) {
     let next_revision = model.revision() + 1;
     let mut pairs = model.current_pairs().clone();
     match command {
@@ -221,11 +231,7 @@ fn step(model: &mut Model, command: &Command, reply: &Reply) {
             }
         },
         Command::Delete(delete) => {
-            let prev: Vec<KeyValue> = pairs
-                .values()
-                .filter(|kv| delete.keys.contains(&kv.key))
-                .cloned()
-                .collect();
+            let prev = pairs_in(&pairs, &delete.keys);
             let deleted = Model::delete(&mut pairs, &delete.keys);
             let Reply::Delete(outcome) = reply else {
                 panic!("{reply:?}")
@@ -233,7 +239,7 @@ fn step(model: &mut Model, command: &Command, reply: &Reply) {
             assert_eq!(outcome.deleted, deleted);
             assert_eq!(&outcome.prev_kvs, &prev);
         }
-        Command::Txn(txn) => step_txn(model, &mut pairs, txn, reply),
+        Command::Txn(txn) => apply_txn_and_check_reply(model, &mut pairs, txn, reply),
         Command::Compact { revision } => {
             let expected = if *revision <= model.compacted {
                 Reply::Refused(OpError::Compacted)
@@ -269,8 +275,7 @@ fn step(model: &mut Model, command: &Command, reply: &Reply) {
     }
 }
 
-/// Applies a transaction to `pairs` and compares the reply.
-fn step_txn(model: &Model, pairs: &mut Pairs, txn: &Txn, reply: &Reply) {
+fn apply_txn_and_check_reply(model: &Model, pairs: &mut Pairs, txn: &Txn, reply: &Reply) {
     let succeeded = txn.compare.iter().all(|compare| compare_holds(pairs, compare));
     let ops = if succeeded { &txn.success } else { &txn.failure };
     for op in ops {
@@ -300,17 +305,14 @@ fn step_txn(model: &Model, pairs: &mut Pairs, txn: &Txn, reply: &Reply) {
                 assert_eq!(Model::delete(pairs, &delete.keys), outcome.deleted);
             }
             (Op::Range(range), OpReply::Range(outcome)) => {
-                let expected: Vec<&KeyValue> =
-                    pairs.values().filter(|kv| range.keys.contains(&kv.key)).collect();
-                assert_eq!(outcome.kvs.iter().collect::<Vec<_>>(), expected);
+                assert_eq!(outcome.kvs, pairs_in(pairs, &range.keys));
             }
             other => panic!("{other:?}"),
         }
     }
 }
 
-/// Checks that a read of `keys` matches the model at every readable revision, and fails at the others. A
-/// `limit` of 0 means no limit.
+/// Checks that a read of `keys` matches the model at every readable revision, and fails at the others.
 fn check_history(store: &Store<MemoryStore>, model: &Model, keys: &KeyRange, limit: i64) {
     for revision in 1..=model.revision() + 1 {
         let read = store.range(&Range {
@@ -326,22 +328,43 @@ fn check_history(store: &Store<MemoryStore>, model: &Model, keys: &KeyRange, lim
             assert!(read.is_err(), "a compacted revision must not be readable");
             continue;
         }
-        let pairs = model.pairs_at(revision);
-        let expected: Vec<KeyValue> = pairs
-            .values()
-            .filter(|kv| keys.contains(&kv.key))
-            .cloned()
-            .collect();
+        let expected = pairs_in(model.pairs_at(revision), keys);
         let read = read.unwrap();
-        let returned = if limit == 0 {
+        let returned_count = if limit == NO_LIMIT {
             expected.len()
         } else {
             expected.len().min(limit as usize)
         };
-        assert_eq!(read.kvs, expected[..returned]);
+        assert_eq!(read.kvs, expected[..returned_count]);
         assert_eq!(read.count, expected.len() as i64);
-        assert_eq!(read.more, returned < expected.len());
+        assert_eq!(read.more, returned_count < expected.len());
     }
+}
+
+/// Checks the events that one command produced. The model must already have applied the command.
+fn check_events(model: &Model, changes: &[(i64, Vec<Event>)]) -> Result<(), TestCaseError> {
+    for (revision, events) in changes {
+        for event in events {
+            prop_assert_eq!(event.kv.mod_revision, *revision);
+            // Only the pair of a delete event has version 0.
+            prop_assert_eq!(event.kind == EventKind::Delete, event.kv.version == 0);
+            // An event points to the revision of the pair that it replaced.
+            let replaced = model.pairs_at(*revision - 1).get(&event.kv.key);
+            let replaced_revision = replaced.map(|kv| kv.mod_revision);
+            prop_assert_eq!(event.prev.map(|prev| prev.main), replaced_revision);
+        }
+    }
+    Ok(())
+}
+
+/// Checks that each lease lists exactly the keys that are attached to it in the model.
+fn check_lease_keys(store: &Store<MemoryStore>, model: &Model) -> Result<(), TestCaseError> {
+    for (id, lease) in store.leases().iter() {
+        let attached_pairs = model.current_pairs().values().filter(|kv| kv.lease == id);
+        let attached_keys: Vec<&Bytes> = attached_pairs.map(|kv| &kv.key).collect();
+        prop_assert_eq!(lease.keys.iter().collect::<Vec<_>>(), attached_keys);
+    }
+    Ok(())
 }
 
 proptest! {
@@ -365,38 +388,25 @@ proptest! {
             }
             let revision_before = store.revision();
             let applied = store.apply(command).unwrap();
-            step(&mut model, command, &applied.reply);
+            apply_and_check_reply(&mut model, command, &applied.reply);
             prop_assert_eq!(store.revision(), model.revision());
 
             // Even a put of an unchanged value is an event, so the revision advances exactly when there are
             // events.
             let event_count: usize = applied.changes.iter().map(|(_, events)| events.len()).sum();
             prop_assert_eq!(store.revision() > revision_before, event_count > 0);
-            for (revision, events) in &applied.changes {
-                for event in events {
-                    prop_assert_eq!(event.kv.mod_revision, *revision);
-                    prop_assert_eq!(event.kind == EventKind::Delete, event.kv.version == 0);
-                    // An event points to the pair that it replaced.
-                    let replaced = model.pairs_at(*revision - 1).get(&event.kv.key);
-                    prop_assert_eq!(event.prev.map(|prev| prev.main), replaced.map(|kv| kv.mod_revision));
-                }
-            }
+            check_events(&model, &applied.changes)?;
 
             // Reclamation lags behind the commands by a random amount.
             reclaim(&mut store, &mut progress, reclaim_limit);
             check_history(&store, &model, &keys, limit);
         }
         check_history(&store, &model, &keys, limit);
-
-        // Each lease lists exactly the keys that are attached to it.
-        for (id, lease) in store.leases().iter() {
-            let attached_pairs = model.current_pairs().values().filter(|kv| kv.lease == id);
-            let attached_keys: Vec<&Bytes> = attached_pairs.map(|kv| &kv.key).collect();
-            prop_assert_eq!(lease.keys.iter().collect::<Vec<_>>(), attached_keys);
-        }
+        check_lease_keys(&store, &model)?;
 
         // After full reclamation, storage holds only the events that a read or a watcher can still see.
-        while reclaim(&mut store, &mut progress, 1) {}
+        let events_per_step = 1;
+        while reclaim(&mut store, &mut progress, events_per_step) {}
         check_history(&store, &model, &keys, limit);
         prop_assert_eq!(store.storage().len(), count_visible_events(&store, &model));
 
@@ -454,7 +464,7 @@ impl ReclaimProgress {
     }
 }
 
-/// Scans up to `limit` events for reclamation. Returns `false` if `limit` is 0 or nothing is left to scan.
+/// Scans up to `limit` events for reclamation. Returns whether another call with this limit has work to do.
 fn reclaim(store: &mut Store<MemoryStore>, progress: &mut ReclaimProgress, limit: usize) -> bool {
     let compacted = store.compacted();
     if limit == 0 || progress.completed >= compacted {
@@ -480,6 +490,7 @@ fn reclaim(store: &mut Store<MemoryStore>, progress: &mut ReclaimProgress, limit
 
 /// Counts the events that a read or a watcher can still see at some readable revision.
 fn count_visible_events(store: &Store<MemoryStore>, model: &Model) -> usize {
+    // A store that was never compacted is readable from its first revision, which is 1.
     let compacted = store.compacted().max(1);
     // Of the events before the compacted revision, only the pairs that are live at that revision remain.
     let older_live_pairs = model
@@ -505,14 +516,15 @@ fn nested_conditions_see_the_state_before_the_first_write_and_reads_see_the_writ
         value: Bytes::from_static(b"v"),
         ..Put::default()
     });
-    let absent = Compare {
+    // A missing key compares as if its create revision were 0.
+    let key_is_absent = Compare {
         keys: KeyRange::single(key.clone()),
         op: CompareOp::Equal,
         target: CompareTarget::Create(0),
     };
     let read = Op::Range(Range::for_keys(KeyRange::single(key)));
     let nested = Op::Txn(Txn {
-        compare: vec![absent],
+        compare: vec![key_is_absent],
         success: vec![read],
         failure: vec![],
     });
@@ -615,8 +627,9 @@ fn stale_expiry_and_checkpoint_skip_a_new_lease_with_the_same_id() {
     store.apply(&Command::LeaseRevoke { id: 1 }).unwrap();
     store.apply(&grant(current_generation)).unwrap();
 
+    let remaining_s = 30;
     let checkpoint = |generation| Command::LeaseCheckpoint {
-        leases: vec![(lease_ref(generation), 30)],
+        leases: vec![(lease_ref(generation), remaining_s)],
     };
     let applied = store.apply(&checkpoint(Some(stale_generation))).unwrap();
     assert_eq!(applied.checkpoints, []);
@@ -624,7 +637,7 @@ fn stale_expiry_and_checkpoint_skip_a_new_lease_with_the_same_id() {
     assert_eq!(store.leases().get(1).unwrap().remaining_s, 0);
     let applied = store.apply(&checkpoint(Some(current_generation))).unwrap();
     assert_eq!(applied.checkpoints.len(), 1);
-    assert_eq!(store.leases().get(1).unwrap().remaining_s, 30);
+    assert_eq!(store.leases().get(1).unwrap().remaining_s, remaining_s);
 
     let expire = |generation| Command::LeaseExpire {
         leases: vec![lease_ref(generation)],

@@ -4,7 +4,7 @@
 //! ```text
 //!   put K[=V] .. | del K ..         write these changes as one revision
 //!   hub                             mark and publish all new revisions
-//!   ring R                          keep only revisions from R on in memory
+//!   ring R                          keep only revisions from R on in the in-memory ring buffer
 //!   compact R                       compact the history before R
 //!   watch ID K[..END] [from=R] [prev] [fragment] [notify] [noput] [nodelete] [denied]
 //!   cancel ID                       cancel a watcher
@@ -19,9 +19,17 @@
 //! The *hub* is the part of a member that tells a stream which watchers have new events. It does so by
 //! *marking* their revisions.
 //!
-//! A response prints as `WATCHER at REVISION: ...`, where watcher -1 is the stream itself. `a=1@2` is a put
-//! at revision 2, `-a@4` is a delete, and `..` announces another fragment. A cancellation prints its reason
-//! and its compacted revision, which is 0 unless compaction is the reason. `--` ends the output of one pull.
+//! The expected output has one response per line, as `WATCHER at REVISION: CONTENT`:
+//!
+//! ```text
+//!   -1 at ...                       a response for the whole stream, not for one watcher
+//!   a=1@2                           a put of `a` at revision 2
+//!   -a@4                            a delete of `a` at revision 4
+//!   (was 1@2)                       the previous value and its revision
+//!   ..                              another fragment of this revision follows
+//!   canceled: REASON R              R is the compacted revision, or 0 if compaction is not the reason
+//!   --                              the end of the output of one pull
+//! ```
 
 use std::{collections::BTreeMap, convert::Infallible};
 
@@ -38,13 +46,14 @@ use proptest::prelude::*;
 
 /// Number of changes in a full page.
 const PAGE_CHANGES: usize = 2;
+/// The revision of a history without changes.
+const INITIAL_REVISION: i64 = 1;
 
 /// A simulated store, from which the stream reads its changes.
 #[derive(Default)]
 struct History {
     changes: Vec<Change>,
-    /// The oldest revision that is still in memory.
-    ring_from: i64,
+    oldest_in_memory: i64,
     compacted: i64,
 }
 
@@ -64,7 +73,9 @@ impl History {
     }
 
     fn revision(&self) -> i64 {
-        self.changes.last().map_or(1, |change| change.revision)
+        self.changes
+            .last()
+            .map_or(INITIAL_REVISION, |change| change.revision)
     }
 
     fn value_at(&self, key: &[u8], revision: i64) -> Option<KeyValue> {
@@ -83,33 +94,44 @@ impl History {
     /// Writes pairs of key and value as one revision. A value of `None` deletes the key.
     fn write(&mut self, changes: &[(&str, Option<&str>)]) {
         let revision = self.revision() + 1;
-        let events = changes.iter().map(|(key, value)| {
-            let old = self.value_at(key.as_bytes(), revision - 1);
-            let key = Bytes::copy_from_slice(key.as_bytes());
-            let kv = match value {
-                Some(value) => KeyValue {
-                    key,
-                    create_revision: old.as_ref().map_or(revision, |old| old.create_revision),
-                    version: old.map_or(1, |old| old.version + 1),
-                    mod_revision: revision,
-                    value: Bytes::copy_from_slice(value.as_bytes()),
-                    lease: 0,
-                },
-                None => KeyValue {
-                    key,
-                    mod_revision: revision,
-                    ..KeyValue::default()
-                },
-            };
-            let kind = if value.is_some() {
-                EventKind::Put
-            } else {
-                EventKind::Delete
-            };
-            Event { kind, kv, prev: None }
-        });
-        let events = events.collect();
+        let events = changes
+            .iter()
+            .map(|(key, value)| match value {
+                Some(value) => self.put_event(key, value, revision),
+                None => delete_event(key, revision),
+            })
+            .collect();
         self.changes.push(Change { revision, events });
+    }
+
+    fn put_event(&self, key: &str, value: &str, revision: i64) -> Event {
+        let old = self.value_at(key.as_bytes(), revision - 1);
+        let kv = KeyValue {
+            key: Bytes::copy_from_slice(key.as_bytes()),
+            create_revision: old.as_ref().map_or(revision, |old| old.create_revision),
+            version: old.map_or(1, |old| old.version + 1),
+            mod_revision: revision,
+            value: Bytes::copy_from_slice(value.as_bytes()),
+            lease: 0,
+        };
+        Event {
+            kind: EventKind::Put,
+            kv,
+            prev: None,
+        }
+    }
+}
+
+fn delete_event(key: &str, revision: i64) -> Event {
+    let kv = KeyValue {
+        key: Bytes::copy_from_slice(key.as_bytes()),
+        mod_revision: revision,
+        ..KeyValue::default()
+    };
+    Event {
+        kind: EventKind::Delete,
+        kv,
+        prev: None,
     }
 }
 
@@ -121,7 +143,7 @@ impl ChangeSource for History {
     }
 
     fn recent(&self, from: i64, until: i64) -> Option<Page> {
-        if from < self.ring_from {
+        if from < self.oldest_in_memory {
             return None;
         }
         Some(self.page(from, until))
@@ -156,9 +178,9 @@ impl Fixture {
     fn new(limits: Limits) -> Fixture {
         Fixture {
             history: History::default(),
-            stream: Stream::new(limits, 1),
+            stream: Stream::new(limits, INITIAL_REVISION),
             registered: BTreeMap::new(),
-            hub_revision: 1,
+            hub_revision: INITIAL_REVISION,
         }
     }
 
@@ -169,9 +191,11 @@ impl Fixture {
             }
             for (id, keys) in &self.registered {
                 if change.events.iter().any(|event| keys.contains(&event.kv.key)) {
-                    let first = change.revision;
-                    let last = change.revision;
-                    self.stream.mark(*id, Mark { first, last });
+                    let mark = Mark {
+                        first: change.revision,
+                        last: change.revision,
+                    };
+                    self.stream.mark(*id, mark);
                 }
             }
         }
@@ -214,14 +238,14 @@ impl Fixture {
     }
 
     /// Runs one line of a script, and returns the responses that the line pulled.
-    fn step(&mut self, line: &str) -> Vec<Response> {
+    fn run_line(&mut self, line: &str) -> Vec<Response> {
         let words: Vec<&str> = line.split_whitespace().collect();
         let number = |index: usize| words[index].parse::<i64>().unwrap();
         let store_revision = self.history.revision();
         match words[0] {
             "put" | "del" => self.history.write(&parse_changes(&words)),
             "hub" => self.run_hub(),
-            "ring" => self.history.ring_from = number(1),
+            "ring" => self.history.oldest_in_memory = number(1),
             "compact" => self.history.compacted = number(1),
             "watch" => {
                 let denied = words.contains(&"denied");
@@ -266,7 +290,9 @@ fn parse_changes<'a>(words: &[&'a str]) -> Vec<(&'a str, Option<&'a str>)> {
 
 /// Parses the words of a `watch` line.
 fn parse_create_request(words: &[&str]) -> CreateWatcher {
-    let (key, end) = words[2].split_once("..").unwrap_or((words[2], ""));
+    let watch_id = words[1];
+    let key_range = words[2];
+    let (key, end) = key_range.split_once("..").unwrap_or((key_range, ""));
     let keys = KeyRange::new(
         Bytes::copy_from_slice(key.as_bytes()),
         Bytes::copy_from_slice(end.as_bytes()),
@@ -274,7 +300,7 @@ fn parse_create_request(words: &[&str]) -> CreateWatcher {
     let has = |word| words.contains(&word);
     let from = words.iter().find_map(|word| word.strip_prefix("from="));
     CreateWatcher {
-        watch_id: words[1].parse().unwrap(),
+        watch_id: watch_id.parse().unwrap(),
         filter: WatchFilter {
             keys,
             no_put: has("noput"),
@@ -324,11 +350,11 @@ const SMALL_LIMITS: Limits = Limits {
     page_bytes: 200,
 };
 
-fn check(script: &str, expected: Expect) {
+fn check_script(script: &str, expected: Expect) {
     let mut fixture = Fixture::new(SMALL_LIMITS);
     let mut transcript = String::new();
     for line in script.lines().map(str::trim).filter(|line| !line.is_empty()) {
-        for response in fixture.step(line) {
+        for response in fixture.run_line(line) {
             transcript += &format_response(&response);
             transcript.push('\n');
         }
@@ -342,7 +368,7 @@ fn check(script: &str, expected: Expect) {
 #[test]
 fn creation_precedes_events_and_refusals_have_a_reason() {
     // ID 0 asks the stream to assign an ID. The last watcher exceeds the limit of four.
-    check(
+    check_script(
         "put a=1
          hub
          watch 0 a from=1
@@ -374,7 +400,7 @@ fn creation_precedes_events_and_refusals_have_a_reason() {
 #[test]
 fn watchers_receive_only_matching_events_from_their_start_revision() {
     // The second pull is empty, because the hub has not yet reported the new revisions.
-    check(
+    check_script(
         "put a=1
          put a=2 b=2
          hub
@@ -409,7 +435,7 @@ fn watchers_receive_only_matching_events_from_their_start_revision() {
 fn a_future_start_revision_suppresses_earlier_events_and_progress() {
     // The progress request is answered only once revision 4 exists. At the end it takes two ticks to get a
     // periodic notification, because the watcher received an event in the first interval.
-    check(
+    check_script(
         "watch 1 a from=4 notify
          progress
          pull
@@ -440,7 +466,7 @@ fn a_future_start_revision_suppresses_earlier_events_and_progress() {
 #[test]
 fn prev_kv_is_included_unless_compacted() {
     // Watcher 2 gets no previous value for `a=2@3`, because revision 2 has been compacted.
-    check(
+    check_script(
         "put a=1
          put a=2
          del a
@@ -467,7 +493,7 @@ fn prev_kv_is_included_unless_compacted() {
 #[test]
 fn compacted_history_ends_a_watcher() {
     // Watcher 1 starts at a compacted revision. It is canceled although that revision is still in memory.
-    check(
+    check_script(
         "put a=1
          put a=2
          put a=3
@@ -494,7 +520,7 @@ fn compacted_history_ends_a_watcher() {
 fn a_started_watcher_survives_compaction_until_it_lags_beyond_the_ring() {
     // The first compaction passes the watcher, but its events are still in memory. After the second
     // compaction, its next event is neither in memory nor in storage.
-    check(
+    check_script(
         "watch 1 a
          put a=1
          hub
@@ -527,7 +553,7 @@ fn a_started_watcher_survives_compaction_until_it_lags_beyond_the_ring() {
 fn nothing_follows_a_cancellation_even_while_catching_up() {
     // `ring 9` forces every read to storage. The watcher is canceled after its first page, and the repeated
     // cancellation has no effect. A new watcher then reuses the ID, and gets none of the old one's events.
-    check(
+    check_script(
         "put a=1
          put a=2
          put a=3
@@ -570,7 +596,7 @@ fn nothing_follows_a_cancellation_even_while_catching_up() {
 #[test]
 fn a_revision_is_split_only_if_fragments_are_enabled() {
     // About three events fill a response.
-    check(
+    check_script(
         "put a=1
          put a1 a2 a3 a4 a5 a6 a7
          put a=3
@@ -599,7 +625,7 @@ fn progress_never_overtakes_an_event() {
     // The first request, at revision 3, waits for the hub and for both events. The second request, at
     // revision 5, waits until `a=4@4` has been read from storage. It reports revision 5 rather than 6,
     // because `b=6@6` has not been delivered yet.
-    check(
+    check_script(
         "watch 1 a
          watch 2 b from=2
          pull
@@ -644,7 +670,8 @@ fn progress_never_overtakes_an_event() {
 
 #[test]
 fn progress_reports_the_delivered_revision_despite_newer_events() {
-    check(
+    // The request arrives at revision 2. It is answered with that revision, ahead of the later `a=3@3`.
+    check_script(
         "watch 1 a
          pull
          put a=2
@@ -668,7 +695,7 @@ fn progress_reports_the_delivered_revision_despite_newer_events() {
 
 #[test]
 fn a_stream_without_watchers_ignores_a_progress_request() {
-    check(
+    check_script(
         "progress\npull\nwatch 1 a\npull",
         expect![[r#"
         --
@@ -682,7 +709,7 @@ fn a_stream_without_watchers_ignores_a_progress_request() {
 fn idle_watchers_get_progress_notifications_if_enabled() {
     // Watcher 2 has not enabled notifications. Watcher 1 gets none for the first and the third interval,
     // because it has an event in each of them.
-    check(
+    check_script(
         "watch 1 a notify
          watch 2 b
          watch 3 c notify
@@ -717,7 +744,7 @@ fn idle_watchers_get_progress_notifications_if_enabled() {
 
 #[test]
 fn losing_read_permission_cancels_watchers() {
-    check(
+    check_script(
         "put a=1
          hub
          watch 1 a from=2
@@ -742,7 +769,7 @@ fn losing_read_permission_cancels_watchers() {
 fn a_lagging_watcher_does_not_delay_others_on_its_stream() {
     // Watcher 1 must read its older revisions from storage, page by page. In between, watcher 2 gets its
     // events from memory.
-    check(
+    check_script(
         "put a=1
          put a=2
          put a=3
@@ -787,16 +814,16 @@ fn a_lagging_watcher_does_not_delay_others_on_its_stream() {
 /// One step of the randomized test.
 #[derive(Debug, Clone)]
 enum Action {
-    /// Each change is an index into `KEYS`, and whether to put the key rather than delete it.
-    Write(Vec<(u8, bool)>),
+    /// Writes these changes as one revision.
+    Write(Vec<KeyChange>),
     Hub,
     /// Evicts from memory what is more than this many revisions old.
     EvictOlderThan(i64),
     Watch {
-        /// An index into `RANGES`.
-        range: usize,
+        /// An index into `WATCH_RANGES`.
+        range_index: usize,
         /// The start revision, relative to the current one.
-        offset: i64,
+        start_offset: i64,
         fragment: bool,
     },
     /// Cancels the registered watcher at this position.
@@ -806,17 +833,37 @@ enum Action {
     PullStored,
 }
 
+#[derive(Debug, Clone)]
+struct KeyChange {
+    key: &'static str,
+    /// `None` deletes the key.
+    value: Option<&'static str>,
+}
+
 const KEYS: [&str; 6] = ["a", "b", "c", "d", "e", "f"];
-const RANGES: [&str; 5] = ["a", "c", "a..c", "b..f", "d"];
+const WATCH_RANGES: [&str; 5] = ["a", "c", "a..c", "b..f", "d"];
+
+/// Generates the changes of one revision, each to a different key.
+fn arb_changes() -> impl Strategy<Value = Vec<KeyChange>> {
+    let is_put_by_key_index = proptest::collection::btree_map(0..6_u8, any::<bool>(), 1..4);
+    let to_change = |(key_index, is_put): (u8, bool)| KeyChange {
+        key: KEYS[usize::from(key_index)],
+        value: if is_put { Some("v") } else { None },
+    };
+    is_put_by_key_index.prop_map(move |changes| changes.into_iter().map(to_change).collect())
+}
 
 fn arb_actions() -> impl Strategy<Value = Vec<Action>> {
-    let changes = proptest::collection::btree_map(0..6_u8, any::<bool>(), 1..4);
     let action = prop_oneof![
-        4 => changes.prop_map(|changes| Action::Write(changes.into_iter().collect())),
+        4 => arb_changes().prop_map(Action::Write),
         3 => Just(Action::Hub),
         1 => (0..6_i64).prop_map(Action::EvictOlderThan),
         2 => (0..5_usize, -3..3_i64, any::<bool>())
-            .prop_map(|(range, offset, fragment)| Action::Watch { range, offset, fragment }),
+            .prop_map(|(range_index, start_offset, fragment)| Action::Watch {
+                range_index,
+                start_offset,
+                fragment,
+            }),
         1 => (0..3_usize).prop_map(Action::Cancel),
         1 => Just(Action::Progress),
         4 => Just(Action::Pull),
@@ -913,61 +960,47 @@ fn check_actions(actions: Vec<Action>) {
     // The hub runs once more at the end, so that the stream learns of every write.
     for action in actions.into_iter().chain([Action::Hub]) {
         let store_revision = fixture.history.revision();
-        let responses = match action {
+        let mut responses = Vec::new();
+        match action {
             Action::Write(changes) => {
-                let changes: Vec<_> = changes
-                    .iter()
-                    .map(|(key_index, is_put)| {
-                        let value = if *is_put { Some("v") } else { None };
-                        (KEYS[usize::from(*key_index)], value)
-                    })
-                    .collect();
+                let changes: Vec<_> = changes.iter().map(|change| (change.key, change.value)).collect();
                 fixture.history.write(&changes);
-                Vec::new()
             }
-            Action::Hub => {
-                fixture.run_hub();
-                Vec::new()
-            }
+            Action::Hub => fixture.run_hub(),
             Action::EvictOlderThan(age) => {
-                fixture.history.ring_from = fixture.history.ring_from.max(store_revision - age);
-                Vec::new()
+                let history = &mut fixture.history;
+                history.oldest_in_memory = history.oldest_in_memory.max(store_revision - age);
             }
             Action::Watch {
-                range,
-                offset,
+                range_index,
+                start_offset,
                 fragment,
             } => {
-                let start_revision = (store_revision + offset).max(1);
-                let mut create = parse_create_request(&["watch", &next_id.to_string(), RANGES[range]]);
-                create.start_revision = start_revision;
-                create.fragment = fragment;
-                client.watchers.insert(
-                    next_id,
-                    WatcherLog {
-                        keys: create.filter.keys.clone(),
-                        start_revision,
-                        received: Vec::new(),
-                    },
-                );
-                fixture.create(create, Ok(()));
+                let start_revision = (store_revision + start_offset).max(INITIAL_REVISION);
+                let mut request =
+                    parse_create_request(&["watch", &next_id.to_string(), WATCH_RANGES[range_index]]);
+                request.start_revision = start_revision;
+                request.fragment = fragment;
+                let log = WatcherLog {
+                    keys: request.filter.keys.clone(),
+                    start_revision,
+                    received: Vec::new(),
+                };
+                client.watchers.insert(next_id, log);
+                let permitted = Ok(());
+                fixture.create(request, permitted);
                 next_id += 1;
-                Vec::new()
             }
             Action::Cancel(index) => {
                 if let Some(id) = fixture.registered.keys().nth(index).copied() {
                     fixture.stream.cancel(id, store_revision);
                     fixture.unregister_removed();
                 }
-                Vec::new()
             }
-            Action::Progress => {
-                fixture.stream.request_progress(store_revision);
-                Vec::new()
-            }
-            Action::Pull => fixture.pull(),
-            Action::PullStored => fixture.pull_stored(),
-        };
+            Action::Progress => fixture.stream.request_progress(store_revision),
+            Action::Pull => responses = fixture.pull(),
+            Action::PullStored => responses = fixture.pull_stored(),
+        }
         for response in &responses {
             client.check_response(response, &fixture.history);
         }

@@ -65,27 +65,36 @@ impl<W: Copy + Ord + std::hash::Hash> Matcher<W> {
 
     /// Returns the slot of the group that watches exactly `keys`.
     fn find_or_create_group(&mut self, keys: KeyRange) -> usize {
-        // Each index returns the slot that it already has for these keys, or else records `next_slot`.
-        let next_slot = self.free_slots.last().copied().unwrap_or(self.groups.len());
+        let vacant_slot = self.free_slots.last().copied().unwrap_or(self.groups.len());
         let slot = if keys.is_single() {
-            *self.single_keys.entry(keys.start().clone()).or_insert(next_slot)
+            *self
+                .single_keys
+                .entry(keys.start().clone())
+                .or_insert(vacant_slot)
         } else {
-            self.ranges.insert(keys.start(), keys.exclusive_end(), next_slot)
+            self.ranges
+                .get_or_insert(keys.start(), keys.exclusive_end(), vacant_slot)
         };
-        let is_new_group = slot == next_slot;
+        let is_new_group = slot == vacant_slot;
         if is_new_group {
-            let new_group = Group {
-                keys: Some(keys),
-                members: BTreeSet::new(),
-            };
-            let reuses_free_slot = self.free_slots.pop().is_some();
-            if !reuses_free_slot {
-                self.groups.push(new_group);
-            } else if let Some(unused) = self.groups.get_mut(slot) {
-                *unused = new_group;
-            }
+            self.fill_vacant_slot(keys);
         }
         slot
+    }
+
+    /// Creates a group without members in the last free slot, or in a new slot if none is free.
+    fn fill_vacant_slot(&mut self, keys: KeyRange) {
+        let group = Group {
+            keys: Some(keys),
+            members: BTreeSet::new(),
+        };
+        let Some(slot) = self.free_slots.pop() else {
+            self.groups.push(group);
+            return;
+        };
+        if let Some(unused) = self.groups.get_mut(slot) {
+            *unused = group;
+        }
     }
 
     /// Removes a watcher. Returns `false` if it was not registered.
@@ -153,10 +162,10 @@ impl<W: Copy + Ord + std::hash::Hash> Matcher<W> {
     }
 }
 
-/// The exclusive end of a range. `None` sorts after every key.
+/// The exclusive end of a range. `None` is an unbounded end, which sorts after every key.
 type End = Option<Bytes>;
 
-fn cmp_end(a: Option<&Bytes>, b: Option<&Bytes>) -> Ordering {
+fn compare_ends(a: Option<&Bytes>, b: Option<&Bytes>) -> Ordering {
     match (a, b) {
         (None, None) => Ordering::Equal,
         (None, Some(_)) => Ordering::Greater,
@@ -185,16 +194,17 @@ struct Node {
 }
 
 impl Node {
-    fn cmp(&self, start: &Bytes, end: Option<&Bytes>) -> Ordering {
+    /// Compares this node's range with another one: by start, and then by end.
+    fn compare_to_range(&self, start: &Bytes, end: Option<&Bytes>) -> Ordering {
         self.start
             .cmp(start)
-            .then_with(|| cmp_end(self.end.as_ref(), end))
+            .then_with(|| compare_ends(self.end.as_ref(), end))
     }
 
     fn update_max_end(&mut self) {
         let mut max_end = self.end.clone();
         for child in [&self.left, &self.right].into_iter().flatten() {
-            if cmp_end(child.max_end.as_ref(), max_end.as_ref()) == Ordering::Greater {
+            if compare_ends(child.max_end.as_ref(), max_end.as_ref()) == Ordering::Greater {
                 max_end.clone_from(&child.max_end);
             }
         }
@@ -221,20 +231,16 @@ impl Default for IntervalTree {
 impl IntervalTree {
     /// Inserts a range with `slot`, unless the range is already present. Returns the slot that the tree holds
     /// for the range afterwards.
-    fn insert(&mut self, start: &Bytes, end: Option<&Bytes>, slot: usize) -> usize {
+    fn get_or_insert(&mut self, start: &Bytes, end: Option<&Bytes>, slot: usize) -> usize {
         if let Some(existing_slot) = self.find(start, end) {
             return existing_slot;
         }
-        // xorshift64
-        self.rng_state ^= self.rng_state << 13;
-        self.rng_state ^= self.rng_state >> 7;
-        self.rng_state ^= self.rng_state << 17;
         let node = Box::new(Node {
             start: start.clone(),
             end: end.cloned(),
             max_end: end.cloned(),
             slot,
-            priority: self.rng_state,
+            priority: self.next_priority(),
             left: None,
             right: None,
         });
@@ -243,10 +249,19 @@ impl IntervalTree {
         slot
     }
 
+    /// Advances the xorshift64 generator.
+    fn next_priority(&mut self) -> u64 {
+        self.rng_state ^= self.rng_state << 13;
+        self.rng_state ^= self.rng_state >> 7;
+        self.rng_state ^= self.rng_state << 17;
+        self.rng_state
+    }
+
+    /// Returns the slot of exactly this range.
     fn find(&self, start: &Bytes, end: Option<&Bytes>) -> Option<usize> {
         let mut link = &self.root;
         while let Some(node) = link {
-            link = match node.cmp(start, end) {
+            link = match node.compare_to_range(start, end) {
                 Ordering::Equal => return Some(node.slot),
                 Ordering::Less => &node.right,
                 Ordering::Greater => &node.left,
@@ -261,11 +276,11 @@ impl IntervalTree {
 
     /// Calls `on_match` with the slot of each range that contains `key`.
     fn for_each_containing(&self, key: &[u8], on_match: &mut impl FnMut(usize)) {
-        visit(self.root.as_deref(), key, on_match);
+        visit_containing(self.root.as_deref(), key, on_match);
     }
 }
 
-fn visit(node: Option<&Node>, key: &[u8], on_match: &mut impl FnMut(usize)) {
+fn visit_containing(node: Option<&Node>, key: &[u8], on_match: &mut impl FnMut(usize)) {
     let Some(node) = node else {
         return;
     };
@@ -273,12 +288,12 @@ fn visit(node: Option<&Node>, key: &[u8], on_match: &mut impl FnMut(usize)) {
         // Every range in this subtree ends before the key.
         return;
     }
-    visit(node.left.as_deref(), key, on_match);
+    visit_containing(node.left.as_deref(), key, on_match);
     if node.start.as_ref() <= key {
         if ends_after(node.end.as_ref(), key) {
             on_match(node.slot);
         }
-        visit(node.right.as_deref(), key, on_match);
+        visit_containing(node.right.as_deref(), key, on_match);
     }
 }
 
@@ -287,7 +302,7 @@ fn split(link: Link, start: &Bytes, end: Option<&Bytes>) -> (Link, Link) {
     let Some(mut node) = link else {
         return (None, None);
     };
-    if node.cmp(start, end) == Ordering::Less {
+    if node.compare_to_range(start, end) == Ordering::Less {
         let (before, after) = split(node.right.take(), start, end);
         node.right = before;
         node.update_max_end();
@@ -321,7 +336,7 @@ fn merge(before: Link, after: Link) -> Link {
 
 fn remove_node(link: Link, start: &Bytes, end: Option<&Bytes>) -> Link {
     let mut node = link?;
-    match node.cmp(start, end) {
+    match node.compare_to_range(start, end) {
         Ordering::Equal => return merge(node.left.take(), node.right.take()),
         Ordering::Less => node.right = remove_node(node.right.take(), start, end),
         Ordering::Greater => node.left = remove_node(node.left.take(), start, end),
@@ -359,44 +374,71 @@ mod tests {
         KeyRange::new(Bytes::copy_from_slice(&[start]), end)
     }
 
+    /// Inserts or removes one watcher. A step with an empty range always removes.
+    #[derive(Debug)]
+    struct Step {
+        watcher: u16,
+        keys: KeyRange,
+        is_insert: bool,
+    }
+
+    fn arb_step() -> impl Strategy<Value = Step> {
+        let watcher = 0..40_u16;
+        let start = 1..30_u8;
+        let end = proptest::option::of(0..30_u8);
+        (watcher, start, end, any::<bool>()).prop_map(|(watcher, start, end, is_insert)| Step {
+            watcher,
+            keys: range(start, end),
+            is_insert,
+        })
+    }
+
+    /// Computes the mark of each affected watcher by testing every watcher against every change.
+    fn marks_by_scan(watchers: &BTreeMap<u16, KeyRange>, changes: &[Change]) -> BTreeMap<u16, Mark> {
+        let mut marks = BTreeMap::new();
+        for (watcher, keys) in watchers {
+            let touching = changes
+                .iter()
+                .filter(|change| change.events.iter().any(|event| keys.contains(&event.kv.key)))
+                .map(|change| Mark {
+                    first: change.revision,
+                    last: change.revision,
+                });
+            if let Some(mark) = touching.reduce(Mark::join) {
+                marks.insert(*watcher, mark);
+            }
+        }
+        marks
+    }
+
     proptest! {
         #[test]
         fn it_finds_whom_a_scan_of_all_watchers_finds(
-            // Each step inserts or removes a watcher: (watcher, range start, range end, is_insert).
-            steps in proptest::collection::vec((0..40_u16, 1..30_u8, proptest::option::of(0..30_u8), any::<bool>()), 1..200),
-            // The keys that each revision writes.
-            written in proptest::collection::vec(proptest::collection::vec(1..30_u8, 1..4), 1..4),
+            steps in proptest::collection::vec(arb_step(), 1..200),
+            keys_per_revision in proptest::collection::vec(proptest::collection::vec(1..30_u8, 1..4), 1..4),
         ) {
             let mut matcher = Matcher::default();
-            let mut naive: BTreeMap<u16, KeyRange> = BTreeMap::new();
-            for (watcher, start, end, is_insert) in steps {
-                let keys = range(start, end);
+            let mut all_watchers: BTreeMap<u16, KeyRange> = BTreeMap::new();
+            for Step { watcher, keys, is_insert } in steps {
                 if is_insert && !keys.is_empty() {
                     matcher.insert(watcher, &keys);
-                    naive.insert(watcher, keys);
+                    all_watchers.insert(watcher, keys);
                 } else {
-                    prop_assert_eq!(matcher.remove(watcher), naive.remove(&watcher).is_some());
+                    prop_assert_eq!(matcher.remove(watcher), all_watchers.remove(&watcher).is_some());
                 }
-                prop_assert_eq!(matcher.len(), naive.len());
+                prop_assert_eq!(matcher.len(), all_watchers.len());
             }
 
-            let changes: Vec<Change> = (10..).zip(&written).map(|(revision, keys)| change(revision, keys)).collect();
+            let first_revision = 10;
+            let changes: Vec<Change> = (first_revision..)
+                .zip(&keys_per_revision)
+                .map(|(revision, keys)| change(revision, keys))
+                .collect();
             let mut found = BTreeMap::new();
             matcher.for_each_affected(&changes, |watcher, mark| {
                 assert!(found.insert(watcher, mark).is_none(), "each watcher is reported only once");
             });
-
-            let mut expected = BTreeMap::new();
-            for (watcher, keys) in &naive {
-                let touching = changes
-                    .iter()
-                    .filter(|change| change.events.iter().any(|event| keys.contains(&event.kv.key)))
-                    .map(|change| Mark { first: change.revision, last: change.revision });
-                if let Some(mark) = touching.reduce(Mark::join) {
-                    expected.insert(*watcher, mark);
-                }
-            }
-            prop_assert_eq!(found, expected);
+            prop_assert_eq!(found, marks_by_scan(&all_watchers, &changes));
         }
     }
 
@@ -414,6 +456,7 @@ mod tests {
         for n in 1..20_000_u32 {
             matcher.insert(n, &KeyRange::new(key(n), key(100_000 - n)));
         }
+        // A balanced tree of this size has 15 levels. Without balancing, it would have one level per range.
         let depth = subtree_depth(&matcher.ranges.root);
         assert!(depth < 80, "{depth}");
 

@@ -2,9 +2,9 @@
 //! produces responses one bounded page at a time.
 //!
 //! ```text
-//!   create ──> registering ──registered──> behind (next <= until) ──all sent──> caught up (next > until)
-//!                                            ^                                      │
-//!                                            └──────────────── mark ────────────────┘
+//!   create ──> registering ──registered──> behind ──all events sent──> caught up
+//!                                            ^                             │
+//!                                            └─────────── mark ────────────┘
 //!   cancellation, loss of permission or compaction removes a watcher in any state
 //! ```
 //! The stream does not match events to watchers. The *hub*, which all streams of a member share, does that.
@@ -32,6 +32,10 @@ use crate::{Event, EventKind, KeyRange, KeyValue, OpError};
 /// The watch ID in responses that belong to no watcher: refused creations, and progress notifications for the
 /// whole stream.
 pub const NO_WATCHER: i64 = -1;
+/// The watch ID with which a client asks the stream to assign an ID.
+const ASSIGN_ID: i64 = 0;
+/// The start revision with which a client asks for the changes after the current revision.
+const START_FROM_NOW: i64 = 0;
 /// Maximum number of pages without a matching event that one [`Stream::pull`] reads before it yields.
 const MAX_EMPTY_PAGES: usize = 8;
 /// Estimated size of an event in a response, excluding its keys and values.
@@ -197,23 +201,38 @@ struct Watcher {
     fragment: bool,
     progress_notify: bool,
     is_registered: bool,
-    /// Whether `next` is still the revision at which the watcher started, which may have been compacted.
+    /// Whether the watcher has neither read a page nor skipped ahead since it was created.
     is_at_start: bool,
-    /// The start revision that the client requested, or 0 for none.
+    /// The start revision that the client requested, or [`START_FROM_NOW`].
     start_revision: i64,
     /// The first revision that has not been fully delivered.
-    next: i64,
-    /// Number of events of revision `next` that were already delivered in fragments.
-    sent_from_next: usize,
+    next_revision: i64,
+    /// Number of events of `next_revision` that were already delivered in fragments.
+    partly_sent_events: usize,
     /// The last revision that may have an event for this watcher.
-    until: i64,
+    read_until: i64,
     /// Whether events were sent since the last progress interval ended.
     recently_active: bool,
 }
 
 impl Watcher {
     fn is_behind(&self) -> bool {
-        self.next <= self.until
+        self.next_revision <= self.read_until
+    }
+
+    /// Returns how many of the watcher's events in `revision` were already delivered in fragments.
+    fn events_sent_in(&self, revision: i64) -> usize {
+        if revision == self.next_revision {
+            self.partly_sent_events
+        } else {
+            0
+        }
+    }
+
+    /// Whether the watcher has started by `revision`, and has received all of its events up to it.
+    fn is_caught_up_at(&self, revision: i64) -> bool {
+        let has_started = self.next_revision <= revision + 1 && self.start_revision <= revision;
+        self.is_registered && !self.is_behind() && has_started
     }
 }
 
@@ -224,7 +243,7 @@ pub struct Stream {
     watchers: BTreeMap<i64, Watcher>,
     next_id: i64,
     /// Every event up to this revision has been marked.
-    published: i64,
+    published_revision: i64,
     /// The highest revision of any event sent.
     max_sent_revision: i64,
     /// Creation and cancellation responses that are waiting to be sent.
@@ -237,8 +256,8 @@ pub struct Stream {
     storage_queue: VecDeque<i64>,
     /// Number of watchers that the hub has not registered yet.
     unregistered_count: usize,
-    /// The watchers whose explicit start revision may still lie ahead, as pairs of that revision and ID. They
-    /// hold back the answer to a progress request. `delivered_through` removes the pairs that are reached.
+    /// The watchers with an explicit start revision, as pairs of that revision and ID. A progress request
+    /// is not answered until delivery has reached all of these revisions.
     pending_starts: BTreeSet<(i64, i64)>,
     /// The store's revision at the time of a pending progress request.
     progress_requested_at: Option<i64>,
@@ -251,13 +270,13 @@ pub struct Stream {
 }
 
 impl Stream {
-    /// Creates a stream without watchers. Every revision up to `published` is complete.
-    pub fn new(limits: Limits, published: i64) -> Stream {
+    /// Creates a stream without watchers. Every revision up to `published_revision` is complete.
+    pub fn new(limits: Limits, published_revision: i64) -> Stream {
         Stream {
             limits,
             watchers: BTreeMap::new(),
             next_id: 0,
-            published,
+            published_revision,
             max_sent_revision: 0,
             control_responses: VecDeque::new(),
             behind: BTreeSet::new(),
@@ -294,7 +313,7 @@ impl Stream {
             return None;
         }
         let id = match request.watch_id {
-            0 => self.allocate_id(),
+            ASSIGN_ID => self.allocate_id(),
             id => id,
         };
         let start_revision = request.start_revision;
@@ -304,7 +323,7 @@ impl Stream {
         } else {
             start_revision
         };
-        let next = if start_revision == 0 {
+        let next_revision = if start_revision == START_FROM_NOW {
             store_revision + 1
         } else {
             start_revision
@@ -319,9 +338,9 @@ impl Stream {
             is_registered: false,
             is_at_start: true,
             start_revision,
-            next,
-            sent_from_next: 0,
-            until: 0,
+            next_revision,
+            partly_sent_events: 0,
+            read_until: 0,
             recently_active: false,
         };
         self.watchers.insert(id, watcher);
@@ -347,7 +366,7 @@ impl Stream {
         if request.filter.keys.is_empty() {
             return Some("mvcc: watcher range is empty");
         }
-        if request.watch_id != 0 && self.watchers.contains_key(&request.watch_id) {
+        if request.watch_id != ASSIGN_ID && self.watchers.contains_key(&request.watch_id) {
             return Some("mvcc: duplicate watch ID provided on the WatchStream");
         }
         if self.watchers.len() >= self.limits.watchers {
@@ -376,16 +395,17 @@ impl Stream {
         }
         watcher.is_registered = true;
         self.unregistered_count -= 1;
-        watcher.until = watcher.until.max(marks_after);
+        watcher.read_until = watcher.read_until.max(marks_after);
         if watcher.is_behind() {
-            self.behind.insert((watcher.next, id));
+            self.behind.insert((watcher.next_revision, id));
             self.memory_queue.push_back(id);
         }
     }
 
     /// Cancels a watcher at the client's request.
     pub fn cancel(&mut self, id: i64, store_revision: i64) {
-        if self.remove(id) {
+        let existed = self.remove(id);
+        if existed {
             let no_reason = "";
             self.queue_cancellation(id, store_revision, no_reason);
         }
@@ -436,7 +456,7 @@ impl Stream {
         let Some(watcher) = self.watchers.get_mut(&id) else {
             return;
         };
-        if mark.last < watcher.next {
+        if mark.last < watcher.next_revision {
             return;
         }
         #[cfg(feature = "planted-bugs")]
@@ -445,14 +465,14 @@ impl Stream {
         }
         if !watcher.is_registered || watcher.is_behind() {
             // The watcher is queued already, or will be on registration. It only has further to read.
-            watcher.until = watcher.until.max(mark.last);
+            watcher.read_until = watcher.read_until.max(mark.last);
             return;
         }
         // The watcher was caught up, so it has no events before `mark.first` and can skip ahead.
-        watcher.next = watcher.next.max(mark.first);
-        watcher.until = mark.last;
+        watcher.next_revision = watcher.next_revision.max(mark.first);
+        watcher.read_until = mark.last;
         watcher.is_at_start = false;
-        self.behind.insert((watcher.next, id));
+        self.behind.insert((watcher.next_revision, id));
         self.memory_queue.push_back(id);
     }
 
@@ -466,7 +486,7 @@ impl Stream {
 
     /// Records that every event up to `revision` has been marked.
     pub fn set_published(&mut self, revision: i64) {
-        self.published = self.published.max(revision);
+        self.published_revision = self.published_revision.max(revision);
     }
 
     /// Returns the watchers that were removed since the last call, so that the hub can unregister them.
@@ -477,7 +497,7 @@ impl Stream {
     /// Returns the revision that a pending progress request needs, if it has not been published yet.
     pub fn awaited_revision(&self) -> Option<i64> {
         self.progress_requested_at
-            .filter(|requested| *requested > self.published)
+            .filter(|requested| *requested > self.published_revision)
     }
 
     /// Returns the number of queued creation and cancellation responses. The caller should stop reading
@@ -512,14 +532,14 @@ impl Stream {
             };
             // A watcher whose start revision has been compacted must be canceled, even if that revision is
             // still in memory. It therefore goes to the storage queue, where `pull_stored` cancels it.
-            let is_start_compacted = watcher.is_at_start && watcher.next < source.compacted();
-            match source.recent(watcher.next, watcher.until) {
-                Some(page) if !is_start_compacted => {
-                    if let Some(response) = self.deliver_page(id, &page, source)? {
-                        return Ok(PullOutcome::Response(response));
-                    }
+            let is_start_compacted = watcher.is_at_start && watcher.next_revision < source.compacted();
+            let page = source.recent(watcher.next_revision, watcher.read_until);
+            if !is_start_compacted && let Some(page) = page {
+                if let Some(response) = self.deliver_page(id, &page, source)? {
+                    return Ok(PullOutcome::Response(response));
                 }
-                _ => self.storage_queue.push_back(id),
+            } else {
+                self.storage_queue.push_back(id);
             }
         }
         Ok(PullOutcome::Again)
@@ -534,10 +554,10 @@ impl Stream {
         let Some(watcher) = self.watcher_if_behind(id) else {
             return Ok(None);
         };
-        if watcher.next < source.compacted() {
+        if watcher.next_revision < source.compacted() {
             return Ok(Some(self.cancel_compacted(id, source)));
         }
-        match source.stored(watcher.next, watcher.until)? {
+        match source.stored(watcher.next_revision, watcher.read_until)? {
             Some(page) => self.deliver_page(id, &page, source),
             // A compaction has passed the watcher since the check above.
             None => Ok(Some(self.cancel_compacted(id, source))),
@@ -549,7 +569,7 @@ impl Stream {
         self.remove(id);
         Response {
             watch_id: id,
-            revision: self.published.max(self.max_sent_revision),
+            revision: self.published_revision.max(self.max_sent_revision),
             kind: ResponseKind::Canceled {
                 reason: OpError::Compacted.text(),
                 compact_revision: source.compacted(),
@@ -572,24 +592,24 @@ impl Stream {
         page: &Page,
         source: &S,
     ) -> Result<Option<Response>, S::Error> {
-        let limit = self.limits.page_bytes;
+        let max_bytes = self.limits.page_bytes;
         let Some(watcher) = self.watchers.get_mut(&id) else {
             return Ok(None);
         };
         assert!(
-            page.through >= watcher.next,
+            page.through >= watcher.next_revision,
             "a page covers at least one revision"
         );
 
-        self.behind.remove(&(watcher.next, id));
-        let batch = take_batch(watcher, page, limit, source)?;
+        self.behind.remove(&(watcher.next_revision, id));
+        let batch = take_batch(watcher, page, max_bytes, source)?;
         #[cfg(feature = "planted-bugs")]
         let batch = apply_planted_bug(batch, watcher, self.planted);
-        watcher.next = batch.next;
-        watcher.sent_from_next = batch.sent_from_next;
+        watcher.next_revision = batch.next_revision;
+        watcher.partly_sent_events = batch.partly_sent_events;
         watcher.is_at_start = false;
         if watcher.is_behind() {
-            self.behind.insert((watcher.next, id));
+            self.behind.insert((watcher.next_revision, id));
             self.memory_queue.push_back(id);
         }
 
@@ -600,7 +620,7 @@ impl Stream {
         self.max_sent_revision = self.max_sent_revision.max(last.event.kv.mod_revision);
         Ok(Some(Response {
             watch_id: id,
-            revision: self.published.max(self.max_sent_revision),
+            revision: self.published_revision.max(self.max_sent_revision),
             kind: ResponseKind::Events {
                 events: batch.events,
                 fragment: batch.fragment,
@@ -611,7 +631,7 @@ impl Stream {
     /// Returns a progress notification that is due, if sending it now would not overtake an event.
     fn next_progress_response(&mut self) -> Option<Response> {
         if let Some(requested) = self.progress_requested_at
-            && let Some(revision) = self.delivered_through()
+            && let Some(revision) = self.advance_stream_progress()
             && revision >= requested
         {
             self.progress_requested_at = None;
@@ -622,17 +642,12 @@ impl Stream {
             });
         }
         while let Some(id) = self.progress_queue.pop_front() {
-            // Skip a watcher that is behind, because it gets events instead, and one whose start revision is
-            // still in the future.
             if let Some(watcher) = self.watchers.get(&id)
-                && watcher.is_registered
-                && !watcher.is_behind()
-                && watcher.next <= self.published + 1
-                && watcher.start_revision <= self.published
+                && watcher.is_caught_up_at(self.published_revision)
             {
                 return Some(Response {
                     watch_id: id,
-                    revision: self.published,
+                    revision: self.published_revision,
                     kind: ResponseKind::Progress,
                 });
             }
@@ -640,28 +655,30 @@ impl Stream {
         None
     }
 
-    /// Returns the revision up to which every watcher has received all of its events.
+    /// Returns the revision up to which every watcher has received all of its events, and drops the pending
+    /// starts that this revision has reached.
     ///
-    /// Returns `None` if that revision cannot be reported: a watcher is not registered or has not reached its
-    /// start, or a later event has already been sent.
-    fn delivered_through(&mut self) -> Option<i64> {
+    /// Returns `None` if progress cannot be reported for the whole stream yet.
+    fn advance_stream_progress(&mut self) -> Option<i64> {
         if self.watchers.is_empty() || self.unregistered_count > 0 {
             return None;
         }
         #[cfg(feature = "planted-bugs")]
         if self.planted == Some(PlantedBug::ProgressOvertakes) {
-            return Some(self.published);
+            return Some(self.published_revision);
         }
         let delivered = match self.behind.first() {
-            Some((first_undelivered, _)) => self.published.min(first_undelivered - 1),
-            None => self.published,
+            Some((first_undelivered, _)) => self.published_revision.min(first_undelivered - 1),
+            None => self.published_revision,
         };
         while let Some(&(start_revision, _)) = self.pending_starts.first()
             && start_revision <= delivered
         {
             self.pending_starts.pop_first();
         }
-        if delivered < self.max_sent_revision || !self.pending_starts.is_empty() {
+        let has_sent_later_event = delivered < self.max_sent_revision;
+        let has_unstarted_watcher = !self.pending_starts.is_empty();
+        if has_sent_later_event || has_unstarted_watcher {
             return None;
         }
         Some(delivered)
@@ -676,7 +693,7 @@ impl Stream {
             self.unregistered_count -= 1;
         }
         self.pending_starts.remove(&(watcher.start_revision, id));
-        let was_behind = self.behind.remove(&(watcher.next, id));
+        let was_behind = self.behind.remove(&(watcher.next_revision, id));
         if was_behind {
             // The ID may be reused, so no queue entry of this watcher may remain.
             self.memory_queue.retain(|other| *other != id);
@@ -708,77 +725,83 @@ struct EventBatch {
     events: Vec<WatchEvent>,
     /// Whether more events of the last revision follow.
     fragment: bool,
-    /// The new value of [`Watcher::next`].
-    next: i64,
-    /// The new value of [`Watcher::sent_from_next`].
-    sent_from_next: usize,
+    /// The new value of [`Watcher::next_revision`].
+    next_revision: i64,
+    /// The new value of [`Watcher::partly_sent_events`].
+    partly_sent_events: usize,
 }
 
-/// Takes as many revisions from a page as fit in `limit` bytes, and at least one.
+/// Builds the form in which `watcher` receives `event`, with the previous pair if it asked for that.
+fn to_watch_event<S: ChangeSource>(
+    watcher: &Watcher,
+    event: &Event,
+    source: &S,
+) -> Result<WatchEvent, S::Error> {
+    let is_creation = event.kind == EventKind::Put && event.kv.version == 1;
+    let prev = if watcher.prev_kv && !is_creation {
+        source.prev_kv(event)?
+    } else {
+        None
+    };
+    Ok(WatchEvent {
+        event: event.clone(),
+        prev,
+    })
+}
+
+/// Takes as many revisions from a page as fit in `max_bytes`, and at least one.
 ///
 /// A revision is not split unless the watcher has enabled fragments. In that case an oversized revision is
 /// sent in several responses, which contain no other revision.
 fn take_batch<S: ChangeSource>(
     watcher: &Watcher,
     page: &Page,
-    limit: usize,
+    max_bytes: usize,
     source: &S,
 ) -> Result<EventBatch, S::Error> {
-    // The cursor starts out past the page. The early returns below set it back if the page does not fit.
+    // Assume that the whole page fits. Each early return below sets an earlier revision to resume at.
     let mut batch = EventBatch {
         events: Vec::new(),
         fragment: false,
-        next: page.through.min(watcher.until) + 1,
-        sent_from_next: 0,
+        next_revision: page.through.min(watcher.read_until) + 1,
+        partly_sent_events: 0,
     };
     let mut bytes = 0;
     for change in &page.changes {
         let revision = change.revision;
-        if revision > watcher.until {
+        if revision > watcher.read_until {
             break;
         }
-        let already_sent = if revision == watcher.next {
-            watcher.sent_from_next
-        } else {
-            0
-        };
+        let already_sent = watcher.events_sent_in(revision);
         let events_of_earlier_revisions = batch.events.len();
         let matching = change.events.iter().filter(|event| watcher.filter.matches(event));
         for (index, event) in matching.enumerate().skip(already_sent) {
-            let is_creation = event.kind == EventKind::Put && event.kv.version == 1;
-            let prev = if watcher.prev_kv && !is_creation {
-                source.prev_kv(event)?
-            } else {
-                None
-            };
-            let event = WatchEvent {
-                event: event.clone(),
-                prev,
-            };
+            let event = to_watch_event(watcher, event, source)?;
             let event_bytes = event.size_bytes();
-            let overflows = bytes + event_bytes > limit;
+            let overflows = bytes + event_bytes > max_bytes;
             if overflows && events_of_earlier_revisions > 0 {
                 // Earlier revisions fill the response, so this whole revision goes into the next one.
                 batch.events.truncate(events_of_earlier_revisions);
-                batch.next = revision;
-                batch.sent_from_next = 0;
+                batch.next_revision = revision;
+                batch.partly_sent_events = 0;
                 return Ok(batch);
             }
             if overflows && watcher.fragment && !batch.events.is_empty() {
                 // This revision alone overflows the response, so its next fragment starts at this event.
                 batch.fragment = true;
-                batch.next = revision;
-                batch.sent_from_next = index;
+                batch.next_revision = revision;
+                batch.partly_sent_events = index;
                 return Ok(batch);
             }
             bytes += event_bytes;
             batch.events.push(event);
         }
+        // If earlier responses began this revision, this response is its last fragment and ends with it.
         let is_last_fragment = already_sent > 0;
-        let is_response_full = bytes >= limit;
+        let is_response_full = bytes >= max_bytes;
         if is_last_fragment || is_response_full {
-            batch.next = revision + 1;
-            batch.sent_from_next = 0;
+            batch.next_revision = revision + 1;
+            batch.partly_sent_events = 0;
             return Ok(batch);
         }
     }
@@ -799,13 +822,9 @@ fn apply_planted_bug(mut batch: EventBatch, watcher: &Watcher, bug: Option<Plant
             if has_one_revision && half > 0 && !batch.fragment =>
         {
             batch.events.truncate(half);
-            let already_sent = if revision == watcher.next {
-                watcher.sent_from_next
-            } else {
-                0
-            };
-            batch.next = revision;
-            batch.sent_from_next = already_sent + half;
+            let already_sent = watcher.events_sent_in(revision);
+            batch.next_revision = revision;
+            batch.partly_sent_events = already_sent + half;
         }
         (Some(PlantedBug::PrevKvAfter), _) => {
             for event in batch.events.iter_mut().filter(|event| event.prev.is_some()) {

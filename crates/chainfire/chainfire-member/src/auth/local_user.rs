@@ -3,12 +3,12 @@
 //! and quota with Hearth's services, and neither can be restricted by key prefix.
 //!
 //! A service's lease decides leadership and node liveness, so a local user must not revoke or renew it. Such
-//! a lease is recognised by its keys. Between its grant and its first key, it is protected only by its random
-//! id, which is hidden from local users.
+//! a lease is recognised by its keys, which lie under a service's prefix. A newly granted lease has no keys
+//! yet. Until it does, it is safe only because local users cannot list its random id.
 //!
 //! The *reserve* is the last fifth of the storage quota. Local users may not write into it, so they cannot
-//! raise the cluster-wide NOSPACE alarm. Any other caller can ask for the same limit. Hearth's services do so
-//! for their tenants' ordinary writes.
+//! raise the cluster-wide NOSPACE alarm. Any other caller can ask to be kept out of the reserve as well.
+//! Hearth's services ask for that when they write on behalf of a tenant.
 
 use chainfire_core::{Lease, Op, OpError, Txn};
 
@@ -19,14 +19,16 @@ use crate::node::Node;
 /// callers never have this tag.
 const LOCAL_USER_TAG: i64 = 0x10ca;
 const TAG_MASK: i64 = 0xffff;
+/// The lease id with which a request names no lease.
+const NO_LEASE: i64 = 0;
 /// The reserve is the quota divided by this number.
 const RESERVED_QUOTA_DIVISOR: u64 = 5;
 
-fn has_tag(id: i64) -> bool {
+fn has_local_user_tag(id: i64) -> bool {
     id & TAG_MASK == LOCAL_USER_TAG
 }
 
-fn holds_hearth_keys(lease: &Lease) -> bool {
+fn holds_service_keys(lease: &Lease) -> bool {
     HEARTH_PREFIXES.iter().any(|prefix| {
         // The keys are sorted. If any key has the prefix, then so has the first key at or after the prefix.
         let start = bytes::Bytes::from_static(prefix.as_bytes());
@@ -62,7 +64,7 @@ impl AccessClass {
             if *self == AccessClass::LocalUser {
                 return (id & !TAG_MASK) | LOCAL_USER_TAG;
             }
-            if id != 0 && !has_tag(id) {
+            if id != NO_LEASE && !has_local_user_tag(id) {
                 return id;
             }
         }
@@ -77,30 +79,35 @@ impl AccessClass {
             return true;
         }
         if lease.keys.is_empty() {
-            return has_tag(id);
+            return has_local_user_tag(id);
         }
-        !holds_hearth_keys(lease)
+        !holds_service_keys(lease)
     }
 }
 
 impl Node {
-    /// Fails if a local user names a lease that holds Hearth's keys. Id 0 means no lease.
-    pub(crate) async fn check_leases(&self, credential: &Credential, ids: &[i64]) -> Result<(), OpError> {
-        if credential.access != AccessClass::LocalUser || ids.iter().all(|id| *id == 0) {
+    /// Fails if a local user names a lease that holds a service's keys.
+    pub(crate) async fn check_leases_not_reserved(
+        &self,
+        credential: &Credential,
+        ids: &[i64],
+    ) -> Result<(), OpError> {
+        let names_no_lease = ids.iter().all(|id| *id == NO_LEASE);
+        if credential.access != AccessClass::LocalUser || names_no_lease {
             return Ok(());
         }
         // A member that lags may not know the lease's keys yet.
         self.read_barrier().await?;
         let store = self.shared.store();
         let mut leases = ids.iter().filter_map(|id| store.leases().get(*id));
-        if leases.any(holds_hearth_keys) {
+        if leases.any(holds_service_keys) {
             return Err(OpError::LeaseReserved);
         }
         Ok(())
     }
 
-    /// Checks that there is space for a write of `bytes`. Unlike [`Node::check_space`], it also keeps
-    /// limited callers out of the reserve.
+    /// Checks that the disk and the quota have space for a write of `bytes`, and that the caller may use that
+    /// space. When space is short, it also requests a compaction or raises the NOSPACE alarm.
     pub(crate) async fn check_space_for(&self, credential: &Credential, bytes: usize) -> Result<(), OpError> {
         let is_service = matches!(
             credential.access,
@@ -112,21 +119,26 @@ impl Node {
             // Ask for an early compaction, before history fills the rest of the quota.
             self.needs_space.notify_one();
         }
-        if self.shared.live_bytes() > quota && !self.shared.has_no_space_alarm() {
-            // Raise the alarm before the write is refused, so that the refused client can see the alarm. The
-            // future is boxed, because it would otherwise enlarge the future of every write.
-            let _ = Box::pin(tokio::time::timeout(
-                self.config.leader_wait_timeout(),
-                crate::quota::update(self),
-            ))
-            .await;
-        }
+        self.raise_alarm_if_over_quota().await;
+
         let may_write_on_full_disk = is_service;
         self.check_space(may_write_on_full_disk, bytes)?;
         if intrudes_on_reserve(credential, bytes_after, quota) {
             return Err(OpError::SpaceReserved);
         }
         Ok(())
+    }
+
+    /// Raises the NOSPACE alarm before a write is refused, so that the refused client can see the alarm.
+    async fn raise_alarm_if_over_quota(&self) {
+        let is_over_quota = self.shared.live_bytes() > self.config.quota_bytes;
+        if is_over_quota && !self.shared.has_no_space_alarm() {
+            let timeout = self.config.leader_wait_timeout();
+            // The future is boxed, because it would otherwise enlarge the future of every write.
+            let update_alarm = Box::pin(tokio::time::timeout(timeout, crate::quota::update(self)));
+            // A write over the quota is refused even if the alarm is not raised in time.
+            let _ = update_alarm.await;
+        }
     }
 }
 
@@ -154,24 +166,26 @@ mod tests {
         for prefix in HEARTH_PREFIXES {
             let key = format!("{prefix}leader");
             let mixed = lease(&["/a", key.as_str(), "/z"]);
-            assert!(holds_hearth_keys(&mixed), "{prefix}");
+            let tagged_id = LOCAL_USER_TAG;
+            let untagged_id = 1;
+            assert!(holds_service_keys(&mixed), "{prefix}");
             assert!(
-                !AccessClass::LocalUser.can_list_lease(LOCAL_USER_TAG, &mixed),
+                !AccessClass::LocalUser.can_list_lease(tagged_id, &mixed),
                 "{prefix}"
             );
-            assert!(AccessClass::Tool.can_list_lease(1, &mixed), "{prefix}");
+            assert!(AccessClass::Tool.can_list_lease(untagged_id, &mixed), "{prefix}");
         }
         // `/aegis0` is the first key after the prefix `/aegis/`.
-        assert!(!holds_hearth_keys(&lease(&["/a", "/aegis0", "/z"])));
+        assert!(!holds_service_keys(&lease(&["/a", "/aegis0", "/z"])));
     }
 
     #[test]
     fn local_user_lists_an_empty_lease_only_if_it_is_tagged() {
         let local = AccessClass::LocalUser;
-        let foreign_id = AccessClass::Unlimited.new_lease_id();
+        let untagged_id = AccessClass::Unlimited.new_lease_id();
         assert!(local.can_list_lease(local.new_lease_id(), &lease(&[])));
-        assert!(!local.can_list_lease(foreign_id, &lease(&[])));
-        assert!(local.can_list_lease(foreign_id, &lease(&["/own"])));
+        assert!(!local.can_list_lease(untagged_id, &lease(&[])));
+        assert!(local.can_list_lease(untagged_id, &lease(&["/own"])));
     }
 
     #[test]

@@ -112,7 +112,7 @@ pub(super) async fn put(
     caller
         .check_propose_write(&KeyRange::single(message.key.clone()))
         .map_err(status)?;
-    node.check_leases(&credential, &[message.lease])
+    node.check_leases_not_reserved(&credential, &[message.lease])
         .await
         .map_err(status)?;
     node.check_space_for(&credential, message.encoded_len())
@@ -200,7 +200,7 @@ async fn propose_txn(
     let caller = node.caller(credential).await.map_err(status)?;
     caller.check_propose_txn(txn).map_err(status)?;
     if contains_put(txn) {
-        node.check_leases(credential, &leases_in(txn))
+        node.check_leases_not_reserved(credential, &leases_in(txn))
             .await
             .map_err(status)?;
         node.check_space_for(credential, message.encoded_len())

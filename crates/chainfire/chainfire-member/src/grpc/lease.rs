@@ -4,7 +4,7 @@
 //! leader, which has the lease timers.
 //!
 //! `credential.access()` is the connection's entry in a fixed access table, and `node.caller()` resolves the
-//! etcd user. `node.check_leases()` keeps local users away from the leases of Hearth's own services.
+//! etcd user. The leases of Hearth's own services are *reserved*: other users of the host may not use them.
 
 use std::pin::Pin;
 
@@ -126,7 +126,7 @@ impl LeaseService {
 /// Checks that the stream's caller may renew a lease. It runs for every renewal, because a stream can outlive
 /// permissions and tokens.
 async fn authorize_renewal(node: &Node, credential: &Credential, id: i64) -> Result<(), OpError> {
-    node.check_leases(credential, &[id]).await?;
+    node.check_leases_not_reserved(credential, &[id]).await?;
     let caller = node.caller(credential).await?;
     caller.check_renew_lease(node.shared.store().leases(), id)
 }
@@ -180,7 +180,7 @@ impl Lease for LeaseService {
         caller.check_authenticated().map_err(status)?;
         let message = request.into_inner();
         self.node
-            .check_leases(&credential, &[message.id])
+            .check_leases_not_reserved(&credential, &[message.id])
             .await
             .map_err(status)?;
         // Revoking a lease deletes its keys, so the caller needs write permission on all of them.
@@ -250,7 +250,7 @@ impl Lease for LeaseService {
         caller.check_authenticated().map_err(status)?;
         let message = request.into_inner();
         self.node
-            .check_leases(&credential, &[message.id])
+            .check_leases_not_reserved(&credential, &[message.id])
             .await
             .map_err(status)?;
         let remaining_ttl = self.lessor.remaining(message.id).await.map_err(status)?;

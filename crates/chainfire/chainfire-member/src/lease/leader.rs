@@ -3,8 +3,8 @@
 //! ```text
 //!   elected ──barrier──> begin_leading ──> next_lease_action / renew / remaining ... ──deposed──> end_leading
 //! ```
-//! Renewals and TTL queries are answered only after a read barrier in the same term. The barrier proves that
-//! this member still leads and has applied every acknowledged write.
+//! A *read barrier* proves that this member still leads and has applied every acknowledged write. Renewals
+//! and TTL queries are answered only after such a barrier in the same term.
 //!
 //! The caller of [`SharedState::next_lease_action`] proposes the returned action before it asks for the next
 //! one. Entries therefore appear in the log in the order in which they were decided.
@@ -100,7 +100,7 @@ impl LeaderLeases {
             return None;
         }
         self.earliest_checkpoint_ms = now_ms + CHECKPOINT_INTERVAL_MS;
-        let (ids, remaining_s): (Vec<i64>, _) = due.into_iter().unzip();
+        let (ids, remaining_s): (Vec<i64>, Vec<i64>) = due.into_iter().unzip();
         Some(CheckpointLeases {
             grant_indexes: grant_indexes(leases, &ids),
             ids,
@@ -111,6 +111,7 @@ impl LeaderLeases {
 
     /// The time of the next expiry or checkpoint.
     fn next_due_ms(&self) -> Option<u64> {
+        // A checkpoint that is due must still wait for the minimum interval between checkpoint entries.
         let due_checkpoint_ms = self.timers.next_checkpoint_ms();
         let checkpoint_ms = due_checkpoint_ms.map(|due_ms| due_ms.max(self.earliest_checkpoint_ms));
         let expiry_ms = self.timers.next_deadline_ms();
@@ -192,9 +193,12 @@ impl SharedState {
     /// it continue to count as checkpointed, and a failed clear is proposed again.
     pub(crate) fn on_checkpoint_applied(&self, checkpoint: &CheckpointLeases) {
         let mut leading = self.leading();
-        let Some(leading) = leading.as_mut().filter(|leading| leading.term == checkpoint.term) else {
+        let Some(leading) = leading.as_mut() else {
             return;
         };
+        if leading.term != checkpoint.term {
+            return;
+        }
         for (id, remaining_s) in checkpoint.ids.iter().zip(&checkpoint.remaining_s) {
             if *remaining_s == CLEAR_CHECKPOINT {
                 leading.to_clear.remove(id);
@@ -205,11 +209,13 @@ impl SharedState {
 
     /// Renews leases. The caller must pass a read barrier first.
     ///
-    /// Returns for each lease the granted TTL in seconds, 0 if it does not exist, or `None` if the caller
-    /// must retry.
+    /// Returns one result for each lease:
     ///
-    /// `None` means that the lease has a checkpoint, which this call schedules for clearing. The next leader
-    /// would resume from that checkpoint, and so expire the lease earlier than a renewal has promised.
+    /// - `Some` with the granted TTL in seconds, if the lease was renewed.
+    /// - `Some` with [`RENEWED_TTL_IF_MISSING`], if the lease does not exist or is expiring.
+    /// - `None` if the lease has a checkpoint. The next leader would resume from that checkpoint, and expire
+    ///   the lease earlier than a renewal promises. So this call schedules a clear, and the caller must
+    ///   retry.
     pub(crate) fn renew(&self, ids: &[i64], info: LeaderInfo) -> Result<Vec<Option<i64>>, OpError> {
         let now_ms = self.now_ms();
         let store = self.store();
@@ -285,34 +291,38 @@ mod tests {
     const LEASE_A: i64 = 7;
     const LEASE_B: i64 = 8;
     const MISSING_LEASE: i64 = 9;
+    /// The result of a renewal that has to wait for a clear.
+    const RETRY_AFTER_CLEAR: Option<i64> = None;
+    const MEMBER_ID: u64 = 1;
+    const WATCH_RING_BYTES: usize = 4096;
 
     /// A member whose clock and log the test controls. Times and TTLs are in seconds.
     ///
     /// A lease is due for a checkpoint when half of its TTL is left, and again when a quarter is left.
     struct Fixture {
         disk: MemoryDisk,
-        clock: Arc<AtomicU64>,
+        clock_ms: Arc<AtomicU64>,
         machine: Machine,
         shared: Arc<SharedState>,
-        index: u64,
+        last_index: u64,
     }
 
     impl Fixture {
         fn new() -> Fixture {
             let disk = MemoryDisk::new();
-            let clock = Arc::new(AtomicU64::new(0));
-            let (machine, shared) = open(&disk, &clock);
+            let clock_ms = Arc::new(AtomicU64::new(0));
+            let (machine, shared) = open(&disk, &clock_ms);
             Fixture {
                 disk,
-                clock,
+                clock_ms,
                 machine,
                 shared,
-                index: 0,
+                last_index: 0,
             }
         }
 
         fn set_time(&self, seconds: u64) {
-            self.clock.store(seconds * 1000, Ordering::Relaxed);
+            self.clock_ms.store(seconds * 1000, Ordering::Relaxed);
         }
 
         fn apply(&mut self, term: u64, body: LogBody) {
@@ -321,10 +331,10 @@ mod tests {
 
         /// Applies several entries in one batch.
         fn apply_batch(&mut self, term: u64, bodies: Vec<LogBody>) {
-            let records: Vec<Vec<u8>> = bodies.into_iter().map(record).collect();
+            let records: Vec<Vec<u8>> = bodies.into_iter().map(encode_entry).collect();
             let entries: Vec<Committed<'_>> = records
                 .iter()
-                .zip(self.index + 1..)
+                .zip(self.last_index + 1..)
                 .map(|(bytes, index)| Committed {
                     index,
                     term,
@@ -332,18 +342,18 @@ mod tests {
                 })
                 .collect();
             self.machine.apply(&entries).unwrap();
-            self.index += entries.len() as u64;
+            self.last_index += entries.len() as u64;
         }
 
-        /// Raises the cluster's feature level (the version of its log entries) to this release's. Leases
-        /// record the log index of their grant only after that.
-        fn with_current_level(mut self) -> Fixture {
+        /// Makes leases record the log index of their grant. They do so only after the cluster's feature
+        /// level (the version of its log entries) has been raised, so this raises it to this release's.
+        fn with_grant_indexes(mut self) -> Fixture {
             let raise = RaiseLevel {
                 level: FEATURE_LEVEL,
-                members: vec![1],
+                members: vec![MEMBER_ID],
             };
             let body = Some(MembersBody::Level(raise));
-            self.apply(1, LogBody::Members(MembersEntry { body }));
+            self.apply(TERM_1, LogBody::Members(MembersEntry { body }));
             self
         }
 
@@ -353,11 +363,11 @@ mod tests {
 
         /// Opens the state again from the disk, as a restart does.
         fn reopen(&mut self) {
-            (self.machine, self.shared) = open(&self.disk, &self.clock);
+            (self.machine, self.shared) = open(&self.disk, &self.clock_ms);
         }
 
         /// Applies the next due checkpoint in `term`, and returns its lease ids and remaining TTLs.
-        fn checkpoint(&mut self, term: u64) -> Vec<(i64, i64)> {
+        fn apply_due_checkpoint(&mut self, term: u64) -> Vec<(i64, i64)> {
             let LeaseAction::Checkpoint(checkpoint) = self.shared.next_lease_action() else {
                 panic!("no checkpoint is due")
             };
@@ -367,29 +377,32 @@ mod tests {
         }
 
         /// Returns the leases that the leader now decides to expire. Nothing is applied.
-        fn expired(&self) -> Vec<i64> {
+        fn decide_expiry(&self) -> Vec<i64> {
             match self.shared.next_lease_action() {
                 LeaseAction::Expire(expire) => expire.ids,
                 _ => Vec::new(),
             }
         }
 
-        /// Returns the granted TTL, 0 for a missing or expiring lease, or `None` if a checkpoint must be
-        /// cleared first.
         fn renew(&self, term: u64, id: i64) -> Option<i64> {
-            self.shared.renew(&[id], leader(term)).unwrap()[0]
+            self.shared.renew(&[id], leader_of(term)).unwrap()[0]
         }
 
         fn remaining_ttl(&self, term: u64, id: i64) -> i64 {
-            self.shared.remaining(id, leader(term)).unwrap()
+            self.shared.remaining(id, leader_of(term)).unwrap()
         }
     }
 
     fn open(disk: &MemoryDisk, clock: &Arc<AtomicU64>) -> (Machine, Arc<SharedState>) {
-        Machine::open(Engine::memory(disk), Clock::Simulated(clock.clone()), 4096).unwrap()
+        Machine::open(
+            Engine::memory(disk),
+            Clock::Simulated(clock.clone()),
+            WATCH_RING_BYTES,
+        )
+        .unwrap()
     }
 
-    fn record(body: LogBody) -> Vec<u8> {
+    fn encode_entry(body: LogBody) -> Vec<u8> {
         let record = LogRecord {
             body: Some(body),
             caller: None,
@@ -405,9 +418,9 @@ mod tests {
         LogBody::Revoke(LeaseRevokeRequest { id })
     }
 
-    fn leader(term: u64) -> LeaderInfo {
+    fn leader_of(term: u64) -> LeaderInfo {
         LeaderInfo {
-            leader: Some(1),
+            leader: Some(MEMBER_ID),
             term,
             role: Role::Leader,
         }
@@ -423,14 +436,14 @@ mod tests {
         fixture.set_time(20);
         assert_eq!(fixture.renew(TERM_1, LEASE_B), Some(60));
         fixture.set_time(30);
-        assert_eq!(fixture.checkpoint(TERM_1), [(LEASE_A, 30)]);
+        assert_eq!(fixture.apply_due_checkpoint(TERM_1), [(LEASE_A, 30)]);
         // The successor takes over at 40 s. Lease A resumes from its checkpoint; lease B gets its full TTL.
         fixture.set_time(40);
         fixture.shared.begin_leading(TERM_2);
         assert_eq!(fixture.remaining_ttl(TERM_2, LEASE_A), 30);
         assert_eq!(fixture.remaining_ttl(TERM_2, LEASE_B), 60);
         fixture.set_time(55);
-        assert_eq!(fixture.checkpoint(TERM_2), [(LEASE_A, 15)]);
+        assert_eq!(fixture.apply_due_checkpoint(TERM_2), [(LEASE_A, 15)]);
         // The member restarts and immediately leads again.
         fixture.machine.persist().unwrap();
         fixture.reopen();
@@ -439,9 +452,9 @@ mod tests {
         assert_eq!(fixture.remaining_ttl(TERM_3, LEASE_B), 60);
         // Lease A had 15 s left at 55 s, so it expires at 70 s.
         fixture.set_time(69);
-        assert!(fixture.expired().is_empty());
+        assert!(fixture.decide_expiry().is_empty());
         fixture.set_time(70);
-        assert_eq!(fixture.expired(), [LEASE_A]);
+        assert_eq!(fixture.decide_expiry(), [LEASE_A]);
     }
 
     #[test]
@@ -450,26 +463,30 @@ mod tests {
         fixture.shared.begin_leading(TERM_1);
         fixture.grant(TERM_1, LEASE_A, 60);
         fixture.set_time(45);
-        assert_eq!(fixture.checkpoint(TERM_1), [(LEASE_A, 15)]);
+        assert_eq!(fixture.apply_due_checkpoint(TERM_1), [(LEASE_A, 15)]);
         fixture.set_time(50);
         assert_eq!(
             fixture.renew(TERM_1, LEASE_A),
-            None,
+            RETRY_AFTER_CLEAR,
             "the checkpoint must be cleared first"
         );
-        assert_eq!(fixture.checkpoint(TERM_1), [(LEASE_A, 0)]);
+        assert_eq!(
+            fixture.apply_due_checkpoint(TERM_1),
+            [(LEASE_A, CLEAR_CHECKPOINT)]
+        );
         assert_eq!(fixture.renew(TERM_1, LEASE_A), Some(60));
-        // The renewal promised the lease until 110 s, so no later leader may expire it earlier.
+        // The renewal promised the lease until 110 s, so no later leader may expire it earlier. The successor
+        // takes over at 52 s and grants the full TTL, which lasts until 112 s.
         fixture.set_time(52);
         fixture.shared.begin_leading(TERM_2);
         fixture.set_time(109);
         assert_eq!(fixture.remaining_ttl(TERM_2, LEASE_A), 3);
-        assert!(fixture.expired().is_empty());
+        assert!(fixture.decide_expiry().is_empty());
     }
 
     #[test]
     fn expiry_does_not_revoke_a_later_lease_with_the_same_id() {
-        let mut fixture = Fixture::new().with_current_level();
+        let mut fixture = Fixture::new().with_grant_indexes();
         fixture.shared.begin_leading(TERM_1);
         fixture.grant(TERM_1, LEASE_A, 10);
         fixture.set_time(10);
@@ -496,13 +513,14 @@ mod tests {
         let mut fixture = Fixture::new();
         fixture.shared.begin_leading(TERM_1);
         fixture.grant(TERM_1, LEASE_A, 10);
+        // The lease is replaced at 5 s, so the new one expires at 15 s.
         fixture.set_time(5);
         fixture.apply_batch(TERM_1, vec![revoke(LEASE_A), grant(LEASE_A, 10)]);
         assert_eq!(fixture.remaining_ttl(TERM_1, LEASE_A), 10);
         fixture.set_time(14);
-        assert!(fixture.expired().is_empty());
+        assert!(fixture.decide_expiry().is_empty());
         fixture.set_time(15);
-        assert_eq!(fixture.expired(), [LEASE_A]);
+        assert_eq!(fixture.decide_expiry(), [LEASE_A]);
     }
 
     #[test]
@@ -526,15 +544,16 @@ mod tests {
         fixture.apply(TERM_2, stale.into());
         let lease = fixture.shared.store().leases().get(LEASE_A).cloned().unwrap();
         assert_eq!(lease.ttl_s, 10);
-        assert_eq!(lease.remaining_s, 0);
+        assert_eq!(lease.remaining_s, 0, "the lease has no checkpoint");
+
         // The timers of term 1 answer only while Raft reports this member as the leader of term 1.
         assert_eq!(
-            fixture.shared.renew(&[LEASE_A], leader(TERM_2)),
+            fixture.shared.renew(&[LEASE_A], leader_of(TERM_2)),
             Err(OpError::NotLeader)
         );
         let follower = LeaderInfo {
             role: Role::Follower,
-            ..leader(TERM_1)
+            ..leader_of(TERM_1)
         };
         assert_eq!(
             fixture.shared.renew(&[LEASE_A], follower),
@@ -545,7 +564,7 @@ mod tests {
             Err(OpError::NotLeader)
         );
         assert_eq!(
-            fixture.shared.renew(&[MISSING_LEASE], leader(TERM_1)),
+            fixture.shared.renew(&[MISSING_LEASE], leader_of(TERM_1)),
             Ok(vec![Some(RENEWED_TTL_IF_MISSING)])
         );
     }
@@ -570,7 +589,7 @@ mod tests {
 
     #[test]
     fn a_checkpoint_does_not_shorten_the_next_lease_with_the_same_id() {
-        let mut fixture = Fixture::new().with_current_level();
+        let mut fixture = Fixture::new().with_grant_indexes();
         fixture.shared.begin_leading(TERM_1);
         fixture.grant(TERM_1, LEASE_A, 60);
         fixture.grant(TERM_1, LEASE_B, 60);
@@ -590,28 +609,31 @@ mod tests {
 
     #[test]
     fn only_a_clear_of_the_current_term_allows_renewals_again() {
-        let mut fixture = Fixture::new().with_current_level();
+        let mut fixture = Fixture::new().with_grant_indexes();
         fixture.shared.begin_leading(TERM_1);
         fixture.grant(TERM_1, LEASE_A, 60);
         fixture.set_time(30);
-        assert_eq!(fixture.checkpoint(TERM_1), [(LEASE_A, 30)]);
+        assert_eq!(fixture.apply_due_checkpoint(TERM_1), [(LEASE_A, 30)]);
         fixture.shared.begin_leading(TERM_2);
         // A clear from term 1 is reported late. The lease still counts as checkpointed.
         let earlier_clear = CheckpointLeases {
             ids: vec![LEASE_A],
-            remaining_s: vec![0],
+            remaining_s: vec![CLEAR_CHECKPOINT],
             grant_indexes: Vec::new(),
             term: TERM_1,
         };
         fixture.shared.on_checkpoint_applied(&earlier_clear);
-        assert_eq!(fixture.renew(TERM_2, LEASE_A), None);
+        assert_eq!(fixture.renew(TERM_2, LEASE_A), RETRY_AFTER_CLEAR);
         assert_eq!(
-            fixture.shared.remaining(LEASE_A, leader(TERM_1)),
+            fixture.shared.remaining(LEASE_A, leader_of(TERM_1)),
             Err(OpError::NotLeader)
         );
 
         // After the clear of term 2, the lease can be renewed, and the next leader gives it its full TTL.
-        assert_eq!(fixture.checkpoint(TERM_2), [(LEASE_A, 0)]);
+        assert_eq!(
+            fixture.apply_due_checkpoint(TERM_2),
+            [(LEASE_A, CLEAR_CHECKPOINT)]
+        );
         assert_eq!(fixture.renew(TERM_2, LEASE_A), Some(60));
         fixture.shared.begin_leading(TERM_3);
         assert_eq!(fixture.remaining_ttl(TERM_3, LEASE_A), 60);
@@ -624,11 +646,11 @@ mod tests {
         fixture.grant(TERM_1, LEASE_A, 5);
         fixture.grant(TERM_1, LEASE_B, 6);
         fixture.set_time(5);
-        assert_eq!(fixture.expired(), [LEASE_A]);
+        assert_eq!(fixture.decide_expiry(), [LEASE_A]);
         assert_eq!(fixture.renew(TERM_1, LEASE_A), Some(RENEWED_TTL_IF_MISSING));
         // Lease B is due at 6 s, but by then this member no longer leads.
         fixture.shared.end_leading();
         fixture.set_time(6);
-        assert!(fixture.expired().is_empty());
+        assert!(fixture.decide_expiry().is_empty());
     }
 }
