@@ -25,16 +25,25 @@ use tower::ServiceExt;
 
 const DOMAIN: &str = "test.internal";
 
+/// Ids of the restores from a backup that created a cluster. Such an id is the cluster's *incarnation*.
+const NEVER_RESTORED: Option<u64> = None;
+const FIRST_RESTORE: Option<u64> = Some(1);
+const SECOND_RESTORE: Option<u64> = Some(2);
+
 /// Issues and loads a certificate for the SPIFFE path `path`, in a cluster that was never restored.
 fn write_identity(dir: &Path, authority: &Authority, path: &str) -> Identity {
-    write_restored_identity(dir, authority, path, None)
+    write_incarnation_identity(dir, authority, path, NEVER_RESTORED)
 }
 
-/// Issues and loads a certificate for the identity `path`. `restore` is the id of the restore that created
-/// the cluster (its incarnation), or `None` for the original cluster.
-fn write_restored_identity(dir: &Path, authority: &Authority, path: &str, restore: Option<u64>) -> Identity {
+/// Issues and loads a certificate for the SPIFFE path `path`, in the cluster that `restore_id` created.
+fn write_incarnation_identity(
+    dir: &Path,
+    authority: &Authority,
+    path: &str,
+    restore_id: Option<u64>,
+) -> Identity {
     let mut dns = vec!["localhost".to_owned()];
-    if let Some(id) = restore {
+    if let Some(id) = restore_id {
         // A drill is a restore that is only rehearsed.
         let is_drill = false;
         dns.push(Incarnation::new(id, is_drill).dns_name(DOMAIN));
@@ -171,39 +180,52 @@ async fn one_port_serves_tls_and_plain_text_and_identifies_peers() {
     assert!(tasks.finished(Duration::from_secs(10)).await);
 }
 
+/// Sends `GET /who` as `client`, but verifies only the server's CA, as older builds and users' programs do.
+/// Any refusal therefore comes from the server.
+async fn get_who_without_incarnation_check(
+    address: SocketAddr,
+    client: &Identity,
+) -> Result<http::StatusCode, String> {
+    let mut tls = hearth_service::tls::anonymous_client_config(&client.files().ca).unwrap();
+    // Present the client's certificate.
+    tls.client_auth_cert_resolver = client.client_config().client_auth_cert_resolver.clone();
+    let http = http_client::direct_with_tls(&tls).build().unwrap();
+    match http.get(format!("https://{address}/who")).send().await {
+        Ok(response) => Ok(response.status()),
+        Err(error) => Err(format!("{error:?}")),
+    }
+}
+
 #[tokio::test]
 async fn a_restored_cluster_refuses_other_incarnations_and_serves_its_users() {
     let dir = tempfile::tempdir().unwrap();
     let authority = Authority::create(DOMAIN, SystemTime::now()).unwrap();
-    let identity = |path, restore| write_restored_identity(dir.path(), &authority, path, restore);
+    let identity = |path, restore_id| write_incarnation_identity(dir.path(), &authority, path, restore_id);
     let tasks = Tasks::new();
-    let original = start_server(identity("service/original", None), &tasks).await;
-    let restored = start_server(identity("service/restored", Some(1)), &tasks).await;
+    let original = start_server(identity("service/original", NEVER_RESTORED), &tasks).await;
+    let restored = start_server(identity("service/restored", FIRST_RESTORE), &tasks).await;
 
     // A node of the restored cluster talks to its own cluster, but not to the original.
-    let restored_node = identity("node/own", Some(1));
+    let restored_node = identity("node/own", FIRST_RESTORE);
     get_who_as(restored, &restored_node).await.unwrap();
     let error = get_who_as(original, &restored_node).await.unwrap_err();
     assert!(error.contains("another incarnation"), "{error}");
 
-    // The server checks the incarnation too. These clients verify only the server's CA, as older builds and
-    // users' programs do, so any refusal comes from the server. It refuses the processes and operators of
-    // other incarnations, but serves the last client, which has a user's certificate for a database.
-    for (path, restore, is_served) in [
-        ("service/old", None, false),
-        ("node/old", None, false),
-        ("operator/root", None, false),
-        ("node/sibling", Some(2), false),
-        ("database/project/shop/1", None, true),
+    // The server checks the incarnation too. It refuses the processes and operators of other incarnations.
+    for (path, restore_id) in [
+        ("service/old", NEVER_RESTORED),
+        ("node/old", NEVER_RESTORED),
+        ("operator/root", NEVER_RESTORED),
+        ("node/sibling", SECOND_RESTORE),
     ] {
-        let client = identity(path, restore);
-        // Take a configuration without the incarnation check, and add the client's certificate to it.
-        let mut tls = hearth_service::tls::anonymous_client_config(&client.files().ca).unwrap();
-        tls.client_auth_cert_resolver = client.client_config().client_auth_cert_resolver.clone();
-        let http = http_client::direct_with_tls(&tls).build().unwrap();
-        let response = http.get(format!("https://{restored}/who")).send().await;
-        assert_eq!(response.is_ok(), is_served, "{path}: {response:?}");
+        let response = get_who_without_incarnation_check(restored, &identity(path, restore_id)).await;
+        assert!(response.is_err(), "{path}: {response:?}");
     }
+
+    // A user's certificate for a database stays valid after a restore.
+    let path = "database/project/shop/1";
+    let response = get_who_without_incarnation_check(restored, &identity(path, NEVER_RESTORED)).await;
+    assert!(response.is_ok(), "{path}: {response:?}");
     tasks.stop("test over");
 }
 
@@ -237,8 +259,8 @@ async fn any_request_id_is_echoed_but_only_a_plain_token_is_logged() {
     let tasks = Tasks::new();
     let address = start_server(write_identity(dir.path(), &authority, "service/one"), &tasks).await;
     let channel = channel(&address.to_string(), None, &ChannelOptions::default()).unwrap();
-    // A plain token has at most 64 letters, digits and `-_.:`. The server logs any other id under a generated
-    // one. The error body has the id that was logged.
+    // A plain token has at most 64 letters, digits and `-_.:`. For any other id, the server logs an id that
+    // it generates. The response's header echoes the client's id, while the error body has the logged id.
     for (id, is_logged) in [
         ("gw.7:41", true),
         ("Root=1; user=\"x\"", false),
@@ -258,32 +280,55 @@ async fn any_request_id_is_echoed_but_only_a_plain_token_is_logged() {
     assert!(tasks.finished(Duration::from_secs(10)).await);
 }
 
+const FRAME_HEADER_BYTES: usize = 9;
+const FRAME_TYPE_HEADERS: u8 = 1;
+const FRAME_TYPE_SETTINGS: u8 = 4;
+const FRAME_TYPE_GO_AWAY: u8 = 7;
+
+/// Encodes an HTTP/2 frame that has no flags and applies to the whole connection.
+fn connection_frame(frame_type: u8, payload: &[u8]) -> Vec<u8> {
+    let length = [0, 0, u8::try_from(payload.len()).unwrap()];
+    let flags = 0;
+    let stream_id = 0_u32.to_be_bytes();
+    [&length[..], &[frame_type, flags], &stream_id, payload].concat()
+}
+
+fn go_away_frame(last_stream: u32) -> Vec<u8> {
+    let no_error = 0_u32;
+    let payload = [last_stream.to_be_bytes(), no_error.to_be_bytes()].concat();
+    connection_frame(FRAME_TYPE_GO_AWAY, &payload)
+}
+
+/// Reads an HTTP/2 client's preface, and its frames up to and including the first request's headers.
+async fn skip_to_first_request(stream: &mut tokio::net::TcpStream) {
+    use tokio::io::AsyncReadExt as _;
+    const CLIENT_PREFACE_BYTES: usize = 24;
+    stream.read_exact(&mut [0; CLIENT_PREFACE_BYTES]).await.unwrap();
+    loop {
+        let mut header = [0; FRAME_HEADER_BYTES];
+        stream.read_exact(&mut header).await.unwrap();
+        // The length has three bytes, but the first is zero in frames as small as these.
+        let [_, length_high, length_low, frame_type, ..] = header;
+        let length = u16::from_be_bytes([length_high, length_low]);
+        stream.read_exact(&mut vec![0; length.into()]).await.unwrap();
+        if frame_type == FRAME_TYPE_HEADERS {
+            return;
+        }
+    }
+}
+
 /// Returns the status of a call whose server reads the request, sends GOAWAY with `last_stream` and closes
 /// the connection.
-async fn status_after_go_away(last_stream: u8) -> tonic::Status {
-    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-    const EMPTY_SETTINGS_FRAME: [u8; 9] = [0, 0, 0, 4, 0, 0, 0, 0, 0];
-    const FRAME_TYPE_HEADERS: u8 = 1;
-    const CLIENT_PREFACE_BYTES: usize = 24;
+async fn status_after_go_away(last_stream: u32) -> tonic::Status {
+    use tokio::io::AsyncWriteExt as _;
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     let server = async {
         let (mut stream, _) = listener.accept().await.unwrap();
-        stream.write_all(&EMPTY_SETTINGS_FRAME).await.unwrap();
-
-        // Skip the client's preface, and its frames up to the request. A frame's header has three bytes of
-        // length, then the type.
-        stream.read_exact(&mut [0; CLIENT_PREFACE_BYTES]).await.unwrap();
-        let mut frame_header = [0; 9];
-        while frame_header[3] != FRAME_TYPE_HEADERS {
-            stream.read_exact(&mut frame_header).await.unwrap();
-            let length = u16::from_be_bytes([frame_header[1], frame_header[2]]);
-            stream.read_exact(&mut vec![0; length.into()]).await.unwrap();
-        }
-
-        // A frame of type 7 (GOAWAY) whose eight bytes are the last stream and `NO_ERROR`.
-        let go_away = [0, 0, 8, 7, 0, 0, 0, 0, 0, 0, 0, 0, last_stream, 0, 0, 0, 0];
-        stream.write_all(&go_away).await.unwrap();
+        let empty_settings = connection_frame(FRAME_TYPE_SETTINGS, &[]);
+        stream.write_all(&empty_settings).await.unwrap();
+        skip_to_first_request(&mut stream).await;
+        stream.write_all(&go_away_frame(last_stream)).await.unwrap();
         stream.shutdown().await.unwrap();
         // Return the stream to keep it open. Closing it with unread data would reset the connection.
         stream
@@ -352,7 +397,8 @@ async fn response_arrives_when_the_handler_ignores_the_request_body() {
     let address = start_server(write_identity(dir.path(), &authority, "service/one"), &tasks).await;
     let node = write_identity(dir.path(), &authority, "node/node01");
     let channel = channel(&address.to_string(), Some(&node), &ChannelOptions::default()).unwrap();
-    // The sizes lie on both sides of the 64 KiB that the server drains.
+    // The server reads and discards up to 64 KiB of a body that the handler ignores. The sizes lie on both
+    // sides of that limit.
     for (size, never_ends) in [
         (0, false),
         (10, false),
@@ -363,7 +409,6 @@ async fn response_arrives_when_the_handler_ignores_the_request_body() {
         let chunk = Ok::<_, std::io::Error>(bytes::Bytes::from(vec![0_u8; size]));
         let body = futures::stream::iter([chunk]);
         let body = if never_ends {
-            // This body sends a few bytes and never ends.
             axum::body::Body::from_stream(futures::StreamExt::chain(body, futures::stream::pending()))
         } else {
             axum::body::Body::from_stream(body)
@@ -453,8 +498,9 @@ async fn no_call_is_sent_on_a_connection_that_the_server_never_serves() {
     let address = listener.local_addr().unwrap().to_string();
     let channel = channel(&address, None, &ChannelOptions::default()).unwrap();
     let mut client = tonic_health::pb::health_client::HealthClient::new(channel);
-    // The server accepts the connection, but closes it without reading anything. That sends a reset, just as
-    // a connection in the accept queue gets when its listener closes.
+    // The server accepts the connection, waits for the client's first bytes, and closes it without reading
+    // them. The client then gets a TCP reset, as it would if a listener closed with the connection still in
+    // its accept queue.
     let reset = async {
         let (stream, _) = listener.accept().await.unwrap();
         stream.readable().await.unwrap();

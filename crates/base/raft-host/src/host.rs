@@ -27,8 +27,8 @@ const MAX_PASSES: usize = 64;
 /// messages.
 const MAX_UNKNOWN_GROUPS: usize = 64;
 
-/// Calls `action` on each group in `ids` that is neither asleep nor ended.
-fn for_each_awake<F: FileSystem>(
+/// Calls `action` on each group in `ids` that is active, which means neither asleep nor ended.
+fn for_each_active<F: FileSystem>(
     groups: &mut BTreeMap<GroupId, Box<Group<F>>>,
     ids: &BTreeSet<GroupId>,
     mut action: impl FnMut(&mut Group<F>) -> Result<(), Fatal>,
@@ -58,11 +58,11 @@ pub struct Host<F: FileSystem> {
     /// Groups that got an input or a tick in the current round. The round processes only these.
     touched: BTreeSet<GroupId>,
     /// Tracks by node-level heartbeats which other nodes are alive, since sleeping groups send no heartbeats.
-    nodes: NodeLiveness,
+    node_liveness: NodeLiveness,
     /// Ticks since the start.
     now: u64,
-    /// The [`Input::Clock`] reading of the current round.
-    clock: Option<Duration>,
+    /// The current round's [`Input::Clock`] reading, if any. Leader leases expire by this clock.
+    lease_clock: Option<Duration>,
     /// The error that stopped the host.
     fatal_error: Option<Fatal>,
 }
@@ -98,21 +98,21 @@ impl<F: FileSystem> Host<F> {
             let group = Group::open(&config, &mut log, group, ReplayMode::Committed)?;
             opened_groups.insert(id, Box::new(group));
         }
-        // The mark records how far the log is known to be durable, so that a corrupt tail can be told from an
-        // unwritten one. After a power failure it may be far behind.
+        // The *mark* is a file that records how far the log is known to be durable, so that a corrupt tail
+        // can be told from an unwritten one. The mark is not synced, so a power failure may leave it behind.
         log.refresh_mark().map_err(|e| OpenError::Io {
             dir: config.log_dir.clone(),
             reason: e.reason,
         })?;
         Ok(Host {
-            nodes: NodeLiveness::new(&config),
+            node_liveness: NodeLiveness::new(&config),
             config,
             log,
             awake: opened_groups.keys().copied().collect(),
             touched: opened_groups.keys().copied().collect(),
             groups: opened_groups,
             now: 0,
-            clock: None,
+            lease_clock: None,
             fatal_error: None,
         })
     }
@@ -142,8 +142,8 @@ impl<F: FileSystem> Host<F> {
     /// are retained, so that the node cannot vote twice in a term if the group is added again. The group need
     /// not be running: it may be left over from before a restart.
     ///
-    /// Returns the replies to the group's pending requests, or `None` if the group has a leader. In that case
-    /// it is still in use and is not removed.
+    /// Returns the replies to the group's pending requests. Returns `None` and removes nothing if the group
+    /// is still in use, because it is known to have a leader.
     pub fn remove_group(&mut self, id: GroupId) -> Result<Option<Vec<Reply>>, Fatal> {
         if let Some(fatal) = &self.fatal_error {
             return Err(fatal.clone());
@@ -202,7 +202,7 @@ impl<F: FileSystem> Host<F> {
         before_sync: &mut dyn FnMut(&mut Output),
     ) -> Result<Output, Fatal> {
         let mut out = Output::default();
-        self.clock = None;
+        self.lease_clock = None;
         let ticked = inputs.iter().any(|input| matches!(input, Input::Tick));
         let should_trim = inputs.iter().any(|input| matches!(input, Input::TrimLog));
 
@@ -210,26 +210,20 @@ impl<F: FileSystem> Host<F> {
         for input in inputs {
             self.handle_input(input, &mut out)?;
         }
-        for_each_awake(&mut self.groups, &self.touched, |group| {
-            group.issue_reads(self.now, self.clock);
+        for_each_active(&mut self.groups, &self.touched, |group| {
+            group.issue_reads(self.now, self.lease_clock);
             Ok(())
         })?;
         self.process_ready_groups(before_sync, &mut out)?;
 
-        // Let the groups compact their logs and fall asleep, and record which of them remain awake.
+        // Let the groups compact their logs and fall asleep.
         let mut compacted = false;
-        for_each_awake(&mut self.groups, &self.touched, |group| {
+        for_each_active(&mut self.groups, &self.touched, |group| {
             compacted |= group.end_round(&mut self.log, self.now, &mut out)?;
-            group.try_sleep(&self.nodes, self.now, ticked, &mut out);
+            group.try_sleep(&self.node_liveness, self.now, ticked, &mut out);
             Ok(())
         })?;
-        for id in std::mem::take(&mut self.touched) {
-            if self.groups.get(&id).is_some_and(|group| !group.is_asleep()) {
-                self.awake.insert(id);
-            } else {
-                self.awake.remove(&id);
-            }
-        }
+        self.update_awake_set();
 
         // Delete the log files that are no longer needed.
         if compacted {
@@ -239,6 +233,17 @@ impl<F: FileSystem> Host<F> {
             self.trim_log()?;
         }
         Ok(out)
+    }
+
+    /// Records which of the touched groups remain awake, and empties `touched` for the next round.
+    fn update_awake_set(&mut self) {
+        for id in std::mem::take(&mut self.touched) {
+            if self.groups.get(&id).is_some_and(|group| !group.is_asleep()) {
+                self.awake.insert(id);
+            } else {
+                self.awake.remove(&id);
+            }
+        }
     }
 
     /// Writes, syncs and applies the pending work of the touched groups. In each pass, all groups share one
@@ -251,7 +256,7 @@ impl<F: FileSystem> Host<F> {
         for _ in 0..MAX_PASSES {
             let mut batch = self.log.new_batch();
             let mut any_ready = false;
-            for_each_awake(&mut self.groups, &self.touched, |group| {
+            for_each_active(&mut self.groups, &self.touched, |group| {
                 any_ready |= group.begin_ready(&mut self.log, &mut batch, self.now, out)?;
                 Ok(())
             })?;
@@ -259,11 +264,11 @@ impl<F: FileSystem> Host<F> {
                 break;
             }
             // If the batch changes a term or a vote, no message may leave before that change is durable.
-            if batch.has_only_entries() {
+            if batch.allows_sending_before_sync() {
                 before_sync(out);
             }
             self.log.commit(batch)?;
-            for_each_awake(&mut self.groups, &self.touched, |group| {
+            for_each_active(&mut self.groups, &self.touched, |group| {
                 group.finish_ready(&mut self.log, self.now, out)
             })?;
         }
@@ -273,8 +278,8 @@ impl<F: FileSystem> Host<F> {
     /// Handles [`Input::TrimLog`]: if the log is large, drops the entries that were applied before the
     /// previous trim.
     fn trim_log(&mut self) -> Result<(), Fatal> {
-        // raft-engine's size always includes one file for the records that it rewrites, so allow for that
-        // file.
+        // Even a fully purged log counts one extra file, into which raft-engine moves old records that are
+        // still needed. That file does not make the log large.
         let used_bytes = self.log.used_bytes();
         let is_large = used_bytes > self.config.log.purge_bytes + self.config.log.file_bytes;
         let mut batch = self.log.new_batch();
@@ -292,10 +297,13 @@ impl<F: FileSystem> Host<F> {
         Ok(())
     }
 
-    /// Wakes `group` to handle a request. Returns `None` if it does not run here or has ended.
-    fn wake_group(&mut self, group: GroupId) -> Option<&mut Group<F>> {
-        self.touched.insert(group);
-        let group = self.groups.get_mut(&group).filter(|group| !group.has_ended())?;
+    /// Wakes a group to handle a request. Returns `None` if it does not run here or has ended.
+    fn wake_group(&mut self, id: GroupId) -> Option<&mut Group<F>> {
+        self.touched.insert(id);
+        let group = self.groups.get_mut(&id)?;
+        if group.has_ended() {
+            return None;
+        }
         group.wake(self.now);
         Some(group)
     }
@@ -306,17 +314,17 @@ impl<F: FileSystem> Host<F> {
             Input::Tick => self.tick(out)?,
             // Handled at the end of the round, when no group has work outstanding.
             Input::TrimLog => {}
-            Input::Clock(clock) => self.clock = Some(clock),
+            Input::Clock(reading) => self.lease_clock = Some(reading),
             Input::Unreachable { node } => {
-                for_each_awake(&mut self.groups, &self.awake, |group| {
+                for_each_active(&mut self.groups, &self.awake, |group| {
                     group.report_unreachable(node);
                     Ok(())
                 })?;
             }
             Input::Peer(message) => self.route_peer_message(*message, out)?,
             Input::Campaign { group } => {
-                if let Some(group) = self.wake_group(group) {
-                    group.campaign();
+                if let Some(running) = self.wake_group(group) {
+                    running.campaign();
                 }
             }
             Input::Propose { group, id, data } => match self.wake_group(group) {
@@ -346,41 +354,48 @@ impl<F: FileSystem> Host<F> {
     }
 
     fn route_peer_message(&mut self, message: PeerMessage, out: &mut Output) -> Result<(), Fatal> {
-        if message.to != self.config.node || message.from == self.config.node {
+        let is_from_peer_to_this_node = message.to == self.config.node && message.from != self.config.node;
+        if !is_from_peer_to_this_node {
             tracing::debug!(
                 to = message.to,
                 from = message.from,
                 "a message for somebody else is dropped"
             );
-        } else if message.group == RESERVED_GROUP {
-            // Node heartbeats belong to no group, so they use the reserved id.
-            self.nodes.record_heartbeat(&message, self.now);
-        } else if let Some(group) = self.groups.get_mut(&message.group) {
-            if !group.has_ended() {
-                self.touched.insert(message.group);
-                group.handle_peer_message(message, self.now, out)?;
-            }
-        } else if out.unknown_groups.len() < MAX_UNKNOWN_GROUPS {
-            // The group does not run here. Report it to the caller, which may decide to add it.
-            out.unknown_groups.push((message.group, message.from));
+            return Ok(());
         }
-        Ok(())
+        // Node heartbeats belong to no group, so they use the reserved id.
+        if message.group == RESERVED_GROUP {
+            self.node_liveness.record_heartbeat(&message, self.now);
+            return Ok(());
+        }
+        let Some(group) = self.groups.get_mut(&message.group) else {
+            // The group does not run here. Report it to the caller, which may decide to add it.
+            if out.unknown_groups.len() < MAX_UNKNOWN_GROUPS {
+                out.unknown_groups.push((message.group, message.from));
+            }
+            return Ok(());
+        };
+        if group.has_ended() {
+            return Ok(());
+        }
+        self.touched.insert(message.group);
+        group.handle_peer_message(message, self.now, out)
     }
 
     /// Advances time, wakes the groups with a dead or restarted member, and ticks all awake groups.
     fn tick(&mut self, out: &mut Output) -> Result<(), Fatal> {
         self.now += 1;
-        let failed_nodes = self.nodes.tick(self.now, &self.groups, out);
-        if !failed_nodes.is_empty() {
+        let dead_or_restarted_nodes = self.node_liveness.tick(self.now, &self.groups, out);
+        if !dead_or_restarted_nodes.is_empty() {
             for (id, group) in &mut self.groups {
-                if group.has_member_in(&failed_nodes) {
+                if group.has_member_in(&dead_or_restarted_nodes) {
                     group.wake(self.now);
                     self.touched.insert(*id);
                 }
             }
         }
         self.touched.extend(&self.awake);
-        for_each_awake(&mut self.groups, &self.touched, |group| group.tick(self.now, out))?;
+        for_each_active(&mut self.groups, &self.touched, |group| group.tick(self.now, out))?;
         Ok(())
     }
 

@@ -53,7 +53,7 @@ where
     let (sender, receiver) = sync_channel(queue_capacity);
     let (failed_sender, failed_receiver) = watch::channel(None);
     let watches = Arc::new(RwLock::new(HashMap::new()));
-    let host_state = Arc::new(HostState::default());
+    let published = Arc::new(PublishedState::default());
     let mut host_thread = HostThread {
         host,
         receiver,
@@ -62,7 +62,7 @@ where
             leaders: BTreeMap::new(),
             memberships: BTreeMap::new(),
             waiters: HashMap::new(),
-            host_state: host_state.clone(),
+            published: published.clone(),
             barriers: barriers.clone(),
         },
         next_request_id: next_request_id.clone(),
@@ -79,12 +79,12 @@ where
         .spawn(move || host_thread.run(tick))
         .map_err(|e| OpenError::Config(format!("no thread for the host: {e}")))?;
 
-    let inner = Inner {
+    let inner = HandleState {
         sender,
         next_request_id,
         barriers,
         watches,
-        host_state,
+        published,
         sync_latency,
         failed: failed_receiver,
     };
@@ -124,19 +124,19 @@ enum Waiter {
 }
 
 /// The state that all clones of a [`HostHandle`] share.
-struct Inner {
+struct HandleState {
     sync_latency: Arc<crate::log::SyncLatency>,
     sender: SyncSender<Request>,
     next_request_id: Arc<AtomicU64>,
     barriers: Arc<Barriers>,
     watches: Watches,
-    host_state: Arc<HostState>,
+    published: Arc<PublishedState>,
     failed: watch::Receiver<Option<Fatal>>,
 }
 
 /// Host-wide state that the host thread publishes to its handles.
 #[derive(Default)]
-struct HostState {
+struct PublishedState {
     /// The groups that this node leads, with their terms.
     led_groups: RwLock<BTreeMap<GroupId, u64>>,
     sleeping_groups: AtomicUsize,
@@ -144,7 +144,7 @@ struct HostState {
     late_ticks: AtomicU64,
 }
 
-impl HostState {
+impl PublishedState {
     fn leads_any_group(&self) -> bool {
         self.led_groups.read().is_ok_and(|groups| !groups.is_empty())
     }
@@ -173,7 +173,7 @@ struct GroupWatch {
 /// returned future discards the result but does not cancel the request.
 #[derive(Clone)]
 pub struct HostHandle {
-    inner: Arc<Inner>,
+    inner: Arc<HandleState>,
 }
 
 impl std::fmt::Debug for HostHandle {
@@ -278,7 +278,7 @@ impl HostHandle {
     pub fn led_groups(&self) -> Vec<(GroupId, u64)> {
         let led_groups = self
             .inner
-            .host_state
+            .published
             .led_groups
             .read()
             .unwrap_or_else(PoisonError::into_inner);
@@ -287,18 +287,18 @@ impl HostHandle {
 
     /// Returns the number of groups that were hibernating (idle, without heartbeats) after the last round.
     pub fn sleeping_groups(&self) -> usize {
-        self.inner.host_state.sleeping_groups.load(Ordering::Relaxed)
+        self.inner.published.sleeping_groups.load(Ordering::Relaxed)
     }
 
     /// Returns the number of ticks that were more than one tick late while this node led a group, usually
     /// because of a slow disk.
     pub fn late_ticks(&self) -> u64 {
-        self.inner.host_state.late_ticks.load(Ordering::Relaxed)
+        self.inner.published.late_ticks.load(Ordering::Relaxed)
     }
 
     /// Whether the host wakes up for ticks. The ticks stop while every group is idle and has no other member.
     pub fn is_ticking(&self) -> bool {
-        !self.inner.host_state.ticks_stopped.load(Ordering::Relaxed)
+        !self.inner.published.ticks_stopped.load(Ordering::Relaxed)
     }
 
     /// Subscribes to a group's membership as applied on this node. `None` if the group does not run here.
@@ -388,10 +388,68 @@ impl HostHandle {
     }
 }
 
+/// What the host thread has collected for one round.
+#[derive(Default)]
 struct RoundInputs {
     inputs: Vec<Input>,
+    /// Whether `inputs` includes a tick.
+    has_tick: bool,
+    /// Whether a handle asked for a new group. That is work for the round, although it adds no input.
+    has_new_group: bool,
     /// Whether the host stops after this round.
-    stop: bool,
+    is_last_round: bool,
+}
+
+/// Decides when the host gets its next tick.
+struct TickTimer {
+    interval: Duration,
+    /// `None` while the timer is stopped.
+    due_at: Option<Instant>,
+}
+
+impl TickTimer {
+    fn start(interval: Duration) -> TickTimer {
+        TickTimer {
+            interval,
+            due_at: Some(Instant::now() + interval),
+        }
+    }
+
+    fn stop(&mut self) {
+        self.due_at = None;
+    }
+
+    fn is_stopped(&self) -> bool {
+        self.due_at.is_none()
+    }
+
+    fn restart(&mut self, now: Instant) {
+        self.due_at = Some(now + self.interval);
+    }
+
+    fn time_until_due(&self) -> Duration {
+        match self.due_at {
+            Some(due_at) => due_at.saturating_duration_since(Instant::now()),
+            None => Duration::MAX,
+        }
+    }
+
+    fn is_due(&self) -> bool {
+        self.due_at.is_some_and(|due_at| Instant::now() >= due_at)
+    }
+
+    /// Whether the tick is overdue by more than one interval.
+    fn is_late(&self, now: Instant) -> bool {
+        self.due_at.is_some_and(|due_at| now > due_at + self.interval)
+    }
+
+    /// Schedules the following tick. Ticks missed during a stall (a slow fsync, SIGSTOP) are not replayed,
+    /// because a burst of ticks would trigger elections although all peers are healthy.
+    fn advance(&mut self, now: Instant) {
+        if let Some(due_at) = self.due_at {
+            self.due_at = Some((due_at + self.interval).max(now));
+        }
+    }
 }
 
 /// The state owned by the host thread.
@@ -409,17 +467,14 @@ struct HostThread<F: FileSystem, T> {
 }
 
 impl<F: FileSystem, T: Transport> HostThread<F, T> {
-    fn run(mut self, tick: Duration) {
+    fn run(mut self, tick_interval: Duration) {
         for (node, address) in self.host.addresses() {
             self.dispatcher.transport.peer_changed(node, Some(&address));
         }
-        // `None` while the ticks are stopped.
-        let mut next_tick = Some(Instant::now() + tick);
+        let mut timer = TickTimer::start(tick_interval);
         loop {
-            let RoundInputs { inputs, stop } = self.collect_inputs(&mut next_tick, tick);
-            // `collect_inputs` puts a tick last.
-            let ticked = matches!(inputs.last(), Some(Input::Tick));
-            match self.run_round(inputs) {
+            let round = self.collect_inputs(&mut timer);
+            match self.run_round(round.inputs) {
                 Ok(output) => self.dispatcher.deliver(output),
                 Err(fatal) => {
                     tracing::error!(what = %fatal.reason, "the raft host stops");
@@ -428,18 +483,19 @@ impl<F: FileSystem, T: Transport> HostThread<F, T> {
                 }
             }
 
+            // Tell the callers of `trim_log` that the trim is done.
             self.trim_waiters.clear();
-            if ticked && !self.host.needs_ticks() {
-                next_tick = None;
+            if round.has_tick && !self.host.needs_ticks() {
+                timer.stop();
             }
-            let host_state = &self.dispatcher.host_state;
-            host_state
+            let published = &self.dispatcher.published;
+            published
                 .ticks_stopped
-                .store(next_tick.is_none(), Ordering::Relaxed);
-            host_state
+                .store(timer.is_stopped(), Ordering::Relaxed);
+            published
                 .sleeping_groups
                 .store(self.host.sleeping_groups(), Ordering::Relaxed);
-            if stop {
+            if round.is_last_round {
                 return;
             }
         }
@@ -491,9 +547,7 @@ impl<F: FileSystem, T: Transport> HostThread<F, T> {
         };
         self.dispatcher.barriers.clear_single_member(std::iter::once(id));
         self.dispatcher.leaders.remove(&id);
-        self.dispatcher
-            .host_state
-            .update_leader(id, LeaderInfo::default());
+        self.dispatcher.published.update_leader(id, LeaderInfo::default());
         self.dispatcher.memberships.remove(&id);
         self.watches
             .write()
@@ -506,84 +560,84 @@ impl<F: FileSystem, T: Transport> HostThread<F, T> {
         true
     }
 
-    /// Waits for a request or the next tick, then drains the queue. `next_tick` is `None` while ticks are
-    /// stopped; any new work restarts them.
-    fn collect_inputs(&mut self, next_tick: &mut Option<Instant>, tick: Duration) -> RoundInputs {
-        let mut inputs = Vec::new();
-        let mut stop = false;
-        let mut group_added = false;
+    /// Waits for a request or the next tick, then collects the inputs of one round.
+    fn collect_inputs(&mut self, timer: &mut TickTimer) -> RoundInputs {
+        let mut round = RoundInputs::default();
         let wait = if self.dispatcher.barriers.any_due() {
             Duration::ZERO
-        } else if let Some(tick_at) = *next_tick {
-            tick_at.saturating_duration_since(Instant::now())
         } else {
-            Duration::MAX
+            timer.time_until_due()
         };
-        let mut request = match self.receiver.recv_timeout(wait) {
-            Ok(request) => Some(request),
-            Err(RecvTimeoutError::Timeout) => None,
-            Err(RecvTimeoutError::Disconnected) => return RoundInputs { inputs, stop: true },
-        };
-
-        // Drain the queue. A failed reply is ignored, because it means that the caller has stopped waiting.
-        while let Some(current) = request {
-            match current {
-                Request::Input(input, waiter) => {
-                    if let (Some(id), Some(waiter)) = (input.request_id(), waiter) {
-                        self.dispatcher.waiters.insert(id, waiter);
-                    }
-                    inputs.push(input);
-                }
-                Request::Status(group, reply) => drop(reply.send(self.host.status(group))),
-                Request::AddGroup(group, reply) => {
-                    group_added = true;
-                    drop(reply.send(self.add_group(*group)));
-                }
-                Request::RemoveGroup(group, reply) => drop(reply.send(self.remove_group(group))),
-                Request::TrimLog(done) => {
-                    self.trim_waiters.push(done);
-                    inputs.push(Input::TrimLog);
-                }
-                Request::Wake => {}
-                Request::Shutdown => {
-                    stop = true;
-                    break;
-                }
+        match self.receiver.recv_timeout(wait) {
+            Ok(first_request) => self.drain_queue(first_request, &mut round),
+            Err(RecvTimeoutError::Timeout) => {}
+            // Every handle has been dropped.
+            Err(RecvTimeoutError::Disconnected) => {
+                round.is_last_round = true;
+                return round;
             }
-            if inputs.len() >= MAX_INPUTS_PER_ROUND {
-                break;
-            }
-            request = self.receiver.try_recv().ok();
         }
 
-        let due_tick = next_tick.filter(|at| Instant::now() >= *at);
-        let is_tick_due = due_tick.is_some();
-        self.add_barrier_requests(&mut inputs, is_tick_due);
+        round.has_tick = timer.is_due();
+        self.add_barrier_requests(&mut round.inputs, round.has_tick);
 
         // The clock is read only now, after all requests have arrived. With an earlier reading, a request
         // could be served under a leader lease that had already expired when the request arrived.
         let now = Instant::now();
-        let has_new_work = group_added || !inputs.is_empty();
-        if has_new_work && next_tick.is_none() {
-            *next_tick = Some(now + tick);
+        let has_new_work = round.has_new_group || !round.inputs.is_empty();
+        if has_new_work && timer.is_stopped() {
+            timer.restart(now);
         }
         if let Some(origin) = self.clock_origin {
-            inputs.push(Input::Clock(now - origin));
+            round.inputs.push(Input::Clock(now - origin));
         }
 
-        // The tick must be the last input.
-        if let Some(due_at) = due_tick {
-            inputs.push(Input::Tick);
-            let host_state = &self.dispatcher.host_state;
-            let is_late = now > due_at + tick;
-            if is_late && host_state.leads_any_group() {
-                host_state.late_ticks.fetch_add(1, Ordering::Relaxed);
+        if round.has_tick {
+            round.inputs.push(Input::Tick);
+            let published = &self.dispatcher.published;
+            if timer.is_late(now) && published.leads_any_group() {
+                published.late_ticks.fetch_add(1, Ordering::Relaxed);
             }
-            // Ticks missed during a stall (a slow fsync, SIGSTOP) are not replayed, because a burst of ticks
-            // would trigger elections although all peers are healthy.
-            *next_tick = Some((due_at + tick).max(now));
+            timer.advance(now);
         }
-        RoundInputs { inputs, stop }
+        round
+    }
+
+    /// Handles `first_request` and the requests queued behind it, until the round is full or the host is
+    /// told to stop.
+    fn drain_queue(&mut self, first_request: Request, round: &mut RoundInputs) {
+        self.handle_request(first_request, round);
+        while !round.is_last_round && round.inputs.len() < MAX_INPUTS_PER_ROUND {
+            let Ok(request) = self.receiver.try_recv() else {
+                return;
+            };
+            self.handle_request(request, round);
+        }
+    }
+
+    /// Answers a request at once, or adds it to `round`. A failure to send a reply is ignored, because it
+    /// means that the caller has stopped waiting.
+    fn handle_request(&mut self, request: Request, round: &mut RoundInputs) {
+        match request {
+            Request::Input(input, waiter) => {
+                if let (Some(id), Some(waiter)) = (input.request_id(), waiter) {
+                    self.dispatcher.waiters.insert(id, waiter);
+                }
+                round.inputs.push(input);
+            }
+            Request::Status(group, reply) => drop(reply.send(self.host.status(group))),
+            Request::AddGroup(group, reply) => {
+                round.has_new_group = true;
+                drop(reply.send(self.add_group(*group)));
+            }
+            Request::RemoveGroup(group, reply) => drop(reply.send(self.remove_group(group))),
+            Request::TrimLog(done) => {
+                self.trim_waiters.push(done);
+                round.inputs.push(Input::TrimLog);
+            }
+            Request::Wake => {}
+            Request::Shutdown => round.is_last_round = true,
+        }
     }
 
     /// Requests one read index for each group's waiting readers. Readers normally wait until the group's
@@ -605,7 +659,7 @@ struct OutputDispatcher<T> {
     leaders: BTreeMap<GroupId, watch::Sender<LeaderInfo>>,
     memberships: BTreeMap<GroupId, watch::Sender<Membership>>,
     waiters: HashMap<RequestId, Waiter>,
-    host_state: Arc<HostState>,
+    published: Arc<PublishedState>,
     barriers: Arc<Barriers>,
 }
 
@@ -629,14 +683,7 @@ impl<T: Transport> OutputDispatcher<T> {
 
     fn deliver(&mut self, output: Output) {
         let has_no_messages = output.messages.is_empty();
-
-        // Reads skip the barrier while this node is a group's only member. A message, a new membership or a
-        // new leader may end that, so the shortcut is turned off before any of this output becomes visible.
-        let sending = output.messages.iter().map(|message| message.group);
-        let reconfigured = output.memberships.iter().map(|(group, _)| *group);
-        let elected = output.leaders.iter().map(|(group, _)| *group);
-        self.barriers
-            .clear_single_member(sending.chain(reconfigured).chain(elected));
+        self.require_barriers_again(&output);
 
         for (node, address) in &output.addresses {
             self.transport.peer_changed(*node, address.as_deref());
@@ -653,12 +700,23 @@ impl<T: Transport> OutputDispatcher<T> {
             }
         }
         for (group, info) in output.leaders {
-            self.host_state.update_leader(group, info);
+            self.published.update_leader(group, info);
             if let Some(watch) = self.leaders.get(&group) {
                 watch.send_replace(info);
             }
         }
         self.answer_waiters(output.replies, has_no_messages);
+    }
+
+    /// Reads skip the barrier while this node is a group's only member. A message, a new membership or a new
+    /// leader suggests that another node takes part, so the reads of such a group need a barrier again. This
+    /// must happen before any of `output` becomes visible.
+    fn require_barriers_again(&self, output: &Output) {
+        let sending = output.messages.iter().map(|message| message.group);
+        let reconfigured = output.memberships.iter().map(|(group, _)| *group);
+        let elected = output.leaders.iter().map(|(group, _)| *group);
+        self.barriers
+            .clear_single_member(sending.chain(reconfigured).chain(elected));
     }
 
     /// Passes each reply to its caller. `has_no_messages` is set if the same output sent nothing to any peer.
@@ -669,17 +727,19 @@ impl<T: Transport> OutputDispatcher<T> {
                 (Some(Waiter::Propose(tx)), Reply::Proposed(_, result)) => drop(tx.send(result)),
                 (Some(Waiter::Read(tx)), Reply::Read(_, result)) => drop(tx.send(result)),
                 (Some(Waiter::Barrier(group, readers)), Reply::Read(_, result)) => {
-                    // Later reads may skip the barrier if this node is alone in the group. While it is still
-                    // sending messages to a peer, the shortcut stays off.
+                    // Later reads may skip the barrier if this node is alone in the group. A node that still
+                    // sends messages to a peer does not count as alone.
                     let is_sole_member =
                         result.is_ok() && has_no_messages && self.leads_as_sole_member(group);
                     self.barriers.complete_request(group, is_sole_member);
+                    let outcome = result.map(|_read_index| ());
                     for reader in readers {
-                        let _ = reader.send(result.clone().map(drop));
+                        let _ = reader.send(outcome.clone());
                     }
                 }
                 (Some(Waiter::ConfChange(tx)), Reply::ConfChanged(_, result)) => drop(tx.send(result)),
                 (Some(Waiter::Transfer(tx)), Reply::Transferred(_, result)) => drop(tx.send(result)),
+                // Nobody waits for this reply.
                 _ => {}
             }
         }

@@ -135,16 +135,18 @@ impl OutgoingSnapshot {
         }
     }
 
-    /// Returns the transfer's state and the chunks to retransmit.
-    pub(crate) fn tick(&mut self, now: u64) -> (TransferState, Vec<SnapshotChunk>) {
-        if now.saturating_sub(self.last_progress_at) >= SEND_TIMEOUT_TICKS {
-            return (TransferState::Failed, Vec::new());
-        }
+    /// Whether the receiver has made no progress for so long that the transfer must be abandoned.
+    pub(crate) fn has_timed_out(&self, now: u64) -> bool {
+        now.saturating_sub(self.last_progress_at) >= SEND_TIMEOUT_TICKS
+    }
+
+    /// If the retransmission timer has expired, restarts it and returns the unacknowledged chunks.
+    pub(crate) fn chunks_to_resend(&mut self, now: u64) -> Vec<SnapshotChunk> {
         if now.saturating_sub(self.resend_timer_started_at) < RESEND_TICKS {
-            return (TransferState::Running, Vec::new());
+            return Vec::new();
         }
         self.resend_timer_started_at = now;
-        (TransferState::Running, self.window.iter().cloned().collect())
+        self.window.iter().cloned().collect()
     }
 }
 
@@ -210,15 +212,17 @@ pub(crate) struct ReceivedSnapshot {
     pub(crate) sink: Box<dyn SnapshotSink>,
 }
 
-/// The acknowledgement to send for a chunk and, if the chunk completed it, the snapshot.
-type ChunkResult = (Option<SnapshotAck>, Option<ReceivedSnapshot>);
-
-/// The result for a chunk that is dropped without a response.
-const IGNORED: ChunkResult = (None, None);
-
-/// The result for a chunk that gets a response but does not complete a snapshot.
-fn respond(ack: SnapshotAck) -> ChunkResult {
-    (Some(ack), None)
+/// What the receiver made of one chunk.
+pub(crate) enum ChunkOutcome {
+    /// The chunk is dropped without a response.
+    Ignored,
+    /// The sender gets this acknowledgement or refusal.
+    Respond(SnapshotAck),
+    /// The chunk completed the snapshot.
+    Complete {
+        last_ack: SnapshotAck,
+        snapshot: Box<ReceivedSnapshot>,
+    },
 }
 
 /// A sender's last transfer that was received completely.
@@ -252,97 +256,118 @@ impl SnapshotReceiver {
         machine: &mut dyn StateMachine,
         sink_in_use: bool,
         now: u64,
-    ) -> Result<ChunkResult, MachineError> {
-        let transfer = chunk.transfer;
+    ) -> Result<ChunkOutcome, MachineError> {
+        let transfer_id = chunk.transfer;
         if crc32fast::hash(&chunk.data) != chunk.crc {
             // The chunk was corrupted in transit. The sender will retransmit it.
-            return Ok(IGNORED);
+            return Ok(ChunkOutcome::Ignored);
         }
 
         if let Some(completed) = self.completed.get(&from) {
-            if transfer == completed.id {
+            if transfer_id == completed.id {
                 // The transfer's last acknowledgement may have been lost, so repeat it.
-                return Ok(respond(ack(transfer, completed.chunk_count)));
+                return Ok(ChunkOutcome::Respond(ack(transfer_id, completed.chunk_count)));
             }
-            if transfer < completed.id {
-                return Ok(IGNORED);
+            if transfer_id < completed.id {
+                return Ok(ChunkOutcome::Ignored);
             }
         }
 
-        // The first chunk of a newer transfer replaces the current transfer.
-        let is_newer_transfer = self
-            .current
-            .as_ref()
-            .is_none_or(|current| current.transfer_id < transfer);
-        if chunk.seq == 0
-            && is_newer_transfer
-            && !sink_in_use
-            && let Some(head) = chunk.head.clone()
+        if chunk.seq == 0 && !sink_in_use {
+            self.start_transfer_if_newer(from, &chunk, machine, now)?;
+        }
+        match self.take_current(from, transfer_id) {
+            Some(incoming) => self.continue_transfer(incoming, chunk, config.max_snapshot_bytes, now),
+            None => Ok(outcome_for_unknown_transfer(&chunk)),
+        }
+    }
+
+    /// Starts the transfer that begins with `first_chunk`, unless the current transfer is at least as new.
+    fn start_transfer_if_newer(
+        &mut self,
+        from: NodeId,
+        first_chunk: &SnapshotChunk,
+        machine: &mut dyn StateMachine,
+        now: u64,
+    ) -> Result<(), MachineError> {
+        if let Some(current) = &self.current
+            && current.transfer_id >= first_chunk.transfer
         {
-            // Drop the old sink before the state machine creates a new one.
-            self.current = None;
-            self.current = Some(IncomingSnapshot {
-                from,
-                transfer_id: transfer,
-                next_seq: 0,
-                out_of_order: BTreeMap::new(),
-                head,
-                sink: machine.receive()?,
-                bytes: 0,
-                total_crc: crc32fast::Hasher::new(),
-                last_progress_at: now,
-            });
+            return Ok(());
         }
-
-        // Take the chunk's transfer out of `current`. It is put back below unless it has ended.
-        let Some(mut incoming) = self.take_current(from, transfer) else {
-            // The transfer is unknown. Within the first window, its first chunk may simply not have arrived
-            // yet. Beyond that window, this node acknowledged the start and has since lost the transfer, by a
-            // restart or by dropping it. The transfer cannot complete, so the sender is told at once.
-            if chunk.seq >= WINDOW_CHUNKS {
-                return Ok(respond(refusal(transfer)));
-            }
-            return Ok(IGNORED);
+        let Some(head) = first_chunk.head.clone() else {
+            return Ok(());
         };
+        // Drop the old sink before the state machine creates a new one.
+        self.current = None;
+        self.current = Some(IncomingSnapshot {
+            from,
+            transfer_id: first_chunk.transfer,
+            next_seq: 0,
+            out_of_order: BTreeMap::new(),
+            head,
+            sink: machine.receive()?,
+            bytes: 0,
+            total_crc: crc32fast::Hasher::new(),
+            last_progress_at: now,
+        });
+        Ok(())
+    }
 
-        // Buffer a chunk that is early, and ignore a duplicate.
+    /// Adds `chunk` to its transfer, and puts the transfer back into `self.current` unless it has ended.
+    fn continue_transfer(
+        &mut self,
+        mut incoming: IncomingSnapshot,
+        chunk: SnapshotChunk,
+        max_bytes: Option<u64>,
+        now: u64,
+    ) -> Result<ChunkOutcome, MachineError> {
+        let transfer_id = incoming.transfer_id;
+
+        // Buffer a chunk that is early, and drop a duplicate.
         if chunk.seq != incoming.next_seq {
-            let repeated_ack = ack(transfer, incoming.next_seq);
+            let repeated_ack = ack(transfer_id, incoming.next_seq);
             if (incoming.next_seq..incoming.next_seq + WINDOW_CHUNKS).contains(&chunk.seq) {
                 incoming.out_of_order.insert(chunk.seq, chunk);
             }
             self.current = Some(incoming);
-            return Ok(respond(repeated_ack));
+            return Ok(ChunkOutcome::Respond(repeated_ack));
         }
 
         incoming.last_progress_at = now;
-        let state = incoming.advance(chunk, config.max_snapshot_bytes)?;
-        let next_ack = ack(transfer, incoming.next_seq);
+        let state = incoming.advance(chunk, max_bytes)?;
+        let next_ack = ack(transfer_id, incoming.next_seq);
         Ok(match state {
             ReceiveState::InProgress => {
                 self.current = Some(incoming);
-                respond(next_ack)
+                ChunkOutcome::Respond(next_ack)
             }
-            ReceiveState::Refused => respond(refusal(transfer)),
+            ReceiveState::Refused => ChunkOutcome::Respond(refusal(transfer_id)),
             ReceiveState::Complete => {
                 let completed = CompletedTransfer {
-                    id: transfer,
+                    id: transfer_id,
                     chunk_count: incoming.next_seq,
                 };
-                self.completed.insert(from, completed);
-                let received = ReceivedSnapshot {
+                self.completed.insert(incoming.from, completed);
+                let snapshot = ReceivedSnapshot {
                     head: incoming.head,
                     sink: incoming.sink,
                 };
-                (Some(next_ack), Some(received))
+                ChunkOutcome::Complete {
+                    last_ack: next_ack,
+                    snapshot: Box::new(snapshot),
+                }
             }
         })
     }
 
     /// Removes and returns the current transfer, if it is the transfer `transfer_id` of the sender `from`.
     fn take_current(&mut self, from: NodeId, transfer_id: u64) -> Option<IncomingSnapshot> {
-        self.current
-            .take_if(|current| current.transfer_id == transfer_id && current.from == from)
+        let current = self.current.as_ref()?;
+        if current.transfer_id != transfer_id || current.from != from {
+            return None;
+        }
+        self.current.take()
     }
 
     /// Drops a transfer whose sender has stopped sending.
@@ -361,6 +386,17 @@ impl SnapshotReceiver {
     }
 }
 
+fn outcome_for_unknown_transfer(chunk: &SnapshotChunk) -> ChunkOutcome {
+    if chunk.seq < WINDOW_CHUNKS {
+        // The transfer's first chunk may simply not have arrived yet.
+        return ChunkOutcome::Ignored;
+    }
+    // The sender gets beyond the first window only after this node has acknowledged the start. So this node
+    // has lost the transfer, by a restart or a timeout, and the transfer cannot complete.
+    ChunkOutcome::Respond(refusal(chunk.transfer))
+}
+
+/// Acknowledges all chunks before the sequence number `next`.
 fn ack(transfer: u64, next: u64) -> SnapshotAck {
     SnapshotAck {
         transfer,
@@ -492,21 +528,19 @@ mod tests {
             let result =
                 self.inner
                     .handle_chunk(from, chunk.clone(), &self.config, machine, self.sink_in_use, NOW);
-            let (ack, received) = result.unwrap();
-            if let Some(received) = received {
-                let ack = ack.unwrap();
-                assert!(!ack.failed);
-                let sink: Box<dyn std::any::Any> = received.sink;
-                let content = String::from_utf8(sink.downcast::<Sink>().unwrap().0).unwrap();
-                return Response::Complete {
-                    next: ack.next,
-                    content,
-                };
-            }
-            match ack {
-                None => Response::Silence,
-                Some(ack) if ack.failed => Response::Refused,
-                Some(ack) => Response::Expects(ack.next),
+            match result.unwrap() {
+                ChunkOutcome::Ignored => Response::Silence,
+                ChunkOutcome::Respond(ack) if ack.failed => Response::Refused,
+                ChunkOutcome::Respond(ack) => Response::Expects(ack.next),
+                ChunkOutcome::Complete { last_ack, snapshot } => {
+                    assert!(!last_ack.failed);
+                    let sink: Box<dyn std::any::Any> = snapshot.sink;
+                    let content = String::from_utf8(sink.downcast::<Sink>().unwrap().0).unwrap();
+                    Response::Complete {
+                        next: last_ack.next,
+                        content,
+                    }
+                }
             }
         }
     }

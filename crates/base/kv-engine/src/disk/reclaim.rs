@@ -25,15 +25,16 @@ use std::time::{Duration, Instant};
 
 use fjall::{AbstractTree, KeyspaceCreateOptions, SeqNo};
 
-use super::{Disk, JOURNAL_BYTES};
+use super::{Disk, Handles, JOURNAL_BYTES};
 use crate::{EngineError, ReclaimMode};
 
 /// Amount of dead data in a keyspace that is not worth a compaction.
-const SLACK_BYTES: u64 = 4 << 20;
+const TOLERATED_DEAD_BYTES: u64 = 4 << 20;
 /// Space that an entry takes in a table in addition to its key and value.
 const ENTRY_OVERHEAD_BYTES: u64 = 16;
-/// Space to leave free in addition to what the memtables need. Chainfire, which stores its state in this
-/// engine, releases a reserve when its disk is full. This must be less, so that a pass can then run.
+/// Space to leave free in addition to what the memtables need. Chainfire, a service that uses this engine,
+/// keeps a reserve of disk space and releases it when the disk is full. The headroom must be smaller than
+/// that reserve, so that a pass can then run.
 const HEADROOM_BYTES: u64 = 6 << 20;
 /// Number of flushed tables at which fjall merges them into the next level. fjall stops if the result does
 /// not fit on the disk.
@@ -67,7 +68,7 @@ pub(super) struct History {
 /// The result of scanning one keyspace for live data.
 struct Scan {
     /// The sequence number of the keyspace's newest write when the scan started. `None` if it had no writes.
-    newest_write: Option<SeqNo>,
+    newest_seqno: Option<SeqNo>,
     /// The keyspace's deletion count when the scan started.
     deletions: u64,
     started: Instant,
@@ -86,13 +87,13 @@ impl Scan {
     /// Whether the keyspace is due for another scan. `deletions` is its current deletion count.
     fn is_outdated(&self, keyspace: &fjall::Keyspace, deletions: u64) -> bool {
         let new_deletions = deletions - self.deletions;
-        let has_shrunk = new_deletions * ENTRIES_PER_DELETION > keyspace.approximate_len() as u64;
+        let has_many_deletions = new_deletions * ENTRIES_PER_DELETION > keyspace.approximate_len() as u64;
         // A keyspace that was sparse may still be so, because its compaction may have been postponed.
         let was_sparse = self.density != Density::Dense;
-        if was_sparse || has_shrunk {
+        if was_sparse || has_many_deletions {
             return self.started.elapsed() >= self.duration * SHORT_SCAN_PAUSE_FACTOR;
         }
-        let has_new_writes = self.newest_write != keyspace.tree.get_highest_seqno();
+        let has_new_writes = self.newest_seqno != keyspace.tree.get_highest_seqno();
         has_new_writes && self.started.elapsed() >= self.duration * SCAN_PAUSE_FACTOR
     }
 }
@@ -131,12 +132,11 @@ impl Disk {
             ReclaimMode::Now => 0.0,
         };
 
-        // If this fails, for example for lack of space, it is repeated at the end.
-        let first_eviction = self.evict_journals();
+        let journals_freed = self.free_sealed_journals();
 
         // Scan the keyspaces that are due, and compact the sparse ones.
         let handles = self.handles();
-        let mut outcome = Ok(());
+        let mut first_compaction_error = None;
         for (name, current) in handles.iter() {
             let keyspace = &current.handle;
             let deletions = self.lock_writer().deletions.get(name).copied().unwrap_or(0);
@@ -151,32 +151,54 @@ impl Disk {
             let scan = self.scan(keyspace, mode, deletions)?;
             let written_during_scan = self.lock_writer().written_bytes - written_before_scan;
             let is_busy = self.would_throttle_writers(scan.duration, written_during_scan, write_rate);
-            let compaction_result = match scan.density {
-                Density::Dense => Ok(()),
-                Density::Sparse { .. } if is_busy => match mode {
-                    ReclaimMode::Now => Err(self.busy_error()),
-                    // A later pass tries again.
-                    ReclaimMode::Background => Ok(()),
-                },
-                Density::Sparse { live_bytes } => self.compact(keyspace, live_bytes, scan.newest_write),
-            };
-            // Keep the first error but continue, because a smaller keyspace may still fit on the disk.
-            outcome = outcome.and(compaction_result);
+            // Continue after an error, because a smaller keyspace may still fit on the disk.
+            if let Err(error) = self.compact_if_sparse(keyspace, &scan, mode, is_busy) {
+                first_compaction_error.get_or_insert(error);
+            }
             history.scans.insert(name.clone(), scan);
         }
+        self.delete_replaced_tables(&handles)?;
 
-        // fjall deletes replaced tables only when some memtable is rotated. Force a rotation by flushing the
-        // tiny keyspace that records the generations.
+        // If the journals could not be freed, try again: the compactions may have made room for the flushes.
+        let journals_freed = journals_freed.or_else(|_| self.free_sealed_journals());
+        match first_compaction_error {
+            Some(error) => Err(error),
+            None => journals_freed,
+        }
+    }
+
+    /// Compacts a keyspace if its scan found it sparse. `is_busy` means that a compaction would throttle the
+    /// writers.
+    fn compact_if_sparse(
+        &self,
+        keyspace: &fjall::Keyspace,
+        scan: &Scan,
+        mode: ReclaimMode,
+        is_busy: bool,
+    ) -> Result<(), EngineError> {
+        let Density::Sparse { live_bytes } = scan.density else {
+            return Ok(());
+        };
+        if is_busy {
+            return match mode {
+                ReclaimMode::Now => Err(self.busy_error()),
+                // A later pass tries again.
+                ReclaimMode::Background => Ok(()),
+            };
+        }
+        self.compact(keyspace, live_bytes, scan.newest_seqno)
+    }
+
+    /// Makes fjall delete the tables that compactions have replaced. It does so only when some memtable is
+    /// rotated, so this flushes `generations`, a tiny keyspace that holds the engine's own metadata.
+    fn delete_replaced_tables(&self, handles: &Handles) -> Result<(), EngineError> {
         let has_replaced_tables = handles
             .values()
             .any(|current| current.handle.tree.version_free_list_len() > 0);
         if has_replaced_tables {
             self.flush(&self.inner.generations, MAX_MERGE_BYTES)?;
         }
-
-        // The compactions may have freed the space that the first eviction lacked.
-        let eviction = first_eviction.or_else(|_| self.evict_journals());
-        outcome.and(eviction)
+        Ok(())
     }
 
     /// Estimates from a keyspace's scan whether compacting it would build up too long a backlog.
@@ -199,7 +221,8 @@ impl Disk {
         }
     }
 
-    /// Fails if continuing a compaction would stall writers or leave too little space to flush.
+    /// Fails if continuing a compaction ([`Disk::rewrite`]) would stall writers or leave too little space to
+    /// flush.
     pub(super) fn check_rewrite_can_continue(&self) -> Result<(), EngineError> {
         let mut unflushed_bytes = 0;
         for current in self.handles().values() {
@@ -215,20 +238,14 @@ impl Disk {
     }
 
     /// Frees the sealed journals by flushing every keyspace.
-    fn evict_journals(&self) -> Result<(), EngineError> {
+    fn free_sealed_journals(&self) -> Result<(), EngineError> {
         let db = &self.inner.db;
         // Up to this size there is only the active journal, which cannot be freed.
         if db.journal_disk_space().map_err(|e| self.error(e))? <= JOURNAL_BYTES {
             return Ok(());
         }
 
-        // Ask fjall for the list, so that it includes the keyspaces that a running import is filling. Opening
-        // a deleted keyspace would recreate it, so the writer lock keeps them from being deleted meanwhile.
-        let writer = self.lock_writer();
-        let open = |name: &str| db.keyspace(name, KeyspaceCreateOptions::default);
-        let keyspaces: Result<Vec<_>, _> = db.list_keyspace_names().iter().map(|name| open(name)).collect();
-        drop(writer);
-        let mut keyspaces = keyspaces.map_err(|e| self.error(e))?;
+        let mut keyspaces = self.all_fjall_keyspaces()?;
 
         // `flush` returns as soon as the new table is visible, and fjall frees the journal only after that.
         // One extra flush at the end ensures that the journal is freed before this function returns.
@@ -236,6 +253,19 @@ impl Disk {
         keyspaces
             .iter()
             .try_for_each(|keyspace| self.flush(keyspace, MAX_MERGE_BYTES))
+    }
+
+    /// Opens every keyspace that fjall knows, including those that a running import is filling.
+    fn all_fjall_keyspaces(&self) -> Result<Vec<fjall::Keyspace>, EngineError> {
+        // Opening a deleted keyspace would recreate it. The writer lock prevents deletions meanwhile.
+        let _writer = self.lock_writer();
+        let db = &self.inner.db;
+        let mut keyspaces = Vec::new();
+        for name in db.list_keyspace_names() {
+            let keyspace = db.keyspace(&name, KeyspaceCreateOptions::default);
+            keyspaces.push(keyspace.map_err(|e| self.error(e))?);
+        }
+        Ok(keyspaces)
     }
 
     /// Measures a keyspace's live data, to decide whether it is sparse.
@@ -246,16 +276,17 @@ impl Disk {
         deletions: u64,
     ) -> Result<Scan, EngineError> {
         let started = Instant::now();
-        let newest_write = keyspace.tree.get_highest_seqno();
+        let newest_seqno = keyspace.tree.get_highest_seqno();
         let stored = stored_bytes(keyspace);
         let density = match mode {
             ReclaimMode::Now if stored > 0 => {
+                // The keyspace is compacted in any case, so the scan only estimates the size of the output.
                 let live_bytes = self.live_bytes_up_to(keyspace, stored)?.unwrap_or(stored);
                 Density::Sparse { live_bytes }
             }
-            ReclaimMode::Background if stored > SLACK_BYTES => {
+            ReclaimMode::Background if stored > TOLERATED_DEAD_BYTES => {
                 // A keyspace is sparse if at most two thirds of its data is live.
-                let max_live_bytes = (stored - SLACK_BYTES) / 3 * 2;
+                let max_live_bytes = (stored - TOLERATED_DEAD_BYTES) / 3 * 2;
                 match self.live_bytes_up_to(keyspace, max_live_bytes)? {
                     Some(live_bytes) => Density::Sparse { live_bytes },
                     None => Density::Dense,
@@ -265,7 +296,7 @@ impl Disk {
             _ => Density::Dense,
         };
         Ok(Scan {
-            newest_write,
+            newest_seqno,
             deletions,
             started,
             duration: started.elapsed(),
@@ -286,12 +317,12 @@ impl Disk {
         Ok(Some(live))
     }
 
-    /// Flushes and compacts a keyspace. `scanned_seqno` is the newest write when its scan started.
+    /// Flushes and compacts a keyspace. `newest_scanned_seqno` is the newest write when its scan started.
     fn compact(
         &self,
         keyspace: &fjall::Keyspace,
         live_bytes: u64,
-        scanned_seqno: Option<SeqNo>,
+        newest_scanned_seqno: Option<SeqNo>,
     ) -> Result<(), EngineError> {
         // The flush may trigger a merge. Only a merge into the last level drops tombstones, so the output may
         // hold all of the flushed tables in addition to the live data.
@@ -301,7 +332,8 @@ impl Disk {
         // Skip the compaction while a snapshot from before the scan is open. For that snapshot, fjall would
         // keep the dead values, and would keep the replaced tables next to the new ones.
         let collectable_seqno = self.inner.db.supervisor.snapshot_tracker.get_seqno_safe_to_gc();
-        if scanned_seqno.is_some_and(|scanned| collectable_seqno < scanned) {
+        let has_older_snapshot = newest_scanned_seqno.is_some_and(|scanned| collectable_seqno < scanned);
+        if has_older_snapshot {
             return Ok(());
         }
 
@@ -313,8 +345,9 @@ impl Disk {
     /// Flushes the keyspace's memtable to a table and waits for that to finish. The new table may trigger a
     /// merge, whose output is assumed to need at most `max_merge_bytes`.
     ///
-    /// fjall frees a journal only when each keyspace with writes in it has a later write in a table. A
-    /// compaction may have dropped that later write, so this adds a no-op write before it flushes.
+    /// The flush starts with a no-op write. fjall frees a journal only when each keyspace with writes in that
+    /// journal has a table with a write that is at least as new. A compaction may have dropped the keyspace's
+    /// newest writes as dead, and the no-op takes their place.
     fn flush(&self, keyspace: &fjall::Keyspace, max_merge_bytes: u64) -> Result<(), EngineError> {
         let triggers_merge = keyspace.l0_table_count() + 1 >= MERGE_TRIGGER_TABLES;
         let merge_output_bytes = if triggers_merge {

@@ -30,12 +30,14 @@ impl<F: FileSystem> Group<F> {
     pub(super) fn add_to_batch(&mut self, origin: Origin, data: Bytes, out: &mut Output) {
         let term = self.node.raft.term;
         let bytes = data.len() as u64;
-        if self.batch.term != term || self.batch.bytes + bytes > self.config.max_append_bytes {
+        if self.proposal_batch.term != term
+            || self.proposal_batch.bytes + bytes > self.config.max_append_bytes
+        {
             self.submit_batch(out);
         }
-        self.batch.term = term;
-        self.batch.bytes += bytes;
-        self.batch.proposals.push((origin, data));
+        self.proposal_batch.term = term;
+        self.proposal_batch.bytes += bytes;
+        self.proposal_batch.proposals.push((origin, data));
     }
 
     /// Submits the batch, unless earlier proposals are still in flight.
@@ -45,7 +47,7 @@ impl<F: FileSystem> Group<F> {
             // Some entries of the leader's log are not committed yet.
             log.committed < log.persisted
         } else {
-            self.batch.awaits_leader
+            self.proposal_batch.awaits_leader
         };
         if !has_proposals_in_flight {
             self.submit_batch(out);
@@ -54,10 +56,10 @@ impl<F: FileSystem> Group<F> {
 
     /// Appends, forwards or rejects all batched proposals.
     pub(super) fn submit_batch(&mut self, out: &mut Output) {
-        if self.batch.proposals.is_empty() {
+        if self.proposal_batch.proposals.is_empty() {
             return;
         }
-        let ProposalBatch { proposals, term, .. } = std::mem::take(&mut self.batch);
+        let ProposalBatch { proposals, term, .. } = std::mem::take(&mut self.proposal_batch);
         let raft = &self.node.raft;
         // Reject the batch if the term has changed, a leadership transfer is in progress or no leader is
         // known. The proposers then retry with the next leader.
@@ -77,7 +79,7 @@ impl<F: FileSystem> Group<F> {
         } else {
             // Only a term's leader accepts proposals from other nodes. So all of these are this node's own,
             // and the sequence number is enough to identify each.
-            self.batch.awaits_leader = true;
+            self.proposal_batch.awaits_leader = true;
             for (origin, data) in proposals {
                 self.forward(leader, origin.seq, data, out);
             }

@@ -7,11 +7,11 @@ use raft::eraftpb::{Message, MessageType};
 use raft::{ProgressState, SnapshotStatus, Storage as _};
 use raft_engine::env::FileSystem;
 
-use super::{CatchUp, Group, sleep};
+use super::{CatchUp, Group, PendingSnapshot, sleep};
 use crate::convert;
 use crate::round::Output;
-use crate::snapshot::{OutgoingSnapshot, TransferState};
-use crate::wire::{Body, PeerMessage, SnapshotAck, SnapshotChunk, SnapshotMeta};
+use crate::snapshot::{ChunkOutcome, OutgoingSnapshot, ReceivedSnapshot, TransferState};
+use crate::wire::{Body, PeerMessage, RaftMessage, SnapshotAck, SnapshotChunk, SnapshotMeta};
 use crate::{Fatal, NodeId};
 
 impl<F: FileSystem> Group<F> {
@@ -23,40 +23,41 @@ impl<F: FileSystem> Group<F> {
     ) -> Result<(), Fatal> {
         let from = message.from;
         // Any message lets a follower forward its next batch of proposals.
-        self.batch.awaits_leader = false;
+        self.proposal_batch.awaits_leader = false;
         if self.membership().get(from).is_some() {
             self.last_seen.insert(from, now);
         }
 
-        // Update the hibernation state first.
-        match &message.body {
-            Some(Body::Sleep(sleep)) => {
-                // The leader asks this idle group to hibernate. `try_sleep` decides once all inputs are
-                // handled.
-                self.sleep_request = if self.asleep { None } else { Some((from, *sleep)) };
-                return Ok(());
-            }
-            // A late response to the last heartbeat must not wake a leader that has just fallen asleep.
-            Some(Body::Raft(raft)) if self.asleep && sleep::is_heartbeat_response(raft.kind) => return Ok(()),
-            // Other heartbeat traffic wakes the group, but does not restart its idle timer.
-            Some(Body::Raft(raft)) if sleep::is_heartbeat(raft.kind) => self.resume_ticks(),
-            _ => self.wake(now),
+        // The leader asks this idle group to hibernate. `try_sleep` decides once all inputs are handled.
+        if let Some(Body::Sleep(request)) = &message.body {
+            self.sleep_request = if self.asleep { None } else { Some((from, *request)) };
+            return Ok(());
+        }
+
+        let raft_message_kind = match &message.body {
+            Some(Body::Raft(raft)) => Some(raft.kind),
+            _ => None,
+        };
+        // A late response to the last heartbeat must not wake a leader that has just fallen asleep.
+        if self.asleep && raft_message_kind.is_some_and(sleep::is_heartbeat_response) {
+            return Ok(());
+        }
+        // Any other message wakes the group, but heartbeat traffic does not restart its idle timer.
+        if raft_message_kind.is_some_and(sleep::is_heartbeat) {
+            self.resume_ticks();
+        } else {
+            self.wake(now);
         }
 
         match message.body {
-            Some(Body::Raft(raft)) => match convert::from_wire(from, self.config.node, raft) {
-                Ok(message) if self.must_ignore_vote_request(&message, now) => {}
-                Ok(message) => self.step(message),
-                Err(reason) => {
-                    tracing::warn!(group = self.id, from, why = reason, "a peer's message is dropped")
-                }
-            },
-            Some(Body::Chunk(chunk)) => return self.handle_snapshot_chunk(from, chunk, now, out),
-            Some(Body::Ack(ack)) => return self.handle_snapshot_ack(from, &ack, now, out),
+            Some(Body::Raft(raft)) => self.handle_raft_message(from, raft, now),
+            Some(Body::Chunk(chunk)) => self.handle_snapshot_chunk(from, chunk, now, out)?,
+            Some(Body::Ack(ack)) => self.handle_snapshot_ack(from, &ack, now, out)?,
             Some(Body::Forward(forward)) => self.handle_forward(from, forward, out),
             Some(Body::Refuse(refuse)) => self.handle_refusal(&refuse, out),
             // A follower declines to hibernate. That only has to wake the group, which happened above.
             Some(Body::Awake(_)) => {}
+            // `Alive` is a heartbeat between nodes, which belongs to no group. `Sleep` was handled above.
             Some(Body::Alive(_) | Body::Sleep(_)) | None => {
                 tracing::debug!(group = self.id, from, "an unknown kind of message is dropped")
             }
@@ -64,13 +65,26 @@ impl<F: FileSystem> Group<F> {
         Ok(())
     }
 
+    fn handle_raft_message(&mut self, from: NodeId, wire_message: RaftMessage, now: u64) {
+        let message = match convert::from_wire(from, self.config.node, wire_message) {
+            Ok(message) => message,
+            Err(reason) => {
+                tracing::warn!(group = self.id, from, why = reason, "a peer's message is dropped");
+                return;
+            }
+        };
+        if !self.must_ignore_vote_request(&message, now) {
+            self.step(message);
+        }
+    }
+
     /// Protects `raft` from stale state about a node that was removed and added again with an empty log.
     ///
     /// Messages to or from the node's earlier replica may still be in flight. They refer to entries that were
-    /// committed before the node was added again, so safety does not depend on them. But `raft` cannot cope
-    /// with them.
+    /// committed before the node was added again, so ignoring what they claim is safe.
     fn reset_stale_replica_state(&mut self, message: &mut Message) {
         let raft = &mut self.node.raft;
+        // In a rejection, `reject_hint` is the last index at which the sender's log may still match.
         let rejects_with_empty_log = message.reject && message.reject_hint == 0;
         match message.get_msg_type() {
             // This node is the new replica. `raft` would panic on a commit index beyond its empty log.
@@ -150,7 +164,7 @@ impl<F: FileSystem> Group<F> {
             membership: Some(convert::membership_to_record(self.membership())),
         };
 
-        // `raft`'s message, with the metadata but no content, travels in the first chunk as its head.
+        // The first chunk carries a *head*: `raft`'s message, with the metadata in place of its snapshot.
         message.clear_snapshot();
         let mut head = convert::to_wire(message);
         head.snapshot = Some(meta);
@@ -159,10 +173,7 @@ impl<F: FileSystem> Group<F> {
             .snapshot()
             .map_err(|e| self.fatal("taking a snapshot", &e))?;
 
-        // The counter restarts with the process. With the term in the upper half, transfer ids still
-        // increase, because a node that leads again after a restart does so in a later term.
-        self.started_snapshot_transfers += 1;
-        let transfer_id = (head.term << 32) | self.started_snapshot_transfers;
+        let transfer_id = self.next_snapshot_transfer_id(head.term);
         let mut outgoing =
             OutgoingSnapshot::new(transfer_id, head, source, self.config.snapshot_chunk_bytes, now)
                 .map_err(|e| self.fatal("reading a snapshot", &e))?;
@@ -172,6 +183,14 @@ impl<F: FileSystem> Group<F> {
         self.send_chunks(to, chunks, out);
         self.outgoing_snapshots.insert(to, outgoing);
         Ok(())
+    }
+
+    /// Returns an id that is higher than those of all earlier transfers. The counter restarts with the
+    /// process, but a node that leads again after a restart does so in a later term. So the term forms the
+    /// upper half of the id.
+    fn next_snapshot_transfer_id(&mut self, term: u64) -> u64 {
+        self.started_snapshot_transfers += 1;
+        (term << 32) | self.started_snapshot_transfers
     }
 
     fn send_chunks(&self, to: NodeId, chunks: Vec<SnapshotChunk>, out: &mut Output) {
@@ -194,29 +213,28 @@ impl<F: FileSystem> Group<F> {
                 Ok(chunks) => self.send_chunks(from, chunks, out),
                 Err(e) => return Err(self.fatal("reading a snapshot", &e)),
             },
-            state => self.end_snapshot_transfer(from, state, now),
+            TransferState::Finished => self.finish_snapshot_transfer(from, now),
+            TransferState::Failed => self.fail_snapshot_transfer(from),
         }
         Ok(())
     }
 
-    /// Reports a transfer's outcome to `raft`. After a success, the leader retains the entries that the
-    /// member needs to catch up.
-    fn end_snapshot_transfer(&mut self, to: NodeId, state: TransferState, now: u64) {
-        let transfer = self.outgoing_snapshots.remove(&to);
-        let finished = state == TransferState::Finished;
-        if finished && let Some(transfer) = transfer {
+    /// Reports a successful transfer to `raft`. The leader then retains the entries after the snapshot, which
+    /// the member needs to catch up.
+    fn finish_snapshot_transfer(&mut self, to: NodeId, now: u64) {
+        if let Some(transfer) = self.outgoing_snapshots.remove(&to) {
             let catch_up = CatchUp {
                 matched: transfer.index(),
                 last_progress_at: now,
             };
             self.catching_up.insert(to, catch_up);
         }
-        let status = if finished {
-            SnapshotStatus::Finish
-        } else {
-            SnapshotStatus::Failure
-        };
-        self.node.report_snapshot(to, status);
+        self.node.report_snapshot(to, SnapshotStatus::Finish);
+    }
+
+    fn fail_snapshot_transfer(&mut self, to: NodeId) {
+        self.outgoing_snapshots.remove(&to);
+        self.node.report_snapshot(to, SnapshotStatus::Failure);
     }
 
     /// Retransmits unacknowledged chunks, and abandons stalled transfers in both directions.
@@ -231,12 +249,13 @@ impl<F: FileSystem> Group<F> {
             let Some(outgoing) = self.outgoing_snapshots.get_mut(&peer) else {
                 continue;
             };
-            let (state, chunks) = outgoing.tick(now);
-            if state == TransferState::Failed {
+            if outgoing.has_timed_out(now) {
                 tracing::warn!(group = self.id, peer, "a snapshot could not be sent");
-                self.end_snapshot_transfer(peer, state, now);
+                self.fail_snapshot_transfer(peer);
+            } else {
+                let chunks = outgoing.chunks_to_resend(now);
+                self.send_chunks(peer, chunks, out);
             }
-            self.send_chunks(peer, chunks, out);
         }
         Ok(())
     }
@@ -256,15 +275,18 @@ impl<F: FileSystem> Group<F> {
         let result =
             self.snapshot_receiver
                 .handle_chunk(from, chunk, &self.config, machine, sink_in_use, now);
-        let (ack, received) = result.map_err(|e| self.fatal("taking in a snapshot", &e))?;
-        if let Some(ack) = ack {
-            out.messages.push(self.message(from, Body::Ack(ack)));
+        match result.map_err(|e| self.fatal("taking in a snapshot", &e))? {
+            ChunkOutcome::Ignored => {}
+            ChunkOutcome::Respond(ack) => out.messages.push(self.message(from, Body::Ack(ack))),
+            ChunkOutcome::Complete { last_ack, snapshot } => {
+                out.messages.push(self.message(from, Body::Ack(last_ack)));
+                self.offer_snapshot_to_raft(from, *snapshot);
+            }
         }
+        Ok(())
+    }
 
-        // `received` is set only after the last chunk.
-        let Some(received) = received else {
-            return Ok(());
-        };
+    fn offer_snapshot_to_raft(&mut self, from: NodeId, received: ReceivedSnapshot) {
         match convert::snapshot_message(from, self.config.node, &received.head) {
             Ok((message, membership)) => {
                 let index = message.get_snapshot().get_metadata().index;
@@ -273,11 +295,10 @@ impl<F: FileSystem> Group<F> {
                 // has caught up in the meantime.
                 let to_install = self.node.raft.raft_log.unstable_snapshot().as_ref();
                 if to_install.is_some_and(|snapshot| snapshot.get_metadata().index == index) {
-                    self.pending_snapshot = Some((received, membership));
+                    self.pending_snapshot = Some(PendingSnapshot { received, membership });
                 }
             }
             Err(reason) => tracing::warn!(group = self.id, from, why = reason, "a snapshot is dropped"),
         }
-        Ok(())
     }
 }

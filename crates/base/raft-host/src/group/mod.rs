@@ -48,6 +48,8 @@ const CATCH_UP_TIMEOUT_TICKS: u64 = 600;
 const LAGGING_GRACE_TRIMS: u32 = 6;
 /// Maximum size of the committed entries that one `raft::Ready` hands over to be applied.
 const MAX_APPLY_BYTES: u64 = 16 << 20;
+/// A tick by which every deadline has passed.
+const END_OF_TIME: u64 = u64::MAX;
 
 /// Which log entries a group treats as committed when it is opened.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -77,6 +79,12 @@ struct CatchUp {
     last_progress_at: u64,
 }
 
+/// A received snapshot that `raft` has accepted, and that is waiting to be installed.
+struct PendingSnapshot {
+    received: ReceivedSnapshot,
+    membership: Membership,
+}
+
 pub(crate) struct Group<F: FileSystem> {
     id: GroupId,
     config: HostConfig,
@@ -84,21 +92,19 @@ pub(crate) struct Group<F: FileSystem> {
     machine: Box<dyn StateMachine>,
     /// The last index that was applied to `machine`.
     applied: u64,
-    /// The committed removal of a voter that the leader may not apply yet, followed by the committed entries
-    /// after it; see `deferred.rs`.
+    /// Committed entries that may not be applied yet. The first removes a voter, and the leader applies it
+    /// only once enough of the remaining voters know that it is committed; see `deferred.rs`.
     deferred: Vec<raft::eraftpb::Entry>,
     /// `applied` at the last [`crate::Input::TrimLog`].
     applied_at_last_trim: u64,
     /// Number of consecutive trims at which a follower lacked old entries.
     lagging_trims: u32,
-    /// The leader, term and role as last published.
-    leader: LeaderInfo,
+    published_leader: LeaderInfo,
     /// This node's proposals that have no outcome yet.
     proposals: Proposals,
     /// Proposals that have not been appended or forwarded yet.
-    batch: batching::ProposalBatch,
-    /// Detects duplicates among the proposals that followers forward.
-    forwarded: ForwardDeduplicator,
+    proposal_batch: batching::ProposalBatch,
+    forward_deduplicator: ForwardDeduplicator,
     reads: Reads,
     /// Pending membership changes by sequence number.
     conf_changes: BTreeMap<u64, PendingConfChange>,
@@ -108,8 +114,7 @@ pub(crate) struct Group<F: FileSystem> {
     /// The tick of the last message from each member.
     last_seen: BTreeMap<NodeId, u64>,
     catching_up: BTreeMap<NodeId, CatchUp>,
-    /// A snapshot that was passed to `raft` and is waiting to be installed.
-    pending_snapshot: Option<(ReceivedSnapshot, Membership)>,
+    pending_snapshot: Option<PendingSnapshot>,
     /// Counts outgoing snapshots, to give each a new transfer id.
     started_snapshot_transfers: u64,
     lease: lease::Lease,
@@ -130,28 +135,28 @@ impl<F: FileSystem> Group<F> {
         group: GroupConfig,
         replay_mode: ReplayMode,
     ) -> Result<Group<F>, OpenError> {
-        let existed = log.has_group(group.id);
+        let is_reopened = log.has_group(group.id);
         let mut group_log = log.open_group(group.id, &Membership::initial(&group.initial))?;
-        let mut machine_index = group.machine.applied_index();
-        recover_snapshot_install(config, log, &mut group_log, machine_index)?;
+        let mut machine_applied_index = group.machine.applied_index();
+        recover_snapshot_install(config, log, &mut group_log, machine_applied_index)?;
 
         // A new group's log starts after index 1, while its empty state machine reports index 0. No entry is
         // missing in that case, so start at the log's beginning.
-        if machine_index < group_log.truncated_index() && group_log.is_uncompacted() {
-            machine_index = group_log.truncated_index();
+        if machine_applied_index < group_log.truncated_index() && group_log.is_uncompacted() {
+            machine_applied_index = group_log.truncated_index();
         }
-        if let Some(reason) = describe_mismatch(&group_log, machine_index) {
+        if let Some(reason) = describe_mismatch(&group_log, machine_applied_index) {
             return Err(OpenError::Mismatch {
                 group: group.id,
                 reason,
             });
         }
 
-        group_log.start_replay_at(machine_index);
+        group_log.start_replay_at(machine_applied_index);
         if replay_mode == ReplayMode::Everything {
             group_log.commit_everything();
         }
-        let raft_config = raft_config(config, machine_index);
+        let raft_config = raft_config(config, machine_applied_index);
         let logger = slog::Logger::root(slog::Discard, slog::o!());
         let node = RawNode::new(&raft_config, group_log, &logger)
             .map_err(|e| OpenError::Config(format!("group {}: {e}", group.id)))?;
@@ -160,14 +165,14 @@ impl<F: FileSystem> Group<F> {
             config: config.clone(),
             node,
             machine: group.machine,
-            applied: machine_index,
+            applied: machine_applied_index,
             deferred: Vec::new(),
             applied_at_last_trim: 0,
             lagging_trims: 0,
-            leader: LeaderInfo::default(),
+            published_leader: LeaderInfo::default(),
             proposals: Proposals::default(),
-            batch: batching::ProposalBatch::default(),
-            forwarded: ForwardDeduplicator::default(),
+            proposal_batch: batching::ProposalBatch::default(),
+            forward_deduplicator: ForwardDeduplicator::default(),
             reads: Reads::default(),
             conf_changes: BTreeMap::new(),
             leader_transfers: Vec::new(),
@@ -183,8 +188,9 @@ impl<F: FileSystem> Group<F> {
             sleep_request: None,
             ready: None,
         };
-        if existed {
-            // Before the restart, this node may have confirmed a leader's lease, which a vote could break.
+        if is_reopened {
+            // Before the restart, this node may have confirmed a leader's lease. Voting for another node
+            // could elect a second leader during that lease, so vote requests are ignored for a while.
             group.start_vote_blackout();
         }
         group.set_deterministic_timeout();
@@ -195,22 +201,17 @@ impl<F: FileSystem> Group<F> {
     /// and term, so that simulated runs are reproducible. `raft` draws again when its term or role changes,
     /// so call this after everything that may change them.
     fn set_deterministic_timeout(&mut self) {
-        let mut hash = self.config.seed ^ self.config.node.rotate_left(17) ^ self.id.rotate_left(41);
-        hash = hash.wrapping_add(self.node.raft.term.wrapping_mul(0x9E37_79B9_7F4A_7C15));
-        // The finalizer of SplitMix64.
-        hash = (hash ^ (hash >> 30)).wrapping_mul(0xBF58_476D_1CE4_E5B9);
-        hash = (hash ^ (hash >> 27)).wrapping_mul(0x94D0_49BB_1331_11EB);
-        hash ^= hash >> 31;
-        let spread = self.config.election_ticks as u64;
-        let ticks = self.config.election_ticks + usize::try_from(hash % spread).unwrap_or(0);
+        let hash = election_hash(self.config.seed, self.config.node, self.id, self.node.raft.term);
+        let extra_ticks = hash % self.config.election_ticks as u64;
+        let ticks = self.config.election_ticks + usize::try_from(extra_ticks).unwrap_or(0);
         if self.node.raft.randomized_election_timeout() != ticks {
             self.node.raft.set_randomized_election_timeout(ticks);
         }
     }
 
     pub(crate) fn tick(&mut self, now: u64, out: &mut Output) -> Result<(), Fatal> {
-        // Submit the batch before `resend_forwarded` runs. Otherwise that could send a proposal which is
-        // still in the batch.
+        // Submit the batched proposals first. Otherwise `resend_forwarded` could resend a proposal that has
+        // not been sent yet.
         self.submit_batch(out);
         self.node.tick();
         self.set_deterministic_timeout();
@@ -218,7 +219,8 @@ impl<F: FileSystem> Group<F> {
         // A follower forgets a dead leader when it starts to campaign. A learner or a removed member never
         // campaigns, so it must forget the leader here.
         let raft = &mut self.node.raft;
-        if !raft.promotable() && raft.election_elapsed > 2 * self.config.election_ticks {
+        let may_campaign = raft.promotable();
+        if !may_campaign && raft.election_elapsed > 2 * self.config.election_ticks {
             raft.leader_id = raft::INVALID_ID;
         }
 
@@ -234,7 +236,7 @@ impl<F: FileSystem> Group<F> {
     }
 
     fn expire_reads_and_proposals(&mut self, now: u64, out: &mut Output) {
-        let leader = self.leader.leader;
+        let leader = self.published_leader.leader;
         for id in self.reads.take_expired(now) {
             out.replies
                 .push(Reply::Read(id, Err(ReadError::TimedOut { leader })));
@@ -245,24 +247,24 @@ impl<F: FileSystem> Group<F> {
     }
 
     fn expire_conf_changes_and_transfers(&mut self, now: u64, out: &mut Output) {
-        for (_, change) in self
+        let expired_changes = self
             .conf_changes
-            .extract_if(.., |_, change| change.deadline <= now)
-        {
+            .extract_if(.., |_, change| change.deadline <= now);
+        for (_, change) in expired_changes {
             out.replies
                 .push(Reply::ConfChanged(change.request, Err(ConfChangeError::Unknown)));
         }
-        for transfer in self
+        let expired_transfers = self
             .leader_transfers
-            .extract_if(.., |transfer| transfer.deadline <= now)
-        {
+            .extract_if(.., |transfer| transfer.deadline <= now);
+        for transfer in expired_transfers {
             let error = TransferError::TimedOut(transfer.target);
             out.replies.push(Reply::Transferred(transfer.request, Err(error)));
         }
     }
 
     /// Publishes a change of leader, term or role, and completes the leadership transfers that it fulfils.
-    fn update_leader(&mut self, out: &mut Output) {
+    fn publish_leader_change(&mut self, out: &mut Output) {
         let raft = &self.node.raft;
         let current = LeaderInfo {
             leader: self.known_leader(),
@@ -274,15 +276,16 @@ impl<F: FileSystem> Group<F> {
                 StateRole::Leader => Role::Leader,
             },
         };
-        if current == self.leader {
+        let previous = self.published_leader;
+        if current == previous {
             return;
         }
         // A new leader or term invalidates the read-index requests in flight, so they must be sent again.
-        let is_new_leadership = current.leader != self.leader.leader || current.term != self.leader.term;
+        let is_new_leadership = current.leader != previous.leader || current.term != previous.term;
         if is_new_leadership && !self.planted_bug_reuses_read_context() {
             self.reads.reset();
         }
-        self.leader = current;
+        self.published_leader = current;
         out.leaders.push((self.id, current));
         let completed = self
             .leader_transfers
@@ -301,7 +304,7 @@ impl<F: FileSystem> Group<F> {
     /// Completes reads, shrinks the entry cache and compacts the log if that is due. Returns whether the log
     /// was compacted.
     pub(crate) fn end_round(&mut self, log: &mut Log<F>, now: u64, out: &mut Output) -> Result<bool, Fatal> {
-        self.update_leader(out);
+        self.publish_leader_change(out);
         self.complete_reads(out);
         self.shrink_entry_cache();
         self.compact_if_due(log, now)
@@ -327,7 +330,7 @@ impl<F: FileSystem> Group<F> {
         }
         // Members that are catching up may lower the index, so check again that enough entries can be
         // dropped.
-        let compact_index = compact_index.min(self.catch_up_retention_index(log.used_bytes(), now));
+        let compact_index = self.limit_for_catching_up(compact_index, log.used_bytes(), now);
         if compact_index.saturating_sub(truncated) < self.config.compact_entries {
             return Ok(false);
         }
@@ -344,7 +347,8 @@ impl<F: FileSystem> Group<F> {
         if index <= truncated {
             return Ok(false);
         }
-        let compact_index = self.persist_machine()?.min(index);
+        let durable_index = self.persist_machine()?;
+        let compact_index = durable_index.min(index);
         if compact_index <= truncated {
             return Ok(false);
         }
@@ -360,7 +364,7 @@ impl<F: FileSystem> Group<F> {
     /// only while the log is within `hold_log_bytes`.
     pub(crate) fn next_trim_index(&mut self, log_bytes: u64, now: u64) -> u64 {
         let applied_at_last_trim = std::mem::replace(&mut self.applied_at_last_trim, self.applied);
-        let mut trim_index = applied_at_last_trim.min(self.catch_up_retention_index(log_bytes, now));
+        let mut trim_index = self.limit_for_catching_up(applied_at_last_trim, log_bytes, now);
 
         let mut lagging = self.follower_progress(now);
         lagging.retain(|follower| follower.matched < trim_index);
@@ -380,19 +384,28 @@ impl<F: FileSystem> Group<F> {
         trim_index
     }
 
-    /// Returns the index after which all entries must be retained for members that are catching up, or
-    /// `u64::MAX` if there are none.
+    /// Lowers `compact_index`, so that the log keeps the entries that members need after a snapshot. Only a
+    /// leader does so, and only while the log is within `hold_log_bytes`.
     ///
     /// Without this limit, the log could be compacted past a large snapshot while it is being sent. The
     /// member would then need another snapshot, and might never catch up.
-    fn catch_up_retention_index(&mut self, log_bytes: u64, now: u64) -> u64 {
+    fn limit_for_catching_up(&mut self, compact_index: u64, log_bytes: u64, now: u64) -> u64 {
         if !self.is_leader() || log_bytes > self.config.hold_log_bytes {
             self.catching_up.clear();
-            return u64::MAX;
+            return compact_index;
         }
+        self.update_catching_up(now);
+        let snapshot_indices = self.outgoing_snapshots.values().map(OutgoingSnapshot::index);
+        let matched_indices = self.catching_up.values().map(|member| member.matched);
+        snapshot_indices
+            .chain(matched_indices)
+            .fold(compact_index, u64::min)
+    }
 
-        // Stop tracking members that were removed, have caught up, or have stalled. A member has caught up
-        // when it needs only entries that every compaction keeps.
+    /// Records the progress of the members in `catching_up`, and stops tracking those that were removed, have
+    /// caught up, or have stalled.
+    fn update_catching_up(&mut self, now: u64) {
+        // A member has caught up when it needs only entries that every compaction keeps.
         let caught_up_index = self.applied.saturating_sub(self.config.keep_entries);
         let members = self.node.raft.prs();
         self.catching_up.retain(|id, member| {
@@ -407,10 +420,6 @@ impl<F: FileSystem> Group<F> {
             let is_advancing = now.saturating_sub(member.last_progress_at) < CATCH_UP_TIMEOUT_TICKS;
             is_behind && is_advancing
         });
-
-        let snapshot_indices = self.outgoing_snapshots.values().map(OutgoingSnapshot::index);
-        let matched_indices = self.catching_up.values().map(|member| member.matched);
-        snapshot_indices.chain(matched_indices).min().unwrap_or(u64::MAX)
     }
 
     /// Returns the progress of the other members, ordered by id. It is empty unless this node is the leader.
@@ -446,7 +455,7 @@ impl<F: FileSystem> Group<F> {
         Status {
             group: self.id,
             node: self.config.node,
-            leader: self.leader,
+            leader: self.published_leader,
             asleep: self.asleep,
             commit: raft.raft_log.committed,
             applied: self.applied,
@@ -462,11 +471,12 @@ impl<F: FileSystem> Group<F> {
         }
     }
 
-    /// Whether the group may be removed from this node. A group with a leader is still in use, unless it has
-    /// ended. A hibernating follower is removable too, because it cannot tell whether its leader still
-    /// exists.
+    /// Whether the group may be removed from this node. A group that is known to have a leader is still in
+    /// use, unless it has ended.
     pub(crate) fn is_removable(&self) -> bool {
-        self.has_ended() || self.known_leader().is_none() || (self.asleep && !self.is_leader())
+        // A hibernating follower cannot tell whether its leader still exists.
+        let is_hibernating_follower = self.asleep && !self.is_leader();
+        self.has_ended() || self.known_leader().is_none() || is_hibernating_follower
     }
 
     /// Whether the group has *ended*: another group on this node has taken over its state.
@@ -487,11 +497,10 @@ impl<F: FileSystem> Group<F> {
             .remove()
             .map_err(|e| self.fatal("removing the state", &e))?;
         let mut replies = Vec::new();
-        // Expiring requests as of tick `u64::MAX` takes all of them.
-        for request in self.proposals.take_expired(u64::MAX) {
+        for request in self.proposals.take_expired(END_OF_TIME) {
             replies.push(Reply::Proposed(request, Err(proposal_error.clone())));
         }
-        for request in self.reads.take_expired(u64::MAX) {
+        for request in self.reads.take_expired(END_OF_TIME) {
             replies.push(Reply::Read(request, Err(ReadError::NoGroup(self.id))));
         }
         for change in self.conf_changes.into_values() {
@@ -507,7 +516,7 @@ impl<F: FileSystem> Group<F> {
     }
 
     pub(crate) fn leader(&self) -> LeaderInfo {
-        self.leader
+        self.published_leader
     }
 
     pub(crate) fn membership(&self) -> &Membership {
@@ -538,8 +547,10 @@ impl<F: FileSystem> Group<F> {
     }
 
     fn known_leader(&self) -> Option<NodeId> {
-        let id = self.node.raft.leader_id;
-        (id != raft::INVALID_ID).then_some(id)
+        match self.node.raft.leader_id {
+            raft::INVALID_ID => None,
+            id => Some(id),
+        }
     }
 
     fn fatal(&self, action: &str, error: &dyn std::fmt::Display) -> Fatal {
@@ -570,16 +581,25 @@ impl<F: FileSystem> Group<F> {
     }
 }
 
-/// Returns why the log cannot be replayed onto a state machine at `machine_index`, or `None` if it can.
-fn describe_mismatch<F: FileSystem>(group_log: &GroupLog<F>, machine_index: u64) -> Option<String> {
-    if machine_index < group_log.truncated_index() {
+/// Mixes its arguments into a pseudo-random number, with the constants and the finalizer of SplitMix64.
+fn election_hash(seed: u64, node: NodeId, group: GroupId, term: u64) -> u64 {
+    let mut hash = seed ^ node.rotate_left(17) ^ group.rotate_left(41);
+    hash = hash.wrapping_add(term.wrapping_mul(0x9E37_79B9_7F4A_7C15));
+    hash = (hash ^ (hash >> 30)).wrapping_mul(0xBF58_476D_1CE4_E5B9);
+    hash = (hash ^ (hash >> 27)).wrapping_mul(0x94D0_49BB_1331_11EB);
+    hash ^ (hash >> 31)
+}
+
+/// Returns why the log cannot be replayed onto the state machine, or `None` if it can.
+fn describe_mismatch<F: FileSystem>(group_log: &GroupLog<F>, machine_applied_index: u64) -> Option<String> {
+    if machine_applied_index < group_log.truncated_index() {
         Some(format!(
-            "its state ends at entry {machine_index}, its log begins after {}",
+            "its state ends at entry {machine_applied_index}, its log begins after {}",
             group_log.truncated_index()
         ))
-    } else if machine_index > group_log.last_entry_index() {
+    } else if machine_applied_index > group_log.last_entry_index() {
         Some(format!(
-            "its state ends at entry {machine_index}, its log already at {}",
+            "its state ends at entry {machine_applied_index}, its log already at {}",
             group_log.last_entry_index()
         ))
     } else {
@@ -593,12 +613,12 @@ fn recover_snapshot_install<F: FileSystem>(
     config: &HostConfig,
     log: &mut Log<F>,
     group_log: &mut GroupLog<F>,
-    machine_index: u64,
+    machine_applied_index: u64,
 ) -> Result<(), OpenError> {
     let Some(installing) = group_log.installing() else {
         return Ok(());
     };
-    let is_restored = machine_index >= installing.index;
+    let is_restored = machine_applied_index >= installing.index;
     let io_error = |reason: String| OpenError::Io {
         dir: config.log_dir.clone(),
         reason,

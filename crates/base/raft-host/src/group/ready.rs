@@ -16,10 +16,12 @@
 
 use prost::Message as _;
 use raft::StateRole;
-use raft::eraftpb::{ConfChangeSingle, ConfChangeTransition, ConfChangeType, ConfChangeV2, Entry, EntryType};
+use raft::eraftpb::{
+    ConfChangeSingle, ConfChangeTransition, ConfChangeType, ConfChangeV2, ConfState, Entry, EntryType,
+};
 use raft_engine::env::FileSystem;
 
-use super::{Group, SnapshotPosition};
+use super::{Group, PendingSnapshot, SnapshotPosition};
 use crate::convert;
 use crate::log::{Batch, Log};
 use crate::machine::{Committed, Payload};
@@ -27,6 +29,12 @@ use crate::proposals::Origin;
 use crate::round::{Output, Reply};
 use crate::wire::MembershipRecord;
 use crate::{AppliedProposal, ConfChangeError, Fatal, GroupId, Membership, NodeId, Peer, ProposeError};
+
+// The values of `ConfChangeRecord::transition` and `ConfChangeSingleRecord::kind`, apart from the defaults.
+const TRANSITION_IMPLICIT: i32 = ConfChangeTransition::Implicit as i32;
+const TRANSITION_EXPLICIT: i32 = ConfChangeTransition::Explicit as i32;
+const KIND_REMOVE_NODE: i32 = ConfChangeType::RemoveNode as i32;
+const KIND_ADD_LEARNER: i32 = ConfChangeType::AddLearnerNode as i32;
 
 /// Mirrors `ConfChangeV2`. It is decoded with prost, so that data from a peer never reaches the `raft`
 /// crate's parser.
@@ -58,6 +66,7 @@ impl<F: FileSystem> Group<F> {
         now: u64,
         out: &mut Output,
     ) -> Result<bool, Fatal> {
+        // Earlier work that had to wait may be able to proceed now, which would produce a `Ready`.
         self.apply_deferred(log, out)?;
         self.submit_batch_if_idle(out);
         if !self.node.has_ready() {
@@ -65,16 +74,10 @@ impl<F: FileSystem> Group<F> {
         }
         let mut ready = self.node.ready();
 
-        // Record the reads that the leader has confirmed. Update the leader first, because that invalidates
-        // the reads which were requested from another leader or in another term.
-        self.update_leader(out);
+        // A change of leader or term invalidates the reads in flight, so handle it before any confirmation.
+        self.publish_leader_change(out);
         for state in ready.take_read_states() {
-            if let Some(seq) = self.own_seq(&state.request_ctx)
-                && let Some(requested_at) = self.reads.confirm(seq, state.index)
-            {
-                // A majority has confirmed the leader, so for a while no other can be elected.
-                self.renew_lease(requested_at);
-            }
+            self.confirm_reads(&state.request_ctx, state.index);
         }
 
         self.send(ready.take_messages(), now, out)?;
@@ -95,6 +98,17 @@ impl<F: FileSystem> Group<F> {
         appended.map_err(|e| self.fatal("adding to the log", &e))?;
         self.ready = Some(ready);
         Ok(true)
+    }
+
+    /// Records that the leader has confirmed the read-index request `context` at `index`.
+    fn confirm_reads(&mut self, context: &[u8], index: u64) {
+        if let Some(seq) = self.own_request_seq(context)
+            && let Some(requested_at) = self.reads.confirm(seq, index)
+        {
+            // A majority has confirmed the leader, so for a while no other can be elected. During this lease,
+            // the leader serves reads without asking again.
+            self.renew_lease(requested_at);
+        }
     }
 
     /// Does the rest of the `Ready`. The batch from `begin_ready` must be durable.
@@ -118,12 +132,12 @@ impl<F: FileSystem> Group<F> {
 
     /// Replaces the state machine and the log with `pending_snapshot`, which `raft` has accepted at `index`.
     fn install_snapshot(&mut self, log: &mut Log<F>, index: u64, out: &mut Output) -> Result<(), Fatal> {
-        let Some((received, membership)) = self.pending_snapshot.take() else {
+        let Some(PendingSnapshot { received, membership }) = self.pending_snapshot.take() else {
             return Err(self.fatal("installing a snapshot", &"its content is missing"));
         };
-        let description = received.head.snapshot.as_ref();
-        let Some(meta) = description.filter(|meta| meta.index == index) else {
-            return Err(self.fatal("installing a snapshot", &"another one was announced"));
+        let meta = match &received.head.snapshot {
+            Some(meta) if meta.index == index => meta,
+            _ => return Err(self.fatal("installing a snapshot", &"another one was announced")),
         };
         let position = SnapshotPosition {
             index,
@@ -157,8 +171,8 @@ impl<F: FileSystem> Group<F> {
         Ok(())
     }
 
-    /// Applies committed entries in batches. A membership change ends a batch, because `raft` must apply it
-    /// before any later entry.
+    /// Applies committed entries in order. Consecutive normal entries go to the state machine in one call. A
+    /// membership change ends such a run, because `raft` must apply it before any later entry.
     pub(super) fn apply(
         &mut self,
         log: &mut Log<F>,
@@ -167,8 +181,8 @@ impl<F: FileSystem> Group<F> {
     ) -> Result<(), Fatal> {
         let mut normal_entries: Vec<Entry> = Vec::new();
         for entry in entries {
-            // The removal of a voter may have to wait (see `deferred.rs`), and all later entries wait with
-            // it.
+            // The removal of a voter is *deferred* until enough other voters know that it is committed (see
+            // `deferred.rs`). All later entries wait behind it.
             if !self.deferred.is_empty() {
                 self.deferred.push(entry);
                 continue;
@@ -192,23 +206,11 @@ impl<F: FileSystem> Group<F> {
         let Some(last) = normal_entries.last() else {
             return Ok(());
         };
-        let committed: Vec<Committed<'_>> = normal_entries
-            .iter()
-            .map(|e| Committed {
-                index: e.index,
-                term: e.term,
-                // Every command has an origin; the entry that begins a leader's term has none.
-                payload: if e.context.is_empty() {
-                    Payload::Noop
-                } else {
-                    Payload::Command(&e.data)
-                },
-            })
-            .collect();
+        let committed: Vec<Committed<'_>> = normal_entries.iter().map(to_committed).collect();
         let responses = self.apply_to_machine(&committed)?;
         for (entry, response) in normal_entries.iter().zip(responses) {
             self.fail_superseded_proposals(entry.term, out);
-            if let Some(seq) = self.own_seq(&entry.context)
+            if let Some(seq) = self.own_request_seq(&entry.context)
                 && let Some(id) = self.proposals.take(seq)
             {
                 let applied = AppliedProposal {
@@ -229,27 +231,15 @@ impl<F: FileSystem> Group<F> {
         let (change, peer_addresses) = to_raft_conf_change(&record);
         // The caller that is waiting for this change, if it was requested on this node.
         let waiter = self
-            .own_seq(&entry.context)
+            .own_request_seq(&entry.context)
             .and_then(|seq| self.conf_changes.remove(&seq));
 
         let outcome = match self.node.apply_conf_change(&change) {
             // Every member rejects the change in the same way, so the membership stays consistent.
             Err(e) => Err(ConfChangeError::Invalid(e.to_string())),
             Ok(state) => {
-                // The lease was confirmed by a majority of the old members.
-                self.end_lease();
-                self.step_down_if_removed();
-                let before = self.membership().clone();
-                let after = before.updated(&state, &peer_addresses);
-                let mut batch = log.new_batch();
-                let stored = self
-                    .node
-                    .mut_store()
-                    .set_membership(&mut batch, entry.index, after.clone());
-                stored.map_err(|e| self.fatal("noting the members", &e))?;
-                log.commit(batch)?;
-                publish_membership(self.id, &before, after.clone(), out);
-                Ok(after)
+                let membership = self.adopt_membership(log, entry.index, &state, &peer_addresses, out)?;
+                Ok(membership)
             }
         };
 
@@ -269,6 +259,31 @@ impl<F: FileSystem> Group<F> {
         Ok(())
     }
 
+    /// Stores and publishes the membership that `raft` switched to at the entry `index`, and returns it.
+    fn adopt_membership(
+        &mut self,
+        log: &mut Log<F>,
+        index: u64,
+        state: &ConfState,
+        peer_addresses: &[Peer],
+        out: &mut Output,
+    ) -> Result<Membership, Fatal> {
+        // The lease is void, because only a majority of the old members confirmed it.
+        self.end_lease();
+        self.step_down_if_removed();
+        let before = self.membership().clone();
+        let after = before.updated(state, peer_addresses);
+        let mut batch = log.new_batch();
+        let stored = self
+            .node
+            .mut_store()
+            .set_membership(&mut batch, index, after.clone());
+        stored.map_err(|e| self.fatal("noting the members", &e))?;
+        log.commit(batch)?;
+        publish_membership(self.id, &before, after.clone(), out);
+        Ok(after)
+    }
+
     /// Returns the voters that a membership change removes.
     pub(super) fn removed_voters(&self, entry: &Entry) -> Vec<NodeId> {
         let Ok(record) = ConfChangeRecord::decode(entry.data.as_ref()) else {
@@ -276,13 +291,13 @@ impl<F: FileSystem> Group<F> {
         };
         let voters: Vec<NodeId> = self.membership().voters().collect();
         match &record.changes[..] {
-            // An empty change ends a joint configuration, which drops the voters that are only in the old
-            // half.
+            // An empty change ends a joint configuration. `outgoing` lists the voters of the old
+            // configuration, and those that are not voters of the new configuration are removed.
             [] => {
                 let outgoing = self.membership().outgoing.iter().copied();
                 outgoing.filter(|id| !voters.contains(id)).collect()
             }
-            [only] if only.kind == ConfChangeType::RemoveNode as i32 && voters.contains(&only.node) => {
+            [only] if only.kind == KIND_REMOVE_NODE && voters.contains(&only.node) => {
                 vec![only.node]
             }
             // Several changes begin a joint configuration, in which all old voters still vote. Any other
@@ -334,7 +349,7 @@ impl<F: FileSystem> Group<F> {
     }
 
     /// Returns the sequence number in an encoded [`Origin`], if the request is this process's own.
-    fn own_seq(&self, context: &[u8]) -> Option<u64> {
+    fn own_request_seq(&self, context: &[u8]) -> Option<u64> {
         let origin = Origin::decode(context)?;
         self.is_own(origin).then_some(origin.seq)
     }
@@ -345,20 +360,34 @@ impl<F: FileSystem> Group<F> {
     }
 }
 
+/// Converts a normal entry for the state machine.
+fn to_committed(entry: &Entry) -> Committed<'_> {
+    // Every command has an origin in its context. The entry that begins a leader's term has none.
+    let payload = if entry.context.is_empty() {
+        Payload::Noop
+    } else {
+        Payload::Command(&entry.data)
+    };
+    Committed {
+        index: entry.index,
+        term: entry.term,
+        payload,
+    }
+}
+
 /// Converts a decoded change to the `raft` crate's type, and extracts the peer addresses from its context.
 fn to_raft_conf_change(record: &ConfChangeRecord) -> (ConfChangeV2, Vec<Peer>) {
-    // The numbers below are the enum values in the `raft` crate's `eraftpb.proto`.
     let mut change = ConfChangeV2::default();
     change.set_transition(match record.transition {
-        1 => ConfChangeTransition::Implicit,
-        2 => ConfChangeTransition::Explicit,
+        TRANSITION_IMPLICIT => ConfChangeTransition::Implicit,
+        TRANSITION_EXPLICIT => ConfChangeTransition::Explicit,
         _ => ConfChangeTransition::Auto,
     });
     let singles = record.changes.iter().map(|c| {
         let mut single = ConfChangeSingle::default();
         single.set_change_type(match c.kind {
-            1 => ConfChangeType::RemoveNode,
-            2 => ConfChangeType::AddLearnerNode,
+            KIND_REMOVE_NODE => ConfChangeType::RemoveNode,
+            KIND_ADD_LEARNER => ConfChangeType::AddLearnerNode,
             _ => ConfChangeType::AddNode,
         });
         single.node_id = c.node;

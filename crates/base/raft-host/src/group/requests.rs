@@ -91,7 +91,7 @@ impl<F: FileSystem> Group<F> {
             seq: forward.seq,
         };
         let led_term = self.is_leader().then_some(self.node.raft.term);
-        match self.forwarded.decide(origin, forward.term, led_term) {
+        match self.forward_deduplicator.decide(origin, forward.term, led_term) {
             // It is a duplicate, or this node cannot know whether it was appended.
             ForwardAction::Ignore => {}
             ForwardAction::Refuse => self.send_refusal(origin, RefusalReason::NotLeader, out),

@@ -107,7 +107,7 @@ impl Batch {
     /// A new term must be synced first, because a sole voter becomes the leader of that term immediately. If
     /// it sent entries of that term to a learner and lost power before the term was durable, it could lead
     /// the same term again with different entries.
-    pub(crate) fn has_only_entries(&self) -> bool {
+    pub(crate) fn allows_sending_before_sync(&self) -> bool {
         !self.records.is_empty() && !self.changes_term_or_vote
     }
 }
