@@ -74,23 +74,49 @@ pub(crate) async fn stream(
 
 /// Writes the snapshot to the client: in etcd's format on a standalone member, and else in Chainfire's.
 fn send(node: &Node, snapshot: &StateSnapshot, sender: &mpsc::Sender<ChunkResult>) -> Result<(), Status> {
+    if node.config.is_standalone() {
+        send_in_etcd_format(node, snapshot, sender)
+    } else {
+        send_in_chainfire_format(node, snapshot, sender)
+    }
+}
+
+fn send_in_etcd_format(
+    node: &Node,
+    snapshot: &StateSnapshot,
+    sender: &mpsc::Sender<ChunkResult>,
+) -> Result<(), Status> {
+    let header = node.header_at(snapshot.header.revision);
+    // The export calls this whenever it needs a pass over all stored records.
+    let visit_records =
+        |on_records: &mut dyn FnMut(ExportedPairs) -> Result<(), String>| snapshot.records(on_records);
+    let export = Export::plan(&visit_records, snapshot.header.compacted).map_err(Status::data_loss)?;
     let mut chunker = Chunker {
         sender,
-        header: node.header_at(snapshot.header.revision),
+        header,
         buffer: Vec::with_capacity(CHUNK_BYTES),
-        remaining: 0,
-        trailer_bytes: 0,
+        remaining: export.length(),
+        separate_checksum_bytes: CHECKSUM_BYTES,
     };
-    if node.config.is_standalone() {
-        let records = |each: &mut dyn FnMut(ExportedPairs) -> Result<(), String>| snapshot.records(each);
-        let export = Export::plan(&records, snapshot.header.compacted).map_err(Status::data_loss)?;
-        chunker.remaining = export.length();
-        chunker.trailer_bytes = CHECKSUM_BYTES;
-        return export
-            .write(&mut |bytes| chunker.push(bytes))
-            .map_err(Status::data_loss);
-    }
-    chunker.remaining = snapshot.length().map_err(|error| storage_status(&error))?;
+    export
+        .write(&mut |bytes| chunker.push(bytes))
+        .map_err(Status::data_loss)
+}
+
+fn send_in_chainfire_format(
+    node: &Node,
+    snapshot: &StateSnapshot,
+    sender: &mpsc::Sender<ChunkResult>,
+) -> Result<(), Status> {
+    let header = node.header_at(snapshot.header.revision);
+    let length = snapshot.length().map_err(|error| storage_status(&error))?;
+    let mut chunker = Chunker {
+        sender,
+        header,
+        buffer: Vec::with_capacity(CHUNK_BYTES),
+        remaining: length,
+        separate_checksum_bytes: 0,
+    };
     match snapshot.write(|bytes| chunker.push(bytes)) {
         // A sink error means that the client has disconnected, so there is nobody to tell.
         Ok(()) | Err(BackupWriteError::Sink(_)) => Ok(()),
@@ -107,38 +133,49 @@ struct Chunker<'a> {
     remaining: u64,
     /// Length of the trailing checksum, which etcd sends in a separate response without a header. It is 0 in
     /// Chainfire's own format, whose checksum is sent like any other bytes.
-    trailer_bytes: u64,
+    separate_checksum_bytes: u64,
 }
 
 impl Chunker<'_> {
     /// Appends bytes of the file, and sends each chunk that they complete.
     fn push(&mut self, mut bytes: &[u8]) -> Result<(), String> {
         while !bytes.is_empty() {
-            let mut capacity = CHUNK_BYTES - self.buffer.len();
-            // A chunk must not span the start of the trailer.
-            let before_trailer = self.remaining.saturating_sub(self.trailer_bytes);
-            if before_trailer > 0 {
-                capacity = capacity.min(usize::try_from(before_trailer).unwrap_or(usize::MAX));
-            }
-            let (head, tail) = bytes.split_at(capacity.min(bytes.len()));
+            let (head, tail) = bytes.split_at(self.room_in_chunk().min(bytes.len()));
             self.buffer.extend_from_slice(head);
             self.remaining = self.remaining.saturating_sub(head.len() as u64);
             bytes = tail;
-            let is_at_trailer = self.remaining == self.trailer_bytes;
+
+            let is_chunk_full = self.buffer.len() == CHUNK_BYTES;
+            let is_checksum_next = self.remaining == self.separate_checksum_bytes;
             let is_at_end = self.remaining == 0;
-            if self.buffer.len() == CHUNK_BYTES || is_at_trailer || is_at_end {
-                let is_trailer = self.remaining < self.trailer_bytes;
-                let chunk = pb::SnapshotResponse {
-                    header: if is_trailer { None } else { self.header },
-                    remaining_bytes: self.remaining,
-                    blob: std::mem::replace(&mut self.buffer, Vec::with_capacity(CHUNK_BYTES)).into(),
-                    version: ETCD_VERSION.to_owned(),
-                };
-                self.sender
-                    .blocking_send(Ok(chunk))
-                    .map_err(|_| "the client is gone")?;
+            if is_chunk_full || is_checksum_next || is_at_end {
+                self.send_chunk()?;
             }
         }
         Ok(())
+    }
+
+    /// Returns how many more bytes the current chunk can take. A chunk ends where a separate checksum starts.
+    fn room_in_chunk(&self) -> usize {
+        let free = CHUNK_BYTES - self.buffer.len();
+        let bytes_before_checksum = self.remaining.saturating_sub(self.separate_checksum_bytes);
+        if bytes_before_checksum == 0 {
+            return free;
+        }
+        free.min(usize::try_from(bytes_before_checksum).unwrap_or(usize::MAX))
+    }
+
+    /// Sends the buffered bytes as one response.
+    fn send_chunk(&mut self) -> Result<(), String> {
+        let holds_checksum = self.remaining < self.separate_checksum_bytes;
+        let chunk = pb::SnapshotResponse {
+            header: if holds_checksum { None } else { self.header },
+            remaining_bytes: self.remaining,
+            blob: std::mem::replace(&mut self.buffer, Vec::with_capacity(CHUNK_BYTES)).into(),
+            version: ETCD_VERSION.to_owned(),
+        };
+        self.sender
+            .blocking_send(Ok(chunk))
+            .map_err(|_| "the client is gone".to_owned())
     }
 }

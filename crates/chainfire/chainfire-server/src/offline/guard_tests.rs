@@ -9,7 +9,7 @@
 use std::fs;
 use std::path::Path;
 
-use kv_engine::{Batch, Engine, MemoryDisk};
+use kv_engine::{Batch, Engine, Keyspace, MemoryDisk};
 use sha2::{Digest, Sha256};
 
 use super::format::{BackupHeader, DIGEST_BYTES, MAGIC, StateSnapshot};
@@ -25,20 +25,27 @@ const EMPTY_REVISION: i64 = 1;
 const EMPTY_APPLIED_INDEX: u64 = 0;
 
 fn valid_backup() -> Vec<u8> {
-    backup(EMPTY_REVISION, EMPTY_APPLIED_INDEX, None)
+    empty_backup(EMPTY_REVISION, EMPTY_APPLIED_INDEX)
 }
 
-/// Builds a backup with a valid checksum and the given header fields. It is empty, or holds one `record`: a
-/// keyspace, a key and a value.
-fn backup(revision: i64, applied: u64, record: Option<(&str, &'static [u8], &'static [u8])>) -> Vec<u8> {
+/// Builds the backup of an empty store, with the given header fields.
+fn empty_backup(revision: i64, applied: u64) -> Vec<u8> {
+    encode_backup(&Engine::memory(&MemoryDisk::new()), Vec::new(), revision, applied)
+}
+
+/// Builds a backup whose only record is in `keyspace_name` and cannot be decoded.
+fn backup_with_malformed_record(keyspace_name: &str) -> Vec<u8> {
+    let garbage: &'static [u8] = b"\xff";
     let engine = Engine::memory(&MemoryDisk::new());
-    let mut keyspaces = Vec::new();
-    if let Some((keyspace, key, value)) = record {
-        keyspaces.push(engine.keyspace(keyspace).unwrap());
-        let mut batch = Batch::new();
-        batch.put(&keyspaces[0], key, value);
-        engine.write(batch).unwrap();
-    }
+    let keyspace = engine.keyspace(keyspace_name).unwrap();
+    let mut batch = Batch::new();
+    batch.put(&keyspace, garbage, garbage);
+    engine.write(batch).unwrap();
+    encode_backup(&engine, vec![keyspace], EMPTY_REVISION, EMPTY_APPLIED_INDEX)
+}
+
+/// Encodes `keyspaces` as a backup with a valid checksum and the given header fields.
+fn encode_backup(engine: &Engine, keyspaces: Vec<Keyspace>, revision: i64, applied: u64) -> Vec<u8> {
     let header = BackupHeader {
         revision,
         applied,
@@ -112,11 +119,11 @@ fn a_backup_with_a_valid_checksum_is_still_checked() {
         ),
         (
             "another revision",
-            backup(EMPTY_REVISION + 1, EMPTY_APPLIED_INDEX, None),
+            empty_backup(EMPTY_REVISION + 1, EMPTY_APPLIED_INDEX),
         ),
         (
             "another entry",
-            backup(EMPTY_REVISION, EMPTY_APPLIED_INDEX + 1, None),
+            empty_backup(EMPTY_REVISION, EMPTY_APPLIED_INDEX + 1),
         ),
     ] {
         assert!(matches!(check(bytes), Err(BackupError::Damaged { .. })), "{case}");
@@ -124,11 +131,7 @@ fn a_backup_with_a_valid_checksum_is_still_checked() {
 
     // A record that cannot be decoded is refused in each of these keyspaces, as is an unknown keyspace.
     for keyspace in ["revisions", "history", "keys", "leases", "members", "unknown"] {
-        let bytes = backup(
-            EMPTY_REVISION,
-            EMPTY_APPLIED_INDEX,
-            Some((keyspace, b"\xff", b"\xff")),
-        );
+        let bytes = backup_with_malformed_record(keyspace);
         assert!(
             matches!(check(bytes), Err(BackupError::Content { .. })),
             "{keyspace}"
@@ -140,27 +143,28 @@ fn a_backup_with_a_valid_checksum_is_still_checked() {
 fn a_restore_requires_a_valid_backup_and_an_empty_directory() {
     let dir = tempfile::tempdir().unwrap();
     let configs = [config(dir.path())];
-    let data_dir = &configs[0].service.data_dir;
+    let member_dir = &configs[0].service.data_dir;
     let restore_from = |bytes: Vec<u8>| {
         let path = dir.path().join("backup");
         fs::write(&path, bytes).unwrap();
         restore(&path, &configs, &RestoreOptions { bump: 1, token: None })
     };
     // The header's revision does not match the content.
-    restore_from(backup(EMPTY_REVISION + 1, EMPTY_APPLIED_INDEX, None)).unwrap_err();
-    assert!(!data_dir.exists());
+    restore_from(empty_backup(EMPTY_REVISION + 1, EMPTY_APPLIED_INDEX)).unwrap_err();
+    assert!(!member_dir.exists());
 
     // The data directory already holds a file.
-    fs::create_dir(data_dir).unwrap();
-    fs::write(data_dir.join("data"), "kept").unwrap();
+    fs::create_dir(member_dir).unwrap();
+    fs::write(member_dir.join("data"), "kept").unwrap();
     assert!(matches!(
         restore_from(valid_backup()),
         Err(OfflineError::NotEmpty { .. })
     ));
-    fs::remove_file(data_dir.join("data")).unwrap();
+    fs::remove_file(member_dir.join("data")).unwrap();
 
-    // Another restore has built its directory, but has not swapped it in.
-    let foreign_staging = data_dir::create_staging(data_dir).unwrap();
+    // A restore builds the new data in a staging directory and then swaps it in. Another restore was
+    // interrupted between these two steps.
+    let foreign_staging = data_dir::create_staging(member_dir).unwrap();
     data_dir::mark_complete(&foreign_staging, "another-restore").unwrap();
     assert!(matches!(
         restore_from(valid_backup()),
@@ -170,9 +174,9 @@ fn a_restore_requires_a_valid_backup_and_an_empty_directory() {
 
     // Repeating a successful restore changes nothing.
     assert_eq!(restore_from(valid_backup()).unwrap().members, ["m1"]);
-    fs::write(data_dir.join("written-since"), "kept").unwrap();
+    fs::write(member_dir.join("written-since"), "kept").unwrap();
     assert_eq!(restore_from(valid_backup()).unwrap().already_restored, ["m1"]);
-    assert!(data_dir.join("written-since").exists());
+    assert!(member_dir.join("written-since").exists());
 }
 
 /// The configurations of the members `m1`, `m2` and `m3` of one cluster.
@@ -203,6 +207,7 @@ fn a_recovery_chooses_the_most_up_to_date_intact_member() {
     // `m2` is the most up to date.
     let last_terms = [1, 2, 2];
     let last_indexes = [9, 6, 5];
+    // Describes the data directories of `m1`, `m2` and `m3` as having these logs and the given conditions.
     let inspections = |conditions: [Condition; 3]| -> Vec<Inspection> {
         let inspection = |index: usize| Inspection {
             condition: conditions[index],
@@ -232,14 +237,19 @@ fn a_recovery_chooses_the_most_up_to_date_intact_member() {
 
     let forced = true;
     let unforced = false;
+    let any_survivor = None;
     for (conditions, requested_survivor, force, expected) in [
-        ([Sound, Damaged, Empty], None, unforced, "m1"),
-        ([Sound, Sound, Empty], None, unforced, "majority left"),
-        ([Sound, Sound, Sound], None, forced, "m2"),
+        // The only intact member is chosen.
+        ([Sound, Damaged, Empty], any_survivor, unforced, "m1"),
+        // An intact majority needs no recovery, unless it is forced.
+        ([Sound, Sound, Empty], any_survivor, unforced, "majority left"),
+        ([Sound, Sound, Sound], any_survivor, forced, "m2"),
+        // A requested survivor is used even if it is behind, but not if it is damaged.
         ([Sound, Sound, Sound], Some("m3"), forced, "m3"),
         ([Sound, Damaged, Empty], Some("m2"), forced, "no survivor"),
-        ([Empty, Damaged, Empty], None, forced, "no survivor"),
-        ([Sound, Empty, Running], None, forced, "running"),
+        // Force does not help if no member is intact, or if a member is still running.
+        ([Empty, Damaged, Empty], any_survivor, forced, "no survivor"),
+        ([Sound, Empty, Running], any_survivor, forced, "running"),
     ] {
         assert_eq!(
             describe_choice(&inspections(conditions), requested_survivor, force),
@@ -252,7 +262,7 @@ fn a_recovery_chooses_the_most_up_to_date_intact_member() {
     // are therefore not a majority, and the recovery needs no force.
     let mut grown = inspections([Sound, Sound, Empty]);
     grown[1].members = vec![String::new(); 4];
-    assert_eq!(describe_choice(&grown, None, unforced), "m2");
+    assert_eq!(describe_choice(&grown, any_survivor, unforced), "m2");
 }
 
 #[test]
@@ -285,23 +295,23 @@ fn a_restore_with_other_options_does_not_adopt_the_directory_of_an_earlier_one()
     let configs = [config(dir.path())];
     let path = dir.path().join("backup");
     fs::write(&path, valid_backup()).unwrap();
-    let restore_with_bump = |bump: u32, token: Option<&str>| {
-        let token = token.map(str::to_owned);
-        restore(&path, &configs, &RestoreOptions { bump, token })
-    };
-    restore_with_bump(1, None).unwrap();
-    // Another bump or token makes it a different restore, for which the directory is in use.
-    assert!(matches!(
-        restore_with_bump(2, None),
-        Err(OfflineError::NotEmpty { .. })
-    ));
-    assert!(matches!(
-        restore_with_bump(1, Some("again")),
-        Err(OfflineError::NotEmpty { .. })
-    ));
-    // A token may not contain `#`.
-    assert!(matches!(
-        restore_with_bump(1, Some("a#b")),
-        Err(OfflineError::Incarnation(_))
-    ));
+    let restore_with = |options: RestoreOptions| restore(&path, &configs, &options);
+    restore_with(RestoreOptions { bump: 1, token: None }).unwrap();
+
+    // The token is a label that tells apart restores of the same backup. Another bump or token makes it a
+    // different restore, which finds the directory in use.
+    let other_bump = restore_with(RestoreOptions { bump: 2, token: None });
+    assert!(matches!(other_bump, Err(OfflineError::NotEmpty { .. })));
+    let other_token = restore_with(RestoreOptions {
+        bump: 1,
+        token: Some("again".to_owned()),
+    });
+    assert!(matches!(other_token, Err(OfflineError::NotEmpty { .. })));
+
+    // The token becomes part of the incarnation, a suffix of the cluster's name that may not contain `#`.
+    let invalid_token = restore_with(RestoreOptions {
+        bump: 1,
+        token: Some("a#b".to_owned()),
+    });
+    assert!(matches!(invalid_token, Err(OfflineError::Incarnation(_))));
 }

@@ -28,9 +28,12 @@ use super::{
 };
 use crate::offline::{self, DEFAULT_BUMP, OfflineError, RecoverOptions};
 
-/// An entry in `--data-dir`. If it is a directory, it holds etcd's data. If it is a file, the data directory
-/// belongs to a member of a Hearth cluster.
-pub(super) const MEMBER: &str = "member";
+/// etcd's directory in `--data-dir`.
+pub(super) const ETCD_MEMBER_DIR: &str = "member";
+/// A member of a Hearth cluster keeps a file in its data directory where etcd has its directory.
+const HEARTH_MEMBER_FILE: &str = "member";
+/// Part of the name of a directory in which an import, rejoin or recovery has kept the previous data.
+const SET_ASIDE_INFIX: &str = ".before-";
 
 /// Creates a directory that only its owner can read, if it is missing.
 pub(super) fn create(path: &Path) -> Result<(), StandaloneError> {
@@ -43,26 +46,25 @@ pub(super) fn create(path: &Path) -> Result<(), StandaloneError> {
 
 /// Rejects a data directory that belongs to a member of a Hearth cluster or was written by a newer build.
 pub(super) fn check_owner(settings: &Settings, format: Format) -> Result<(), StandaloneError> {
-    if settings.data_dir.join(MEMBER).is_file() {
+    if settings.data_dir.join(HEARTH_MEMBER_FILE).is_file() {
         return Err(StandaloneError::HearthData(settings.data_dir.clone()));
     }
     Ok(format.check_directory(&settings.config.service.data_dir)?)
 }
 
-/// Whether Chainfire has a member of its own here. etcd's files do not count.
-fn has_data(config: &Config) -> Result<bool, StandaloneError> {
+/// Whether Chainfire has initialized a member in this directory.
+fn has_chainfire_data(config: &Config) -> Result<bool, StandaloneError> {
     Ok(MemberFile::read(&config.service.data_dir)?.is_some())
 }
 
-/// Whether an import, rejoin or recovery has left a `.before-` directory, which proves that the member once
-/// had data.
-fn has_set_data_aside(settings: &Settings) -> bool {
+/// Whether the member has had data at some time, as a directory with data that was set aside proves.
+fn once_had_data(settings: &Settings) -> bool {
     let Ok(entries) = std::fs::read_dir(&settings.data_dir) else {
         return false;
     };
     entries
         .filter_map(Result::ok)
-        .any(|entry| entry.file_name().to_string_lossy().contains(".before-"))
+        .any(|entry| entry.file_name().to_string_lossy().contains(SET_ASIDE_INFIX))
 }
 
 /// Returns the configuration to start with, adjusted to the contents of the data directory.
@@ -72,9 +74,9 @@ fn has_set_data_aside(settings: &Settings) -> bool {
 pub(super) fn member_config(settings: &Settings, format: Format) -> Result<Config, StandaloneError> {
     check_owner(settings, format)?;
     let mut config = settings.config.clone();
-    let has_data = has_data(&config)?;
-    let etcd = etcd_data::inspect(settings, has_data)?;
-    let will_import_restore = etcd == EtcdData::Restored;
+    let has_own_data = has_chainfire_data(&config)?;
+    let etcd = etcd_data::inspect(settings, has_own_data)?;
+    let will_import_restore = etcd == EtcdData::FreshRestore;
     let will_migrate_from_etcd = etcd == EtcdData::Used;
 
     // A fresh restore replaces Chainfire's data, so it may proceed even if part of that data is lost.
@@ -82,25 +84,37 @@ pub(super) fn member_config(settings: &Settings, format: Format) -> Result<Confi
         return Err(StandaloneError::Missing(path));
     }
     // Only etcd's data is left, although Chainfire has run here. Importing it would lose the later writes.
-    if will_migrate_from_etcd && has_set_data_aside(settings) {
+    if will_migrate_from_etcd && once_had_data(settings) {
         return Err(StandaloneError::Missing(config.service.data_dir));
     }
 
-    let requested_state = config.chainfire.initial_cluster_state;
-    if has_data || will_import_restore || will_migrate_from_etcd {
-        // A member that has data, or is about to import some, never joins, whatever the flags say. `New` only
-        // means that it does not join; its data is kept.
+    let starts_with_data = has_own_data || will_import_restore || will_migrate_from_etcd;
+    if starts_with_data {
+        // `Existing` would make the member join a cluster to get its data. `New` makes it start from the data
+        // that it has, so it overrides the flag.
         config.chainfire.initial_cluster_state = InitialState::New;
-    } else if requested_state == InitialState::New && has_set_data_aside(settings) {
-        // The member once had data and would now found an empty cluster. With `Existing` it may start,
-        // because it then gets the data from the cluster.
-        return Err(StandaloneError::Missing(config.service.data_dir));
-    } else if requested_state == InitialState::Existing && config.chainfire.members.len() == 1 {
-        let message = "--initial-cluster-state=existing needs the running members in --initial-cluster";
-        return Err(StandaloneError::Invalid(message.to_owned()));
+    } else {
+        check_start_without_data(settings, &config)?;
     }
     config.chainfire.check()?;
     Ok(config)
+}
+
+/// Checks that a member without data may found a cluster (`New`) or join one (`Existing`).
+fn check_start_without_data(settings: &Settings, config: &Config) -> Result<(), StandaloneError> {
+    let founds_cluster = config.chainfire.initial_cluster_state == InitialState::New;
+    let joins_cluster = config.chainfire.initial_cluster_state == InitialState::Existing;
+    // A member that has lost its data must not found an empty cluster. It may join, because it then gets the
+    // data from the cluster.
+    if founds_cluster && once_had_data(settings) {
+        return Err(StandaloneError::Missing(config.service.data_dir.clone()));
+    }
+    let lists_only_itself = config.chainfire.members.len() == 1;
+    if joins_cluster && lists_only_itself {
+        let message = "--initial-cluster-state=existing needs the running members in --initial-cluster";
+        return Err(StandaloneError::Invalid(message.to_owned()));
+    }
+    Ok(())
 }
 
 /// Prepares the data directory for this start. Depending on its contents and the flags, this migrates from
@@ -114,33 +128,43 @@ pub(super) async fn prepare(
     // If the disk is full, free some of the member's reserved space, so that it can open its data.
     chainfire_member::reserve::release_for_start(directory);
 
-    match etcd_data::inspect(settings, has_data(config)?)? {
-        EtcdData::Restored => etcd_data::import(settings, config)?,
+    match etcd_data::inspect(settings, has_chainfire_data(config)?)? {
+        EtcdData::FreshRestore => etcd_data::import_restore(settings, config)?,
         EtcdData::Used => etcd_data::migrate(settings, config, dialer).await?,
         EtcdData::Superseded => {
-            let path = settings.data_dir.join(MEMBER);
+            let path = settings.data_dir.join(ETCD_MEMBER_DIR);
             tracing::warn!(path = %path.display(), "etcd's old data is not used or updated; remove it once you will not roll back");
         }
-        // To re-add a member, etcd's procedure has the operator delete the `member` directory. That leaves
-        // Chainfire's own directory in place, so only the cluster can tell whether its data is obsolete.
-        EtcdData::Absent => {
-            if !settings.force_new_cluster && adopt::is_added_again(&settings.config, dialer).await? {
-                let previous = offline::set_aside(directory, "rejoin").map_err(OfflineError::from)?;
-                tracing::warn!(
-                    ?previous,
-                    "this member was added again; joining without its previous data"
-                );
-                config.chainfire.initial_cluster_state = InitialState::Existing;
-            }
-        }
+        EtcdData::Absent => rejoin_if_added_again(settings, config, dialer).await?,
     }
 
-    if !has_data(config)? {
+    if !has_chainfire_data(config)? {
         initialize(settings, config)?;
     } else if settings.force_new_cluster {
         force_new_cluster(config)?;
     }
     etcd_data::record_fingerprint(settings)
+}
+
+/// Sets the member's data aside and makes it join, if it was removed from its cluster and then added again.
+///
+/// To re-add a member, etcd's procedure has the operator delete the `member` directory. That leaves
+/// Chainfire's own directory in place, so only the cluster can tell whether its data is obsolete.
+async fn rejoin_if_added_again(
+    settings: &Settings,
+    config: &mut Config,
+    dialer: &Dialer,
+) -> Result<(), StandaloneError> {
+    if !settings.force_new_cluster && adopt::is_added_again(&settings.config, dialer).await? {
+        let directory = &settings.config.service.data_dir;
+        let previous = offline::set_aside(directory, "rejoin").map_err(OfflineError::from)?;
+        tracing::warn!(
+            ?previous,
+            "this member was added again; joining without its previous data"
+        );
+        config.chainfire.initial_cluster_state = InitialState::Existing;
+    }
+    Ok(())
 }
 
 /// Creates the data directory and, for a member of a new cluster, writes its incarnation.
@@ -149,7 +173,7 @@ fn initialize(settings: &Settings, config: &Config) -> Result<(), StandaloneErro
     create(directory)?;
     let path = directory.join(incarnation::FILE);
     if config.chainfire.initial_cluster_state == InitialState::Existing {
-        // A failed attempt may have left the incarnation of another cluster.
+        // A joining member gets its incarnation from the cluster. Remove any that a failed start has left.
         return durable::remove_file(&path).map_err(io_error(format!("remove `{}`", path.display())));
     }
     let members = config.chainfire.members.iter();
@@ -165,13 +189,16 @@ fn initialize(settings: &Settings, config: &Config) -> Result<(), StandaloneErro
 /// is served, so it may block.
 fn force_new_cluster(config: &Config) -> Result<(), StandaloneError> {
     let inspection = offline::inspect(config);
-    if inspection.members.len() == 1 && !inspection.interrupted {
+    let is_already_alone = inspection.members.len() == 1;
+    // An interrupted recovery must be finished even then.
+    if is_already_alone && !inspection.interrupted {
         tracing::warn!(
             "--force-new-cluster changes nothing in a cluster of one member; remove it before adding members"
         );
         return Ok(());
     }
     let options = RecoverOptions {
+        // The amount by which the recovery raises the revision.
         bump: DEFAULT_BUMP,
         survivor: None,
         force: true,

@@ -28,17 +28,19 @@ use chainfire_member::{
 use hearth_disk::durable;
 use sha2::{Digest, Sha256};
 
-use super::{StandaloneError, data_dir::MEMBER, error::io_error, settings::Settings};
+use super::{StandaloneError, data_dir::ETCD_MEMBER_DIR, error::io_error, settings::Settings};
 use crate::offline::{self, Checksum, OfflineError, RestoredCluster};
 
 const PENDING_IMPORT_DIR: &str = "member.restored";
 const DATABASE: &str = "snap/db";
 /// File in Chainfire's directory that holds the fingerprint of etcd's database at the last start. Earlier
 /// releases did not write it.
-const FINGERPRINT_FILE: &str = "etcd-member";
+const LAST_FINGERPRINT_FILE: &str = "etcd-member";
 /// A copy of the fingerprint outside Chainfire's directory. If that directory is lost, this file prevents
 /// etcd's outdated data from being imported again.
-const MIGRATED_FILE: &str = "member.migrated";
+const FINGERPRINT_COPY_FILE: &str = "member.migrated";
+/// What is recorded in place of a fingerprint if etcd has no database.
+const NO_DATABASE_FINGERPRINT: &str = "";
 /// Covers bbolt's two meta pages, which every transaction changes.
 const FINGERPRINT_BYTES: u64 = 128 << 10;
 
@@ -49,7 +51,7 @@ pub(super) enum EtcdData {
     /// Chainfire's data is newer, so etcd's is ignored.
     Superseded,
     /// A fresh restore, which will be imported.
-    Restored,
+    FreshRestore,
     /// etcd has run on the directory and Chainfire has no data yet. It will be imported if it is complete.
     Used,
 }
@@ -75,14 +77,14 @@ fn restored_cluster(
     offline::restored_cluster(&wal).map_err(io_error(format!("read the WAL in `{}`", wal.display())))
 }
 
-/// Hashes the start of etcd's database. Returns an empty string if there is no database.
-fn fingerprint(etcd_dir: &Path) -> Result<String, StandaloneError> {
+/// Hashes the start of etcd's database. Returns `None` if there is no database.
+fn fingerprint(etcd_dir: &Path) -> Result<Option<String>, StandaloneError> {
     let path = etcd_dir.join(DATABASE);
     let mut digest = Sha256::new();
     let hashed = File::open(&path).and_then(|file| io::copy(&mut file.take(FINGERPRINT_BYTES), &mut digest));
     match hashed {
-        Ok(_) => Ok(hex::encode(digest.finalize())),
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(String::new()),
+        Ok(_) => Ok(Some(hex::encode(digest.finalize()))),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
         Err(error) => Err(io_error(format!("read `{}`", path.display()))(error)),
     }
 }
@@ -92,38 +94,51 @@ fn file_holds(path: &Path, expected: &str) -> bool {
     fs::read_to_string(path).is_ok_and(|contents| contents == expected)
 }
 
+/// Whether etcd's database was last written before the migration. Copying files changes their times, so a
+/// negative answer may stop the start, but must never cause an import.
+fn database_predates_migration(etcd_dir: &Path, chainfire_dir: &Path) -> bool {
+    let database_written_at = modified(&etcd_dir.join(DATABASE));
+    // The incarnation file, which identifies the cluster, is written when Chainfire's data is created.
+    let migrated_at = modified(&chainfire_dir.join(incarnation::FILE));
+    // An unknown time counts as older than any other.
+    database_written_at <= migrated_at
+}
+
 fn modified(path: &Path) -> Option<SystemTime> {
     path.metadata().ok()?.modified().ok()
 }
 
 /// Classifies etcd's directory without changing anything.
 pub(super) fn inspect(settings: &Settings, has_chainfire_data: bool) -> Result<EtcdData, StandaloneError> {
-    let etcd_dir = settings.data_dir.join(MEMBER);
+    let etcd_dir = settings.data_dir.join(ETCD_MEMBER_DIR);
     let chainfire_dir = &settings.config.service.data_dir;
     let current_fingerprint = fingerprint(&etcd_dir)?;
+    let has_etcd_database = current_fingerprint.is_some();
+    let current_fingerprint = current_fingerprint.as_deref().unwrap_or(NO_DATABASE_FINGERPRINT);
     let is_fresh_restore = restored_cluster(settings, &etcd_dir)?.is_some();
-    // The incarnation file is written when Chainfire's data is created, so its time is that of the migration.
-    // Copying changes file times, so this comparison is never used as the reason for an import.
-    let predates_migration =
-        modified(&etcd_dir.join(DATABASE)) <= modified(&chainfire_dir.join(incarnation::FILE));
-    let was_migrated = file_holds(&settings.data_dir.join(MIGRATED_FILE), &current_fingerprint);
-    let fingerprint_at_last_start = fs::read_to_string(chainfire_dir.join(FINGERPRINT_FILE)).ok();
+    let predates_migration = database_predates_migration(&etcd_dir, chainfire_dir);
+    let was_migrated = file_holds(
+        &settings.data_dir.join(FINGERPRINT_COPY_FILE),
+        current_fingerprint,
+    );
+    let fingerprint_at_last_start = fs::read_to_string(chainfire_dir.join(LAST_FINGERPRINT_FILE)).ok();
 
-    let has_etcd_database = !current_fingerprint.is_empty();
     if !has_etcd_database {
-        // An import was interrupted after its first rename.
-        if settings.data_dir.join(PENDING_IMPORT_DIR).exists() {
-            return Ok(EtcdData::Restored);
+        let was_import_interrupted = settings.data_dir.join(PENDING_IMPORT_DIR).exists();
+        if was_import_interrupted {
+            return Ok(EtcdData::FreshRestore);
         }
         if has_chainfire_data || !etcd_dir.exists() {
             return Ok(EtcdData::Absent);
         }
+        // etcd's directory exists but has lost its database. It still counts as etcd's data below, so that
+        // the migration fails instead of the member starting empty.
     }
 
     // Only etcd has data.
     if !has_chainfire_data {
         if is_fresh_restore {
-            return Ok(EtcdData::Restored);
+            return Ok(EtcdData::FreshRestore);
         }
         // This database was imported before, so Chainfire's newer data has been lost.
         if was_migrated {
@@ -141,9 +156,9 @@ pub(super) fn inspect(settings: &Settings, has_chainfire_data: bool) -> Result<E
         }
         return Ok(EtcdData::Superseded);
     };
-    // A start that records a fingerprint also moves any fresh restore away, so this restore was made since.
+    // The last start moved away any fresh restore that it found. So this restore was made after that start.
     if is_fresh_restore {
-        return Ok(EtcdData::Restored);
+        return Ok(EtcdData::FreshRestore);
     }
     if current_fingerprint != fingerprint_at_last_start {
         return Err(StandaloneError::NewerEtcdData(settings.data_dir.clone()));
@@ -154,7 +169,7 @@ pub(super) fn inspect(settings: &Settings, has_chainfire_data: bool) -> Result<E
 /// Records the fingerprint of etcd's database, so that the next start can detect a new or changed `member`
 /// directory.
 pub(super) fn record_fingerprint(settings: &Settings) -> Result<(), StandaloneError> {
-    let etcd_dir = settings.data_dir.join(MEMBER);
+    let etcd_dir = settings.data_dir.join(ETCD_MEMBER_DIR);
     // A fresh restore that is still here was not imported, because it predates the migration. Move it away,
     // or the next start would take it for a new restore.
     if restored_cluster(settings, &etcd_dir)?.is_some() {
@@ -165,20 +180,19 @@ pub(super) fn record_fingerprint(settings: &Settings) -> Result<(), StandaloneEr
         );
     }
 
-    let current = fingerprint(&etcd_dir)?;
-    let has_etcd_database = !current.is_empty();
-    let mut paths = Vec::new();
-    if has_etcd_database {
-        paths.push(settings.data_dir.join(MIGRATED_FILE));
+    let fingerprint_path = settings.config.service.data_dir.join(LAST_FINGERPRINT_FILE);
+    let Some(current) = fingerprint(&etcd_dir)? else {
+        return write_if_changed(&fingerprint_path, NO_DATABASE_FINGERPRINT);
+    };
+    write_if_changed(&settings.data_dir.join(FINGERPRINT_COPY_FILE), &current)?;
+    write_if_changed(&fingerprint_path, &current)
+}
+
+fn write_if_changed(path: &Path, text: &str) -> Result<(), StandaloneError> {
+    if file_holds(path, text) {
+        return Ok(());
     }
-    paths.push(settings.config.service.data_dir.join(FINGERPRINT_FILE));
-    for path in paths {
-        if !file_holds(&path, &current) {
-            durable::write(&path, current.as_bytes(), 0o600)
-                .map_err(io_error(format!("write `{}`", path.display())))?;
-        }
-    }
-    Ok(())
+    durable::write(path, text.as_bytes(), 0o600).map_err(io_error(format!("write `{}`", path.display())))
 }
 
 /// Imports the directory of a stopped etcd without changing it.
@@ -187,7 +201,7 @@ pub(super) async fn migrate(
     config: &Config,
     dialer: &Dialer,
 ) -> Result<(), StandaloneError> {
-    let etcd_dir = settings.data_dir.join(MEMBER);
+    let etcd_dir = settings.data_dir.join(ETCD_MEMBER_DIR);
     let database = etcd_dir.join(DATABASE);
     // The lock keeps etcd from starting on this directory during the import.
     let (cluster, _lock) = offline::stopped_cluster(&database, &wal_dir(settings, &etcd_dir))
@@ -215,17 +229,17 @@ pub(super) async fn migrate(
 
 /// Replaces Chainfire's data with the restored directory. The previous data and the restored directory are
 /// both kept.
-pub(super) fn import(settings: &Settings, config: &Config) -> Result<(), StandaloneError> {
-    let etcd_dir = settings.data_dir.join(MEMBER);
+pub(super) fn import_restore(settings: &Settings, config: &Config) -> Result<(), StandaloneError> {
+    let etcd_dir = settings.data_dir.join(ETCD_MEMBER_DIR);
     let pending = settings.data_dir.join(PENDING_IMPORT_DIR);
     let set_pending_aside = || offline::set_aside(&pending, "import").map_err(OfflineError::from);
 
-    // First rename. If an earlier start was interrupted after it, only the pending directory exists.
+    // First rename: to `pending`. If an earlier start was interrupted after this step, `etcd_dir` is gone and
+    // the step is skipped.
     if let Some(cluster) = restored_cluster(settings, &etcd_dir)? {
         // Validate before the rename, so that a directory that cannot be imported stays where the user put
         // it.
-        with_members(config, &cluster)?;
-        offline::check_with(&etcd_dir.join(DATABASE), Checksum::Skip).map_err(OfflineError::from)?;
+        check_importable(&etcd_dir, config, &cluster)?;
         if pending.exists() {
             set_pending_aside()?;
         }
@@ -237,18 +251,31 @@ pub(super) fn import(settings: &Settings, config: &Config) -> Result<(), Standal
         .ok_or_else(|| StandaloneError::EtcdData(pending.clone(), "it is not a fresh restore".to_owned()))?;
     let config = with_members(config, &cluster)?;
     let previous = offline::replace_with_etcd_database(&pending.join(DATABASE), &config, cluster.id)?;
-    let source = set_pending_aside()?;
+    let restored_dir = set_pending_aside()?;
     tracing::warn!(
-        ?source,
+        source = ?restored_dir,
         ?previous,
         "imported the snapshot that etcd's tools restored; delete these directories when you no longer need them"
     );
     Ok(())
 }
 
-/// Returns `config` with the members of `cluster`. As in etcd, the flags of the restore determine the
-/// members. A single member takes its name and URL from the startup flags instead, because it is often
-/// restored without any flags.
+/// Checks that the member list and the database of a fresh restore are usable.
+fn check_importable(
+    etcd_dir: &Path,
+    config: &Config,
+    cluster: &RestoredCluster,
+) -> Result<(), StandaloneError> {
+    with_members(config, cluster)?;
+    offline::check_with(&etcd_dir.join(DATABASE), Checksum::Skip).map_err(OfflineError::from)?;
+    Ok(())
+}
+
+/// Returns `config` with the members of `cluster`. As in etcd, the members that etcd's data lists take
+/// precedence over the startup flags.
+///
+/// A cluster of one member is the exception. It is often restored without any flags, so that member takes its
+/// name and URL from the startup flags.
 fn with_members(config: &Config, cluster: &RestoredCluster) -> Result<Config, StandaloneError> {
     let mut config = config.clone();
     let chainfire = &mut config.chainfire;

@@ -45,9 +45,12 @@ const KEY_CALL_COUNT: usize = 11;
 /// The calls of `allowed_key_calls` that only read.
 const READ_CALLS: [&str; 5] = ["range", "range_stream", "txn compare", "txn range", "watch"];
 const NO_CALLS: [&str; 0] = [];
+/// Number of calls that `the_peer_port_serves_only_members_of_this_cluster` makes with each identity.
+const PEER_CALL_COUNT: usize = 8;
+const UNKNOWN_MEMBER_ID: u64 = 1;
 
-/// Makes the cluster administration calls, and returns the names of those that were allowed. None of them
-/// changes the cluster.
+/// Makes the cluster administration calls, and returns the names of those that were allowed. The calls name
+/// members, revisions and roles that do not exist, so even an allowed call changes nothing.
 async fn allowed_admin_calls(caller: &RawClient) -> Vec<&'static str> {
     let mut kv = KvClient::new(caller.channel.clone());
     let mut cluster = ClusterClient::new(caller.channel.clone());
@@ -59,14 +62,14 @@ async fn allowed_admin_calls(caller: &RawClient) -> Vec<&'static str> {
         ..Default::default()
     };
     let update = pb::MemberUpdateRequest {
-        id: 1,
+        id: UNKNOWN_MEMBER_ID,
         peer_ur_ls: vec!["https://127.0.0.1:1".into()],
     };
     allowed_calls! {
         "compact" => kv.compact(caller.request(pb::CompactionRequest { revision: i64::MAX, physical: false })),
-        "member_remove" => cluster.member_remove(caller.request(pb::MemberRemoveRequest { id: 1 })),
+        "member_remove" => cluster.member_remove(caller.request(pb::MemberRemoveRequest { id: UNKNOWN_MEMBER_ID })),
         "member_update" => cluster.member_update(caller.request(update)),
-        "member_promote" => cluster.member_promote(caller.request(pb::MemberPromoteRequest { id: 1 })),
+        "member_promote" => cluster.member_promote(caller.request(pb::MemberPromoteRequest { id: UNKNOWN_MEMBER_ID })),
         "alarm" => maintenance.alarm(caller.request(alarm)),
         "defragment" => maintenance.defragment(caller.request(pb::DefragmentRequest {})),
         "hash" => maintenance.hash(caller.request(pb::HashRequest {})),
@@ -127,7 +130,9 @@ async fn allowed_key_calls(caller: &RawClient, key: &'static str) -> Vec<&'stati
         "nested txn" => kv.txn(caller.request(nested)),
     };
     // A watch is denied in its first response, not with a status.
-    let first_response = next_response(&mut caller.watch(key, "").await).await;
+    let no_range_end = "";
+    let mut watch = caller.watch(key, no_range_end).await;
+    let first_response = next_response(&mut watch).await;
     if first_response.cancel_reason != DENIED {
         names.push("watch");
     }
@@ -195,7 +200,7 @@ async fn every_call_checks_the_certificate_and_the_user() {
     );
     assert_eq!(allowed_key_calls(&flashdns, "/aegis/v1/secret/x").await, NO_CALLS);
 
-    // A node has access to its own session only.
+    // A node, which is a machine that runs VMs, has access only to its own session key.
     assert_eq!(
         allowed_key_calls(&node, "/plasmavmc/v1/sessions/n1").await.len(),
         KEY_CALL_COUNT
@@ -219,12 +224,14 @@ async fn enable_auth_and_check_users(cluster: &Cluster, operator: &RawClient, fl
     assert_eq!(allowed_key_calls(&alice, "a").await.len(), KEY_CALL_COUNT);
     assert_eq!(allowed_key_calls(&alice, "z").await, NO_CALLS);
 
-    // Access to a lease follows from access to its keys.
+    // Access to a lease follows from access to its keys. Alice may use `a`, but not `z`.
     assert_eq!(
         allowed_lease_calls(&alice, &root, "a").await,
         ["keys", "list", "keep_alive", "revoke"]
     );
     assert_eq!(allowed_lease_calls(&alice, &root, "z").await, NO_CALLS);
+
+    // A service can neither see nor delete another service's secret key through its lease.
     let allowed_for_service = allowed_lease_calls(flashdns, operator, "/aegis/v1/secret/x").await;
     assert!(
         !allowed_for_service.contains(&"keys") && !allowed_for_service.contains(&"revoke"),
@@ -249,23 +256,28 @@ async fn the_peer_port_serves_only_members_of_this_cluster() {
     let cluster = Cluster::start(1).await;
     let connect = |identity| PeerClient::new(cluster.channel_as(identity, &cluster.members[0].peer));
     // Only `service/chainfire`, the identity of the members, may make the calls.
-    let peer_call_count = 8;
-    for (identity, allowed_count) in [("operator/root", 0), ("service/chainfire", peer_call_count)] {
+    for (identity, allowed_count) in [("operator/root", 0), ("service/chainfire", PEER_CALL_COUNT)] {
         let mut client = connect(identity);
+        let mut join_client = client.clone();
+        let join = async {
+            let result = join_client.join(peer::JoinRequest::default()).await;
+            result.map_err(keep_only_identity_error)
+        };
         let names = allowed_calls! {
             "deliver" => client.deliver(tokio_stream::empty()),
             "renew_leases" => client.renew_leases(peer::RenewLeasesRequest::default()),
             "renew_lease" => client.renew_lease(peer::RenewLeaseRequest::default()),
             "lease_remaining" => client.lease_remaining(peer::LeaseRemainingRequest::default()),
             "hello" => client.hello(peer::HelloRequest::default()),
-            "join" => async { client.join(peer::JoinRequest::default()).await.map_err(keep_only_identity_error) },
+            "join" => join,
             "change_members" => client.change_members(peer::ChangeMembersRequest::default()),
             "state_hash" => client.state_hash(peer::StateHashRequest::default()),
         };
         assert_eq!(names.len(), allowed_count, "{identity}: {names:?}");
     }
 
-    // Impersonate the member to itself. Its `hello` response tells how it identifies itself in frames.
+    // Members send each other Raft messages in frames, and each frame identifies its sender. The test has no
+    // second member, so it poses as the member itself, whose `hello` response gives that identification.
     let mut member = connect("service/chainfire");
     let hello = member.hello(peer::HelloRequest::default()).await.unwrap();
     let sender_info = hello.into_inner().sender.unwrap();
@@ -274,23 +286,34 @@ async fn the_peer_port_serves_only_members_of_this_cluster() {
     check_frames_need_a_matching_sender(&mut member, &sender_info).await;
 }
 
+/// Returns an id that differs from `id`.
+fn other_id(id: u64) -> u64 {
+    id ^ 1
+}
+
+/// Builds a frame from `sender` that holds one empty Raft message, written by the member `author`.
+fn frame(sender: peer::Sender, author: u64) -> peer::Frame {
+    let message = PeerMessage {
+        from: author,
+        ..Default::default()
+    };
+    peer::Frame {
+        messages: vec![message.encode_to_vec().into()],
+        sender: Some(sender),
+    }
+}
+
 /// The disk id is a random number that identifies a member's Raft log, so another id means that the member
 /// has lost its log. This retries, because the cluster records the id only shortly after the member starts.
 async fn wait_until_another_disk_is_refused(
     member: &mut PeerClient<tonic::transport::Channel>,
     sender_info: &peer::Sender,
 ) {
-    let valid_message = PeerMessage {
-        from: sender_info.member,
-        ..Default::default()
+    let with_other_disk = peer::Sender {
+        disk: other_id(sender_info.disk),
+        ..sender_info.clone()
     };
-    let wrong_disk_frame = peer::Frame {
-        messages: vec![valid_message.encode_to_vec().into()],
-        sender: Some(peer::Sender {
-            disk: sender_info.disk ^ 1,
-            ..sender_info.clone()
-        }),
-    };
+    let wrong_disk_frame = frame(with_other_disk, sender_info.member);
     eventually("another disk is refused", async || {
         let frames = tokio_stream::iter([wrong_disk_frame.clone()]);
         member.deliver(frames).await.is_err()
@@ -302,50 +325,35 @@ async fn check_frames_need_a_matching_sender(
     member: &mut PeerClient<tonic::transport::Channel>,
     sender_info: &peer::Sender,
 ) {
-    let other_member = sender_info.member ^ 1;
-    // `sender` identifies the sender of the frame, and `from` the author of the Raft message inside it.
-    for (case, sender, from, is_accepted) in [
-        ("itself", sender_info.clone(), sender_info.member, true),
-        (
-            "another cluster",
-            peer::Sender {
-                cluster: sender_info.cluster ^ 1,
-                ..sender_info.clone()
-            },
-            sender_info.member,
-            false,
-        ),
+    let own_id = sender_info.member;
+    let unknown_id = other_id(own_id);
+    let in_other_cluster = peer::Sender {
+        cluster: other_id(sender_info.cluster),
+        ..sender_info.clone()
+    };
+    let unknown_sender = peer::Sender {
+        member: unknown_id,
+        ..Default::default()
+    };
+    let accepted = true;
+    let rejected = false;
+    for (case, sent_frame, is_accepted) in [
+        ("itself", frame(sender_info.clone(), own_id), accepted),
+        ("another cluster", frame(in_other_cluster, own_id), rejected),
         (
             "another member's message",
-            sender_info.clone(),
-            other_member,
-            false,
+            frame(sender_info.clone(), unknown_id),
+            rejected,
         ),
-        (
-            "an unknown member",
-            peer::Sender {
-                member: other_member,
-                ..Default::default()
-            },
-            other_member,
-            false,
-        ),
+        ("an unknown member", frame(unknown_sender, unknown_id), rejected),
     ] {
-        let message = PeerMessage {
-            from,
-            ..Default::default()
-        };
-        let frame = peer::Frame {
-            messages: vec![message.encode_to_vec().into()],
-            sender: Some(sender),
-        };
-        let result = member.deliver(tokio_stream::iter([frame])).await;
+        let result = member.deliver(tokio_stream::iter([sent_frame])).await;
         assert_eq!(result.is_ok(), is_accepted, "{case}: {result:?}");
     }
 }
 
-/// An empty join request is denied even for a member. To tell that from a rejected identity, this turns every
-/// other error into one that does not count as a denial.
+/// An empty join request is denied even if the caller's identity is accepted. This test is only about the
+/// identity, so every error but the identity's rejection is replaced by one that does not count as a denial.
 fn keep_only_identity_error(status: Status) -> Status {
     if status.message().contains("only cluster members") {
         status
@@ -362,28 +370,23 @@ async fn the_peer_port_refuses_a_member_once_it_is_removed() {
         peer_ur_ls: vec![format!("https://127.0.0.1:{}", test_env::reserve_port().unwrap())],
         is_learner: true,
     };
-    // Retry, because a new cluster accepts membership changes only after it has set its feature level.
+    // Retry, because a new cluster refuses membership changes until it has recorded which features all of its
+    // members support.
     let add = async || members.member_add(learner.clone()).await;
     let added = test_env::wait::until_async("the learner is added", WAIT_TIMEOUT, add).await;
     let added = added.into_inner();
     let id = added.member.unwrap().id;
 
     // The new member's frames are accepted until it is removed.
-    let message = PeerMessage {
-        from: id,
+    let sender = peer::Sender {
+        cluster: added.header.unwrap().cluster_id,
+        member: id,
         ..Default::default()
     };
-    let frame = peer::Frame {
-        messages: vec![message.encode_to_vec().into()],
-        sender: Some(peer::Sender {
-            cluster: added.header.unwrap().cluster_id,
-            member: id,
-            ..Default::default()
-        }),
-    };
+    let learner_frame = frame(sender, id);
     let mut peer_client = PeerClient::new(cluster.channel_as("service/chainfire", &cluster.members[0].peer));
     peer_client
-        .deliver(tokio_stream::iter([frame.clone()]))
+        .deliver(tokio_stream::iter([learner_frame.clone()]))
         .await
         .unwrap();
 
@@ -392,7 +395,7 @@ async fn the_peer_port_refuses_a_member_once_it_is_removed() {
         .await
         .unwrap();
     let refusal = peer_client
-        .deliver(tokio_stream::iter([frame]))
+        .deliver(tokio_stream::iter([learner_frame]))
         .await
         .unwrap_err();
     assert_eq!(refusal.message(), "this member was removed from the cluster");

@@ -42,6 +42,7 @@ use std::{
 
 use crate::common;
 use crate::common::{Cluster, WAIT_TIMEOUT};
+use chainfire_client::wire::etcdserverpb::WatchCreateRequest;
 use known::Version;
 use random::Random;
 use server::{Server, Step, StepResponse, start_etcd};
@@ -75,6 +76,16 @@ struct RunStats {
     refused: usize,
     revision: i64,
     events: usize,
+}
+
+/// What the fuzzer tracks about the state that both servers share.
+struct StoreState {
+    /// The newest revision that a response has reported.
+    revision: i64,
+    /// The revision of the latest successful compaction, or 0 before the first.
+    compacted_revision: i64,
+    /// Watcher ids are consecutive, starting at 1.
+    next_watch_id: i64,
 }
 
 /// A freshly started Chainfire member and etcd server.
@@ -136,88 +147,94 @@ impl ServerPair {
         let mut random = Random::new(seed);
         let mut watchers = WatchStreams::open(&self.chainfire, &self.etcd, self.watch_timeout).await;
         let mut refused = 0;
-        // The newest revision that a response has reported.
-        let mut revision = 1;
-        // Watcher ids are consecutive, so the id `MAX_WATCHERS` below this one is the oldest.
-        let mut next_watch_id = 1;
-        // 0 until the first compaction.
-        let mut compacted_revision = 0;
+        let mut store = StoreState {
+            revision: 1,
+            compacted_revision: 0,
+            next_watch_id: 1,
+        };
         for n in 0..steps {
             let step = Step::random(
                 &mut random,
-                revision,
-                next_watch_id,
+                store.revision,
+                store.next_watch_id,
                 self.version.has_range_stream(),
             );
             let with_context = |detail: String| format!("seed {seed}, step {n}: {step:#?}\n{detail}");
             // The events that a watcher gets before it is cancelled depend on how far it has caught up.
-            // Comparing first makes sure that all watchers are up to date.
+            // `compare` waits until all watchers are up to date, which makes that the same on both servers.
             let affects_watchers = matches!(step, Step::Compact(_) | Step::Watch(_) | Step::Unwatch(_));
             let is_comparison_due = (n + 1).is_multiple_of(WATCH_COMPARE_INTERVAL);
             if affects_watchers || is_comparison_due {
-                watchers.compare(revision).await.map_err(with_context)?;
+                watchers.compare(store.revision).await.map_err(with_context)?;
             }
 
-            // Watch steps go to the two watch streams, and have no response to compare.
             match &step {
                 Step::Watch(create) => {
-                    let mut create = create.clone();
-                    // etcd keeps the id of a compacted watcher in use, so do not reuse it.
-                    if watchers.is_canceled(create.watch_id) {
-                        create.watch_id = next_watch_id;
-                    }
-                    // Old etcd releases lose a deletion at the compaction revision, so start after it.
-                    let starts_at_compaction =
-                        compacted_revision > 0 && create.start_revision == compacted_revision;
-                    if starts_at_compaction && self.version.drops_deletion_at_compact_revision() {
-                        create.start_revision += 1;
-                    }
-
-                    watchers.create(&create).await;
-                    let starts_in_the_past = (1..=revision).contains(&create.start_revision);
-                    if starts_in_the_past {
-                        tokio::time::sleep(WATCH_CATCH_UP_DELAY).await;
-                    }
-                    watchers.compare(revision).await.map_err(with_context)?;
-
-                    next_watch_id += 1;
-                    if next_watch_id > MAX_WATCHERS {
-                        // Cancel the oldest watcher.
-                        watchers.cancel(next_watch_id - MAX_WATCHERS).await;
-                        // Compare before the next write, whose event would otherwise race with the
-                        // cancellation.
-                        watchers.compare(revision).await.map_err(with_context)?;
-                    }
-                    continue;
+                    add_watcher(&mut watchers, create.clone(), &mut store, self.version)
+                        .await
+                        .map_err(with_context)?;
                 }
                 Step::Unwatch(id) => {
                     watchers.cancel(*id).await;
-                    watchers.compare(revision).await.map_err(with_context)?;
-                    continue;
+                    watchers.compare(store.revision).await.map_err(with_context)?;
                 }
-                _ => {}
-            }
-
-            let etcd_response = self.compare_responses(&step).await.map_err(with_context)?;
-            if let Step::Compact(compaction) = &step
-                && !etcd_response.is_refusal()
-            {
-                compacted_revision = compaction.revision;
-            }
-            if etcd_response.is_refusal() {
-                refused += 1;
-            }
-            if let Some(reported_revision) = etcd_response.revision() {
-                revision = revision.max(reported_revision);
+                _ => {
+                    let etcd_response = self.compare_responses(&step).await.map_err(with_context)?;
+                    if etcd_response.is_refusal() {
+                        refused += 1;
+                    } else if let Step::Compact(compaction) = &step {
+                        store.compacted_revision = compaction.revision;
+                    }
+                    if let Some(reported_revision) = etcd_response.revision() {
+                        store.revision = store.revision.max(reported_revision);
+                    }
+                }
             }
         }
-        watchers.compare(revision).await?;
+        watchers.compare(store.revision).await?;
         Ok(RunStats {
             refused,
-            revision,
+            revision: store.revision,
             events: watchers.events,
         })
     }
+}
+
+/// Creates a watcher on both servers, and cancels the oldest one if there are too many. The error describes a
+/// difference in what the watchers received.
+async fn add_watcher(
+    watchers: &mut WatchStreams,
+    mut create: WatchCreateRequest,
+    store: &mut StoreState,
+    etcd_version: Version,
+) -> Result<(), String> {
+    // The generator sometimes repeats an id. etcd keeps the id of a watcher that compaction has cancelled in
+    // use, and Chainfire does not, so never repeat the id of a cancelled watcher.
+    if watchers.is_canceled(create.watch_id) {
+        create.watch_id = store.next_watch_id;
+    }
+    // Old etcd releases lose a deletion at the compaction revision, so start after it.
+    let starts_at_compaction =
+        store.compacted_revision > 0 && create.start_revision == store.compacted_revision;
+    if starts_at_compaction && etcd_version.drops_deletion_at_compact_revision() {
+        create.start_revision += 1;
+    }
+
+    watchers.create(&create).await;
+    let starts_in_the_past = (1..=store.revision).contains(&create.start_revision);
+    if starts_in_the_past {
+        tokio::time::sleep(WATCH_CATCH_UP_DELAY).await;
+    }
+    watchers.compare(store.revision).await?;
+
+    store.next_watch_id += 1;
+    if store.next_watch_id > MAX_WATCHERS {
+        let oldest_watch_id = store.next_watch_id - MAX_WATCHERS;
+        watchers.cancel(oldest_watch_id).await;
+        // Compare before the next write, whose event would otherwise race with the cancellation.
+        watchers.compare(store.revision).await?;
+    }
+    Ok(())
 }
 
 fn describe_difference(chainfire: &StepResponse, etcd: &StepResponse) -> String {
@@ -238,12 +255,19 @@ fn chosen_seed() -> Option<u64> {
     std::env::var("SEED").ok().map(|text| text.parse().unwrap())
 }
 
-/// Runs one seed, and panics on a difference. Returns `false` if etcd is not installed.
-async fn run_seed(seed: u64, steps: usize) -> bool {
+/// How the run of one seed ended. A difference is a panic instead.
+#[derive(PartialEq, Eq)]
+enum SeedOutcome {
+    Passed,
+    EtcdNotInstalled,
+}
+
+/// Runs one seed on a new pair of servers.
+async fn run_seed(seed: u64, steps: usize) -> SeedOutcome {
     let started = Instant::now();
     let Some(mut pair) = ServerPair::start(None).await else {
         println!("SKIPPED: etcd is not installed (apt install etcd-server)");
-        return false;
+        return SeedOutcome::EtcdNotInstalled;
     };
     let run = pair
         .compare_requests(seed, steps)
@@ -265,7 +289,7 @@ async fn run_seed(seed: u64, steps: usize) -> bool {
         "{refused} of {steps} refused"
     );
     assert!(events > steps / 50, "the watchers received too few events");
-    true
+    SeedOutcome::Passed
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -289,8 +313,7 @@ async fn long_run(total_requests: u64, steps: usize) {
             if index >= seeds {
                 return;
             }
-            let is_etcd_installed = run_seed(first_seed + index, steps).await;
-            if !is_etcd_installed {
+            if run_seed(first_seed + index, steps).await == SeedOutcome::EtcdNotInstalled {
                 return;
             }
         }

@@ -16,12 +16,14 @@ use super::{
 
 /// Requests for each seed.
 const STEPS: usize = 1500;
+const SEED_COUNT: u64 = 2;
+const FULL_RUN_SEED_COUNT: u64 = 13;
 /// Maximum number of tokens that are kept for reuse. They include stale ones, whose users have since been
 /// changed or deleted.
 const MAX_TOKENS: usize = 8;
 /// The user and the role with full access.
 const ROOT: &str = "root";
-/// The password that `restore_root` gives to root.
+/// The password that `set_up_root` gives to root.
 const ROOT_PASSWORD: &str = "p";
 
 /// One request of etcd's Auth service.
@@ -50,38 +52,58 @@ pub enum AuthRequest {
 pub enum Outcome {
     /// The response in its `Debug` format.
     Done(String),
-    /// The revision and the token. The token differs between servers, so it is not compared.
-    Token(i64, String),
+    /// A successful sign-in. The token differs between servers, so it is not compared.
+    SignedIn {
+        revision: i64,
+        token: String,
+    },
     Refused(tonic::Code, String),
 }
 
 impl Outcome {
+    fn token(&self) -> Option<&str> {
+        match self {
+            Outcome::SignedIn { token, .. } => Some(token.as_str()),
+            Outcome::Done(_) | Outcome::Refused(..) => None,
+        }
+    }
+
     fn without_token(&self) -> Outcome {
         match self {
-            Outcome::Token(revision, _) => Outcome::Token(*revision, String::new()),
+            Outcome::SignedIn { revision, .. } => Outcome::SignedIn {
+                revision: *revision,
+                token: String::new(),
+            },
             other => other.clone(),
         }
     }
 }
 
+/// What the two servers answered to the same auth request.
+struct Outcomes {
+    chainfire: Outcome,
+    etcd: Outcome,
+}
+
 // In these lists, repeating an entry makes it more likely. An empty name is invalid.
 
-fn user(random: &mut Random) -> String {
+fn random_user(random: &mut Random) -> String {
     random.one_of(&[ROOT, "ann", "bob", "cid", "cid", "bob", "ann", "dan", ""])
 }
 
-fn role(random: &mut Random) -> String {
+fn random_role(random: &mut Random) -> String {
     random.one_of(&[ROOT, "r1", "r2", "r3", "r1", "r2", "r3", "r4", ""])
 }
 
-fn password(random: &mut Random) -> String {
+fn random_password(random: &mut Random) -> String {
     random.one_of(&["p", "p", "p", "q", ""])
 }
 
-/// Generates a permission whose type is determined by its range. Granting another type for the same range
-/// would expose a quirk of etcd: it keeps the old permission next to the new one if the role has other ranges
-/// with the same start key.
-fn permission(random: &mut Random) -> authpb::Permission {
+/// Generates a permission. Its type is a hash of its range, so that one range always gets the same type.
+///
+/// Granting another type for the same range would expose a quirk of etcd: it keeps the old permission next to
+/// the new one if the role has other ranges with the same start key.
+fn random_permission(random: &mut Random) -> authpb::Permission {
     let key = random.key();
     let range_end = random.range_end();
     let byte_sum: i32 = key.iter().chain(&range_end).map(|byte| i32::from(*byte)).sum();
@@ -99,46 +121,56 @@ impl AuthRequest {
             0 => AuthRequest::Disable,
             1 | 2 => AuthRequest::Enable,
             3..=17 => AuthRequest::Authenticate(pb::AuthenticateRequest {
-                name: user(random),
-                password: password(random),
+                name: random_user(random),
+                password: random_password(random),
             }),
             18..=25 => AuthRequest::UserAdd(pb::AuthUserAddRequest {
-                name: user(random),
-                password: password(random),
+                name: random_user(random),
+                password: random_password(random),
                 options: random.one_in(3).then(|| authpb::UserAddOptions {
                     no_password: random.one_in(2),
                 }),
                 ..Default::default()
             }),
-            26..=29 => AuthRequest::UserGet(pb::AuthUserGetRequest { name: user(random) }),
+            26..=29 => AuthRequest::UserGet(pb::AuthUserGetRequest {
+                name: random_user(random),
+            }),
             30 | 31 => AuthRequest::UserList,
-            32..=34 => AuthRequest::UserDelete(pb::AuthUserDeleteRequest { name: user(random) }),
+            32..=34 => AuthRequest::UserDelete(pb::AuthUserDeleteRequest {
+                name: random_user(random),
+            }),
             // Avoid the empty password. etcd 3.4 accepts it as a password, whereas later releases and
             // Chainfire take it to mean that the user has no password.
             35..=38 => AuthRequest::UserChangePassword(pb::AuthUserChangePasswordRequest {
-                name: user(random),
+                name: random_user(random),
                 password: random.one_of(&["p", "p", "q"]),
                 ..Default::default()
             }),
             39..=52 => AuthRequest::UserGrantRole(pb::AuthUserGrantRoleRequest {
-                user: user(random),
-                role: role(random),
+                user: random_user(random),
+                role: random_role(random),
             }),
             53..=57 => AuthRequest::UserRevokeRole(pb::AuthUserRevokeRoleRequest {
-                name: user(random),
-                role: role(random),
+                name: random_user(random),
+                role: random_role(random),
             }),
-            58..=65 => AuthRequest::RoleAdd(pb::AuthRoleAddRequest { name: role(random) }),
-            66..=70 => AuthRequest::RoleGet(pb::AuthRoleGetRequest { role: role(random) }),
+            58..=65 => AuthRequest::RoleAdd(pb::AuthRoleAddRequest {
+                name: random_role(random),
+            }),
+            66..=70 => AuthRequest::RoleGet(pb::AuthRoleGetRequest {
+                role: random_role(random),
+            }),
             71 | 72 => AuthRequest::RoleList,
-            73 | 74 => AuthRequest::RoleDelete(pb::AuthRoleDeleteRequest { role: role(random) }),
+            73 | 74 => AuthRequest::RoleDelete(pb::AuthRoleDeleteRequest {
+                role: random_role(random),
+            }),
             75..=92 => AuthRequest::RoleGrantPermission(pb::AuthRoleGrantPermissionRequest {
-                name: role(random),
+                name: random_role(random),
                 // etcd 3.4 crashes if the permission is missing.
-                perm: Some(permission(random)),
+                perm: Some(random_permission(random)),
             }),
             _ => AuthRequest::RoleRevokePermission(pb::AuthRoleRevokePermissionRequest {
-                role: role(random),
+                role: random_role(random),
                 key: random.key(),
                 range_end: random.range_end(),
             }),
@@ -175,7 +207,10 @@ impl AuthRequest {
             AuthRequest::Disable => call!(auth_disable, pb::AuthDisableRequest {}),
             AuthRequest::Authenticate(message) => stub.authenticate(message).await.map(|reply| {
                 let reply = reply.into_inner();
-                Outcome::Token(reply.header.unwrap().revision, reply.token)
+                Outcome::SignedIn {
+                    revision: reply.header.unwrap().revision,
+                    token: reply.token,
+                }
             }),
             AuthRequest::UserAdd(message) => call!(user_add, message),
             AuthRequest::UserGet(message) => call!(user_get, message),
@@ -217,18 +252,51 @@ impl Login {
         Login::default()
     }
 
+    /// Returns the login that `name` got from a sign-in, or `None` unless both servers issued a token.
+    fn from_outcomes(name: &str, outcomes: &Outcomes) -> Option<Login> {
+        Some(Login {
+            name: name.to_owned(),
+            chainfire: Token::new(outcomes.chainfire.token()?),
+            etcd: Token::new(outcomes.etcd.token()?),
+        })
+    }
+
     /// Whether this is a signed-in user, and not the anonymous caller, whose name is empty.
     fn is_user(&self) -> bool {
         !self.name.is_empty()
     }
 }
 
-/// Counts of the data requests that users other than root had allowed and denied, and of the successful auth
-/// requests.
+/// The callers that can send a request.
+struct Callers {
+    /// Root's current login.
+    root: Login,
+    /// The anonymous caller, followed by the latest random sign-ins, oldest first.
+    others: Vec<Login>,
+}
+
+impl Callers {
+    fn pick_other(&self, random: &mut Random) -> Login {
+        let index = usize::try_from(random.below(self.others.len() as u64)).unwrap();
+        self.others[index].clone()
+    }
+
+    fn remember(&mut self, login: Login) {
+        if self.others.len() > MAX_TOKENS {
+            // Drop the oldest sign-in. Index 0 is the anonymous caller, which stays.
+            self.others.remove(1);
+        }
+        self.others.push(login);
+    }
+}
+
 #[derive(Debug, Default)]
 struct RequestCounts {
+    /// Data requests by [`Callers::others`] that succeeded.
     allowed: usize,
+    /// Data requests by [`Callers::others`] that failed.
     denied: usize,
+    /// Successful auth requests, not counting sign-ins.
     administered: usize,
 }
 
@@ -241,12 +309,12 @@ impl RequestCounts {
 }
 
 impl ServerPair {
-    /// Sends a request to both servers, and returns the outcomes of Chainfire and etcd, in this order.
-    async fn send_to_both(&self, auth_request: &AuthRequest) -> (Outcome, Outcome) {
-        tokio::join!(
+    async fn send_to_both(&self, auth_request: &AuthRequest) -> Outcomes {
+        let (chainfire, etcd) = tokio::join!(
             auth_request.clone().run(&self.chainfire),
             auth_request.clone().run(&self.etcd)
-        )
+        );
+        Outcomes { chainfire, etcd }
     }
 
     /// Authenticates with both servers. Returns `None` unless both issue a token.
@@ -256,15 +324,7 @@ impl ServerPair {
             name: name.to_owned(),
             password: password.to_owned(),
         });
-        let (Outcome::Token(_, chainfire), Outcome::Token(_, etcd)) = self.send_to_both(&auth_request).await
-        else {
-            return None;
-        };
-        Some(Login {
-            name: name.to_owned(),
-            chainfire: Token::new(&chainfire),
-            etcd: Token::new(&etcd),
-        })
+        Login::from_outcomes(name, &self.send_to_both(&auth_request).await)
     }
 
     /// Makes the following requests to both servers carry the tokens of `login`.
@@ -275,7 +335,7 @@ impl ServerPair {
 
     /// Restores root's password and role, enables authentication, and signs in as root. The requests are
     /// anonymous, because etcd 3.4 rejects stale tokens even while authentication is disabled.
-    async fn restore_root(&mut self) -> Login {
+    async fn set_up_root(&mut self) -> Login {
         self.act_as(&Login::anonymous());
         let setup_requests = [
             AuthRequest::UserAdd(pb::AuthUserAddRequest {
@@ -296,7 +356,7 @@ impl ServerPair {
             AuthRequest::Enable,
         ];
         for auth_request in setup_requests {
-            let (chainfire, etcd) = self.send_to_both(&auth_request).await;
+            let Outcomes { chainfire, etcd } = self.send_to_both(&auth_request).await;
             assert_eq!(chainfire, etcd, "{auth_request:?}");
         }
         self.sign_in(ROOT, ROOT_PASSWORD).await.expect("root signs in")
@@ -315,17 +375,44 @@ impl ServerPair {
     }
 
     /// Like [`Self::send_to_both`], but an unexplained difference is an error.
-    async fn compare_admin_request(&mut self, request: &AuthRequest) -> Result<(Outcome, Outcome), String> {
+    async fn compare_auth_request(&mut self, request: &AuthRequest) -> Result<Outcomes, String> {
         if matches!(request, AuthRequest::Authenticate(_)) {
             self.act_as(&Login::anonymous());
         }
-        let (chainfire, etcd) = self.send_to_both(request).await;
+        let Outcomes { chainfire, etcd } = self.send_to_both(request).await;
         if chainfire.without_token() != etcd.without_token()
             && known::explain_auth_difference(&chainfire, &etcd).is_none()
         {
             return Err(format!("Chainfire {chainfire:?}\netcd      {etcd:?}"));
         }
-        Ok((chainfire, etcd))
+        Ok(Outcomes { chainfire, etcd })
+    }
+
+    /// Updates `callers` after an auth request. A new token is kept for later steps. Disabling auth or
+    /// changing root's password invalidates root's token, so root then signs in again.
+    async fn update_callers(
+        &mut self,
+        callers: &mut Callers,
+        request: &AuthRequest,
+        outcomes: &Outcomes,
+    ) -> Result<(), String> {
+        let succeeded = matches!(outcomes.chainfire, Outcome::Done(_));
+        match request {
+            AuthRequest::Authenticate(credentials) => {
+                if let Some(login) = Login::from_outcomes(&credentials.name, outcomes) {
+                    callers.remember(login);
+                }
+            }
+            AuthRequest::Disable if succeeded => callers.root = self.set_up_root().await,
+            AuthRequest::UserChangePassword(change) if succeeded && change.name == ROOT => {
+                callers.root = self
+                    .sign_in(ROOT, &change.password)
+                    .await
+                    .ok_or("root cannot sign in")?;
+            }
+            _ => {}
+        }
+        Ok(())
     }
 
     /// Sends at least `steps` requests generated from `seed`, each as a random caller. Half are data requests
@@ -339,8 +426,10 @@ impl ServerPair {
         // An inverted range is empty, so Chainfire allows it for every user. Whether etcd allows it is an
         // artefact of its interval tree.
         random.avoid_inverted_ranges = true;
-        let mut root = self.restore_root().await;
-        let mut logins = vec![Login::anonymous()];
+        let mut callers = Callers {
+            root: self.set_up_root().await,
+            others: vec![Login::anonymous()],
+        };
         let mut revision = 1;
         let mut counts = RequestCounts::default();
         // Allow up to four times as many steps, because some seeds take longer to grant any permission.
@@ -348,76 +437,45 @@ impl ServerPair {
             if n >= steps && counts.is_enough(steps) {
                 break;
             }
-            // Root sends most of the administration requests, and other users send most of the data requests.
-            let is_admin_request = random.one_in(2);
-            let root_chance_in_ten = if is_admin_request { 8 } else { 1 };
+            // Root sends most of the auth requests, and the others send most of the data requests.
+            let is_auth_request = random.one_in(2);
+            let root_chance_in_ten = if is_auth_request { 8 } else { 1 };
             let by_root = random.below(10) < root_chance_in_ten;
             let login = if by_root {
-                root.clone()
+                callers.root.clone()
             } else {
-                let index = usize::try_from(random.below(logins.len() as u64)).unwrap();
-                logins[index].clone()
+                callers.pick_other(&mut random)
             };
             self.act_as(&login);
-            let with_context = |request: String, detail: String| {
-                format!("seed {seed}, step {n}, as `{}`: {request}\n{detail}", login.name)
-            };
+            let context = format!("seed {seed}, step {n}, as `{}`", login.name);
 
-            if !is_admin_request {
+            if is_auth_request {
+                let mut request = AuthRequest::random(&mut random);
+                if self.version < known::STRICT_ROLES {
+                    request.adapt_to_old_etcd();
+                }
+                let with_context = |detail: String| format!("{context}: {request:#?}\n{detail}");
+                let outcomes = self.compare_auth_request(&request).await.map_err(with_context)?;
+                if matches!(outcomes.etcd, Outcome::Done(_)) {
+                    counts.administered += 1;
+                }
+                self.update_callers(&mut callers, &request, &outcomes)
+                    .await
+                    .map_err(with_context)?;
+            } else {
                 let step = Step::random_for_auth(&mut random, revision, login.is_user());
-                let compared = self.compare_data_request(&step).await;
-                let etcd = compared.map_err(|detail| with_context(format!("{step:#?}"), detail))?;
+                let with_context = |detail: String| format!("{context}: {step:#?}\n{detail}");
+                let response = self.compare_data_request(&step).await.map_err(with_context)?;
                 if !by_root {
-                    if etcd.is_refusal() {
+                    if response.is_refusal() {
                         counts.denied += 1;
                     } else {
                         counts.allowed += 1;
                     }
                 }
-                if let Some(reported_revision) = etcd.revision() {
+                if let Some(reported_revision) = response.revision() {
                     revision = revision.max(reported_revision);
                 }
-                continue;
-            }
-
-            let mut auth_request = AuthRequest::random(&mut random);
-            if self.version < known::STRICT_ROLES {
-                auth_request.adapt_to_old_etcd();
-            }
-            let compared = self.compare_admin_request(&auth_request).await;
-            let (chainfire, etcd) =
-                compared.map_err(|detail| with_context(format!("{auth_request:#?}"), detail))?;
-            if matches!(etcd, Outcome::Done(_)) {
-                counts.administered += 1;
-            }
-
-            // Keep new tokens for later steps.
-            if let AuthRequest::Authenticate(request) = &auth_request
-                && let Outcome::Token(_, chainfire_token) = &chainfire
-                && let Outcome::Token(_, etcd_token) = &etcd
-            {
-                if logins.len() > MAX_TOKENS {
-                    // Drop the oldest user. Index 0 is the anonymous caller, which stays.
-                    logins.remove(1);
-                }
-                logins.push(Login {
-                    name: request.name.clone(),
-                    chainfire: Token::new(chainfire_token),
-                    etcd: Token::new(etcd_token),
-                });
-            }
-
-            // Disabling auth or changing root's password invalidates root's token, so sign in again.
-            let succeeded = matches!(chainfire, Outcome::Done(_));
-            match &auth_request {
-                AuthRequest::Disable if succeeded => root = self.restore_root().await,
-                AuthRequest::UserChangePassword(request) if succeeded && request.name == ROOT => {
-                    let signed_in = self.sign_in(ROOT, &request.password).await;
-                    root = signed_in.ok_or_else(|| {
-                        with_context(format!("{auth_request:#?}"), "root cannot sign in".to_owned())
-                    })?;
-                }
-                _ => {}
             }
         }
         Ok(counts)
@@ -429,8 +487,7 @@ async fn authorization_decisions_match_etcd() {
     let steps = STEPS;
     let seeds = match chosen_seed() {
         Some(seed) => seed..=seed,
-        // The second count applies to a long run.
-        None => 1..=test_env::size(2, 13),
+        None => 1..=test_env::size(SEED_COUNT, FULL_RUN_SEED_COUNT),
     };
     for seed in seeds {
         let started = Instant::now();

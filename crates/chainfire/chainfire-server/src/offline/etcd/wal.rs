@@ -1,8 +1,10 @@
-//! Reads etcd's write-ahead log (WAL).
+//! Reads etcd's write-ahead log (WAL), to decide whether etcd's database (`snap/db`) can be imported.
 //!
-//! The WAL that `etcdutl snapshot restore` writes is a single file that adds the members and ends with a
-//! snapshot record. Once etcd has run on the directory, the WAL also has other entries, which may be missing
-//! from `snap/db`.
+//! - [`restored_cluster`] recognizes a *fresh restore*: a directory that `etcdutl snapshot restore` has
+//!   written and etcd has never run on. Its WAL is a single file that adds the members and ends with a
+//!   snapshot record.
+//! - [`check_applied`] is for a directory that etcd has run on. Its WAL also has other entries, which may be
+//!   missing from the database.
 
 use std::{
     fs::{self, File},
@@ -19,6 +21,13 @@ use serde::Deserialize;
 const MAX_RESTORED_WAL_BYTES: u64 = 1 << 20;
 /// A longer record is treated as corruption. This is twice the largest request that Chainfire accepts.
 const MAX_RECORD_BYTES: u64 = 256 << 20;
+
+// A frame starts with a little-endian 64-bit header.
+/// The low seven bytes of a frame's header are the length of its record.
+const RECORD_LENGTH_MASK: u64 = u64::MAX >> 8;
+/// The low three bits of the header's highest byte are the length of the padding after the record.
+const PADDING_LENGTH_MASK: u8 = 0b111;
+
 // Types of `walpb.Record`.
 const METADATA: i64 = 1;
 const ENTRY: i64 = 2;
@@ -127,17 +136,16 @@ fn wal_files(wal_dir: &Path) -> io::Result<Vec<PathBuf>> {
     Ok(files)
 }
 
-/// Reads the next record, or returns `None` at the end of the file.
-///
-/// A frame starts with a little-endian 64-bit header. Its low seven bytes are the record's length, and the
-/// low three bits of its highest byte are the length of the padding. The last frame is followed by zeros.
+/// Reads the next frame and returns its record, or `None` after the last frame.
 fn next_record(wal: &mut impl BufRead) -> io::Result<Option<Record>> {
-    // At the end of the file the header stays zero, which reads like the zeros after the last frame.
-    let mut header = [0; 8];
-    if !wal.fill_buf()?.is_empty() {
-        wal.read_exact(&mut header)?;
+    let is_at_end_of_file = wal.fill_buf()?.is_empty();
+    if is_at_end_of_file {
+        return Ok(None);
     }
-    let length = u64::from_le_bytes(header) & (u64::MAX >> 8);
+    let mut header = [0; 8];
+    wal.read_exact(&mut header)?;
+    let length = u64::from_le_bytes(header) & RECORD_LENGTH_MASK;
+    // etcd preallocates its files, so the last frame is followed by zeros.
     if length == 0 {
         return Ok(None);
     }
@@ -145,7 +153,7 @@ fn next_record(wal: &mut impl BufRead) -> io::Result<Option<Record>> {
         return Err(io::Error::other("a record's length is corrupt"));
     }
     let length = usize::try_from(length).map_err(io::Error::other)?;
-    let padding_bytes = usize::from(header[7] & 0b111);
+    let padding_bytes = usize::from(header[7] & PADDING_LENGTH_MASK);
     let mut frame = vec![0; length + padding_bytes];
     wal.read_exact(&mut frame)?;
     frame.truncate(length);
@@ -202,89 +210,133 @@ fn first_index(path: &Path) -> Option<u64> {
 }
 
 /// Checks that a database with the applied index `applied` contains every change in the WAL. Returns the
-/// cluster, without its members.
+/// cluster with only its IDs filled in.
 ///
 /// Entries that appear uncommitted count too, because the commit index in the WAL may be stale.
 pub(super) fn check_applied(wal_dir: &Path, applied: u64) -> io::Result<RestoredCluster> {
     // Start with the last file that begins at or before the applied entry.
     let files = wal_files(wal_dir)?;
-    let start = files
+    let first_relevant_file = files
         .iter()
-        .rposition(|path| first_index(path).is_some_and(|first| first <= applied));
-    let mut cluster = RestoredCluster::default();
-    let mut last_index: u64 = 0;
-    // The lowest index of a change that the database may lack.
-    let mut first_unapplied: Option<u64> = None;
-    for path in files.iter().skip(start.unwrap_or(0)) {
-        let corrupt = || io::Error::other(format!("`{}` is corrupt", path.display()));
-        let castagnoli = crc::Crc::<u32>::new(&crc::CRC_32_ISCSI);
-        let mut previous_crc = 0u32;
-        let mut wal = BufReader::new(File::open(path)?);
-        while let Some(record) = next_record(&mut wal)? {
-            let expected_crc = continue_crc(&castagnoli, previous_crc, &record.data);
-            previous_crc = record.crc;
-            // Each file starts with a record that carries the cumulative CRC of the earlier files.
-            let is_initial_crc = record.kind == CHECKSUM && record.data.is_empty();
-            if is_initial_crc {
-                continue;
-            }
-            if expected_crc != record.crc {
-                return Err(corrupt());
-            }
-            match record.kind {
-                METADATA => {
-                    let metadata = Metadata::decode(record.data)?;
-                    cluster.id = metadata.cluster;
-                    cluster.own_id = metadata.member;
-                }
-                ENTRY => {
-                    let entry = Entry::decode(record.data)?;
-                    // An entry overwrites all earlier entries at or after its index.
-                    if first_unapplied.is_some_and(|index| index >= entry.index) {
-                        first_unapplied = None;
-                    }
-                    // If the entries before this one are in neither the WAL nor the database, any of them may
-                    // be a change.
-                    let follows_gap = entry.index.saturating_sub(1) > last_index.max(applied);
-                    if entry.index > applied && (follows_gap || changes_data(&entry)) {
-                        first_unapplied.get_or_insert(entry.index);
-                    }
-                    last_index = entry.index;
-                }
-                SNAPSHOT => {
-                    let index = SnapshotRecord::decode(record.data)?.index;
-                    // A snapshot beyond both the database and the WAL came from the leader. It stands for
-                    // entries that this WAL never held.
-                    if index > applied.max(last_index) {
-                        first_unapplied.get_or_insert(index);
-                    }
-                    last_index = last_index.max(index);
-                }
-                // A state record holds only the term, the vote and the commit index.
-                STATE => {}
-                _ => return Err(corrupt()),
-            }
-        }
+        .rposition(|path| first_index(path).is_some_and(|first| first <= applied))
+        .unwrap_or(0);
+    let mut scan = WalScan {
+        applied,
+        cluster: RestoredCluster::default(),
+        last_index: 0,
+        first_missing_change: None,
+    };
+    for path in files.iter().skip(first_relevant_file) {
+        scan.read_file(path)?;
     }
-    if let Some(index) = first_unapplied {
+
+    if let Some(index) = scan.first_missing_change {
         return Err(io::Error::other(format!(
             "its database may lack entry {index} of its WAL"
         )));
     }
-    let is_wal_empty = last_index == 0;
-    if is_wal_empty || last_index < applied {
+    let is_wal_empty = scan.last_index == 0;
+    if is_wal_empty || scan.last_index < applied {
         return Err(io::Error::other(format!(
             "its WAL in `{}` is missing or incomplete",
             wal_dir.display()
         )));
     }
-    Ok(cluster)
+    Ok(scan.cluster)
+}
+
+/// A pass over the WAL that looks for changes that the database lacks.
+struct WalScan {
+    /// Index of the last entry that the database has applied.
+    applied: u64,
+    cluster: RestoredCluster,
+    /// Index at which the log read so far ends.
+    last_index: u64,
+    /// The lowest index of a change that the database may lack.
+    first_missing_change: Option<u64>,
+}
+
+impl WalScan {
+    /// Verifies and scans the records of one file. The files must be read oldest first.
+    fn read_file(&mut self, path: &Path) -> io::Result<()> {
+        let corrupt = || io::Error::other(format!("`{}` is corrupt", path.display()));
+        let crc32c = crc::Crc::<u32>::new(&crc::CRC_32_ISCSI);
+        let mut previous_crc = 0u32;
+        let mut wal = BufReader::new(File::open(path)?);
+        while let Some(record) = next_record(&mut wal)? {
+            // Each file starts with a record that carries the cumulative CRC of the earlier files.
+            let is_initial_crc = record.kind == CHECKSUM && record.data.is_empty();
+            if is_initial_crc {
+                previous_crc = record.crc;
+                continue;
+            }
+            if record.crc != continue_crc(&crc32c, previous_crc, &record.data) {
+                return Err(corrupt());
+            }
+            previous_crc = record.crc;
+
+            match record.kind {
+                METADATA => {
+                    let metadata = Metadata::decode(record.data)?;
+                    self.cluster.id = metadata.cluster;
+                    self.cluster.own_id = metadata.member;
+                }
+                ENTRY => self.note_entry(&Entry::decode(record.data)?),
+                SNAPSHOT => self.note_snapshot(SnapshotRecord::decode(record.data)?.index),
+                // A state record holds only the term, the vote and the commit index.
+                STATE => {}
+                _ => return Err(corrupt()),
+            }
+        }
+        Ok(())
+    }
+
+    fn note_entry(&mut self, entry: &Entry) {
+        // The WAL is append-only. Raft replaces the tail of its log by appending an entry with an index that
+        // was used before, which discards the entries from that index on.
+        let discards_missing_change = self
+            .first_missing_change
+            .is_some_and(|missing| entry.index <= missing);
+        if discards_missing_change {
+            self.first_missing_change = None;
+        }
+
+        // The entries in a gap are in neither the WAL nor the database, and any of them may be a change.
+        let preceding_index = entry.index.saturating_sub(1);
+        let follows_gap = preceding_index > self.last_known_index();
+        let is_unapplied = entry.index > self.applied;
+        if is_unapplied && (follows_gap || changes_data(entry)) {
+            self.note_missing_change(entry.index);
+        }
+        self.last_index = entry.index;
+    }
+
+    fn note_snapshot(&mut self, index: u64) {
+        // A snapshot beyond both the database and the WAL came from the leader. It stands for entries that
+        // this WAL never held.
+        if index > self.last_known_index() {
+            self.note_missing_change(index);
+        }
+        self.last_index = self.last_index.max(index);
+    }
+
+    fn note_missing_change(&mut self, index: u64) {
+        if self.first_missing_change.is_none() {
+            self.first_missing_change = Some(index);
+        }
+    }
+
+    /// Returns the highest index that is in the database or in the log read so far.
+    fn last_known_index(&self) -> u64 {
+        self.applied.max(self.last_index)
+    }
 }
 
 /// Extends a finished CRC by `data`. Each record's CRC continues that of the previous record.
 fn continue_crc(algorithm: &crc::Crc<u32>, previous_crc: u32, data: &[u8]) -> u32 {
-    // Undoing the CRC's final inversion and bit reflection yields its internal state.
-    let mut digest = algorithm.digest_with_initial((!previous_crc).reverse_bits());
+    // To resume the computation, recover its internal state: undo the final inversion and bit reflection.
+    let internal_state = (!previous_crc).reverse_bits();
+    let mut digest = algorithm.digest_with_initial(internal_state);
     digest.update(data);
     digest.finalize()
 }
