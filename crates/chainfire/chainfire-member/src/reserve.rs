@@ -2,9 +2,11 @@
 //! operator could not free any space.
 //!
 //! Any process can take free space, so the member does not rely on it. It preallocates blocks in the two
-//! files that it appends to: the Raft log and the storage engine's journal. It also holds a ballast file,
-//! `reserve`, which it shrinks to preallocate more blocks and to give a little space to the *services*,
-//! Hearth's other processes on this node. Each purpose may shrink the 64 MiB reserve to a different size:
+//! files that it appends to: the Raft log and the storage engine's journal.
+//!
+//! The member also holds the *reserve*, a ballast file of 64 MiB. To *release* space is to shrink that file.
+//! The member releases space to preallocate more blocks, and to give a little to the *services*, Hearth's
+//! other processes on this node. Each purpose must leave a different part of the reserve:
 //!
 //! | Purpose                                      | Smallest reserve |
 //! |----------------------------------------------|------------------|
@@ -27,15 +29,19 @@ use nix::unistd::{Whence, lseek};
 use crate::data_dir::{LOG_DIR, STATE_DIR};
 
 const RESERVE_FILE: &str = "reserve";
-const FULL_SIZE_BYTES: u64 = 64 << 20;
+const MAX_RESERVE_BYTES: u64 = 64 << 20;
 /// The reserve grows only with free space in excess of this.
-const GROW_THRESHOLD_BYTES: u64 = 2 * FULL_SIZE_BYTES;
+const GROW_THRESHOLD_BYTES: u64 = 2 * MAX_RESERVE_BYTES;
 /// The part of the reserve that only a start of the whole node may release, so that a crash-looping process
 /// cannot use it up.
 const LAST_RESORT_BYTES: u64 = 12 << 20;
 /// Largest write that may rely on preallocated space. Larger writes soon make the engine create new files,
 /// and a new file has no preallocated space.
 const SMALL_WRITE_BYTES: usize = 32 << 10;
+/// The free space that a larger write needs instead.
+const FREE_BYTES_FOR_LARGE_WRITE: u64 = 2 * FOR_HEADROOM.target_free_bytes;
+/// The free space that all processes of the node need to start.
+const NODE_START_BYTES: u64 = 2 * LAST_RESORT_BYTES;
 /// The unit in which `stat` counts a file's blocks.
 const STAT_BLOCK_BYTES: u64 = 512;
 /// The Raft log grows in steps of this size.
@@ -58,7 +64,7 @@ struct ReleasePolicy {
 }
 
 /// Applied periodically, to keep some space free as the disk fills up.
-const WHEN_FULL: ReleasePolicy = ReleasePolicy {
+const FOR_HEADROOM: ReleasePolicy = ReleasePolicy {
     target_free_bytes: 8 << 20,
     min_reserve_bytes: 48 << 20,
 };
@@ -79,18 +85,18 @@ const FOR_MEMBER_START: ReleasePolicy = ReleasePolicy {
 };
 /// Frees what all processes of the node need to start. Only this policy may use up the reserve.
 const FOR_NODE_START: ReleasePolicy = ReleasePolicy {
-    target_free_bytes: 2 * LAST_RESORT_BYTES,
+    target_free_bytes: NODE_START_BYTES,
     min_reserve_bytes: 0,
 };
 
 impl ReleasePolicy {
     /// Returns the size that the reserve should have, given its current size and the free space.
-    fn target_size(self, size: u64, free: u64) -> u64 {
+    fn reserve_size_for(self, size: u64, free: u64) -> u64 {
         let shortfall = self.target_free_bytes.saturating_sub(free);
         let releasable = size.saturating_sub(self.min_reserve_bytes);
         let released = shortfall.min(releasable);
         let growth = free.saturating_sub(GROW_THRESHOLD_BYTES);
-        (size - released + growth).min(FULL_SIZE_BYTES)
+        (size - released + growth).min(MAX_RESERVE_BYTES)
     }
 
     /// Resizes the reserve in `dir`. Errors are only logged, because not every file system supports
@@ -104,7 +110,7 @@ impl ReleasePolicy {
     fn resize(self, dir: &Path) -> io::Result<()> {
         let path = dir.join(RESERVE_FILE);
         let size = path.metadata().map_or(0, |file| file.len());
-        let new_size = self.target_size(size, free_bytes(dir)?);
+        let new_size = self.reserve_size_for(size, free_bytes(dir)?);
         if new_size == size {
             return Ok(());
         }
@@ -121,10 +127,16 @@ impl ReleasePolicy {
     }
 }
 
-/// Serializes changes to the reserve. The guarded value is the time of the last release for services.
-fn lock() -> MutexGuard<'static, Option<Instant>> {
-    static LAST_RELEASE: Mutex<Option<Instant>> = Mutex::new(None);
-    LAST_RELEASE.lock().unwrap_or_else(PoisonError::into_inner)
+/// The state behind the lock that serializes changes to the reserve.
+struct ReserveState {
+    last_service_release: Option<Instant>,
+}
+
+fn lock_reserve() -> MutexGuard<'static, ReserveState> {
+    static STATE: Mutex<ReserveState> = Mutex::new(ReserveState {
+        last_service_release: None,
+    });
+    STATE.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Returns the free space that this process can use. For root, that includes the file system's reserved
@@ -147,11 +159,14 @@ fn file_number(name: &str, extension: &str) -> Option<u64> {
 
 /// Opens the file `NUMBER.EXTENSION` that has the highest number.
 fn open_newest(dir: &Path, extension: &str) -> io::Result<File> {
-    let numbered = fs::read_dir(dir)?.flatten().filter_map(|entry| {
-        let number = file_number(entry.file_name().to_str()?, extension)?;
-        Some((number, entry.path()))
-    });
-    let (_, path) = numbered.max().ok_or(io::ErrorKind::NotFound)?;
+    let mut numbered_files = Vec::new();
+    for entry in fs::read_dir(dir)?.flatten() {
+        let name = entry.file_name();
+        if let Some(number) = name.to_str().and_then(|name| file_number(name, extension)) {
+            numbered_files.push((number, entry.path()));
+        }
+    }
+    let (_, path) = numbered_files.into_iter().max().ok_or(io::ErrorKind::NotFound)?;
     File::options().write(true).open(path)
 }
 
@@ -167,16 +182,8 @@ fn preallocate(dir: &Path) -> io::Result<()> {
             continue;
         }
 
-        // On a full disk, take the space from the reserve, because other processes need what is still free.
-        // The release covers the missing bytes on top of the present free space, kept within these bounds.
         let missing_bytes = TARGET_PREALLOCATED_BYTES - preallocated;
-        let bytes_to_leave_free =
-            free_bytes(dir)?.clamp(FOR_SERVICES.target_free_bytes, MIN_PREALLOCATED_BYTES);
-        let for_preallocation = ReleasePolicy {
-            target_free_bytes: bytes_to_leave_free + missing_bytes,
-            min_reserve_bytes: LAST_RESORT_BYTES,
-        };
-        for_preallocation.apply(dir);
+        release_for_preallocation(dir, missing_bytes)?;
 
         // Never take the last bytes, which a starting process needs for its PID file.
         if free_bytes(dir)? < missing_bytes + FOR_PID_FILE.target_free_bytes {
@@ -192,30 +199,48 @@ fn preallocate(dir: &Path) -> io::Result<()> {
     Ok(())
 }
 
+/// On a full disk, releases `missing_bytes` from the reserve, so that a preallocation does not take the
+/// little free space that other processes need.
+fn release_for_preallocation(dir: &Path, missing_bytes: u64) -> io::Result<()> {
+    // What is free now should still be free after the preallocation. The lower bound gives the services
+    // their minimum. The upper bound keeps a disk with plenty of free space from using the reserve.
+    let min_left_free = FOR_SERVICES.target_free_bytes;
+    let max_left_free = MIN_PREALLOCATED_BYTES;
+    let left_free = free_bytes(dir)?.clamp(min_left_free, max_left_free);
+    let policy = ReleasePolicy {
+        target_free_bytes: left_free + missing_bytes,
+        min_reserve_bytes: LAST_RESORT_BYTES,
+    };
+    policy.apply(dir);
+    Ok(())
+}
+
 /// Preallocates blocks, and grows or shrinks the reserve to suit the free space. Called periodically.
 pub(crate) fn adjust(dir: &Path) {
-    let _lock = lock();
+    let _lock = lock_reserve();
     if let Err(error) = preallocate(dir) {
         tracing::debug!(%error, "cannot allocate disk space ahead");
     }
-    WHEN_FULL.apply(dir);
+    FOR_HEADROOM.apply(dir);
 }
 
-/// Returns whether a service's write of `bytes` fits on a full disk. Also releases a little space for the
-/// service's own files.
+/// Tries to make room on a full disk for a service's write of `bytes`, and returns whether the write fits.
+/// For a small write, it also releases a little space for the service's own files.
 pub(crate) fn make_room(dir: &Path, bytes: usize) -> bool {
     if bytes > SMALL_WRITE_BYTES {
-        // A large write cannot rely on preallocated space, so it needs plenty of free space.
-        return free_bytes(dir).is_ok_and(|free| free >= 2 * WHEN_FULL.target_free_bytes);
+        return free_bytes(dir).is_ok_and(|free| free >= FREE_BYTES_FOR_LARGE_WRITE);
     }
-    let mut last_release = lock();
-    let is_allocated = preallocate(dir).is_ok();
-    if last_release.is_none_or(|at| at.elapsed() >= SERVICE_RELEASE_INTERVAL) {
+    let mut state = lock_reserve();
+    let is_preallocated = preallocate(dir).is_ok();
+    let is_release_due = state
+        .last_service_release
+        .is_none_or(|at| at.elapsed() >= SERVICE_RELEASE_INTERVAL);
+    if is_release_due {
         FOR_SERVICES.apply(dir);
-        *last_release = Some(Instant::now());
+        state.last_service_release = Some(Instant::now());
     }
     // Not every file system can preallocate. On those, the same amount of free space is enough.
-    is_allocated || free_bytes(dir).is_ok_and(|free| free >= MIN_PREALLOCATED_BYTES)
+    is_preallocated || free_bytes(dir).is_ok_and(|free| free >= MIN_PREALLOCATED_BYTES)
 }
 
 /// On a full disk, releases the space that the member needs to open its data. Does not create a reserve, so
@@ -229,8 +254,8 @@ pub fn release_for_pid_file(dir: &Path) {
     release_existing(dir, FOR_PID_FILE);
 }
 
-/// On a full disk, releases the last-resort part of the reserve in `dir`. It does so only if the part above
-/// that is too small to start the node.
+/// On a full disk, releases space to start the whole node, including the last-resort part of the reserve in
+/// `dir`. Does nothing while the reserve is still large, because the other policies can then release space.
 pub fn release_for_node_start(dir: &Path) {
     let reserve = dir.join(RESERVE_FILE).metadata();
     let is_nearly_spent = reserve.is_ok_and(|file| file.len() < 2 * LAST_RESORT_BYTES);
@@ -239,11 +264,11 @@ pub fn release_for_node_start(dir: &Path) {
     }
 }
 
-/// Applies `release` if the reserve exists and space is short. It never creates or grows the reserve.
-fn release_existing(dir: &Path, release: ReleasePolicy) {
-    if dir.join(RESERVE_FILE).exists() && free_bytes(dir).is_ok_and(|free| free < release.target_free_bytes) {
-        let _lock = lock();
-        release.apply(dir);
+/// Applies `policy` if the reserve exists and space is short. It never creates or grows the reserve.
+fn release_existing(dir: &Path, policy: ReleasePolicy) {
+    if dir.join(RESERVE_FILE).exists() && free_bytes(dir).is_ok_and(|free| free < policy.target_free_bytes) {
+        let _lock = lock_reserve();
+        policy.apply(dir);
     }
 }
 
@@ -255,30 +280,33 @@ mod tests {
     fn the_reserve_shrinks_as_needed_and_grows_only_above_the_threshold() {
         // The arguments are the reserve's present size and the free space.
         assert_eq!(
-            WHEN_FULL.target_size(0, GROW_THRESHOLD_BYTES + 2 * FULL_SIZE_BYTES),
-            FULL_SIZE_BYTES
+            FOR_HEADROOM.reserve_size_for(0, GROW_THRESHOLD_BYTES + 2 * MAX_RESERVE_BYTES),
+            MAX_RESERVE_BYTES
         );
-        assert_eq!(WHEN_FULL.target_size(0, GROW_THRESHOLD_BYTES), 0);
+        assert_eq!(FOR_HEADROOM.reserve_size_for(0, GROW_THRESHOLD_BYTES), 0);
         assert_eq!(
-            WHEN_FULL.target_size(FULL_SIZE_BYTES, WHEN_FULL.target_free_bytes),
-            FULL_SIZE_BYTES
-        );
-        assert_eq!(
-            WHEN_FULL.target_size(FULL_SIZE_BYTES, 0),
-            FULL_SIZE_BYTES - WHEN_FULL.target_free_bytes
+            FOR_HEADROOM.reserve_size_for(MAX_RESERVE_BYTES, FOR_HEADROOM.target_free_bytes),
+            MAX_RESERVE_BYTES
         );
         assert_eq!(
-            FOR_MEMBER_START.target_size(LAST_RESORT_BYTES + 1, 0),
+            FOR_HEADROOM.reserve_size_for(MAX_RESERVE_BYTES, 0),
+            MAX_RESERVE_BYTES - FOR_HEADROOM.target_free_bytes
+        );
+        assert_eq!(
+            FOR_MEMBER_START.reserve_size_for(LAST_RESORT_BYTES + 1, 0),
             LAST_RESORT_BYTES
         );
     }
 
     #[test]
     fn a_runaway_writer_cannot_consume_the_members_share() {
-        // The disk stays full (0 bytes free) however often the two policies release space.
-        let remaining = (0..1000).fold(FULL_SIZE_BYTES, |size, _| {
-            FOR_SERVICES.target_size(WHEN_FULL.target_size(size, 0), 0)
-        });
+        // The writer takes all that is released, so the disk stays full.
+        let free = 0;
+        let mut remaining = MAX_RESERVE_BYTES;
+        for _ in 0..1000 {
+            remaining = FOR_HEADROOM.reserve_size_for(remaining, free);
+            remaining = FOR_SERVICES.reserve_size_for(remaining, free);
+        }
         assert_eq!(remaining, FOR_SERVICES.min_reserve_bytes);
     }
 }

@@ -66,12 +66,15 @@ use crate::{
     watch::{Hub, HubLimits, WatchService},
 };
 
+/// The part of a Raft request's timeout that allows for a slow disk.
+const DISK_ALLOWANCE_MS: u64 = 3_000;
+
 type StartRaft = dyn FnOnce(HostConfig, Outbox, GroupConfig) -> Result<HostHandle, OpenError> + Send;
 
 /// Selects the file system that holds the Raft log.
 ///
-/// The closure erases the file system's type, so the generic Raft thread is instantiated in the crate that
-/// makes the choice.
+/// It holds a closure that starts Raft on that file system. Raft is generic over the file system, but the
+/// closure's type is not, so the rest of the startup code need not be generic.
 pub struct LogStorage(Box<StartRaft>);
 
 impl LogStorage {
@@ -94,7 +97,7 @@ pub struct RunningMember {
     pub node: Node,
     pub changer: MembershipChanger,
     pub health: Health,
-    /// The KV, Watch and Lease services, before [`with_admission`].
+    /// The KV, Watch and Lease services. They have no admission checks yet; [`with_admission`] adds those.
     pub routes: Routes,
     pub peer_router: Router,
     /// Time that in-flight client calls get to finish at shutdown.
@@ -159,16 +162,7 @@ async fn open_node(
     // On a full disk, shrink the ballast file so that the data can be opened.
     crate::reserve::release_for_start(&config.service.data_dir);
 
-    // The incarnation is the suffix that a restore adds to the cluster's name. A joining member has to ask
-    // the cluster for it.
-    adopt::learn_incarnation(&config, &dialer).await?;
-    // From here on, the configuration yields the ids of the cluster's current incarnation.
-    let current_incarnation =
-        incarnation::read(&config.service.data_dir).map_err(|source| ServerError::Incarnation {
-            path: config.service.data_dir.join(incarnation::FILE),
-            source,
-        })?;
-    config.chainfire = incarnation::apply_to_config(&config.chainfire, &current_incarnation);
+    apply_incarnation(&mut config, &dialer).await?;
     let identity = bootstrap::load_identity(&config, &dialer).await?;
     let member_id = identity.file.id;
 
@@ -225,6 +219,20 @@ async fn open_node(
     Ok((node, identity.file))
 }
 
+/// Makes `config` yield the ids of the cluster's current *incarnation*. The incarnation is the suffix that a
+/// restore from a backup adds to the cluster's name.
+async fn apply_incarnation(config: &mut Config, dialer: &Dialer) -> Result<(), ServerError> {
+    // A joining member has no stored incarnation yet, and has to ask the cluster for it.
+    adopt::learn_incarnation(config, dialer).await?;
+    let data_dir = &config.service.data_dir;
+    let current_incarnation = incarnation::read(data_dir).map_err(|source| ServerError::Incarnation {
+        path: data_dir.join(incarnation::FILE),
+        source,
+    })?;
+    config.chainfire = incarnation::apply_to_config(&config.chainfire, &current_incarnation);
+    Ok(())
+}
+
 /// Opens the state and the Raft log on a blocking thread, because both may take a while to replay.
 async fn open_state_and_log(
     config: &Config,
@@ -258,6 +266,7 @@ fn host_config(config: &Config, member_id: NodeId) -> HostConfig {
     let settings = &config.chainfire;
     let defaults = HostConfig::default();
     let ticks = |ms: u64| ms / settings.heartbeat_interval_ms;
+    let longest_election_ms = 2 * settings.election_timeout_ms;
     HostConfig {
         node: member_id,
         log_dir: config.service.data_dir.join(LOG_DIR),
@@ -268,70 +277,73 @@ fn host_config(config: &Config, member_id: NodeId) -> HostConfig {
         compact_entries: settings.keep_log_entries.saturating_mul(2),
         tick: Duration::from_millis(settings.heartbeat_interval_ms),
         election_ticks: usize::try_from(ticks(settings.election_timeout_ms)).unwrap_or(usize::MAX),
-        // Allows 3 s for the disk, plus the longest possible election.
-        request_timeout_ticks: ticks(3_000 + 2 * settings.election_timeout_ms),
+        request_timeout_ticks: ticks(DISK_ALLOWANCE_MS + longest_election_ms),
         max_proposal_bytes: defaults.max_proposal_bytes.max(settings.max_message_bytes()),
         ..defaults
     }
 }
 
+/// Runs `work` until it ends or `tasks` begin to stop.
+async fn until_shutdown(tasks: &Tasks, work: impl Future<Output = ()>) {
+    tokio::select! {
+        () = tasks.stopping() => {}
+        () = work => {}
+    }
+}
+
 /// Spawns the tasks that track cluster membership, leadership and peer connectivity.
-fn spawn_membership_tasks(tasks: &Tasks, node: &Node, file: MemberFile) {
+fn spawn_membership_tasks(tasks: &Tasks, node: &Node, member_file: MemberFile) {
     // Keeps the connections to the peers in line with Raft's configuration.
-    let member = node.clone();
+    let task_node = node.clone();
     let dependency_tasks = tasks.dependency_group();
-    let stop = dependency_tasks.clone();
+    let task_group = dependency_tasks.clone();
     dependency_tasks.spawn("peers", Kind::Critical, async move {
-        let changes = member.membership.clone();
-        let raft = &member.raft;
-        let shared = &member.shared;
-        member.peers.follow(changes, raft, shared, &stop).await;
+        let changes = task_node.membership.clone();
+        let raft = &task_node.raft;
+        let shared = &task_node.shared;
+        task_node.peers.follow(changes, raft, shared, &task_group).await;
         Ok(())
     });
 
     // Admits clients once this member has the cluster's state.
-    let member = node.clone();
+    let task_node = node.clone();
     tasks.spawn("catch up", Kind::Background, async move {
-        tokio::select! {
-            () = member.tasks.stopping() => {}
-            () = catch_up::run(&member) => {}
-        }
+        until_shutdown(&task_node.tasks, catch_up::run(&task_node)).await;
         Ok(())
     });
 
     // Publishes this member's name, client URLs and disk id through the log.
-    let member = node.clone();
+    let task_node = node.clone();
     tasks.spawn("publish", Kind::Critical, async move {
-        publish::run(&member).await;
+        publish::run(&task_node).await;
         Ok(())
     });
 
     // Transfers leadership if this member leads and its disk is slow.
-    let member = node.clone();
+    let task_node = node.clone();
     tasks.spawn("slow disk", Kind::Critical, async move {
-        handover::run(&member).await;
+        handover::run(&task_node).await;
         Ok(())
     });
 
-    let member = node.clone();
+    // Tracks how long this member has been without a leader, for status responses.
+    let task_node = node.clone();
     tasks.spawn("leaderless", Kind::Critical, async move {
-        leaderless::track_leader(&member.leaderless, member.leader.clone(), &member.tasks).await;
+        leaderless::track_leader(&task_node.leaderless, task_node.leader.clone(), &task_node.tasks).await;
         Ok(())
     });
 
-    let member = node.clone();
+    // Measures the round-trip time to each peer, for the metrics.
+    let task_node = node.clone();
     tasks.spawn("peer probes", Kind::Critical, async move {
-        tokio::select! {
-            () = member.tasks.stopping() => {}
-            () = round_trip::probe(&member) => {}
-        }
+        until_shutdown(&task_node.tasks, round_trip::probe(&task_node)).await;
         Ok(())
     });
 
     // Stops the member if it is removed from the cluster.
-    let member = node.clone();
+    let task_node = node.clone();
     tasks.spawn("membership", Kind::Critical, async move {
-        Ok(bootstrap::watch_for_removal(&member, file).await?)
+        Ok(bootstrap::watch_for_removal(&task_node, member_file).await?)
     });
 }
 
@@ -350,8 +362,10 @@ pub fn with_admission(node: &Node, routes: Routes) -> Routes {
     )
 }
 
-/// Wraps the services in call metrics, which also count rejected calls. Also returns the dispatcher that
-/// serves simple KV calls without the router. It updates the same counters.
+/// Wraps the services in call metrics, which also count rejected calls.
+///
+/// Also returns a dispatcher that serves simple KV calls without the router. Those calls bypass the
+/// wrapped services, so the dispatcher records them in the same metrics itself.
 pub fn with_metrics(node: &Node, routes: Routes, health: &Health) -> Result<(Routes, Dispatch), ServerError> {
     let calls = CallMetrics::new()
         .map_err(|error| ServerError::State(format!("cannot create the gRPC metrics: {error}")))?;
@@ -366,9 +380,9 @@ pub fn with_metrics(node: &Node, routes: Routes, health: &Health) -> Result<(Rou
 
 /// Spawns the task that transfers leadership at shutdown.
 fn spawn_shutdown_handover(tasks: &Tasks, node: &Node, timeout: Duration) {
-    let member = node.clone();
+    let task_node = node.clone();
     tasks.spawn("last hand-over", Kind::Critical, async move {
-        handover::transfer_at_shutdown(&member, timeout).await;
+        handover::transfer_at_shutdown(&task_node, timeout).await;
         Ok(())
     });
 }
@@ -376,10 +390,10 @@ fn spawn_shutdown_handover(tasks: &Tasks, node: &Node, timeout: Duration) {
 /// Runs the watch hub until shutdown.
 fn spawn_watch_hub(tasks: &Tasks, hub: &Hub) {
     let hub = hub.clone();
-    let stop = tasks.clone();
+    let task_group = tasks.clone();
     tasks.spawn("watch hub", Kind::Critical, async move {
         tokio::select! {
-            () = stop.stopping() => Ok(()),
+            () = task_group.stopping() => Ok(()),
             ended = hub.run() => Ok(ended?),
         }
     });
@@ -404,73 +418,69 @@ fn spawn_lessor(tasks: &Tasks, lessor: &Lessor, renewals: Renewals) {
 fn spawn_raft_supervisor(tasks: &Tasks, node: &Node) {
     let raft = node.raft.clone();
     let dependency_tasks = tasks.dependency_group();
-    let stop = dependency_tasks.clone();
+    let task_group = dependency_tasks.clone();
     dependency_tasks.spawn("raft host", Kind::Critical, async move {
-        let mut failed = raft.failed();
+        let mut failure = raft.failed();
         tokio::select! {
-            () = stop.stopping() => {}
-            // The wait fails if the Raft thread exits without reporting a reason.
-            ended = failed.wait_for(Option::is_some) => {
-                let reason = ended.map(|fatal| fatal.clone());
-                return Err(match reason {
-                    Ok(Some(fatal)) => fatal.into(),
+            () = task_group.stopping() => {}
+            reported = failure.wait_for(Option::is_some) => {
+                return Err(match reported.as_deref() {
+                    Ok(Some(fatal)) => fatal.clone().into(),
+                    // The channel has closed, so the Raft thread exited without reporting a failure.
                     _ => "the raft host ended without a reason".into(),
                 });
             }
         }
         raft.shutdown();
         // Wait until the channel closes. The Raft thread has then exited and closed the log and the state.
-        while failed.changed().await.is_ok() {}
+        while failure.changed().await.is_ok() {}
         Ok(())
     });
 }
 
 /// Spawns the maintenance tasks: disk space, consistency check, quota, compaction and metrics.
 fn spawn_maintenance_tasks(tasks: &Tasks, node: &Node, health: &Health, reporter: &HealthReporter) {
-    let member = node.clone();
+    let task_node = node.clone();
     tasks.spawn("disk space", Kind::Critical, async move {
-        member.watch_space().await;
+        task_node.watch_space().await;
         Ok(())
     });
 
-    let member = node.clone();
-    let stop = tasks.clone();
+    let task_node = node.clone();
+    let task_group = tasks.clone();
     tasks.spawn("state hash", Kind::Critical, async move {
         tokio::select! {
-            () = stop.stopping() => Ok(()),
-            diverged = consistency::run(&member) => Err(diverged.into()),
+            () = task_group.stopping() => Ok(()),
+            diverged = consistency::run(&task_node) => Err(diverged.into()),
         }
     });
 
-    let member = node.clone();
-    let stop = tasks.clone();
+    let task_node = node.clone();
+    let task_group = tasks.clone();
     tasks.spawn("quota", Kind::Critical, async move {
-        tokio::select! {
-            () = stop.stopping() => {}
-            () = quota::run(&member) => {}
-        }
+        until_shutdown(&task_group, quota::run(&task_node)).await;
         Ok(())
     });
 
-    // Deletes compacted history from storage.
-    let member = node.clone();
-    let stop = tasks.clone();
+    // Deletes compacted history from storage. `reclaim` returns only if storage fails.
+    let task_node = node.clone();
+    let task_group = tasks.clone();
     tasks.spawn("reclaim", Kind::Critical, async move {
         tokio::select! {
-            () = stop.stopping() => Ok(()),
-            Err(error) = compaction::reclaim(&member) => Err(error.into()),
+            () = task_group.stopping() => Ok(()),
+            Err(error) = compaction::reclaim(&task_node) => Err(error.into()),
         }
     });
 
     // Compacts history automatically, and frees the disk space of the Raft log and the engine. Neither of the
     // two loops ever returns.
-    let member = node.clone();
-    let stop = tasks.clone();
+    let task_node = node.clone();
+    let task_group = tasks.clone();
     tasks.spawn("history", Kind::Critical, async move {
         tokio::select! {
-            () = stop.stopping() => {}
-            () = compaction::run(&member) => {}
-            () = crate::disk_space::run(&member) => {}
+            () = task_group.stopping() => {}
+            () = compaction::run(&task_node) => {}
+            () = crate::disk_space::run(&task_node) => {}
         }
         Ok(())
     });

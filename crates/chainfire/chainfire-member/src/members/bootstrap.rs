@@ -29,8 +29,8 @@ use crate::{
 
 /// How many election timeouts a removed member keeps voting. An election starts within two; four leave time
 /// for a second election.
-const CONFIRMATION_ELECTION_TIMEOUTS: u32 = 4;
-const CONFIRMATION_PING_INTERVAL: Duration = Duration::from_millis(50);
+const REMOVAL_GRACE_ELECTION_TIMEOUTS: u32 = 4;
+const REMOVAL_PING_INTERVAL: Duration = Duration::from_millis(50);
 
 /// A member's persistent identity.
 #[derive(Debug, Clone, Copy)]
@@ -84,8 +84,8 @@ async fn initial_identity(
     dialer: &Dialer,
     has_log: bool,
 ) -> Result<MemberFile, ServerError> {
-    let joined = config.initial_cluster_state == InitialState::Existing && !has_log;
-    let id = if joined {
+    let must_join = config.initial_cluster_state == InitialState::Existing && !has_log;
+    let id = if must_join {
         let unassigned = KnownIds { id: 0, disk: 0 };
         join::join_cluster(config, dialer, unassigned).await?.id
     } else {
@@ -94,7 +94,7 @@ async fn initial_identity(
     Ok(MemberFile {
         cluster: config.cluster_id(),
         id,
-        joined,
+        joined: must_join,
         removed: false,
     })
 }
@@ -131,51 +131,58 @@ pub(crate) async fn fetch_members(
 /// Runs until shutdown. Fails if this member is removed, or if the cluster knows it with a different disk id.
 pub(crate) async fn watch_for_removal(node: &Node, file: MemberFile) -> Result<(), ServerError> {
     let mut peer_rejections = node.peers.fatal_rejection();
-    let mut membership = node.membership.clone();
     // The member learns of its removal either from its own applied state or from a peer's rejection.
     let applied_removal = async {
-        loop {
-            // The membership is empty until the first snapshot arrives, which does not mean removal.
-            let is_member = {
-                let members = membership.borrow_and_update();
-                members.members.is_empty() || members.get(node.id).is_some()
-            };
-            if !is_member && node.shared.members().is_removed(node.id) {
-                await_confirmation(node).await;
-                return PeerRejection::Removed;
-            }
-            // If Raft has stopped, no removal can follow. The other branches below end the wait.
-            if membership.changed().await.is_err() {
-                std::future::pending::<()>().await;
-            }
-        }
+        wait_until_removal_is_applied(node).await;
+        keep_voting_after_removal(node).await;
     };
-    let rejection = tokio::select! {
+    let reason = tokio::select! {
         () = node.tasks.stopping() => return Ok(()),
-        rejection = applied_removal => rejection,
+        () = applied_removal => PeerRejection::Removed,
         reported = peer_rejections.wait_for(Option::is_some) => match reported.as_deref() {
             Ok(Some(rejection)) => *rejection,
             // The connections to the peers are gone, so the member is shutting down.
             _ => return Ok(()),
         },
     };
-    if rejection == PeerRejection::DiskChanged {
+    if reason == PeerRejection::DiskChanged {
         return Err(ServerError::LostDisk);
     }
     persist_removal(file, &node.data_dir)?;
     Err(ServerError::Removed)
 }
 
-/// Keeps a removed member voting for a limited time. The pings make a peer that has applied the removal
-/// reject this member, and the caller then cancels this wait.
+/// Waits until this member has applied its own removal. Never resolves if Raft stops first.
+async fn wait_until_removal_is_applied(node: &Node) {
+    let mut membership = node.membership.clone();
+    loop {
+        let is_unlisted = {
+            let current = membership.borrow_and_update();
+            // A joining member's list is empty until its first snapshot arrives. That is not a removal.
+            !current.members.is_empty() && current.get(node.id).is_none()
+        };
+        if is_unlisted && node.shared.members().is_removed(node.id) {
+            return;
+        }
+        let has_raft_stopped = membership.changed().await.is_err();
+        if has_raft_stopped {
+            std::future::pending::<()>().await;
+        }
+    }
+}
+
+/// Keeps a removed member voting for a limited time.
 ///
 /// The leader may fail while only this member knows that the removal is committed. The others then need its
 /// vote to elect a new leader.
-async fn await_confirmation(node: &Node) {
-    let deadline = Instant::now() + node.config.election_timeout() * CONFIRMATION_ELECTION_TIMEOUTS;
+///
+/// Meanwhile this member pings its peers. A peer that has applied the removal answers with a rejection, which
+/// shows that the vote is no longer needed. [`watch_for_removal`] then cancels this wait.
+async fn keep_voting_after_removal(node: &Node) {
+    let deadline = Instant::now() + node.config.election_timeout() * REMOVAL_GRACE_ELECTION_TIMEOUTS;
     while Instant::now() < deadline {
         node.peers.ping();
-        sleep(CONFIRMATION_PING_INTERVAL).await;
+        sleep(REMOVAL_PING_INTERVAL).await;
     }
 }
 

@@ -61,15 +61,17 @@ impl LeaderView {
         let started = self.started_voters();
         // After the addition, one started voter is not a majority of two. Without an exception, a cluster of
         // one voter could never grow.
-        let is_single_voter = voters == 1 && started == 1;
-        let is_strict = self.tuning.strict_reconfig_check;
-        // The new member is not running yet, so the present voters alone must reach the new quorum.
-        let new_quorum = majority(voters + 1);
-        if is_strict && !learner && !is_single_voter && started < new_quorum {
-            return Err(OpError::MemberNotEnoughStarted);
-        }
-        if is_strict && voters > 1 && self.active_voters() < new_quorum {
-            return Err(OpError::Unhealthy);
+        let is_single_started_voter = voters == 1 && started == 1;
+        if self.tuning.strict_reconfig_check {
+            // The new member is not running yet, so the present voters alone must reach the new quorum.
+            let new_quorum = majority(voters + 1);
+            if !learner && !is_single_started_voter && started < new_quorum {
+                return Err(OpError::MemberNotEnoughStarted);
+            }
+            // Enough voters must also be active. This holds even if the new member is a learner.
+            if voters > 1 && self.active_voters() < new_quorum {
+                return Err(OpError::Unhealthy);
+            }
         }
         if self
             .members
@@ -156,30 +158,39 @@ impl LeaderView {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use Kind::{DownVoter, Leader, Learner, SlowLearner, UnstartedVoter, Voter};
 
     const AS_VOTER: bool = false;
     const AS_LEARNER: bool = true;
 
-    /// Builds a view with one member per letter. Ids start at 1, and the leader's log has 100 entries.
-    ///
-    /// - `L`: the leader
-    /// - `v`: a voter
-    /// - `d`: a voter that is down
-    /// - `n`: a voter that never started
-    /// - `l`: a learner that has caught up
-    /// - `s`: a slow learner, which lags
-    fn view(layout: &str) -> LeaderView {
-        let member = |(n, kind): (usize, char)| MemberStatus {
-            id: n as u64 + 1,
-            address: format!("https://m{}:1", n + 1),
-            learner: matches!(kind, 'l' | 's'),
-            started: kind != 'n',
-            active: !matches!(kind, 'd' | 'n'),
-            matched: if matches!(kind, 's' | 'n') { 10 } else { 100 },
+    /// A member's role and condition. A plain `Voter` or `Learner` is running and has the whole log.
+    #[derive(Debug, Clone, Copy)]
+    enum Kind {
+        Leader,
+        Voter,
+        DownVoter,
+        UnstartedVoter,
+        Learner,
+        SlowLearner,
+    }
+
+    /// Builds a view in which each member's id is its position, from 1. The leader's log has 100 entries.
+    fn view(layout: &[Kind]) -> LeaderView {
+        let member = |(id, kind): (NodeId, &Kind)| MemberStatus {
+            id,
+            address: format!("https://m{id}:1"),
+            learner: matches!(kind, Learner | SlowLearner),
+            started: !matches!(kind, UnstartedVoter),
+            active: !matches!(kind, DownVoter | UnstartedVoter),
+            matched: if matches!(kind, SlowLearner | UnstartedVoter) {
+                10
+            } else {
+                100
+            },
         };
         LeaderView {
             leader: 1,
-            members: layout.chars().enumerate().map(member).collect(),
+            members: (1..).zip(layout).map(member).collect(),
             last_index: 100,
             tuning: Tuning::default(),
         }
@@ -190,24 +201,40 @@ mod tests {
         use OpError as E;
         // Each row has the cluster, the new member's role, and the result.
         let table = [
-            ("L", AS_VOTER, Ok(())),
-            ("L", AS_LEARNER, Ok(())),
-            ("Lvv", AS_VOTER, Ok(())),
-            ("Lvd", AS_VOTER, Err(E::Unhealthy)),
-            ("Lvd", AS_LEARNER, Err(E::Unhealthy)),
-            ("Ln", AS_VOTER, Err(E::MemberNotEnoughStarted)),
-            ("Lvn", AS_VOTER, Err(E::MemberNotEnoughStarted)),
-            ("Lvvvd", AS_VOTER, Ok(())),
-            ("Lvvdd", AS_VOTER, Err(E::Unhealthy)),
-            ("Lvvl", AS_VOTER, Ok(())),
-            ("Lvvl", AS_LEARNER, Err(E::TooManyLearners)),
+            (vec![Leader], AS_VOTER, Ok(())),
+            (vec![Leader], AS_LEARNER, Ok(())),
+            (vec![Leader, Voter, Voter], AS_VOTER, Ok(())),
+            (vec![Leader, Voter, DownVoter], AS_VOTER, Err(E::Unhealthy)),
+            (vec![Leader, Voter, DownVoter], AS_LEARNER, Err(E::Unhealthy)),
+            (
+                vec![Leader, UnstartedVoter],
+                AS_VOTER,
+                Err(E::MemberNotEnoughStarted),
+            ),
+            (
+                vec![Leader, Voter, UnstartedVoter],
+                AS_VOTER,
+                Err(E::MemberNotEnoughStarted),
+            ),
+            (vec![Leader, Voter, Voter, Voter, DownVoter], AS_VOTER, Ok(())),
+            (
+                vec![Leader, Voter, Voter, DownVoter, DownVoter],
+                AS_VOTER,
+                Err(E::Unhealthy),
+            ),
+            (vec![Leader, Voter, Voter, Learner], AS_VOTER, Ok(())),
+            (
+                vec![Leader, Voter, Voter, Learner],
+                AS_LEARNER,
+                Err(E::TooManyLearners),
+            ),
         ];
         for (layout, learner, expected) in table {
-            let actual = view(layout).check_add("https://new:1", learner);
-            assert_eq!(actual, expected, "{layout} {learner}");
+            let actual = view(&layout).check_add("https://new:1", learner);
+            assert_eq!(actual, expected, "{layout:?} {learner}");
         }
         assert_eq!(
-            view("Lvv").check_add("http://m2:1", AS_VOTER),
+            view(&[Leader, Voter, Voter]).check_add("http://m2:1", AS_VOTER),
             Err(E::PeerUrlExists)
         );
     }
@@ -219,17 +246,20 @@ mod tests {
             strict_reconfig_check: false,
             ..Tuning::default()
         };
-        let relaxed = |layout| LeaderView {
+        let relaxed = |layout: &[Kind]| LeaderView {
             tuning,
             ..view(layout)
         };
-        assert_eq!(relaxed("Lvnl").check_add("https://new:1", AS_LEARNER), Ok(()));
         assert_eq!(
-            relaxed("Lll").check_add("https://new:1", AS_LEARNER),
+            relaxed(&[Leader, Voter, UnstartedVoter, Learner]).check_add("https://new:1", AS_LEARNER),
+            Ok(())
+        );
+        assert_eq!(
+            relaxed(&[Leader, Learner, Learner]).check_add("https://new:1", AS_LEARNER),
             Err(OpError::TooManyLearners)
         );
-        assert_eq!(relaxed("Lvd").check_remove(2), Ok(()));
-        assert!(relaxed("L").check_remove(1).is_err());
+        assert_eq!(relaxed(&[Leader, Voter, DownVoter]).check_remove(2), Ok(()));
+        assert!(relaxed(&[Leader]).check_remove(1).is_err());
     }
 
     #[test]
@@ -237,21 +267,21 @@ mod tests {
         use OpError as E;
         // Each row has the cluster, the member to remove (its position, from 1), and the result.
         let table = [
-            ("L", 1, Err(E::MemberNotEnoughStarted)),
-            ("L", 9, Err(E::MemberNotFound)),
-            ("Lv", 2, Ok(())),
-            ("Lv", 1, Ok(())),
-            ("Ld", 2, Ok(())),
-            ("Ln", 2, Ok(())),
-            ("Ln", 1, Err(E::MemberNotEnoughStarted)),
-            ("Lvv", 1, Ok(())),
-            ("Lvd", 3, Ok(())),
-            ("Lvd", 2, Err(E::Unhealthy)),
-            ("Lvd", 1, Err(E::Unhealthy)),
-            ("Lvs", 3, Ok(())),
+            (vec![Leader], 1, Err(E::MemberNotEnoughStarted)),
+            (vec![Leader], 9, Err(E::MemberNotFound)),
+            (vec![Leader, Voter], 2, Ok(())),
+            (vec![Leader, Voter], 1, Ok(())),
+            (vec![Leader, DownVoter], 2, Ok(())),
+            (vec![Leader, UnstartedVoter], 2, Ok(())),
+            (vec![Leader, UnstartedVoter], 1, Err(E::MemberNotEnoughStarted)),
+            (vec![Leader, Voter, Voter], 1, Ok(())),
+            (vec![Leader, Voter, DownVoter], 3, Ok(())),
+            (vec![Leader, Voter, DownVoter], 2, Err(E::Unhealthy)),
+            (vec![Leader, Voter, DownVoter], 1, Err(E::Unhealthy)),
+            (vec![Leader, Voter, SlowLearner], 3, Ok(())),
         ];
         for (layout, id, expected) in table {
-            assert_eq!(view(layout).check_remove(id), expected, "{layout} {id}");
+            assert_eq!(view(&layout).check_remove(id), expected, "{layout:?} {id}");
         }
     }
 
@@ -260,16 +290,20 @@ mod tests {
         use OpError as E;
         // Each row has the cluster, the member to promote, and the result.
         let table = [
-            ("Ll", 2, Ok(())),
-            ("Ls", 2, Err(E::LearnerNotReady)),
-            ("Lv", 2, Err(E::MemberNotLearner)),
-            ("Lv", 3, Err(E::MemberNotFound)),
-            ("Lnnl", 4, Err(E::MemberNotEnoughStarted)),
+            (vec![Leader, Learner], 2, Ok(())),
+            (vec![Leader, SlowLearner], 2, Err(E::LearnerNotReady)),
+            (vec![Leader, Voter], 2, Err(E::MemberNotLearner)),
+            (vec![Leader, Voter], 3, Err(E::MemberNotFound)),
+            (
+                vec![Leader, UnstartedVoter, UnstartedVoter, Learner],
+                4,
+                Err(E::MemberNotEnoughStarted),
+            ),
         ];
         for (layout, id, expected) in table {
-            assert_eq!(view(layout).check_promote(id), expected, "{layout} {id}");
+            assert_eq!(view(&layout).check_promote(id), expected, "{layout:?} {id}");
         }
-        let three = view("Lvv");
+        let three = view(&[Leader, Voter, Voter]);
         assert_eq!(three.check_update(2, "https://m2:1"), Ok(()));
         assert_eq!(three.check_update(2, "https://m3:1"), Err(E::PeerUrlExists));
         assert_eq!(three.check_update(7, "https://m7:1"), Err(E::MemberNotFound));
@@ -277,15 +311,15 @@ mod tests {
 
     #[test]
     fn successor_is_an_active_voter() {
-        assert_eq!(view("L").successor(), None);
-        assert_eq!(view("Lds").successor(), None);
-        assert_eq!(view("Ldvl").successor(), Some(3));
+        assert_eq!(view(&[Leader]).successor(), None);
+        assert_eq!(view(&[Leader, DownVoter, SlowLearner]).successor(), None);
+        assert_eq!(view(&[Leader, DownVoter, Voter, Learner]).successor(), Some(3));
     }
 
     #[test]
     fn a_learner_votes_only_when_it_is_active_started_and_caught_up() {
         let promote_after = |change: fn(&mut MemberStatus)| {
-            let mut cluster = view("Ll");
+            let mut cluster = view(&[Leader, Learner]);
             change(&mut cluster.members[1]);
             cluster.check_promote(2)
         };
@@ -298,19 +332,25 @@ mod tests {
 
     #[test]
     fn learners_do_not_count_towards_a_majority() {
-        assert_eq!(view("Lvdl").check_remove(2), Err(OpError::Unhealthy));
-        assert_eq!(view("Lvdl").check_remove(4), Ok(()));
-        assert_eq!(view("Ll").check_remove(1), Err(OpError::MemberNotEnoughStarted));
         assert_eq!(
-            view("Lvdl").check_add("https://new:1", AS_VOTER),
+            view(&[Leader, Voter, DownVoter, Learner]).check_remove(2),
             Err(OpError::Unhealthy)
         );
+        assert_eq!(view(&[Leader, Voter, DownVoter, Learner]).check_remove(4), Ok(()));
         assert_eq!(
-            view("Lvnl").check_add("https://new:1", AS_VOTER),
+            view(&[Leader, Learner]).check_remove(1),
             Err(OpError::MemberNotEnoughStarted)
         );
         assert_eq!(
-            view("Lvvl").check_add("https://m4:1", AS_VOTER),
+            view(&[Leader, Voter, DownVoter, Learner]).check_add("https://new:1", AS_VOTER),
+            Err(OpError::Unhealthy)
+        );
+        assert_eq!(
+            view(&[Leader, Voter, UnstartedVoter, Learner]).check_add("https://new:1", AS_VOTER),
+            Err(OpError::MemberNotEnoughStarted)
+        );
+        assert_eq!(
+            view(&[Leader, Voter, Voter, Learner]).check_add("https://m4:1", AS_VOTER),
             Err(OpError::PeerUrlExists)
         );
     }

@@ -39,7 +39,8 @@ const TIE_ATTEMPTS: usize = 10;
 const TIE_RETRY_INTERVAL: Duration = Duration::from_millis(300);
 /// How long to wait for the alarm to be committed. A diverged member stops afterwards in any case.
 const ALARM_TIMEOUT: Duration = Duration::from_secs(5);
-/// Requests a member's latest hash. A member answers an index beyond its log with its last applied index.
+/// Used as a log index to request a member's latest hash. A member that is asked for an index that it has not
+/// applied answers with the hash at its last applied index.
 const LAST_APPLIED: u64 = u64::MAX;
 /// The member ID in an alarm whose cause cannot be attributed to one member.
 const UNKNOWN_MEMBER: NodeId = 0;
@@ -60,8 +61,8 @@ pub(crate) struct Diverged {
 enum Verdict {
     /// No two hashes differ.
     Agree,
-    /// The hashes started at different indexes, or some are missing, so nothing can be concluded.
-    Incomparable,
+    /// The hashes started at different indexes, or some members' hashes are missing.
+    Inconclusive,
     /// A majority agrees on a hash that differs from this member's.
     SelfDiverged,
     /// A majority has this member's hash, and the listed members differ.
@@ -70,16 +71,22 @@ enum Verdict {
     NoMajority,
 }
 
+/// The verdict on the members' hashes at one log index.
+struct Comparison {
+    index: u64,
+    verdict: Verdict,
+}
+
 /// Compares the members' hashes at one index. Only `voters` count towards a majority.
 fn compare_hashes(own_id: NodeId, hashes: &BTreeMap<NodeId, StateHash>, voters: &[NodeId]) -> Verdict {
     let Some(own_hash) = hashes.get(&own_id) else {
-        return Verdict::Incomparable;
+        return Verdict::Inconclusive;
     };
     let starts_differ = hashes
         .values()
         .any(|state_hash| state_hash.since != own_hash.since);
     if starts_differ {
-        return Verdict::Incomparable;
+        return Verdict::Inconclusive;
     }
     let dissenters: Vec<NodeId> = hashes
         .iter()
@@ -113,15 +120,21 @@ fn compare_hashes(own_id: NodeId, hashes: &BTreeMap<NodeId, StateHash>, voters: 
 
 /// Returns the highest index that both this member and a majority of voters have applied, or `None` if too
 /// few voters responded.
-fn common_index(own_index: u64, newest: &BTreeMap<NodeId, StateHash>, voters: &[NodeId]) -> Option<u64> {
+fn common_index(
+    own_index: u64,
+    latest_hashes: &BTreeMap<NodeId, StateHash>,
+    voters: &[NodeId],
+) -> Option<u64> {
     let mut indices: Vec<u64> = voters
         .iter()
-        .filter_map(|id| newest.get(id))
+        .filter_map(|id| latest_hashes.get(id))
         .map(|state_hash| state_hash.index)
         .collect();
+    // Sort from the most advanced voter to the least. The last voter of the leading majority has then applied
+    // the highest index that the whole majority has.
     indices.sort_unstable_by(|a, b| b.cmp(a));
-    // In descending order, the voter at this position and those before it form a majority.
-    let majority_index = *indices.get(voters.len() / 2)?;
+    let majority_size = voters.len() / 2 + 1;
+    let majority_index = *indices.get(majority_size - 1)?;
     Some(own_index.min(majority_index))
 }
 
@@ -138,8 +151,11 @@ pub(crate) async fn run(node: &Node) -> Diverged {
         if applied_index == last_agreed_index {
             continue;
         }
-        match check(node).await {
-            Some((index, Verdict::SelfDiverged)) => {
+        let Some(Comparison { index, verdict }) = compare_with_peers(node).await else {
+            continue;
+        };
+        match verdict {
+            Verdict::SelfDiverged => {
                 tracing::error!(
                     index,
                     "this member's state hash differs from the majority's; stopping"
@@ -147,13 +163,13 @@ pub(crate) async fn run(node: &Node) -> Diverged {
                 raise_corrupt_alarm(node, node.id).await;
                 return Diverged { index };
             }
-            Some((index, Verdict::OthersDiverged(members))) => {
+            Verdict::OthersDiverged(members) => {
                 for member in members {
                     tracing::error!(index, member, "a member's state hash differs from the majority's");
                     raise_corrupt_alarm(node, member).await;
                 }
             }
-            Some((index, Verdict::NoMajority)) => {
+            Verdict::NoMajority => {
                 tracing::error!(
                     index,
                     "the members' states differ and no majority agrees: writes are refused until the alarm CORRUPT \
@@ -161,14 +177,15 @@ pub(crate) async fn run(node: &Node) -> Diverged {
                 );
                 raise_corrupt_alarm(node, UNKNOWN_MEMBER).await;
             }
-            Some((index, Verdict::Agree)) => last_agreed_index = Some(index),
-            Some((_, Verdict::Incomparable)) | None => {}
+            Verdict::Agree => last_agreed_index = Some(index),
+            Verdict::Inconclusive => {}
         }
     }
 }
 
-/// Runs one comparison, and returns its index and verdict. Returns `None` if too few members responded.
-async fn check(node: &Node) -> Option<(u64, Verdict)> {
+/// Runs one comparison. Returns `None` if too few members responded, or this member lacks the hash to
+/// compare.
+async fn compare_with_peers(node: &Node) -> Option<Comparison> {
     let membership = node.raft.status(GROUP).await?.membership;
     let voters: Vec<NodeId> = membership.voters().collect();
     let others: Vec<NodeId> = membership
@@ -179,26 +196,34 @@ async fn check(node: &Node) -> Option<(u64, Verdict)> {
         .collect();
 
     // First round: find an index that a majority has applied.
-    let mut newest = fetch_hashes(node, &others, LAST_APPLIED).await;
-    let all_responded = newest.len() == others.len();
+    let mut latest_hashes = fetch_hashes(node, &others, LAST_APPLIED).await;
+    let all_responded = latest_hashes.len() == others.len();
     let own_hash = node.shared.state_hash_at(LAST_APPLIED)?;
-    newest.insert(node.id, own_hash);
-    let index = common_index(own_hash.index, &newest, &voters)?;
-    let starts_differ = newest
+    latest_hashes.insert(node.id, own_hash);
+    let index = common_index(own_hash.index, &latest_hashes, &voters)?;
+    let starts_differ = latest_hashes
         .values()
         .any(|state_hash| state_hash.since != own_hash.since);
     if starts_differ {
-        // The restart is a log entry, so every member must run a release that can apply it.
+        // The restart is a log entry, so every member must run a release that can apply it. The cluster's
+        // feature level shows whether they all do.
         if all_responded && node.is_leader() && node.shared.members().level() >= MEMBER_ENTRIES_LEVEL {
             restart_hashes(node).await;
         }
-        return Some((index, Verdict::Incomparable));
+        return Some(Comparison {
+            index,
+            verdict: Verdict::Inconclusive,
+        });
     }
 
     // Second round: compare the hashes at that index.
     let caught_up: Vec<NodeId> = others
         .into_iter()
-        .filter(|id| newest.get(id).is_some_and(|state_hash| state_hash.index >= index))
+        .filter(|id| {
+            latest_hashes
+                .get(id)
+                .is_some_and(|state_hash| state_hash.index >= index)
+        })
         .collect();
     let mut hashes = fetch_hashes(node, &caught_up, index).await;
     hashes.retain(|_, state_hash| state_hash.index == index);
@@ -208,9 +233,12 @@ async fn check(node: &Node) -> Option<(u64, Verdict)> {
     // Agreement counts only if every member was compared. Otherwise this index must be checked again.
     let all_compared = hashes.len() >= membership.members.len();
     if verdict == Verdict::Agree && !all_compared {
-        return Some((index, Verdict::Incomparable));
+        return Some(Comparison {
+            index,
+            verdict: Verdict::Inconclusive,
+        });
     }
-    Some((index, verdict))
+    Some(Comparison { index, verdict })
 }
 
 /// Compares the hashes at `index`. If no hash has a majority, fetches the missing voters' hashes a few more
@@ -301,11 +329,12 @@ mod tests {
     const HASH_B: u64 = 8;
     const HASH_C: u64 = 9;
     const LEARNER: NodeId = 9;
+    const COMPARED_INDEX: u64 = 10;
 
-    /// Builds hashes at index 10 from pairs of member and hash value.
+    /// Builds hashes at [`COMPARED_INDEX`] from pairs of member id and hash value.
     fn state_hashes(hashes: &[(NodeId, u64)]) -> BTreeMap<NodeId, StateHash> {
         let state_hash = |hash| StateHash {
-            index: 10,
+            index: COMPARED_INDEX,
             since: 0,
             digest: Digest::resume(hash),
         };
@@ -347,36 +376,45 @@ mod tests {
         );
     }
 
+    /// Compares on member 1, which has `HASH_B` while member 2 has `HASH_A`. `third_voter_reply` answers each
+    /// request to member 3, or returns `None` if that member is down.
+    async fn verdict_after_tie(third_voter_reply: impl Fn() -> Option<StateHash>) -> Verdict {
+        let fetch = |missing: Vec<NodeId>| {
+            assert_eq!(missing, [3]);
+            let mut replies = BTreeMap::new();
+            if let Some(state_hash) = third_voter_reply() {
+                replies.insert(3, state_hash);
+            }
+            std::future::ready(replies)
+        };
+        let mut tied = state_hashes(&[(1, HASH_B), (2, HASH_A)]);
+        compare_with_tie_break(1, COMPARED_INDEX, &mut tied, &[1, 2, 3], fetch).await
+    }
+
     #[tokio::test]
     async fn a_voter_that_lags_breaks_a_tie_and_one_that_is_down_does_not() {
-        // Members 1 and 2 disagree at index 10. The third voter either starts at index 8 and applies one
-        // entry per request, or is down (`None`).
-        for (third_index, expected) in [(Some(8), Verdict::SelfDiverged), (None, Verdict::NoMajority)] {
-            let applied = std::cell::Cell::new(third_index);
-            let fetch = |missing: Vec<NodeId>| {
-                assert_eq!(missing, [3]);
-                let mut reply = BTreeMap::new();
-                if let Some(index) = applied.get() {
-                    applied.set(Some(index + 1));
-                    // The third voter's hash matches member 2's only at index 10.
-                    let digest = Digest::resume(if index == 10 { HASH_A } else { 1 });
-                    reply.insert(
-                        3,
-                        StateHash {
-                            index,
-                            since: 0,
-                            digest,
-                        },
-                    );
-                }
-                std::future::ready(reply)
+        // The third voter is two entries behind, and applies one entry per request. When it reaches the
+        // compared index, it sides with member 2.
+        let applied_index = std::cell::Cell::new(COMPARED_INDEX - 2);
+        let earlier_hash = 1;
+        let lagging_voter = || {
+            let index = applied_index.get();
+            applied_index.set(index + 1);
+            let hash = if index == COMPARED_INDEX {
+                HASH_A
+            } else {
+                earlier_hash
             };
-            let mut tied = state_hashes(&[(1, HASH_B), (2, HASH_A)]);
-            assert_eq!(
-                compare_with_tie_break(1, 10, &mut tied, &[1, 2, 3], fetch).await,
-                expected
-            );
-        }
+            Some(StateHash {
+                index,
+                since: 0,
+                digest: Digest::resume(hash),
+            })
+        };
+        assert_eq!(verdict_after_tie(lagging_voter).await, Verdict::SelfDiverged);
+
+        let stopped_voter = || None;
+        assert_eq!(verdict_after_tie(stopped_voter).await, Verdict::NoMajority);
     }
 
     #[test]
@@ -396,26 +434,26 @@ mod tests {
     fn hashes_with_different_start_indexes_are_incomparable() {
         let mut all = state_hashes(&[(1, HASH_A), (2, HASH_B), (3, HASH_B)]);
         all.get_mut(&1).unwrap().since = 5;
-        assert_eq!(compare_hashes(1, &all, &[1, 2, 3]), Verdict::Incomparable);
+        assert_eq!(compare_hashes(1, &all, &[1, 2, 3]), Verdict::Inconclusive);
     }
 
     #[test]
     fn a_member_that_lags_does_not_hold_up_the_others() {
-        let mut newest = state_hashes(&[(1, HASH_A), (2, HASH_A), (3, HASH_A)]);
+        let mut latest_hashes = state_hashes(&[(1, HASH_A), (2, HASH_A), (3, HASH_A)]);
         let indices = [100, 90, 3];
-        for (state_hash, index) in newest.values_mut().zip(indices) {
+        for (state_hash, index) in latest_hashes.values_mut().zip(indices) {
             state_hash.index = index;
         }
         let voters = [1, 2, 3];
-        assert_eq!(common_index(100, &newest, &voters), Some(90));
+        assert_eq!(common_index(100, &latest_hashes, &voters), Some(90));
         assert_eq!(
-            common_index(3, &newest, &voters),
+            common_index(3, &latest_hashes, &voters),
             Some(3),
             "as computed on the lagging member"
         );
         // One reply of three is not a majority.
-        newest.remove(&2);
-        newest.remove(&3);
-        assert_eq!(common_index(100, &newest, &voters), None);
+        latest_hashes.remove(&2);
+        latest_hashes.remove(&3);
+        assert_eq!(common_index(100, &latest_hashes, &voters), None);
     }
 }

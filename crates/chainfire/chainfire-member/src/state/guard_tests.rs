@@ -25,6 +25,12 @@ use crate::state::{
 
 /// A truncated varint, which is not a valid encoding of any message.
 const UNREADABLE: &[u8] = b"\xff";
+/// Has the length of an encoded lease id or member id.
+const EIGHT_BYTE_ID: &[u8] = b"12345678";
+const RING_BYTES: usize = 4096;
+const SNAPSHOT_CHUNK_BYTES: usize = 4096;
+/// The grant index of a lease that was granted without recording it.
+const NOT_RECORDED: u64 = 0;
 
 struct Member {
     disk: MemoryDisk,
@@ -34,7 +40,7 @@ struct Member {
 
 impl Member {
     fn open(disk: MemoryDisk) -> Result<Member, StorageError> {
-        let (machine, shared) = Machine::open(Engine::memory(&disk), Clock::start(), 4096)?;
+        let (machine, shared) = Machine::open(Engine::memory(&disk), Clock::start(), RING_BYTES)?;
         Ok(Member {
             disk,
             machine,
@@ -72,20 +78,19 @@ impl Member {
     fn install_snapshot(&mut self, from: &mut Member, index: u64) -> Result<(), MachineError> {
         let mut source = from.machine.snapshot()?;
         let mut sink = self.machine.receive()?;
-        while let Some(chunk) = source.next_chunk(4096)? {
+        while let Some(chunk) = source.next_chunk(SNAPSHOT_CHUNK_BYTES)? {
             sink.feed(&chunk)?;
         }
         self.machine.restore(index, sink)
     }
 
-    /// Returns the log index of a lease's grant: 0 if it was not recorded, and `None` if the lease does not
-    /// exist.
+    /// Returns the log index of a lease's grant, or `None` if the lease does not exist.
     fn grant_index(&self, id: i64) -> Option<u64> {
         self.shared.store().leases().get(id).map(|lease| lease.generation)
     }
 }
 
-fn grant(id: i64) -> LogBody {
+fn grant_lease(id: i64) -> LogBody {
     LogBody::Grant(pb::LeaseGrantRequest { id, ttl: 60 })
 }
 
@@ -101,16 +106,17 @@ fn raise_level(level: u32) -> LogBody {
 
 #[test]
 fn corrupt_record_prevents_startup() {
-    // Each case is a keyspace and the key that gets an unreadable value. `12345678` is an 8-byte id, and
-    // `short` is too short for one. The `auth` keys are the settings, a user, a role and an unknown kind.
+    // Each case is a keyspace and the key that gets an unreadable value.
     let cases: [(&str, &'static [u8]); 11] = [
         ("meta", META_KEY),
         ("meta", RECLAIM_KEY),
         ("keys", b"key"),
-        ("leases", b"12345678"),
+        ("leases", EIGHT_BYTE_ID),
         ("members", b"level"),
-        ("members", b"12345678"),
+        ("members", EIGHT_BYTE_ID),
+        // This key is too short for a member id.
         ("members", b"short"),
+        // The auth settings, a user, a role, and a record of an unknown kind.
         ("auth", b"s"),
         ("auth", b"u/alice"),
         ("auth", b"r/role"),
@@ -118,7 +124,7 @@ fn corrupt_record_prevents_startup() {
     ];
     for (keyspace, key) in cases {
         // The state opens while it is intact.
-        let member = Member::with_entries([grant(1)]);
+        let member = Member::with_entries([grant_lease(1)]);
         Member::open(member.disk.clone()).unwrap();
 
         let engine = &member.shared.tables.engine;
@@ -142,27 +148,42 @@ fn corrupt_record_prevents_startup() {
 
 #[test]
 fn backup_check_rejects_corrupt_events_and_events_past_its_revision() {
-    let key = |main| encode_revision(EventRevision { main, sub: 0 });
-    let mut check = RecordCheck::default();
-    // An empty value is a valid event. The backup's header claims revision 1 and log index 0.
+    let event_key = |revision| {
+        encode_revision(EventRevision {
+            main: revision,
+            sub: 0,
+        })
+    };
+    // Protobuf decodes an empty value as an event with default fields.
+    let valid_event = b"";
     let header_revision = 1;
-    let header_index = 0;
-    check.check_record("revisions", &key(1), b"").unwrap();
-    check.check_header(header_revision, header_index).unwrap();
-    check.check_record("revisions", &key(1), UNREADABLE).unwrap_err();
+    let header_log_index = 0;
+
+    // The check remembers the records that it has seen, and compares the backup's header with them.
+    let mut check = RecordCheck::default();
+    check
+        .check_record("revisions", &event_key(1), valid_event)
+        .unwrap();
+    check.check_header(header_revision, header_log_index).unwrap();
+    check
+        .check_record("revisions", &event_key(1), UNREADABLE)
+        .unwrap_err();
 
     // An event at revision 2 is readable, but contradicts the header.
-    check.check_record("revisions", &key(2), b"").unwrap();
-    check.check_header(header_revision, header_index).unwrap_err();
+    check
+        .check_record("revisions", &event_key(2), valid_event)
+        .unwrap();
+    check.check_header(header_revision, header_log_index).unwrap_err();
 
     // A lease's key must have eight bytes.
-    check.check_record("leases", b"12345678", &[0; 8]).unwrap();
-    check.check_record("leases", b"1234567", &[0; 8]).unwrap_err();
+    let valid_lease = &[0; 8];
+    check.check_record("leases", EIGHT_BYTE_ID, valid_lease).unwrap();
+    check.check_record("leases", b"1234567", valid_lease).unwrap_err();
 }
 
 #[test]
 fn an_unreadable_log_entry_is_not_skipped() {
-    let mut member = Member::with_entries([grant(1)]);
+    let mut member = Member::with_entries([grant_lease(1)]);
     member.apply_bytes(UNREADABLE).unwrap_err();
     let unknown_alarm = LogRecord {
         body: Some(LogBody::Alarm(pb::AlarmRequest::default())),
@@ -177,36 +198,34 @@ fn an_unreadable_log_entry_is_not_skipped() {
 fn leases_record_their_grant_index_once_the_feature_level_allows() {
     let mut member = Member::with_entries([
         raise_level(LEASE_GRANT_INDEX_LEVEL - 1),
-        grant(1),
+        grant_lease(1),
         raise_level(LEASE_GRANT_INDEX_LEVEL),
-        grant(2),
-        grant(3),
+        grant_lease(2),
+        grant_lease(3),
     ]);
-    let not_recorded = 0;
-    assert_eq!(member.grant_index(1), Some(not_recorded));
-    // The other grants are the fourth and fifth log entries.
+    // Lease 1 was granted below the required level. The other grants are the fourth and fifth log entries.
+    assert_eq!(member.grant_index(1), Some(NOT_RECORDED));
     assert_eq!(member.grant_index(2), Some(4));
     assert_eq!(member.grant_index(3), Some(5));
 
-    // The expiry names all three leases, but gives lease 2 the grant index 5 instead of 4. Only lease 2
-    // survives.
+    // The expiry names all three leases, but with the wrong grant index for lease 2. Only lease 2 survives.
+    let wrong_grant_index = 5;
     let expire = ExpireLeases {
         ids: vec![1, 2, 3],
         term: 1,
-        grant_indexes: vec![not_recorded, 5, 5],
+        grant_indexes: vec![NOT_RECORDED, wrong_grant_index, 5],
     };
     member.apply(LogBody::Expire(expire));
     let reopened = Member::open(member.disk.clone()).unwrap();
-    assert_eq!(
-        [1, 2, 3].map(|id| reopened.grant_index(id)),
-        [None, Some(4), None]
-    );
+    assert_eq!(reopened.grant_index(1), None);
+    assert_eq!(reopened.grant_index(2), Some(4));
+    assert_eq!(reopened.grant_index(3), None);
 }
 
 #[test]
 fn snapshot_index_must_match_its_applied_index() {
     // The leader has applied two entries, so its snapshot is valid only for index 2.
-    let mut leader = Member::with_entries([grant(1), grant(2)]);
+    let mut leader = Member::with_entries([grant_lease(1), grant_lease(2)]);
     for index in 1..=3 {
         let outcome = Member::with_entries([]).install_snapshot(&mut leader, index);
         assert_eq!(outcome.is_ok(), index == 2, "{index}");
@@ -217,21 +236,26 @@ fn snapshot_index_must_match_its_applied_index() {
 fn snapshot_replaces_members_and_invalidates_tokens() {
     let mut leader = Member::with_entries([raise_level(LEASE_GRANT_INDEX_LEVEL)]);
     let mut follower = Member::with_entries([]);
+
+    // Alice has signed in on the follower.
     let auth = follower.shared.auth.clone();
     let now = Instant::now();
+    let token = "t.1";
     let credential_revision = 1;
     auth.tokens
-        .insert("t.1".into(), "alice".into(), credential_revision, now);
-    assert!(auth.tokens.lookup_and_refresh("t.1", now).is_some());
+        .insert(token.into(), "alice".into(), credential_revision, now);
+    assert!(auth.tokens.lookup_and_refresh(token, now).is_some());
 
+    // The snapshot drops her token, and brings the leader's member table with its feature level.
     follower.install_snapshot(&mut leader, 1).unwrap();
-    assert!(auth.tokens.lookup_and_refresh("t.1", now).is_none());
+    assert!(auth.tokens.lookup_and_refresh(token, now).is_none());
     assert_eq!(follower.shared.members().level(), LEASE_GRANT_INDEX_LEVEL);
 }
 
 #[test]
 fn rebase_resets_members_and_grant_indexes() {
-    let mut member = Member::with_entries([raise_level(LEASE_GRANT_INDEX_LEVEL), grant(1)]);
+    // The first entry creates the record of member 1, and the second grants lease 1.
+    let mut member = Member::with_entries([raise_level(LEASE_GRANT_INDEX_LEVEL), grant_lease(1)]);
     assert!(member.shared.members().get(1).is_some());
     assert_eq!(member.grant_index(1), Some(2));
 
@@ -241,7 +265,7 @@ fn rebase_resets_members_and_grant_indexes() {
     member.machine.rebase(new_log_index, skipped_revisions).unwrap();
     let reopened = Member::open(member.disk.clone()).unwrap();
     assert!(reopened.shared.members().get(1).is_none());
-    assert_eq!(reopened.grant_index(1), Some(0));
+    assert_eq!(reopened.grant_index(1), Some(NOT_RECORDED));
     // The store was at revision 1, and all history before the new revision is compacted.
     assert_eq!(reopened.shared.store().compacted(), 1001);
 }

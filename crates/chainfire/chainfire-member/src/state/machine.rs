@@ -53,12 +53,16 @@ use crate::{
 
 /// Default memory for the ring of recent changes that watchers share.
 pub const RING_BYTES: usize = 8 << 20;
-/// Sized for a metadata store on a host that runs nine other services.
+/// The engine's memory and threads. They are modest, because the host also runs Hearth's other services.
 pub const ENGINE_CONFIG: EngineConfig = EngineConfig {
     cache_bytes: 8 << 20,
     memtable_bytes: 4 << 20,
     workers: 3,
 };
+/// Stands in for the log index of a lease's grant where that index is not recorded.
+const NO_GRANT_INDEX: u64 = 0;
+/// A lease's `remaining_s` when it has no checkpoint, and so gets its full TTL from the next leader.
+const NO_CHECKPOINT: i64 = 0;
 
 /// Lease state that exists only on the leader, for one term.
 #[derive(Debug)]
@@ -81,8 +85,8 @@ pub struct SharedState {
     /// Set while no watch stream is open. The ring then stays empty. A watcher that starts later and does not
     /// find a change in the ring reads it from storage.
     pub(crate) is_unwatched: AtomicBool,
-    /// The newest revision whose changes are in the ring.
-    revision: watch::Sender<i64>,
+    /// The newest revision that has been announced to watchers.
+    published_revision: watch::Sender<i64>,
     /// `Some` while this member is the leader.
     leading: Mutex<Option<LeaderLeases>>,
     members: RwLock<MemberTable>,
@@ -122,7 +126,7 @@ impl SharedState {
     /// The newest revision that has been published to watchers. It equals the store's revision, except while
     /// a batch is being applied. No client has seen a newer revision.
     pub fn revision(&self) -> i64 {
-        *self.revision.borrow()
+        *self.published_revision.borrow()
     }
 
     pub(crate) fn leading(&self) -> MutexGuard<'_, Option<LeaderLeases>> {
@@ -178,7 +182,7 @@ impl SharedState {
     }
 
     pub(crate) fn revisions(&self) -> watch::Receiver<i64> {
-        self.revision.subscribe()
+        self.published_revision.subscribe()
     }
 
     /// The current time on the lease timers' clock.
@@ -187,21 +191,21 @@ impl SharedState {
     }
 
     /// Records the size and hashes of an applied batch, and wakes the reclaimer if the batch compacted.
-    fn record_batch(&self, stored_bytes: u64, hashes: Vec<StateHash>, compacted: bool) {
+    fn record_batch(&self, stored_bytes: u64, hashes: Vec<StateHash>, has_compaction: bool) {
         self.stored_bytes.store(stored_bytes, Ordering::Relaxed);
         let mut digests = self.digests();
         for state_hash in hashes {
             digests.push(state_hash);
         }
         drop(digests);
-        if compacted {
+        if has_compaction {
             self.reclaimer.wake.notify_one();
         }
     }
 
     /// Makes a batch's changes, grouped by revision, visible to watchers. The ring is updated before the
     /// newest revision is announced.
-    fn publish(&self, changes: Vec<(i64, Vec<Event>)>, newest_revision: i64) {
+    fn publish_to_watchers(&self, changes: Vec<(i64, Vec<Event>)>, newest_revision: i64) {
         if changes.is_empty() {
             return;
         }
@@ -214,14 +218,14 @@ impl SharedState {
             }
         }
         drop(ring);
-        self.revision.send_replace(newest_revision);
+        self.published_revision.send_replace(newest_revision);
     }
 }
 
 /// The Raft state machine, and the only writer of [`SharedState`].
 pub struct Machine {
     shared: Arc<SharedState>,
-    applied: u64,
+    applied_index: u64,
 }
 
 impl Machine {
@@ -255,7 +259,7 @@ impl Machine {
             auth: Arc::new(auth),
             activity: Activity::default(),
             ring: RwLock::new(EventRing::new(revision, ring_bytes)),
-            revision: watch::Sender::new(revision),
+            published_revision: watch::Sender::new(revision),
             stored_bytes: AtomicU64::new(loaded.store.storage().stored_bytes()),
             is_unwatched: AtomicBool::new(false),
             no_space_alarm: AtomicBool::new(false),
@@ -274,7 +278,7 @@ impl Machine {
         Ok((
             Machine {
                 shared: shared.clone(),
-                applied: loaded.state_hash.index,
+                applied_index: loaded.state_hash.index,
             },
             shared,
         ))
@@ -282,19 +286,20 @@ impl Machine {
 
     /// Turns this state into the initial state of a new cluster, and returns its revision.
     ///
-    /// The applied index becomes `applied`, where the new cluster's empty log starts. The revision increases
-    /// by `bump`. If `bump` is not 0, all earlier history is compacted.
-    pub fn rebase(&mut self, applied: u64, bump: u32) -> Result<i64, MachineError> {
+    /// The new cluster's empty log starts at `applied_index`. The revision increases by `revision_bump`. If
+    /// that is not 0, all earlier history is compacted.
+    pub fn rebase(&mut self, applied_index: u64, revision_bump: u32) -> Result<i64, MachineError> {
         let mut store = self.shared.store_mut();
         let revision = store
             .revision()
-            .checked_add(i64::from(bump))
+            .checked_add(i64::from(revision_bump))
             .ok_or("there are no revisions left")?;
-        if bump > 0 {
+        if revision_bump > 0 {
             store.bump_revision(revision);
         }
 
-        // A bump also advances the auth revision, which invalidates the old cluster's tokens. Store it.
+        // Bumping the store's revision also advances the auth revision, which invalidates the old cluster's
+        // tokens. The auth revision is stored with the auth settings.
         let auth = store.auth().clone();
         store.storage_mut().put_auth(&auth, &[AuthChange::Settings]);
 
@@ -305,9 +310,9 @@ impl Machine {
             .iter()
             .map(|(id, lease)| SavedLease {
                 id,
-                generation: 0,
+                generation: NO_GRANT_INDEX,
                 ttl_s: lease.ttl_s,
-                remaining_s: 0,
+                remaining_s: NO_CHECKPOINT,
             })
             .collect();
         for lease in &leases {
@@ -317,8 +322,8 @@ impl Machine {
         // The new cluster's members get ids that were never used, and start a new running hash.
         store.storage_mut().clear_members();
         let state_hash = StateHash {
-            index: applied,
-            since: applied,
+            index: applied_index,
+            since: applied_index,
             digest: Digest::default(),
         };
         // The alarms refer to members of the old cluster.
@@ -329,9 +334,39 @@ impl Machine {
         store.storage_mut().commit(&meta)?;
         drop(store);
         *self.shared.members_mut() = MemberTable::default();
-        self.applied = applied;
+        self.applied_index = applied_index;
         self.shared.tables.engine.persist()?;
         Ok(revision)
+    }
+
+    /// Completes the command at log index `index`, which the store has just applied. Adds its effects to
+    /// those of the batch, stages its auth changes, and returns its encoded reply.
+    fn finish_command(
+        &self,
+        store: &mut Store<EngineStore>,
+        index: u64,
+        outcome: ApplyOutcome,
+        effects: &mut BatchEffects,
+    ) -> Bytes {
+        if !outcome.auth.is_empty() {
+            effects.last_auth_index = Some(index);
+        }
+        self.shared.activity.record_applied(&outcome);
+        effects.has_compaction |= outcome.compacted.is_some();
+        effects.key_changes.extend(outcome.changes);
+        if let Some(lease) = outcome.granted {
+            effects.lease_changes.push(LeaseChange::Granted(lease));
+        }
+        for id in outcome.ended_leases {
+            effects.lease_changes.push(LeaseChange::Ended(id));
+        }
+
+        let issued_token = self.apply_auth_changes(store, index, &outcome.auth);
+        let revision = store.revision();
+        match issued_token {
+            Some(token) => encode_body(ReplyBody::Token(TokenReply { token, revision })),
+            None => encode_reply(outcome.reply, revision),
+        }
     }
 
     /// Stages an entry's auth changes and updates the token table. Returns the token that the entry issued,
@@ -386,8 +421,9 @@ struct LoadedState {
 fn load(tables: &Tables) -> Result<LoadedState, StorageError> {
     migrate(tables)?;
     let Some(meta) = tables.meta()? else {
+        let stored_bytes = 0;
         return Ok(LoadedState {
-            store: Store::new(EngineStore::new(tables.clone(), 0)),
+            store: Store::new(EngineStore::new(tables.clone(), stored_bytes)),
             state_hash: StateHash {
                 index: 0,
                 since: 0,
@@ -434,6 +470,17 @@ enum LeaseChange {
     Ended(i64),
 }
 
+/// The effects of a batch that the rest of the member learns of once the batch is committed.
+#[derive(Default)]
+struct BatchEffects {
+    /// The events of each new revision.
+    key_changes: Vec<(i64, Vec<Event>)>,
+    lease_changes: Vec<LeaseChange>,
+    has_compaction: bool,
+    /// The log index of the batch's last auth change.
+    last_auth_index: Option<u64>,
+}
+
 /// The result of applying one log entry.
 enum EntryOutcome {
     /// The entry has no reply, and no effect on keys or leases.
@@ -461,21 +508,15 @@ fn apply_entry(
         }
     };
     let record = decode_record(entry, bytes)?;
-    let body = record.body.ok_or_else(|| {
-        format!(
+    let Some(body) = record.body else {
+        let message = format!(
             "log entry {} is of a kind that this release does not know; upgrade this member",
             entry.index
-        )
-    })?;
-
-    // Expiries and checkpoints are based on one leader's clock. If the entry was committed in another term,
-    // that leader had been deposed and may have missed renewals, so the entry is ignored.
-    let decided_in_term = match &body {
-        LogBody::Expire(expire) => Some(expire.term),
-        LogBody::Checkpoint(checkpoint) => Some(checkpoint.term),
-        _ => None,
+        );
+        return Err(message.into());
     };
-    let is_stale = decided_in_term.is_some_and(|term| term != entry.term);
+
+    let is_stale = is_from_deposed_leader(&body, entry.term);
     #[cfg(feature = "planted-bugs")]
     let is_stale = is_stale && store.planted() != Some(chainfire_core::faulty::PlantedBug::OldLeadersClock);
     if is_stale {
@@ -502,25 +543,36 @@ fn apply_entry(
         body => body,
     };
 
-    // The grant's log index distinguishes this lease from earlier ones with the same id.
-    // It stays 0 until the cluster's feature level shows that all members run a release that stores it.
+    // The grant's log index distinguishes this lease from earlier ones with the same id. It is recorded only
+    // once the cluster's feature level shows that all members run a release that stores it.
     let grant_index = if members.level() >= LEASE_GRANT_INDEX_LEVEL {
         entry.index
     } else {
-        0
+        NO_GRANT_INDEX
     };
     let command = convert::command(body, grant_index)
         .map_err(|error| format!("log entry {} is not a valid command: {error}", entry.index))?;
     let principal = CallerRecord::to_principal(record.caller);
-    let applied = store.apply_as(&principal, &command)?;
-    for lease in applied.granted.iter().chain(&applied.checkpoints) {
+    let outcome = store.apply_as(&principal, &command)?;
+    for lease in outcome.granted.iter().chain(&outcome.checkpoints) {
         store.storage_mut().put_lease(lease);
     }
-    for id in &applied.ended_leases {
+    for id in &outcome.ended_leases {
         store.storage_mut().delete_lease(*id);
     }
-    hash_effects(state_hash, store, &applied);
-    Ok(EntryOutcome::Command(applied))
+    hash_effects(state_hash, store, &outcome);
+    Ok(EntryOutcome::Command(outcome))
+}
+
+/// Whether `body` is an expiry or a checkpoint that was decided in another term than the one of its log
+/// entry. Both are based on one leader's clock. A leader that had been deposed may have missed renewals, so
+/// its decision must be ignored.
+fn is_from_deposed_leader(body: &LogBody, entry_term: u64) -> bool {
+    match body {
+        LogBody::Expire(expire) => expire.term != entry_term,
+        LogBody::Checkpoint(checkpoint) => checkpoint.term != entry_term,
+        _ => false,
+    }
 }
 
 fn decode_record(entry: &Committed<'_>, bytes: &[u8]) -> Result<LogRecord, MachineError> {
@@ -534,9 +586,9 @@ fn decode_record(entry: &Committed<'_>, bytes: &[u8]) -> Result<LogRecord, Machi
 }
 
 /// Adds a command's effects to the running hash. An auth change is hashed as the record that it stores.
-fn hash_effects(state_hash: &mut StateHash, store: &Store<EngineStore>, applied: &ApplyOutcome) {
-    state_hash.digest.add_applied(applied);
-    for change in &applied.auth {
+fn hash_effects(state_hash: &mut StateHash, store: &Store<EngineStore>, outcome: &ApplyOutcome) {
+    state_hash.digest.add_applied(outcome);
+    for change in &outcome.auth {
         if let Some((key, record)) = crate::auth::record::encode_change(store.auth(), change) {
             // A deleted user or role has no record.
             let exists = i64::from(record.is_some());
@@ -574,57 +626,42 @@ fn encode_reply(reply: Reply, revision: i64) -> Bytes {
         }),
         Reply::Refused(error) => ReplyBody::refused(error),
     };
-    ReplyRecord { body: Some(body) }.encode_to_vec().into()
+    encode_body(body)
 }
 
-fn token_reply(token: String, revision: i64) -> Bytes {
-    let body = Some(ReplyBody::Token(TokenReply { token, revision }));
-    ReplyRecord { body }.encode_to_vec().into()
+fn encode_body(body: ReplyBody) -> Bytes {
+    ReplyRecord { body: Some(body) }.encode_to_vec().into()
 }
 
 impl StateMachine for Machine {
     fn applied_index(&self) -> u64 {
-        self.applied
+        self.applied_index
     }
 
     fn apply(&mut self, entries: &[Committed<'_>]) -> Result<Vec<Bytes>, MachineError> {
         let _timer = self.shared.activity.apply.start();
         let mut replies = Vec::with_capacity(entries.len());
-        let mut changes = Vec::new();
-        let mut lease_changes = Vec::new();
-        let mut compacted = false;
+        let mut effects = BatchEffects::default();
         let mut hashes = Vec::with_capacity(entries.len());
         let mut state_hash = self.shared.digests().newest();
-        let mut last_auth_index = None;
         let mut store = self.shared.store_mut();
         let mut members = self.shared.members_mut();
         #[cfg(feature = "planted-bugs")]
-        let applied_before = self.applied;
+        let applied_before = self.applied_index;
 
         // Apply the entries in memory, and stage their writes.
         for entry in entries {
             let reply = match apply_entry(&mut store, &mut members, entry, &mut state_hash)? {
                 EntryOutcome::Nothing => Bytes::new(),
-                EntryOutcome::Members(body) => ReplyRecord { body: Some(body) }.encode_to_vec().into(),
-                EntryOutcome::Command(applied) => {
-                    if !applied.auth.is_empty() {
-                        last_auth_index = Some(entry.index);
-                    }
-                    self.shared.activity.record_applied(&applied);
-                    compacted |= applied.compacted.is_some();
-                    changes.extend(applied.changes);
-                    lease_changes.extend(applied.granted.map(LeaseChange::Granted));
-                    lease_changes.extend(applied.ended_leases.into_iter().map(LeaseChange::Ended));
-                    match self.apply_auth_changes(&mut store, entry.index, &applied.auth) {
-                        Some(token) => token_reply(token, store.revision()),
-                        None => encode_reply(applied.reply, store.revision()),
-                    }
+                EntryOutcome::Members(body) => encode_body(body),
+                EntryOutcome::Command(outcome) => {
+                    self.finish_command(&mut store, entry.index, outcome, &mut effects)
                 }
             };
             replies.push(reply);
             state_hash.index = entry.index;
             hashes.push(state_hash);
-            self.applied = entry.index;
+            self.applied_index = entry.index;
         }
 
         // Commit the staged writes together with the applied index.
@@ -641,19 +678,20 @@ impl StateMachine for Machine {
         let start = Instant::now();
         store.storage_mut().commit(&meta)?;
         self.shared.commit_times.observe(start.elapsed().as_secs_f64());
-        if let Some(index) = last_auth_index {
+        if let Some(index) = effects.last_auth_index {
             // Publish while the store is still locked. A reader that sees data applied after an auth change
             // then also sees that change.
             self.shared.auth.publish(store.auth(), index);
         }
-        self.update_lease_timers(&lease_changes);
+        self.update_lease_timers(&effects.lease_changes);
         self.shared.cache_no_space_alarm(&store);
         drop(members);
         drop(store);
 
         // Wake the reclaimer and the watchers, which do not need the locks.
-        self.shared.record_batch(meta.stored_bytes, hashes, compacted);
-        self.shared.publish(changes, revision);
+        self.shared
+            .record_batch(meta.stored_bytes, hashes, effects.has_compaction);
+        self.shared.publish_to_watchers(effects.key_changes, revision);
         Ok(replies)
     }
 
@@ -661,7 +699,7 @@ impl StateMachine for Machine {
         let start = Instant::now();
         self.shared.tables.engine.persist()?;
         self.shared.commit_times.observe(start.elapsed().as_secs_f64());
-        Ok(self.applied)
+        Ok(self.applied_index)
     }
 
     fn snapshot(&mut self) -> Result<Box<dyn SnapshotSource>, MachineError> {
@@ -718,9 +756,9 @@ impl StateMachine for Machine {
         drop(store);
 
         // The ring lacks the changes that the snapshot skipped, so watchers must read them from storage.
-        self.applied = applied;
+        self.applied_index = applied;
         self.shared.ring_mut().clear(revision);
-        self.shared.revision.send_replace(revision);
+        self.shared.published_revision.send_replace(revision);
         tracing::info!(index, revision, "the state was replaced by a snapshot");
         Ok(())
     }

@@ -11,7 +11,13 @@
 //!
 //! A *catch-up permit* allows one read from storage; all streams share a few of them.
 
-use std::{future::Future, pin::Pin, sync::Arc, time::Duration};
+use std::{
+    future::Future,
+    pin::Pin,
+    sync::Arc,
+    task::{Poll, ready},
+    time::Duration,
+};
 
 use bytes::Bytes;
 use chainfire_client::wire::etcdserverpb::{
@@ -21,7 +27,7 @@ use chainfire_client::wire::etcdserverpb::{
 use chainfire_core::{
     KeyRange, OpError,
     auth::Auth,
-    watch::{CreateWatcher, Limits, PullOutcome, Response, ResponseKind, Stream as Core, WatchFilter},
+    watch::{CreateWatcher, Limits, PullOutcome, Response, ResponseKind, Stream as CoreStream, WatchFilter},
 };
 use futures::{
     FutureExt, Stream, StreamExt,
@@ -59,14 +65,15 @@ const MAX_CONTROL_RESPONSES: usize = 128;
 /// until the watcher has caught up.
 const PAGE_PAUSE: Duration = Duration::from_millis(1);
 
-/// A queued response with the permit for the queue space that it occupies, or the final error, which needs no
-/// permit.
-type Outgoing = (
-    Result<Box<WatchResponse>, Box<Status>>,
-    Option<OwnedSemaphorePermit>,
-);
-/// A future that yields a permit to read a page from storage, or `None` if the semaphore is closed.
-type CatchUpPermitFuture = Pin<Box<dyn Future<Output = Option<OwnedSemaphorePermit>> + Send>>;
+/// An item in the queue to the client: a response, or the error that ends the stream.
+struct Outgoing {
+    result: Result<Box<WatchResponse>, Box<Status>>,
+    /// The queue space that a response occupies. An error occupies none.
+    space: Option<OwnedSemaphorePermit>,
+}
+
+/// A future that yields a permit to read a page from storage. It fails if the semaphore is closed.
+type CatchUpPermitFuture = Pin<Box<dyn Future<Output = Result<OwnedSemaphorePermit, StreamEnded>> + Send>>;
 
 /// The stream has ended: the client disconnected, or was sent an error.
 pub(super) struct StreamEnded;
@@ -85,19 +92,19 @@ pub(super) struct Session {
     credential: Credential,
     /// The caller as resolved for the most recently created watcher.
     caller: Option<Caller>,
-    auth: watch::Receiver<Arc<Auth>>,
-    core: Core,
+    auth_changes: watch::Receiver<Arc<Auth>>,
+    core: CoreStream,
     reader: Reader,
     registration: StreamRegistration,
     catch_up_permits: Arc<Semaphore>,
-    progress_ms: u64,
-    /// The core may have a response ready.
-    needs_pull: bool,
+    progress_interval_ms: u64,
+    /// Set after anything that can give the core a response, and cleared when the core reports none.
+    may_have_response: bool,
     /// The next response, held until the queue has space for it.
     pending_response: Option<Response>,
     /// Free space in the response queue, one permit per byte.
     queue_space: Arc<Semaphore>,
-    responses: mpsc::Sender<Outgoing>,
+    response_queue: mpsc::Sender<Outgoing>,
 }
 
 impl Session {
@@ -111,56 +118,64 @@ impl Session {
         impl Stream<Item = Result<WatchResponse, Status>> + Send + use<>,
     ) {
         // The extra slot is for the error that ends the stream.
-        let (responses, queue) = mpsc::channel::<Outgoing>(QUEUE_BYTES / MIN_RESPONSE_COST + 1);
+        let (response_queue, receiver) = mpsc::channel::<Outgoing>(QUEUE_BYTES / MIN_RESPONSE_COST + 1);
         let limits = Limits {
             watchers: node.config.max_watchers,
             page_bytes: PAGE_BYTES,
         };
         let session = Session {
             // The core starts at revision 0, and learns the hub's real revision with the first marks.
-            core: Core::new(limits, 0),
+            core: CoreStream::new(limits, 0),
             reader: Reader::new(node.shared.clone()),
             registration: hub.register_stream(),
             catch_up_permits: hub.catch_up_permits(),
-            progress_ms: hub.progress_ms(),
-            auth: node.shared.auth.changes(),
+            progress_interval_ms: hub.progress_ms(),
+            auth_changes: node.shared.auth.changes(),
             node,
             credential,
             caller: None,
-            needs_pull: false,
+            may_have_response: false,
             pending_response: None,
             queue_space: Arc::new(Semaphore::new(QUEUE_BYTES)),
-            responses,
+            response_queue,
         };
-        // The queue space is released when the connection takes the response.
-        let response_stream = ReceiverStream::new(queue).map(|(response, _permit)| match response {
-            Ok(response) => Ok(*response),
-            Err(status) => Err(*status),
+        let response_stream = ReceiverStream::new(receiver).map(|outgoing| {
+            // The connection takes the response now, which releases its queue space.
+            let Outgoing {
+                result,
+                space: _space,
+            } = outgoing;
+            match result {
+                Ok(response) => Ok(*response),
+                Err(status) => Err(*status),
+            }
         });
         (session, response_stream)
     }
 
     /// Merges the sources of all [`Signal`]s into one stream.
     fn signals(&self, needs_leader: bool) -> SelectAll<BoxStream<'static, Signal>> {
-        let period = progress_period(self.progress_ms);
+        let period = progress_period(self.progress_interval_ms);
         let mut timer = interval_at(Instant::now() + period, period);
-        let progress =
-            stream::poll_fn(move |context| timer.poll_tick(context).map(|_| Some(Signal::ProgressDue)));
-        let auth = stream::unfold(self.auth.clone(), |mut auth| async move {
-            let signal = auth
-                .changed()
-                .await
-                .map_or(Signal::Closed, |()| Signal::AuthChanged);
-            Some((signal, auth))
+        let progress = stream::poll_fn(move |context| {
+            ready!(timer.poll_tick(context));
+            Poll::Ready(Some(Signal::ProgressDue))
+        });
+        let auth = stream::unfold(self.auth_changes.clone(), |mut auth_changes| async move {
+            let signal = match auth_changes.changed().await {
+                Ok(()) => Signal::AuthChanged,
+                Err(_) => Signal::Closed,
+            };
+            Some((signal, auth_changes))
         });
         let leader_lost = self
             .node
             .clone()
             .leader_lost(needs_leader)
             .map(|()| Signal::LeaderLost);
-        let responses = self.responses.clone();
+        let response_queue = self.response_queue.clone();
         let closed = async move {
-            responses.closed().await;
+            response_queue.closed().await;
             Signal::Closed
         };
         stream::select_all([
@@ -171,6 +186,7 @@ impl Session {
         ])
     }
 
+    /// Serves the stream until it ends. With `needs_leader`, a lasting loss of the leader ends it too.
     pub(super) async fn run(
         mut self,
         requests: Streaming<WatchRequest>,
@@ -192,32 +208,33 @@ impl Session {
                 permit_request = Some(self.request_catch_up_permit());
             }
             let accepts_requests = requests_open && self.core.queued_response_count() < MAX_CONTROL_RESPONSES;
-            let can_pull = self.pending_response.is_none();
+            // Only one response is held at a time, so the core is not asked for another until that is queued.
+            let may_ask_core = self.pending_response.is_none();
             tokio::select! {
-                request = requests.next(), if accepts_requests => match request.transpose() {
-                    Ok(Some(request)) => self.handle_request(request).await,
+                request = requests.next(), if accepts_requests => match request {
+                    Some(Ok(request)) => self.handle_request(request).await,
+                    Some(Err(_)) => return Err(StreamEnded),
                     // The client has closed its sending side, but still receives responses.
-                    Ok(None) => requests_open = false,
-                    Err(_) => return Err(StreamEnded),
+                    None => requests_open = false,
                 },
-                // The queue has space for the pending response.
-                permit = reserve_queue_space(&self.queue_space, self.pending_response.as_ref()) => {
-                    self.send(permit)?;
+                space = reserve_queue_space(&self.queue_space, self.pending_response.as_ref()) => {
+                    self.queue_pending_response(space?)?;
                 }
-                () = self.registration.wait_for_mark() => self.needs_pull = true,
-                // A progress request waits for the hub to reach a revision. The core learns the hub's
-                // revision only in a pull, so without `can_pull` this branch would spin.
-                () = self.registration.wait_for_revision(self.core.awaited_revision()), if can_pull => {
-                    self.needs_pull = true;
+                () = self.registration.wait_for_mark() => self.may_have_response = true,
+                // A client's progress request is answered once the hub has reached a certain revision. The
+                // core stops awaiting that revision only when it is asked for its next response. While it
+                // cannot be asked, this branch would be ready again and again, so it is disabled.
+                () = self.registration.wait_for_revision(self.core.awaited_revision()), if may_ask_core => {
+                    self.may_have_response = true;
                 }
-                permit = wait_for_catch_up_permit(permit_request.as_mut()), if can_pull => {
+                permit = wait_for_catch_up_permit(permit_request.as_mut()), if may_ask_core => {
                     permit_request = None;
-                    self.catch_up(permit.ok_or(StreamEnded)?).await?;
+                    self.catch_up(permit?).await?;
                 }
                 signal = signals.next() => match signal {
                     Some(Signal::ProgressDue) => {
                         self.core.notify_progress();
-                        self.needs_pull = true;
+                        self.may_have_response = true;
                     }
                     Some(Signal::AuthChanged) => self.recheck_permissions(),
                     Some(Signal::LeaderLost) => {
@@ -234,7 +251,7 @@ impl Session {
     fn request_catch_up_permit(&self) -> CatchUpPermitFuture {
         let permits = self.catch_up_permits.clone();
         Box::pin(async move {
-            let permit = permits.acquire_owned().await.ok();
+            let permit = permits.acquire_owned().await.map_err(|_| StreamEnded);
             sleep(PAGE_PAUSE).await;
             permit
         })
@@ -242,26 +259,27 @@ impl Session {
 
     /// Pulls responses from the core and sends them while the queue has space.
     async fn send_ready_responses(&mut self) -> Result<(), StreamEnded> {
-        while self.needs_pull && self.pending_response.is_none() {
+        while self.may_have_response && self.pending_response.is_none() {
             self.registration.deliver_marks(&mut self.core);
             match self.core.pull(&self.reader) {
                 Ok(PullOutcome::Response(response)) => self.pending_response = Some(response),
                 Ok(PullOutcome::Again) => tokio::task::yield_now().await,
-                Ok(PullOutcome::Idle) => self.needs_pull = false,
+                Ok(PullOutcome::Idle) => self.may_have_response = false,
                 Err(error) => return self.fail_on_storage_error(&error),
             }
             self.unregister_cancelled_watchers();
             self.recheck_permissions();
-            if let Some(response) = &self.pending_response
-                && let Ok(permit) = self
-                    .queue_space
-                    .clone()
-                    .try_acquire_many_owned(queue_cost(response))
-            {
-                self.send(Some(permit))?;
+            if let Some(space) = self.try_reserve_queue_space() {
+                self.queue_pending_response(space)?;
             }
         }
         Ok(())
+    }
+
+    /// Reserves queue space for the pending response, if there is such a response and it fits now.
+    fn try_reserve_queue_space(&self) -> Option<OwnedSemaphorePermit> {
+        let cost = queue_cost(self.pending_response.as_ref()?);
+        self.queue_space.clone().try_acquire_many_owned(cost).ok()
     }
 
     /// Reads one page from storage on a blocking thread. The core moves to that thread, and a placeholder
@@ -272,7 +290,7 @@ impl Session {
             watchers: 0,
             page_bytes: 0,
         };
-        let placeholder = Core::new(zero_limits, 0);
+        let placeholder = CoreStream::new(zero_limits, 0);
         let mut core = std::mem::replace(&mut self.core, placeholder);
         self.reader.adjust_page_size();
         let reader = self.reader.clone();
@@ -285,7 +303,7 @@ impl Session {
         };
         drop(permit);
         self.core = core;
-        self.needs_pull = true;
+        self.may_have_response = true;
         match result {
             Ok(response) => self.pending_response = response,
             Err(error) => return self.fail_on_storage_error(&error),
@@ -306,7 +324,7 @@ impl Session {
         // have seen a revision newer than `current_revision`.
         let current_revision = self.node.shared.revision();
         match request.request_union {
-            Some(RequestUnion::CreateRequest(create)) => self.create(create, current_revision).await,
+            Some(RequestUnion::CreateRequest(create)) => self.create_watcher(create, current_revision).await,
             Some(RequestUnion::CancelRequest(cancel)) => {
                 self.core.cancel(cancel.watch_id, current_revision);
                 self.unregister_cancelled_watchers();
@@ -314,35 +332,36 @@ impl Session {
             Some(RequestUnion::ProgressRequest(_)) => self.core.request_progress(current_revision),
             None => {}
         }
-        self.needs_pull = true;
+        self.may_have_response = true;
     }
 
-    async fn create(&mut self, create: WatchCreateRequest, current_revision: i64) {
+    async fn create_watcher(&mut self, request: WatchCreateRequest, current_revision: i64) {
         // An empty key means the smallest possible key.
-        let key = if create.key.is_empty() {
+        let key = if request.key.is_empty() {
             Bytes::from_static(b"\0")
         } else {
-            create.key
+            request.key
         };
-        let keys = KeyRange::new(key, create.range_end);
-        let permitted = self
+        let keys = KeyRange::new(key, request.range_end);
+        // The core is told of a refusal too, because it builds the response that reports it.
+        let admission = self
             .authorize(&keys)
             .await
             .and_then(|()| self.registration.check_capacity());
-        let has_filter = |filter: FilterType| create.filters.contains(&i32::from(filter));
-        let create = CreateWatcher {
-            watch_id: create.watch_id,
+        let has_filter = |filter: FilterType| request.filters.contains(&i32::from(filter));
+        let watcher = CreateWatcher {
+            watch_id: request.watch_id,
             filter: WatchFilter {
                 keys,
                 no_put: has_filter(FilterType::Noput),
                 no_delete: has_filter(FilterType::Nodelete),
             },
-            start_revision: create.start_revision,
-            prev_kv: create.prev_kv,
-            fragment: create.fragment,
-            progress_notify: create.progress_notify,
+            start_revision: request.start_revision,
+            prev_kv: request.prev_kv,
+            fragment: request.fragment,
+            progress_notify: request.progress_notify,
         };
-        if let Some(new_watcher) = self.core.create(create, current_revision, permitted) {
+        if let Some(new_watcher) = self.core.create(watcher, current_revision, admission) {
             // The hub marks changes after `matched_revision`. The core must look for earlier ones itself.
             let matched_revision = self
                 .registration
@@ -366,16 +385,16 @@ impl Session {
     /// So if the pending response holds events that the caller must not see, the change is visible here, and
     /// the response is dropped.
     fn recheck_permissions(&mut self) {
-        if !self.auth.has_changed().unwrap_or(false) {
+        if !self.auth_changes.has_changed().unwrap_or(false) {
             return;
         }
         // Mark the change as seen.
-        self.auth.borrow_and_update();
+        self.auth_changes.borrow_and_update();
         let Some(caller) = &self.caller else { return };
         let current_revision = self.node.shared.revision();
         self.core
             .recheck_permissions(current_revision, |keys| caller.recheck_read(keys).is_ok());
-        self.needs_pull = true;
+        self.may_have_response = true;
         for id in self.core.take_removed() {
             self.registration.remove_watcher(id);
             let has_revoked_events = self.pending_response.as_ref().is_some_and(|response| {
@@ -387,19 +406,21 @@ impl Session {
         }
     }
 
-    /// Queues the pending response, using the queue space that `permit` reserves. `permit` is `None` if the
-    /// queue's semaphore is closed, which ends the stream.
-    fn send(&mut self, permit: Option<OwnedSemaphorePermit>) -> Result<(), StreamEnded> {
-        let (Some(response), Some(permit)) = (self.pending_response.take(), permit) else {
+    /// Moves the pending response into the queue, where it occupies the reserved `space`.
+    fn queue_pending_response(&mut self, space: OwnedSemaphorePermit) -> Result<(), StreamEnded> {
+        let Some(response) = self.pending_response.take() else {
             return Err(StreamEnded);
         };
         let response = Box::new(to_wire(&self.node, response));
         let metrics = &self.node.shared.activity;
         metrics.events.inc_by(response.events.len() as u64);
-        // The channel cannot be full, because it has a slot for as many permits as can exist at once.
-        self.responses
-            .try_send((Ok(response), Some(permit)))
-            .map_err(|_| StreamEnded)
+        let outgoing = Outgoing {
+            result: Ok(response),
+            space: Some(space),
+        };
+        // Each response occupies at least `MIN_RESPONSE_COST` of the queue space. The channel has a slot for
+        // each such share, so it cannot be full.
+        self.response_queue.try_send(outgoing).map_err(|_| StreamEnded)
     }
 
     /// Logs a storage failure and ends the stream with an error.
@@ -414,7 +435,7 @@ impl Session {
 
     /// Returns a handle that can end the stream with an error.
     pub(super) fn error_sender(&self) -> ErrorSender {
-        ErrorSender(self.responses.clone())
+        ErrorSender(self.response_queue.clone())
     }
 }
 
@@ -425,7 +446,10 @@ pub(super) struct ErrorSender(mpsc::Sender<Outgoing>);
 impl ErrorSender {
     pub(super) fn send(&self, status: Status) {
         // The channel has one more slot than responses can occupy, so there is always space for the error.
-        let _ = self.0.try_send((Err(Box::new(status)), None));
+        let _ = self.0.try_send(Outgoing {
+            result: Err(Box::new(status)),
+            space: None,
+        });
     }
 }
 
@@ -435,19 +459,22 @@ fn queue_cost(response: &Response) -> u32 {
     u32::try_from(bytes).unwrap_or(u32::MAX)
 }
 
-/// Waits for queue space for the pending response. Never resolves if there is none.
+/// Waits for queue space for the pending response. Never resolves if no response is pending.
 async fn reserve_queue_space(
-    queue: &Arc<Semaphore>,
+    queue_space: &Arc<Semaphore>,
     pending_response: Option<&Response>,
-) -> Option<OwnedSemaphorePermit> {
-    match pending_response {
-        Some(response) => queue.clone().acquire_many_owned(queue_cost(response)).await.ok(),
-        None => std::future::pending().await,
-    }
+) -> Result<OwnedSemaphorePermit, StreamEnded> {
+    let Some(response) = pending_response else {
+        return std::future::pending().await;
+    };
+    let space = queue_space.clone().acquire_many_owned(queue_cost(response)).await;
+    space.map_err(|_| StreamEnded)
 }
 
 /// Waits for the catch-up permit that was requested. Never resolves if there is no request.
-async fn wait_for_catch_up_permit(request: Option<&mut CatchUpPermitFuture>) -> Option<OwnedSemaphorePermit> {
+async fn wait_for_catch_up_permit(
+    request: Option<&mut CatchUpPermitFuture>,
+) -> Result<OwnedSemaphorePermit, StreamEnded> {
     match request {
         Some(request) => request.await,
         None => std::future::pending().await,

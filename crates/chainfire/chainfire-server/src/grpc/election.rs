@@ -2,6 +2,9 @@
 //!
 //! Each candidate is a key `NAME/LEASE`, and the oldest key is the leader. To *proclaim* is to change the
 //! value of that key.
+//!
+//! The service is a client of this member's own KV, Lease and Watch services, which it calls in-process
+//! through [`LocalServices`].
 
 use std::pin::Pin;
 
@@ -33,7 +36,7 @@ const OBSERVER_QUEUE_CAPACITY: usize = 16;
 
 const NO_LEADER: &str = "election: no leader";
 const NOT_LEADER: &str = "election: not leader";
-const NO_KEY: &str = "\"leader\" field must be provided";
+const MISSING_LEADER_FIELD: &str = "\"leader\" field must be provided";
 
 /// The Election service of a member.
 pub(crate) struct ElectionService {
@@ -56,7 +59,7 @@ async fn candidate_from_leader_key(
     local: LocalServices,
     leader: Option<LeaderKey>,
 ) -> Result<Candidate, Status> {
-    let leader = leader.ok_or_else(|| unknown_status(NO_KEY))?;
+    let leader = leader.ok_or_else(|| unknown_status(MISSING_LEADER_FIELD))?;
     let lease = session_lease(&local, leader.lease).await?;
     Ok(Candidate {
         local,
@@ -67,7 +70,7 @@ async fn candidate_from_leader_key(
 }
 
 /// Updates a candidate's value, provided that its key still has the same create revision.
-async fn proclaim(candidate: &Candidate, value: Bytes) -> Result<pb::TxnResponse, Status> {
+async fn update_value(candidate: &Candidate, value: Bytes) -> Result<pb::TxnResponse, Status> {
     let put = pb::PutRequest {
         key: candidate.key.clone(),
         value,
@@ -105,12 +108,13 @@ impl Election for ElectionService {
         let extra_read = None;
         let (candidate, reply) = Candidate::enter(local, &name, lease, value.clone(), extra_read).await?;
         let withdraw_guard = WithdrawOnDrop::new(&candidate, &self.tasks);
-        // If this lease is already a candidate, it keeps its place in the queue and takes the new value.
+        // `enter` creates the candidate's key, or else reads the key that exists. A lease that is already a
+        // candidate keeps its place in the queue, and takes the new value.
         let was_already_candidate = !reply.succeeded;
         let existing = range_kvs(reply.responses.first()).first();
         if was_already_candidate && existing.is_some_and(|existing| existing.value != value) {
             // On failure, dropping the guard withdraws the candidate.
-            proclaim(&candidate, value).await?;
+            update_value(&candidate, value).await?;
         }
         // The guard is for a client that disconnects during the wait. If the wait fails, the key stays, so
         // the guard is disarmed before the error is returned.
@@ -135,7 +139,7 @@ impl Election for ElectionService {
         let local = LocalServices::for_request(&self.routes, &request);
         let ProclaimRequest { leader, value } = request.into_inner();
         let candidate = candidate_from_leader_key(local, leader).await?;
-        let reply = proclaim(&candidate, value).await?;
+        let reply = update_value(&candidate, value).await?;
         Ok(Response::new(ProclaimResponse { header: reply.header }))
     }
 
@@ -201,6 +205,12 @@ enum ClientState {
     Disconnected,
 }
 
+/// A leader's key and value, with the header of the response in which they were seen.
+struct ObservedLeader {
+    header: Option<pb::ResponseHeader>,
+    kv: KeyValue,
+}
+
 /// Streams an election's current leader and all later leaders to one client.
 struct Observer {
     local: LocalServices,
@@ -212,37 +222,40 @@ impl Observer {
     /// Follows one leader after another, until the client disconnects.
     async fn run(&self) -> Result<(), Status> {
         loop {
-            let reply = self.local.kv().range(oldest_candidate_request(&self.name)).await;
-            let reply = reply.map_err(relay_status)?.into_inner();
-            let read_revision = revision_of(reply.header.as_ref());
-            let leader = match reply.kvs.into_iter().next() {
-                Some(kv) => Some((reply.header, kv)),
-                None => self.wait_for_candidate(read_revision).await?,
-            };
-            let Some((header, kv)) = leader else {
-                // The watch was compacted, so read the candidates again.
+            let Some(ObservedLeader { header, kv }) = self.find_leader().await? else {
+                // A compaction interrupted the search, so start it again.
                 continue;
             };
             let key = kv.key.clone();
-            let from = revision_of(header.as_ref()) + 1;
+            let next_revision = revision_of(header.as_ref()) + 1;
             let client = self.send_leader(header, kv).await;
             if client == ClientState::Disconnected {
                 return Ok(());
             }
-            let client = self.follow_leader(key, from).await?;
+            let client = self.follow_leader(key, next_revision).await?;
             if client == ClientState::Disconnected {
                 return Ok(());
             }
         }
     }
 
-    /// Waits for the first candidate of an empty election. Returns `None` if the watch was compacted.
-    async fn wait_for_candidate(
-        &self,
-        from: i64,
-    ) -> Result<Option<(Option<pb::ResponseHeader>, KeyValue)>, Status> {
+    /// Returns the current leader, or waits for one if the election has no candidate. Returns `None` if a
+    /// compaction interrupts that wait.
+    async fn find_leader(&self) -> Result<Option<ObservedLeader>, Status> {
+        let reply = self.local.kv().range(oldest_candidate_request(&self.name)).await;
+        let reply = reply.map_err(relay_status)?.into_inner();
+        let header = reply.header;
+        match reply.kvs.into_iter().next() {
+            Some(kv) => Ok(Some(ObservedLeader { header, kv })),
+            None => self.wait_for_candidate(revision_of(header.as_ref())).await,
+        }
+    }
+
+    /// Waits for the first candidate of an empty election. Returns `None` if the revisions to watch have been
+    /// compacted.
+    async fn wait_for_candidate(&self, start_revision: i64) -> Result<Option<ObservedLeader>, Status> {
         let (key, range_end) = candidate_range(&self.name);
-        let mut stream = watch(&self.local, key, range_end, from).await?;
+        let mut stream = watch(&self.local, key, range_end, start_revision).await?;
         while let Some(reply) = next_watch_response(&mut stream).await? {
             let put = reply
                 .events
@@ -250,22 +263,23 @@ impl Observer {
                 .find(|event| event.r#type() == EventType::Put)
                 .and_then(|event| event.kv);
             if let Some(kv) = put {
-                // The caller watches the leader from the revision after this header's. So the header must
-                // carry the revision of this put, or later changes would be skipped.
+                // The response's header may be newer than this put. The caller follows the leader from the
+                // header's revision on, and would skip the changes in between. So report the put's revision.
                 let revision = kv.mod_revision;
                 let header = reply
                     .header
                     .map(|header| pb::ResponseHeader { revision, ..header });
-                return Ok(Some((header, kv)));
+                return Ok(Some(ObservedLeader { header, kv }));
             }
         }
         Ok(None)
     }
 
-    /// Sends each value that the leader proclaims, until its key is deleted or the watch is compacted. In
-    /// both cases it returns `Connected`, and the caller looks for the leader again.
-    async fn follow_leader(&self, key: Bytes, from: i64) -> Result<ClientState, Status> {
-        let mut stream = watch(&self.local, key, Bytes::new(), from).await?;
+    /// Sends each value that the leader proclaims, until its key is deleted, a compaction ends the watch, or
+    /// the client disconnects.
+    async fn follow_leader(&self, key: Bytes, start_revision: i64) -> Result<ClientState, Status> {
+        let no_range_end = Bytes::new();
+        let mut stream = watch(&self.local, key, no_range_end, start_revision).await?;
         while let Some(reply) = next_watch_response(&mut stream).await? {
             for event in reply.events {
                 match (event.r#type(), event.kv) {
