@@ -19,7 +19,7 @@ const ROOT_UID: u32 = 0;
 const OTHER_UID: u32 = 54_321;
 /// In a table of expected errors: the request succeeds.
 const ALLOWED: Option<OpError> = None;
-/// A key of a service. `start` stores [`SECRET_VALUE`] in it.
+/// A key of a service. `start_with_secret` stores [`SECRET_VALUE`] in it.
 const SECRET_KEY: &str = "/aegis/v1/secret/key";
 const SECRET_VALUE: &str = "sealed";
 
@@ -86,8 +86,8 @@ impl User {
         combined_output(&curl.output().unwrap())
     }
 
-    /// Calls a gRPC method, and returns the error message, which is empty on success.
-    fn grpc_error_message(&self, method: &MethodDescriptor, request: &Value) -> String {
+    /// Calls a gRPC method, and returns the status in the response.
+    fn grpc_status(&self, method: &MethodDescriptor, request: &Value) -> tonic::Status {
         let message = DynamicMessage::deserialize(method.input(), request)
             .unwrap()
             .encode_to_vec();
@@ -112,8 +112,7 @@ impl User {
                 headers.append(name, value.parse().unwrap());
             }
         }
-        let status = tonic::Status::from_header_map(&headers).unwrap_or_else(|| panic!("{path}: {response}"));
-        status.message().to_owned()
+        tonic::Status::from_header_map(&headers).unwrap_or_else(|| panic!("{path}: {response}"))
     }
 }
 
@@ -127,7 +126,7 @@ fn base64(text: &str) -> String {
 
 /// Starts one member that stores a secret and a key attached to a service's lease. Returns the cluster and
 /// the lease's id, or `None` if the test must be skipped.
-async fn start(config: &str) -> Option<(Cluster, i64)> {
+async fn start_with_secret(config: &str) -> Option<(Cluster, i64)> {
     if Command::new("true").uid(OTHER_UID).status().is_err() {
         test_env::unsupported("running a program as another user needs root");
         return None;
@@ -149,7 +148,7 @@ async fn start(config: &str) -> Option<(Cluster, i64)> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn etcdctl_as_the_owner_and_as_another_user() {
-    let Some((cluster, service_lease)) = start("bcrypt_cost = 4").await else {
+    let Some((cluster, service_lease)) = start_with_secret("bcrypt_cost = 4").await else {
         return;
     };
     let root = User::new(ROOT_UID, &cluster);
@@ -242,10 +241,11 @@ async fn check_lease_access(cluster: &Cluster, root: &User, other: &User, servic
 
 /// A request for each method, with the error that another user should get. Watch is tested with etcdctl
 /// instead.
-fn requests(service_lease: i64) -> Vec<(&'static str, Value, Option<OpError>)> {
+fn request_per_method(service_lease: i64) -> Vec<(&'static str, Value, Option<OpError>)> {
     let secret = base64(SECRET_KEY);
     let own_key = base64("/app/a");
     let reserved_name = base64("/aegis/v1");
+    // In etcd's API, the range from `\0` to `\0` selects all keys.
     let all_keys = json!({"key": base64("\0"), "range_end": base64("\0")});
     // Hides an operation in a transaction within a transaction.
     let nested = |op: Value| json!({"failure": [{"request_txn": {"success": [op]}}]});
@@ -315,10 +315,33 @@ fn requests(service_lease: i64) -> Vec<(&'static str, Value, Option<OpError>)> {
         ("AuthStatus", json!({}), ALLOWED),
         ("Authenticate", json!({}), Some(OpError::AuthNotEnabled)),
     ];
-    let administration = "Compact MemberRemove MemberPromote Defragment Hash HashKV Snapshot MoveLeader Downgrade \
-        AuthEnable AuthDisable UserAdd UserGet UserList UserDelete UserChangePassword UserGrantRole UserRevokeRole \
-        RoleAdd RoleGet RoleList RoleDelete RoleGrantPermission RoleRevokePermission";
-    for method in administration.split(' ') {
+    let owner_only_methods = [
+        "Compact",
+        "MemberRemove",
+        "MemberPromote",
+        "Defragment",
+        "Hash",
+        "HashKV",
+        "Snapshot",
+        "MoveLeader",
+        "Downgrade",
+        "AuthEnable",
+        "AuthDisable",
+        "UserAdd",
+        "UserGet",
+        "UserList",
+        "UserDelete",
+        "UserChangePassword",
+        "UserGrantRole",
+        "UserRevokeRole",
+        "RoleAdd",
+        "RoleGet",
+        "RoleList",
+        "RoleDelete",
+        "RoleGrantPermission",
+        "RoleRevokePermission",
+    ];
+    for method in owner_only_methods {
         table.push((method, json!({}), Some(OwnerRequired)));
     }
     table
@@ -327,7 +350,7 @@ fn requests(service_lease: i64) -> Vec<(&'static str, Value, Option<OpError>)> {
 #[tokio::test(flavor = "multi_thread")]
 async fn another_user_is_restricted_in_every_method_and_the_gateway() {
     let default_config = "";
-    let Some((cluster, service_lease)) = start(default_config).await else {
+    let Some((cluster, service_lease)) = start_with_secret(default_config).await else {
         return;
     };
     let other = User::new(OTHER_UID, &cluster);
@@ -339,19 +362,21 @@ async fn another_user_is_restricted_in_every_method_and_the_gateway() {
         .flat_map(|service| service.methods().collect::<Vec<_>>())
         .collect();
     let mut tested = BTreeSet::from(["Watch"]);
-    for (name, request, refusal) in requests(service_lease) {
+    for (name, request, refusal) in request_per_method(service_lease) {
         let method = methods.iter().find(|method| method.name() == name).unwrap();
+        // The status of a successful call has an empty message.
         let expected_message = refusal.map_or("", OpError::text);
-        assert_eq!(
-            other.grpc_error_message(method, &request),
-            expected_message,
-            "{name} {request}"
-        );
+        let status = other.grpc_status(method, &request);
+        assert_eq!(status.message(), expected_message, "{name} {request}");
         tested.insert(name);
     }
     assert_eq!(tested, methods.iter().map(MethodDescriptor::name).collect());
 
-    // The JSON gateway applies the same rules.
+    check_gateway_access(&cluster, &other);
+}
+
+/// The JSON gateway applies the same rules as gRPC.
+fn check_gateway_access(cluster: &Cluster, other: &User) {
     let read = json!({"key": base64(SECRET_KEY)}).to_string();
     for (path, body, expected) in [
         ("/v3/kv/range", read.as_str(), KeyReserved.text()),
@@ -360,19 +385,22 @@ async fn another_user_is_restricted_in_every_method_and_the_gateway() {
         ("/v3/auth/user/add", r#"{"name": "root"}"#, OwnerRequired.text()),
         // The key is `a` in base64. A successful response has a revision.
         ("/v3beta/kv/put", r#"{"key": "YQ=="}"#, "\"revision\""),
+        // etcd's v2 API is not served at all.
         ("/v2/keys/a", "", "404 Not Found"),
     ] {
         let response = other.post(path, &[], body.as_bytes());
         assert!(response.contains(expected), "{path}: {response}");
     }
-    let response = User::new(ROOT_UID, &cluster).post("/v3/kv/range", &[], read.as_bytes());
+
+    // Root can read the secret.
+    let response = User::new(ROOT_UID, cluster).post("/v3/kv/range", &[], read.as_bytes());
     assert!(response.contains(&base64(SECRET_VALUE)), "{response}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn another_user_cannot_use_up_the_quota() {
     const QUOTA: usize = 1 << 20;
-    let Some((cluster, _)) = start(&format!("quota_bytes = {QUOTA}")).await else {
+    let Some((cluster, _)) = start_with_secret(&format!("quota_bytes = {QUOTA}")).await else {
         return;
     };
     let other = User::new(OTHER_UID, &cluster);

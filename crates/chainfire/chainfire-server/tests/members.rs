@@ -30,6 +30,9 @@ use tonic::{Status, transport::Channel};
 const LOST_DISK_MESSAGE: &str = "is not the one that the cluster knows";
 /// The size of the pseudo-random part of each value that `write_large_values` writes.
 const LARGE_VALUE_BYTES: usize = 16 << 10;
+/// The number of large values that make up one MiB.
+const VALUES_PER_MIB: usize = 64;
+const NO_EXTRA_CONFIG: &str = "";
 
 /// A client for one member's Cluster service, used in the same way as by etcdctl.
 struct Admin(ClusterClient<Channel>);
@@ -154,7 +157,7 @@ async fn join_and_promote(cluster: &mut Cluster, member: usize, via: usize) -> u
         added.map_err(|error| format!("{error}\n{}", cluster.logs()))
     })
     .await;
-    cluster.configure_joining(member, "");
+    cluster.configure_joining(member, NO_EXTRA_CONFIG);
     cluster.members[member].start();
     promote(cluster, via, id).await;
     id
@@ -243,7 +246,7 @@ async fn a_cluster_grows_from_one_to_five_under_load() {
     // Member 1 joins step by step, with checks at each step.
     let id = add_unstarted_learner(&cluster, &mut admin).await;
 
-    cluster.configure_joining(1, "");
+    cluster.configure_joining(1, NO_EXTRA_CONFIG);
     cluster.members[1].start();
     let root = cluster.client("operator/root");
     let member_client = cluster.client_of(1, "operator/root");
@@ -401,9 +404,9 @@ async fn unsafe_membership_changes_are_refused_and_peer_url_can_change() {
     let token_file = cluster.members[spare].dir.join("token");
     join_with_token_and_leave(&mut cluster, &mut admin, spare, token, &token_file).await;
 
+    // The cluster has its three initial members again. m1 is now moved, removed and added again.
     let root = cluster.client("operator/root");
     move_m1_to_another_port(&mut cluster, &mut admin, &ids).await;
-
     kill_and_remove_m1(&mut cluster, &mut admin, &root, &ids).await;
     add_m1_again(&mut cluster, &mut admin, &ids, &token_file).await;
 }
@@ -437,8 +440,8 @@ async fn check_invalid_changes(cluster: &Cluster, admin: &mut Admin, ids: &BTree
     assert_eq!(error_message(admin.promote(ids["m2"]).await), not_learner);
 }
 
-/// Joining fails without the token. With the token, it fails until the member has been added, and then
-/// succeeds. Afterwards the member is removed again. Leaves the token in `token_file`.
+/// The spare can join only after it has the token and has been added to the cluster. Afterwards it is removed
+/// again. Leaves the token in `token_file`.
 async fn join_with_token_and_leave(
     cluster: &mut Cluster,
     admin: &mut Admin,
@@ -446,12 +449,12 @@ async fn join_with_token_and_leave(
     token: &str,
     token_file: &Path,
 ) {
-    cluster.configure_joining(spare, "");
+    cluster.configure_joining(spare, NO_EXTRA_CONFIG);
     assert_start_fails(&cluster.members[spare], "join token");
 
     std::fs::write(token_file, format!("{token}\n")).unwrap();
     cluster.configure_joining(spare, &format!("join_token_file = \"{}\"", token_file.display()));
-    // The error tells the operator which command to run.
+    // The spare has not been added yet. The error tells the operator which command to run.
     assert_start_fails(&cluster.members[spare], "member add m3");
 
     let (id, _) = admin.add_learner(&peer_url(cluster, spare)).await.unwrap();
@@ -589,7 +592,7 @@ async fn second_voter_joins_a_single_member_cluster() {
         "{message}"
     );
 
-    cluster.configure_joining(spare, "");
+    cluster.configure_joining(spare, NO_EXTRA_CONFIG);
     cluster.members[spare].start();
     cluster.ready().await;
     let member_client = cluster.client_of(spare, "operator/root");
@@ -620,8 +623,9 @@ fn peak_mib(pid: u32) -> u64 {
     kib / 1024
 }
 
-/// Waits until `member` has received `mib` MiB of a snapshot. The member first deletes the remains of an
-/// interrupted transfer, so growth is measured from the smallest size observed.
+/// Waits until `member` has received `mib` MiB of a snapshot, which shows as growth of its state directory.
+/// The member first deletes the remains of an interrupted transfer, so growth is measured from the smallest
+/// size observed.
 async fn wait_for_snapshot_progress(cluster: &Cluster, member: usize, mib: u64) {
     let state = cluster.members[member].dir.join("data/state");
     let mut min_bytes = u64::MAX;
@@ -667,7 +671,7 @@ async fn large_snapshot_transfer_survives_restarts_with_bounded_memory() {
     // The leader keeps only a short log, so the new learner needs a snapshot.
     let mut admin = Admin::connect(&cluster, 0).await;
     let (id, _) = admin.add_learner(&peer_url(&cluster, spare)).await.unwrap();
-    cluster.configure_joining(spare, "");
+    cluster.configure_joining(spare, NO_EXTRA_CONFIG);
     cluster.members[spare].start();
 
     // Interrupt the transfer twice: first kill the receiver, then the sender.
@@ -683,14 +687,14 @@ async fn large_snapshot_transfer_survives_restarts_with_bounded_memory() {
         .client_of(spare, "operator/root")
         .with_deadline(WAIT_TIMEOUT);
     eventually("the new member serves reads", async || {
-        member_client.get("big/00000/00").await.is_ok()
+        member_client.get(large_value_key(0, 0)).await.is_ok()
     })
     .await;
 
-    // Check the last of the 64 values in the first, the middle and the last MiB.
+    // Check the last value in the first, the middle and the last MiB.
     for n in [0, mib / 2, mib - 1] {
         let kv = member_client
-            .get(format!("big/{n:05}/63"))
+            .get(large_value_key(n, VALUES_PER_MIB - 1))
             .await
             .unwrap()
             .unwrap();
@@ -704,19 +708,28 @@ async fn large_snapshot_transfer_survives_restarts_with_bounded_memory() {
     assert!(peak < 125, "{peak} MiB");
 }
 
-/// Writes `mib` MiB under `big/`. The data is pseudo-random, because the storage engine compresses values.
-async fn write_large_values(root: &Client, mib: u64) {
+fn large_value_key(mib_number: u64, value_number: usize) -> String {
+    format!("big/{mib_number:05}/{value_number:02}")
+}
+
+/// Generates text with a linear congruential generator.
+fn pseudo_random_text(length: usize) -> String {
     let mut state = 1_u64;
-    let value: String = (0..LARGE_VALUE_BYTES)
-        .map(|_| {
-            // A linear congruential generator. Its top six bits select one of 64 printable characters.
-            state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
-            char::from(b'!' + u8::try_from(state >> 58).unwrap())
-        })
-        .collect();
-    // Each transaction writes 64 values of 16 KiB, which is 1 MiB.
+    let mut text = String::new();
+    for _ in 0..length {
+        state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
+        // The top six bits select one of 64 printable characters.
+        text.push(char::from(b'!' + u8::try_from(state >> 58).unwrap()));
+    }
+    text
+}
+
+/// Writes `mib` MiB, in one transaction for each MiB. Each value begins with the number of its MiB. The rest
+/// is pseudo-random, because the storage engine compresses values.
+async fn write_large_values(root: &Client, mib: u64) {
+    let value = pseudo_random_text(LARGE_VALUE_BYTES);
     for n in 0..mib {
-        let puts = (0..64).map(|m| Op::put(format!("big/{n:05}/{m:02}"), format!("{n} {value}")));
+        let puts = (0..VALUES_PER_MIB).map(|m| Op::put(large_value_key(n, m), format!("{n} {value}")));
         root.txn(Txn::new().then(puts)).await.unwrap();
     }
 }
@@ -728,8 +741,8 @@ async fn slow_disk_transfers_leadership_and_failing_disk_stops_the_member() {
     let appender = Appender::start(cluster.endpoints());
     appender.wait_for_progress().await;
 
-    // The fixture's file system reads its faults from a file. With this one, each sync takes 350 ms, and a
-    // disk counts as slow above 250 ms.
+    // Each member runs on a test file system that injects the fault named in a file. `slow 350` makes each
+    // sync take 350 ms. A disk counts as slow above 250 ms.
     let slow = cluster.leader().await;
     let fault = cluster.members[slow].dir.join(FAULT_FILE_NAME);
     std::fs::write(&fault, "slow 350").unwrap();

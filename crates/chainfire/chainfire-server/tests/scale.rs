@@ -1,7 +1,8 @@
 //! Scale tests with many watchers and many leases against real members. They assert the properties that must
 //! hold at any size, and print the measurements.
 //!
-//! The default sizes are small. `./test --full` uses the sizes in docs/benchmarks.md.
+//! `test_env::size` chooses between two sizes. The first is small and is the default. The second applies to
+//! `./test --full`, and is the size in docs/benchmarks.md.
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
@@ -32,14 +33,6 @@ use tonic::{
     Streaming,
     transport::{Channel, Endpoint},
 };
-
-fn is_full_run() -> bool {
-    test_env::Level::current() == test_env::Level::Full
-}
-
-fn size_for_level(small: usize, large: usize) -> usize {
-    if is_full_run() { large } else { small }
-}
 
 /// Creates a channel that has its own connection.
 fn connect(address: &str) -> Channel {
@@ -102,17 +95,36 @@ async fn put(kv: &mut KvClient<Channel>, key: String, value: Bytes) -> i64 {
 const FROM_NOW: i64 = 0;
 const FIRST_WRITE_REVISION: i64 = 2;
 
-/// An empty `range_end` watches one key.
-fn create_watch_request(id: i64, key: &str, range_end: &str, start_revision: i64) -> WatchRequest {
+fn watch_key_request(watch_id: i64, key: String) -> WatchRequest {
+    create_watch_request(WatchCreateRequest {
+        key: key.into(),
+        watch_id,
+        start_revision: FROM_NOW,
+        ..Default::default()
+    })
+}
+
+/// Watches all keys under `directory/`.
+fn watch_directory_request(watch_id: i64, directory: &str, start_revision: i64) -> WatchRequest {
+    create_watch_request(WatchCreateRequest {
+        key: format!("{directory}/").into(),
+        // `0` is the character after `/`.
+        range_end: format!("{directory}0").into(),
+        watch_id,
+        start_revision,
+        ..Default::default()
+    })
+}
+
+fn create_watch_request(create: WatchCreateRequest) -> WatchRequest {
     WatchRequest {
-        request_union: Some(RequestUnion::CreateRequest(WatchCreateRequest {
-            key: Bytes::copy_from_slice(key.as_bytes()),
-            range_end: Bytes::copy_from_slice(range_end.as_bytes()),
-            watch_id: id,
-            start_revision,
-            ..Default::default()
-        })),
+        request_union: Some(RequestUnion::CreateRequest(create)),
     }
+}
+
+/// The id of the watcher of the key `w/N`. Ids start at 1, because id 0 would let the server choose.
+fn key_watch_id(key_number: usize) -> i64 {
+    i64::try_from(key_number + 1).unwrap()
 }
 
 /// The two directions of a watch stream. The sender must be kept, because dropping it ends the requests.
@@ -214,9 +226,9 @@ const BASE_BUDGET_KIB: usize = 128 << 10;
 /// not read until the end of the test, and one *lagging* watcher starts `backlog` revisions in the past.
 #[tokio::test(flavor = "multi_thread")]
 async fn stuck_and_lagging_watchers_do_not_block_others_and_use_bounded_memory() {
-    let watchers = size_for_level(500, 10_000);
-    let backlog = size_for_level(5_000, 500_000);
-    let puts = size_for_level(300, 3_000);
+    let watchers: usize = test_env::size(500, 10_000);
+    let backlog: usize = test_env::size(5_000, 500_000);
+    let puts: usize = test_env::size(300, 3_000);
     // One stream in a hundred never reads.
     let stuck_clients = (watchers / 100 / WATCHERS_PER_STREAM).max(2);
     let cluster = Cluster::start(1).await;
@@ -303,15 +315,13 @@ async fn start_healthy_watchers(
 ) -> (Arc<ReceivedEvents>, Vec<Channel>) {
     let received = Arc::new(ReceivedEvents::default());
     let mut channels = Vec::new();
-    for first in (0..watchers).step_by(WATCHERS_PER_STREAM) {
-        let stream = first / WATCHERS_PER_STREAM;
-        if stream.is_multiple_of(STREAMS_PER_CONNECTION) {
+    for first_key in (0..watchers).step_by(WATCHERS_PER_STREAM) {
+        let stream_number = first_key / WATCHERS_PER_STREAM;
+        if stream_number.is_multiple_of(STREAMS_PER_CONNECTION) {
             channels.push(connect(address));
         }
-        let ids = first..watchers.min(first + WATCHERS_PER_STREAM);
-        // Watcher N + 1 watches the key `w/N`, because id 0 would let the server choose.
-        let creates = ids
-            .map(|id| create_watch_request(i64::try_from(id + 1).unwrap(), &format!("w/{id}"), "", FROM_NOW));
+        let key_numbers = first_key..watchers.min(first_key + WATCHERS_PER_STREAM);
+        let creates = key_numbers.map(|n| watch_key_request(key_watch_id(n), format!("w/{n}")));
         let watching = open_watch_stream(channels.last().unwrap(), creates.collect()).await;
         let received = received.clone();
         tasks.spawn("watcher", Kind::Background, async move {
@@ -321,7 +331,7 @@ async fn start_healthy_watchers(
     }
     let prefix_stream = open_watch_stream(
         &connect(address),
-        vec![create_watch_request(PREFIX_WATCH_ID, "w/", "w0", FROM_NOW)],
+        vec![watch_directory_request(PREFIX_WATCH_ID, "w", FROM_NOW)],
     )
     .await;
     let prefix_received = received.clone();
@@ -337,7 +347,7 @@ async fn open_stuck_streams(address: &str, stuck_clients: usize) -> Vec<WatchStr
     let mut stuck_streams = Vec::new();
     for _ in 0..stuck_clients {
         let creates = (1..=WATCHERS_PER_STREAM as i64)
-            .map(|id| create_watch_request(id, "w/", "w0", FROM_NOW))
+            .map(|id| watch_directory_request(id, "w", FROM_NOW))
             .collect();
         stuck_streams.push(open_watch_stream(&connect(address), creates).await);
     }
@@ -353,7 +363,7 @@ async fn start_lagging_watcher(
 ) -> (mpsc::Sender<WatchRequest>, Arc<AtomicUsize>) {
     let (requests, mut lagging) = open_watch_stream(
         &connect(address),
-        vec![create_watch_request(1, "load/", "load0", FIRST_WRITE_REVISION)],
+        vec![watch_directory_request(1, "load", FIRST_WRITE_REVISION)],
     )
     .await;
     let lag_started = Instant::now();
@@ -384,9 +394,11 @@ async fn start_lagging_watcher(
 fn expected_revisions_by_watcher(written: &[(String, i64)]) -> BTreeMap<i64, Vec<i64>> {
     let mut expected: BTreeMap<i64, Vec<i64>> = BTreeMap::new();
     for (key, revision) in written {
-        // The watcher of the key `w/N` has the id N + 1.
-        let id: i64 = key["w/".len()..].parse::<i64>().unwrap() + 1;
-        expected.entry(id).or_default().push(*revision);
+        let key_number: usize = key.strip_prefix("w/").unwrap().parse().unwrap();
+        expected
+            .entry(key_watch_id(key_number))
+            .or_default()
+            .push(*revision);
         expected.entry(PREFIX_WATCH_ID).or_default().push(*revision);
     }
     expected
@@ -457,6 +469,27 @@ struct RenewalTracker {
     renewals: AtomicUsize,
 }
 
+impl RenewalTracker {
+    /// Records the reply to the renewal of lease `index` that was sent at `sent_at`.
+    fn record_reply(&self, index: usize, sent_at: Instant, reply: &pb::LeaseKeepAliveResponse) {
+        self.renewals.fetch_add(1, Ordering::Relaxed);
+        let mut last_renewed_at = self.last_renewed_at.lock().unwrap();
+        let earliest_expiry = last_renewed_at[index] + self.ttl;
+        let lease_exists = reply.ttl > 0;
+        if lease_exists {
+            last_renewed_at[index] = sent_at;
+        } else if Instant::now() < earliest_expiry {
+            let remaining = earliest_expiry - Instant::now();
+            self.expired_early
+                .lock()
+                .unwrap()
+                .push(format!("{index}: {remaining:?} early"));
+        } else {
+            self.renewed_too_late.lock().unwrap().insert(index);
+        }
+    }
+}
+
 /// First id of the leases that the test renews. The *abandoned* leases, which are granted but never renewed,
 /// have ids from 1.
 const FIRST_RENEWED_ID: usize = 1_000_000;
@@ -482,15 +515,14 @@ async fn grant(address: &str, ids: impl Iterator<Item = i64>, ttl_s: i64) {
 /// stream fails.
 async fn renew_leases(
     endpoints: Vec<String>,
-    first_endpoint: usize,
+    mut endpoint_number: usize,
     indices: Vec<usize>,
     tracker: Arc<RenewalTracker>,
 ) {
     let interval = tracker.ttl / 3 / u32::try_from(indices.len()).unwrap();
-    let mut endpoint = first_endpoint;
     loop {
-        endpoint += 1;
-        let address = &endpoints[endpoint % endpoints.len()];
+        endpoint_number += 1;
+        let address = &endpoints[endpoint_number % endpoints.len()];
         let (requests, queue) = mpsc::channel(64);
         let mut stub = LeaseClient::new(connect(address));
         let opened = stub.lease_keep_alive(ReceiverStream::new(queue));
@@ -518,25 +550,9 @@ async fn renew_leases(
         let receive_replies = async {
             // A paused member never responds, so time out. The timeout is longer than an election.
             while let Ok(Ok(Some(reply))) = timeout(Duration::from_secs(2), replies.message()).await {
-                let (index, sent) = in_flight.lock().unwrap().pop_front().unwrap();
+                let (index, sent_at) = in_flight.lock().unwrap().pop_front().unwrap();
                 assert_eq!(reply.id, renewed_lease_id(index));
-                tracker.renewals.fetch_add(1, Ordering::Relaxed);
-                let mut last_renewed_at = tracker.last_renewed_at.lock().unwrap();
-                let earliest_expiry = last_renewed_at[index] + tracker.ttl;
-                // A TTL of 0 means that the lease is gone: either too early, or because this renewal was
-                // late.
-                if reply.ttl > 0 {
-                    last_renewed_at[index] = sent;
-                } else if Instant::now() < earliest_expiry {
-                    let remaining = earliest_expiry - Instant::now();
-                    tracker
-                        .expired_early
-                        .lock()
-                        .unwrap()
-                        .push(format!("{index}: {remaining:?} early"));
-                } else {
-                    tracker.renewed_too_late.lock().unwrap().insert(index);
-                }
+                tracker.record_reply(index, sent_at, &reply);
             }
         };
         // Either half ends only when the stream has failed.
@@ -547,9 +563,9 @@ async fn renew_leases(
     }
 }
 
-/// Sleeps briefly, then measures the latency of one put. All lease measurements use this pace so that they
-/// are comparable: with or without leases, a briefly idle member responds more slowly than one that handles
-/// back-to-back puts.
+/// Sleeps briefly, then measures the latency of one put. A member that was briefly idle responds more slowly
+/// than one that handles back-to-back puts. All lease measurements therefore use the same pause, so that they
+/// are comparable.
 ///
 /// Returns `None` if the put fails or times out.
 async fn paced_put(kv: &mut KvClient<Channel>) -> Option<Duration> {
@@ -570,7 +586,8 @@ async fn paced_puts(cluster: &Cluster) -> Vec<Duration> {
     let follower = (cluster.leader().await + 1) % 3;
     let mut kv = KvClient::new(connect(&cluster.members[follower].client));
     let mut times = Vec::new();
-    for _ in 0..size_for_level(20, 3_000) {
+    let put_count: usize = test_env::size(20, 3_000);
+    for _ in 0..put_count {
         if let Some(latency) = paced_put(&mut kv).await {
             times.push(latency);
         }
@@ -582,7 +599,7 @@ async fn paced_puts(cluster: &Cluster) -> Vec<Duration> {
 async fn print_renewal_cpu_cost(cluster: &Cluster, tracker: &RenewalTracker) {
     let pids: Vec<u32> = cluster.members.iter().map(|member| member.pid()).collect();
     let total_cpu_time = |pids: &[u32]| pids.iter().map(|pid| cpu_time(*pid)).sum::<Duration>();
-    let window = Duration::from_secs(size_for_level(2, 20) as u64);
+    let window = Duration::from_secs(test_env::size(2, 20));
     let cpu_before = total_cpu_time(&pids);
     let renewals_before = tracker.renewals.load(Ordering::Relaxed);
     sleep(window).await;
@@ -635,9 +652,9 @@ struct ExpiryMeasurements {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn leases_survive_leader_changes_and_expire_without_renewal() {
-    let renewed_count = size_for_level(120, 50_000);
-    let abandoned_count = size_for_level(500, 50_000);
-    let ttl_s = i64::try_from(size_for_level(6, 60)).unwrap();
+    let renewed_count: usize = test_env::size(120, 50_000);
+    let abandoned_count: usize = test_env::size(500, 50_000);
+    let ttl_s: i64 = test_env::size(6, 60);
     let ttl = Duration::from_secs(ttl_s.unsigned_abs());
     let mut cluster = Cluster::start(3).await;
     let endpoints = cluster.endpoints();
@@ -725,6 +742,7 @@ async fn grant_and_keep_renewing(
 ) {
     let renewer_count = 12;
     for renewer in 0..renewer_count {
+        // The renewers divide the leases evenly: each takes every twelfth one.
         let indices: Vec<usize> = (renewer..renewed_count).step_by(renewer_count).collect();
         let grants_sent_at = Instant::now();
         grant(

@@ -5,10 +5,6 @@
 //! parameter `at` is the time at which the member produced a reply or changed its role. `rng.chance(n)` is
 //! true n times in 1000.
 //!
-//! `world.free_at(node)` is when a busy or paused process can run again. `world.view(node)` is `None` while
-//! the process is down. `world.generation(node)` changes when it restarts, so an event that carries an older
-//! generation is ignored.
-//!
 //! A *read barrier* is a Raft read-index request, which confirms the member's leadership. A *checkpoint*
 //! stores a lease's remaining TTL in the log for the next leader.
 
@@ -28,14 +24,32 @@ const BARRIER_RETRY_DELAY_US: u64 = 100 * MS;
 /// How long the leader waits after a failed proposal before it checks its timers again.
 const PROPOSAL_RETRY_DELAY_US: u64 = 500 * MS;
 
-/// A lease expiry or checkpoint that a leader has proposed.
-#[derive(Debug)]
-pub(crate) struct LeaseProposal {
+/// The lease task of one process, during one term in which its member is the leader.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct LeaderTask {
+    node: u64,
+    /// Identifies the node's process. It changes when the node restarts.
     generation: u64,
     term: u64,
+}
+
+impl LeaderTask {
+    /// Whether the task's process still runs, and the task believes that its member leads the term.
+    fn still_leads(self, world: &World<'_, Chainfire>) -> bool {
+        world.generation(self.node) == self.generation
+            && world
+                .view(self.node)
+                .is_some_and(|view| view.leads_term(self.term))
+    }
+}
+
+/// A lease expiry or checkpoint that a leader has decided on.
+#[derive(Debug)]
+pub(crate) struct LeaseProposal {
+    task: LeaderTask,
     command: Command,
-    /// The leases to expire. Empty for a checkpoint.
-    ids: Vec<i64>,
+    /// Empty for a checkpoint.
+    expiring_ids: Vec<i64>,
 }
 
 /// A renewal in flight.
@@ -46,7 +60,7 @@ pub(crate) struct RenewalAttempt {
     /// Index into the lease's `renewals`.
     renewal_index: usize,
     /// The member that forwarded the renewal to the leader, if any.
-    via: Option<u64>,
+    forwarded_by: Option<u64>,
     retries_left: u64,
 }
 
@@ -76,11 +90,21 @@ impl Leases {
     }
 }
 
+fn is_running(world: &World<'_, Chainfire>, node: u64) -> bool {
+    world.view(node).is_some()
+}
+
+/// If the node's process is busy or paused, returns the time at which it can run again.
+fn busy_until(world: &World<'_, Chainfire>, node: u64) -> Option<u64> {
+    let free_at = world.free_at(node);
+    if free_at > world.now { Some(free_at) } else { None }
+}
+
 /// Records a successful grant. Clients may now attach keys to the lease, and its owner starts renewing it.
 pub(crate) fn on_granted(world: &mut World<'_, Chainfire>, id: i64, ttl_s: i64, called_at: u64, at: u64) {
     let leases = &mut world.service.leases;
     let ttl_us = ttl_s.cast_unsigned() * 1_000 * MS;
-    // Half of the owners renew as etcd's client does, and the others leave it later.
+    // Half of the owners renew after a third of the TTL, as etcd's client does. The others wait longer.
     let renewal_interval = if leases.rng.chance(500) {
         ttl_us / 3
     } else {
@@ -140,7 +164,7 @@ pub(crate) fn keep_alive(world: &mut World<'_, Chainfire>, lease_index: usize) {
     let attempt = RenewalAttempt {
         lease_index,
         renewal_index: lease.renewals.len() - 1,
-        via: None,
+        forwarded_by: None,
         retries_left: MAX_RENEWAL_RETRIES,
     };
     let renewal_interval = lease.renewal_interval;
@@ -179,7 +203,7 @@ fn send_renewal(world: &mut World<'_, Chainfire>, node: u64, mut attempt: Renewa
     if leader == node {
         return start_renewal(world, node, attempt);
     }
-    attempt.via = Some(node);
+    attempt.forwarded_by = Some(node);
     if let Some(arrives_at) = world.simulate_delivery(node, leader, now) {
         world.schedule(
             arrives_at,
@@ -199,16 +223,16 @@ pub(crate) fn on_forwarded_renewal(
     to: u64,
     attempt: RenewalAttempt,
 ) {
-    if world.free_at(to) > world.now {
-        world.schedule(world.free_at(to), Event::PeerRenew { from, to, attempt });
-    } else if world.view(to).is_some() && world.connected(from, to) {
+    if let Some(at) = busy_until(world, to) {
+        world.schedule(at, Event::PeerRenew { from, to, attempt });
+    } else if is_running(world, to) && world.connected(from, to) {
         start_renewal(world, to, attempt);
     }
 }
 
 /// Retries a renewal on the member that is serving it.
 pub(crate) fn retry_renewal(world: &mut World<'_, Chainfire>, node: u64, attempt: RenewalAttempt) {
-    if world.view(node).is_some() {
+    if is_running(world, node) {
         start_renewal(world, node, attempt);
     }
 }
@@ -259,10 +283,10 @@ fn renew(world: &mut World<'_, Chainfire>, node: u64, attempt: RenewalAttempt, a
         }
         Err(_) => return,
     };
-    match attempt.via {
+    match attempt.forwarded_by {
         None => on_renewed(world, attempt, ttl_s),
-        Some(via) => {
-            if let Some(arrives_at) = world.simulate_delivery(node, via, at) {
+        Some(forwarder) => {
+            if let Some(arrives_at) = world.simulate_delivery(node, forwarder, at) {
                 world.schedule(arrives_at, Event::Renewed { attempt, ttl_s });
             }
         }
@@ -271,6 +295,7 @@ fn renew(world: &mut World<'_, Chainfire>, node: u64, attempt: RenewalAttempt, a
 
 /// Delivers the result of a renewal to the owner. A TTL of 0 means that the lease no longer exists.
 pub(crate) fn on_renewed(world: &mut World<'_, Chainfire>, attempt: RenewalAttempt, ttl_s: i64) {
+    // The trace is a checksum of the run, which detects nondeterminism.
     world.record_trace(&[
         attempt.lease_index as u64,
         attempt.renewal_index as u64,
@@ -316,11 +341,11 @@ pub(crate) fn leader_changed(world: &mut World<'_, Chainfire>, node: u64, info: 
 
 /// Runs a member's lease task after a change of leader or term.
 pub(crate) fn observe_leader_change(world: &mut World<'_, Chainfire>, node: u64, generation: u64) {
-    if world.generation(node) != generation {
+    let has_restarted = world.generation(node) != generation;
+    if has_restarted {
         return;
     }
-    if world.free_at(node) > world.now {
-        let at = world.free_at(node);
+    if let Some(at) = busy_until(world, node) {
         return world.schedule(at, Event::LeaderChangeObserved { node, generation });
     }
     // The task sees only the latest state, not the intermediate ones.
@@ -334,168 +359,115 @@ pub(crate) fn observe_leader_change(world: &mut World<'_, Chainfire>, node: u64,
     view.observed_role = (info.term, info.role);
     view.member.end_leading();
     if info.role == Role::Leader {
-        start_leader_barrier(world, node, generation, info.term);
+        let task = LeaderTask {
+            node,
+            generation,
+            term: info.term,
+        };
+        start_leader_barrier(world, task);
     }
 }
 
-/// Whether the process of this generation still runs, and its lease task believes that it leads `term`.
-fn task_still_leads(world: &World<'_, Chainfire>, node: u64, generation: u64, term: u64) -> bool {
-    world.generation(node) == generation && world.view(node).is_some_and(|view| view.leads_term(term))
-}
-
 /// Starts the read barrier that a new leader must pass before it runs lease timers.
-pub(crate) fn start_leader_barrier(world: &mut World<'_, Chainfire>, node: u64, generation: u64, term: u64) {
-    if task_still_leads(world, node, generation, term) {
-        let pending = PendingRequest::LeaderBarrier { generation, term };
-        world.send_request(node, pending, |id| Input::ReadIndex { group: GROUP, id });
+pub(crate) fn start_leader_barrier(world: &mut World<'_, Chainfire>, task: LeaderTask) {
+    if task.still_leads(world) {
+        let pending = PendingRequest::LeaderBarrier { task };
+        world.send_request(task.node, pending, |id| Input::ReadIndex { group: GROUP, id });
     }
 }
 
 /// Starts the lease timers if the new leader's read barrier succeeded, and retries the barrier otherwise.
-pub(crate) fn on_leader_barrier(
-    world: &mut World<'_, Chainfire>,
-    node: u64,
-    generation: u64,
-    term: u64,
-    reply: &Reply,
-    at: u64,
-) {
+pub(crate) fn on_leader_barrier(world: &mut World<'_, Chainfire>, task: LeaderTask, reply: &Reply, at: u64) {
     if !matches!(reply, Reply::Read(_, Ok(_))) {
-        return world.schedule(
-            at + BARRIER_RETRY_DELAY_US,
-            Event::RetryLeaderBarrier {
-                node,
-                generation,
-                term,
-            },
-        );
+        return world.schedule(at + BARRIER_RETRY_DELAY_US, Event::RetryLeaderBarrier { task });
     }
-    crate::set_clock(world, node);
-    if let Some(view) = world.view(node).filter(|view| view.leads_term(term)) {
-        view.member.begin_leading(term);
+    crate::set_clock(world, task.node);
+    if let Some(view) = world.view(task.node)
+        && view.leads_term(task.term)
+    {
+        view.member.begin_leading(task.term);
         world.service.leases.timer_starts.push(at);
-        world.schedule(
-            at,
-            Event::CheckLeaseTimers {
-                node,
-                generation,
-                term,
-            },
-        );
+        world.schedule(at, Event::CheckLeaseTimers { task });
     }
 }
 
 /// Checks the leader's lease timers, and schedules an expiry, a checkpoint or the next check.
-pub(crate) fn check_timers(world: &mut World<'_, Chainfire>, node: u64, generation: u64, term: u64) {
-    if world.generation(node) != generation {
+pub(crate) fn check_timers(world: &mut World<'_, Chainfire>, task: LeaderTask) {
+    let has_restarted = world.generation(task.node) != task.generation;
+    if has_restarted {
         return;
     }
-    let next_check = Event::CheckLeaseTimers {
-        node,
-        generation,
-        term,
-    };
-    if world.free_at(node) > world.now {
-        return world.schedule(world.free_at(node), next_check);
+    if let Some(at) = busy_until(world, task.node) {
+        return world.schedule(at, Event::CheckLeaseTimers { task });
     }
-    crate::set_clock(world, node);
-    let Some(view) = world.view(node).filter(|view| view.leads_term(term)) else {
+    crate::set_clock(world, task.node);
+    let Some(view) = world.view(task.node).filter(|view| view.leads_term(task.term)) else {
         return;
     };
     match view.member.next_lease_step() {
         LeaseStep::Wait(ms) => {
-            let wait = (ms * MS).clamp(MS, MAX_TIMER_CHECK_INTERVAL_US);
-            world.schedule(world.now + wait, next_check);
+            let wait_us = (ms * MS).clamp(MS, MAX_TIMER_CHECK_INTERVAL_US);
+            world.schedule(world.now + wait_us, Event::CheckLeaseTimers { task });
         }
-        LeaseStep::Expire(command, ids) => {
-            let at = delay_expiry_proposal(world, node);
-            world.schedule(
-                at,
-                Event::ProposeLeaseCommand {
-                    node,
-                    generation,
-                    term,
-                    command,
-                    ids,
-                },
-            );
+        LeaseStep::Expire(command, expiring_ids) => {
+            // Between the decision and the proposal, the task may be descheduled or its process paused.
+            // The member may lose its leadership in that time.
+            let propose_at = world.now + random_expiry_delay_us(&mut world.service.leases.rng);
+            maybe_pause_process(world, task.node);
+            let proposal = LeaseProposal {
+                task,
+                command,
+                expiring_ids,
+            };
+            world.schedule(propose_at, Event::ProposeLeaseCommand { proposal });
         }
         LeaseStep::Checkpoint(command) => {
             world.faults.add_service_event("LeaseCheckpoint", 1);
-            world.schedule(
-                world.now,
-                Event::ProposeLeaseCommand {
-                    node,
-                    generation,
-                    term,
-                    command,
-                    ids: Vec::new(),
-                },
-            );
+            let proposal = LeaseProposal {
+                task,
+                command,
+                expiring_ids: Vec::new(),
+            };
+            world.schedule(world.now, Event::ProposeLeaseCommand { proposal });
         }
     }
 }
 
-/// Returns when the leader proposes the expiry that it has just decided on. Sometimes also pauses its
-/// process.
-fn delay_expiry_proposal(world: &mut World<'_, Chainfire>, node: u64) -> u64 {
-    let rng = &mut world.service.leases.rng;
-    // Between the decision and the proposal, the task may be descheduled and the member may lose its
-    // leadership.
-    let mut delay = rng.below(MS);
+fn random_expiry_delay_us(rng: &mut SimRng) -> u64 {
+    let mut delay_us = rng.below(MS);
     if rng.chance(300) {
-        delay += rng.below(1_500) * MS;
+        delay_us += rng.below(1_500) * MS;
     }
-    let should_pause = rng.chance(120);
-    let pause_us = if should_pause {
-        rng.between(1_000, 4_000) * MS
-    } else {
-        0
-    };
-    let at = world.now + delay;
+    delay_us
+}
+
+fn maybe_pause_process(world: &mut World<'_, Chainfire>, node: u64) {
+    let rng = &mut world.service.leases.rng;
+    if !rng.chance(120) {
+        return;
+    }
+    let pause_us = rng.between(1_000, 4_000) * MS;
     // A pause is a fault, so it is allowed only until the simulator ends the faults.
-    if should_pause && !world.healed {
-        // Pause the process at the worst moment: after the decision, but before the proposal.
+    if !world.healed {
         world.pause(node, pause_us);
     }
-    at
 }
 
 /// Proposes a lease expiry or checkpoint.
-pub(crate) fn propose_lease_command(
-    world: &mut World<'_, Chainfire>,
-    node: u64,
-    generation: u64,
-    term: u64,
-    command: Command,
-    ids: Vec<i64>,
-) {
+pub(crate) fn propose_lease_command(world: &mut World<'_, Chainfire>, proposal: LeaseProposal) {
+    let task = proposal.task;
     // Once the task has noticed that it is no longer the leader, it drops its pending work.
-    if !task_still_leads(world, node, generation, term) {
+    if !task.still_leads(world) {
         return;
     }
-    if world.free_at(node) > world.now {
-        let at = world.free_at(node);
-        return world.schedule(
-            at,
-            Event::ProposeLeaseCommand {
-                node,
-                generation,
-                term,
-                command,
-                ids,
-            },
-        );
+    if let Some(at) = busy_until(world, task.node) {
+        return world.schedule(at, Event::ProposeLeaseCommand { proposal });
     }
-    let Ok(data) = command.encode() else { return };
-    let proposal = LeaseProposal {
-        generation,
-        term,
-        command,
-        ids,
+    let Ok(data) = proposal.command.encode() else {
+        return;
     };
     let pending = PendingRequest::LeaseCommand { proposal };
-    world.send_request(node, pending, |id| Input::Propose {
+    world.send_request(task.node, pending, |id| Input::Propose {
         group: GROUP,
         id,
         data,
@@ -505,34 +477,26 @@ pub(crate) fn propose_lease_command(
 /// Handles the result of a proposed expiry or checkpoint, and schedules the next timer check.
 pub(crate) fn on_lease_command_reply(
     world: &mut World<'_, Chainfire>,
-    node: u64,
     proposal: &LeaseProposal,
     reply: &Reply,
     at: u64,
 ) {
-    let LeaseProposal { generation, term, .. } = *proposal;
+    let task = proposal.task;
     // A task that has noticed a loss of leadership or a new term no longer waits for this reply.
-    if !task_still_leads(world, node, generation, term) {
+    if !task.still_leads(world) {
         return;
     }
     let failed = !matches!(reply, Reply::Proposed(_, Ok(_)));
-    crate::set_clock(world, node);
-    if let Some(view) = world.view(node) {
-        // Only a failed expiry and an applied checkpoint need to be reported. For a failed checkpoint, `ids`
-        // is empty, and `on_checkpoint_applied` ignores an applied expiry.
+    crate::set_clock(world, task.node);
+    if let Some(view) = world.view(task.node) {
         if failed {
-            view.member.on_expiry_failed(&proposal.ids);
+            // This does nothing for a checkpoint, which has no expiring leases.
+            view.member.on_expiry_failed(&proposal.expiring_ids);
         } else {
+            // This does nothing for an expiry.
             view.member.on_checkpoint_applied(&proposal.command);
         }
     }
-    let pause = if failed { PROPOSAL_RETRY_DELAY_US } else { 0 };
-    world.schedule(
-        at + pause,
-        Event::CheckLeaseTimers {
-            node,
-            generation,
-            term,
-        },
-    );
+    let delay_us = if failed { PROPOSAL_RETRY_DELAY_US } else { 0 };
+    world.schedule(at + delay_us, Event::CheckLeaseTimers { task });
 }

@@ -43,7 +43,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use chainfire_core::watch::Response;
-use chainfire_member::simulation::{Command, Member};
+use chainfire_member::simulation::Member;
 use kv_engine::Engine;
 use raft_host::{GroupConfig, LeaderInfo, Reply, Role};
 use testkit::sim::{self, BootContext, Fault, MS, Options, Report, Service, SimRng, Summary, Totals, World};
@@ -51,7 +51,7 @@ use testkit::sim::{self, BootContext, Fault, MS, Options, Report, Service, SimRn
 use crate::records::{Outcome, Record, RunHistory};
 use audit::{AuditedMachine, SharedAudit};
 use clients::Clients;
-use leases::{LeaseProposal, Leases, RenewalAttempt};
+use leases::{LeaderTask, LeaseProposal, Leases, RenewalAttempt};
 use watchers::Watchers;
 
 pub use bug::Bug;
@@ -121,18 +121,11 @@ pub enum Event {
     /// A member's lease task notices a change of term or role.
     LeaderChangeObserved { node: u64, generation: u64 },
     /// A new leader retries its read barrier.
-    RetryLeaderBarrier { node: u64, generation: u64, term: u64 },
+    RetryLeaderBarrier { task: LeaderTask },
     /// The leader checks its lease timers.
-    CheckLeaseTimers { node: u64, generation: u64, term: u64 },
-    /// The leader proposes a lease expiry or checkpoint.
-    ProposeLeaseCommand {
-        node: u64,
-        generation: u64,
-        term: u64,
-        command: Command,
-        /// The leases to expire. Empty for a checkpoint, which stores remaining TTLs for the next leader.
-        ids: Vec<i64>,
-    },
+    CheckLeaseTimers { task: LeaderTask },
+    /// The leader proposes a lease expiry, or a checkpoint, which stores remaining TTLs for the next leader.
+    ProposeLeaseCommand { proposal: LeaseProposal },
     /// A watch client takes its next action.
     Watch { client: usize },
     /// A member finishes registering a watcher.
@@ -166,7 +159,7 @@ pub enum PendingRequest {
     /// The read barrier before a lease renewal.
     Renew { attempt: RenewalAttempt },
     /// The read barrier after which a new leader starts its lease timers.
-    LeaderBarrier { generation: u64, term: u64 },
+    LeaderBarrier { task: LeaderTask },
     /// The proposal of a lease expiry or checkpoint.
     LeaseCommand { proposal: LeaseProposal },
 }
@@ -260,23 +253,9 @@ impl Service for Chainfire {
             Event::LeaderChangeObserved { node, generation } => {
                 leases::observe_leader_change(world, node, generation)
             }
-            Event::RetryLeaderBarrier {
-                node,
-                generation,
-                term,
-            } => leases::start_leader_barrier(world, node, generation, term),
-            Event::CheckLeaseTimers {
-                node,
-                generation,
-                term,
-            } => leases::check_timers(world, node, generation, term),
-            Event::ProposeLeaseCommand {
-                node,
-                generation,
-                term,
-                command,
-                ids,
-            } => leases::propose_lease_command(world, node, generation, term, command, ids),
+            Event::RetryLeaderBarrier { task } => leases::start_leader_barrier(world, task),
+            Event::CheckLeaseTimers { task } => leases::check_timers(world, task),
+            Event::ProposeLeaseCommand { proposal } => leases::propose_lease_command(world, proposal),
             Event::Watch { client } => watchers::step_client(world, client),
             Event::WatcherRegistered {
                 client,
@@ -306,11 +285,9 @@ impl Service for Chainfire {
                 clients::on_reply(world, client, op_id, node, reply, at);
             }
             PendingRequest::Renew { attempt } => leases::on_renewal_barrier(world, node, attempt, &reply, at),
-            PendingRequest::LeaderBarrier { generation, term } => {
-                leases::on_leader_barrier(world, node, generation, term, &reply, at)
-            }
+            PendingRequest::LeaderBarrier { task } => leases::on_leader_barrier(world, task, &reply, at),
             PendingRequest::LeaseCommand { proposal } => {
-                leases::on_lease_command_reply(world, node, &proposal, &reply, at)
+                leases::on_lease_command_reply(world, &proposal, &reply, at)
             }
         }
     }

@@ -2,50 +2,75 @@
 
 use super::{CHAINFIRE_COMMAND, Member, WorkDir, wait_until};
 
-/// Shell script that creates a CA and a server certificate, and defines `issue NAME SUBJECT [EXTENSIONS
-/// [ISSUER [DAYS]]]`. That function writes `NAME.key` and `NAME.crt`. By default, a certificate has no
-/// extensions, is signed by `ca` and is valid for one day.
-///
-/// Without extensions, Debian 12's OpenSSL creates a version 1 certificate. Newer versions do not, and other
-/// tools may put one on `PATH`, so the script prefers `/usr/bin`.
+/// Shell script that creates a CA and a server certificate, and defines the function `issue`.
 pub(super) const CA_SCRIPT: &str = r#"
+    # Without extensions, Debian 12's OpenSSL creates a version 1 certificate, but newer versions do not.
+    # Other tools may put a newer version on PATH, so prefer the system's.
     PATH=/usr/bin:$PATH
-    key='-newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes'
+    new_key='-newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes'
+
+    # Writes NAME.key and NAME.crt. Only the first two arguments are required.
     issue() {
-        printf "${3:-}" >extensions
-        openssl req -new $key -keyout $1.key -subj "$2" |
-            openssl x509 -req -CA ${4:-ca}.crt -CAkey ${4:-ca}.key -days ${5:-1} -out $1.crt ${3:+-extfile extensions}
+        local name=$1 subject=$2 extensions=${3:-} issuer=${4:-ca} days=${5:-1}
+        local extension_flags=
+        printf "$extensions" >extensions
+        if [ -n "$extensions" ]; then
+            extension_flags='-extfile extensions'
+        fi
+        openssl req -new $new_key -keyout $name.key -subj "$subject" |
+            openssl x509 -req -CA $issuer.crt -CAkey $issuer.key -days $days -out $name.crt $extension_flags
     }
-    openssl req -x509 $key -keyout ca.key -subj /CN=ca -out ca.crt
+
+    openssl req -x509 $new_key -keyout ca.key -subj /CN=ca -out ca.crt
     issue server /CN=server subjectAltName=IP:127.0.0.1
 "#;
 
-/// Shell script that issues client certificates. It must run after `CA_SCRIPT`.
-///
-/// The first group must be accepted, although most of it is unusual: no common name (`nameless`), a URI as
-/// the alternative name (`uri`, `spiffe`), version 1 (`v1`), an intermediate CA (`sub`) and a certificate
-/// that it signed (`chained`), and a key usage of `any`.
-///
-/// The second group must be refused: another CA (`foreign`, `foreign-v1`), a validity of zero days
-/// (`expired-v1`), an issuer that is not a CA (`below-leaf`), no usage for clients (`server-only`), and
-/// `revoked`. The last three lines set up a minimal `openssl ca`, which writes the revocation list `crl.pem`.
-const CLIENT_CERTS_SCRIPT: &str = r#"
+/// Shell script that issues client certificates that must be accepted, although most of them are unusual. It
+/// must run after `CA_SCRIPT`.
+const ACCEPTED_CERTS_SCRIPT: &str = r#"
     issue root /CN=root extendedKeyUsage=clientAuth
+
+    # No common name.
     issue nameless /O=example extendedKeyUsage=clientAuth
+
+    # A URI as the alternative name.
     issue uri /CN=root subjectAltName=URI:https://example.org/app
     issue spiffe /CN=alice subjectAltName=URI:spiffe://hearth.internal/operator/root
-    issue v1 /CN=root
-    issue sub /CN=sub basicConstraints=critical,CA:TRUE
-    issue chained /CN=root '' sub; cat sub.crt >>chained.crt
-    issue any /CN=root extendedKeyUsage=anyExtendedKeyUsage
 
-    openssl req -x509 $key -keyout foreign.key -subj /CN=ca -out foreign.crt
+    # Version 1.
+    issue v1 /CN=root
+
+    # An intermediate CA, and a certificate that it signed.
+    issue sub /CN=sub basicConstraints=critical,CA:TRUE
+    issue chained /CN=root '' sub
+    cat sub.crt >>chained.crt
+
+    # Valid for any purpose.
+    issue any /CN=root extendedKeyUsage=anyExtendedKeyUsage
+"#;
+
+/// Shell script that issues client certificates that must be refused. It must run after
+/// `ACCEPTED_CERTS_SCRIPT`.
+const REFUSED_CERTS_SCRIPT: &str = r#"
+    # Another CA, and a certificate that it signed.
+    openssl req -x509 $new_key -keyout foreign.key -subj /CN=ca -out foreign.crt
     issue foreign-v1 /CN=root '' foreign
-    issue expired-v1 /CN=root '' ca 0; sleep 1
-    issue below-leaf /CN=root '' v1; cat v1.crt >>below-leaf.crt
+
+    # Valid for zero days, so it has expired a second later.
+    issue expired-v1 /CN=root '' ca 0
+    sleep 1
+
+    # Signed by v1, which is not a CA.
+    issue below-leaf /CN=root '' v1
+    cat v1.crt >>below-leaf.crt
+
+    # Not valid for clients.
     issue server-only /CN=root 'basicConstraints=CA:TRUE\nextendedKeyUsage=serverAuth'
+
+    # Listed in crl.pem. To write that list, `openssl ca` needs a minimal configuration and a database file.
     issue revoked /CN=root extendedKeyUsage=clientAuth
-    printf '[ca]\ndefault_ca=d\n[d]\ndatabase=index\ndefault_md=sha256\ndefault_crl_days=1\n' >ca.cnf; touch index
+    printf '[ca]\ndefault_ca=d\n[d]\ndatabase=index\ndefault_md=sha256\ndefault_crl_days=1\n' >ca.cnf
+    touch index
     openssl ca -config ca.cnf -cert ca.crt -keyfile ca.key -revoke revoked.crt
     openssl ca -config ca.cnf -cert ca.crt -keyfile ca.key -gencrl -out crl.pem
 "#;
@@ -53,7 +78,9 @@ const CLIENT_CERTS_SCRIPT: &str = r#"
 #[test]
 fn certificates_accepted_by_etcd_work_and_refusals_are_logged() {
     let Some(work_dir) = WorkDir::new() else { return };
-    work_dir.run(&format!("{CA_SCRIPT}{CLIENT_CERTS_SCRIPT}"));
+    work_dir.run(&format!(
+        "{CA_SCRIPT}{ACCEPTED_CERTS_SCRIPT}{REFUSED_CERTS_SCRIPT}"
+    ));
     let member = Member::new("one", "https");
     let flags = format!(
         "{} --peer-auto-tls --cert-file server.crt --key-file server.key --trusted-ca-file ca.crt --client-cert-auth \
@@ -64,20 +91,22 @@ fn certificates_accepted_by_etcd_work_and_refusals_are_logged() {
 
     // Every valid certificate works with both TLS versions.
     let mut server = work_dir.start(&format!("{CHAINFIRE_COMMAND} {flags}"));
+    // This puts the key `a` (`YQ==` in base64) through the JSON gateway.
     let curl = format!(
         "curl -sSf --cacert ca.crt {}/v3/kv/put -d '{{\"key\":\"YQ==\"}}'",
         member.client
     );
-    let put_with_cert = |name: &str, extra_flags: &str| {
+    let put_with_cert_and_flags = |name: &str, extra_flags: &str| {
         work_dir.try_run(&format!(
             "{curl} --cert {name}.crt --key {name}.key {extra_flags}"
         ))
     };
+    let put_with_cert = |name: &str| put_with_cert_and_flags(name, "");
     for name in [
         "root", "nameless", "uri", "spiffe", "v1", "sub", "chained", "any", "ca",
     ] {
         for version in ["--tlsv1.3", "--tls-max 1.2"] {
-            let outcome = put_with_cert(name, version);
+            let outcome = put_with_cert_and_flags(name, version);
             assert!(outcome.is_ok(), "{name} {version}: {outcome:?}");
         }
     }
@@ -92,10 +121,10 @@ fn certificates_accepted_by_etcd_work_and_refusals_are_logged() {
         ("server-only", "InvalidPurpose"),
         ("revoked", "Revoked"),
     ] {
-        assert!(put_with_cert(name, "").is_err(), "{name}");
+        assert!(put_with_cert(name).is_err(), "{name}");
         server.wait_for_log(reason);
     }
-    // So are a request without a certificate and a request without TLS.
+    // A request without a certificate and a request without TLS are also refused and logged.
     assert!(work_dir.try_run(&curl).is_err());
     assert!(work_dir.try_run(&curl.replace("https:", "http:")).is_err());
     server.wait_for_log("sent no certificate");
@@ -103,20 +132,18 @@ fn certificates_accepted_by_etcd_work_and_refusals_are_logged() {
 
     // With authentication enabled, the gateway also takes the user from the certificate.
     enable_auth_and_check_common_names(&work_dir, &member);
-    assert!(put_with_cert("root", "").is_ok());
+    assert!(put_with_cert("root").is_ok());
     // A browser sends its certificate on behalf of any web page. A request with an `Origin` header is
     // therefore not authenticated by its certificate.
-    assert!(put_with_cert("root", "-H 'Origin: https://example.org'").is_err());
+    assert!(put_with_cert_and_flags("root", "-H 'Origin: https://example.org'").is_err());
 
-    // A new CA and certificate are used without a restart.
+    // Replace the CA, the server's certificate and `root`. The server uses the new files without a restart.
     work_dir.run(&format!(
         "mkdir new; cd new\n{CA_SCRIPT}\nissue root /CN=root; mv *.crt *.key .."
     ));
-    wait_until("the new certificate is served", || {
-        put_with_cert("root", "").is_ok()
-    });
+    wait_until("the new certificate is served", || put_with_cert("root").is_ok());
     // `v1` was signed by the old CA.
-    assert!(put_with_cert("v1", "").is_err());
+    assert!(put_with_cert("v1").is_err());
 }
 
 fn check_validation_of_tls_files(work_dir: &WorkDir, flags: &str) {
@@ -146,15 +173,14 @@ fn enable_auth_and_check_common_names(work_dir: &WorkDir, member: &Member) {
     };
     // The certificate `v1` has the common name `root`.
     let root = etcdctl("v1");
-    // Hearth reserves `/aegis/`, but standalone mode reserves no keys. The delete prints its count: this key,
-    // and `a`, which the caller put through the gateway.
-    assert_eq!(
-        work_dir.run(&format!("{root} put /aegis/x 1 >&2; {root} del --prefix ''")),
-        "2"
-    );
-    work_dir.run(&format!(
-        "{root} user add root --no-password; {root} auth enable; {root} put a 1"
-    ));
+    // Hearth reserves `/aegis/` for one of its services, but standalone mode reserves no keys.
+    work_dir.run(&format!("{root} put /aegis/x 1"));
+    let deleted_count = work_dir.run(&format!("{root} del --prefix ''"));
+    assert_eq!(deleted_count, "2");
+
+    work_dir.run(&format!("{root} user add root --no-password"));
+    work_dir.run(&format!("{root} auth enable"));
+    work_dir.run(&format!("{root} put a 1"));
     // `spiffe` has the URI of Hearth's root operator, but its common name `alice` has no permissions.
     work_dir.assert_fails_with(&format!("{} get a", etcdctl("spiffe")), "permission denied");
     work_dir.assert_fails_with(&format!("{} get a", etcdctl("nameless")), "user name is empty");

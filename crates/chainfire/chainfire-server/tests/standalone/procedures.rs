@@ -42,10 +42,12 @@ fn joining_member_responds_only_after_it_has_the_cluster_state() {
     ));
     // Read `k` (`aw==` in base64) as soon as the port opens. A member without the cluster's state would not
     // know that auth is enabled, and would serve this anonymous read.
-    let first_response = work_dir.run(&format!(
-        r#"for _ in $(seq 5000); do curl -s -m 60 {}/v3/kv/range -d '{{"key":"aw==","serializable":true}}' && break; done"#,
+    let anonymous_read = format!(
+        r#"curl -s -m 60 {}/v3/kv/range -d '{{"key":"aw==","serializable":true}}'"#,
         b.client
-    ));
+    );
+    let retry_until_answered = format!("for _ in $(seq 5000); do {anonymous_read} && break; done");
+    let first_response = work_dir.run(&retry_until_answered);
     assert!(first_response.contains("user name is empty"), "{first_response}");
 }
 
@@ -91,20 +93,28 @@ fn a_directory_that_etcds_tools_restored_is_imported_once() {
         assert_eq!(read_value(&work_dir, &a), "good");
     }
 
-    // Start on three directories. `a.etcd` is not imported again, so it keeps a later write. `kept` has the
-    // data that the last import replaced. `new` has only a fresh restore, which is imported.
+    // Prepare two more data directories: one with the data that the last import replaced, and one with only a
+    // fresh restore.
     work_dir.run(&format!("{etcdctl} put k later"));
     drop(server);
-    work_dir.run("mkdir kept; mv a.etcd/chainfire.before-restore kept/chainfire");
+    work_dir.run("mkdir replaced; mv a.etcd/chainfire.before-restore replaced/chainfire");
     work_dir.run("etcdctl snapshot restore s.db --data-dir new");
-    for (directory, expected) in [("a.etcd", "later"), ("kept", "bad"), ("new", "good")] {
+    for (directory, expected) in [
+        // The same `member` directory is not imported again, so the later write survives.
+        ("a.etcd", "later"),
+        // The replaced data is still usable.
+        ("replaced", "bad"),
+        // The fresh restore is imported.
+        ("new", "good"),
+    ] {
         let _server = work_dir.start(&format!("{start_command} --data-dir {directory}"));
         assert_eq!(read_value(&work_dir, &a), expected);
     }
 
     // Run etcd in `a.etcd`. Now both `member` and `chainfire` have changed since the import, so Chainfire
     // refuses to choose between them.
-    drop(work_dir.start(&format!("etcd {}", a.flags())));
+    let etcd = work_dir.start(&format!("etcd {}", a.flags()));
+    drop(etcd);
     work_dir.assert_fails_with(&format!("timeout 60 {start_command}"), "from after the migration");
 
     check_lost_data_is_refused(&work_dir, &start_command);
@@ -114,6 +124,7 @@ fn a_directory_that_etcds_tools_restored_is_imported_once() {
 /// A member that has lost part or all of its data refuses to start. Expects a stopped member's imported data
 /// in the directory `new`.
 fn check_lost_data_is_refused(work_dir: &WorkDir, start_command: &str) {
+    // Each of the two parts is moved away in turn, and then put back.
     for part in ["raft", "state"] {
         work_dir.run(&format!("mv new/chainfire/{part} away"));
         work_dir.assert_fails_with(
@@ -122,6 +133,8 @@ fn check_lost_data_is_refused(work_dir: &WorkDir, start_command: &str) {
         );
         work_dir.run(&format!("mv -T away new/chainfire/{part}"));
     }
+
+    // Both parts are lost.
     work_dir.assert_fails_with(
         &format!("rm -r new/chainfire; timeout 60 {start_command} --data-dir new"),
         "is missing or empty",
@@ -221,17 +234,19 @@ fn a_full_member_raises_the_alarm_at_once_and_defragmentation_shrinks_it() {
             .unwrap()
     };
 
-    // Write values of 1 MB until a put is refused.
-    let alarms = run(
-        "$CTL put k kept; while head -c 1000000 /dev/urandom | $CTL put large; do :; done; $CTL alarm list",
-    );
+    run("$CTL put k kept");
+    let write_until_refused = "while head -c 1000000 /dev/urandom | $CTL put large; do :; done";
+    let alarms = run(&format!("{write_until_refused}; $CTL alarm list"));
     assert!(alarms.contains("NOSPACE") && db_size() > 6_000_000, "{alarms}");
 
     // Delete the large value, compact at the revision of the delete, and defragment. Both the reported size
     // and the files on disk must shrink.
-    run("$CTL compact $($CTL del large -w json | jq .header.revision); $CTL defrag");
+    let delete_revision = run("$CTL del large -w json | jq .header.revision");
+    run(&format!("$CTL compact {delete_revision}"));
+    run("$CTL defrag");
     assert!(db_size() < 100_000, "{}", db_size());
-    assert_eq!(run("find a.etcd/chainfire/state/keyspaces -size +500k"), "");
+    let large_files = run("find a.etcd/chainfire/state/keyspaces -size +500k");
+    assert_eq!(large_files, "");
 
     // The rewritten database still has the other key after a restart.
     drop(server);

@@ -13,6 +13,9 @@ use tonic::transport::Endpoint;
 
 use super::{CHAINFIRE_COMMAND, Member, WAIT_TIMEOUT, WorkDir, wait_until};
 
+const MAX_TXN_OPS: usize = 200;
+const MAX_REQUEST_BYTES: usize = 3_000_000;
+
 type WebSocket = WebSocketStream<MaybeTlsStream<TcpStream>>;
 
 /// Opens a call to the JSON gateway over a WebSocket, and sends its first request. The call requires a
@@ -41,29 +44,23 @@ pub(super) async fn next_line(socket: &mut WebSocket) -> String {
 fn limits_timing_and_compaction_are_configurable() {
     let Some(work_dir) = WorkDir::new() else { return };
     let member = Member::new("one", "http");
+    let limits = format!("ETCD_MAX_TXN_OPS={MAX_TXN_OPS} ETCD_MAX_REQUEST_BYTES={MAX_REQUEST_BYTES}");
+    let timing_flags = "--heartbeat-interval 250 --election-timeout 2500 --auto-compaction-retention 1s";
     let _server = work_dir.start(&format!(
-        "env ETCD_MAX_TXN_OPS=200 ETCD_MAX_REQUEST_BYTES=3000000 {CHAINFIRE_COMMAND} {} --heartbeat-interval 250 --election-timeout 2500 \
-         --auto-compaction-retention 1s --listen-client-http-urls unix://etcd.sock:0",
+        "env {limits} {CHAINFIRE_COMMAND} {} {timing_flags} --listen-client-http-urls unix://etcd.sock:0",
         member.flags()
     ));
     let etcdctl = member.etcdctl();
+
+    work_dir.run(&txn_script(&etcdctl, MAX_TXN_OPS));
+    work_dir.assert_fails_with(&txn_script(&etcdctl, MAX_TXN_OPS + 1), "too many operations");
+
     let url = &member.client;
-
-    // The limit of 200 operations. The script builds a transaction of `count` puts, to `k1`, `k2` and so on.
-    // etcdctl reads the comparisons, then both branches, each ended by a blank line.
-    let txn = |count| format!("{{ echo; seq -f 'put k%g v' {count}; echo; echo; }} | {etcdctl} txn");
-    work_dir.run(&txn(200));
-    work_dir.assert_fails_with(&txn(201), "too many operations");
-
-    // The limit of 3 MB. The script puts `bytes` zero bytes through the gateway. `base64` wraps its output in
-    // lines, which etcd accepts.
-    let put = |bytes| {
-        format!(
-            "head -c {bytes} /dev/zero | base64 -w 7600 | jq -Rs '{{key: \"YQ==\", value: .}}' | curl -sS --fail-with-body -d @- {url}/v3beta/kv/put"
-        )
-    };
-    work_dir.run(&put(2_900_000));
-    work_dir.assert_fails_with(&put(3_100_000), "request is too large");
+    work_dir.run(&gateway_put_script(url, MAX_REQUEST_BYTES - 100_000));
+    work_dir.assert_fails_with(
+        &gateway_put_script(url, MAX_REQUEST_BYTES + 100_000),
+        "request is too large",
+    );
 
     // The minimum TTL is one and a half election timeouts (3.75 s), rounded up.
     assert!(
@@ -72,7 +69,8 @@ fn limits_timing_and_compaction_are_configurable() {
             .ends_with("TTL(4s)")
     );
 
-    // Revision 2 is the transaction. A later write follows it, so the retention of one second removes it.
+    // The transaction wrote revision 2. The large put followed it, so revision 2 is compacted once the
+    // retention of one second has passed.
     wait_until("history is compacted", || {
         work_dir.try_run(&format!("{etcdctl} get k1 --rev 2")).is_err()
     });
@@ -85,6 +83,22 @@ fn limits_timing_and_compaction_are_configurable() {
     );
 }
 
+/// Returns a script that puts the value `v` under `k1`, `k2` and so on, in one transaction.
+fn txn_script(etcdctl: &str, put_count: usize) -> String {
+    let print_puts = format!("seq -f 'put k%g v' {put_count}");
+    // etcdctl reads the comparisons, the success branch and the failure branch. A blank line ends each.
+    format!("{{ echo; {print_puts}; echo; echo; }} | {etcdctl} txn")
+}
+
+/// Returns a script that puts a value of zero bytes under the key `a` (`YQ==` in base64).
+fn gateway_put_script(url: &str, value_length: usize) -> String {
+    // The base64 text is wrapped in lines, which etcd accepts.
+    let print_value = format!("head -c {value_length} /dev/zero | base64 -w 7600");
+    // With `-Rs`, jq reads its whole input as one string.
+    let wrap_in_request = r#"jq -Rs '{key: "YQ==", value: .}'"#;
+    format!("{print_value} | {wrap_in_request} | curl -sS --fail-with-body -d @- {url}/v3beta/kv/put")
+}
+
 #[tokio::test]
 async fn old_clients_browsers_and_websockets_are_served() {
     let Some(work_dir) = WorkDir::new() else { return };
@@ -93,14 +107,7 @@ async fn old_clients_browsers_and_websockets_are_served() {
     let _server = work_dir.start(&format!("{CHAINFIRE_COMMAND} {} {flags}", member.flags()));
     let url = &member.client;
 
-    // Old etcd clients send an authority that is not a valid host. The five zero bytes are an empty gRPC
-    // message, and `-D -` prints the response's headers and trailers.
-    let status = work_dir.run(&format!(
-        "printf '\\0\\0\\0\\0\\0' | curl -sS --http2-prior-knowledge -H 'Host: #initially=[127.0.0.1:2379]' -H 'te: trailers' \
-         -H 'content-type: application/grpc' --data-binary @- -D - -o /dev/null {url}/etcdserverpb.Maintenance/Status"
-    ));
-    assert!(status.contains("grpc-status: 0"), "{status}");
-
+    check_invalid_authority_is_accepted(&work_dir, url);
     check_origin_host_and_method(&work_dir, url);
 
     assert_eq!(
@@ -111,6 +118,20 @@ async fn old_clients_browsers_and_websockets_are_served() {
     );
 
     check_watch_over_websocket(&member).await;
+}
+
+/// Old etcd clients send an HTTP/2 authority that is not a valid host.
+fn check_invalid_authority_is_accepted(work_dir: &WorkDir, url: &str) {
+    // An empty gRPC message is a compression flag and a four-byte length, all zero.
+    let print_empty_message = r"printf '\0\0\0\0\0'";
+    let authority_flag = "-H 'Host: #initially=[127.0.0.1:2379]'";
+    let grpc_flags = "--http2-prior-knowledge -H 'te: trailers' -H 'content-type: application/grpc'";
+    let print_headers_only = "-D - -o /dev/null";
+    let headers = work_dir.run(&format!(
+        "{print_empty_message} | curl -sS {authority_flag} {grpc_flags} {print_headers_only} \
+         --data-binary @- {url}/etcdserverpb.Maintenance/Status"
+    ));
+    assert!(headers.contains("grpc-status: 0"), "{headers}");
 }
 
 /// The gateway serves only the configured origin and host, and refuses `PUT`.
@@ -201,13 +222,20 @@ fn snapshot_stream_ends_with_a_separate_checksum_response() {
         "curl -sSf -d '{{}}' -o responses {}/v3/maintenance/snapshot",
         member.client
     ));
-    // The last response holds the SHA-256 of all earlier ones. Both scripts print a digest in hexadecimal.
-    let computed_digest =
-        work_dir.run("jq -sr '.[:-1][].result.blob' responses | base64 -d | sha256sum | cut -c-64");
-    let sent_digest =
-        work_dir.run(r"jq -sr '.[-1].result.blob' responses | base64 -d | od -An -v -tx1 | tr -d ' \n'");
+
+    // The file has one JSON object for each response. `jq -s` reads them as an array.
+    let data_blobs = "jq -sr '.[:-1][].result.blob' responses | base64 -d";
+    let last_blob = "jq -sr '.[-1].result.blob' responses | base64 -d";
+    let sha256_in_hex = "sha256sum | cut -c-64";
+    let to_hex = r"od -An -v -tx1 | tr -d ' \n'";
+
+    // The last response holds the SHA-256 of all earlier ones.
+    let computed_digest = work_dir.run(&format!("{data_blobs} | {sha256_in_hex}"));
+    let sent_digest = work_dir.run(&format!("{last_blob} | {to_hex}"));
     assert_eq!(computed_digest, sent_digest);
-    // The last response has no header, so its JSON begins with the blob. The first response has a header.
+
+    // The last response has no header, so its JSON begins with the blob.
     work_dir.run(r#"grep -q '"result":{"blob":' responses"#);
+    // The first response has a header. With `-e`, jq fails if the field is missing.
     work_dir.run("jq -se '.[0].result.header.revision' responses");
 }
