@@ -90,7 +90,7 @@ fn txn_script(etcdctl: &str, put_count: usize) -> String {
     format!("{{ echo; {print_puts}; echo; echo; }} | {etcdctl} txn")
 }
 
-/// Returns a script that puts a value of zero bytes under the key `a` (`YQ==` in base64).
+/// Returns a script that puts `value_length` NUL bytes under the key `a` (`YQ==` in base64).
 fn gateway_put_script(url: &str, value_length: usize) -> String {
     // The base64 text is wrapped in lines, which etcd accepts.
     let print_value = format!("head -c {value_length} /dev/zero | base64 -w 7600");
