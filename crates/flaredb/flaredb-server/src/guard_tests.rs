@@ -28,8 +28,10 @@ use crate::txn_record::{Collect, Commit, Rollback, TxnAction, TxnCommand};
 const VERSION: u64 = 5;
 const NOW_S: u64 = 100;
 const NO_EXPIRY: u64 = 0;
-/// Start timestamp of the transaction in [`writes`].
+/// Start timestamp of the transaction in [`all_writes_to`].
 const START_TS: u64 = 10;
+/// Size of the frame that ends a snapshot. It consists of only a frame header.
+const END_FRAME_BYTES: usize = 9;
 
 fn region(id: u64, start: &'static str, end: &'static str) -> Region {
     Region {
@@ -142,7 +144,7 @@ fn txn(action: TxnAction) -> CommandAction {
 }
 
 /// Returns one command of each kind that writes to `key`. Range commands cover `c..key`.
-fn writes(key: &'static str) -> Vec<CommandAction> {
+fn all_writes_to(key: &'static str) -> Vec<CommandAction> {
     let keys = || vec![Bytes::from(key)];
     let range = || KeyRange {
         start: "c".into(),
@@ -199,19 +201,19 @@ fn writes(key: &'static str) -> Vec<CommandAction> {
 
 #[test]
 fn write_is_stale_unless_version_and_range_match_and_no_merge_is_pending() {
-    let plain = region(1, "b", "m");
+    let serving = region(1, "b", "m");
     let frozen = Region {
         merging: Some(PendingMerge::default()),
-        ..plain.clone()
+        ..serving.clone()
     };
     for (region, version, key, is_stale) in [
-        (&plain, VERSION, "d", false),
-        (&plain, VERSION - 1, "d", true), // an older version
-        (&plain, VERSION + 1, "d", true), // a newer version
-        (&plain, VERSION, "x", true),     // a key outside the region
-        (&frozen, VERSION, "d", true),    // a pending merge
+        (&serving, VERSION, "d", false),
+        (&serving, VERSION - 1, "d", true), // an older version
+        (&serving, VERSION + 1, "d", true), // a newer version
+        (&serving, VERSION, "x", true),     // a key outside the region
+        (&frozen, VERSION, "d", true),      // a pending merge
     ] {
-        for action in writes(key) {
+        for action in all_writes_to(key) {
             let outcome = Replica::new(std::slice::from_ref(region))
                 .apply_at_version(version, Some(action.clone()))
                 .unwrap();
@@ -244,9 +246,10 @@ fn transaction_at_or_before_safe_point_is_rejected() {
                 })
             )
         };
-        for action in writes("d").into_iter().filter(starts_transaction) {
+        for action in all_writes_to("d").into_iter().filter(starts_transaction) {
             let mut replica = Replica::new(&[region(1, "b", "m")]);
-            // Collect twice. The second, earlier safe point must not lower the region's `collected` again.
+            // Collect garbage twice. The region records the safe point in `collected`, and the second, much
+            // earlier safe point must not lower it again.
             for collect_ts in [safe_point, 1] {
                 replica.apply(txn(TxnAction::Collect(Collect {
                     safe_point: collect_ts,
@@ -314,9 +317,9 @@ fn restore_rejects_incomplete_foreign_and_overlapping_snapshots() {
         sender.apply(put("d", NO_EXPIRY));
         sender.snapshot().to_vec()
     };
-    // The source of the valid snapshot has the key `d`.
+    // The sender of every snapshot has the key `d`.
     let complete = snapshot_of(region(1, "b", "m"));
-    let end_frame = &complete[complete.len() - 9..];
+    let end_frame = &complete[complete.len() - END_FRAME_BYTES..];
     let mut invalid_snapshots = vec![
         // Of another region.
         snapshot_of(region(3, "b", "c")),
@@ -361,8 +364,8 @@ fn a_region_absorbs_only_a_neighbor_that_is_frozen_on_this_store() {
         ..source.clone()
     };
     // The command always says that the source is frozen. Only the local replica of the source differs.
-    for (local, is_absorbed) in [(&frozen, true), (&source, false)] {
-        let mut replica = Replica::new(&[target.clone(), local.clone()]);
+    for (local_source, is_absorbed) in [(&frozen, true), (&source, false)] {
+        let mut replica = Replica::new(&[target.clone(), local_source.clone()]);
         let outcome = replica.apply_at_version(VERSION, Some(CommandAction::Absorb(frozen.clone())));
         assert_eq!(outcome.is_ok(), is_absorbed, "{outcome:?}");
         replica.machine.persist().unwrap();
@@ -373,9 +376,11 @@ fn a_region_absorbs_only_a_neighbor_that_is_frozen_on_this_store() {
 
 #[test]
 fn store_does_not_join_a_region_from_an_outdated_description() {
-    // Store 7 has removed its replica of region 1 at `conf_ver` 1, and still has region 2.
+    const STORE: u64 = 7;
+
+    // The store has removed its replica of region 1 at `conf_ver` 1, and still has region 2.
     let member = flaredb_core::region::Replica {
-        store: 7,
+        store: STORE,
         learner: false,
     };
     let removed = Region {
@@ -393,37 +398,28 @@ fn store_does_not_join_a_region_from_an_outdated_description() {
         },
         ..removed.clone()
     };
-    for (region, may_join) in [
-        (added_again.clone(), true),
-        // The description is from before the removal.
-        (removed, false),
-        // It overlaps the local region 2.
-        (
-            Region {
-                end: "n".into(),
-                ..added_again.clone()
-            },
-            false,
-        ),
-        // It does not list this store.
-        (
-            Region {
-                replicas: Vec::new(),
-                ..added_again
-            },
-            false,
-        ),
-    ] {
-        assert_eq!(
-            crate::groups::may_join(&replica.tables, &registry, 7, &region).unwrap(),
-            may_join,
-            "{region:?}"
-        );
+    let may_join = |description: &Region| {
+        crate::groups::may_join(&replica.tables, &registry, STORE, description).unwrap()
+    };
+    assert!(may_join(&added_again), "{added_again:?}");
+
+    let from_before_removal = removed;
+    let overlapping_region_2 = Region {
+        end: "n".into(),
+        ..added_again.clone()
+    };
+    let without_this_store = Region {
+        replicas: Vec::new(),
+        ..added_again
+    };
+    for description in [from_before_removal, overlapping_region_2, without_this_store] {
+        assert!(!may_join(&description), "{description:?}");
     }
 }
 
 #[test]
 fn one_key_outside_the_region_rejects_the_whole_batch() {
+    // The region covers `b..m`, so it contains `d` and `e`, but not `x`.
     for (second_key, is_stale) in [("e", false), ("x", true)] {
         let keys = [Bytes::from("d"), Bytes::from(second_key)];
         let puts = keys.clone().map(|key| Put {
@@ -459,8 +455,8 @@ fn one_key_outside_the_region_rejects_the_whole_batch() {
     }
 }
 
-/// Returns two conditional deletions of the key `d`: one applies if the key has expired, the other if it is
-/// absent.
+/// Returns two conditional deletions of the key `d`. Both delete it only if its value has expired: the
+/// compare-and-swap expects no value, and an expired value counts as none.
 fn conditional_removals() -> [CommandAction; 2] {
     [
         CommandAction::Expire(Expire {
@@ -479,8 +475,8 @@ fn conditional_removal_sees_a_renewal_in_the_same_apply_batch() {
     for removal in conditional_removals() {
         for (expires_at_s, is_kept) in [(NOW_S + 1, true), (NOW_S, false)] {
             let mut replica = Replica::new(&[region(1, "b", "m")]);
-            // `d` has expired. One batch then rewrites it, with or without a later expiry, and tries the
-            // removal.
+            // `d` has expired. One batch then rewrites it and tries the removal. The key must survive only if
+            // the rewrite has moved its expiry into the future.
             replica.apply(put("d", NOW_S));
             let commands = [put("d", expires_at_s), removal.clone()].map(|action| {
                 let command = Command {
@@ -490,12 +486,15 @@ fn conditional_removal_sees_a_renewal_in_the_same_apply_batch() {
                 };
                 command.encode_to_vec()
             });
-            let first = replica.machine.applied_index() + 1;
-            let entries = commands.iter().zip(first..).map(|(command, index)| Committed {
-                index,
-                term: 1,
-                payload: Payload::Command(command),
-            });
+            let first_index = replica.machine.applied_index() + 1;
+            let entries = commands
+                .iter()
+                .zip(first_index..)
+                .map(|(command, index)| Committed {
+                    index,
+                    term: 1,
+                    payload: Payload::Command(command),
+                });
             replica.machine.apply(&Vec::from_iter(entries)).unwrap();
             assert_eq!(replica.has_key("d"), is_kept, "{removal:?}");
         }
@@ -573,13 +572,19 @@ fn removing_an_absorbed_replica_leaves_its_keys_to_the_target() {
 fn tenant_accesses_only_regions_entirely_within_its_keyspace() {
     let tenant = Access::Some([DEFAULT].into());
     // A raw key starts with `r` and a three-byte keyspace ID, which is 0 for `DEFAULT`.
+    let keyspace_0 = "r\0\0\0";
+    let keyspace_1 = "r\0\0\x01";
+    let within_keyspace_1 = "r\0\0\x01a";
+    let keyspace_2 = "r\0\0\x02";
+    let unbounded = "";
     for (start, end, mode, is_permitted) in [
-        ("r\0\0\0", "r\0\0\x01", Mode::Raw, true),
-        ("r\0\0\0", "r\0\0\x01", Mode::Txn, false),
+        (keyspace_0, keyspace_1, Mode::Raw, true),
+        // The region holds raw keys, but the request is transactional.
+        (keyspace_0, keyspace_1, Mode::Txn, false),
         // These regions are in the next keyspace, or reach into it.
-        ("r\0\0\x01", "r\0\0\x02", Mode::Raw, false),
-        ("r\0\0\0", "r\0\0\x01a", Mode::Raw, false),
-        ("r\0\0\0", "", Mode::Raw, false),
+        (keyspace_1, keyspace_2, Mode::Raw, false),
+        (keyspace_0, within_keyspace_1, Mode::Raw, false),
+        (keyspace_0, unbounded, Mode::Raw, false),
     ] {
         let region = region(1, start, end);
         let permitted = crate::store::authorize(&region, &tenant, mode);

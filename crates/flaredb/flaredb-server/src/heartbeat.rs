@@ -22,6 +22,7 @@ use raft_host::{ConfChange, Peer};
 use tokio::time::{sleep, timeout};
 
 use crate::handover;
+use crate::machine::RegionEntry;
 use crate::merge::PeerClients;
 use crate::outbox::Addresses;
 use crate::record::{self, Split};
@@ -58,6 +59,37 @@ struct ReportFingerprint {
     bytes: u64,
     measured: bool,
     load: u64,
+}
+
+impl ReportFingerprint {
+    fn of(entry: &RegionEntry, term: u64) -> ReportFingerprint {
+        ReportFingerprint {
+            epoch: entry.region.epoch,
+            term,
+            keys: entry.keys,
+            bytes: entry.estimated_bytes(),
+            measured: entry.is_measured(),
+            load: entry.load.rate(),
+        }
+    }
+
+    /// Builds the report of the region that has this fingerprint.
+    fn report_for(&self, region: &Region) -> RegionReport {
+        let description = Region {
+            // The garbage collection timestamp changes often, and the placement driver does not need it.
+            collected: 0,
+            ..region.clone()
+        };
+        RegionReport {
+            region: Bytes::from(description.encode_to_vec()),
+            term: self.term,
+            keys: self.keys,
+            bytes: self.bytes,
+            silent: Vec::new(),
+            measured: self.measured,
+            load: self.load,
+        }
+    }
 }
 
 /// The reports already sent to the placement driver, so that unchanged regions can be skipped.
@@ -99,10 +131,11 @@ impl HeartbeatTask {
         }
         let final_heartbeat = HeartbeatRequest {
             stopping: true,
-            ..self.request(Vec::new())
+            ..self.build_request(Vec::new())
         };
         // If this heartbeat is lost, the placement driver notices the missing heartbeats a little later.
         let _ = timeout(FINAL_HEARTBEAT_TIMEOUT, self.pd.heartbeat(&final_heartbeat)).await;
+        // Move the leadership of this store's regions to other stores before it stops.
         handover::run(&self.store).await;
         Ok(())
     }
@@ -111,11 +144,7 @@ impl HeartbeatTask {
         let mut state = HeartbeatState::default();
         let mut fast_heartbeats_left: u32 = 0;
         loop {
-            let sleeping = i64::try_from(self.store.raft.sleeping_groups());
-            self.store
-                .metrics
-                .sleeping_regions
-                .set(sleeping.unwrap_or(i64::MAX));
+            self.update_sleeping_regions_metric();
             let interval = if self.store.tables.is_bootstrapped()? {
                 self.send_heartbeat_or_reset(&mut state).await;
                 if fast_heartbeats_left > 0 {
@@ -142,6 +171,11 @@ impl HeartbeatTask {
                 }
             }
         }
+    }
+
+    fn update_sleeping_regions_metric(&self) {
+        let count = i64::try_from(self.store.raft.sleeping_groups()).unwrap_or(i64::MAX);
+        self.store.metrics.sleeping_regions.set(count);
     }
 
     /// Requests the initial regions from the placement driver, and creates them once it has assigned them.
@@ -197,7 +231,7 @@ impl HeartbeatTask {
             state.is_registered = true;
         }
         let reports = self.build_reports_and_share_rates(&mut state.sent);
-        let request = self.request(reports);
+        let request = self.build_request(reports);
         let reply = self.pd.heartbeat(&request).await?;
 
         let has_new_rules = reply.rules.is_some();
@@ -243,17 +277,18 @@ impl HeartbeatTask {
     /// `REPEATED_REPORTS` in rotation. Also updates this store's share of each keyspace's rate limits.
     fn build_reports_and_share_rates(&self, sent: &mut SentReports) -> Vec<RegionReport> {
         let now = Instant::now();
-        // Pairs of region ID and Raft term, sorted by ID. Start after the last repeated region and wrap
-        // around.
+        // The led regions are pairs of ID and Raft term, sorted by ID. Visit them in rotation, starting with
+        // those whose reports are next to be repeated.
         let led = self.store.raft.led_groups();
         let resume_index = led.partition_point(|(id, _)| *id <= sent.last_repeated);
-        let (before, after) = led.split_at(resume_index);
+        let (already_repeated, not_yet_repeated) = led.split_at(resume_index);
+        let rotation = not_yet_repeated.iter().chain(already_repeated);
 
         let mut led_per_keyspace: BTreeMap<KeyspaceId, usize> = BTreeMap::new();
         let has_rate_limits = self.store.rules.has_rate_limits();
         let mut reports = Vec::new();
         let mut regions = self.store.registry.lock();
-        for (position, (id, term)) in after.iter().chain(before).enumerate() {
+        for (position, (id, term)) in rotation.enumerate() {
             let Some(entry) = regions.get_mut(id) else {
                 continue;
             };
@@ -262,39 +297,17 @@ impl HeartbeatTask {
                 *led_per_keyspace.entry(keyspace).or_default() += 1;
             }
 
-            let keys = entry.keys;
-            let bytes = entry.estimated_bytes();
-            let measured = entry.is_measured();
-            let load = entry.load.rate();
-            let fingerprint = ReportFingerprint {
-                epoch: entry.region.epoch,
-                term: *term,
-                keys,
-                bytes,
-                measured,
-                load,
-            };
+            let fingerprint = ReportFingerprint::of(entry, *term);
             let is_due_for_repeat = position < REPEATED_REPORTS;
             if is_due_for_repeat {
                 sent.last_repeated = *id;
-            } else if reports.len() >= MAX_REPORTS || sent.regions.get(id) == Some(&fingerprint) {
-                continue;
             }
-            sent.regions.insert(*id, fingerprint);
-            let region = Region {
-                // The GC timestamp changes often, and the placement driver does not need to store it.
-                collected: 0,
-                ..entry.region.clone()
-            };
-            reports.push(RegionReport {
-                region: Bytes::from(region.encode_to_vec()),
-                term: *term,
-                keys,
-                bytes,
-                silent: Vec::new(),
-                measured,
-                load,
-            });
+            let has_changed = sent.regions.get(id) != Some(&fingerprint);
+            let has_room = reports.len() < MAX_REPORTS;
+            if is_due_for_repeat || (has_changed && has_room) {
+                reports.push(fingerprint.report_for(&entry.region));
+                sent.regions.insert(*id, fingerprint);
+            }
         }
         drop(regions);
 
@@ -307,7 +320,7 @@ impl HeartbeatTask {
         reports
     }
 
-    fn request(&self, regions: Vec<RegionReport>) -> HeartbeatRequest {
+    fn build_request(&self, regions: Vec<RegionReport>) -> HeartbeatRequest {
         let replicas = u32::try_from(self.store.registry.lock().len()).unwrap_or(u32::MAX);
         let available = nix::sys::statvfs::statvfs(&self.data_dir)
             .map_or(0, |stat| stat.blocks_available() * stat.fragment_size());
@@ -403,6 +416,7 @@ impl HeartbeatTask {
             Some(Act::SplitAt(ref at)) => {
                 let split = Split {
                     split_key: at.clone(),
+                    // The placement driver has allocated this ID for the upper half.
                     new_region_id: operator.id,
                 };
                 self.propose(&region, record::CommandAction::Split(split)).await

@@ -15,6 +15,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
+use flaredb_core::merge::PendingMerge;
 use flaredb_core::raw::{RawValue, cas_succeeds};
 use flaredb_core::region::{Region, Replica};
 use flaredb_core::txn;
@@ -25,7 +26,7 @@ use tokio::sync::Notify;
 
 use crate::load::Load;
 use crate::mvcc::{self, Mvcc};
-use crate::record::{Command, CommandAction, Expire, Outcome, RawCas, RawWrite, Split};
+use crate::record::{Command, CommandAction, Expire, KeyRange, Outcome, RawCas, RawWrite, Split};
 use crate::snapshot::{RegionSnapshotSink, RegionSnapshotSource};
 use crate::tables::{StorageError, Tables, as_slices};
 use crate::txn_apply::evaluate;
@@ -33,7 +34,7 @@ use crate::txn_record::{Collect, TxnAction, TxnCommand, TxnOutcome};
 
 /// The value of a write counter when the size of the change is unknown. It exceeds every threshold, so the
 /// region is soon measured (scanned for its size) again.
-const UNMEASURED: u64 = u64::MAX / 2;
+const UNKNOWN_AMOUNT: u64 = u64::MAX / 2;
 
 /// The applied state of this store's regions, shared by the state machines, request handlers and background
 /// tasks.
@@ -62,7 +63,7 @@ pub(crate) struct RegionEntry {
     /// Keys deleted since the last measurement.
     pub(crate) deleted_keys: u64,
     /// Whether a measurement has completed. False before the first one, and while another is running.
-    pub(crate) measured: bool,
+    pub(crate) has_measurement: bool,
     /// The size at the last measurement. See [`RegionEntry::estimated_bytes`] for the current size.
     pub(crate) bytes: u64,
     pub(crate) keys: u64,
@@ -75,7 +76,7 @@ impl RegionEntry {
     /// Returns whether `bytes` and `keys` are valid: a measurement has completed, and no change of unknown
     /// size has happened since.
     pub(crate) fn is_measured(&self) -> bool {
-        self.measured && self.written_bytes < UNMEASURED
+        self.has_measurement && self.written_bytes < UNKNOWN_AMOUNT
     }
 
     /// Returns the last measured size plus the bytes written since.
@@ -131,10 +132,10 @@ impl RegionRegistry {
                 // The size of a new region is unknown, so have it measured soon.
                 let entry = RegionEntry {
                     region: region.clone(),
-                    written_bytes: UNMEASURED,
-                    written_keys: UNMEASURED,
+                    written_bytes: UNKNOWN_AMOUNT,
+                    written_keys: UNKNOWN_AMOUNT,
                     deleted_keys: 0,
-                    measured: false,
+                    has_measurement: false,
                     bytes: 0,
                     keys: 0,
                     writes: 0,
@@ -195,7 +196,7 @@ impl RegionRegistry {
     /// Marks the region for a new measurement, for example after a split, a snapshot or a large deletion.
     pub(crate) fn invalidate_size(&self, id: u64) {
         let deleted_keys = 0;
-        self.record_writes(id, UNMEASURED, UNMEASURED, deleted_keys);
+        self.record_writes(id, UNKNOWN_AMOUNT, UNKNOWN_AMOUNT, deleted_keys);
     }
 }
 
@@ -206,7 +207,7 @@ pub(crate) struct RegionMachine {
     registry: Arc<RegionRegistry>,
     /// `None` until a new replica has received its first snapshot.
     region: Option<Region>,
-    applied: u64,
+    applied_index: u64,
     /// Set once the region has been merged into another, which then owns its data.
     is_absorbed: Arc<AtomicBool>,
     #[cfg(feature = "planted-bugs")]
@@ -234,6 +235,15 @@ enum RegionEvent {
     Absorbed(u64),
 }
 
+/// One step of a merge, as it affects the region that applies it.
+enum MergeStep<'a> {
+    Freeze(PendingMerge),
+    /// Takes over the range of this frozen source.
+    Absorb(&'a Region),
+    /// Leaves the region unfrozen at the next version. That both fences a target and thaws a source.
+    FenceOrThaw,
+}
+
 impl RegionMachine {
     pub(crate) fn open(
         id: u64,
@@ -241,7 +251,7 @@ impl RegionMachine {
         registry: Arc<RegionRegistry>,
     ) -> Result<RegionMachine, StorageError> {
         let region = tables.region_in(&tables.engine.snapshot()?, id)?;
-        let applied = tables.applied_index(id)?;
+        let applied_index = tables.applied_index(id)?;
         if let Some(region) = &region {
             registry.set(region);
         }
@@ -252,7 +262,7 @@ impl RegionMachine {
             registry,
             is_absorbed,
             region,
-            applied,
+            applied_index,
             #[cfg(feature = "planted-bugs")]
             planted: None,
         })
@@ -313,7 +323,7 @@ impl RegionMachine {
         }
         self.tables.put_applied(&mut changes.batch, self.id, index);
         self.tables.engine.write(changes.batch)?;
-        self.applied = index;
+        self.applied_index = index;
         if changes.written_keys > 0 || changes.deleted_keys > 0 {
             self.registry.record_writes(
                 self.id,
@@ -358,14 +368,17 @@ impl RegionMachine {
                 self.flush(pending, previous_index)?;
                 self.apply_split(&split, pending)
             }
-            Some(
-                action @ (CommandAction::Freeze(_)
-                | CommandAction::Absorb(_)
-                | CommandAction::Fence(_)
-                | CommandAction::Thaw(_)),
-            ) => {
+            Some(CommandAction::Freeze(merging)) => {
                 self.flush(pending, previous_index)?;
-                self.apply_merge_step(&action, pending)?
+                self.apply_merge_step(&MergeStep::Freeze(merging), pending)?
+            }
+            Some(CommandAction::Absorb(source)) => {
+                self.flush(pending, previous_index)?;
+                self.apply_merge_step(&MergeStep::Absorb(&source), pending)?
+            }
+            Some(CommandAction::Fence(_) | CommandAction::Thaw(_)) => {
+                self.flush(pending, previous_index)?;
+                self.apply_merge_step(&MergeStep::FenceOrThaw, pending)?
             }
             Some(CommandAction::Expire(expire)) => {
                 self.flush(pending, previous_index)?;
@@ -388,13 +401,16 @@ impl RegionMachine {
         self.region.as_ref().is_some_and(|region| region.contains(key))
     }
 
+    fn covers_range(&self, range: &KeyRange) -> bool {
+        self.region
+            .as_ref()
+            .is_some_and(|region| region.covers(&range.start, &range.end))
+    }
+
     fn apply_raw_write(&self, write: RawWrite, pending: &mut PendingChanges) -> Outcome {
         let is_in_region = write.deletes.iter().all(|key| self.contains_key(key))
             && write.puts.iter().all(|put| self.contains_key(&put.key))
-            && write.ranges.iter().all(|range| {
-                let region = self.region.as_ref();
-                region.is_some_and(|region| region.covers(&range.start, &range.end))
-            });
+            && write.ranges.iter().all(|range| self.covers_range(range));
         if !is_in_region {
             return Outcome::stale();
         }
@@ -403,8 +419,7 @@ impl RegionMachine {
             let range = Tables::table_bounds(&range.start, &range.end, has_encoded_keys);
             pending.batch.delete_range(&self.tables.raw, as_slices(&range));
             pending.written_keys += 1;
-            // The number of deleted keys is unknown.
-            pending.deleted_keys = UNMEASURED;
+            pending.deleted_keys = UNKNOWN_AMOUNT;
         }
         for key in write.deletes {
             pending.batch.delete(&self.tables.raw, key);
@@ -490,31 +505,40 @@ impl RegionMachine {
         let action = command.action.ok_or(StorageError::Corrupt(
             "entry of the log (a later release wrote it)",
         ))?;
-        if let TxnAction::Collect(request) = &action {
-            return self.apply_gc(request, pending);
+        match &action {
+            TxnAction::Collect(request) => self.apply_gc(request, pending),
+            TxnAction::Destroy(range) => Ok(self.apply_destroy(range, pending)),
+            step => self.apply_txn_step(step, pending),
         }
+    }
+
+    /// Deletes all transactional data in a range.
+    fn apply_destroy(&self, range: &KeyRange, pending: &mut PendingChanges) -> Outcome {
+        if !self.covers_range(range) {
+            return Outcome::stale();
+        }
+        mvcc::destroy(&self.tables, &mut pending.batch, &range.start, &range.end);
+        pending.written_keys += 1;
+        pending.deleted_keys = UNKNOWN_AMOUNT;
+        Outcome {
+            txn: Some(TxnOutcome::default()),
+            ..Outcome::default()
+        }
+    }
+
+    /// Applies a step of the transaction protocol, such as a prewrite or a commit.
+    fn apply_txn_step(
+        &self,
+        action: &TxnAction,
+        pending: &mut PendingChanges,
+    ) -> Result<Outcome, StorageError> {
         let Some(region) = &self.region else {
             return Ok(Outcome::stale());
         };
-        if let TxnAction::Destroy(range) = &action {
-            if !region.covers(&range.start, &range.end) {
-                return Ok(Outcome::stale());
-            }
-            mvcc::destroy(&self.tables, &mut pending.batch, &range.start, &range.end);
-            pending.written_keys += 1;
-            // The number of deleted keys is unknown.
-            pending.deleted_keys = UNMEASURED;
-            return Ok(Outcome {
-                txn: Some(TxnOutcome::default()),
-                ..Outcome::default()
-            });
-        }
-
-        // The remaining actions follow the transaction rules. `evaluate` returns `None` for a key outside the
-        // region.
         let snapshot = self.tables.engine.snapshot()?;
-        let evaluation = evaluate(&Mvcc::new(&self.tables, &snapshot), region, &action)?;
+        let evaluation = evaluate(&Mvcc::new(&self.tables, &snapshot), region, action)?;
         let Some((changes, outcome)) = evaluation else {
+            // One of the keys is outside the region.
             return Ok(Outcome::stale());
         };
         let (bytes, keys) = mvcc::stage(&self.tables, &mut pending.batch, changes);
@@ -583,24 +607,23 @@ impl RegionMachine {
     /// in the same batch as the entry's applied index.
     fn apply_merge_step(
         &mut self,
-        action: &CommandAction,
+        step: &MergeStep<'_>,
         pending: &mut PendingChanges,
     ) -> Result<Outcome, StorageError> {
         let Some(region) = &self.region else {
             return Ok(Outcome::stale());
         };
-        let transition = match action {
-            CommandAction::Freeze(merging) => region.freeze(*merging),
-            CommandAction::Absorb(source) => region.absorb(source),
-            // Only `Thaw` and `Fence` remain. Both result in an unfrozen region with the next version.
-            _ => Ok(region.thaw()),
+        let transition = match step {
+            MergeStep::Freeze(merging) => region.freeze(*merging),
+            MergeStep::Absorb(source) => region.absorb(source),
+            MergeStep::FenceOrThaw => Ok(region.thaw()),
         };
         let next = match transition {
             Ok(next) => self.bug_forgets_merge(next),
             Err(error) => return Ok(Outcome::refused(error)),
         };
         pending.region_event = Some(RegionEvent::Changed);
-        if let CommandAction::Absorb(source) = action {
+        if let MergeStep::Absorb(source) = step {
             // A merge moves no data, so the source's local replica must have applied its whole log up to the
             // freeze.
             let local_source = self
@@ -629,10 +652,29 @@ impl RegionMachine {
         self.tables.put_region(&mut pending.batch, region);
     }
 
+    /// Writes the changes up to the entry `index`, which has caused `event`, and then publishes the event.
+    fn flush_and_publish(
+        &mut self,
+        pending: &mut PendingChanges,
+        index: u64,
+        event: &RegionEvent,
+    ) -> Result<(), StorageError> {
+        self.flush(pending, index)?;
+        if matches!(event, RegionEvent::SplitOff(_)) {
+            // Sync before the new region starts, because its log assumes that the split left its keys here.
+            // Otherwise a power cut could lose the split. The parent might then catch up by a snapshot that
+            // lacks those keys, and the new log would be applied to missing data.
+            self.tables.engine.persist()?;
+        }
+        self.publish(event);
+        Ok(())
+    }
+
+    /// Applies the entries and returns a response for each. Only a command has a non-empty response.
     fn apply_all(&mut self, entries: &[Committed<'_>]) -> Result<Vec<Bytes>, StorageError> {
         let mut pending = PendingChanges::default();
         let mut responses = Vec::with_capacity(entries.len());
-        let mut last_index = self.applied;
+        let mut last_index = self.applied_index;
         for entry in entries {
             let mut response = Bytes::new();
             match entry.payload {
@@ -640,15 +682,7 @@ impl RegionMachine {
                     let outcome = self.apply_command(data, entry.index, &mut pending)?;
                     response = outcome.encode_to_vec().into();
                     if let Some(event) = pending.region_event.take() {
-                        self.flush(&mut pending, entry.index)?;
-                        if matches!(event, RegionEvent::SplitOff(_)) {
-                            // Sync before the new region starts, because its log assumes that the split left
-                            // its keys here. Otherwise a power cut could lose the split. The parent might
-                            // then catch up by a snapshot that lacks those keys, and the new log would be
-                            // applied to missing data.
-                            self.tables.engine.persist()?;
-                        }
-                        self.publish(&event);
+                        self.flush_and_publish(&mut pending, entry.index, &event)?;
                     }
                 }
                 Payload::Membership(membership) => {
@@ -663,7 +697,7 @@ impl RegionMachine {
             responses.push(response);
             last_index = entry.index;
         }
-        if last_index > self.applied {
+        if last_index > self.applied_index {
             self.flush(&mut pending, last_index)?;
         }
         Ok(responses)
@@ -690,7 +724,7 @@ impl RegionMachine {
 
 impl StateMachine for RegionMachine {
     fn applied_index(&self) -> u64 {
-        self.applied
+        self.applied_index
     }
 
     fn apply(&mut self, entries: &[Committed<'_>]) -> Result<Vec<Bytes>, MachineError> {
@@ -699,7 +733,7 @@ impl StateMachine for RegionMachine {
 
     fn persist(&mut self) -> Result<u64, MachineError> {
         self.tables.engine.persist()?;
-        Ok(self.applied)
+        Ok(self.applied_index)
     }
 
     fn snapshot(&mut self) -> Result<Box<dyn SnapshotSource>, MachineError> {
@@ -729,7 +763,7 @@ impl StateMachine for RegionMachine {
             .map_err(|_| StorageError::Corrupt("snapshot (another machine's)"))?;
         let sync = !self.bug_skips_restore_sync();
         let (region, absorbed_ids) = sink.install(self.region.as_ref(), index, sync)?;
-        self.applied = index;
+        self.applied_index = index;
         for id in absorbed_ids {
             self.registry.mark_absorbed(id);
         }

@@ -22,8 +22,16 @@ use raft_host::{MachineError, SnapshotSink, SnapshotSource};
 use crate::tables::{StorageError, Tables, as_slices};
 
 const KIND_DESCRIPTION: u8 = 0;
+/// The kind of the first data table's frames. The other tables follow in the order of `Tables::data_tables`.
+const KIND_FIRST_TABLE: usize = 1;
 const KIND_END: u8 = 255;
 const FRAME_HEADER_BYTES: usize = 9;
+
+struct Frame {
+    kind: u8,
+    key: Bytes,
+    value: Bytes,
+}
 
 fn damaged() -> StorageError {
     StorageError::Corrupt("snapshot")
@@ -37,15 +45,20 @@ fn write_frame(out: &mut BytesMut, kind: u8, key: &[u8], value: &[u8]) {
     out.put_slice(value);
 }
 
+/// The pairs of one table that have yet to be serialized.
+struct TableCursor {
+    frame_kind: u8,
+    pairs: Range,
+}
+
 /// Serializes a region from an engine snapshot.
 pub(crate) struct RegionSnapshotSource {
     tables: Tables,
     snapshot: Snapshot,
     region: Region,
-    /// Index of the next table to read, or `None` until the description has been written.
-    next_table: Option<usize>,
-    /// The frame kind and iterator of the table being read.
-    current_table: Option<(u8, Range)>,
+    has_written_description: bool,
+    next_table_index: usize,
+    current_table: Option<TableCursor>,
     finished: bool,
     /// If set to n, every n-th pair is omitted. Tests inject this bug to prove that it is detected.
     skip_every: Option<u64>,
@@ -64,7 +77,8 @@ impl RegionSnapshotSource {
             tables,
             snapshot,
             region,
-            next_table: None,
+            has_written_description: false,
+            next_table_index: 0,
             current_table: None,
             finished: false,
             skip_every,
@@ -74,16 +88,16 @@ impl RegionSnapshotSource {
 
     /// Appends frames until `out` has at least `target_bytes` bytes or the snapshot ends.
     fn fill(&mut self, out: &mut BytesMut, target_bytes: usize) -> Result<(), StorageError> {
-        if self.next_table.is_none() {
+        if !self.has_written_description {
             write_frame(out, KIND_DESCRIPTION, &[], &self.region.encode_to_vec());
-            self.next_table = Some(0);
+            self.has_written_description = true;
         }
         while out.len() < target_bytes && !self.finished {
-            let Some((kind, range)) = &mut self.current_table else {
+            let Some(table) = &mut self.current_table else {
                 self.open_next_table_or_finish(out)?;
                 continue;
             };
-            let Some(pair) = range.next() else {
+            let Some(pair) = table.pairs.next() else {
                 self.current_table = None;
                 continue;
             };
@@ -91,25 +105,26 @@ impl RegionSnapshotSource {
             self.pairs_read += 1;
             let is_skipped = self.skip_every.is_some_and(|n| self.pairs_read.is_multiple_of(n));
             if !is_skipped {
-                write_frame(out, *kind, &key, &value);
+                write_frame(out, table.frame_kind, &key, &value);
             }
         }
         Ok(())
     }
 
     fn open_next_table_or_finish(&mut self, out: &mut BytesMut) -> Result<(), StorageError> {
-        let table_index = self.next_table.unwrap_or(0);
+        let table_index = self.next_table_index;
         match self.tables.data_tables().get(table_index) {
             None => {
                 write_frame(out, KIND_END, &[], &[]);
                 self.finished = true;
             }
             Some((keyspace, has_encoded_keys)) => {
-                let range = Tables::table_bounds(&self.region.start, &self.region.end, *has_encoded_keys);
-                let range = self.snapshot.range(keyspace, as_slices(&range))?;
-                let frame_kind = u8::try_from(table_index + 1).unwrap_or(KIND_END);
-                self.current_table = Some((frame_kind, range));
-                self.next_table = Some(table_index + 1);
+                let bounds = Tables::table_bounds(&self.region.start, &self.region.end, *has_encoded_keys);
+                let pairs = self.snapshot.range(keyspace, as_slices(&bounds))?;
+                // There are only four tables, so the conversion cannot fail.
+                let frame_kind = u8::try_from(KIND_FIRST_TABLE + table_index).unwrap_or(KIND_END);
+                self.current_table = Some(TableCursor { frame_kind, pairs });
+                self.next_table_index += 1;
             }
         }
         Ok(())
@@ -132,19 +147,19 @@ impl SnapshotSource for RegionSnapshotSource {
 /// [`RegionSnapshotSink::install`].
 pub(crate) struct RegionSnapshotSink {
     tables: Tables,
-    region: u64,
+    region_id: u64,
     chunk_count: u64,
 }
 
-fn chunk_key(region: u64, number: u64) -> Vec<u8> {
-    [region.to_be_bytes(), number.to_be_bytes()].concat()
+fn chunk_key(region_id: u64, number: u64) -> Vec<u8> {
+    [region_id.to_be_bytes(), number.to_be_bytes()].concat()
 }
 
 impl RegionSnapshotSink {
-    pub(crate) fn new(tables: Tables, region: u64) -> Result<RegionSnapshotSink, StorageError> {
+    pub(crate) fn new(tables: Tables, region_id: u64) -> Result<RegionSnapshotSink, StorageError> {
         let sink = RegionSnapshotSink {
             tables,
-            region,
+            region_id,
             chunk_count: 0,
         };
         let mut batch = Batch::new();
@@ -155,26 +170,35 @@ impl RegionSnapshotSink {
 
     /// Adds the deletion of this region's staged chunks to `batch`.
     fn delete_staged_chunks(&self, batch: &mut Batch) {
-        let from = chunk_key(self.region, 0);
-        let to = chunk_key(self.region, u64::MAX);
+        let from = chunk_key(self.region_id, 0);
+        let to = chunk_key(self.region_id, u64::MAX);
         batch.delete_range(
             &self.tables.incoming,
             (Bound::Included(from.as_slice()), Bound::Included(to.as_slice())),
         );
     }
 
+    /// Decodes a snapshot's first frame, which must describe the region that this sink receives.
+    fn decode_description(&self, frame: Frame) -> Result<Region, StorageError> {
+        if frame.kind != KIND_DESCRIPTION {
+            return Err(damaged());
+        }
+        let description = Region::decode(frame.value).map_err(|_| damaged())?;
+        if description.id != self.region_id {
+            return Err(damaged());
+        }
+        Ok(description)
+    }
+
     /// Returns the region description from the first frame of the staged snapshot.
     fn staged_region(&self) -> Result<Region, StorageError> {
         let snapshot = self.tables.engine.snapshot()?;
         let mut buffer = BytesMut::new();
-        for chunk in snapshot.prefix(&self.tables.incoming, &self.region.to_be_bytes())? {
+        for chunk in snapshot.prefix(&self.tables.incoming, &self.region_id.to_be_bytes())? {
             let (_, chunk_bytes) = chunk?;
             buffer.extend_from_slice(&chunk_bytes);
-            if let Some((kind, _, value)) = take_frame(&mut buffer) {
-                return match Region::decode(value) {
-                    Ok(region) if kind == KIND_DESCRIPTION && region.id == self.region => Ok(region),
-                    _ => Err(damaged()),
-                };
+            if let Some(frame) = take_frame(&mut buffer) {
+                return self.decode_description(frame);
             }
         }
         Err(damaged())
@@ -222,10 +246,12 @@ impl RegionSnapshotSink {
         Ok(absorbed.iter().map(|region| region.id).collect())
     }
 
-    /// Returns the table that the pair in a frame of this kind belongs to. Kind 1 is the first data table.
+    /// Returns the table that the pair in a frame of this kind belongs to.
     fn table_for_kind(&self, kind: u8) -> Result<&Keyspace, StorageError> {
         let data_tables = self.tables.data_tables();
-        let table_index = usize::from(kind).checked_sub(1).ok_or_else(damaged)?;
+        let table_index = usize::from(kind)
+            .checked_sub(KIND_FIRST_TABLE)
+            .ok_or_else(damaged)?;
         let &(keyspace, _) = data_tables.get(table_index).ok_or_else(damaged)?;
         Ok(keyspace)
     }
@@ -242,34 +268,30 @@ impl RegionSnapshotSink {
         sync: bool,
     ) -> Result<(Region, Vec<u64>), StorageError> {
         let snapshot = self.tables.engine.snapshot()?;
-        let prefix = self.region.to_be_bytes();
+        let prefix = self.region_id.to_be_bytes();
         let mut batch = Batch::new();
         let mut region: Option<Region> = None;
         let mut absorbed = Vec::new();
         let mut saw_end = false;
         let mut buffer = BytesMut::new();
+
+        // Stage the frames' changes. A frame may span several chunks.
         for chunk in snapshot.prefix(&self.tables.incoming, &prefix)? {
             let (_, chunk_bytes) = chunk?;
             buffer.extend_from_slice(&chunk_bytes);
-            while let Some((kind, key, value)) = take_frame(&mut buffer) {
+            while let Some(frame) = take_frame(&mut buffer) {
                 if saw_end {
                     return Err(damaged());
                 }
                 let is_first_frame = region.is_none();
                 if is_first_frame {
-                    if kind != KIND_DESCRIPTION {
-                        return Err(damaged());
-                    }
-                    let description = Region::decode(value).map_err(|_| damaged())?;
-                    if description.id != self.region {
-                        return Err(damaged());
-                    }
+                    let description = self.decode_description(frame)?;
                     absorbed = self.delete_replaced(&mut batch, previous, &description)?;
                     region = Some(description);
-                } else if kind == KIND_END {
+                } else if frame.kind == KIND_END {
                     saw_end = true;
                 } else {
-                    batch.put(self.table_for_kind(kind)?, key, value);
+                    batch.put(self.table_for_kind(frame.kind)?, frame.key, frame.value);
                 }
             }
         }
@@ -277,6 +299,7 @@ impl RegionSnapshotSink {
             return Err(damaged());
         }
 
+        // Add the replica's metadata, and write everything.
         let region = region.ok_or_else(damaged)?;
         self.tables.put_region(&mut batch, &region);
         self.tables.put_applied(&mut batch, region.id, applied_index);
@@ -290,9 +313,8 @@ impl RegionSnapshotSink {
     }
 }
 
-/// Removes the first frame from the buffer and returns its kind, key and value. Returns `None` if the frame
-/// is incomplete.
-fn take_frame(buffer: &mut BytesMut) -> Option<(u8, Bytes, Bytes)> {
+/// Removes the first frame from the buffer. Returns `None` if the frame is incomplete.
+fn take_frame(buffer: &mut BytesMut) -> Option<Frame> {
     let mut header = buffer.get(..FRAME_HEADER_BYTES)?;
     let kind = header.get_u8();
     let key_len = header.get_u32() as usize;
@@ -303,7 +325,7 @@ fn take_frame(buffer: &mut BytesMut) -> Option<(u8, Bytes, Bytes)> {
     buffer.advance(FRAME_HEADER_BYTES);
     let key = buffer.split_to(key_len).freeze();
     let value = buffer.split_to(value_len).freeze();
-    Some((kind, key, value))
+    Some(Frame { kind, key, value })
 }
 
 impl SnapshotSink for RegionSnapshotSink {
@@ -311,7 +333,7 @@ impl SnapshotSink for RegionSnapshotSink {
         let mut batch = Batch::new();
         batch.put(
             &self.tables.incoming,
-            chunk_key(self.region, self.chunk_count),
+            chunk_key(self.region_id, self.chunk_count),
             Bytes::copy_from_slice(data),
         );
         self.chunk_count += 1;

@@ -130,13 +130,13 @@ async fn measure_and_split(
         entry.deleted_keys = 0;
         // Report the size as unknown meanwhile. Otherwise the placement driver could take the region for
         // empty and merge it.
-        entry.measured = false;
+        entry.has_measurement = false;
     }
     let measurement = measure_blocking(store, &region, limits).await?;
     if let Some(entry) = store.registry.lock().get_mut(&region.id) {
         entry.bytes = measurement.bytes;
         entry.keys = measurement.keys;
-        entry.measured = true;
+        entry.has_measurement = true;
     }
     if measurement.split_keys.is_empty() || !is_splittable(&region) {
         return Ok(());

@@ -181,7 +181,7 @@ pub(crate) async fn check_status(
     // An expired lock that is sealed may belong to a committed transaction, so the check leaves it in place.
     // But `force_sync_commit` means that the caller has seen an unsealed lock of this transaction. The sealed
     // locks therefore do not commit it, and it must be rolled back here.
-    let lock_ttl_ms = status.number;
+    let lock_ttl_ms = status.lock_ttl_ms();
     let is_expired =
         physical_ms(request.lock_ts).saturating_add(lock_ttl_ms) < physical_ms(request.current_ts);
     let is_sealed = status.locks.iter().any(|lock| lock.use_async_commit);

@@ -154,6 +154,24 @@ pub(crate) struct TxnOutcome {
     pub(crate) commit_ts: u64,
 }
 
+/// The meanings of `number`, each valid only after the commands that it names.
+impl TxnOutcome {
+    /// After a heartbeat or a status check: the TTL of the primary lock.
+    pub(crate) fn lock_ttl_ms(&self) -> u64 {
+        self.number
+    }
+
+    /// After a prewrite: the minimum commit timestamp of an async commit, or 0 for any other commit.
+    pub(crate) fn min_commit_ts(&self) -> u64 {
+        self.number
+    }
+
+    /// After a pessimistic lock: the `for_update_ts` of the lock that was written, or 0 if none was.
+    pub(crate) fn lock_for_update_ts(&self) -> u64 {
+        self.number
+    }
+}
+
 #[derive(Clone, PartialEq, prost::Message)]
 pub(crate) struct OptionalValue {
     #[prost(bytes = "bytes", optional, tag = "1")]

@@ -1,7 +1,4 @@
 //! Builds the responses of kvproto's transactional RPCs from the outcomes of [`crate::txn`].
-//!
-//! An outcome's `number` depends on the command: the minimum commit timestamp of a prewrite, the
-//! `for_update_ts` of a pessimistic lock, or the lock's TTL after a heartbeat or status check.
 
 use flaredb_client::wire::kvrpcpb as kv;
 use flaredb_core::access::Access;
@@ -53,13 +50,14 @@ pub(crate) async fn prewrite(
 ) -> ResponseResult<kv::PrewriteResponse> {
     let handler_result = txn::prewrite(store, access, request).await;
     let on_success = |outcome: TxnOutcome| kv::PrewriteResponse {
+        // Only a successful one-phase commit has a commit timestamp to report.
         one_pc_commit_ts: if outcome.errors.is_empty() {
             outcome.commit_ts
         } else {
             0
         },
+        min_commit_ts: outcome.min_commit_ts(),
         errors: outcome.errors,
-        min_commit_ts: outcome.number,
         ..Default::default()
     };
     to_response(handler_result, on_success, region_error!(PrewriteResponse))
@@ -111,13 +109,13 @@ fn force_lock_response(
     request: &kv::PessimisticLockRequest,
     outcome: TxnOutcome,
 ) -> kv::PessimisticLockResponse {
+    // After a conflict, the lock's `for_update_ts` is the commit timestamp of the newer version.
+    let lock_for_update_ts = outcome.lock_for_update_ts();
     let value = outcome.values.into_iter().find_map(|entry| entry.value);
     let mut result = kv::PessimisticLockKeyResult {
         existence: value.is_some(),
         ..Default::default()
     };
-    // After a conflict, the lock's `for_update_ts` is the commit timestamp of the newer version.
-    let lock_for_update_ts = outcome.number;
     if !outcome.errors.is_empty() {
         result.set_type(kv::PessimisticLockKeyResultType::LockResultFailed);
     } else if lock_for_update_ts > request.for_update_ts {
@@ -204,7 +202,7 @@ pub(crate) async fn heart_beat(
     let handler_result = txn::heart_beat(store, access, request).await;
     let on_success = |mut outcome: TxnOutcome| kv::TxnHeartBeatResponse {
         error: take_first_error(&mut outcome),
-        lock_ttl: outcome.number,
+        lock_ttl: outcome.lock_ttl_ms(),
         ..Default::default()
     };
     to_response(handler_result, on_success, region_error!(TxnHeartBeatResponse))
@@ -218,7 +216,7 @@ pub(crate) async fn check_status(
     let handler_result = txn::check_status(store, access, request).await;
     let on_success = |mut outcome: TxnOutcome| kv::CheckTxnStatusResponse {
         error: take_first_error(&mut outcome),
-        lock_ttl: outcome.number,
+        lock_ttl: outcome.lock_ttl_ms(),
         commit_version: outcome.commit_ts,
         action: outcome.action,
         lock_info: outcome.locks.into_iter().next(),

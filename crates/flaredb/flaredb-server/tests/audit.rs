@@ -1,6 +1,6 @@
 //! Tests that Aegis, the identity service, moves old audit records from its own store into FlareDB's keyspace
-//! `iam`, and that reads return the same records afterwards. Records are archived and expired in blocks of
-//! 256, and at least one block's worth stays in Aegis's store.
+//! `iam`, and that reads return the same records afterwards. Records are archived and expired in whole
+//! blocks, and at least one block's worth stays in Aegis's store. Record IDs count up from 0.
 //!
 //! Covers: iam-app, iam-server
 
@@ -21,6 +21,11 @@ use iam_server::store::{MemoryStore, Store};
 
 const DOMAIN: &str = "hearth.internal";
 const URL: &str = "https://aegis.test";
+const BLOCK_RECORDS: usize = 256;
+/// The length of the log when it is archived: three complete blocks and part of a fourth.
+const INITIAL_RECORDS: usize = 800;
+/// Enough pages to list the whole log, at every page size that the test uses.
+const ALL_PAGES: usize = 10;
 
 struct AuditFixture {
     aegis: Aegis,
@@ -110,17 +115,23 @@ impl AuditFixture {
     }
 }
 
+/// Returns the record IDs in `ids` in the order in which pages list them.
+fn newest_first(ids: std::ops::Range<usize>) -> Vec<u64> {
+    ids.rev().map(|id| id as u64).collect()
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn old_records_are_archived_and_writes_do_not_need_the_database() {
     let mut cluster = Cluster::start(&Options::one_store());
     let iam = cluster.raw("service/aegis", "iam").await;
     let audit = AuditFixture::start(&cluster, iam.clone()).await;
     // The log already has one record.
-    audit.write_records(799).await;
+    audit.write_records(INITIAL_RECORDS - 1).await;
     let written = audit.records(0).await.unwrap();
-    assert_eq!(written.len(), 800);
+    assert_eq!(written.len(), INITIAL_RECORDS);
 
-    // Archive from two callers at once, while a third reads. Two blocks (512 records) move, and 288 stay.
+    // Archive from two callers at once, while a third reads. Only two blocks move, because a third would
+    // leave less than a block in Aegis's store.
     let (first_moved, second_moved, read) = tokio::join!(
         audit.aegis.maintain_audit_log(),
         audit.aegis.maintain_audit_log(),
@@ -128,38 +139,57 @@ async fn old_records_are_archived_and_writes_do_not_need_the_database() {
     );
     assert_eq!(first_moved.unwrap() + second_moved.unwrap(), 512);
     assert_eq!(read.unwrap(), written);
-    assert_eq!(audit.store.list(AUDIT_RECORDS).await.unwrap().len(), 288);
+    let unarchived = audit.store.list(AUDIT_RECORDS).await.unwrap().len();
+    assert_eq!(unarchived, INITIAL_RECORDS - 2 * BLOCK_RECORDS);
+
+    // Reads that span the archive and the store are complete, wherever they start and their pages end.
     assert_eq!(audit.records(100).await.unwrap(), written[100..]);
     for page_size in [96, 100, 500] {
         assert_eq!(
-            audit.paged_ids(page_size, 10).await,
-            Vec::from_iter((0..800).rev())
+            audit.paged_ids(page_size, ALL_PAGES).await,
+            newest_first(0..INITIAL_RECORDS)
         );
     }
 
-    // Records can be written, and the newest 256 of the 801 read, while the database is down.
+    // While the database is down, a record can be written and the newest block's worth can be read.
     cluster.stores.iter_mut().for_each(Server::kill);
     audit.write_records(1).await;
-    assert_eq!(audit.paged_ids(256, 1).await, Vec::from_iter((545..801).rev()));
+    let mut record_count = INITIAL_RECORDS + 1;
+    let first_page = audit.paged_ids(BLOCK_RECORDS, 1).await;
+    assert_eq!(
+        first_page,
+        newest_first(record_count - BLOCK_RECORDS..record_count)
+    );
     cluster.stores.iter_mut().for_each(Server::start);
 
     check_missing_record_is_reported(&audit, &iam).await;
 
-    // Expire all three complete blocks (768 records). Each expiry adds a record, which makes 804. The log's
-    // `start` then counts the expired records.
-    assert_eq!(audit.aegis.expire_audit_records(u64::MAX).await.unwrap(), 768);
-    assert_eq!(audit.paged_ids(100, 10).await, Vec::from_iter((768..804).rev()));
+    // Expire all complete blocks, whatever their age. The expiry of each block is itself recorded.
+    let complete_blocks = 3;
+    let expired = complete_blocks * BLOCK_RECORDS;
+    let before_ms = u64::MAX;
+    let reported = audit.aegis.expire_audit_records(before_ms).await.unwrap();
+    assert_eq!(reported, expired as u64);
+    record_count += complete_blocks;
     assert_eq!(
-        audit.aegis.audit_state(&audit.root).await.unwrap().start.size(),
-        768
+        audit.paged_ids(100, ALL_PAGES).await,
+        newest_first(expired..record_count)
     );
+
+    // The log now starts after the expired records.
+    let state = audit.aegis.audit_state(&audit.root).await.unwrap();
+    assert_eq!(state.start.size(), expired as u64);
 }
 
 /// A record that is missing from the database is reported as data loss.
 async fn check_missing_record_is_reported(audit: &AuditFixture, iam: &Raw) {
     // Delete the first archived record, and put it back afterwards.
-    let mut first_page = retry_transient(|| iam.scan(b"trail/", b"", 1)).await.unwrap();
-    let lost = first_page.remove(0);
+    let archive_prefix = b"trail/";
+    let no_end = b"";
+    let mut archived = retry_transient(|| iam.scan(archive_prefix, no_end, 1))
+        .await
+        .unwrap();
+    let lost = archived.remove(0);
     retry_transient(|| iam.delete(&lost.key)).await.unwrap();
     assert_eq!(audit.records(0).await.unwrap_err().kind, ErrorKind::DataLoss);
     let no_ttl = 0;

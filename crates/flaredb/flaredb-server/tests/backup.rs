@@ -16,10 +16,14 @@ use test_env::wait;
 
 const CLIENTS: usize = 4;
 /// Number of accounts per client. Only that client transfers between them.
-const ACCOUNTS: usize = 30;
-const BALANCE: i64 = 100;
+const ACCOUNTS_PER_CLIENT: usize = 30;
+const OPENING_BALANCE: i64 = 100;
 const NO_TTL: u64 = 0;
 const NO_QUOTA: u64 = 0;
+/// The quota in the backup's header. Any non-zero value shows that the header records it.
+const HEADER_QUOTA_BYTES: u64 = 1;
+/// A TTL that outlasts the test.
+const LONG_TTL_S: u64 = 100_000;
 /// Number of long-lived raw keys, `raw000` and up.
 const RAW_KEYS: u32 = 150;
 const LARGE_VALUE_BYTES: usize = 300_000;
@@ -34,12 +38,12 @@ fn account(client: usize, number: usize) -> String {
 
 /// Transfers money between the client's accounts until `stop` is set.
 async fn transfer(db: &Txn, client: usize, stop: &AtomicBool, transfer_count: &AtomicU64) {
-    let mut balances = [BALANCE; ACCOUNTS];
+    let mut balances = [OPENING_BALANCE; ACCOUNTS_PER_CLIENT];
     let mut round = 0;
     while !stop.load(Ordering::Relaxed) {
         // Arbitrary strides vary the pair of accounts.
-        let from = round * 7 % ACCOUNTS;
-        let to = (round * 11 + 13) % ACCOUNTS;
+        let from = round * 7 % ACCOUNTS_PER_CLIENT;
+        let to = (round * 11 + 13) % ACCOUNTS_PER_CLIENT;
         round += 1;
         if from == to {
             continue;
@@ -79,11 +83,10 @@ fn open_keyspace(cluster: &Cluster, keyspace: KeyspaceId) -> KeyspaceHandle {
     }
 }
 
-fn database_named(name: &str) -> Database {
+fn description_for_header(name: &str) -> Database {
     Database {
         name: name.to_owned(),
-        // Any non-zero value shows that the header records the quota.
-        quota_bytes: 1,
+        quota_bytes: HEADER_QUOTA_BYTES,
         ..Database::default()
     }
 }
@@ -140,9 +143,9 @@ async fn backup_during_transfers_is_consistent_and_restorable() {
     // Open the accounts. Add a deleted key, a large value and the locks of crashed clients.
     let start_ts = db.now().await;
     for client in 0..CLIENTS {
-        let names = (0..ACCOUNTS).map(|number| account(client, number));
+        let names = (0..ACCOUNTS_PER_CLIENT).map(|number| account(client, number));
         for name in names {
-            db.commit_one_phase(&[put(&name, &BALANCE.to_string())], start_ts)
+            db.commit_one_phase(&[put(&name, &OPENING_BALANCE.to_string())], start_ts)
                 .await
                 .unwrap();
         }
@@ -168,7 +171,8 @@ async fn backup_during_transfers_is_consistent_and_restorable() {
 
     check_restore_refuses_other_data(&cluster, &mut backup).await;
 
-    restore_and_verify(&cluster, &mut backup, totals).await;
+    let copy = restore_with_interruption(&cluster, &mut backup, totals).await;
+    check_restored_content(&copy).await;
     cluster.assert_alive();
 }
 
@@ -178,12 +182,13 @@ async fn write_raw_keys(raw: &Raw) {
     for number in 0..RAW_KEYS {
         let key = format!("raw{number:03}");
         let value = number.to_string();
-        let ttl_s = if number % 2 == 0 { NO_TTL } else { 100_000 };
+        let ttl_s = if number % 2 == 0 { NO_TTL } else { LONG_TTL_S };
         retry_transient(|| raw.put(key.as_bytes(), value.as_bytes(), ttl_s))
             .await
             .unwrap();
     }
-    retry_transient(|| raw.put(b"short", b"gone soon", 1))
+    let short_ttl_s = 1;
+    retry_transient(|| raw.put(b"short", b"gone soon", short_ttl_s))
         .await
         .unwrap();
 }
@@ -199,7 +204,7 @@ async fn check_restore_refuses_other_data(cluster: &Cluster, backup: &mut Backup
 
     // Back up the database while it is still empty, for the second case below.
     let mut empty_file = Vec::new();
-    save(&other, &database_named("other"), &mut empty_file, |_| {})
+    save(&other, &description_for_header("other"), &mut empty_file, |_| {})
         .await
         .unwrap();
 
@@ -233,24 +238,27 @@ async fn check_restore_refuses_other_data(cluster: &Cluster, backup: &mut Backup
     );
 }
 
-/// Leaves two transactions as crashed clients would. `half-*` has only its primary key committed, so both
-/// keys belong in the backup. `none-*` is not committed, so neither key does.
+/// Leaves two transactions as crashed clients would.
 async fn abandon_transactions(db: &Txn) {
-    for (names, commits_primary) in [(["half-1", "half-2"], true), (["none-1", "none-2"], false)] {
-        let primary = names[0];
-        let start_ts = db.now().await;
-        for name in names {
-            assert_eq!(
-                db.prewrite(&put(name, "x"), primary, start_ts, ABANDONED_LOCK_TTL_MS)
-                    .await,
-                []
-            );
-        }
-        if commits_primary {
-            let commit_ts = db.now().await;
-            assert_eq!(db.commit(primary, start_ts, commit_ts).await, None);
-        }
+    // Only the primary key of this one is committed. That commits it, so both keys belong in the backup.
+    let start_ts = prewrite_briefly(db, "half-1", "half-2").await;
+    let commit_ts = db.now().await;
+    assert_eq!(db.commit("half-1", start_ts, commit_ts).await, None);
+
+    // This one is not committed, so neither key belongs in the backup.
+    prewrite_briefly(db, "none-1", "none-2").await;
+}
+
+/// Prewrites two keys with locks that soon expire. Returns the transaction's start timestamp.
+async fn prewrite_briefly(db: &Txn, primary: &str, secondary: &str) -> u64 {
+    let start_ts = db.now().await;
+    for name in [primary, secondary] {
+        let errors = db
+            .prewrite(&put(name, "x"), primary, start_ts, ABANDONED_LOCK_TTL_MS)
+            .await;
+        assert_eq!(errors, []);
     }
+    start_ts
 }
 
 /// Waits until `more` additional transfers have completed.
@@ -269,11 +277,11 @@ async fn back_up_under_load(cluster: &mut Cluster, db: &Txn) -> (Header, Totals,
     let bank = open_keyspace(cluster, DEFAULT);
     let clients =
         futures::future::join_all((0..CLIENTS).map(|client| transfer(db, client, &stop, &transfer_count)));
-    let work = async {
+    let back_up = async {
         wait_for_transfers(&transfer_count, 20).await;
         cluster.stores[1].kill();
         let mut file = Vec::new();
-        let (header, totals) = save(&bank, &database_named("DEFAULT"), &mut file, |_| {})
+        let (header, totals) = save(&bank, &description_for_header("DEFAULT"), &mut file, |_| {})
             .await
             .unwrap();
         cluster.stores[1].start();
@@ -281,18 +289,22 @@ async fn back_up_under_load(cluster: &mut Cluster, db: &Txn) -> (Header, Totals,
         stop.store(true, Ordering::Relaxed);
         (header, totals, file)
     };
-    let (_, (header, totals, file)) = tokio::join!(clients, work);
+    let (_, (header, totals, file)) = tokio::join!(clients, back_up);
     assert_eq!(header.name.as_str(), "DEFAULT");
-    assert_eq!(header.quota_bytes, 1);
+    assert_eq!(header.quota_bytes, HEADER_QUOTA_BYTES);
     println!("{totals:?}, {} transfers", transfer_count.load(Ordering::Relaxed));
     (header, totals, file)
 }
 
-/// Restores into a new database, interrupts the restore and resumes it. Then checks that the content is a
-/// consistent snapshot of the bank.
-async fn restore_and_verify(cluster: &Cluster, backup: &mut Backup<Cursor<Vec<u8>>>, totals: Totals) {
+/// Restores into a new database, interrupts the restore and resumes it. Returns that database.
+async fn restore_with_interruption(
+    cluster: &Cluster,
+    backup: &mut Backup<Cursor<Vec<u8>>>,
+    totals: Totals,
+) -> KeyspaceHandle {
     // The restore exceeds this quota, which does not apply to the operator.
-    let copy = open_keyspace(cluster, create_database(cluster, "copy", 20_000).await);
+    let quota_bytes = 20_000;
+    let copy = open_keyspace(cluster, create_database(cluster, "copy", quota_bytes).await);
     let pairs_read = AtomicU64::new(0);
     {
         let restoring = backup.restore(&copy, |progress| {
@@ -316,29 +328,38 @@ async fn restore_and_verify(cluster: &Cluster, backup: &mut Backup<Cursor<Vec<u8
     assert!(already_present >= u64::from(RAW_KEYS), "{already_present}");
 
     // Repeating the restore changes nothing. Only the expired key `short` may be missing.
-    assert!(backup.restore(&copy, |_| {}).await.unwrap() >= totals.pairs() - 1);
+    let already_present = backup.restore(&copy, |_| {}).await.unwrap();
+    assert!(already_present >= totals.pairs() - 1);
+    copy
+}
 
-    // The raw keys keep their TTLs, and each client's accounts keep their total.
-    let items = read_all(&copy).await;
+/// The restored database is a consistent snapshot of what the test wrote.
+async fn check_restored_content(copy: &KeyspaceHandle) {
+    let items = read_all(copy).await;
     let raw_pairs = by_key(&items, Mode::Raw);
     let txn_pairs = by_key(&items, Mode::Txn);
+
+    // The raw keys keep their TTLs. `write_raw_keys` gave none to the even ones.
     assert_eq!(raw_pairs.len(), RAW_KEYS as usize);
     for item in items.iter().filter(|item| item.mode == Mode::Raw) {
         let number: u32 = String::from_utf8(item.value.to_vec()).unwrap().parse().unwrap();
         let never_expires = item.ends_at_s == 0;
         assert_eq!(never_expires, number.is_multiple_of(2), "{item:?}");
     }
-    // The three keys besides the accounts are checked next.
-    assert_eq!(txn_pairs.len(), CLIENTS * ACCOUNTS + 3);
+
+    // Besides the accounts, there are only the large value and the half-committed transaction's two keys.
+    assert_eq!(txn_pairs.len(), CLIENTS * ACCOUNTS_PER_CLIENT + 3);
     assert_eq!(txn_pairs["large"].len(), LARGE_VALUE_BYTES);
     assert_eq!(txn_pairs["half-1"].as_str(), "x");
     assert_eq!(txn_pairs["half-2"].as_str(), "x");
+
+    // Each client's accounts keep their total, so no transfer is in the backup only in part.
     for client in 0..CLIENTS {
-        let balances =
-            (0..ACCOUNTS).map(|number| txn_pairs[&account(client, number)].parse::<i64>().unwrap());
+        let balance_of = |number| txn_pairs[&account(client, number)].parse::<i64>().unwrap();
+        let total: i64 = (0..ACCOUNTS_PER_CLIENT).map(balance_of).sum();
         assert_eq!(
-            balances.sum::<i64>(),
-            BALANCE * ACCOUNTS as i64,
+            total,
+            OPENING_BALANCE * ACCOUNTS_PER_CLIENT as i64,
             "client {client}"
         );
     }

@@ -1,5 +1,5 @@
 //! Tests that each optional field of kvproto's requests either has its effect or is rejected with an error
-//! that names it.
+//! that names it. kvproto's requests call timestamps *versions*.
 
 use flaredb_client::wire::kvrpcpb as kv;
 use flaredb_client::wire::pdpb::{self, pd_client::PdClient};
@@ -7,6 +7,11 @@ use hearth_service::client::{ChannelOptions, channel};
 
 use crate::common::txn::{NO_WAIT, Txn, delete, key, put};
 use crate::common::{Cluster, Options};
+
+/// The TTL of the locks that these tests prewrite.
+const PREWRITE_TTL_MS: u64 = 1;
+/// The TTL with which `Txn::pessimistic_lock` takes a lock.
+const PESSIMISTIC_LOCK_TTL_MS: u64 = 60_000;
 
 /// Sends a request to the only region, keeping the context fields that the test has set. It is a macro
 /// because each RPC has its own types.
@@ -40,7 +45,7 @@ fn prewrite(start_version: u64, mutations: &[kv::Mutation]) -> kv::PrewriteReque
         primary_lock: mutations[0].key.clone(),
         mutations: mutations.to_vec(),
         start_version,
-        lock_ttl: 1,
+        lock_ttl: PREWRITE_TTL_MS,
         ..Default::default()
     }
 }
@@ -56,34 +61,52 @@ async fn locks(db: &Txn, start_ts: u64) -> Vec<kv::LockInfo> {
     locks
 }
 
+/// Takes a pessimistic lock on the key `name`, which is also the transaction's primary key.
+async fn lock_primary(db: &Txn, name: &str, start_ts: u64) {
+    let primary = name;
+    assert_eq!(db.pessimistic_lock(name, primary, start_ts, NO_WAIT).await, []);
+}
+
 #[tokio::test]
 async fn a_rollback_without_keys_releases_only_that_transactions_pessimistic_locks() {
+    // Together, the keys are so large that their rollback needs more than one log entry.
+    const PESSIMISTIC_LOCKS: usize = 12;
+    const KEY_BYTES: usize = 30_000;
+
     let (_cluster, db) = start_cluster().await;
     let abandoned_ts = db.now().await;
     let other_ts = db.now().await;
 
-    // The abandoned transaction gets 13 locks: 12 pessimistic ones and a prewritten one. The pessimistic keys
-    // have 30 000 bytes each, so that their rollback needs more than one log entry.
-    for number in 0..12 {
-        let long_key = format!("{number:030000}");
-        assert_eq!(
-            db.pessimistic_lock(&long_key, "a", abandoned_ts, NO_WAIT).await,
-            []
-        );
+    // The abandoned transaction takes the pessimistic locks and prewrites one more key.
+    let primary = "a";
+    for number in 0..PESSIMISTIC_LOCKS {
+        let padded_key = format!("{number:0>KEY_BYTES$}");
+        let errors = db
+            .pessimistic_lock(&padded_key, primary, abandoned_ts, NO_WAIT)
+            .await;
+        assert_eq!(errors, []);
     }
-    assert_eq!(db.prewrite(&put("written", "v"), "a", abandoned_ts, 1).await, []);
-    assert_eq!(db.pessimistic_lock("other", "other", other_ts, NO_WAIT).await, []);
+    let errors = db
+        .prewrite(&put("written", "v"), primary, abandoned_ts, PREWRITE_TTL_MS)
+        .await;
+    assert_eq!(errors, []);
+    lock_primary(&db, "other", other_ts).await;
 
-    // A rollback from before the locks were taken releases none. A later one leaves only the prewritten key.
-    for (for_update_ts, remaining_locks) in [(abandoned_ts - 1, 13), (u64::MAX, 1)] {
-        let rollback = kv::PessimisticRollbackRequest {
-            start_version: abandoned_ts,
-            for_update_ts,
-            ..Default::default()
-        };
-        assert_eq!(call!(db.kv_pessimistic_rollback(rollback)).errors, []);
-        assert_eq!(locks(&db, abandoned_ts).await.len(), remaining_locks);
-    }
+    let rollback_up_to = |for_update_ts| kv::PessimisticRollbackRequest {
+        start_version: abandoned_ts,
+        for_update_ts,
+        ..Default::default()
+    };
+
+    // A rollback from before the locks were taken releases none.
+    let too_early = rollback_up_to(abandoned_ts - 1);
+    assert_eq!(call!(db.kv_pessimistic_rollback(too_early)).errors, []);
+    assert_eq!(locks(&db, abandoned_ts).await.len(), PESSIMISTIC_LOCKS + 1);
+
+    // A later rollback leaves only the prewritten key, and the lock of the other transaction.
+    let later = rollback_up_to(u64::MAX);
+    assert_eq!(call!(db.kv_pessimistic_rollback(later)).errors, []);
+    assert_eq!(locks(&db, abandoned_ts).await.len(), 1);
     assert_eq!(locks(&db, other_ts).await.len(), 1);
 }
 
@@ -92,38 +115,58 @@ async fn prewrite_checks_conflicts_only_on_the_requested_keys() {
     use kv::prewrite_request::PessimisticAction::{
         DoConstraintCheck, DoPessimisticCheck, SkipPessimisticCheck,
     };
+
+    struct Case {
+        index_check: kv::prewrite_request::PessimisticAction,
+        is_retry: bool,
+        expects_conflict: bool,
+    }
+
     let (_cluster, db) = start_cluster().await;
 
     // The transaction locks `row` but not `index`, which another transaction writes after it has started.
     let start_ts = db.now().await;
     db.write(put("index", "newer")).await;
-    assert_eq!(db.pessimistic_lock("row", "row", start_ts, NO_WAIT).await, []);
+    lock_primary(&db, "row", start_ts).await;
     let mut request = prewrite(start_ts, &[put("row", "v"), put("index", "v")]);
     request.for_update_ts = start_ts;
-    for (action, is_retry, expects_conflict) in [
-        (DoConstraintCheck, false, true),
+    let cases = [
+        Case {
+            index_check: DoConstraintCheck,
+            is_retry: false,
+            expects_conflict: true,
+        },
         // A retried request may be stale, so it is checked anyway.
-        (SkipPessimisticCheck, true, true),
-        (SkipPessimisticCheck, false, false),
-    ] {
-        request.pessimistic_actions = vec![DoPessimisticCheck.into(), action.into()];
-        request.context.get_or_insert_default().is_retry_request = is_retry;
+        Case {
+            index_check: SkipPessimisticCheck,
+            is_retry: true,
+            expects_conflict: true,
+        },
+        Case {
+            index_check: SkipPessimisticCheck,
+            is_retry: false,
+            expects_conflict: false,
+        },
+    ];
+    for case in cases {
+        request.pessimistic_actions = vec![DoPessimisticCheck.into(), case.index_check.into()];
+        request.context.get_or_insert_default().is_retry_request = case.is_retry;
         let errors = call!(db.kv_prewrite(request)).errors;
         assert_eq!(
             errors.iter().any(|error| error.conflict.is_some()),
-            expects_conflict,
+            case.expects_conflict,
             "{errors:?}"
         );
         // A successful prewrite locks `index` in addition to `row`.
-        assert_eq!(
-            locks(&db, start_ts).await.len(),
-            if expects_conflict { 1 } else { 2 }
-        );
+        let expected_locks = if case.expects_conflict { 1 } else { 2 };
+        assert_eq!(locks(&db, start_ts).await.len(), expected_locks);
     }
-    // `Txn::pessimistic_lock` took `row` with a TTL of a minute, and the prewrite asked for 1 ms.
-    let row_lock = locks(&db, start_ts).await.remove(1);
+
+    // The prewrite asked for a shorter TTL than the pessimistic lock on `row` had.
+    let held_locks = locks(&db, start_ts).await;
+    let row_lock = held_locks.iter().find(|lock| lock.key == key("row")).unwrap();
     assert_eq!(
-        row_lock.lock_ttl, 60_000,
+        row_lock.lock_ttl, PESSIMISTIC_LOCK_TTL_MS,
         "the pessimistic lock's TTL is preserved"
     );
     assert_eq!(db.commit("index", start_ts, db.now().await).await, None);
@@ -215,10 +258,10 @@ async fn a_forced_lock_reports_its_conflict() {
 #[tokio::test]
 async fn reads_follow_their_options() {
     let (_cluster, db) = start_cluster().await;
-    let mut last_commit_ts = 0;
-    for name in ["c", "b", "a"] {
-        last_commit_ts = db.write(put(name, "old")).await;
-    }
+    db.write(put("c", "old")).await;
+    db.write(put("b", "old")).await;
+    let last_commit_ts = db.write(put("a", "old")).await;
+
     // A `sample_step` of 2 returns every second key.
     let scan = kv::ScanRequest {
         version: last_commit_ts,
@@ -229,7 +272,8 @@ async fn reads_follow_their_options() {
     let sampled = call!(db.kv_scan(scan)).pairs.into_iter().map(|pair| pair.key);
     assert_eq!(Vec::from_iter(sampled), [key("a"), key("c")]);
 
-    check_reads_of_locked_keys(&db, last_commit_ts).await;
+    let commit_ts_of_a = last_commit_ts;
+    check_reads_of_locked_keys(&db, commit_ts_of_a).await;
 }
 
 /// Expects `a`, `b` and `c` to have the value `old`.
@@ -237,7 +281,7 @@ async fn check_reads_of_locked_keys(db: &Txn, commit_ts_of_a: u64) {
     const VALUE_ONLY: bool = false;
     const WITH_COMMIT_TS: bool = true;
 
-    // Lock `a` and `b`. The reads below name that transaction as committed.
+    // A transaction prewrites a new value for `a` and the deletion of `b`, and so locks both.
     let start_ts = db.now().await;
     let long = "x".repeat(1_000);
     assert_eq!(
@@ -248,6 +292,7 @@ async fn check_reads_of_locked_keys(db: &Txn, commit_ts_of_a: u64) {
     let get = async |name: &str, level: kv::IsolationLevel, need_commit_ts| {
         let context = Some(kv::Context {
             isolation_level: level.into(),
+            // The reader claims to know that the locks' transaction is committed.
             committed_locks: vec![start_ts],
             ..Default::default()
         });
@@ -259,6 +304,8 @@ async fn check_reads_of_locked_keys(db: &Txn, commit_ts_of_a: u64) {
         };
         call!(db.kv_get(request))
     };
+
+    // A read with snapshot isolation (`Si`) therefore sees the prewritten changes.
     assert_eq!(get("a", kv::IsolationLevel::Si, VALUE_ONLY).await.value, long);
     assert!(get("b", kv::IsolationLevel::Si, VALUE_ONLY).await.not_found);
     // A lock has no commit timestamp, so it still blocks a read that asks for one.
@@ -275,44 +322,47 @@ async fn check_reads_of_locked_keys(db: &Txn, commit_ts_of_a: u64) {
     );
     db.write(put("c", "newer")).await;
     for name in ["a", "c"] {
-        assert!(
-            get(name, kv::IsolationLevel::RcCheckTs, VALUE_ONLY)
-                .await
-                .error
-                .unwrap()
-                .conflict
-                .is_some()
-        );
+        let response = get(name, kv::IsolationLevel::RcCheckTs, VALUE_ONLY).await;
+        assert!(response.error.unwrap().conflict.is_some());
     }
 }
 
 #[tokio::test]
 async fn a_primary_is_pushed_by_heartbeats_and_expires_when_forced() {
     let (_cluster, db) = start_cluster().await;
+    check_heartbeat_raises_min_commit_ts(&db).await;
+    check_async_commit_lock_is_rolled_back_only_if_expired_and_forced(&db).await;
+}
 
-    // A heartbeat raises the primary lock's `min_commit_ts`.
+async fn check_heartbeat_raises_min_commit_ts(db: &Txn) {
     let start_ts = db.now().await;
     let mut request = prewrite(start_ts, &[put("a", "v")]);
     request.min_commit_ts = start_ts + 1;
     assert_eq!(call!(db.kv_prewrite(request)).errors, []);
+
+    let raised_ts = start_ts + 9;
     let heartbeat = kv::TxnHeartBeatRequest {
         primary_lock: key("a"),
         start_version: start_ts,
-        min_commit_ts: start_ts + 9,
+        min_commit_ts: raised_ts,
         ..Default::default()
     };
     assert_eq!(call!(db.kv_txn_heart_beat(heartbeat)).error, None);
-    assert_eq!(locks(&db, start_ts).await[0].min_commit_ts, start_ts + 9);
+    assert_eq!(locks(db, start_ts).await[0].min_commit_ts, raised_ts);
+}
 
-    // An async-commit lock is rolled back only if it has expired and `force_sync_commit` is set.
+async fn check_async_commit_lock_is_rolled_back_only_if_expired_and_forced(db: &Txn) {
     let lock_ts = db.now().await;
     let mut request = prewrite(lock_ts, &[put("b", "v")]);
     request.use_async_commit = true;
     assert_eq!(call!(db.kv_prewrite(request)).errors, []);
+
+    let before_expiry = lock_ts;
+    let after_expiry = u64::MAX;
     for (force_sync_commit, current_ts, remaining_locks) in [
-        (false, u64::MAX, 1), // expired, but not forced
-        (true, lock_ts, 1),   // forced, but not expired
-        (true, u64::MAX, 0),
+        (false, after_expiry, 1),
+        (true, before_expiry, 1),
+        (true, after_expiry, 0),
     ] {
         let check = kv::CheckTxnStatusRequest {
             primary_key: key("b"),
@@ -322,7 +372,7 @@ async fn a_primary_is_pushed_by_heartbeats_and_expires_when_forced() {
             ..Default::default()
         };
         assert_eq!(call!(db.kv_check_txn_status(check)).error, None);
-        assert_eq!(locks(&db, lock_ts).await.len(), remaining_locks);
+        assert_eq!(locks(db, lock_ts).await.len(), remaining_locks);
     }
 }
 
@@ -416,6 +466,9 @@ async fn check_misrouted_request_is_rejected(db: &Txn) {
 
 #[tokio::test]
 async fn a_client_advances_only_its_own_safe_point() {
+    /// The keyspace ID that names no keyspace. The request then applies to the caller's own.
+    const NULL_KEYSPACE: u32 = u32::MAX;
+
     let (cluster, db) = start_cluster().await;
     let identity = cluster.identity("tenant/a");
     let mut pd =
@@ -432,18 +485,18 @@ async fn a_client_advances_only_its_own_safe_point() {
     };
     pd.update_service_gc_safe_point(barrier_request).await.unwrap();
 
-    // The client cannot see another keyspace. In its own, the safe point advances only to the barrier.
-    let own_keyspace = u32::MAX;
+    // The tenant cannot see the keyspace of the identity service.
+    let flaredb_core::keys::KeyspaceId(foreign_keyspace) = flaredb_core::keys::IAM;
     let advance = |keyspace_id| pdpb::AdvanceTxnSafePointRequest {
         header: None,
         keyspace_scope: Some(pdpb::KeyspaceScope { keyspace_id }),
         target,
     };
-    let foreign = pd
-        .advance_txn_safe_point(advance(flaredb_core::keys::IAM.0))
-        .await;
+    let foreign = pd.advance_txn_safe_point(advance(foreign_keyspace)).await;
     assert_eq!(foreign.unwrap_err().code(), tonic::Code::NotFound);
-    let response = pd.advance_txn_safe_point(advance(own_keyspace)).await.unwrap();
+
+    // In the tenant's own keyspace, the safe point advances only to the barrier.
+    let response = pd.advance_txn_safe_point(advance(NULL_KEYSPACE)).await.unwrap();
     assert_eq!(response.get_ref().new_txn_safe_point, barrier_ts);
     let state = pd.get_gc_state(pdpb::GetGcStateRequest::default()).await.unwrap();
     let state = state.into_inner().gc_state.unwrap();

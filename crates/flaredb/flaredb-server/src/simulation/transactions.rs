@@ -175,6 +175,7 @@ impl<L: Leader> Request<L> {
 fn to_response(outcome: TxnOutcome) -> TxnCallResponse {
     TxnCallResponse {
         is_pushed: outcome.action() == kv::Action::MinCommitTsPushed,
+        min_commit_ts: outcome.min_commit_ts(),
         error: outcome.errors.into_iter().next(),
         value: outcome
             .values
@@ -183,7 +184,5 @@ fn to_response(outcome: TxnOutcome) -> TxnCallResponse {
             .unwrap_or_default(),
         lock: outcome.locks.into_iter().next(),
         commit_ts: outcome.commit_ts,
-        // After a prewrite, this command-specific field holds the minimum commit timestamp.
-        min_commit_ts: outcome.number,
     }
 }

@@ -23,8 +23,8 @@ const MAX_CONFLICTS: usize = 8;
 
 /// Acquires pessimistic locks, waiting for other holders until the request's timeout.
 ///
-/// The outcome's `number` is the `for_update_ts` of the lock that was written, or 0 if none was written. A
-/// forced lock raises it to the commit timestamp of the conflicting write.
+/// The outcome has the `for_update_ts` of the lock that was written. A forced lock raises it to the commit
+/// timestamp of the conflicting write.
 pub(crate) async fn pessimistic_lock(
     store: &Store,
     access: &Access,
@@ -85,7 +85,7 @@ async fn force_lock(
         let retried = propose_txn(store, region, TxnAction::Claim(lock_command.clone())).await?;
         // The retry saw the key at a later timestamp than the client's. Whether the key exists may differ
         // between the two, so a result that depends on it is discarded, and the conflict is reported instead.
-        let wrote_no_lock = retried.number == 0;
+        let wrote_no_lock = retried.lock_for_update_ts() == 0;
         let skipped_missing_key = retried.errors.is_empty() && wrote_no_lock;
         let refused_existing_key = retried.errors.iter().any(|error| error.already_exist.is_some());
         if skipped_missing_key || refused_existing_key {
