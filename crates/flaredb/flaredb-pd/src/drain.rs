@@ -5,7 +5,8 @@
 //!      ^--------------------undrain------------------------'
 //! ```
 //!
-//! The scheduler (`flaredb_core::schedule`) moves the replicas.
+//! The scheduler (`flaredb_core::schedule`) moves the replicas. [`Term`] is the in-memory state of the
+//! placement driver's current leader.
 
 use flaredb_client::wire::own::{ChangeStoreReply, ChangeStoreRequest, StoreChange};
 use tonic::Status;
@@ -39,66 +40,79 @@ fn find_store<'a>(term: &Term, cluster: &'a Cluster, name_or_id: &str) -> Result
     }
 }
 
+/// Checks that enough other stores are available to take the replicas of `store`.
+fn check_can_drain(term: &Term, cluster: &Cluster, store: &Store) -> Result<(), String> {
+    let available_stores = cluster
+        .stores
+        .values()
+        .map(|other| term.store_view(other))
+        .filter(|other| other.id != store.record.id && other.alive && !other.draining)
+        .count();
+
+    // The number of replicas that a region needs depends on the size of the cluster before the drain.
+    let mut cluster_size = cluster
+        .stores
+        .values()
+        .filter(|other| !other.record.draining)
+        .count();
+    if !term.store_view(store).alive {
+        // This store already protects no data, so it does not count.
+        cluster_size = cluster_size.saturating_sub(1);
+    }
+    let needed_replicas = term.target_replicas_for(cluster_size);
+
+    if available_stores < needed_replicas {
+        let name = &store.record.name;
+        return Err(format!(
+            "cannot drain `{name}`: regions need {needed_replicas} replicas, but only {available_stores} other stores are \
+             available; add a store first"
+        ));
+    }
+    Ok(())
+}
+
 /// Checks that the change is allowed. Returns the store's record and its number of replicas.
 fn validate_change(term: &Term, request: &ChangeStoreRequest) -> Result<(StoreRecord, usize), String> {
     let cluster = term.cluster();
     let store = find_store(term, &cluster, &request.store)?;
     let record = &store.record;
+    let name = &record.name;
     let replica_count = cluster
         .regions
         .iter()
         .filter(|entry| entry.region.replica(record.id).is_some())
         .count();
-    let name = &record.name;
-    let is_alive = term.store_view(store).alive;
-    let available_stores = cluster
-        .stores
-        .values()
-        .map(|store| term.store_view(store))
-        .filter(|other| other.id != record.id && other.alive && !other.draining)
-        .count();
 
-    // The number of replicas that a region needs depends on the number of stores in use. A store that is
-    // down protects no data, so it is left out of that number when it is the store to be changed.
-    let stores_in_use = cluster
-        .stores
-        .values()
-        .filter(|store| !store.record.draining)
-        .count();
-    let counted_stores = if is_alive {
-        stores_in_use
-    } else {
-        stores_in_use.saturating_sub(1)
-    };
-    let needed = term.replicas_on(counted_stores);
-
-    match request.change() {
-        StoreChange::Drain if !record.draining && available_stores < needed => Err(format!(
-            "cannot drain `{name}`: regions need {needed} replicas, but only {available_stores} other stores are available; add \
-             a store first"
-        )),
-        StoreChange::Remove if !record.draining || replica_count > 0 => Err(format!(
-            "`{name}` is not drained: {replica_count} regions have a replica there; run `hearth db store drain {} --wait`",
-            request.store
-        )),
+    if request.change() == StoreChange::Drain && !record.draining {
+        check_can_drain(term, &cluster, store)?;
+    }
+    if request.change() == StoreChange::Remove {
+        if !record.draining || replica_count > 0 {
+            return Err(format!(
+                "`{name}` is not drained: {replica_count} regions have a replica there; run `hearth db store drain {} --wait`",
+                request.store
+            ));
+        }
         // A region that was split off but has not reported yet may have a replica on the store. An
         // unresponsive store is removed anyway, because a region that was lost with it will never report.
-        StoreChange::Remove if is_alive && cluster.unreported_regions() > 0 => Err(format!(
-            "cannot remove `{name}` yet: some regions have not reported since a split and may have a replica there; \
-             retry in a few seconds"
-        )),
-        _ => Ok((record.clone(), replica_count)),
+        if term.store_view(store).alive && cluster.unreported_regions() > 0 {
+            return Err(format!(
+                "cannot remove `{name}` yet: some regions have not reported since a split and may have a replica there; \
+                 retry in a few seconds"
+            ));
+        }
     }
+    Ok((record.clone(), replica_count))
 }
 
 impl StateOwner {
     /// Deletes a store's record.
     ///
-    /// After a restore from a backup, a store without a record may be readmitted unless it is marked as
-    /// reconciled. The mark is written first, so that a crash between the two writes cannot let it rejoin.
+    /// If the records come from a backup, a store without a record is taken for one that joined after the
+    /// backup, and is admitted again. A removed store must not come back in that way. It is barred before its
+    /// record is deleted, so that a crash between the two writes cannot let it rejoin.
     pub(crate) async fn remove_store(&self, id: u64) -> Result<(), TermError> {
-        let no_rules_revision = 0;
-        self.mark_store_reconciled(id, no_rules_revision).await?;
+        self.bar_from_readmission(id).await?;
         self.storage.delete_store(id).await?;
         self.term.cluster().stores.remove(&id);
         Ok(())
@@ -110,7 +124,8 @@ impl StateOwner {
         &mut self,
         request: ChangeStoreRequest,
     ) -> Result<Result<ChangeStoreReply, Status>, TermError> {
-        // A retired store was already removed with its machine, so there is nothing to drain or remove.
+        // A store is *retired* if it was removed when its machine left the cluster. There is then nothing left
+        // to drain or remove, so the request succeeds.
         if request.change() != StoreChange::Undrain && self.term.cluster().is_retired(&request.store) {
             return Ok(Ok(ChangeStoreReply::default()));
         }

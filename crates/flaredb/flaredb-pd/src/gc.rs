@@ -4,8 +4,10 @@
 //! A region is settled up to a timestamp once it holds no lock of a transaction that had started by then.
 //!
 //! Each keyspace has its own safe point, and a common safe point is a lower bound for all of them. Throughout
-//! this module, `None` in place of a keyspace selects the common safe point. In nested results, the outer
-//! error is a storage failure and the inner error is a refusal for the client.
+//! this module, `None` in place of a keyspace selects the common safe point.
+//!
+//! [`StateOwner`] is the leader's task that changes the cluster state. In the nested results of its methods,
+//! the outer error is a storage failure and the inner error is a refusal for the client.
 
 use flaredb_client::wire::own::{SafePoint, SettleReply, SettleRequest};
 use flaredb_core::access::Access;
@@ -27,6 +29,8 @@ const MAX_SERVICE_BYTES: usize = 128;
 /// The feature level that all stores must have before old versions are collected. A store reports the level
 /// of its release in its heartbeats.
 const GC_FEATURE_LEVEL: u32 = 1;
+/// Stores collect up to the timestamp that they are sent, so this value suspends collection.
+const COLLECT_NOTHING: u64 = 0;
 
 /// Returns the keyspaces that a caller may access, or `None` for all. A caller may move only these safe
 /// points, because other tenants may still read older versions.
@@ -39,11 +43,11 @@ pub(crate) fn accessible_keyspaces(access: Access) -> Option<Vec<KeyspaceId>> {
 
 /// Returns the earliest safe point of these keyspaces, or the common one for `None`.
 pub(crate) fn safe_point(cluster: &Cluster, keyspaces: Option<&[KeyspaceId]>) -> u64 {
-    let safe_points = keyspaces
-        .unwrap_or_default()
-        .iter()
-        .map(|id| cluster.safe_point(*id));
-    safe_points.min().unwrap_or(cluster.gc_safe_point)
+    let Some(keyspaces) = keyspaces else {
+        return cluster.gc_safe_point;
+    };
+    let earliest = keyspaces.iter().map(|id| cluster.safe_point(*id)).min();
+    earliest.unwrap_or(cluster.gc_safe_point)
 }
 
 /// Returns the name under which a barrier is stored: `SCOPE/SERVICE`, with the service in hexadecimal.
@@ -61,7 +65,7 @@ fn barrier_name(keyspaces: Option<&[KeyspaceId]>, service: &[u8]) -> String {
 
 /// Whether the scope of the barrier `name` (`SCOPE/SERVICE`) is below its limit. The barrier itself is not
 /// counted, so that it can always be renewed.
-fn has_room<'a>(existing: impl Iterator<Item = &'a String>, name: &str) -> bool {
+fn scope_has_room<'a>(existing: impl Iterator<Item = &'a String>, name: &str) -> bool {
     let scope = name.split('/').next();
     let others = existing.filter(|other| *other != name && other.split('/').next() == scope);
     others.count() < MAX_BARRIERS
@@ -70,7 +74,7 @@ fn has_room<'a>(existing: impl Iterator<Item = &'a String>, name: &str) -> bool 
 impl StateOwner {
     /// Advances a keyspace's safe point, or the common one for `None`. A safe point never moves back, and is
     /// persisted before it becomes visible.
-    async fn advance(&self, keyspace: Option<KeyspaceId>, target: u64) -> Result<(), TermError> {
+    async fn advance_safe_point(&self, keyspace: Option<KeyspaceId>, target: u64) -> Result<(), TermError> {
         let current = match keyspace {
             Some(id) => self.term.cluster().safe_point(id),
             None => self.term.cluster().gc_safe_point,
@@ -100,11 +104,12 @@ impl StateOwner {
             let message = "a safe point cannot be in the future; use a timestamp that has been issued";
             return Ok(Err(Status::invalid_argument(message)));
         }
-        let scopes = match &request.keyspaces {
+        let keyspaces_to_advance = match &request.keyspaces {
+            // Only the common safe point.
             None => vec![None],
             Some(keyspaces) => keyspaces.iter().copied().map(Some).collect(),
         };
-        for keyspace in scopes {
+        for keyspace in keyspaces_to_advance {
             let barrier_ts = self
                 .term
                 .cluster()
@@ -114,7 +119,7 @@ impl StateOwner {
                 Some(barrier_ts) => request.ts.min(barrier_ts),
                 None => request.ts,
             };
-            self.advance(keyspace, target).await?;
+            self.advance_safe_point(keyspace, target).await?;
         }
         Ok(Ok(safe_point(&self.term.cluster(), request.keyspaces.as_deref())))
     }
@@ -139,8 +144,8 @@ impl StateOwner {
         let current_safe_point = safe_point(&self.term.cluster(), request.keyspaces.as_deref());
 
         // A TTL of zero or less removes the barrier.
-        let ttl_ms = u64::try_from(ttl_s).unwrap_or(0).saturating_mul(1_000);
-        if ttl_ms == 0 {
+        let is_removal = ttl_s <= 0;
+        if is_removal {
             if self.term.cluster().barriers.contains_key(&name) {
                 self.delete_barrier(&name).await?;
             }
@@ -150,11 +155,12 @@ impl StateOwner {
         if is_too_late {
             return Ok(Ok(current_safe_point));
         }
-        if !has_room(self.term.cluster().barriers.keys(), &name) {
+        if !scope_has_room(self.term.cluster().barriers.keys(), &name) {
             let message = "too many service safe points; remove one, or wait until one expires";
             return Ok(Err(Status::resource_exhausted(message)));
         }
 
+        let ttl_ms = ttl_s.unsigned_abs().saturating_mul(1_000);
         let ids = request.keyspaces.as_deref().unwrap_or_default();
         let record = BarrierRecord {
             service: String::from_utf8_lossy(&service).into_owned(),
@@ -191,7 +197,8 @@ impl StateOwner {
     }
 
     async fn delete_barrier(&self, name: &str) -> Result<(), TermError> {
-        self.storage.save_barrier(name, None).await?;
+        let no_record = None;
+        self.storage.save_barrier(name, no_record).await?;
         self.term.cluster().barriers.remove(name);
         Ok(())
     }
@@ -208,9 +215,21 @@ impl StateOwner {
             safepoint::next_safe_point(now_ts, life_ms, current, barrier)
         };
         if let Some(next) = next {
-            self.advance(keyspace, next).await?;
+            self.advance_safe_point(keyspace, next).await?;
         }
         Ok(())
+    }
+
+    /// Records how far a store's regions are settled, and forgets the reports of regions that no longer exist.
+    fn record_settled_regions(&self, request: SettleRequest) {
+        let mut guard = self.term.cluster();
+        // Two fields can be borrowed at once through a plain reference, but not through the guard.
+        let cluster = &mut *guard;
+        for report in request.regions {
+            cluster.settle(report.region, report.version, report.until);
+        }
+        let regions = &cluster.regions;
+        cluster.settled.retain(|id, _| regions.get(*id).is_some());
     }
 
     /// Handles the start of a store's GC round: records how far its regions are settled, advances the safe
@@ -220,16 +239,7 @@ impl StateOwner {
         request: SettleRequest,
         now_ts: u64,
     ) -> Result<Result<SettleReply, Status>, TermError> {
-        {
-            let mut cluster = self.term.cluster();
-            for report in request.regions {
-                cluster.settle(report.region, report.version, report.until);
-            }
-            // Forget the reports of regions that no longer exist. The reborrow allows borrowing two fields.
-            let cluster = &mut *cluster;
-            let regions = &cluster.regions;
-            cluster.settled.retain(|id, _| regions.get(*id).is_some());
-        }
+        self.record_settled_regions(request);
 
         // Advance the common safe point first, then each keyspace that can go further.
         let keyspaces: Vec<KeyspaceId> = self
@@ -249,11 +259,10 @@ impl StateOwner {
         let points = keyspaces.into_iter().map(|id| SafePoint {
             keyspace: id.0,
             safe_point: cluster.safe_point(id),
-            // Stores collect up to this timestamp, so 0 suspends collection.
             settled: if all_stores_support_gc {
                 cluster.collectable(id)
             } else {
-                0
+                COLLECT_NOTHING
             },
         });
         Ok(Ok(SettleReply {
@@ -277,7 +286,7 @@ mod tests {
             ("16/new", true),
             ("all/new", true),
         ] {
-            assert_eq!(has_room(full.iter(), name), expected, "{name}");
+            assert_eq!(scope_has_room(full.iter(), name), expected, "{name}");
         }
     }
 }

@@ -80,7 +80,7 @@ impl Term {
     /// Returns the target number of replicas per region. Dead stores count until they are drained; otherwise
     /// losing a store would lower the target and remove replicas.
     pub(crate) fn replicas(&self, cluster: &Cluster) -> usize {
-        self.replicas_on(
+        self.target_replicas_for(
             cluster
                 .stores
                 .values()
@@ -91,7 +91,7 @@ impl Term {
 
     /// Returns the target number of replicas for a cluster with this many stores. An even number adds no
     /// availability, but with two stores a second replica survives the loss of a disk.
-    pub(crate) fn replicas_on(&self, stores: usize) -> usize {
+    pub(crate) fn target_replicas_for(&self, stores: usize) -> usize {
         let useful_replicas = match stores {
             0 => 1,
             2 => 2,

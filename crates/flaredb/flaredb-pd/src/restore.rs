@@ -12,6 +12,7 @@
 //! - The rules are each database's access and quotas. Every store keeps a copy.
 //! - A generation is a number in a database's client certificates. Changing it revokes them.
 //! - An orphan is a keyspace that the stores have but the records lacked.
+//! - To reconcile a store is to correct the records from the rules that it reports.
 //!
 //! | Value | Why it is not reused |
 //! |---|---|
@@ -57,14 +58,17 @@ pub(crate) async fn begin_term(
     };
     let reply = client.range(request).await?;
     let chainfire_cluster_id = reply.header.map_or(0, |header| header.cluster_id);
-    let stored = reply.kvs.first().map(|kv| RestoreRecord::decode(&*kv.value));
-    let stored = stored
-        .transpose()
-        .map_err(|_| TermError::Corrupt("restore record"))?;
+    let stored = match reply.kvs.first() {
+        Some(kv) => {
+            Some(RestoreRecord::decode(&*kv.value).map_err(|_| TermError::Corrupt("restore record"))?)
+        }
+        None => None,
+    };
     let origin = match stored {
         Some(record) if record.version > VERSION => {
             return Err(TermError::Corrupt("restore record (a newer release wrote it)"));
         }
+        // The Chainfire cluster is unchanged, so there has been no restore since the last term.
         Some(record) if record.chainfire_cluster_id == chainfire_cluster_id => {
             state.cluster.restore = record;
             return Ok(());
@@ -76,8 +80,8 @@ pub(crate) async fn begin_term(
     };
     if origin != Origin::Fresh {
         tracing::info!(?origin, "reconciling the records with the stores");
-        state.next_id = next_id(state.next_id, now_ms);
-        state.tso_until_ms = next_window(state.tso_until_ms, now_ms);
+        state.next_id = first_id_after_restore(state.next_id, now_ms);
+        state.tso_until_ms = first_ms_after_restore(state.tso_until_ms, now_ms);
         storage.save_id_limit(state.next_id).await?;
         storage.save_tso_limit(state.tso_until_ms).await?;
     }
@@ -94,16 +98,18 @@ pub(crate) async fn begin_term(
 ///
 /// IDs are issued far more slowly than one per millisecond, so the clock is ahead of all of them, even if the
 /// same backup is restored twice. The fixed jump covers a clock that was set back.
-fn next_id(stored_next_id: u64, now_ms: u64) -> u64 {
+fn first_id_after_restore(stored_next_id: u64, now_ms: u64) -> u64 {
     const JUMP: u64 = 1_000_000;
     now_ms.max(stored_next_id + JUMP)
 }
 
 /// Returns the millisecond at which timestamps continue after a restore.
-fn next_window(stored_until_ms: u64, now_ms: u64) -> u64 {
-    if stored_until_ms > now_ms + CLOCK_ERROR_MS {
+fn first_ms_after_restore(stored_until_ms: u64, now_ms: u64) -> u64 {
+    let clock_was_wrong = stored_until_ms > now_ms + CLOCK_ERROR_MS;
+    if clock_was_wrong {
         stored_until_ms + CLOCK_ERROR_JUMP_MS
     } else {
+        // A lost term can have reserved one window ahead of the clock. The second window is a margin.
         stored_until_ms.max(now_ms) + 2 * WINDOW_MS
     }
 }
@@ -111,9 +117,10 @@ fn next_window(stored_until_ms: u64, now_ms: u64) -> u64 {
 impl Cluster {
     /// Returns the lowest keyspace ID that was never used, or the reason why it is not known yet.
     ///
-    /// The records may be out of date, so the regions are asked too. A new database's regions are split off
-    /// the front of the last raw region and the last transactional region. These two therefore start at the
-    /// first unused keyspace. They are replicated, so their leaders know that even when some stores are down.
+    /// The records may be out of date, so the region map is consulted too. One region holds the raw keys of
+    /// all unused keyspaces, and another holds their transactional keys. Each new database is split off the
+    /// front of these two regions, so they start at the first unused keyspace. Their boundaries are trusted
+    /// only if their leaders have reported in this term.
     pub(crate) fn next_keyspace(&self) -> Result<u32, String> {
         if !self.record.bootstrapped {
             return Err("FlareDB is still waiting for its first stores".to_owned());
@@ -122,7 +129,7 @@ impl Cluster {
         let mut next = after_last_record.max(BUILT_IN.len() as u32);
         for mode in [Mode::Raw, Mode::Txn] {
             let last = self.regions.find(&prefix(mode, KeyspaceId(MAX_KEYSPACE_ID)));
-            let Some(last) = last.filter(|entry| self.is_reconciled(entry.leader)) else {
+            let Some(last) = last.filter(|entry| self.has_reported_in_this_term(entry.leader)) else {
                 return Err("the region that new databases are cut from has no leader".to_owned());
             };
             let first_unsplit = keyspace_of(&last.region.start).map_or(0, |(_, id)| id.0);
@@ -131,8 +138,9 @@ impl Cluster {
         Ok(next)
     }
 
-    /// Whether the store has accepted rules from this term, which it does only after it has reported its own.
-    fn is_reconciled(&self, store: u64) -> bool {
+    /// Whether the store has reported its rules to this leader. A store accepts new rules only after it has
+    /// reported its own, so it has done so if it enforces a revision from this term.
+    fn has_reported_in_this_term(&self, store: u64) -> bool {
         let revisions_of_this_term = self.first_rules_revision..=self.rules_revision;
         let store = self.stores.get(&store);
         store.is_some_and(|store| {
@@ -149,7 +157,7 @@ impl Cluster {
             Origin::Unknown => request.replicas > 0,
             Origin::Restored => true,
         };
-        // Removing a store also marks it as reconciled, so a removed store cannot come back.
+        // Removing a store adds it to `reconciled_stores`, so a removed store cannot come back.
         may_have_joined_after_backup && !self.restore.reconciled_stores.contains(&id)
     }
 
@@ -163,10 +171,14 @@ impl Cluster {
                 continue;
             }
 
-            // A record with a revision predates the rules, as was just checked. For a record without one, the
-            // creation time decides. It is comparable because revisions start from the wall clock.
+            // An older release wrote no revision. For such a record, the creation time decides. It can be
+            // compared with a revision, because each leader starts the revisions at the wall clock.
             let has_revision = record.changed_at_revision > 0;
-            let predates_rules = has_revision || record.created_at_ms < rules.revision;
+            let predates_rules = if has_revision {
+                record.changed_at_revision <= rules.revision
+            } else {
+                record.created_at_ms < rules.revision
+            };
             let corrected = match rules.databases.iter().find(|rule| rule.keyspace == record.id) {
                 Some(rule) if rule.name == record.name => with_access_of(record, rule),
                 // The rules lack the database, so it was deleted after the backup. It comes back empty, but
@@ -196,27 +208,36 @@ fn with_access_of(record: &DatabaseRecord, rule: &Rule) -> DatabaseRecord {
         return record.clone();
     };
     let parts: Vec<&str> = client_identity.split('/').collect();
-    let ["database", project, _name, generation] = parts.as_slice() else {
+    let ["database", project_id, _name, generation] = parts.as_slice() else {
         return record.clone();
     };
     let Ok(generation) = u64::from_str_radix(generation, 16) else {
         return record.clone();
     };
-    let project = match &record.project {
-        // A database without a project has `root` in its identity.
-        _ if *project == "root" => None,
-        Some(current) if current.id == *project => Some(current.clone()),
-        // Rules carry no project names; access is decided by the id.
-        _ => Some(ProjectRecord {
-            id: (*project).to_owned(),
-            name: (*project).to_owned(),
-        }),
+    // A database without a project has `root` in its identity.
+    let has_project = *project_id != "root";
+    let project = if has_project {
+        Some(project_with_id(record, project_id))
+    } else {
+        None
     };
     DatabaseRecord {
         identities: identities.to_vec(),
         project,
         generation,
         ..record.clone()
+    }
+}
+
+/// Returns the record's own project if it has this ID. Otherwise the project's name is unknown, because rules
+/// carry only IDs, and the ID stands in for the name.
+fn project_with_id(record: &DatabaseRecord, id: &str) -> ProjectRecord {
+    match &record.project {
+        Some(current) if current.id == id => current.clone(),
+        _ => ProjectRecord {
+            id: id.to_owned(),
+            name: id.to_owned(),
+        },
     }
 }
 
@@ -238,36 +259,38 @@ impl StateOwner {
         &mut self,
         request: ReconcileRequest,
     ) -> Result<Result<Rules, Status>, TermError> {
-        let store = request.store.clone().unwrap_or_default();
-        let (is_member, readmit) = {
+        let sender = request.store.clone().unwrap_or_default();
+        let store_id = sender.store;
+        let (is_member, should_readmit) = {
             let cluster = self.term.cluster();
-            let existing = cluster.stores.get(&store.store);
-            let is_same_cluster = request.cluster == cluster.record.id && store.store != 0;
-            let is_member = existing.is_some_and(|known| known.record.disk == store.disk);
-            let readmit = is_same_cluster && existing.is_none() && cluster.may_readmit(&request, store.store);
-            (is_member, readmit)
+            let existing = cluster.stores.get(&store_id);
+            let has_id_of_this_cluster = request.cluster == cluster.record.id && store_id != 0;
+            let is_member = existing.is_some_and(|known| known.record.disk == sender.disk);
+            let should_readmit =
+                has_id_of_this_cluster && existing.is_none() && cluster.may_readmit(&request, store_id);
+            (is_member, should_readmit)
         };
-        if readmit {
+        if should_readmit {
             tracing::warn!(
-                store = store.store,
+                store = store_id,
                 "readmitting a store that joined after the backup"
             );
             self.update_store(StoreRecord {
-                id: store.store,
-                name: store.name,
-                disk: store.disk,
-                address: store.address,
-                zone: store.zone,
+                id: store_id,
+                name: sender.name,
+                disk: sender.disk,
+                address: sender.address,
+                zone: sender.zone,
                 draining: false,
             })
             .await?;
         } else if !is_member {
-            let message = format!("store {} is not part of this cluster", store.store);
+            let message = format!("store {store_id} is not part of this cluster");
             return Ok(Err(Status::invalid_argument(message)));
         }
         let rules = request.rules.unwrap_or_default();
         self.record_unknown_databases(&rules).await?;
-        self.correct_restored_records(store.store, &rules).await?;
+        self.correct_restored_records(store_id, &rules).await?;
         Ok(Ok(self.term.cluster().rules()))
     }
 
@@ -311,12 +334,15 @@ impl StateOwner {
         self.mark_store_reconciled(store, rules.revision).await
     }
 
+    /// Keeps a store that is being removed from being readmitted later.
+    pub(crate) async fn bar_from_readmission(&self, store: u64) -> Result<(), TermError> {
+        // The store reports no rules here. Revision 0 leaves the newest known revision unchanged.
+        let no_rules_revision = 0;
+        self.mark_store_reconciled(store, no_rules_revision).await
+    }
+
     /// Marks a store as reconciled: its rules no longer correct the records, and it is never readmitted.
-    pub(crate) async fn mark_store_reconciled(
-        &self,
-        store: u64,
-        rules_revision: u64,
-    ) -> Result<(), TermError> {
+    async fn mark_store_reconciled(&self, store: u64, rules_revision: u64) -> Result<(), TermError> {
         let mut restore = self.term.cluster().restore.clone();
         if !restore.reconciled_stores.contains(&store) {
             restore.reconciled_stores.push(store);
@@ -351,18 +377,28 @@ mod tests {
 
     #[test]
     fn ids_continue_beyond_those_of_an_earlier_restore_of_the_same_backup() {
-        // In each case, the first restored cluster goes on to issue 10,000 IDs.
-        let first = next_id(2_000, NOW_MS);
-        assert!(next_id(2_000, NOW_MS + 60_000) > first + 10_000);
-        assert!(next_id(first, NOW_MS - 60_000) > first + 10_000, "clock set back");
+        let backup_next_id = 2_000;
+        let minute_ms = 60_000;
+        // The cluster is restored, and then issues 10,000 IDs.
+        let first_id = first_id_after_restore(backup_next_id, NOW_MS);
+        let last_issued_id = first_id + 10_000;
+
+        // The same backup is restored again a minute later.
+        assert!(first_id_after_restore(backup_next_id, NOW_MS + minute_ms) > last_issued_id);
+        // A backup from just after the first restore is restored while the clock is a minute behind.
+        assert!(
+            first_id_after_restore(first_id, NOW_MS - minute_ms) > last_issued_id,
+            "clock set back"
+        );
     }
 
     #[test]
     fn timestamps_continue_beyond_the_lost_windows() {
-        assert!(next_window(NOW_MS - 3_600_000, NOW_MS) > NOW_MS + WINDOW_MS);
+        let an_hour_ago = NOW_MS - 3_600_000;
+        assert!(first_ms_after_restore(an_hour_ago, NOW_MS) > NOW_MS + WINDOW_MS);
         // A window 40 days ahead of the clock must skip what a thousand lost terms could have reserved.
-        let ahead = NOW_MS + 40 * 86_400_000;
-        assert!(next_window(ahead, NOW_MS) > ahead + 1_000 * WINDOW_MS);
+        let in_40_days = NOW_MS + 40 * 86_400_000;
+        assert!(first_ms_after_restore(in_40_days, NOW_MS) > in_40_days + 1_000 * WINDOW_MS);
     }
 
     #[test]
@@ -470,18 +506,21 @@ mod tests {
 
     #[test]
     fn a_store_is_readmitted_only_after_a_restore_and_never_after_its_removal() {
-        // Store 2 is marked as reconciled, as a removed store is.
+        let unknown_store = 1;
+        let removed_store = 2;
         for (origin, replicas, store, expected) in [
-            (Origin::Fresh, 1, 1, false),
-            (Origin::Unknown, 0, 1, false),
-            (Origin::Unknown, 1, 1, true),
-            (Origin::Unknown, 1, 2, false),
-            (Origin::Restored, 0, 1, true),
-            (Origin::Restored, 1, 2, false),
+            (Origin::Fresh, 1, unknown_store, false),
+            // After an older release, an empty store may be one that was removed.
+            (Origin::Unknown, 0, unknown_store, false),
+            (Origin::Unknown, 1, unknown_store, true),
+            (Origin::Unknown, 1, removed_store, false),
+            // After a restore, even an empty store is readmitted.
+            (Origin::Restored, 0, unknown_store, true),
+            (Origin::Restored, 1, removed_store, false),
         ] {
             let mut cluster = Cluster::default();
             cluster.restore.origin = origin.into();
-            cluster.restore.reconciled_stores = vec![2];
+            cluster.restore.reconciled_stores = vec![removed_store];
             let request = ReconcileRequest {
                 replicas,
                 ..ReconcileRequest::default()

@@ -23,8 +23,9 @@ use crate::term::Term;
 const MAX_RETIRED_NAMES: usize = 64;
 /// How long a store must be silent before it counts as lost. Until then it may only be restarting.
 const STORE_LOST_AFTER: Duration = Duration::from_secs(20);
-/// The roles in the names of a machine's processes. Stores are numbered on each machine, starting at 1.
+/// The role in the name of a machine's placement driver.
 const PD_ROLE: &str = "flaredb-pd";
+/// The role in the name of a machine's first store. Any further stores are found by their IP address.
 const FIRST_STORE_ROLE: &str = "flaredb-1";
 
 impl Cluster {
@@ -54,11 +55,13 @@ impl Cluster {
     }
 }
 
-/// Whether a process runs on `machine`, judging by its name (`<role>-<node>`) or its IP address.
-fn is_on_machine(role: &str, name: &str, address: &str, machine: &RetireRequest) -> bool {
-    let address = address.parse::<SocketAddr>();
-    name == format!("{role}-{}", machine.node)
-        || address.is_ok_and(|address| machine.address.parse() == Ok(address.ip()))
+/// Whether a process runs on the machine to be retired, judging by its name (`<role>-<node>`) or IP address.
+fn is_on_machine(role: &str, name: &str, address: &str, request: &RetireRequest) -> bool {
+    let name_matches = name == format!("{role}-{}", request.node);
+    let address_matches = address
+        .parse::<SocketAddr>()
+        .is_ok_and(|address| request.address.parse() == Ok(address.ip()));
+    name_matches || address_matches
 }
 
 impl PlacementService {
@@ -67,10 +70,10 @@ impl PlacementService {
     ///
     /// Removing a machine revokes its certificates. If the leader did not resign first, FlareDB would have no
     /// working leader until the lease expired.
-    pub(crate) async fn hand_over_if_removed(&self, machine: &RetireRequest) -> Result<(), Status> {
+    pub(crate) async fn hand_over_if_removed(&self, request: &RetireRequest) -> Result<(), Status> {
         let term = self.shared.term()?;
-        let is_leaving = |member: &Member| is_on_machine(PD_ROLE, &member.name, &member.address, machine);
-        if !machine.remove || !is_leaving(&self.this_member) {
+        let is_leaving = |member: &Member| is_on_machine(PD_ROLE, &member.name, &member.address, request);
+        if !request.remove || !is_leaving(&self.this_member) {
             return Ok(());
         }
         let members = Members::load(&self.client, &self.this_member).await?;
@@ -98,10 +101,7 @@ enum Action {
 }
 
 /// Chooses the next step for the `leaving` stores, and counts the regions that may still have a replica on
-/// them.
-///
-/// Fails with a message for the operator if the stores cannot leave without losing writes or falling below
-/// the replica count.
+/// them. Fails as [`action_for_regions`] does.
 fn decide_action(term: &Term, leaving: &BTreeSet<u64>) -> Result<(Action, usize), String> {
     let cluster = term.cluster();
     let regions = cluster.regions.iter().map(|entry| &entry.region);
@@ -114,6 +114,9 @@ fn decide_action(term: &Term, leaving: &BTreeSet<u64>) -> Result<(Action, usize)
 }
 
 /// Chooses the next step, given the regions that have a replica on one of the `leaving` stores.
+///
+/// Fails with a message for the operator if the stores cannot leave without losing writes or falling below
+/// the replica count.
 fn action_for_regions(
     term: &Term,
     cluster: &Cluster,
@@ -132,58 +135,71 @@ fn action_for_regions(
     if !down_stores.is_empty() && term.started_at.elapsed() < HEARTBEAT_TIMEOUT {
         return Ok(Action::Wait);
     }
-    // Wait before refusing or recovering: a silent store may only be restarting.
-    let all_down_are_lost = down_stores
-        .iter()
-        .all(|store| store.last_heartbeat.unwrap_or(term.started_at).elapsed() >= STORE_LOST_AFTER);
     let down_ids: BTreeSet<u64> = down_stores.iter().map(|store| store.record.id).collect();
-    let down_names = Vec::from_iter(down_stores.iter().map(|store| store.record.name.as_str())).join(", ");
-
-    // A region without a quorum cannot move its replicas, so it must be recovered from a complete copy.
-    // With two voters, each has every acknowledged write.
-    let has_surviving_full_copy = |region: &&Region| {
-        let voters = || region.replicas.iter().filter(|replica| !replica.learner);
-        voters().count() == 2 && voters().any(|voter| !down_ids.contains(&voter.store))
-    };
     let without_quorum: Vec<&Region> = affected_regions
         .into_iter()
         .filter(|region| !has_quorum(region, &down_ids))
         .collect();
-    let leaving_are_down = leaving.is_subset(&down_ids);
-    if !without_quorum.is_empty() {
-        if !all_down_are_lost {
-            return Ok(Action::Wait);
-        }
-        let can_recover = leaving_are_down && without_quorum.iter().all(has_surviving_full_copy);
-        if !can_recover {
-            return Err(format!(
-                "{} of its regions have no quorum, because these stores are down: {down_names}; start them, or run \
-                 `hearth db recover` if their disks are lost",
-                without_quorum.len()
-            ));
-        }
-        return Ok(Action::Recover);
+    // Wait before refusing or recovering: a silent store may only be restarting.
+    let some_store_may_return = down_stores.iter().any(|store| !is_lost(term, store));
+
+    // Regions that have a quorum can move their replicas, if enough live stores remain.
+    if without_quorum.is_empty() {
+        return match check_enough_stores_remain(term, cluster, leaving) {
+            Ok(()) => Ok(Action::Drain),
+            Err(_) if some_store_may_return => Ok(Action::Wait),
+            Err(refusal) => Err(refusal),
+        };
     }
 
-    // Every region has a quorum. Drain if enough live stores remain for the replicas.
-    let remaining_stores = || {
-        cluster
-            .stores
-            .values()
-            .filter(|store| !store.record.draining && !leaving.contains(&store.record.id))
-    };
-    let stores_needed = term.replicas_on(remaining_stores().count());
-    let live_stores = remaining_stores().filter(|store| store.is_alive()).count();
+    // A region without a quorum cannot move its replicas, so it must be recovered from a complete copy.
+    if some_store_may_return {
+        return Ok(Action::Wait);
+    }
+    let leaving_are_down = leaving.is_subset(&down_ids);
+    let all_have_full_copy = without_quorum
+        .iter()
+        .all(|region| has_surviving_full_copy(region, &down_ids));
+    if leaving_are_down && all_have_full_copy {
+        return Ok(Action::Recover);
+    }
+    let down_names = Vec::from_iter(down_stores.iter().map(|store| store.record.name.as_str())).join(", ");
+    Err(format!(
+        "{} of its regions have no quorum, because these stores are down: {down_names}; start them, or run \
+         `hearth db recover` if their disks are lost",
+        without_quorum.len()
+    ))
+}
+
+/// Whether the store has been silent for [`STORE_LOST_AFTER`], counted from the leader's election at most.
+fn is_lost(term: &Term, store: &Store) -> bool {
+    let silent_since = store.last_heartbeat.unwrap_or(term.started_at);
+    silent_since.elapsed() >= STORE_LOST_AFTER
+}
+
+/// Whether a region without a quorum still has a running voter with every acknowledged write. That is certain
+/// only with two voters, because each write then needed both.
+fn has_surviving_full_copy(region: &Region, down_ids: &BTreeSet<u64>) -> bool {
+    let voters = || region.replicas.iter().filter(|replica| !replica.learner);
+    voters().count() == 2 && voters().any(|voter| !down_ids.contains(&voter.store))
+}
+
+/// Checks that enough of the stores that stay are alive to take the replicas of the `leaving` stores.
+fn check_enough_stores_remain(term: &Term, cluster: &Cluster, leaving: &BTreeSet<u64>) -> Result<(), String> {
+    let remaining_stores: Vec<&Store> = cluster
+        .stores
+        .values()
+        .filter(|store| !store.record.draining && !leaving.contains(&store.record.id))
+        .collect();
+    let stores_needed = term.target_replicas_for(remaining_stores.len());
+    let live_stores = remaining_stores.iter().filter(|store| store.is_alive()).count();
     if live_stores < stores_needed {
-        if !all_down_are_lost {
-            return Ok(Action::Wait);
-        }
         return Err(format!(
             "its regions need {stores_needed} other stores, but {live_stores} are available; start or undrain the others in \
              `hearth db status`, or drain those that are gone with `hearth db store drain`"
         ));
     }
-    Ok(Action::Drain)
+    Ok(())
 }
 
 impl StateOwner {

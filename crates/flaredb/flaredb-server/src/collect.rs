@@ -3,7 +3,8 @@
 //!
 //! A keyspace's safe point is the oldest timestamp that may still be read. It trails the clock by the version
 //! lifetime. A region is *settled* up to a timestamp once no transaction that started by then holds a lock in
-//! it. Versions are removed only up to the timestamp to which all regions of the keyspace are settled.
+//! it. Versions are removed only up to the *collectable* timestamp, to which all regions of the keyspace are
+//! settled.
 //!
 //! ```text
 //!   each round:  1. fetch the safe points from the placement driver
@@ -47,7 +48,7 @@ const MAX_LOCK_SCANS: usize = 64;
 /// for client requests.
 const SLEEP_FACTOR: u32 = 2;
 
-/// The settled timestamp of a region whose locks could not be checked.
+/// The settled timestamp of a region whose locks could not be checked, and of that region's keyspace.
 const NOT_SETTLED: u64 = 0;
 /// The commit timestamp that means a rollback in kvproto.
 const ROLLBACK_TS: u64 = 0;
@@ -58,27 +59,30 @@ struct RegionProgress {
     /// No transaction that started at or before this timestamp holds a lock in the region.
     settled_ts: u64,
     /// The region's epoch version, for which this state is valid.
-    version: u64,
-    /// The safe point of the last complete scan.
-    collected_ts: u64,
-    /// When the last scan started, as a timestamp.
+    epoch_version: u64,
+
+    /// When the latest scan started, as a timestamp.
     scan_started_ts: u64,
-    /// The region's write counter when the last scan started.
+    /// The region's write counter when the latest scan started.
     writes_at_scan: u64,
-    /// The earliest safe point at which the records of the last complete scan yield more garbage.
+
+    /// The timestamp up to which the last complete scan collected.
+    collected_ts: u64,
+    /// The records that the last complete scan left yield more garbage from this collectable timestamp on.
     next_garbage_ts: u64,
+
     /// The key at which an unfinished scan resumes.
     resume_key: Option<Bytes>,
-    /// The safe point of the current scan.
-    scan_safe_point: u64,
-    /// The value of `next_garbage_ts` that the current scan has found so far.
-    scan_next_garbage_ts: u64,
+    /// The timestamp up to which the unfinished scan collects. It becomes `collected_ts` at the end.
+    pending_collected_ts: u64,
+    /// What the unfinished scan has found so far. It becomes `next_garbage_ts` at the end.
+    pending_next_garbage_ts: u64,
 }
 
 impl RegionProgress {
-    /// Returns whether a scan up to the given safe point is worthwhile. `writes` is the region's current
-    /// write counter.
-    fn should_scan(&self, safe_point: u64, writes: u64) -> bool {
+    /// Returns whether a scan up to `collectable_ts` is worthwhile. `writes` is the region's current write
+    /// counter.
+    fn should_scan(&self, collectable_ts: u64, writes: u64) -> bool {
         if self.resume_key.is_some() {
             return true;
         }
@@ -88,11 +92,23 @@ impl RegionProgress {
         } else {
             self.next_garbage_ts.min(self.scan_started_ts)
         };
-        // The last scan's safe point was about one version lifetime before the scan started. Waiting until
-        // the safe point has covered half of that distance limits scans to two per lifetime.
+        // The last scan collected up to about one version lifetime before its start. Waiting until half of
+        // that distance is collectable limits scans to two per lifetime.
         let lifetime = self.scan_started_ts.saturating_sub(self.collected_ts);
         let halfway_ts = self.collected_ts + lifetime / 2;
-        safe_point > self.collected_ts && safe_point >= garbage_ts && safe_point >= halfway_ts
+        collectable_ts > self.collected_ts && collectable_ts >= garbage_ts && collectable_ts >= halfway_ts
+    }
+
+    fn start_scan(&mut self, collectable_ts: u64, writes: u64) {
+        self.pending_collected_ts = collectable_ts;
+        self.pending_next_garbage_ts = u64::MAX;
+        self.writes_at_scan = writes;
+        self.scan_started_ts = compose(now_s() * 1_000, 0);
+    }
+
+    fn finish_scan(&mut self) {
+        self.collected_ts = self.pending_collected_ts;
+        self.next_garbage_ts = self.pending_next_garbage_ts;
     }
 }
 
@@ -105,8 +121,15 @@ struct ScannedChunk {
     keys: Vec<(Bytes, usize)>,
     /// The first key of the next chunk, or `None` at the end of the region.
     next_key: Option<Bytes>,
-    /// The earliest safe point at which this chunk yields more garbage.
+    /// The earliest collectable timestamp at which this chunk yields more garbage.
     next_garbage_ts: u64,
+}
+
+/// The result of removing one chunk's garbage.
+struct Removal {
+    records: u64,
+    /// False if garbage is left, because a command was refused or the round's budget ran out.
+    is_complete: bool,
 }
 
 #[derive(Debug, PartialEq, Eq)]
@@ -122,7 +145,7 @@ struct OldLocks {
     /// Up to [`MAX_LOCKS_PER_COMMAND`] locks of transactions that are not known to be running.
     locks: Vec<OldLock>,
     /// The lowest start timestamp of all old locks, including those of running transactions.
-    oldest: Option<u64>,
+    oldest_start_ts: Option<u64>,
 }
 
 /// The garbage collector of one store.
@@ -141,13 +164,7 @@ impl Collector {
 
     /// Runs one round. Work that cannot be done now is left for the next round.
     pub(crate) async fn run_round(&mut self) -> Result<(), StorageError> {
-        let local_regions = self.store.registry.all().into_iter();
-        let led_regions: Vec<(Region, KeyspaceId)> = local_regions
-            .filter_map(|region| match region.keyspace() {
-                Some((Mode::Txn, id)) if self.store.leader_term(region.id).is_ok() => Some((region, id)),
-                _ => None,
-            })
-            .collect();
+        let led_regions = self.led_txn_regions();
         self.regions
             .retain(|id, _| led_regions.iter().any(|(region, _)| region.id == *id));
         if led_regions.is_empty() {
@@ -172,19 +189,32 @@ impl Collector {
         // Collect up to the timestamp that all regions of the keyspace have settled.
         let mut command_budget = MAX_COMMANDS_PER_ROUND;
         for (region, keyspace) in &led_regions {
-            let settled_ts = points.get(keyspace).map_or(0, |point| point.settled);
-            self.collect(region, settled_ts, &mut command_budget).await?;
+            let collectable_ts = points.get(keyspace).map_or(NOT_SETTLED, |point| point.settled);
+            self.collect(region, collectable_ts, &mut command_budget).await?;
         }
         Ok(())
+    }
+
+    /// Returns the regions with transactional keys that this store leads, each with its keyspace.
+    fn led_txn_regions(&self) -> Vec<(Region, KeyspaceId)> {
+        let mut led_regions = Vec::new();
+        for region in self.store.registry.all() {
+            if let Some((Mode::Txn, keyspace)) = region.keyspace()
+                && self.store.leader_term(region.id).is_ok()
+            {
+                led_regions.push((region, keyspace));
+            }
+        }
+        led_regions
     }
 
     /// Settles the region up to `safe_point` as far as possible. Returns whether it got further than before.
     async fn advance_settled_ts(&mut self, region: &Region, safe_point: u64) -> Result<bool, StorageError> {
         // A split or merge changes the epoch version and the region's keys, which invalidates the progress.
         let progress = self.regions.entry(region.id).or_default();
-        if progress.version != region.epoch.version {
+        if progress.epoch_version != region.epoch.version {
             *progress = RegionProgress {
-                version: region.epoch.version,
+                epoch_version: region.epoch.version,
                 ..RegionProgress::default()
             };
         }
@@ -206,7 +236,7 @@ impl Collector {
         let regions = self.regions.iter().map(|(id, progress)| Settled {
             region: *id,
             until: progress.settled_ts,
-            version: progress.version,
+            version: progress.epoch_version,
         });
         let request = SettleRequest {
             regions: regions.collect(),
@@ -242,6 +272,7 @@ impl Collector {
     /// Resolves the locks of finished transactions that started at or before `safe_point`. Returns a
     /// timestamp up to which no transaction holds a lock in the region, or [`NOT_SETTLED`].
     async fn settle(&self, region: &Region, safe_point: u64) -> Result<u64, StorageError> {
+        // The start timestamps of the transactions that were found to be still running.
         let mut running = BTreeSet::new();
         for _ in 0..MAX_LOCK_SCANS {
             // The read index guarantees that the scan sees every lock that was written before the safe point
@@ -254,10 +285,10 @@ impl Collector {
             };
             if scan.locks.is_empty() {
                 // Any remaining lock belongs to a running transaction. Stop just before the oldest.
-                return Ok(scan.oldest.map_or(safe_point, |oldest| oldest - 1));
+                return Ok(scan.oldest_start_ts.map_or(safe_point, |start_ts| start_ts - 1));
             }
-            let is_resolved = self.resolve_locks(region, scan.locks, &mut running).await;
-            if !is_resolved {
+            let can_continue = self.resolve_locks(region, scan.locks, &mut running).await;
+            if !can_continue {
                 return Ok(NOT_SETTLED);
             }
         }
@@ -359,12 +390,12 @@ impl Collector {
         }
     }
 
-    /// Starts or resumes a scan of the region, and removes the versions that no read at or after `safe_point`
-    /// can see. The caller passes the keyspace's settled timestamp, which is 0 if nothing is settled yet.
+    /// Starts or resumes a scan of the region, and removes the versions that no read at or after
+    /// `collectable_ts` can see.
     async fn collect(
         &mut self,
         region: &Region,
-        safe_point: u64,
+        collectable_ts: u64,
         command_budget: &mut usize,
     ) -> Result<(), StorageError> {
         let write_count = self
@@ -376,7 +407,7 @@ impl Collector {
         let (Some(writes), Some(progress)) = (write_count, self.regions.get_mut(&region.id)) else {
             return Ok(());
         };
-        if safe_point == 0 || !progress.should_scan(safe_point, writes) {
+        if collectable_ts == NOT_SETTLED || !progress.should_scan(collectable_ts, writes) {
             return Ok(());
         }
 
@@ -384,35 +415,31 @@ impl Collector {
         let mut from = match progress.resume_key.take() {
             Some(resume_key) if region.contains(&resume_key) => resume_key,
             _ => {
-                progress.scan_safe_point = safe_point;
-                progress.writes_at_scan = writes;
-                progress.scan_next_garbage_ts = u64::MAX;
-                progress.scan_started_ts = compose(now_s() * 1_000, 0);
+                progress.start_scan(collectable_ts, writes);
                 region.start.clone()
             }
         };
-        // A resumed scan keeps the safe point with which it started.
-        let safe_point = progress.scan_safe_point;
+        // A resumed scan keeps the timestamp with which it started.
+        let collectable_ts = progress.pending_collected_ts;
 
         let mut removed = 0;
         loop {
             let started_at = Instant::now();
-            let chunk = scan_chunk(&self.store, region, from.clone(), safe_point).await?;
+            let chunk = scan_chunk(&self.store, region, from.clone(), collectable_ts).await?;
             tokio::time::sleep(started_at.elapsed() * SLEEP_FACTOR).await;
-            let (removed_in_chunk, is_complete) =
-                remove_garbage(&self.store, region, chunk.keys, safe_point, command_budget).await;
-            removed += removed_in_chunk;
-            if !is_complete {
+            let removal =
+                remove_garbage(&self.store, region, chunk.keys, collectable_ts, command_budget).await;
+            removed += removal.records;
+            if !removal.is_complete {
                 // Scan this chunk again in the next round.
                 progress.resume_key = Some(from);
                 break;
             }
-            progress.scan_next_garbage_ts = progress.scan_next_garbage_ts.min(chunk.next_garbage_ts);
+            progress.pending_next_garbage_ts = progress.pending_next_garbage_ts.min(chunk.next_garbage_ts);
             match chunk.next_key {
                 Some(next) => from = next,
                 None => {
-                    progress.collected_ts = safe_point;
-                    progress.next_garbage_ts = progress.scan_next_garbage_ts;
+                    progress.finish_scan();
                     break;
                 }
             }
@@ -441,7 +468,8 @@ fn scan_old_locks(
     let mut result = OldLocks::default();
     Mvcc::new(tables, &snapshot).locks(&region.start, &region.end, |key, lock| {
         if lock.start_ts <= safe_point {
-            result.oldest = Some(result.oldest.unwrap_or(u64::MAX).min(lock.start_ts));
+            let oldest_so_far = result.oldest_start_ts.unwrap_or(u64::MAX);
+            result.oldest_start_ts = Some(oldest_so_far.min(lock.start_ts));
             if result.locks.len() < MAX_LOCKS_PER_COMMAND && !running.contains(&lock.start_ts) {
                 result.locks.push(OldLock {
                     key,
@@ -461,11 +489,11 @@ async fn scan_chunk(
     store: &Store,
     region: &Region,
     from: Bytes,
-    safe_point: u64,
+    collectable_ts: u64,
 ) -> Result<ScannedChunk, StorageError> {
     let tables = store.tables.clone();
     let region = region.clone();
-    let scan = move || scan_chunk_blocking(&tables, &region, &from, safe_point, SCAN_CHUNK_RECORDS);
+    let scan = move || scan_chunk_blocking(&tables, &region, &from, collectable_ts, SCAN_CHUNK_RECORDS);
     let result = tokio::task::spawn_blocking(scan).await;
     result.map_err(|_| StorageError::Corrupt("look for old versions"))?
 }
@@ -475,13 +503,13 @@ fn scan_chunk_blocking(
     tables: &Tables,
     region: &Region,
     from: &[u8],
-    safe_point: u64,
+    collectable_ts: u64,
     chunk_records: usize,
 ) -> Result<ScannedChunk, StorageError> {
     let snapshot = tables.engine.snapshot()?;
     let has_encoded_keys = true;
     let range = Tables::table_bounds(from, &region.end, has_encoded_keys);
-    let mut counter = GarbageCounter::new(safe_point);
+    let mut counter = GarbageCounter::new(collectable_ts);
     let mut keys = Vec::new();
     let mut finish_key = |key: Bytes, counter: &mut GarbageCounter| {
         let count = counter.finish_key();
@@ -520,23 +548,25 @@ fn scan_chunk_blocking(
     })
 }
 
-/// Removes the garbage through the region's Raft log. Returns the number of removed records and whether all
-/// commands were applied.
+/// Removes the garbage through the region's Raft log.
 async fn remove_garbage(
     store: &Store,
     region: &Region,
     garbage: Vec<(Bytes, usize)>,
-    safe_point: u64,
+    collectable_ts: u64,
     command_budget: &mut usize,
-) -> (u64, bool) {
-    let mut removed = 0;
+) -> Removal {
+    let mut removal = Removal {
+        records: 0,
+        is_complete: false,
+    };
     for batch in split_into_batches(garbage) {
         if *command_budget == 0 {
-            return (removed, false);
+            return removal;
         }
         *command_budget -= 1;
         let action = TxnAction::Collect(txn_record::Collect {
-            safe_point,
+            safe_point: collectable_ts,
             keys: batch,
             limit: u32::try_from(MAX_RECORDS_PER_COMMAND).unwrap_or(u32::MAX),
         });
@@ -544,7 +574,7 @@ async fn remove_garbage(
         match propose_txn(store, region, action).await {
             Ok(outcome) => {
                 let removed_by_command = outcome.number;
-                removed += removed_by_command;
+                removal.records += removed_by_command;
                 store.metrics.collected_versions.inc_by(removed_by_command);
             }
             Err(refusal) => {
@@ -553,12 +583,13 @@ async fn remove_garbage(
                     ?refusal,
                     "old versions stay until the next round"
                 );
-                return (removed, false);
+                return removal;
             }
         }
         tokio::time::sleep(started_at.elapsed() * SLEEP_FACTOR).await;
     }
-    (removed, true)
+    removal.is_complete = true;
+    removal
 }
 
 /// Groups keys into commands that each remove at most [`MAX_RECORDS_PER_COMMAND`] records. A key whose
@@ -630,12 +661,15 @@ mod tests {
             start: "b".into(),
             ..Region::default()
         };
-        // At safe point 4, versions 1 to 3 are garbage. A chunk of 6 records ends after the second key.
-        let first = scan_chunk_blocking(&tables, &region, b"b", 4, 6).unwrap();
+        // Up to timestamp 4, versions 1 to 3 are garbage. A chunk of 6 records ends after the second key.
+        let chunk_records = 6;
+        let first = scan_chunk_blocking(&tables, &region, b"b", 4, chunk_records).unwrap();
         assert_eq!(first.keys, [("b".into(), 3), ("c".into(), 3)]);
         assert_eq!(first.next_key, Some("d".into()));
         assert_eq!(first.next_garbage_ts, 5);
-        let rest = scan_chunk_blocking(&tables, &region, b"d", 5, 6).unwrap();
+
+        // Up to timestamp 5, all but the newest version are garbage, so no more can arise.
+        let rest = scan_chunk_blocking(&tables, &region, b"d", 5, chunk_records).unwrap();
         assert_eq!(rest.keys, [("d".into(), 4)]);
         assert_eq!(rest.next_key, None);
         assert_eq!(rest.next_garbage_ts, u64::MAX);
@@ -643,22 +677,24 @@ mod tests {
 
     #[test]
     fn region_is_scanned_only_when_garbage_is_likely() {
+        let no_writes = 0;
+        let one_write = 1;
         let mut progress = RegionProgress::default();
-        assert!(progress.should_scan(100, 0));
+        assert!(progress.should_scan(100, no_writes));
 
         // A scan at time 200 collected up to 100 and saw no future garbage. Without writes, none can arise.
         progress.collected_ts = 100;
         progress.scan_started_ts = 200;
         progress.next_garbage_ts = u64::MAX;
-        assert!(!progress.should_scan(1_000, 0));
+        assert!(!progress.should_scan(1_000, no_writes));
 
-        // Writes since the last scan become garbage once the safe point reaches the time of that scan.
-        assert!(!progress.should_scan(199, 1));
-        assert!(progress.should_scan(200, 1));
-        // Known garbage waits until the safe point is halfway from 100 to 200.
+        // Writes since the last scan become garbage once the time of that scan is collectable.
+        assert!(!progress.should_scan(199, one_write));
+        assert!(progress.should_scan(200, one_write));
+        // Known garbage waits until the collectable timestamp is halfway from 100 to 200.
         progress.next_garbage_ts = 101;
-        assert!(!progress.should_scan(149, 0));
-        assert!(progress.should_scan(150, 0));
+        assert!(!progress.should_scan(149, no_writes));
+        assert!(progress.should_scan(150, no_writes));
     }
 
     #[test]
@@ -680,9 +716,13 @@ mod tests {
         mvcc::stage(&tables, &mut batch, changes.to_vec());
         tables.engine.write(batch).unwrap();
 
+        // Only `b` is to be resolved: the transaction on `a` runs, and the one on `c` is after the safe point.
+        let safe_point = 10;
         let running = BTreeSet::from([5]);
-        let result = scan_old_locks(&tables, &region, 10, &running).unwrap().unwrap();
-        assert_eq!(result.oldest, Some(5), "a running transaction counts");
+        let result = scan_old_locks(&tables, &region, safe_point, &running)
+            .unwrap()
+            .unwrap();
+        assert_eq!(result.oldest_start_ts, Some(5), "a running transaction counts");
         assert_eq!(
             result.locks,
             [OldLock {
@@ -696,7 +736,11 @@ mod tests {
         other_version.epoch.version += 1;
         let absent = Region { id: 2, ..region };
         for unknown in [other_version, absent] {
-            assert!(scan_old_locks(&tables, &unknown, 10, &running).unwrap().is_none());
+            assert!(
+                scan_old_locks(&tables, &unknown, safe_point, &running)
+                    .unwrap()
+                    .is_none()
+            );
         }
     }
 }

@@ -26,13 +26,16 @@ fn with_lock(lock: Lock) -> MemoryStore {
 
 #[test]
 fn a_request_changes_only_the_lock_of_its_own_transaction() {
-    // Each row has a name, the kind of lock that transaction 10 holds, and a request that is made for the
-    // transaction `ts` and returns its changes. A refused request has none. The 50 stands for any commit
-    // timestamp, seal timestamp or TTL that is high enough.
+    // Stands for any commit timestamp, seal timestamp, `for_update_ts` or TTL that is high enough.
+    const HIGH: u64 = 50;
+    // Makes a request for the transaction that started at the given timestamp, and returns its changes. A
+    // refused request has none.
     type Request = fn(&MemoryStore, u64) -> Vec<Change>;
+
+    // Each row has a name, the kind of lock that transaction 10 holds, and the request.
     let requests: [(&str, LockKind, Request); 9] = [
         ("commit", LockKind::Put, |db, ts| {
-            commit(db, &[KEY.into()], ts, 50).unwrap().unwrap_or_default()
+            commit(db, &[KEY.into()], ts, HIGH).unwrap().unwrap_or_default()
         }),
         ("rollback", LockKind::Put, |db, ts| {
             rollback(db, &[KEY.into()], ts).unwrap().unwrap_or_default()
@@ -44,11 +47,11 @@ fn a_request_changes_only_the_lock_of_its_own_transaction() {
                 .unwrap_or_default()
         }),
         ("seal", LockKind::Put, |db, ts| {
-            let (_, changes) = seal(db, &[KEY.into()], ts, 50).unwrap().unwrap_or_default();
+            let (_, changes) = seal(db, &[KEY.into()], ts, HIGH).unwrap().unwrap_or_default();
             changes
         }),
         ("heartbeat", LockKind::Put, |db, ts| {
-            let (_, changes) = heartbeat(db, &KEY.into(), ts, 50).unwrap().unwrap_or_default();
+            let (_, changes) = heartbeat(db, &KEY.into(), ts, HIGH).unwrap().unwrap_or_default();
             changes
         }),
         ("secondaries", LockKind::Put, |db, ts| {
@@ -62,11 +65,12 @@ fn a_request_changes_only_the_lock_of_its_own_transaction() {
                 .changes
         }),
         ("unlock", LockKind::Pessimistic, |db, ts| {
-            pessimistic_rollback(db, &[KEY.into()], ts, 50).unwrap()
+            pessimistic_rollback(db, &[KEY.into()], ts, HIGH).unwrap()
         }),
         ("resolve", LockKind::Put, |db, ts| {
             let locked = Vec::from_iter(db.locks.clone());
-            resolve(db, &locked, |start_ts| (start_ts == ts).then_some(50)).unwrap()
+            let commit_ts_of = |lock_start_ts: u64| (lock_start_ts == ts).then_some(HIGH);
+            resolve(db, &locked, commit_ts_of).unwrap()
         }),
     ];
     for (name, kind, request) in requests {
@@ -79,11 +83,9 @@ fn a_request_changes_only_the_lock_of_its_own_transaction() {
             });
             let before = db.locks.clone();
             db.apply(request(&db, start_ts));
-            assert_eq!(
-                db.locks != before,
-                start_ts == 10,
-                "{name} of transaction {start_ts}"
-            );
+            let is_lock_changed = db.locks != before;
+            let is_own_lock = start_ts == 10;
+            assert_eq!(is_lock_changed, is_own_lock, "{name} of transaction {start_ts}");
         }
     }
 }
@@ -112,24 +114,32 @@ fn lock_before_prewrite() -> Lock {
 
 #[test]
 fn lock_state_limits_commit_and_rollback() {
-    let lock = prewritten_lock();
+    let prewritten = prewritten_lock();
     let sealed = Lock {
         sealed: true,
         ..prewritten_lock()
     };
     let pessimistic = lock_before_prewrite();
 
-    // A commit needs a prewritten lock and a timestamp of at least `min_commit_ts`.
-    for (lock, commit_ms, commits) in [(&lock, 20, true), (&lock, 19, false), (&pessimistic, 20, false)] {
+    for (lock, commit_ms, commits) in [
+        (&prewritten, 20, true),
+        (&prewritten, 19, false),  // before `min_commit_ts`
+        (&pessimistic, 20, false), // not prewritten
+    ] {
         let mut db = with_lock(lock.clone());
         let result = db.commit(KEY, ts_at_ms(10), ts_at_ms(commit_ms));
         assert_eq!(result.is_ok(), commits, "{lock:?} at {commit_ms}");
     }
 
-    // Other clients can roll back only an expired lock, and never a sealed one.
-    for (lock, now_ms, is_rolled_back) in [(&lock, 111, true), (&lock, 110, false), (&sealed, 111, false)] {
+    // Other clients roll a lock back by a cleanup or by a status check. Both follow the same rules.
+    for (lock, now_ms, is_rolled_back) in [
+        (&prewritten, 111, true),
+        (&prewritten, 110, false), // not expired yet
+        (&sealed, 111, false),     // expired, but possibly committed
+    ] {
         let mut db = with_lock(lock.clone());
         let result = cleanup(&db, &KEY.into(), ts_at_ms(10), ts_at_ms(now_ms)).unwrap();
+        // The cleanup's changes are not applied, so the status check meets the same lock.
         assert_eq!(result.is_ok(), is_rolled_back, "{lock:?} at {now_ms}");
         db.check_txn_status(KEY, ts_at_ms(10), ts_at_ms(now_ms)).unwrap();
         assert_eq!(db.locks.is_empty(), is_rolled_back, "{lock:?} at {now_ms}");
@@ -143,7 +153,7 @@ fn only_a_pessimistic_lock_is_released_or_acquired_again() {
         let start_ts = ts_at_ms(10);
         let for_update_ts = start_ts;
         let released = pessimistic_rollback(&db, &[KEY.into()], start_ts, for_update_ts).unwrap();
-        assert_eq!(released.len(), usize::from(is_pessimistic));
+        assert_eq!(released.len(), if is_pessimistic { 1 } else { 0 });
         let acquired = db.lock_pessimistic(KEY, start_ts, for_update_ts);
         assert_eq!(acquired.is_ok(), is_pessimistic);
     }
@@ -185,20 +195,23 @@ fn rollback_and_commit_at_the_same_timestamp_are_both_preserved() {
             db.rollback(KEY, 20).unwrap();
         }
         assert_eq!(db.get(KEY, 30), value("kept"));
+        // The rollback record stops transaction 20, but not transaction 21.
+        let for_update_ts = 30;
         assert!(
-            db.lock_pessimistic(KEY, 20, 30).is_err(),
+            db.lock_pessimistic(KEY, 20, for_update_ts).is_err(),
             "transaction 20 was rolled back"
         );
-        db.lock_pessimistic(KEY, 21, 30).unwrap();
+        db.lock_pessimistic(KEY, 21, for_update_ts).unwrap();
     }
 }
 
 #[test]
 fn an_unsealed_or_pessimistic_secondary_does_not_count_as_committed() {
-    for (kind, awaiting_seal, counts_as_locked) in [
-        (LockKind::Put, false, true),
-        (LockKind::Put, true, false),
-        (LockKind::Pessimistic, false, false),
+    // The check lists a secondary's lock only if it counts toward the commit.
+    for (kind, awaiting_seal, listed_locks) in [
+        (LockKind::Put, false, 1),         // prewritten, and needs no seal any more
+        (LockKind::Put, true, 0),          // not sealed yet
+        (LockKind::Pessimistic, false, 0), // not prewritten yet
     ] {
         let db = with_lock(Lock {
             kind: kind.into(),
@@ -207,14 +220,10 @@ fn an_unsealed_or_pessimistic_secondary_does_not_count_as_committed() {
             ..Lock::default()
         });
         let status = check_secondaries(&db, &[KEY.into()], 10).unwrap();
-        assert_eq!(
-            status.locks.len(),
-            usize::from(counts_as_locked),
-            "{kind:?}, {awaiting_seal}"
-        );
+        assert_eq!(status.locks.len(), listed_locks, "{kind:?}, {awaiting_seal}");
         // Only a lock that awaits its seal can be sealed.
-        let is_sealed = seal(&db, &[KEY.into()], 10, 20).unwrap().is_ok();
-        assert_eq!(is_sealed, awaiting_seal, "{kind:?}, {awaiting_seal}");
+        let accepts_seal = seal(&db, &[KEY.into()], 10, 20).unwrap().is_ok();
+        assert_eq!(accepts_seal, awaiting_seal, "{kind:?}, {awaiting_seal}");
     }
 }
 
@@ -230,9 +239,11 @@ fn a_secondary_that_was_found_missing_cannot_arrive_later() {
 
 #[test]
 fn unknown_transaction_is_rolled_back_only_on_request() {
+    // `for_pessimistic` says that the lock that blocked the caller was a pessimistic one.
     for (roll_back_absent, for_pessimistic, expected) in [
-        // The check fails, so it reports no action.
+        // No rollback is requested. The check fails, so it reports no action.
         (false, false, None),
+        // A rollback is requested, but the caller met only a pessimistic lock.
         (true, true, Some(StatusAction::AbsentUnchanged)),
         (true, false, Some(StatusAction::AbsentRolledBack)),
     ] {
@@ -250,6 +261,7 @@ fn unknown_transaction_is_rolled_back_only_on_request() {
 
 #[test]
 fn an_expired_prewrite_is_rolled_back_whatever_lock_the_caller_met() {
+    // The caller was blocked by a pessimistic lock. The kind of the primary's lock alone decides the action.
     for (kind, expected) in [
         (LockKind::Put, StatusAction::ExpiredRolledBack),
         (LockKind::Pessimistic, StatusAction::ExpiredPessimisticLockRemoved),
@@ -272,6 +284,7 @@ fn an_expired_prewrite_is_rolled_back_whatever_lock_the_caller_met() {
 
 #[test]
 fn a_transaction_commits_after_every_reader_that_passed_its_lock() {
+    // A reader's status check moves the lock's `min_commit_ts` past the reader's own timestamp.
     for caller_start_ts in [20, 30] {
         let mut db = with_lock(Lock {
             start_ts: 10,
@@ -298,9 +311,15 @@ fn newer_rollback_record_does_not_mask_a_conflict() {
     db.prewrite(KEY, "first", 10).unwrap();
     db.commit(KEY, 10, 20).unwrap();
     db.rollback(KEY, 50).unwrap();
-    // A prewrite must start after the commit at 20. A lock's `for_update_ts` may also equal it.
+    // Transaction 50's rollback is the newest record, but the commit at 20 still causes conflicts. A prewrite
+    // must start after that commit. A lock's `for_update_ts` may also equal it.
+    let locker_start_ts = 15;
     for (ts, may_write, may_lock) in [(19, false, false), (20, false, true), (21, true, true)] {
         assert_eq!(db.clone().prewrite(KEY, "second", ts).is_ok(), may_write, "{ts}");
-        assert_eq!(db.clone().lock_pessimistic(KEY, 15, ts).is_ok(), may_lock, "{ts}");
+        assert_eq!(
+            db.clone().lock_pessimistic(KEY, locker_start_ts, ts).is_ok(),
+            may_lock,
+            "{ts}"
+        );
     }
 }
