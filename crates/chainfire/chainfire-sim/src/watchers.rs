@@ -1,4 +1,4 @@
-//! Simulated watch clients. Each opens a stream with several watchers on a random member, reads at a varying
+//! Simulated watch clients. Each opens a stream with several watchers on a random node, reads at a varying
 //! speed, and resumes its watchers when the connection breaks. `rng.chance(n)` is true n times in 1000.
 //!
 //! A *subscription* is what a client wants to watch. It outlives connections. A *session* is one connection,
@@ -9,9 +9,10 @@
 //!   published revisions ──> Session (the server's real stream) ──pull──> responses in flight ──> client records them
 //! ```
 //!
-//! A revision is *published* once the member may send it to watchers. `world.free_at(node)` is when a busy or
-//! paused process can run again, and `world.view(node)` is `None` while it is down. At the end of a run, the
-//! clients are *draining*: they stop causing trouble, so that every event can be delivered.
+//! Each node runs one *member* of the cluster. A revision is *published* once the member may send it to
+//! watchers. `world.free_at(node)` is when a busy or paused node can run again, and `world.view(node)` is
+//! `None` while it is down. At the end of a run, the clients are *draining*: they stop causing trouble, so
+//! that every event can be delivered.
 
 use bytes::Bytes;
 use chainfire_core::KeyRange;
@@ -35,6 +36,12 @@ const LIMITS: Limits = Limits {
 const MAX_PULLS_PER_PUMP: usize = 64;
 /// The start revision of a watch that asks only for new events.
 const FROM_NOW: i64 = 0;
+/// The key-value clients write the keys `k/0` to `k/5`.
+const KEY_COUNT: u64 = 6;
+/// The maximum time that a client takes to read one response, at each of its speeds.
+const FAST_READ_US: u64 = 3 * MS;
+const SLOW_READ_US: u64 = 200 * MS;
+const VERY_SLOW_READ_US: u64 = 900 * MS;
 
 /// A client's watch, which is resumed with a new [`Watcher`] on each connection.
 #[derive(Debug)]
@@ -105,7 +112,7 @@ impl Watchers {
         for _ in 0..CLIENT_COUNT {
             let count = rng.between(1, MAX_WATCHERS_PER_CLIENT);
             let subscriptions = (0..count)
-                .map(|_| Subscription::new(&mut rng, known_revision))
+                .map(|_| Subscription::random(&mut rng, known_revision))
                 .collect();
             clients.push(Client {
                 session: None,
@@ -132,8 +139,7 @@ impl Watchers {
         self.clients.get_mut(client)?.session.as_mut()
     }
 
-    /// Returns the client's session, unless the session with this number has been closed.
-    fn session(&mut self, client: usize, session_number: u64) -> Option<&mut Session> {
+    fn session_if_open(&mut self, client: usize, session_number: u64) -> Option<&mut Session> {
         self.current_session_mut(client)
             .filter(|session| session.number == session_number)
     }
@@ -146,9 +152,9 @@ impl Watchers {
             .and_then(|state| state.session.as_mut())
         {
             session.max_read_delay_us = match self.rng.below(6) {
-                0 if !is_draining => 900 * MS,
-                1 if !is_draining => 200 * MS,
-                _ => 3 * MS,
+                0 if !is_draining => VERY_SLOW_READ_US,
+                1 if !is_draining => SLOW_READ_US,
+                _ => FAST_READ_US,
             };
         }
     }
@@ -179,23 +185,9 @@ impl Watchers {
 impl Subscription {
     /// Creates a random subscription. `known_revision` is the newest revision that any client has seen, or 0
     /// at the start of the run.
-    fn new(rng: &mut SimRng, known_revision: i64) -> Subscription {
-        // The key-value clients write the keys `k/0` to `k/5`. Watch all of them, one, or a few.
-        let key = |key_number: u64| Bytes::from(format!("k/{key_number}"));
-        let start = rng.below(6);
-        let (key, range_end) = match rng.below(4) {
-            0 | 1 => ("k/".into(), "k0".into()),
-            2 => (key(start), Bytes::new()),
-            _ => (key(start), key(start + 1 + rng.below(4))),
-        };
-        let resume_revision = match rng.below(5) {
-            // Start up to 30 revisions in the past, possibly at a compacted one, or up to 14 in the future.
-            0 | 1 if known_revision > 0 => {
-                let offset = i64::try_from(rng.below(45)).unwrap_or(0) - 30;
-                (known_revision + offset).max(1)
-            }
-            _ => FROM_NOW,
-        };
+    fn random(rng: &mut SimRng, known_revision: i64) -> Subscription {
+        let (key, range_end) = random_key_range(rng);
+        let resume_revision = random_start_revision(rng, known_revision);
         // One subscription in six ignores puts, and one in six ignores deletes.
         let filter = rng.below(6);
         Subscription {
@@ -212,10 +204,65 @@ impl Subscription {
             watcher_index: None,
         }
     }
+
+    /// Advances the resume revision past `response`.
+    fn advance(&mut self, response: &Response) {
+        match &response.kind {
+            ResponseKind::Created => {
+                if self.resume_revision == FROM_NOW {
+                    self.resume_revision = response.revision + 1;
+                }
+            }
+            ResponseKind::Progress => {
+                self.resume_revision = self.resume_revision.max(response.revision + 1);
+            }
+            ResponseKind::Events { events, fragment } => {
+                let last_revision = events.last().map_or(0, |event| event.event.kv.mod_revision);
+                if *fragment {
+                    // The revision is incomplete, so a reconnection must request it again.
+                    self.resume_revision = last_revision;
+                } else {
+                    self.resume_revision = last_revision + 1;
+                }
+            }
+            ResponseKind::Canceled { compact_revision, .. } => {
+                // A compaction has cancelled the watcher. The client's next step creates a new one, which
+                // starts at the oldest revision that is left.
+                self.watcher_index = None;
+                self.resume_revision = (*compact_revision).max(self.resume_revision);
+            }
+            ResponseKind::Refused { .. } => {}
+        }
+    }
 }
 
-/// Performs a client's next action: connect, disconnect, replace a watcher, trigger a progress notification,
-/// or nothing.
+/// Picks the first key and the exclusive end of the range to watch.
+fn random_key_range(rng: &mut SimRng) -> (Bytes, Bytes) {
+    let key = |key_number: u64| Bytes::from(format!("k/{key_number}"));
+    let start = rng.below(KEY_COUNT);
+    match rng.below(4) {
+        // All keys: `0` is the character after `/`.
+        0 | 1 => ("k/".into(), "k0".into()),
+        // An empty end selects a single key.
+        2 => (key(start), Bytes::new()),
+        // One to four consecutive keys.
+        _ => (key(start), key(start + 1 + rng.below(4))),
+    }
+}
+
+/// Picks the revision at which a new subscription starts.
+fn random_start_revision(rng: &mut SimRng, known_revision: i64) -> i64 {
+    let starts_from_now = rng.below(5) >= 2;
+    if starts_from_now || known_revision <= 0 {
+        return FROM_NOW;
+    }
+    // Start up to 30 revisions in the past, possibly at a compacted one, or up to 14 in the future.
+    let offset = i64::try_from(rng.below(45)).unwrap_or(0) - 30;
+    (known_revision + offset).max(1)
+}
+
+/// Performs a client's next action: connect, disconnect, replace a subscription, trigger a progress
+/// notification, or nothing.
 pub(crate) fn step_client(world: &mut World<'_, Chainfire>, client: usize) {
     let pause = world.service.watchers.rng.between(100, 900) * MS;
     world.schedule(world.now + pause, Event::Watch { client });
@@ -226,9 +273,9 @@ pub(crate) fn step_client(world: &mut World<'_, Chainfire>, client: usize) {
     }
     create_missing_watchers(world, client);
     let watchers = &mut world.service.watchers;
-    let roll = watchers.rng.below(100);
+    let percent_roll = watchers.rng.below(100);
     watchers.vary_read_speed(client, is_draining);
-    match roll {
+    match percent_roll {
         0..=9 if !is_draining => drop_session(world, client),
         10..=15 if !is_draining => replace_subscription(world, client),
         16..=45 => trigger_progress(world, client, ProgressKind::Requested),
@@ -308,7 +355,7 @@ fn connect(world: &mut World<'_, Chainfire>, client: usize) {
         last_arrival: now,
         pump_at: None,
         storage_read_at: None,
-        max_read_delay_us: 3 * MS,
+        max_read_delay_us: FAST_READ_US,
     };
     if let Some(client_state) = watchers.clients.get_mut(client) {
         client_state.session = Some(session);
@@ -335,7 +382,7 @@ fn create_missing_watchers(world: &mut World<'_, Chainfire>, client: usize) {
     // The member registers each watcher after a short delay. The events are scheduled after the loop, because
     // the loop borrows part of `world`.
     let mut registrations = Vec::new();
-    let mut resumed = 0;
+    let mut resumed_count = 0;
     for subscription in &mut client_state.subscriptions {
         if subscription.watcher_index.is_some() {
             continue;
@@ -345,28 +392,17 @@ fn create_missing_watchers(world: &mut World<'_, Chainfire>, client: usize) {
         };
         let watcher_index = watchers.all.len();
         subscription.watcher_index = Some(watcher_index);
-        let spec = &subscription.spec;
-        let create = CreateWatcher {
-            watch_id: watch_id_of(watcher_index),
-            filter: WatchFilter {
-                keys: KeyRange::new(spec.key.clone(), spec.range_end.clone()),
-                no_put: spec.no_put,
-                no_delete: spec.no_delete,
-            },
-            start_revision: subscription.resume_revision,
-            prev_kv: spec.prev_kv,
-            fragment: spec.fragment,
-            progress_notify: spec.progress_notify,
-        };
+        let create = create_request(subscription, watch_id_of(watcher_index));
         if subscription.resume_revision > 0 {
-            resumed += 1;
+            resumed_count += 1;
         }
         watchers.all.push(Watcher {
-            spec: spec.clone(),
+            spec: subscription.spec.clone(),
             node,
             session: session_number,
             start_revision: subscription.resume_revision,
             responses: Vec::new(),
+            // `Watchers::finish` sets this for the watchers that are open at the end of the run.
             open: false,
         });
         // The server checks the client's permissions here. The simulation allows every watch.
@@ -377,7 +413,7 @@ fn create_missing_watchers(world: &mut World<'_, Chainfire>, client: usize) {
             registrations.push((run_at, registration.watch_id));
         }
     }
-    world.faults.add_service_event("WatchResumed", resumed);
+    world.faults.add_service_event("WatchResumed", resumed_count);
     for (run_at, watch_id) in registrations {
         world.schedule(
             run_at,
@@ -391,6 +427,22 @@ fn create_missing_watchers(world: &mut World<'_, Chainfire>, client: usize) {
     schedule_pump(world, client, now);
 }
 
+fn create_request(subscription: &Subscription, watch_id: i64) -> CreateWatcher {
+    let spec = &subscription.spec;
+    CreateWatcher {
+        watch_id,
+        filter: WatchFilter {
+            keys: KeyRange::new(spec.key.clone(), spec.range_end.clone()),
+            no_put: spec.no_put,
+            no_delete: spec.no_delete,
+        },
+        start_revision: subscription.resume_revision,
+        prev_kv: spec.prev_kv,
+        fragment: spec.fragment,
+        progress_notify: spec.progress_notify,
+    }
+}
+
 /// Cancels one of the client's subscriptions, and replaces it with a new one.
 fn replace_subscription(world: &mut World<'_, Chainfire>, client: usize) {
     let known_revision = world.service.clients.generator.known_revision;
@@ -400,7 +452,7 @@ fn replace_subscription(world: &mut World<'_, Chainfire>, client: usize) {
     };
     let count = client_state.subscriptions.len() as u64;
     let index = usize::try_from(watchers.rng.below(count)).unwrap_or(0);
-    let new = Subscription::new(&mut watchers.rng, known_revision);
+    let new = Subscription::random(&mut watchers.rng, known_revision);
     let Some(subscription) = client_state.subscriptions.get_mut(index) else {
         return;
     };
@@ -446,7 +498,7 @@ pub(crate) fn on_registered(
     watch_id: i64,
 ) {
     notify_published(world, client, session_number);
-    if let Some(session) = world.service.watchers.session(client, session_number) {
+    if let Some(session) = world.service.watchers.session_if_open(client, session_number) {
         let notified_revision = session.notified_revision;
         session.pending_registrations -= 1;
         session.stream.confirm_registration(watch_id, notified_revision);
@@ -490,7 +542,7 @@ fn schedule_pump(world: &mut World<'_, Chainfire>, client: usize, at: u64) {
 /// Notifies a stream of newly published revisions, either one at a time or all at once. Returns the stream's
 /// node, or `None` if the session or its process has ended.
 fn notify_published(world: &mut World<'_, Chainfire>, client: usize, session_number: u64) -> Option<u64> {
-    let session = world.service.watchers.session(client, session_number)?;
+    let session = world.service.watchers.session_if_open(client, session_number)?;
     let node = session.node;
     let generation = session.generation;
     let published = world.view(node).map(|view| view.member.published())?;
@@ -498,7 +550,7 @@ fn notify_published(world: &mut World<'_, Chainfire>, client: usize, session_num
         return None;
     }
     let one_at_a_time = world.service.watchers.rng.chance(500);
-    let session = world.service.watchers.session(client, session_number)?;
+    let session = world.service.watchers.session_if_open(client, session_number)?;
     while session.notified_revision < published {
         let last = if one_at_a_time {
             session.notified_revision + 1
@@ -519,7 +571,7 @@ fn notify_published(world: &mut World<'_, Chainfire>, client: usize, session_num
 /// Runs a stream's task: pulls responses and sends them, until the stream is idle or too many are in flight.
 pub(crate) fn pump(world: &mut World<'_, Chainfire>, client: usize, session_number: u64) {
     let now = world.now;
-    let Some(session) = world.service.watchers.session(client, session_number) else {
+    let Some(session) = world.service.watchers.session_if_open(client, session_number) else {
         return;
     };
     // A scheduled event cannot be cancelled. If an earlier pump has replaced this one, it is no longer due.
@@ -539,7 +591,7 @@ pub(crate) fn pump(world: &mut World<'_, Chainfire>, client: usize, session_numb
         let Some(member) = world.view(node).map(|view| view.member.clone()) else {
             return;
         };
-        let Some(session) = world.service.watchers.session(client, session_number) else {
+        let Some(session) = world.service.watchers.session_if_open(client, session_number) else {
             return;
         };
         if session.in_flight >= MAX_RESPONSES_IN_FLIGHT {
@@ -561,7 +613,7 @@ pub(crate) fn pump(world: &mut World<'_, Chainfire>, client: usize, session_numb
 fn schedule_storage_read(world: &mut World<'_, Chainfire>, client: usize, session_number: u64) {
     let now = world.now;
     let delay = world.service.watchers.rng.below(20 * MS);
-    let Some(session) = world.service.watchers.session(client, session_number) else {
+    let Some(session) = world.service.watchers.session_if_open(client, session_number) else {
         return;
     };
     if session.stream.needs_storage() && session.storage_read_at.is_none() {
@@ -578,7 +630,7 @@ fn schedule_storage_read(world: &mut World<'_, Chainfire>, client: usize, sessio
 
 /// Completes a stream's read from storage, and sends the resulting page.
 pub(crate) fn on_storage_read(world: &mut World<'_, Chainfire>, client: usize, session_number: u64) {
-    let Some(session) = world.service.watchers.session(client, session_number) else {
+    let Some(session) = world.service.watchers.session_if_open(client, session_number) else {
         return;
     };
     session.storage_read_at = None;
@@ -586,7 +638,7 @@ pub(crate) fn on_storage_read(world: &mut World<'_, Chainfire>, client: usize, s
     if world.free_at(node) > world.now {
         // The process is busy or paused, so the read completes later.
         let at = world.free_at(node);
-        if let Some(session) = world.service.watchers.session(client, session_number) {
+        if let Some(session) = world.service.watchers.session_if_open(client, session_number) {
             session.storage_read_at = Some(at);
         }
         return world.schedule(
@@ -600,7 +652,7 @@ pub(crate) fn on_storage_read(world: &mut World<'_, Chainfire>, client: usize, s
     let Some(member) = world.view(node).map(|view| view.member.clone()) else {
         return;
     };
-    let Some(session) = world.service.watchers.session(client, session_number) else {
+    let Some(session) = world.service.watchers.session_if_open(client, session_number) else {
         return;
     };
     if session.in_flight < MAX_RESPONSES_IN_FLIGHT {
@@ -622,10 +674,10 @@ fn send(world: &mut World<'_, Chainfire>, client: usize, session_number: u64, re
     let now = world.now;
     let watchers = &mut world.service.watchers;
     let max_read_delay_us = watchers
-        .session(client, session_number)
+        .session_if_open(client, session_number)
         .map_or(0, |session| session.max_read_delay_us);
     let delay = MIN_DELAY_US + watchers.rng.below(max_read_delay_us);
-    let Some(session) = watchers.session(client, session_number) else {
+    let Some(session) = watchers.session_if_open(client, session_number) else {
         return;
     };
     session.in_flight += 1;
@@ -657,7 +709,7 @@ pub(crate) fn on_response(
         response.revision.cast_unsigned(),
     ]);
     let watchers = &mut world.service.watchers;
-    let Some(session) = watchers.session(client, session_number) else {
+    let Some(session) = watchers.session_if_open(client, session_number) else {
         return;
     };
     session.in_flight -= 1;
@@ -672,8 +724,7 @@ pub(crate) fn on_response(
     // watcher whose creation has been confirmed.
     let addressed_index = watcher_index_of(response.watch_id);
     let is_stream_wide = response.watch_id == NO_WATCHER && response.kind == ResponseKind::Progress;
-    // The kind of response, once a subscription has received it.
-    let mut delivered_kind = None;
+    let mut is_delivered = false;
     for subscription in &mut client_state.subscriptions {
         let Some(watcher) = subscription
             .watcher_index
@@ -687,56 +738,30 @@ pub(crate) fn on_response(
             .any(|(_, received)| received.kind == ResponseKind::Created);
         if (is_stream_wide && is_confirmed) || subscription.watcher_index == addressed_index {
             watcher.responses.push((now, response.clone()));
-            delivered_kind = Some(subscription.advance(&response));
+            subscription.advance(&response);
+            is_delivered = true;
         }
     }
-    // If no subscription has received the response, its watcher was cancelled while it was in flight. The
-    // checker must still see the response.
-    if delivered_kind.is_none()
-        && let Some(index) = addressed_index
-        && let Some(watcher) = watchers.all.get_mut(index)
+    if is_delivered {
+        world
+            .faults
+            .add_service_event(coverage_counter_name(&response.kind), 1);
+    } else if let Some(index) = addressed_index
+        && let Some(cancelled_watcher) = watchers.all.get_mut(index)
     {
-        watcher.responses.push((now, response));
-    }
-    if let Some(kind) = delivered_kind {
-        world.faults.add_service_event(kind, 1);
+        // The watcher was cancelled while the response was in flight. The checker must still see it.
+        cancelled_watcher.responses.push((now, response));
     }
     schedule_pump(world, client, now);
 }
 
-impl Subscription {
-    /// Advances the resume revision past `response`. Returns the kind of response, for the coverage counters.
-    fn advance(&mut self, response: &Response) -> &'static str {
-        match &response.kind {
-            ResponseKind::Created => {
-                if self.resume_revision == FROM_NOW {
-                    self.resume_revision = response.revision + 1;
-                }
-                "WatchCreated"
-            }
-            ResponseKind::Progress => {
-                self.resume_revision = self.resume_revision.max(response.revision + 1);
-                "WatchProgress"
-            }
-            ResponseKind::Events { events, fragment } => {
-                let last_revision = events.last().map_or(0, |event| event.event.kv.mod_revision);
-                if *fragment {
-                    // The revision is incomplete, so a reconnection must request it again.
-                    self.resume_revision = last_revision;
-                    "WatchFragment"
-                } else {
-                    self.resume_revision = last_revision + 1;
-                    "WatchEvents"
-                }
-            }
-            ResponseKind::Canceled { compact_revision, .. } => {
-                // A compaction has cancelled the watcher. The client's next step creates a new one, which
-                // starts at the oldest revision that is left.
-                self.watcher_index = None;
-                self.resume_revision = (*compact_revision).max(self.resume_revision);
-                "WatchCompacted"
-            }
-            ResponseKind::Refused { .. } => "WatchRefused",
-        }
+fn coverage_counter_name(kind: &ResponseKind) -> &'static str {
+    match kind {
+        ResponseKind::Created => "WatchCreated",
+        ResponseKind::Progress => "WatchProgress",
+        ResponseKind::Events { fragment: true, .. } => "WatchFragment",
+        ResponseKind::Events { fragment: false, .. } => "WatchEvents",
+        ResponseKind::Canceled { .. } => "WatchCompacted",
+        ResponseKind::Refused { .. } => "WatchRefused",
     }
 }

@@ -19,6 +19,12 @@ const EPOCH: Epoch = Epoch {
 };
 /// The ID for the upper half of a split.
 const NEW_REGION_ID: u64 = 4;
+/// The ID of a region that is none of the three.
+const OTHER_REGION_ID: u64 = 7;
+/// A key within the middle region.
+const MIDDLE_KEY: &[u8] = b"x\0\0\0k";
+/// What `collectable_ts` returns if nothing may be collected.
+const COLLECT_NOTHING: u64 = 0;
 
 /// Splits the transactional range of `DEFAULT` into three regions with IDs 1 to 3, at the user keys `g` and
 /// `p`. Each has one replica, on store 1. `x\0\0\0` is the prefix of that range.
@@ -60,21 +66,25 @@ fn frozen_for(source: &Region, target: &Region) -> Region {
 
 #[test]
 fn an_unknown_region_anywhere_in_a_keyspace_stops_collection() {
-    // Every region is settled up to timestamp 9. A result of 0 collects nothing.
+    // Every region is settled up to timestamp 9.
     let settled = |_region_id: u64| 9;
     assert_eq!(collectable_ts(&map_of(&[1, 2, 3]), DEFAULT, settled), 9);
     for known in [[2, 3], [1, 3], [1, 2]] {
-        assert_eq!(collectable_ts(&map_of(&known), DEFAULT, settled), 0, "{known:?}");
+        assert_eq!(
+            collectable_ts(&map_of(&known), DEFAULT, settled),
+            COLLECT_NOTHING,
+            "{known:?}"
+        );
     }
 
     // The middle region is split, and the map knows only one half. That half adjoins one of its neighbours,
     // but the gap on its other side must still be found.
     let [_, middle, _] = three_regions();
-    let (low, high) = middle.split(b"x\0\0\0k", NEW_REGION_ID).unwrap();
+    let (low, high) = middle.split(MIDDLE_KEY, NEW_REGION_ID).unwrap();
     for half in [low, high] {
         let mut map = map_of(&[1, 3]);
         map.load(half);
-        assert_eq!(collectable_ts(&map, DEFAULT, settled), 0);
+        assert_eq!(collectable_ts(&map, DEFAULT, settled), COLLECT_NOTHING);
     }
 }
 
@@ -93,10 +103,10 @@ fn global_barrier_applies_to_every_keyspace_until_it_expires() {
         ts: 1,
         ends_at_ms: 100,
     };
-    // `None` stands for the cluster-wide safe point.
+    // A barrier without keyspaces is global. In this loop, `None` stands for the cluster-wide safe point.
     for keyspace in [None, Some(DEFAULT), Some(IAM)] {
-        assert!(barrier.holds_back(keyspace, 99));
-        assert!(!barrier.holds_back(keyspace, 100));
+        assert!(barrier.holds_back(keyspace, barrier.ends_at_ms - 1));
+        assert!(!barrier.holds_back(keyspace, barrier.ends_at_ms));
     }
 }
 
@@ -115,16 +125,17 @@ fn a_key_in_a_gap_is_not_attributed_to_a_neighbor() {
 #[test]
 fn only_a_later_epoch_replaces_a_known_region() {
     let [first, _, _] = three_regions();
+    let changed = |replaced: Vec<u64>| ReportOutcome::Changed { replaced };
     for (id, version, conf_ver, expected) in [
-        // The map has region 1 at version 5 and `conf_ver` 3. The version is compared first.
-        (1, 4, 9, ReportOutcome::Stale),
-        (1, 5, 2, ReportOutcome::Stale),
-        (1, 5, 4, ReportOutcome::Changed { replaced: vec![] }),
-        (1, 6, 1, ReportOutcome::Changed { replaced: vec![] }),
-        // Another region with the same range needs a higher version.
-        (7, 4, 9, ReportOutcome::Stale),
-        (7, 5, 9, ReportOutcome::Stale),
-        (7, 6, 1, ReportOutcome::Changed { replaced: vec![1] }),
+        // The map has the first region at version 5 and `conf_ver` 3. The version is compared first.
+        (first.id, 4, 9, ReportOutcome::Stale),
+        (first.id, 5, 2, ReportOutcome::Stale),
+        (first.id, 5, 4, changed(vec![])),
+        (first.id, 6, 1, changed(vec![])),
+        // Another region with the same range needs a higher version, and then replaces the first.
+        (OTHER_REGION_ID, 4, 9, ReportOutcome::Stale),
+        (OTHER_REGION_ID, 5, 9, ReportOutcome::Stale),
+        (OTHER_REGION_ID, 6, 1, changed(vec![first.id])),
     ] {
         let region = Region {
             id,
@@ -145,14 +156,14 @@ fn only_a_later_epoch_replaces_a_known_region() {
 #[test]
 fn a_frozen_region_neither_splits_nor_absorbs() {
     let [first, middle, last] = three_regions();
-    let split_key = b"x\0\0\0k";
-    middle.split(split_key, NEW_REGION_ID).unwrap();
+    // The unfrozen region can split, though not with the ID 0, and can absorb its neighbour.
+    middle.split(MIDDLE_KEY, NEW_REGION_ID).unwrap();
     let invalid_id = 0;
-    assert_eq!(middle.split(split_key, invalid_id), Err(SplitError::SameId));
+    assert_eq!(middle.split(MIDDLE_KEY, invalid_id), Err(SplitError::SameId));
     assert_eq!(middle.check_can_absorb(&last), Ok(()));
 
     let frozen = frozen_for(&middle, &first);
-    assert_eq!(frozen.split(split_key, NEW_REGION_ID), Err(SplitError::Merging));
+    assert_eq!(frozen.split(MIDDLE_KEY, NEW_REGION_ID), Err(SplitError::Merging));
     assert_eq!(frozen.check_can_absorb(&last), Err(MergeError::Merging));
     assert_eq!(
         frozen.absorb(&frozen_for(&last, &frozen)),
@@ -162,23 +173,23 @@ fn a_frozen_region_neither_splits_nor_absorbs() {
 
 #[test]
 fn a_region_absorbs_only_a_source_that_was_frozen_for_its_id_and_epoch() {
-    let [target, source, _] = three_regions();
-    for (id, version, conf_ver, is_absorbed) in [
-        (1, 5, 3, true),  // the target's own ID and epoch
-        (3, 5, 3, false), // another target
-        (1, 4, 3, false), // an older version
-        (1, 5, 2, false), // an older `conf_ver`
+    let [target, source, other] = three_regions();
+    let older_version = Epoch { version: 4, ..EPOCH };
+    let older_conf_ver = Epoch { conf_ver: 2, ..EPOCH };
+    for (id, epoch, is_absorbed) in [
+        (target.id, EPOCH, true),
+        (other.id, EPOCH, false),
+        (target.id, older_version, false),
+        (target.id, older_conf_ver, false),
     ] {
-        let merging = PendingMerge {
-            target: id,
-            epoch: Epoch { conf_ver, version },
-        };
+        let merging = PendingMerge { target: id, epoch };
         let frozen = source.freeze(merging).unwrap();
         assert_eq!(target.absorb(&frozen).is_ok(), is_absorbed, "{merging:?}");
     }
     // A source that is not frozen at all is rejected in the same way.
     assert_eq!(target.absorb(&source), Err(MergeError::TargetChanged));
 
+    // A region cannot be frozen for a merge into itself.
     let into_itself = PendingMerge {
         target: source.id,
         epoch: EPOCH,
@@ -212,7 +223,7 @@ fn merge_and_split_preserve_gc_timestamp_and_absorbed_ids() {
         let merged = target.absorb(&frozen_for(&source, &target)).unwrap();
         let (low, high) = merged.split(&source.start, NEW_REGION_ID).unwrap();
         for region in [merged, low, high] {
-            // The later GC timestamp is kept, and the source's ID is added to both lists of absorbed IDs.
+            // Each region keeps the later GC timestamp, both lists of absorbed IDs, and the source's ID.
             assert_eq!(region.collected, 9);
             assert_eq!(region.absorbed, [10, 20, source.id]);
         }
@@ -223,9 +234,9 @@ fn merge_and_split_preserve_gc_timestamp_and_absorbed_ids() {
 fn stale_map_does_not_mark_a_replica_as_leftover() {
     let [local, _, _] = three_regions();
     let store = 1;
-    // The map has the replica's region, but lists no replica on this store. That counts only if the map's
-    // `conf_ver` is at least the replica's, which is 3.
-    for (conf_ver, expected) in [(2, false), (3, true)] {
+    // The map has the replica's region, but lists no replica on this store. The replica is a leftover only if
+    // the map's `conf_ver` is at least its own.
+    for (conf_ver, expected) in [(EPOCH.conf_ver - 1, false), (EPOCH.conf_ver, true)] {
         let without_store = Region {
             epoch: Epoch { conf_ver, ..EPOCH },
             replicas: Vec::new(),
@@ -235,11 +246,12 @@ fn stale_map_does_not_mark_a_replica_as_leftover() {
         let covering = None;
         assert_eq!(is_leftover(&local, store, same_id, covering), expected);
     }
-    // The map has only another region for the range. That counts only if its version is higher than the
-    // replica's, which is 5.
-    for (version, expected) in [(5, false), (6, true)] {
+
+    // The map has only another region for the range. The replica is a leftover only if that region's version
+    // is higher than its own.
+    for (version, expected) in [(EPOCH.version, false), (EPOCH.version + 1, true)] {
         let other = Region {
-            id: 7,
+            id: OTHER_REGION_ID,
             epoch: Epoch { version, ..EPOCH },
             ..local.clone()
         };

@@ -14,6 +14,9 @@
 //! A store is *available* if it is alive and not draining; only such stores receive replicas and leaders. A
 //! store is *leaving* if it is dead or draining; its replicas are moved away. A store that has been silent
 //! only briefly is neither.
+//!
+//! A replica is moved by first adding a learner. Later passes see a region with a learner, and then with a
+//! surplus voter, so `repair_step` completes every move, whatever its reason.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -22,6 +25,8 @@ use crate::region::Region;
 
 /// The value of [`Entry::leader`] until a leader has reported.
 const NO_LEADER: u64 = 0;
+/// No region has this ID.
+const NO_REGION: u64 = 0;
 
 /// The scheduler's view of a store.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -105,10 +110,13 @@ pub struct ScheduleOptions {
     pub max_operators: usize,
 }
 
-/// The difference between two stores from which the scheduler moves something. For leaders, it is a number of
-/// leaders. For data, it is a multiple of the moved replica's weight. A move takes from one store and adds to
-/// the other, so with a smaller difference it would only reverse the imbalance.
-const IMBALANCE_THRESHOLD: usize = 2;
+/// The difference in leader count between two stores from which a leader is transferred. A transfer takes
+/// from one store and adds to the other, so with a smaller difference it would only reverse the imbalance.
+const MIN_LEADER_COUNT_GAP: usize = 2;
+/// For the same reason, a replica moves only if two stores differ by this multiple of its weight.
+const MIN_WEIGHT_GAP_FACTOR: usize = 2;
+/// The weight of an empty replica. It is not 0, so that empty replicas are balanced too.
+const MIN_REPLICA_WEIGHT: usize = 1;
 /// Request rate from which a store's load is balanced. A region at or above this rate is not merged.
 const BUSY_REQUESTS_PER_S: u64 = 200;
 /// A leader is transferred for load only if the busiest store's load is at least this much above the
@@ -119,18 +127,17 @@ const LOAD_WARMUP_MS: u64 = 15_000;
 /// Maximum number of merges per pass, because a merging region briefly serves no requests.
 const MAX_MERGES: usize = 4;
 
-/// Returns a replica's weight for balancing: its size in MiB plus one, so that empty replicas count too.
+/// Returns a replica's weight for balancing, which grows by one per MiB.
 fn weight(entry: &Entry) -> usize {
     let size_mib = u32::try_from(entry.bytes >> 20).unwrap_or(u32::MAX);
-    size_mib as usize + 1
+    size_mib as usize + MIN_REPLICA_WEIGHT
 }
 
 /// Per-store totals. Only available stores have entries in the three counters.
 #[derive(Default)]
-struct StoreLoads {
+struct StoreTotals {
     stores: BTreeMap<u64, StoreView>,
-    /// Whether the stores span more than one zone.
-    has_zones: bool,
+    has_several_zones: bool,
     /// The total [`weight`] of each store's replicas.
     replica_weights: BTreeMap<u64, usize>,
     /// The number of regions that each store leads.
@@ -139,30 +146,30 @@ struct StoreLoads {
     request_rates: BTreeMap<u64, u64>,
 }
 
-impl StoreLoads {
-    fn new(stores: &[StoreView], regions: &[&Entry]) -> StoreLoads {
+impl StoreTotals {
+    fn new(stores: &[StoreView], regions: &[&Entry]) -> StoreTotals {
         let available_ids = || stores.iter().filter(|s| s.is_available()).map(|s| s.id);
-        let mut loads = StoreLoads {
+        let mut totals = StoreTotals {
             stores: stores.iter().map(|s| (s.id, *s)).collect(),
-            has_zones: stores.windows(2).any(|pair| pair[0].zone != pair[1].zone),
+            has_several_zones: stores.windows(2).any(|pair| pair[0].zone != pair[1].zone),
             replica_weights: available_ids().map(|id| (id, 0)).collect(),
             leader_counts: available_ids().map(|id| (id, 0)).collect(),
             request_rates: available_ids().map(|id| (id, 0)).collect(),
         };
         for entry in regions {
             for replica in &entry.region.replicas {
-                if let Some(store_weight) = loads.replica_weights.get_mut(&replica.store) {
+                if let Some(store_weight) = totals.replica_weights.get_mut(&replica.store) {
                     *store_weight += weight(entry);
                 }
             }
-            if let Some(count) = loads.leader_counts.get_mut(&entry.leader) {
+            if let Some(count) = totals.leader_counts.get_mut(&entry.leader) {
                 *count += 1;
             }
-            if let Some(requests) = loads.request_rates.get_mut(&entry.leader) {
+            if let Some(requests) = totals.request_rates.get_mut(&entry.leader) {
                 *requests += entry.load;
             }
         }
-        loads
+        totals
     }
 
     /// Returns whether the store's replicas must move elsewhere. An unknown store is treated as dead.
@@ -233,21 +240,22 @@ impl StoreLoads {
         if store != leader {
             return Some(Step::Remove(store));
         }
-        let candidates = voters
-            .iter()
-            .filter(|voter| **voter != leader)
-            .filter_map(|voter| {
-                let leader_count = self.leader_counts.get(voter)?;
-                Some((leader_count, *voter))
-            });
-        let (_, to) = candidates.min()?;
+        let mut candidates = Vec::new();
+        for voter in voters {
+            if *voter != leader
+                && let Some(leader_count) = self.leader_counts.get(voter)
+            {
+                candidates.push((*leader_count, *voter));
+            }
+        }
+        let (_leader_count, to) = candidates.into_iter().min()?;
         Some(Step::TransferLeader(to))
     }
 }
 
 /// Returns the operators to run now. `regions` must contain all regions, in key order.
 pub fn schedule(stores: &[StoreView], regions: &[&Entry], options: &ScheduleOptions) -> Vec<Operator> {
-    let mut loads = StoreLoads::new(stores, regions);
+    let mut totals = StoreTotals::new(stores, regions);
     let merges = merge_candidates(stores, regions, options);
     let mut operators: Vec<Operator> = Vec::new();
 
@@ -258,20 +266,20 @@ pub fn schedule(stores: &[StoreView], regions: &[&Entry], options: &ScheduleOpti
         .collect();
 
     // Repairs come first.
-    let mut repaired = BTreeSet::new();
+    let mut under_repair = BTreeSet::new();
     for entry in &schedulable {
         let merge_pair = merges
             .iter()
             .find(|pair| pair.source.region.id == entry.region.id);
         let merge_target = merge_pair.map(|pair| &pair.target.region);
-        if let Some(step) = repair_step(entry, merge_target, options.replicas, &loads) {
+        if let Some(step) = repair_step(entry, merge_target, options.replicas, &totals) {
             // Count the planned replica, so that this pass does not send every repair to the same store.
             if let Step::AddLearner(store) = step
-                && let Some(store_weight) = loads.replica_weights.get_mut(&store)
+                && let Some(store_weight) = totals.replica_weights.get_mut(&store)
             {
                 *store_weight += weight(entry);
             }
-            repaired.insert(entry.region.id);
+            under_repair.insert(entry.region.id);
             operators.push(operator(entry, step));
             if operators.len() >= options.max_operators {
                 return operators;
@@ -281,7 +289,7 @@ pub fn schedule(stores: &[StoreView], regions: &[&Entry], options: &ScheduleOpti
 
     // Merge the pairs of which neither region is being repaired.
     for MergePair { source, target } in &merges {
-        if repaired.contains(&source.region.id) || repaired.contains(&target.region.id) {
+        if under_repair.contains(&source.region.id) || under_repair.contains(&target.region.id) {
             continue;
         }
         operators.push(operator(source, merge_step(source, &target.region)));
@@ -292,7 +300,7 @@ pub fn schedule(stores: &[StoreView], regions: &[&Entry], options: &ScheduleOpti
 
     // Balance only if there is nothing else to do.
     if operators.is_empty() {
-        operators.extend(balance(&schedulable, &loads, options));
+        operators.extend(balance(&schedulable, &totals, options));
     }
     operators
 }
@@ -305,18 +313,18 @@ fn is_schedulable(entry: &Entry, options: &ScheduleOptions) -> bool {
 }
 
 /// Returns one balancing move: for request load, else for leader count, else for data size.
-fn balance(regions: &[&Entry], loads: &StoreLoads, options: &ScheduleOptions) -> Option<Operator> {
-    if let Some(transfer) = balance_by_load(regions, loads, options.now_ms) {
+fn balance(regions: &[&Entry], totals: &StoreTotals, options: &ScheduleOptions) -> Option<Operator> {
+    if let Some(transfer) = balance_by_load(regions, totals, options.now_ms) {
         return Some(transfer);
     }
-    if let Some(transfer) = balance_by_leader_count(regions, loads) {
+    if let Some(transfer) = balance_by_leader_count(regions, totals) {
         return Some(transfer);
     }
     // Do not spread unreplicated regions, because losing any one disk would then lose data.
     if options.replicas <= 1 {
         return None;
     }
-    balance_by_size(regions, loads)
+    balance_by_size(regions, totals)
 }
 
 fn operator(entry: &Entry, step: Step) -> Operator {
@@ -337,24 +345,24 @@ fn has_voter_on(region: &Region, store: u64) -> bool {
 fn repair_step(
     entry: &Entry,
     merge_target: Option<&Region>,
-    replicas: usize,
-    loads: &StoreLoads,
+    desired_replicas: usize,
+    totals: &StoreTotals,
 ) -> Option<Step> {
     let region = &entry.region;
     let leader = entry.leader;
 
     // Finish an addition that is under way.
     if let Some(learner) = region.replicas.iter().find(|r| r.learner) {
-        if loads.is_leaving(learner.store) {
+        if totals.is_leaving(learner.store) {
             return Some(Step::Remove(learner.store));
         }
         return Some(Step::Promote(learner.store));
     }
 
     // Add a replica if too few voters remain.
-    let voters = loads.remaining_voters(region);
-    if voters.len() < replicas {
-        return loads.pick_store_to_add(region, &voters).map(Step::AddLearner);
+    let voters = totals.remaining_voters(region);
+    if voters.len() < desired_replicas {
+        return totals.pick_store_to_add(region, &voters).map(Step::AddLearner);
     }
 
     // Remove replicas from leaving stores only now that enough other voters exist. Dead ones go first,
@@ -363,37 +371,37 @@ fn repair_step(
         .replicas
         .iter()
         .map(|r| r.store)
-        .filter(|store| loads.is_leaving(*store));
-    let is_alive = |store: &u64| loads.stores.get(store).map(|s| s.alive);
-    // This key sorts unknown stores first, then silent ones, then those that are alive.
-    if let Some(store) = leaving.min_by_key(is_alive) {
-        return loads.removal_step(&voters, leader, store);
+        .filter(|store| totals.is_leaving(*store));
+    // `min_by_key` prefers an unknown store (`None`), then a silent one (`Some(false)`), then a live one.
+    let liveness = |store: &u64| totals.stores.get(store).map(|s| s.alive);
+    if let Some(store) = leaving.min_by_key(liveness) {
+        return totals.removal_step(&voters, leader, store);
     }
 
     // Remove a surplus voter. This also completes the moves that merging and balancing start.
-    if voters.len() > replicas {
-        let surplus = loads.pick_voter_to_remove(&voters, leader, merge_target)?;
-        return loads.removal_step(&voters, leader, surplus);
+    if voters.len() > desired_replicas {
+        let surplus = totals.pick_voter_to_remove(&voters, leader, merge_target)?;
+        return totals.removal_step(&voters, leader, surplus);
     }
 
     // The count is right, so even out the zones.
-    store_in_sparser_zone(region, &voters, loads).map(Step::AddLearner)
+    store_in_sparser_zone(region, &voters, totals).map(Step::AddLearner)
 }
 
 /// Returns a store to which moving one of `voters` would even out the zones.
-fn store_in_sparser_zone(region: &Region, voters: &[u64], loads: &StoreLoads) -> Option<u64> {
-    if !loads.has_zones {
+fn store_in_sparser_zone(region: &Region, voters: &[u64], totals: &StoreTotals) -> Option<u64> {
+    if !totals.has_several_zones {
         return None;
     }
     let max_per_zone = voters
         .iter()
-        .map(|voter| loads.voters_in_zone(voters, *voter))
+        .map(|voter| totals.voters_in_zone(voters, *voter))
         .max()?;
     if max_per_zone <= 1 {
         return None;
     }
-    let store = loads.pick_store_to_add(region, voters)?;
-    let voters_after_move = loads.voters_in_zone(voters, store) + 1;
+    let store = totals.pick_store_to_add(region, voters)?;
+    let voters_after_move = totals.voters_in_zone(voters, store) + 1;
     (voters_after_move < max_per_zone).then_some(store)
 }
 
@@ -429,8 +437,8 @@ fn merge_candidates<'a>(
     };
 
     let mut pairs = Vec::new();
-    // The upper region of the previous pair. No region has the ID 0.
-    let mut last_paired_id = 0;
+    // The upper region of the previous pair.
+    let mut last_paired_id = NO_REGION;
     for (low, high) in regions.iter().zip(regions.iter().skip(1)) {
         let are_neighbours = low.region.merged_range(&high.region).is_some();
         let fits =
@@ -477,58 +485,77 @@ fn merge_step(source: &Entry, target: &Region) -> Step {
     Step::AddLearner(missing.store)
 }
 
+/// A possible transfer of a region's leadership to the store `to`.
+struct LeaderTransfer<'a, Cost> {
+    entry: &'a Entry,
+    to: u64,
+    /// The transfer with the lowest cost is chosen.
+    cost: Cost,
+}
+
 /// Transfers a leader from the busiest store, choosing the move that minimizes the higher of the two stores'
 /// resulting loads.
-fn balance_by_load(regions: &[&Entry], loads: &StoreLoads, now_ms: u64) -> Option<Operator> {
+fn balance_by_load(regions: &[&Entry], totals: &StoreTotals, now_ms: u64) -> Option<Operator> {
     let is_warming_up = |entry: &&Entry| now_ms.saturating_sub(entry.leader_since_ms) < LOAD_WARMUP_MS;
-    let (busiest_store, max_load) = loads.request_rates.iter().max_by_key(|(_, load)| **load)?;
+    let (busiest_store, max_load) = totals.request_rates.iter().max_by_key(|(_, load)| **load)?;
     if *max_load < BUSY_REQUESTS_PER_S || regions.iter().any(is_warming_up) {
         return None;
     }
 
-    // List every possible transfer, with the higher of the two stores' loads after it.
-    let mut moves = Vec::new();
-    for entry in regions.iter().filter(|entry| entry.leader == *busiest_store) {
-        for (store, load) in &loads.request_rates {
+    // The cost of a transfer is the higher of the two stores' loads after it.
+    let mut transfers = Vec::new();
+    for &entry in regions.iter().filter(|entry| entry.leader == *busiest_store) {
+        for (store, load) in &totals.request_rates {
             if store != busiest_store && has_voter_on(&entry.region, *store) {
-                let new_peak = (max_load - entry.load).max(load + entry.load);
-                moves.push((new_peak, *store, *entry));
+                let cost = (max_load - entry.load).max(load + entry.load);
+                transfers.push(LeaderTransfer {
+                    entry,
+                    to: *store,
+                    cost,
+                });
             }
         }
     }
-    let (new_peak, to, entry) = moves
+    let best = transfers
         .into_iter()
-        .min_by_key(|(new_peak, store, entry)| (*new_peak, *store, entry.region.id))?;
+        .min_by_key(|transfer| (transfer.cost, transfer.to, transfer.entry.region.id))?;
+    let new_peak = best.cost;
     let is_worthwhile = new_peak * (100 + MIN_LOAD_GAIN_PERCENT) <= max_load * 100;
-    is_worthwhile.then(|| operator(entry, Step::TransferLeader(to)))
+    is_worthwhile.then(|| operator(best.entry, Step::TransferLeader(best.to)))
 }
 
 /// Transfers a leader from the store with most leaders to the one with fewest, preferring the least busy
 /// region.
-fn balance_by_leader_count(regions: &[&Entry], loads: &StoreLoads) -> Option<Operator> {
-    let (fullest_store, max_count) = loads.leader_counts.iter().max_by_key(|(_, count)| **count)?;
+fn balance_by_leader_count(regions: &[&Entry], totals: &StoreTotals) -> Option<Operator> {
+    let (fullest_store, max_count) = totals.leader_counts.iter().max_by_key(|(_, count)| **count)?;
 
-    // List every possible transfer, with the number of leaders that the receiving store has now.
-    let mut moves = Vec::new();
-    for entry in regions.iter().filter(|entry| entry.leader == *fullest_store) {
+    // The cost of a transfer is the number of leaders that the receiving store has now.
+    let mut transfers = Vec::new();
+    for &entry in regions.iter().filter(|entry| entry.leader == *fullest_store) {
         for voter in entry.region.replicas.iter().filter(|replica| !replica.learner) {
-            if let Some(count) = loads.leader_counts.get(&voter.store) {
-                moves.push((*count, voter.store, *entry));
+            if let Some(count) = totals.leader_counts.get(&voter.store) {
+                transfers.push(LeaderTransfer {
+                    entry,
+                    to: voter.store,
+                    cost: *count,
+                });
             }
         }
     }
-    let (min_count, to, entry) = moves
-        .into_iter()
-        .min_by_key(|(count, store, entry)| (*count, entry.load, *store, entry.region.id))?;
-    let is_worthwhile = *max_count >= min_count + IMBALANCE_THRESHOLD;
-    is_worthwhile.then(|| operator(entry, Step::TransferLeader(to)))
+    let best = transfers.into_iter().min_by_key(|transfer| {
+        let entry = transfer.entry;
+        (transfer.cost, entry.load, transfer.to, entry.region.id)
+    })?;
+    let min_count = best.cost;
+    let is_worthwhile = *max_count >= min_count + MIN_LEADER_COUNT_GAP;
+    is_worthwhile.then(|| operator(best.entry, Step::TransferLeader(best.to)))
 }
 
 /// Starts moving a replica to the emptiest store of a zone, by adding a learner there. In later passes,
 /// [`repair_step`] promotes the learner and removes the replica that has become surplus.
-fn balance_by_size(regions: &[&Entry], loads: &StoreLoads) -> Option<Operator> {
-    let max_weight = *loads.replica_weights.values().max()?;
-    let mut emptiest_first: Vec<(usize, u64)> = loads
+fn balance_by_size(regions: &[&Entry], totals: &StoreTotals) -> Option<Operator> {
+    let max_weight = *totals.replica_weights.values().max()?;
+    let mut emptiest_first: Vec<(usize, u64)> = totals
         .replica_weights
         .iter()
         .map(|(id, store_weight)| (*store_weight, *id))
@@ -536,12 +563,13 @@ fn balance_by_size(regions: &[&Entry], loads: &StoreLoads) -> Option<Operator> {
     emptiest_first.sort_unstable();
 
     let mut seen_zones = BTreeSet::new();
-    for (target_weight, store) in emptiest_first {
-        let is_emptiest_in_zone = seen_zones.insert(loads.zone(store));
-        let is_well_below_fullest = max_weight >= target_weight + IMBALANCE_THRESHOLD;
+    for (destination_weight, store) in emptiest_first {
+        let is_emptiest_in_zone = seen_zones.insert(totals.zone(store));
+        let is_well_below_fullest =
+            max_weight >= destination_weight + MIN_WEIGHT_GAP_FACTOR * MIN_REPLICA_WEIGHT;
         if is_emptiest_in_zone
             && is_well_below_fullest
-            && let Some(entry) = pick_region_to_move(regions, loads, store, target_weight)
+            && let Some(entry) = pick_region_to_move(regions, totals, store, destination_weight)
         {
             return Some(operator(entry, Step::AddLearner(store)));
         }
@@ -549,29 +577,30 @@ fn balance_by_size(regions: &[&Entry], loads: &StoreLoads) -> Option<Operator> {
     None
 }
 
-/// Picks the region to move to `store`, whose replicas weigh `target_weight` now.
+/// Picks the region to move to the store `destination`, whose replicas weigh `destination_weight` now.
 fn pick_region_to_move<'a>(
     regions: &[&'a Entry],
-    loads: &StoreLoads,
-    store: u64,
-    target_weight: usize,
+    totals: &StoreTotals,
+    destination: u64,
+    destination_weight: usize,
 ) -> Option<&'a Entry> {
     let movable = regions
         .iter()
-        .filter(|entry| entry.region.replica(store).is_none());
+        .filter(|entry| entry.region.replica(destination).is_none());
     let candidates = movable.filter_map(|entry| {
-        // Predict which replica `repair_step` will remove once `store` has a voter.
-        let mut voters = loads.remaining_voters(&entry.region);
-        voters.push(store);
+        // Predict which replica `repair_step` will remove once `destination` has a voter.
+        let mut voters = totals.remaining_voters(&entry.region);
+        voters.push(destination);
         let no_merge_target = None;
-        let source_store = loads.pick_voter_to_remove(&voters, entry.leader, no_merge_target)?;
-        let source_weight = *loads.replica_weights.get(&source_store)?;
-        // Skip a move that would leave the target fuller than the source.
-        if source_weight < target_weight + IMBALANCE_THRESHOLD * weight(entry) {
+        let origin = totals.pick_voter_to_remove(&voters, entry.leader, no_merge_target)?;
+        let origin_weight = *totals.replica_weights.get(&origin)?;
+        // Skip a move that would leave the destination fuller than the origin.
+        if origin_weight < destination_weight + MIN_WEIGHT_GAP_FACTOR * weight(entry) {
             return None;
         }
-        // Prefer the fullest source store, then the largest region, then a follower's replica.
-        let rank = (source_weight, weight(entry), source_store != entry.leader);
+        // Prefer the fullest origin, then the largest region, then a follower's replica.
+        let is_follower = origin != entry.leader;
+        let rank = (origin_weight, weight(entry), is_follower);
         Some((rank, *entry))
     });
     let (_, entry) = candidates.max_by_key(|(rank, _)| *rank)?;

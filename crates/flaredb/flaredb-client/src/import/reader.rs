@@ -34,6 +34,8 @@ const SAFE_POINT_RELEASE_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a running transaction may block the read.
 const LOCK_WAIT_TIMEOUT: Duration = Duration::from_secs(300);
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
+/// The TTL of a key that never expires.
+const NO_TTL: u64 = 0;
 
 /// The state of the source that transactional keys are read from.
 #[derive(Clone, Copy)]
@@ -62,6 +64,20 @@ enum LockOutcome {
     Cleared,
     /// The lock's transaction is still running and has to be waited for.
     MustWait,
+}
+
+/// The result of reading one page.
+enum PageOutcome {
+    Complete,
+    /// The page ends early, and the next page starts at this lock.
+    StoppedAtLock(Box<kv::LockInfo>),
+}
+
+/// The response to one scan request, which covers at most one region.
+struct RegionScan {
+    pairs: Vec<kv::KvPair>,
+    /// Empty for the last region.
+    region_end: Bytes,
 }
 
 /// A cursor over the keys to import.
@@ -141,10 +157,7 @@ impl Reader {
                 "the snapshot was garbage-collected during the import".to_owned(),
             ));
         }
-        self.snapshot = Some(Snapshot {
-            ts,
-            safe_point_renewed_at: Instant::now(),
-        });
+        self.snapshot = Some(Snapshot::new(ts));
         Ok(())
     }
 
@@ -181,15 +194,14 @@ impl Reader {
             let Some(from) = self.next_page_start.clone() else {
                 return Ok(None);
             };
-            let blocking_lock = Box::pin(self.read_page(&from)).await?;
-            let Some(lock) = blocking_lock else {
+            let PageOutcome::StoppedAtLock(lock) = Box::pin(self.read_page(&from)).await? else {
                 continue;
             };
             // The items before the lock are returned first. The next page then starts at the lock.
             if !self.page.is_empty() {
                 continue;
             }
-            let outcome = Box::pin(self.resolve(&lock)).await?;
+            let outcome = Box::pin(self.resolve_lock(&lock)).await?;
             if outcome == LockOutcome::MustWait {
                 if started_at.elapsed() >= LOCK_WAIT_TIMEOUT {
                     let message = format!("a transaction holds the key `{}`", lock.key.escape_ascii());
@@ -201,7 +213,7 @@ impl Reader {
     }
 
     /// Tries to resolve or bypass a lock.
-    async fn resolve(&mut self, lock: &kv::LockInfo) -> Result<LockOutcome> {
+    async fn resolve_lock(&mut self, lock: &kv::LockInfo) -> Result<LockOutcome> {
         // Only transactional keys have locks, so there is a snapshot.
         let ts = self.timestamp().unwrap_or_default();
         let now = self.remote.timestamp().await?;
@@ -219,10 +231,13 @@ impl Reader {
         }
     }
 
-    /// Reads one page, stopping at the first locked key. Returns that key's lock, if there is one.
-    async fn read_page(&mut self, from: &Bytes) -> Result<Option<kv::LockInfo>> {
-        let (mut pairs, region_end) = match self.timestamp() {
-            Some(ts) => self.txn_scan(from, ts).await?,
+    /// Buffers the page that starts at `from`, up to the first locked key, and advances the cursor.
+    async fn read_page(&mut self, from: &Bytes) -> Result<PageOutcome> {
+        let RegionScan {
+            mut pairs,
+            region_end,
+        } = match self.snapshot {
+            Some(snapshot) => self.txn_scan(from, snapshot.ts).await?,
             None => self.raw_scan(from).await?,
         };
         // Drop the first pair that has an error, and all that follow it.
@@ -232,10 +247,8 @@ impl Reader {
             pairs.truncate(index);
         }
 
-        // Decide where the next page starts. Appending a zero byte gives the smallest larger key.
-        let after_last = pairs
-            .last()
-            .map(|last| Bytes::from([&last.key[..], &[0]].concat()));
+        // Decide where the next page starts.
+        let after_last = pairs.last().map(|last| smallest_key_after(&last.key));
         let is_page_full = pairs.len() >= MAX_SCAN_PAIRS as usize;
         let is_last_region = region_end.is_empty();
         let next_page_start = if error.is_some() {
@@ -252,10 +265,10 @@ impl Reader {
         self.buffer_pairs(pairs, from).await?;
         self.next_page_start = next_page_start.filter(|start| self.is_before_end(start));
         match error {
-            None => Ok(None),
+            None => Ok(PageOutcome::Complete),
             Some(kv::KeyError {
                 locked: Some(lock), ..
-            }) => Ok(Some(lock)),
+            }) => Ok(PageOutcome::StoppedAtLock(Box::new(lock))),
             Some(other) => Err(Error::Invalid(describe_key_error(&other))),
         }
     }
@@ -264,7 +277,7 @@ impl Reader {
     async fn buffer_pairs(&mut self, pairs: Vec<kv::KvPair>, from: &Bytes) -> Result<()> {
         let keys: Vec<Bytes> = pairs.iter().map(|pair| pair.key.clone()).collect();
         let ttls: Vec<Option<u64>> = stream::iter(keys)
-            .map(|key| self.ttl(key))
+            .map(|key| self.ttl_if_present(key))
             .buffered(MAX_CONCURRENT_TTL_READS)
             .try_collect()
             .await?;
@@ -280,8 +293,10 @@ impl Reader {
                     "it returned keys out of order, or outside the range".to_owned(),
                 ));
             }
-            // A key without a TTL result has expired or was deleted since the scan.
-            let Some(ttl_s) = ttl_s else { continue };
+            let Some(ttl_s) = ttl_s else {
+                // The key has expired or was deleted since the scan.
+                continue;
+            };
             self.page.push_back(Item {
                 mode: self.mode,
                 key: pair.key.slice(self.keyspace_prefix_len..),
@@ -296,8 +311,8 @@ impl Reader {
         self.end.is_empty() || *key < self.end
     }
 
-    /// Scans transactional keys in the region of `from`. Also returns that region's end key.
-    async fn txn_scan(&self, from: &Bytes, ts: u64) -> Result<(Vec<kv::KvPair>, Bytes)> {
+    /// Scans transactional keys in the region of `from`.
+    async fn txn_scan(&self, from: &Bytes, ts: u64) -> Result<RegionScan> {
         let scan = self.remote.call(from, |mut stub, context| async move {
             let request = kv::ScanRequest {
                 context: context.map(|context| kv::Context {
@@ -322,11 +337,12 @@ impl Reader {
             };
             Ok(StoreReply::new(reply.region_error, pairs))
         });
-        scan.await
+        let (pairs, region_end) = scan.await?;
+        Ok(RegionScan { pairs, region_end })
     }
 
-    /// Scans raw keys in the region of `from`. Also returns that region's end key.
-    async fn raw_scan(&self, from: &Bytes) -> Result<(Vec<kv::KvPair>, Bytes)> {
+    /// Scans raw keys in the region of `from`.
+    async fn raw_scan(&self, from: &Bytes) -> Result<RegionScan> {
         let scan = self.remote.call(from, |mut stub, context| async move {
             let request = kv::RawScanRequest {
                 context,
@@ -338,14 +354,14 @@ impl Reader {
             let reply = stub.raw_scan(request).await?.into_inner();
             Ok(StoreReply::new(reply.region_error, reply.kvs))
         });
-        scan.await
+        let (pairs, region_end) = scan.await?;
+        Ok(RegionScan { pairs, region_end })
     }
 
-    /// Returns a key's remaining TTL in seconds, 0 if it never expires, or `None` if the key no longer
-    /// exists.
-    async fn ttl(&self, key: Bytes) -> Result<Option<u64>> {
+    /// Returns a key's remaining TTL in seconds, which may be [`NO_TTL`], or `None` if the key is gone.
+    async fn ttl_if_present(&self, key: Bytes) -> Result<Option<u64>> {
         if !self.has_ttls {
-            return Ok(Some(0));
+            return Ok(Some(NO_TTL));
         }
         let key = &key;
         let call = self.remote.call(key, |mut stub, context| async move {
@@ -358,10 +374,16 @@ impl Reader {
             Ok(StoreReply {
                 region_error: reply.region_error,
                 error: reply.error,
-                value: (!reply.not_found).then_some(reply.ttl),
+                value: if reply.not_found { None } else { Some(reply.ttl) },
             })
         });
         let (ttl_s, _region_end) = Box::pin(call).await?;
         Ok(ttl_s)
     }
+}
+
+fn smallest_key_after(key: &[u8]) -> Bytes {
+    let mut next = key.to_vec();
+    next.push(0);
+    next.into()
 }

@@ -1,11 +1,17 @@
 //! Tests of the scheduler: repairs, merges, balancing and convergence.
+//!
+//! Bare numbers are IDs: `region_entry(7, 1, &[1, 2, 3])` is region 7, led from store 1, on stores 1 to 3.
 
 use super::*;
 use crate::region::{Epoch, Replica};
 
+const NOW_MS: u64 = 1_000_000;
+/// The scheduler must converge within this many passes.
+const MAX_PASSES: usize = 3_000;
+
 /// Builds region `id`, which covers the raw keys from `id` to `id + 1` in `DEFAULT`, so that regions with
 /// consecutive IDs are neighbours. It has a voter on each of `stores`, and is led from the store `leader`.
-fn entry(id: u64, leader: u64, stores: &[u64]) -> Entry {
+fn region_entry(id: u64, leader: u64, stores: &[u64]) -> Entry {
     let replicas = stores.iter().map(|store| Replica {
         store: *store,
         learner: false,
@@ -26,25 +32,35 @@ fn entry(id: u64, leader: u64, stores: &[u64]) -> Entry {
     }
 }
 
-/// Builds a cluster in one zone from the IDs of its live stores and of its dead stores.
-fn stores(alive: &[u64], dead: &[u64]) -> Vec<StoreView> {
-    let view = |id: &u64, alive| StoreView {
+/// Builds a cluster of live stores in one zone.
+fn live_stores(ids: &[u64]) -> Vec<StoreView> {
+    let view = |id: &u64| StoreView {
         id: *id,
-        alive,
-        dead: !alive,
+        alive: true,
         ..StoreView::default()
     };
-    alive
-        .iter()
-        .map(|id| view(id, true))
-        .chain(dead.iter().map(|id| view(id, false)))
-        .collect()
+    ids.iter().map(view).collect()
+}
+
+fn with_dead_store(mut cluster: Vec<StoreView>, id: u64) -> Vec<StoreView> {
+    cluster.push(StoreView {
+        id,
+        alive: false,
+        dead: true,
+        ..StoreView::default()
+    });
+    cluster
+}
+
+/// Returns one of stores 1 to 3, so that they lead consecutive regions in turn.
+fn rotating_leader(region_id: u64) -> u64 {
+    region_id % 3 + 1
 }
 
 fn default_options() -> ScheduleOptions {
     ScheduleOptions {
         replicas: 3,
-        now_ms: 1_000_000,
+        now_ms: NOW_MS,
         max_operators: 100,
         ..ScheduleOptions::default()
     }
@@ -82,7 +98,7 @@ fn run_until_stable(
     options: &ScheduleOptions,
 ) -> Vec<(u64, Step)> {
     let mut applied = Vec::new();
-    for _ in 0..3_000 {
+    for _ in 0..MAX_PASSES {
         let Some((id, step)) = plan(stores, entries, options).into_iter().next() else {
             return applied;
         };
@@ -116,26 +132,27 @@ fn run_until_stable(
 #[test]
 fn a_healthy_cluster_is_left_alone() {
     let entries = [
-        entry(1, 1, &[1, 2, 3]),
-        entry(2, 2, &[1, 2, 3]),
-        entry(3, 3, &[1, 2, 3]),
+        region_entry(1, 1, &[1, 2, 3]),
+        region_entry(2, 2, &[1, 2, 3]),
+        region_entry(3, 3, &[1, 2, 3]),
     ];
-    assert_eq!(steps(&stores(&[1, 2, 3], &[]), &entries), []);
+    assert_eq!(steps(&live_stores(&[1, 2, 3]), &entries), []);
 
     // A briefly silent store triggers nothing.
-    let mut with_silent_store = stores(&[1, 2, 3], &[]);
+    let mut with_silent_store = live_stores(&[1, 2, 3]);
     with_silent_store[2].alive = false;
     assert_eq!(steps(&with_silent_store, &entries), []);
 
     // A store is dead, but no other store can take its replicas.
-    assert_eq!(steps(&stores(&[1, 2], &[3]), &entries[..2]), []);
+    let cluster = with_dead_store(live_stores(&[1, 2]), 3);
+    assert_eq!(steps(&cluster, &entries[..2]), []);
 }
 
 #[test]
 fn a_dead_store_is_replaced_step_by_step() {
     // Store 3 is dead and store 4 is free. The test applies each planned step by hand.
-    let cluster = stores(&[1, 2, 4], &[3]);
-    let mut entries = [entry(1, 1, &[1, 2, 3])];
+    let cluster = with_dead_store(live_stores(&[1, 2, 4]), 3);
+    let mut entries = [region_entry(1, 1, &[1, 2, 3])];
     assert_eq!(steps(&cluster, &entries), [Step::AddLearner(4)]);
     entries[0].region.replicas.push(Replica {
         store: 4,
@@ -148,9 +165,9 @@ fn a_dead_store_is_replaced_step_by_step() {
     assert_eq!(steps(&cluster, &entries), []);
 
     // If the store returns before the removal, one surplus replica is removed, but not the leader's.
-    let over_replicated = entry(1, 1, &[1, 2, 3, 4]);
+    let over_replicated = region_entry(1, 1, &[1, 2, 3, 4]);
     assert_eq!(
-        steps(&stores(&[1, 2, 3, 4], &[]), &[over_replicated]),
+        steps(&live_stores(&[1, 2, 3, 4]), &[over_replicated]),
         [Step::Remove(4)]
     );
 }
@@ -158,8 +175,8 @@ fn a_dead_store_is_replaced_step_by_step() {
 #[test]
 fn leaders_are_spread() {
     // Store 1 leads all six regions.
-    let mut entries: Vec<Entry> = (1..=6).map(|id| entry(id, 1, &[1, 2, 3])).collect();
-    let cluster = stores(&[1, 2, 3], &[]);
+    let mut entries: Vec<Entry> = (1..=6).map(|id| region_entry(id, 1, &[1, 2, 3])).collect();
+    let cluster = live_stores(&[1, 2, 3]);
     assert_eq!(steps(&cluster, &entries), [Step::TransferLeader(2)]);
     run_until_stable(&cluster, &mut entries, &default_options());
     for store in 1..=3 {
@@ -169,9 +186,11 @@ fn leaders_are_spread() {
 
 #[test]
 fn a_new_store_gets_its_share() {
-    // Eight regions are on stores 1 to 3, which lead in turn. With store 4, the even share is 6 replicas.
-    let mut entries: Vec<Entry> = (0..8).map(|n| entry(n, n % 3 + 1, &[1, 2, 3])).collect();
-    run_until_stable(&stores(&[1, 2, 3, 4], &[]), &mut entries, &default_options());
+    // Eight regions are on stores 1 to 3. With store 4, the even share is 6 replicas.
+    let mut entries: Vec<Entry> = (0..8)
+        .map(|id| region_entry(id, rotating_leader(id), &[1, 2, 3]))
+        .collect();
+    run_until_stable(&live_stores(&[1, 2, 3, 4]), &mut entries, &default_options());
     for store in 1..=4 {
         let replica_count = entries
             .iter()
@@ -191,12 +210,12 @@ fn data_size_is_balanced_when_replica_counts_are_equal() {
     // replicas.
     let large = |id| Entry {
         bytes: 63 << 20,
-        ..entry(id, id % 3 + 1, &[1, 2, 3])
+        ..region_entry(id, rotating_leader(id), &[1, 2, 3])
     };
-    let empty = |id| entry(id, id % 3 + 4, &[4, 5, 6]);
+    let empty = |id| region_entry(id, rotating_leader(id) + 3, &[4, 5, 6]);
     let mut entries: Vec<Entry> = (0..12).map(large).chain((12..24).map(empty)).collect();
     run_until_stable(
-        &stores(&[1, 2, 3, 4, 5, 6], &[]),
+        &live_stores(&[1, 2, 3, 4, 5, 6]),
         &mut entries,
         &default_options(),
     );
@@ -214,9 +233,9 @@ fn data_size_is_balanced_when_replica_counts_are_equal() {
 fn hot_regions_are_led_by_different_stores() {
     let entry_with_load = |id, leader, load| Entry {
         load,
-        ..entry(id, leader, &[1, 2, 3])
+        ..region_entry(id, leader, &[1, 2, 3])
     };
-    let cluster = stores(&[1, 2, 3], &[]);
+    let cluster = live_stores(&[1, 2, 3]);
     // The loads are those of regions 1 to 4. Store 1 leads the first two, and stores 2 and 3 one each.
     for (loads, expected) in [
         // Two hot regions are led by the same store.
@@ -238,7 +257,7 @@ fn hot_regions_are_led_by_different_stores() {
 
         // Nothing moves while any region has a new leader.
         let mut with_new_leader = entries.clone();
-        with_new_leader[3].leader_since_ms = default_options().now_ms - 1;
+        with_new_leader[3].leader_since_ms = NOW_MS - 1;
         assert_eq!(
             plan(&cluster, &with_new_leader, &default_options()),
             [],
@@ -247,28 +266,33 @@ fn hot_regions_are_led_by_different_stores() {
     }
 }
 
-/// Builds a region of this size on stores 1 to 3. The leader depends on the ID, so that leaders are balanced.
-fn sized_entry(id: u64, keys: u64, bytes: u64) -> Entry {
-    let leader = 1 + id % 3;
+struct Size {
+    keys: u64,
+    bytes: u64,
+}
+
+/// Builds a region of this size on stores 1 to 3.
+fn sized_entry(id: u64, Size { keys, bytes }: Size) -> Entry {
+    let leader = rotating_leader(id);
     Entry {
         keys,
         bytes,
-        ..entry(id, leader, &[1, 2, 3])
+        ..region_entry(id, leader, &[1, 2, 3])
     }
 }
 
 /// Three adjacent regions that are below the thresholds of [`merge_options`].
 fn small_neighbours() -> [Entry; 3] {
     [
-        sized_entry(1, 3, 20),
-        sized_entry(2, 4, 30),
-        sized_entry(3, 1, 10),
+        sized_entry(1, Size { keys: 3, bytes: 20 }),
+        sized_entry(2, Size { keys: 4, bytes: 30 }),
+        sized_entry(3, Size { keys: 1, bytes: 10 }),
     ]
 }
 
 /// Plans for three live stores, with merging enabled.
 fn plan_merges(entries: &[Entry]) -> Vec<(u64, Step)> {
-    plan(&stores(&[1, 2, 3], &[]), entries, &merge_options())
+    plan(&live_stores(&[1, 2, 3]), entries, &merge_options())
 }
 
 #[test]
@@ -280,13 +304,20 @@ fn small_neighbours_are_merged() {
 #[test]
 fn large_or_separate_regions_are_not_merged() {
     // Together, two regions may have at most 10 keys and 100 bytes.
-    let too_many_keys = [sized_entry(1, 6, 20), sized_entry(2, 5, 30)];
+    let too_many_keys = [
+        sized_entry(1, Size { keys: 6, bytes: 20 }),
+        sized_entry(2, Size { keys: 5, bytes: 30 }),
+    ];
     assert_eq!(plan_merges(&too_many_keys), []);
-    let too_many_bytes = [sized_entry(1, 1, 60), sized_entry(2, 1, 50)];
+    let too_many_bytes = [
+        sized_entry(1, Size { keys: 1, bytes: 60 }),
+        sized_entry(2, Size { keys: 1, bytes: 50 }),
+    ];
     assert_eq!(plan_merges(&too_many_bytes), []);
-    let not_adjacent = [sized_entry(1, 1, 1), sized_entry(3, 1, 1)];
+    let not_adjacent = [1, 3].map(|id| sized_entry(id, Size { keys: 1, bytes: 1 }));
     assert_eq!(plan_merges(&not_adjacent), []);
 
+    // This start key is one byte short of the keyspace's prefix, so it sorts before the keyspace.
     let mut starts_outside_keyspace = small_neighbours();
     starts_outside_keyspace[0].region.start = bytes::Bytes::from_static(b"r\0\0");
     assert_eq!(plan_merges(&starts_outside_keyspace[..2]), []);
@@ -294,8 +325,8 @@ fn large_or_separate_regions_are_not_merged() {
 
 #[test]
 fn an_unsettled_middle_region_prevents_merges() {
-    // This is less than `min_age_ms` before `now_ms`.
-    const RECENTLY_MS: u64 = 999_500;
+    // This is less than `min_age_ms` ago.
+    const RECENTLY_MS: u64 = NOW_MS - 500;
     // Each change makes the middle region unfit for a merge, and both possible pairs include it.
     for change in [
         |e: &mut Entry| e.boundaries_since_ms = RECENTLY_MS,
@@ -313,7 +344,7 @@ fn an_unsettled_middle_region_prevents_merges() {
 
 #[test]
 fn a_silent_store_or_an_excluded_region_prevents_merges() {
-    let cluster = stores(&[1, 2, 3], &[]);
+    let cluster = live_stores(&[1, 2, 3]);
     let small = small_neighbours();
     let mut with_silent_store = cluster.clone();
     with_silent_store[2].alive = false;
@@ -327,14 +358,14 @@ fn a_silent_store_or_an_excluded_region_prevents_merges() {
 
 #[test]
 fn a_region_moves_to_its_neighbour_before_they_are_merged() {
-    let cluster = stores(&[1, 2, 3, 4, 5, 6], &[]);
+    let cluster = live_stores(&[1, 2, 3, 4, 5, 6]);
     // Region 1 starts on the stores `from` with this leader. Its neighbour, region 2, is on the stores `to`.
     for (from, leader, to) in [
         ([1, 2, 3], 1, [1, 2, 4]),
         ([1, 2, 3], 3, [1, 2, 4]),
         ([1, 2, 3], 2, [4, 5, 6]),
     ] {
-        let mut entries = vec![entry(1, leader, &from), entry(2, to[0], &to)];
+        let mut entries = vec![region_entry(1, leader, &from), region_entry(2, to[0], &to)];
         // This makes region 2 the larger one, and so the target of the merge.
         entries[1].keys = 1;
         let applied = run_until_stable(&cluster, &mut entries, &merge_options());
@@ -352,20 +383,20 @@ fn a_region_moves_to_its_neighbour_before_they_are_merged() {
 
 #[test]
 fn single_replicas_are_not_spread() {
-    let entries = Vec::from_iter((1..9).map(|id| entry(id, 1, &[1])));
+    let entries = Vec::from_iter((1..9).map(|id| region_entry(id, 1, &[1])));
     let single = ScheduleOptions {
         replicas: 1,
         ..default_options()
     };
-    assert_eq!(plan(&stores(&[1, 2], &[]), &entries, &single), []);
+    assert_eq!(plan(&live_stores(&[1, 2]), &entries, &single), []);
 }
 
 #[test]
 fn a_drained_store_keeps_its_replicas_until_there_are_others() {
     // Store 1 is draining and leads the region. Only store 4 can take its replica.
-    let mut cluster = stores(&[1, 2, 3, 4], &[]);
+    let mut cluster = live_stores(&[1, 2, 3, 4]);
     cluster[0].draining = true;
-    let mut entries = vec![entry(1, 1, &[1, 2, 3])];
+    let mut entries = vec![region_entry(1, 1, &[1, 2, 3])];
     assert_eq!(steps(&cluster[..3], &entries), [], "no other store is available");
     let expected = [
         Step::AddLearner(4),
@@ -381,7 +412,7 @@ fn a_drained_store_keeps_its_replicas_until_there_are_others() {
 
 /// Runs the scheduler to completion, then checks that no replica is on a leaving store and that each region
 /// spans as many zones as possible.
-fn check_placed(cluster: &[StoreView], entries: &mut Vec<Entry>, options: &ScheduleOptions) {
+fn run_and_check_placement(cluster: &[StoreView], entries: &mut Vec<Entry>, options: &ScheduleOptions) {
     run_until_stable(cluster, entries, options);
     let usable = cluster.iter().filter(|s| s.alive && !s.draining);
     let zone_of: BTreeMap<u64, usize> = usable.map(|s| (s.id, s.zone)).collect();
@@ -396,13 +427,15 @@ fn check_placed(cluster: &[StoreView], entries: &mut Vec<Entry>, options: &Sched
 
 #[test]
 fn two_hundred_stores_in_five_zones_get_their_shares() {
-    let mut cluster = stores(&Vec::from_iter(1..=200), &[]);
+    let mut cluster = live_stores(&Vec::from_iter(1..=200));
     for (index, store) in cluster.iter_mut().enumerate() {
         store.zone = index % 5;
     }
     // All 130 regions start on stores 1 to 3. The even share is about 2 replicas.
-    let mut entries = (0..130).map(|n| entry(n, n % 3 + 1, &[1, 2, 3])).collect();
-    check_placed(&cluster, &mut entries, &default_options());
+    let mut entries = (0..130)
+        .map(|id| region_entry(id, rotating_leader(id), &[1, 2, 3]))
+        .collect();
+    run_and_check_placement(&cluster, &mut entries, &default_options());
     for store in 1..=200 {
         let replica_count = entries
             .iter()
@@ -415,29 +448,43 @@ fn two_hundred_stores_in_five_zones_get_their_shares() {
     }
 }
 
+/// A store's random state is drawn from 0 to 5. Values other than these two leave the store healthy.
+const STATE_DEAD: i32 = 0;
+const STATE_DRAINING: i32 = 1;
+
+/// Builds stores 1 to 9 from a random zone and state for each. Only stores 8 and 9 can be dead, and stores 1
+/// to 3 are never draining, so that three stores always stay usable.
+fn random_cluster(zones_and_states: Vec<(usize, i32)>, zone_count: usize) -> Vec<StoreView> {
+    let mut cluster = Vec::new();
+    for (id, (zone, state)) in (1_u64..).zip(zones_and_states) {
+        let dead = id > 7 && state == STATE_DEAD;
+        cluster.push(StoreView {
+            id,
+            alive: !dead,
+            dead,
+            draining: id > 3 && state == STATE_DRAINING,
+            zone: zone % zone_count,
+        });
+    }
+    cluster
+}
+
 proptest::proptest! {
     /// Nine stores in random zones and states hold regions on random sets of three stores.
     #[test]
     fn placement_converges_from_any_initial_state(
-        store_specs in proptest::collection::vec((0..4_usize, 0..6), 9),
-        zones in 1..=4_usize,
+        zones_and_states in proptest::collection::vec((0..4_usize, 0..6), 9),
+        zone_count in 1..=4_usize,
         placements in proptest::collection::vec(proptest::sample::subsequence(Vec::from_iter(1..=9), 3), 1..12),
         merge_enabled: bool,
     ) {
-        // `state` is drawn from 0 to 5. Two of its values make a store dead or draining, and the others
-        // leave it healthy.
-        const DEAD: i32 = 0;
-        const DRAINING: i32 = 1;
-        let view = |(id, (zone, state)): (u64, (usize, i32))| {
-            // At most two stores are dead, and stores 1 to 3 always stay usable.
-            let dead = id > 7 && state == DEAD;
-            let draining = id > 3 && state == DRAINING;
-            StoreView { id, alive: !dead, dead, draining, zone: zone % zones }
-        };
-        let cluster: Vec<StoreView> = (1..).zip(store_specs).map(view).collect();
-        let mut entries =
-            (0..).zip(placements).map(|(id, store_ids)| entry(id, store_ids[0], &store_ids)).collect();
+        let cluster = random_cluster(zones_and_states, zone_count);
+        let mut entries = Vec::new();
+        for (region_id, store_ids) in (0..).zip(placements) {
+            let leader = store_ids[0];
+            entries.push(region_entry(region_id, leader, &store_ids));
+        }
         let options = if merge_enabled { merge_options() } else { default_options() };
-        check_placed(&cluster, &mut entries, &options);
+        run_and_check_placement(&cluster, &mut entries, &options);
     }
 }

@@ -37,17 +37,19 @@ pub fn collect<R: Reader>(
     safe_point: u64,
     limit: usize,
 ) -> Result<GcChanges, R::Error> {
-    let mut out = GcChanges::default();
+    let mut removals = GcChanges::default();
     let mut visible_record: Option<(u64, WriteKind)> = None;
     let mut seek_ts = safe_point;
     while let Some((commit_ts, write)) = reader.write(key, seek_ts)? {
-        if visible_record.is_none() && matches!(write.kind(), WriteKind::Put | WriteKind::Delete) {
+        let is_newest_change =
+            visible_record.is_none() && matches!(write.kind(), WriteKind::Put | WriteKind::Delete);
+        if is_newest_change {
             visible_record = Some((commit_ts, write.kind()));
-        } else if out.records < limit {
-            out.remove(key, commit_ts, &write);
+        } else if removals.records < limit {
+            removals.remove(key, commit_ts, &write);
         } else {
             // The limit is reached. A visible delete must stay, because it still hides older records.
-            return Ok(out);
+            return Ok(removals);
         }
         if commit_ts == 0 {
             break;
@@ -56,23 +58,31 @@ pub fn collect<R: Reader>(
     }
     // All older records are gone, so a visible delete can be removed as well.
     if let Some((commit_ts, WriteKind::Delete)) = visible_record
-        && out.records < limit
+        && removals.records < limit
     {
-        out.changes.push(Change::DeleteWrite(key.clone(), commit_ts));
-        out.records += 1;
+        removals.changes.push(Change::DeleteWrite(key.clone(), commit_ts));
+        removals.records += 1;
     }
-    Ok(out)
+    Ok(removals)
 }
 
 impl GcChanges {
     fn remove(&mut self, key: &Bytes, commit_ts: u64, write: &Write) {
-        if write.kind() == WriteKind::Put && write.inline.is_none() {
+        let has_separate_value = write.kind() == WriteKind::Put && write.inline.is_none();
+        if has_separate_value {
             self.changes
                 .push(Change::DeleteValue(key.clone(), write.start_ts));
         }
         self.changes.push(Change::DeleteWrite(key.clone(), commit_ts));
         self.records += 1;
     }
+}
+
+/// The part of a write record that [`GarbageCounter`] needs.
+#[derive(Clone, Copy, Debug)]
+struct Record {
+    commit_ts: u64,
+    kind: WriteKind,
 }
 
 /// Counts the records that [`collect`] would remove. Call `add_record` for each record of a key, newest
@@ -84,8 +94,9 @@ pub struct GarbageCounter {
     visible_kind: Option<WriteKind>,
     /// The number of the current key's records at or before the safe point, other than the visible record.
     invisible_records: usize,
-    /// The current key's two oldest records after the safe point, oldest last.
-    after_safe_point: [Option<(u64, WriteKind)>; 2],
+    /// The current key's two oldest records after the safe point.
+    oldest_after_safe_point: Option<Record>,
+    second_oldest_after_safe_point: Option<Record>,
     /// `u64::MAX` until a record is found that will produce garbage.
     next_garbage_ts: u64,
 }
@@ -96,7 +107,8 @@ impl GarbageCounter {
             safe_point,
             visible_kind: None,
             invisible_records: 0,
-            after_safe_point: [None; 2],
+            oldest_after_safe_point: None,
+            second_oldest_after_safe_point: None,
             next_garbage_ts: u64::MAX,
         }
     }
@@ -105,7 +117,8 @@ impl GarbageCounter {
     pub fn add_record(&mut self, commit_ts: u64, kind: WriteKind) {
         if commit_ts > self.safe_point {
             // Records arrive newest first, so this record is the oldest so far.
-            self.after_safe_point = [self.after_safe_point[1], Some((commit_ts, kind))];
+            self.second_oldest_after_safe_point = self.oldest_after_safe_point;
+            self.oldest_after_safe_point = Some(Record { commit_ts, kind });
         } else if self.visible_kind.is_none() && matches!(kind, WriteKind::Put | WriteKind::Delete) {
             self.visible_kind = Some(kind);
         } else {
@@ -120,23 +133,27 @@ impl GarbageCounter {
             removable += 1;
         }
 
-        // Find the first record that will produce garbage when the safe point passes it. Usually that is the
-        // oldest one: it either supersedes the visible value or is removable itself.
-        let has_visible_value = self.visible_kind == Some(WriteKind::Put);
-        let [second_oldest, oldest] = self.after_safe_point;
-        let next_garbage = match oldest {
-            // A key's first value supersedes nothing, so garbage appears only with the record after it.
-            Some((_, WriteKind::Put)) if !has_visible_value => second_oldest,
-            _ => oldest,
-        };
-        if let Some((commit_ts, _)) = next_garbage {
-            self.next_garbage_ts = self.next_garbage_ts.min(commit_ts);
+        if let Some(record) = self.next_record_to_produce_garbage() {
+            self.next_garbage_ts = self.next_garbage_ts.min(record.commit_ts);
         }
 
         self.visible_kind = None;
         self.invisible_records = 0;
-        self.after_safe_point = [None; 2];
+        self.oldest_after_safe_point = None;
+        self.second_oldest_after_safe_point = None;
         removable
+    }
+
+    /// Returns the current key's first record that will produce garbage when the safe point passes it.
+    fn next_record_to_produce_garbage(&self) -> Option<Record> {
+        let oldest = self.oldest_after_safe_point?;
+        let has_visible_value = self.visible_kind == Some(WriteKind::Put);
+        if oldest.kind == WriteKind::Put && !has_visible_value {
+            // A key's first value supersedes nothing, so garbage appears only with the record after it.
+            return self.second_oldest_after_safe_point;
+        }
+        // The oldest record either supersedes the visible value or is removable itself.
+        Some(oldest)
     }
 
     /// Returns the earliest safe point at which the records seen so far will yield more garbage.

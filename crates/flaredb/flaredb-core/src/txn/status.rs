@@ -12,6 +12,10 @@ use super::{
 
 /// The commit timestamp reported for a transaction that has not committed.
 const NOT_COMMITTED: u64 = 0;
+/// The [`CheckStatus::caller_start_ts`] of a caller that reads the newest value.
+const READS_NEWEST: u64 = u64::MAX;
+/// The [`CheckStatus::caller_start_ts`] of a caller that is not reading.
+const NOT_READING: u64 = 0;
 
 /// Extends the TTL of the primary lock to at least `ttl_ms`, and returns the resulting TTL.
 pub fn heartbeat<R: Reader>(
@@ -150,14 +154,14 @@ fn push_min_commit_ts(request: &CheckStatus, mut lock: Lock) -> PrimaryStatus {
     let mut changes = Vec::new();
     let mut action = StatusAction::None;
     let caller_ts = request.caller_start_ts;
-    let caller_reads_newest = caller_ts == u64::MAX;
-    let caller_is_reader = caller_ts != 0;
-    if caller_reads_newest {
-        // The transaction is not committed yet, so it takes effect after this read began. A read of the
-        // newest value may therefore ignore the lock, and nothing has to be written.
+    let caller_is_reader = caller_ts != NOT_READING;
+    // A transaction that did not set `min_commit_ts` ignores the field when it commits.
+    let can_be_pushed = lock.min_commit_ts != 0;
+    if caller_ts == READS_NEWEST {
+        // The transaction is not committed yet, so it takes effect after this read began. The read may
+        // therefore ignore the lock, just as after a push, and nothing has to be written.
         action = StatusAction::MinCommitTsPushed;
-    } else if lock.min_commit_ts != 0 && caller_is_reader {
-        // Push only transactions that set `min_commit_ts`, because the others ignore it when they commit.
+    } else if can_be_pushed && caller_is_reader {
         if lock.min_commit_ts <= caller_ts {
             lock.min_commit_ts = caller_ts + 1;
             changes.push(Change::PutLock(key.clone(), lock.clone()));
@@ -205,12 +209,36 @@ pub struct SecondariesStatus {
     pub changes: Vec<Change>,
 }
 
+impl SecondariesStatus {
+    fn all_locked(locks: Vec<(Bytes, LockView)>) -> SecondariesStatus {
+        SecondariesStatus {
+            locks,
+            ..SecondariesStatus::default()
+        }
+    }
+
+    fn committed(commit_ts: u64) -> SecondariesStatus {
+        SecondariesStatus {
+            commit_ts,
+            ..SecondariesStatus::default()
+        }
+    }
+
+    fn rolled_back(changes: Vec<Change>) -> SecondariesStatus {
+        SecondariesStatus {
+            locks: Vec::new(),
+            commit_ts: NOT_COMMITTED,
+            changes,
+        }
+    }
+}
+
 /// Checks secondary keys of an async-commit transaction. Returns their locks if all are present, and
 /// otherwise the transaction's outcome.
 ///
-/// The first key that has no record and whose lock is missing, pessimistic or not yet sealed is rolled back.
-/// A delayed prewrite or seal of that key then fails, so the transaction cannot commit after it was reported
-/// as rolled back.
+/// The check stops at the first key whose lock is missing, pessimistic or not yet sealed. Unless that key is
+/// committed, it is rolled back. A delayed prewrite or seal of the key then fails, so the transaction cannot
+/// commit after it was reported as rolled back.
 pub fn check_secondaries<R: Reader>(
     reader: &R,
     keys: &[Bytes],
@@ -218,32 +246,33 @@ pub fn check_secondaries<R: Reader>(
 ) -> Result<SecondariesStatus, R::Error> {
     let mut locks = Vec::new();
     for key in keys {
-        let mut changes = Vec::new();
-        match reader.lock(key)?.filter(|lock| lock.start_ts == start_ts) {
-            Some(lock) if lock.kind() != LockKind::Pessimistic && !lock.awaiting_seal => {
-                locks.push((key.clone(), lock.view()));
-                continue;
-            }
-            Some(lock) => roll_back_lock(reader, key, &lock, &mut changes)?,
-            None => match find_txn_record(reader, key, start_ts)? {
-                TxnRecord::Committed(commit_ts) => {
-                    return Ok(SecondariesStatus {
-                        commit_ts,
-                        ..SecondariesStatus::default()
-                    });
-                }
-                TxnRecord::RolledBack => {}
-                TxnRecord::Missing => write_rollback_record(reader, key, start_ts, &mut changes)?,
-            },
+        let own_lock = reader.lock(key)?.filter(|lock| lock.start_ts == start_ts);
+        let Some(lock) = own_lock else {
+            return status_of_unlocked_secondary(reader, key, start_ts);
+        };
+        if lock.kind() == LockKind::Pessimistic || lock.awaiting_seal {
+            let mut changes = Vec::new();
+            roll_back_lock(reader, key, &lock, &mut changes)?;
+            return Ok(SecondariesStatus::rolled_back(changes));
         }
-        // This key is rolled back, and with it the whole transaction.
-        return Ok(SecondariesStatus {
-            changes,
-            ..SecondariesStatus::default()
-        });
+        locks.push((key.clone(), lock.view()));
     }
-    Ok(SecondariesStatus {
-        locks,
-        ..SecondariesStatus::default()
-    })
+    Ok(SecondariesStatus::all_locked(locks))
+}
+
+/// Determines a transaction's outcome from a secondary key on which it holds no lock.
+fn status_of_unlocked_secondary<R: Reader>(
+    reader: &R,
+    key: &Bytes,
+    start_ts: u64,
+) -> Result<SecondariesStatus, R::Error> {
+    match find_txn_record(reader, key, start_ts)? {
+        TxnRecord::Committed(commit_ts) => Ok(SecondariesStatus::committed(commit_ts)),
+        TxnRecord::RolledBack => Ok(SecondariesStatus::rolled_back(Vec::new())),
+        TxnRecord::Missing => {
+            let mut changes = Vec::new();
+            write_rollback_record(reader, key, start_ts, &mut changes)?;
+            Ok(SecondariesStatus::rolled_back(changes))
+        }
+    }
 }

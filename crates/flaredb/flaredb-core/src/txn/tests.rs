@@ -1,6 +1,7 @@
 //! Tests of individual transaction commands, and random bank transfers that check snapshot isolation.
 //!
 //! Bare numbers are timestamps, as in `prewrite(key, value, start_ts)` and `commit(key, start_ts, commit_ts)`.
+//! A transaction is named after its start timestamp.
 //! An async commit *seals* each lock after its prewrite, and is committed once all its locks are sealed.
 
 use std::cmp::Reverse;
@@ -115,9 +116,10 @@ impl MemoryStore {
             value: Bytes::copy_from_slice(value.as_bytes()),
             has_pessimistic_lock,
         };
+        let (primary, ..) = keys[0];
         let request = Prewrite {
             mutations: keys.iter().map(mutation).collect(),
-            primary: Bytes::copy_from_slice(keys[0].0.as_bytes()),
+            primary: Bytes::copy_from_slice(primary.as_bytes()),
             start_ts,
             ttl_ms: LOCK_TTL_MS,
             ..Prewrite::default()
@@ -212,18 +214,21 @@ fn value_is_visible_from_its_commit_timestamp() {
     assert_eq!(db.get("a", 19), Ok(None));
     assert_eq!(db.get("a", 20), value("1"));
 
-    // Repeating a commit or prewrite is harmless, but a commit must be later than the start timestamp.
+    // Repeating a commit or prewrite is harmless.
     db.commit("a", 10, 20).unwrap();
     db.prewrite("a", "1", 10).unwrap();
     assert!(db.locks.is_empty());
+
+    // A commit must be later than the start timestamp.
     db.prewrite("a", "2", 30).unwrap();
     assert!(matches!(
         db.commit("a", 30, 30),
         Err(KeyError::CommitTooEarly { .. })
     ));
-    // A value that is too long to be stored inline behaves the same.
-    let long = "x".repeat(MAX_INLINE_BYTES + 1);
     db.rollback("a", 30).unwrap();
+
+    // A value that is too long to be stored inline is also visible from its commit timestamp.
+    let long = "x".repeat(MAX_INLINE_BYTES + 1);
     db.prewrite("a", &long, 31).unwrap();
     db.commit("a", 31, 32).unwrap();
     assert_eq!(db.get("a", 40), value(&long));
@@ -327,10 +332,13 @@ fn pessimistic_locks_block_writers_but_not_readers() {
         }
     ));
     assert_eq!(db.lock_pessimistic("a", 12, 21), Ok(vec![Some("2".into())]));
-    // A rollback with an older `for_update_ts` leaves the lock in place.
-    let Ok(changes) = pessimistic_rollback(&db, &["a".into()], 12, 20);
+
+    // A rollback with an older `for_update_ts` leaves the lock in place. One with the lock's own releases it.
+    let start_ts = 12;
+    let locked_at_ts = 21;
+    let Ok(changes) = pessimistic_rollback(&db, &["a".into()], start_ts, locked_at_ts - 1);
     assert_eq!(changes, vec![]);
-    let Ok(changes) = pessimistic_rollback(&db, &["a".into()], 12, 21);
+    let Ok(changes) = pessimistic_rollback(&db, &["a".into()], start_ts, locked_at_ts);
     db.apply(changes);
     assert!(db.locks.is_empty());
 
@@ -421,7 +429,7 @@ struct Transfer {
     plan: TransferPlan,
     start_ts: u64,
     commit_ts: u64,
-    /// The number of the current step, counted from 1. See [`Transfer::advance`] for the steps.
+    /// The number of the current step, counted from [`Transfer::START`].
     step: usize,
     /// The balances of the source and the destination account, as read in the first step.
     balances: [i64; 2],
@@ -430,6 +438,10 @@ struct Transfer {
     /// Whether all locks of an async commit are sealed, so that the client has reported success.
     acknowledged: bool,
 }
+
+/// The indexes of a transfer's two accounts. The source is the transaction's primary key.
+const SOURCE: usize = 0;
+const DESTINATION: usize = 1;
 
 const ACCOUNTS: usize = 4;
 const INITIAL_BALANCE: i64 = 100;
@@ -472,9 +484,9 @@ fn resolve_blocking_lock(db: &mut MemoryStore, error: &KeyError, now: u64) {
     let KeyError::Locked(_, view) = error else { return };
     let primary = String::from_utf8(view.primary.to_vec()).unwrap();
 
-    // Check at a time far in the future, so that every lock has expired.
+    let after_every_ttl = now + compose(1_000_000, 0);
     let status = db
-        .check_txn_status(&primary, view.start_ts, now + compose(1_000_000, 0))
+        .check_txn_status(&primary, view.start_ts, after_every_ttl)
         .unwrap();
     let locked: Vec<_> = db
         .locks
@@ -492,7 +504,8 @@ fn resolve_blocking_lock(db: &mut MemoryStore, error: &KeyError, now: u64) {
         }
         None => status.commit_ts,
     };
-    let Ok(changes) = resolve(db, &locked, |start| (start == view.start_ts).then_some(commit_ts));
+    // `locked` holds only the locks of this transaction.
+    let Ok(changes) = resolve(db, &locked, |_start_ts| Some(commit_ts));
     db.apply(changes);
 }
 
@@ -520,8 +533,19 @@ fn ignore_too_old(result: Result<(), KeyError>) -> Result<(), KeyError> {
 }
 
 impl Transfer {
-    /// The step in which a two-phase commit commits its primary.
-    const COMMIT_PRIMARY_STEP: usize = 3;
+    /// The first step of every transfer.
+    const START: usize = 1;
+
+    // The further steps of a two-phase commit. The commit of the primary commits the transaction.
+    const PREWRITE_BOTH: usize = 2;
+    const COMMIT_PRIMARY: usize = 3;
+    const COMMIT_SECONDARY: usize = 4;
+
+    // The further steps of an async commit. The last seal commits the transaction.
+    const PREWRITE_PRIMARY: usize = 2;
+    const SEAL_PRIMARY: usize = 3;
+    const PREWRITE_SECONDARY: usize = 4;
+    const SEAL_SECONDARY: usize = 5;
 
     fn new(plan: TransferPlan) -> Transfer {
         Transfer {
@@ -537,8 +561,8 @@ impl Transfer {
 
     fn new_balances(&self) -> [i64; 2] {
         [
-            self.balances[0] - self.plan.amount,
-            self.balances[1] + self.plan.amount,
+            self.balances[SOURCE] - self.plan.amount,
+            self.balances[DESTINATION] + self.plan.amount,
         ]
     }
 
@@ -555,8 +579,9 @@ impl Transfer {
             return Ok(());
         }
         let mut result = Ok(());
-        for (index, number) in [self.plan.from, self.plan.to].into_iter().enumerate() {
-            match db.lock_pessimistic(&account(number), self.start_ts, *clock) {
+        for (index, number) in [(SOURCE, self.plan.from), (DESTINATION, self.plan.to)] {
+            let for_update_ts = *clock;
+            match db.lock_pessimistic(&account(number), self.start_ts, for_update_ts) {
                 Ok(values) => {
                     let text = values[0].clone().unwrap();
                     self.balances[index] = std::str::from_utf8(&text).unwrap().parse().unwrap();
@@ -583,11 +608,11 @@ impl Transfer {
                 value: values[index].to_string().into(),
                 has_pessimistic_lock: self.plan.pessimistic,
             }],
-            primary: keys[0].clone().into(),
+            primary: keys[SOURCE].clone().into(),
             start_ts: self.start_ts,
             ttl_ms: LOCK_TTL_MS,
             async_commit: true,
-            secondaries: vec![keys[1].clone().into()],
+            secondaries: vec![keys[DESTINATION].clone().into()],
             ..Prewrite::default()
         };
         db.check_not_collected([&keys[index]], self.start_ts)
@@ -604,20 +629,17 @@ impl Transfer {
         let (seal_ts, changes) = result?;
         db.apply(changes);
         self.commit_ts = self.commit_ts.max(seal_ts);
-        let is_last_seal = index == keys.len() - 1;
+        let is_last_seal = index == DESTINATION;
         self.acknowledged = is_last_seal;
         Ok(())
     }
 
-    /// Performs a step of an async commit, after the start in step 1.
     fn advance_async_commit(&mut self, db: &mut MemoryStore, clock: &mut u64) -> Result<(), KeyError> {
-        const PRIMARY: usize = 0;
-        const SECONDARY: usize = 1;
         match self.step {
-            2 => self.prewrite_async(db, PRIMARY),
-            3 => self.seal_lock(db, clock, PRIMARY),
-            4 => self.prewrite_async(db, SECONDARY),
-            5 => self.seal_lock(db, clock, SECONDARY),
+            Self::PREWRITE_PRIMARY => self.prewrite_async(db, SOURCE),
+            Self::SEAL_PRIMARY => self.seal_lock(db, clock, SOURCE),
+            Self::PREWRITE_SECONDARY => self.prewrite_async(db, DESTINATION),
+            Self::SEAL_SECONDARY => self.seal_lock(db, clock, DESTINATION),
             _ => {
                 // All locks are sealed, so the transaction is committed even if the client crashes now.
                 self.acknowledged = true;
@@ -628,28 +650,24 @@ impl Transfer {
         }
     }
 
-    /// Performs a step of an ordinary two-phase commit, after the start in step 1.
     fn advance_two_phase_commit(&mut self, db: &mut MemoryStore, clock: &mut u64) -> Result<(), KeyError> {
         let [primary, secondary] = self.keys();
         match self.step {
-            // Prewrite both accounts.
-            2 => {
+            Self::PREWRITE_BOTH => {
                 let texts = self.new_balances().map(|balance| balance.to_string());
                 let mutations = [
-                    (primary.as_str(), Op::Put, texts[0].as_str()),
-                    (secondary.as_str(), Op::Put, texts[1].as_str()),
+                    (primary.as_str(), Op::Put, texts[SOURCE].as_str()),
+                    (secondary.as_str(), Op::Put, texts[DESTINATION].as_str()),
                 ];
                 db.prewrite_all(&mutations, self.start_ts, self.plan.pessimistic)
                     .map_err(first_error)
             }
-            // Commit the primary, which commits the transaction.
-            Self::COMMIT_PRIMARY_STEP => {
+            Self::COMMIT_PRIMARY => {
                 *clock += 1;
                 self.commit_ts = *clock;
                 db.commit(&primary, self.start_ts, self.commit_ts)
             }
-            // Commit the secondary.
-            4 => ignore_too_old(db.commit(&secondary, self.start_ts, self.commit_ts)),
+            Self::COMMIT_SECONDARY => ignore_too_old(db.commit(&secondary, self.start_ts, self.commit_ts)),
             _ => {
                 self.is_finished = true;
                 Ok(())
@@ -660,7 +678,7 @@ impl Transfer {
     /// Performs the next step of the transfer, in the order that a real client uses.
     fn advance(&mut self, db: &mut MemoryStore, clock: &mut u64) {
         self.step += 1;
-        let result = if self.step == 1 {
+        let result = if self.step == Self::START {
             self.start(db, clock)
         } else if self.plan.asynchronous {
             self.advance_async_commit(db, clock)
@@ -670,18 +688,20 @@ impl Transfer {
 
         // A client whose step fails resolves the lock that blocked it, if any, and rolls its transfer back.
         if let Err(error) = result {
-            let is_primary_committed = !self.plan.asynchronous && self.step > Self::COMMIT_PRIMARY_STEP;
+            let is_primary_committed = !self.plan.asynchronous && self.step > Self::COMMIT_PRIMARY;
             assert!(
                 !self.acknowledged && !is_primary_committed,
                 "a committed transaction cannot fail: {error:?}"
             );
             resolve_blocking_lock(db, &error, *clock);
             for key in self.keys() {
+                // The test checks the resulting balances, not the outcome of the rollback.
                 let _ = db.rollback(&key, self.start_ts);
             }
             self.is_finished = true;
         }
-        self.is_finished |= self.step >= self.plan.crash_after_steps;
+        let has_crashed = self.step >= self.plan.crash_after_steps;
+        self.is_finished |= has_crashed;
     }
 }
 
@@ -720,7 +740,8 @@ proptest! {
         let mut clock = 10;
         let mut running: Vec<Transfer> = plans.into_iter().map(Transfer::new).collect();
 
-        // Each element of `order` picks the transfer that takes the next step.
+        // Each element of `order` picks the transfer that takes the next step. At every fifth step, a reader
+        // checks the total, and resolves the locks that it meets.
         for (index, pick) in order.into_iter().enumerate() {
             let count = running.len();
             let txn = &mut running[pick % count];
@@ -745,6 +766,7 @@ proptest! {
             }
         }
 
+        // Every past snapshot still has the same total.
         for ts in ACCOUNTS_CREATED_TS..=clock {
             prop_assert_eq!(total_balance(&mut db, ts), TOTAL, "at {}", ts);
         }
