@@ -26,7 +26,7 @@ use crate::fixture::Chainfire;
 // Updates a thing in `project`. The request body is the size of the response in bytes.
 /// Responds with so many bytes.
 #[utoipa::path(put, path = "/v1/projects/{project}/things/{thing}")]
-async fn change(
+async fn update_thing(
     ctx: OpContext,
     Path((project, _thing)): Path<(String, String)>,
     Json(bytes): Json<usize>,
@@ -38,7 +38,8 @@ async fn change(
 
 #[utoipa::path(get, path = "/v1/file", responses((status = 200, content_type = "application/octet-stream", body = String)))]
 async fn download(_ctx: OpContext) -> Vec<u8> {
-    vec![0; 4 << 20]
+    const FILE_BYTES: usize = 4 << 20;
+    vec![0; FILE_BYTES]
 }
 
 #[utoipa::path(get, path = "/v1/late-file", responses((status = 200, content_type = "application/octet-stream", body = String)))]
@@ -87,7 +88,7 @@ impl Service {
             authorizer.caller_scope(parts)
         });
         let routes = OpenApiRouter::new()
-            .routes(routes!(change))
+            .routes(routes!(update_thing))
             .routes(routes!(download))
             .routes(routes!(stalled_download));
         let router =
@@ -123,10 +124,11 @@ impl Service {
     }
 
     /// Sends the request `count` times as Ada, and returns the statuses.
-    async fn flood(&self, request_line: &str, count: usize) -> Vec<u16> {
+    async fn flood_as_ada(&self, request_line: &str, count: usize) -> Vec<u16> {
+        let max_concurrent = 100;
         let requests = stream::iter(0..count).map(|_| self.send(ADA, request_line, None, EMPTY_RESPONSE));
         requests
-            .buffered(100)
+            .buffered(max_concurrent)
             .map(|response| response.status().as_u16())
             .collect()
             .await
@@ -146,12 +148,15 @@ impl Service {
 async fn request_flood_fills_only_its_own_tenants_outbox() {
     let service = Service::start().await;
 
-    // Ada has no access to the project `other`, so these requests are refused. Not all are recorded.
-    service.flood("PUT /v1/projects/other/things/a", 700).await;
+    // Ada has no access to the project `other`, so these requests are refused. The last 100 are not recorded.
+    service
+        .flood_as_ada("PUT /v1/projects/other/things/a", MAX_RECORDED_REFUSALS + 100)
+        .await;
 
-    // Nothing collects the records, so accepted requests with a long resource name fill Ada's outbox.
+    // Nothing collects the records, so accepted requests fill Ada's outbox. It holds about 4000 ordinary
+    // records. The long resource name makes these records larger, so the last requests are refused.
     let put_long_name = format!("{PUT_THING}{}", "a".repeat(250));
-    let statuses = service.flood(&put_long_name, 4000).await;
+    let statuses = service.flood_as_ada(&put_long_name, 4000).await;
     assert_eq!(statuses.last(), Some(&429));
     let accepted = statuses.iter().filter(|status| **status == 200).count();
     assert_eq!(service.events().await.len(), MAX_RECORDED_REFUSALS + accepted);
@@ -164,7 +169,8 @@ async fn request_flood_fills_only_its_own_tenants_outbox() {
         );
     }
 
-    // Empty the outbox as Aegis would. The server measures a full outbox at most once per second.
+    // Empty the outbox as Aegis would. The server measures a full outbox at most once per second, so it
+    // accepts Ada's requests again after that time.
     service
         .chainfire
         .client
@@ -172,7 +178,7 @@ async fn request_flood_fills_only_its_own_tenants_outbox() {
         .await
         .unwrap();
     tokio::time::sleep(std::time::Duration::from_millis(1100)).await;
-    assert_eq!(service.flood(PUT_THING, 1).await, [200]);
+    assert_eq!(service.flood_as_ada(PUT_THING, 1).await, [200]);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -188,6 +194,7 @@ async fn a_tenant_evicts_only_its_own_idempotency_records() {
     };
     let oldest_key = 0;
     let recent_key = 7;
+    // Bob stores a response first, so his record is older than all of Ada's.
     assert!(!is_replayed(BOB, oldest_key).await);
 
     // Encoded, each response takes about 700 kB. Thirteen exceed Ada's limit of 8 MiB, which evicts her
@@ -195,6 +202,7 @@ async fn a_tenant_evicts_only_its_own_idempotency_records() {
     for key in 0..13 {
         assert!(!is_replayed(ADA, key).await);
     }
+    // Bob's record and Ada's recent one are kept. Her oldest is gone, so that request runs again.
     assert!(is_replayed(BOB, oldest_key).await);
     assert!(is_replayed(ADA, recent_key).await);
     assert!(!is_replayed(ADA, oldest_key).await);
@@ -206,14 +214,10 @@ async fn interrupted_requests_fail_and_are_recorded() {
     let stalled_body = || Body::from_stream(stream::pending::<std::io::Result<Bytes>>());
 
     // The client disconnects during its upload: `now_or_never` polls the request once and then drops it.
-    assert!(
-        service
-            .send(ADA, PUT_THING, None, stalled_body())
-            .now_or_never()
-            .is_none()
-    );
+    let disconnected_response = service.send(ADA, PUT_THING, None, stalled_body()).now_or_never();
+    assert!(disconnected_response.is_none());
 
-    // An upload and a download are in progress when their user is disabled.
+    // Begin an upload and a download: poll the upload once, and read the download's first chunk.
     let mut upload = Box::pin(service.send(ADA, PUT_THING, None, stalled_body()));
     assert!((&mut upload).now_or_never().is_none());
     let mut download_chunks = service
@@ -223,11 +227,17 @@ async fn interrupted_requests_fail_and_are_recorded() {
         .into_data_stream();
     assert!(download_chunks.next().await.unwrap().is_ok());
 
+    // Disabling Ada ends both. The download is read slowly, which gives the revocation time to take effect.
     service.world.disable(service.users[ADA].id, "ada").unwrap();
     assert_eq!(upload.await.status(), 401);
-    // The loop must end on an error; if the download completed instead, `unwrap` would panic. The pause gives
-    // the revocation time to take effect.
-    while download_chunks.next().await.unwrap().is_ok() {
+    loop {
+        let chunk = download_chunks
+            .next()
+            .await
+            .expect("the download must fail before it completes");
+        if chunk.is_err() {
+            break;
+        }
         tokio::time::sleep(std::time::Duration::from_secs(1)).await;
     }
 

@@ -3,6 +3,9 @@
 //! Each request has an operation kind and an *activity*. The kind is stored in the operation's record. The
 //! activity decides which other work on the VM the request waits for or cancels. `Activity::Pause` covers
 //! every request that keeps the guest's process: pause, resume and reset.
+//!
+//! A VM's *claim* is the share of its node's vCPUs, memory and disk that is reserved for it. An *observation*
+//! is the node's latest report on the VM.
 
 use hearth_service::error::{ApiError, ErrorKind};
 use plasmavmc_client::settings::VmSettings;
@@ -23,6 +26,26 @@ use crate::lookup::check_running;
 use crate::volume::protection;
 use crate::volume::replica::check_replica_not_last_copy;
 
+fn kind_and_activity(view: &VmView, action: &PowerAction) -> (OperationKind, Activity) {
+    let is_running = view.record.value.desired == Desired::Running && view.phase() == Phase::Running;
+    match action {
+        // Starting a running VM can only resume it.
+        PowerAction::Start if is_running => (OperationKind::Start, Activity::Pause),
+        PowerAction::Start => (OperationKind::Start, Activity::Start),
+        PowerAction::Stop(_) => (OperationKind::Stop, Activity::Stop),
+        PowerAction::Pause => (OperationKind::Pause, Activity::Pause),
+        PowerAction::Resume => (OperationKind::Resume, Activity::Pause),
+        PowerAction::Reset => (OperationKind::Reset, Activity::Pause),
+        // `OperationKind` has no variant for reboots, because older servers could not read one. A reboot is
+        // stored as a reset, and shown to users as "reboot".
+        PowerAction::Reboot(_) => (OperationKind::Reset, Activity::Start),
+        PowerAction::Rescue(Some(_options)) => (OperationKind::Rescue, Activity::Start),
+        PowerAction::Rescue(None) => (OperationKind::Unrescue, Activity::Start),
+        PowerAction::Delete { .. } => (OperationKind::Delete, Activity::Delete),
+    }
+}
+
+/// Validates a power request and plans its transaction.
 pub async fn plan(
     cx: &Context<'_>,
     before: &VmView,
@@ -33,23 +56,8 @@ pub async fn plan(
         _ => None,
     };
     let old = &before.record.value;
-    let (kind, activity) = match action {
-        // Starting a running VM can only resume it.
-        PowerAction::Start if old.desired == Desired::Running && before.phase() == Phase::Running => {
-            (OperationKind::Start, Activity::Pause)
-        }
-        PowerAction::Start => (OperationKind::Start, Activity::Start),
-        PowerAction::Stop(_) => (OperationKind::Stop, Activity::Stop),
-        PowerAction::Pause => (OperationKind::Pause, Activity::Pause),
-        PowerAction::Resume => (OperationKind::Resume, Activity::Pause),
-        PowerAction::Reset => (OperationKind::Reset, Activity::Pause),
-        // Older servers cannot read a reboot kind, so a reboot is stored as a reset and shown as "reboot".
-        PowerAction::Reboot(_) => (OperationKind::Reset, Activity::Start),
-        PowerAction::Rescue(Some(_)) => (OperationKind::Rescue, Activity::Start),
-        PowerAction::Rescue(None) => (OperationKind::Unrescue, Activity::Start),
-        PowerAction::Delete { .. } => (OperationKind::Delete, Activity::Delete),
-    };
-    let Some(desired) = desired_state(cx, before, action, rescue_image.as_ref()).await? else {
+    let (kind, activity) = kind_and_activity(before, action);
+    let Some(desired) = changed_desired_state(cx, before, action, rescue_image.as_ref()).await? else {
         return plan_unchanged(cx, before, kind, activity).await;
     };
 
@@ -62,18 +70,20 @@ pub async fn plan(
     if matches!(action, PowerAction::Reboot(_)) {
         operation = operation.with_display_kind("reboot");
     }
-    let mut extra = match (old.desired, after.desired) {
+    let mut write_set = match (old.desired, after.desired) {
         (Desired::Stopped, Desired::Running) => claim_for_start(cx.app, &after).await?,
         _ => WriteSet::default(),
     };
     if let Some(image) = &rescue_image {
-        extra.guards.push(unchanged(&image.value.key(), image.revision));
+        write_set
+            .guards
+            .push(unchanged(&image.value.key(), image.revision));
     }
-    cx.plan_vm_update(activity, operation, before, after, extra)
+    cx.plan_vm_update(activity, operation, before, after, write_set)
 }
 
-/// Claims again the vCPUs and memory that the VM released when it was stopped. Fails if its node lacks the
-/// capacity.
+/// Returns the writes that claim a stopped VM's vCPUs and memory again, if the VM has released them. Fails if
+/// its node lacks the capacity.
 pub async fn claim_for_start(app: &App, vm: &VmRecord) -> Result<WriteSet, ApiError> {
     let mut change = WriteSet::default();
     let Some(node) = app.store().node(&vm.placement.node).await? else {
@@ -82,9 +92,9 @@ pub async fn claim_for_start(app: &App, vm: &VmRecord) -> Result<WriteSet, ApiEr
     let key = keys::node_alloc(&node.name);
     let info = &node.info.value;
     let mut claims = node.alloc.value.clone();
-    // An idle VM claims only its disk.
-    let idle = false;
-    let was_idle = claims.alloc.set_idle(vm.id, idle);
+    // An idle VM claims only its disk. `set_idle` returns whether the flag has changed.
+    let is_idle = false;
+    let was_idle = claims.alloc.set_idle(vm.id, is_idle);
     if was_idle {
         claims.alloc.resize(vm.id, vm.claim());
         let previous = &node.alloc.value.alloc;
@@ -104,8 +114,8 @@ pub async fn claim_for_start(app: &App, vm: &VmRecord) -> Result<WriteSet, ApiEr
         }
         change.writes.push(encode(&key, &claims)?);
     }
-    // With `release_stopped_vms`, the node's report of the last stop may release the claim concurrently. The
-    // claim must therefore be guarded even if it was not written here.
+    // With `release_stopped_vms`, a late report of the last stop can release the claim while this start is
+    // being planned. The guard detects that, so it is needed even if nothing was written above.
     if app.config().release_stopped_vms || was_idle {
         change.guards.push(unchanged(&key, node.alloc.revision));
     }
@@ -113,87 +123,107 @@ pub async fn claim_for_start(app: &App, vm: &VmRecord) -> Result<WriteSet, ApiEr
 }
 
 /// Validates the action and returns the VM's new desired state, or `None` if that would not change.
-async fn desired_state<'i>(
+async fn changed_desired_state<'i>(
     cx: &Context<'_>,
     view: &VmView,
     action: &PowerAction,
     rescue_image: Option<&'i Stored<ImageRecord>>,
 ) -> Result<Option<DesiredState<'i>>, ApiError> {
     let record = &view.record.value;
-    let vm = record.name.as_str();
     let current = DesiredState::current(record);
     let forced = false;
     let running = DesiredState::power_change(record, Desired::Running, forced);
-    Ok(match action {
+    let changed = match action {
         PowerAction::Start => {
-            // A guest that has shut itself down is started again.
-            let is_off = matches!(view.phase(), Phase::Stopped | Phase::Failed);
-            // An explicit start also applies to a guest that waits for its turn in the node's start order.
-            let is_queued = view
-                .current_observation()
-                .is_some_and(|observation| observation.state_cause() == StateCause::StartOrder);
-            let needs_start = record.desired != Desired::Running || record.paused || is_off || is_queued;
-            needs_start.then_some(running)
+            if !needs_start(view) {
+                return Ok(None);
+            }
+            running
         }
         PowerAction::Stop(options) => {
-            let stopped = DesiredState {
-                stop_timeout_s: stop_timeout(options.timeout_s, &record.settings)?,
+            let stop_timeout_s = stop_timeout(options.timeout_s, &record.settings)?;
+            let escalates_to_forced = options.force && !record.forced;
+            if record.desired == Desired::Stopped && !escalates_to_forced {
+                return Ok(None);
+            }
+            DesiredState {
+                stop_timeout_s,
                 ..DesiredState::power_change(record, Desired::Stopped, options.force)
-            };
-            let needs_stop = record.desired != Desired::Stopped || (options.force && !record.forced);
-            needs_stop.then_some(stopped)
+            }
         }
-        PowerAction::Pause => {
-            check_powered_on(view, vm)?;
-            (!record.paused).then_some(DesiredState {
-                paused: true,
-                ..current
-            })
-        }
-        PowerAction::Resume => {
-            check_powered_on(view, vm)?;
-            record.paused.then_some(DesiredState {
-                paused: false,
-                ..current
-            })
+        PowerAction::Pause | PowerAction::Resume => {
+            check_powered_on(view)?;
+            let paused = matches!(action, PowerAction::Pause);
+            if record.paused == paused {
+                return Ok(None);
+            }
+            DesiredState { paused, ..current }
         }
         PowerAction::Reset => {
-            check_powered_on(view, vm)?;
-            check_running(view, vm)?;
-            Some(DesiredState { resets: 1, ..current })
+            check_powered_on(view)?;
+            check_running(view, record.name.as_str())?;
+            let additional_resets = 1;
+            DesiredState {
+                resets: additional_resets,
+                ..current
+            }
         }
         PowerAction::Reboot(options) => {
             let stop_timeout_s = stop_timeout(options.timeout_s, &record.settings)?;
-            check_powered_on(view, vm)?;
-            Some(DesiredState {
+            check_powered_on(view)?;
+            DesiredState {
                 boot: Some(BootFrom::Same),
                 stop_timeout_s,
                 ..running
-            })
+            }
         }
         PowerAction::Rescue(_) => {
-            // Without `rescue_image`, the request is to leave rescue mode.
-            let current_image_id = record.rescue.as_ref().map(|image| image.id);
-            let requested_image_id = rescue_image.map(|image| image.value.id);
-            let is_same_image = current_image_id == requested_image_id;
-            // The VM is already out of rescue mode, or already runs this rescue image.
-            if is_same_image && (rescue_image.is_none() || check_powered_on(view, vm).is_ok()) {
+            let (boot_from, is_already_booted) = match rescue_image {
+                Some(image) => (BootFrom::Rescue(image), runs_rescue_image(view, &image.value)),
+                // A request without an image leaves rescue mode.
+                None => (BootFrom::RootDisk, record.rescue.is_none()),
+            };
+            if is_already_booted {
                 return Ok(None);
             }
-            if record.hypervisor != Hypervisor::KVM {
-                let message = format!(
-                    "VM `{vm}` runs on {}, which does not support rescue mode",
-                    record.hypervisor.as_str()
-                );
-                return Err(precondition(message).hint("stop the VM and open its disk on its node"));
-            }
-            Some(DesiredState {
-                boot: Some(rescue_image.map_or(BootFrom::RootDisk, BootFrom::Rescue)),
+            check_supports_rescue(record)?;
+            DesiredState {
+                boot: Some(boot_from),
                 ..running
-            })
+            }
         }
-        PowerAction::Delete { purge } => deleted_state(cx, view, *purge).await?,
-    })
+        PowerAction::Delete { purge } => return deleted_state(cx, view, *purge).await,
+    };
+    Ok(Some(changed))
+}
+
+/// Whether a start request has anything to do.
+fn needs_start(view: &VmView) -> bool {
+    let record = &view.record.value;
+    // A guest that has shut itself down is started again.
+    let is_off = matches!(view.phase(), Phase::Stopped | Phase::Failed);
+    // An explicit start also applies to a guest that waits for its turn in the node's start order.
+    let awaits_its_turn = view
+        .current_observation()
+        .is_some_and(|observation| observation.state_cause() == StateCause::StartOrder);
+    record.desired != Desired::Running || record.paused || is_off || awaits_its_turn
+}
+
+fn runs_rescue_image(view: &VmView, image: &ImageRecord) -> bool {
+    let current_image = view.record.value.rescue.as_ref();
+    current_image.is_some_and(|current| current.id == image.id) && check_powered_on(view).is_ok()
+}
+
+fn check_supports_rescue(vm: &VmRecord) -> Result<(), ApiError> {
+    if vm.hypervisor != Hypervisor::KVM {
+        let message = format!(
+            "VM `{}` runs on {}, which does not support rescue mode",
+            vm.name,
+            vm.hypervisor.as_str()
+        );
+        return Err(precondition(message).hint("stop the VM and open its disk on its node"));
+    }
+    Ok(())
 }
 
 /// Checks that the VM may be deleted. Returns its new desired state, or `None` if it is being deleted
@@ -205,6 +235,7 @@ async fn deleted_state(
 ) -> Result<Option<DesiredState<'static>>, ApiError> {
     let record = &view.record.value;
     settings::check_unprotected(record)?;
+    // The volumes that were created with the VM are deleted with it, so none of them may be protected.
     protection::check_volumes_of(cx.scope.store, record, |volume| volume.is_root_disk).await?;
     let is_moving_to_trash = record.disks.trash_item.is_some();
     if purge && is_moving_to_trash {
@@ -256,7 +287,8 @@ async fn plan_unchanged(
         |open: &OperationRecord| open.kind_name() == kind.as_str() || open.kind_name() == "create";
     // A request that waited in the VM's queue has no caller, and already has an operation of its own.
     let was_queued = cx.caller.is_none();
-    // The cancellation of a pending start must be written, so such a request cannot be a no-op.
+    // `hold` is set while the VM's disks are being replaced, and records the pending start. If the stop above
+    // has cancelled that start, the record must be written, so the request cannot be a no-op.
     let has_cancelled_start = after.hold != old.hold;
     if !was_queued
         && !has_cancelled_start
@@ -282,16 +314,16 @@ async fn plan_unchanged(
         writes: vec![encode(&keys::vm(old.project_id, old.id), &after)?],
     };
     let response = cx.vm_response(before, &after);
-    // A request that changes nothing must not abort a migration or disk move. `Activity::Metadata` aborts
-    // nothing.
-    let is_metadata_only =
-        old.migration.is_some() || old.disks.current_move.is_some() || kind == OperationKind::Unrescue;
+    // A request that changes nothing must not abort a migration or disk move. It then counts as
+    // `Activity::Metadata`, which aborts nothing. So does leaving rescue mode when the VM is not in it.
+    let is_moving = old.migration.is_some() || old.disks.current_move.is_some();
+    let activity = if is_moving || kind == OperationKind::Unrescue {
+        Activity::Metadata
+    } else {
+        activity
+    };
     Ok(PlannedChange {
-        activity: if is_metadata_only {
-            Activity::Metadata
-        } else {
-            activity
-        },
+        activity,
         operation: Some(operation),
         vm: Some(after),
         write_set,
@@ -309,11 +341,11 @@ fn stop_timeout(timeout_s: Option<u32>, vm_settings: &VmSettings) -> Result<u32,
 }
 
 /// Fails if the VM is stopped or its guest has powered off.
-fn check_powered_on(view: &VmView, vm: &str) -> Result<(), ApiError> {
+fn check_powered_on(view: &VmView) -> Result<(), ApiError> {
+    let desired = view.record.value.desired;
     let is_off = matches!(view.phase(), Phase::Stopped | Phase::Gone);
-    if view.record.value.desired == Desired::Stopped
-        || (view.record.value.desired == Desired::Running && is_off)
-    {
+    if desired == Desired::Stopped || (desired == Desired::Running && is_off) {
+        let vm = view.record.value.name.as_str();
         let message = format!("VM `{vm}` is not running");
         return Err(ApiError::new(ErrorKind::FailedPrecondition, message)
             .hint(format!("start it with `hearth vm start {vm} --wait`")));

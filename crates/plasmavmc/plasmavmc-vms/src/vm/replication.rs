@@ -1,6 +1,7 @@
 //! Requests that configure and trigger a VM's disk replication, and failover of a VM to its replica.
 //!
-//! A replica is a periodically updated copy of the VM's local disks on another node.
+//! A replica is a periodically updated copy of the VM's local disks on another node. Each update is a *run*.
+//! A *claim* reserves vCPUs, memory or disk space on a node.
 
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::Name;
@@ -16,13 +17,13 @@ use plasmavmc_store::records::{AllocRecord, Replication, VmRecord};
 use plasmavmc_store::time::now_ms;
 use plasmavmc_store::vm::VmView;
 
+use crate::App;
 use crate::change::{Context, PlannedChange, ReplicationAction};
 use crate::error::{contended, invalid, precondition};
 use crate::lookup::find_vm;
 use crate::placement::{devices, no_target_error, placement_of, pools};
 use crate::volume::replica::check_replica_not_last_copy;
 use crate::wire::replication_status;
-use crate::{App, volume};
 
 const DEFAULT_INTERVAL_S: u32 = 900;
 const ALLOWED_INTERVAL_S: std::ops::RangeInclusive<u32> = 60..=7 * 86_400;
@@ -38,10 +39,8 @@ pub async fn get(
     project: &str,
     name: &str,
 ) -> Result<wire::Replication, ApiError> {
-    let vm = find_vm(&app.authorize_in_project(ctx, "vmc.vm.get", project)?, name)
-        .await?
-        .record
-        .value;
+    let scope = app.authorize_in_project(ctx, "vmc.vm.get", project)?;
+    let vm = find_vm(&scope, name).await?.record.value;
     replication_status(&vm).ok_or_else(|| not_replicated(&vm))
 }
 
@@ -51,49 +50,75 @@ pub async fn plan(
     action: &ReplicationAction,
 ) -> Result<PlannedChange, ApiError> {
     let old = &before.record.value;
-    let mut change = WriteSet::default();
+    let mut write_set = WriteSet::default();
     let mut after = old.clone();
-    let display_kind = match (action, &mut after.disks.replication) {
-        (ReplicationAction::Set(settings), _) => {
-            change = configure(cx, before, &mut after, settings).await?;
+    let display_kind = match action {
+        ReplicationAction::Set(settings) => {
+            write_set = configure(cx, before, &mut after, settings).await?;
             "set_replication"
         }
-        // All other actions need an existing replica.
-        (_, None) => return Err(not_replicated(old)),
-        (ReplicationAction::Failover, _) => return fail_over(cx, before).await,
-        (ReplicationAction::Run, Some(replication)) => {
-            // The node starts a run when this counter rises.
-            replication.request += 1;
-            replication.error = None;
+        ReplicationAction::Run => {
+            request_run(&mut after)?;
             "request_replication"
         }
-        (ReplicationAction::Delete, Some(replication)) => {
-            change.writes.push(replication.delete_replica_op()?);
-            check_replica_not_last_copy(before)?;
-            after.disks.replication = None;
-            // Without a replica, HA would restart the VM from its image, without its data.
-            let has_local_disks = old.replica_claims().next().is_some();
-            if old.ha && has_local_disks {
-                after = volume::next_vm_generation(&after, |vm| {
-                    vm.ha = false;
-                    vm.updates.ha_unconfirmed = false;
-                });
-            }
+        ReplicationAction::Delete => {
+            write_set = delete_replica(before, &mut after)?;
             "delete_replication"
         }
+        ReplicationAction::Failover => {
+            if old.disks.replication.is_none() {
+                return Err(not_replicated(old));
+            }
+            return fail_over(cx, before).await;
+        }
     };
-    // The operation ends at once. It is stored as a `Start`, because older servers cannot read a new kind.
+
+    // The operation ends at once. `OperationKind` has no variants for replication, because older servers
+    // could not read them. The operation is therefore stored as a `Start`, and shown to users as
+    // `display_kind`.
     let failure = None;
     let mut operation = cx
         .begin_operation(OperationKind::Start, &mut after)
         .with_display_kind(display_kind)
         .end(failure, now_ms());
-    operation.detail =
-        (old.ha && !after.ha).then(|| "HA is now off, because the VM has local disks".to_owned());
+    if old.ha && !after.ha {
+        operation.detail = Some("HA is now off, because the VM has local disks".to_owned());
+    }
     if before.is_off() {
+        // Despite its stored kind, the operation does not start a guest that is off.
         operation.goal.desired = Desired::Stopped;
     }
-    cx.plan_vm_update(Activity::Metadata, operation, before, after, change)
+    cx.plan_vm_update(Activity::Metadata, operation, before, after, write_set)
+}
+
+fn request_run(vm: &mut VmRecord) -> Result<(), ApiError> {
+    let Some(replication) = &mut vm.disks.replication else {
+        return Err(not_replicated(vm));
+    };
+    // The node starts a run when this counter rises.
+    replication.request += 1;
+    replication.error = None;
+    Ok(())
+}
+
+/// Removes the replica from `vm`, and returns the write that deletes the replica's data.
+fn delete_replica(before: &VmView, vm: &mut VmRecord) -> Result<WriteSet, ApiError> {
+    let Some(replication) = vm.disks.replication.take() else {
+        return Err(not_replicated(vm));
+    };
+    let mut write_set = WriteSet::default();
+    write_set.writes.push(replication.delete_replica_op()?);
+    check_replica_not_last_copy(before)?;
+
+    // Without a replica, HA would restart the VM from its image and lose its local disks, so HA is turned
+    // off.
+    let has_local_disks = vm.replica_claims().next().is_some();
+    if vm.ha && has_local_disks {
+        *vm = vm.next_generation();
+        vm.ha = false;
+        vm.updates.ha_unconfirmed = false;
+    }
+    Ok(write_set)
 }
 
 /// Returns the requirements for running the VM from a replica, except for disk space.
@@ -172,17 +197,17 @@ async fn place_replica(
         resources: Resources::default(),
         ..failover_requirements(vm)
     };
-    for (pool, _, bytes) in vm.replica_claims() {
+    for (pool, _disk_id, bytes) in vm.replica_claims() {
         pools::require(&mut requirements, pool, bytes);
     }
     cx.app.nodes().refresh(store).await?;
-    let (_, target) = cx
+    let (_decision, target) = cx
         .app
         .nodes()
         .decide_other_node(&requirements, &vm.placement.node, requested_node, rand::random())
         .map_err(|no_node| no_target_error(&no_node, requested_node))?;
 
-    let mut change = store
+    let mut write_set = store
         .update_claims_writes(&target.name, |alloc| {
             for (pool, id, bytes) in vm.replica_claims() {
                 alloc.set_volume(pool, id, bytes);
@@ -190,11 +215,11 @@ async fn place_replica(
         })
         .await?;
     let replication = Replication::new(target.name, interval_s);
-    change.writes.push(replication.keep_replica_op(vm)?);
+    write_set.writes.push(replication.keep_replica_op(vm)?);
     if let Some(old) = vm.disks.replication.replace(Box::new(replication)) {
-        change.writes.push(old.delete_replica_op()?);
+        write_set.writes.push(old.delete_replica_op()?);
     }
-    Ok(change)
+    Ok(write_set)
 }
 
 /// Checks that the replica's node can run the VM. Returns that node and its allocations after the failover.
@@ -210,13 +235,16 @@ pub(crate) fn failover_target(
     let (mut decision, node) = result.map_err(|no_node| no_target_error(&no_node, Some(&replica.node)))?;
     let mut claims = node.alloc.value.clone();
     for (pool, id, bytes) in vm.replica_claims() {
-        // The replica claimed the root disk like a volume, under the VM's ID. That disk becomes part of the
-        // VM's own claim below, so its volume claim is released with a size of 0.
+        // While it is a replica, the root disk is claimed like a volume, under the VM's ID. After the
+        // failover it is part of the VM's own claim, which is made below. Setting its size to 0 releases the
+        // old claim.
         let is_root_disk = id.as_uuid() == vm.id.as_uuid();
         let claimed_bytes = if is_root_disk { 0 } else { bytes };
         claims.alloc.set_volume(pool, id, claimed_bytes);
     }
-    // The disks are already on the node, so do not check its free space.
+
+    // Replace any claim that the VM has on the node. Its disks are there already, so lift the disk space
+    // limit.
     decision.limits.node.disk_bytes = u64::MAX;
     claims.alloc.release(vm.id);
     claims
@@ -247,28 +275,26 @@ fn failover_detail(vm: &VmRecord, replica: &Replication, node: &Name) -> String 
     )
 }
 
-/// Plans a manual failover to the replica. No fencing is needed: even if the old guest is still running, it
-/// shares no disk with the new one. The failover is therefore rejected if the guest may still write to a
-/// shared volume.
-#[hearth_service::boxed]
-async fn fail_over(cx: &Context<'_>, before: &VmView) -> Result<PlannedChange, ApiError> {
-    let store = cx.scope.store;
-    let vm = &before.record.value;
-    if before.node_alive || has_fencing_lease(cx, &vm.placement.node).await? {
-        let agent_note = if before.node_alive {
-            ""
-        } else {
-            " although its agent is not"
-        };
-        return Err(precondition(format!(
-            "node {} is up{agent_note}, and may have newer data than the replica",
-            vm.placement.node
-        ))
-        .hint("use `hearth vm migrate`; if its storage is lost, switch the node off first"));
-    }
-    if !before.stays_off()
-        && let Some(shared) = vm.volumes.iter().find(|volume| volume.class.is_shared())
-    {
+/// Fails if the VM's node is up, because its disks may then be newer than the replica.
+async fn check_node_is_down(cx: &Context<'_>, view: &VmView) -> Result<(), ApiError> {
+    let node = &view.record.value.placement.node;
+    let message = if view.node_alive {
+        format!("node {node} is up, and may have newer data than the replica")
+    } else if has_fencing_lease(cx, node).await? {
+        format!("node {node} is up although its agent is not, and may have newer data than the replica")
+    } else {
+        return Ok(());
+    };
+    Err(precondition(message)
+        .hint("use `hearth vm migrate`; if its storage is lost, switch the node off first"))
+}
+
+/// Fails if the old guest may still be running and has a shared volume. A manual failover does not fence the
+/// old node, so both guests could write to that volume.
+fn check_no_shared_volume_in_use(view: &VmView) -> Result<(), ApiError> {
+    let guest_may_run = !view.stays_off();
+    let vm = &view.record.value;
+    if guest_may_run && let Some(shared) = vm.volumes.iter().find(|volume| volume.class.is_shared()) {
         return Err(precondition(format!(
             "the guest may still be writing to the shared volume `{}`",
             shared.name
@@ -278,6 +304,16 @@ async fn fail_over(cx: &Context<'_>, before: &VmView) -> Result<PlannedChange, A
              only HA fences a running one",
         ));
     }
+    Ok(())
+}
+
+/// Plans a manual failover, which moves the VM to its replica's node.
+#[hearth_service::boxed]
+async fn fail_over(cx: &Context<'_>, before: &VmView) -> Result<PlannedChange, ApiError> {
+    let store = cx.scope.store;
+    let vm = &before.record.value;
+    check_node_is_down(cx, before).await?;
+    check_no_shared_volume_in_use(before)?;
 
     let replica = vm.bootable_replica().ok_or_else(|| {
         precondition("the VM's root disk has no complete replica")
@@ -286,19 +322,20 @@ async fn fail_over(cx: &Context<'_>, before: &VmView) -> Result<PlannedChange, A
     cx.app.nodes().refresh(store).await?;
     let (node, claims) = failover_target(cx.app.nodes(), vm, replica)?;
 
-    // `begin_operation` links the operation to the record that it is given. Only that link is taken from this
-    // copy, because `prepare_failover` builds the VM's new record.
-    let mut with_operation = vm.clone();
+    // `begin_operation` stores a reference to the operation in a VM record. The VM's new record is built only
+    // later, by `prepare_failover`, so the reference is taken from a scratch copy.
+    let mut scratch_vm = vm.clone();
     let mut operation = cx
-        .begin_operation(OperationKind::Start, &mut with_operation)
+        .begin_operation(OperationKind::Start, &mut scratch_vm)
         .with_display_kind("failover");
     operation.detail = Some(failover_detail(vm, replica, &node.name));
+    let operation_ref = scratch_vm.operation;
 
     let mut record = before.record.clone();
     let inventory = store.device_inventory_for(&vm.settings.devices).await?;
     let device_writes = devices::claim(&inventory, &mut record.value, &node.name)?;
     let (after, write_set) = store
-        .prepare_failover(&record, &node, &claims, with_operation.operation)
+        .prepare_failover(&record, &node, &claims, operation_ref)
         .await?
         .ok_or_else(contended)?;
     let response = cx.vm_response(before, &after);

@@ -1,5 +1,5 @@
-//! The root disk of a new VM. It is an overlay on the VM's node, a new volume that the VM owns, or an
-//! existing volume. The first two are created either from an image or empty.
+//! The root disk of a new VM. It is a file on the VM's node, a new volume that the VM owns, or an existing
+//! volume. The first two are created either from an image or empty.
 
 use hearth_service::error::{ApiError, ErrorKind};
 use plasmavmc_client::settings::VmConfig;
@@ -40,8 +40,8 @@ pub struct RootDisk {
 
 #[derive(Debug)]
 enum Kind {
-    /// A file in the VM's directory on its node, which stores only what differs from the image.
-    Overlay,
+    /// A file in the VM's directory on its node. With an image, it stores only what differs from that image.
+    LocalFile,
     /// A new volume that the VM owns, with its class and, for a local volume, its pool.
     NewVolume {
         class: StorageClass,
@@ -63,7 +63,7 @@ impl Kind {
                 class: StorageClass::Local,
                 pool: request.pool.clone(),
             }),
-            None => Ok(Self::Overlay),
+            None => Ok(Self::LocalFile),
             Some("shared") => Ok(Self::NewVolume {
                 class: StorageClass::Shared,
                 pool: None,
@@ -135,10 +135,10 @@ impl RootDisk {
         })
     }
 
-    /// Returns `None` if the root disk is not a volume.
-    fn class(&self) -> Option<StorageClass> {
+    /// Returns the storage class of the root volume, or `None` if the root disk is not a volume.
+    fn volume_class(&self) -> Option<StorageClass> {
         match &self.kind {
-            Kind::Overlay => None,
+            Kind::LocalFile => None,
             Kind::NewVolume { class, .. } => Some(*class),
             Kind::ExistingVolume(volume) => Some(volume.value.volume.class),
         }
@@ -147,16 +147,16 @@ impl RootDisk {
     /// Adds the root disk's requirements to the scheduler's placement request.
     pub fn extend_placement(&self, mut placement: Placement) -> Placement {
         if let Kind::NewVolume { pool: Some(pool), .. } = &self.kind {
-            placement
-                .pools
-                .insert(pool.clone(), round_up_to_mib(placement.resources.disk_bytes));
+            let size_bytes = round_up_to_mib(placement.resources.disk_bytes);
+            placement.pools.insert(pool.clone(), size_bytes);
         }
-        if let Some(class) = self.class() {
+        if let Some(class) = self.volume_class() {
             // A volume needs no space in the VM's directory.
             placement.resources.disk_bytes = 0;
             placement.features.insert(volume_feature(class));
         }
         if let Kind::ExistingVolume(volume) = &self.kind {
+            // A local volume ties the VM to its node. A shared volume has no node.
             placement.node.clone_from(&volume.value.volume.node);
         }
         placement
@@ -165,9 +165,9 @@ impl RootDisk {
     /// Returns the resources that are charged to the VM itself. A root volume is charged separately, so its
     /// size is left out.
     pub fn resources(&self, requested: Resources) -> Resources {
-        match self.class() {
-            None => requested,
-            Some(_) => Resources {
+        match self.kind {
+            Kind::LocalFile => requested,
+            Kind::NewVolume { .. } | Kind::ExistingVolume(_) => Resources {
                 disk_bytes: 0,
                 ..requested
             },
@@ -178,8 +178,13 @@ impl RootDisk {
     /// quota.
     pub fn admit(&self, inputs: &PlacementInputs, used: Usage, disk_bytes: u64) -> Result<Usage, OverQuota> {
         match &self.kind {
-            Kind::NewVolume { .. } => inputs.limits.admit_volume(used, 1, round_up_to_mib(disk_bytes)),
-            Kind::Overlay | Kind::ExistingVolume(_) => Ok(used),
+            Kind::NewVolume { .. } => {
+                let added_volumes = 1;
+                inputs
+                    .limits
+                    .admit_volume(used, added_volumes, round_up_to_mib(disk_bytes))
+            }
+            Kind::LocalFile | Kind::ExistingVolume(_) => Ok(used),
         }
     }
 
@@ -187,51 +192,62 @@ impl RootDisk {
     /// creates the VM.
     pub fn attach_to(&self, vm: &mut VmRecord, disk_bytes: u64) -> Result<WriteSet, ApiError> {
         let node = vm.placement.node.as_str();
-        let (before, volume) = match &self.kind {
-            Kind::Overlay => return Ok(self.image_guard.clone()),
+        match &self.kind {
+            Kind::LocalFile => Ok(self.image_guard.clone()),
             Kind::NewVolume { class, pool } => {
                 let mut volume = Volume::new_attached(vm.id, node, round_up_to_mib(disk_bytes));
                 volume.class = *class;
                 volume.node = (*class == StorageClass::Local).then(|| node.to_owned());
                 volume.pool.clone_from(pool);
-                (None, volume)
+                let record = self.new_volume_record(vm, volume);
+                self.attach_volume(
+                    vm,
+                    VolumeWrite {
+                        before: None,
+                        after: &record,
+                    },
+                )
             }
-            Kind::ExistingVolume(volume) => {
-                let attached = volume
-                    .value
+            Kind::ExistingVolume(stored) => {
+                let mut record = stored.value.clone();
+                record.volume = record
                     .volume
                     .attach(vm.id, node)
                     .map_err(|error| volume_error(&error))?;
-                (Some(volume.as_ref()), attached)
+                self.attach_volume(
+                    vm,
+                    VolumeWrite {
+                        before: Some(stored.as_ref()),
+                        after: &record,
+                    },
+                )
             }
-        };
-        let after = match before {
-            Some(before) => VolumeRecord {
-                volume,
-                ..before.value.clone()
-            },
-            None => VolumeRecord {
-                version: VERSION,
-                id: new_volume_id(),
-                project_id: vm.project_id,
-                project: vm.project.clone(),
-                name: vm.name.clone(),
-                volume,
-                image: self.image.clone(),
-                source: None,
-                created_at_ms: now_ms(),
-                operation: None,
-            },
-        };
-        let mut attachment = after.new_attachment(vm.generation);
+        }
+    }
+
+    /// Returns the record of a new root volume, which is named after its VM.
+    fn new_volume_record(&self, vm: &VmRecord, volume: Volume) -> VolumeRecord {
+        VolumeRecord {
+            version: VERSION,
+            id: new_volume_id(),
+            project_id: vm.project_id,
+            project: vm.project.clone(),
+            name: vm.name.clone(),
+            volume,
+            image: self.image.clone(),
+            source: None,
+            created_at_ms: now_ms(),
+            operation: None,
+        }
+    }
+
+    /// Lists the written volume in `vm` as its boot volume, and returns the guards and writes.
+    fn attach_volume(&self, vm: &mut VmRecord, volume_write: VolumeWrite<'_>) -> Result<WriteSet, ApiError> {
+        let is_deleted_with_vm = matches!(self.kind, Kind::NewVolume { .. });
+        let mut attachment = volume_write.after.new_attachment(vm.generation);
         attachment.boot = true;
-        // Only a volume that is created with the VM is deleted with it.
-        attachment.is_root_disk = before.is_none();
+        attachment.is_root_disk = is_deleted_with_vm;
         vm.volumes.push(attachment);
-        let volume_write = VolumeWrite {
-            before,
-            after: &after,
-        };
         Ok(self.image_guard.clone().and(volume_write.write_set()?))
     }
 
@@ -239,7 +255,8 @@ impl RootDisk {
     /// and a free name.
     pub async fn validate(&self, scope: &Scope<'_>, validated: &VmRequest) -> Result<(), ApiError> {
         let vm = &validated.name;
-        if self.class().is_some() && validated.hypervisor != Hypervisor::KVM {
+        let is_volume = self.volume_class().is_some();
+        if is_volume && validated.hypervisor != Hypervisor::KVM {
             let text = format!(
                 "a VM on {} cannot boot from a volume",
                 validated.hypervisor.as_str()

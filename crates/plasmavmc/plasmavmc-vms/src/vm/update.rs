@@ -1,8 +1,9 @@
 //! Updates a VM. After validation, one transaction changes its record, name, quota usage, node allocation and
 //! operation.
 //!
-//! A VM's *generation* counts changes of its desired state. Its *guest data* is its SSH keys and user data. A
-//! node's *guard* is its fencing agent.
+//! A VM's *generation* counts changes of its desired state. Its *guest data* is its SSH keys and user data.
+//! Throughout, `view` is the stored VM with its node's latest report, `old` is its record, and `new` is the
+//! changed record.
 
 use std::collections::BTreeMap;
 
@@ -29,47 +30,48 @@ use crate::{App, Scope};
 const MIB: u64 = 1 << 20;
 const GIB: u64 = 1 << 30;
 
-pub async fn plan(cx: &Context<'_>, before: &VmView, request: &VmUpdate) -> Result<PlannedChange, ApiError> {
+/// Validates an update request and plans its transaction.
+pub async fn plan(cx: &Context<'_>, view: &VmView, request: &VmUpdate) -> Result<PlannedChange, ApiError> {
     let app = cx.app;
     let scope = cx.scope;
-    let old = &before.record.value;
-    let mut after = old.clone();
-    after.restart = request.restart.unwrap_or(old.restart);
-    after.ha = request.ha.unwrap_or(old.ha);
-    after.labels = apply_label_changes(&old.labels, &request.labels)?;
-    after.settings = old.settings.patched(&request.settings).map_err(|error| {
+    let old = &view.record.value;
+    let mut new = old.clone();
+    new.restart = request.restart.unwrap_or(old.restart);
+    new.ha = request.ha.unwrap_or(old.ha);
+    new.labels = apply_label_changes(&old.labels, &request.labels)?;
+    new.settings = old.settings.patched(&request.settings).map_err(|error| {
         invalid(format!("invalid `settings`: {:.500}", error.to_string()))
             .hint("`GET /openapi.json` describes the API")
     })?;
-    platform::resolve_aliases(scope.store, &mut after.settings).await?;
+    platform::resolve_aliases(scope.store, &mut new.settings).await?;
 
-    let vm_request = validate::update(app, &after, request)?;
+    let validated = validate::update(app, &new, request)?;
     if let Some(description) = &request.description {
-        after.description.clone_from(description);
+        new.description.clone_from(description);
     }
-    after.name = vm_request.name;
-    after.resources.vcpus = vm_request.resources.vcpus;
-    after.resources.memory_bytes = vm_request.resources.memory_bytes;
+    new.name = validated.name;
+    new.resources.vcpus = validated.resources.vcpus;
+    new.resources.memory_bytes = validated.resources.memory_bytes;
     if request.ssh_keys.is_some() {
-        after.ssh_keys = vm_request.ssh_keys;
+        new.ssh_keys = validated.ssh_keys;
     }
     if request.user_data.is_some() {
-        after.user_data = vm_request.user_data;
+        new.user_data = validated.user_data;
     }
     if let Some(disk_bytes) = request.disk_bytes {
-        grow_root_disk(app, &mut after, disk_bytes)?;
-        if changes_disks(old, &after) {
-            before.check_disks_present()?;
+        grow_root_disk(app, &mut new, disk_bytes)?;
+        if changes_disks(old, &new) {
+            view.check_disks_present()?;
         }
     }
 
     let device_writes = if request.settings.contains_key("devices") {
-        devices::update(scope, old, &mut after).await?
+        devices::update(scope, old, &mut new).await?
     } else {
         WriteSet::default()
     };
-    let (after, write_set) = prepare(app, scope, before, after).await?;
-    plan_record_change(cx, before, after, write_set.and(device_writes))
+    let (new, write_set) = prepare(app, scope, view, new).await?;
+    plan_record_change(cx, view, new, write_set.and(device_writes))
 }
 
 /// Applies an earlier `config` to a VM whose disks are being replaced with earlier ones.
@@ -82,29 +84,29 @@ pub async fn plan(cx: &Context<'_>, before: &VmView, request: &VmUpdate) -> Resu
 pub async fn reconfigure(
     app: &App,
     scope: &Scope<'_>,
-    before: &VmView,
+    view: &VmView,
     config: &VmConfig,
 ) -> Result<(VmRecord, WriteSet), ApiError> {
-    let old = &before.record.value;
-    let mut after = old.clone();
-    after.resources.vcpus = config.vcpus;
-    after.resources.memory_bytes = config.memory_bytes;
+    let old = &view.record.value;
+    let mut new = old.clone();
+    new.resources.vcpus = config.vcpus;
+    new.resources.memory_bytes = config.memory_bytes;
     if old.boot_volume().is_none() {
-        after.resources.disk_bytes = config.disk_bytes.max(old.resources.disk_bytes);
+        new.resources.disk_bytes = config.disk_bytes.max(old.resources.disk_bytes);
     }
-    after.ssh_keys.clone_from(&config.ssh_keys);
-    after.user_data.clone_from(&config.user_data);
+    new.ssh_keys.clone_from(&config.ssh_keys);
+    new.user_data.clone_from(&config.user_data);
     // An HA VM cannot have the restart policy `never`, so it keeps its current policy.
-    after.restart = match config.restart {
+    new.restart = match config.restart {
         Some(RestartPolicy::Never) if old.ha => old.restart,
         Some(restart) => restart,
         None => old.restart,
     };
-    after.settings = config.settings.clone();
-    after.settings.devices.clone_from(&old.settings.devices);
-    after.settings.deletion_protection = old.settings.deletion_protection;
-    validate::changed_record(app, &after)?;
-    prepare(app, scope, before, after).await
+    new.settings = config.settings.clone();
+    new.settings.devices.clone_from(&old.settings.devices);
+    new.settings.deletion_protection = old.settings.deletion_protection;
+    validate::changed_record(app, &new)?;
+    prepare(app, scope, view, new).await
 }
 
 /// Sets each label that has a value in `changes`, and removes each label that has `None`.
@@ -122,30 +124,26 @@ fn apply_label_changes(
     Labels::try_from(merged).map_err(|error| invalid(error.to_string()))
 }
 
+/// Grows the disk that the VM boots from. That is its boot volume, or else a file on its node.
 fn grow_root_disk(app: &App, vm: &mut VmRecord, disk_bytes: u64) -> Result<(), ApiError> {
-    let name = &vm.name;
-    let max_bytes = match vm.boot_volume() {
-        Some(_) => MAX_VOLUME_BYTES,
-        None => app.config().limits().max_disk_bytes,
+    let (current_bytes, max_bytes) = match vm.boot_volume() {
+        Some(volume) => (volume.size_bytes, MAX_VOLUME_BYTES),
+        None => (vm.resources.disk_bytes, app.config().limits().max_disk_bytes),
     };
-    // The size is stored in the boot volume, or in the VM's resources if the VM has no boot volume.
-    let size_bytes = match vm.volumes.iter_mut().find(|volume| volume.boot) {
-        // `is_root_disk` marks a volume that was created with the VM. Any other volume is resized on its own.
-        Some(volume) if !volume.is_root_disk && volume.size_bytes != disk_bytes => {
-            let volume = &volume.name;
-            return Err(invalid(format!("VM `{name}` boots from the volume `{volume}`"))
-                .hint("resize that with `hearth volume resize`"));
-        }
-        Some(volume) => &mut volume.size_bytes,
-        None => &mut vm.resources.disk_bytes,
-    };
-    if disk_bytes == *size_bytes {
+    if disk_bytes == current_bytes {
         return Ok(());
     }
-    if disk_bytes < *size_bytes {
+    if let Some(volume) = vm.boot_volume() {
+        let was_created_with_vm = volume.is_root_disk;
+        if !was_created_with_vm {
+            let message = format!("VM `{}` boots from the volume `{}`", vm.name, volume.name);
+            return Err(invalid(message).hint("resize that with `hearth volume resize`"));
+        }
+    }
+    if disk_bytes < current_bytes {
         let message = format!(
             "a root disk cannot shrink, and this one has {} MiB",
-            size_bytes.div_ceil(MIB)
+            current_bytes.div_ceil(MIB)
         );
         return Err(invalid(message).hint("give the new total size, not the increase"));
     }
@@ -157,7 +155,11 @@ fn grow_root_disk(app: &App, vm: &mut VmRecord, disk_bytes: u64) -> Result<(), A
             )),
         );
     }
-    *size_bytes = disk_bytes;
+
+    match vm.volumes.iter_mut().find(|volume| volume.boot) {
+        Some(boot_volume) => boot_volume.size_bytes = disk_bytes,
+        None => vm.resources.disk_bytes = disk_bytes,
+    }
     Ok(())
 }
 
@@ -166,83 +168,88 @@ fn grow_root_disk(app: &App, vm: &mut VmRecord, disk_bytes: u64) -> Result<(), A
 pub async fn prepare(
     app: &App,
     scope: &Scope<'_>,
-    before: &VmView,
-    mut after: VmRecord,
+    view: &VmView,
+    mut new: VmRecord,
 ) -> Result<(VmRecord, WriteSet), ApiError> {
-    let old = &before.record.value;
-    let drives = after.settings.cdrom_drives.unwrap_or(0);
+    let old = &view.record.value;
+    let drives = new.settings.cdrom_drives.unwrap_or(0);
     // Eject the CDs of removed drives.
-    after.cdroms.retain(|drive, _| *drive <= drives);
-    if after == *old {
+    new.cdroms.retain(|drive, _| *drive <= drives);
+    if new == *old {
         return Ok((old.next_generation(), WriteSet::default()));
     }
-    check_node(scope, old, &after).await?;
-    if after.settings.shutdown_timeout_s != old.settings.shutdown_timeout_s {
-        after.stop_timeout_s = settings::shutdown_timeout_s(&after.settings);
+    check_node(scope, old, &new).await?;
+    if new.settings.shutdown_timeout_s != old.settings.shutdown_timeout_s {
+        new.stop_timeout_s = settings::shutdown_timeout_s(&new.settings);
     }
-    if after.ssh_keys != old.ssh_keys || after.user_data != old.user_data {
-        after.updates.guest_data_revision += 1;
-    }
-    if after.ha != old.ha {
-        // A running guest may fail over only after its node confirms that the guard covers it.
-        after.updates.ha_unconfirmed = after.ha && !before.stays_off();
+    if new.ssh_keys != old.ssh_keys || new.user_data != old.user_data {
+        new.updates.guest_data_revision += 1;
     }
 
-    // A running guest may keep its old size for a while, and is charged for it until then.
-    let in_use = if before.stays_off() {
-        after.resources
-    } else {
-        old.claim()
-    };
-    after.keep_charged(in_use);
-    let mut write_set = resize::charge(app, scope, old, &after).await?;
-    write_set = write_set.and(scope.store.meter_change(old, &after, now_ms()).await?);
-    if after.name != old.name {
-        if let Some(existing) = scope.store.vm_by_name(old.project_id, &after.name).await? {
-            return Err(vm_name_taken(&after.name, &old.project, existing.record.value.id));
-        }
-        write_set = write_set.and(rename_vm_writes(before, &after)?);
+    // Unless the VM is stopped and meant to stay so, a guest may be running with the old configuration.
+    let guest_may_run = !view.stays_off();
+    if new.ha != old.ha {
+        // A running guest must not fail over until its node has confirmed that high availability is on.
+        new.updates.ha_unconfirmed = new.ha && guest_may_run;
     }
-    Ok((after.next_generation(), write_set))
+
+    // A running guest may keep its old vCPUs and memory for a while. Until it releases them, the quota and
+    // the node are charged for the larger of the size in use and the new size.
+    let previously_charged = old.claim();
+    let size_in_use = if guest_may_run {
+        previously_charged
+    } else {
+        new.resources
+    };
+    new.keep_charged(size_in_use);
+    let mut write_set = resize::charge(app, scope, old, &new).await?;
+    write_set = write_set.and(scope.store.meter_change(old, &new, now_ms()).await?);
+    if new.name != old.name {
+        if let Some(existing) = scope.store.vm_by_name(old.project_id, &new.name).await? {
+            return Err(vm_name_taken(&new.name, &old.project, existing.record.value.id));
+        }
+        write_set = write_set.and(rename_vm_writes(view, &new)?);
+    }
+    Ok((new.next_generation(), write_set))
 }
 
 /// Returns whether the change affects the node, as opposed to only the control plane.
-fn affects_node(before: &VmRecord, after: &VmRecord) -> bool {
+fn affects_node(old: &VmRecord, new: &VmRecord) -> bool {
     // Deletion protection is the only setting that does not concern the node.
     let node_settings = |vm: &VmRecord| {
         let mut settings: VmSettings = vm.settings.clone();
         settings.deletion_protection = false;
         settings
     };
-    node_settings(before) != node_settings(after)
-        || before.name != after.name
-        || before.ssh_keys != after.ssh_keys
-        || before.user_data != after.user_data
-        || before.resources != after.resources
-        || before.volumes != after.volumes
-        || before.ha != after.ha
-        || before.restart != after.restart
-        || before.cdroms != after.cdroms
-        || before.ports() != after.ports()
+    node_settings(old) != node_settings(new)
+        || old.name != new.name
+        || old.ssh_keys != new.ssh_keys
+        || old.user_data != new.user_data
+        || old.resources != new.resources
+        || old.volumes != new.volumes
+        || old.ha != new.ha
+        || old.restart != new.restart
+        || old.cdroms != new.cdroms
+        || old.ports() != new.ports()
 }
 
-fn changes_disks(before: &VmRecord, after: &VmRecord) -> bool {
-    before.resources.disk_bytes != after.resources.disk_bytes || before.volumes != after.volumes
+fn changes_disks(old: &VmRecord, new: &VmRecord) -> bool {
+    old.resources.disk_bytes != new.resources.disk_bytes || old.volumes != new.volumes
 }
 
 /// Rejects changes that the VM's node would ignore or could not apply.
-async fn check_node(scope: &Scope<'_>, before: &VmRecord, after: &VmRecord) -> Result<(), ApiError> {
-    if !affects_node(before, after) {
+async fn check_node(scope: &Scope<'_>, old: &VmRecord, new: &VmRecord) -> Result<(), ApiError> {
+    if !affects_node(old, new) {
         return Ok(());
     }
-    let name = &before.placement.node;
+    let name = &old.placement.node;
     let node = scope.store.node(name).await?;
     let features = node.as_ref().map(|node| node.view().features).unwrap_or_default();
     if let Some(node) = &node {
-        platform::check_change(before, after, node)?;
+        platform::check_change(old, new, node)?;
     }
-    let required_before = required_features(&before.settings);
-    let required_after = required_features(&after.settings);
+    let required_before = required_features(&old.settings);
+    let required_after = required_features(&new.settings);
     let mut newly_required = required_after.difference(&required_before);
     if let Some(missing) = newly_required.find(|feature| !features.contains(*feature)) {
         return Err(precondition(format!(
@@ -251,12 +258,13 @@ async fn check_node(scope: &Scope<'_>, before: &VmRecord, after: &VmRecord) -> R
         .hint("move the VM to a node that has it with `hearth vm migrate`"));
     }
 
-    if after.ha && !before.ha {
+    if new.ha && !old.ha {
         // Without a replica, a local volume ties the VM to its node.
-        let has_local_volumes = after.local_volumes().next().is_some();
-        if has_local_volumes && after.disks.replication.is_none() {
+        let has_local_volumes = new.local_volumes().next().is_some();
+        if has_local_volumes && new.disks.replication.is_none() {
             return Err(volume_error(&VolumeRequestError::PinsHaVm));
         }
+        // A node's *guard* is its fencing agent, which holds a lease while it runs.
         let guards = scope.store.guards().await?;
         let has_running_guard = guards.get(name).is_some_and(|guard| guard.has_lease);
         if !has_running_guard {
@@ -269,37 +277,44 @@ async fn check_node(scope: &Scope<'_>, before: &VmRecord, after: &VmRecord) -> R
     Ok(())
 }
 
-/// Plans replacing the VM's record with `after`. The operation ends when the node has applied the change, or
-/// at once if the node is not affected.
+/// Classifies the change as an activity, which decides whether other work on the VM delays or refuses it.
+fn activity_of_change(old: &VmRecord, new: &VmRecord) -> Activity {
+    if !affects_node(old, new) {
+        return Activity::Metadata;
+    }
+    // A VM that is being deleted accepts a `Resize` but refuses an `Update`. Its root disk must not grow any
+    // more, so every change of such a VM counts as an `Update`.
+    let is_being_deleted = old.desired == Desired::Deleted;
+    if changes_disks(old, new) && !is_being_deleted {
+        Activity::Resize
+    } else {
+        Activity::Update
+    }
+}
+
+/// Plans the transaction that stores the checked record `new`, together with `related_writes` and an
+/// operation. The operation ends when the node has applied the change, or at once if the node is not
+/// affected.
 pub fn plan_record_change(
     cx: &Context<'_>,
-    before: &VmView,
-    mut after: VmRecord,
-    extra: WriteSet,
+    view: &VmView,
+    mut new: VmRecord,
+    related_writes: WriteSet,
 ) -> Result<PlannedChange, ApiError> {
-    let old = &before.record.value;
-    // Older servers cannot read a new kind, so the operation is stored as a `Start` with another name.
+    // `OperationKind` has no variant for updates, because older servers could not read one. The operation is
+    // therefore stored as a `Start`, and shown to users as "update".
     let mut operation = cx
-        .begin_operation(OperationKind::Start, &mut after)
+        .begin_operation(OperationKind::Start, &mut new)
         .with_display_kind("update");
-    if before.is_off() {
-        // A guest that has shut itself down stays off.
+    if view.is_off() {
+        // The update does not start a guest that is off, so the operation must not wait for it to run.
         operation.goal.desired = Desired::Stopped;
     }
-    // The activity decides whether other work on the VM delays or refuses this change.
-    let activity = if changes_disks(old, &after) {
-        if old.desired == Desired::Deleted {
-            // A deletion refuses an `Update`, but would let a `Resize` run.
-            Activity::Update
-        } else {
-            Activity::Resize
-        }
-    } else if affects_node(old, &after) {
-        Activity::Update
-    } else {
+
+    let activity = activity_of_change(&view.record.value, &new);
+    if activity == Activity::Metadata {
         let failure = None;
         operation = operation.end(failure, now_ms());
-        Activity::Metadata
-    };
-    cx.plan_vm_update(activity, operation, before, after, extra)
+    }
+    cx.plan_vm_update(activity, operation, view, new, related_writes)
 }

@@ -22,6 +22,7 @@ use crate::error::{already_deleting, precondition, volume_error};
 use crate::network::draft;
 use crate::{Scope, wire};
 
+/// Validates a request on an existing volume and plans its transaction.
 pub async fn plan(
     cx: &Context<'_>,
     subject: &Subject,
@@ -37,11 +38,12 @@ pub async fn plan(
         VolumeAction::Attach(_) => {
             // Unlike the other actions, this one needs the VM: `subject.vm()` fails if it no longer exists.
             let vm = vm_after.insert(subject.vm()?.record.value.next_generation());
-            if let Some(node) = required_destination(subject) {
-                // The volume is stored on another node, so the request will be queued, and a job will move
-                // the volume first. Here, only check that the move is possible and assume that it is done.
-                disk_move::plan_to_node(cx, before, node).await?;
-                after.volume.node = Some(node.to_string());
+            if let Some(vm_node) = required_destination(subject) {
+                // The volume is stored on another node. The request will be queued, and a job will move the
+                // volume first. Planning that move checks that it is possible; the plan itself is discarded.
+                disk_move::plan_to_node(cx, before, vm_node).await?;
+                // Plan the attachment as if the move were done.
+                after.volume.node = Some(vm_node.to_string());
             }
             attach(scope, &mut after, vm).await?;
             (
@@ -50,33 +52,25 @@ pub async fn plan(
                 VolumeGoal::Attached(vm.id),
             )
         }
-        VolumeAction::Detach => match &mut vm_after {
-            Some(vm) => {
-                detach(&mut after, vm)?;
-                check_volume_replica_not_last_copy(subject.vm()?, after.id)?;
-                (
-                    OperationKind::DetachVolume,
-                    Activity::Detach,
-                    VolumeGoal::Detached(vm.id),
-                )
-            }
-            // A request without a caller comes from the queue. There it waited for the deletion of its VM,
-            // which has already detached the volume.
-            None if cx.caller.is_none() => return Ok(PlannedChange::no_op(json!(null))),
-            None => return Err(volume_error(&VolumeRequestError::NotAttached)),
-        },
-        VolumeAction::Resize(bytes) => {
-            after.volume = after
-                .volume
-                .resize(*bytes)
-                .map_err(|error| volume_error(&error))?;
-            if let Some(vm) = &mut vm_after {
-                for attachment in &mut vm.volumes {
-                    if attachment.id == after.id {
-                        attachment.size_bytes = *bytes;
-                    }
+        VolumeAction::Detach => {
+            let Some(vm) = &mut vm_after else {
+                let was_queued = cx.caller.is_none();
+                if was_queued {
+                    // The request has waited for the deletion of its VM, which has detached the volume.
+                    return Ok(PlannedChange::no_op(json!(null)));
                 }
-            }
+                return Err(volume_error(&VolumeRequestError::NotAttached));
+            };
+            detach(&mut after, vm)?;
+            check_volume_replica_not_last_copy(subject.vm()?, after.id)?;
+            (
+                OperationKind::DetachVolume,
+                Activity::Detach,
+                VolumeGoal::Detached(vm.id),
+            )
+        }
+        VolumeAction::Resize(bytes) => {
+            resize(&mut after, vm_after.as_mut(), *bytes)?;
             (
                 OperationKind::ResizeVolume,
                 Activity::Resize,
@@ -105,14 +99,14 @@ pub async fn plan(
     let volume_operation = operation::begin_on_volume(cx, kind, &mut after, goal, vm_after.as_ref());
 
     // A volume that grows needs more quota and, if it is local, more space on its node.
-    let mut quota = None;
-    let mut alloc = None;
+    let mut quota_change = None;
+    let mut claims_change = None;
     let added_bytes = after.volume.size_bytes - before.value.volume.size_bytes;
     if added_bytes > 0 {
         let added_volumes = 0;
-        quota = Some(charge_quota(scope, added_volumes, added_bytes).await?);
+        quota_change = Some(charge_quota(scope, added_volumes, added_bytes).await?);
         if let Some(node) = &after.volume.node {
-            alloc = Some(claim_on_named_node(cx.app, scope, node, &after).await?);
+            claims_change = Some(claim_on_named_node(cx.app, scope, node, &after).await?);
         }
     }
 
@@ -120,10 +114,12 @@ pub async fn plan(
         before: Some(before),
         after: Some(&after),
         vm: vm_before.zip(vm_after.as_ref()),
-        quota: quota.as_ref().map(|(quota, used)| (quota, *used)),
-        alloc: alloc
+        quota: quota_change
             .as_ref()
-            .map(|(node, claims)| (&node.name, &node.alloc, claims)),
+            .map(|(stored_quota, new_usage)| (stored_quota, *new_usage)),
+        alloc: claims_change
+            .as_ref()
+            .map(|(node, new_claims)| (&node.name, &node.alloc, new_claims)),
         write_set: WriteSet::default(),
     };
     let vm_names = vm_after.iter().map(|vm| (vm.id, vm.name.clone())).collect();
@@ -138,18 +134,38 @@ pub async fn plan(
     })
 }
 
+/// Sets the new size in the volume and, if it is attached, in its VM's attachment.
+fn resize(
+    record: &mut VolumeRecord,
+    attached_vm: Option<&mut VmRecord>,
+    size_bytes: u64,
+) -> Result<(), ApiError> {
+    record.volume = record
+        .volume
+        .resize(size_bytes)
+        .map_err(|error| volume_error(&error))?;
+    if let Some(vm) = attached_vm {
+        for attachment in &mut vm.volumes {
+            if attachment.id == record.id {
+                attachment.size_bytes = size_bytes;
+            }
+        }
+    }
+    Ok(())
+}
+
 async fn attach(scope: &Scope<'_>, record: &mut VolumeRecord, vm: &mut VmRecord) -> Result<(), ApiError> {
     record.volume = record
         .volume
         .attach(vm.id, vm.placement.node.as_str())
         .map_err(|error| volume_error(&error))?;
     check_attachable(scope, vm, record).await?;
-    // A restored volume has the same serial number as its original, but the guest must be able to distinguish
-    // them.
+    // A restored volume inherits the serial number of its original. If the VM already has a disk with that
+    // number, the guest could not tell the two apart. The volume then gets a serial derived from a fresh ID.
     let current_serial = serial(record.id, record.volume.serial.as_deref());
     if vm.has_serial(&current_serial) {
-        let inherited = None;
-        record.volume.serial = Some(serial(new_volume_id(), inherited));
+        let inherited_serial = None;
+        record.volume.serial = Some(serial(new_volume_id(), inherited_serial));
     }
     vm.volumes.push(record.new_attachment(vm.generation));
     Ok(())
@@ -165,7 +181,9 @@ async fn mark_deleted(cx: &Context<'_>, record: &mut VolumeRecord, purge: bool) 
     let was_deleting = record.volume.deleting;
     record.volume = record.volume.delete().map_err(|error| volume_error(&error))?;
     if !was_deleting {
-        record.volume.trash_item = cx.app.config().trash_item(purge).map(|item| item.to_string());
+        // If the data is to be kept, this is the ID under which the trash will list it.
+        let trash_item = cx.app.config().trash_item(purge);
+        record.volume.trash_item = trash_item.map(|item| item.to_string());
         if record.volume.trash_item.is_some() {
             cx.scope.store.admit_trash_item(record.project_id).await?;
         }
@@ -173,6 +191,7 @@ async fn mark_deleted(cx: &Context<'_>, record: &mut VolumeRecord, purge: bool) 
     Ok(())
 }
 
+/// Begins to detach the volume. Its attachment stays in the VM's record for now, marked as detaching.
 fn detach(record: &mut VolumeRecord, vm: &mut VmRecord) -> Result<(), ApiError> {
     record.volume = record.volume.detach().map_err(|error| volume_error(&error))?;
     for attachment in vm
@@ -201,22 +220,23 @@ pub async fn check_attachable(
     let added_volumes = 1;
     draft::check_devices(vm, added_volumes)?;
     if vm.hypervisor != plasmavmc_core::Hypervisor::KVM {
-        let text = format!(
+        let message = format!(
             "VM `{}` runs on {}, which does not support volumes",
             vm.name,
             vm.hypervisor.as_str()
         );
-        return Err(precondition(text).hint("create the VM with the hypervisor `kvm`"));
+        return Err(precondition(message).hint("create the VM with the hypervisor `kvm`"));
     }
     let class = record.volume.class;
+    // A highly available VM could not take a local volume to another node, unless it has a replica.
     if vm.ha && vm.disks.replication.is_none() && class == StorageClass::Local {
         return Err(volume_error(&VolumeRequestError::PinsHaVm));
     }
 
     let node = scope.store.node(&vm.placement.node).await?;
     let Some(node) = node else {
-        let text = format!("node {} is unknown", vm.placement.node);
-        return Err(precondition(text).hint("check `hearth node list`"));
+        let message = format!("node {} is unknown", vm.placement.node);
+        return Err(precondition(message).hint("check `hearth node list`"));
     };
     // If the VM's node lacks the volume's pool, the volume moves into the default pool (`None`) there.
     let pool = record
@@ -226,8 +246,8 @@ pub async fn check_attachable(
         .filter(|pool| node.info.value.pools.contains_key(*pool));
     check_pool(scope.store, vm, pool).await?;
     if !node.info.value.storage_classes.contains(&class) {
-        let text = format!("node {} has no `{}` storage", vm.placement.node, class.as_str());
-        return Err(precondition(text).hint(match class {
+        let message = format!("node {} has no `{}` storage", vm.placement.node, class.as_str());
+        return Err(precondition(message).hint(match class {
             StorageClass::Rbd => "set `ceph` in that agent's configuration; see docs/guides/ceph.md",
             _ => "set `shared_dir` in that agent's configuration; see docs/guides/volumes.md",
         }));

@@ -30,7 +30,7 @@ use uuid::Uuid;
 
 use super::capacity::{candidate_nodes, charge_quota};
 use super::replica::check_pool;
-use super::{next_vm_generation, volume_response};
+use super::volume_response;
 use crate::change::admission::Admission;
 use crate::change::subject::required_destination;
 use crate::change::{Context, PlannedChange, Subject, SubjectIds, operation};
@@ -52,6 +52,13 @@ struct Disk<'a> {
     vm: Option<&'a VmView>,
 }
 
+/// Where a move goes, and which node sends the data.
+struct Route {
+    to: Location,
+    sender: String,
+}
+
+/// Plans a request to move a volume.
 pub async fn plan_volume(
     cx: &Context<'_>,
     subject: &Subject,
@@ -82,6 +89,7 @@ pub async fn plan_volume(
     })
 }
 
+/// Plans a request to move a VM's root disk.
 pub async fn plan_root(
     cx: &Context<'_>,
     view: &VmView,
@@ -89,14 +97,7 @@ pub async fn plan_root(
 ) -> Result<PlannedChange, ApiError> {
     let vm = &view.record.value;
 
-    // A move in progress may be turning the root disk into a volume that is not attached yet.
-    let conversion_volume = vm
-        .disks
-        .current_move
-        .as_ref()
-        .map(|disk_move| disk_move.to.volume)
-        .filter(|id| vm.volumes.iter().all(|attachment| attachment.id != *id));
-    let stored = match vm.boot_volume().map(|boot| boot.id).or(conversion_volume) {
+    let stored = match root_volume_id(vm) {
         Some(id) => cx.scope.store.volume(vm.project_id, id).await?,
         None => None,
     };
@@ -111,14 +112,12 @@ pub async fn plan_root(
     };
     let planned = disk.plan(cx, request).await?;
 
-    // The operation belongs to the volume. Only the response presents it as the VM's.
+    // The operation belongs to the volume, but the response shows it as the VM's. If the disk is already at
+    // the destination, there is no operation to wait for.
     let record = planned.volume.as_ref().unwrap_or(&record);
+    let is_moving = record.volume.moving.is_some();
     let mut reported_vm = vm.clone();
-    reported_vm.operation = if record.volume.moving.is_some() {
-        record.operation
-    } else {
-        None
-    };
+    reported_vm.operation = if is_moving { record.operation } else { None };
     Ok(PlannedChange {
         response: cx.vm_response(view, &reported_vm),
         volume: None,
@@ -126,9 +125,41 @@ pub async fn plan_root(
     })
 }
 
+/// Returns the ID of the volume that is, or is becoming, the VM's root disk.
+fn root_volume_id(vm: &VmRecord) -> Option<VolumeId> {
+    if let Some(boot_volume) = vm.boot_volume() {
+        return Some(boot_volume.id);
+    }
+    // If a move is in progress and its volume is not attached yet, it is turning the root disk into that
+    // volume.
+    let move_target = vm.disks.current_move.as_ref()?.to.volume;
+    let is_attached = vm.volumes.iter().any(|attachment| attachment.id == move_target);
+    if is_attached { None } else { Some(move_target) }
+}
+
+/// Names a root volume after its VM. If a volume has that name already, appends `-root-` and the last 8 hex
+/// digits of the operation's ID.
+async fn root_volume_name(cx: &Context<'_>, vm: &VmRecord) -> Result<Name, ApiError> {
+    let is_taken = cx
+        .scope
+        .store
+        .volume_by_name(vm.project_id, &vm.name)
+        .await?
+        .is_some();
+    if !is_taken {
+        return Ok(vm.name.clone());
+    }
+    // A name has at most 63 characters, which leaves 49 for the VM's name.
+    let id_suffix = cx.id.as_u128() & 0xffff_ffff;
+    let name = format!("{:.49}-root-{id_suffix:08x}", vm.name.as_str());
+    name.parse::<Name>()
+        .map_err(|error| ApiError::internal("naming a volume", error))
+}
+
 /// Returns the record of the volume that a root disk in the VM's directory becomes when it moves.
 async fn root_as_volume(cx: &Context<'_>, vm: &VmRecord) -> Result<VolumeRecord, ApiError> {
-    // A queued request has no caller any more.
+    // This move creates a volume, which needs its own permission. A request that is planned again after
+    // waiting in a queue has no caller to check.
     if let Some(caller) = cx.caller {
         cx.app
             .authorize_in_project(caller, "vmc.volume.create", cx.scope.project.name.as_str())?;
@@ -147,18 +178,7 @@ async fn root_as_volume(cx: &Context<'_>, vm: &VmRecord) -> Result<VolumeRecord,
     let size_bytes = vm.resources.disk_bytes.next_multiple_of(MIB);
     check_volume_size(size_bytes).map_err(|reason| volume_error(&reason))?;
 
-    // The volume is named after the VM. If a volume has that name already, append `-root-` and the last 8 hex
-    // digits of the operation's ID. The VM's name is then cut to 49 characters, to stay within 63.
-    let name = match cx.scope.store.volume_by_name(vm.project_id, &vm.name).await? {
-        None => vm.name.clone(),
-        Some(_) => format!(
-            "{:.49}-root-{:08x}",
-            vm.name.as_str(),
-            cx.id.as_u128() & 0xffff_ffff
-        )
-        .parse()
-        .map_err(|error| ApiError::internal("naming a volume", error))?,
-    };
+    let name = root_volume_name(cx, vm).await?;
     Ok(VolumeRecord {
         version: VERSION,
         id: VolumeId::from_uuid(cx.id),
@@ -195,13 +215,8 @@ fn ready_node<'a>(
 }
 
 impl Disk<'_> {
-    /// Returns the destination and the name of the node that sends the data.
-    fn route(
-        &self,
-        cx: &Context<'_>,
-        nodes: &[NodeSnapshot],
-        request: &DiskMove,
-    ) -> Result<(Location, String), ApiError> {
+    /// Validates the request, fills in its defaults and chooses the sender.
+    fn route(&self, cx: &Context<'_>, nodes: &[NodeSnapshot], request: &DiskMove) -> Result<Route, ApiError> {
         if *request == DiskMove::default() {
             return Err(invalid("the move has no destination").hint("give a class, a pool or a node"));
         }
@@ -238,7 +253,7 @@ impl Disk<'_> {
 
         // The node that has the disk sends it. A detached shared volume is on no node. It is sent by the
         // requested node, or else by the node with the most free space that has both kinds of storage.
-        let emptiest = || {
+        let emptiest_node = || {
             candidate_nodes(cx.app, nodes.to_vec(), class, pool.as_deref())
                 .into_iter()
                 .find(|node| can_work_on_class(node, volume.class))
@@ -247,7 +262,7 @@ impl Disk<'_> {
         let sender = vm_node
             .or_else(|| volume.node.clone())
             .or_else(|| requested_node.clone())
-            .or_else(emptiest);
+            .or_else(emptiest_node);
         let sender = sender.ok_or_else(|| {
             precondition("no reachable node has both the volume's storage and the requested one")
                 .hint("check `hearth node list` and `hearth node pools`")
@@ -257,7 +272,10 @@ impl Disk<'_> {
         } else {
             Some(requested_node.unwrap_or_else(|| sender.clone()))
         };
-        Ok((Location { class, node, pool }, sender))
+        Ok(Route {
+            to: Location { class, node, pool },
+            sender,
+        })
     }
 
     /// Checks that the disk's VM allows a move to `to`.
@@ -303,7 +321,7 @@ impl Disk<'_> {
     async fn plan(self, cx: &Context<'_>, request: &DiskMove) -> Result<PlannedChange, ApiError> {
         let nodes = cx.scope.store.nodes().await?;
         let before = &self.record.volume;
-        let (to, sender) = self.route(cx, &nodes, request)?;
+        let Route { to, sender } = self.route(cx, &nodes, request)?;
         if before.deleting {
             return Err(volume_error(&VolumeRequestError::Deleting));
         }
@@ -312,8 +330,11 @@ impl Disk<'_> {
             None => before.location(),
         };
         if to == eventual_location {
+            // The disk is at the destination, or on its way there.
             return Ok(PlannedChange::no_op(json!(null)));
         }
+
+        // Check that both nodes and the VM allow the move.
         ready_node(&nodes, &sender, before.class)?;
         let receiver = ready_node(&nodes, to.node.as_ref().unwrap_or(&sender), to.class)?;
         if let Some(view) = self.vm {
@@ -324,7 +345,6 @@ impl Disk<'_> {
         // Claim space at the destination.
         let mut after = self.record.clone();
         let mut claims = receiver.alloc.value.clone();
-        let mut quota = None;
         if !to.class.is_shared() {
             pools::claim(
                 cx.app,
@@ -337,6 +357,7 @@ impl Disk<'_> {
         }
 
         // Record the move in the volume.
+        let mut quota_change = None;
         let volume = &mut after.volume;
         let becomes_volume = self.stored.is_none();
         if becomes_volume {
@@ -345,7 +366,7 @@ impl Disk<'_> {
             volume.node = to.node.clone();
             volume.pool = to.pool.clone();
             let added_volumes = 1;
-            quota = Some(charge_quota(cx.scope, added_volumes, volume.size_bytes).await?);
+            quota_change = Some(charge_quota(cx.scope, added_volumes, volume.size_bytes).await?);
         } else if self.vm.is_none() {
             // The volume is detached. Release it from any node that was still working on it.
             volume.holder = Holder::Nobody;
@@ -365,19 +386,11 @@ impl Disk<'_> {
 
         // The node of a VM learns of the move from the VM's record. For a detached volume, the receiver gets
         // a task instead.
-        let vm_move = records::DiskMove {
-            // The node has not asked to switch to the copy yet.
-            request: 0,
-            id: disk_move.id.clone(),
-            to: after.copy_at(disk_move.to.clone(), disk_move.epoch),
-        };
-        let vm = self.vm.map(|view| {
-            next_vm_generation(&view.record.value, |vm| {
-                vm.disks.current_move = Some(Box::new(vm_move))
-            })
-        });
+        let mut vm_after = None;
         let mut write_set = WriteSet::default();
-        if vm.is_none() {
+        if let Some(view) = self.vm {
+            vm_after = Some(vm_with_move(&view.record.value, &after, &disk_move));
+        } else {
             // The sender gets its task later, once the receiver has reported its address.
             let unknown_address = "";
             let task = after.move_task(&disk_move, disk_move.receiver(), unknown_address)?;
@@ -391,13 +404,15 @@ impl Disk<'_> {
             OperationKind::ResizeVolume,
             &mut after,
             VolumeGoal::Size(before.size_bytes),
-            vm.as_ref(),
+            vm_after.as_ref(),
         );
         let change = VolumeChange {
             before: self.stored,
             after: Some(&after),
-            vm: self.vm.map(|view| &view.record).zip(vm.as_ref()),
-            quota: quota.as_ref().map(|(quota, used)| (quota, *used)),
+            vm: self.vm.map(|view| &view.record).zip(vm_after.as_ref()),
+            quota: quota_change
+                .as_ref()
+                .map(|(stored_quota, new_usage)| (stored_quota, *new_usage)),
             alloc: Some((&receiver.name, &receiver.alloc, &claims)),
             write_set,
         };
@@ -407,10 +422,22 @@ impl Disk<'_> {
             write_set: change.into_write_set()?,
             fail_points: FAIL_POINTS,
             response: json!(null),
-            vm,
+            vm: vm_after,
             volume: Some(after),
         })
     }
+}
+
+/// Returns the next generation of the VM's record, which tells its node to carry out the move of `volume`.
+fn vm_with_move(vm: &VmRecord, volume: &VolumeRecord, disk_move: &Move) -> VmRecord {
+    let mut after = vm.next_generation();
+    after.disks.current_move = Some(Box::new(records::DiskMove {
+        // The node numbers its requests to finish the move, and has made none yet.
+        request: 0,
+        id: disk_move.id.clone(),
+        to: volume.copy_at(disk_move.to.clone(), disk_move.epoch),
+    }));
+    after
 }
 
 /// Plans the move of a detached volume to `node`, into the pool of the same name or else the default pool.
@@ -419,22 +446,15 @@ pub(crate) async fn plan_to_node(
     stored: &Stored<VolumeRecord>,
     node: &Name,
 ) -> Result<PlannedChange, ApiError> {
-    let pools = cx
-        .scope
-        .store
-        .node(node)
-        .await?
-        .map(|node| node.info.value.pools)
-        .unwrap_or_default();
-    let pool = stored
-        .value
-        .volume
-        .pool
-        .as_deref()
-        .filter(|pool| pools.contains_key(*pool));
+    let destination = cx.scope.store.node(node).await?;
+    let destination_pools = destination.map(|node| node.info.value.pools).unwrap_or_default();
+    let pool = match stored.value.volume.pool.as_deref() {
+        Some(current_pool) if destination_pools.contains_key(current_pool) => current_pool,
+        _ => DEFAULT_POOL,
+    };
     let mut request = DiskMove::default();
     request.node = Some(node.to_string());
-    request.pool = Some(pool.unwrap_or(DEFAULT_POOL).to_owned());
+    request.pool = Some(pool.to_owned());
     let disk = Disk {
         stored: Some(stored),
         record: stored.value.clone(),
@@ -465,34 +485,54 @@ pub(crate) async fn move_to_vm_node(job: &Job, cx: &Context<'_>, ids: SubjectIds
                 Some(format!("to node {node}, as operation {}", disk_move.id)),
             )
             .await?;
-        } else if let Some(id) = awaited_operation.take()
-            && let Some(error) = store
-                .operation(project, id)
-                .await?
-                .and_then(|ended| ended.value.error)
-        {
-            // The awaited move has failed.
-            return Err(precondition(format!(
-                "cannot move the volume to node {node}: {error}"
-            )));
         } else {
-            // No move is in progress. Start one as soon as nothing else uses the volume.
-            let id = Uuid::now_v7();
-            let volume_subject = Subject {
-                vm: None,
-                volume: Some(stored.clone()),
-            };
-            let admission = Admission::decide(store, &volume_subject, &[], Activity::Move).await?;
-            admission.check(Verdict::Refuse, ErrorKind::FailedPrecondition)?;
-            if admission.first_with_verdict(Verdict::Queue).is_none() {
-                let guards = [admission.guards, job.guards().await?].concat();
-                let planned = plan_to_node(&Context { id, ..*cx }, stored, node).await?;
-                let guards = WriteSet::from_guards(guards);
-                if planned.commit(store, &volume_subject, guards).await? {
-                    awaited_operation = Some(id);
-                }
+            // No move is in progress. Unless the awaited one has failed, start another.
+            if let Some(id) = awaited_operation {
+                check_move_not_failed(job, id, node).await?;
             }
+            awaited_operation = try_start_move(job, cx, stored, node).await?;
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
+}
+
+async fn check_move_not_failed(job: &Job, operation_id: Uuid, node: &Name) -> Result<(), ApiError> {
+    let ended = job.store().operation(job.record.project_id, operation_id).await?;
+    match ended.and_then(|ended| ended.value.error) {
+        Some(error) => Err(precondition(format!(
+            "cannot move the volume to node {node}: {error}"
+        ))),
+        None => Ok(()),
+    }
+}
+
+/// Starts a move of a detached volume to `node`, and returns the ID of its operation. Returns `None` if the
+/// caller must try again, because other work uses the volume or the transaction has met a conflict.
+async fn try_start_move(
+    job: &Job,
+    cx: &Context<'_>,
+    stored: &Stored<VolumeRecord>,
+    node: &Name,
+) -> Result<Option<Uuid>, ApiError> {
+    let store = job.store();
+    let id = Uuid::now_v7();
+    let subject = Subject {
+        vm: None,
+        volume: Some(stored.clone()),
+    };
+
+    // Other work in progress on the volume may refuse the move, or make it wait.
+    let admission = Admission::decide(store, &subject, &[], Activity::Move).await?;
+    admission.check(Verdict::Refuse, ErrorKind::FailedPrecondition)?;
+    let must_wait = admission.first_with_verdict(Verdict::Queue).is_some();
+    if must_wait {
+        return Ok(None);
+    }
+
+    let guards = [admission.guards, job.guards().await?].concat();
+    let planned = plan_to_node(&Context { id, ..*cx }, stored, node).await?;
+    let is_committed = planned
+        .commit(store, &subject, WriteSet::from_guards(guards))
+        .await?;
+    if is_committed { Ok(Some(id)) } else { Ok(None) }
 }

@@ -3,6 +3,8 @@
 //! A raw disk is streamed directly to the node. Any other format is first stored on this server, where it is
 //! unpacked and converted like an image. An *import* is the connection over which the node receives the new
 //! contents. They take effect only when the import is committed.
+//!
+//! A volume's *holder* is the VM or node that may open it. Its *epoch* rises whenever it gets a new holder.
 
 use std::fs::File;
 use std::os::unix::fs::FileExt;
@@ -39,6 +41,13 @@ const MIB: u64 = 1 << 20;
 
 /// An import can fill several disks. Here the volume is its only item.
 const VOLUME_ITEM_INDEX: usize = 0;
+
+/// An upload in another format than raw, which has been stored and converted on this server.
+struct ConvertedDisk {
+    /// The temporary files, which must be kept until `disk` has been sent.
+    files: StagedUpload,
+    disk: MappedDisk,
+}
 
 struct Upload<'a> {
     job: &'a Job,
@@ -153,25 +162,33 @@ impl Upload<'_> {
         // Blocks of zeros are skipped. If the first block is not at offset 0, the upload therefore starts
         // with zeros. It then has no format header, and is a raw disk.
         let converted = match &first_block {
-            Some((0, head)) if !force_raw => self.convert(head.clone()).await?,
+            Some((offset, head)) if *offset == 0 && !force_raw => {
+                self.convert_unless_raw(head.clone()).await?
+            }
             _ => None,
         };
-        if converted.is_none() {
+        let is_raw = converted.is_none();
+        if is_raw {
             self.check_fits(self.blocks.size_bytes())?;
         }
 
         let (volume, mut import) = self.begin_import().await?;
         match converted {
-            Some((_keep_files, disk)) => send_mapped(&mut import, disk).await?,
+            Some(ConvertedDisk {
+                files: _keep_files,
+                disk,
+            }) => send_converted(&mut import, disk).await?,
             None => self.send_raw(&mut import, first_block, force_raw).await?,
         }
 
-        let current = self.recheck(&volume).await?;
+        let current = self.check_still_replaceable(&volume).await?;
 
         self.job.begin_commit().await?;
         import.commit().await?;
-        // A reconciler is a node with unfinished work on the volume, such as a resize.
-        if current.volume.reconciler().is_none() {
+
+        // A node may have unfinished work on the volume, such as a resize.
+        let has_pending_work = current.volume.reconciler().is_some();
+        if !has_pending_work {
             return Ok(current);
         }
         let resumed = resume_pending_work(self.scope, &current).await;
@@ -181,16 +198,18 @@ impl Upload<'_> {
         }))
     }
 
-    /// The upload may have taken long. Checks that the volume is still the same, is held by the same VM and
-    /// node, and may be overwritten. Returns its current record.
-    async fn recheck(&mut self, volume: &VolumeRecord) -> Result<VolumeRecord, ApiError> {
-        let current = find_volume(self.scope, volume.name.as_str()).await?.value;
-        // A node that has finished its work on the volume releases it within the same epoch, which is not a
-        // move.
+    /// Checks, after a possibly long upload, that the volume is still the one that was `opened`, is held by
+    /// the same VM and node, and may be overwritten. Returns its current record.
+    async fn check_still_replaceable(&mut self, opened: &VolumeRecord) -> Result<VolumeRecord, ApiError> {
+        let current = find_volume(self.scope, opened.name.as_str()).await?.value;
+        // A node that has finished its work on the volume releases it within the same epoch. That changes the
+        // holder's node, but does not count as a move.
         let is_released =
-            current.volume.holder == Holder::Nobody && current.volume.epoch == volume.volume.epoch;
-        let has_moved = !is_released && current.volume.holder_node() != volume.volume.holder_node();
-        if current.id != volume.id || has_moved || current.volume.vm() != volume.volume.vm() {
+            current.volume.holder == Holder::Nobody && current.volume.epoch == opened.volume.epoch;
+        let has_moved = !is_released && current.volume.holder_node() != opened.volume.holder_node();
+        let was_recreated = current.id != opened.id;
+        let has_other_vm = current.volume.vm() != opened.volume.vm();
+        if was_recreated || has_moved || has_other_vm {
             return Err(self.volume_changed_error());
         }
         protection::check_volume(&current)?;
@@ -265,9 +284,10 @@ impl Upload<'_> {
 
     /// Receives and converts an upload whose first block is `head`. Returns `None`, without reading further,
     /// if the upload is a raw disk.
-    async fn convert(&mut self, head: Bytes) -> Result<Option<(StagedUpload, MappedDisk)>, ApiError> {
-        let files = self.job.app.images();
-        let (incoming, file) = files.begin_upload().map_err(io_error)?;
+    async fn convert_unless_raw(&mut self, head: Bytes) -> Result<Option<ConvertedDisk>, ApiError> {
+        // Store the first block in a temporary file, and detect the format from it.
+        let image_store = self.job.app.images();
+        let (incoming, file) = image_store.begin_upload().map_err(io_error)?;
         let file = Arc::new(file);
         write_at(&file, 0, head).await?;
         let head_bytes = self.blocks.size_bytes().min(BLOCK_BYTES);
@@ -276,32 +296,40 @@ impl Upload<'_> {
             return Ok(None);
         }
 
-        // Store the rest of the upload.
-        for stored_blocks in 0.. {
-            let next = self.blocks.next().await?;
-            // The size limit for images applies to the data stored so far. Holes are free up to the size of
-            // the volume, so the limit also applies to the length by which the upload exceeds the volume.
-            let stored_bytes = stored_blocks * BLOCK_BYTES;
-            let bytes_beyond_volume = self
-                .blocks
-                .size_bytes()
-                .saturating_sub(self.volume.volume.size_bytes);
-            files
-                .check_size(bytes_beyond_volume.max(stored_bytes))
-                .map_err(image_error)?;
-            let Some((offset, block)) = next else { break };
-            self.job.progress("uploading", offset, Job::UNKNOWN_TOTAL).await;
-            write_at(&file, offset, block).await?;
-        }
+        self.store_remaining_blocks(&file).await?;
 
-        file.set_len(self.blocks.size_bytes()).map_err(io_error)?;
         self.job.step("converting", None).await?;
-        let mapped = files.map_disk(incoming, self.volume.volume.size_bytes).await;
+        let mapped = image_store
+            .map_disk(incoming, self.volume.volume.size_bytes)
+            .await;
         if let Err(ImageError::Content(ImportError::DiskTooLarge { size, .. })) = &mapped {
             // Prefer the error of `check_fits`, which says how to grow the volume.
             self.check_fits(*size)?;
         }
-        mapped.map(Some).map_err(image_error)
+        let (files, disk) = mapped.map_err(image_error)?;
+        Ok(Some(ConvertedDisk { files, disk }))
+    }
+
+    /// Receives the rest of the upload into `file`, within the size limit for images.
+    async fn store_remaining_blocks(&mut self, file: &Arc<File>) -> Result<(), ApiError> {
+        let image_store = self.job.app.images();
+        let mut stored_bytes = 0;
+        loop {
+            let next = self.blocks.next().await?;
+            // The limit applies to the data stored so far. Holes take no space and do not count, but the
+            // upload must not be endless either. The limit therefore also applies to its length beyond the
+            // volume's size.
+            let upload_bytes = self.blocks.size_bytes();
+            let bytes_beyond_volume = upload_bytes.saturating_sub(self.volume.volume.size_bytes);
+            image_store
+                .check_size(bytes_beyond_volume.max(stored_bytes))
+                .map_err(image_error)?;
+            let Some((offset, block)) = next else { break };
+            self.job.progress("uploading", offset, Job::UNKNOWN_TOTAL).await;
+            write_at(file, offset, block).await?;
+            stored_bytes += BLOCK_BYTES;
+        }
+        file.set_len(self.blocks.size_bytes()).map_err(io_error)
     }
 }
 
@@ -313,24 +341,25 @@ async fn write_at(file: &Arc<File>, offset: u64, block: Bytes) -> Result<(), Api
 }
 
 /// Sends the data of a converted disk to the node, leaving out blocks of zeros.
-async fn send_mapped(import: &mut Import, disk: MappedDisk) -> Result<(), ApiError> {
+async fn send_converted(import: &mut Import, disk: MappedDisk) -> Result<(), ApiError> {
     let file = Arc::new(File::open(&disk.path).map_err(io_error)?);
-    // An extent's `offset` is its position in the file, and `start` its position in the volume.
     for extent in disk.extents {
         for block_index in 0..extent.length.div_ceil(BLOCK_BYTES) {
             let done_bytes = block_index * BLOCK_BYTES;
+            let file_offset = extent.offset + done_bytes;
+            let volume_offset = extent.start + done_bytes;
             let file = file.clone();
             let read = run_blocking(move || {
                 let length = BLOCK_BYTES.min(extent.length - done_bytes);
                 let length = usize::try_from(length).map_err(std::io::Error::other)?;
                 let mut block = vec![0; length];
-                file.read_exact_at(&mut block, extent.offset + done_bytes)?;
+                file.read_exact_at(&mut block, file_offset)?;
                 Ok(block)
             });
             let block = read.await.map_err(image_error)?;
             if !is_zero(&block) {
                 import
-                    .write(VOLUME_ITEM_INDEX, extent.start + done_bytes, block.into())
+                    .write(VOLUME_ITEM_INDEX, volume_offset, block.into())
                     .await?;
             }
         }
