@@ -40,8 +40,13 @@ use flashdns_core::{
     zonefile::ZoneFile,
 };
 
-/// Total run time of all fuzz targets.
+/// Total run time of all fuzz targets, normally and under `./test --full`.
 const RUN_TIME_S: u64 = 4;
+const FULL_RUN_TIME_S: u64 = 600;
+/// Number of inputs that are tried between two looks at the clock.
+const INPUTS_PER_BATCH: usize = 64;
+/// Outcomes whose lengths fall into the same bucket of this size count as one outcome.
+const LENGTH_BUCKET_BYTES: usize = 64;
 /// Maximum number of inputs in a target's corpus.
 const MAX_CORPUS_SIZE: usize = 4096;
 const MAX_INPUT_BYTES: usize = 16_384;
@@ -53,6 +58,8 @@ const TARGET_COUNT: u32 = 6;
 const MESSAGE_ID: [u8; 2] = [1, 2];
 const ZONE: &str = "o.";
 const NOW_S: u64 = 1_800_000_000;
+/// The serial from which the IXFR queries ask for changes.
+const CLIENT_SERIAL: u32 = 7;
 
 /// Guard that prints the target's name and the current input if the test panics.
 struct PrintInputOnPanic<'i> {
@@ -81,29 +88,32 @@ fn mutate(random: &mut Random, input: &mut Vec<u8>, other: &[u8]) {
     /// Boundary values, and bytes with a meaning in DNS: the header's length, type OPT, the longest label,
     /// and the start of a compression pointer.
     const INTERESTING_BYTES: [u8; 10] = [0, 1, 12, 0x29, 0x3f, 0x40, 0x7f, 0x80, 0xc0, 0xff];
+    const MAX_SPAN_BYTES: usize = 64;
+    let interesting_byte = |random: &mut Random| INTERESTING_BYTES[random.below(INTERESTING_BYTES.len())];
+
     for _ in 0..=random.below(8) {
-        // Pick a span of up to 64 bytes. The mutations change its first byte, delete it, cut the input there,
-        // duplicate it, replace it with a span of `other`, or insert a byte before it.
         let start = random.below(input.len() + 1);
-        let end = start + random.below(input.len() - start + 1).min(64);
+        let end = start + random.below(input.len() - start + 1).min(MAX_SPAN_BYTES);
+        let has_byte_at_start = start < input.len();
         match random.below(8) {
-            0 if start < input.len() => input[start] ^= 1 << random.below(8),
-            1 if start < input.len() => {
-                input[start] = INTERESTING_BYTES[random.below(INTERESTING_BYTES.len())]
-            }
-            2 if start < input.len() => input[start] = input[start].wrapping_add(1),
+            // Change one byte: flip a bit of it, replace it, or increment it.
+            0 if has_byte_at_start => input[start] ^= 1 << random.below(8),
+            1 if has_byte_at_start => input[start] = interesting_byte(random),
+            2 if has_byte_at_start => input[start] = input[start].wrapping_add(1),
+            // Delete the span.
             3 => drop(input.drain(start..end)),
             4 => input.truncate(start),
             5 => {
                 let duplicate = input[start..end].to_vec();
                 input.splice(start..start, duplicate);
             }
+            // Replace the span with a span of `other`.
             6 => {
                 let from = random.below(other.len() + 1);
-                let to = from + random.below(other.len() - from + 1).min(64);
+                let to = from + random.below(other.len() - from + 1).min(MAX_SPAN_BYTES);
                 input.splice(start..end, other[from..to].iter().copied());
             }
-            _ => input.insert(start, INTERESTING_BYTES[random.below(INTERESTING_BYTES.len())]),
+            _ => input.insert(start, interesting_byte(random)),
         }
     }
     input.truncate(MAX_INPUT_BYTES);
@@ -117,13 +127,13 @@ fn fuzz_target(
     mut corpus: Vec<Vec<u8>>,
     run: impl Fn(&[u8]) -> u64,
 ) {
-    let seconds = test_env::size(RUN_TIME_S, 600);
+    let seconds = test_env::size(RUN_TIME_S, FULL_RUN_TIME_S);
     let deadline = Instant::now() + Duration::from_secs(seconds) / TARGET_COUNT;
     let mut seen_outcomes: HashSet<u64> = corpus.iter().map(|input| run(input)).collect();
     let resident_before = resident_bytes();
     let mut runs = 0;
     while Instant::now() < deadline {
-        for _ in 0..64 {
+        for _ in 0..INPUTS_PER_BATCH {
             let mut input = corpus[random.below(corpus.len())].clone();
             let other = random.below(corpus.len());
             mutate(random, &mut input, &corpus[other]);
@@ -158,7 +168,7 @@ fn hash_outcome(value: impl Hash) -> u64 {
 /// Classifies a reply by its flags, section counts and approximate length.
 fn reply_shape(reply: &[u8]) -> (Option<&[u8]>, usize) {
     let header_without_id = reply.get(2..HEADER_LEN);
-    (header_without_id, reply.len() / 64)
+    (header_without_id, reply.len() / LENGTH_BUCKET_BYTES)
 }
 
 fn key() -> Arc<Key> {
@@ -189,8 +199,8 @@ fn fixture(random: &mut Random) -> Fixture {
     let mut signed = query("a.o", TXT, None);
     Signer::request(key()).sign(&mut signed, NOW_S);
     let zone: DnsName = ZONE.parse().unwrap();
-    let transfers =
-        [Query::Soa, Query::Axfr, Query::Ixfr(7)].map(|kind| incoming::encode_query(&zone, MESSAGE_ID, kind));
+    let transfers = [Query::Soa, Query::Axfr, Query::Ixfr(CLIENT_SERIAL)]
+        .map(|kind| incoming::encode_query(&zone, MESSAGE_ID, kind));
     queries.extend([with_cookie, signed]);
     queries.extend(transfers);
     Fixture {
@@ -241,20 +251,26 @@ fn check_answer(snapshot: &Snapshot, packet: &[u8]) -> u64 {
 }
 
 fn check_transfer_query(snapshot: &Snapshot, packet: &[u8]) -> u64 {
+    const NOT_STARTED: u64 = 1;
+    const BAD_REQUEST: u64 = 2;
+
     let request = match transfer::parse_request(packet) {
+        None => return NOT_STARTED,
+        Some(Err(_)) => return BAD_REQUEST,
         Some(Ok(request)) => request,
-        other => return hash_outcome(other.is_some()),
     };
     let journal_steps = None;
     let started = Transfer::start(snapshot.clone(), &request, journal_steps, packet, NOW_S);
     let (mut transfer, mut changes) = match started {
+        Err(_) => return NOT_STARTED,
+        // The snapshot has no such zone.
+        Ok(None) => return BAD_REQUEST,
         Ok(Some(started)) => started,
-        other => return hash_outcome(other.is_ok()),
     };
     let mut out = Vec::new();
     let mut messages = 0;
-    let message_limit = 600;
-    while transfer.next(&mut changes, message_limit, &mut out) {
+    let max_message_bytes = 600;
+    while transfer.next(&mut changes, max_message_bytes, &mut out) {
         messages += 1;
         assert!(out.len() <= 65_535 && messages < 10_000);
     }
@@ -279,7 +295,7 @@ fn check_update(snapshot: &Snapshot, message: &[u8]) -> u64 {
 }
 
 /// Returns seed UPDATE messages that cover each kind of prerequisite and each kind of change.
-fn updates() -> Vec<Vec<u8>> {
+fn seed_updates() -> Vec<Vec<u8>> {
     let record = |owner: &str, rtype: u16, class: u16, ttl: u32, data: &[u8]| {
         // A record starts like a question: owner, type and class. Take a question and replace its class.
         let mut record = query(owner, rtype, None).split_off(HEADER_LEN);
@@ -291,18 +307,18 @@ fn updates() -> Vec<Vec<u8>> {
         record
     };
     let prerequisites = [
-        record("a.o", ANY, CLASS_ANY, 0, &[]),
-        record("b.o", ANY, CLASS_NONE, 0, &[]),
-        record("a.o", A, CLASS_ANY, 0, &[]),
-        record("a.o", A, CLASS_NONE, 0, &[]),
-        record("a.o", A, CLASS_IN, 0, &[192, 0, 2, 1]),
+        record("a.o", ANY, CLASS_ANY, 0, &[]),          // The name exists.
+        record("b.o", ANY, CLASS_NONE, 0, &[]),         // The name does not exist.
+        record("a.o", A, CLASS_ANY, 0, &[]),            // The set exists.
+        record("a.o", A, CLASS_NONE, 0, &[]),           // The set does not exist.
+        record("a.o", A, CLASS_IN, 0, &[192, 0, 2, 1]), // The set has this record.
     ];
     let changes = [
-        record("a.o", A, CLASS_IN, 60, &[192, 0, 2, 1]),
-        record("a.o", A, CLASS_ANY, 0, &[]),
-        record("a.o", ANY, CLASS_ANY, 0, &[]),
-        record("a.o", A, CLASS_NONE, 0, &[192, 0, 2, 1]),
-        record("m.o", MX, CLASS_IN, 60, b"\0\x05\x01a\x01o\0"),
+        record("a.o", A, CLASS_IN, 60, &[192, 0, 2, 1]), // Add a record.
+        record("a.o", A, CLASS_ANY, 0, &[]),             // Delete a set.
+        record("a.o", ANY, CLASS_ANY, 0, &[]),           // Delete a name.
+        record("a.o", A, CLASS_NONE, 0, &[192, 0, 2, 1]), // Delete a record.
+        record("m.o", MX, CLASS_IN, 60, b"\0\x05\x01a\x01o\0"), // Add `MX 5 a.o.`, whose data has a name.
     ];
 
     // The ID, opcode UPDATE, one zone, `count` prerequisites, `count` changes and no additional records.
@@ -352,7 +368,7 @@ fn check_reply(zone: &DnsName, forwarded_query: &ForwardQuery, snapshot: &Snapsh
     // As a primary's reply to an SOA query, an AXFR and an IXFR.
     let is_soa_reply = incoming::parse_soa_reply(zone, MESSAGE_ID, message).is_ok();
     let mut outcomes = vec![hash_outcome(is_soa_reply)];
-    for kind in [Query::Axfr, Query::Ixfr(7)] {
+    for kind in [Query::Axfr, Query::Ixfr(CLIENT_SERIAL)] {
         let mut incoming = InboundTransfer::new(zone.clone(), MESSAGE_ID, kind);
         let is_accepted = incoming.push_message(message).is_ok();
         let outcome = match incoming.changes(snapshot) {
@@ -395,11 +411,11 @@ fn check_reply(zone: &DnsName, forwarded_query: &ForwardQuery, snapshot: &Snapsh
 }
 
 /// Checks that any zone file that parses also round-trips.
-fn check_text(text: &[u8]) -> u64 {
+fn check_zone_file(text: &[u8]) -> u64 {
     let text = String::from_utf8_lossy(text);
     let origin: DnsName = ZONE.parse().unwrap();
     match ZoneFile::read(&text, &origin) {
-        // Classify an error by the first 40 bytes of its message.
+        // Classify an error by 40 bytes of its message, from the first letter on.
         Err(error) => {
             let message = error.to_string();
             let from_first_letter = message.trim_start_matches(|c: char| !c.is_alphabetic());
@@ -408,7 +424,7 @@ fn check_text(text: &[u8]) -> u64 {
         Ok(zone) => {
             let written = zone.write();
             assert_eq!(ZoneFile::read(&written, &origin).unwrap(), zone, "{written}");
-            hash_outcome((zone.names().len(), written.len() / 64))
+            hash_outcome((zone.names().len(), written.len() / LENGTH_BUCKET_BYTES))
         }
     }
 }
@@ -429,20 +445,20 @@ fn untrusted_input_causes_no_panic_or_unbounded_memory_growth() {
     fuzz_target("transfer query", &mut random, queries.clone(), |packet| {
         check_transfer_query(&snapshot, packet)
     });
-    let signed = queries.iter().cloned().chain(updates()).map(|mut message| {
+    let signed = queries.iter().cloned().chain(seed_updates()).map(|mut message| {
         Signer::request(key()).sign(&mut message, NOW_S);
         message
     });
     fuzz_target("signature", &mut random, signed.collect(), check_signature);
-    fuzz_target("update", &mut random, updates(), |message| {
+    fuzz_target("update", &mut random, seed_updates(), |message| {
         check_update(&snapshot, message)
     });
 
     let forwarded_query = ForwardQuery::read(&query("a.o", A, None)).unwrap();
     let replies = seed_replies(&snapshot, &apex, &queries);
-    let empty = Snapshot::default();
+    let empty_secondary = Snapshot::default();
     fuzz_target("reply", &mut random, replies, |message| {
-        check_reply(&apex, &forwarded_query, &empty, message)
+        check_reply(&apex, &forwarded_query, &empty_secondary, message)
     });
 
     // Syntax and types that the generated zones lack.
@@ -460,7 +476,7 @@ fn untrusted_input_causes_no_panic_or_unbounded_memory_growth() {
         "zone file",
         &mut random,
         texts.map(String::into_bytes).to_vec(),
-        check_text,
+        check_zone_file,
     );
 }
 
@@ -477,8 +493,9 @@ fn seed_replies(snapshot: &Snapshot, apex: &DnsName, queries: &[Vec<u8>]) -> Vec
     }
     let axfr_query = incoming::encode_query(apex, MESSAGE_ID, Query::Axfr);
     let axfr_request = transfer::parse_request(&axfr_query).unwrap().unwrap();
+    let journal_steps = None;
     let (mut transfer, mut changes) =
-        Transfer::start(snapshot.clone(), &axfr_request, None, &axfr_query, NOW_S)
+        Transfer::start(snapshot.clone(), &axfr_request, journal_steps, &axfr_query, NOW_S)
             .unwrap()
             .unwrap();
     let mut out = Vec::new();

@@ -3,6 +3,9 @@
 //! The cluster's domain is `h.i.`. Tenant `a` owns the names below `a.h.i.`, and `b`, `c` and `e` are other
 //! tenants. Every guest here is a VM of tenant `a`, whose `spy` records point at other tenants' names. A host
 //! is a running VM, for which the catalog generates address and PTR records.
+//!
+//! Each tenant's names are invisible to the guests of other tenants. A client that is not a guest sees the
+//! names of all tenants, except those of hosts in private networks.
 
 use std::sync::Arc;
 
@@ -211,7 +214,8 @@ fn answers_depend_on_the_clients_tenant_and_network() {
         ("db.a.h.i", TXT, ["\"beside\""; 3]),
         // A VM in a private network exists only for the guests of that network.
         ("far.a.h.i", A, ["NXDOMAIN", "NXDOMAIN", "172.16.0.5"]),
-        // That holds for `db.b` too, but for guests the wildcard hides whether anything is below `b`.
+        // `db.b` is in a private network too, so a non-guest gets NXDOMAIN. For a guest, all of `b` does not
+        // exist, so the wildcard applies as it does for `web.b`.
         ("db.b.h.i", A, ["NXDOMAIN", "NOERROR", "NOERROR"]),
         ("5.1.0.10.in-addr.arpa", PTR, ["web.a.h.i."; 3]),
         (
@@ -247,15 +251,19 @@ fn answers_depend_on_the_clients_tenant_and_network() {
     }
 }
 
+/// Two snapshots that differ only in whether the other tenants exist.
+struct SnapshotPair {
+    all_tenants: Snapshot,
+    only_a: Snapshot,
+}
+
 /// Replies to a guest are byte for byte the same as if no other tenant existed.
 #[test]
 fn replies_to_guests_reveal_nothing_about_other_tenants() {
     let count = test_env::size(30_000, 1_000_000);
-    let snapshot_pairs = [Dnssec::Off, Dnssec::On].map(|dnssec| {
-        (
-            build_snapshot(Tenants::All, dnssec),
-            build_snapshot(Tenants::OnlyA, dnssec),
-        )
+    let [unsigned, signed] = [Dnssec::Off, Dnssec::On].map(|dnssec| SnapshotPair {
+        all_tenants: build_snapshot(Tenants::All, dnssec),
+        only_a: build_snapshot(Tenants::OnlyA, dnssec),
     });
     let guests = [guest(SHARED_NETWORK), guest(PRIVATE_NETWORK)];
 
@@ -273,7 +281,7 @@ fn replies_to_guests_reveal_nothing_about_other_tenants() {
     for number in 0..count {
         let query = random_query(&mut random);
         let transport = [Transport::Udp, Transport::Tcp][random(2)];
-        let (all_tenants, only_a) = &snapshot_pairs[random(2)];
+        let SnapshotPair { all_tenants, only_a } = [&unsigned, &signed][random(2)];
         let guest = &guests[random(2)];
 
         let with_others = send_query(all_tenants, &query, Some(guest), transport);
@@ -290,9 +298,8 @@ fn replies_to_guests_reveal_nothing_about_other_tenants() {
 
         // As a control, send some of the queries as a non-guest, who must notice the other tenants.
         if number % 64 == 0 {
-            let (unsigned_all, unsigned_only_a) = &snapshot_pairs[0];
             let non_guest_reply = |snapshot| format_reply(&send_query(snapshot, &query, None, transport));
-            if non_guest_reply(unsigned_all) != non_guest_reply(unsigned_only_a) {
+            if non_guest_reply(&unsigned.all_tenants) != non_guest_reply(&unsigned.only_a) {
                 non_guest_differences += 1;
             }
         }
@@ -365,9 +372,10 @@ fn random_query(random: &mut impl FnMut(usize) -> usize) -> Vec<u8> {
     let edns = common::Edns::DEFAULT;
     let mut query = common::query(&qname, TYPES[random(TYPES.len())], Some(edns));
 
-    // The first byte of the EDNS flags, 4 bytes before the end of the OPT: none, DO, or DO and CO (compact
-    // denial).
+    // The query ends with the OPT record's flags (2 bytes) and its RDATA length (2 bytes).
+    const DNSSEC_OK: u8 = 0x80;
+    const COMPACT_DENIAL_OK: u8 = 0x40;
     let flags_offset = query.len() - 4;
-    query[flags_offset] = [0, 0x80, 0xc0][random(3)];
+    query[flags_offset] = [0, DNSSEC_OK, DNSSEC_OK | COMPACT_DENIAL_OK][random(3)];
     query
 }

@@ -42,6 +42,9 @@ const ZONE_TEXT: &str = "\
 const NOW_S: u64 = 1_000;
 /// The serial at which the property tests start to record edits.
 const FIRST_SERIAL: u32 = 100;
+// Size limits for the messages of a transfer: one that splits the test zone, and the most that TCP allows.
+const SMALL_MESSAGE_BYTES: usize = 200;
+const MAX_MESSAGE_BYTES: usize = 65_535;
 /// The header's ID, which a forwarder may change: TSIG signs the original ID in its own record (RFC 8945,
 /// 4.3.2).
 const HEADER_ID: std::ops::Range<usize> = 0..2;
@@ -147,7 +150,7 @@ fn axfr_has_every_record_between_two_soas() {
     assert_eq!(request.client_serial, None);
 
     // The records are the same whether they take several messages or one.
-    for limit in [200, 65_535] {
+    for limit in [SMALL_MESSAGE_BYTES, MAX_MESSAGE_BYTES] {
         let (mut transfer, mut changes) = start_transfer(snapshot.clone(), &request, None, &question);
         assert_eq!(transfer.kind(), TransferKind::Full);
         let mut lines = transfer_lines(&mut transfer, &mut changes, limit);
@@ -211,7 +214,7 @@ proptest! {
         // Each edit selects one of 12 names and its new records.
         edits in vec((0..12_u8, any::<u8>()), 1..40),
         client_version in 0..40_usize,
-        limit in prop_oneof![Just(200), Just(65_535)],
+        limit in prop_oneof![Just(SMALL_MESSAGE_BYTES), Just(MAX_MESSAGE_BYTES)],
     ) {
         let mut catalog = Catalog::new();
         load(&mut catalog, ZONE, ZONE_TEXT);
@@ -224,7 +227,7 @@ proptest! {
         let zone_lines = |catalog: &Catalog, serial| {
             let (mut transfer, mut changes) =
                 start_transfer(catalog.snapshot(serial), &axfr_request, None, &axfr_query);
-            let mut lines = transfer_lines(&mut transfer, &mut changes, 65_535);
+            let mut lines = transfer_lines(&mut transfer, &mut changes, MAX_MESSAGE_BYTES);
             lines.remove(0);
             lines.sort();
             lines
@@ -481,78 +484,106 @@ fn the_zone_section_of_an_update_needs_type_soa_and_class_in() {
     assert_eq!(read_with_zone(SOA, CLASS_CH), Err(rcode::NOTAUTH));
 }
 
+/// The type, TTL and record count of an RRset.
+#[derive(Debug, PartialEq)]
+struct SetSummary {
+    rtype: u16,
+    ttl_s: u32,
+    record_count: usize,
+}
+
 #[test]
 fn updates_are_applied_according_to_rfc_2136() {
     let mut zone_records: BTreeMap<DnsName, Vec<RrSet>> = BTreeMap::new();
 
-    // Applies an update on top of the earlier ones. Returns the type, TTL and record count of each set at
-    // `x.example` afterwards.
+    // Applies an update on top of the earlier ones, and returns the sets at `x.example` afterwards.
     let mut apply = |changes: &[Vec<u8>]| {
         let changes: Vec<&[u8]> = changes.iter().map(Vec::as_slice).collect();
         let update = Update::read(&update_message(&[], &changes)).unwrap();
         update.apply(&mut zone_records).unwrap();
         let sets = zone_records.get(&name("x.example")).cloned().unwrap_or_default();
         sets.iter()
-            .map(|set| (set.rtype().0, set.ttl_s(), set.rdatas().len()))
+            .map(|set| SetSummary {
+                rtype: set.rtype().0,
+                ttl_s: set.ttl_s(),
+                record_count: set.rdatas().len(),
+            })
             .collect::<Vec<_>>()
     };
-    let a_record = |last: u8, ttl_s| record("x", A, CLASS_IN, ttl_s, &[192, 0, 2, last]);
-    let cname = |ttl_s, target: &[u8]| record("x", CNAME, CLASS_IN, ttl_s, target);
+
+    // The changes. In an UPDATE, class IN adds a record, NONE deletes a record and ANY deletes sets.
+    let add = |rtype, ttl_s, data: &[u8]| record("x", rtype, CLASS_IN, ttl_s, data);
+    let add_address = |last_octet: u8, ttl_s| add(A, ttl_s, &[192, 0, 2, last_octet]);
+    let delete_record = |rtype, data: &[u8]| record("x", rtype, CLASS_NONE, 0, data);
+    let delete_sets = |rtype| record("x", rtype, CLASS_ANY, 0, &[]);
+
+    // The expected sets.
+    const TWO_ADDRESSES: SetSummary = SetSummary {
+        rtype: A,
+        ttl_s: 62,
+        record_count: 2,
+    };
+    const ONE_ADDRESS: SetSummary = SetSummary {
+        record_count: 1,
+        ..TWO_ADDRESSES
+    };
+    let one_record = |rtype, ttl_s| SetSummary {
+        rtype,
+        ttl_s,
+        record_count: 1,
+    };
 
     // A repeated record is stored once, and the set takes the latest TTL.
     assert_eq!(
-        apply(&[a_record(1, 60), a_record(2, 61), a_record(1, 62)]),
-        [(A, 62, 2)]
+        apply(&[add_address(1, 60), add_address(2, 61), add_address(1, 62)]),
+        [TWO_ADDRESSES]
     );
     assert_eq!(
-        apply(&[cname(5, b"\x01a\0")]),
-        [(A, 62, 2)],
+        apply(&[add(CNAME, 5, b"\x01a\0")]),
+        [TWO_ADDRESSES],
         "a CNAME is not added next to other records"
     );
+    // Two root names and five 32-bit numbers.
+    let soa_data = b"\0\0aaaabbbbccccddddeeee";
     assert_eq!(
-        apply(&[record("x", SOA, CLASS_IN, 5, b"\0\0aaaabbbbccccddddeeee")]),
-        [(A, 62, 2)],
+        apply(&[add(SOA, 5, soa_data)]),
+        [TWO_ADDRESSES],
         "an SOA is not added below the apex"
     );
 
-    // Class NONE deletes one record, and does nothing if the record does not exist.
-    assert_eq!(
-        apply(&[record("x", A, CLASS_NONE, 0, &[192, 0, 2, 1])]),
-        [(A, 62, 1)]
-    );
-    assert_eq!(
-        apply(&[record("x", A, CLASS_NONE, 0, &[192, 0, 2, 9])]),
-        [(A, 62, 1)]
-    );
+    // An existing record is deleted. Deleting a record that does not exist does nothing.
+    assert_eq!(apply(&[delete_record(A, &[192, 0, 2, 1])]), [ONE_ADDRESS]);
+    assert_eq!(apply(&[delete_record(A, &[192, 0, 2, 9])]), [ONE_ADDRESS]);
 
-    // Names in record data are decompressed and compared case-insensitively.
+    // Names in record data are decompressed and compared case-insensitively. The data is `10 Mail.example.`,
+    // with a compression pointer to the zone's name.
     assert_eq!(
-        apply(&[record("x", MX, CLASS_IN, 5, b"\0\x0a\x04Mail\xc0\x0c")]),
-        [(A, 62, 1), (MX, 5, 1)]
+        apply(&[add(MX, 5, b"\0\x0a\x04Mail\xc0\x0c")]),
+        [ONE_ADDRESS, one_record(MX, 5)]
     );
     assert_eq!(
-        apply(&[record("x", MX, CLASS_NONE, 0, b"\0\x0a\x04mail\xc0\x0c")]),
-        [(A, 62, 1)]
+        apply(&[delete_record(MX, b"\0\x0a\x04mail\xc0\x0c")]),
+        [ONE_ADDRESS]
     );
 
     // Once the whole name is deleted, a CNAME can be added.
     assert_eq!(
-        apply(&[record("x", ANY, CLASS_ANY, 0, &[]), cname(5, b"\x01a\0")]),
-        [(CNAME, 5, 1)]
+        apply(&[delete_sets(ANY), add(CNAME, 5, b"\x01a\0")]),
+        [one_record(CNAME, 5)]
     );
     assert_eq!(
-        apply(&[a_record(1, 60)]),
-        [(CNAME, 5, 1)],
+        apply(&[add_address(1, 60)]),
+        [one_record(CNAME, 5)],
         "no record is added next to a CNAME"
     );
     assert_eq!(
-        apply(&[cname(7, b"\x01b\0")]),
-        [(CNAME, 7, 1)],
+        apply(&[add(CNAME, 7, b"\x01b\0")]),
+        [one_record(CNAME, 7)],
         "a CNAME replaces the existing CNAME"
     );
 
-    // Class ANY deletes a set.
-    assert_eq!(apply(&[record("x", CNAME, CLASS_ANY, 0, &[])]), []);
+    // Deleting the only set leaves nothing.
+    assert!(apply(&[delete_sets(CNAME)]).is_empty());
 }
 
 /// The position of the signed message in [`valid_messages`].
@@ -655,14 +686,15 @@ fn process_untrusted(message: &[u8], snapshot: &Snapshot) {
     }
     let _ = tsig::may_be_signed(message);
     if let Some(Ok(transfer_request)) = transfer::parse_request(message) {
-        // The cheap check must agree with the parser, except for long messages and compressed names.
+        // `is_transfer_query` is the cheap check that runs before the parser. It must recognize every request
+        // that the parser accepts, unless the message is long or its name is compressed.
         let is_long = message.len() > 300;
         let name_starts_with_pointer = message.get(common::HEADER_LEN).is_some_and(|byte| *byte > 63);
         assert!(transfer::is_transfer_query(message) || is_long || name_starts_with_pointer);
         if let Ok(Some((mut transfer, mut changes))) =
             Transfer::start(snapshot.clone(), &transfer_request, None, message, 0)
         {
-            while transfer.next(&mut changes, 65_535, &mut out) {}
+            while transfer.next(&mut changes, MAX_MESSAGE_BYTES, &mut out) {}
         }
     }
     if is_update(message)
@@ -700,6 +732,12 @@ proptest! {
     }
 }
 
+/// Encodes a compression pointer: two set bits and a 14-bit offset. A larger offset is clamped.
+fn compression_pointer(offset: usize) -> [u8; 2] {
+    let offset = u16::try_from(offset.min(0x3fff)).unwrap();
+    (0xc000 | offset).to_be_bytes()
+}
+
 #[test]
 fn truncated_messages_and_compression_pointer_loops_are_handled() {
     let mut catalog = Catalog::new();
@@ -711,30 +749,26 @@ fn truncated_messages_and_compression_pointer_loops_are_handled() {
         }
     }
 
-    // An update with 2000 changes, the first of which has an owner that points to itself. A compression
-    // pointer is 0xc000 plus a 14-bit offset.
+    // An update with 2000 changes, the first of which has an owner that points to itself.
     let change_count_field = 8..10;
     let mut pointer_loops = update_message(&[], &[]);
     pointer_loops[change_count_field.clone()].copy_from_slice(&2000_u16.to_be_bytes());
-    let changes_start = pointer_loops.len();
     for _ in 0..2000 {
-        let own_offset = u16::try_from(pointer_loops.len().min(0x3fff)).unwrap();
-        pointer_loops.extend((0xc000 | own_offset).to_be_bytes());
+        let own_offset = pointer_loops.len();
+        pointer_loops.extend(compression_pointer(own_offset));
         pointer_loops.extend([0, 1, 0, 1, 0, 0, 0, 0, 0, 0]); // Type A, class IN, a TTL of 0 and no data.
     }
     assert_eq!(Update::read(&pointer_loops), Err(rcode::FORMERR));
 
-    // An update with one change that consists of 200 pointers. The first points to the zone's name, and each
-    // of the others to the pointer before it.
+    // An update with one change that consists of 200 pointers. The first points to the zone's name, which
+    // follows the header. Each of the others points to the pointer before it.
     let mut pointer_chain = update_message(&[], &[]);
     pointer_chain[change_count_field].copy_from_slice(&1_u16.to_be_bytes());
-    for step in 0..200_u16 {
-        let target = if step == 0 {
-            12
-        } else {
-            u16::try_from(changes_start).unwrap() + 2 * (step - 1)
-        };
-        pointer_chain.extend((0xc000 | target).to_be_bytes());
+    let mut target_offset = common::HEADER_LEN;
+    for _ in 0..200 {
+        let own_offset = pointer_chain.len();
+        pointer_chain.extend(compression_pointer(target_offset));
+        target_offset = own_offset;
     }
     process_untrusted(&pointer_chain, &snapshot);
 }
@@ -762,7 +796,8 @@ fn signed_replies_verify_only_in_order() {
     let mut second = unsigned.clone();
     reply_signer.sign(&mut second, NOW_S);
 
-    // The first reply must be signed. In their order, both signed replies verify.
+    // The first reply must be signed. In their order, both signed replies verify. `is_covered` tells whether
+    // a verified signature covers all messages so far.
     let mut verifier = ReplyVerifier::new(&request_signer);
     assert!(!verifier.is_covered());
     assert_eq!(verifier.check(&unsigned, NOW_S), Err(ReplyError::Unsigned));
@@ -842,7 +877,7 @@ proptest! {
         // Each edit selects one of 12 names and its new records.
         edits in vec((0..12_u8, any::<u8>()), 1..40),
         axfr_after_edit in 0..40_usize,
-        limit in prop_oneof![Just(200), Just(65_535)],
+        limit in prop_oneof![Just(SMALL_MESSAGE_BYTES), Just(MAX_MESSAGE_BYTES)],
     ) {
         let mut catalog = Catalog::new();
         load(&mut catalog, ZONE, ZONE_TEXT);
@@ -887,8 +922,8 @@ proptest! {
             prop_assert!(!relayed_delta.is_full_transfer);
             prop_assert_eq!(whole_zone(downstream.apply(&relayed_delta).tree()), whole_zone(&primary));
 
-            // The same IXFR, received again, is either refused as diverged or still applies, as when it
-            // changes only the serial. It causes no other error.
+            // Receive the same IXFR a second time. It is refused as diverged if it no longer fits the copy.
+            // It may also still apply, for example if it changes only the serial. Any other result is wrong.
             let repeated = run_transfer(&primary, Query::Ixfr(axfr_serial), steps, limit).unwrap();
             let outcome = repeated.changes(copy.tree());
             prop_assert!(matches!(outcome, Err(IncomingError::Diverged) | Ok(Some(_))));
@@ -941,6 +976,8 @@ fn secondary_zone_is_served_with_its_own_serial_and_without_vm_records() {
         })
     };
     catalog.set_host(&name("web.d"), host("10.0.0.9"));
+
+    // Build the result of an AXFR by hand from the primary's records, and apply it to an empty copy.
     let apex_sets = primary.served(&name(zone));
     let soa = apex_sets
         .into_iter()
@@ -961,7 +998,8 @@ fn secondary_zone_is_served_with_its_own_serial_and_without_vm_records() {
     catalog.set_host(&name("db.d"), host("10.0.0.8"));
 
     let lookup = |copy: &SecondaryTree, text: &str, rtype| {
-        // `Primaries` indexes all zones that have trees of their own, secondary zones included.
+        // A secondary zone is served from a tree of its own. Despite its name, `Primaries` is the index of
+        // all such trees.
         let mut zones = Primaries::default();
         zones.set(&name(zone), vec![copy.served().clone()]);
         let mut reply = Vec::new();
@@ -1039,7 +1077,8 @@ fn forwarded_answers_age_and_are_rewritten_for_each_client() {
         "NOERROR rd ra\n? C.example A\n= C.example 40 CNAME ns.example.\n= ns.example 40 A 192.0.2.1\n"
     );
 
-    // The answer is cached for its lowest TTL, and only for the same question. `find` also returns the age.
+    // The answer is cached for its lowest TTL, and only for the same question. `find` returns the answer and
+    // its age in seconds.
     let mut cache = Cache::new(CACHE_BYTES);
     let answer = Arc::new(answer);
     cache.store(cache_key.clone(), answer.clone(), NOW_S);

@@ -36,6 +36,29 @@ struct Observation {
     is_signed: bool,
 }
 
+/// Consecutive ticks with the same observation.
+struct Period<'o> {
+    first_tick: usize,
+    last_tick: usize,
+    observation: &'o Observation,
+}
+
+/// Merges consecutive identical observations, of which there is one per tick.
+fn periods(observations: &[Observation]) -> Vec<Period<'_>> {
+    let mut periods: Vec<Period<'_>> = Vec::new();
+    for (tick, observation) in observations.iter().enumerate() {
+        match periods.last_mut() {
+            Some(period) if period.observation == observation => period.last_tick = tick,
+            _ => periods.push(Period {
+                first_tick: tick,
+                last_tick: tick,
+                observation,
+            }),
+        }
+    }
+    periods
+}
+
 struct Simulation {
     keys: Keys,
     /// The tags of the keys for which the parent zone has a DS record.
@@ -46,8 +69,9 @@ struct Simulation {
     timing: Timing,
     /// One observation per tick.
     observations: Vec<Observation>,
-    /// In an algorithm rollover, keys with this tag or a higher one use the new algorithm.
-    first_new_algorithm_tag: u16,
+    /// In an algorithm rollover, keys with this tag or a higher one use the new algorithm. `None` if there
+    /// has been no such rollover.
+    first_new_algorithm_tag: Option<u16>,
 }
 
 impl Simulation {
@@ -60,7 +84,7 @@ impl Simulation {
             is_signed: true,
             timing,
             observations: Vec::new(),
-            first_new_algorithm_tag: u16::MAX,
+            first_new_algorithm_tag: None,
         }
     }
 
@@ -127,22 +151,16 @@ impl Simulation {
     /// `propagation_s` is how long the zone's own servers may keep serving old data. It extends the lifetime
     /// of the zone's cached records, but not that of the parent's DS.
     fn validate_history(&self, ds_ttl_s: u64, propagation_s: u64) -> Result<(), String> {
-        // To keep the nested loops small, merge consecutive identical observations into one run:
-        // (first tick, last tick, observation).
-        let mut runs: Vec<(usize, usize, &Observation)> = Vec::new();
-        for (tick, observation) in self.observations.iter().enumerate() {
-            match runs.last_mut() {
-                Some((_, last, previous)) if *previous == observation => *last = tick,
-                _ => runs.push((tick, tick, observation)),
-            }
-        }
+        // Looping over periods instead of single ticks keeps the nested loops small.
+        let periods = periods(&self.observations);
 
         // Returns the observations that may still be cached at `tick`.
         let cacheable = |tick: usize, ttl_s: u64| {
-            let from = tick.saturating_sub(usize::try_from(ttl_s / TICK_S).unwrap());
-            runs.iter()
-                .filter(move |(first, last, _)| *first <= tick && *last >= from)
-                .map(|(.., observation)| *observation)
+            let oldest_cached_tick = tick.saturating_sub(usize::try_from(ttl_s / TICK_S).unwrap());
+            periods
+                .iter()
+                .filter(move |period| period.first_tick <= tick && period.last_tick >= oldest_cached_tick)
+                .map(|period| period.observation)
         };
 
         for tick in 0..self.observations.len() {
@@ -172,7 +190,7 @@ impl Simulation {
     /// RFC 4035, 2.2 requires this of every signed RRset.
     fn signs_with_every_algorithm(&self, signers: &BTreeSet<u16>, published: &BTreeSet<u16>) -> bool {
         // There are only two algorithms, so a boolean identifies a key's algorithm.
-        let uses_new_algorithm = |tag: &u16| *tag >= self.first_new_algorithm_tag;
+        let uses_new_algorithm = |tag: &u16| self.first_new_algorithm_tag.is_some_and(|first| *tag >= first);
         let required: BTreeSet<bool> = published.iter().map(uses_new_algorithm).collect();
         let used: BTreeSet<bool> = signers.intersection(published).map(uses_new_algorithm).collect();
         used == required
@@ -210,7 +228,7 @@ fn simulate_lifecycle(timing: Timing) -> Simulation {
         simulation.run(timing.ds_ttl_s + timing.propagation_s + TICK_S);
         assert_eq!(simulation.phases(Role::Ksk), [Phase::Active]);
     }
-    // Six keys were created: the initial two, two KSKs and two ZSKs.
+    // At least six keys were created, so tags 1 to 6 are taken: the initial two, two KSKs and two ZSKs.
     assert!(
         simulation.next_tag >= 7,
         "expected two ZSK rollovers; next tag: {}",
@@ -246,35 +264,36 @@ fn no_validator_sees_bogus_data_during_the_key_lifecycle() {
 #[test]
 fn validation_detects_waits_that_are_too_short() {
     let safe_timing = Timing::default();
-    let short_timing = Timing {
+    let short_ds_wait = Timing {
         ds_ttl_s: DAY_S,
         ..safe_timing
     };
-    assert!(
-        simulate_lifecycle(short_timing)
-            .validate_history(safe_timing.ds_ttl_s, safe_timing.propagation_s)
-            .is_err()
-    );
-    let short_timing = Timing {
+    let no_propagation_wait = Timing {
         propagation_s: 0,
         ..safe_timing
     };
-    assert!(
-        simulate_lifecycle(short_timing)
-            .validate_history(safe_timing.ds_ttl_s, safe_timing.propagation_s)
-            .is_err()
-    );
+    for short_timing in [short_ds_wait, no_propagation_wait] {
+        let simulation = simulate_lifecycle(short_timing);
+        assert!(
+            simulation
+                .validate_history(safe_timing.ds_ttl_s, safe_timing.propagation_s)
+                .is_err()
+        );
+    }
 }
 
 #[test]
 fn invalid_transitions_are_rejected() {
     let timing = Timing::default();
     let mut keys = initial_keys();
+    // Only a KSK of the zone can have a DS.
     let unknown_tag = 9;
     for tag in [FIRST_ZSK, unknown_tag] {
         assert_eq!(keys.ds_seen(tag, 0, &timing), Err(RollError::NoKey(tag)));
     }
     assert_eq!(keys.ds_removed(0), Err(RollError::NotUnsigning));
+
+    // The first KSK is not active yet, which counts as a running rollover.
     assert_eq!(keys.may_roll(Role::Ksk), Err(RollError::Running));
 
     // The last argument of these calls is the time, whose exact value does not matter.
@@ -285,6 +304,8 @@ fn invalid_transitions_are_rejected() {
         keys.ds_seen(FIRST_KSK, 7, &timing),
         Err(RollError::NoKey(FIRST_KSK))
     );
+
+    // Once unsigning has started, no step is due until the parent has removed the DS.
     keys.start_unsigning().unwrap();
     assert_eq!(keys.start_unsigning(), Err(RollError::Unsigning));
     assert_eq!(keys.ds_seen(FIRST_KSK, 8, &timing), Err(RollError::Unsigning));
@@ -299,9 +320,15 @@ fn key_set_with_duplicate_tags_or_no_keys_is_invalid() {
     assert!(!keys.is_valid());
 }
 
-/// Simulates an algorithm rollover. With `is_combined_key`, the zone starts without a ZSK, so that its KSK also
-/// signs the data.
-fn algorithm_rollover(timing: Timing, is_combined_key: bool) -> Simulation {
+/// The keys with which a zone starts.
+#[derive(Clone, Copy, PartialEq)]
+enum KeyScheme {
+    KskAndZsk,
+    /// There is no ZSK, so the KSK also signs the data.
+    CombinedKey,
+}
+
+fn simulate_algorithm_rollover(timing: Timing, scheme: KeyScheme) -> Simulation {
     const NEW_KSK: u16 = 3;
     const NEW_ZSK: u16 = 4;
 
@@ -313,7 +340,7 @@ fn algorithm_rollover(timing: Timing, is_combined_key: bool) -> Simulation {
     );
     simulation.run(2 * DAY_S);
     simulation.update_parent_ds();
-    if is_combined_key {
+    if scheme == KeyScheme::CombinedKey {
         // Remove the ZSK, and with it the history in which it signed.
         simulation.keys.keys.retain(|key| key.role == Role::Ksk);
         simulation.observations.clear();
@@ -321,7 +348,7 @@ fn algorithm_rollover(timing: Timing, is_combined_key: bool) -> Simulation {
     simulation.run(DAY_S);
 
     // Start the rollover.
-    simulation.first_new_algorithm_tag = NEW_KSK;
+    simulation.first_new_algorithm_tag = Some(NEW_KSK);
     simulation.next_tag = NEW_ZSK + 1;
     // The current tick has already been observed, so the rollover starts at the next one.
     simulation
@@ -354,9 +381,9 @@ fn algorithm_rollover(timing: Timing, is_combined_key: bool) -> Simulation {
 #[test]
 fn an_algorithm_rollover_is_never_bogus() {
     let safe_timing = Timing::default();
-    for is_combined_key in [false, true] {
+    for scheme in [KeyScheme::KskAndZsk, KeyScheme::CombinedKey] {
         let validate = |timing| {
-            algorithm_rollover(timing, is_combined_key)
+            simulate_algorithm_rollover(timing, scheme)
                 .validate_history(safe_timing.ds_ttl_s, safe_timing.propagation_s)
         };
         assert_eq!(validate(safe_timing), Ok(()));
@@ -395,11 +422,13 @@ fn with_third_key(role: Role, phase: Phase) -> Keys {
 fn no_step_is_due_a_second_early() {
     let timing = Timing::default();
     let key_ttl_s = u64::from(KEY_TTL_S);
-    let mut combined = with_third_key(Role::Ksk, Phase::Retired);
+    let mut retired_combined_key = with_third_key(Role::Ksk, Phase::Retired);
     // Without the ZSK, the retired KSK must stay until its signatures of the data have expired.
-    combined.keys.retain(|key| key.tag != FIRST_ZSK);
+    retired_combined_key.keys.retain(|key| key.tag != FIRST_ZSK);
     let mut unsigning = initial_keys();
     unsigning.unsigning = Some(Unsigning::DsRemoved { since_s: 0 });
+
+    // Every state began at time 0. Its next step is due after `wait_s` plus the propagation time.
     for (keys, wait_s, step) in [
         (initial_keys(), timing.initial_wait_s, Step::Ready(FIRST_KSK)),
         (
@@ -422,7 +451,7 @@ fn no_step_is_due_a_second_early() {
             timing.ds_ttl_s,
             Step::Remove(THIRD_KEY),
         ),
-        (combined, VALIDITY_S, Step::Remove(THIRD_KEY)),
+        (retired_combined_key, VALIDITY_S, Step::Remove(THIRD_KEY)),
         (unsigning, timing.ds_ttl_s, Step::Unsign),
     ] {
         let due_s = wait_s + timing.propagation_s;

@@ -10,6 +10,7 @@
 //! external name, or it needs the addresses of an external ALIAS target. The first two are forwarded only for
 //! the configured client networks. ALIAS targets are resolved for every client, because the result is part of
 //! an authoritative answer. A UDP thread must not wait for an upstream, so it queues a [`Job`] instead.
+//! An ALIAS record gives its name the addresses of another name, the target.
 //!
 //! Concurrent identical queries share one upstream request. Names in locally served zones are never
 //! forwarded, whether or not they exist. CNAME chains are followed here, because stub resolvers do not follow
@@ -174,11 +175,11 @@ pub struct Forwarder {
     /// Sorted by descending zone name length, so that the first match is the most specific.
     routes: Vec<Route>,
     /// Zones that are served locally. Names in these zones, or in secondary zones, are never forwarded, even
-    /// while they cannot be answered.
+    /// while they cannot be answered. A secondary zone is a local copy of another server's zone.
     local_zones: Vec<DnsName>,
     secondaries: Arc<ArcSwap<SecondaryZones>>,
     /// The snapshot from which the local zones are answered.
-    published: Arc<ArcSwap<Snapshot>>,
+    snapshot: Arc<ArcSwap<Snapshot>>,
     /// This server's listen addresses. They are skipped as upstreams, to prevent forwarding loops.
     own_addresses: Vec<SocketAddr>,
     rotates_addresses: bool,
@@ -218,7 +219,7 @@ impl Forwarder {
         own_addresses: &[SocketAddr],
         local_zones: Vec<DnsName>,
         secondaries: Arc<ArcSwap<SecondaryZones>>,
-        published: Arc<ArcSwap<Snapshot>>,
+        snapshot: Arc<ArcSwap<Snapshot>>,
         cookies: Arc<ArcSwap<Secrets>>,
         metrics: Metrics,
     ) -> Result<ForwarderAndJobs, SettingsError> {
@@ -252,7 +253,7 @@ impl Forwarder {
             routes,
             local_zones,
             secondaries,
-            published,
+            snapshot,
             own_addresses: own_addresses.to_vec(),
             rotates_addresses,
             cache: Mutex::new(Cache::new(CACHE_BYTES)),
@@ -331,9 +332,10 @@ impl Forwarder {
         addresses
     }
 
-    /// Returns whether `name` is resolved locally for this client rather than upstream.
+    /// Returns whether `name` is resolved locally for this client rather than upstream. A primary zone is one
+    /// that a project has created, and whether it is visible depends on the client.
     fn resolves_locally(&self, name: &DnsName, guest: Option<&Guest>) -> bool {
-        self.is_in_local_zone(name) || self.published.load().resolves_in_primary(name, guest)
+        self.is_in_local_zone(name) || self.snapshot.load().resolves_in_primary(name, guest)
     }
 
     /// Answers a UDP query from the cache and returns `true`. If the cache has no complete answer, queues the
@@ -473,9 +475,13 @@ impl Forwarder {
                 self.answer_from_snapshot(upstream_query, guest, ExternalTarget::Pending(&target_cell));
             (answer, target_cell.into_inner())
         };
-        let Some(name) = alias_target.filter(|name| !self.resolves_locally(name, guest)) else {
+        let Some(name) = alias_target else {
             return answer;
         };
+        // A name that belongs to a local zone is never sent upstream, not even as an ALIAS target.
+        if self.resolves_locally(&name, guest) {
+            return answer;
+        }
         let (target_answer, age_s) = self.resolve_upstream(&upstream_query.with_name(name)).await;
         let addresses = target_answer.addresses(upstream_query.rtype(), age_s);
         self.answer_from_snapshot(upstream_query, guest, ExternalTarget::Resolved(&addresses))
@@ -501,7 +507,7 @@ impl Forwarder {
         let id = [0; 2];
         let mut reply = Vec::new();
         answer_with_context(
-            &self.published.load(),
+            &self.snapshot.load(),
             &upstream_query.to_message(id),
             &context,
             &mut reply,
@@ -542,23 +548,15 @@ impl Forwarder {
             return cached;
         }
 
-        // Either subscribe to an identical query in flight, or register this one. Both happen under one lock,
-        // so only one task sends the query.
-        let subscription = {
-            let mut in_flight = lock(&self.in_flight);
-            let subscription = in_flight.get(upstream_query).map(broadcast::Sender::subscribe);
-            if subscription.is_none() {
-                in_flight.insert(upstream_query.clone(), broadcast::Sender::new(1));
-            }
-            subscription
-        };
-        if let Some(mut subscription) = subscription {
-            // The channel closes without an answer if the task that sent the query is cancelled.
+        if let Some(mut subscription) = self.subscribe_or_register(upstream_query) {
+            // Another task is sending the same query. The channel closes without an answer if that task is
+            // cancelled.
             let received = subscription.recv().await;
             let answer = received.unwrap_or_else(|_| Arc::new(UpstreamResponse::failure()));
             return (answer, FRESH_AGE_S);
         }
 
+        // This task has registered the query, so it must send it.
         let mut guard = InFlightGuard {
             forwarder: self,
             upstream_query,
@@ -569,6 +567,20 @@ impl Forwarder {
         lock(&self.cache).store(upstream_query.clone(), answer.clone(), now_s());
         guard.finish(Some(&answer));
         (answer, FRESH_AGE_S)
+    }
+
+    /// Subscribes to the answer of an identical query in flight. If there is no such query, registers this
+    /// one and returns `None`. Both happen under one lock, so only one task sends the query.
+    fn subscribe_or_register(
+        &self,
+        upstream_query: &ForwardQuery,
+    ) -> Option<broadcast::Receiver<Arc<UpstreamResponse>>> {
+        let mut in_flight = lock(&self.in_flight);
+        if let Some(sender) = in_flight.get(upstream_query) {
+            return Some(sender.subscribe());
+        }
+        in_flight.insert(upstream_query.clone(), broadcast::Sender::new(1));
+        None
     }
 
     /// Queries the upstreams of the name's route in turn, starting with the one that last succeeded.
@@ -604,7 +616,8 @@ impl Forwarder {
                 return answer;
             }
             last_failure = answer;
-            // A second round helps only if a datagram was lost. This upstream did reply, with a failure.
+            // Asking an upstream again helps only if a datagram was lost. This upstream did reply, so stop if
+            // every upstream has had its turn.
             let has_tried_all = attempt + 1 >= upstreams.len();
             if has_tried_all {
                 break;
@@ -619,6 +632,7 @@ impl Forwarder {
             Upstreams::Configured(configured) => configured.clone(),
             Upstreams::System(cached) => lock(cached).current_servers(),
         };
+        // A wildcard listener also receives what is sent to its port at any address of this host.
         let is_own = |address: &SocketAddr| {
             self.own_addresses
                 .iter()

@@ -1,8 +1,7 @@
 //! The accepted differences between FlashDNS and the reference servers, each with its reason. Each rule is as
 //! narrow as possible and is checked against the zone, so that it does not hide other differences.
 //!
-//! `ours` is the reply of FlashDNS and `theirs` that of the reference server. A [`Record`] is a tuple of
-//! owner, type, TTL and data, with names in wire format.
+//! `ours` is the reply of FlashDNS and `theirs` that of the reference server. Names are in wire format.
 
 use std::collections::BTreeSet;
 
@@ -12,7 +11,7 @@ use super::{
 };
 use crate::common::codes::{ANY, CNAME, DNAME, NOERROR, NXDOMAIN, SERVFAIL, YXDOMAIN};
 
-/// In the generated data, only query names reach this length.
+/// The generator makes some query names this long on purpose. No name in a generated zone is this long.
 const LONG_NAME_BYTES: usize = 200;
 const WILDCARD_GLUE_REASON: &str = "FlashDNS and BIND synthesize no glue from a wildcard below a zone cut";
 
@@ -31,8 +30,11 @@ pub fn explain_difference(
     if kind != ServerKind::Nsd && ours.answer.iter().any(is_self_referential_dname) {
         return Some("like NSD, FlashDNS follows a DNAME into its own subtree only once");
     }
-    let answers = || ours.answer.iter().chain(&theirs.answer);
-    if ours.answer != theirs.answer && answers().any(|dname| is_revisited_dname(dname, answers())) {
+    let both_answers: Vec<&Record> = ours.answer.iter().chain(&theirs.answer).collect();
+    let revisits_dname = both_answers
+        .iter()
+        .any(|record| is_revisited_dname(record, &both_answers));
+    if ours.answer != theirs.answer && revisits_dname {
         return Some("each server has its own limit for a chain that revisits a DNAME; ours is 16 names");
     }
     if ours.tc && theirs.tc {
@@ -54,7 +56,7 @@ pub fn explain_difference(
 }
 
 fn explain_nsd(zone_text: &str, ours: &Reply, theirs: &Reply) -> Option<&'static str> {
-    if ours.agrees(theirs) && ours.aa && theirs.additional.is_empty() {
+    if ours.agrees_apart_from_additional(theirs) && ours.aa && theirs.additional.is_empty() {
         return Some("NSD with minimal-responses adds addresses to referrals only");
     }
     if they_add_wildcard_glue(zone_text, ours, theirs) {
@@ -69,10 +71,11 @@ fn explain_knot(zone_text: &str, ours: &Reply, theirs: &Reply) -> Option<&'stati
     }
     let they_have_our_answers = ours.answer.is_subset(&theirs.answer);
 
-    // YXDOMAIN means that a DNAME would make the long query name too long. If one of Knot's extra records
-    // is owned by a long name, Knot did rewrite that name, and the difference is a real one.
+    // We answer YXDOMAIN if a DNAME would make a long query name exceed the length limit. Knot may add
+    // records of the DNAME's target, whose owners are short. An extra record with a long owner would mean
+    // that Knot rewrote the query name after all, and that difference is not accepted.
     let mut their_extra_answers = theirs.answer.difference(&ours.answer);
-    let they_rewrote_long_name = their_extra_answers.any(|(owner, ..)| owner.len() >= LONG_NAME_BYTES);
+    let they_rewrote_long_name = their_extra_answers.any(|record| record.owner.len() >= LONG_NAME_BYTES);
     if ours.rcode == YXDOMAIN && they_have_our_answers && !they_rewrote_long_name {
         return Some("after a DNAME overflows (RFC 6672, 2.2), Knot goes on to look up the DNAME's target");
     }
@@ -86,7 +89,7 @@ fn explain_knot(zone_text: &str, ours: &Reply, theirs: &Reply) -> Option<&'stati
 }
 
 fn explain_bind(query_type: u16, zone_text: &str, ours: &Reply, theirs: &Reply) -> Option<&'static str> {
-    if ours.agrees(theirs) && theirs.additional.is_subset(&ours.additional) {
+    if ours.agrees_apart_from_additional(theirs) && theirs.additional.is_subset(&ours.additional) {
         let our_extra_additional = || ours.additional.difference(&theirs.additional);
         if are_synthesized(our_extra_additional(), zone_text) {
             return Some("BIND adds no addresses that are synthesized from a wildcard");
@@ -98,7 +101,7 @@ fn explain_bind(query_type: u16, zone_text: &str, ours: &Reply, theirs: &Reply) 
     if is_servfail_for_loop(ours, theirs) {
         return Some("BIND answers a CNAME loop with SERVFAIL");
     }
-    if query_type == ANY && ours.answer.iter().any(|(_, rtype, ..)| *rtype == DNAME) {
+    if query_type == ANY && ours.answer.iter().any(|record| record.rtype == DNAME) {
         return Some("BIND does not follow a DNAME for ANY");
     }
     None
@@ -106,7 +109,7 @@ fn explain_bind(query_type: u16, zone_text: &str, ours: &Reply, theirs: &Reply) 
 
 /// Returns whether the replies differ only in additional records that they synthesized from a wildcard.
 fn they_add_wildcard_glue(zone_text: &str, ours: &Reply, theirs: &Reply) -> bool {
-    ours.agrees(theirs)
+    ours.agrees_apart_from_additional(theirs)
         && ours.additional.is_subset(&theirs.additional)
         && are_synthesized(theirs.additional.difference(&ours.additional), zone_text)
 }
@@ -126,7 +129,7 @@ fn is_truncated_mid_chain(ours: &Reply, theirs: &Reply) -> bool {
     let mut missing = ours.answer.difference(&theirs.answer);
     theirs.rcode == NOERROR
         && matches!(ours.rcode, NXDOMAIN | YXDOMAIN)
-        && missing.any(|(_, rtype, ..)| matches!(*rtype, CNAME | DNAME))
+        && missing.any(|record| matches!(record.rtype, CNAME | DNAME))
 }
 
 /// Returns whether they failed on a CNAME chain that we answered, with the same records unless a reply is
@@ -141,32 +144,42 @@ fn is_servfail_for_loop(ours: &Reply, theirs: &Reply) -> bool {
 
 /// Returns whether the CNAMEs in the answer form a loop: the target of each is the owner of a CNAME too.
 fn is_loop(answer: &BTreeSet<Record>) -> bool {
-    let aliases = || answer.iter().filter(|(_, rtype, ..)| *rtype == CNAME);
-    aliases().next().is_some() && aliases().all(|(.., target)| aliases().any(|(owner, ..)| owner == target))
+    let cnames: Vec<&Record> = answer.iter().filter(|record| record.rtype == CNAME).collect();
+    let owners: BTreeSet<&Vec<u8>> = cnames.iter().map(|cname| &cname.owner).collect();
+    let targets: BTreeSet<&Vec<u8>> = cnames.iter().map(|cname| &cname.data).collect();
+    !cnames.is_empty() && targets.is_subset(&owners)
 }
 
 /// Returns whether a record is a DNAME whose target is at or below its owner.
 fn is_self_referential_dname(record: &Record) -> bool {
-    let (owner, rtype, _, target) = record;
-    *rtype == DNAME && target.ends_with(owner)
+    let target = &record.data;
+    record.rtype == DNAME && target.ends_with(&record.owner)
 }
 
 /// Returns whether a record is a DNAME that rewrote more than one name in the chain.
-fn is_revisited_dname<'r>(record: &Record, answers: impl Iterator<Item = &'r Record>) -> bool {
-    let (owner, rtype, ..) = record;
+fn is_revisited_dname(record: &Record, answers: &[&Record]) -> bool {
+    if record.rtype != DNAME {
+        return false;
+    }
     // For each name that it rewrites, a DNAME synthesizes a CNAME whose owner is below the DNAME's.
-    let rewritten: BTreeSet<&Vec<u8>> = answers
-        .filter(|(name, rtype, ..)| *rtype == CNAME && name.len() > owner.len() && name.ends_with(owner))
-        .map(|(name, ..)| name)
+    let is_below_dname = |name: &[u8]| name.len() > record.owner.len() && name.ends_with(&record.owner);
+    let rewritten_names: BTreeSet<&Vec<u8>> = answers
+        .iter()
+        .filter(|answer| answer.rtype == CNAME && is_below_dname(&answer.owner))
+        .map(|cname| &cname.owner)
         .collect();
-    *rtype == DNAME && rewritten.len() > 1
+    rewritten_names.len() > 1
 }
 
 /// Returns whether a resolver can do without all of `records`: the reply is authoritative, or no owner is
 /// below the zone cut.
 fn are_optional<'r>(mut records: impl Iterator<Item = &'r Record>, reply: &Reply) -> bool {
-    let cuts: Vec<&Vec<u8>> = reply.authority.iter().map(|(owner, ..)| owner).collect();
-    records.all(|(owner, ..)| reply.aa || !cuts.iter().any(|cut| owner.ends_with(cut)))
+    if reply.aa {
+        return true;
+    }
+    // The reply is a referral, whose authority records are owned by the zone cut.
+    let is_below_cut = |name: &[u8]| reply.authority.iter().any(|cut| name.ends_with(&cut.owner));
+    records.all(|record| !is_below_cut(&record.owner))
 }
 
 /// Returns whether none of the owners appears in the zone file, so that the records can only come from a
@@ -182,5 +195,5 @@ fn are_synthesized<'r>(mut records: impl Iterator<Item = &'r Record>, zone_text:
         .filter_map(|line| line.split(' ').next())
         .map(|owner| format!("{owner}.{origin}"))
         .collect();
-    records.all(|(owner, ..)| !owners.contains(&format_name(owner)))
+    records.all(|record| !owners.contains(&format_name(&record.owner)))
 }

@@ -29,12 +29,16 @@ use zones::{Random, random_query, zone_text};
 /// Number of zones that `./test` compares: enough to catch every bug that `cargo xtask mutants` injects.
 const ZONE_COUNT: usize = 400;
 const QUERIES_PER_ZONE: usize = 100;
+/// The sizes for `./test --full`.
+const FULL_RUN_ZONE_COUNT: usize = 10_000;
+const FULL_RUN_QUERIES_PER_ZONE: usize = 200;
 /// Maximum number of kinds of differences to print, each with its first example.
 const MAX_REPORTED_FAILURES: usize = 20;
-/// This seed generates a DNAME chain that fits in our response but not in Knot's.
+/// The default seed. It was chosen to cover a rare case: a DNAME chain that fits in our response but not in
+/// Knot's.
 const SEED: u64 = 525_705_148;
 
-/// Parses a zone file, and checks the result against that of the `domain` crate's parser, which `load` uses.
+/// Parses a zone file with FlashDNS's parser, and checks that an independent parser finds the same records.
 fn parse_and_cross_check(origin: &str, text: &str) -> ZoneFile {
     let mut independent = Catalog::new();
     load(&mut independent, origin, text);
@@ -48,6 +52,65 @@ fn parse_and_cross_check(origin: &str, text: &str) -> ZoneFile {
     }
     assert_eq!(independent.served(&apex).first(), Some(zone.soa()));
     zone
+}
+
+/// The results of the comparisons so far.
+#[derive(Default)]
+struct Tally {
+    /// Our replies, by response code, TC flag and whether the answer section is empty.
+    response_counts: BTreeMap<(u16, bool, bool), usize>,
+    /// The known differences, by server and reason.
+    explained: BTreeMap<(ServerKind, &'static str), usize>,
+    /// The other differences, by server and the fields that differ.
+    unexplained: BTreeMap<(ServerKind, String), usize>,
+    /// The first example of each entry in `unexplained`.
+    examples: Vec<String>,
+}
+
+/// The query that two replies answer, and what is needed to reproduce it.
+struct Case<'a> {
+    seed: u64,
+    zone_file: &'a str,
+    name: &'a str,
+    rtype: u16,
+}
+
+impl Tally {
+    fn count_our_reply(&mut self, ours: &Reply) {
+        let category = (ours.rcode, ours.tc, ours.answer.is_empty());
+        *self.response_counts.entry(category).or_default() += 1;
+    }
+
+    /// Counts the difference between our reply and that of a reference server, if there is any.
+    fn compare(&mut self, case: &Case<'_>, kind: ServerKind, ours: &Reply, theirs: &Reply) {
+        let Case {
+            seed,
+            zone_file,
+            name,
+            rtype,
+        } = *case;
+        // The additional section of a truncated reply is up to the server.
+        let is_additional_accepted = ours.tc || ours.additional == theirs.additional;
+        if ours.agrees_apart_from_additional(theirs) && is_additional_accepted {
+            return;
+        }
+        if let Some(reason) = known_differences::explain_difference(kind, rtype, zone_file, ours, theirs) {
+            *self.explained.entry((kind, reason)).or_default() += 1;
+            return;
+        }
+
+        let count = self
+            .unexplained
+            .entry((kind, ours.differences(theirs)))
+            .or_default();
+        *count += 1;
+        if *count == 1 {
+            let replies = format!("--- FlashDNS: {ours}--- {kind:?}: {theirs}");
+            self.examples.push(format!(
+                "SEED={seed} {name} type {rtype}\n{replies}--- zone:\n{zone_file}"
+            ));
+        }
+    }
 }
 
 #[test]
@@ -74,15 +137,8 @@ fn equal_to_nsd_knot_and_bind() {
         return;
     }
 
-    let query_count = test_env::size(QUERIES_PER_ZONE, 200);
-    let mut compared = 0;
-    // Our replies, by response code, TC flag and whether the answer section is empty.
-    let mut response_counts: BTreeMap<(u16, bool, bool), usize> = BTreeMap::new();
-    // The known differences, by server and reason.
-    let mut explained: BTreeMap<(ServerKind, &str), usize> = BTreeMap::new();
-    // The other differences, by server and the fields that differ.
-    let mut unexplained: BTreeMap<(ServerKind, String), usize> = BTreeMap::new();
-    let mut failures: Vec<String> = Vec::new();
+    let query_count = test_env::size(QUERIES_PER_ZONE, FULL_RUN_QUERIES_PER_ZONE);
+    let mut tally = Tally::default();
 
     // Send the same queries to every server, and classify the differences.
     for (origin, text) in origins.iter().zip(&texts) {
@@ -99,44 +155,30 @@ fn equal_to_nsd_knot_and_bind() {
                 Outcome::NoReply
             );
             let ours = Reply::read(&our_bytes, packet);
-            compared += 1;
-            *response_counts
-                .entry((ours.rcode, ours.tc, ours.answer.is_empty()))
-                .or_default() += 1;
-            for (server, replies) in servers.iter().zip(&replies_by_server) {
-                if replies[index] == our_bytes {
-                    continue;
-                }
-                let reference = Reply::read(&replies[index], packet);
-                // The additional section of a truncated reply is up to the server.
-                let is_additional_accepted = ours.tc || ours.additional == reference.additional;
-                if ours.agrees(&reference) && is_additional_accepted {
-                    continue;
-                }
-                if let Some(reason) =
-                    known_differences::explain_difference(server.kind, *rtype, text, &ours, &reference)
-                {
-                    *explained.entry((server.kind, reason)).or_default() += 1;
-                    continue;
-                }
+            tally.count_our_reply(&ours);
 
-                // Only the first example of each kind of difference is reported.
-                let count = unexplained
-                    .entry((server.kind, ours.differences(&reference)))
-                    .or_default();
-                *count += 1;
-                if *count > 1 {
-                    continue;
+            let case = Case {
+                seed,
+                zone_file: text,
+                name,
+                rtype: *rtype,
+            };
+            for (server, replies) in servers.iter().zip(&replies_by_server) {
+                let their_bytes = &replies[index];
+                if *their_bytes != our_bytes {
+                    tally.compare(&case, server.kind, &ours, &Reply::read(their_bytes, packet));
                 }
-                let kind = server.kind;
-                let replies = format!("--- FlashDNS: {ours}--- {kind:?}: {reference}");
-                failures.push(format!(
-                    "SEED={seed} {name} type {rtype}\n{replies}--- zone:\n{text}"
-                ));
             }
         }
     }
 
+    let Tally {
+        response_counts,
+        explained,
+        unexplained,
+        mut examples,
+    } = tally;
+    let compared: usize = response_counts.values().sum();
     println!(
         "{compared} answers of {} zones compared with {} servers",
         origins.len(),
@@ -146,11 +188,11 @@ fn equal_to_nsd_knot_and_bind() {
     for ((kind, reason), count) in &explained {
         println!("{count} times {kind:?} differs: {reason}");
     }
-    failures.truncate(MAX_REPORTED_FAILURES);
+    examples.truncate(MAX_REPORTED_FAILURES);
     assert!(
-        failures.is_empty(),
+        examples.is_empty(),
         "unexplained differences: {unexplained:#?}\n{}",
-        failures.join("\n\n")
+        examples.join("\n\n")
     );
 }
 
@@ -166,7 +208,7 @@ fn generate_zones(random: &mut Random, dir: &std::path::Path) -> GeneratedZones 
     let mut catalog = Catalog::new();
     let mut origins = Vec::new();
     let mut texts = Vec::new();
-    for number in 0..test_env::size(ZONE_COUNT, 10_000) {
+    for number in 0..test_env::size(ZONE_COUNT, FULL_RUN_ZONE_COUNT) {
         // Give some zones a two-label apex.
         let origin = if number % 3 == 0 {
             format!("d.z{number}.")

@@ -7,8 +7,14 @@ use crate::common::{
 };
 use std::{collections::BTreeSet, fmt};
 
-/// Owner, type, TTL and data of a record, normalized so that equivalent records compare equal.
-pub type Record = (Vec<u8>, u16, u32, Vec<u8>);
+/// A record, normalized so that equivalent records compare equal. Names are in wire format.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Record {
+    pub owner: Vec<u8>,
+    pub rtype: u16,
+    pub ttl: u32,
+    pub data: Vec<u8>,
+}
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Reply {
@@ -44,6 +50,7 @@ fn read_name(message: &[u8], mut offset: usize) -> (Vec<u8>, usize) {
     let mut name = Vec::new();
     // The next field follows the name's first pointer, if it has one.
     let mut next_offset = None;
+    // Each pointer must lead to an offset below this limit, which then drops to that offset.
     let mut pointer_limit = offset + 1;
     loop {
         let length = usize::from(message[offset]);
@@ -76,6 +83,7 @@ fn read_rdata(message: &[u8], rtype: u16, offset: usize, end: usize) -> Vec<u8> 
         SOA => (0, 2),
         MX => (2, 1),
         SRV => (6, 1),
+        // The data of any other type is copied whole.
         _ => (end - offset, 0),
     };
     let mut data = message[offset..offset + prefix_len].to_vec();
@@ -136,10 +144,15 @@ impl Reply {
                     reply.rcode |= u16::try_from(ttl >> 24).unwrap() << 4;
                     continue;
                 }
-                let rdata = read_rdata(message, rtype, rdata_start, rdata_end);
+                let data = read_rdata(message, rtype, rdata_start, rdata_end);
 
                 // NSD repeats a record that a chain visits twice, so duplicates are ignored.
-                section.insert((owner, rtype, ttl, rdata));
+                section.insert(Record {
+                    owner,
+                    rtype,
+                    ttl,
+                    data,
+                });
             }
         }
         assert_eq!(offset, message.len(), "trailing bytes after the last record");
@@ -148,7 +161,7 @@ impl Reply {
 
     /// Returns whether two replies agree, ignoring the additional section. The contents of a truncated reply
     /// are up to the server and are ignored too.
-    pub fn agrees(&self, other: &Self) -> bool {
+    pub fn agrees_apart_from_additional(&self, other: &Self) -> bool {
         if self.rcode != other.rcode || self.tc != other.tc || self.edns.is_some() != other.edns.is_some() {
             return false;
         }
@@ -207,7 +220,13 @@ impl fmt::Display for Reply {
             ('@', &self.authority),
             ('+', &self.additional),
         ] {
-            for (owner, rtype, ttl, data) in section {
+            for Record {
+                owner,
+                rtype,
+                ttl,
+                data,
+            } in section
+            {
                 let data = match *rtype {
                     NS | CNAME | DNAME => format_name(data),
                     // Only the target is shown, without the numbers before it.

@@ -49,6 +49,8 @@ const WRITE_TIMEOUT: Duration = Duration::from_secs(5);
 const MAX_QUERY_BYTES: usize = 4096;
 /// Replies are written once this many bytes are buffered, or when no query is left to answer.
 const FLUSH_THRESHOLD_BYTES: usize = 64 * 1024;
+/// Maximum number of bytes that one read takes from the stream.
+const MAX_READ_BYTES: u64 = 64 * 1024;
 /// Delay after a failed accept, which prevents a busy loop when file descriptors run out.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(50);
 
@@ -60,12 +62,12 @@ pub async fn run(
     shared: SyncArc<ServerContext>,
     tasks: Tasks,
 ) -> Result<(), TaskError> {
-    let slots = Arc::new(Semaphore::new(MAX_CONNECTIONS));
+    let connection_slots = Arc::new(Semaphore::new(MAX_CONNECTIONS));
     let client_limiter = ClientLimiter::new(MAX_PER_CLIENT);
     loop {
         // A slot is taken first, so that no connection is accepted while the listener is at its limit.
         let next_connection = async {
-            let slot = slots.clone().acquire_owned().await;
+            let slot = connection_slots.clone().acquire_owned().await;
             let accepted = listener.accept().await;
             (slot, accepted)
         };
@@ -159,12 +161,9 @@ async fn read(
     input: &mut Vec<u8>,
     deadline: Instant,
 ) -> io::Result<usize> {
-    let read = timeout_at(
-        deadline,
-        stream.take(FLUSH_THRESHOLD_BYTES as u64).read_buf(input),
-    )
-    .await;
-    read.map_err(|_| io::ErrorKind::TimedOut)?
+    let mut limited_stream = stream.take(MAX_READ_BYTES);
+    let received = timeout_at(deadline, limited_stream.read_buf(input)).await;
+    received.map_err(|_| io::ErrorKind::TimedOut)?
 }
 
 /// Answers the messages of one connection until the client closes it or it times out.
@@ -177,11 +176,8 @@ async fn serve_stream<S>(
 where
     S: AsyncRead + AsyncWrite + Unpin + Send,
 {
-    // `input` holds the received bytes that have not been handled, and `output` the framed replies that have
-    // not been sent. `reply` is reused for each single reply.
+    // The received bytes that have not been handled yet.
     let mut input: Vec<u8> = Vec::with_capacity(MAX_QUERY_BYTES);
-    let mut output = Vec::new();
-    let mut reply = Vec::new();
     let mut deadline = Instant::now() + IDLE_TIMEOUT;
 
     // Behind a proxy, the connection counts against the limit of the client that the header names.
@@ -193,116 +189,162 @@ where
         None => permit,
     };
     let client = proxied_client.unwrap_or(client);
+
+    let mut responder = Responder {
+        stream: &mut stream,
+        shared,
+        client: &client,
+        answerer: None,
+        reply: Vec::new(),
+        output: Vec::new(),
+    };
     loop {
         let mut consumed_bytes = 0;
         let mut answered_count = 0_usize;
         let mut should_close = false;
-        // An `Answerer` pins one snapshot of the zones, which consecutive queries share. It is reset to
-        // `None` before every await, so that a query after the wait sees the current snapshot.
-        let mut answerer = None;
         while let Some(frame) = first_frame(input.get(consumed_bytes..).unwrap_or(&[]))? {
             let frame_start = consumed_bytes;
             consumed_bytes += LENGTH_PREFIX_BYTES + frame.len();
 
-            // A transfer writes directly to the stream, so the earlier replies must be sent first.
             if outbound::may_be_transfer_request(frame) {
-                answerer = None;
-                flush(&mut stream, &mut output).await?;
-                let outcome = outbound::serve(&mut stream, shared, frame, client.address).await?;
-                shared.metrics.queries.count(Transport::Tcp, outcome);
+                responder.serve_transfer(frame).await?;
                 continue;
             }
 
             shared.log_to_dnstap(&client, frame);
             if is_update(frame) || is_notify(frame) {
-                answerer = None;
-                flush(&mut stream, &mut output).await?;
-                answer_update_or_notify(shared, frame, &client, &mut reply).await;
-                let length = u16::try_from(reply.len()).map_err(io::Error::other)?;
-                output.extend(length.to_be_bytes());
-                output.extend_from_slice(&reply);
+                responder.answer_update_or_notify(frame).await?;
                 continue;
             }
 
-            // Answer an ordinary query from the snapshot.
-            let current_answerer = answerer.get_or_insert_with(|| Answerer::new(shared));
             if answered_count.is_multiple_of(PREFETCH_BATCH_SIZE) {
-                // Load the names of the next pipelined queries into the CPU cache.
-                current_answerer.prefetch(frames(&input[frame_start..]));
+                responder.prefetch_names(&input[frame_start..]);
             }
             answered_count += 1;
-            let is_signed = may_be_signed(frame);
-            let result = if is_signed {
-                current_answerer.answer(frame, &client, &mut reply)
-            } else {
-                current_answerer.answer_unsigned(frame, &client, &mut reply)
-            };
-
-            // If the local answer is incomplete, ask an upstream resolver. The replies so far are sent first,
-            // so that they do not wait for the upstream. Signed queries are never forwarded.
-            let mut outcome = result.outcome;
-            if !is_signed
-                && let Some(pending) = shared.forwarder.query_to_forward(outcome, frame, &reply, &client)
-            {
-                answerer = None;
-                flush(&mut stream, &mut output).await?;
-                // The forwarder counts this reply in the metrics itself.
-                shared.forwarder.reply(pending, frame, &client, &mut reply).await;
-            } else if let Some((name, rtype)) = result.unresolved_alias {
-                answerer = None;
-                flush(&mut stream, &mut output).await?;
-                let addresses = shared.forwarder.resolve_addresses(name, rtype, &client).await;
-                outcome =
-                    queries::answer_with_alias_addresses(shared, frame, &client, &addresses, &mut reply);
-                shared.metrics.queries.count(Transport::Tcp, outcome);
-            } else {
-                shared.metrics.queries.count(Transport::Tcp, outcome);
+            let outcome = responder.answer_query(frame).await?;
+            // A message that gets no reply was not a query, so the rest of the stream cannot be trusted.
+            if outcome == Outcome::NoReply || responder.buffer_reply().is_err() {
+                should_close = true;
+                break;
             }
-
-            match (outcome, u16::try_from(reply.len())) {
-                (Outcome::Reply { .. }, Ok(length)) => {
-                    shared.log_to_dnstap(&client, &reply);
-                    output.extend(length.to_be_bytes());
-                    output.extend_from_slice(&reply);
-                }
-                // The message was not a query, so the rest of the stream cannot be trusted.
-                _ => {
-                    should_close = true;
-                    break;
-                }
-            }
-            if output.len() >= FLUSH_THRESHOLD_BYTES {
-                answerer = None;
-                flush(&mut stream, &mut output).await?;
+            shared.log_to_dnstap(&client, &responder.reply);
+            if responder.output.len() >= FLUSH_THRESHOLD_BYTES {
+                responder.release_snapshot_and_flush().await?;
             }
         }
 
         // Every complete message is answered. Send the replies and wait for more input.
-        drop(answerer);
         if consumed_bytes > 0 {
             deadline = Instant::now() + IDLE_TIMEOUT;
             input.drain(..consumed_bytes);
         }
-        flush(&mut stream, &mut output).await?;
+        responder.release_snapshot_and_flush().await?;
         if should_close {
             return Ok(());
         }
-        if read(&mut stream, &mut input, deadline).await? == 0 {
+        if read(&mut *responder.stream, &mut input, deadline).await? == 0 {
             return Ok(());
         }
     }
 }
 
-async fn answer_update_or_notify(
-    shared: &ServerContext,
-    message: &[u8],
-    client: &Client,
-    reply: &mut Vec<u8>,
-) {
-    if is_notify(message) {
-        secondary::handle_notify(shared, message, client.address, reply);
-    } else {
-        update_queue::handle_stream_message(shared, message, client.address, reply).await;
+/// Answers the messages of one connection, and buffers the replies.
+struct Responder<'a, S> {
+    stream: &'a mut S,
+    shared: &'a ServerContext,
+    client: &'a Client,
+    /// Pins the snapshot of the zones that consecutive queries share. The first of them creates it.
+    answerer: Option<Answerer<'a>>,
+    /// The reply to the current message.
+    reply: Vec<u8>,
+    /// The replies that have not been sent yet, each with its length prefix.
+    output: Vec<u8>,
+}
+
+impl<S> Responder<'_, S>
+where
+    S: AsyncRead + AsyncWrite + Unpin + Send,
+{
+    /// Must precede every wait. The buffered replies are then not delayed by the wait, and the next query
+    /// sees the snapshot that is current after it.
+    async fn release_snapshot_and_flush(&mut self) -> io::Result<()> {
+        self.answerer = None;
+        flush(&mut *self.stream, &mut self.output).await
+    }
+
+    /// Appends `reply` to `output`. Fails if the reply is too long for the length prefix.
+    fn buffer_reply(&mut self) -> io::Result<()> {
+        let length = u16::try_from(self.reply.len()).map_err(io::Error::other)?;
+        self.output.extend(length.to_be_bytes());
+        self.output.extend_from_slice(&self.reply);
+        Ok(())
+    }
+
+    /// Loads the names that the next pipelined queries ask for into the CPU cache.
+    fn prefetch_names(&mut self, unanswered_input: &[u8]) {
+        let shared = self.shared;
+        let answerer = self.answerer.get_or_insert_with(|| Answerer::new(shared));
+        answerer.prefetch(frames(unanswered_input));
+    }
+
+    /// Writes a zone transfer directly to the stream, after the earlier replies.
+    async fn serve_transfer(&mut self, request: &[u8]) -> io::Result<()> {
+        self.release_snapshot_and_flush().await?;
+        let outcome = outbound::serve(&mut *self.stream, self.shared, request, self.client.address).await?;
+        self.shared.metrics.queries.count(Transport::Tcp, outcome);
+        Ok(())
+    }
+
+    /// Handles an UPDATE or a NOTIFY, and buffers its reply.
+    async fn answer_update_or_notify(&mut self, message: &[u8]) -> io::Result<()> {
+        self.release_snapshot_and_flush().await?;
+        let sender = self.client.address;
+        if is_notify(message) {
+            secondary::handle_notify(self.shared, message, sender, &mut self.reply);
+        } else {
+            update_queue::handle_stream_message(self.shared, message, sender, &mut self.reply).await;
+        }
+        self.buffer_reply()
+    }
+
+    /// Writes the reply to an ordinary query to `reply`, without buffering it. Asks an upstream resolver if
+    /// the answer from the local zones is incomplete.
+    async fn answer_query(&mut self, query: &[u8]) -> io::Result<Outcome> {
+        let shared = self.shared;
+        let client = self.client;
+        let answerer = self.answerer.get_or_insert_with(|| Answerer::new(shared));
+        let is_signed = may_be_signed(query);
+        let local = if is_signed {
+            answerer.answer(query, client, &mut self.reply)
+        } else {
+            answerer.answer_unsigned(query, client, &mut self.reply)
+        };
+        let mut outcome = local.outcome;
+
+        // Signed queries are never forwarded.
+        if !is_signed
+            && let Some(pending) = shared
+                .forwarder
+                .query_to_forward(outcome, query, &self.reply, client)
+        {
+            self.release_snapshot_and_flush().await?;
+            // The forwarder counts this reply in the metrics itself.
+            shared
+                .forwarder
+                .reply(pending, query, client, &mut self.reply)
+                .await;
+            return Ok(outcome);
+        }
+
+        // An ALIAS record has the addresses of its target, which may be outside the local zones.
+        if let Some((name, rtype)) = local.unresolved_alias {
+            self.release_snapshot_and_flush().await?;
+            let addresses = shared.forwarder.resolve_addresses(name, rtype, client).await;
+            outcome =
+                queries::answer_with_alias_addresses(shared, query, client, &addresses, &mut self.reply);
+        }
+        shared.metrics.queries.count(Transport::Tcp, outcome);
+        Ok(outcome)
     }
 }
 
@@ -313,8 +355,8 @@ fn first_frame(input: &[u8]) -> io::Result<Option<&[u8]>> {
         return Ok(None);
     };
     let length = usize::from(u16::from_be_bytes(*length));
-    // Only an update may exceed the limit. Until the byte with the opcode has arrived, the message may be
-    // one.
+    // Only an UPDATE may exceed the limit. A message whose opcode has not arrived yet could still turn out to
+    // be an UPDATE, so it is not rejected yet.
     let may_be_update = header::opcode(rest).is_none_or(|opcode| opcode == OPCODE_UPDATE);
     if length > MAX_QUERY_BYTES && !may_be_update {
         return Err(io::Error::other("a query is longer than allowed"));
