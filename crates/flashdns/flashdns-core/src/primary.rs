@@ -1,8 +1,8 @@
 //! The index of zones that have their own tree, and the choice of the tree that answers a query.
 //!
 //! Each primary and secondary zone has its own tree, so zones nest without mixing their records, and zones of
-//! the same name can exist for different tenants. "Primary" in the names below covers both kinds. The
-//! cluster's built-in zones share the main tree, which is the `Snapshot` that holds this index.
+//! the same name can exist for different tenants. The cluster's built-in zones share the main tree, which is
+//! the `Snapshot` that holds this index.
 //!
 //! A guest is a tenant's VM that sends a query.
 
@@ -15,26 +15,27 @@ use crate::{
     tree::{NameLengthSet, Snapshot, keyed_hasher},
 };
 
-/// Who gets answers from a zone besides its owner's guests. Each level includes those before it.
+/// Who gets answers from a zone. The variants go from narrowest to widest, and each adds clients to those of
+/// the variant before it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Audience {
-    /// Only the owner's guests.
+    /// Only the guests of the tenant that owns the zone.
     Owner,
-    /// Clients that query this server as an authoritative server.
+    /// Also clients that query this server as an authoritative server.
     Direct,
-    /// Clients that use this server as their resolver, except guests.
+    /// Also clients that use this server as their resolver and are not guests.
     Recursive,
-    /// Other tenants' guests.
+    /// Also the guests of other tenants.
     Everyone,
 }
 
-/// A zone with its own tree. Secondary zones use this type too, with the root as their owner.
+/// A primary or secondary zone, with the tree of its records.
 #[derive(Debug)]
 pub struct Primary {
     pub apex: DnsName,
-    /// The tenant that owns the zone, identified by the name that its guests have in [`Guest::zone`].
+    /// The tenant that owns the zone, identified by the name that its guests have in [`Guest::zone`]. No
+    /// tenant owns a secondary zone, which has the root name here.
     pub owner: DnsName,
-    /// Which other clients see the zone.
     pub audience: Audience,
     pub tree: Snapshot,
 }
@@ -53,14 +54,14 @@ pub struct Primaries {
     by_apex: ByApex,
     /// The length of every apex that was ever added. A lookup skips suffixes of other lengths without hashing
     /// them.
-    lengths: NameLengthSet,
+    apex_lengths: NameLengthSet,
 }
 
 impl Default for Primaries {
     fn default() -> Self {
         Self {
             by_apex: ByApex::with_hasher(keyed_hasher()),
-            lengths: NameLengthSet::default(),
+            apex_lengths: NameLengthSet::default(),
         }
     }
 }
@@ -68,6 +69,7 @@ impl Default for Primaries {
 /// The properties of a client that decide which zones it can see.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Viewer<'a> {
+    /// `None` if the client is not a guest.
     pub(crate) guest: Option<&'a Guest>,
     /// The narrowest audience that includes the client, regardless of who owns the zone.
     pub(crate) audience: Audience,
@@ -86,7 +88,8 @@ impl<'a> Viewer<'a> {
     }
 
     fn can_see(self, zone: &Primary) -> bool {
-        zone.audience >= self.audience || self.guest.is_some_and(|guest| guest.zone == zone.owner)
+        let is_in_audience = zone.audience >= self.audience;
+        is_in_audience || self.guest.is_some_and(|guest| guest.zone == zone.owner)
     }
 }
 
@@ -100,7 +103,7 @@ impl Primaries {
         if zones.is_empty() {
             self.by_apex.remove(apex.wire());
         } else {
-            self.lengths.insert(apex.wire());
+            self.apex_lengths.insert(apex.wire());
             self.by_apex.insert(apex.wire().into(), zones.into());
         }
     }
@@ -108,7 +111,7 @@ impl Primaries {
     /// Returns the closest visible zone at or above a lower-case name.
     pub(crate) fn closest(&self, name: &[u8], viewer: Viewer<'_>) -> Option<&Primary> {
         suffixes(name)
-            .filter(|suffix| self.lengths.may_contain(suffix))
+            .filter(|suffix| self.apex_lengths.may_contain(suffix))
             .filter_map(|suffix| self.by_apex.get(suffix))
             .flat_map(|zones| zones.iter())
             .find(|zone| viewer.can_see(zone))
@@ -117,20 +120,23 @@ impl Primaries {
 }
 
 impl Snapshot {
-    /// Attaches the index of primary zones to the snapshot.
+    /// Attaches the index of the zones that have their own tree. An empty index is not kept.
     #[must_use]
-    pub fn with_primaries(mut self, primaries: Arc<Primaries>) -> Self {
-        self.primaries = (!primaries.by_apex.is_empty()).then_some(primaries);
+    pub fn with_primaries(mut self, zones: Arc<Primaries>) -> Self {
+        self.primaries = if zones.by_apex.is_empty() {
+            None
+        } else {
+            Some(zones)
+        };
         self
     }
 
-    /// Whether there are any primary zones.
     #[must_use]
     pub fn has_primaries(&self) -> bool {
         self.primaries.is_some()
     }
 
-    /// Whether a client that uses this server as its resolver gets `name` from a primary zone.
+    /// Whether a client that uses this server as its resolver gets `name` from a zone with its own tree.
     #[must_use]
     pub fn resolves_in_primary(&self, name: &DnsName, guest: Option<&Guest>) -> bool {
         let is_ds_query = false;
@@ -139,50 +145,50 @@ impl Snapshot {
             .is_some()
     }
 
-    /// Returns the primary zone that answers for a name, or `None` if the main tree does. A DS record belongs
-    /// to the parent zone, if that is served here (RFC 4035, 3.1.4.1).
+    /// Returns the zone whose own tree answers for a name, or `None` if the main tree does.
     pub(crate) fn primary_for(&self, name: &[u8], is_ds_query: bool, viewer: Viewer<'_>) -> Option<&Primary> {
-        let primaries = self.primaries.as_deref()?;
+        let zones = self.primaries.as_deref()?;
         let mut buffer = [0; MAX_NAME];
-        let lower = buffer.get_mut(..name.len())?;
-        lower.copy_from_slice(name);
-        lower.make_ascii_lowercase();
-        let lower = &*lower;
+        let lower_name = buffer.get_mut(..name.len())?;
+        lower_name.copy_from_slice(name);
+        lower_name.make_ascii_lowercase();
+        let lower_name = &*lower_name;
 
-        // A DS query is looked up by the parent name, if some zone here serves that name.
-        let is_served =
-            |name: &[u8]| primaries.closest(name, viewer).is_some() || self.has_apex_at_or_above(name, 0);
-        let lookup_name = match parent(lower) {
+        // A DS record belongs to the parent zone (RFC 4035, 3.1.4.1). A DS query is therefore looked up by
+        // the parent name, if some zone here serves that name.
+        let is_served = |name: &[u8]| zones.closest(name, viewer).is_some() || self.is_in_built_in_zone(name);
+        let lookup_name = match parent(lower_name) {
             Some(parent_name) if is_ds_query && is_served(parent_name) => parent_name,
-            _ => lower,
+            _ => lower_name,
         };
-        let primary = primaries.closest(lookup_name, viewer)?;
-
-        // A built-in zone wins if it is closer to the name, that is, if its apex is longer. With the same
-        // apex, the built-in zone also wins, unless the primary zone is private to its owner.
-        let apex_len = primary.apex.wire().len();
-        let min_built_in_apex_len = if primary.audience == Audience::Owner {
-            apex_len + 1
-        } else {
-            apex_len
-        };
-        if self.has_apex_at_or_above(lookup_name, min_built_in_apex_len) {
+        let zone = zones.closest(lookup_name, viewer)?;
+        if self.built_in_zone_overrides(zone, lookup_name) {
             return None;
         }
 
         // The names of a guest's private network are in the main tree, and override every zone.
         if let Some(guest) = viewer.guest
-            && self.private_node(guest.network, lower).is_some()
+            && self.private_node(guest.network, lower_name).is_some()
         {
             return None;
         }
-        Some(primary)
+        Some(zone)
     }
 
-    /// Whether `name` is in a zone of this tree whose apex has at least `min_apex_len` bytes.
-    fn has_apex_at_or_above(&self, name: &[u8], min_apex_len: usize) -> bool {
+    fn is_in_built_in_zone(&self, name: &[u8]) -> bool {
+        suffixes(name).any(|suffix| self.has_apex(suffix))
+    }
+
+    /// Whether a built-in zone answers for `name` instead of `zone`, which also contains the name.
+    ///
+    /// The zone with the longer apex is closer to the name, and wins. With the same apex, the built-in zone
+    /// wins unless `zone` is private to its owner.
+    fn built_in_zone_overrides(&self, zone: &Primary, name: &[u8]) -> bool {
+        let apex_len = zone.apex.wire().len();
+        let is_private = zone.audience == Audience::Owner;
+        let min_winning_apex_len = if is_private { apex_len + 1 } else { apex_len };
         suffixes(name)
-            .take_while(|suffix| suffix.len() >= min_apex_len)
+            .take_while(|suffix| suffix.len() >= min_winning_apex_len)
             .any(|suffix| self.has_apex(suffix))
     }
 }

@@ -20,6 +20,11 @@ use crate::{
 
 /// The `owner_offset` that selects a step's name itself, rather than one of its ancestors.
 const WHOLE_NAME: usize = 0;
+/// The SOA serial that tenants' VMs (guests) see. The real serial would reveal other tenants' activity.
+const GUEST_SERIAL: u32 = 1;
+
+/// The root name in wire format.
+const ROOT_NAME: &[u8] = &[0];
 
 impl From<Unsignable> for AnswerError {
     fn from(_: Unsignable) -> Self {
@@ -50,10 +55,8 @@ pub(crate) enum ZonePosition {
     Cut,
 }
 
-/// Returns the NSEC types of a name as seen from the zone that answers. `denied` is excluded from the types
-/// that an ALIAS implies.
-fn nsec_types_for_step(step: &ChainStep<'_>, node: Node<'_>, denied: Rtype) -> Vec<u16> {
-    // `parent_side` means that the parent zone answers a DS query for the apex of its child.
+/// Like [`nsec_types`], with the position of the name in the zone that answers the step.
+fn nsec_types_for_step(step: &ChainStep<'_>, node: Node<'_>, denied_type: Rtype) -> Vec<u16> {
     let position = if step.parent_side || step.walk.cut.is_some() {
         ZonePosition::Cut
     } else if node.ptr_eq(step.zone) {
@@ -61,12 +64,12 @@ fn nsec_types_for_step(step: &ChainStep<'_>, node: Node<'_>, denied: Rtype) -> V
     } else {
         ZonePosition::Inside
     };
-    nsec_types(node, position, denied)
+    nsec_types(node, position, denied_type)
 }
 
-/// Returns the types for a name's NSEC record. An ALIAS counts as A and AAAA, except for `denied`, the type
-/// whose absence is being proved.
-pub(crate) fn nsec_types(node: Node<'_>, position: ZonePosition, denied: Rtype) -> Vec<u16> {
+/// Returns the types for a name's NSEC record. An ALIAS counts as both A and AAAA. If the NSEC record is to
+/// prove that one of those two is absent, that one is the `denied_type`, and is left out.
+pub(crate) fn nsec_types(node: Node<'_>, position: ZonePosition, denied_type: Rtype) -> Vec<u16> {
     let is_cut = position == ZonePosition::Cut;
     let is_apex = position == ZonePosition::Apex;
     let is_authoritative = |rtype: Rtype| match rtype {
@@ -82,7 +85,7 @@ pub(crate) fn nsec_types(node: Node<'_>, position: ZonePosition, denied: Rtype) 
     stored
         .chain([Rtype::RRSIG, Rtype::NSEC])
         .map(|rtype| rtype.0)
-        .chain(alias::implied_types(node, denied))
+        .chain(alias::implied_types(node, denied_type))
         .collect()
 }
 
@@ -144,17 +147,20 @@ impl<'a> Responder<'_, 'a> {
     ) -> Result<(), AnswerError> {
         let mark = self.writer.mark();
         self.writer.put_set(section, owner, set)?;
+        let Some(signing) = signing else {
+            return Ok(());
+        };
         let result = match signing {
-            None => return Ok(()),
-            Some(Signing::Stored(_)) => self.put_stored_signatures(section, owner, set.rtype, set.ttl_s),
-            Some(Signing::Online(zone)) => match self.precomputed_for_set(zone, section, owner, set) {
-                Some(node) => self.put_signatures_of(section, owner, node, set.rtype, set.ttl_s),
-                None => {
+            Signing::Stored(_) => self.put_stored_signatures(section, owner, set.rtype, set.ttl_s),
+            Signing::Online(zone) => {
+                if let Some(signed_node) = self.precomputed_for_set(zone, section, owner, set) {
+                    self.put_signatures_of(section, owner, signed_node, set.rtype, set.ttl_s)
+                } else {
                     let signatures =
                         zone.signatures(owner, set.rtype, set.ttl_s, set.rdatas(), self.now_s)?;
                     self.put_signatures(section, owner, set.ttl_s, &signatures)
                 }
-            },
+            }
         };
         if result.is_err() {
             self.writer.rollback(mark);
@@ -176,7 +182,8 @@ impl<'a> Responder<'_, 'a> {
         Ok(())
     }
 
-    /// Writes the zone's SOA with the current serial, and its signatures if the zone is signed.
+    /// Writes the zone's SOA `set` with the current serial and a TTL of `ttl_s`, and its signatures if the
+    /// zone is signed.
     pub(crate) fn put_soa(
         &mut self,
         section: Section,
@@ -187,10 +194,8 @@ impl<'a> Responder<'_, 'a> {
         let Some(rdata) = set.rdatas().next() else {
             return Ok(());
         };
-        // The VMs of tenants (guests) see a constant serial, because the real serial would reveal other
-        // tenants' activity.
         let serial = match self.guest {
-            Some(_) => 1,
+            Some(_) => GUEST_SERIAL,
             None => self.snapshot.serial_at(step.zone.name()),
         };
         let owner = step.suffix(step.apex);
@@ -203,16 +208,11 @@ impl<'a> Responder<'_, 'a> {
             Some(Signing::Online(zone)) => zone,
         };
 
-        // The signature must cover the SOA as it is served. The serial is the first of the five 32-bit
-        // numbers at the end of the RDATA.
-        let mut served_rdata = rdata.to_vec();
-        let serial_offset = served_rdata.len().saturating_sub(SOA_NUMBERS_LEN);
-        if let Some(field) = served_rdata.get_mut(serial_offset..serial_offset + 4) {
-            field.copy_from_slice(&serial.to_be_bytes());
-        }
-        // The signature is made for the stored TTL, `set.ttl_s`, even if the reply has another TTL.
-        if let Some(node) = self.precomputed_for_soa(zone, set.ttl_s, &served_rdata) {
-            return self.put_signatures_of(section, owner, node, Rtype::SOA, ttl_s);
+        // The signature covers the serial that is served. It is made for the stored TTL, `set.ttl_s`, even if
+        // the reply has another TTL.
+        let served_rdata = soa_rdata_with_serial(rdata, serial);
+        if let Some(signed_node) = self.precomputed_for_soa(zone, set.ttl_s, &served_rdata) {
+            return self.put_signatures_of(section, owner, signed_node, Rtype::SOA, ttl_s);
         }
         let rdatas = std::iter::once(&served_rdata[..]);
         let signatures = zone.signatures(owner, Rtype::SOA, set.ttl_s, rdatas, self.now_s)?;
@@ -230,16 +230,17 @@ impl<'a> Responder<'_, 'a> {
         zone: &Zone,
     ) -> Result<(), AnswerError> {
         let owner = step.suffix(owner_offset);
-        let lower = step.lower().get(owner_offset..).unwrap_or(&[0]);
+        let lower_owner = step.lower().get(owner_offset..).unwrap_or(ROOT_NAME);
         if let Denial::Nsec3(params) = zone.denial() {
-            return self.put_matching_nsec3(step, lower, types, params, zone);
+            return self.put_matching_nsec3(step, lower_owner, types, params, zone);
         }
-        let data = denial::nsec_rdata(&denial::successor(lower, zone.apex().wire()), &mut types);
+        let next_name = denial::successor(lower_owner, zone.apex().wire());
+        let rdata = denial::nsec_rdata(&next_name, &mut types);
         let ttl_s = self.denial_ttl(step);
-        let signatures =
-            zone.signatures(owner, Rtype::NSEC, ttl_s, std::iter::once(&data[..]), self.now_s)?;
+        let rdatas = std::iter::once(&rdata[..]);
+        let signatures = zone.signatures(owner, Rtype::NSEC, ttl_s, rdatas, self.now_s)?;
         self.writer
-            .put_opaque(section, owner, Rtype::NSEC, ttl_s, &data)?;
+            .put_opaque(section, owner, Rtype::NSEC, ttl_s, &rdata)?;
         self.put_signatures(section, owner, ttl_s, &signatures)
     }
 
@@ -263,8 +264,8 @@ impl<'a> Responder<'_, 'a> {
             Signing::Online(zone) => zone,
         };
 
-        // The precomputed chain is not used for an ALIAS, because the chain lists the address types that the
-        // target had when it was last resolved.
+        // The chain lists an ALIAS with the address types that its target had when it was last resolved.
+        // Those may be out of date, so the chain is not used for an ALIAS.
         let has_alias = node.is_some_and(|node| node.set(Rtype::ALIAS).is_some());
         if let Some(chain) = self.denial_chain(signing)
             && !has_alias
@@ -275,9 +276,13 @@ impl<'a> Responder<'_, 'a> {
         // Generate the proof for this query.
         let types = match node {
             Some(node) => nsec_types_for_step(step, node, self.question.rtype),
-            None if *zone.denial() != Denial::Compact => return self.put_covering_proof(step, zone),
-            // A compact denial marks a missing name with the pseudo-type NXNAME (RFC 9824).
-            None => vec![Rtype::RRSIG.0, Rtype::NSEC.0, Rtype::NXNAME.0],
+            None => {
+                if *zone.denial() != Denial::Compact {
+                    return self.put_covering_proof(step, zone);
+                }
+                // A compact denial marks a missing name with the pseudo-type NXNAME (RFC 9824).
+                vec![Rtype::RRSIG.0, Rtype::NSEC.0, Rtype::NXNAME.0]
+            }
         };
         self.put_nsec(Section::Authority, step, WHOLE_NAME, types, zone)
     }
@@ -320,24 +325,46 @@ impl<'a> Responder<'_, 'a> {
         let zone = self.signed_zone(step)?;
         match self.question.rtype {
             Rtype::NSEC if !matches!(zone.denial(), Denial::Nsec3(_)) => {
-                let denied_type = Rtype::NSEC; // Keeps both address types of an ALIAS
-                let types = nsec_types_for_step(step, node, denied_type);
+                // This answer denies nothing. Naming NSEC, which is not an address type, makes an ALIAS count
+                // as both A and AAAA.
+                let types = nsec_types_for_step(step, node, Rtype::NSEC);
                 Some(self.put_nsec(Section::Answer, step, WHOLE_NAME, types, zone))
             }
-            // As with ANY, return the signatures of only one set (RFC 8482, 4.1).
-            // The SOA is skipped, because its stored serial is not the one that is served.
             Rtype::RRSIG => {
-                let set = node
-                    .sets()
-                    .filter(|set| !denial::is_signer_generated(set.rtype) && set.rtype != Rtype::SOA)
-                    .min_by_key(|set| set.approx_wire_size())?;
-                let signatures = zone.signatures(step.name, set.rtype, set.ttl_s, set.rdatas(), self.now_s);
-                Some(match signatures {
-                    Ok(signatures) => self.put_signatures(Section::Answer, step.name, set.ttl_s, &signatures),
-                    Err(unsignable) => Err(unsignable.into()),
-                })
+                // As with ANY, return the signatures of only one set (RFC 8482, 4.1).
+                let set = smallest_signable_set(node)?;
+                Some(self.answer_with_signatures(step, set, zone))
             }
             _ => None,
         }
     }
+
+    /// Signs `set`, and writes only the signatures into the answer section.
+    fn answer_with_signatures(
+        &mut self,
+        step: &ChainStep<'a>,
+        set: Set<'a>,
+        zone: &Zone,
+    ) -> Result<(), AnswerError> {
+        let signatures = zone.signatures(step.name, set.rtype, set.ttl_s, set.rdatas(), self.now_s)?;
+        self.put_signatures(Section::Answer, step.name, set.ttl_s, &signatures)
+    }
+}
+
+/// Returns the smallest set that can be signed as it is stored. That excludes the SOA, because its stored
+/// serial is not the one that is served.
+fn smallest_signable_set(node: Node<'_>) -> Option<Set<'_>> {
+    node.sets()
+        .filter(|set| !denial::is_signer_generated(set.rtype) && set.rtype != Rtype::SOA)
+        .min_by_key(|set| set.approx_wire_size())
+}
+
+/// Returns a copy of SOA RDATA with another serial, which is the first of the five numbers at its end.
+fn soa_rdata_with_serial(rdata: &[u8], serial: u32) -> Vec<u8> {
+    let mut rdata = rdata.to_vec();
+    let serial_offset = rdata.len().saturating_sub(SOA_NUMBERS_LEN);
+    if let Some(field) = rdata.get_mut(serial_offset..serial_offset + 4) {
+        field.copy_from_slice(&serial.to_be_bytes());
+    }
+    rdata
 }

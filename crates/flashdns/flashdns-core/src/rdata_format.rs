@@ -382,9 +382,9 @@ fn parse_fields(
 
         // The parameters are always the last field, and take all remaining tokens.
         if *field == Params {
-            let params = svcb::parse(tokens).map_err(|(index, reason)| RdataSyntaxError {
-                token: Some(token_index + index),
-                reason,
+            let params = svcb::parse(tokens).map_err(|error| RdataSyntaxError {
+                token: Some(token_index + error.token_index),
+                reason: error.reason,
             })?;
             wire.extend(params);
             return Ok(wire);

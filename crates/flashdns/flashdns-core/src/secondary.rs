@@ -23,11 +23,12 @@ const MAX_HISTORY_ENTRIES: usize = 256;
 /// The retained changes may use as much memory as the zone itself, plus this many bytes.
 const HISTORY_SLACK_BYTES: usize = 16 << 10;
 
-/// The records that one inbound transfer removed and added. The primary's intermediate serials are unknown
-/// here, so an outbound IXFR can start only at the serial `from`.
+/// The records that one inbound transfer removed and added.
 #[derive(Clone, Debug)]
 struct HistoryEntry {
-    from: u32,
+    /// The serial before the transfer. An outbound IXFR can start here, but not at any intermediate serial
+    /// that the primary had.
+    from_serial: u32,
     /// Estimated memory use.
     bytes: usize,
     step: Arc<JournalStep>,
@@ -36,8 +37,7 @@ struct HistoryEntry {
 /// One version of a secondary zone. Versions share what has not changed.
 #[derive(Clone, Debug)]
 pub struct SecondaryTree {
-    /// The zone as queries see it. `Primary` is the type of every zone with its own tree, secondaries
-    /// included.
+    /// The zone as queries see it.
     served: Arc<Primary>,
     soa: Option<RrSet>,
     /// The most recent transfers, oldest first.
@@ -77,10 +77,10 @@ impl SecondaryTree {
         // `presigned` maps each signed apex to its chain. This tree has only one zone.
         let chain_entry = chain.map(|chain| (apex.wire().into(), Arc::new(chain)));
         tree.presigned = Arc::new(chain_entry.into_iter().collect());
-        // The root as owner means that no tenant owns the zone.
+        let no_tenant = DnsName::root();
         let served = Primary {
             apex: apex.clone(),
-            owner: DnsName::root(),
+            owner: no_tenant,
             audience: Audience::Everyone,
             tree,
         };
@@ -96,11 +96,10 @@ impl SecondaryTree {
     pub fn apply(&self, transfer: &ZoneDelta) -> Self {
         let apex = &self.served.apex;
         let mut tree = self.tree().clone();
-        // `merge_records` adds sets to its first argument, but drops any SOA among them and records that
-        // conflict with a CNAME. The new SOA is therefore passed as the first argument for the apex.
         for (name, sets) in transfer.names.iter() {
-            tree.put(&name, &merge_records(Vec::new(), &sets));
+            tree.put(&name, &servable_sets(&sets));
         }
+        // This replaces the old SOA and keeps the other records of the apex.
         let apex_sets = merge_records(vec![transfer.soa.clone()], &tree.sets(apex));
         tree.put(apex, &apex_sets);
 
@@ -141,15 +140,15 @@ impl SecondaryTree {
     /// Returns the changes of a transfer. Returns `None` if there are too many, if the serial has not
     /// increased, or if other SOA fields changed, which a journal step cannot express.
     fn history_entry(&self, transfer: &ZoneDelta, after: &Snapshot) -> Option<HistoryEntry> {
-        let from = self.serial()?;
-        let to = serial::of_soa(&transfer.soa)?;
-        let has_same_other_fields = serial::with_serial(self.soa()?, to) == transfer.soa;
-        if !serial::is_newer(to, from) || !has_same_other_fields {
+        let from_serial = self.serial()?;
+        let to_serial = serial::of_soa(&transfer.soa)?;
+        let has_same_other_fields = serial::with_serial(self.soa()?, to_serial) == transfer.soa;
+        if !serial::is_newer(to_serial, from_serial) || !has_same_other_fields {
             return None;
         }
 
         let mut step = JournalStep {
-            revision: to.into(),
+            revision: to_serial.into(),
             ..JournalStep::default()
         };
         for (name, _) in transfer.names.iter() {
@@ -172,7 +171,7 @@ impl SecondaryTree {
             bytes += size_of_val(rr) + rr.owner.wire().len() + rr.rdata.len();
         }
         Some(HistoryEntry {
-            from,
+            from_serial,
             bytes,
             step: Arc::new(step),
         })
@@ -204,7 +203,10 @@ impl SecondaryTree {
     /// Returns the changes since `serial`, if they are retained.
     #[must_use]
     pub fn steps_since(&self, serial: u32) -> Option<Vec<Arc<JournalStep>>> {
-        let first = self.history.iter().rposition(|entry| entry.from == serial)?;
+        let first = self
+            .history
+            .iter()
+            .rposition(|entry| entry.from_serial == serial)?;
         Some(
             self.history
                 .range(first..)
@@ -212,6 +214,11 @@ impl SecondaryTree {
                 .collect(),
         )
     }
+}
+
+/// Returns `sets` without any SOA, and without records that conflict with a CNAME.
+fn servable_sets(sets: &[RrSet]) -> Vec<RrSet> {
+    merge_records(Vec::new(), sets)
 }
 
 /// Returns a name's sets for comparison, without the SOA.

@@ -26,6 +26,15 @@ struct Slot {
     row_ref: u32,
 }
 
+/// The result of storing a name's row.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum StoreOutcome {
+    NewName,
+    ExistingName,
+    /// The row does not fit, so nothing was stored.
+    Full,
+}
+
 impl Slot {
     fn is_occupied(self) -> bool {
         self.row_ref != 0
@@ -41,7 +50,7 @@ impl Slot {
 pub(crate) struct Shard {
     arena: Vec<u8>,
     slots: Vec<Slot>,
-    names: usize,
+    name_count: usize,
     /// Total size of the replaced and removed rows that are still in the arena.
     dead_bytes: usize,
 }
@@ -54,7 +63,7 @@ impl Clone for Shard {
         Self {
             arena,
             slots: self.slots.clone(),
-            names: self.names,
+            name_count: self.name_count,
             dead_bytes: self.dead_bytes,
         }
     }
@@ -66,13 +75,13 @@ fn to_usize(number: u32) -> usize {
 
 impl Shard {
     pub(crate) fn find(&self, tag: u32, name: &[u8]) -> Option<Node<'_>> {
-        let slot_index = self.position(tag, name)?;
+        let slot_index = self.find_slot_index(tag, name)?;
         let slot = *self.slots.get(slot_index)?;
         self.node(slot)
     }
 
     /// Returns the slots from a tag's home slot to the end of the table.
-    fn slots_from(&self, tag: u32) -> &[Slot] {
+    fn slots_from_home(&self, tag: u32) -> &[Slot] {
         // The mask saturates because a new shard has no slots.
         let mask = self.slots.len().saturating_sub(1);
         let home = to_usize(tag) & mask;
@@ -82,13 +91,16 @@ impl Shard {
     /// Prefetches a tag's home slot into the CPU cache. The result means nothing; the caller uses it only so
     /// that the compiler keeps the load.
     pub(crate) fn touch_slot(&self, tag: u32) -> u32 {
-        self.slots_from(tag).first().map_or(0, |slot| slot.row_ref)
+        self.slots_from_home(tag).first().map_or(0, |slot| slot.row_ref)
     }
 
     /// Prefetches the first 64 bytes of a tag's row, which span up to two cache lines. As with
     /// [`Self::touch_slot`], the result means nothing.
     pub(crate) fn touch_row(&self, tag: u32) -> u8 {
-        let mut occupied = self.slots_from(tag).iter().take_while(|slot| slot.is_occupied());
+        let mut occupied = self
+            .slots_from_home(tag)
+            .iter()
+            .take_while(|slot| slot.is_occupied());
         let Some(slot) = occupied.find(|slot| slot.tag == tag) else {
             return 0;
         };
@@ -97,6 +109,7 @@ impl Shard {
         load(row_offset) ^ load(row_offset + 63)
     }
 
+    /// Returns the row that a slot refers to, or `None` if the slot is empty.
     fn node(&self, slot: Slot) -> Option<Node<'_>> {
         let offset = slot.row_offset()?;
         self.arena.get(offset..).map(Node::from_row)
@@ -107,19 +120,26 @@ impl Shard {
         self.slots.iter().filter_map(|slot| self.node(*slot))
     }
 
-    /// Returns the node in a slot, if any. The outer `None` means that the index is out of range.
-    pub(crate) fn slot(&self, slot_index: usize) -> Option<Option<Node<'_>>> {
-        self.slots.get(slot_index).map(|slot| self.node(*slot))
+    pub(crate) fn slot_count(&self) -> usize {
+        self.slots.len()
+    }
+
+    /// Returns the node in a slot, or `None` if the slot is empty.
+    pub(crate) fn node_in_slot(&self, slot_index: usize) -> Option<Node<'_>> {
+        let slot = *self.slots.get(slot_index)?;
+        self.node(slot)
     }
 
     /// Returns the index of the slot that holds `name`, or `None` if the shard lacks the name.
-    fn position(&self, tag: u32, name: &[u8]) -> Option<usize> {
+    fn find_slot_index(&self, tag: u32, name: &[u8]) -> Option<usize> {
         let mask = self.slots.len().checked_sub(1)?;
         let mut slot_index = to_usize(tag) & mask;
-        // The loop ends at the latest at an empty slot, for which `node` returns `None`. At least a quarter
-        // of the slots are empty.
+        // At least a quarter of the slots are empty, so the loop always ends.
         loop {
             let slot = *self.slots.get(slot_index)?;
+            if !slot.is_occupied() {
+                return None;
+            }
             let node = self.node(slot)?;
             if slot.tag == tag && node.name() == name {
                 return Some(slot_index);
@@ -128,22 +148,27 @@ impl Shard {
         }
     }
 
-    /// Stores a name's row and returns whether the name is new, or `None` if the row does not fit.
-    pub(crate) fn store(&mut self, tag: u32, name: &[u8], children: u32, sets: &[RrSet]) -> Option<bool> {
-        let row_ref = self.reserve_row(node::size(name, sets))?;
-        if !node::write(&mut self.arena, name, children, sets) {
-            return None;
+    /// Stores a name's row, replacing any earlier row of that name.
+    pub(crate) fn store(&mut self, tag: u32, name: &[u8], children: u32, sets: &[RrSet]) -> StoreOutcome {
+        let Some(row_ref) = self.reserve_row(node::size(name, sets)) else {
+            return StoreOutcome::Full;
+        };
+        let is_written = node::write(&mut self.arena, name, children, sets);
+        if !is_written {
+            return StoreOutcome::Full;
         }
         self.index_row(tag, name, row_ref)
     }
 
     /// Like [`Self::store`], for a row copied from another tree. Its child count is replaced.
-    pub(crate) fn store_row(&mut self, tag: u32, row: Node<'_>, children: u32) -> Option<bool> {
-        let row_ref = self.reserve_row(row.len())?;
+    pub(crate) fn store_row(&mut self, tag: u32, source: Node<'_>, children: u32) -> StoreOutcome {
+        let Some(row_ref) = self.reserve_row(source.len()) else {
+            return StoreOutcome::Full;
+        };
         let row_offset = self.arena.len();
-        self.arena.extend_from_slice(row.row());
-        node::set_children(self.arena.get_mut(row_offset..)?, children);
-        self.index_row(tag, row.name(), row_ref)
+        self.arena.extend_from_slice(source.row());
+        node::set_children(&mut self.arena[row_offset..], children);
+        self.index_row(tag, source.name(), row_ref)
     }
 
     pub(crate) fn reserve(&mut self, bytes: usize) {
@@ -160,25 +185,25 @@ impl Shard {
         u32::try_from(self.arena.len() + 1).ok()
     }
 
-    /// Points a name's slot at a newly written row. Returns whether the name is new.
-    fn index_row(&mut self, tag: u32, name: &[u8], row_ref: u32) -> Option<bool> {
+    /// Points a name's slot at a newly written row.
+    fn index_row(&mut self, tag: u32, name: &[u8], row_ref: u32) -> StoreOutcome {
         let slot = Slot { tag, row_ref };
-        if let Some(slot_index) = self.position(tag, name) {
-            self.mark_dead(slot_index);
-            *self.slots.get_mut(slot_index)? = slot;
-            return Some(false);
+        if let Some(slot_index) = self.find_slot_index(tag, name) {
+            self.count_row_as_dead(slot_index);
+            self.set_slot(slot_index, slot);
+            return StoreOutcome::ExistingName;
         }
-        let would_be_too_full = (self.names + 1) * 4 > self.slots.len() * 3;
+        let would_be_too_full = (self.name_count + 1) * 4 > self.slots.len() * 3;
         if would_be_too_full {
             self.grow();
         }
         self.insert_slot(slot);
-        self.names += 1;
-        Some(true)
+        self.name_count += 1;
+        StoreOutcome::NewName
     }
 
     pub(crate) fn set_children(&mut self, tag: u32, name: &[u8], children: u32) {
-        if let Some(slot_index) = self.position(tag, name)
+        if let Some(slot_index) = self.find_slot_index(tag, name)
             && let Some(slot) = self.slots.get(slot_index)
             && let Some(offset) = slot.row_offset()
             && let Some(row) = self.arena.get_mut(offset..)
@@ -189,25 +214,23 @@ impl Shard {
 
     /// Removes a name and returns whether it existed.
     pub(crate) fn remove(&mut self, tag: u32, name: &[u8]) -> bool {
-        let Some(slot_index) = self.position(tag, name) else {
+        let Some(slot_index) = self.find_slot_index(tag, name) else {
             return false;
         };
         self.clear_slot(slot_index);
-        self.names -= 1;
+        self.name_count -= 1;
         self.compact_if_needed();
         true
     }
 
-    /// Counts the row of a slot as dead.
-    fn mark_dead(&mut self, slot_index: usize) {
-        let slot = self.slots.get(slot_index).copied().unwrap_or_default();
-        self.dead_bytes += self.node(slot).map_or(0, Node::len);
+    fn count_row_as_dead(&mut self, slot_index: usize) {
+        self.dead_bytes += self.node_in_slot(slot_index).map_or(0, Node::len);
     }
 
     /// Empties a slot with backward-shift deletion: later entries of the probe sequence move up to close the
     /// gap.
     fn clear_slot(&mut self, mut hole: usize) {
-        self.mark_dead(hole);
+        self.count_row_as_dead(hole);
         let mask = self.slots.len() - 1;
         let mut slot_index = hole;
         loop {
@@ -217,10 +240,10 @@ impl Shard {
                 break;
             }
             let home = to_usize(slot.tag) & mask;
-            let probe_distance = slot_index.wrapping_sub(home) & mask;
-            let gap = slot_index.wrapping_sub(hole) & mask;
+            let distance_from_home = slot_index.wrapping_sub(home) & mask;
+            let distance_from_hole = slot_index.wrapping_sub(hole) & mask;
             // An entry may move into the hole only if that does not put it before its home slot.
-            if probe_distance >= gap {
+            if distance_from_home >= distance_from_hole {
                 self.set_slot(hole, slot);
                 hole = slot_index;
             }
@@ -286,7 +309,17 @@ mod tests {
     use crate::rr::Rtype;
     use std::collections::BTreeMap;
 
-    /// The tags collide and cluster at the end of the table, so that probing wraps around.
+    /// Returns a one-label name in wire format.
+    fn name_of(number: u8) -> [u8; 3] {
+        [1, number, 0]
+    }
+
+    /// Returns one of only seven tags. They collide and cluster at the end of the table, so that probing
+    /// wraps around.
+    fn tag_of(number: u8) -> u32 {
+        u32::MAX - u32::from(number % 7)
+    }
+
     #[test]
     fn matches_btree_map_under_random_edits() {
         let mut shard = Shard::default();
@@ -297,26 +330,29 @@ mod tests {
             // remove it.
             random = random.wrapping_mul(1_664_525).wrapping_add(1_013_904_223);
             let number = u8::try_from((random >> 16) % 120).unwrap();
-            let name = [1, number, 0];
-            let tag = u32::MAX - u32::from(number % 7);
+            let name = name_of(number);
+            let tag = tag_of(number);
             let is_store = random >> 31 == 0;
             if is_store {
                 // The child count and the TTL carry random values, which the model records.
                 let children = random;
                 let ttl_s = random >> 8;
-                let size = usize::from(number);
-                let sets = [RrSet::new(Rtype(65280), ttl_s, vec![vec![number; size].into()]).unwrap()];
-                let is_new = shard.store(tag, &name, children, &sets).unwrap();
+                let rdata = vec![number; usize::from(number)];
+                let private_use_type = Rtype(65280);
+                let sets = [RrSet::new(private_use_type, ttl_s, vec![rdata.into()]).unwrap()];
+                let outcome = shard.store(tag, &name, children, &sets);
+                assert!(outcome != StoreOutcome::Full);
                 shard.compact_if_needed();
-                assert_eq!(is_new, model.insert(number, (children, ttl_s)).is_none());
+                let is_new_in_model = model.insert(number, (children, ttl_s)).is_none();
+                assert_eq!(outcome == StoreOutcome::NewName, is_new_in_model);
             } else {
                 assert_eq!(shard.remove(tag, &name), model.remove(&number).is_some());
             }
-            assert_eq!(shard.names, model.len());
+            assert_eq!(shard.name_count, model.len());
         }
 
         for number in 0..120 {
-            let actual = shard.find(u32::MAX - u32::from(number % 7), &[1, number, 0]);
+            let actual = shard.find(tag_of(number), &name_of(number));
             let actual = actual.map(|node| (node.children(), node.sets().next().unwrap().ttl_s));
             assert_eq!(actual, model.get(&number).copied());
         }

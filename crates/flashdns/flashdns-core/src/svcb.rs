@@ -40,16 +40,27 @@ struct Param {
     token_index: usize,
 }
 
-/// Parses the parameters into wire format. The error has the index of the offending token and a message.
-pub(crate) fn parse(tokens: &[Token<'_>]) -> Result<Vec<u8>, (usize, String)> {
+/// A syntax error in the parameters.
+pub(crate) struct ParamError {
+    /// The index of the offending token.
+    pub(crate) token_index: usize,
+    pub(crate) reason: String,
+}
+
+/// Parses the parameters into wire format.
+pub(crate) fn parse(tokens: &[Token<'_>]) -> Result<Vec<u8>, ParamError> {
     let mut params: Vec<Param> = Vec::with_capacity(tokens.len());
     for (token_index, token) in tokens.iter().enumerate() {
-        let error = |reason: &str| (token_index, format!("`{:.40}`: {reason}", token.raw));
+        let error = |reason: &str| ParamError {
+            token_index,
+            reason: format!("`{:.40}`: {reason}", token.raw),
+        };
         let (name, text) = split_param(&token.bytes);
         let key = std::str::from_utf8(name)
             .ok()
             .and_then(parse_key)
             .ok_or_else(|| error("invalid key; write one such as `alpn` or `key667`"))?;
+        // Only the name selects the list syntax. Written as `key9`, the same key has an opaque value.
         let value = if name == TLS_GROUPS_NAME.as_bytes() {
             parse_tls_groups(text)
         } else {
@@ -86,25 +97,28 @@ fn split_param(param: &[u8]) -> (&[u8], Option<&[u8]>) {
 }
 
 /// Checks that no key is repeated and that no required key is missing. `params` must be sorted by key.
-fn check_keys(params: &[Param]) -> Result<(), (usize, String)> {
+fn check_keys(params: &[Param]) -> Result<(), ParamError> {
+    let error_at = |param: &Param, reason: &str| ParamError {
+        token_index: param.token_index,
+        reason: reason.to_owned(),
+    };
     for [previous, param] in params.array_windows() {
         if previous.key == param.key {
-            return Err((
-                param.token_index,
-                format!("`{}` appears twice", format_key(param.key)),
-            ));
+            let reason = format!("`{}` appears twice", format_key(param.key));
+            return Err(error_at(param, &reason));
         }
     }
     let has_key = |key| params.iter().any(|param| param.key == key);
     for param in params {
-        let reason = match param.key {
-            MANDATORY if !mandatory_keys(&param.value).all(has_key) => {
-                "a mandatory key is missing (RFC 9460, 8)"
-            }
-            NO_DEFAULT_ALPN if !has_key(ALPN) => "`no-default-alpn` needs `alpn` beside it (RFC 9460, 7.1.1)",
-            _ => continue,
-        };
-        return Err((param.token_index, reason.to_owned()));
+        if param.key == MANDATORY && !mandatory_keys(&param.value).all(has_key) {
+            return Err(error_at(param, "a mandatory key is missing (RFC 9460, 8)"));
+        }
+        if param.key == NO_DEFAULT_ALPN && !has_key(ALPN) {
+            return Err(error_at(
+                param,
+                "`no-default-alpn` needs `alpn` beside it (RFC 9460, 7.1.1)",
+            ));
+        }
     }
     Ok(())
 }
@@ -124,13 +138,21 @@ fn parse_key(name: &str) -> Option<u16> {
     digits.parse().ok().filter(|key| *key != INVALID_KEY)
 }
 
+/// Parses a comma-separated list of 16-bit group numbers.
 fn parse_tls_groups(text: Option<&[u8]>) -> Option<Vec<u8>> {
-    // Each group is a 16-bit number, so the port parser applies.
     let mut wire = Vec::new();
     for group in text?.split(|byte| *byte == b',') {
-        wire.extend(parse_value(PORT, Some(group))?);
+        wire.extend(parse_u16(group)?.to_be_bytes());
     }
     Some(wire)
+}
+
+fn parse_u16(text: &[u8]) -> Option<u16> {
+    // `str::parse` accepts a leading `+`, but the presentation format does not.
+    if !text.iter().all(u8::is_ascii_digit) {
+        return None;
+    }
+    std::str::from_utf8(text).ok()?.parse().ok()
 }
 
 /// Replaces `ohttp` with `key8` in formatted RDATA, because BIND 9.18 does not know that name.
@@ -174,27 +196,15 @@ fn parse_value(key: u16, text: Option<&[u8]>) -> Option<Vec<u8>> {
         let has_value = text.is_some_and(|text| !text.is_empty());
         return if has_value { None } else { Some(Vec::new()) };
     }
-    let is_named_key = usize::from(key) < KEYS.len();
+    let is_known_key = usize::from(key) < KEYS.len();
     let Some(text) = text else {
-        // Only a key without a name may omit its value, which is then empty.
-        return if is_named_key { None } else { Some(Vec::new()) };
+        // The other known keys need a value. An unknown key may omit its value, which is then empty.
+        return if is_known_key { None } else { Some(Vec::new()) };
     };
     let as_str = || std::str::from_utf8(text).ok();
     let mut wire = Vec::new();
     match key {
-        MANDATORY => {
-            let keys: Option<Vec<u16>> = as_str()?.split(',').map(parse_key).collect();
-            let mut keys = keys?;
-            let count = keys.len();
-            keys.sort_unstable();
-            keys.dedup();
-            let has_duplicates = keys.len() != count;
-            let lists_itself = keys.first() == Some(&MANDATORY);
-            if has_duplicates || lists_itself {
-                return None;
-            }
-            wire.extend(keys.into_iter().flat_map(u16::to_be_bytes));
-        }
+        MANDATORY => wire = parse_mandatory(as_str()?)?,
         ALPN => {
             for item in split_list(text)? {
                 if item.is_empty() {
@@ -205,14 +215,7 @@ fn parse_value(key: u16, text: Option<&[u8]>) -> Option<Vec<u8>> {
                 wire.extend(item);
             }
         }
-        PORT => {
-            let digits = as_str()?;
-            let is_digits = digits.bytes().all(|digit| digit.is_ascii_digit());
-            if !is_digits {
-                return None;
-            }
-            wire.extend(digits.parse::<u16>().ok()?.to_be_bytes());
-        }
+        PORT => wire.extend(parse_u16(text)?.to_be_bytes()),
         V4_HINT => {
             for item in as_str()?.split(',') {
                 wire.extend(item.parse::<Ipv4Addr>().ok()?.octets());
@@ -227,6 +230,21 @@ fn parse_value(key: u16, text: Option<&[u8]>) -> Option<Vec<u8>> {
         _ => wire = text.to_vec(),
     }
     Some(wire)
+}
+
+/// Parses the key names that `mandatory` lists into ascending 16-bit keys.
+fn parse_mandatory(text: &str) -> Option<Vec<u8>> {
+    let mut keys = Vec::new();
+    for name in text.split(',') {
+        keys.push(parse_key(name)?);
+    }
+    keys.sort_unstable();
+    let has_duplicates = keys.array_windows().any(|[a, b]| a == b);
+    let lists_itself = keys.contains(&MANDATORY);
+    if has_duplicates || lists_itself {
+        return None;
+    }
+    Some(keys.into_iter().flat_map(u16::to_be_bytes).collect())
 }
 
 /// Splits a list at commas. `\` escapes the next character.

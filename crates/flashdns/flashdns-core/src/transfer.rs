@@ -122,7 +122,7 @@ pub struct Transfer {
     kind: TransferKind,
     /// The SOA with the snapshot's serial.
     soa: Rr,
-    cursor: Cursor,
+    phase: Phase,
     /// Where the scan continues, if the records come from the tree.
     tree_position: TreePosition,
     is_first_message: bool,
@@ -139,7 +139,7 @@ pub struct CannotSign;
 
 /// The next thing that a transfer writes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Cursor {
+enum Phase {
     OpeningSoa,
     Records,
     ClosingSoa,
@@ -166,6 +166,15 @@ impl TreePosition {
         self.slot = 0;
         self.record = 0;
     }
+}
+
+/// How far a message has advanced the transfer. The writer borrows names from the [`Transfer`], so the
+/// transfer's own fields can be updated only when the message is finished.
+struct Progress {
+    phase: Phase,
+    tree_position: TreePosition,
+    /// Number of the pending records that are in the message.
+    pending_written: usize,
 }
 
 /// Where the records of the next message come from.
@@ -199,9 +208,21 @@ impl Transfer {
             return Ok(Self::from_stored_records(snapshot, request, steps, query));
         }
 
-        // The journal has only stored records, so the steps cannot be sent as they are. Start without them,
-        // which gives a transfer that is either up to date or full, and then try to make it incremental.
-        let Some((mut transfer, _)) = Self::from_stored_records(snapshot, request, None, query) else {
+        Self::start_rendered(snapshot, request, steps, query, now_s)
+    }
+
+    /// Like [`Self::start`], for a zone that is rendered.
+    fn start_rendered(
+        snapshot: Snapshot,
+        request: &TransferRequest,
+        steps: Option<Vec<Arc<JournalStep>>>,
+        query: &[u8],
+        now_s: u64,
+    ) -> Result<Option<(Self, Option<Changes>)>, CannotSign> {
+        // The journal has no signatures or ALIAS addresses, so its steps cannot be sent as they are. Without
+        // them, the transfer starts as either up to date or full.
+        let no_steps = None;
+        let Some((mut transfer, _)) = Self::from_stored_records(snapshot, request, no_steps, query) else {
             return Ok(None);
         };
         if transfer.kind == TransferKind::Full {
@@ -209,15 +230,18 @@ impl Transfer {
             if !zone.is_valid(now_s) {
                 return Err(CannotSign);
             }
-            let ixfr_stream = match (request.client_serial, steps) {
-                (Some(client_serial), Some(steps)) => {
-                    transfer.try_make_incremental(&zone, client_serial, &steps)
-                }
-                _ => None,
-            };
-            transfer.stream = Some(ixfr_stream.unwrap_or_else(|| TransferStream::axfr(zone)));
+            // The steps may still allow an IXFR, which compares the renderings of the two versions.
+            if let Some(client_serial) = request.client_serial
+                && let Some(steps) = steps
+                && let Some(changes_stream) = transfer.try_make_incremental(&zone, client_serial, &steps)
+            {
+                transfer.stream = Some(changes_stream);
+            } else {
+                transfer.stream = Some(TransferStream::axfr(zone));
+            }
         }
-        Ok(Some((transfer, None)))
+        let no_journal_changes = None;
+        Ok(Some((transfer, no_journal_changes)))
     }
 
     /// Turns the transfer of a rendered zone into an IXFR, and returns the stream of its changes. Returns
@@ -275,7 +299,7 @@ impl Transfer {
             query: query.to_vec(),
             kind,
             soa,
-            cursor: Cursor::OpeningSoa,
+            phase: Phase::OpeningSoa,
             tree_position: TreePosition::default(),
             is_first_message: true,
             stream: None,
@@ -301,7 +325,7 @@ impl Transfer {
         let Some((id, flags)) = message::header(&self.query) else {
             return false;
         };
-        if self.cursor == Cursor::Done {
+        if self.phase == Phase::Done {
             return false;
         }
         let source = self.prepare_source(changes, limit);
@@ -312,37 +336,40 @@ impl Transfer {
         };
         self.is_first_message = false;
 
+        let no_edns = None;
+        let mut writer = Writer::new(out, limit, id, flags, question, no_edns);
         let Ok(source) = source else {
-            // Signing failed, so the transfer cannot be completed.
-            self.cursor = Cursor::Done;
-            Writer::new(out, limit, id, flags, question, None).finish(rcode::SERVFAIL);
+            // Signing failed, so the transfer ends with an error.
+            self.phase = Phase::Done;
+            writer.finish(rcode::SERVFAIL);
             return true;
         };
 
-        let mut writer = Writer::new(out, limit, id, flags, question, None);
         writer.set_flag(Flags::AA);
-        // The writer borrows names from `self`, so progress is kept in locals until the message is finished.
-        let mut cursor = self.cursor;
-        let mut tree_position = self.tree_position;
-        let mut pending_written = 0;
-        let result = match source {
-            RecordSource::Journal(changes) => changes.write(&mut writer, &self.soa, &mut cursor),
-            RecordSource::Rendered { is_last } => {
-                self.write_rendered(&mut writer, &mut cursor, is_last, &mut pending_written)
-            }
-            RecordSource::Tree => self.write_from_tree(&mut writer, &mut cursor, &mut tree_position),
+        let mut progress = Progress {
+            phase: self.phase,
+            tree_position: self.tree_position,
+            pending_written: 0,
         };
-        // An error means that the message is full, and the next message continues from there. A record is at
-        // most 60000 bytes and so fits an empty message. If one did not, the transfer would end here instead
-        // of looping forever.
-        debug_assert!(result.is_ok() || !writer.is_empty(), "a record fits a message");
-        if result.is_err() && writer.is_empty() {
-            cursor = Cursor::Done;
-        }
+        let result = match source {
+            RecordSource::Journal(changes) => changes.write(&mut writer, &self.soa, &mut progress.phase),
+            RecordSource::Rendered { is_last } => self.write_rendered(&mut writer, &mut progress, is_last),
+            RecordSource::Tree => {
+                self.write_from_tree(&mut writer, &mut progress.phase, &mut progress.tree_position)
+            }
+        };
+        // A full message is normal: the next message continues with the record that did not fit.
+        let is_full = result.is_err();
+        // A record is at most 60000 bytes, so it always fits an empty message. Should that ever fail, end the
+        // transfer instead of looping forever.
+        let is_stuck = is_full && writer.is_empty();
+        debug_assert!(!is_stuck, "a record fits a message");
         writer.finish(rcode::NOERROR);
-        self.cursor = cursor;
-        self.tree_position = tree_position;
-        self.pending.drain(..pending_written.min(self.pending.len()));
+
+        self.phase = if is_stuck { Phase::Done } else { progress.phase };
+        self.tree_position = progress.tree_position;
+        self.pending
+            .drain(..progress.pending_written.min(self.pending.len()));
         true
     }
 
@@ -363,78 +390,73 @@ impl Transfer {
         Ok(RecordSource::Rendered { is_last })
     }
 
-    /// Writes the pending records of a rendered zone, and counts in `written` those that fit. `is_last` means
-    /// that the stream has no more records after them.
+    /// Writes the pending records of a rendered zone until the message is full. `is_last` means that the
+    /// stream has no more records after them.
     fn write_rendered<'a>(
         &'a self,
         writer: &mut Writer<'_, 'a>,
-        cursor: &mut Cursor,
+        progress: &mut Progress,
         is_last: bool,
-        written: &mut usize,
     ) -> Result<(), message::MessageFull> {
-        if *cursor == Cursor::OpeningSoa {
-            put(writer, &self.soa)?;
-            *cursor = Cursor::Records;
+        if progress.phase == Phase::OpeningSoa {
+            put_answer(writer, &self.soa)?;
+            progress.phase = Phase::Records;
         }
         for rr in &self.pending {
-            put(writer, rr)?;
-            *written += 1;
+            put_answer(writer, rr)?;
+            progress.pending_written += 1;
         }
         if is_last {
-            *cursor = Cursor::ClosingSoa;
-            put(writer, &self.soa)?;
-            *cursor = Cursor::Done;
+            progress.phase = Phase::ClosingSoa;
+            put_answer(writer, &self.soa)?;
+            progress.phase = Phase::Done;
         }
         Ok(())
     }
 
-    /// Writes records from the tree until the message is full or the transfer is done, advancing `cursor` and
+    /// Writes records from the tree until the message is full or the transfer is done, advancing `phase` and
     /// `position`.
     fn write_from_tree<'a>(
         &'a self,
         writer: &mut Writer<'_, 'a>,
-        cursor: &mut Cursor,
+        phase: &mut Phase,
         position: &mut TreePosition,
     ) -> Result<(), message::MessageFull> {
         loop {
-            match *cursor {
-                Cursor::OpeningSoa => {
-                    put(writer, &self.soa)?;
-                    *cursor = if self.kind == TransferKind::UpToDate {
-                        Cursor::Done
+            match *phase {
+                Phase::OpeningSoa => {
+                    put_answer(writer, &self.soa)?;
+                    *phase = if self.kind == TransferKind::UpToDate {
+                        Phase::Done
                     } else {
-                        Cursor::Records
+                        Phase::Records
                     };
                 }
-                Cursor::Records => match self.snapshot.row_slot(position.shard, position.slot) {
-                    SlotContents::End => *cursor = Cursor::ClosingSoa,
+                Phase::Records => match self.snapshot.row_slot(position.shard, position.slot) {
+                    SlotContents::End => *phase = Phase::ClosingSoa,
                     SlotContents::NextShard => position.advance_shard(),
                     SlotContents::Free => position.advance_slot(),
                     SlotContents::Node(node) => {
-                        if let Err((written, full)) = self.write_node(writer, node, position.record) {
-                            position.record = written;
-                            return Err(full);
-                        }
+                        self.write_node(writer, node, &mut position.record)?;
                         position.advance_slot();
                     }
                 },
-                Cursor::ClosingSoa => {
-                    put(writer, &self.soa)?;
-                    *cursor = Cursor::Done;
+                Phase::ClosingSoa => {
+                    put_answer(writer, &self.soa)?;
+                    *phase = Phase::Done;
                 }
-                Cursor::Done => return Ok(()),
+                Phase::Done => return Ok(()),
             }
         }
     }
 
-    /// Writes a name's records, skipping the first `skip`. If the message fills up, the error has the number
-    /// of records written so far, including the skipped ones.
+    /// Writes a name's records from index `next_record` on, and advances that index past each one written.
     fn write_node<'a>(
         &'a self,
         writer: &mut Writer<'_, 'a>,
         node: Node<'a>,
-        skip: usize,
-    ) -> Result<(), (usize, message::MessageFull)> {
+        next_record: &mut usize,
+    ) -> Result<(), message::MessageFull> {
         let Some(part) = self.part_in_zone(node) else {
             return Ok(());
         };
@@ -449,22 +471,10 @@ impl Transfer {
                 continue;
             }
             for rdata in set.rdatas() {
-                if index >= skip {
-                    // A secondary zone stores all of a name's signatures as one set. Send each with the TTL
-                    // of the set that it signs.
-                    let signed_ttl_s = match set.rtype {
-                        Rtype::RRSIG => u32_at(rdata, RRSIG_ORIGINAL_TTL_OFFSET),
-                        _ => None,
-                    };
-                    writer
-                        .put(
-                            Section::Answer,
-                            node.name(),
-                            set.rtype,
-                            signed_ttl_s.unwrap_or(set.ttl_s),
-                            rdata,
-                        )
-                        .map_err(|full| (index, full))?;
+                if index >= *next_record {
+                    let ttl_s = record_ttl_s(set.rtype, set.ttl_s, rdata);
+                    writer.put(Section::Answer, node.name(), set.rtype, ttl_s, rdata)?;
+                    *next_record += 1;
                 }
                 index += 1;
             }
@@ -502,6 +512,15 @@ enum NodePart {
     Delegation,
 }
 
+/// Returns the TTL to send for a stored record. A secondary zone stores all of a name's signatures as one
+/// set, but each is sent with the TTL of the set that it signs.
+fn record_ttl_s(rtype: Rtype, set_ttl_s: u32, rdata: &[u8]) -> u32 {
+    match rtype {
+        Rtype::RRSIG => u32_at(rdata, RRSIG_ORIGINAL_TTL_OFFSET).unwrap_or(set_ttl_s),
+        _ => set_ttl_s,
+    }
+}
+
 /// Moves records from `stream` to `pending` until they fill a message of `limit` bytes. Returns whether the
 /// stream has ended.
 fn fill_pending(
@@ -522,7 +541,7 @@ fn fill_pending(
     Ok(false)
 }
 
-fn put<'a>(writer: &mut Writer<'_, 'a>, rr: &'a Rr) -> Result<(), message::MessageFull> {
+fn put_answer<'a>(writer: &mut Writer<'_, 'a>, rr: &'a Rr) -> Result<(), message::MessageFull> {
     writer.put(Section::Answer, rr.owner.wire(), rr.rtype, rr.ttl_s, &rr.rdata)
 }
 
@@ -558,11 +577,11 @@ impl Changes {
             let walk = snapshot.walk(rr.owner.wire());
             walk.zone.is_some_and(|(apex, _)| apex.name() == zone.wire())
         };
-        // A zone's serial is the base serial, which all zones in the tree share, plus the zone's own offset.
-        // A step has the store revision of its change, which gives the base serial after that step.
+        // All zones in the tree share a base serial, which follows the store's revision. Each zone adds a
+        // fixed offset to it. The zone's serial after a step is thus the step's revision plus the offset.
         let zone_serial = snapshot.zone_serial(zone);
         let base_serial = snapshot.serial();
-        let offset = zone_serial.wrapping_sub(base_serial);
+        let serial_offset = zone_serial.wrapping_sub(base_serial);
 
         // Each difference is the old SOA, the removed records, the new SOA and the added records (RFC 1995,
         // 4).
@@ -574,7 +593,8 @@ impl Changes {
             if removed.is_empty() && added.is_empty() {
                 continue;
             }
-            let new_serial = serial::from_revision(u64::try_from(step.revision).ok()?).wrapping_add(offset);
+            let revision = u64::try_from(step.revision).ok()?;
+            let new_serial = serial::from_revision(revision).wrapping_add(serial_offset);
             records.push(soa_with_serial(zone, soa, old_serial)?);
             records.extend(removed);
             records.push(soa_with_serial(zone, soa, new_serial)?);
@@ -600,20 +620,20 @@ impl Changes {
         &'a mut self,
         writer: &mut Writer<'_, 'a>,
         soa: &'a Rr,
-        cursor: &mut Cursor,
+        phase: &mut Phase,
     ) -> Result<(), message::MessageFull> {
         debug_assert_eq!(self.apex, soa.owner.wire());
-        if *cursor == Cursor::OpeningSoa {
-            put(writer, soa)?;
-            *cursor = Cursor::Records;
+        if *phase == Phase::OpeningSoa {
+            put_answer(writer, soa)?;
+            *phase = Phase::Records;
         }
         while let Some(rr) = self.records.get(self.next_index) {
-            put(writer, rr)?;
+            put_answer(writer, rr)?;
             self.next_index += 1;
         }
-        *cursor = Cursor::ClosingSoa;
-        put(writer, soa)?;
-        *cursor = Cursor::Done;
+        *phase = Phase::ClosingSoa;
+        put_answer(writer, soa)?;
+        *phase = Phase::Done;
         Ok(())
     }
 }

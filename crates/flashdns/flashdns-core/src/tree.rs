@@ -8,8 +8,8 @@
 //! name therefore finds the zone, the zone cut and the closest encloser, and ends at the first label that
 //! does not exist. The cost of a query for a nonexistent name does not depend on the size of the zone.
 //!
-//! A row is one name with its records in packed form, and a `Node` is a view of a row. A guest is a tenant's VM,
-//! which sees only some of the names. A parameter called `wire` is a lower-case name in wire format.
+//! A row is one name with its records in packed form, and a `Node` is a view of a row. A guest is a tenant's
+//! VM, which sees only some of the names. A name that is passed as bytes is in lower-case wire format.
 
 use std::{collections::HashMap, fmt, hash::BuildHasher, hash::RandomState, sync::Arc};
 
@@ -22,7 +22,7 @@ use crate::{
     primary::Primaries,
     render::{RenderCache, RenderInputs},
     rr::{RrSet, Rtype},
-    shard::Shard,
+    shard::{Shard, StoreOutcome},
 };
 
 /// Number of shards in a full-size tree. An edit copies one shard, so its cost is proportional to names
@@ -56,15 +56,15 @@ pub struct Snapshot {
     pub(crate) serial_offsets: Arc<HashMap<Box<[u8]>, u32>>,
     /// The NSEC or NSEC3 chains of secondary zones that were signed by their primary, by apex.
     pub(crate) presigned: Arc<HashMap<Box<[u8]>, Arc<Chain>>>,
-    /// Exceptions to the rule that hides other tenants' names from a guest: names that look like a tenant's
-    /// but that all guests see, and their ancestors. The value is the number of such names at or below the
-    /// key.
+    /// A guest does not see the names of other tenants. A shared name is an exception: it looks like a
+    /// tenant's name, but all guests see it. The keys are the shared names and their ancestors, and each
+    /// value counts the shared names at or below its key.
     pub(crate) shared_names: Arc<HashMap<Box<[u8]>, u32>>,
     /// The zones that are kept in trees of their own instead of this tree, if there are any.
     pub(crate) primaries: Option<Arc<Primaries>>,
     /// The rows of each private network, by network ID.
-    networks: Arc<HashMap<u16, Arc<PrivateRows>>>,
-    names: usize,
+    private_rows: Arc<HashMap<u16, Arc<PrivateRows>>>,
+    name_count: usize,
     /// The lengths of all apex names ever stored. A walk starts at the first suffix that has one of these
     /// lengths.
     apex_lengths: NameLengthSet,
@@ -84,11 +84,17 @@ pub(crate) struct NameLengthSet([u64; 4]);
 
 impl NameLengthSet {
     pub(crate) fn insert(&mut self, name: &[u8]) {
-        self.0[name.len() / 64 % 4] |= 1 << (name.len() % 64);
+        let (word, bit) = Self::word_and_bit(name.len());
+        self.0[word] |= bit;
     }
 
     pub(crate) fn may_contain(&self, name: &[u8]) -> bool {
-        self.0[name.len() / 64 % 4] & (1 << (name.len() % 64)) != 0
+        let (word, bit) = Self::word_and_bit(name.len());
+        self.0[word] & bit != 0
+    }
+
+    fn word_and_bit(length: usize) -> (usize, u64) {
+        (length / 64 % 4, 1 << (length % 64))
     }
 }
 
@@ -96,7 +102,7 @@ impl fmt::Debug for Snapshot {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Snapshot")
             .field("serial", &self.serial)
-            .field("names", &self.names)
+            .field("names", &self.name_count)
             .finish()
     }
 }
@@ -128,22 +134,22 @@ impl Snapshot {
             presigned: Arc::default(),
             shared_names: Arc::default(),
             primaries: None,
-            networks: Arc::default(),
-            names: 0,
+            private_rows: Arc::default(),
+            name_count: 0,
             apex_lengths: NameLengthSet::default(),
         }
     }
 
     /// Redistributes the names over more shards if the current ones have become large.
-    fn grow(&mut self) {
+    fn grow_if_needed(&mut self) {
         let count = self.shards.len();
-        if count >= MAX_SHARDS || self.names < count * NAMES_PER_SHARD {
+        if count >= MAX_SHARDS || self.name_count < count * NAMES_PER_SHARD {
             return;
         }
         let new_count = MAX_SHARDS.min(count * GROWTH_FACTOR);
         let old_shards = std::mem::replace(&mut self.shards, Self::with_shards(new_count).shards);
         for row in old_shards.iter().flat_map(|shard| shard.nodes()) {
-            self.edit(row.name(), |shard, tag| shard.store_row(tag, row, row.children()));
+            self.edit_shard(row.name(), |shard, tag| shard.store_row(tag, row, row.children()));
         }
     }
 
@@ -216,7 +222,7 @@ impl Snapshot {
     /// Number of names, empty non-terminals included.
     #[must_use]
     pub fn names(&self) -> usize {
-        self.names
+        self.name_count
     }
 
     /// Returns the memory used by names and records, in bytes.
@@ -226,14 +232,17 @@ impl Snapshot {
         shards.sum()
     }
 
-    /// Returns the index of a name's shard, and the name's hash tag within it.
+    /// Returns the index of a name's shard, and the name's tag: the part of its hash that the shard's own
+    /// hash table uses.
     fn locate(&self, wire: &[u8]) -> (usize, u32) {
         // The top 16 bits of the hash select the shard, and the low 32 bits are the tag.
-        let [a, b, _, _, tag @ ..] = self.hasher.hash_one(wire).to_be_bytes();
-        let shard = usize::from(u16::from_be_bytes([a, b])) & (self.shards.len() - 1);
-        (shard, u32::from_be_bytes(tag))
+        let hash = self.hasher.hash_one(wire);
+        let shard_index = (hash >> 48) as usize & (self.shards.len() - 1);
+        let tag = hash as u32;
+        (shard_index, tag)
     }
 
+    /// Returns a name's shard and its tag.
     pub(crate) fn shard_of(&self, wire: &[u8]) -> (&Shard, u32) {
         let (shard, tag) = self.locate(wire);
         (&self.shards[shard], tag)
@@ -246,7 +255,7 @@ impl Snapshot {
 
     /// Returns the node that overrides a name for the guests of a private network.
     pub(crate) fn private_node(&self, network: u16, wire: &[u8]) -> Option<Node<'_>> {
-        self.networks
+        self.private_rows
             .get(&network)?
             .get(wire)
             .map(|row| Node::from_row(row))
@@ -254,17 +263,20 @@ impl Snapshot {
 
     /// Replaces a name's records for the guests of a private network. An empty list removes the override.
     pub(crate) fn put_private(&mut self, network: u16, name: &DnsName, sets: &[RrSet]) {
-        let networks = Arc::make_mut(&mut self.networks);
-        let names = Arc::make_mut(networks.entry(network).or_default());
-        let mut row = Vec::new();
-        let children = 0;
-        if !sets.is_empty() && node::write(&mut row, name.wire(), children, sets) {
-            names.insert(name.wire().into(), row.into());
-            return;
+        let rows_by_network = Arc::make_mut(&mut self.private_rows);
+        let rows = Arc::make_mut(rows_by_network.entry(network).or_default());
+        if !sets.is_empty() {
+            let mut row = Vec::new();
+            let children = 0;
+            let is_encoded = node::write(&mut row, name.wire(), children, sets);
+            if is_encoded {
+                rows.insert(name.wire().into(), row.into());
+                return;
+            }
         }
-        names.remove(name.wire());
-        if names.is_empty() {
-            networks.remove(&network);
+        rows.remove(name.wire());
+        if rows.is_empty() {
+            rows_by_network.remove(&network);
         }
     }
 
@@ -274,28 +286,33 @@ impl Snapshot {
         let Some(shard) = self.shards.get(shard) else {
             return SlotContents::End;
         };
-        match shard.slot(slot) {
-            None => SlotContents::NextShard,
-            Some(None) => SlotContents::Free,
-            Some(Some(node)) => SlotContents::Node(node),
+        if slot >= shard.slot_count() {
+            return SlotContents::NextShard;
+        }
+        match shard.node_in_slot(slot) {
+            Some(node) => SlotContents::Node(node),
+            None => SlotContents::Free,
         }
     }
 
     /// Replaces the records of a name. An empty list removes the name, and any ancestors that existed only
     /// for it.
     pub(crate) fn put(&mut self, name: &DnsName, sets: &[RrSet]) {
-        self.index_alias(name.wire(), sets.iter().any(|set| set.rtype() == Rtype::ALIAS));
         let wire = name.wire();
-        if sets.iter().any(|set| set.rtype() == Rtype::SOA) {
+        let has_type = |rtype: Rtype| sets.iter().any(|set| set.rtype() == rtype);
+        self.index_alias(wire, has_type(Rtype::ALIAS));
+        if has_type(Rtype::SOA) {
             self.apex_lengths.insert(wire);
         }
         if sets.is_empty() {
-            // A name that still has children stays, as an empty non-terminal.
-            match self.node(wire).map(Node::children) {
-                None => return,
-                Some(0) => return self.remove(wire),
-                Some(_) => {}
+            let Some(node) = self.node(wire) else {
+                return;
+            };
+            if node.children() == 0 {
+                self.remove(wire);
+                return;
             }
+            // The name still has children, so it is stored without records, as an empty non-terminal.
         }
         self.store(wire, |shard, tag, children| {
             shard.store(tag, wire, children, sets)
@@ -310,26 +327,28 @@ impl Snapshot {
         }
     }
 
-    /// Applies `change` to a name's shard, copying the shard first if it is shared.
-    fn edit<T>(&mut self, wire: &[u8], change: impl FnOnce(&mut Shard, u32) -> T) -> Option<T> {
+    /// Calls `change` with a name's shard and tag, copying the shard first if it is shared.
+    fn edit_shard<T>(&mut self, wire: &[u8], change: impl FnOnce(&mut Shard, u32) -> T) -> T {
         let (index, tag) = self.locate(wire);
         let shards = Arc::make_mut(&mut self.shards);
-        let shard = Arc::make_mut(shards.get_mut(index)?);
+        let shard = Arc::make_mut(&mut shards[index]);
         let result = change(shard, tag);
         shard.compact_if_needed();
-        Some(result)
+        result
     }
 
-    /// Writes a name's row, preserving its child count. `write` gets the shard, the name's hash tag and that
-    /// count. It returns whether the name is new, or `None` if the shard is full.
-    fn store(&mut self, wire: &[u8], write: impl FnOnce(&mut Shard, u32, u32) -> Option<bool>) {
-        let is_new = self.edit(wire, |shard, tag| {
+    /// Writes a name's row, preserving its child count. `write` gets the shard, the name's tag and that
+    /// count.
+    fn store(&mut self, wire: &[u8], write: impl FnOnce(&mut Shard, u32, u32) -> StoreOutcome) {
+        let outcome = self.edit_shard(wire, |shard, tag| {
             let children = shard.find(tag, wire).map_or(0, Node::children);
             write(shard, tag, children)
         });
-        if self.count_if_new(is_new.flatten()) {
+        assert_not_full(outcome);
+        if outcome == StoreOutcome::NewName {
+            self.name_count += 1;
             self.link_to_ancestors(wire);
-            self.grow();
+            self.grow_if_needed();
         }
     }
 
@@ -364,38 +383,26 @@ impl Snapshot {
     /// Returns the nodes that `other` lacks or has with different records. Shards that both trees share are
     /// skipped.
     pub(crate) fn differing_from<'a>(&'a self, other: &'a Self) -> impl Iterator<Item = Node<'a>> {
-        let is_shared = |index: usize, shard| {
-            other
-                .shards
-                .get(index)
-                .is_some_and(|other_shard| Arc::ptr_eq(shard, other_shard))
-        };
-        let unshared = self
-            .shards
-            .iter()
-            .enumerate()
-            .filter(move |(index, shard)| !is_shared(*index, shard));
-        unshared.flat_map(|(_, shard)| shard.nodes()).filter(|node| {
+        let is_missing_or_different = move |node: &Node<'a>| {
             other
                 .node(node.name())
                 .is_none_or(|other_node| !node.sets().eq(other_node.sets()))
-        })
+        };
+        self.shards
+            .iter()
+            .enumerate()
+            .filter(move |(index, shard)| !other.has_shard_at(*index, shard))
+            .flat_map(|(_, shard)| shard.nodes())
+            .filter(is_missing_or_different)
     }
 
-    /// Updates the name count after a store, and returns whether the name is new. Panics if the shard was
-    /// full (`None`).
-    fn count_if_new(&mut self, is_new: Option<bool>) -> bool {
-        // A shard holds up to 4 GiB, about 4000 times what it needs in a tree of a million names.
-        assert!(is_new.is_some(), "the tree of names is full");
-        let was_added = is_new == Some(true);
-        if was_added {
-            self.names += 1;
-        }
-        was_added
+    /// Whether the shard at `index` is the same allocation as `shard`.
+    fn has_shard_at(&self, index: usize, shard: &Arc<Shard>) -> bool {
+        self.shards.get(index).is_some_and(|own| Arc::ptr_eq(own, shard))
     }
 
     fn set_children(&mut self, wire: &[u8], children: u32) {
-        self.edit(wire, |shard, tag| shard.set_children(tag, wire, children));
+        self.edit_shard(wire, |shard, tag| shard.set_children(tag, wire, children));
     }
 
     /// Increments the child count of a new name's parent. A missing parent is created, and is then linked to
@@ -403,18 +410,14 @@ impl Snapshot {
     fn link_to_ancestors(&mut self, wire: &[u8]) {
         let mut next_ancestor = parent(wire);
         while let Some(ancestor) = next_ancestor {
-            let is_new = self.edit(ancestor, |shard, tag| {
-                let Some(children) = shard.find(tag, ancestor).map(Node::children) else {
-                    // Create an empty non-terminal: one child and no records.
-                    return shard.store(tag, ancestor, 1, &[]);
-                };
-                shard.set_children(tag, ancestor, children.saturating_add(1));
-                let is_new = false;
-                Some(is_new)
-            });
-            if !self.count_if_new(is_new.flatten()) {
+            if let Some(children) = self.node(ancestor).map(Node::children) {
+                self.set_children(ancestor, children.saturating_add(1));
                 return;
             }
+            // Create an empty non-terminal: one child and no records.
+            let outcome = self.edit_shard(ancestor, |shard, tag| shard.store(tag, ancestor, 1, &[]));
+            assert_not_full(outcome);
+            self.name_count += 1;
             next_ancestor = parent(ancestor);
         }
     }
@@ -423,9 +426,9 @@ impl Snapshot {
     fn remove(&mut self, wire: &[u8]) {
         let mut current = wire;
         loop {
-            let removed = self.edit(current, |shard, tag| shard.remove(tag, current));
-            if removed == Some(true) {
-                self.names -= 1;
+            let is_removed = self.edit_shard(current, |shard, tag| shard.remove(tag, current));
+            if is_removed {
+                self.name_count -= 1;
             }
             let Some(parent_name) = parent(current) else {
                 return;
@@ -468,10 +471,10 @@ impl Snapshot {
             {
                 match guest.visibility(suffix, node) {
                     NameVisibility::Visible => {}
-                    // An empty name in a reverse zone is not recorded as existing, but the guest may own an
-                    // address below it.
+                    // This name only leads to the addresses in a reverse zone. The guest does not see it, but
+                    // may own one of those addresses, so the walk goes on.
                     NameVisibility::EmptyReverseName => continue,
-                    // A shared name is visible after all.
+                    // All guests see a shared name.
                     NameVisibility::Hidden if self.shared_names.contains_key(suffix) => {}
                     NameVisibility::Hidden => break,
                 }
@@ -498,6 +501,11 @@ impl Snapshot {
         }
         walk
     }
+}
+
+fn assert_not_full(outcome: StoreOutcome) {
+    // A shard holds up to 4 GiB, about 4000 times what it needs in a tree of a million names.
+    assert!(outcome != StoreOutcome::Full, "the tree of names is full");
 }
 
 /// The contents of a hash table slot. See [`Snapshot::row_slot`].

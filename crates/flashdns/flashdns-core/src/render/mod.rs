@@ -41,6 +41,8 @@ use crate::{
 
 /// Estimated memory per name in the chain and the pending set, excluding the copies of the name itself.
 const INDEX_BYTES_PER_NAME: usize = 128;
+/// Estimated memory that a rendering needs before any name is signed, for each byte of its tree.
+const FIXED_BYTES_PER_TREE_BYTE: usize = 3;
 
 /// The result of one call of [`Snapshot::sign_ahead`].
 #[derive(Clone, Copy, Debug, Default)]
@@ -70,10 +72,9 @@ pub(crate) struct RenderedZone {
     pub(crate) cached_rows: Snapshot,
     /// Names whose cached rows are missing or belong to another version of the zone.
     pending: OrdSet<DnsName>,
-    /// At least one name could not be signed.
-    has_gaps: bool,
-    /// Every external ALIAS target has addresses. Without them, the chain would deny address records that a
-    /// query may still return.
+    has_unsignable_names: bool,
+    /// Whether every external ALIAS target has addresses. While one has none, the chain says that its ALIAS
+    /// has no addresses. A query may resolve that target all the same, so queries must not use the chain.
     are_aliases_resolved: bool,
 }
 
@@ -121,7 +122,7 @@ impl RenderedZone {
             policy,
             cached_rows: Snapshot::small(),
             pending: OrdSet::new(),
-            has_gaps: false,
+            has_unsignable_names: false,
             are_aliases_resolved: false,
         }
     }
@@ -136,9 +137,9 @@ impl RenderedZone {
     /// differently.
     fn move_to_version(&mut self, tree: &Snapshot) -> BTreeSet<DnsName> {
         let old = std::mem::replace(&mut self.source, tree.clone());
-        // The cache stores this rendering. If `source` kept its reference to the cache, that would be an
-        // `Arc` cycle. Its index of primary zones would keep other zones alive.
+        // The render cache stores this rendering, so a reference back to the cache would be an `Arc` cycle.
         self.source.rendered = None;
+        // The index of other zones would keep those zones in memory.
         self.source.primaries = None;
 
         let mut names = changed_names(&old, tree);
@@ -148,7 +149,7 @@ impl RenderedZone {
             return names;
         };
 
-        // A new signing period renews the signatures of some names.
+        // Signatures are renewed gradually: each signing period moves the expiration for some of the names.
         if policy.period_s(&old) != policy.period_s(tree) {
             let is_renewed = |name: &&[u8]| {
                 policy.signature_terms(&old, name).expiration != policy.signature_terms(tree, name).expiration
@@ -174,8 +175,12 @@ impl RenderedZone {
         let mut changed_positions = Vec::new();
         for name in names.iter() {
             let position = self.chain.position(name.wire());
-            // `None` removes the entry.
-            let entry_name = self.is_in_chain(name).then(|| name.wire());
+            // Setting a position to `None` removes its entry.
+            let entry_name = if self.is_in_chain(name) {
+                Some(name.wire())
+            } else {
+                None
+            };
             let chain_changed = self.chain.set(position.clone(), entry_name);
             // In the first rendering, `names` already has every name.
             if chain_changed && !is_first_rendering {
@@ -204,9 +209,14 @@ impl RenderedZone {
 
     /// Renders the row of a name into the cache. A name that cannot be signed gets no cached records.
     fn sign_into_cache(&mut self, name: &DnsName) {
-        let row = self.render_row(name);
-        self.has_gaps |= row.is_err();
-        self.cached_rows.put(name, &row.unwrap_or_default());
+        let sets = match self.render_row(name) {
+            Ok(sets) => sets,
+            Err(_) => {
+                self.has_unsignable_names = true;
+                Vec::new()
+            }
+        };
+        self.cached_rows.put(name, &sets);
     }
 
     pub(crate) fn has_keys_of(&self, zone: &Zone) -> bool {
@@ -225,9 +235,11 @@ impl RenderedZone {
     /// Returns the chain and the cached rows, if they are complete for this version of the zone and valid at
     /// `now_s`.
     pub(crate) fn links(&self, tree: &Snapshot, now_s: u64) -> Option<ChainWithTree<'_>> {
-        let is_complete = self.pending.is_empty() && self.are_aliases_resolved && !self.has_gaps;
-        (is_complete && self.matches_version(tree) && self.is_valid(now_s))
-            .then_some((&self.chain, &self.cached_rows))
+        let is_complete = self.pending.is_empty() && self.are_aliases_resolved && !self.has_unsignable_names;
+        if !is_complete || !self.matches_version(tree) || !self.is_valid(now_s) {
+            return None;
+        }
+        Some((&self.chain, &self.cached_rows))
     }
 }
 
@@ -237,10 +249,26 @@ fn changed_names(old: &Snapshot, new: &Snapshot) -> BTreeSet<DnsName> {
     let differing = old.differing_from(new).chain(new.differing_from(old));
     let mut names: BTreeSet<DnsName> = to_owned_names(differing.map(Node::name)).collect();
 
-    // A name that starts or stops being a zone cut or a DNAME changes the role of all names below it.
+    let below_changed_cuts = names_below_changed_cuts(old, new, &names);
+    names.extend(below_changed_cuts);
+
+    // The addresses of an ALIAS change with its target, even if the name's own records stay the same.
+    let addresses_in =
+        |tree: &Snapshot, name: &DnsName| tree.node(name.wire()).map(|node| tree.expand_alias(node));
+    for alias in &new.aliases {
+        if addresses_in(old, alias) != addresses_in(new, alias) {
+            names.insert(alias.clone());
+        }
+    }
+    names
+}
+
+/// Returns the names below those of `changed` that start or stop being a zone cut or a DNAME. Such a change
+/// gives them another role, such as glue, although their records stay the same.
+fn names_below_changed_cuts(old: &Snapshot, new: &Snapshot, changed: &BTreeSet<DnsName>) -> Vec<DnsName> {
     let cut_flags = |node: Node<'_>| (node.has_ns(), node.has_dname(), node.is_apex());
     let mut changed_cuts: BTreeSet<&[u8]> = BTreeSet::new();
-    for name in &names {
+    for name in changed {
         if let Some(old_node) = old.node(name.wire())
             && let Some(new_node) = new.node(name.wire())
             && new_node.children() > 0
@@ -249,32 +277,27 @@ fn changed_names(old: &Snapshot, new: &Snapshot) -> BTreeSet<DnsName> {
             changed_cuts.insert(new_node.name());
         }
     }
-    if !changed_cuts.is_empty() {
-        let is_below_changed_cut = |name: &&[u8]| {
-            let mut ancestors = std::iter::successors(parent(name), |name| parent(name));
-            ancestors.any(|ancestor| changed_cuts.contains(ancestor))
-        };
-        names.extend(to_owned_names(
-            new.nodes().map(Node::name).filter(is_below_changed_cut),
-        ));
+    if changed_cuts.is_empty() {
+        return Vec::new();
     }
+    let is_below_changed_cut = |name: &&[u8]| {
+        let mut ancestors = std::iter::successors(parent(name), |name| parent(name));
+        ancestors.any(|ancestor| changed_cuts.contains(ancestor))
+    };
+    to_owned_names(new.nodes().map(Node::name).filter(is_below_changed_cut)).collect()
+}
 
-    // The addresses of an ALIAS change with its target, even if the name's own records stay the same.
-    let expansion =
-        |tree: &Snapshot, name: &DnsName| tree.node(name.wire()).map(|node| tree.expand_alias(node));
-    names.extend(
-        new.aliases
-            .iter()
-            .filter(|name| expansion(old, name) != expansion(new, name))
-            .cloned(),
-    );
-    names
+/// Whether a zone's keys can sign, whatever the time. `can_sign` checks both the keys and the clock, and the
+/// keys' creation time always passes the check of the clock.
+fn has_usable_keys(zone: &Zone) -> bool {
+    zone.can_sign(zone.keys_created_s)
 }
 
 impl Snapshot {
     /// Returns whether this server signs any of the tree's zones.
     #[must_use]
     pub fn has_signing_keys(&self) -> bool {
+        // Only a tree with a signed zone has a render cache.
         self.rendered.is_some()
     }
 
@@ -286,33 +309,30 @@ impl Snapshot {
             return SigningProgress::default();
         };
 
-        // Estimate the memory that is needed before any name is signed: a multiple of the tree's size, and an
-        // entry per name in the chain and the pending set. If even that is too much, drop the cache. Queries
-        // and transfers then sign on demand.
+        // If even the fixed cost is too high, drop the cache. Queries and transfers then sign on demand.
         let pending_names: usize = cache.load().iter().map(|zone| zone.pending.len()).sum();
-        let index_bytes = 3 * self.bytes() + INDEX_BYTES_PER_NAME * self.names().max(pending_names);
-        if index_bytes > max_bytes {
+        let name_count = self.names();
+        let fixed_bytes =
+            FIXED_BYTES_PER_TREE_BYTE * self.bytes() + INDEX_BYTES_PER_NAME * name_count.max(pending_names);
+        if fixed_bytes > max_bytes {
             cache.store(Arc::default());
             return SigningProgress {
-                pending_names: self.names(),
+                pending_names: name_count,
                 bytes: 0,
                 is_full: true,
             };
         }
 
-        // `can_sign` checks both the keys and the clock. Passing the keys' creation time as the current time
-        // leaves only the check of the keys.
-        let has_keys = |zone: &&Zone| zone.can_sign(zone.keys_created_s);
         let mut zones: Vec<RenderedZone> = self
             .signing
             .values()
-            .filter(has_keys)
+            .filter(|zone| has_usable_keys(zone))
             .map(|zone| RenderedZone::for_zone(self, zone.apex()))
             .collect();
-        let size = |zones: &[RenderedZone]| {
-            index_bytes + zones.iter().map(|zone| zone.cached_rows.bytes()).sum::<usize>()
+        let used_bytes = |zones: &[RenderedZone]| {
+            fixed_bytes + zones.iter().map(|zone| zone.cached_rows.bytes()).sum::<usize>()
         };
-        let is_full = size(&zones) > max_bytes;
+        let is_full = used_bytes(&zones) > max_bytes;
         if !is_full {
             for zone in &mut zones {
                 zone.sign_pending(should_pause);
@@ -320,7 +340,7 @@ impl Snapshot {
         }
         let progress = SigningProgress {
             pending_names: zones.iter().map(|zone| zone.pending.len()).sum(),
-            bytes: size(&zones),
+            bytes: used_bytes(&zones),
             is_full,
         };
         cache.store(Arc::new(zones));
