@@ -20,8 +20,13 @@ use tonic::transport::Channel;
 use crate::common::{Cluster, Options, retry_transient};
 use crate::databases::{create, create_request};
 
-/// The other tenant's value. The checks search responses for `neighbor`; the tenant's own value is `mine`.
-const SECRET: &str = "the neighbor's value";
+/// The value of each tenant's key `k`.
+const OWN_VALUE: &str = "mine";
+const OTHER_VALUE: &str = "the neighbor's value";
+/// A part of [`OTHER_VALUE`] that needs no escaping, so that it can be found in a response's `Debug` text.
+const OTHER_VALUE_MARKER: &str = "neighbor";
+/// A scan limit with room for both tenants' keys.
+const SCAN_LIMIT: u32 = 9;
 
 /// The raw or transactional key range of a database, in which the key `k` is set.
 struct Keyspace {
@@ -302,10 +307,10 @@ async fn tenant_cannot_reach_other_data_through_its_own_region() {
     let own_database = cluster.raw("tenant/own", "own").await;
     let other_database = cluster.raw("tenant/other", "other").await;
     let keyspaces = Keyspaces {
-        own_raw: Keyspace::fill(&cluster, &own_database, own_id, Mode::Raw, "mine").await,
-        own_txn: Keyspace::fill(&cluster, &own_database, own_id, Mode::Txn, "mine").await,
-        other_raw: Keyspace::fill(&cluster, &other_database, other_id, Mode::Raw, SECRET).await,
-        other_txn: Keyspace::fill(&cluster, &other_database, other_id, Mode::Txn, SECRET).await,
+        own_raw: Keyspace::fill(&cluster, &own_database, own_id, Mode::Raw, OWN_VALUE).await,
+        own_txn: Keyspace::fill(&cluster, &own_database, own_id, Mode::Txn, OWN_VALUE).await,
+        other_raw: Keyspace::fill(&cluster, &other_database, other_id, Mode::Raw, OTHER_VALUE).await,
+        other_txn: Keyspace::fill(&cluster, &other_database, other_id, Mode::Txn, OTHER_VALUE).await,
     };
     let connect = |identity: &str, address: &str| {
         channel(
@@ -327,7 +332,10 @@ async fn tenant_cannot_reach_other_data_through_its_own_region() {
     // None of these requests has changed the other tenant's data.
     for mode in [Mode::Raw, Mode::Txn] {
         let keys = other_database.kv(mode);
-        assert_eq!(retry_transient(|| keys.get(b"k")).await.unwrap().unwrap(), SECRET);
+        assert_eq!(
+            retry_transient(|| keys.get(b"k")).await.unwrap().unwrap(),
+            OTHER_VALUE
+        );
     }
 
     let pd_as_tenant = connect("tenant/own", &cluster.pd_address);
@@ -345,59 +353,80 @@ async fn tenant_cannot_reach_other_data_through_its_own_region() {
         .await
         .unwrap()
         .into_inner();
-    let store_ids = own::Sender {
-        cluster: stores.header.unwrap().cluster_id,
-        store: stores.stores[0].id,
-    };
-    metadata::safe_points_and_sizes_are_hidden_from_other_tenants(&cluster, store_ids.store, ts).await;
+    let store_id = stores.stores[0].id;
+    let cluster_id = stores.header.unwrap().cluster_id;
+    metadata::safe_points_and_sizes_are_hidden_from_other_tenants(&cluster, store_id, ts).await;
     let store_as_peer = connect("service/flaredb", &cluster.store_addresses[0]);
-    check_store_cannot_impersonate(store_as_peer, store_ids).await;
+    check_store_cannot_impersonate(store_as_peer, cluster_id, store_id).await;
 }
 
 /// A store's certificate is not enough to send messages on behalf of another cluster or another store.
-/// `receiver` holds the IDs of the store that `channel` leads to.
-async fn check_store_cannot_impersonate(channel: Channel, receiver: own::Sender) {
+/// `channel` leads to the store `receiver_id`.
+async fn check_store_cannot_impersonate(channel: Channel, cluster_id: u64, receiver_id: u64) {
+    /// A stream whose sender claims to be `store` of `cluster`, and sends one Raft message from `author`.
+    struct Case {
+        cluster: u64,
+        store: u64,
+        author: u64,
+        refusal: Option<&'static str>,
+    }
+
     let mut peer = PeerClient::new(channel);
     let anonymous = tokio_stream::iter([own::Frame::default()]);
     let error = peer.deliver(anonymous).await.unwrap_err();
     assert_eq!(error.message(), "the sender did not identify itself");
 
-    let other_store = receiver.store + 1;
-    // `cluster` and `store` are what the stream's sender claims to be. `from` is the author of its message.
-    for (cluster, store, from, refusal) in [
-        // An honest sender is accepted.
-        (receiver.cluster, other_store, other_store, None),
-        // 0 is no valid store ID, and gets the same refusal as the receiver's own ID.
-        (receiver.cluster, 0, 0, Some("the sender claims to be this store")),
-        (
-            receiver.cluster ^ 1,
-            other_store,
-            other_store,
-            Some("the sender belongs to another cluster"),
-        ),
-        (
-            receiver.cluster,
-            receiver.store,
-            receiver.store,
-            Some("the sender claims to be this store"),
-        ),
-        (
-            receiver.cluster,
-            other_store,
-            other_store + 1,
-            Some("a message of another store"),
-        ),
+    let sender_id = receiver_id + 1;
+    let invalid_store_id = 0;
+    let honest = Case {
+        cluster: cluster_id,
+        store: sender_id,
+        author: sender_id,
+        refusal: None,
+    };
+    let invalid_sender = Case {
+        store: invalid_store_id,
+        author: invalid_store_id,
+        // An invalid ID gets the same refusal as the receiver's own ID.
+        refusal: Some("the sender claims to be this store"),
+        ..honest
+    };
+    let from_other_cluster = Case {
+        cluster: cluster_id ^ 1,
+        refusal: Some("the sender belongs to another cluster"),
+        ..honest
+    };
+    let posing_as_receiver = Case {
+        store: receiver_id,
+        author: receiver_id,
+        refusal: Some("the sender claims to be this store"),
+        ..honest
+    };
+    let forged_author = Case {
+        author: sender_id + 1,
+        refusal: Some("a message of another store"),
+        ..honest
+    };
+    for case in [
+        honest,
+        invalid_sender,
+        from_other_cluster,
+        posing_as_receiver,
+        forged_author,
     ] {
         let message = PeerMessage {
-            from,
+            from: case.author,
             ..Default::default()
         };
         let frame = own::Frame {
             messages: vec![message.encode_to_vec().into()],
-            sender: Some(own::Sender { cluster, store }),
+            sender: Some(own::Sender {
+                cluster: case.cluster,
+                store: case.store,
+            }),
         };
         let error = peer.deliver(tokio_stream::iter([frame])).await.err();
-        assert_eq!(error.as_ref().map(tonic::Status::message), refusal);
+        assert_eq!(error.as_ref().map(tonic::Status::message), case.refusal);
     }
 }
 
@@ -424,7 +453,7 @@ async fn check_scans_stop_at_region_end(tenant: &Channel, keyspaces: &Keyspaces,
             RawScanRequest {
                 start_key: own_raw.start.clone(),
                 end_key: other_raw.end.clone(),
-                limit: 9
+                limit: SCAN_LIMIT
             }
         ),
         send!(
@@ -434,7 +463,7 @@ async fn check_scans_stop_at_region_end(tenant: &Channel, keyspaces: &Keyspaces,
             RawScanRequest {
                 start_key: other_raw.end.clone(),
                 end_key: own_raw.start.clone(),
-                limit: 9,
+                limit: SCAN_LIMIT,
                 reverse: true
             }
         ),
@@ -444,7 +473,7 @@ async fn check_scans_stop_at_region_end(tenant: &Channel, keyspaces: &Keyspaces,
             raw_batch_scan,
             RawBatchScanRequest {
                 ranges: ranges(),
-                each_limit: 9
+                each_limit: SCAN_LIMIT
             }
         ),
         send!(
@@ -454,16 +483,18 @@ async fn check_scans_stop_at_region_end(tenant: &Channel, keyspaces: &Keyspaces,
             ScanRequest {
                 start_key: own_txn.start.clone(),
                 end_key: other_txn.end.clone(),
-                limit: 9,
+                limit: SCAN_LIMIT,
                 version: ts
             }
         ),
     ] {
         assert!(
-            response.contains("mine") && !response.contains("neighbor"),
+            response.contains(OWN_VALUE) && !response.contains(OTHER_VALUE_MARKER),
             "{name}: {response}"
         );
     }
+
+    // A checksum over both keyspaces counts only the sender's own key.
     let (_, checksum) = send!(
         store,
         own_raw,
@@ -486,7 +517,7 @@ async fn check_content_read_stops_at_region_end(tenant: &Channel, own_raw: &Keys
         };
         let response = format!("{:?}", ContentClient::new(tenant.clone()).read(request).await);
         assert!(
-            response.contains("mine") == expects_own_value && !response.contains("neighbor"),
+            response.contains(OWN_VALUE) == expects_own_value && !response.contains(OTHER_VALUE_MARKER),
             "{response}"
         );
     }
@@ -530,6 +561,8 @@ async fn check_locks_cannot_reference_other_keyspace(tenant: &Channel, keyspaces
         }]
     };
     let foreign = || other_txn.key.clone();
+    // The earlier checks have used `ts` and `ts + 1` on this key.
+    let start_ts = ts + 2;
     for (name, response) in [
         send!(
             store,
@@ -538,7 +571,7 @@ async fn check_locks_cannot_reference_other_keyspace(tenant: &Channel, keyspaces
             PrewriteRequest {
                 mutations: mutations(),
                 primary_lock: foreign(),
-                start_version: ts + 2
+                start_version: start_ts
             }
         ),
         send!(
@@ -549,7 +582,7 @@ async fn check_locks_cannot_reference_other_keyspace(tenant: &Channel, keyspaces
                 mutations: mutations(),
                 primary_lock: own_txn.key.clone(),
                 secondaries: vec![foreign()],
-                start_version: ts + 2
+                start_version: start_ts
             }
         ),
         send!(
@@ -559,11 +592,12 @@ async fn check_locks_cannot_reference_other_keyspace(tenant: &Channel, keyspaces
             PessimisticLockRequest {
                 mutations: mutations(),
                 primary_lock: foreign(),
-                start_version: ts + 2,
-                for_update_ts: ts + 2
+                start_version: start_ts,
+                for_update_ts: start_ts
             }
         ),
     ] {
+        // The refusal names the keyspace as its reason.
         assert!(response.contains("keyspace"), "{name}: {response}");
     }
 }

@@ -4,9 +4,11 @@
 //! Targets in zones of this server are resolved here. An external target is reported to the caller, which
 //! resolves it and repeats the query with the addresses.
 //!
-//! A guest is a tenant's VM, which sees only some names of the main tree (the cluster's built-in zones). Each
-//! primary zone has a tree of its own. Any tenant can create a primary zone of any name, but clients that use
-//! this server as their resolver see the zone only once an operator has approved it.
+//! The server keeps names in several trees, each a `Snapshot`. The main tree holds the cluster's built-in
+//! zones, and each primary zone has a tree of its own. Any tenant can create a primary zone of any name, but
+//! clients that use this server as their resolver see the zone only once an operator has approved it.
+//!
+//! A guest is a tenant's VM. It sees only some names of the main tree.
 
 use std::{cell::OnceCell, net::IpAddr};
 
@@ -107,50 +109,66 @@ impl<'a> Responder<'_, 'a> {
             return None;
         }
         let signing = self.signature_source(step);
-
-        // An ALIAS at a name that all tenants see was set up by the owner of the shared zone, so its target
-        // is resolved without restrictions. Any other target is resolved as the guest sees it. That needs
-        // `viewer.guest`, which is always the sender; `self.guest` is `None` within a primary zone.
-        let is_shared_name = self.guest.is_some_and(|guest| {
-            guest.is_common(step.lower()) || self.snapshot.shared_names.contains_key(step.lower())
-        });
-        let target_guest = if is_shared_name { None } else { self.viewer.guest };
+        let target_guest = self.guest_for_target(step);
 
         // Resolving may switch to another tree, but the response is written from the original one.
         let saved_guest = self.guest;
         let saved_snapshot = self.snapshot;
-        let resolved = self.resolve_alias(alias, target_guest);
+        let target_addresses = self.resolve_alias(alias, target_guest);
         self.guest = saved_guest;
         self.snapshot = saved_snapshot;
 
-        let result = match resolved {
-            Ok(Some(set)) => self.put_set(Section::Answer, step.name, set, signing),
+        let result = match target_addresses {
+            Ok(Some(addresses)) => self.put_set(Section::Answer, step.name, addresses, signing),
+            // The target has no address of the queried type, so the response is NODATA.
             Ok(None) => self.put_negative_answer(step, Some(node)),
             Err(error) => Err(error),
         };
         Some(StepOutcome::End(rcode::NOERROR, result))
     }
 
+    /// Returns the guest whose restrictions apply to the target of the ALIAS at `step`, or `None` if the
+    /// target is resolved without restrictions.
+    fn guest_for_target(&self, step: &ChainStep<'a>) -> Option<&'a Guest> {
+        // The main tree may be filtered for a guest. A primary zone's tree never is.
+        let tree_filter = self.guest;
+        let name = step.lower();
+        let is_visible_to_all_tenants = tree_filter
+            .is_some_and(|guest| guest.is_common(name) || self.snapshot.shared_names.contains_key(name));
+        if is_visible_to_all_tenants {
+            // No tenant controls this ALIAS: the owner of the shared zone set it up.
+            return None;
+        }
+        // Any other ALIAS must reveal only what the sender of the query may see.
+        self.viewer.guest
+    }
+
     /// Switches to the tree that has the target of an ALIAS. `alias_tree` is the tree of the ALIAS itself.
     ///
-    /// A target in the ALIAS's own zone stays there. Any other target is looked up as for a recursive client,
-    /// which sees only approved zones. Otherwise any tenant could capture the target by creating a zone of
-    /// that name.
+    /// A target in the ALIAS's own zone is looked up there. Any other target is looked up only in approved
+    /// zones. Otherwise any tenant could capture the target by creating a zone of that name.
     fn switch_to_target_tree(&mut self, target: &[u8], alias_tree: &'a Snapshot, guest: Option<&'a Guest>) {
         let is_ds_query = false;
         let visible_zone = self.main.primary_for(target, is_ds_query, self.viewer);
         let is_in_own_zone = visible_zone.is_some_and(|zone| std::ptr::eq(&zone.tree, alias_tree));
-        let primary = if is_in_own_zone {
+        let primary_zone = if is_in_own_zone {
             visible_zone
         } else {
-            // A client of a wider audience sees fewer zones.
-            let mut recursive_viewer = self.viewer;
-            recursive_viewer.audience = recursive_viewer.audience.max(Audience::Recursive);
-            self.main.primary_for(target, is_ds_query, recursive_viewer)
+            // A viewer's audience is the least that a zone must be published to. Raising it to `Recursive`
+            // hides the zones that are not approved.
+            let mut approved_only = self.viewer;
+            approved_only.audience = approved_only.audience.max(Audience::Recursive);
+            self.main.primary_for(target, is_ds_query, approved_only)
         };
-        self.snapshot = primary.map_or(self.main, |zone| &zone.tree);
-        // Only the main tree hides single names from a guest.
-        self.guest = if primary.is_some() { None } else { guest };
+
+        if let Some(zone) = primary_zone {
+            // A primary zone is visible as a whole, so its names are not filtered for a guest.
+            self.snapshot = &zone.tree;
+            self.guest = None;
+        } else {
+            self.snapshot = self.main;
+            self.guest = guest;
+        }
     }
 
     /// Follows an ALIAS chain and returns the target's addresses as `guest` sees them, or `None` if it has
@@ -162,28 +180,31 @@ impl<'a> Responder<'_, 'a> {
     ) -> Result<Option<Set<'a>>, AnswerError> {
         let alias_tree = self.snapshot;
         let qtype = self.question.rtype;
-        let mut current = alias;
+        let mut redirect = alias;
         let mut ttl_s = alias.ttl_s;
         for _ in 0..MAX_CNAME_CHAIN {
-            let Some(name) = current.rdatas().next() else {
+            let Some(target) = redirect.rdatas().next() else {
                 break;
             };
-            self.switch_to_target_tree(name, alias_tree, guest);
-            let step = self.lookup(name);
+            self.switch_to_target_tree(target, alias_tree, guest);
+            let step = self.lookup(target);
             let node = match &step {
-                // The name is in a zone of this server, and not delegated.
+                // The target is in a zone of this server, and not below a zone cut.
                 Some(step) if step.walk.cut.is_none() => self.local_node(step),
-                _ => Some(self.external_node(name)?),
+                // The target is in no zone of this server, or is delegated to another server.
+                _ => Some(self.external_node(target)?),
             };
             let Some(node) = node else { break };
-            if let Some(mut set) = node.set(qtype) {
-                set.ttl_s = set.ttl_s.min(ttl_s);
-                return Ok(Some(set));
+
+            if let Some(mut addresses) = node.set(qtype) {
+                addresses.ttl_s = addresses.ttl_s.min(ttl_s);
+                return Ok(Some(addresses));
             }
+            // The target has no addresses itself, but may redirect to a further name.
             let Some(next) = node.set(Rtype::CNAME).or_else(|| node.set(Rtype::ALIAS)) else {
                 break;
             };
-            current = next;
+            redirect = next;
             ttl_s = ttl_s.min(next.ttl_s);
         }
         Ok(None)

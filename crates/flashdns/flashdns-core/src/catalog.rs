@@ -103,7 +103,7 @@ struct RecordSources {
     /// The SOA of a zone from [`Catalog::add_zone_records`]. Stored records cannot override it.
     soa: Option<RrSet>,
     /// The other apex records of such a zone (its NS set). Stored records cannot override them either.
-    fixed: Vec<RrSet>,
+    fixed_apex_sets: Vec<RrSet>,
     /// Records from the configuration, such as the SOA and NS of a zone from [`Catalog::add_zone`]. Stored
     /// records override them.
     defaults: Vec<RrSet>,
@@ -113,7 +113,7 @@ struct RecordSources {
     /// One entry per network that the VM is attached to.
     hosts: Vec<Host>,
     /// The hosts whose address has this name as its reverse name.
-    pointers: PtrTargets,
+    ptr_targets: PtrTargets,
 }
 
 /// The mutable state of all zones: the name tree and the sources of each name's records. Clones share the
@@ -127,7 +127,7 @@ pub struct Catalog {
     /// The previously served records of each changed name. `None` while change tracking is off.
     previous_records: Option<BTreeMap<DnsName, Vec<RrSet>>>,
     /// The tree's [`RenderInputs`] from before the tracked changes. `None` if they were not replaced.
-    previous_inputs: Option<Arc<RenderInputs>>,
+    previous_render_inputs: Option<Arc<RenderInputs>>,
 }
 
 impl std::fmt::Debug for Catalog {
@@ -152,7 +152,7 @@ impl Catalog {
             sources: HashMap::new(),
             tree: Snapshot::small(),
             previous_records: None,
-            previous_inputs: None,
+            previous_render_inputs: None,
         }
     }
 
@@ -178,27 +178,28 @@ impl Catalog {
         self.edit(name, |sources| sources.defaults = sets);
     }
 
-    /// Makes a name visible to all guests (`is_common`), or hides it again.
+    /// Makes `name` visible to the guests of all tenants if `is_common` is true, and otherwise hides it again.
     ///
-    /// Each child of `tenant_parent` may be a tenant's zone, so the names below that child are normally
-    /// hidden from the guests of other tenants. This function makes an exception for `name`.
+    /// The tenants' zones are the children of `tenant_parent`. A name within such a child is normally hidden
+    /// from the guests of other tenants.
     ///
     /// Visibility is reference-counted, so each call with `false` must match an earlier call with `true`.
     pub fn set_common(&mut self, name: &DnsName, tenant_parent: &DnsName, is_common: bool) {
         // A lookup walks down from the root, so the name's ancestors must be visible too.
-        let shared_names = Arc::make_mut(&mut self.tree.shared_names);
         let name_and_ancestors = std::iter::successors(Some(name.wire()), |name| parent(name));
         let below_tenant_parent =
             name_and_ancestors.take_while(|name| name.len() > tenant_parent.wire().len());
+
+        let reference_counts = Arc::make_mut(&mut self.tree.shared_names);
         for ancestor in below_tenant_parent {
-            let count = shared_names.entry(ancestor.into()).or_default();
-            *count = if is_common {
-                *count + 1
+            let count = reference_counts.entry(ancestor.into()).or_default();
+            if is_common {
+                *count += 1;
             } else {
-                count.saturating_sub(1)
-            };
+                *count = count.saturating_sub(1);
+            }
             if *count == 0 {
-                shared_names.remove(ancestor);
+                reference_counts.remove(ancestor);
             }
         }
     }
@@ -212,14 +213,14 @@ impl Catalog {
         &mut self,
         apex: &DnsName,
         soa: &RrSet,
-        fixed: Vec<RrSet>,
+        fixed_apex_sets: Vec<RrSet>,
     ) -> Result<(), RrSetError> {
         if soa.rtype() != Rtype::SOA {
             return Err(RrSetError::Data);
         }
         self.edit(apex, |sources| {
             sources.soa = Some(soa.clone());
-            sources.fixed = fixed;
+            sources.fixed_apex_sets = fixed_apex_sets;
         });
         Ok(())
     }
@@ -249,29 +250,29 @@ impl Catalog {
         if self.tree.inputs.as_deref() != Some(&inputs) {
             let old = self.tree.inputs.replace(Arc::new(inputs));
             // After several replacements, the journal needs the value from before the first.
-            if self.previous_inputs.is_none() {
-                self.previous_inputs = old;
+            if self.previous_render_inputs.is_none() {
+                self.previous_render_inputs = old;
             }
         }
     }
 
     /// Replaces the stored records of a name. An empty list removes them.
     pub fn set_records(&mut self, name: &DnsName, sets: Vec<RrSet>) {
-        // Normally the tree is the only copy of a name's stored records. But a stored SOA and the records
-        // beside a CNAME may not be served as they are, so such a name needs an entry in `sources`.
+        // Normally the tree is the only copy of a name's stored records. But `merge_records` drops a stored
+        // SOA, and the records beside a CNAME. Such a name needs an entry in `sources` to keep them.
         let has_soa = sets.iter().any(|set| set.rtype() == Rtype::SOA);
         let has_cname = sets.iter().any(|set| set.rtype() == Rtype::CNAME);
-        let may_be_filtered = has_soa || (has_cname && sets.len() > 1);
-        if may_be_filtered || self.sources.contains_key(name) {
+        let has_records_beside_cname = has_cname && sets.len() > 1;
+        if has_soa || has_records_beside_cname || self.sources.contains_key(name) {
             self.edit(name, |sources| sources.stored = sets);
         } else {
-            self.put(name, &sets);
+            self.set_served(name, &sets);
         }
     }
 
     /// Writes a name's served records to the tree. If changes are tracked, saves the old records on the
     /// name's first change.
-    fn put(&mut self, name: &DnsName, sets: &[RrSet]) {
+    fn set_served(&mut self, name: &DnsName, sets: &[RrSet]) {
         if let Some(previous_records) = &mut self.previous_records
             && !previous_records.contains_key(name)
         {
@@ -283,14 +284,14 @@ impl Catalog {
     /// Turns change tracking on or off, and discards the changes tracked so far.
     pub fn track_changes(&mut self, enabled: bool) {
         self.previous_records = enabled.then(BTreeMap::new);
-        self.previous_inputs = None;
+        self.previous_render_inputs = None;
     }
 
     /// Returns the changes since the previous call as a journal entry.
     pub fn take_changes(&mut self, revision: i64) -> JournalStep {
         let mut step = JournalStep {
             revision,
-            inputs: self.previous_inputs.take(),
+            inputs: self.previous_render_inputs.take(),
             ..JournalStep::default()
         };
         let changed_names = match &mut self.previous_records {
@@ -322,24 +323,24 @@ impl Catalog {
         // Replace the PTR records of the old addresses with those of the new ones.
         for host in &old {
             for address in &host.addresses {
-                self.edit_pointer(*address, |pointers| {
-                    pointers.remove(&(host.network, name.clone()));
+                self.edit_ptr_targets(*address, |ptr_targets| {
+                    ptr_targets.remove(&(host.network, name.clone()));
                 });
             }
         }
         for host in &hosts {
             for address in &host.addresses {
-                self.edit_pointer(*address, |pointers| {
-                    pointers.insert((host.network, name.clone()), host.ttl_s);
+                self.edit_ptr_targets(*address, |ptr_targets| {
+                    ptr_targets.insert((host.network, name.clone()), host.ttl_s);
                 });
             }
         }
         self.edit(name, |sources| sources.hosts = hosts);
     }
 
-    fn edit_pointer(&mut self, address: IpAddr, change: impl FnOnce(&mut PtrTargets)) {
+    fn edit_ptr_targets(&mut self, address: IpAddr, change: impl FnOnce(&mut PtrTargets)) {
         if let Ok(name) = reverse::pointer_name(address) {
-            self.edit(&name, |sources| change(&mut sources.pointers));
+            self.edit(&name, |sources| change(&mut sources.ptr_targets));
         }
     }
 
@@ -361,26 +362,28 @@ impl Catalog {
                 .put_private(network, name, &sources.private_records(network));
         }
 
-        let sets = sources.records();
+        let served = sources.shared_records();
         self.update_serial_offset(name, &sources);
 
-        // Keep the entry only if it cannot be rebuilt from the tree.
-        if !sources.has_only_stored() || sets != sources.stored {
+        let can_be_rebuilt_from_tree = sources.has_only_stored() && served == sources.stored;
+        if !can_be_rebuilt_from_tree {
             self.sources.insert(name.clone(), sources);
         }
-        self.put(name, &sets);
+        self.set_served(name, &served);
     }
 
     /// If `name` is the apex of a zone from [`Self::add_zone`], records the zone's offset to the shared
     /// serial. The offset is the serial field of the stored SOA.
     fn update_serial_offset(&mut self, name: &DnsName, sources: &RecordSources) {
-        if sources.defaults.iter().any(|set| set.rtype() == Rtype::SOA) {
-            let offsets = Arc::make_mut(&mut self.tree.serial_offsets);
-            match sources.stored.iter().find_map(serial::of_soa) {
-                None | Some(0) => offsets.remove(name.wire()),
-                Some(offset) => offsets.insert(name.wire().into(), offset),
-            };
+        let has_default_soa = sources.defaults.iter().any(|set| set.rtype() == Rtype::SOA);
+        if !has_default_soa {
+            return;
         }
+        let offsets = Arc::make_mut(&mut self.tree.serial_offsets);
+        match sources.stored.iter().find_map(serial::of_soa) {
+            None | Some(0) => offsets.remove(name.wire()),
+            Some(offset) => offsets.insert(name.wire().into(), offset),
+        };
     }
 
     /// Returns the records that [`Catalog::set_records`] stored at a name.
@@ -470,19 +473,20 @@ impl RecordSources {
     /// Whether stored records are the name's only source.
     fn has_only_stored(&self) -> bool {
         self.soa.is_none()
-            && self.fixed.is_empty()
+            && self.fixed_apex_sets.is_empty()
             && self.defaults.is_empty()
             && self.keys.is_empty()
             && self.hosts.is_empty()
-            && self.pointers.is_empty()
+            && self.ptr_targets.is_empty()
     }
 
     /// Returns the records served outside private networks, by the precedence in the module documentation.
-    fn records(&self) -> Vec<RrSet> {
+    fn shared_records(&self) -> Vec<RrSet> {
         merge_records(self.generated_records(SHARED_NETWORK, &self.stored), &self.stored)
     }
 
-    /// Returns the records that override [`Self::records`] in a private network. An empty list means no override.
+    /// Returns the records that override [`Self::shared_records`] in a private network. An empty list means
+    /// no override.
     fn private_records(&self, network: u16) -> Vec<RrSet> {
         let generated = self.generated_records(network, &self.stored);
         if generated.is_empty() {
@@ -494,14 +498,14 @@ impl RecordSources {
     /// Returns the private networks in which this name has a host or a generated PTR record.
     fn private_networks(&self) -> BTreeSet<u16> {
         let hosts = self.hosts.iter().map(|host| host.network);
-        let all = hosts.chain(self.pointers.keys().map(|(network, _)| *network));
+        let all = hosts.chain(self.ptr_targets.keys().map(|(network, _)| *network));
         all.filter(|network| *network != SHARED_NETWORK).collect()
     }
 
     /// Returns the records generated from the zone's settings and from the hosts and PTR targets of
     /// `network`.
     fn generated_records(&self, network: u16, stored: &[RrSet]) -> Vec<RrSet> {
-        let zone_sets = self.soa.iter().chain(&self.fixed).chain(&self.keys);
+        let zone_sets = self.soa.iter().chain(&self.fixed_apex_sets).chain(&self.keys);
         let mut sets: Vec<RrSet> = zone_sets.cloned().collect();
         for default in &self.defaults {
             let is_overridden = stored
@@ -510,36 +514,44 @@ impl RecordSources {
             if !is_overridden {
                 sets.push(default.clone());
             } else if default.rtype() == Rtype::SOA {
-                // `merge_records` drops a stored SOA, so the one that replaces the default is added here.
-                sets.extend(stored.iter().find(|set| set.rtype() == Rtype::SOA).cloned());
+                // The stored records that override a default are normally added later, by `merge_records`.
+                // That function never adds an SOA, so the overriding SOA is added here.
+                let stored_soa = stored.iter().find(|set| set.rtype() == Rtype::SOA);
+                sets.extend(stored_soa.cloned());
             }
         }
 
         let hosts = self.hosts.iter().filter(|host| host.network == network);
         sets.extend(hosts.flat_map(Host::records));
 
-        // All hosts with this address share one PTR set, which gets the lowest of their TTLs.
-        let pointers = self
-            .pointers
-            .iter()
-            .filter(|((target_network, _), _)| *target_network == network);
-        let lowest_ttl_s = pointers.clone().map(|(_, ttl_s)| *ttl_s).min();
-        if let Some(ttl_s) = lowest_ttl_s {
-            let targets = pointers.map(|((_, name), _)| name.wire().into()).collect();
-            if let Ok(ptr_set) = RrSet::new(Rtype::PTR, ttl_s, targets) {
-                sets.push(ptr_set);
+        sets.extend(self.ptr_set(network));
+        sets
+    }
+
+    /// Returns the PTR set that names all hosts with this address in `network`, if there are any. The set
+    /// gets the lowest of their TTLs.
+    fn ptr_set(&self, network: u16) -> Option<RrSet> {
+        let mut host_names = Vec::new();
+        let mut ttls_s = Vec::new();
+        for ((host_network, host_name), ttl_s) in &self.ptr_targets {
+            if *host_network == network {
+                host_names.push(host_name.wire().into());
+                ttls_s.push(*ttl_s);
             }
         }
-        sets
+        let lowest_ttl_s = ttls_s.into_iter().min()?;
+        RrSet::new(Rtype::PTR, lowest_ttl_s, host_names).ok()
     }
 }
 
 /// Whether stored records of type `stored` override a default of type `default`.
 #[must_use]
 pub fn overrides_default(stored: Rtype, default: Rtype) -> bool {
+    let is_address = |rtype: Rtype| matches!(rtype, Rtype::A | Rtype::AAAA);
+    if is_address(default) {
+        return is_address(stored) || stored == Rtype::CNAME;
+    }
     stored == default
-        || (matches!(default, Rtype::A | Rtype::AAAA)
-            && matches!(stored, Rtype::A | Rtype::AAAA | Rtype::CNAME))
 }
 
 /// Merges the generated records `sets` with the stored records that do not conflict with them.
@@ -604,14 +616,29 @@ mod tests {
 
     #[test]
     fn host_in_two_networks_exposes_only_its_shared_address() {
-        let mut both = Catalog::new();
-        let mut shared = Catalog::new();
-        let private = host(&["10.9.0.5"]).map(|host| Host { network: 7, ..host });
+        const PRIVATE_NETWORK: u16 = 7;
         let web = name("web.p.d");
-        both.set_hosts(&web, private.into_iter().chain(host(&["10.0.0.1"])).collect());
-        shared.set_host(&web, host(&["10.0.0.1"]));
-        assert_eq!(both.sources[&web].records(), shared.sources[&web].records());
-        assert_eq!(both.sources[&web].private_networks(), BTreeSet::from([7]));
+        let shared_host = host(&["10.0.0.1"]).unwrap();
+        let private_host = Host {
+            network: PRIVATE_NETWORK,
+            ..host(&["10.9.0.5"]).unwrap()
+        };
+        let mut both = Catalog::new();
+        let mut shared_only = Catalog::new();
+        both.set_hosts(&web, vec![private_host, shared_host.clone()]);
+        shared_only.set_host(&web, Some(shared_host));
+
+        // The private address makes no difference outside its network.
+        assert_eq!(
+            both.sources[&web].shared_records(),
+            shared_only.sources[&web].shared_records()
+        );
+        assert_eq!(
+            both.sources[&web].private_networks(),
+            BTreeSet::from([PRIVATE_NETWORK])
+        );
+
+        // Removing the VM removes it from both networks.
         both.set_host(&web, None);
         assert!(!both.sources.contains_key(&web));
     }

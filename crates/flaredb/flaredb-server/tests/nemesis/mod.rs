@@ -26,6 +26,11 @@ const NO_TTL: u64 = 0;
 /// without pauses.
 const BANK_CLIENT_PAUSE: Duration = Duration::from_millis(100);
 
+/// How long the register clients use one register before they all move to the next.
+const SECONDS_PER_REGISTER: u64 = 2;
+/// How many bank transactions must end after each fault.
+const TRANSACTIONS_AFTER_FAULT: u64 = 20;
+
 /// Kills and restarts the placement driver. Deletes its election key, so that the new process need not wait
 /// for the old lease to expire.
 async fn restart_pd(cluster: &mut Cluster) {
@@ -49,12 +54,12 @@ async fn timestamps_increase_across_pd_restarts_with_clock_jumps() {
         ..Options::default()
     });
     let pd = cluster.pd();
-    let kills = test_env::size(10_u64, 100);
+    let kills = test_env::size(10_usize, 100);
     let first = retry_transient(|| pd.timestamp()).await.unwrap();
     let mut last = first;
     // The clock jumps forward and back in turn.
     let clock_offsets_s = [0, 1800, 0, 60].into_iter().cycle();
-    for (_, offset) in (0..kills).zip(clock_offsets_s) {
+    for offset in clock_offsets_s.take(kills) {
         cluster.pd.environment = shifted_clock_env(offset);
         restart_pd(&mut cluster).await;
         for _ in 0..20 {
@@ -71,8 +76,8 @@ async fn timestamps_increase_across_pd_restarts_with_clock_jumps() {
     println!("{kills} drivers killed");
 }
 
-/// Runs random puts, compare-and-swaps and reads on a register, which is a raw key. All clients move to a new
-/// register every two seconds. Returns the history for the linearizability check.
+/// Runs random puts, compare-and-swaps and reads on a register, which is a raw key that holds a number.
+/// Returns the history for the linearizability check.
 async fn run_register_client(db: &Raw, client: u32, started_at: Instant, stop: &Cell<bool>) -> Vec<Record> {
     let micros = || u64::try_from(started_at.elapsed().as_micros()).unwrap();
     let mut rng = SimRng::new(client.into());
@@ -80,7 +85,7 @@ async fn run_register_client(db: &Raw, client: u32, started_at: Instant, stop: &
     let mut last_read = 0_u64;
     while !stop.get() {
         sleep(Duration::from_millis(rng.below(30))).await;
-        let register = started_at.elapsed().as_secs() / 2;
+        let register = started_at.elapsed().as_secs() / SECONDS_PER_REGISTER;
         let called_at = micros();
         let new = rng.below(u64::MAX);
         let key = register.to_be_bytes();
@@ -118,14 +123,23 @@ async fn run_register_client(db: &Raw, client: u32, started_at: Instant, stop: &
     records
 }
 
+/// Returns a key that sorts directly after the key of `register`.
+fn key_after_register(register: u64) -> Vec<u8> {
+    let mut key = register.to_be_bytes().to_vec();
+    key.push(0);
+    key
+}
+
 /// Writes short-lived keys between and after the registers, so that regions keep splitting and merging.
 /// Counts the merges that it observes.
-async fn churn(db: &Raw, pd: Pd, merge_count: &Cell<usize>, stop: &Cell<bool>) {
-    // A register's key is a big-endian `u64`. `n % 2` and `n` are the low bytes of such a number, which
-    // places these keys among the registers. The ninth byte keeps them distinct from the registers.
-    let pair = |n: u8| Pair {
-        key: vec![0, 0, 0, 0, 0, 0, n % 2, n, 0].into(),
-        value: "x".into(),
+async fn cause_splits_and_merges(db: &Raw, pd: Pd, merge_count: &Cell<usize>, stop: &Cell<bool>) {
+    // The registers count up from 0. Even keys lie among them, and odd keys are moved 256 further on.
+    let pair = |n: u64| {
+        let register = if n.is_multiple_of(2) { n } else { n + 256 };
+        Pair {
+            key: key_after_register(register).into(),
+            value: "x".into(),
+        }
     };
     let pairs: Vec<Pair> = (0..250).map(pair).collect();
     let mut previous_region_count = 0;
@@ -178,19 +192,19 @@ async fn run_workloads_with_faults(namespace: Option<&IsolatedNamespace>) {
     let bank_history = RefCell::<History>::default();
     let stop = Cell::new(false);
     let started_at = Instant::now();
-    let is_paced = Cell::new(false);
+    let bank_clients_pause = Cell::new(false);
     let bank_clients = (0..4).map(async |client_index| {
         let mut client = Client::new(&txn, &bank_history, seed ^ client_index);
         while !stop.get() {
             client.run_transaction().await;
-            if is_paced.get() {
+            if bank_clients_pause.get() {
                 sleep(BANK_CLIENT_PAUSE).await;
             }
         }
     });
     let register_clients = (0..3).map(|client| run_register_client(&raw, client, started_at, &stop));
     let merge_count = Cell::new(0);
-    let churn_client = churn(&raw, cluster.pd(), &merge_count, &stop);
+    let splitting_client = cause_splits_and_merges(&raw, cluster.pd(), &merge_count, &stop);
 
     // Inject the faults one at a time. The bank must make progress after each.
     let faults = async {
@@ -199,9 +213,10 @@ async fn run_workloads_with_faults(namespace: Option<&IsolatedNamespace>) {
             println!("{:.1?}: {fault:?}", started_at.elapsed());
             // A store notices a full disk only after it has used up the space that its files have reserved.
             // The clients therefore write at full speed during that fault.
-            is_paced.set(!test_env::is_full() && fault != Fault::FullDisks);
+            let needs_full_speed = test_env::is_full() || fault == Fault::FullDisks;
+            bank_clients_pause.set(!needs_full_speed);
             nemesis.inject(&mut cluster, fault).await;
-            let target_count = bank_history.borrow().ended_count() + 20;
+            let target_count = bank_history.borrow().ended_count() + TRANSACTIONS_AFTER_FAULT;
             until("progress", async || {
                 bank_history.borrow().ended_count() >= target_count
             })
@@ -214,7 +229,7 @@ async fn run_workloads_with_faults(namespace: Option<&IsolatedNamespace>) {
     let (_, register_records, (), ()) = tokio::join!(
         join_all(bank_clients),
         join_all(register_clients),
-        churn_client,
+        splitting_client,
         faults
     );
 
@@ -237,8 +252,8 @@ async fn run_workloads_with_faults(namespace: Option<&IsolatedNamespace>) {
     assert_eq!(bank_history.check(), Ok(()));
 }
 
-/// Checks that an async-commit prewrite that misses its `max_commit_ts` fails permanently. A reader may roll
-/// such a transaction back at any moment, so its client must not be able to commit it.
+/// Checks that an async-commit prewrite fails permanently if it arrives after its deadline, `max_commit_ts`.
+/// A reader may roll such a transaction back at any moment, so its client must not be able to commit it.
 async fn check_late_async_prewrite_fails_permanently(db: &Txn) {
     use flaredb_core::txn::{Mutation, Prewrite};
 
@@ -269,18 +284,23 @@ async fn check_late_async_prewrite_fails_permanently(db: &Txn) {
         let one_phase = false;
         TxnCall::Prewrite(prewrite, one_phase, max_commit_ts)
     };
-    let no_limit = 0;
-    let passed_limit = start_ts;
-    let in_time = send("early", prewrite("early", no_limit)).await;
+    let no_deadline = 0;
+    let missed_deadline = start_ts;
+    let in_time = send("early", prewrite("early", no_deadline)).await;
     assert!(in_time.min_commit_ts > start_ts);
 
-    // Repeating a prewrite that succeeded in time returns the same result, even past `max_commit_ts`.
-    let repeated = send("early", prewrite("early", passed_limit)).await;
+    // Repeating a prewrite that succeeded in time returns the same result, even after the deadline.
+    let repeated = send("early", prewrite("early", missed_deadline)).await;
     assert_eq!(repeated.min_commit_ts, in_time.min_commit_ts);
 
-    // A first prewrite past the limit fails, and so do a retry and a commit.
-    assert!(send("late", prewrite("late", passed_limit)).await.error.is_some());
-    assert!(send("late", prewrite("late", no_limit)).await.error.is_some());
+    // A first prewrite after the deadline fails, and so do a retry and a commit.
+    assert!(
+        send("late", prewrite("late", missed_deadline))
+            .await
+            .error
+            .is_some()
+    );
+    assert!(send("late", prewrite("late", no_deadline)).await.error.is_some());
     let commit = TxnCall::Commit(start_ts, db.now().await);
     assert!(send("late", commit).await.error.is_some());
 }

@@ -21,7 +21,8 @@ use super::{
 /// Maximum number of attempts at one call, and at resolving the locks on one key.
 const MAX_ATTEMPTS: usize = 8;
 const RETRY_DELAY_MS: u64 = 100;
-/// The read timestamp that a writer passes when it resolves a lock.
+/// The read timestamp that a writer passes when it resolves a lock. A writer has no read to protect, so it
+/// does not push the lock's transaction to a later commit timestamp.
 const NO_READ_TS: u64 = 0;
 /// The commit timestamp of a transaction that is running or was rolled back.
 const NOT_COMMITTED: u64 = 0;
@@ -108,7 +109,7 @@ impl<'a, D: Database> Client<'a, D> {
         true
     }
 
-    /// Reads all accounts of a branch at one timestamp.
+    /// Reads all accounts of a branch at one timestamp. Returns `None` if an account could not be read.
     async fn audit(&mut self, branch: u64) -> Option<()> {
         let txn_id = self.history.borrow_mut().begin_audit();
         let ts = self.timestamp().await;
@@ -188,16 +189,20 @@ impl<'a, D: Database> Client<'a, D> {
             self.count_event("LockPushed");
             return Some(LockAction::Bypass);
         }
-        let commit_ts = match status.lock {
-            // The primary is unlocked, so the transaction has committed or was rolled back.
-            None if status.error.is_none() => status.commit_ts,
+        let is_primary_unlocked = status.lock.is_none() && status.error.is_none();
+        let commit_ts = if is_primary_unlocked {
+            // The transaction has committed or was rolled back.
+            status.commit_ts
+        } else if let Some(primary_lock) = status.lock
+            && primary_lock.use_async_commit
+            && is_expired
+        {
             // An expired async-commit transaction may have committed even though its primary is still locked.
-            Some(primary) if primary.use_async_commit && is_expired => self.async_commit_ts(&primary).await?,
+            self.async_commit_ts(&primary_lock).await?
+        } else {
             // The transaction is still running, or its status could not be determined.
-            _ => {
-                self.database.pause(RETRY_DELAY_MS).await;
-                return Some(LockAction::Retry);
-            }
+            self.database.pause(RETRY_DELAY_MS).await;
+            return Some(LockAction::Retry);
         };
         self.call(&lock.key, TxnCall::Resolve(start_ts, commit_ts))
             .await?;
@@ -217,13 +222,26 @@ impl<'a, D: Database> Client<'a, D> {
     async fn async_commit_ts(&mut self, primary: &LockInfo) -> Option<u64> {
         let mut latest = primary.min_commit_ts;
         for key in &primary.secondaries {
-            let response = self.call(key, TxnCall::Secondary(primary.lock_version)).await?;
+            let response = self.check_or_roll_back(key, primary.lock_version).await?;
             match response.lock {
                 Some(lock) => latest = latest.max(lock.min_commit_ts),
                 None => return Some(response.commit_ts),
             }
         }
         Some(latest)
+    }
+
+    /// Returns the lock or the commit timestamp that the transaction `start_ts` has on `key`. If it has
+    /// neither, the store rolls the key back, so that a late prewrite fails.
+    async fn check_or_roll_back(&mut self, key: &Bytes, start_ts: u64) -> Option<TxnCallResponse> {
+        self.call(key, TxnCall::Secondary(start_ts)).await
+    }
+
+    /// Returns a random lock TTL. It is halved up to twice, so that short TTLs are more likely.
+    fn random_ttl_ms(&mut self) -> u64 {
+        let ttl_ms = self.rng.between(1, MAX_TTL_MS);
+        let halvings = self.rng.below(3);
+        ttl_ms >> halvings
     }
 
     async fn transfer(&mut self, txn_id: i64, accounts: [u64; 2]) -> Option<TxnOutcome> {
@@ -233,8 +251,7 @@ impl<'a, D: Database> Client<'a, D> {
             primary: account_key(accounts[0]),
             secondaries: vec![account_key(accounts[1])],
             start_ts,
-            // The random shift makes short TTLs more likely.
-            ttl_ms: self.rng.between(1, MAX_TTL_MS) >> self.rng.below(3),
+            ttl_ms: self.random_ttl_ms(),
             min_commit_ts: start_ts + 1,
             ..Prewrite::default()
         };
@@ -290,11 +307,24 @@ impl<'a, D: Database> Client<'a, D> {
     /// Picks one-phase commit, async commit or two-phase commit, with odds of 1 : 2 : 2. One-phase commit
     /// needs both keys in one region, and is otherwise replaced by async commit.
     async fn choose_protocol(&mut self, primary: &Bytes, secondary: &Bytes) -> CommitProtocol {
-        match self.rng.below(5) {
-            0 if self.database.in_same_region(primary, secondary).await => CommitProtocol::OnePhase,
-            0..=2 => CommitProtocol::Asynchronous,
-            _ => CommitProtocol::TwoPhases,
+        let roll = self.rng.below(5);
+        if roll == 0 && self.database.in_same_region(primary, secondary).await {
+            CommitProtocol::OnePhase
+        } else if roll <= 2 {
+            CommitProtocol::Asynchronous
+        } else {
+            CommitProtocol::TwoPhases
         }
+    }
+
+    /// Returns a random `max_commit_ts`, the deadline of an async or one-phase commit. It is often too tight:
+    /// a one-phase commit then falls back to two phases, and an async commit fails.
+    async fn random_max_commit_ts(&mut self) -> u64 {
+        let now_ts = self.timestamp().await;
+        let halvings = self.rng.below(6);
+        let allowed_ms = MAX_TTL_MS >> halvings;
+        let logical = 0;
+        now_ts + compose(allowed_ms, logical)
     }
 
     async fn commit(&mut self, transfer: &Transfer) -> Option<TxnOutcome> {
@@ -306,12 +336,7 @@ impl<'a, D: Database> Client<'a, D> {
         } = &transfer.prewrite;
         let protocol = self.choose_protocol(primary, &secondaries[0]).await;
         let is_one_phase = protocol == CommitProtocol::OnePhase;
-
-        // Async and one-phase commit apply only up to `max_commit_ts`. The random shift often makes this
-        // limit too tight: a one-phase commit then falls back to two phases, and an async commit fails.
-        let now_ts = self.timestamp().await;
-        let allowed_ms = MAX_TTL_MS >> self.rng.below(6);
-        let max_commit_ts = now_ts + compose(allowed_ms, 0);
+        let max_commit_ts = self.random_max_commit_ts().await;
 
         // Phase one: prewrite both keys.
         let keys_per_request = if is_one_phase { 2 } else { 1 };
@@ -332,7 +357,8 @@ impl<'a, D: Database> Client<'a, D> {
             if let Some(error) = response.error {
                 return self.abort(transfer, &batch[0].key, error.locked).await;
             }
-            if response.commit_ts != NOT_COMMITTED {
+            let has_committed_in_one_phase = response.commit_ts != NOT_COMMITTED;
+            if has_committed_in_one_phase {
                 self.count_event("OnePhase");
                 return Some(TxnOutcome::Committed(response.commit_ts));
             }
@@ -343,25 +369,30 @@ impl<'a, D: Database> Client<'a, D> {
             }
         }
 
-        // An async commit is complete once all keys are prewritten. Otherwise, committing the primary
-        // decides.
-        let outcome = if min_commit_timestamps.contains(&NOT_ASYNC_COMMIT) {
-            self.commit_primary(primary, *start_ts).await?
-        } else {
+        // Phase two. An async commit is complete once all keys are prewritten. Otherwise, committing the
+        // primary decides.
+        let is_async_commit = !min_commit_timestamps.contains(&NOT_ASYNC_COMMIT);
+        let outcome = if is_async_commit {
             self.count_event("Asynchronous");
             TxnOutcome::Committed(min_commit_timestamps.into_iter().max()?)
+        } else {
+            self.commit_primary(primary, *start_ts).await?
         };
+        self.commit_remaining_locks(transfer, outcome).await;
+        Some(outcome)
+    }
 
-        // Replace the remaining locks with commit records.
+    /// Replaces the locks of a committed transfer with commit records. Skips some at random, so that other
+    /// clients find those locks and resolve them.
+    async fn commit_remaining_locks(&mut self, transfer: &Transfer, outcome: TxnOutcome) {
+        let start_ts = transfer.prewrite.start_ts;
         for mutation in &transfer.mutations {
-            // Skip some commits, so that other clients find the locks and resolve them.
             let sends_commit = self.rng.chance(SEND_COMMIT_PER_MILLE);
             if sends_commit && let TxnOutcome::Committed(commit_ts) = outcome {
-                self.call(&mutation.key, TxnCall::Commit(*start_ts, commit_ts))
+                self.call(&mutation.key, TxnCall::Commit(start_ts, commit_ts))
                     .await;
             }
         }
-        Some(outcome)
     }
 
     /// Aborts after a prewrite was refused. An earlier attempt at the same prewrite may have succeeded, or
@@ -373,10 +404,10 @@ impl<'a, D: Database> Client<'a, D> {
         conflicting_lock: Option<LockInfo>,
     ) -> Option<TxnOutcome> {
         let start_ts = transfer.prewrite.start_ts;
-        // This call rolls the key back unless the transaction has locked or committed it. In those two cases
-        // an earlier attempt succeeded, and the outcome stays unknown.
-        let status = self.call(refused_key, TxnCall::Secondary(start_ts)).await?;
-        if status.lock.is_some() || status.commit_ts != NOT_COMMITTED {
+        let status = self.check_or_roll_back(refused_key, start_ts).await?;
+        let has_earlier_attempt_succeeded = status.lock.is_some() || status.commit_ts != NOT_COMMITTED;
+        if has_earlier_attempt_succeeded {
+            // The transaction may still commit, so its outcome is unknown.
             return None;
         }
         for other in transfer.mutations.iter().filter(|other| other.key != refused_key) {

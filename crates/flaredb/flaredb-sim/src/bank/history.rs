@@ -136,10 +136,11 @@ impl History {
     }
 
     fn check_sums(&self) -> Result<(), String> {
+        let is_audit = |txn: &Transaction| txn.appends.is_empty();
         let finished_audits = self
             .transactions
             .values()
-            .filter(|txn| txn.appends.is_empty() && txn.outcome.is_some());
+            .filter(|txn| is_audit(txn) && txn.outcome.is_some());
         for audit in finished_audits {
             let sum: i64 = audit.reads.iter().flat_map(|read| &read.list).sum();
             if sum != 0 {
@@ -175,8 +176,8 @@ impl History {
         Ok(())
     }
 
-    /// Converts the history to Jepsen's format. Each transaction is a separate process; real-time order is
-    /// still checked.
+    /// Converts the history to Jepsen's format, which has one operation for the beginning of a transaction
+    /// and one for its end. Each transaction counts as a process of its own.
     fn operations(&self) -> Vec<Value> {
         // A transaction with an unknown outcome never ends, so it gets an end after all the others.
         let unfinished = self.transactions.iter().filter(|(_, txn)| txn.outcome.is_none());
@@ -193,6 +194,7 @@ impl History {
                 match txn.outcome {
                     Some(TxnOutcome::Committed(_)) => "ok",
                     Some(TxnOutcome::Aborted) => "fail",
+                    // Jepsen's type for an unknown outcome.
                     None => "info",
                 }
             };
@@ -200,7 +202,8 @@ impl History {
             let mut steps = Vec::new();
             for read in &txn.reads {
                 // Only the end of a committed transaction reports what was read.
-                let list = if kind == "ok" { Some(&read.list) } else { None };
+                let has_committed = !is_begin && matches!(txn.outcome, Some(TxnOutcome::Committed(_)));
+                let list = if has_committed { Some(&read.list) } else { None };
                 steps.push(json!(["r", read.account, list]));
             }
             for (account, element) in &txn.appends {
@@ -236,8 +239,16 @@ impl History {
 mod tests {
     use super::*;
 
-    /// Builds a history of one transfer between two accounts, followed by an audit at timestamp 10 that reads
-    /// `lists`. The transfer has the ID 1, so it appends 1 and -1.
+    const BEFORE_AUDIT_TS: u64 = 5;
+    const AUDIT_TS: u64 = 10;
+    const AFTER_AUDIT_TS: u64 = 15;
+
+    // What an audit may read from the two accounts. The transfer has the ID 1, so it appends 1 and -1.
+    const WHOLE_TRANSFER: [&[i64]; 2] = [&[1], &[-1]];
+    const HALF_TRANSFER: [&[i64]; 2] = [&[1], &[]];
+    const NO_TRANSFER: [&[i64]; 2] = [&[], &[]];
+
+    /// Builds a history of one transfer between two accounts, followed by an audit that reads `lists`.
     fn audited_history(outcome: Option<TxnOutcome>, lists: [&[i64]; 2]) -> History {
         let mut history = History::default();
         let transfer = history.begin_transfer([0, 1]);
@@ -246,45 +257,49 @@ mod tests {
         }
         let audit = history.begin_audit();
         for (account, list) in (0..).zip(lists) {
-            history.record_read(audit, account, 10, list.to_vec());
+            history.record_read(audit, account, AUDIT_TS, list.to_vec());
         }
-        history.end(audit, TxnOutcome::Committed(10));
+        history.end(audit, TxnOutcome::Committed(AUDIT_TS));
         history
+    }
+
+    /// Returns the names of the checks that reject the [`audited_history`].
+    fn failed_checks(outcome: Option<TxnOutcome>, lists: [&[i64]; 2]) -> Vec<&'static str> {
+        let history = audited_history(outcome, lists);
+        let verdicts = [
+            ("sums", history.check_sums()),
+            ("snapshots", history.check_snapshots()),
+            ("cycles", history.check_cycles()),
+        ];
+        let failures = verdicts.into_iter().filter(|(_, verdict)| verdict.is_err());
+        failures.map(|(name, _)| name).collect()
     }
 
     #[test]
     fn each_check_detects_its_own_anomalies() {
-        // Returns whether the sum, snapshot and cycle checks pass, in that order.
-        let passes = |outcome, lists| {
-            let history = audited_history(outcome, lists);
-            [
-                history.check_sums(),
-                history.check_snapshots(),
-                history.check_cycles(),
-            ]
-            .map(|verdict| verdict.is_ok())
-        };
         let committed_at = |ts| Some(TxnOutcome::Committed(ts));
-        assert_eq!(passes(committed_at(5), [&[1], &[-1]]), [true; 3]);
-        assert_eq!(passes(None, [&[1], &[-1]]), [true; 3]);
+        let unknown_outcome = None;
+        assert!(failed_checks(committed_at(BEFORE_AUDIT_TS), WHOLE_TRANSFER).is_empty());
+        assert!(failed_checks(unknown_outcome, WHOLE_TRANSFER).is_empty());
         assert_eq!(
-            passes(committed_at(5), [&[1], &[]]),
-            [false; 3],
+            failed_checks(committed_at(BEFORE_AUDIT_TS), HALF_TRANSFER),
+            ["sums", "snapshots", "cycles"],
             "half a transfer"
         );
         assert_eq!(
-            passes(Some(TxnOutcome::Aborted), [&[1], &[-1]]),
-            [true, false, false],
+            failed_checks(Some(TxnOutcome::Aborted), WHOLE_TRANSFER),
+            ["snapshots", "cycles"],
             "an aborted read"
         );
         assert_eq!(
-            passes(committed_at(15), [&[1], &[-1]]),
-            [true, false, true],
+            failed_checks(committed_at(AFTER_AUDIT_TS), WHOLE_TRANSFER),
+            ["snapshots"],
             "a read of the future"
         );
+        // The timestamps allow this read, but the transfer had ended before the audit began.
         assert_eq!(
-            passes(committed_at(15), [&[], &[]]),
-            [true, true, false],
+            failed_checks(committed_at(AFTER_AUDIT_TS), NO_TRANSFER),
+            ["cycles"],
             "a stale read"
         );
     }

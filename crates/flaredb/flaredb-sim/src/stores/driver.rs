@@ -5,7 +5,8 @@
 //!
 //! A node is a store, and each region is one Raft group with the region's ID. `world.view(node)` is a store's
 //! state, or `None` while it is down. `world.healed` is set once the simulator has stopped injecting faults.
-//! An `event_kind` names a counter in the run's statistics.
+//! An `event_kind` names a counter in the run's statistics. `world.service.bug` is a bug that is planted on
+//! purpose, to prove that the simulator finds it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,7 +16,7 @@ use flaredb_core::map::{Entry, RegionMap};
 use flaredb_core::merge::{self, MergeAction, MergeStatus, PendingMerge};
 use flaredb_core::region::Region;
 use flaredb_core::schedule::{MergeThresholds, Operator, ScheduleOptions, Step, StoreView, schedule};
-use flaredb_server::simulation::{ApplyResult, RegionCommand, decode_result};
+use flaredb_server::simulation::{ApplyResult, RegionCommand, SimulatedStore, decode_result};
 use raft_host::{ConfChange, GroupConfig, GroupId, Input, NodeId, Reply};
 use testkit::sim::{MS, World};
 
@@ -189,26 +190,7 @@ fn remove_stale_replicas(world: &mut World<'_, Stores>, node: NodeId) {
     let running = view.running_groups.iter().copied();
     let candidates: Vec<GroupId> = running.filter(is_asleep_or_leaderless).collect();
     for id in candidates {
-        let map = &world.service.driver.map;
-        let mapped_region = map.get(id).map(|entry| &entry.region);
-        let is_stale = match store.region(id) {
-            // The replica never received its first snapshot. It is stale unless the driver lists it.
-            None => mapped_region.is_none_or(|mapped_region| mapped_region.replica(node).is_none()),
-            Some(local_region) => {
-                // A frozen replica must stay until its merge target on this store has absorbed it. But if the
-                // driver knows a newer version of the region, the region was thawed and no merge follows.
-                let local_target = local_region
-                    .merging
-                    .and_then(|merging| store.region(merging.target));
-                let has_newer_version = mapped_region
-                    .is_some_and(|mapped_region| mapped_region.epoch.version > local_region.epoch.version);
-                let awaits_merge = local_target.is_some() && !has_newer_version;
-
-                let region_at_start = map.find(&local_region.start).map(|entry| &entry.region);
-                !awaits_merge && merge::is_leftover(&local_region, node, mapped_region, region_at_start)
-            }
-        };
-        if !is_stale {
+        if !is_stale_replica(&world.service.driver.map, &store, node, id) {
             continue;
         }
         let is_removed = world.remove_group(node, id);
@@ -217,6 +199,30 @@ fn remove_stale_replicas(world: &mut World<'_, Stores>, node: NodeId) {
             world.faults.add_service_event("LeftoverRemoved", 1);
         }
     }
+}
+
+/// Whether the replica of the region `id` on `store`, whose ID is `node`, is no longer needed.
+fn is_stale_replica(map: &RegionMap, store: &SimulatedStore, node: NodeId, id: GroupId) -> bool {
+    let mapped_region = map.get(id).map(|entry| &entry.region);
+    let Some(local_region) = store.region(id) else {
+        // The replica never received its first snapshot. It is stale unless the driver lists it.
+        return mapped_region.is_none_or(|mapped_region| mapped_region.replica(node).is_none());
+    };
+
+    // A frozen replica must stay until its merge target on this store has absorbed it. But if the driver
+    // knows a newer version of the region, the region was thawed and no merge follows.
+    let local_target = local_region
+        .merging
+        .and_then(|merging| store.region(merging.target));
+    let has_newer_version =
+        mapped_region.is_some_and(|mapped_region| mapped_region.epoch.version > local_region.epoch.version);
+    let awaits_merge = local_target.is_some() && !has_newer_version;
+    if awaits_merge {
+        return false;
+    }
+
+    let region_at_start = map.find(&local_region.start).map(|entry| &entry.region);
+    merge::is_leftover(&local_region, node, mapped_region, region_at_start)
 }
 
 /// Handles a Raft message for a region that `node` does not have: starts an empty replica if the store may
@@ -230,32 +236,31 @@ pub(super) fn join_region(world: &mut World<'_, Stores>, node: NodeId, group: Gr
     if view.running_groups.contains(&group) {
         return;
     }
-    let machine = match view.store.may_join(&region) {
+    let opened = match view.store.may_join(&region) {
         Ok(true) => view.store.machine(group),
         Ok(false) => return,
         Err(error) => Err(error),
     };
-    match machine {
-        Ok(machine) => {
-            let joining = GroupConfig {
-                id: group,
-                // A replica that joins a running group learns the members from the leader.
-                initial: Vec::new(),
-                machine,
-            };
-            if world.add_group(node, joining) {
-                mark_group_running(world, node, group);
-            }
-        }
-        Err(error) => world.fail(format!("store {node} cannot join region {group}: {error}")),
+    let machine = match opened {
+        Ok(machine) => machine,
+        Err(error) => return world.fail(format!("store {node} cannot join region {group}: {error}")),
+    };
+    let joining = GroupConfig {
+        id: group,
+        // A replica that joins a running group learns the members from the leader.
+        initial: Vec::new(),
+        machine,
+    };
+    if world.add_group(node, joining) {
+        mark_group_running(world, node, group);
     }
 }
 
-/// Whether the replica on `store` is within `MAX_LAG_ENTRIES` of the commit index of the leader on `node`.
-fn is_caught_up(world: &World<'_, Stores>, node: NodeId, region: GroupId, store: NodeId) -> bool {
-    let status = world.status(node, region);
+/// Whether the replica on `follower` is within `MAX_LAG_ENTRIES` of the commit index on `leader`.
+fn is_caught_up(world: &World<'_, Stores>, leader: NodeId, region: GroupId, follower: NodeId) -> bool {
+    let status = world.status(leader, region);
     status.is_some_and(|status| {
-        let progress = status.progress.iter().find(|p| p.id == store);
+        let progress = status.progress.iter().find(|p| p.id == follower);
         progress.is_some_and(|p| p.matched > 0 && p.matched + MAX_LAG_ENTRIES >= status.commit)
     })
 }
@@ -376,6 +381,7 @@ fn query_region(world: &World<'_, Stores>, node: NodeId, remote: NodeId, region:
     }
     let view = world.view(remote)?;
     if world.service.bug == Some(Bug::UnsyncedAnswer) {
+        // The planted bug answers with state that a crash could still undo.
         return view.store.region(region);
     }
     view.store.durable_region(region).ok()?
@@ -394,27 +400,32 @@ fn find_deciding_copy(
         .find(|copy| merge::merge_status(source, copy) != MergeStatus::Undecided)
 }
 
-/// Returns those stores of `target` that have both the region `target_id` and a frozen copy of `source`.
+/// Returns those stores of `current_target` that have both the region `original_target_id` and a frozen copy
+/// of `source`.
 ///
-/// `target_id` is the region that `source` was frozen for. `target` is normally that region. If a third
-/// region has absorbed it since, `target` is that third region.
+/// `source` was frozen for the original target. The current target is the same region, unless a third region
+/// has absorbed the original since.
 fn stores_ready_to_absorb(
     world: &World<'_, Stores>,
     node: NodeId,
     source: &Region,
-    target_id: GroupId,
-    target: &Region,
+    original_target_id: GroupId,
+    current_target: &Region,
 ) -> BTreeSet<NodeId> {
-    let has_target = |store_id: &NodeId| {
-        query_region(world, node, *store_id, target_id).is_some_and(|copy| copy.id == target_id)
+    let has_original_target = |store_id: &NodeId| {
+        let target_copy = query_region(world, node, *store_id, original_target_id);
+        target_copy.is_some_and(|copy| copy.id == original_target_id)
     };
+    let bug_skips_frozen_check = world.service.bug == Some(Bug::AbsorbUnfrozen);
     let has_frozen_source = |store_id: &NodeId| {
         let source_copy = query_region(world, node, *store_id, source.id);
-        world.service.bug == Some(Bug::AbsorbUnfrozen)
-            || source_copy.is_some_and(|copy| copy.merging == source.merging)
+        bug_skips_frozen_check || source_copy.is_some_and(|copy| copy.merging == source.merging)
     };
-    let stores = target.replicas.iter().map(|replica| replica.store);
-    stores.filter(has_target).filter(has_frozen_source).collect()
+    let stores = current_target.replicas.iter().map(|replica| replica.store);
+    stores
+        .filter(has_original_target)
+        .filter(has_frozen_source)
+        .collect()
 }
 
 /// Chooses the next merge step for each frozen region that `node` leads, and schedules it after a random
@@ -461,6 +472,7 @@ pub(super) fn plan_merge_steps(world: &mut World<'_, Stores>, node: NodeId) {
 
         // Choose the step, and delay it so that it can race with other changes.
         let mut action = merge::next_action(&source, target.as_ref(), &ready_stores, overdue);
+        // The planted bug aborts a merge without fencing the target first.
         if action == MergeAction::Fence && world.service.bug == Some(Bug::HastyThaw) {
             action = MergeAction::Thaw;
         }
@@ -512,7 +524,7 @@ pub(super) fn start_random_operation(world: &mut World<'_, Stores>) {
         return;
     };
     let choice = rng.below(10);
-    let store = rng.between(1, store_count);
+    let destination = rng.between(1, store_count);
     let mut split_key = prefix(world.service.mode, DEFAULT).to_vec();
     split_key.push(u8::try_from(rng.below(256)).unwrap_or(0));
     if world.view(leader).is_none() {
@@ -521,7 +533,7 @@ pub(super) fn start_random_operation(world: &mut World<'_, Stores>) {
 
     // Of ten choices, six are splits, two are leader transfers and two are replica moves. A choice that is
     // not possible for this region does nothing.
-    let has_replica = region.replica(store).is_some();
+    let has_replica = region.replica(destination).is_some();
     match choice {
         0..=5 if regions_with_leader.len() < MAX_REGIONS => {
             let id = world.service.driver.next_id;
@@ -534,11 +546,11 @@ pub(super) fn start_random_operation(world: &mut World<'_, Stores>) {
                 "Split",
             );
         }
-        6..=7 if has_replica && store != leader => {
-            transfer_leader(world, leader, region.id, store);
+        6..=7 if has_replica && destination != leader => {
+            transfer_leader(world, leader, region.id, destination);
         }
         8..=9 if !has_replica && region.replicas.len() == REPLICAS => {
-            if may_have_old_replica(world, store, region.id) {
+            if may_have_old_replica(world, destination, region.id) {
                 return;
             }
             // A move only adds the new replica. The scheduler then promotes it and removes a surplus one.
@@ -547,7 +559,7 @@ pub(super) fn start_random_operation(world: &mut World<'_, Stores>) {
                 Input::ConfChange {
                     group,
                     id,
-                    change: ConfChange::AddLearner(peer(store)),
+                    change: ConfChange::AddLearner(peer(destination)),
                 }
             });
         }

@@ -15,9 +15,9 @@ use crate::{
 /// This is normally its child `\000`. If that would be too long, `owner` can have no descendants, and the
 /// successor is the first name after its subtree (the inverse of RFC 4471, 3.1.2 and 3.2.2).
 pub(crate) fn successor(owner: &[u8], apex: &[u8]) -> Vec<u8> {
-    let first_label = b"\x01\0";
-    if owner.len() + first_label.len() <= MAX_NAME {
-        return [first_label, owner].concat();
+    let lowest_label = b"\x01\0";
+    if owner.len() + lowest_label.len() <= MAX_NAME {
+        return [lowest_label, owner].concat();
     }
     successor_of_subtree(owner, apex)
 }
@@ -32,7 +32,9 @@ pub(crate) fn successor_of_subtree(owner: &[u8], apex: &[u8]) -> Vec<u8> {
             break;
         };
         let label = current.get(1..current.len() - parent_name.len()).unwrap_or(&[]);
-        if let Some(next) = next_label(label, MAX_NAME - parent_name.len() - 1) {
+        // The name's limit must also hold the parent and the label's length byte.
+        let max_label_len = MAX_NAME - parent_name.len() - 1;
+        if let Some(next) = next_label(label, max_label_len) {
             // A label has at most 63 bytes.
             let length = u8::try_from(next.len()).unwrap_or(0);
             return [&[length][..], &next, parent_name].concat();
@@ -53,8 +55,8 @@ fn next_label(label: &[u8], max_len: usize) -> Option<Vec<u8>> {
     // The label cannot grow, so increment it like a counter. Trailing bytes that would overflow are dropped.
     while let Some(last) = next.pop() {
         let last = match last {
-            255 => continue,
-            // Skip the upper-case letters, which sort as their lower-case forms.
+            u8::MAX => continue,
+            // `A` to `Z` lie between `@` and `[`. They are skipped, because they sort as `a` to `z`.
             b'@' => b'[',
             other => other + 1,
         };
@@ -69,29 +71,32 @@ pub(crate) fn nsec_rdata(next: &[u8], types: &mut Vec<u16>) -> Vec<u8> {
     types.sort_unstable();
     types.dedup();
 
-    // Types with the same high byte form a window. Each window is written as its number, its length and a
-    // bitmap of the low bytes (RFC 4034, 4.1.2).
+    // Types with the same high byte form a window (RFC 4034, 4.1.2).
     let mut data = next.to_vec();
-    let mut rest = &types[..];
-    while let Some(first) = rest.first() {
-        let window = first >> 8;
-        let end = rest.partition_point(|rtype| rtype >> 8 == window);
-        let (window_types, later_types) = rest.split_at(end);
-        let mut bits = [0_u8; 32];
-        let mut length = 0_u8;
-        for rtype in window_types {
-            let [_, low] = rtype.to_be_bytes();
-            if let Some(byte) = bits.get_mut(usize::from(low / 8)) {
-                *byte |= 0x80 >> (low % 8);
-            }
-            length = low / 8 + 1;
-        }
-        let [_, window_number] = window.to_be_bytes();
-        data.extend([window_number, length]);
-        data.extend(bits.iter().take(usize::from(length)));
-        rest = later_types;
+    for window_types in types.chunk_by(|a, b| a >> 8 == b >> 8) {
+        append_window(&mut data, window_types);
     }
     data
+}
+
+/// Appends one window of a type bitmap: its number, its length, and one bit for each type. `types` must be
+/// sorted and have the same high byte, which is the window's number.
+fn append_window(data: &mut Vec<u8>, types: &[u16]) {
+    let Some(highest_type) = types.last() else {
+        return;
+    };
+    let mut bitmap = [0_u8; 32];
+    for rtype in types {
+        let [_, bit_index] = rtype.to_be_bytes();
+        if let Some(byte) = bitmap.get_mut(usize::from(bit_index / 8)) {
+            *byte |= 0x80 >> (bit_index % 8);
+        }
+    }
+    // The bitmap ends with the byte that has the highest type's bit.
+    let [window_number, highest_bit_index] = highest_type.to_be_bytes();
+    let length = highest_bit_index / 8 + 1;
+    data.extend([window_number, length]);
+    data.extend(bitmap.iter().take(usize::from(length)));
 }
 
 /// Whether signing generates records of this type. Stored records of such a type are ignored in a zone that
@@ -125,24 +130,37 @@ mod tests {
     use crate::dnssec::canonical::order;
     use std::cmp::Ordering;
 
-    /// Builds a name from the label `first` and `rest` bytes of filler labels.
-    fn long_name(first: &[u8], rest: usize) -> Vec<u8> {
-        // Filler labels have 62 bytes, except at the end.
-        let mut name = vec![u8::try_from(first.len()).unwrap()];
-        name.extend(first);
-        let mut remaining = rest;
+    /// Builds a name of `total_len` bytes in wire format: `first_label`, filler labels, and the root.
+    fn long_name(first_label: &[u8], total_len: usize) -> Vec<u8> {
+        // The size of a filler label includes its length byte.
+        const FILLER_SIZE: usize = 63;
+        let root = [0];
+        let mut name = vec![u8::try_from(first_label.len()).unwrap()];
+        name.extend(first_label);
+        let mut remaining = total_len - name.len() - root.len();
         while remaining > 0 {
-            // Never leave a single byte, which is too short for a label.
-            let label = if remaining == 64 {
-                31
+            // A single byte is too short for a label, so two half-sized fillers avoid leaving one.
+            let size = if remaining == FILLER_SIZE + 1 {
+                remaining / 2
             } else {
-                remaining.min(63) - 1
+                remaining.min(FILLER_SIZE)
             };
-            name.push(u8::try_from(label).unwrap());
-            name.extend(vec![b'x'; label]);
-            remaining -= label + 1;
+            name.push(u8::try_from(size - 1).unwrap());
+            name.extend(vec![b'x'; size - 1]);
+            remaining -= size;
         }
-        name.push(0);
+        name.extend(root);
+        name
+    }
+
+    /// Builds a name below `apex` whose labels have the given lengths and consist of 0xff bytes.
+    fn name_of_highest_bytes(label_lengths: [u8; 4], apex: &[u8]) -> Vec<u8> {
+        let mut name = Vec::new();
+        for length in label_lengths {
+            name.push(length);
+            name.extend(vec![0xff; usize::from(length)]);
+        }
+        name.extend(apex);
         name
     }
 
@@ -150,15 +168,17 @@ mod tests {
     fn successor_is_a_valid_name_that_sorts_later() {
         let apex = b"\0";
         assert_eq!(successor(b"\x01a\0", apex), b"\x01\0\x01a\0");
-        // Names of 253 to 255 bytes, around the length at which a child no longer fits.
         for name in [
-            long_name(b"a", 250),
-            long_name(b"a", 251),
-            long_name(b"@", 252),
-            long_name(&[255], 252),
-            long_name(&[b'a'; 63], 190),
-            long_name(&[255; 63], 190),
-            long_name(&[b'a', 255, 255], 250),
+            // The longest name that can still have a child.
+            long_name(b"a", MAX_NAME - 2),
+            // No child fits, but the first label can grow by a byte.
+            long_name(b"a", MAX_NAME - 1),
+            // The name cannot grow, so a label is incremented.
+            long_name(b"@", MAX_NAME),
+            long_name(&[0xff], MAX_NAME),
+            long_name(&[b'a'; 63], MAX_NAME),
+            long_name(&[0xff; 63], MAX_NAME),
+            long_name(&[b'a', 0xff, 0xff], MAX_NAME),
         ] {
             assert!(name::wire_len(&name).is_some(), "{name:?}");
             let next = successor(&name, apex);
@@ -166,18 +186,12 @@ mod tests {
             assert_eq!(order(&name, &next), Ordering::Less);
             assert_eq!(next.to_ascii_lowercase(), next);
         }
-        // Build the last possible name of the zone, whose labels are all 0xff. Its successor may wrap around
-        // to the apex.
+
+        // The successor of a name of maximum length whose labels are all 0xff may wrap around to the apex.
         let apex = b"\x02zz\0";
-        let mut last = Vec::new();
-        for label in [63, 63, 63, 57] {
-            last.push(label);
-            last.extend(vec![255; usize::from(label)]);
-        }
-        last.extend(apex);
-        assert_eq!(name::wire_len(&last), Some(MAX_NAME - 1));
-        // Grow the fourth label, whose length byte is at offset 192, from 57 to 58 bytes.
-        last.splice(192..193, [58, 255]);
+        let one_byte_short = name_of_highest_bytes([63, 63, 63, 57], apex);
+        assert_eq!(name::wire_len(&one_byte_short), Some(MAX_NAME - 1));
+        let last = name_of_highest_bytes([63, 63, 63, 58], apex);
         assert_eq!(name::wire_len(&last), Some(MAX_NAME));
         let next = successor(&last, apex);
         assert!(next == apex || order(&last, &next) == Ordering::Less, "{next:?}");
@@ -186,7 +200,7 @@ mod tests {
     #[test]
     fn bitmaps_as_in_rfc_4034() {
         // Section 4.3's example: A MX RRSIG NSEC TYPE1234.
-        let mut types = vec![1234, 47, 1, 15, 46];
+        let mut types = vec![1234, Rtype::NSEC.0, Rtype::A.0, Rtype::MX.0, Rtype::RRSIG.0];
         let data = nsec_rdata(b"\x04host\x07example\x03com\0", &mut types);
         let mut expected = b"\x04host\x07example\x03com\0".to_vec();
         // Window 0 has 6 bytes, with the bits of the first four types.

@@ -51,6 +51,13 @@ pub struct Key {
     pub since_s: u64,
 }
 
+impl Key {
+    fn enter_phase(&mut self, phase: Phase, now_s: u64) {
+        self.phase = phase;
+        self.since_s = now_s;
+    }
+}
+
 /// The progress of unsigning a zone.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Unsigning {
@@ -74,6 +81,14 @@ pub struct Timing {
     pub ds_ttl_s: u64,
     /// The age at which a ZSK is rolled automatically. 0 disables this.
     pub zsk_lifetime_s: u64,
+}
+
+impl Timing {
+    /// Whether a wait of `wait_s` that began at `since_s` is over. Every wait is extended by the time that a
+    /// change takes to reach all servers.
+    fn has_elapsed(&self, since_s: u64, wait_s: u64, now_s: u64) -> bool {
+        since_s.saturating_add(wait_s).saturating_add(self.propagation_s) <= now_s
+    }
 }
 
 impl Default for Timing {
@@ -178,7 +193,7 @@ impl Keys {
     /// is a KSK, tags are unique, and the keys of an algorithm rollover exist.
     #[must_use]
     pub fn is_valid(&self) -> bool {
-        let active_zsk_count = self.keys.iter().filter(|key| Self::signs_data(key)).count();
+        let active_zsk_count = self.keys.iter().filter(|key| Self::is_active_zsk(key)).count();
         let has_ksk = self.keys.iter().any(|key| key.role == Role::Ksk);
         let has_ready_zsk = self.find_key(Role::Zsk, Phase::Ready).is_some();
         let count_with_tag = |tag: u16| self.keys.iter().filter(|key| key.tag == tag).count();
@@ -195,9 +210,7 @@ impl Keys {
             && has_rollover_keys
     }
 
-    /// Whether a key is an active ZSK.
-    #[must_use]
-    pub fn signs_data(key: &Key) -> bool {
+    fn is_active_zsk(key: &Key) -> bool {
         key.role == Role::Zsk && key.phase == Phase::Active
     }
 
@@ -205,13 +218,17 @@ impl Keys {
     /// signing key.
     #[must_use]
     pub fn data_signer(&self) -> Option<u16> {
-        let zsk = self.keys.iter().find(|key| Self::signs_data(key));
-        zsk.or_else(|| self.find_key(Role::Ksk, Phase::Active))
-            .map(|key| key.tag)
+        let signer = self
+            .find_key(Role::Zsk, Phase::Active)
+            .or_else(|| self.find_key(Role::Ksk, Phase::Active))?;
+        Some(signer.tag)
     }
 
-    /// Returns the tags of the keys that the parent zone should have a DS for. An empty list requests removal
-    /// of the DS. `None` means that no CDS is published.
+    /// Returns the tags of the keys that the parent zone should have a DS for. The zone's CDS records publish
+    /// this request.
+    ///
+    /// An empty list asks the parent to remove the DS. `None` means that the zone asks for nothing yet,
+    /// because no KSK is ready or active.
     #[must_use]
     pub fn requested_ds_tags(&self) -> Option<Vec<u16>> {
         if self.unsigning.is_some() {
@@ -223,7 +240,7 @@ impl Keys {
         // Several KSKs may have been imported, and the parent may refer to any of them.
         let is_active = |key: &&Key| key.role == Role::Ksk && key.phase == Phase::Active;
         let active: Vec<u16> = self.keys.iter().filter(is_active).map(|key| key.tag).collect();
-        (!active.is_empty()).then_some(active)
+        if active.is_empty() { None } else { Some(active) }
     }
 
     /// Returns the time at which a published KSK becomes ready, in Unix seconds.
@@ -239,10 +256,11 @@ impl Keys {
         } else {
             timing.initial_wait_s.max(u64::from(KEY_TTL_S))
         };
-        // An algorithm rollover holds back the new DNSKEY until its next stage, although the key is already
-        // in the Published phase. The wait then starts with that stage.
+        // During an algorithm rollover, a new key is in `Phase::Published` before it is in the DNSKEY set.
+        // It enters the set at the rollover's next step, so the wait starts only then.
+        let is_in_dnskey_set = self.is_published(key);
         let published_s = match self.next_stage(timing) {
-            Some((_, due_s)) if !self.is_published(key) => due_s,
+            Some((_, due_s)) if !is_in_dnskey_set => due_s,
             _ => key.since_s,
         };
         published_s
@@ -253,19 +271,12 @@ impl Keys {
     /// Returns the step that is due now, if any. More steps may be due after it is applied.
     #[must_use]
     pub fn next(&self, now_s: u64, timing: &Timing) -> Option<Step> {
-        // Every wait is extended by the time that a change takes to reach all servers.
-        let has_elapsed = |since_s: u64, wait_s: u64| {
-            since_s
-                .saturating_add(wait_s)
-                .saturating_add(timing.propagation_s)
-                <= now_s
-        };
-
         // Unsigning and an algorithm rollover each suspend all other steps.
         match self.unsigning {
             Some(Unsigning::Requested) => return None,
             Some(Unsigning::DsRemoved { since_s }) => {
-                return has_elapsed(since_s, timing.ds_ttl_s).then_some(Step::Unsign);
+                let has_ds_expired = timing.has_elapsed(since_s, timing.ds_ttl_s, now_s);
+                return has_ds_expired.then_some(Step::Unsign);
             }
             None => {}
         }
@@ -274,30 +285,39 @@ impl Keys {
             return (due_s <= now_s).then_some(step);
         }
 
-        // A retired KSK stays while its DS may be cached. Without a ZSK, the KSK also signed the data, so it
-        // must outlast those signatures too.
-        let ksk_retention_s = match self.find_key(Role::Zsk, Phase::Active) {
-            Some(_) => timing.ds_ttl_s,
-            None => timing.ds_ttl_s.max(VALIDITY_S),
-        };
-        let due = self.keys.iter().find_map(|key| match (key.role, key.phase) {
-            (Role::Zsk, Phase::Published) if has_elapsed(key.since_s, KEY_TTL_S.into()) => {
-                Some(Step::Switch(key.tag))
+        for key in &self.keys {
+            if let Some(step) = self.step_due_for(key, now_s, timing) {
+                return Some(step);
             }
+        }
+        if self.needs_new_zsk(now_s, timing) {
+            return Some(Step::Make(Role::Zsk));
+        }
+        None
+    }
+
+    /// Returns the step that ends the current phase of `key`, if that step is due.
+    fn step_due_for(&self, key: &Key, now_s: u64, timing: &Timing) -> Option<Step> {
+        let has_waited = |wait_s: u64| timing.has_elapsed(key.since_s, wait_s, now_s);
+        match (key.role, key.phase) {
+            (Role::Zsk, Phase::Published) if has_waited(KEY_TTL_S.into()) => Some(Step::Switch(key.tag)),
             // A validator may cache the key's last signatures until they expire.
-            (Role::Zsk, Phase::Retired) if has_elapsed(key.since_s, VALIDITY_S) => {
-                Some(Step::Remove(key.tag))
-            }
+            (Role::Zsk, Phase::Retired) if has_waited(VALIDITY_S) => Some(Step::Remove(key.tag)),
             (Role::Ksk, Phase::Published) if self.ready_s(key, timing) <= now_s => Some(Step::Ready(key.tag)),
-            (Role::Ksk, Phase::Retired) if has_elapsed(key.since_s, ksk_retention_s) => {
+            (Role::Ksk, Phase::Retired) if has_waited(self.ksk_retention_s(timing)) => {
                 Some(Step::Remove(key.tag))
             }
             _ => None,
-        });
-        if due.is_none() && self.needs_new_zsk(now_s, timing) {
-            return Some(Step::Make(Role::Zsk));
         }
-        due
+    }
+
+    /// Returns how long a retired KSK is kept: for as long as its DS may be cached. In a zone without a ZSK,
+    /// the KSK also signed the data, so it must outlast those signatures too.
+    fn ksk_retention_s(&self, timing: &Timing) -> u64 {
+        match self.find_key(Role::Zsk, Phase::Active) {
+            Some(_) => timing.ds_ttl_s,
+            None => timing.ds_ttl_s.max(VALIDITY_S),
+        }
     }
 
     /// Whether the active ZSK has reached the end of its lifetime and has no successor yet.
@@ -313,15 +333,6 @@ impl Keys {
     /// Applies a step from [`Keys::next`]. The caller handles [`Step::Unsign`] itself. For [`Step::Make`],
     /// `new_tag` is the tag of the new key.
     pub fn apply(&mut self, step: Step, new_tag: Option<u16>, now_s: u64) {
-        // Moves keys of `role` to another phase: the key with `only_tag`, or all of them if that is `None`.
-        let mut transition = |role: Role, from: Phase, to: Phase, only_tag: Option<u16>| {
-            for key in &mut self.keys {
-                if key.role == role && key.phase == from && only_tag.is_none_or(|tag| tag == key.tag) {
-                    key.phase = to;
-                    key.since_s = now_s;
-                }
-            }
-        };
         match step {
             Step::Make(role) => {
                 if let Some(tag) = new_tag {
@@ -334,13 +345,29 @@ impl Keys {
                 }
             }
             Step::Switch(tag) => {
-                transition(Role::Zsk, Phase::Active, Phase::Retired, None);
-                transition(Role::Zsk, Phase::Published, Phase::Active, Some(tag));
+                for key in self.keys_in_phase(Role::Zsk, Phase::Active) {
+                    key.enter_phase(Phase::Retired, now_s);
+                }
+                self.advance_published_key(Role::Zsk, tag, Phase::Active, now_s);
             }
-            Step::Ready(tag) => transition(Role::Ksk, Phase::Published, Phase::Ready, Some(tag)),
+            Step::Ready(tag) => self.advance_published_key(Role::Ksk, tag, Phase::Ready, now_s),
             Step::Remove(tag) => self.keys.retain(|key| key.tag != tag),
             Step::NextStage => self.enter_next_stage(now_s),
             Step::Unsign => {}
+        }
+    }
+
+    fn keys_in_phase(&mut self, role: Role, phase: Phase) -> impl Iterator<Item = &mut Key> {
+        self.keys
+            .iter_mut()
+            .filter(move |key| key.role == role && key.phase == phase)
+    }
+
+    fn advance_published_key(&mut self, role: Role, tag: u16, to: Phase, now_s: u64) {
+        for key in self.keys_in_phase(role, Phase::Published) {
+            if key.tag == tag {
+                key.enter_phase(to, now_s);
+            }
         }
     }
 
@@ -388,11 +415,9 @@ impl Keys {
         }
         for key in self.keys.iter_mut().filter(|key| key.role == Role::Ksk) {
             if key.tag == tag {
-                key.phase = Phase::Active;
-                key.since_s = now_s;
+                key.enter_phase(Phase::Active, now_s);
             } else if key.phase == Phase::Active {
-                key.phase = Phase::Retired;
-                key.since_s = now_s;
+                key.enter_phase(Phase::Retired, now_s);
             }
         }
         Ok(())
