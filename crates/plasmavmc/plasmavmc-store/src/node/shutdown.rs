@@ -96,7 +96,8 @@ impl Store {
                 None => {}
                 Some(Mark::Announced { incarnation }) => {
                     // A new agent process means that the announced shutdown is over.
-                    if incarnation != agent_incarnation {
+                    let is_new_process = incarnation != agent_incarnation;
+                    if is_new_process {
                         marks.remove(node);
                     }
                 }
