@@ -1,5 +1,6 @@
-//! Watches Chainfire and feeds the state task: first the contents as of about an hour ago, then every change
-//! since, then live changes. An hour is how much history Chainfire keeps.
+//! Watches Chainfire, the cluster's key-value store, and feeds the task that owns the name server's state.
+//! That task gets first the contents as of about an hour ago, then every change since, then live changes. An
+//! hour is how much history Chainfire keeps.
 //!
 //! ```text
 //!   list ── watch from an hour ago ── undo changes ──> past contents ── replay in order ──> present ── keep watching
@@ -9,8 +10,7 @@
 //! `replay`). If the watch cannot resume, the feed starts over.
 //!
 //! The two sources (zones' records and VM names) are watched separately. To pass changes on in revision
-//! order, a change waits briefly until the other source has reached its revision. Arrays of two values are
-//! indexed by [`Source`].
+//! order, a change waits briefly until the other source has reached its revision.
 //!
 //! The zones' serial is a Chainfire revision, and must be the same on all servers (see `state`). The tasks at
 //! the end of this file write three keys for that purpose:
@@ -19,7 +19,7 @@
 //!   so a server that starts later would otherwise compute a lower serial.
 //! - [`SETTLE_KEY`] is written after changes have arrived out of order. Its value does not matter; the
 //!   revision of the write becomes the serial on all servers.
-//! - [`SERVED_KEY`] holds the configured zones, so that a change of the configuration raises the serial.
+//! - [`CONFIGURED_ZONES_KEY`] lists the configured zones, so that a change of that list raises the serial.
 
 use std::time::{Duration, Instant};
 
@@ -37,7 +37,7 @@ use tokio::{
 use crate::config::Zones;
 use crate::store::{
     entries::{Entries, Entry},
-    record::{SERIAL_KEY, SERVED_KEY, SETTLE_KEY},
+    record::{CONFIGURED_ZONES_KEY, SERIAL_KEY, SETTLE_KEY},
     replay::{self, ReorderBuffer, is_in_listing, rewind},
     state::Source,
     state_task::Event,
@@ -62,23 +62,26 @@ const MAX_REPLAY_REVISIONS: i64 = 50_000;
 const MAX_REPLAY_BYTES: usize = 64 << 20;
 /// Delay before writing a marker key, so that a burst of changes causes only one write.
 const MARKER_DEBOUNCE: Duration = Duration::from_millis(50);
-const NO_SOURCE_LIVE: [bool; 2] = [false; 2];
+const NO_SOURCE_LIVE: PerSource<bool> = [false; 2];
+
+/// One value for each source, indexed by [`Source`].
+type PerSource<T> = [T; 2];
 
 /// Feeds the state task until shutdown.
 #[hearth_service::boxed]
-pub async fn run(client: Client, events: mpsc::Sender<Event>, tasks: Tasks) -> Result<(), TaskError> {
+pub async fn run(client: Client, state_task: mpsc::Sender<Event>, tasks: Tasks) -> Result<(), TaskError> {
     tokio::select! {
         () = tasks.stopping() => {}
-        () = watch_with_retries(&client, &events) => {}
+        () = watch_with_retries(&client, &state_task) => {}
     }
     Ok(())
 }
 
-async fn watch_with_retries(client: &Client, events: &mpsc::Sender<Event>) {
+async fn watch_with_retries(client: &Client, state_task: &mpsc::Sender<Event>) {
     let mut failures = 0;
     // The channel closes when the state task ends, which also ends the process.
-    while !events.is_closed() {
-        let error = match list_and_watch(client, events, &mut failures).await {
+    while !state_task.is_closed() {
+        let error = match list_and_watch(client, state_task, &mut failures).await {
             // The feed starts over at once.
             Ok(()) => continue,
             Err(error) => error,
@@ -88,7 +91,7 @@ async fn watch_with_retries(client: &Client, events: &mpsc::Sender<Event>) {
             tracing::warn!(error = %chain(&error), "cannot watch Chainfire");
         }
         // A closed channel is detected by the loop condition.
-        let _ = events.send(Event::Live(NO_SOURCE_LIVE)).await;
+        let _ = state_task.send(Event::Live(NO_SOURCE_LIVE)).await;
         tokio::time::sleep(RETRY_BACKOFF.delay(failures)).await;
         failures = failures.saturating_add(1);
     }
@@ -153,7 +156,7 @@ enum WatchResult {
 /// Waits for the next update from either source, at most until `deadline`. Requests progress from any watch
 /// that has been idle for `idle_timeout`.
 async fn next_update(
-    watches: &mut [SourceWatch; 2],
+    watches: &mut PerSource<SourceWatch>,
     idle_timeout: Duration,
     deadline: Option<Instant>,
 ) -> Result<WatchResult, Error> {
@@ -201,66 +204,76 @@ async fn next_update(
 /// must start over or the state task has ended. Resets `failures` once both sources are listed.
 async fn list_and_watch(
     client: &Client,
-    events: &mpsc::Sender<Event>,
+    state_task: &mpsc::Sender<Event>,
     failures: &mut u32,
 ) -> Result<(), Error> {
-    let (cluster, base_revision) = replay_start(client).await?;
-    let mut current = Entries::default();
-    let mut list_revisions = [0; 2];
-    for source in Source::ALL {
-        let add_page = |page: Vec<_>| current.extend(page.into_iter().map(Entry::from));
-        list_revisions[source as usize] = client.list_pages(source.prefix(), add_page).await?;
-    }
+    let (cluster_id, base_revision) = replay_start(client).await?;
+    let (listed_entries, list_revisions) = list_sources(client).await?;
     *failures = 0;
 
     // Collect the changes since the base revision, and undo them to get the contents at that revision.
     let mut watches = Source::ALL.map(|source| SourceWatch::new(client, source, base_revision));
-    let Some(changes) = catch_up(&mut watches, list_revisions).await? else {
+    let CatchUp::Collected(history) = catch_up(&mut watches, list_revisions).await? else {
         // The history was compacted meanwhile, so the caller must list again.
         return Ok(());
     };
-    let mut reorder_buffer = ReorderBuffer::default();
     // A watch that is still behind has not delivered the whole history. `rewind` cannot notice missing
     // deletions, so it would accept such a history and produce wrong contents.
-    let rewound = if is_behind(&watches, list_revisions) {
+    let past_entries = if is_behind(&watches, list_revisions) {
         None
     } else {
-        rewind(current.clone(), list_revisions, base_revision, &changes)
+        rewind(listed_entries.clone(), list_revisions, base_revision, &history)
     };
-    let (revision, entries) = match rewound {
+
+    // Start from the past contents and replay the history if possible, and from the listing otherwise.
+    let mut reorder_buffer = ReorderBuffer::default();
+    let (revision, entries) = match past_entries {
         Some(entries) => {
-            for event in changes {
+            for event in history {
                 reorder_buffer.push(event);
             }
             (base_revision, entries)
         }
         None => {
             tracing::info!("recent history is unavailable in Chainfire; secondaries get full transfers");
+            drop(history);
             // Restart the watches at the list revisions, so that they deliver only later changes.
-            drop(changes);
             watches =
                 Source::ALL.map(|source| SourceWatch::new(client, source, list_revisions[source as usize]));
-            let [zones, names] = list_revisions;
-            (zones.min(names), current.clone())
+            let [zones_revision, names_revision] = list_revisions;
+            (zones_revision.min(names_revision), listed_entries.clone())
         }
     };
-    drop(current);
+    // Free the listing now, because `follow` runs for as long as the watches last.
+    drop(listed_entries);
 
     tracing::info!(base = base_revision, revision, "listed");
     let initial_state = Event::Listed {
-        cluster,
+        cluster: cluster_id,
         revision,
         entries,
     };
-    if events.send(initial_state).await.is_err() {
+    if state_task.send(initial_state).await.is_err() {
         return Ok(());
     }
-    follow(&mut watches, list_revisions, reorder_buffer, events).await
+    follow(&mut watches, list_revisions, reorder_buffer, state_task).await
 }
 
-/// Returns the cluster ID and the revision from which to replay: at most [`MAX_REPLAY_REVISIONS`] revisions back, and
-/// not compacted.
+/// Returns the current entries of both sources, and the revision at which each source was listed.
+async fn list_sources(client: &Client) -> Result<(Entries, PerSource<i64>), Error> {
+    let mut entries = Entries::default();
+    let mut list_revisions = [0; 2];
+    for source in Source::ALL {
+        let add_page = |page: Vec<_>| entries.extend(page.into_iter().map(Entry::from));
+        list_revisions[source as usize] = client.list_pages(source.prefix(), add_page).await?;
+    }
+    Ok((entries, list_revisions))
+}
+
+/// Returns the cluster ID and the revision from which to replay. That revision is at most
+/// [`MAX_REPLAY_REVISIONS`] revisions back, and is not compacted.
 async fn replay_start(client: &Client) -> Result<(u64, i64), Error> {
+    // The reads below only probe a revision, so their key does not matter.
     let range_at = |revision| RangeRequest {
         key: SERIAL_KEY.into(),
         revision,
@@ -288,7 +301,7 @@ async fn replay_start(client: &Client) -> Result<(u64, i64), Error> {
 }
 
 /// Returns whether either watch has not yet reached the revision at which its source was listed.
-fn is_behind(watches: &[SourceWatch; 2], list_revisions: [i64; 2]) -> bool {
+fn is_behind(watches: &PerSource<SourceWatch>, list_revisions: PerSource<i64>) -> bool {
     let mut pairs = watches.iter().zip(list_revisions);
     pairs.any(|(source_watch, list_revision)| source_watch.synced_revision < list_revision)
 }
@@ -303,13 +316,18 @@ fn event_bytes(event: &WatchEvent) -> usize {
     size_of::<WatchEvent>() + value_bytes + previous_bytes
 }
 
+enum CatchUp {
+    Collected(Vec<WatchEvent>),
+    /// A revision that was still to be delivered has been compacted.
+    Compacted,
+}
+
 /// Collects the changes up to the list revisions, and possibly a few later ones. Stops early if the time or
-/// memory limit is reached, which the caller detects with [`is_behind`]. Returns `None` if the feed must
-/// start over.
+/// memory limit is reached, which the caller detects with [`is_behind`].
 async fn catch_up(
-    watches: &mut [SourceWatch; 2],
-    list_revisions: [i64; 2],
-) -> Result<Option<Vec<WatchEvent>>, Error> {
+    watches: &mut PerSource<SourceWatch>,
+    list_revisions: PerSource<i64>,
+) -> Result<CatchUp, Error> {
     let deadline = Instant::now() + CATCH_UP_TIMEOUT;
     let mut changes = Vec::new();
     let mut bytes = 0;
@@ -320,15 +338,15 @@ async fn catch_up(
                 changes.extend(events);
             }
             WatchResult::NoEvents => {}
-            WatchResult::Compacted => return Ok(None),
+            WatchResult::Compacted => return Ok(CatchUp::Compacted),
         }
     }
-    Ok(Some(changes))
+    Ok(CatchUp::Collected(changes))
 }
 
 /// Asks each watch that is behind `revision` for progress, once per revision. The reply lets the reorder
 /// buffer release its changes before their deadline.
-fn request_progress_if_behind(watches: &mut [SourceWatch; 2], revision: i64) {
+fn request_progress_if_behind(watches: &mut PerSource<SourceWatch>, revision: i64) {
     for source_watch in watches {
         if source_watch.synced_revision < revision && source_watch.progress_requested_for < revision {
             source_watch.request_progress(revision);
@@ -336,12 +354,13 @@ fn request_progress_if_behind(watches: &mut [SourceWatch; 2], revision: i64) {
     }
 }
 
-/// Sends every change to the state task, in revision order where possible.
+/// Sends every change to the state task, in revision order where possible. Returns `Ok` if a watched revision
+/// was compacted or the state task has ended.
 async fn follow(
-    watches: &mut [SourceWatch; 2],
-    list_revisions: [i64; 2],
+    watches: &mut PerSource<SourceWatch>,
+    list_revisions: PerSource<i64>,
     mut reorder_buffer: ReorderBuffer,
-    events: &mpsc::Sender<Event>,
+    state_task: &mpsc::Sender<Event>,
 ) -> Result<(), Error> {
     let mut sent_revision = 0;
     let mut sent_liveness = NO_SOURCE_LIVE;
@@ -367,7 +386,7 @@ async fn follow(
             outgoing.push(Event::CaughtUp);
         }
         for event in outgoing {
-            if events.send(event).await.is_err() {
+            if state_task.send(event).await.is_err() {
                 return Ok(());
             }
         }
@@ -444,13 +463,13 @@ pub async fn settle(
     }
 }
 
-/// Records the configured built-in zones in [`SERVED_KEY`]. If they differ from the stored list, the write
-/// increases the serial, so that secondaries refresh.
+/// Records the names of the configured zones in [`CONFIGURED_ZONES_KEY`]. If they differ from the stored
+/// list, the write increases the serial, so that secondaries refresh.
 #[hearth_service::boxed]
 pub async fn record_configured_zones(client: Client, zones: Zones, tasks: Tasks) -> Result<(), TaskError> {
     let mut names: Vec<String> = zones.all().iter().map(ToString::to_string).collect();
     if zones.includes_primaries {
-        // This is not a zone name. It makes a change of the setting change the stored value.
+        // A change of `includes_primaries` must raise the serial too, so the list gets an entry for it.
         names.push("primary zones".to_owned());
     }
     let value = serde_json::to_vec(&names)?;
@@ -469,9 +488,9 @@ pub async fn record_configured_zones(client: Client, zones: Zones, tasks: Tasks)
 }
 
 async fn put_zones_if_changed(client: &Client, value: &[u8]) -> Result<(), Error> {
-    let existing = client.get(SERVED_KEY).await?;
+    let existing = client.get(CONFIGURED_ZONES_KEY).await?;
     if existing.is_none_or(|existing| *existing.value != *value) {
-        client.put(SERVED_KEY, value).await?;
+        client.put(CONFIGURED_ZONES_KEY, value).await?;
     }
     Ok(())
 }

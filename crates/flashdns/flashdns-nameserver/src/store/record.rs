@@ -31,7 +31,7 @@ pub(crate) const SERIAL_KEY: &str = "/flashdns/v1/serial";
 /// Written when changes arrived out of order. The revision of the write becomes the serial on all servers.
 pub(crate) const SETTLE_KEY: &str = "/flashdns/v1/settle";
 /// Written when the configured zones change.
-pub(crate) const SERVED_KEY: &str = "/flashdns/v1/served";
+pub(crate) const CONFIGURED_ZONES_KEY: &str = "/flashdns/v1/served";
 /// The key prefix of the records of the built-in zones, which the cluster's configuration defines.
 pub const ZONES_PREFIX: &str = "/flashdns/v1/zones/";
 /// The version of [`StoredName`] that is written. Version 1 is a subset of it.

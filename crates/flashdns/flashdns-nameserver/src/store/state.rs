@@ -20,7 +20,7 @@
 //!
 //! If one source is silent for a long time, one of its changes may arrive after a newer change of the other
 //! source. The records are then correct, but the current serial has already been published without that
-//! change. The server becomes *unsettled* (`State::take_unsettled`) and writes `record::SETTLE_KEY`, whose
+//! change. The server notes this (`State::take_out_of_order_flag`) and writes `record::SETTLE_KEY`, whose
 //! revision becomes the next serial on all servers. Until then, and whenever the serial moves other than
 //! through an in-order change, the journal is reset and secondaries get full transfers.
 
@@ -139,8 +139,7 @@ pub struct State {
     journal: Arc<Mutex<Journal>>,
     /// Set when the serial moved in a way that a journal step cannot describe, so the journal must be reset.
     needs_journal_reset: bool,
-    /// Set when a change arrived out of order; see the module documentation.
-    unsettled: bool,
+    saw_out_of_order_change: bool,
     signatures: dnssec::Cache,
     /// Zones that should be signed but whose key set is unusable.
     unsignable: BTreeSet<DnsName>,
@@ -239,7 +238,7 @@ impl State {
             secondaries: secondary::Settings::default(),
             journal: Arc::default(),
             needs_journal_reset: false,
-            unsettled: false,
+            saw_out_of_order_change: false,
         }
     }
 
@@ -274,9 +273,9 @@ impl State {
         self.table.install(refreshed);
     }
 
-    /// Returns and clears the flag that a serial was published without a change that belongs to it.
-    pub(crate) fn take_unsettled(&mut self) -> bool {
-        std::mem::take(&mut self.unsettled)
+    /// Returns whether a change has arrived out of order since the last call.
+    pub(crate) fn take_out_of_order_flag(&mut self) -> bool {
+        std::mem::take(&mut self.saw_out_of_order_change)
     }
 
     /// Restores the state that was saved before a restart. `parsed` is a catalog from a disk cache. It
@@ -393,18 +392,24 @@ impl State {
         let has_more = names.len() > end;
         names.truncate(end);
 
-        let mut stored_names = 0;
-        let mut stored_bytes = 0;
-        for entry in self.entries.with_prefix(prefix.as_bytes()) {
-            stored_names += 1;
-            stored_bytes += entry.key.len() + entry.value.len();
-        }
+        let (stored_names, stored_bytes) = self.count_and_size(&prefix);
         NamePage {
             names,
             has_more,
             stored_names,
             stored_bytes,
         }
+    }
+
+    /// Returns the number of entries under `prefix`, and the total size of their keys and values.
+    fn count_and_size(&self, prefix: &str) -> (usize, usize) {
+        let mut count = 0;
+        let mut bytes = 0;
+        for entry in self.entries.with_prefix(prefix.as_bytes()) {
+            count += 1;
+            bytes += entry.key.len() + entry.value.len();
+        }
+        (count, bytes)
     }
 
     fn running_vms(&self, project: &hearth_types::Name) -> Vec<ListedName> {
@@ -447,7 +452,7 @@ impl State {
             )
         };
         next.catalog.track_changes(false);
-        let is_unchanged = next.apply_diff(&self.entries, &entries);
+        let has_same_entries = next.apply_diff(&self.entries, &entries);
         next.entries = entries;
         next.primaries.hosts_revision = revision;
         next.load_primaries();
@@ -455,11 +460,16 @@ impl State {
         // The new state must not fall below a serial that this server published up to `revision`, even if the
         // listing no longer accounts for that serial.
         let published_serial = self.serial_revision;
-        let is_behind_published = published_serial <= revision && next.serial_revision <= published_serial;
-        if is_same_cluster && is_behind_published {
+        let was_published_by_then = published_serial <= revision;
+        let has_serial_risen = next.serial_revision > published_serial;
+        if is_same_cluster && was_published_by_then && !has_serial_risen {
             // If the entries differ, something may have been deleted while no server was watching. Neither an
             // entry nor the marker records when, so use the revision of the listing.
-            next.serial_revision = if is_unchanged { published_serial } else { revision };
+            next.serial_revision = if has_same_entries {
+                published_serial
+            } else {
+                revision
+            };
         } else if has_cluster_changed && published_serial < revision {
             // The entries of a restored backup have old revisions, but secondaries only follow a serial that
             // rises.
@@ -475,19 +485,19 @@ impl State {
     /// Loads the `new` entries into a state whose catalog still reflects the `old` entries. Returns whether
     /// both sets of entries are equal, ignoring the serial marker.
     fn apply_diff(&mut self, old: &Entries, new: &Entries) -> bool {
-        let is_marker = |entry: &Entry| *entry.key == *record::SERIAL_KEY.as_bytes();
-        let mut old = old.iter().peekable();
-        let mut is_equal = true;
+        let mut old_entries = old.iter().peekable();
+        let mut has_difference = false;
         // Merge the two sorted sequences. An old entry that sorts before the next new one has been deleted.
         for entry in new.iter() {
-            while let Some(deleted) = old.next_if(|old| old.key < entry.key) {
-                is_equal &= is_marker(&deleted);
+            while let Some(deleted) = old_entries.next_if(|old| old.key < entry.key) {
+                has_difference |= !is_serial_marker(&deleted.key);
                 self.unload_entry(&deleted.key);
             }
-            let is_unchanged = old
-                .next_if(|old| old.key == entry.key)
-                .is_some_and(|old| old == entry);
-            is_equal &= is_unchanged || is_marker(&entry);
+            let old_entry = old_entries.next_if(|old| old.key == entry.key);
+            let is_unchanged = old_entry.is_some_and(|old| old == entry);
+            if !is_unchanged && !is_serial_marker(&entry.key) {
+                has_difference = true;
+            }
             // The cloned catalog already has an unchanged name. Everything else must be loaded again.
             if is_unchanged && is_name_key(&entry.key) {
                 self.raise_serial(entry.mod_revision);
@@ -495,17 +505,18 @@ impl State {
                 self.apply_put(&entry);
             }
         }
-        for deleted in old {
-            is_equal &= is_marker(&deleted);
+        for deleted in old_entries {
+            has_difference |= !is_serial_marker(&deleted.key);
             self.unload_entry(&deleted.key);
         }
-        is_equal
+        !has_difference
     }
 
     /// Replaces this state with one that has caught up, and reports that state's deferred errors. The zone
     /// table is retained, because transferred records are not in Chainfire.
     pub fn replace(&mut self, mut next: Self) {
         for (key, error) in next.deferred_errors.take().unwrap_or_default() {
+            // An entry that the old state also has was reported when that state loaded it.
             if next.entries.get(&key) != self.entries.get(&key) {
                 next.report_bad_entry(&key, &error);
             }
@@ -530,7 +541,7 @@ impl State {
                 // The records changed but the serial did not, so the change arrived out of order. Stop the
                 // journal until the next serial.
                 journal.restart(None);
-                self.unsettled = true;
+                self.saw_out_of_order_change = true;
             }
         } else if needs_reset || !journal.is_running() {
             // Start an empty journal at the new serial. It stays stopped until the state is loaded.
@@ -582,7 +593,7 @@ impl State {
                 }
                 self.unload_entry(&key);
                 // A listing does not show a deletion, so `listing_serial` stays behind.
-                if *key != *record::SERIAL_KEY.as_bytes() {
+                if !is_serial_marker(&key) {
                     self.serial_revision = self.serial_revision.max(mod_revision);
                 }
             }
@@ -591,7 +602,7 @@ impl State {
 
     /// Applies an entry according to its key, and raises the serial.
     fn apply_put(&mut self, entry: &Entry) {
-        let outcome = if *entry.key == *record::SERIAL_KEY.as_bytes() {
+        let outcome = if is_serial_marker(&entry.key) {
             self.load_serial_marker(&entry.value)
         } else {
             self.raise_serial(entry.mod_revision);
@@ -610,7 +621,8 @@ impl State {
 
     fn load_entry(&mut self, entry: &Entry) -> Result<(), EntryError> {
         let Entry { key, value, .. } = entry;
-        if *key == *record::SETTLE_KEY.as_bytes() || *key == *record::SERVED_KEY.as_bytes() {
+        if *key == *record::SETTLE_KEY.as_bytes() || *key == *record::CONFIGURED_ZONES_KEY.as_bytes() {
+            // These keys are written only to raise the serial. No journal step describes such a rise.
             self.needs_journal_reset = true;
         } else if *key == *inputs::KEY.as_bytes() {
             // This key holds the signing time and the ALIAS addresses for transfers. Before the key first
@@ -641,16 +653,14 @@ impl State {
     /// Reports an unreadable entry. During a replay, only remembers the key's latest error.
     fn record_outcome(&mut self, key: &Bytes, outcome: Result<(), EntryError>) {
         let error = outcome.err().map(|error| chain(&error).to_string());
-        let Some(deferred) = &mut self.deferred_errors else {
-            if let Some(error) = error {
-                self.report_bad_entry(key, &error);
-            }
-            return;
-        };
-        match error {
-            Some(error) => deferred.insert(key.clone(), error),
-            None => deferred.remove(key),
-        };
+        if let Some(deferred) = &mut self.deferred_errors {
+            match error {
+                Some(error) => deferred.insert(key.clone(), error),
+                None => deferred.remove(key),
+            };
+        } else if let Some(error) = error {
+            self.report_bad_entry(key, &error);
+        }
     }
 
     /// Replaces the stored records of a name.
@@ -664,8 +674,8 @@ impl State {
         self.catalog.set_records(name, sets);
     }
 
-    /// Updates `common_names` and the catalog after the name in `key` was stored or, without `exists`,
-    /// deleted. Does nothing unless the name is the domain's own and looks as if it belonged to a project.
+    /// Updates `common_names` and the catalog after the name in `key` was stored (`exists`) or deleted.
+    /// Does nothing unless the name is stored in the domain's zone and looks as if it belonged to a project.
     fn track_common_name(&mut self, key: &[u8], exists: bool) {
         let domain = &self.zones.domain;
         if !key.starts_with(self.domain_prefix.as_bytes()) {
@@ -886,6 +896,10 @@ impl State {
     }
 }
 
+fn is_serial_marker(key: &[u8]) -> bool {
+    key == record::SERIAL_KEY.as_bytes()
+}
+
 /// Returns whether the key holds a name's records or addresses. Such an entry affects only the catalog.
 fn is_name_key(key: &[u8]) -> bool {
     key.starts_with(record::ZONES_PREFIX.as_bytes()) || Source::of(key) == Some(Source::Names)
@@ -1004,17 +1018,20 @@ mod tests {
                 members: None,
             });
         };
-        // The zone is configured at revision 5 and transferred with serial 1. Then Chainfire is listed again.
-        // Each case has:
-        // - the revision of the configuration in the new listing (5: unchanged, 15: changed, `None`: deleted)
-        // - the serial of a transfer that finishes while the new state catches up
-        // - the serial that is served in the end
+        // The zone is configured at revision 5 and transferred with serial 1. Then Chainfire is listed again,
+        // and shows the configuration with one of these revisions, or not at all.
+        let unchanged = Some(5);
+        let changed = Some(15);
+        let deleted = None;
+        // `transferred_serial` is the serial of a transfer that finishes while the new state catches up.
+        let no_transfer = None;
+        let not_served = None;
         for (config_revision, transferred_serial, expected_serial) in [
-            (Some(5), None, Some(1)),
-            (Some(5), Some(2), Some(2)),
-            (Some(15), None, Some(1)),
-            (Some(15), Some(2), Some(2)),
-            (None, None, None),
+            (unchanged, no_transfer, Some(1)),
+            (unchanged, Some(2), Some(2)),
+            (changed, no_transfer, Some(1)),
+            (changed, Some(2), Some(2)),
+            (deleted, no_transfer, not_served),
         ] {
             let mut state = state();
             load_listing(&mut state, 10, vec![config_entry(5)]);
@@ -1268,13 +1285,13 @@ mod tests {
             })
         };
         state.apply_changes(20, vec![put("d", "10.77.0.4", 20)]);
-        assert!(!state.take_unsettled());
+        assert!(!state.take_out_of_order_flag());
         let late = r#"{"version":1,"sets":[{"type":1,"ttl_s":1,"data":["01020304"]}]}"#;
         state.apply_changes(
             19,
             vec![entry("/flashdns/v1/zones/h.i./names/late.h.i.", late, 19)],
         );
-        assert!(state.take_unsettled());
+        assert!(state.take_out_of_order_flag());
         assert_eq!(state.snapshot().serial(), 20);
         assert_eq!(steps(20, 20), None);
         state.apply_changes(21, vec![entry(record::SETTLE_KEY, "", 21)]);

@@ -1,5 +1,8 @@
 //! The task that owns the state: it applies changes from the watches of Chainfire, publishes snapshots for
 //! queries, saves the state to disk, and serves the API's reads.
+//!
+//! Chainfire is the cluster's key-value store. Each [`Source`] is a key prefix in it with its own watch. The
+//! *built-in* zones are those that the cluster's configuration defines; they share one serial.
 
 use std::{collections::BTreeMap, path::PathBuf, sync::Arc, time::Duration};
 
@@ -99,6 +102,51 @@ enum SaveNeeded {
     No,
 }
 
+/// Decides when the state is saved. At most one save runs at a time.
+struct SaveSchedule {
+    /// Whether the state has changes that no finished or running save contains.
+    is_dirty: bool,
+    /// The running save, which returns whether it succeeded.
+    running: Option<JoinHandle<bool>>,
+    last_start: Instant,
+    earliest_next_start: Instant,
+}
+
+impl SaveSchedule {
+    fn new() -> Self {
+        Self {
+            is_dirty: false,
+            running: None,
+            last_start: Instant::now(),
+            earliest_next_start: Instant::now(),
+        }
+    }
+
+    fn needs_new_save(&self) -> bool {
+        self.is_dirty && self.running.is_none()
+    }
+
+    fn start_if_due(&mut self, start_save: impl FnOnce() -> JoinHandle<bool>) {
+        if self.needs_new_save() && self.earliest_next_start <= Instant::now() {
+            self.is_dirty = false;
+            self.last_start = Instant::now();
+            self.earliest_next_start = self.last_start + SAVE_INTERVAL;
+            self.running = Some(start_save());
+        }
+    }
+
+    /// Records the end of the running save, and sets the pause before the next one.
+    fn finish(&mut self, is_saved: bool) {
+        self.running = None;
+        if !is_saved {
+            self.is_dirty = true;
+            self.earliest_next_start = Instant::now() + SAVE_RETRY_DELAY;
+        }
+        let pause_end = Instant::now() + self.last_start.elapsed() * SAVE_PAUSE_FACTOR;
+        self.earliest_next_start = self.earliest_next_start.max(pause_end);
+    }
+}
+
 /// The state, and the channels through which the other tasks see it.
 pub struct StateTask {
     pub state: State,
@@ -142,58 +190,44 @@ impl StateTask {
             self.publish();
         }
         let grace_deadline = Instant::now() + CATCH_UP_GRACE;
-        let mut dirty = false;
-        let mut saving: Option<JoinHandle<bool>> = None;
-        let mut save_started = Instant::now();
-        let mut next_save = Instant::now();
+        let mut saves = SaveSchedule::new();
         loop {
-            if dirty && saving.is_none() && next_save <= Instant::now() {
-                dirty = false;
-                save_started = Instant::now();
-                next_save = save_started + SAVE_INTERVAL;
-                saving = Some(self.save());
-            }
+            saves.start_if_due(|| self.start_save());
             tokio::select! {
                 () = tasks.stopping() => break,
-                event = events.recv() => match event {
-                    Some(event) => {
-                        dirty |= self.handle(event) == SaveNeeded::Yes;
-                        // An event that makes the state dirty has also published it.
-                        if dirty {
-                            is_withheld = false;
-                        }
+                event = events.recv() => {
+                    let Some(event) = event else { break };
+                    if self.handle(event) == SaveNeeded::Yes {
+                        saves.is_dirty = true;
                     }
-                    None => break,
-                },
+                    // An event that makes the state dirty has also published it.
+                    if saves.is_dirty {
+                        is_withheld = false;
+                    }
+                }
                 () = tokio::time::sleep_until(grace_deadline), if is_withheld => {
                     is_withheld = false;
                     self.publish();
                 }
-                is_saved = wait_for_save(&mut saving) => {
-                    saving = None;
-                    if !is_saved {
-                        dirty = true;
-                        next_save = Instant::now() + SAVE_RETRY_DELAY;
-                    }
-                    next_save = next_save.max(Instant::now() + save_started.elapsed() * SAVE_PAUSE_FACTOR);
-                }
+                is_saved = wait_for_save(&mut saves.running) => saves.finish(is_saved),
                 // Only wakes the loop, which then starts the save that has become due.
-                () = tokio::time::sleep_until(next_save), if dirty && saving.is_none() => {}
+                () = tokio::time::sleep_until(saves.earliest_next_start), if saves.needs_new_save() => {}
             }
         }
 
         // Let a running save finish. If it fails, the state is saved again below.
-        if saving.is_some() {
-            let is_saved = wait_for_save(&mut saving).await;
-            dirty |= !is_saved;
+        if saves.running.is_some() {
+            let is_saved = wait_for_save(&mut saves.running).await;
+            saves.finish(is_saved);
         }
         // A state that is still withheld has not recovered from the crash, so the stop is not marked as
         // clean.
         if is_withheld {
             return Ok(());
         }
-        let is_saved = if dirty {
-            wait_for_save(&mut Some(self.save())).await
+        let is_saved = if saves.is_dirty {
+            saves.running = Some(self.start_save());
+            wait_for_save(&mut saves.running).await
         } else {
             true
         };
@@ -238,6 +272,7 @@ impl StateTask {
                 let _ = reply.send(());
             }
             Event::WaitForRevision { revision, reply } => {
+                // At the limit, `reply` is dropped, which ends the caller's wait at once.
                 if self.waiters.len() < MAX_WAITERS {
                     self.waiters.retain(|(_, waiting)| !waiting.is_closed());
                     self.waiters.push((revision, reply));
@@ -307,11 +342,20 @@ impl StateTask {
             *current = serial;
             has_changed
         });
-        let saw_change_out_of_order = self.state.take_unsettled();
-        if saw_change_out_of_order {
+        self.request_settle_write();
+        self.wake_waiters();
+        self.request_serial_marker_write();
+    }
+
+    /// Requests a write of the settle key if a change has arrived out of order.
+    fn request_settle_write(&mut self) {
+        if self.state.take_out_of_order_flag() {
             self.settle.send_modify(|requests| *requests += 1);
         }
-        self.wake_waiters();
+    }
+
+    /// Requests a write of the serial marker if the marker is behind the serial and all watches are live.
+    fn request_serial_marker_write(&self) {
         let are_all_watches_live = self.live.iter().all(|live| *live);
         if are_all_watches_live && let Some(revision) = self.state.pending_serial_marker() {
             self.serial_marker.send_replace(revision);
@@ -349,7 +393,7 @@ impl StateTask {
     }
 
     /// Starts saving the state on a blocking thread. The task returns whether the save succeeded.
-    fn save(&self) -> JoinHandle<bool> {
+    fn start_save(&self) -> JoinHandle<bool> {
         let dir = self.dir.clone();
         let saved = self.state.to_saved();
         let parsed = self.state.to_parse_cache();

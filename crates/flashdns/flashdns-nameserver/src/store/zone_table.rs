@@ -6,7 +6,10 @@
 //! A *catalog* is a secondary zone that lists further zones to transfer, its *members* (RFC 9432). The
 //! `onward` settings say who may transfer a secondary zone from this server.
 //!
-//! Transferred records are not stored in Chainfire, so the table is retained when Chainfire is listed again.
+//! The *built-in* zones are those that the cluster's configuration defines, such as the domain of its VMs.
+//!
+//! The inputs are read from Chainfire, the cluster's store, but transferred records are not stored there. The
+//! table is therefore retained when all inputs are read again.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -41,6 +44,21 @@ pub(crate) struct ZoneTable {
     pub(crate) served: Primaries,
 }
 
+/// What happens to a secondary zone's records when its name is recomputed.
+enum RecordsUpdate {
+    Keep,
+    Replace(Arc<SecondaryTree>),
+}
+
+/// The decision about the secondary zone of one name.
+struct Choice {
+    /// The configuration that the zone is transferred with, or `None` if the name gets no secondary zone.
+    config: Option<SecondaryConfig>,
+    /// The rejected requests for the zone, each with its source and the reason. The source is the catalog
+    /// that lists the zone, or the zone's own name if it is configured directly.
+    excluded: Vec<(DnsName, Exclusion)>,
+}
+
 impl ZoneTable {
     pub(crate) fn new(built_in: Arc<Zones>) -> Self {
         Self {
@@ -57,32 +75,34 @@ impl ZoneTable {
 
     /// Applies the changes to primary zones and secondary zone settings since the last call.
     pub(crate) fn update(&mut self, primaries: &PrimaryZones, settings: &Settings) {
-        let mut names = BTreeSet::new();
+        let mut affected_names = BTreeSet::new();
         for (old, new) in primaries.changes_since(&self.primaries) {
-            names.extend(old.into_iter().chain(new).map(|zone| zone.head.name.clone()));
+            affected_names.extend(old.into_iter().chain(new).map(|zone| zone.head.name.clone()));
         }
 
-        let old = std::mem::replace(&mut self.settings, settings.clone());
-        let configured = maps::changes(&old.zones, &settings.zones)
+        let old_settings = std::mem::replace(&mut self.settings, settings.clone());
+        let with_changed_config = maps::changes(&old_settings.zones, &settings.zones)
             .into_iter()
             .map(|(name, ..)| name);
-        let onward = maps::changes(&old.onward, &settings.onward)
+        let with_changed_onward = maps::changes(&old_settings.onward, &settings.onward)
             .into_iter()
             .map(|(name, ..)| name);
-        for name in configured.chain(onward) {
-            let members = self.catalogs.remove(name).flatten();
-            names.insert(name.clone());
+        for name in with_changed_config.chain(with_changed_onward) {
+            affected_names.insert(name.clone());
             // Members inherit their catalog's settings, so they change with it.
-            if let Some(members) = &members {
-                names.extend(members.keys().cloned());
+            if let Some(Some(members)) = self.catalogs.get(name) {
+                affected_names.extend(members.keys().cloned());
             }
-            // The entry was removed above. Put it back if the zone is a catalog under the new settings.
-            if settings.zones.get(name).is_some_and(|config| config.is_catalog) {
-                self.catalogs.insert(name.clone(), members);
+            let is_catalog = settings.zones.get(name).is_some_and(|config| config.is_catalog);
+            if is_catalog {
+                // A new catalog starts as not loaded, and an existing one keeps its members.
+                self.catalogs.entry(name.clone()).or_default();
+            } else {
+                self.catalogs.remove(name);
             }
         }
         self.primaries = primaries.clone();
-        self.recompute_all(&names);
+        self.recompute_all(&affected_names);
     }
 
     /// Serves a zone's new records, unless it has been deleted meanwhile.
@@ -96,10 +116,14 @@ impl ZoneTable {
         if !is_same_zone {
             return;
         }
-        self.recompute(&name, Some(refreshed.records));
-        if let (Some(members), Some(current_members)) = (refreshed.members, self.catalogs.get_mut(&name)) {
-            let old = current_members.replace(members.clone()).unwrap_or_default();
-            let changed_members: BTreeSet<DnsName> = maps::changes(&old, &members)
+        self.recompute(&name, RecordsUpdate::Replace(refreshed.records));
+
+        // If the zone is a catalog with a new list of members, recompute the members that differ.
+        if let Some(new_members) = refreshed.members
+            && let Some(stored_members) = self.catalogs.get_mut(&name)
+        {
+            let old_members = stored_members.replace(new_members.clone()).unwrap_or_default();
+            let changed_members: BTreeSet<DnsName> = maps::changes(&old_members, &new_members)
                 .into_iter()
                 .map(|(name, ..)| name.clone())
                 .collect();
@@ -112,21 +136,20 @@ impl ZoneTable {
         let mut was_full = false;
         for name in names {
             was_full |= self.secondaries.count() >= self.limit;
-            self.recompute(name, None);
+            self.recompute(name, RecordsUpdate::Keep);
         }
         if was_full && self.secondaries.count() < self.limit {
             for name in self.secondaries.excluded.clone().keys() {
-                self.recompute(name, None);
+                self.recompute(name, RecordsUpdate::Keep);
             }
         }
         self.secondaries.is_complete = self.catalogs.values().all(Option::is_some);
         self.is_initial_load_done |= self.secondaries.is_complete;
     }
 
-    /// Recomputes the secondary zone, the exclusions and the query index for one name. `records`, if given,
-    /// replaces the zone's records.
-    fn recompute(&mut self, name: &DnsName, records: Option<Arc<SecondaryTree>>) {
-        let (config, excluded) = self.choose_config(name);
+    /// Recomputes the exclusions, the secondary zone and the query index for one name.
+    fn recompute(&mut self, name: &DnsName, records: RecordsUpdate) {
+        let Choice { config, excluded } = self.choose_config(name);
         if excluded.is_empty() {
             self.secondaries.excluded.remove(name);
         } else if self.secondaries.excluded.get(name) != Some(&excluded) {
@@ -135,8 +158,15 @@ impl ZoneTable {
             }
             self.secondaries.excluded.insert(name.clone(), excluded);
         }
-        self.set_secondary(name, config, records);
-        // A project's guests see its private zone first. A secondary zone takes precedence over any tenant's
+        match config {
+            Some(config) => self.set_secondary(name, config, records),
+            None => self.remove_secondary(name),
+        }
+        self.update_query_index(name);
+    }
+
+    fn update_query_index(&mut self, name: &DnsName) {
+        // A project's VMs see its private zone first. A secondary zone takes precedence over any project's
         // public zone.
         let private = self
             .primaries
@@ -149,36 +179,45 @@ impl ZoneTable {
             .set(name, private.chain(secondary).chain(public).cloned().collect());
     }
 
-    /// Returns the configuration that the zone is transferred with, or `None` if the name is to have no
-    /// secondary zone. The zone's own configuration takes precedence over any catalog's.
-    ///
-    /// Also returns the rejected requests for the zone. Each has the name of the catalog that lists the zone,
-    /// or the zone's own name if it is configured directly, and the reason.
-    fn choose_config(&self, name: &DnsName) -> (Option<SecondaryConfig>, Vec<(DnsName, Exclusion)>) {
-        if let Some(config) = self.settings.zones.get(name) {
-            if self.built_in.is_reserved(name) {
-                return (None, vec![(name.clone(), Exclusion::Reserved)]);
-            }
-            return (Some(config.clone()), Vec::new());
+    /// Decides whether the name gets a secondary zone. Its own configuration takes precedence over any
+    /// catalog's.
+    fn choose_config(&self, name: &DnsName) -> Choice {
+        let Some(own_config) = self.settings.zones.get(name) else {
+            return self.choose_catalog(name);
+        };
+        if self.built_in.is_reserved(name) {
+            return Choice {
+                config: None,
+                excluded: vec![(name.clone(), Exclusion::Reserved)],
+            };
         }
+        Choice {
+            config: Some(own_config.clone()),
+            excluded: Vec::new(),
+        }
+    }
 
+    /// Decides which of the catalogs that list the name provides its zone, if any.
+    fn choose_catalog(&self, name: &DnsName) -> Choice {
         let mut chosen: Option<SecondaryConfig> = None;
         let mut excluded = Vec::new();
         // If several catalogs list the zone, the catalog that already provides it keeps it (RFC 9432, 5.2).
         // During the initial load, catalogs arrive in any order, so the oldest configuration wins instead.
-        let current = match self.secondaries.get(name) {
+        let current_catalog = match self.secondaries.get(name) {
             Some(zone) if self.is_initial_load_done => zone.definition.catalog.as_ref(),
             _ => None,
         };
         let mut catalogs = Vec::from_iter(&self.catalogs);
         catalogs.sort_by_key(|(catalog, _)| {
-            let is_current = Some(*catalog) == current;
-            let generation = self.settings.zones.get(*catalog).map(|config| config.generation);
+            let is_current = Some(*catalog) == current_catalog;
+            // A catalog's generation is the revision at which it was configured.
+            let configured_at = self.settings.zones.get(*catalog).map(|config| config.generation);
             // `false` sorts first, so the current catalog comes before all others.
-            (!is_current, generation)
+            (!is_current, configured_at)
         });
         for (catalog, members) in catalogs {
-            let Some(node) = members.as_ref().and_then(|members| members.get(name)) else {
+            // The member node is the name under which the catalog lists the zone.
+            let Some(member_node) = members.as_ref().and_then(|members| members.get(name)) else {
                 continue;
             };
             if let Some(winner) = chosen.as_ref().and_then(|config| config.catalog.clone()) {
@@ -186,10 +225,13 @@ impl ZoneTable {
             } else if let Some(reason) = self.exclusion(name) {
                 excluded.push((catalog.clone(), reason));
             } else if let Some(config) = self.settings.zones.get(catalog) {
-                chosen = Some(config.member_config(catalog, node));
+                chosen = Some(config.member_config(catalog, member_node));
             }
         }
-        (chosen, excluded)
+        Choice {
+            config: chosen,
+            excluded,
+        }
     }
 
     /// Returns why a catalog member must not be served, if there is a reason.
@@ -221,23 +263,19 @@ impl ZoneTable {
         None
     }
 
-    /// Creates or updates a secondary zone, or deletes it if `config` is `None`, and tells its refresh task.
-    /// If `records` is `None`, the zone keeps its current records.
-    fn set_secondary(
-        &mut self,
-        name: &DnsName,
-        config: Option<SecondaryConfig>,
-        records: Option<Arc<SecondaryTree>>,
-    ) {
+    /// Deletes a secondary zone if it exists, and tells its refresh task to stop.
+    fn remove_secondary(&mut self, name: &DnsName) {
+        if let Some(old) = self.secondaries.get(name).cloned() {
+            self.secondaries.names -= old.records.tree().names();
+            self.secondaries.by_name.remove(&name.sort_key());
+            old.refresh.config.send_replace(None);
+        }
+    }
+
+    /// Creates or updates a secondary zone, and passes a changed configuration to its refresh task.
+    fn set_secondary(&mut self, name: &DnsName, config: SecondaryConfig, records: RecordsUpdate) {
         let old = self.secondaries.get(name).cloned();
         self.secondaries.names -= old.as_ref().map_or(0, |old| old.records.tree().names());
-        let Some(config) = config else {
-            if let Some(old) = old {
-                self.secondaries.by_name.remove(&name.sort_key());
-                old.refresh.config.send_replace(None);
-            }
-            return;
-        };
         let refresh = old
             .as_ref()
             .map_or_else(|| Arc::new(RefreshHandle::new()), |old| old.refresh.clone());
@@ -246,9 +284,9 @@ impl ZoneTable {
             refresh.config.send_replace(Some(config.clone()));
         }
         let records = match (records, old) {
-            (Some(records), _) => records,
-            (None, Some(old)) => old.records.clone(),
-            (None, None) => Arc::new(SecondaryTree::empty(name)),
+            (RecordsUpdate::Replace(records), _) => records,
+            (RecordsUpdate::Keep, Some(old)) => old.records.clone(),
+            (RecordsUpdate::Keep, None) => Arc::new(SecondaryTree::empty(name)),
         };
         // A member uses the onward settings of its catalog.
         let settings_zone = config.catalog.as_ref().unwrap_or(name);

@@ -1,7 +1,8 @@
 //! Inbound zone transfers: queries a zone's primaries over TCP for the SOA, then for the changes.
 //!
 //! A *route* is a primary together with the local address from which it is contacted. A *probe* asks a
-//! primary for its serial. A primary *confirms* the local copy if it has nothing newer.
+//! primary for its serial. A primary *confirms* the local copy if it has nothing newer. A *candidate* is a
+//! primary that has neither confirmed nor failed yet.
 
 use std::{io, net::SocketAddr, sync::Arc, time::Duration};
 
@@ -127,8 +128,8 @@ impl RefreshCheck<'_> {
                     return Ok(Some(transferred));
                 }
                 // The transfer brought no changes, which confirms the copy.
-                Ok(None) => progress.finish(attempt.route, Ok(())),
-                Err(error) => progress.finish(attempt.route, Err(error)),
+                Ok(None) => progress.record_confirmation(attempt.route),
+                Err(error) => progress.record_failure(attempt.route, error),
             }
         }
 
@@ -188,11 +189,10 @@ impl RefreshCheck<'_> {
         let mut unprobed = progress.candidates.clone().into_iter();
         let mut probes = FuturesUnordered::new();
         let probe = |route| async move { (route, self.probe(route, key).await) };
-        // The number of candidates whose first probe has not finished.
-        let mut outstanding = unprobed.len();
+        let mut unanswered_candidates = unprobed.len();
         // The routes that have confirmed the copy, and are probed again if a NOTIFY arrives.
         let mut reprobe_routes = progress.confirmed.clone();
-        while outstanding > 0 {
+        while unanswered_candidates > 0 {
             // Each round of the loop starts the probe of one more candidate.
             if let Some(candidate) = unprobed.next() {
                 probes.push(probe(candidate.route));
@@ -204,20 +204,19 @@ impl RefreshCheck<'_> {
             };
             tokio::select! {
                 finished = probes.next() => {
-                    let (route, result) = finished?;
-                    let confirmation = match result {
+                    let Some((route, result)) = finished else { break };
+                    let is_first_probe = !progress.confirmed.contains(&route);
+                    if is_first_probe {
+                        unanswered_candidates -= 1;
+                    }
+                    match result {
                         Ok(Some(newer)) => return Some(newer),
-                        Ok(None) => Ok(()),
-                        Err(error) => Err(error),
-                    };
-                    let is_reprobe = progress.confirmed.contains(&route);
-                    if !is_reprobe {
-                        outstanding -= 1;
+                        Ok(None) => {
+                            reprobe_routes.push(route);
+                            progress.record_confirmation(route);
+                        }
+                        Err(error) => progress.record_failure(route, error),
                     }
-                    if confirmation.is_ok() {
-                        reprobe_routes.push(route);
-                    }
-                    progress.finish(route, confirmation);
                 }
                 // The running probes are slow, so let the next round start another.
                 () = sleep(PROBE_STAGGER), if unprobed.len() > 0 => {}
@@ -248,8 +247,8 @@ impl RefreshCheck<'_> {
         let remotes = &self.shared.remotes;
         let primary = route.primary;
         let remote = remotes.get(route);
-        let slot = remote.slots.clone().acquire_owned().await.ok();
-        // A route that timed out recently is not tried again yet.
+        let primary_slot = remote.slots.clone().acquire_owned().await.ok();
+        // After a timeout, a route is *held down*: it is not tried again for a while.
         if remotes.is_held_down(route) {
             return Err(TransferError::NoResponse(primary));
         }
@@ -261,7 +260,7 @@ impl RefreshCheck<'_> {
             primary,
             key,
             remote,
-            _primary_slot: slot,
+            _primary_slot: primary_slot,
             _global_slot: remotes.connections.acquire().await.ok(),
         };
         let started = Instant::now();
@@ -270,20 +269,30 @@ impl RefreshCheck<'_> {
             return Err(TransferError::NoResponse(primary));
         };
         let (serial, session) = probe_result?;
-        match (self.serial_policy, self.records.serial()) {
-            (SerialPolicy::SameOrNewer, Some(local_serial)) if serial::is_newer(local_serial, serial) => {
-                Err(TransferError::OlderSerial(primary, serial, local_serial))
-            }
-            (SerialPolicy::Newer, Some(local_serial)) if !serial::is_newer(serial, local_serial) => {
-                if serial != local_serial {
-                    tracing::warn!(%zone, %primary, have = local_serial, serial, "the primary's serial is older than ours; keeping the current data");
+        let Some(local_serial) = self.records.serial() else {
+            // There is no local copy, so any version is transferred.
+            return Ok(Some((attempt, session)));
+        };
+        match self.serial_policy {
+            SerialPolicy::Newer => {
+                let is_primary_ahead = serial::is_newer(serial, local_serial);
+                if !is_primary_ahead {
+                    if serial != local_serial {
+                        tracing::warn!(%zone, %primary, have = local_serial, serial, "the primary's serial is older than ours; keeping the current data");
+                    }
+                    attempt.remote.put_idle(session.stream);
+                    return Ok(None);
                 }
-                attempt.remote.put_idle(session.stream);
-                Ok(None)
             }
-            // The policy accepts the primary's serial, or there is no local copy.
-            _ => Ok(Some((attempt, session))),
+            SerialPolicy::SameOrNewer => {
+                let is_primary_behind = serial::is_newer(local_serial, serial);
+                if is_primary_behind {
+                    return Err(TransferError::OlderSerial(primary, serial, local_serial));
+                }
+            }
+            SerialPolicy::Any => {}
         }
+        Ok(Some((attempt, session)))
     }
 }
 
@@ -316,35 +325,38 @@ impl Drop for CheckProgress<'_> {
 }
 
 impl CheckProgress<'_> {
-    /// Records that a route has confirmed the copy (`Ok`) or failed, and removes it from the candidates.
-    /// After a failure that the source address may have caused, adds the fallback route.
-    fn finish(&mut self, route: Route, result: Result<(), TransferError>) {
-        let position = self
+    /// Removes and returns the candidate with this route. A route that is probed again after a NOTIFY is no
+    /// longer a candidate, and gives `None`.
+    fn take_candidate(&mut self, route: Route) -> Option<Candidate> {
+        let index = self
             .candidates
             .iter()
-            .position(|candidate| candidate.route == route);
-        // A route that is probed again after a NOTIFY is no longer a candidate.
-        let candidate = position.map(|index| self.candidates.remove(index));
-        match result {
-            Ok(()) => {
-                if candidate.is_some() {
-                    self.confirmed.push(route);
-                }
-            }
-            Err(error) => {
-                // If the primary accepted this source address, the fallback is not tried. The primary might
-                // refuse the fallback, and that error would replace the real cause.
-                if error.may_be_due_to_source_address()
-                    && let Some(fallback) = candidate.and_then(|candidate| candidate.fallback)
-                {
-                    self.candidates.push(Candidate {
-                        route: fallback,
-                        fallback: None,
-                    });
-                }
-                self.error = Some(error);
-            }
+            .position(|candidate| candidate.route == route)?;
+        Some(self.candidates.remove(index))
+    }
+
+    fn record_confirmation(&mut self, route: Route) {
+        if self.take_candidate(route).is_some() {
+            self.confirmed.push(route);
         }
+    }
+
+    /// Records a route's error. If the source address may have caused it, the fallback becomes a candidate.
+    fn record_failure(&mut self, route: Route, error: TransferError) {
+        let fallback = self
+            .take_candidate(route)
+            .and_then(|candidate| candidate.fallback);
+        // If the primary accepted this source address, the fallback is not tried. The primary might refuse
+        // the fallback, and that error would replace the real cause.
+        if error.may_be_due_to_source_address()
+            && let Some(fallback) = fallback
+        {
+            self.candidates.push(Candidate {
+                route: fallback,
+                fallback: None,
+            });
+        }
+        self.error = Some(error);
     }
 }
 
@@ -391,14 +403,16 @@ impl Attempt<'_> {
             Some(serial) if self.check.serial_policy == SerialPolicy::Newer => Query::Ixfr(serial),
             _ => Query::Axfr,
         };
-        let error = match self.transfer(session, query).await {
+        let retryable_error = match self.transfer(session, query).await {
             Err(error @ TransferError::Broken(..)) => error,
             Err(error @ TransferError::Reply(..)) if query != Query::Axfr => error,
-            other => return other,
+            final_result => return final_result,
         };
-        tracing::debug!(zone = %self.zone, error = %chain(&error), "requesting the whole zone on a new connection");
-        let opened = timeout(PROBE_TIMEOUT, self.open()).await;
-        let session = opened.map_err(|_| TransferError::NoResponse(self.primary))??;
+        tracing::debug!(zone = %self.zone, error = %chain(&retryable_error), "requesting the whole zone on a new connection");
+        let Ok(opened) = timeout(PROBE_TIMEOUT, self.open()).await else {
+            return Err(TransferError::NoResponse(self.primary));
+        };
+        let session = opened?;
         self.transfer(session, Query::Axfr).await
     }
 
@@ -409,10 +423,10 @@ impl Attempt<'_> {
     async fn open(&self) -> Result<Session, TransferError> {
         let connect = async {
             let socket = if self.primary.is_ipv4() {
-                TcpSocket::new_v4()
+                TcpSocket::new_v4()?
             } else {
-                TcpSocket::new_v6()
-            }?;
+                TcpSocket::new_v6()?
+            };
             if let Some(source) = self.route.source {
                 socket.bind((source, 0).into())?;
             }

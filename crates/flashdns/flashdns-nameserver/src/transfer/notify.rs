@@ -3,6 +3,9 @@
 //!
 //! A secondary is notified when a zone's serial changes, and when the secondary is added to the zone's
 //! targets.
+//!
+//! *Built-in* zones come from the cluster's configuration. A *catalog zone* lists other zones, its members,
+//! for secondaries to transfer (RFC 9432).
 
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap, HashSet, VecDeque},
@@ -55,10 +58,21 @@ struct NotifyPlan {
     name: DnsName,
     tree: Snapshot,
     targets: BTreeMap<SocketAddr, NotifyKey>,
-    /// `Some` if the servers in the zone's NS records are also notified. It holds the key for those messages.
-    nameservers: Option<NotifyKey>,
+    /// Whether the servers in the zone's NS records are notified in addition to `targets`.
+    notifies_nameservers: bool,
+    nameserver_key: NotifyKey,
     /// Whether a catalog zone lists this zone.
     is_catalog_member: bool,
+}
+
+impl NotifyPlan {
+    /// Also notifies the zone's name servers. If several settings ask for that, the first one's key is used.
+    fn include_nameservers(&mut self, key: NotifyKey) {
+        if !self.notifies_nameservers {
+            self.notifies_nameservers = true;
+            self.nameserver_key = key;
+        }
+    }
 }
 
 /// The last NOTIFY that was queued for each of a zone's targets.
@@ -104,9 +118,9 @@ pub async fn run(
         secondaries: Arc::default(),
         sent: HashMap::new(),
     };
-    // The zones whose name servers wait to be resolved. `queued` holds the same zones, to avoid duplicates.
-    let mut unresolved = VecDeque::new();
-    let mut queued = HashSet::new();
+    // The zones whose name servers wait to be resolved. The set holds the same zones, to avoid duplicates.
+    let mut lookup_queue = VecDeque::new();
+    let mut lookup_queue_set = HashSet::new();
     let mut lookups = FuturesUnordered::new();
     loop {
         let changed = tokio::select! {
@@ -121,23 +135,23 @@ pub async fn run(
             }
             // A lookup has finished. The zone does not count as changed, or it would be looked up again.
             Some((id, addresses)) = lookups.next() => {
-                notifier.notify_targets(&id, Some(addresses));
+                notifier.set_nameserver_addresses(&id, addresses);
+                notifier.notify_targets(&id);
                 BTreeSet::new()
             }
         };
         for id in changed {
             // Thousands of zones may change at once, so let other tasks run.
             tokio::task::consume_budget().await;
-            let new_addresses = None;
-            let needs_lookup = notifier.notify_targets(&id, new_addresses);
-            if needs_lookup && queued.insert(id.clone()) {
-                unresolved.push_back(id);
+            let needs_lookup = notifier.notify_targets(&id);
+            if needs_lookup && lookup_queue_set.insert(id.clone()) {
+                lookup_queue.push_back(id);
             }
         }
         while lookups.len() < MAX_LOOKUPS
-            && let Some(id) = unresolved.pop_front()
+            && let Some(id) = lookup_queue.pop_front()
         {
-            queued.remove(&id);
+            lookup_queue_set.remove(&id);
             if let Some(plan) = notifier.plan(&id) {
                 lookups.push(resolve_nameservers(&shared, id, plan));
             }
@@ -189,29 +203,33 @@ impl Notifier {
             name: name.clone(),
             tree: tree.clone(),
             targets: BTreeMap::new(),
-            nameservers: None,
+            notifies_nameservers: false,
+            nameserver_key: UNSIGNED,
             is_catalog_member,
         };
-        let has_catalog = self.shared.zones.catalog.is_some();
+        let cluster_has_catalog = self.shared.zones.catalog.is_some();
         match id {
             ZoneId::BuiltIn(name) => {
-                let is_catalog_member = has_catalog && self.shared.zones.has_apex(name);
+                // `has_apex` holds for every built-in zone except the catalog zone itself.
+                let is_catalog_member = cluster_has_catalog && self.shared.zones.has_apex(name);
                 let mut plan = empty_plan(name, &self.shared.published.load(), is_catalog_member);
                 self.add_configured_targets(&mut plan);
                 Some(plan)
             }
             ZoneId::Primary(id) => {
                 let zone = self.primaries.by_id.get(id)?;
-                // Such a zone also goes to the secondaries in the server's configuration, and is listed in
-                // the cluster's catalog zone.
-                let uses_config = self.config.include_primary_zones && zone.is_for_cluster_secondaries();
+                // A zone that is shared with the cluster's own secondaries also notifies the targets in the
+                // server's configuration, and is listed in the cluster's catalog zone.
+                let goes_to_cluster_secondaries =
+                    self.config.include_primary_zones && zone.is_for_cluster_secondaries();
+                let is_in_cluster_catalog = goes_to_cluster_secondaries && cluster_has_catalog;
                 let is_catalog_member =
-                    (uses_config && has_catalog) || self.primaries.catalogs_of(zone).next().is_some();
+                    is_in_cluster_catalog || self.primaries.catalogs_of(zone).next().is_some();
                 let mut plan = empty_plan(&zone.head.name, zone.tree(), is_catalog_member);
                 for policy in self.primaries.policies(zone) {
                     self.add_targets(&mut plan, policy);
                 }
-                if uses_config {
+                if goes_to_cluster_secondaries {
                     self.add_configured_targets(&mut plan);
                 }
                 Some(plan)
@@ -235,7 +253,7 @@ impl Notifier {
             plan.targets.entry(*target).or_insert(UNSIGNED);
         }
         if self.config.notify_nameservers {
-            plan.nameservers.get_or_insert(UNSIGNED);
+            plan.include_nameservers(UNSIGNED);
         }
     }
 
@@ -257,7 +275,7 @@ impl Notifier {
             plan.targets.entry(*target).or_insert_with(key);
         }
         if policy.options.notifies_nameservers() {
-            plan.nameservers.get_or_insert_with(key);
+            plan.include_nameservers(key());
         }
     }
 
@@ -268,35 +286,39 @@ impl Notifier {
         }
     }
 
+    fn set_nameserver_addresses(&mut self, id: &ZoneId, addresses: Vec<SocketAddr>) {
+        self.sent.entry(id.clone()).or_default().nameserver_addresses = addresses;
+    }
+
     /// Queues a NOTIFY for each target that has not been sent the current serial, and cancels those for
-    /// former targets. `resolved` has the name servers' new addresses after a lookup.
+    /// former targets.
     ///
     /// Returns whether the zone notifies its name servers, in which case their addresses need a lookup.
-    fn notify_targets(&mut self, id: &ZoneId, resolved: Option<Vec<SocketAddr>>) -> bool {
+    fn notify_targets(&mut self, id: &ZoneId) -> bool {
         let Some(mut plan) = self.plan(id) else {
             self.reset_zone(id);
             return false;
         };
-        let has_targets = !plan.targets.is_empty() || plan.nameservers.is_some();
-        // The message ID stays zero until the message is sent.
+        let notifies_nameservers = plan.notifies_nameservers;
+        let has_targets = !plan.targets.is_empty() || notifies_nameservers;
+        // The real message ID is set when the message is sent.
+        let placeholder_id = [0; 2];
         let mut wire = Vec::new();
-        let is_written = has_targets && transfer::notify(&plan.tree, &plan.name, [0; 2], &mut wire);
-        if !is_written {
+        let has_message = has_targets && transfer::notify(&plan.tree, &plan.name, placeholder_id, &mut wire);
+        if !has_message {
             self.reset_zone(id);
             return false;
         }
 
         let sent = self.sent.entry(id.clone()).or_default();
-        if let Some(resolved) = resolved {
-            sent.nameserver_addresses = resolved;
-        }
-        if let Some(key) = &plan.nameservers {
+        if notifies_nameservers {
             for target in &sent.nameserver_addresses {
-                plan.targets.entry(*target).or_insert_with(|| key.clone());
+                plan.targets
+                    .entry(*target)
+                    .or_insert_with(|| plan.nameserver_key.clone());
             }
         }
 
-        let notifies_nameservers = plan.nameservers.is_some();
         self.update_queues(id, plan, &wire);
         notifies_nameservers
     }
@@ -310,8 +332,9 @@ impl Notifier {
         };
         let Some(sent) = self.sent.get_mut(id) else { return };
 
-        // Targets with the same key share one message. What remains in `previous` is no longer a target.
-        let mut messages = HashMap::new();
+        // Targets with the same key share one message.
+        let mut messages_by_key = HashMap::new();
+        // The loop removes the current targets from this map, which leaves only the former ones.
         let mut previous = std::mem::take(&mut sent.targets);
         for (target, key) in plan.targets {
             let version = SentVersion {
@@ -320,16 +343,18 @@ impl Notifier {
             };
             let last_sent = previous.remove(&target);
             if last_sent.as_ref() != Some(&version) {
-                let message = messages.entry(version.key_name.clone()).or_insert_with(|| {
-                    Arc::new(NotifyMessage {
-                        project,
-                        id: id.clone(),
-                        zone: plan.name.clone(),
-                        wire: wire.to_vec(),
-                        key,
-                        is_catalog_member: plan.is_catalog_member,
-                    })
-                });
+                let message = messages_by_key
+                    .entry(version.key_name.clone())
+                    .or_insert_with(|| {
+                        Arc::new(NotifyMessage {
+                            project,
+                            id: id.clone(),
+                            zone: plan.name.clone(),
+                            wire: wire.to_vec(),
+                            key,
+                            is_catalog_member: plan.is_catalog_member,
+                        })
+                    });
                 notify_queue::push(&self.shared, &self.tasks, target, message.clone());
             }
             sent.targets.insert(target, version);

@@ -44,9 +44,10 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 const RETRY_BACKOFF: Backoff = Backoff::new(RESPONSE_TIMEOUT, Duration::MAX);
 const MAX_ATTEMPTS: u32 = 5;
 /// Maximum number of attempts after a rejection that may be temporary. For example, a secondary rejects a new
-/// member of a catalog zone until it has processed the catalog. Such a rejection is reported only after it
-/// has occurred more than [`MAX_ATTEMPTS`] times.
+/// member of a catalog zone until it has processed the catalog.
 const MAX_ATTEMPTS_AFTER_REJECTION: u32 = 12;
+/// Rejections that may be temporary are reported only when there are more than this many in a row.
+const MAX_UNREPORTED_REJECTIONS: u32 = MAX_ATTEMPTS;
 /// The attempt limit of a message that is not sent again.
 const NO_MORE_ATTEMPTS: u32 = 0;
 
@@ -144,8 +145,24 @@ impl Default for NotifyQueues {
     }
 }
 
-/// The messages of a batch, each with its RCODE once a response has arrived.
-type Batch = Vec<(Arc<NotifyMessage>, Option<u16>)>;
+/// A message of the batch that is being sent.
+struct InFlight {
+    message: Arc<NotifyMessage>,
+    /// The RCODE of the response, once one has arrived.
+    rcode: Option<u16>,
+}
+
+/// What the delivery task of a secondary does next.
+enum NextStep {
+    /// Send `batch`. Its socket counts against the quota of `owner`, the project of its first message.
+    Send {
+        batch: Vec<InFlight>,
+        owner: Option<ProjectId>,
+    },
+    WaitUntil(Instant),
+    /// The queue is empty and has been removed.
+    Stop,
+}
 
 impl NotifyQueues {
     fn lock(&self) -> MutexGuard<'_, State> {
@@ -176,33 +193,38 @@ impl NotifyQueues {
         }
     }
 
-    /// Takes a batch of due messages, and returns it with the due time of the queue's first message. The
-    /// batch is empty if nothing is due yet. If the queue itself is empty, removes it and returns `None`.
-    fn take_batch(&self, target: SocketAddr) -> Option<(Batch, Instant)> {
+    /// Takes a batch of the messages that are due, or says why there is none.
+    fn next_step(&self, target: SocketAddr) -> NextStep {
         let mut state = self.lock();
-        let queue = state.queues.get_mut(&target)?;
+        let Some(queue) = state.queues.get_mut(&target) else {
+            return NextStep::Stop;
+        };
         let Some(first_due) = queue.order.first().map(|first| first.due) else {
             state.queues.remove(&target);
-            return None;
+            return NextStep::Stop;
         };
-        let mut batch = Batch::new();
+        let mut batch = Vec::new();
         let now = Instant::now();
         while batch.len() < MAX_BATCH_MESSAGES && queue.order.first().is_some_and(|first| first.due <= now) {
             if let Some(position) = queue.order.pop_first()
                 && let Some(pending) = queue.pending.get(&position.id)
             {
-                batch.push((pending.message.clone(), None));
+                batch.push(InFlight {
+                    message: pending.message.clone(),
+                    rcode: None,
+                });
             }
         }
-        Some((batch, first_due))
+        let Some(first) = batch.first() else {
+            return NextStep::WaitUntil(first_due);
+        };
+        let owner = first.message.project;
+        NextStep::Send { batch, owner }
     }
 
     /// Records the result of an attempt, and schedules a retry if one is needed. `rcode` is `None` if no
     /// response arrived. Returns whether the message is abandoned without a response.
-    ///
-    /// If some exchange of the batch timed out or failed, a rejection is not final: the lost message may have
-    /// been the one from the source address that the secondary allows.
-    fn finish(
+    fn record_attempt(
         &self,
         target: SocketAddr,
         message: &Arc<NotifyMessage>,
@@ -220,14 +242,14 @@ impl NotifyQueues {
         let Some(mut pending) = queue.remove(&message.id) else {
             return false;
         };
-        let key = (message.id.clone(), target);
+        let rejection_key = (message.id.clone(), target);
 
         // The response decides how many attempts the message gets in all.
         let max_attempts = match rcode {
             None => MAX_ATTEMPTS,
             Some(NOERROR) => {
                 pending.rejection_count = 0;
-                rejections.remove(&key);
+                rejections.remove(&rejection_key);
                 NO_MORE_ATTEMPTS
             }
             Some(rcode) => {
@@ -240,9 +262,11 @@ impl NotifyQueues {
                     secondary: target,
                     rcode,
                 };
+                // Two kinds of rejection may be temporary. The secondary may not know a new catalog member
+                // yet. Or the packet from the only source address that it allows may have been lost.
                 let is_final = !message.is_catalog_member && !had_packet_loss;
-                if is_final || pending.rejection_count > MAX_ATTEMPTS {
-                    let is_first_report = rejections.insert(key, rejection).is_none();
+                if is_final || pending.rejection_count > MAX_UNREPORTED_REJECTIONS {
+                    let is_first_report = rejections.insert(rejection_key, rejection).is_none();
                     if is_first_report {
                         tracing::warn!(%zone, secondary = %target, rcode, "a secondary rejected NOTIFY");
                     }
@@ -311,13 +335,17 @@ pub(super) fn push(
 
 /// Sends a secondary's messages until its queue is empty.
 async fn deliver(shared: &ServerContext, target: SocketAddr, wake: &Notify) {
-    while let Some((mut batch, due)) = shared.notifies.take_batch(target) {
-        let Some((first_message, _)) = batch.first() else {
-            // Nothing is due yet.
-            let _ = timeout_at(due, wake.notified()).await;
-            continue;
+    loop {
+        let (mut batch, owner) = match shared.notifies.next_step(target) {
+            NextStep::Send { batch, owner } => (batch, owner),
+            NextStep::WaitUntil(due) => {
+                // A change of the queue ends the wait early.
+                let _ = timeout_at(due, wake.notified()).await;
+                continue;
+            }
+            NextStep::Stop => return,
         };
-        let quota = shared.notifies.owner_quota(first_message.project);
+        let quota = shared.notifies.owner_quota(owner);
         let _owner_permit = quota.acquire().await;
         let _socket_permit = shared.notifies.sockets.acquire().await;
         let sent_at = Instant::now();
@@ -332,10 +360,11 @@ async fn deliver(shared: &ServerContext, target: SocketAddr, wake: &Notify) {
                 tracing::debug!(%target, ?source, %error, "cannot notify a secondary");
             }
         }
-        for (message, rcode) in batch {
-            let is_abandoned = shared
-                .notifies
-                .finish(target, &message, rcode, sent_at, had_packet_loss);
+        for InFlight { message, rcode } in batch {
+            let is_abandoned =
+                shared
+                    .notifies
+                    .record_attempt(target, &message, rcode, sent_at, had_packet_loss);
             if is_abandoned {
                 shared.metrics.notify_unanswered.inc();
             }
@@ -348,7 +377,7 @@ async fn exchange(
     shared: &ServerContext,
     source: Option<IpAddr>,
     target: SocketAddr,
-    batch: &mut Batch,
+    batch: &mut [InFlight],
 ) -> io::Result<()> {
     // A new port and random IDs make responses hard to forge.
     let socket = connect_udp(source, target)?;
@@ -356,8 +385,9 @@ async fn exchange(
     let socket = UdpSocket::from_std(socket)?;
     let mut id = [0; 2];
     aws_lc_rs::rand::fill(&mut id).map_err(|_| io::Error::other("no randomness"))?;
+    // Maps each sent message's ID to the place where its RCODE is stored.
     let mut waiting = HashMap::new();
-    for (message, rcode) in batch {
+    for InFlight { message, rcode } in batch {
         if *rcode == Some(NOERROR) {
             continue;
         }
