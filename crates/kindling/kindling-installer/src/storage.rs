@@ -13,11 +13,14 @@ use crate::disk;
 use crate::host::{Host, LocalDisk};
 use crate::program::{path_arg, run};
 
+/// The standard input for a program that reads none.
+const NO_INPUT: &str = "";
 /// How long to wait for the device files of new partitions.
 const DEVICE_TIMEOUT: Duration = Duration::from_secs(20);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// The first partition of a boot disk, for BIOS and UEFI. `hearth-replace-disk` creates the same partitions.
-const BOOT_PARTITION: &str =
+/// The `sfdisk` line for the first partition of a boot disk, from which both BIOS and UEFI boot. The script
+/// `hearth-replace-disk` must create the same partitions as this module.
+const BOOT_PARTITION_LINE: &str =
     "name=hearth-boot, size=512MiB, type=C12A7328-F81F-11D2-BA4B-00A0C93EC93B, attrs=LegacyBIOSBootable\n";
 /// GPT partition type GUIDs.
 const ROOT_TYPE: &str = "4F68BCE3-E8CD-4DB1-96E7-FBCAF984B709";
@@ -42,27 +45,27 @@ enum VolumeKind {
     Data,
 }
 
-/// The partition for the system slots, which is the last one on an unmirrored boot disk. Without it, the
-/// slots are in the root file system.
+/// A separate partition for the system slots, at the end of the boot disk. A mirrored or small boot disk has
+/// none, and keeps the slots in the root file system.
 #[derive(Debug)]
 pub(crate) struct SlotPartition {
     pub(crate) device: PathBuf,
     pub(crate) uuid: String,
-    /// The space that remains for the root file system.
-    root_mib: u64,
+    /// The size of the root partition, which takes the space that this partition leaves.
+    root_partition_mib: u64,
 }
 
 impl SlotPartition {
     fn for_disks(disks: &[LocalDisk]) -> Option<Self> {
-        let [only] = disks else { return None };
-        let disk_mib = only.disk.size_bytes >> 20;
+        let [boot_disk] = disks else { return None };
+        let disk_mib = boot_disk.disk.size_bytes >> 20;
         if disk_mib < MIN_DISK_FOR_SLOTS_MIB {
             return None;
         }
         Some(Self {
-            device: partition_device(&only.device, SLOTS_PARTITION_NUMBER),
+            device: partition_device(&boot_disk.device, SLOTS_PARTITION_NUMBER),
             uuid: new_uuid(),
-            root_mib: disk_mib - SLOTS_MIB - BOOT_AND_TABLES_MIB,
+            root_partition_mib: disk_mib - SLOTS_MIB - BOOT_AND_TABLES_MIB,
         })
     }
 }
@@ -76,6 +79,7 @@ pub(crate) struct Volume {
     raid_level: Option<RaidLevel>,
     /// UUID of the file system. It is mounted by UUID, because an older installation has the same labels.
     pub(crate) uuid: String,
+    /// Unused if there is no array.
     raid_uuid: String,
     pub(crate) slots: Option<SlotPartition>,
 }
@@ -142,8 +146,10 @@ impl Storage {
         lines.join("\n")
     }
 
-    /// Replaces the partition tables. Saves the installer's `secret` on each disk, where it stays until
-    /// [`Storage::remove_secret`].
+    /// Replaces the partition tables, and returns the output of `sfdisk`.
+    ///
+    /// `secret` is what a network installer authenticates with. It is saved on each disk until
+    /// [`Storage::remove_secret`], so that the installation can resume after a power failure.
     pub(crate) fn partition(&self, secret: Option<&str>) -> Result<String> {
         let mut log = vec![];
         for volume in self.volumes() {
@@ -152,13 +158,13 @@ impl Storage {
                 if let Some(secret) = secret {
                     disk::save_secret(device, secret)?;
                 }
-                log.push(volume.partition(device)?);
+                log.push(volume.partition_disk(device)?);
             }
         }
         Ok(log.join("\n"))
     }
 
-    /// Creates the arrays and their file systems.
+    /// Creates the arrays and their file systems. Returns the programs' output.
     pub(crate) fn format(&self) -> Result<String> {
         let logs: Result<Vec<String>> = self.volumes().map(Volume::format).collect();
         Ok(logs?.join("\n"))
@@ -202,28 +208,30 @@ impl Volume {
     }
 
     /// Returns the partition of `disk` that belongs to this volume.
-    fn member(&self, disk: &Path) -> PathBuf {
+    fn partition_on(&self, disk: &Path) -> PathBuf {
         match self.kind {
             VolumeKind::Root => partition_device(disk, ROOT_PARTITION_NUMBER),
             VolumeKind::Data => partition_device(disk, DATA_PARTITION_NUMBER),
         }
     }
 
-    fn members(&self) -> Vec<String> {
-        let members = self
-            .disks
+    /// Returns the device file of this volume's partition on each of its disks.
+    fn partitions(&self) -> Vec<String> {
+        self.disks
             .iter()
-            .map(|local_disk| path_arg(&self.member(&local_disk.device)));
-        members.collect()
+            .map(|local_disk| path_arg(&self.partition_on(&local_disk.device)))
+            .collect()
     }
 
     /// The block device of the file system. The installed system gives its arrays the same names.
     pub(crate) fn device(&self) -> String {
-        match (self.raid_level, self.kind) {
-            // Without an array there is exactly one member.
-            (None, _) => self.members().concat(),
-            (Some(_), VolumeKind::Root) => "/dev/md0".to_owned(),
-            (Some(_), VolumeKind::Data) => "/dev/md1".to_owned(),
+        if self.raid_level.is_none() {
+            // There is exactly one partition, so the concatenation is that partition's path.
+            return self.partitions().concat();
+        }
+        match self.kind {
+            VolumeKind::Root => "/dev/md0".to_owned(),
+            VolumeKind::Data => "/dev/md1".to_owned(),
         }
     }
 
@@ -236,19 +244,21 @@ impl Volume {
         };
         let mut table = String::from("label: gpt\n");
         if matches!(self.kind, VolumeKind::Root) {
-            table += BOOT_PARTITION;
+            table += BOOT_PARTITION_LINE;
         }
-        table += &format!("name={}, type={partition_type}", self.label());
+        let volume_partition = format!("name={}, type={partition_type}", self.label());
         if let Some(slots) = &self.slots {
-            table += &format!(", size={}MiB\n", slots.root_mib);
-            table += &format!("name=hearth-system, type={DATA_TYPE}");
+            table += &format!("{volume_partition}, size={}MiB\n", slots.root_partition_mib);
+            table += &format!("name=hearth-system, type={DATA_TYPE}\n");
+        } else {
+            table += &format!("{volume_partition}\n");
         }
-        table + "\n"
+        table
     }
 
     /// Writes the partition table to `device` and waits for the new partition. Returns the output of
     /// `sfdisk`.
-    fn partition(&self, device: &Path) -> Result<String> {
+    fn partition_disk(&self, device: &Path) -> Result<String> {
         let table = self.partition_table();
         let log = run(
             "sfdisk",
@@ -261,9 +271,9 @@ impl Volume {
             ],
             &table,
         )?;
-        let member = self.member(device);
+        let partition = self.partition_on(device);
         let start = Instant::now();
-        while !member.exists() {
+        while !partition.exists() {
             ensure!(
                 start.elapsed() < DEVICE_TIMEOUT,
                 "timed out waiting for the new partition devices"
@@ -271,7 +281,7 @@ impl Volume {
             std::thread::sleep(POLL_INTERVAL);
         }
         // The new partition may start at an old LVM or RAID signature that no partition table listed.
-        disk::erase(&member)?;
+        disk::erase(&partition)?;
         Ok(log)
     }
 
@@ -292,8 +302,8 @@ impl Volume {
     /// Creates the RAID array `device` from the volume's partitions. Returns the output of `mdadm`.
     fn create_array(&self, device: &str, level: RaidLevel) -> Result<String> {
         // The kernel module has the name of the RAID level.
-        run("modprobe", &[&level.to_string()], "")?;
-        let members = self.members();
+        run("modprobe", &[&level.to_string()], NO_INPUT)?;
+        let members = self.partitions();
         let options = [
             format!("--level={level}"),
             format!("--raid-devices={}", members.len()),
@@ -307,7 +317,7 @@ impl Volume {
             arguments.extend(["--assume-clean", "--bitmap=internal"]);
         }
         arguments.extend(options.iter().chain(&members).map(String::as_str));
-        run("mdadm", &arguments, "")
+        run("mdadm", &arguments, NO_INPUT)
     }
 }
 
@@ -315,7 +325,7 @@ fn make_ext4(device: &str, label: &str, uuid: &str) -> Result<String> {
     run(
         "mkfs.ext4",
         &["-q", "-F", "-b", "4096", "-L", label, "-U", uuid, device],
-        "",
+        NO_INPUT,
     )
 }
 
@@ -327,8 +337,10 @@ fn new_uuid() -> String {
 pub(crate) fn stop_arrays() -> Result<()> {
     for array in ["md0", "md1"] {
         let state = fs::read_to_string(format!("/sys/block/{array}/md/array_state"));
-        if state.is_ok_and(|state| state.trim() != "clear") {
-            run("mdadm", &["--stop", &format!("/dev/{array}")], "")?;
+        // The state file is missing, or says `clear`, unless the array exists.
+        let exists = state.is_ok_and(|state| state.trim() != "clear");
+        if exists {
+            run("mdadm", &["--stop", &format!("/dev/{array}")], NO_INPUT)?;
         }
     }
     Ok(())
@@ -341,17 +353,21 @@ pub(crate) fn find_by_serial(disks: Vec<LocalDisk>, serial: &str) -> Result<Loca
         .iter()
         .map(|local_disk| format!("`{}` ({})", local_disk.disk.serial, local_disk.disk.name))
         .collect();
-    let mut matching = disks
+    let mut matching: Vec<LocalDisk> = disks
         .into_iter()
-        .filter(|local_disk| local_disk.disk.serial == serial);
-    match (matching.next(), matching.next()) {
-        (Some(local_disk), None) if !serial.is_empty() => Ok(local_disk),
-        (Some(_), Some(_)) => bail!("several disks have the serial number `{serial}`; nothing was written"),
-        _ => bail!(
+        .filter(|local_disk| local_disk.disk.serial == serial)
+        .collect();
+    if matching.len() > 1 {
+        bail!("several disks have the serial number `{serial}`; nothing was written");
+    }
+    // An empty serial number identifies no disk, even if only one disk lacks a serial number.
+    if matching.is_empty() || serial.is_empty() {
+        bail!(
             "there is no disk with the serial number `{serial}`; nothing was written; available disks: {}",
             available.join(", ")
-        ),
+        );
     }
+    Ok(matching.remove(0))
 }
 
 /// Returns the device file of a partition, such as `sda1` or `nvme0n1p1`.
@@ -397,20 +413,22 @@ mod tests {
                 ("dev/sdf", &[0; 4096]),
             ],
         );
-        // Selects a boot disk by serial number, with or without `--wipe`, and returns its kernel name.
+        // Selects a boot disk by serial number, and returns its kernel name.
         let select = |serial, wipe| {
             Storage::select(&host, serial, &Layout::default(), wipe)
                 .map(|storage| storage.root.disks[0].disk.name.clone())
                 .map_err(|error| error.to_string())
         };
-        assert_eq!(select("BLANK", false).unwrap(), "sda");
-        assert_eq!(select("FULL", true).unwrap(), "sdb");
-        assert!(select("FULL", false).unwrap_err().contains("is not empty"));
-        assert!(select("TWIN", true).unwrap_err().contains("several disks"));
-        assert!(select("OTHER", true).unwrap_err().contains("`BLANK` (sda)"));
-        assert!(select("", true).is_err());
+        let wipe = true;
+        let no_wipe = false;
+        assert_eq!(select("BLANK", no_wipe).unwrap(), "sda");
+        assert_eq!(select("FULL", wipe).unwrap(), "sdb");
+        assert!(select("FULL", no_wipe).unwrap_err().contains("is not empty"));
+        assert!(select("TWIN", wipe).unwrap_err().contains("several disks"));
+        assert!(select("OTHER", wipe).unwrap_err().contains("`BLANK` (sda)"));
+        assert!(select("", wipe).is_err());
         assert!(
-            select("4KN", false)
+            select("4KN", no_wipe)
                 .unwrap_err()
                 .contains("switch the machine to UEFI")
         );
@@ -419,9 +437,9 @@ mod tests {
         let mut layout = Layout::default();
         layout.mirror = Some("FULL".into());
         layout.data_disks = vec!["4KN".into()];
-        let error = Storage::select(&host, "BLANK", &layout, false).unwrap_err();
+        let error = Storage::select(&host, "BLANK", &layout, no_wipe).unwrap_err();
         assert!(error.to_string().contains("`FULL` is not empty"), "{error}");
-        let storage = Storage::select(&host, "BLANK", &layout, true).unwrap();
+        let storage = Storage::select(&host, "BLANK", &layout, wipe).unwrap();
         assert_eq!(storage.root.device(), "/dev/md0");
         assert!(storage.data.unwrap().device().ends_with("/sdf1"));
     }

@@ -58,35 +58,70 @@ const ZONE_FILE: &str = "$TTL 300\n\
 
 const RESOLVER_COUNT: usize = 3;
 
-/// Probe queries as (name, type, expected response code, expected number of answers). A `#` in the name is
-/// replaced by the round number, so that the name is not cached yet.
+/// How BIND's zone is signed before the migration.
+#[derive(Clone, Copy)]
+enum Signing {
+    /// BIND signs the zone itself, with NSEC.
+    DefaultPolicy,
+    /// `dnssec-signzone` signs the zone file before BIND starts.
+    Offline { algorithm: &'static str, denial: Denial },
+}
+
+/// How a signed zone proves that a name or record does not exist.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Denial {
+    Nsec,
+    Nsec3,
+    /// With opt-out, NSEC3 cannot prove that a name is absent. Such responses are correct but not validated.
+    Nsec3OptOut,
+}
+
+impl Signing {
+    fn denial(self) -> Denial {
+        match self {
+            Self::DefaultPolicy => Denial::Nsec,
+            Self::Offline { denial, .. } => denial,
+        }
+    }
+}
+
+/// Stands for the round number in a probe's name, so that each round asks for a name that is not cached yet.
+const ROUND_PLACEHOLDER: char = '#';
+
+/// Probe queries as (name, type, expected response code, expected number of answers).
 const QUERIES: [(&str, Rtype, u8, u16); 12] = [
+    // Existing names. The answer for `alias` has the CNAME and its target's record.
     ("www", Rtype::A, NOERROR, 1),
     ("www", Rtype::MX, NOERROR, 0),
     ("alias", Rtype::TXT, NOERROR, 2),
+    // Names that match a wildcard.
     ("n#.wild", Rtype::A, NOERROR, 1),
     ("n#.n.wild", Rtype::MX, NOERROR, 0),
     ("n#.via", Rtype::A, NOERROR, 2),
+    // An empty non-terminal.
     ("b.deep", Rtype::A, NOERROR, 0),
+    // Missing names. `\000.www` is the name that directly follows `www` in canonical order.
     ("missing#", Rtype::A, NXDOMAIN, 0),
     ("x.n#.b.deep", Rtype::A, NXDOMAIN, 0),
     ("\\000.www", Rtype::A, NXDOMAIN, 0),
+    // The unsigned and the signed delegation.
     ("plain", Rtype::DS, NOERROR, 0),
     ("safe", Rtype::DS, NOERROR, 1),
 ];
 
 /// Sends each of [`QUERIES`] to `resolver`, and checks the responses. `index` names the resolver in messages.
-fn probe(resolver: &Unbound, index: usize, round: &str, has_opt_out: bool) {
+fn probe(resolver: &Unbound, index: usize, round: &str, denial: Denial) {
     for (label, rtype, rcode, answers) in QUERIES {
-        let name = format!("{}.{ZONE}", label.replace('#', round));
+        let name = format!("{}.{ZONE}", label.replace(ROUND_PLACEHOLDER, round));
         let actual = resolver.send_query(&name, rtype);
         let context = || format!("resolver {index}, {label} {rtype:?}:\n{}", resolver.log());
         assert_eq!(actual.rcode, rcode, "{}", context());
         assert_eq!(actual.answers, answers, "{}", context());
-        // These responses contain a proof of absence: that a wildcard applies because the exact name is
-        // missing (the names with `#`), that the name does not exist, or that `plain` has no DS record.
-        let proves_absence = label.contains('#') || rcode == NXDOMAIN || label == "plain";
-        let may_be_insecure = has_opt_out && proves_absence;
+
+        // A name with a round number is never in the zone, even if a wildcard answers for it.
+        let is_name_absent = label.contains(ROUND_PLACEHOLDER) || rcode == NXDOMAIN;
+        let is_unsigned_delegation = label == "plain";
+        let may_be_insecure = denial == Denial::Nsec3OptOut && (is_name_absent || is_unsigned_delegation);
         assert!(actual.is_validated || may_be_insecure, "{}", context());
     }
 }
@@ -99,8 +134,7 @@ struct Prober {
 }
 
 impl Prober {
-    /// With opt-out, NSEC3 cannot prove that a name is absent; such responses are correct but not validated.
-    fn start(resolvers: Vec<Unbound>, has_opt_out: bool) -> Self {
+    fn start(resolvers: Vec<Unbound>, denial: Denial) -> Self {
         let rounds = Arc::new(AtomicUsize::new(0));
         let should_stop = Arc::new(AtomicBool::new(false));
         let thread_rounds = rounds.clone();
@@ -109,7 +143,7 @@ impl Prober {
             while !thread_should_stop.load(Relaxed) {
                 let round = thread_rounds.load(Relaxed).to_string();
                 for (index, resolver) in resolvers.iter().enumerate() {
-                    probe(resolver, index, &round, has_opt_out);
+                    probe(resolver, index, &round, denial);
                 }
                 thread_rounds.fetch_add(1, Relaxed);
                 std::thread::sleep(Duration::from_millis(200));
@@ -186,16 +220,28 @@ fn read_key_files(dir: &Path) -> (Vec<Value>, String) {
     (keys, ds)
 }
 
-/// Starts BIND after running `commands`, which sign the zone file. If there are none, BIND signs the zone
-/// with its default policy.
-async fn start_bind(dir: &Path, commands: &[&str]) -> PeerServer {
+/// Generates a KSK and a ZSK in `dir`, and signs the zone file there into `ZONE.signed`.
+fn sign_zone_file(dir: &Path, algorithm: &str, denial: Denial) {
+    // `-3 SALT` selects NSEC3, where the salt `-` means none. `-H` sets its iterations, and `-A` opt-out.
+    let denial_flags = match denial {
+        Denial::Nsec => "",
+        Denial::Nsec3 => " -3 aabb -H 5",
+        Denial::Nsec3OptOut => " -3 - -A",
+    };
+    run_command(dir, &format!("dnssec-keygen -q -a {algorithm} -f KSK {ZONE}"));
+    run_command(dir, &format!("dnssec-keygen -q -a {algorithm} {ZONE}"));
+    run_command(dir, &format!("dnssec-signzone -S{denial_flags} {ZONE}"));
+}
+
+/// Starts BIND as the zone's primary, and waits until it serves the signed zone.
+async fn start_bind(dir: &Path, signing: Signing) -> PeerServer {
     std::fs::write(dir.join(ZONE), ZONE_FILE).unwrap();
-    for command in commands {
-        run_command(dir, command);
-    }
-    let zone_options = match commands {
-        [] => format!("file \"{ZONE}\"; dnssec-policy default; inline-signing yes;"),
-        _ => format!("file \"{ZONE}.signed\";"),
+    let zone_options = match signing {
+        Signing::DefaultPolicy => format!("file \"{ZONE}\"; dnssec-policy default; inline-signing yes;"),
+        Signing::Offline { algorithm, denial } => {
+            sign_zone_file(dir, algorithm, denial);
+            format!("file \"{ZONE}.signed\";")
+        }
     };
     let address = secondaries::free_address();
     let config = format!(
@@ -221,11 +267,33 @@ fn start_knot(dir: &Path, address: SocketAddr, primaries: [SocketAddr; 2]) -> Pe
     let port = address.port();
     let path = dir.display();
     let config = format!(
-        "server:\n  listen: 127.0.0.1@{port}\n  rundir: {path}\n  udp-workers: 1\n  tcp-workers: 1\n  background-workers: 1\n\
-         database:\n  storage: {path}/db\nlog:\n  - target: stderr\n    any: info\n\
-         remote:\n  - id: old\n    address: 127.0.0.1@{old}\n  - id: new\n    address: 127.0.0.1@{new}\n\
-         acl:\n  - id: local\n    address: 127.0.0.1\n    action: [notify, transfer]\n\
-         zone:\n  - domain: {ZONE}\n    storage: {path}\n    zonefile-sync: -1\n    master: [old, new]\n    acl: local\n"
+        r"server:
+  listen: 127.0.0.1@{port}
+  rundir: {path}
+  udp-workers: 1
+  tcp-workers: 1
+  background-workers: 1
+database:
+  storage: {path}/db
+log:
+  - target: stderr
+    any: info
+remote:
+  - id: old
+    address: 127.0.0.1@{old}
+  - id: new
+    address: 127.0.0.1@{new}
+acl:
+  - id: local
+    address: 127.0.0.1
+    action: [notify, transfer]
+zone:
+  - domain: {ZONE}
+    storage: {path}
+    zonefile-sync: -1
+    master: [old, new]
+    acl: local
+"
     );
     PeerServer::start_with_config(ServerKind::Knot, address, dir, config)
 }
@@ -251,9 +319,9 @@ fn check_transfer(fixture: &ZoneFixture, knot: &PeerServer) {
     run_command(dir, &format!("dnssec-verify -z -o {ZONE} transferred"));
 }
 
-/// Migrates a zone that `commands` sign (see [`start_bind`]), and then switches it to each
-/// denial-of-existence mode in `denials`.
-async fn migrate_zone(commands: &[&str], denials: &[Value]) {
+/// Migrates the zone from BIND, and then switches it to each of `later_denials`, which are request bodies
+/// that set the denial-of-existence mode.
+async fn migrate_zone(signing: Signing, later_denials: &[Value]) {
     if !["unbound", "dnssec-keygen"].into_iter().all(installed) {
         return skip("unbound or dnssec-keygen is not installed (apt install unbound bind9-utils)");
     }
@@ -267,8 +335,9 @@ async fn migrate_zone(commands: &[&str], denials: &[Value]) {
     let flashdns = fixture.server.dns;
 
     // BIND is the primary, and FlashDNS and Knot are its secondaries.
-    let bind = start_bind(&ServerKind::Bind.create_dir(data), commands).await;
-    let (keys, ds) = read_key_files(&ServerKind::Bind.create_dir(data));
+    let bind_dir = ServerKind::Bind.create_dir(data);
+    let bind = start_bind(&bind_dir, signing).await;
+    let (keys, ds) = read_key_files(&bind_dir);
     let knot = start_knot(
         &ServerKind::Knot.create_dir(data),
         secondaries::free_address(),
@@ -281,7 +350,8 @@ async fn migrate_zone(commands: &[&str], denials: &[Value]) {
         )
         .await;
     dig_until(flashdns, &[ZONE, "SOA"], |response| response.answer.len() == 1).await;
-    knot.wait_for_serial(ZONE, "2026122501");
+    let zone_file_serial = "2026122501";
+    knot.wait_for_serial(ZONE, zone_file_serial);
 
     // Start probing. Two resolvers cache for only a second, so that they keep asking their server.
     let mut resolvers = Vec::new();
@@ -292,9 +362,7 @@ async fn migrate_zone(commands: &[&str], denials: &[Value]) {
     ] {
         resolvers.push(Unbound::start(data, ZONE, &ds, servers, max_ttl_s).await);
     }
-    // The option `-A` of `dnssec-signzone` selects NSEC3 opt-out.
-    let has_opt_out = commands.iter().any(|command| command.contains(" -A "));
-    let prober = Prober::start(resolvers, has_opt_out);
+    let prober = Prober::start(resolvers, signing.denial());
     prober.wait_for_rounds("secondary").await;
 
     // A promotion turns the secondary zone into a primary zone. It fails without the private keys, and for
@@ -320,17 +388,21 @@ async fn migrate_zone(commands: &[&str], denials: &[Value]) {
     prober.wait_for_rounds("promoted").await;
     check_transfer(&fixture, &knot);
     assert_eq!(published_dnskeys(knot.address), original_dnskeys);
-    check_ds_and_denial_mode(&fixture, &ds, commands).await;
+    check_ds_and_denial_mode(&fixture, &ds, signing.denial()).await;
+
+    // As the primary, FlashDNS now signs every change.
     check_change_reaches_knot(&fixture, &knot).await;
     prober.wait_for_rounds("changed").await;
-    switch_denial_modes(&fixture, &knot, &prober, denials).await;
+    switch_denial_modes(&fixture, &knot, &prober, later_denials).await;
+
+    // The last check leaves the zone unsigned for a moment, so probing must end first.
     drop(prober);
     check_key_import(&fixture, &knot, &keys, &ds).await;
     fixture.server.stop().await;
 }
 
 /// FlashDNS reports the same DS record as BIND's key has, and uses NSEC3 exactly if BIND did.
-async fn check_ds_and_denial_mode(fixture: &ZoneFixture, ds: &str, commands: &[&str]) {
+async fn check_ds_and_denial_mode(fixture: &ZoneFixture, ds: &str, bind_denial: Denial) {
     let status = fixture
         .call("p-admin", "GET /v1/zones/moving.example/dnssec", Value::Null, 200)
         .await;
@@ -338,8 +410,7 @@ async fn check_ds_and_denial_mode(fixture: &ZoneFixture, ds: &str, commands: &[&
         status["ds"][0].as_str().unwrap().eq_ignore_ascii_case(ds),
         "{status} {ds}"
     );
-    // The option `-3` of `dnssec-signzone` selects NSEC3.
-    let uses_nsec3 = commands.iter().any(|command| command.contains(" -3 "));
+    let uses_nsec3 = bind_denial != Denial::Nsec;
     assert_eq!(status["denial"]["mode"] == "nsec3", uses_nsec3);
 }
 
@@ -426,7 +497,7 @@ async fn check_key_import(fixture: &ZoneFixture, knot: &PeerServer, keys: &[Valu
 
 #[tokio::test(flavor = "multi_thread")]
 async fn migrates_a_zone_signed_with_binds_default_policy() {
-    migrate_zone(&[], &[json!({"mode": "nsec3"})]).await;
+    migrate_zone(Signing::DefaultPolicy, &[json!({"mode": "nsec3"})]).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -434,22 +505,12 @@ async fn migrates_zones_with_other_algorithms_and_nsec3() {
     if test_env::requires_full("moving zones of three more algorithms") {
         return;
     }
-    let signing_commands = |algorithm: &str, signzone_flags: &str| {
-        [
-            format!("dnssec-keygen -q -a {algorithm} -f KSK {ZONE}"),
-            format!("dnssec-keygen -q -a {algorithm} {ZONE}"),
-            format!("dnssec-signzone -S{signzone_flags} {ZONE}"),
-        ]
-    };
-    // `-3 SALT` selects NSEC3, where the salt `-` means none. `-H` sets its iterations, and `-A` opt-out.
-    for (commands, denials) in [
-        (
-            signing_commands("RSASHA256", " -3 aabb -H 5"),
-            &[json!({"mode": "nsec"})][..],
-        ),
-        (signing_commands("ED25519", " -3 - -A"), &[]),
-        (signing_commands("ECDSAP384SHA384", ""), &[]),
-    ] {
-        migrate_zone(&commands.each_ref().map(String::as_str), denials).await;
-    }
+    let signed_with = |algorithm, denial| Signing::Offline { algorithm, denial };
+    migrate_zone(
+        signed_with("RSASHA256", Denial::Nsec3),
+        &[json!({"mode": "nsec"})],
+    )
+    .await;
+    migrate_zone(signed_with("ED25519", Denial::Nsec3OptOut), &[]).await;
+    migrate_zone(signed_with("ECDSAP384SHA384", Denial::Nsec), &[]).await;
 }

@@ -24,6 +24,18 @@ const ACCEPTED: &str = "";
 const PRIMARY_SERIAL: u32 = 7;
 const PRIMARY_REFRESH_S: u32 = 3600;
 
+/// TSIG keys of `root`, each named after the kind of its limit. All of them cover `www.a.example TXT`.
+struct LimitedKeys {
+    /// Limited to the project `p`.
+    project: String,
+    /// Limited to the zone `a.example`.
+    zones: String,
+    /// Limited to the name `www.a.example`.
+    names: String,
+    /// Limited to TXT records.
+    types: String,
+}
+
 /// Sends `METHOD PATH` to the PowerDNS API. `key` is `ALGORITHM:NAME:SECRET`.
 async fn call_powerdns(fixture: &ZoneFixture, key: &str, request: &str, body: &Value) -> Response {
     let (method, path) = request.split_once(' ').unwrap();
@@ -98,14 +110,16 @@ async fn check_overlap_with_secondaries(fixture: &ZoneFixture) {
     }
 }
 
-/// Checks the options for promoting a secondary zone to a primary zone: the serial must increase, and the
-/// zone cannot become a catalog (`producer`). Requires `copy.deep.example` to be a secondary zone with serial
-/// `PRIMARY_SERIAL`.
+/// Checks the options for promoting a secondary zone to a primary zone. Requires `copy.deep.example` to be a
+/// secondary zone with serial `PRIMARY_SERIAL`.
 async fn check_promotion_options(fixture: &ZoneFixture) {
+    let same_serial = json!({"serial": PRIMARY_SERIAL});
+    let become_catalog_zone = json!({"producer": "project"});
+    let higher_serial = json!({"serial": PRIMARY_SERIAL + 1});
     for (options, status) in [
-        (json!({"serial": PRIMARY_SERIAL}), 400),
-        (json!({"producer": "project"}), 400),
-        (json!({"serial": PRIMARY_SERIAL + 1}), 200),
+        (same_serial, 400),
+        (become_catalog_zone, 400),
+        (higher_serial, 200),
     ] {
         let body = json!({"project": "p", "options": options});
         fixture
@@ -171,27 +185,21 @@ async fn the_powerdns_api_enforces_each_limit_of_a_key() {
     ];
     fixture.set_records("root", "a.example", &records, 200).await;
 
-    // Each limited key covers `www.a.example TXT`, and is named after the kind of its limit.
     let unlimited_key = fixture.create_key("root", json!({"name": "unlimited"})).await;
-    let project_key = fixture
-        .create_key("root", json!({"name": "project", "project": "p"}))
-        .await;
-    let zones_key = fixture
-        .create_key("root", json!({"name": "zones", "zones": ["a.example"]}))
-        .await;
-    let names_key = fixture
-        .create_key("root", json!({"name": "names", "names": ["www.a.example"]}))
-        .await;
-    let types_key = fixture
-        .create_key("root", json!({"name": "types", "types": ["TXT"]}))
-        .await;
-    check_visible_zones(&fixture, &unlimited_key, &project_key, &zones_key, &names_key).await;
-    check_record_limits(&fixture, &zones_key, &names_key, &types_key).await;
-    check_requests_for_unlimited_keys(&fixture, &unlimited_key, &project_key).await;
-    check_zone_management(&fixture, &project_key, &zones_key, &names_key, &types_key).await;
+    let create_key = |request| fixture.create_key("root", request);
+    let keys = LimitedKeys {
+        project: create_key(json!({"name": "project", "project": "p"})).await,
+        zones: create_key(json!({"name": "zones", "zones": ["a.example"]})).await,
+        names: create_key(json!({"name": "names", "names": ["www.a.example"]})).await,
+        types: create_key(json!({"name": "types", "types": ["TXT"]})).await,
+    };
+    check_visible_zones(&fixture, &unlimited_key, &keys).await;
+    check_record_limits(&fixture, &keys).await;
+    check_requests_for_unlimited_keys(&fixture, &unlimited_key, &keys.project).await;
+    check_zone_management(&fixture, &keys).await;
 
     // One key's secret does not authenticate another key.
-    let other_secret = secret_of(&project_key);
+    let other_secret = secret_of(&keys.project);
     let forged_key = format!("hmac-sha256:unlimited:{other_secret}");
     assert_eq!(powerdns_get(&fixture, &forged_key, "zones").await.status, 401);
     fixture.server.stop().await;
@@ -199,17 +207,11 @@ async fn the_powerdns_api_enforces_each_limit_of_a_key() {
 
 /// A limited key sees only `a.example`. It sees neither the other project's `b.example` nor the secondary
 /// zone `copy.example`.
-async fn check_visible_zones(
-    fixture: &ZoneFixture,
-    unlimited_key: &str,
-    project_key: &str,
-    zones_key: &str,
-    names_key: &str,
-) {
+async fn check_visible_zones(fixture: &ZoneFixture, unlimited_key: &str, keys: &LimitedKeys) {
     for (key, limit) in [
-        (project_key, "project"),
-        (zones_key, "zones"),
-        (names_key, "names"),
+        (&keys.project, "project"),
+        (&keys.zones, "zones"),
+        (&keys.names, "names"),
     ] {
         assert_eq!(
             powerdns_get(fixture, key, "zones/a.example.").await.status,
@@ -246,13 +248,14 @@ async fn check_visible_zones(
     );
 }
 
-/// `names_key` reads and changes only the name `www`, and `types_key` only TXT records.
-async fn check_record_limits(fixture: &ZoneFixture, zones_key: &str, names_key: &str, types_key: &str) {
+/// `keys.names` reads and changes only the name `www`, and `keys.types` only TXT records.
+async fn check_record_limits(fixture: &ZoneFixture, keys: &LimitedKeys) {
+    // The data of the zone's records `www A` and `mail TXT`.
     let www_address = "192.0.2.1";
     let mail_text = "post";
     for (key, visible, hidden) in [
-        (names_key, www_address, mail_text),
-        (types_key, mail_text, www_address),
+        (&keys.names, www_address, mail_text),
+        (&keys.types, mail_text, www_address),
     ] {
         let zone = powerdns_get(fixture, key, "zones/a.example.").await.body;
         assert!(zone.contains(visible) && !zone.contains(hidden), "{zone}");
@@ -261,7 +264,7 @@ async fn check_record_limits(fixture: &ZoneFixture, zones_key: &str, names_key: 
     // An A record of `mail` is outside both limits, but within the zone.
     let patch = json!({"rrsets": [{"name": "mail.a.example.", "type": "A", "ttl": 60, "changetype": "REPLACE",
         "records": [{"content": "192.0.2.2"}]}]});
-    for (key, expected) in [(names_key, 403), (types_key, 403), (zones_key, 204)] {
+    for (key, expected) in [(&keys.names, 403), (&keys.types, 403), (&keys.zones, 204)] {
         assert_eq!(
             powerdns_status(fixture, key, "PATCH zones/a.example.", &patch).await,
             expected
@@ -300,18 +303,12 @@ async fn check_requests_for_unlimited_keys(fixture: &ZoneFixture, unlimited_key:
     }
 }
 
-/// These requests manage a zone, which is forbidden for a key that is limited to zones, names or types.
-/// `expected` is the status for the project's key, which passes that check. A 404 or 422 then only means that
-/// the request itself cannot succeed, for example because the zone is unsigned or is not a secondary.
-async fn check_zone_management(
-    fixture: &ZoneFixture,
-    project_key: &str,
-    zones_key: &str,
-    names_key: &str,
-    types_key: &str,
-) {
+/// These requests manage a zone, which is forbidden for a key that is limited to zones, names or types. The
+/// project's key is allowed to send them. Its 404 or 422 only means that the request itself cannot succeed,
+/// for example because the zone is unsigned or is not a secondary.
+async fn check_zone_management(fixture: &ZoneFixture, keys: &LimitedKeys) {
     let note = json!({"kind": "X-NOTE", "metadata": ["a"]});
-    for (request, body, expected) in [
+    for (request, body, status_for_project_key) in [
         ("GET search-data?q=*", Value::Null, 200),
         ("GET zones/a.example./export", Value::Null, 200),
         ("PUT zones/a.example.", json!({}), 204),
@@ -337,7 +334,7 @@ async fn check_zone_management(
         ),
         ("DELETE zones/a.example.", Value::Null, 204),
     ] {
-        for key in [zones_key, names_key, types_key] {
+        for key in [&keys.zones, &keys.names, &keys.types] {
             assert_eq!(
                 powerdns_status(fixture, key, request, &body).await,
                 403,
@@ -345,8 +342,8 @@ async fn check_zone_management(
             );
         }
         assert_eq!(
-            powerdns_status(fixture, project_key, request, &body).await,
-            expected,
+            powerdns_status(fixture, &keys.project, request, &body).await,
+            status_for_project_key,
             "{request}"
         );
     }
@@ -365,8 +362,7 @@ async fn an_update_stays_within_its_key_and_its_owners_permissions() {
     };
     add_viewer_of_p(&mut fixture);
 
-    // The first four keys have an owner who may do anything, so only their limits restrict them. The last two
-    // have no limits, so only their owners' roles restrict them.
+    // `root` may do anything, so only their own limits restrict these keys.
     let project_key = fixture
         .create_key("root", json!({"name": "project", "project": "p"}))
         .await;
@@ -379,6 +375,7 @@ async fn an_update_stays_within_its_key_and_its_owners_permissions() {
     let types_key = fixture
         .create_key("root", json!({"name": "types", "types": ["TXT"]}))
         .await;
+    // These keys have no limits, so only their owners' roles restrict them.
     let tenant_key = fixture.create_key("p-admin", json!({"name": "tenant"})).await;
     let viewer_key = fixture.create_key("viewer", json!({"name": "viewer"})).await;
 
@@ -407,12 +404,35 @@ async fn an_update_stays_within_its_key_and_its_owners_permissions() {
         assert_eq!(update(key, line), expected_output, "{line}");
     }
 
-    // A `listed_only` key can update only the zones that name it in `update_keys`. Naming an ordinary key
-    // there, such as `zones`, does not extend that key's limits.
-    let listed_key = fixture
+    let listed_only_keys = check_listed_only_keys(&fixture, &zones_key).await;
+    let listed_key = listed_only_keys.listed.as_str();
+
+    // `allow_update` restricts the source address, in a public and in a private zone.
+    check_update_sources(&fixture, "a.example", &[listed_key, tenant_key.as_str()]).await;
+    let private = json!({"name": "private.example", "options": {"visibility": "private"}});
+    fixture.create_zone("p-admin", private).await;
+    check_update_sources(&fixture, "private.example", &[tenant_key.as_str()]).await;
+
+    check_key_recreation(&fixture, listed_key, &listed_only_keys.unlisted, &types_key).await;
+    check_contradictory_limits(&fixture).await;
+    fixture.server.stop().await;
+}
+
+/// Two keys with the option `listed_only`, which can update only zones that name them in `update_keys`.
+struct ListedOnlyKeys {
+    /// The zone `a.example` names this key.
+    listed: String,
+    /// No zone names this key.
+    unlisted: String,
+}
+
+/// Creates the `listed_only` keys and the zone `a.example`, and checks which keys can update that zone.
+/// `zones_key` is an ordinary key named `zones`, which is limited to another zone.
+async fn check_listed_only_keys(fixture: &ZoneFixture, zones_key: &str) -> ListedOnlyKeys {
+    let listed = fixture
         .create_key("root", json!({"name": "listed", "listed_only": true}))
         .await;
-    let unlisted_key = fixture
+    let unlisted = fixture
         .create_key("root", json!({"name": "unlisted", "listed_only": true}))
         .await;
     let options = json!({"update_keys": ["listed", "zones"]});
@@ -420,23 +440,17 @@ async fn an_update_stays_within_its_key_and_its_owners_permissions() {
         .create_zone("p-admin", json!({"name": "a.example", "options": options}))
         .await;
     for (key, expected_output) in [
-        (&unlisted_key, REFUSED),
-        (&zones_key, REFUSED),
-        (&listed_key, ACCEPTED),
+        (unlisted.as_str(), REFUSED),
+        // Naming an ordinary key in `update_keys` does not extend that key's limits.
+        (zones_key, REFUSED),
+        (listed.as_str(), ACCEPTED),
     ] {
         assert_eq!(
             fixture.update(key, "zone a.example\nupdate add www.a.example 60 TXT a"),
             expected_output
         );
     }
-
-    check_update_sources(&fixture, "a.example", &[listed_key.as_str(), tenant_key.as_str()]).await;
-    let private = json!({"name": "private.example", "options": {"visibility": "private"}});
-    fixture.create_zone("p-admin", private).await;
-    check_update_sources(&fixture, "private.example", &[tenant_key.as_str()]).await;
-    check_key_recreation(&fixture, &listed_key, &unlisted_key, &types_key).await;
-    check_contradictory_limits(&fixture).await;
-    fixture.server.stop().await;
+    ListedOnlyKeys { listed, unlisted }
 }
 
 fn add_viewer_of_p(fixture: &mut ZoneFixture) {
@@ -546,11 +560,10 @@ async fn check_transfers_of_a_secondary_zone(fixture: &mut ZoneFixture) {
     let unlimited_key = fixture
         .create_key("owner", json!({"name": "all", "transfer": true}))
         .await;
-    let insufficient_requests = [
-        json!({}),
-        json!({"transfer": true, "project": "p"}),
-        json!({"transfer": true, "zones": ["a.example"]}),
-    ];
+    let not_for_transfers = json!({});
+    let limited_to_project = json!({"transfer": true, "project": "p"});
+    let limited_to_zone = json!({"transfer": true, "zones": ["a.example"]});
+    let insufficient_requests = [not_for_transfers, limited_to_project, limited_to_zone];
     for (index, mut request) in insufficient_requests.into_iter().enumerate() {
         request["name"] = json!(format!("limited-{index}"));
         let key = fixture.create_key("root", request).await;
@@ -561,9 +574,10 @@ async fn check_transfers_of_a_secondary_zone(fixture: &mut ZoneFixture) {
     assert!(!can_transfer(fixture, &unlimited_key, "copy.example"));
 }
 
-/// A NOTIFY from an address other than the primary's needs the zone's own key. The check makes `sibling_key`
-/// the key of the secondary zone `copy.example`. `other_key` is a valid key that the zone does not use.
-async fn check_notify_keys(fixture: &ZoneFixture, other_key: &str, sibling_key: &str) {
+/// A NOTIFY from an address other than the primary's needs the zone's own key. `zone_key` is the key named
+/// `sibling`, which this check assigns to the secondary zone `copy.example`. `other_key` is valid too, but
+/// the zone does not use it.
+async fn check_notify_keys(fixture: &ZoneFixture, other_key: &str, zone_key: &str) {
     fixture
         .call(
             "root",
@@ -572,10 +586,11 @@ async fn check_notify_keys(fixture: &ZoneFixture, other_key: &str, sibling_key: 
             200,
         )
         .await;
-    for (key, status) in [(other_key, "REFUSED"), (sibling_key, "NOERROR")] {
+    let not_the_primary = "127.0.0.2";
+    for (key, status) in [(other_key, "REFUSED"), (zone_key, "NOERROR")] {
         let notify = [
             "-b",
-            "127.0.0.2",
+            not_the_primary,
             "-y",
             key,
             "+opcode=notify",

@@ -2,12 +2,17 @@
 //! and TCP queries during transfers.
 //!
 //! The validating resolvers are Unbound processes. `test_env::size(a, b)` is `a` in a normal run and `b` in a
-//! full run.
+//! full run. The last argument of `call` and `call_dnssec` is the expected HTTP status.
+//!
+//! An algorithm rollover has these stages: `new_signatures` signs with both algorithms, `new_keys` publishes
+//! the new keys, then the parent replaces the DS record, and `old_signatures` lasts from the removal of the
+//! old keys until the removal of their signatures.
 
 use std::{
     io::Write,
-    net::{Shutdown, TcpStream},
+    net::{Shutdown, SocketAddr, TcpStream},
     sync::mpsc,
+    thread::JoinHandle,
     time::{Duration, Instant},
 };
 
@@ -18,7 +23,7 @@ use super::{
     ZoneFixture,
     batches::Updater,
     secret_of,
-    signing::{DAY_S, ZONE, has_tools, validate},
+    signing::{DAY_S, REAL_TIME, ZONE, check_each_kind_of_response, has_dnssec_tools},
     unbound::Unbound,
 };
 use crate::{
@@ -32,6 +37,11 @@ use crate::{
 /// Time after which the resolvers' one-second caches have expired. It stands in for the days by which the
 /// test advances the server's clock.
 const CACHE_EXPIRY: Duration = Duration::from_millis(2100);
+/// The rollover starts this many days in the past, so that it ends at the real time. The resolvers need that,
+/// because their clock cannot be set.
+const ROLLOVER_DAYS: i64 = 15;
+/// A `dig` option that allows enough time to transfer a large signed zone.
+const LONG_TIMEOUT: &str = "+time=60";
 
 /// Validates responses repeatedly until the secondaries have caught up and all earlier cache entries have
 /// expired. Returns the number of rounds.
@@ -41,10 +51,12 @@ fn validate_until_settled(fixture: &ZoneFixture, secondaries: &[PeerServer], res
     // One round validates fixed queries of each kind, and then a name that no earlier round has cached.
     let mut run_round = || {
         for unbound in resolvers {
-            validate(unbound);
+            check_each_kind_of_response(unbound);
 
-            // The concurrent updates may or may not have added this name yet.
-            let response = unbound.send_query(&format!("u{}.{ZONE}", rounds * 7), Rtype::A);
+            // The background updates add `u0`, `u1` and so on. Skipping ahead in that sequence asks for a
+            // name that may or may not exist yet.
+            let update_number = rounds * 7;
+            let response = unbound.send_query(&format!("u{update_number}.{ZONE}"), Rtype::A);
             assert!(matches!(response.rcode, NOERROR | NXDOMAIN), "{}", unbound.log());
             assert!(response.is_validated, "{}", unbound.log());
         }
@@ -74,7 +86,9 @@ async fn start_resolvers(fixture: &ZoneFixture, ds: &str, secondaries: &[PeerSer
     let addresses = Vec::from_iter(secondaries.iter().map(|secondary| secondary.address));
     let max_ttl_s = 1;
     let mut resolvers = Vec::new();
-    for servers in addresses.chunks(1).chain([&addresses[..]]) {
+    let each_alone = addresses.chunks(1);
+    let all_together = addresses.as_slice();
+    for servers in each_alone.chain([all_together]) {
         resolvers.push(Unbound::start(fixture.env.data.path(), ZONE, ds, servers, max_ttl_s).await);
     }
     resolvers
@@ -110,46 +124,58 @@ async fn start_secondaries(fixture: &ZoneFixture) -> [PeerServer; 2] {
     servers
 }
 
+/// A thread that keeps adding the names `u0`, `u1` and so on with dynamic updates.
+struct BackgroundUpdates {
+    /// Nothing is ever sent. Dropping the sender stops the thread.
+    stop_on_drop: mpsc::Sender<()>,
+    thread: JoinHandle<Vec<u8>>,
+}
+
+impl BackgroundUpdates {
+    fn start(updater: Updater, server: SocketAddr) -> Self {
+        let (stop_on_drop, stop_receiver) = mpsc::channel();
+        let pause = Duration::from_millis(test_env::size(300, 100));
+        let thread = std::thread::spawn(move || {
+            let require_unused_name = false;
+            let mut codes = Vec::new();
+            let mut id = 0;
+            while stop_receiver.recv_timeout(pause) == Err(mpsc::RecvTimeoutError::Timeout) {
+                updater.send(server, id, &format!("u{id}"), require_unused_name);
+                codes.push(updater.receive());
+                id += 1;
+            }
+            codes
+        });
+        Self { stop_on_drop, thread }
+    }
+
+    /// Stops the thread, and returns the response code of each update.
+    fn finish(self) -> Vec<u8> {
+        drop(self.stop_on_drop);
+        self.thread.join().unwrap()
+    }
+}
+
+/// Sets the server's clock to `day`, counted from the start of the rollover.
+fn set_day(fixture: &ZoneFixture, day: i64) {
+    fixture.server.clock.set_offset((day - ROLLOVER_DAYS) * DAY_S);
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn unbound_never_fails_under_updates_and_an_algorithm_rollover() {
-    if !(has_tools() && ServerKind::Knot.is_installed() && ServerKind::Bind.is_installed()) {
+    if !(has_dnssec_tools() && ServerKind::Knot.is_installed() && ServerKind::Bind.is_installed()) {
         return;
     }
     let Some(fixture) = ZoneFixture::new().await else {
         return;
     };
 
-    // Start 15 days in the past so that the rollover ends at the current time, because the resolvers' clock
-    // cannot be set.
-    let old_ds = fixture
-        .create_signed_zone(test_env::size(100, 10_000), -15 * DAY_S)
-        .await;
+    let hosts = test_env::size(100, 10_000);
+    let old_ds = fixture.create_signed_zone(hosts, -ROLLOVER_DAYS * DAY_S).await;
     let secondaries = start_secondaries(&fixture).await;
+    let updates = BackgroundUpdates::start(Updater::new(&fixture, ZONE).await, fixture.server.dns);
 
-    // Add names in the background. Nothing is ever sent on the channel: each timeout starts the next update,
-    // and dropping `stop` ends the loop.
-    let updater = Updater::new(&fixture, ZONE).await;
-    let server = fixture.server.dns;
-    let (stop, stop_receiver) = mpsc::channel::<()>();
-    let pause = Duration::from_millis(test_env::size(300, 100));
-    let updates = std::thread::spawn(move || {
-        let if_unused = false;
-        let mut codes = Vec::new();
-        let mut id = 0;
-        while stop_receiver.recv_timeout(pause) == Err(mpsc::RecvTimeoutError::Timeout) {
-            updater.send(server, id, &format!("u{id}"), if_unused);
-            codes.push(updater.receive());
-            id += 1;
-        }
-        codes
-    });
-    // Sets the server's clock to `days` from the real time, and waits until the rollover is in `stage`.
-    let advance_to_stage = async |days: i64, stage: Value| {
-        fixture.server.clock.set_offset(days * DAY_S);
-        fixture.wait_for_rollover_stage(stage).await;
-    };
-
-    // Go through the stages of the rollover, and validate in each. First, validate with the old algorithm.
+    // Validate with the old algorithm, and then start the rollover.
     let mut resolvers = start_resolvers(&fixture, &old_ds, &secondaries).await;
     let mut rounds = validate_until_settled(&fixture, &secondaries, &resolvers);
     fixture
@@ -160,14 +186,16 @@ async fn unbound_never_fails_under_updates_and_an_algorithm_rollover() {
         .call_dnssec("POST", "/rolls", json!({"role": "zsk"}), 412)
         .await;
 
-    // Both algorithms sign. After eight days the old signatures have expired, and the new keys are published.
-    for (days, stage) in [(-15, "new_signatures"), (-14, "new_signatures"), (-6, "new_keys")] {
-        advance_to_stage(days, json!(stage)).await;
+    // Both algorithms sign. The new keys are published once the signatures from before the rollover have
+    // expired, after eight days.
+    for (day, stage) in [(0, "new_signatures"), (1, "new_signatures"), (9, "new_keys")] {
+        set_day(&fixture, day);
+        fixture.wait_for_rollover_stage(json!(stage)).await;
         rounds += validate_until_settled(&fixture, &secondaries, &resolvers);
     }
 
     // The parent publishes the new DS. For a while, resolvers may trust either DS.
-    fixture.server.clock.set_offset(-5 * DAY_S);
+    set_day(&fixture, 10);
     let new_ds = fixture.confirm_ds().await;
     let old_resolver_count = resolvers.len();
     resolvers.extend(start_resolvers(&fixture, &new_ds, &secondaries).await);
@@ -177,17 +205,17 @@ async fn unbound_never_fails_under_updates_and_an_algorithm_rollover() {
     // later the old signatures, which ends the rollover.
     resolvers.drain(..old_resolver_count);
     let no_rollover = Value::Null;
-    for (days, stage) in [(-2, json!("old_signatures")), (0, no_rollover)] {
-        advance_to_stage(days, stage).await;
+    for (day, stage) in [(13, json!("old_signatures")), (ROLLOVER_DAYS, no_rollover)] {
+        set_day(&fixture, day);
+        fixture.wait_for_rollover_stage(stage).await;
         rounds += validate_until_settled(&fixture, &secondaries, &resolvers);
     }
 
     // Every update succeeded, and the secondaries received incremental transfers (the outcome `changes`).
-    drop(stop);
-    let codes = updates.join().unwrap();
+    let codes = updates.finish();
     assert!(codes.iter().all(|code| *code == NOERROR), "{codes:?}");
     check_zone_after_rollover(&fixture, &secondaries);
-    let incremental = fixture
+    let incremental_transfers = fixture
         .server
         .metric(
             &fixture.env.pki,
@@ -195,16 +223,16 @@ async fn unbound_never_fails_under_updates_and_an_algorithm_rollover() {
         )
         .await;
     println!(
-        "{} updates, {incremental} incremental transfers, {rounds} rounds of queries",
+        "{} updates, {incremental_transfers} incremental transfers, {rounds} rounds of queries",
         codes.len()
     );
-    assert!(incremental >= 2);
+    assert!(incremental_transfers >= 2);
     fixture.server.stop().await;
 }
 
 /// Only signatures with algorithm 15, Ed25519, remain, and the secondaries hold the same records.
 fn check_zone_after_rollover(fixture: &ZoneFixture, secondaries: &[PeerServer]) {
-    let primary_records = records(fixture.server.dns, ZONE, &["+time=60"]);
+    let primary_records = records(fixture.server.dns, ZONE, &[LONG_TIMEOUT]);
     for signature in primary_records.iter().filter(|line| line.contains(" in rrsig ")) {
         // The fields are the name, TTL, class, `rrsig`, the covered type and the algorithm.
         let algorithm = signature.split(' ').nth(5);
@@ -214,7 +242,7 @@ fn check_zone_after_rollover(fixture: &ZoneFixture, secondaries: &[PeerServer]) 
         secondary.wait_for_serial(ZONE, &fixture.serial(ZONE).to_string());
         let log = secondary.log();
         assert!(
-            records(secondary.address, ZONE, &["+time=60"]) == primary_records,
+            records(secondary.address, ZONE, &[LONG_TIMEOUT]) == primary_records,
             "{log}"
         );
         // A secondary logs one of these messages when an IXFR does not fit its copy of the zone.
@@ -226,7 +254,8 @@ fn check_zone_after_rollover(fixture: &ZoneFixture, secondaries: &[PeerServer]) 
 }
 
 fn send_apex_query(mut stream: &TcpStream, rtype: Rtype) {
-    let query = ForwardQuery::new(ZONE.parse().unwrap(), rtype).to_message([1, 2]);
+    let message_id = [1, 2];
+    let query = ForwardQuery::new(ZONE.parse().unwrap(), rtype).to_message(message_id);
     let mut framed = wire::framed(&query);
 
     // Clear the RD flag.
@@ -242,6 +271,15 @@ fn read_answer_count(mut stream: &TcpStream) -> Option<usize> {
     Some(wire::answer_count(&message).into())
 }
 
+/// Counts the records of the remaining messages, until the stream ends.
+fn count_remaining_records(stream: &TcpStream) -> usize {
+    let mut record_count = 0;
+    while let Some(answer_count) = read_answer_count(stream) {
+        record_count += answer_count;
+    }
+    record_count
+}
+
 /// The server has one worker thread, and each transfer needs 20 000 RSA signatures.
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn tcp_queries_are_answered_while_transfers_sign() {
@@ -249,14 +287,14 @@ async fn tcp_queries_are_answered_while_transfers_sign() {
     let Some(fixture) = ZoneFixture::new().await else {
         return;
     };
-    let clock_offset_s = 0;
-    fixture.create_signed_zone(HOSTS, clock_offset_s).await;
+    fixture.create_signed_zone(HOSTS, REAL_TIME).await;
     fixture
         .call_dnssec("PUT", "/algorithm", json!({"algorithm": "rsasha256"}), 200)
         .await;
 
     // Start two transfers, and count their records in the background.
-    let transfers = [(); 2].map(|()| TcpStream::connect(fixture.server.dns).unwrap());
+    let connect = || TcpStream::connect(fixture.server.dns).unwrap();
+    let transfers = [connect(), connect()];
     for stream in &transfers {
         send_apex_query(stream, Rtype::AXFR);
     }
@@ -264,17 +302,11 @@ async fn tcp_queries_are_answered_while_transfers_sign() {
         let stream = stream.try_clone().unwrap();
         // The first message proves that the transfer has begun.
         assert!(read_answer_count(&stream).unwrap() > 1);
-        std::thread::spawn(move || {
-            let mut record_count = 0;
-            while let Some(answer_count) = read_answer_count(&stream) {
-                record_count += answer_count;
-            }
-            record_count
-        })
+        std::thread::spawn(move || count_remaining_records(&stream))
     });
 
     // Send queries meanwhile, and cut the transfers off as soon as the last query is answered.
-    let client = TcpStream::connect(fixture.server.dns).unwrap();
+    let client = connect();
     let start = Instant::now();
     for _ in 0..50 {
         send_apex_query(&client, Rtype::SOA);

@@ -18,15 +18,18 @@ use crate::{
     secondary::serve_zones,
 };
 
+/// The secret of the test's TSIG key. It is fixed, so that the test can sign a message itself.
+const KEY_SECRET: [u8; 24] = [0; 24];
+const KEY_SECRET_BASE64: &str = "AAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAA";
+
 #[tokio::test(flavor = "multi_thread")]
 async fn addresses_rotate_and_a_large_update_fits_a_datagram() {
     let Some(fixture) = ZoneFixture::new().await else {
         return;
     };
     fixture.create_zone("p-admin", json!({"name": "z.test"})).await;
-    // The secret is fixed, so that `check_large_update_over_udp` can sign with the key.
     let key = fixture
-        .create_key("p-admin", json!({"name": "k", "secret": "A".repeat(32)}))
+        .create_key("p-admin", json!({"name": "k", "secret": KEY_SECRET_BASE64}))
         .await;
 
     // `w` gets three addresses, and `c` is a CNAME for `w`.
@@ -42,45 +45,75 @@ async fn addresses_rotate_and_a_large_update_fits_a_datagram() {
     fixture.server.stop().await;
 }
 
+/// Returns the last byte of each address in a response that ends with three A records.
+fn last_address_bytes(response: &[u8]) -> [u8; 3] {
+    // A compressed name, the fixed fields and the address, which comes last.
+    const A_RECORD_BYTES: usize = 2 + 10 + 4;
+    let records = &response[response.len() - 3 * A_RECORD_BYTES..];
+    std::array::from_fn(|index| records[(index + 1) * A_RECORD_BYTES - 1])
+}
+
 /// The addresses appear in all three rotations, also behind a CNAME.
 fn check_addresses_rotate(fixture: &ZoneFixture) {
     for name in ["w.z.test", "c.z.test"] {
         let mut query = wire::query(0, name, Rtype::A);
-        // Clear the RD flag.
+        // Clear the RD flag, which is in the byte after the ID.
         query[2] = 0;
         let mut seen_orders = BTreeSet::new();
         for _ in 0..200 {
-            // The response ends with three A records of 16 bytes. Take the last byte of each address.
             let response = exchange(fixture.server.dns, &query);
-            let order = [33, 17, 1].map(|offset_from_end| response[response.len() - offset_from_end]);
-            seen_orders.insert(order);
+            seen_orders.insert(last_address_bytes(&response));
         }
         assert_eq!(seen_orders, BTreeSet::from([[1, 2, 3], [2, 3, 1], [3, 1, 2]]));
     }
 }
 
-/// Sends one datagram with an update that adds a TXT record of 100 strings, each of 120 times `x`.
-fn check_large_update_over_udp(fixture: &ZoneFixture) {
-    let mut update = vec![0, 1, wire::OPCODE_UPDATE << 3, 0];
-    // After the ID and the opcode: one zone, no prerequisite, one update, and no additional record.
-    update.extend([0, 1, 0, 0, 0, 1, 0, 0]);
+/// Builds an unsigned update that adds a TXT record to the apex of `z.test`. `data` is in wire format.
+fn txt_update(data: &[u8]) -> Vec<u8> {
+    let id = 1_u16;
+    let mut update = id.to_be_bytes().to_vec();
+    update.extend([wire::OPCODE_UPDATE << 3, 0]);
+    let zones = 1_u16;
+    let prerequisites = 0;
+    let updates = 1;
+    let additional_records = 0;
+    for count in [zones, prerequisites, updates, additional_records] {
+        update.extend(count.to_be_bytes());
+    }
     update.extend(wire::question("z.test", Rtype::SOA));
-    // A pointer to the zone's name, type TXT, class IN and TTL 60.
-    update.extend(b"\xc0\x0c\0\x10\0\x01\0\0\0\x3c");
-    // The data has 100 times a length byte and 120 bytes of text. The ASCII code of `x` is 120, so the length
-    // bytes are `x` as well.
-    update.extend(12_100_u16.to_be_bytes());
-    update.extend([b'x'; 12_100]);
-    // The key's secret, 32 times `A` in base64, is 24 zero bytes.
+
+    let pointer_to_zone_name = 0xc00c_u16;
+    let type_txt = 16;
+    let class_in = 1;
+    for field in [pointer_to_zone_name, type_txt, class_in] {
+        update.extend(field.to_be_bytes());
+    }
+    let ttl_s = 60_u32;
+    update.extend(ttl_s.to_be_bytes());
+    update.extend(u16::try_from(data.len()).unwrap().to_be_bytes());
+    update.extend(data);
+    update
+}
+
+/// Sends one datagram with an update that adds a TXT record of 12 kB.
+fn check_large_update_over_udp(fixture: &ZoneFixture) {
+    const STRING_COUNT: usize = 100;
+    const STRING_LENGTH: u8 = 120;
+    let text = "x".repeat(usize::from(STRING_LENGTH));
+    let mut string_with_length = vec![STRING_LENGTH];
+    string_with_length.extend(text.as_bytes());
+    let mut update = txt_update(&string_with_length.repeat(STRING_COUNT));
+
     let key = Arc::new(tsig::Key::new(
         "k".parse().unwrap(),
         tsig::Algorithm::Sha256,
-        &[0; 24],
+        &KEY_SECRET,
     ));
     tsig::Signer::request(key).sign(&mut update, hearth_service::clock::now_s());
     let response = exchange(fixture.server.dns, &update);
     assert_eq!(wire::rcode(&response), NOERROR);
-    assert_eq!(fixture.send_query("z.test TXT +tcp").matches('x').count(), 12_000);
+    let served = fixture.send_query("z.test TXT +tcp");
+    assert_eq!(served.matches('x').count(), STRING_COUNT * text.len());
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -92,12 +125,14 @@ async fn records_that_a_closer_zone_hides_are_reported() {
         .create_zone("root", json!({"name": "10.in-addr.arpa", "project": "p"}))
         .await;
 
-    // The server has its own zone `77.10.in-addr.arpa` for the configured `reverse_networks`. That zone hides
-    // a record below it, so the import warns about the record's line, the fourth. A delegation causes no
-    // warning.
+    // The server has its own zone `77.10.in-addr.arpa` for the configured `reverse_networks`. Each case adds
+    // one record for that zone's names as the fourth line of the imported file.
+    let no_warning = Value::Null;
     for (record, warned_lines) in [
+        // The server's own zone hides this record, so the import warns about its line.
         ("5.0.77 PTR b.test.", json!([4])),
-        ("77 NS ns.test.", Value::Null),
+        // A delegation to the closer zone hides nothing.
+        ("77 NS ns.test.", no_warning),
     ] {
         let file = format!("$TTL 60\n@ SOA ns h 1 9 9 99 9\n5.0.76 PTR a.test.\n{record}\n");
         let Response { status, body: text } = fixture
@@ -174,9 +209,8 @@ async fn a_secondary_zone_is_read_and_transferred_only_as_allowed() {
     // By default, nobody may transfer a secondary zone.
     let access = |zone| transfer_access(&fixture, zone, &key);
     assert_eq!(access("s.test"), NO_ACCESS);
-    let options = json!({"allow_transfer": ["127.0.0.2"], "transfer_keys": ["k"]});
-    // A secondary zone cannot be made private, but it takes transfer options. They do not apply to the zone
-    // below it.
+
+    // A secondary zone cannot be made private.
     fixture
         .call(
             "root",
@@ -185,6 +219,8 @@ async fn a_secondary_zone_is_read_and_transferred_only_as_allowed() {
             400,
         )
         .await;
+    // It does take transfer options. They do not apply to the zone below it.
+    let options = json!({"allow_transfer": ["127.0.0.2"], "transfer_keys": ["k"]});
     fixture
         .call("root", "PATCH /v1/zones/s.test", options.clone(), 200)
         .await;

@@ -5,7 +5,7 @@
 //! `call_dnssec` and `set_records` is the expected HTTP status. The tests let days pass by setting the offset
 //! of the server's clock from the real time.
 
-use std::{collections::BTreeSet, net::SocketAddr, process::Command};
+use std::{collections::BTreeSet, net::SocketAddr, path::Path, process::Command};
 
 use flashdns_core::Rtype;
 use hearth_service::clock::now_s;
@@ -28,7 +28,11 @@ use crate::{
 pub(super) const DAY_S: i64 = 86_400;
 pub(super) const ZONE: &str = "signed.example.";
 /// The clock offset that leaves the server at the real time.
-const REAL_TIME: i64 = 0;
+pub(super) const REAL_TIME: i64 = 0;
+/// The number of hosts for a test in which the zone's size does not matter.
+const ONE_HOST: usize = 1;
+/// A `dig` option that allows enough time to transfer a large signed zone.
+const LONG_TIMEOUT: &str = "+time=60";
 
 impl ZoneFixture {
     /// Imports and signs [`ZONE`] with `hosts` host records, named `h1` and so on, and confirms its DS.
@@ -64,6 +68,13 @@ impl ZoneFixture {
         self.call_dnssec("POST", "", Value::Null, 201).await;
         self.server.clock.set_offset(clock_offset_s);
         self.confirm_ds().await
+    }
+
+    /// Transfers [`ZONE`] by AXFR, and returns it as a zone file.
+    fn transfer_signed_zone(&self) -> String {
+        self.server
+            .dig(&[ZONE, "AXFR", "+onesoa", "+noall", "+answer", LONG_TIMEOUT])
+            .text
     }
 
     /// Sends a request to the zone's `dnssec` resource, or to `path` below it.
@@ -124,7 +135,7 @@ impl StrictSecondary {
         let key = fixture
             .create_key("root", json!({"name": format!("xfr.{zone}"), "transfer": true}))
             .await;
-        let records = records(fixture.server.dns, zone, &["-y", &key, "+time=60"])
+        let records = records(fixture.server.dns, zone, &["-y", &key, LONG_TIMEOUT])
             .into_iter()
             .collect();
         Self { zone, key, records }
@@ -149,7 +160,7 @@ impl StrictSecondary {
                 &format!("IXFR={}", self.serial()),
                 "-y",
                 &self.key,
-                "+time=60",
+                LONG_TIMEOUT,
             ],
         )
         .text;
@@ -166,9 +177,12 @@ impl StrictSecondary {
             "not incremental: {text:.2000}"
         );
 
-        // Between the first and the last SOA, each SOA switches between deletions and additions (RFC 1995).
+        // The response starts and ends with the current SOA. Between those, each change consists of the old
+        // SOA with the deleted records, and then the new SOA with the added records (RFC 1995). So every
+        // SOA switches the mode, and the first one switches it to deleting.
         let mut is_adding = true;
-        for line in lines.iter().take(lines.len() - 1).skip(1) {
+        let changes = lines.iter().take(lines.len() - 1).skip(1);
+        for line in changes {
             if line.contains(" in soa ") {
                 is_adding = !is_adding;
             }
@@ -185,12 +199,12 @@ impl StrictSecondary {
         size.trim_end_matches([')', '\n']).parse().unwrap()
     }
 
-    /// Applies IXFRs until this copy equals the server's AXFR, and has a line that starts with `record`.
-    fn sync_until(&mut self, server: SocketAddr, record: &str) {
-        wait::until(&format!("the copy has {record}"), WAIT_TIMEOUT, || {
+    /// Applies IXFRs until this copy equals the server's AXFR, and has a line starting with `record_prefix`.
+    fn sync_until(&mut self, server: SocketAddr, record_prefix: &str) {
+        wait::until(&format!("the copy has {record_prefix}"), WAIT_TIMEOUT, || {
             self.apply_ixfr(server);
-            let axfr_records = records(server, self.zone, &["-y", &self.key, "+time=60"]);
-            let has_record = self.records.iter().any(|line| line.starts_with(record));
+            let axfr_records = records(server, self.zone, &["-y", &self.key, LONG_TIMEOUT]);
+            let has_record = self.records.iter().any(|line| line.starts_with(record_prefix));
             wait::require(has_record && self.records.iter().eq(&axfr_records), || {
                 format!("{:.4000}", axfr_records.join("\n"))
             })
@@ -234,10 +248,10 @@ async fn any_server_sends_a_small_ixfr_of_a_signed_zone() {
 
     // A day later, some signatures are renewed, but less than a tenth of the records change.
     let yesterday = secondary.records.clone();
-    let serial = format!(" {} ", secondary.serial());
+    let old_serial_field = format!(" {} ", secondary.serial());
     fixture.server.clock.set_offset(DAY_S);
     dig_until(fixture.server.dns, &[ZONE, "SOA", "+norecurse"], |response| {
-        response.answer.iter().any(|soa| !soa.contains(&serial))
+        response.answer.iter().any(|soa| !soa.contains(&old_serial_field))
     })
     .await;
     let any_apex_record = ZONE;
@@ -247,10 +261,7 @@ async fn any_server_sends_a_small_ixfr_of_a_signed_zone() {
 
     // The zone's SOA lets a secondary serve it for 28 days without its primary. The server is one day ahead,
     // so the signatures must be valid for the rest of that day and 28 more: until 30 days from now.
-    let file = fixture
-        .server
-        .dig(&[ZONE, "AXFR", "+onesoa", "+noall", "+answer", "+time=60"])
-        .text;
+    let file = fixture.transfer_signed_zone();
     assert_eq!(
         signed::verify_zone(&file, fixture.env.data.path(), &[ds], now_s() + 30 * 86_400),
         Ok(())
@@ -278,78 +289,57 @@ async fn secondaries_get_the_addresses_of_an_alias_into_another_zone() {
         .call("root", "POST /v1/zones/hearth.internal/dnssec", Value::Null, 201)
         .await;
 
-    // Test both directions between a project's zone and the built-in zone of the cluster's domain. In each
-    // round, the apex of `zone` is an ALIAS for the name `lb` in `target_zone`.
-    for (zone, target_zone) in [
-        ("shop.example.", "hearth.internal."),
-        ("hearth.internal.", "shop.example."),
-    ] {
-        // The server stores the signing time and the addresses of ALIAS targets as "transfer inputs". When it
-        // first stores them, the built-in zone forgets its IXFR history. That must happen before the
-        // secondary takes its copy.
-        if zone == "hearth.internal." {
-            wait::until_async("the transfer inputs are stored", WAIT_TIMEOUT, async || {
-                fixture
-                    .env
-                    .store
-                    .get("/flashdns/v1/transfer-inputs")
-                    .await
-                    .unwrap()
-            })
-            .await;
-        }
-        fixture
-            .set_records("root", zone, &[&format!("first.{zone} A 192.0.2.1")], 200)
-            .await;
-        let mut secondary = StrictSecondary::new(&fixture, zone).await;
-        fixture
-            .set_records(
-                "root",
-                target_zone,
-                &[
-                    &format!("lb.{target_zone} A 192.0.2.1"),
-                    &format!("lb.{target_zone} AAAA 2001:db8::1"),
-                ],
-                200,
-            )
-            .await;
-        fixture
-            .set_records(
-                "root",
-                zone,
-                &[
-                    &format!("{zone} ALIAS lb.{target_zone}"),
-                    &format!("{zone} A 192.0.2.9"),
-                ],
-                200,
-            )
-            .await;
-
-        // The apex's own A record hides the target's, but the AAAA record comes from the target.
-        assert_eq!(
-            [
-                fixture.send_query(&format!("{zone} A")),
-                fixture.send_query(&format!("{zone} AAAA"))
-            ],
-            ["192.0.2.9", "2001:db8::1"]
-        );
-        secondary.sync_until(fixture.server.dns, &format!("{zone} 300 in aaaa 2001:db8::1"));
-        assert!(!secondary.records.contains(&format!("{zone} 300 in a 192.0.2.1")));
-
-        // When the target's address changes, the secondary gets the new address.
-        fixture
-            .set_records(
-                "root",
-                target_zone,
-                &[&format!("lb.{target_zone} AAAA 2001:db8::2")],
-                200,
-            )
-            .await;
-        // The server checks ALIAS targets periodically. Setting the clock triggers such a check at once.
-        fixture.server.clock.set_offset(DAY_S);
-        secondary.sync_until(fixture.server.dns, &format!("{zone} 300 in aaaa 2001:db8::2"));
-    }
+    // Test both directions between a project's zone and the built-in zone of the cluster's domain.
+    check_secondary_follows_alias(&fixture, "shop.example.", "hearth.internal.").await;
+    wait_for_transfer_inputs(&fixture).await;
+    check_secondary_follows_alias(&fixture, "hearth.internal.", "shop.example.").await;
     fixture.server.stop().await;
+}
+
+/// Waits until the server has stored its "transfer inputs": the signing time and the addresses of ALIAS
+/// targets. When it first stores them, the built-in zone forgets its IXFR history. That must happen before a
+/// secondary takes its copy of that zone.
+async fn wait_for_transfer_inputs(fixture: &ZoneFixture) {
+    let store = &fixture.env.store;
+    wait::until_async("the transfer inputs are stored", WAIT_TIMEOUT, async || {
+        store.get("/flashdns/v1/transfer-inputs").await.unwrap()
+    })
+    .await;
+}
+
+/// Makes the apex of `zone` an ALIAS for the name `lb` in `target_zone`. A secondary of `zone` must get the
+/// target's addresses, and later changes to them.
+async fn check_secondary_follows_alias(fixture: &ZoneFixture, zone: &'static str, target_zone: &str) {
+    let set_records = async |zone: &str, records: &[&str]| {
+        fixture.set_records("root", zone, records, 200).await;
+    };
+    set_records(zone, &[&format!("first.{zone} A 192.0.2.1")]).await;
+    let mut secondary = StrictSecondary::new(fixture, zone).await;
+
+    let target = format!("lb.{target_zone}");
+    let target_a = format!("{target} A 192.0.2.1");
+    let target_aaaa = format!("{target} AAAA 2001:db8::1");
+    set_records(target_zone, &[&target_a, &target_aaaa]).await;
+    let apex_alias = format!("{zone} ALIAS {target}");
+    let apex_a = format!("{zone} A 192.0.2.9");
+    set_records(zone, &[&apex_alias, &apex_a]).await;
+
+    // The apex's own A record hides the target's, but the AAAA record comes from the target.
+    assert_eq!(
+        [
+            fixture.send_query(&format!("{zone} A")),
+            fixture.send_query(&format!("{zone} AAAA"))
+        ],
+        ["192.0.2.9", "2001:db8::1"]
+    );
+    secondary.sync_until(fixture.server.dns, &format!("{zone} 300 in aaaa 2001:db8::1"));
+    assert!(!secondary.records.contains(&format!("{zone} 300 in a 192.0.2.1")));
+
+    // When the target's address changes, the secondary gets the new address.
+    set_records(target_zone, &[&format!("{target} AAAA 2001:db8::2")]).await;
+    // The server checks ALIAS targets periodically. Setting the clock triggers such a check at once.
+    fixture.server.clock.set_offset(DAY_S);
+    secondary.sync_until(fixture.server.dns, &format!("{zone} 300 in aaaa 2001:db8::2"));
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -357,10 +347,11 @@ async fn no_ixfr_starts_at_a_version_of_an_earlier_release() {
     let Some(fixture) = ZoneFixture::new().await else {
         return;
     };
-    fixture.create_signed_zone(1, REAL_TIME).await;
+    fixture.create_signed_zone(ONE_HOST, REAL_TIME).await;
 
-    // Simulate a write by an earlier release. Such a release increments the serial in the zone's stored head,
-    // but does not record what is needed to reproduce that version's signatures.
+    // A zone's head is the stored record with its settings and serial. Simulate a write by an earlier
+    // release, which increments that serial but does not record what is needed to reproduce the version's
+    // signatures.
     let mut heads = fixture
         .env
         .store
@@ -374,9 +365,14 @@ async fn no_ixfr_starts_at_a_version_of_an_earlier_release() {
     head["serial"] = serial.into();
     fixture.env.store.put(stored.key, head.to_string()).await.unwrap();
 
-    // A transfer from that version is full, with two SOAs. A transfer from the next version is incremental,
-    // with four SOAs. Each round first adds a record, so that there is a change to transfer.
-    for (from_serial, soa_count) in [(serial, 2), (serial + 1, 4)] {
+    // A transfer from that version is full, and a transfer from the next version is incremental. Each round
+    // first adds a record, so that there is a change to transfer.
+    let soas_in_full_transfer = 2;
+    let soas_in_incremental_transfer = 4;
+    for (from_serial, soa_count) in [
+        (serial, soas_in_full_transfer),
+        (serial + 1, soas_in_incremental_transfer),
+    ] {
         fixture
             .set_records(
                 "p-admin",
@@ -387,7 +383,7 @@ async fn no_ixfr_starts_at_a_version_of_an_earlier_release() {
             .await;
         let text = fixture
             .server
-            .dig(&[ZONE, &format!("IXFR={from_serial}"), "+time=60"])
+            .dig(&[ZONE, &format!("IXFR={from_serial}"), LONG_TIMEOUT])
             .text;
         assert_eq!(text.matches("\tSOA\t").count(), soa_count, "{text}");
     }
@@ -399,7 +395,7 @@ async fn an_algorithm_rollover_can_be_cancelled_until_its_keys_are_published() {
     let Some(fixture) = ZoneFixture::new().await else {
         return;
     };
-    fixture.create_signed_zone(1, REAL_TIME).await;
+    fixture.create_signed_zone(ONE_HOST, REAL_TIME).await;
     let set_algorithm = async |algorithm: &str, status| {
         fixture
             .call_dnssec("PUT", "/algorithm", json!({"algorithm": algorithm}), status)
@@ -424,7 +420,7 @@ async fn an_algorithm_rollover_can_be_cancelled_until_its_keys_are_published() {
 }
 
 /// Returns whether Unbound and BIND's DNSSEC tools are installed. Reports a skip if they are not.
-pub(super) fn has_tools() -> bool {
+pub(super) fn has_dnssec_tools() -> bool {
     let are_installed = ["unbound", "dnssec-signzone"].into_iter().all(installed);
     if !are_installed {
         skip("unbound or dnssec-signzone is not installed (apt install unbound bind9-utils)");
@@ -432,19 +428,23 @@ pub(super) fn has_tools() -> bool {
     are_installed
 }
 
-/// Checks that the resolver validates one response of each kind: positive, NODATA, NXDOMAIN, wildcard and
-/// delegation.
-pub(super) fn validate(unbound: &Unbound) {
+/// Checks that the resolver validates each kind of response from the zone that `create_signed_zone` creates.
+pub(super) fn check_each_kind_of_response(unbound: &Unbound) {
+    let apex = "";
     for (label, rtype, rcode, answers) in [
-        ("", Rtype::A, NOERROR, 1),
-        ("", Rtype::AAAA, NOERROR, 0),
+        // An existing and a missing type, at the apex's ALIAS and at a host.
+        (apex, Rtype::A, NOERROR, 1),
+        (apex, Rtype::AAAA, NOERROR, 0),
         ("h7.", Rtype::A, NOERROR, 1),
         ("h7.", Rtype::MX, NOERROR, 0),
+        // Missing names: between two hosts, and after the zone's last name.
         ("h7x.", Rtype::A, NXDOMAIN, 0),
         ("a.b.zzz.", Rtype::A, NXDOMAIN, 0),
+        // The wildcard with an existing and a missing type, and its parent, which has no records.
         ("x.wild.", Rtype::A, NOERROR, 1),
         ("y.wild.", Rtype::MX, NOERROR, 0),
         ("wild.", Rtype::A, NOERROR, 0),
+        // An unsigned delegation.
         ("cut.", Rtype::DS, NOERROR, 0),
     ] {
         assert_eq!(
@@ -462,13 +462,14 @@ pub(super) fn validate(unbound: &Unbound) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_chain_is_served_only_on_request_and_validates() {
-    if !has_tools() {
+    if !has_dnssec_tools() {
         return;
     }
     let Some(fixture) = ZoneFixture::new().await else {
         return;
     };
-    let ds = fixture.create_signed_zone(20, REAL_TIME).await;
+    let hosts = 20;
+    let ds = fixture.create_signed_zone(hosts, REAL_TIME).await;
 
     // With the option `chain`, negative answers come from the zone's full NSEC or NSEC3 chain.
     let wildcard = ["x.wild.signed.example", "+norecurse", "+dnssec"];
@@ -485,10 +486,10 @@ async fn the_chain_is_served_only_on_request_and_validates() {
         let max_ttl_s = 1;
         let servers = [fixture.server.dns];
         let resolver = Unbound::start(fixture.env.data.path(), ZONE, &ds, &servers, max_ttl_s).await;
-        validate(&resolver);
+        check_each_kind_of_response(&resolver);
     }
 
-    // The chain reveals neighbouring names, but only while it is turned on.
+    // While the chain is turned on, the denial of the missing name `h7x` reveals the next name, `h8`.
     let reveals_names = || {
         fixture
             .server
@@ -514,9 +515,22 @@ async fn the_chain_is_served_only_on_request_and_validates() {
     fixture.server.stop().await;
 }
 
+/// Exports the zone's keys, and writes them to `dir` under the file names that BIND expects.
+async fn export_keys(fixture: &ZoneFixture, dir: &Path) {
+    let export = fixture.call_dnssec("POST", "/export", Value::Null, 200).await;
+    for key in export["keys"].as_array().unwrap() {
+        let algorithm_number = key["algorithm"].as_u64().unwrap();
+        let tag = key["tag"].as_u64().unwrap();
+        for (extension, field) in [("key", "dnskey"), ("private", "private_key")] {
+            let file = dir.join(format!("K{ZONE}+{algorithm_number:03}+{tag:05}.{extension}"));
+            std::fs::write(file, key[field].as_str().unwrap()).unwrap();
+        }
+    }
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn bind_signs_with_exported_keys() {
-    if !has_tools() {
+    if !has_dnssec_tools() {
         return;
     }
     let Some(fixture) = ZoneFixture::new().await else {
@@ -525,31 +539,18 @@ async fn bind_signs_with_exported_keys() {
     for algorithm in ["rsasha256", "ecdsap384sha384", "ed25519"] {
         let dir = tempfile::tempdir().unwrap();
         // Roll over from the default algorithm until the keys of both algorithms are published.
-        fixture.create_signed_zone(1, -10 * DAY_S).await;
+        fixture.create_signed_zone(ONE_HOST, -10 * DAY_S).await;
         fixture
             .call_dnssec("PUT", "/algorithm", json!({"algorithm": algorithm}), 200)
             .await;
         fixture.server.clock.set_offset(-DAY_S);
         fixture.wait_for_rollover_stage(json!("new_keys")).await;
 
-        // Write the keys of both algorithms to files with BIND's names.
-        let export = fixture.call_dnssec("POST", "/export", Value::Null, 200).await;
-        for key in export["keys"].as_array().unwrap() {
-            let [algorithm_number, tag] = ["algorithm", "tag"].map(|field| key[field].as_u64().unwrap());
-            for (extension, field) in [("key", "dnskey"), ("private", "private_key")] {
-                let file = dir
-                    .path()
-                    .join(format!("K{ZONE}+{algorithm_number:03}+{tag:05}.{extension}"));
-                std::fs::write(file, key[field].as_str().unwrap()).unwrap();
-            }
-        }
+        export_keys(&fixture, dir.path()).await;
 
         // BIND must sign the unsigned zone `plain` with these keys, and accept the zone `ours`, which
         // FlashDNS has signed. Both tools must report one active KSK for each of the two algorithms.
-        let transferred_zone = fixture
-            .server
-            .dig(&[ZONE, "AXFR", "+onesoa", "+noall", "+answer", "+time=60"])
-            .text;
+        let transferred_zone = fixture.transfer_signed_zone();
         std::fs::write(dir.path().join("ours"), transferred_zone).unwrap();
         std::fs::write(
             dir.path().join("plain"),
