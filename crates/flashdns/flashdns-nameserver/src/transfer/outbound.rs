@@ -1,4 +1,7 @@
 //! Outbound zone transfers (AXFR, IXFR): access control and the message stream.
+//!
+//! A transfer replaces each ALIAS record with the addresses of its target, which are resolved in the
+//! background. *Built-in* zones come from the cluster's configuration and hold the names of all tenants.
 
 use std::{io, net::IpAddr, time::Duration};
 
@@ -43,6 +46,10 @@ fn count_transfer(shared: &ServerContext, key: Option<&KnownKey>, outcome: &'sta
     shared.metrics.transfers.get_or_create(&labels).inc();
 }
 
+fn count_refusal(shared: &ServerContext, key: Option<&KnownKey>) {
+    count_transfer(shared, key, "refused");
+}
+
 /// Cheap check for whether a query may be a transfer request.
 pub(crate) fn may_be_transfer_request(query: &[u8]) -> bool {
     transfer::is_transfer_query(query)
@@ -60,7 +67,7 @@ async fn find_current(
 ) -> Result<source::TransferSource, u16> {
     let deadline = Instant::now() + INPUTS_TIMEOUT;
     loop {
-        let (tree, steps) = source::find(shared, request, key, client)?;
+        let (tree, journal_steps) = source::find(shared, request, key, client)?;
         let is_timed_out = Instant::now() >= deadline;
         let has_unresolved_alias = inputs::has_new_targets(tree.clone()).await;
         if is_timed_out {
@@ -71,41 +78,40 @@ async fn find_current(
             if has_unresolved_alias && is_ixfr && !is_built_in {
                 return Err(SERVFAIL);
             }
-            return Ok((tree, steps));
+            return Ok((tree, journal_steps));
         }
         let is_about_to_change = has_unresolved_alias || tree.is_resigning_due(shared.clock.now_s());
         if !is_about_to_change {
-            return Ok((tree, steps));
+            return Ok((tree, journal_steps));
         }
         tokio::time::sleep(INPUTS_POLL_INTERVAL).await;
     }
 }
 
-/// Starts the requested transfer, or writes a refusal into `out` and returns `None`. `request` is the parsed
-/// `query`, or the RCODE with which the parser rejected it.
+/// Starts the requested transfer. The error is the RCODE to refuse it with. `request` is the parsed `query`,
+/// or the RCODE with which the parser rejected it.
+///
+/// An incremental transfer may come with its list of changes, which `Transfer::next` needs.
 async fn start_transfer(
     shared: &ServerContext,
     query: &[u8],
     request: Result<TransferRequest, u16>,
     key: Option<&KnownKey>,
     client: IpAddr,
-    out: &mut Vec<u8>,
-) -> Option<(Transfer, Option<transfer::Changes>)> {
+) -> Result<(Transfer, Option<transfer::Changes>), u16> {
     let request = match request {
         Ok(request) => request,
         Err(rcode) => {
-            count_transfer(shared, key, "refused");
-            transfer::refuse(query, rcode, out);
-            return None;
+            count_refusal(shared, key);
+            return Err(rcode);
         }
     };
-    let (snapshot, steps) = match find_current(shared, &request, key, client).await {
+    let (snapshot, journal_steps) = match find_current(shared, &request, key, client).await {
         Ok(source) => source,
         Err(rcode) => {
-            count_transfer(shared, key, "refused");
+            count_refusal(shared, key);
             tracing::info!(%client, zone = %request.zone, key = ?key.map(|key| key.key.name()), "zone transfer refused");
-            transfer::refuse(query, rcode, out);
-            return None;
+            return Err(rcode);
         }
     };
 
@@ -113,23 +119,21 @@ async fn start_transfer(
     let query_bytes = query.to_vec();
     let now_s = shared.clock.now_s();
     let started =
-        spawn_blocking(move || Transfer::start(snapshot, &owned_request, steps, &query_bytes, now_s)).await;
+        spawn_blocking(move || Transfer::start(snapshot, &owned_request, journal_steps, &query_bytes, now_s))
+            .await;
     // If the blocking task itself fails, the client gets the same SERVFAIL as for a signing error.
-    let transfer_state = match started.unwrap_or(Err(transfer::CannotSign)) {
-        Ok(transfer_state) => transfer_state,
-        Err(error) => {
-            count_transfer(shared, key, "refused");
-            tracing::warn!(zone = %request.zone, %error, "zone transfer refused");
-            transfer::refuse(query, SERVFAIL, out);
-            return None;
-        }
-    };
-
-    let Some((transfer, changes)) = transfer_state else {
+    let (transfer, changes) = match started.unwrap_or(Err(transfer::CannotSign)) {
+        Ok(Some(started)) => started,
         // The snapshot has no such zone.
-        count_transfer(shared, key, "refused");
-        transfer::refuse(query, NOTAUTH, out);
-        return None;
+        Ok(None) => {
+            count_refusal(shared, key);
+            return Err(NOTAUTH);
+        }
+        Err(error) => {
+            count_refusal(shared, key);
+            tracing::warn!(zone = %request.zone, %error, "zone transfer refused");
+            return Err(SERVFAIL);
+        }
     };
     let outcome_label = match transfer.kind() {
         TransferKind::Full => "whole",
@@ -137,7 +141,7 @@ async fn start_transfer(
         TransferKind::UpToDate => "current",
     };
     count_transfer(shared, key, outcome_label);
-    Some((transfer, changes))
+    Ok((transfer, changes))
 }
 
 /// Serves a transfer request on a stream.
@@ -152,7 +156,8 @@ pub(crate) async fn serve(
         TsigCheck::Unsigned => (None, None),
         TsigCheck::Valid(key, signer) => (Some(key), Some(signer)),
         TsigCheck::Refused => {
-            count_transfer(shared, None, "refused");
+            // `tsig::check` has written the refusal into `message`.
+            count_refusal(shared, None);
             write(stream, &message).await?;
             return Ok(outcome(&message));
         }
@@ -170,13 +175,16 @@ pub(crate) async fn serve(
     let slot = slots.acquire().await;
     let _slot = slot.map_err(io::Error::other)?;
 
-    let Some((mut transfer, mut changes)) =
-        start_transfer(shared, query, request, key.as_ref(), client, &mut message).await
-    else {
-        let refusal_outcome = outcome(&message);
-        sign(&mut message, signer.as_mut());
-        write(stream, &message).await?;
-        return Ok(refusal_outcome);
+    let (mut transfer, mut changes) = match start_transfer(shared, query, request, key.as_ref(), client).await
+    {
+        Ok(started) => started,
+        Err(rcode) => {
+            transfer::refuse(query, rcode, &mut message);
+            let refusal_outcome = outcome(&message);
+            sign(&mut message, signer.as_mut());
+            write(stream, &message).await?;
+            return Ok(refusal_outcome);
+        }
     };
 
     // Each message leaves room for its TSIG signature.
@@ -190,15 +198,14 @@ pub(crate) async fn serve(
             None
         };
         let next = spawn_blocking(move || {
-            let is_written = transfer.next(&mut changes, MAX_TCP_REPLY - tsig_bytes, &mut message);
-            (is_written, transfer, changes, message)
+            let has_message = transfer.next(&mut changes, MAX_TCP_REPLY - tsig_bytes, &mut message);
+            (has_message, transfer, changes, message)
         });
         // The blocking thread hands the transfer and its buffer back for the next message.
-        let is_written;
-        (is_written, transfer, changes, message) = next.await?;
+        let has_message;
+        (has_message, transfer, changes, message) = next.await?;
         drop(signing_permit);
-        if !is_written {
-            // The transfer has no more messages.
+        if !has_message {
             return Ok(outcome(&message));
         }
         sign(&mut message, signer.as_mut());
@@ -240,6 +247,7 @@ pub(crate) fn serve_udp(
     out: &mut Vec<u8>,
 ) {
     let request = match transfer::parse_request(query) {
+        // Only an IXFR carries the client's serial.
         Some(Ok(request)) if request.client_serial.is_some() => request,
         _ => {
             transfer::refuse(query, REFUSED, out);
@@ -249,7 +257,7 @@ pub(crate) fn serve_udp(
     let snapshot = match source::find(shared, &request, key, client) {
         Ok((snapshot, _)) => snapshot,
         Err(rcode) => {
-            count_transfer(shared, key, "refused");
+            count_refusal(shared, key);
             transfer::refuse(query, rcode, out);
             return;
         }

@@ -34,7 +34,7 @@ use super::{
 };
 
 /// Maximum number of changes in a batch. With a history entry and an audit record per change, plus the writes
-/// of the records, a batch fits in Chainfire's limit of 128 operations.
+/// of the records, a batch fits in one transaction of the store (Chainfire), which allows 128 operations.
 const MAX_CHANGES: usize = 48;
 /// A batch accepts no more changes once its history entries reach this size.
 const MAX_HISTORY_BYTES: u64 = 128 << 10;
@@ -69,6 +69,14 @@ impl AcceptedChange {
     }
 }
 
+/// The batch that a commit task takes.
+enum CommitTarget {
+    /// Whichever batch is open when the task gets the `open_batch` lock.
+    Open,
+    /// A batch that was closed because it is full.
+    Full(Box<Batch>),
+}
+
 impl Batch {
     fn is_full(&self) -> bool {
         self.changes >= MAX_CHANGES || self.growth.history_bytes >= MAX_HISTORY_BYTES
@@ -90,8 +98,9 @@ impl Batch {
         }
         app.check_plan(editor, &self.zone, &plan)?;
 
-        let (history_id, bytes) = add_edits(&mut self.commit, editor, &plan, self.name_count)?;
-        self.growth.add(Growth::from_edits(plan.edits.iter(), bytes));
+        let (history_id, stored_bytes) = add_edits(&mut self.commit, editor, &plan, self.name_count)?;
+        self.growth
+            .add(Growth::from_edits(plan.edits.iter(), stored_bytes));
         self.changes += 1;
         for edit in plan.edits {
             if edit.before.is_empty() {
@@ -117,10 +126,13 @@ impl Batch {
 }
 
 impl App {
-    /// Applies a change as part of a batch. The result is `Ok(None)` if the edit changed nothing.
+    /// Applies a change as part of a batch. Returns:
     ///
-    /// Returns `None` if there is no result, because the zone is not loaded or the batch was too large. The
-    /// caller must then commit the change on its own.
+    /// - `Some(Ok(Some(_)))` if the change was committed;
+    /// - `Some(Ok(None))` if the edit changed nothing;
+    /// - `Some(Err(_))` if the change was refused or failed;
+    /// - `None` if the caller must commit the change on its own, because the zone is not loaded or the batch
+    ///   was too large.
     pub(super) async fn change_in_batch(
         &self,
         zone: &PrimaryZone,
@@ -138,25 +150,26 @@ impl App {
             let batch = open.as_mut()?;
             let mut outcome_rx = batch.outcome.subscribe();
             let added = batch.add(self, change);
-            if batch.is_full() {
-                // Close the batch and commit it at once. The next change starts a new batch.
-                let full_batch = open.take();
-                self.spawn_commit(&writer, full_batch);
+            // A full batch is closed and committed at once. The next change starts a new batch.
+            if batch.is_full()
+                && let Some(full_batch) = open.take()
+            {
+                self.spawn_commit(&writer, CommitTarget::Full(Box::new(full_batch)));
             }
             drop(open);
 
             // Wait for the commit even if the change was refused: the refusal may rest on stale data.
-            let outcome = outcome_rx
-                .wait_for(Option::is_some)
-                .await
-                .ok()
-                .and_then(|outcome| outcome.clone());
+            let outcome = match outcome_rx.wait_for(Option::is_some).await {
+                Ok(outcome) => outcome.clone(),
+                Err(_sender_dropped) => None,
+            };
             let result = match outcome {
                 Some(Outcome::Committed(revision)) => match added {
                     Ok(Some(accepted)) => Ok(Some(accepted.complete(change.editor, revision))),
                     Ok(None) => Ok(None),
                     Err(error) => Err(error),
                 },
+                // The zone changed under the batch, so make the change again on its new version.
                 Some(Outcome::Stale) => match retry.attempt().await {
                     Ok(_) => continue,
                     Err(_) => Err(contended(&zone.head.name)),
@@ -184,8 +197,7 @@ impl App {
         self.advance_serial(&mut commit.head, requested_serial);
         // Spawn the task that commits whichever batch is open. The caller holds the `open_batch` lock, and
         // the task queues for that lock behind the changes that are waiting to join.
-        let full_batch = None;
-        self.spawn_commit(writer, full_batch);
+        self.spawn_commit(writer, CommitTarget::Open);
         Some(Batch {
             name_count: zone.name_count(),
             zone,
@@ -199,19 +211,21 @@ impl App {
         })
     }
 
-    /// Commits `batch`, or the open batch if that is `None`. The commit runs in its own task, so that one
+    /// Commits a batch and sends the outcome to its changes. The commit runs in its own task, so that one
     /// client's disconnect does not cancel the changes of others.
-    fn spawn_commit(&self, writer: &Arc<ZoneWriter>, mut batch: Option<Batch>) {
+    fn spawn_commit(&self, writer: &Arc<ZoneWriter>, target: CommitTarget) {
         let app = self.clone();
         let writer = writer.clone();
         self.tasks.spawn("zone-commit", Kind::Background, async move {
-            if batch.is_none() {
-                batch = writer.open_batch.lock().await.take();
-            }
+            let batch = match target {
+                CommitTarget::Full(batch) => Some(*batch),
+                CommitTarget::Open => writer.open_batch.lock().await.take(),
+            };
             let Some(mut batch) = batch else {
                 // The batch became full, and another task has taken it.
                 return Ok(());
             };
+            // The audit records are written in the same transaction as the changes.
             batch.commit.then.extend(PendingRecord::writes(&batch.audit));
             let outcome = match app.commit_batch(&batch.zone, batch.commit, batch.growth).await {
                 Ok(outcome) => outcome,
@@ -240,6 +254,7 @@ impl App {
                 Outcome::Stale
             });
         }
+        // Reserve the batch's growth against the project's quota.
         let project = zone.head.project;
         let mut reserved = Reservation::new(&self.ledger);
         let limits = self.limits(project).await?;

@@ -5,9 +5,11 @@
 //! the name's *holder*, and determines its owner. The zone that stores a name first keeps it, so creating a
 //! project never takes over a name of the domain.
 //!
-//! The SOA, the apex NS and the name server's addresses have defaults. They are read like stored records, but
-//! are stored only when they differ from the defaults. The serial field of a stored SOA is an offset that is
-//! added to the serial that all built-in zones share.
+//! The SOA, the apex NS and the name server's addresses have defaults. Users see them like any other record,
+//! but they are stored only when they differ from the defaults.
+//!
+//! All built-in zones share one serial. The serial field of a stored SOA therefore holds an *offset*, and the
+//! zone is served with the shared serial plus that offset.
 //!
 //! A project is *closed* while it is being deleted, and then accepts no writes.
 
@@ -33,9 +35,13 @@ use super::{
 
 /// Maximum number of operations or comparisons that Chainfire accepts in one transaction.
 const MAX_OPS: usize = 128;
-/// Maximum number of operations on each level of nested transactions. The levels share [`MAX_OPS`]; three
-/// levels hold 64 000 operations.
-const NESTED_OPS: usize = 40;
+/// Maximum number of operations on each level of nested transactions. Chainfire adds up the levels and
+/// applies [`MAX_OPS`] to the sum, so three levels fit. They hold 40 × 40 × 40 = 64 000 operations.
+const MAX_OPS_PER_LEVEL: usize = 40;
+/// Maximum number of names that fit in a flat transaction. Each name needs up to three operations.
+const MAX_FLAT_NAMES: usize = 40;
+/// The apex and the name server can exist with only default records, and then are not stored.
+const MAX_UNSTORED_NAMES: usize = 2;
 /// Maximum size of the keys and values in one transaction. Chainfire accepts requests of 1.5 MiB, which must
 /// also fit the history entry.
 const MAX_TXN_BYTES: usize = 1 << 20;
@@ -59,6 +65,20 @@ enum TxnLayout {
     Nested,
 }
 
+/// The result of a conditional write.
+enum WriteOutcome<T> {
+    Committed(T),
+    /// A concurrent change invalidated what was read. Nothing was written, so the caller can retry.
+    Conflict,
+}
+
+/// A key under which a name may be stored.
+struct CandidateKey<'a> {
+    name: &'a DnsName,
+    holder: DnsName,
+    key: String,
+}
+
 /// A key that a change has read.
 struct ReadKey {
     holder: DnsName,
@@ -74,8 +94,8 @@ struct NameState {
     holder: DnsName,
     /// The project that owns the name; `None` if the cluster does.
     owner: Option<ProjectId>,
-    /// Set if the request addresses a project's zone but the name belongs to the domain.
-    is_foreign: bool,
+    /// Set if the request addresses a project's zone but the domain holds the name.
+    is_outside_project: bool,
 }
 
 /// The names that a change has read, with the revisions that guard its write.
@@ -93,8 +113,14 @@ struct NameWrite {
     edit: Edit,
     op: Op,
     bytes: usize,
-    /// The change in the number of stored names.
-    growth: isize,
+    /// 1 if the write creates the name, -1 if it deletes the name, and otherwise 0.
+    name_count_delta: isize,
+}
+
+impl NameWrite {
+    fn is_deletion(&self) -> bool {
+        self.name_count_delta < 0
+    }
 }
 
 impl ReadSet {
@@ -111,11 +137,11 @@ impl ReadSet {
     ///
     /// A deleted key leaves no revision to compare. Every change also appends to its zone's history, so the
     /// keys of the history are compared too.
-    fn unchanged_since(&self, zone: &DnsName, revision: i64) -> Vec<Compare> {
+    fn zones_unchanged_since(&self, zone: &DnsName, revision: i64) -> Vec<Compare> {
         let zones: BTreeSet<&DnsName> = self.keys.iter().map(|read| &read.holder).chain([zone]).collect();
 
-        // Each zone takes two comparisons. If those are too many, compare all zones at once.
-        let prefixes = if zones.len() * 2 < NESTED_OPS {
+        // Each zone takes two comparisons. If they do not fit on one level, compare all zones at once.
+        let prefixes = if zones.len() * 2 < MAX_OPS_PER_LEVEL {
             let zone_prefixes =
                 |zone: &DnsName| [record::zone_prefix(zone), history::prefix(&zone.to_string())];
             zones.into_iter().flat_map(zone_prefixes).collect()
@@ -139,22 +165,22 @@ fn no_project_closed_since(revision: i64) -> Compare {
         .less(revision + 1)
 }
 
-/// Packs operations into nested transactions until at most [`NESTED_OPS`] remain at the top level.
+/// Packs operations into nested transactions until at most [`MAX_OPS_PER_LEVEL`] remain at the top level.
 fn nest_ops(mut ops: Vec<Op>) -> Vec<Op> {
-    while ops.len() > NESTED_OPS {
+    while ops.len() > MAX_OPS_PER_LEVEL {
         let group = |ops: &[Op]| Op::txn(Txn::new().then(ops.iter().cloned()));
-        ops = ops.chunks(NESTED_OPS).map(group).collect();
+        ops = ops.chunks(MAX_OPS_PER_LEVEL).map(group).collect();
     }
     ops
 }
 
-fn parse(value: &[u8]) -> Result<NameData, ApiError> {
+fn parse_stored_name(value: &[u8]) -> Result<NameData, ApiError> {
     record::parse_value(value).map_err(|error| ApiError::internal("reading the stored name", error))
 }
 
 impl App {
     /// Returns the default records of a name, which apply unless other records are stored.
-    fn defaults(&self, zone: &ZoneRef, name: &DnsName) -> Result<Vec<RrSet>, ApiError> {
+    fn default_sets(&self, zone: &ZoneRef, name: &DnsName) -> Result<Vec<RrSet>, ApiError> {
         let sets = if name == zone.name() {
             self.zones.apex_records(name)
         } else if self.zones.is_nameserver(name) {
@@ -178,14 +204,15 @@ impl App {
     /// Converts stored data to what users see, by adding the defaults and the effective serial.
     fn with_defaults(&self, zone: &ZoneRef, name: &DnsName, stored: &NameData) -> Result<NameData, ApiError> {
         let mut data = stored.clone();
-        let mut defaults = self.defaults(zone, name)?;
-        defaults.retain(|default| {
-            !stored
+        for default in self.default_sets(zone, name)? {
+            let is_overridden = stored
                 .sets
                 .iter()
-                .any(|set| overrides_default(set.rtype(), default.rtype()))
-        });
-        data.sets.extend(defaults);
+                .any(|set| overrides_default(set.rtype(), default.rtype()));
+            if !is_overridden {
+                data.sets.push(default);
+            }
+        }
         if let Some(soa) = data.set(Rtype::SOA) {
             let stored_offset = stored.set(Rtype::SOA).and_then(serial::of_soa);
             let serial = match stored_offset {
@@ -210,36 +237,40 @@ impl App {
         plan: &ChangePlan,
     ) -> Result<NameData, ApiError> {
         let mut stored = edit.after.clone();
-        let defaults = self.defaults(zone, &edit.name)?;
+        let defaults = self.default_sets(zone, &edit.name)?;
         if zone.is_project() && edit.name == *zone.name() {
-            // The server manages these records of a project's zone; see `refuse_project_soa`.
+            // The server manages these records of a project's zone; see `refuse_project_soa_and_ns`.
             stored.remove(Rtype::SOA);
             stored.remove(Rtype::NS);
             return Ok(stored);
         }
         if let Some(soa) = stored.set(Rtype::SOA) {
-            // Store a requested serial as an offset from the shared serial, or else keep the old offset.
-            let requested_offset = plan
-                .serial
-                .map(|requested| requested.wrapping_sub(self.published.load().serial()));
-            let offset = requested_offset.or_else(|| state.stored.set(Rtype::SOA).and_then(serial::of_soa));
-            stored.put(serial::with_serial(soa, offset.unwrap_or(0)));
+            let offset = match plan.serial {
+                Some(requested_serial) => {
+                    let shared_serial = self.published.load().serial();
+                    requested_serial.wrapping_sub(shared_serial)
+                }
+                // No serial was requested, so keep the old offset.
+                None => state.stored.set(Rtype::SOA).and_then(serial::of_soa).unwrap_or(0),
+            };
+            stored.put(serial::with_serial(soa, offset));
         }
-        // A set that equals its default need not be stored. However, any stored address hides both the
-        // default A and the default AAAA. A default set that a custom set would hide is therefore stored.
+
+        // A set that equals its default need not be stored, unless a custom set would override that default.
+        // For example, a custom A overrides the default AAAA too, so the AAAA must be stored to be kept.
         let custom_types: Vec<Rtype> = stored
             .sets
             .iter()
             .filter(|set| !defaults.contains(set))
             .map(RrSet::rtype)
             .collect();
-        let is_implied = |set: &RrSet| {
-            defaults.contains(set)
-                && !custom_types
+        stored.sets.retain(|set| {
+            let is_custom = !defaults.contains(set);
+            is_custom
+                || custom_types
                     .iter()
                     .any(|rtype| overrides_default(*rtype, set.rtype()))
-        };
-        stored.sets.retain(|set| !is_implied(set));
+        });
         stored.normalize();
         Ok(stored)
     }
@@ -295,7 +326,7 @@ impl App {
         zone: &ZoneRef,
         names: &BTreeSet<DnsName>,
     ) -> Result<Names, ApiError> {
-        // This only selects the holder of a new name, so it does not affect a read.
+        // This flag only decides where a new name would be written, so either value gives the same data.
         let may_edit_cluster = true;
         let read_set = self
             .read_name_states(zone, names, may_edit_cluster, OnUnreadable::Fail)
@@ -320,26 +351,27 @@ impl App {
         may_edit_cluster: bool,
         on_unreadable: OnUnreadable,
     ) -> Result<ReadSet, ApiError> {
-        let mut keys = Vec::new();
+        let mut candidates = Vec::new();
         for name in names {
             for holder in self.zones.candidate_zones(name) {
-                keys.push((name, record::key(&holder, name), holder));
+                let key = record::key(&holder, name);
+                candidates.push(CandidateKey { name, holder, key });
             }
         }
 
         // Read the keys, and note the holder and data of each name that exists.
         let mut read_set = ReadSet {
             names: BTreeMap::new(),
-            keys: Vec::with_capacity(keys.len()),
-            // The first reply lowers this.
+            keys: Vec::with_capacity(candidates.len()),
+            // Becomes the lowest revision among the replies.
             revision: i64::MAX,
         };
         let mut existing: BTreeMap<&DnsName, (&DnsName, NameData)> = BTreeMap::new();
-        for batch in keys.chunks(MAX_OPS) {
-            let gets = Txn::new().then(batch.iter().map(|(_, key, _)| Op::get(key)));
+        for batch in candidates.chunks(MAX_OPS) {
+            let gets = Txn::new().then(batch.iter().map(|candidate| Op::get(&candidate.key)));
             let reply = self.store.txn(gets).await.map_err(store_error)?;
             read_set.revision = read_set.revision.min(reply.revision);
-            for (index, (name, key, holder)) in batch.iter().enumerate() {
+            for (index, CandidateKey { name, holder, key }) in batch.iter().enumerate() {
                 let kv = reply.get(index);
                 read_set.keys.push(ReadKey {
                     holder: holder.clone(),
@@ -347,7 +379,7 @@ impl App {
                     revision: kv.map_or(0, |kv| kv.mod_revision),
                 });
                 let Some(kv) = kv else { continue };
-                let stored = match parse(&kv.value) {
+                let stored = match parse_stored_name(&kv.value) {
                     Ok(stored) => stored,
                     Err(_) if on_unreadable == OnUnreadable::TreatAsEmpty => NameData::default(),
                     Err(error) => return Err(error),
@@ -360,17 +392,24 @@ impl App {
         for name in names {
             let (holder, stored) = match existing.remove(name) {
                 Some((holder, stored)) => (holder.clone(), stored),
-                None => (self.new_holder(zone, name, may_edit_cluster), NameData::default()),
+                None => (
+                    self.holder_for_new_name(zone, name, may_edit_cluster),
+                    NameData::default(),
+                ),
             };
-            let is_foreign = zone.is_project() && holder != *zone.name();
-            // A request for a foreign name is authorized against the project that it addresses.
-            let owning_zone = if is_foreign { zone.name() } else { &holder };
+            let is_outside_project = zone.is_project() && holder != *zone.name();
+            // Even if the domain holds the name, the request is authorized against the project it addresses.
+            let owning_zone = if is_outside_project { zone.name() } else { &holder };
             let owner = self.project_at(owning_zone);
             let state = NameState {
-                stored: if is_foreign { NameData::default() } else { stored },
+                stored: if is_outside_project {
+                    NameData::default()
+                } else {
+                    stored
+                },
                 owner,
                 holder,
-                is_foreign,
+                is_outside_project,
             };
             read_set.names.insert(name.clone(), state);
         }
@@ -378,7 +417,7 @@ impl App {
     }
 
     /// Returns the zone under which a new name is stored.
-    fn new_holder(&self, zone: &ZoneRef, name: &DnsName, may_edit_cluster: bool) -> DnsName {
+    fn holder_for_new_name(&self, zone: &ZoneRef, name: &DnsName, may_edit_cluster: bool) -> DnsName {
         // A name at or below the zone of an existing project goes to that project.
         if let Some(project_zone) = self.zones.project_zone_of(name)
             && self.project_at(&project_zone).is_some()
@@ -420,11 +459,11 @@ impl App {
             if stored == old {
                 continue;
             }
-            self.check_holder(&edit.name, state, &stored)?;
+            self.check_project_boundary(&edit.name, state, &stored)?;
             let key = record::key(&state.holder, &edit.name);
             let value =
                 record::value(&stored).map_err(|error| ApiError::internal("storing the name", error))?;
-            let growth = match (old.is_empty(), stored.is_empty()) {
+            let name_count_delta = match (old.is_empty(), stored.is_empty()) {
                 // The name is created.
                 (true, false) => 1,
                 // The name is deleted.
@@ -439,7 +478,7 @@ impl App {
                     ..edit.clone()
                 },
                 bytes: key.len() + value.len() + OP_OVERHEAD_BYTES,
-                growth,
+                name_count_delta,
                 op: if stored.is_empty() {
                     Op::delete(&key)
                 } else {
@@ -450,14 +489,22 @@ impl App {
         Ok(writes)
     }
 
-    /// Refuses a project's write to a name of the domain, and records that would redirect a project's zone.
-    fn check_holder(&self, name: &DnsName, state: &NameState, stored: &NameData) -> Result<(), ApiError> {
+    /// Refuses two kinds of write: one through a project's zone to a name that the domain holds, and one that
+    /// would delegate or alias a project's whole zone.
+    fn check_project_boundary(
+        &self,
+        name: &DnsName,
+        state: &NameState,
+        stored: &NameData,
+    ) -> Result<(), ApiError> {
         let domain = &self.zones.domain;
-        if state.is_foreign {
+        if state.is_outside_project {
             return Err(invalid(format!("`{name}` belongs to the zone `{domain}`"))
                 .hint("changing it needs a role at the root"));
         }
-        let is_project_apex = state.holder == *name && !self.zones.has_apex(name);
+        let is_apex_of_holder = state.holder == *name;
+        let is_cluster_apex = self.zones.has_apex(name);
+        let is_project_apex = is_apex_of_holder && !is_cluster_apex;
         let redirects =
             |set: &RrSet| matches!(set.rtype(), Rtype::NS | Rtype::DS | Rtype::CNAME | Rtype::DNAME);
         if is_project_apex && stored.sets.iter().any(redirects) {
@@ -469,12 +516,12 @@ impl App {
     }
 
     /// Checks that the writes leave each zone within [`MAX_NAMES_PER_ZONE`].
-    async fn check_size(&self, writes: &[NameWrite]) -> Result<(), ApiError> {
-        let mut growth: BTreeMap<&DnsName, isize> = BTreeMap::new();
+    async fn check_name_limit(&self, writes: &[NameWrite]) -> Result<(), ApiError> {
+        let mut added_by_zone: BTreeMap<&DnsName, isize> = BTreeMap::new();
         for write in writes {
-            *growth.entry(&write.holder).or_default() += write.growth;
+            *added_by_zone.entry(&write.holder).or_default() += write.name_count_delta;
         }
-        for (zone, added) in growth {
+        for (zone, added) in added_by_zone {
             if added <= 0 {
                 continue;
             }
@@ -507,25 +554,25 @@ impl App {
         Ok(())
     }
 
-    /// Commits writes and their history entries in one transaction. Returns `None` if a condition failed.
+    /// Commits writes and their history entries in one transaction, if the comparisons in `when` hold.
     async fn commit_writes(
         &self,
         editor: &Editor,
         when: Vec<Compare>,
         writes: &[NameWrite],
         layout: TxnLayout,
-    ) -> Result<Option<CommittedChange>, ApiError> {
-        let mut zones: BTreeMap<String, Vec<Edit>> = BTreeMap::new();
+    ) -> Result<WriteOutcome<CommittedChange>, ApiError> {
+        let mut edits_by_zone: BTreeMap<String, Vec<Edit>> = BTreeMap::new();
         for write in writes {
-            zones
+            edits_by_zone
                 .entry(write.holder.to_string())
                 .or_default()
                 .push(write.edit.clone());
         }
-        let zones = zones
+        let zone_edits = edits_by_zone
             .iter()
             .map(|(zone, edits)| (zone.as_str(), edits.as_slice()));
-        let history_entries = history::entry_ops(zones, &editor.author);
+        let history_entries = history::entry_ops(zone_edits, &editor.author);
         let (mut ops, id) =
             history_entries.map_err(|error| ApiError::internal("recording the change", error))?;
 
@@ -547,8 +594,11 @@ impl App {
         };
         let txn = Txn::new().when(when).then(ops);
         let response = self.store.txn(txn).await.map_err(store_error)?;
+        if !response.succeeded {
+            return Ok(WriteOutcome::Conflict);
+        }
         let revision = response.revision;
-        Ok(response.succeeded.then_some(CommittedChange { revision, id }))
+        Ok(WriteOutcome::Committed(CommittedChange { revision, id }))
     }
 
     /// Applies an edit to names of a built-in zone, and retries if a concurrent change invalidates what was
@@ -576,7 +626,7 @@ impl App {
             }
 
             let plan = ChangePlan::of_edit(editor, self.visible_names(zone, &read_set)?, edit)?;
-            self.refuse_project_soa(zone, &plan)?;
+            self.refuse_project_soa_and_ns(zone, &plan)?;
             let writes = self.plan_writes(editor, zone, &read_set, &plan)?;
             if writes.is_empty() {
                 return Ok(None);
@@ -585,30 +635,29 @@ impl App {
                 return Err(invalid("the records of one change must not exceed 1 MiB")
                     .hint("split the change, or use a primary zone (`hearth dns zone create`), which has no such limit"));
             }
-            self.check_size(&writes).await?;
+            self.check_name_limit(&writes).await?;
             self.admit_writes(&writes, reserved).await?;
 
-            // Each name needs up to three operations, so `NESTED_OPS` names still fit in a flat transaction.
-            // Such a small change compares the individual keys, so that changes of other names can proceed
-            // concurrently. A larger change compares whole zones.
-            let layout = if names.len() <= NESTED_OPS {
+            // A small change compares the individual keys, so that changes of other names can proceed
+            // concurrently. A larger change has too many keys for that, and compares whole zones.
+            let layout = if names.len() <= MAX_FLAT_NAMES {
                 TxnLayout::Flat
             } else {
                 TxnLayout::Nested
             };
             let when = match layout {
                 TxnLayout::Flat => read_set.keys_unchanged(),
-                TxnLayout::Nested => read_set.unchanged_since(zone.name(), read_set.revision),
+                TxnLayout::Nested => read_set.zones_unchanged_since(zone.name(), read_set.revision),
             };
-            if let Some(done) = self.commit_writes(editor, when, &writes, layout).await? {
+            if let WriteOutcome::Committed(done) = self.commit_writes(editor, when, &writes, layout).await? {
                 return Ok(Some(done));
             }
         }
     }
 
-    /// Refuses changes to the SOA and NS of a project's zone. The API shows these records because tools
-    /// expect them, but they do not exist in DNS.
-    fn refuse_project_soa(&self, zone: &ZoneRef, plan: &ChangePlan) -> Result<(), ApiError> {
+    /// Refuses changes to the SOA and NS of a project's zone. In DNS that zone is just a part of the domain,
+    /// and has neither record. The API shows them only because tools expect them.
+    fn refuse_project_soa_and_ns(&self, zone: &ZoneRef, plan: &ChangePlan) -> Result<(), ApiError> {
         if !zone.is_project() {
             return Ok(());
         }
@@ -640,8 +689,7 @@ impl App {
         dry_run: bool,
         reserved: &mut Reservation,
     ) -> Result<(Replaced, Option<i64>), ApiError> {
-        // The apex and the name server may have only default records, which are not stored.
-        if desired.len() > MAX_NAMES_PER_ZONE + 2 {
+        if desired.len() > MAX_NAMES_PER_ZONE + MAX_UNSTORED_NAMES {
             return Err(too_many_names(zone.name()));
         }
         let mut retry = Retry::with_limit(IMPORT_ATTEMPTS);
@@ -678,20 +726,20 @@ impl App {
                 plan.replace(editor, &name, before, desired.get(&name));
             }
             let mut writes = self.plan_writes(editor, zone, &read_set, &plan)?;
-            self.check_size(&writes).await?;
+            self.check_name_limit(&writes).await?;
             self.admit_writes(&writes, reserved).await?;
 
             // Put the deletions last: `false` sorts before `true`.
-            writes.sort_by_key(|write| write.growth < 0);
+            writes.sort_by_key(NameWrite::is_deletion);
             let batches = split_into_batches(&writes);
             let mut last_revision = None;
             if !dry_run && !writes.is_empty() {
-                last_revision = self
+                match self
                     .commit_import(editor, zone, &read_set, listing.revision, &batches)
-                    .await?;
-                let has_conflicted = last_revision.is_none();
-                if has_conflicted {
-                    continue;
+                    .await?
+                {
+                    WriteOutcome::Committed(revision) => last_revision = Some(revision),
+                    WriteOutcome::Conflict => continue,
                 }
             }
             let transactions = batches.len();
@@ -700,8 +748,8 @@ impl App {
         }
     }
 
-    /// Commits an import's batches in order, and returns the revision of the last one. Returns `None` if the
-    /// first batch met a concurrent change: nothing was written then, so the import can be retried.
+    /// Commits an import's batches in order, and returns the revision of the last one. Once a batch has been
+    /// committed, a conflict is an error, because the import is then partly applied.
     async fn commit_import(
         &self,
         editor: &Editor,
@@ -709,21 +757,23 @@ impl App {
         read_set: &ReadSet,
         read_revision: i64,
         batches: &[&[NameWrite]],
-    ) -> Result<Option<i64>, ApiError> {
+    ) -> Result<WriteOutcome<i64>, ApiError> {
         let mut revision = read_revision;
-        for (committed, batch) in batches.iter().enumerate() {
-            let partial_import = |kind| partial_import_error(zone.name(), committed, batches.len(), kind);
+        for (committed_batches, batch) in batches.iter().enumerate() {
+            let is_first_batch = committed_batches == 0;
+            let partial_import =
+                |kind| partial_import_error(zone.name(), committed_batches, batches.len(), kind);
             // Each batch requires that nothing has changed since the previous batch, or since the read.
-            let when = read_set.unchanged_since(zone.name(), revision);
+            let when = read_set.zones_unchanged_since(zone.name(), revision);
             match self.commit_writes(editor, when, batch, TxnLayout::Nested).await {
-                Ok(Some(done)) => revision = done.revision,
-                Ok(None) if committed == 0 => return Ok(None),
-                Ok(None) => return Err(partial_import(ErrorKind::Conflict)),
-                Err(error) if committed == 0 => return Err(error),
+                Ok(WriteOutcome::Committed(done)) => revision = done.revision,
+                Ok(WriteOutcome::Conflict) if is_first_batch => return Ok(WriteOutcome::Conflict),
+                Ok(WriteOutcome::Conflict) => return Err(partial_import(ErrorKind::Conflict)),
+                Err(error) if is_first_batch => return Err(error),
                 Err(error) => return Err(partial_import(error.kind)),
             }
         }
-        Ok(Some(revision))
+        Ok(WriteOutcome::Committed(revision))
     }
 }
 

@@ -5,7 +5,8 @@
 //! are stored in its head (the entry with the zone's settings), and a built-in zone's in a separate entry.
 //! A project's built-in zone, `PROJECT.DOMAIN`, has no keys: it is signed as part of the cluster's domain.
 //!
-//! A [`StoredZone`] is a zone's key set with its signing parameters, not its records.
+//! A [`KeySet`] is a zone's keys with its signing parameters. Its method `keys` returns a copy of the keys'
+//! rollover state (roles, phases and times), and `set_keys` writes that state back.
 
 use chainfire_client::Update;
 use flashdns_client::{
@@ -28,7 +29,7 @@ use flashdns_core::{
 };
 use flashdns_nameserver::store::{
     dnssec::{
-        self, DnssecError, StoredZone,
+        self, DnssecError, StoredZone as KeySet,
         import::{ForeignKey, ImportError, MAX_KEYS},
         pair::KeyFile,
     },
@@ -48,7 +49,18 @@ use super::{
 const SIGN: &str = "dns.zone.sign";
 
 /// Computes a zone's new key set from its current one. `None` means that the zone is not signed.
-type KeySetEdit<'a> = &'a (dyn Fn(Option<StoredZone>) -> Result<Option<StoredZone>, ApiError> + Sync);
+type KeySetEdit<'a> = &'a (dyn Fn(Option<KeySet>) -> Result<Option<KeySet>, ApiError> + Sync);
+
+/// What a change of the key set does to the setting that makes a primary zone answer queries with its
+/// precomputed NSEC or NSEC3 chain.
+#[derive(Clone, Copy)]
+enum ChainSetting {
+    /// Keeps the setting. It is off for a newly signed zone.
+    Keep,
+    Set {
+        serves_chain: bool,
+    },
+}
 
 pub(super) fn import_error(error: ImportError) -> ApiError {
     match error {
@@ -58,8 +70,9 @@ pub(super) fn import_error(error: ImportError) -> ApiError {
 }
 
 /// Parses DNSKEY RDATA from a full record, from a `.key` file with comments, or from the bare RDATA.
-fn read_dnskey(zone: &DnsName, text: &str) -> Result<Box<[u8]>, ApiError> {
-    let lines = text.trim_start_matches('\u{feff}').split(['\r', '\n']);
+fn parse_dnskey(zone: &DnsName, text: &str) -> Result<Box<[u8]>, ApiError> {
+    const BYTE_ORDER_MARK: char = '\u{feff}';
+    let lines = text.trim_start_matches(BYTE_ORDER_MARK).split(['\r', '\n']);
     let uncommented = lines.filter_map(|line| line.split(';').next());
     let words: Vec<&str> = uncommented
         .flat_map(str::split_whitespace)
@@ -83,49 +96,59 @@ fn read_dnskey(zone: &DnsName, text: &str) -> Result<Box<[u8]>, ApiError> {
 }
 
 /// Parses a key from another server, given as a DNSKEY record, a private key file, or both.
-pub(super) fn read_key(zone: &DnsName, key: &ImportedKey, now_s: u64) -> Result<ForeignKey, ApiError> {
-    let supplied = match key.dnskey.as_deref() {
-        Some(text) => Some(read_dnskey(zone, text)?),
+pub(super) fn parse_imported_key(
+    zone: &DnsName,
+    key: &ImportedKey,
+    now_s: u64,
+) -> Result<ForeignKey, ApiError> {
+    let supplied_dnskey = match key.dnskey.as_deref() {
+        Some(text) => Some(parse_dnskey(zone, text)?),
         None => None,
     };
     let read_private_key = |text| {
-        KeyFile::read(text, supplied.as_deref().map(keys::algorithm), now_s)
+        KeyFile::read(text, supplied_dnskey.as_deref().map(keys::algorithm), now_s)
             .map_err(|error| invalid(format!("cannot read the private key: {error}")))
     };
-    let file = key.private_key.as_deref().map(read_private_key).transpose()?;
+    let private_key_file = key.private_key.as_deref().map(read_private_key).transpose()?;
 
     // Without an explicit role, the DNSKEY's SEP flag decides.
-    let is_ksk = match key.role {
-        Some(role) => Some(role == KeyRole::Ksk),
-        None => supplied.as_deref().map(keys::is_secure_entry_point),
+    let is_ksk = if let Some(role) = key.role {
+        role == KeyRole::Ksk
+    } else if let Some(dnskey) = &supplied_dnskey {
+        keys::is_secure_entry_point(dnskey)
+    } else {
+        return Err(invalid("a key needs `dnskey` or `role`")
+            .hint("keep the `.key` file beside the `.private` file, or name the role"));
     };
-    let is_ksk = is_ksk.ok_or_else(|| {
-        invalid("a key needs `dnskey` or `role`")
-            .hint("keep the `.key` file beside the `.private` file, or name the role")
-    })?;
 
-    // The supplied DNSKEY must equal the one that the private key and the role imply.
-    let derived = file
-        .as_ref()
-        .map(|file| keys::dnskey_with_algorithm(is_ksk, file.pair.algorithm(), &file.pair.public()));
-    let dnskey = match (supplied, derived) {
-        (Some(supplied), Some(derived)) if supplied != derived => {
-            let tag = keys::tag(&supplied);
-            return Err(invalid(format!(
-                "the private key or the role does not match the DNSKEY with the tag {tag}"
-            )));
-        }
-        (Some(dnskey), _) | (None, Some(dnskey)) => dnskey,
-        (None, None) => return Err(invalid("a key needs `private_key` or `dnskey`")),
+    // Without a private key, only the supplied DNSKEY is imported.
+    let Some(file) = private_key_file else {
+        let dnskey = supplied_dnskey.ok_or_else(|| invalid("a key needs `private_key` or `dnskey`"))?;
+        return Ok(ForeignKey {
+            dnskey,
+            is_inactive: false,
+            pair: None,
+        });
     };
+
+    // The private key and the role imply a DNSKEY, which must equal the supplied one.
+    let dnskey = keys::dnskey_with_algorithm(is_ksk, file.pair.algorithm(), &file.pair.public());
+    if let Some(supplied_dnskey) = supplied_dnskey
+        && supplied_dnskey != dnskey
+    {
+        let tag = keys::tag(&supplied_dnskey);
+        return Err(invalid(format!(
+            "the private key or the role does not match the DNSKEY with the tag {tag}"
+        )));
+    }
     Ok(ForeignKey {
         dnskey,
-        is_inactive: file.as_ref().is_some_and(|file| file.is_inactive),
-        pair: file.map(|file| file.pair),
+        is_inactive: file.is_inactive,
+        pair: Some(file.pair),
     })
 }
 
-fn read_denial(denial: &Denial) -> Result<signing::Denial, ApiError> {
+fn parse_denial(denial: &Denial) -> Result<signing::Denial, ApiError> {
     match denial.mode {
         DenialMode::Nsec3 => {
             // Zone files write an empty salt as `-`.
@@ -195,7 +218,7 @@ fn not_signed(zone: &DnsName) -> ApiError {
 }
 
 /// Returns the validated key set, or an error if the zone is not signed.
-fn require_signed(zone: &DnsName, current: Option<StoredZone>) -> Result<StoredZone, ApiError> {
+fn require_signed(zone: &DnsName, current: Option<KeySet>) -> Result<KeySet, ApiError> {
     current
         .ok_or_else(|| not_signed(zone))?
         .validated()
@@ -226,20 +249,20 @@ impl App {
         self.sealer.as_deref().ok_or_else(no_seal_key)
     }
 
-    fn dnssec_status(&self, zone: &ZoneRef, stored: &StoredZone) -> Result<DnssecStatus, ApiError> {
+    fn status_view(&self, zone: &ZoneRef, key_set: &KeySet) -> Result<DnssecStatus, ApiError> {
         let primaries = self.primaries.load();
-        // `zone` was opened before the caller's change, so read the chain setting from the latest loaded
-        // version.
-        let latest = zone.primary().and_then(|zone| primaries.by_id.get(&zone.id));
+        // `zone` may predate a change that the caller has just made, so take the zone's settings from its
+        // latest loaded version.
+        let latest_version = zone.primary().and_then(|zone| primaries.by_id.get(&zone.id));
         let zone = zone.name();
-        let key_set = stored.keys();
+        let rollover_state = key_set.keys();
 
         // List every key, and the DS records that the parent zone should have.
-        let ds_tags = key_set.requested_ds_tags().unwrap_or_default();
-        let mut keys = Vec::with_capacity(key_set.keys.len());
+        let ds_tags = rollover_state.requested_ds_tags().unwrap_or_default();
+        let mut keys = Vec::with_capacity(rollover_state.keys.len());
         let mut ds_records = Vec::new();
-        for key in &key_set.keys {
-            let (dnskey, ds) = stored.dnskey_and_ds(zone, key.tag).map_err(key_set_error)?;
+        for key in &rollover_state.keys {
+            let (dnskey, ds) = key_set.dnskey_and_ds(zone, key.tag).map_err(key_set_error)?;
             let ds = text::format_rdata(Rtype::DS, &ds);
             if ds_tags.contains(&key.tag) {
                 ds_records.push(format!("{zone} IN DS {ds}"));
@@ -250,7 +273,7 @@ impl App {
                 role: role_view(key),
                 phase: phase_view(key),
                 since_s: key.since_s,
-                ready_s: is_awaiting_ready.then(|| key_set.ready_s(key, &self.timing)),
+                ready_s: is_awaiting_ready.then(|| rollover_state.ready_s(key, &self.timing)),
                 dnskey: text::format_rdata(Rtype::DNSKEY, &dnskey),
                 ds: (key.role == Role::Ksk).then_some(ds),
             });
@@ -260,16 +283,17 @@ impl App {
         status.zone = zone.to_string();
         status.keys = keys;
         status.ds = ds_records;
-        status.leaving = key_set.unsigning.is_some();
-        status.denial = denial_view(&stored.denial().map_err(key_set_error)?);
-        let serves_chain = latest.is_some_and(|zone| zone.head.serves_chain());
+        // The API calls a zone `leaving` while it is being unsigned.
+        status.leaving = rollover_state.unsigning.is_some();
+        status.denial = denial_view(&key_set.denial().map_err(key_set_error)?);
+        let serves_chain = latest_version.is_some_and(|zone| zone.head.serves_chain());
         status.denial.chain = serves_chain && status.denial.mode != DenialMode::Compact;
-        if let Some(rollover) = key_set.algorithm
-            && let Some(algorithm) = Algorithm::from_number(stored.algorithm())
+        if let Some(rollover) = rollover_state.algorithm
+            && let Some(algorithm) = Algorithm::from_number(key_set.algorithm())
         {
             let mut view = AlgorithmRollover::default();
             view.algorithm = algorithm;
-            view.ready_s = key_set.next_stage(&self.timing).map(|(_, due_s)| due_s);
+            view.ready_s = rollover_state.next_stage(&self.timing).map(|(_, due_s)| due_s);
             view.stage = match rollover.stage {
                 Stage::NewSignatures => RolloverStage::NewSignatures,
                 Stage::NewKeys => RolloverStage::NewKeys,
@@ -280,9 +304,13 @@ impl App {
         Ok(status)
     }
 
-    pub(super) async fn signed_zone(&self, ctx: &OpContext, zone: &str) -> Result<DnssecStatus, ApiError> {
+    pub(super) async fn get_dnssec_status(
+        &self,
+        ctx: &OpContext,
+        zone: &str,
+    ) -> Result<DnssecStatus, ApiError> {
         let zone = self.open_signable_zone(ctx, "dns.zone.get", zone)?;
-        self.dnssec_status(&zone, &self.read_keys(&zone).await?)
+        self.status_view(&zone, &self.load_key_set(&zone).await?)
     }
 
     pub(super) async fn export_keys(&self, ctx: &OpContext, zone: &str) -> Result<ExportedKeys, ApiError> {
@@ -302,7 +330,7 @@ impl App {
         let mut exported = ExportedKeys::default();
         exported.zone = zone.name().to_string();
         exported.keys = self
-            .read_keys(&zone)
+            .load_key_set(&zone)
             .await?
             .export(zone.name(), self.sealer()?)
             .map_err(key_set_error)?;
@@ -310,7 +338,7 @@ impl App {
     }
 
     /// Returns the zone's current key set, or an error if the zone is not signed.
-    async fn read_keys(&self, zone: &ZoneRef) -> Result<StoredZone, ApiError> {
+    async fn load_key_set(&self, zone: &ZoneRef) -> Result<KeySet, ApiError> {
         let current = match zone.primary() {
             Some(primary) => self.latest(primary).await?.head.dnssec.clone(),
             None => {
@@ -328,17 +356,16 @@ impl App {
 
     pub(super) async fn sign_zone(&self, ctx: &OpContext, zone: &str) -> Result<DnssecStatus, ApiError> {
         let zone = self.open_signable_zone(ctx, SIGN, zone)?;
-        let stored =
-            StoredZone::new(zone.name(), self.sealer()?, self.clock.now_s()).map_err(key_set_error)?;
+        let key_set = KeySet::new(zone.name(), self.sealer()?, self.clock.now_s()).map_err(key_set_error)?;
         let create = |current| match current {
-            None => Ok(Some(stored.clone())),
+            None => Ok(Some(key_set.clone())),
             Some(_) => Err(ApiError::new(
                 ErrorKind::AlreadyExists,
                 format!("the zone `{}` is already signed", zone.name()),
             )),
         };
-        self.store_keys(ctx, &zone, "zone signed", &create).await?;
-        self.dnssec_status(&zone, &stored)
+        self.replace_key_set(ctx, &zone, "zone signed", &create).await?;
+        self.status_view(&zone, &key_set)
     }
 
     pub(crate) async fn import_keys(
@@ -354,21 +381,21 @@ impl App {
         let name = zone.name();
         let sealer = self.sealer()?;
         let now_s = self.clock.now_s();
-        let keys = import.keys.iter().map(|key| read_key(name, key, now_s));
+        let keys = import.keys.iter().map(|key| parse_imported_key(name, key, now_s));
         let keys = keys.collect::<Result<Vec<_>, _>>()?;
-        let add = |current: Option<StoredZone>| {
-            let mut stored = current.unwrap_or_else(|| {
+        let add = |current: Option<KeySet>| {
+            let mut key_set = current.unwrap_or_else(|| {
                 // The zone is migrating from a server that answers NXDOMAIN for missing names. NSEC keeps
                 // that behaviour, whereas the default, compact denial, would not.
-                let mut stored = StoredZone::empty(now_s);
-                stored.set_denial(&signing::Denial::Nsec);
-                stored
+                let mut key_set = KeySet::empty(now_s);
+                key_set.set_denial(&signing::Denial::Nsec);
+                key_set
             });
-            stored.import(name, &keys, sealer, now_s).map_err(import_error)?;
-            Ok(Some(stored))
+            key_set.import(name, &keys, sealer, now_s).map_err(import_error)?;
+            Ok(Some(key_set))
         };
-        let stored = self.store_keys(ctx, &zone, "keys imported", &add).await?;
-        self.dnssec_status(&zone, &require_signed(name, stored)?)
+        let key_set = self.replace_key_set(ctx, &zone, "keys imported", &add).await?;
+        self.status_view(&zone, &require_signed(name, key_set)?)
     }
 
     /// Chooses how the zone proves that a name does not exist. With `denial.chain`, negative answers use the
@@ -388,18 +415,20 @@ impl App {
                 "`chain` applies only to primary zones: that of a built-in zone would list every project's names",
             ));
         }
-        let serves_chain = denial.chain;
-        let denial = read_denial(&denial)?;
+        let chain = ChainSetting::Set {
+            serves_chain: denial.chain,
+        };
+        let denial = parse_denial(&denial)?;
         check_denial(zone.name(), &denial)?;
         let change = |current| {
-            let mut stored = require_signed(zone.name(), current)?;
-            stored.set_denial(&denial);
-            Ok(Some(stored))
+            let mut key_set = require_signed(zone.name(), current)?;
+            key_set.set_denial(&denial);
+            Ok(Some(key_set))
         };
-        let stored = self
-            .store_keys_and_chain(ctx, &zone, "denial changed", &change, Some(serves_chain))
+        let key_set = self
+            .replace_key_set_and_chain(ctx, &zone, "denial changed", &change, chain)
             .await?;
-        self.dnssec_status(&zone, &require_signed(zone.name(), stored)?)
+        self.status_view(&zone, &require_signed(zone.name(), key_set)?)
     }
 
     /// Starts a rollover to another signing algorithm, or cancels a rollover that is under way.
@@ -410,35 +439,47 @@ impl App {
         algorithm: Algorithm,
     ) -> Result<DnssecStatus, ApiError> {
         let zone = self.open_signable_zone(ctx, SIGN, zone)?;
-        let before = self.read_keys(&zone).await?;
+        let current = self.load_key_set(&zone).await?;
         let number = algorithm.number();
         let now_s = self.clock.now_s();
-        if before.algorithm() == number {
-            return self.dnssec_status(&zone, &before);
+        if current.algorithm() == number {
+            return self.status_view(&zone, &current);
         }
 
-        // The zone has keys of this algorithm although it is not the newest one, so a rollover away from it
-        // is under way. The request cancels that rollover.
-        if before.has_algorithm(number) {
-            let cancel = |stored: &mut StoredZone| {
-                let mut keys = stored.keys();
-                keys.cancel_algorithm().map_err(rollover_error)?;
-                stored.set_keys(&keys);
+        // During a rollover, `current.algorithm()` is the new algorithm, and the zone still has keys of the
+        // old one. A request for the old algorithm cancels the rollover.
+        if current.has_algorithm(number) {
+            let cancel = |key_set: &mut KeySet| {
+                let mut rollover_state = key_set.keys();
+                rollover_state.cancel_algorithm().map_err(rollover_error)?;
+                key_set.set_keys(&rollover_state);
                 Ok(())
             };
             return self
-                .change_keys(ctx, &zone, "algorithm rollover cancelled", &cancel)
+                .edit_existing_key_set(ctx, &zone, "algorithm rollover cancelled", &cancel)
                 .await;
         }
+        self.start_algorithm_rollover(ctx, &zone, &current, number, now_s)
+            .await
+    }
 
-        // Generate the new keys on a copy of the key set, and then store the copy.
+    /// Generates a KSK and a ZSK of the algorithm `number` on a copy of the key set `before`, and then stores
+    /// that copy.
+    async fn start_algorithm_rollover(
+        &self,
+        ctx: &OpContext,
+        zone: &ZoneRef,
+        before: &KeySet,
+        number: u8,
+        now_s: u64,
+    ) -> Result<DnssecStatus, ApiError> {
         before.keys().may_roll_algorithm().map_err(rollover_error)?;
         let app = self.clone();
         let name = zone.name().clone();
         let mut after = before.clone();
         // This runs on a blocking thread, because an RSA key takes up to a second to generate.
         let add_new_keys = move || {
-            let mut keys = after.keys();
+            let mut rollover_state = after.keys();
             let mut add = |role| {
                 after
                     .generate_key_with(&name, role, number, app.sealer()?)
@@ -446,18 +487,19 @@ impl App {
             };
             let ksk_tag = add(Role::Ksk)?;
             let zsk_tag = add(Role::Zsk)?;
-            keys.roll_algorithm(ksk_tag, zsk_tag, now_s)
+            rollover_state
+                .roll_algorithm(ksk_tag, zsk_tag, now_s)
                 .map_err(rollover_error)?;
-            after.set_keys(&keys);
+            after.set_keys(&rollover_state);
             Ok::<_, ApiError>(after)
         };
         let after = self.run_blocking(add_new_keys).await??;
-        self.change_keys(ctx, &zone, "algorithm rollover started", &|stored| {
+        self.edit_existing_key_set(ctx, zone, "algorithm rollover started", &|key_set| {
             // `after` is based on `before`, so storing it would overwrite any concurrent change.
-            if *stored != before {
+            if *key_set != *before {
                 return Err(contended(zone.name()));
             }
-            *stored = after.clone();
+            *key_set = after.clone();
             Ok(())
         })
         .await
@@ -469,13 +511,13 @@ impl App {
         if force {
             return self.delete_signing_keys(ctx, &zone).await;
         }
-        let start_unsigning = |stored: &mut StoredZone| {
-            let mut keys = stored.keys();
-            keys.start_unsigning().map_err(rollover_error)?;
-            stored.set_keys(&keys);
+        let start_unsigning = |key_set: &mut KeySet| {
+            let mut rollover_state = key_set.keys();
+            rollover_state.start_unsigning().map_err(rollover_error)?;
+            key_set.set_keys(&rollover_state);
             Ok(())
         };
-        self.change_keys(ctx, &zone, "unsigning started", &start_unsigning)
+        self.edit_existing_key_set(ctx, &zone, "unsigning started", &start_unsigning)
             .await?;
         Ok(())
     }
@@ -486,7 +528,7 @@ impl App {
                 Some(_) => Ok(None),
                 None => Err(not_signed(zone.name())),
             };
-            self.store_keys(ctx, zone, "zone unsigned", &remove).await?;
+            self.replace_key_set(ctx, zone, "zone unsigned", &remove).await?;
             return Ok(());
         }
         // Delete a built-in zone's entry without reading it, so that an unreadable one can be removed.
@@ -513,21 +555,21 @@ impl App {
         };
         let sealer = self.sealer()?;
         let now_s = self.clock.now_s();
-        self.change_keys(ctx, &zone, "rollover started", &|stored| {
-            let mut keys = stored.keys();
-            keys.may_roll(role).map_err(rollover_error)?;
-            let new_tag = stored
+        self.edit_existing_key_set(ctx, &zone, "rollover started", &|key_set| {
+            let mut rollover_state = key_set.keys();
+            rollover_state.may_roll(role).map_err(rollover_error)?;
+            let new_tag = key_set
                 .generate_key(zone.name(), role, sealer)
                 .map_err(key_set_error)?;
-            keys.apply(Step::Make(role), Some(new_tag), now_s);
-            stored.set_keys(&keys);
+            rollover_state.apply(Step::Make(role), Some(new_tag), now_s);
+            key_set.set_keys(&rollover_state);
             Ok(())
         })
         .await
     }
 
     /// Records that the parent zone has the DS of the key `tag`, or no DS if `tag` is `None`.
-    pub(super) async fn note_ds(
+    pub(super) async fn confirm_ds(
         &self,
         ctx: &OpContext,
         zone: &str,
@@ -535,62 +577,64 @@ impl App {
     ) -> Result<DnssecStatus, ApiError> {
         let zone = self.open_signable_zone(ctx, SIGN, zone)?;
         let now_s = self.clock.now_s();
-        self.change_keys(ctx, &zone, "DS confirmed", &|stored| {
-            let mut keys = stored.keys();
+        self.edit_existing_key_set(ctx, &zone, "DS confirmed", &|key_set| {
+            let mut rollover_state = key_set.keys();
             let result = match tag {
-                Some(tag) => keys.ds_seen(tag, now_s, &self.timing),
-                None => keys.ds_removed(now_s),
+                Some(tag) => rollover_state.ds_seen(tag, now_s, &self.timing),
+                None => rollover_state.ds_removed(now_s),
             };
             result.map_err(rollover_error)?;
-            stored.set_keys(&keys);
+            key_set.set_keys(&rollover_state);
             Ok(())
         })
         .await
     }
 
     /// Changes the keys of a signed zone.
-    async fn change_keys(
+    async fn edit_existing_key_set(
         &self,
         ctx: &OpContext,
         zone: &ZoneRef,
         description: &'static str,
-        edit: &(dyn Fn(&mut StoredZone) -> Result<(), ApiError> + Sync),
+        edit: &(dyn Fn(&mut KeySet) -> Result<(), ApiError> + Sync),
     ) -> Result<DnssecStatus, ApiError> {
         let change = |current| {
-            let mut stored = require_signed(zone.name(), current)?;
-            edit(&mut stored)?;
-            Ok(Some(stored))
+            let mut key_set = require_signed(zone.name(), current)?;
+            edit(&mut key_set)?;
+            Ok(Some(key_set))
         };
-        let stored = self.store_keys(ctx, zone, description, &change).await?;
-        self.dnssec_status(zone, &require_signed(zone.name(), stored)?)
+        let key_set = self.replace_key_set(ctx, zone, description, &change).await?;
+        self.status_view(zone, &require_signed(zone.name(), key_set)?)
     }
 
     /// Replaces a zone's keys by compare-and-swap, and returns the new keys.
-    async fn store_keys(
+    async fn replace_key_set(
         &self,
         ctx: &OpContext,
         zone: &ZoneRef,
         description: &'static str,
         edit: KeySetEdit<'_>,
-    ) -> Result<Option<StoredZone>, ApiError> {
-        self.store_keys_and_chain(ctx, zone, description, edit, None)
+    ) -> Result<Option<KeySet>, ApiError> {
+        self.replace_key_set_and_chain(ctx, zone, description, edit, ChainSetting::Keep)
             .await
     }
 
-    /// Like [`Self::store_keys`], but `serves_chain` also sets whether a primary zone answers queries with
-    /// its NSEC or NSEC3 chain. `None` keeps the setting, which is off for a newly signed zone.
-    async fn store_keys_and_chain(
+    /// Like [`Self::replace_key_set`], but also applies `chain` to a primary zone.
+    async fn replace_key_set_and_chain(
         &self,
         ctx: &OpContext,
         zone: &ZoneRef,
         description: &'static str,
         edit: KeySetEdit<'_>,
-        serves_chain: Option<bool>,
-    ) -> Result<Option<StoredZone>, ApiError> {
-        let stored = if let Some(primary) = zone.primary() {
+        chain: ChainSetting,
+    ) -> Result<Option<KeySet>, ApiError> {
+        let key_set = if let Some(primary) = zone.primary() {
             let change = |head: &mut Head| {
-                let served_chain_before = head.serves_chain() && head.dnssec.is_some();
-                head.set_chain(serves_chain.unwrap_or(served_chain_before));
+                let serves_chain = match chain {
+                    ChainSetting::Keep => head.serves_chain() && head.dnssec.is_some(),
+                    ChainSetting::Set { serves_chain } => serves_chain,
+                };
+                head.set_chain(serves_chain);
                 head.dnssec = edit(head.dnssec.take())?;
                 let changes_served_data = true;
                 Ok(changes_served_data)
@@ -599,16 +643,16 @@ impl App {
             updated.head.dnssec.clone()
         } else {
             let change = |current| {
-                let stored = edit(current)?;
-                let update = match &stored {
+                let key_set = edit(current)?;
+                let update = match &key_set {
                     Some(keys) => Update::Put(keys.clone()),
                     None => Update::Delete,
                 };
-                Ok::<_, ApiError>((update, stored))
+                Ok::<_, ApiError>((update, key_set))
             };
-            let (stored, revision) = dnssec::table(&self.store).update(&zone.id(), change).await?;
+            let (key_set, revision) = dnssec::table(&self.store).update(&zone.id(), change).await?;
             self.wait_until_served(revision).await;
-            stored
+            key_set
         };
         tracing::info!(
             actor = ctx.actor().name(),
@@ -617,7 +661,7 @@ impl App {
             what = description,
             "DNSSEC keys changed"
         );
-        Ok(stored)
+        Ok(key_set)
     }
 }
 

@@ -3,7 +3,7 @@
 //! A file can replace the contents of a *built-in* zone, which exists by configuration, or of a *primary*
 //! zone, which a project has created. It can also create a primary zone.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use axum::{
     body::Bytes,
@@ -11,7 +11,7 @@ use axum::{
 };
 use flashdns_client::import::{ImportNote, ImportReport, ImportZone, MAX_IMPORT_BYTES};
 use flashdns_core::{
-    DnsName, Rtype, text,
+    DnsName, RrSet, Rtype, text,
     zonefile::{self, Admission, Note, NoteKind, ZoneContents, ZoneFileError},
 };
 use flashdns_nameserver::model::{Edit, NameData, Names, ZoneOptions};
@@ -49,6 +49,16 @@ pub(super) struct ParsedZoneFile {
     notes: Vec<Note>,
 }
 
+/// The zone that the path of an import names.
+enum ImportTarget {
+    Existing(ZoneRef),
+    /// The zone does not exist, but the caller may create zones. `not_found` is the response unless the
+    /// request asks to create it.
+    Missing {
+        not_found: ApiError,
+    },
+}
+
 fn file_error(error: &ZoneFileError) -> ApiError {
     invalid(error.to_string()).hint("nothing was changed; correct the file and import it again")
 }
@@ -74,7 +84,7 @@ pub(super) async fn import_zone(
     let bytes = Bytes::from_request(request, &()).await;
     let bytes =
         bytes.map_err(|rejection| invalid(format!("invalid request body: {}", rejection.body_text())))?;
-    let _slot = app.reader_slot().await?;
+    let _permit = app.acquire_zone_file_permit().await?;
     let mut import = ImportZone::default();
     import.file = app
         .run_blocking(move || zonefile::decode(&bytes))
@@ -99,33 +109,41 @@ pub(super) async fn import_zone_files(
     request: Request,
 ) -> Result<Json<ImportReport>, ApiError> {
     // The body can be large, so read it only if the caller may import into the zone or create it.
-    let existing_zone = match app.open_for_import(&ctx, &zone) {
-        Ok(zone) => Ok(zone),
-        Err(error) => {
-            // A reference of the form `NAME@PROJECT` can select only an existing zone.
-            let is_creatable = error.kind == ErrorKind::NotFound && !zone.contains('@');
-            if !is_creatable {
-                return Err(error);
-            }
-            if !app.may_create_zones(&ctx) {
-                return Err(error
-                    .hint("check the zone's name; creating a zone needs the permission `dns.zone.create`"));
-            }
-            // Keep the "not found" error until the body tells whether to create the zone.
-            Err(error)
-        }
-    };
+    let target = app.open_import_target(&ctx, &zone)?;
     let Json(import) = Json::<ImportZone>::from_request(request, &()).await?;
-    let _slot = app.reader_slot().await?;
-    let report = match existing_zone {
-        Ok(zone) => app.import_into(&ctx, &zone, import).await?,
-        Err(_) if import.create => app.import_new(&ctx, parse_zone(&zone)?, import).await?,
-        Err(not_found) => return Err(not_found.hint("`hearth dns zone import` creates the zone")),
+    let _permit = app.acquire_zone_file_permit().await?;
+    let report = match target {
+        ImportTarget::Existing(zone) => app.import_into(&ctx, &zone, import).await?,
+        ImportTarget::Missing { not_found } => {
+            if !import.create {
+                return Err(not_found.hint("`hearth dns zone import` creates the zone"));
+            }
+            app.import_new(&ctx, parse_zone(&zone)?, import).await?
+        }
     };
     Ok(Json(report))
 }
 
 impl App {
+    /// Checks that the caller may import into `zone`, or may create the zone if it does not exist.
+    fn open_import_target(&self, ctx: &OpContext, zone: &str) -> Result<ImportTarget, ApiError> {
+        let error = match self.open_for_import(ctx, zone) {
+            Ok(zone) => return Ok(ImportTarget::Existing(zone)),
+            Err(error) => error,
+        };
+        // A reference of the form `NAME@PROJECT` can select only an existing zone.
+        let is_creatable = error.kind == ErrorKind::NotFound && !zone.contains('@');
+        if !is_creatable {
+            return Err(error);
+        }
+        if !self.may_create_zones(ctx) {
+            return Err(
+                error.hint("check the zone's name; creating a zone needs the permission `dns.zone.create`")
+            );
+        }
+        Ok(ImportTarget::Missing { not_found: error })
+    }
+
     fn may_create_zones(&self, ctx: &OpContext) -> bool {
         let projects = ctx.authorizer().projects_visible_to(ctx.actor());
         projects.iter().any(|project| {
@@ -141,15 +159,15 @@ impl App {
     }
 
     /// Acquires a permit that bounds the number of zone files in memory.
-    pub(super) async fn reader_slot(&self) -> Result<SemaphorePermit<'_>, ApiError> {
-        let slot = self.readers.acquire().await;
-        slot.map_err(|error| ApiError::internal("reading the zone file", error))
+    pub(super) async fn acquire_zone_file_permit(&self) -> Result<SemaphorePermit<'_>, ApiError> {
+        let permit = self.readers.acquire().await;
+        permit.map_err(|error| ApiError::internal("reading the zone file", error))
     }
 
-    /// Parses a zone file for `zone`, or for a new primary zone if `zone` is `None`.
+    /// Parses a zone file. `existing_zone` is the zone to import into, or `None` for a new primary zone.
     pub(super) async fn read_zone_file(
         &self,
-        zone: Option<&ZoneRef>,
+        existing_zone: Option<&ZoneRef>,
         apex: &DnsName,
         file: String,
         includes: BTreeMap<String, String>,
@@ -161,27 +179,28 @@ impl App {
             )));
         }
         let app = self.clone();
-        let zone = zone.cloned();
+        let existing_zone = existing_zone.cloned();
         let apex = apex.clone();
-        self.run_blocking(move || app.parse_zone_file(zone, apex, &file, &includes))
+        self.run_blocking(move || app.parse_zone_file(existing_zone, apex, &file, &includes))
             .await?
     }
 
     /// The blocking part of [`Self::read_zone_file`].
     fn parse_zone_file(
         &self,
-        zone: Option<ZoneRef>,
+        existing_zone: Option<ZoneRef>,
         apex: DnsName,
         file: &str,
         includes: &BTreeMap<String, String>,
     ) -> Result<ParsedZoneFile, ApiError> {
         let mut has_soa = false;
         let mut has_ns = false;
-        let is_project_builtin = zone.as_ref().is_some_and(ZoneRef::is_project);
+        let is_project_builtin = existing_zone.as_ref().is_some_and(ZoneRef::is_project);
         // Zones below this one that are served here. They shadow the file's records at and below their names.
-        let mut child_zones = self.zones_below(&apex, zone.as_ref().and_then(ZoneRef::primary));
+        let mut child_zones = self.zones_below(&apex, existing_zone.as_ref().and_then(ZoneRef::primary));
 
-        // The parser calls this for each record, to decide whether it is kept, skipped or refused.
+        // The parser calls this for each record, to decide whether it is kept, skipped or refused. The
+        // parser's result omits skipped records, so the SOA and the apex NS are noted here.
         let mut admit_record = |name: &DnsName, rtype| {
             has_soa |= rtype == Rtype::SOA;
             has_ns |= rtype == Rtype::NS && *name == apex;
@@ -191,7 +210,7 @@ impl App {
             if is_project_builtin && *name == apex && matches!(rtype, Rtype::SOA | Rtype::NS) {
                 return Admission::Skip(MANAGED_APEX_NOTE);
             }
-            let checked = match &zone {
+            let allowed = match &existing_zone {
                 Some(zone) => self.check_record_allowed(zone, name, rtype),
                 None => {
                     let is_primary = true;
@@ -203,10 +222,8 @@ impl App {
                 // warning.
                 child_zones.remove(name);
             }
-            let is_shadowed = !child_zones.is_empty()
-                && std::iter::successors(Some(name.clone()), DnsName::parent)
-                    .any(|ancestor| child_zones.contains(&ancestor));
-            match checked {
+            let is_shadowed = is_within_any(name, &child_zones);
+            match allowed {
                 Err(reason) => Admission::Refuse(reason),
                 Ok(()) if is_shadowed => Admission::Warn(SHADOWED_NAMES_NOTE),
                 Ok(()) => Admission::Keep,
@@ -254,7 +271,7 @@ impl App {
             .await?;
         let mut names = std::mem::take(&mut parsed.names);
         if !parsed.has_soa {
-            self.complete_fragment(zone, &mut names).await?;
+            self.complete_file_without_soa(zone, &mut names).await?;
         }
         // DNS hosting providers often omit their own NS records from an export, so keep the existing ones.
         let current_ns = zone
@@ -270,7 +287,7 @@ impl App {
         let replaced = self.replace_zone(&editor, zone, names, import.dry_run).await?;
         // The diff reveals existing records, so it needs the permission to list them.
         let shows_diff = import.dry_run && self.open_zone(ctx, LIST, &zone.id()).is_ok();
-        self.run_blocking(move || report(parsed, &replaced, import.dry_run, shows_diff))
+        self.run_blocking(move || build_report(parsed, &replaced, import.dry_run, shows_diff))
             .await
     }
 
@@ -279,7 +296,7 @@ impl App {
     /// Such a file may be a hosting provider's export of the whole zone. It may also be a mere fragment,
     /// whose import would delete the rest of the zone. It is therefore refused if it would remove any other
     /// RRset.
-    async fn complete_fragment(&self, zone: &ZoneRef, names: &mut Names) -> Result<(), ApiError> {
+    async fn complete_file_without_soa(&self, zone: &ZoneRef, names: &mut Names) -> Result<(), ApiError> {
         let apex = zone.name();
         for (name, data) in self.read_zone(zone, ReadConsistency::Linearizable).await? {
             for set in data.sets {
@@ -313,8 +330,9 @@ impl App {
         name: DnsName,
         import: ImportZone,
     ) -> Result<ImportReport, ApiError> {
+        let existing_zone = None;
         let mut parsed = self
-            .read_zone_file(None, &name, import.file, import.includes)
+            .read_zone_file(existing_zone, &name, import.file, import.includes)
             .await?;
         let mut names = std::mem::take(&mut parsed.names);
         let apex = names.entry(name.clone()).or_default();
@@ -332,39 +350,53 @@ impl App {
             names,
         };
 
-        // Only a dry run fills in `edits`, for its checks and its diff. The report therefore takes its count
-        // of added names from `added`.
-        let mut replaced = Replaced {
-            edits: Vec::new(),
-            unchanged: 0,
-            transactions: 1,
-        };
-        let added = new_zone.names.len();
+        // A dry run describes each name as an edit, for its checks and its diff. A real import needs no
+        // edits.
+        let name_count = new_zone.names.len();
+        let mut edits = Vec::new();
         if import.dry_run {
-            let edit = |(name, after)| Edit {
-                name,
-                before: NameData::default(),
-                after,
-            };
-            replaced.edits = std::mem::take(&mut new_zone.names)
-                .into_iter()
-                .map(edit)
-                .collect();
-            self.check_primary(ctx, &new_zone, &replaced.edits)?;
+            for (name, after) in std::mem::take(&mut new_zone.names) {
+                edits.push(Edit {
+                    name,
+                    before: NameData::default(),
+                    after,
+                });
+            }
+            self.check_primary(ctx, &new_zone, &edits)?;
         } else {
             self.create_primary(ctx, new_zone).await?;
         }
+
+        let replaced = Replaced {
+            edits,
+            unchanged: 0,
+            transactions: 1,
+        };
         let shows_diff = import.dry_run;
         let mut report = self
-            .run_blocking(move || report(parsed, &replaced, import.dry_run, shows_diff))
+            .run_blocking(move || build_report(parsed, &replaced, import.dry_run, shows_diff))
             .await?;
-        report.added = added;
+        // Every name of a new zone is added, whether or not it was described as an edit.
+        report.added = name_count;
         report.created = true;
         Ok(report)
     }
 }
 
-fn report(parsed: ParsedZoneFile, replaced: &Replaced, dry_run: bool, shows_diff: bool) -> ImportReport {
+/// Returns whether `name` is at or below one of `zones`.
+fn is_within_any(name: &DnsName, zones: &BTreeSet<DnsName>) -> bool {
+    if zones.is_empty() {
+        return false;
+    }
+    std::iter::successors(Some(name.clone()), DnsName::parent).any(|ancestor| zones.contains(&ancestor))
+}
+
+fn build_report(
+    parsed: ParsedZoneFile,
+    replaced: &Replaced,
+    dry_run: bool,
+    shows_diff: bool,
+) -> ImportReport {
     let mut report = ImportReport::default();
     let edits = &replaced.edits;
     report.added = edits.iter().filter(|edit| edit.before.is_empty()).count();
@@ -396,30 +428,38 @@ fn report(parsed: ParsedZoneFile, replaced: &Replaced, dry_run: bool, shows_diff
 fn add_diff(report: &mut ImportReport, edits: &[Edit]) {
     let mut bytes = 0;
     for edit in edits {
-        let removals = ('-', &edit.before, &edit.after);
-        let additions = ('+', &edit.after, &edit.before);
-        // Each pass lists the records of `version` that `other_version` lacks.
-        for (sign, version, other_version) in [removals, additions] {
-            for set in &version.sets {
-                // A different TTL makes every record of the set differ.
-                let other = other_version
-                    .set(set.rtype())
-                    .filter(|other| other.ttl_s() == set.ttl_s());
-                for rdata in set.rdatas() {
-                    if other.is_some_and(|other| other.rdatas().contains(rdata)) {
-                        continue;
-                    }
-                    if bytes >= MAX_DIFF_BYTES {
-                        report.diff_omitted += 1;
-                        continue;
-                    }
-                    let rtype = text::format_type(set.rtype());
-                    let data = text::format_rdata(set.rtype(), rdata);
-                    let line = format!("{sign}{} {} IN {rtype} {data}", edit.name, set.ttl_s());
-                    bytes += line.len();
-                    report.diff.push(line);
+        let removed = records_only_in(&edit.before, &edit.after);
+        let added = records_only_in(&edit.after, &edit.before);
+        for (sign, records) in [('-', removed), ('+', added)] {
+            for (set, rdata) in records {
+                if bytes >= MAX_DIFF_BYTES {
+                    report.diff_omitted += 1;
+                    continue;
                 }
+                let rtype = text::format_type(set.rtype());
+                let data = text::format_rdata(set.rtype(), rdata);
+                let line = format!("{sign}{} {} IN {rtype} {data}", edit.name, set.ttl_s());
+                bytes += line.len();
+                report.diff.push(line);
             }
         }
     }
+}
+
+/// Returns the records that `data` has and `other` lacks, each with its set. A different TTL makes every
+/// record of a set differ.
+fn records_only_in<'a>(data: &'a NameData, other: &NameData) -> Vec<(&'a RrSet, &'a [u8])> {
+    let mut records = Vec::new();
+    for set in &data.sets {
+        let other_rdatas = match other.set(set.rtype()) {
+            Some(other_set) if other_set.ttl_s() == set.ttl_s() => other_set.rdatas(),
+            _ => &[],
+        };
+        for rdata in set.rdatas() {
+            if !other_rdatas.contains(rdata) {
+                records.push((set, &rdata[..]));
+            }
+        }
+    }
+    records
 }

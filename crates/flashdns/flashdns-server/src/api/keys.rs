@@ -30,9 +30,9 @@ use super::{
 
 /// Maximum number of keys per principal.
 const MAX_KEYS_PER_OWNER: usize = 32;
-/// A higher, separate limit for the `listed_only` keys of a cluster administrator. A DNS server that the
-/// administrator imports may have one key per zone.
-const MAX_KEYS_PER_IMPORTER: usize = 4096;
+/// A higher, separate limit for the `listed_only` keys of a cluster administrator. An administrator may
+/// import another DNS server, which can have one key per zone.
+const MAX_LISTED_ONLY_KEYS_PER_ADMIN: usize = 4096;
 /// Minimum length of a supplied secret (RFC 8945, 6.1: at least 128 bits).
 const MIN_SECRET_BYTES: usize = 16;
 const MAX_SECRET_BYTES: usize = 128;
@@ -104,7 +104,7 @@ impl App {
     }
 
     /// Builds the requested scope, and checks that the caller may create a key with it.
-    fn validate_scope(&self, ctx: &OpContext, request: &CreateKey) -> Result<KeyScope, ApiError> {
+    fn build_scope(&self, ctx: &OpContext, request: &CreateKey) -> Result<KeyScope, ApiError> {
         let list_lengths = [request.zones.len(), request.names.len(), request.types.len()];
         if list_lengths.iter().any(|&length| length > MAX_SCOPE_ENTRIES) {
             return Err(invalid(format!(
@@ -112,8 +112,9 @@ impl App {
             )));
         }
 
-        // The project. A key that may transfer zones reveals all their records, so it needs a stronger
-        // permission: in its project or, without a project, at the root.
+        // The project. Creating a key usually needs only the permission to list the project's zones. A key
+        // that may transfer zones reveals all their records, so it needs more: `dns.key.create` in its
+        // project or, without a project, the permission to list records at the root.
         let mut scope = KeyScope::default();
         if let Some(name) = &request.project {
             let action = if request.transfer {
@@ -155,16 +156,16 @@ impl App {
             scope.types.push(number);
         }
 
-        // A `listed_only` key has a special scope, which replaces all of the above.
-        if !request.listed_only {
-            return Ok(scope);
+        if request.listed_only {
+            // The zones that list the key decide what it may do, so it must have no limits of its own.
+            if request.transfer || !scope.is_unlimited() {
+                return Err(invalid(
+                    "`listed_only` cannot be combined with `transfer` or with other limits",
+                ));
+            }
+            return Ok(KeyScope::only_zones_listing_key());
         }
-        if request.transfer || !scope.is_unlimited() {
-            return Err(invalid(
-                "`listed_only` cannot be combined with `transfer` or with other limits",
-            ));
-        }
-        Ok(KeyScope::only_zones_listing_key())
+        Ok(scope)
     }
 
     pub(super) fn list_keys(&self, ctx: &OpContext) -> Vec<KeyDetails> {
@@ -182,14 +183,14 @@ impl App {
         ctx: &OpContext,
         request: CreateKey,
     ) -> Result<CreatedTsigKey, ApiError> {
-        let scope = self.validate_scope(ctx, &request)?;
+        let scope = self.build_scope(ctx, &request)?;
         let parent_key = None;
         self.create_scoped_key(ctx, request, scope, parent_key).await
     }
 
     /// Checks that the caller has access to some DNS zone, and that its credential may create long-lived
-    /// credentials. `parent` is the TSIG key that the caller authenticated with, if any.
-    fn check_creator(&self, ctx: &OpContext, parent: Option<&KnownKey>) -> Result<(), ApiError> {
+    /// credentials. `parent_key` is the TSIG key that the caller authenticated with, if any.
+    fn check_creator(&self, ctx: &OpContext, parent_key: Option<&KnownKey>) -> Result<(), ApiError> {
         self.authorizer.check_freshness("dns.key.create")?;
         let projects = self.authorizer.projects_visible_to(ctx.actor());
         let mut resources = projects
@@ -209,8 +210,9 @@ impl App {
             .hint("an administrator can grant you a role in a project"));
         }
 
-        // A TSIG key is long-lived, so it may create another key. Other callers need a suitable token.
-        let needs_credentials_token = self.keys_need_credentials_token && parent.is_none();
+        // Only a long-lived credential, or a token issued for this purpose, may create a key. A TSIG key is
+        // long-lived itself, so a caller that has authenticated with one is exempt.
+        let needs_credentials_token = self.keys_need_credentials_token && parent_key.is_none();
         if needs_credentials_token && !ctx.actor().can_create_credentials() {
             let hint = format!(
                 "upgrade `hearth`, or use an API key or a token for the audience `{DNS_KEYS_AUDIENCE}`; \
@@ -238,11 +240,14 @@ impl App {
                 // The key cannot act for its owner at present.
                 continue;
             };
-            let stored = self.store.get(keys::key(name)).await.map_err(store_error)?;
-            let Some(stored) = stored.filter(|stored| keys::id(&stored.value) == tsig_key.id) else {
-                // The key was deleted or replaced after this server loaded it.
+            let Some(stored) = self.store.get(keys::key(name)).await.map_err(store_error)? else {
+                // The key was deleted after this server loaded it.
                 continue;
             };
+            let was_replaced = keys::id(&stored.value) != tsig_key.id;
+            if was_replaced {
+                continue;
+            }
             let source = KeySource {
                 key: tsig_key.id.clone(),
                 delegation: self.authorizer.delegation_of(&actor),
@@ -260,14 +265,14 @@ impl App {
         Ok(())
     }
 
-    /// Creates a key with an already validated scope. `parent` is the key that the caller authenticated with,
-    /// if any.
+    /// Creates a key with an already validated scope. `parent_key` is the key that the caller authenticated
+    /// with, if any.
     pub(super) async fn create_scoped_key(
         &self,
         ctx: &OpContext,
         request: CreateKey,
         scope: KeyScope,
-        parent: Option<&KnownKey>,
+        parent_key: Option<&KnownKey>,
     ) -> Result<CreatedTsigKey, ApiError> {
         let sealer = self.sealer.as_ref().ok_or_else(|| {
             ApiError::new(
@@ -290,7 +295,7 @@ impl App {
             scope.project,
             detail,
         );
-        self.check_creator(ctx, parent)?;
+        self.check_creator(ctx, parent_key)?;
         let algorithm = Algorithm::from_name(&request.algorithm).ok_or_else(|| {
             let supported = Algorithm::ALL.map(Algorithm::name).join(", ");
             invalid(format!(
@@ -306,23 +311,7 @@ impl App {
             && let Some(existing) = keyring.get(&name)
             && let Some(secret) = &request.secret
         {
-            let is_same = existing.owner == *subject
-                && *existing.scope == scope
-                && existing.algorithm == algorithm
-                && existing.matches_secret(secret);
-            let is_revoked = || existing.actor(&self.authorizer).is_err();
-            if !is_same || is_revoked() {
-                let message =
-                    format!("the key `{name}` exists with another owner, secret or limits, or is revoked");
-                return Err(ApiError::new(ErrorKind::AlreadyExists, message)
-                    .hint("delete it, or choose another name"));
-            }
-            return Ok(CreatedTsigKey {
-                name: name.to_string(),
-                algorithm: algorithm.name().to_owned(),
-                secret: secret.clone(),
-                transfer: false,
-            });
+            return self.confirm_existing_key(ctx, &name, existing, &scope, algorithm, secret);
         }
         Self::check_key_count(ctx, &keyring, &scope)?;
 
@@ -337,7 +326,7 @@ impl App {
         let source = KeySource {
             key: keys::id(&value),
             delegation: self.authorizer.delegation_of(ctx.actor()),
-            parent: parent.map(|parent| parent.id.clone()),
+            parent: parent_key.map(|key| key.id.clone()),
         };
         let store_key = keys::key(&name);
         let txn = Txn::new()
@@ -360,24 +349,52 @@ impl App {
         })
     }
 
+    /// Answers a request to create a `listed_only` key that exists already. The request succeeds only if the
+    /// existing key is the one that it would create.
+    fn confirm_existing_key(
+        &self,
+        ctx: &OpContext,
+        name: &DnsName,
+        existing: &KnownKey,
+        scope: &KeyScope,
+        algorithm: Algorithm,
+        secret: &str,
+    ) -> Result<CreatedTsigKey, ApiError> {
+        let is_same = existing.owner == *ctx.actor().subject()
+            && *existing.scope == *scope
+            && existing.algorithm == algorithm
+            && existing.matches_secret(secret);
+        let is_revoked = || existing.actor(&self.authorizer).is_err();
+        if !is_same || is_revoked() {
+            let message =
+                format!("the key `{name}` exists with another owner, secret or limits, or is revoked");
+            return Err(
+                ApiError::new(ErrorKind::AlreadyExists, message).hint("delete it, or choose another name")
+            );
+        }
+        Ok(CreatedTsigKey {
+            name: name.to_string(),
+            algorithm: algorithm.name().to_owned(),
+            secret: secret.to_owned(),
+            transfer: false,
+        })
+    }
+
     /// Checks that the caller may own one more key with this scope. A key counts against either
-    /// [`MAX_KEYS_PER_IMPORTER`] or [`MAX_KEYS_PER_OWNER`], never against both.
+    /// [`MAX_LISTED_ONLY_KEYS_PER_ADMIN`] or [`MAX_KEYS_PER_OWNER`], never against both.
     fn check_key_count(ctx: &OpContext, keyring: &keys::Keyring, scope: &KeyScope) -> Result<(), ApiError> {
-        // Only a cluster administrator gets the higher limit for importing another server's keys.
-        let is_importer = Self::may_manage_all_keys(ctx);
-        let has_importer_limit =
-            |scope: &KeyScope| is_importer && *scope == KeyScope::only_zones_listing_key();
-        let uses_importer_limit = has_importer_limit(scope);
-        let limit = if uses_importer_limit {
-            MAX_KEYS_PER_IMPORTER
+        let is_admin = Self::may_manage_all_keys(ctx);
+        let own_keys = keyring.values().filter(|key| key.owner == *ctx.actor().subject());
+        let is_listed_only = |scope: &KeyScope| *scope == KeyScope::only_zones_listing_key();
+        let (count, limit) = if !is_admin {
+            (own_keys.count(), MAX_KEYS_PER_OWNER)
+        } else if is_listed_only(scope) {
+            let listed_only_keys = own_keys.filter(|key| is_listed_only(&key.scope));
+            (listed_only_keys.count(), MAX_LISTED_ONLY_KEYS_PER_ADMIN)
         } else {
-            MAX_KEYS_PER_OWNER
+            let other_keys = own_keys.filter(|key| !is_listed_only(&key.scope));
+            (other_keys.count(), MAX_KEYS_PER_OWNER)
         };
-        let count = keyring
-            .values()
-            .filter(|key| key.owner == *ctx.actor().subject())
-            .filter(|key| has_importer_limit(&key.scope) == uses_importer_limit)
-            .count();
         if count >= limit {
             return Err(ApiError::new(
                 ErrorKind::ResourceExhausted,
@@ -393,6 +410,7 @@ impl App {
         self.find_key(ctx, "dns.key.delete", name)
     }
 
+    /// Returns a key on which the caller may perform `action`. Any other key is reported as not found.
     fn find_key(&self, ctx: &OpContext, action: &'static str, name: &DnsName) -> Result<KnownKey, ApiError> {
         let tsig_key = self.keys.load().get(name).cloned();
         tsig_key
@@ -412,8 +430,9 @@ impl App {
     fn check_restricted_deletion(&self, ctx: &OpContext, tsig_key: &KnownKey) -> Result<(), ApiError> {
         let actor = ctx.actor();
         let is_restricted = actor.cap().is_some();
-        let created_the_key = tsig_key.delegation.as_ref().is_some_and(|source| {
-            source.api_key == self.authorizer.delegation_of(actor).api_key && source.cap == actor.cap()
+        // The key records the API key and the cap of the credential that created it.
+        let created_the_key = tsig_key.delegation.as_ref().is_some_and(|creator| {
+            creator.api_key == self.authorizer.delegation_of(actor).api_key && creator.cap == actor.cap()
         });
         let has_delete_permission = Self::may_manage_all_keys(ctx)
             || ctx

@@ -1,6 +1,6 @@
 //! Background maintenance of primary zones: catalog members, names that follow a VM, DNSSEC key rollovers,
-//! and the serial after a restore. Every server runs it. Each step is a compare-and-swap, so only one server
-//! applies it.
+//! and raising the serial after Chainfire is restored from a backup. Every server runs it. Each step is a
+//! compare-and-swap, so only one server applies it.
 //!
 //! A name that *follows* a VM or floating IP has its address records kept up to date. The addresses come from
 //! the entries that PlasmaVMC, the VM service, publishes in Chainfire. A zone's *head* is the Chainfire entry
@@ -56,62 +56,62 @@ struct MaintenanceState {
     /// The zones as of the last pass.
     zones: Arc<PrimaryZones>,
     /// IDs of the zones with names that follow a VM.
-    following: BTreeSet<String>,
+    zones_with_followers: BTreeSet<String>,
     /// IDs of the zones whose maintenance failed in the last pass.
-    failed: BTreeSet<String>,
+    failed_zones: BTreeSet<String>,
+}
+
+/// The work that a pass has for one zone, besides the checks that every due zone gets.
+#[derive(Default)]
+struct DueZone {
+    /// For a catalog, the zones that may have to be added to it or removed from it.
+    members_to_check: Vec<DnsName>,
 }
 
 impl MaintenanceState {
-    /// Compares `zones` with those of the last pass, and returns the IDs of the zones that need maintenance.
-    /// For a catalog, the map's value lists the zones that may have to be added or removed. For other zones
-    /// it is empty.
-    fn take_due_zones(
-        &mut self,
-        zones: Arc<PrimaryZones>,
-        is_full_pass: bool,
-    ) -> BTreeMap<String, Vec<DnsName>> {
+    /// Compares `zones` with those of the last pass, and returns the zones that need maintenance, by ID.
+    fn take_due_zones(&mut self, zones: Arc<PrimaryZones>, is_full_pass: bool) -> BTreeMap<String, DueZone> {
         let before = std::mem::replace(&mut self.zones, zones.clone());
-        let mut due = BTreeMap::<String, Vec<DnsName>>::new();
-        // The zones that are due although they may be unchanged. For a catalog among them, all current and
-        // possible members are checked.
-        let mut full_check = std::mem::take(&mut self.failed);
+        let mut due = BTreeMap::<String, DueZone>::new();
+        // The zones to check from scratch. For a catalog, that means all its current and possible members.
+        let mut full_check = std::mem::take(&mut self.failed_zones);
 
         // Every zone that was created, changed or deleted is due.
         for (old, new) in zones.changes_since(&before) {
             let Some(zone) = new.or(old) else { continue };
             due.entry(zone.id.clone()).or_default();
             if new.is_some_and(|zone| zone.followers().next().is_some()) {
-                self.following.insert(zone.id.clone());
+                self.zones_with_followers.insert(zone.id.clone());
             } else {
-                self.following.remove(&zone.id);
+                self.zones_with_followers.remove(&zone.id);
             }
-            // `distribution` has the options that decide which catalogs list the zone. If they differ, the
-            // zone is a candidate for each catalog of its project.
+            // `distribution` has the options that decide which catalogs list the zone. If they have changed,
+            // every catalog of the project must check whether it lists this zone.
             let old_distribution = old.map(|zone| zone.options().distribution());
             let new_distribution = new.map(|zone| zone.options().distribution());
             if old_distribution != new_distribution {
                 full_check.insert(zone.id.clone());
                 for catalog in zones.catalogs(zone.head.project) {
-                    due.entry(catalog.id.clone())
-                        .or_default()
-                        .push(zone.head.name.clone());
+                    let due_catalog = due.entry(catalog.id.clone()).or_default();
+                    due_catalog.members_to_check.push(zone.head.name.clone());
                 }
             }
         }
 
         // A restore of Chainfire changes its cluster ID, and every zone then needs a new serial.
         let was_restored = before.cluster != zones.cluster;
+        // `hosts_revision` advances when the published addresses change.
         let have_addresses_changed = before.hosts_revision != zones.hosts_revision;
         if is_full_pass || was_restored {
             full_check.extend(zones.by_id.keys().cloned());
         } else if have_addresses_changed {
-            full_check.extend(self.following.iter().cloned());
+            full_check.extend(self.zones_with_followers.iter().cloned());
         }
 
         for zone in full_check.iter().filter_map(|id| zones.by_id.get(id)) {
-            let candidates = due.entry(zone.id.clone()).or_default();
+            let due_zone = due.entry(zone.id.clone()).or_default();
             if zone.is_catalog() {
-                *candidates = current_and_possible_members(&zones, zone);
+                due_zone.members_to_check = current_and_possible_members(&zones, zone);
             }
         }
         due
@@ -156,7 +156,7 @@ pub(crate) async fn run(app: App, mut changes: watch::Receiver<u32>, tasks: Task
             // After a change of the clock, key rollover steps may be due in any zone.
             _ = clock_changes.changed() => next_full_pass = Instant::now(),
             () = tokio::time::sleep_until(next_full_pass) => {}
-            () = tokio::time::sleep(RETRY_DELAY), if !state.failed.is_empty() => {}
+            () = tokio::time::sleep(RETRY_DELAY), if !state.failed_zones.is_empty() => {}
         }
         tokio::time::sleep(BATCH_DELAY).await;
     }
@@ -169,7 +169,7 @@ fn followed_key(zone: &PrimaryZone, follow: &Follow) -> String {
         return names::key(project, vm);
     }
     let Some(floating_ip) = &follow.floating_ip else {
-        // Neither kind of target is set. No entry has the empty key.
+        // The name follows nothing. Return a key that no entry has, so that the name gets no addresses.
         return String::new();
     };
     let name = AddressName {
@@ -233,19 +233,19 @@ impl App {
             );
         }
         let primaries = self.primaries.load_full();
-        for (id, candidates) in state.take_due_zones(primaries.clone(), is_full_pass) {
+        for (id, due_zone) in state.take_due_zones(primaries.clone(), is_full_pass) {
             let Some(zone) = primaries.by_id.get(&id) else {
                 continue;
             };
             // Most zones need no I/O, so yield now and then to let other tasks run.
             tokio::task::consume_budget().await;
             let results = [
-                self.sync_catalog(zone, &candidates).await,
+                self.sync_catalog(zone, &due_zone.members_to_check).await,
                 self.update_followers(zone).await,
                 self.maintain_head(zone, primaries.cluster).await,
             ];
             for error in results.into_iter().filter_map(Result::err) {
-                state.failed.insert(id.clone());
+                state.failed_zones.insert(id.clone());
                 tracing::warn!(
                     zone = zone.reference(),
                     error = error.message,
@@ -257,7 +257,7 @@ impl App {
         self.sweep_orphans_if_due(next_sweep).await;
     }
 
-    /// Deletes stored records that no zone refers to, such as those of a failed commit.
+    /// Deletes stored batches of records ("runs") that no zone refers to, such as those of a failed commit.
     async fn sweep_orphans_if_due(&self, next_sweep: &mut Instant) {
         if Instant::now() >= *next_sweep {
             *next_sweep = Instant::now() + ORPHAN_SWEEP_INTERVAL;
@@ -327,14 +327,14 @@ impl App {
     /// Applies due key rollover steps, and increases the serial if Chainfire has been restored from a backup.
     async fn maintain_head(&self, zone: &PrimaryZone, cluster_id: u64) -> Result<(), ApiError> {
         let now_s = self.clock.now_s();
-        // A restore gives Chainfire a new cluster ID. Increasing the serial also stores that ID in the head.
-        let needs_serial = |head: &Head| head.cluster != cluster_id;
+        // The head records the cluster ID under which its serial was last raised. A restore changes that ID.
+        let was_restored = |head: &Head| head.cluster != cluster_id;
         let has_due_rollover_step = zone
             .head
             .dnssec
             .as_ref()
             .is_some_and(|stored| stored.keys().next(now_s, &self.timing).is_some());
-        if !needs_serial(&zone.head) && !has_due_rollover_step {
+        if !was_restored(&zone.head) && !has_due_rollover_step {
             return Ok(());
         }
         let edit_head = |head: &mut Head| {
@@ -350,7 +350,7 @@ impl App {
                 // The last step of unsigning the zone.
                 head.dnssec = None;
             }
-            let raises_serial = key_change.is_some() || needs_serial(head);
+            let raises_serial = key_change.is_some() || was_restored(head);
             Ok(raises_serial)
         };
         self.change_head(zone, NameGuard::Skip, &edit_head).await?;

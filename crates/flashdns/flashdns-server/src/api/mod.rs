@@ -435,7 +435,7 @@ async fn get_signing(
     State(app): State<App>,
     PathParams(zone): PathParams<String>,
 ) -> Result<Json<DnssecStatus>, ApiError> {
-    app.signed_zone(&ctx, &zone).await.map(Json)
+    app.get_dnssec_status(&ctx, &zone).await.map(Json)
 }
 
 /// Enable DNSSEC
@@ -507,5 +507,5 @@ async fn note_ds(
     PathParams(zone): PathParams<String>,
     Json(request): Json<DsSeen>,
 ) -> Result<Json<DnssecStatus>, ApiError> {
-    app.note_ds(&ctx, &zone, request.tag).await.map(Json)
+    app.confirm_ds(&ctx, &zone, request.tag).await.map(Json)
 }

@@ -3,9 +3,9 @@
 //! When a project is deleted, its records and history move to an archive. When it is restored, they move from
 //! the archive into the zone of the name that it is restored under.
 //!
-//! A zone's *marker* is its key under `owners/`, and names the zone's *recorded owner*. The zone's
-//! *successor* is the live project that has the zone's name now. If the two differ, the zone is handed over:
-//! the data of its former owners is archived, and the marker is updated.
+//! A zone's *marker* is its key under `owners/`, and names the zone's *recorded owner*. The zone's *live
+//! owner* is the project that has the zone's name now. If the two differ, the zone is handed over: the data
+//! of its former owners is archived, and the marker is updated.
 //!
 //! ```text
 //! /flashdns/deleted/v1/PROJECT_ID/names/NAME    the records of a name, with NAME relative to the zone
@@ -26,8 +26,8 @@ use super::app::{App, contended, store_error};
 
 const ARCHIVES_PREFIX: &str = "/flashdns/deleted/v1/";
 const OWNERS_PREFIX: &str = "/flashdns/owners/v1/";
-/// A batch of moves is committed once it reaches either of these limits.
-const MAX_BATCH_MOVES: usize = 64;
+/// A batch of operations is committed once it reaches either of these limits.
+const MAX_BATCH_OPS: usize = 64;
 const MAX_BATCH_BYTES: usize = 512 << 10;
 
 pub(super) fn archive_prefix(project: ProjectId) -> String {
@@ -42,7 +42,7 @@ fn archived_history_prefix(project: ProjectId) -> String {
     format!("{}history/", archive_prefix(project))
 }
 
-fn owner_key(zone: &DnsName) -> String {
+fn marker_key(zone: &DnsName) -> String {
     format!("{OWNERS_PREFIX}{zone}")
 }
 
@@ -54,7 +54,7 @@ fn parse_owner(marker: &KeyValue) -> Option<ProjectId> {
 /// any history. [`App::sync_builtin_zones`] determines the owner of a zone that already has history.
 pub(super) fn claim_zone_op(zone: &DnsName, project: ProjectId) -> Op {
     let is_new = [
-        Compare::absent(owner_key(zone)),
+        Compare::absent(marker_key(zone)),
         // No key has the prefix of the zone's history.
         Compare::create_revision(history::prefix(&zone.to_string()))
             .with_prefix()
@@ -63,19 +63,18 @@ pub(super) fn claim_zone_op(zone: &DnsName, project: ProjectId) -> Op {
     Op::txn(
         Txn::new()
             .when(is_new)
-            .then([Op::put(owner_key(zone), project.to_string())]),
+            .then([Op::put(marker_key(zone), project.to_string())]),
     )
 }
 
-/// Returns an upper bound on the time of `owner`'s last change to a zone, in Unix milliseconds.
+/// Returns an upper bound on the time at which `owner` gave up a zone's name, in Unix milliseconds.
 ///
-/// `owner` had given up the name by the time that a newer project was created with it. Project IDs are UUIDs
-/// that contain their creation time, so the bound is read from `successor`. Without a newer successor there
-/// is no bound, and the result is `u64::MAX`.
-fn latest_change_ms(owner: ProjectId, successor: Option<ProjectId>) -> u64 {
-    if let Some(successor) = successor
-        && successor > owner
-        && let Some(created) = successor.as_uuid().get_timestamp()
+/// The name was free by the time that `next_owner` was created with it. Project IDs are UUIDs that contain
+/// their creation time, so that time is the bound. Without a newer project, the result is `u64::MAX`.
+fn released_by_ms(owner: ProjectId, next_owner: Option<ProjectId>) -> u64 {
+    if let Some(next_owner) = next_owner
+        && next_owner > owner
+        && let Some(created) = next_owner.as_uuid().get_timestamp()
     {
         let (seconds, nanos) = created.to_unix();
         return seconds * 1000 + u64::from(nanos / 1_000_000);
@@ -87,16 +86,35 @@ fn last_segment(kv: &KeyValue) -> String {
     kv.key_text().rsplit('/').next().unwrap_or_default().to_owned()
 }
 
-/// The atomic move of one value to another key.
-struct Move {
+/// An operation with the size of the value that it moves, which counts towards [`MAX_BATCH_BYTES`].
+struct BatchOp {
     op: Op,
     value_bytes: usize,
 }
 
-/// A project that had a zone's name before it was deleted.
+/// A project that used to have a zone's name.
 struct FormerOwner {
     id: ProjectId,
-    deleted_ms: u64,
+    released_ms: u64,
+}
+
+/// What Chainfire holds about a zone, read at one revision.
+struct ZoneState {
+    revision: i64,
+    recorded_owner: Option<ProjectId>,
+    /// The marker's modification revision, or 0 if there is no marker.
+    marker_revision: i64,
+    /// The revision at which IAM's policy last changed.
+    policy_revision: i64,
+    /// Whether the zone has any records or history.
+    has_data: bool,
+}
+
+/// Which kinds of a former owner's data are archived.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum ArchiveContent {
+    RecordsAndHistory,
+    HistoryOnly,
 }
 
 /// How much of a zone's data belongs to a former owner.
@@ -105,25 +123,25 @@ enum ArchiveBound {
     /// No project has used the zone since, so everything up to this revision belongs to the former owner.
     Revision(i64),
     /// Another project has used the zone since. The former owner's data ends with the last history entry that
-    /// was written before its deletion.
-    LastChangeBeforeDeletion,
+    /// was written before it gave up the name.
+    LastChangeBeforeRelease,
 }
 
 /// Returns a move that deletes `from` and writes `value` to `to`. It does nothing if `from` has changed since
 /// it was read, or if any key in `must_be_absent` exists.
-fn move_op(from: &KeyValue, to: &str, value: &[u8], must_be_absent: Vec<String>) -> Move {
+fn move_op(from: &KeyValue, to: &str, value: &[u8], must_be_absent: Vec<String>) -> BatchOp {
     let txn = Txn::new()
         .when([Compare::mod_revision(&from.key).equal(from.mod_revision)])
         .when(must_be_absent.into_iter().map(Compare::absent))
         .then([Op::put(to, value), Op::delete(&from.key)]);
-    Move {
+    BatchOp {
         op: Op::txn(txn),
         value_bytes: value.len(),
     }
 }
 
 /// Like [`move_op`], for a history entry. The record names in the entry are rewritten with `rename`.
-fn move_history_op(from: &KeyValue, to_prefix: &str, rename: &dyn Fn(&str) -> Option<String>) -> Move {
+fn move_history_op(from: &KeyValue, to_prefix: &str, rename: &dyn Fn(&str) -> Option<String>) -> BatchOp {
     let to = format!("{to_prefix}{}", last_segment(from));
     // An entry that cannot be rewritten is moved unchanged.
     let renamed = history::with_names(&from.value, rename);
@@ -140,13 +158,13 @@ fn move_history_op(from: &KeyValue, to_prefix: &str, rename: &dyn Fn(&str) -> Op
 fn owners_to_archive(
     deleted: &[&FormerName],
     recorded_owner: Option<ProjectId>,
-    successor: Option<ProjectId>,
+    live_owner: Option<ProjectId>,
 ) -> Vec<FormerOwner> {
     let mut owners: Vec<FormerOwner> = deleted
         .iter()
         .map(|former| FormerOwner {
             id: former.id,
-            deleted_ms: former.deleted_ms,
+            released_ms: former.deleted_ms,
         })
         .collect();
     let Some(recorded_owner) = recorded_owner else {
@@ -156,18 +174,17 @@ fn owners_to_archive(
         return owners.split_off(index);
     }
 
-    // The recorded owner is not among the deleted projects: either Chainfire was restored from a backup that
-    // predates the owner's purge, or the owner was restored under another name. Treat it as a former owner
-    // anyway, followed by the newer projects. IDs sort by creation time.
+    // The recorded owner is not among the deleted projects. That has two possible causes:
+    // - The owner was restored under another name.
+    // - The owner was purged, and Chainfire was then restored from an earlier backup.
+    // Treat it as the oldest former owner anyway. Project IDs sort by creation time.
     owners.retain(|former| former.id > recorded_owner);
-    let next = owners.first().map(|former| former.id).or(successor);
-    owners.insert(
-        0,
-        FormerOwner {
-            id: recorded_owner,
-            deleted_ms: latest_change_ms(recorded_owner, next),
-        },
-    );
+    let next_owner = owners.first().map(|former| former.id).or(live_owner);
+    let oldest = FormerOwner {
+        id: recorded_owner,
+        released_ms: released_by_ms(recorded_owner, next_owner),
+    };
+    owners.insert(0, oldest);
     owners
 }
 
@@ -197,41 +214,45 @@ impl App {
             .collect())
     }
 
-    /// Archives the zones of deleted projects, and restores the zones of projects that were restored.
-    pub(super) async fn sync_builtin_zones(&self, deleted: &[FormerName]) -> Result<(), ApiError> {
-        // Collect the zones of deleted and live projects and those with a marker. Each zone is mapped to the
-        // deleted projects that had its name.
-        let mut zones: BTreeMap<DnsName, Vec<&FormerName>> = BTreeMap::new();
-        for former in deleted {
-            if let Ok(zone) = self.zones.project_zone(&former.name) {
-                zones.entry(zone).or_default().push(former);
-            }
-        }
-        let markers = self.list_prefix(OWNERS_PREFIX).await?;
-        let mut recorded_owners: BTreeMap<DnsName, ProjectId> = BTreeMap::new();
-        for marker in &markers {
-            if let Ok(zone) = last_segment(marker).parse::<DnsName>()
-                && let Some(owner) = parse_owner(marker)
+    /// Returns the recorded owner of each zone that has a marker.
+    async fn read_markers(&self) -> Result<BTreeMap<DnsName, ProjectId>, ApiError> {
+        let mut recorded_owners = BTreeMap::new();
+        for marker in self.list_prefix(OWNERS_PREFIX).await? {
+            if let Ok(zone) = last_segment(&marker).parse::<DnsName>()
+                && let Some(owner) = parse_owner(&marker)
             {
                 recorded_owners.insert(zone, owner);
             }
         }
+        Ok(recorded_owners)
+    }
+
+    /// Archives the zones of deleted projects, and restores the zones of projects that were restored.
+    pub(super) async fn sync_builtin_zones(&self, deleted: &[FormerName]) -> Result<(), ApiError> {
+        // Collect the zones to check: those of deleted projects, of live projects, and with a marker.
+        let mut deleted_by_zone: BTreeMap<DnsName, Vec<&FormerName>> = BTreeMap::new();
+        for former in deleted {
+            if let Ok(zone) = self.zones.project_zone(&former.name) {
+                deleted_by_zone.entry(zone).or_default().push(former);
+            }
+        }
+        let recorded_owners = self.read_markers().await?;
         let snapshot = self.authorizer.snapshot();
         let live_zones = snapshot
             .world()
             .projects()
             .filter_map(|(_, project)| self.zones.project_zone(&project.name).ok());
         for zone in live_zones.chain(recorded_owners.keys().cloned()) {
-            zones.entry(zone).or_default();
+            deleted_by_zone.entry(zone).or_default();
         }
 
         // Hand over each zone whose marker is missing or names another project.
-        for (zone, former_owners) in &zones {
+        for (zone, deleted_projects) in &deleted_by_zone {
             let is_marker_current = recorded_owners
                 .get(zone)
                 .is_some_and(|owner| Some(*owner) == self.project_at(zone));
             if !is_marker_current {
-                self.transfer_ownership(zone, former_owners).await?;
+                self.hand_over(zone, deleted_projects).await?;
             }
         }
 
@@ -244,19 +265,9 @@ impl App {
         Ok(())
     }
 
-    /// Archives the data that `former_owners` (oldest first) left in `zone`, then records the zone's current owner.
-    ///
-    /// The owner marker is written last, so an interrupted run is repeated by the next sync. Each batch of
-    /// moves commits only if the marker is unchanged and the former owner has not been deleted or restored in
-    /// the meantime.
-    async fn transfer_ownership(
-        &self,
-        zone: &DnsName,
-        former_owners: &[&FormerName],
-    ) -> Result<(), ApiError> {
-        // Read the marker, the IAM policy's revision, and whether the zone has data, all at one revision.
+    async fn read_zone_state(&self, zone: &DnsName) -> Result<ZoneState, ApiError> {
         let reads = [
-            Op::get(owner_key(zone)),
+            Op::get(marker_key(zone)),
             Op::get(iam_client::records::POLICY_KEY),
             Op::list_keys(history::prefix(&zone.to_string())),
             Op::list_keys(record::zone_prefix(zone)),
@@ -270,51 +281,71 @@ impl App {
         let policy_revision = response.get(1).map_or(0, |kv| kv.mod_revision);
         let has_history = response.get(2).is_some();
         let has_records = response.get(3).is_some();
+        Ok(ZoneState {
+            revision: response.revision,
+            recorded_owner: marker.and_then(parse_owner),
+            marker_revision: marker.map_or(0, |kv| kv.mod_revision),
+            policy_revision,
+            has_data: has_history || has_records,
+        })
+    }
 
-        // The data that is moved may be as new as this read. Wait until the IAM snapshot is as new too, or
-        // the data of a project that it does not know yet could be taken for a former owner's.
+    /// Archives the data that `deleted_projects` (oldest first) left in `zone`, then records the live owner.
+    ///
+    /// The marker is written last, so an interrupted run is repeated by the next sync. Each batch of moves
+    /// commits only if the marker is unchanged and the former owner has not been deleted or restored in the
+    /// meantime.
+    async fn hand_over(&self, zone: &DnsName, deleted_projects: &[&FormerName]) -> Result<(), ApiError> {
+        let state = self.read_zone_state(zone).await?;
+
+        // The zone may already have data of a new project that this server's IAM snapshot does not know yet.
+        // Wait for the snapshot to catch up, or that data would be archived as a former owner's.
         self.authorizer
-            .wait_for_revision(policy_revision, iam_client::MAX_STALE_MUTATION)
+            .wait_for_revision(state.policy_revision, iam_client::MAX_STALE_MUTATION)
             .await?;
-        let successor = self.project_at(zone);
-        let recorded_owner = marker.and_then(parse_owner);
+        let live_owner = self.project_at(zone);
+        let recorded_owner = state.recorded_owner;
         // A zone without a live project must be empty, even if it has no marker.
-        let has_abandoned_data = successor.is_none() && (has_history || has_records);
-        if successor == recorded_owner && !has_abandoned_data {
+        let has_abandoned_data = live_owner.is_none() && state.has_data;
+        if live_owner == recorded_owner && !has_abandoned_data {
             return Ok(());
         }
 
-        // Archive the data of each former owner in turn.
-        let marker_unchanged =
-            Compare::mod_revision(owner_key(zone)).equal(marker.map_or(0, |kv| kv.mod_revision));
-        let former_owners = owners_to_archive(former_owners, recorded_owner, successor);
-        // If a live project took over the zone before the zone had a marker, that project may rely on the
-        // records. Only the history is archived then.
-        let keeps_records = successor.is_some() && recorded_owner.is_none();
-        for (index, former) in former_owners.iter().enumerate() {
-            let is_last_owner = successor.is_none() && index + 1 == former_owners.len();
-            let bound = if is_last_owner {
-                ArchiveBound::Revision(response.revision)
-            } else {
-                ArchiveBound::LastChangeBeforeDeletion
-            };
-            let moves = self.archive_moves(zone, former, bound, keeps_records).await?;
+        // A live project that has used the zone without a marker may rely on the records that it found there.
+        let content = if live_owner.is_some() && recorded_owner.is_none() {
+            ArchiveContent::HistoryOnly
+        } else {
+            ArchiveContent::RecordsAndHistory
+        };
 
-            // The guards fail if the former owner is deleted or restored before the moves commit.
-            let (former_name, mut guards) = current_name(&self.authorizer, former.id);
-            let owns_zone_again = self.zones.project_of_zone(zone) == Some(former_name);
+        // Archive the data of each former owner in turn.
+        let marker_unchanged = Compare::mod_revision(marker_key(zone)).equal(state.marker_revision);
+        let former_owners = owners_to_archive(deleted_projects, recorded_owner, live_owner);
+        for (index, former) in former_owners.iter().enumerate() {
+            let is_last_owner = live_owner.is_none() && index + 1 == former_owners.len();
+            let bound = if is_last_owner {
+                ArchiveBound::Revision(state.revision)
+            } else {
+                ArchiveBound::LastChangeBeforeRelease
+            };
+            let moves = self.archive_moves(zone, former, bound, content).await?;
+
+            // A project that is still deleted has a placeholder name, which matches no zone. The guards fail
+            // if the project is deleted or restored before the moves commit.
+            let (project_name, mut guards) = current_name(&self.authorizer, former.id);
+            let owns_zone_again = self.zones.project_of_zone(zone) == Some(project_name);
             if owns_zone_again && !moves.is_empty() {
                 // The project was restored in the meantime, so its data must stay.
                 return Err(contended(zone));
             }
             guards.push(marker_unchanged.clone());
-            self.run_moves(zone, &guards, moves).await?;
+            self.commit_in_batches(zone, &guards, moves).await?;
         }
 
-        // Point the marker at the successor, or delete it if there is none.
-        let update_marker = match successor {
-            Some(project) => Op::put(owner_key(zone), project.to_string()),
-            None if recorded_owner.is_some() => Op::delete(owner_key(zone)),
+        // Point the marker at the live owner, or delete the marker if there is no live owner.
+        let update_marker = match live_owner {
+            Some(project) => Op::put(marker_key(zone), project.to_string()),
+            None if recorded_owner.is_some() => Op::delete(marker_key(zone)),
             None => return Ok(()),
         };
         self.store
@@ -324,23 +355,22 @@ impl App {
         Ok(())
     }
 
-    /// Returns the moves that archive the data of `former` in `zone`. With `keeps_records`, the records stay
-    /// and only the history is archived.
+    /// Returns the moves that archive the data of `former` in `zone`.
     async fn archive_moves(
         &self,
         zone: &DnsName,
         former: &FormerOwner,
         bound: ArchiveBound,
-        keeps_records: bool,
-    ) -> Result<Vec<Move>, ApiError> {
+        content: ArchiveContent,
+    ) -> Result<Vec<BatchOp>, ApiError> {
         let apex = zone.to_string();
-        let changes = self.list_prefix(&history::prefix(&apex)).await?;
+        let history_entries = self.list_prefix(&history::prefix(&apex)).await?;
         let names = self.list_prefix(&record::zone_prefix(zone)).await?;
         let max_revision = match bound {
             ArchiveBound::Revision(revision) => revision,
-            ArchiveBound::LastChangeBeforeDeletion => changes
+            ArchiveBound::LastChangeBeforeRelease => history_entries
                 .iter()
-                .filter(|kv| history::written_ms(&kv.key_text()).is_some_and(|ms| ms <= former.deleted_ms))
+                .filter(|kv| history::written_ms(&kv.key_text()).is_some_and(|ms| ms <= former.released_ms))
                 .map(|kv| kv.mod_revision)
                 .max()
                 .unwrap_or(0),
@@ -348,7 +378,7 @@ impl App {
 
         let to_relative = |name: &str| name.strip_suffix(&apex).map(str::to_owned);
         let mut moves = Vec::new();
-        if !keeps_records {
+        if content == ArchiveContent::RecordsAndHistory {
             for kv in names.iter().filter(|kv| kv.mod_revision <= max_revision) {
                 if let Some(name) = to_relative(&last_segment(kv)) {
                     let to = archived_names_prefix(former.id) + &name;
@@ -358,7 +388,10 @@ impl App {
             }
         }
         // Move the history last, because a retry needs it to compute `max_revision`.
-        for kv in changes.iter().filter(|kv| kv.mod_revision <= max_revision) {
+        for kv in history_entries
+            .iter()
+            .filter(|kv| kv.mod_revision <= max_revision)
+        {
             moves.push(move_history_op(
                 kv,
                 &archived_history_prefix(former.id),
@@ -378,11 +411,12 @@ impl App {
         }
         let to_absolute = |name: &str| Some(format!("{name}{zone}"));
 
-        // The first operation moves nothing: it writes the marker, under the same guards as the moves.
-        let mut moves = vec![Move {
-            op: Op::put(owner_key(zone), project.to_string()),
+        // Write the marker first, then move the records and the history.
+        let put_marker = BatchOp {
+            op: Op::put(marker_key(zone), project.to_string()),
             value_bytes: 0,
-        }];
+        };
+        let mut ops = vec![put_marker];
         for kv in self.list_prefix(&archived_names_prefix(project)).await? {
             if let Ok(name) = format!("{}{zone}", last_segment(&kv)).parse::<DnsName>() {
                 // The name may already exist in the project's zone or in the cluster's domain.
@@ -392,30 +426,35 @@ impl App {
                     .iter()
                     .map(|candidate| record::key(candidate, &name))
                     .collect();
-                moves.push(move_op(&kv, &record::key(zone, &name), &kv.value, must_be_absent));
+                ops.push(move_op(&kv, &record::key(zone, &name), &kv.value, must_be_absent));
             }
         }
         for kv in self.list_prefix(&archived_history_prefix(project)).await? {
-            moves.push(move_history_op(
+            ops.push(move_history_op(
                 &kv,
                 &history::prefix(&zone.to_string()),
                 &to_absolute,
             ));
         }
-        self.run_moves(zone, &guards, moves).await
+        self.commit_in_batches(zone, &guards, ops).await
     }
 
-    /// Commits `moves` in order, in batches that each require `guards`. Each move is atomic, so after a
-    /// failure every value is at either its old or its new key.
-    async fn run_moves(&self, zone: &DnsName, guards: &[Compare], moves: Vec<Move>) -> Result<(), ApiError> {
+    /// Commits `ops` in order, in batches that each require `guards`. Each move is atomic, so after a failure
+    /// every value is at either its old or its new key.
+    async fn commit_in_batches(
+        &self,
+        zone: &DnsName,
+        guards: &[Compare],
+        ops: Vec<BatchOp>,
+    ) -> Result<(), ApiError> {
         let mut batch = Vec::new();
         let mut batch_bytes = 0;
-        let count = moves.len();
-        for (index, Move { op, value_bytes }) in moves.into_iter().enumerate() {
+        let count = ops.len();
+        for (index, BatchOp { op, value_bytes }) in ops.into_iter().enumerate() {
             batch.push(op);
             batch_bytes += value_bytes;
             let is_last = index + 1 == count;
-            if is_last || batch.len() >= MAX_BATCH_MOVES || batch_bytes >= MAX_BATCH_BYTES {
+            if is_last || batch.len() >= MAX_BATCH_OPS || batch_bytes >= MAX_BATCH_BYTES {
                 batch_bytes = 0;
                 let txn = Txn::new().when(guards.to_vec()).then(std::mem::take(&mut batch));
                 let response = self.store.txn(txn).await.map_err(store_error)?;

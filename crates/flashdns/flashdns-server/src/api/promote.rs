@@ -24,7 +24,7 @@ use iam_client::{OpContext, ResourceRef};
 
 use super::{
     app::{App, invalid},
-    dnssec::{check_denial, import_error, read_key},
+    dnssec::{check_denial, import_error, parse_imported_key},
     placement::APPROVE,
     secondary::{not_transferred, secondary_details},
     zone_ref::parse_existing_zone,
@@ -154,16 +154,18 @@ impl App {
         catch_up(&members).await;
         let mut failures = Vec::new();
         for name in members.iter().map(|member| &member.name) {
-            // The request holds the keys of all signed members. Keep only those that can belong to this
-            // member: a key without a DNSKEY names no zone, and `read_key` refuses a DNSKEY of another zone.
+            // The request holds the keys of all signed members, so keep only those that may be this member's.
+            // A key without a DNSKEY names no zone, so it may be anyone's. A key with a DNSKEY of another
+            // zone fails to parse.
             let mut member_request = request.clone();
             let is_signed = self
                 .secondaries
                 .load()
                 .get(name)
                 .is_some_and(|member| member.records.tree().is_signed(name));
-            let may_belong_to_member =
-                |key: &ImportedKey| key.dnskey.is_none() || read_key(name, key, self.clock.now_s()).is_ok();
+            let may_belong_to_member = |key: &ImportedKey| {
+                key.dnskey.is_none() || parse_imported_key(name, key, self.clock.now_s()).is_ok()
+            };
             member_request
                 .keys
                 .retain(|key| is_signed && may_belong_to_member(key));
@@ -265,13 +267,13 @@ impl App {
         let now_s = self.clock.now_s();
         let mut key_files = Vec::new();
         for key in imported_keys {
-            // `read_key` needs a role or a DNSKEY. If the key has neither, any role will do, because the real
-            // role is taken from the zone's DNSKEY records below.
+            // A key parses only if it has a role or a DNSKEY. If it has neither, any role will do, because
+            // the real role is taken from the zone's DNSKEY records below.
             let mut key = key.clone();
             if key.role.is_none() && key.dnskey.is_none() {
                 key.role = Some(flashdns_client::types::KeyRole::Zsk);
             }
-            key_files.push(read_key(zone, &key, now_s)?);
+            key_files.push(parse_imported_key(zone, &key, now_s)?);
         }
 
         // Match each published DNSKEY with its private key, ignoring the flags.

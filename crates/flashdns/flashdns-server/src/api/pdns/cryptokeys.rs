@@ -30,7 +30,7 @@ async fn dnssec_status(call: &PdnsCall, target: &TargetZone) -> Result<Option<Dn
     if target.is_secondary() {
         return Ok(None);
     }
-    match call.app.signed_zone(&call.ctx, &target.details.id).await {
+    match call.app.get_dnssec_status(&call.ctx, &target.details.id).await {
         // The zone is unsigned (`NotFound`), or is a project's built-in zone, which is signed as part of the
         // cluster's domain (`InvalidArgument`).
         Err(error) if matches!(error.kind, ErrorKind::NotFound | ErrorKind::InvalidArgument) => Ok(None),

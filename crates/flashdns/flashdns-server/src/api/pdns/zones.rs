@@ -342,8 +342,7 @@ async fn initial_records(
         if request.rrsets.is_some() {
             return Err(invalid("give either `rrsets` or `zone`, not both"));
         }
-        // The slot is a permit that limits how many zone files are parsed at once.
-        let _slot = call.app.reader_slot().await?;
+        let _permit = call.app.acquire_zone_file_permit().await?;
         let existing_zone = None;
         let includes = BTreeMap::new();
         let parsed = call
