@@ -1,4 +1,8 @@
 //! Starts a FlashDNS process: binds its ports and spawns its tasks.
+//!
+//! Zones are stored in Chainfire, the cluster's key-value store. The *state task* holds this server's copy of
+//! them, and publishes the snapshot from which the listeners answer queries. The *seal key* encrypts the
+//! secrets that are stored in Chainfire.
 
 use std::{io, net::SocketAddr, sync::Arc};
 
@@ -93,34 +97,110 @@ fn bind_hint(error: &io::Error) -> &'static str {
     }
 }
 
+/// The bound sockets on which DNS queries arrive.
+#[derive(Debug)]
+struct DnsListeners {
+    udp: Vec<std::net::UdpSocket>,
+    tcp: Vec<TcpListener>,
+    dot: Vec<TcpListener>,
+    doh: Vec<doh::DohListener>,
+    /// The certificate for DNS over TLS (DoT) and over HTTPS (DoH).
+    tls: ServerTls,
+    /// The addresses of `udp` and `tcp`.
+    plain_addresses: Vec<SocketAddr>,
+}
+
+impl DnsListeners {
+    async fn bind(config: &Config, identity: &Identity) -> Result<Self, StartError> {
+        let mut udp = Vec::new();
+        let mut tcp = Vec::new();
+        let mut plain_addresses = Vec::new();
+        let cpus = std::thread::available_parallelism().map_or(1, usize::from);
+        let threads = config.flashdns.udp_threads_on(cpus);
+        let [listen_dns, listen_dot, listen_doh] = config.flashdns.listeners();
+        for &address in &listen_dns {
+            let bind_error = |source| StartError::Dns { address, source };
+            let (listener, sockets) = bind_tcp_and_udp(address, &listen_dns, threads).map_err(bind_error)?;
+            plain_addresses.push(listener.local_addr().map_err(bind_error)?);
+            tcp.push(listener);
+            udp.extend(sockets);
+        }
+
+        let mut dot = Vec::new();
+        let tls = match &config.flashdns.tls_certificate {
+            Some(certificate) => ServerTls::load(certificate, config.flashdns.tls_key.as_deref())?,
+            None => ServerTls::Cluster(identity.clone()),
+        };
+        for &address in &listen_dot {
+            let bound = bind::tcp(address, &listen_dot);
+            dot.push(bound.map_err(|source| StartError::Dns { address, source })?);
+        }
+        let doh = doh::DohListener::bind_all(listen_doh).await?;
+        Ok(Self {
+            udp,
+            tcp,
+            dot,
+            doh,
+            tls,
+            plain_addresses,
+        })
+    }
+
+    /// Spawns one task for each socket.
+    fn spawn(self, shared: &SyncArc<ServerContext>, identity: &Identity, tasks: &Tasks) {
+        for socket in self.udp {
+            let task = udp::run(socket, shared.clone(), tasks.clone());
+            tasks.spawn("dns-udp", Kind::Critical, task);
+        }
+        for listener in self.tcp {
+            let tls = None;
+            let task = tcp::run(listener, tls, shared.clone(), tasks.clone());
+            tasks.spawn("dns-tcp", Kind::Critical, task);
+        }
+        for listener in self.dot {
+            let tls = Some(self.tls.clone());
+            let task = tcp::run(listener, tls, shared.clone(), tasks.clone());
+            tasks.spawn("dns-tls", Kind::Critical, task);
+        }
+        for listener in self.doh {
+            let task = doh::run(
+                listener,
+                self.tls.clone(),
+                identity.clone(),
+                shared.clone(),
+                tasks.clone(),
+            );
+            tasks.spawn("dns-https", Kind::Critical, task);
+        }
+    }
+}
+
 /// A server whose ports are bound.
 #[derive(Debug)]
 pub struct Server {
     identity: Identity,
     client: Client,
-    api: Listener,
-    udp: Vec<std::net::UdpSocket>,
-    tcp: Vec<TcpListener>,
-    dot: Vec<TcpListener>,
-    doh: Vec<doh::DohListener>,
-    /// The certificate for DNS over TLS and over HTTPS.
-    dns_tls: ServerTls,
-    dns_addresses: Vec<SocketAddr>,
+    api_listener: Listener,
+    dns_listeners: DnsListeners,
     /// The zone data, which [`Self::start`] hands to the state task.
     state: State,
+    /// The zones that the configuration defines: the cluster's domain and its reverse zones.
     zones: Arc<Zones>,
     authorizer_config: AuthorizerConfig,
     data_dir: std::path::PathBuf,
+    /// What the listeners and the other tasks share.
     shared: SyncArc<ServerContext>,
     health: Health,
+    /// Encrypts with the seal key, if one is configured.
     sealer: Option<Arc<Sealer>>,
     /// Dynamic updates that the listeners have received.
     update_jobs: mpsc::Receiver<UpdateJob>,
+    /// Queries that the listeners hand over to be forwarded to an upstream server.
     forward_jobs: mpsc::Receiver<forward::Job>,
     dnstap_writer: Option<TapWriter>,
-    transfers: TransfersConfig,
+    transfers_config: TransfersConfig,
     /// The intervals of DNSSEC key rollovers.
-    timing: Timing,
+    rollover_timing: Timing,
     /// Whether creating a key needs a token that was issued for creating credentials.
     keys_need_credentials_token: bool,
 }
@@ -152,31 +232,8 @@ impl Server {
         let authorizer_config = AuthorizerConfig::new(&config.flashdns.aegis_url, &config.flashdns.domain);
         restore_saved_state(&mut state, &data_dir, &zones);
 
-        // Bind the ports: plain DNS, DNS over TLS and over HTTPS, and the API.
-        let mut udp = Vec::new();
-        let mut tcp = Vec::new();
-        let mut dns_addresses = Vec::new();
-        let cpus = std::thread::available_parallelism().map_or(1, usize::from);
-        let threads = config.flashdns.udp_threads_on(cpus);
-        let [listen_dns, listen_dot, listen_doh] = config.flashdns.listeners();
-        for &address in &listen_dns {
-            let bind_error = |source| StartError::Dns { address, source };
-            let (listener, sockets) = bind_tcp_and_udp(address, &listen_dns, threads).map_err(bind_error)?;
-            dns_addresses.push(listener.local_addr().map_err(bind_error)?);
-            tcp.push(listener);
-            udp.extend(sockets);
-        }
-        let mut dot = Vec::new();
-        let dns_tls = match &config.flashdns.tls_certificate {
-            Some(certificate) => ServerTls::load(certificate, config.flashdns.tls_key.as_deref())?,
-            None => ServerTls::Cluster(identity.clone()),
-        };
-        for &address in &listen_dot {
-            let bound = bind::tcp(address, &listen_dot);
-            dot.push(bound.map_err(|source| StartError::Dns { address, source })?);
-        }
-        let doh = doh::DohListener::bind_all(listen_doh).await?;
-        let api = Listener::bind_with(config.flashdns.listen_api, config.service.address).await?;
+        let dns_listeners = DnsListeners::bind(config, &identity).await?;
+        let api_listener = Listener::bind_with(config.flashdns.listen_api, config.service.address).await?;
 
         // Build the context that the listeners share.
         let published = Arc::new(ArcSwap::from_pointee(Snapshot::default()));
@@ -187,7 +244,7 @@ impl Server {
         let secondaries: Arc<ArcSwap<SecondaryZones>> = Arc::default();
         let (forwarder, forward_jobs) = Forwarder::new(
             &config.flashdns,
-            &dns_addresses,
+            &dns_listeners.plain_addresses,
             zones.all(),
             secondaries.clone(),
             published.clone(),
@@ -229,13 +286,8 @@ impl Server {
         Ok(Self {
             identity,
             client,
-            api,
-            udp,
-            tcp,
-            dot,
-            doh,
-            dns_tls,
-            dns_addresses,
+            api_listener,
+            dns_listeners,
             state,
             zones,
             authorizer_config,
@@ -246,8 +298,8 @@ impl Server {
             update_jobs,
             forward_jobs,
             dnstap_writer,
-            transfers: config.flashdns.transfers.clone(),
-            timing: config.flashdns.dnssec.timing(),
+            transfers_config: config.flashdns.transfers.clone(),
+            rollover_timing: config.flashdns.dnssec.timing(),
             keys_need_credentials_token: config.flashdns.keys_need_credentials_token,
         })
     }
@@ -255,26 +307,34 @@ impl Server {
     /// Returns the bound addresses for plain DNS, in configuration order.
     #[must_use]
     pub fn dns_addresses(&self) -> &[SocketAddr] {
-        &self.dns_addresses
+        &self.dns_listeners.plain_addresses
     }
 
     /// Returns the bound addresses for DNS over TLS.
     #[must_use]
     pub fn dot_addresses(&self) -> Vec<SocketAddr> {
-        let addresses = self.dot.iter().filter_map(|listener| listener.local_addr().ok());
+        let addresses = self
+            .dns_listeners
+            .dot
+            .iter()
+            .filter_map(|listener| listener.local_addr().ok());
         addresses.collect()
     }
 
     /// Returns the bound addresses for DNS over HTTPS.
     #[must_use]
     pub fn doh_addresses(&self) -> Vec<SocketAddr> {
-        self.doh.iter().map(|port| port.address).collect()
+        self.dns_listeners
+            .doh
+            .iter()
+            .map(|listener| listener.address)
+            .collect()
     }
 
     /// Returns the bound address of the API.
     #[must_use]
     pub fn api_address(&self) -> SocketAddr {
-        self.api.local_addr()
+        self.api_listener.local_addr()
     }
 
     /// Returns the clock that signatures and key rollovers use. It can be offset from the system clock.
@@ -287,17 +347,18 @@ impl Server {
     /// that is `None`, the API starts its own, which watches the policy of Aegis, the identity service. DNS
     /// queries need no authorizer.
     pub fn start(self, tasks: &Tasks, authorizer: Option<Authorizer>) {
+        // The state task's input.
         let (events, events_rx) = mpsc::channel::<Event>(EVENT_QUEUE_CAPACITY);
-        // Through these two channels, the state task requests the writes of the tasks `mark` and `settle`.
-        let (serial_marker, serial_marker_rx) = watch::channel(0);
-        let (settle, settle_rx) = watch::channel(0);
-        // Through these two, it announces the current serial and each new snapshot.
+        // The state task's requests for writes to Chainfire.
+        let (serial_marker_requests, serial_marker_requests_rx) = watch::channel(0);
+        let (settle_requests, settle_requests_rx) = watch::channel(0);
+        // The state task's announcements of the current serial and of each new snapshot.
         let (serial, serial_rx) = watch::channel(0);
         let (snapshots, snapshots_rx) = watch::channel(());
 
-        // The tasks that load the zones: `secondaries` from other servers, `feed` from Chainfire. The state
-        // task applies their events, and publishes the snapshot from which queries are answered.
-        let context = secondary::RefreshContext::new(
+        // Two tasks load zones and send them to the state task as events: `secondaries` transfers zones from
+        // other servers, and `feed` watches Chainfire.
+        let refresh_context = secondary::RefreshContext::new(
             self.shared.clone(),
             events.clone(),
             &self.data_dir,
@@ -306,17 +367,18 @@ impl Server {
         tasks.spawn(
             "secondaries",
             Kind::Critical,
-            secondary::run(context, snapshots_rx.clone()),
+            secondary::run(refresh_context, snapshots_rx.clone()),
         );
         let state_task = StateTask {
             state: self.state,
+            // No replacement for `state` is being rebuilt from history yet.
             next: None,
             published: self.shared.published.clone(),
             metrics: self.shared.metrics.clone(),
             health: self.health.clone(),
             dir: self.data_dir,
-            serial_marker,
-            settle,
+            serial_marker: serial_marker_requests,
+            settle: settle_requests,
             serial,
             keys: self.shared.keys.clone(),
             primaries: self.shared.primaries.clone(),
@@ -331,19 +393,15 @@ impl Server {
         let feed = feed::run(self.client.clone(), events.clone(), tasks.clone());
         tasks.spawn("feed", Kind::Critical, feed);
 
-        // All servers must arrive at the same serial. `mark` records the revision of a deletion in Chainfire,
-        // for servers that start later. `settle` makes a write that gives all servers a new common serial
-        // after changes have arrived out of order.
-        tasks.spawn(
-            "mark",
-            Kind::Critical,
-            feed::run_serial_marker(self.client.clone(), serial_marker_rx, tasks.clone()),
-        );
-        tasks.spawn(
-            "settle",
-            Kind::Critical,
-            feed::settle(self.client.clone(), settle_rx, tasks.clone()),
-        );
+        // The serial of the configured zones follows Chainfire's revisions, and must be the same on all
+        // servers. A deletion leaves no entry behind, so `mark` records its revision for servers that start
+        // later.
+        let task = feed::run_serial_marker(self.client.clone(), serial_marker_requests_rx, tasks.clone());
+        tasks.spawn("mark", Kind::Critical, task);
+        // After changes have arrived out of order, `settle` makes a write that moves all servers to the same
+        // new serial.
+        let task = feed::settle(self.client.clone(), settle_requests_rx, tasks.clone());
+        tasks.spawn("settle", Kind::Critical, task);
 
         // Supporting tasks. Those that store secrets need the seal key.
         if let Some(sealer) = self.sealer.clone() {
@@ -359,7 +417,7 @@ impl Server {
         tasks.spawn("history", Kind::Critical, task);
         if let Some(sealer) = self.sealer.clone() {
             let clock = self.shared.clock.clone();
-            let timing = self.timing;
+            let timing = self.rollover_timing;
             let task = dnssec::rollover::run(self.client.clone(), sealer, clock, timing, tasks.clone());
             tasks.spawn("dnssec", Kind::Critical, task);
             let task = dnssec::presign::run(self.shared.clone(), serial_rx.clone(), tasks.clone());
@@ -368,13 +426,14 @@ impl Server {
         let record_zones =
             feed::record_configured_zones(self.client.clone(), Zones::clone(&self.zones), tasks.clone());
         tasks.spawn("zones", Kind::Background, record_zones);
+
         let (notify_requests, notify_requests_rx) = mpsc::channel(notify::REQUEST_QUEUE_CAPACITY);
         // A drill is a trial restore of a cluster that is still running. The zones' secondaries belong to
         // that original cluster, so the drill must not notify them.
         if !self.identity.is_drill() {
             let task = notify::run(
                 self.shared.clone(),
-                self.transfers,
+                self.transfers_config,
                 snapshots_rx,
                 notify_requests_rx,
                 tasks.clone(),
@@ -382,39 +441,12 @@ impl Server {
             tasks.spawn("notify", Kind::Critical, task);
         }
 
-        // One task for each DNS socket.
-        for socket in self.udp {
-            tasks.spawn(
-                "dns-udp",
-                Kind::Critical,
-                udp::run(socket, self.shared.clone(), tasks.clone()),
-            );
-        }
-        for listener in self.tcp {
-            let tls = None;
-            let task = tcp::run(listener, tls, self.shared.clone(), tasks.clone());
-            tasks.spawn("dns-tcp", Kind::Critical, task);
-        }
-        for listener in self.dot {
-            let tls = Some(self.dns_tls.clone());
-            let task = tcp::run(listener, tls, self.shared.clone(), tasks.clone());
-            tasks.spawn("dns-tls", Kind::Critical, task);
-        }
-        for listener in self.doh {
-            let task = doh::run(
-                listener,
-                self.dns_tls.clone(),
-                self.identity.clone(),
-                self.shared.clone(),
-                tasks.clone(),
-            );
-            tasks.spawn("dns-https", Kind::Critical, task);
-        }
+        self.dns_listeners.spawn(&self.shared, &self.identity, tasks);
 
         let api = ApiTask {
             zones: self.zones,
             client: self.client,
-            state_task: events,
+            state_events: events,
             published: self.shared.published.clone(),
             keys: self.shared.keys.clone(),
             sealer: self.sealer,
@@ -422,12 +454,12 @@ impl Server {
             update_jobs: self.update_jobs,
             authorizer,
             authorizer_config: self.authorizer_config,
-            listener: self.api,
+            listener: self.api_listener,
             identity: self.identity,
             health: self.health,
-            timing: self.timing,
+            rollover_timing: self.rollover_timing,
             notify_requests,
-            changes: serial_rx,
+            serial_changes: serial_rx,
             keys_need_credentials_token: self.keys_need_credentials_token,
         };
         tasks.spawn("api", Kind::Critical, api.run(tasks.clone()));
@@ -438,8 +470,7 @@ impl Server {
 struct ApiTask {
     zones: Arc<Zones>,
     client: Client,
-    /// Sends events and requests to the state task.
-    state_task: mpsc::Sender<Event>,
+    state_events: mpsc::Sender<Event>,
     published: Arc<ArcSwap<Snapshot>>,
     keys: Arc<ArcSwap<Keyring>>,
     sealer: Option<Arc<Sealer>>,
@@ -450,11 +481,11 @@ struct ApiTask {
     listener: Listener,
     identity: Identity,
     health: Health,
-    timing: Timing,
+    rollover_timing: Timing,
     keys_need_credentials_token: bool,
     notify_requests: mpsc::Sender<ZoneId>,
-    /// The built-in zones' serial. The background tasks use it only as a signal that something has changed.
-    changes: watch::Receiver<u32>,
+    /// Wakes the background tasks when the serial of the configured zones changes.
+    serial_changes: watch::Receiver<u32>,
 }
 
 impl ApiTask {
@@ -469,7 +500,7 @@ impl ApiTask {
             zones: self.zones,
             store: self.client,
             tasks: tasks.clone(),
-            state_task: self.state_task,
+            state_task: self.state_events,
             published: self.published,
             authorizer,
             keys_need_credentials_token: self.keys_need_credentials_token,
@@ -478,7 +509,7 @@ impl ApiTask {
             secondaries: self.shared.secondaries.clone(),
             sealer: self.sealer,
             clock: self.shared.clock.clone(),
-            timing: self.timing,
+            timing: self.rollover_timing,
             notify_requests: self.notify_requests,
             primaries: self.shared.primaries.clone(),
             zone_locks: Arc::default(),
@@ -489,11 +520,11 @@ impl ApiTask {
         let task = api::transfer_inputs::run(
             app.clone(),
             self.shared.clone(),
-            self.changes.clone(),
+            self.serial_changes.clone(),
             tasks.clone(),
         );
         tasks.spawn("transfer-inputs", Kind::Critical, task);
-        let task = api::maintenance::run(app.clone(), self.changes, tasks.clone());
+        let task = api::maintenance::run(app.clone(), self.serial_changes, tasks.clone());
         tasks.spawn("maintenance", Kind::Critical, task);
         tasks.spawn(
             "store-quota",

@@ -51,6 +51,14 @@ use crate::api::{App, CREATE, DELETE, Editor, LIST, REQUESTS_PREFIX, ZoneRef};
 /// Maximum number of names in an update's audit record.
 const MAX_AUDITED_NAMES: usize = 8;
 
+/// A DNS response code: one of the constants in [`rcode`].
+type Rcode = u16;
+
+/// Returns the name of the TSIG key that signed the update.
+fn key_name(job: &UpdateJob) -> &DnsName {
+    job.key.key.name()
+}
+
 /// Processes updates until shutdown.
 pub(crate) async fn run(
     app: App,
@@ -67,7 +75,7 @@ pub(crate) async fn run(
             job = jobs.recv() => job,
         };
         let Some(job) = job else { return Ok(()) };
-        let limits = limits_by_key.get_or_insert(job.key.key.name(), now_s());
+        let limits = limits_by_key.get_or_insert(key_name(&job), now_s());
         // If the key has too many pending updates, drop this one. The sender will retry.
         let Ok(permit) = limits.pending.clone().try_acquire_owned() else {
             continue;
@@ -84,7 +92,7 @@ pub(crate) async fn run(
 }
 
 /// Applies an update, records it in the audit log, and returns its response code.
-async fn audited_update(app: &App, outbox: &Outbox, limits: &KeyLimits, job: &UpdateJob) -> u16 {
+async fn audited_update(app: &App, outbox: &Outbox, limits: &KeyLimits, job: &UpdateJob) -> Rcode {
     let origin = RequestMetadata {
         operation: "dynamic_update".to_owned(),
         address: Some(job.client),
@@ -114,7 +122,7 @@ fn describe_for_audit(job: &UpdateJob, update: &Update, project: Option<hearth_t
         .take(MAX_AUDITED_NAMES)
         .map(ToString::to_string)
         .collect();
-    let detail = format!("key {}: {}", job.key.key.name(), names.join(" "));
+    let detail = format!("key {}: {}", key_name(job), names.join(" "));
     let target = format!("zone/{}", update.zone().to_string().trim_end_matches('.'));
     access::describe("dns.record.update", target, project, detail);
 }
@@ -131,6 +139,7 @@ async fn process_job(
     let code = match limits.check_replay(job.signer.last_mac(), started_s) {
         // The message is a retransmission or a replay. Send the same reply without applying it again.
         ReplayStatus::Answered(code) => code,
+        // The replay cache has no room to remember this update.
         ReplayStatus::Full => rcode::SERVFAIL,
         ReplayStatus::New => {
             let code = audited_update(app, outbox, limits, &job).await;
@@ -143,7 +152,7 @@ async fn process_job(
     };
     update_queue::count(shared, code);
     let mut reply = Vec::new();
-    // An update's reply has no records, so even a success is built like a refusal.
+    // `refuse` builds a reply with a code and no records, which is also the reply to a successful update.
     transfer::refuse(&job.message, code, &mut reply);
     job.signer.sign(&mut reply, now_s());
     match job.reply_to {
@@ -159,9 +168,14 @@ async fn process_job(
     }
 }
 
+/// Logs why an update is not permitted, and returns REFUSED.
+fn log_refusal(job: &UpdateJob, reason: &str) -> Rcode {
+    log_failure(job, &ApiError::new(ErrorKind::PermissionDenied, reason))
+}
+
 /// Logs why an update failed, and returns its response code.
-fn failure_rcode(job: &UpdateJob, error: &ApiError) -> u16 {
-    let key = job.key.key.name();
+fn log_failure(job: &UpdateJob, error: &ApiError) -> Rcode {
+    let key = key_name(job);
     let actor = &job.key.owner_name;
     let reason = &error.message;
     match error.kind {
@@ -189,31 +203,38 @@ fn required_permissions(update: &Update) -> BTreeMap<DnsName, BTreeSet<&'static 
         let action = if change.is_add() { CREATE } else { DELETE };
         required.entry(change.name().clone()).or_default().insert(action);
     }
-    // A prerequisite reveals a name's records, so it requires the permission to list them.
+    // A prerequisite reveals a name's records, so a name that appears only in prerequisites requires the
+    // permission to list them.
     for name in update.names() {
         required.entry(name.clone()).or_insert_with(|| [LIST].into());
     }
     required
 }
 
+/// Returns the record sets that are served at a name, given those generated for it and those stored at it.
+fn served_sets(mut generated: Vec<RrSet>, stored: &[RrSet]) -> Vec<RrSet> {
+    // `stored` already has the effective SOA and NS, defaults included, so these replace the generated sets.
+    generated.retain(|set| !matches!(set.rtype(), Rtype::SOA | Rtype::NS));
+    if let Some(soa) = stored.iter().find(|set| set.rtype() == Rtype::SOA) {
+        generated.push(soa.clone());
+    }
+    merge_records(generated, stored)
+}
+
 /// Checks the update's prerequisites against the served records, and then applies its changes to `names`.
-/// The served records are those in `names`, merged with the `generated` records of running VMs. The error is
-/// the response code.
-fn apply(update: &Update, generated: &BTreeMap<DnsName, Vec<RrSet>>, names: &mut Names) -> Result<(), u16> {
+/// The served records are those in `names`, merged with the `generated` records of running VMs.
+fn check_and_apply(
+    update: &Update,
+    generated: &BTreeMap<DnsName, Vec<RrSet>>,
+    names: &mut Names,
+) -> Result<(), Rcode> {
     let mut sets: BTreeMap<DnsName, Vec<RrSet>> = names
         .iter()
         .map(|(name, data)| (name.clone(), data.sets.clone()))
         .collect();
     update.check(|name| {
         let stored = sets.get(name).map_or(&[][..], Vec::as_slice);
-        let mut generated_sets = generated.get(name).cloned().unwrap_or_default();
-        // `names` already has the effective SOA and NS, defaults included, so these replace the generated
-        // sets.
-        generated_sets.retain(|set| !matches!(set.rtype(), Rtype::SOA | Rtype::NS));
-        if let Some(soa) = stored.iter().find(|set| set.rtype() == Rtype::SOA) {
-            generated_sets.push(soa.clone());
-        }
-        merge_records(generated_sets, stored)
+        served_sets(generated.get(name).cloned().unwrap_or_default(), stored)
     })?;
     update.apply(&mut sets)?;
     for (name, data) in names {
@@ -257,19 +278,17 @@ fn check_source_and_types(job: &UpdateJob, update: &Update, zone: &ZoneRef) -> R
 }
 
 impl App {
-    /// Applies an update. The error is the response code.
-    async fn update(&self, limits: &KeyLimits, job: &UpdateJob) -> Result<(), u16> {
+    /// Authorizes an update and applies it.
+    async fn update(&self, limits: &KeyLimits, job: &UpdateJob) -> Result<(), Rcode> {
         debug_assert!(is_update(&job.message));
         let update = Update::read(&job.message)?;
-        let refused =
-            |reason: String| failure_rcode(job, &ApiError::new(ErrorKind::PermissionDenied, reason));
 
         // Act as the key's owner.
         let actor = job
             .key
             .actor(&self.authorizer)
-            .map_err(|reason| refused(reason.to_string()))?;
-        let request = format!("key {}", job.key.key.name());
+            .map_err(|reason| log_refusal(job, &reason.to_string()))?;
+        let request = format!("key {}", key_name(job));
         let ctx = OpContext::new(
             actor,
             &request,
@@ -277,55 +296,72 @@ impl App {
             self.authorizer.clone(),
         );
 
+        // Refuse the update while too many of this tenant's audit records are waiting to be delivered.
+        audit::admit().await.map_err(|error| log_failure(job, &error))?;
+
         // Find the zone, and check that this client and key may update it. A refusal is audited too, so the
         // audit record is filled in before a failed lookup returns.
-        audit::admit().await.map_err(|error| failure_rcode(job, &error))?;
         let lookup = self.zone_of_update(&ctx, job, update.zone());
         let project = lookup.as_ref().ok().and_then(|zone| self.owner(zone));
         describe_for_audit(job, &update, project);
         let zone = lookup?;
-        check_source_and_types(job, &update, &zone).map_err(refused)?;
+        check_source_and_types(job, &update, &zone).map_err(|reason| log_refusal(job, &reason))?;
 
         let mut editor = Editor::new(&ctx, "updated by message").with_key(&key_scoped_to(&zone, &job.key));
         editor.required_permissions = required_permissions(&update);
         editor.audit = audit::current();
         let touched_names: BTreeSet<DnsName> = update.names().into_iter().cloned().collect();
 
-        // Built-in zones also serve records that are generated for VMs, and prerequisites must see those.
-        // Only in these zones is the number of a key's concurrent updates limited. The permit is held to the
-        // end.
-        let _permit;
-        let mut generated = BTreeMap::new();
+        // In a built-in zone, a key may run only a few updates at once, and prerequisites must also see the
+        // records that are generated for VMs.
         let is_built_in = zone.primary().is_none();
+        let mut _running_permit = None;
+        let mut generated = BTreeMap::new();
         if is_built_in {
-            _permit = limits.running.acquire().await;
-            // Leave out the name server's name. The edit already sees its addresses like stored records.
-            let possible_vm_names: Vec<DnsName> = touched_names
-                .iter()
-                .filter(|name| !self.zones.is_nameserver(name))
-                .cloned()
-                .collect();
+            _running_permit = Some(limits.running.acquire().await);
             generated = self
-                .generated_records(possible_vm_names)
+                .generated_records(self.possible_vm_names(&touched_names))
                 .await
-                .map_err(|error| failure_rcode(job, &error))?;
+                .map_err(|error| log_failure(job, &error))?;
         }
+        self.commit_update(job, &update, &editor, &zone, &touched_names, &generated)
+            .await
+    }
 
+    /// Returns `names` without the name server's name, whose addresses an edit sees as stored records.
+    fn possible_vm_names(&self, names: &BTreeSet<DnsName>) -> Vec<DnsName> {
+        names
+            .iter()
+            .filter(|name| !self.zones.is_nameserver(name))
+            .cloned()
+            .collect()
+    }
+
+    /// Runs [`check_and_apply`] on the stored records of `touched_names`, in one transaction.
+    async fn commit_update(
+        &self,
+        job: &UpdateJob,
+        update: &Update,
+        editor: &Editor,
+        zone: &ZoneRef,
+        touched_names: &BTreeSet<DnsName>,
+        generated: &BTreeMap<DnsName, Vec<RrSet>>,
+    ) -> Result<(), Rcode> {
         // The edit can return only an `ApiError`, so it passes the RCODE of a failure through this variable.
         // The edit runs again after a conflict, so each run resets the variable first.
         let edit_rcode = AtomicU16::new(rcode::NOERROR);
         let edit = |names: &mut Names| {
             edit_rcode.store(rcode::NOERROR, Relaxed);
-            apply(&update, &generated, names).map_err(|code| {
+            check_and_apply(update, generated, names).map_err(|code| {
                 edit_rcode.store(code, Relaxed);
                 ApiError::new(ErrorKind::FailedPrecondition, "the update does not apply")
             })
         };
-        // Deletions may use Chainfire's reserve of space, so that they work when it is full.
+        // The store keeps some space in reserve for deletions, so that they work when it is full.
         let only_deletes = !update.changes().iter().any(|change| change.is_add());
         let result = chainfire_client::with_reserve(
             only_deletes,
-            self.change_names(&editor, &zone, &touched_names, &edit),
+            self.change_names(editor, zone, touched_names, &edit),
         )
         .await;
         let Err(error) = result else { return Ok(()) };
@@ -334,23 +370,22 @@ impl App {
         if failed_in_edit {
             return Err(code);
         }
-        Err(failure_rcode(job, &error))
+        Err(log_failure(job, &error))
     }
 
     /// Selects the zone that an update addresses. Several zones may have the same name. The order of
     /// precedence is: a zone of the cluster, a public primary zone, a project's built-in zone, a private
     /// primary zone.
-    fn zone_of_update(&self, ctx: &OpContext, job: &UpdateJob, name: &DnsName) -> Result<ZoneRef, u16> {
+    fn zone_of_update(&self, ctx: &OpContext, job: &UpdateJob, name: &DnsName) -> Result<ZoneRef, Rcode> {
         if self.zones.has_apex(name) {
             return Ok(ZoneRef::Cluster(name.clone()));
         }
 
-        // Find the primary zones of this name that both the key and its owner may use. A public zone sorts
-        // first.
+        // Find the primary zones of this name that both the key and its owner may use.
         let primaries = self.primaries.load();
         let mut candidates: Vec<ZoneRef> = primaries.named(name).cloned().map(ZoneRef::Primary).collect();
         let is_private = |zone: &ZoneRef| zone.primary().is_some_and(|zone| zone.is_private());
-        let public_zone_exists = !candidates.iter().all(is_private);
+        let public_zone_exists = candidates.iter().any(|zone| !is_private(zone));
         let owner_may_use = |zone: &ZoneRef| {
             let resource = self.resource(self.owner(zone));
             [CREATE, DELETE, LIST]
@@ -359,32 +394,28 @@ impl App {
         };
         candidates
             .retain(|zone| self.key_allows_zone(&key_scoped_to(zone, &job.key), zone) && owner_may_use(zone));
-        candidates.sort_by_key(is_private);
-        if let Some(first) = candidates.first()
-            && !is_private(first)
-        {
-            return Ok(first.clone());
+        if let Some(public_zone) = candidates.iter().find(|zone| !is_private(zone)) {
+            return Ok(public_zone.clone());
         }
+        let private_zones = candidates;
 
         // An existing project's built-in zone comes next, unless the key may use only a private zone of that
         // name.
         let is_project_zone_name = self.zones.project_of_zone(name).is_some();
         let project_zone = ZoneRef::Project(name.clone());
-        if is_project_zone_name
-            && self.owner(&project_zone).is_some()
-            && (candidates.is_empty() || self.key_allows_zone(&job.key, &project_zone))
-        {
+        let project_exists = is_project_zone_name && self.owner(&project_zone).is_some();
+        if project_exists && (private_zones.is_empty() || self.key_allows_zone(&job.key, &project_zone)) {
             return Ok(project_zone);
         }
 
-        // Only private zones are left. NOTAUTH says that this server has no such zone, so it does not reveal
-        // the private zones of others.
-        let refused = |reason: &str| failure_rcode(job, &ApiError::new(ErrorKind::PermissionDenied, reason));
-        match candidates.as_slice() {
+        // If only the private zones of others have this name, NOTAUTH ("no such zone") keeps them secret.
+        let is_publicly_known = is_project_zone_name || public_zone_exists;
+        match private_zones.as_slice() {
             [only] => Ok(only.clone()),
-            [] if !is_project_zone_name && !public_zone_exists => Err(rcode::NOTAUTH),
-            [] => Err(refused("the key has no permission in the zone")),
-            [_, _, ..] => Err(refused(
+            [] if is_publicly_known => Err(log_refusal(job, "the key has no permission in the zone")),
+            [] => Err(rcode::NOTAUTH),
+            [_, _, ..] => Err(log_refusal(
+                job,
                 "several private zones have this name; limit the key to one with `--zone`",
             )),
         }

@@ -2,8 +2,7 @@
 //! promotion.
 //!
 //! Each of these primaries serves two zones: a long-lived one that the tests change, and a short-lived one
-//! that expires two seconds after its last refresh. Nothing listens on `127.0.0.1:1`, so that address stands
-//! for an unreachable primary.
+//! that expires two seconds after its last refresh.
 
 use std::{
     collections::HashMap,
@@ -32,6 +31,12 @@ use test_env::wait;
 /// The name and secret of the TSIG key that FlashDNS shares with the primaries.
 const KEY: &str = "shared.example.";
 const SECRET: &str = "c29tZSBzZWNyZXQgdGhhdCB0d28gcGFydGllcyBrbm93";
+/// Nothing listens on this address.
+const UNREACHABLE_PRIMARY: &str = "127.0.0.1:1";
+
+// Labels of the metric `flashdns_refreshes_total`.
+const OUTCOME_INCREMENTAL: &str = "changes";
+const OUTCOME_FAILED: &str = "failed";
 
 struct SecondaryFixture {
     cluster: TestCluster,
@@ -86,8 +91,7 @@ impl SecondaryFixture {
             .await
     }
 
-    /// Returns the number of zone refreshes that had this outcome. The outcome `changes` is an incremental
-    /// transfer.
+    /// Returns the number of zone refreshes that had this outcome.
     async fn refresh_count(&self, outcome: &str) -> u64 {
         let name = format!("flashdns_refreshes_total{{outcome=\"{outcome}\"}}");
         self.server.metric(&self.cluster.pki, &name).await
@@ -129,8 +133,7 @@ async fn secondary_zones_follow_their_primaries_and_expire() {
     for kind in &kinds {
         let primary = Primary::start(*kind, dir.path(), fixture.server.dns, KEY, SECRET);
         for name in zones(*kind) {
-            // The first primary is unreachable.
-            let addresses = ["127.0.0.1:1".to_owned(), primary.server.address.to_string()];
+            let addresses = [UNREACHABLE_PRIMARY.to_owned(), primary.server.address.to_string()];
             let zone = json!({"name": name, "primaries": addresses, "key": KEY});
             let Response { status, body: text } = fixture.call("POST", "/v1/zones", Some(zone.clone())).await;
             assert_eq!(status, 201, "{text}");
@@ -153,9 +156,10 @@ async fn secondary_zones_follow_their_primaries_and_expire() {
     );
     let text = fixture.call("GET", "/v1/zones", None).await.body;
     let listed: Value = serde_json::from_str(&text).unwrap();
-    let refreshed_zones = listed["zones"].as_array().unwrap().iter();
-    let refreshed_zones =
-        refreshed_zones.filter(|zone| zone["kind"] == "secondary" && zone["copy"]["refreshed_s"].is_u64());
+    let listed_zones = listed["zones"].as_array().unwrap();
+    let refreshed_zones = listed_zones
+        .iter()
+        .filter(|zone| zone["kind"] == "secondary" && zone["copy"]["refreshed_s"].is_u64());
     assert_eq!(refreshed_zones.count(), 2 * kinds.len(), "{text}");
 
     // Stop all primaries. Zones that have not expired are still served, even after a restart; expired zones
@@ -191,7 +195,7 @@ async fn check_changes_are_transferred(
     kinds: &[ServerKind],
 ) {
     // The changes must arrive through NOTIFY, because the SOA's refresh interval is an hour.
-    let before = fixture.refresh_count("changes").await;
+    let before = fixture.refresh_count(OUTCOME_INCREMENTAL).await;
     for address in ["192.0.2.2", "192.0.2.3"] {
         for primary in primaries.iter_mut() {
             primary.set_www_address(address);
@@ -212,7 +216,7 @@ async fn check_changes_are_transferred(
     // wait is ignored, because the assertion below reports a timeout.
     let mut transfers = 0;
     let _ = wait::try_until_async("the changes arrive", WAIT_TIMEOUT, async || {
-        transfers = fixture.refresh_count("changes").await - before;
+        transfers = fixture.refresh_count(OUTCOME_INCREMENTAL).await - before;
         transfers >= expected_transfers
     })
     .await;
@@ -254,11 +258,11 @@ async fn check_invalid_zones_are_refused(fixture: &SecondaryFixture) {
             "invalid zone name",
         ),
         (
-            json!({"name": "x.p.hearth.internal", "primaries": ["127.0.0.1:1"]}),
+            json!({"name": "x.p.hearth.internal", "primaries": [UNREACHABLE_PRIMARY]}),
             "overlaps",
         ),
         (
-            json!({"name": "77.10.in-addr.arpa", "primaries": ["127.0.0.1:1"]}),
+            json!({"name": "77.10.in-addr.arpa", "primaries": [UNREACHABLE_PRIMARY]}),
             "overlaps",
         ),
         (json!({"name": "a.example", "primaries": []}), "1 to 8"),
@@ -281,14 +285,14 @@ async fn check_invalid_zones_are_refused(fixture: &SecondaryFixture) {
 
 /// The zone list reports an unreachable primary.
 async fn check_failed_transfer_is_listed(fixture: &SecondaryFixture) {
-    let zone = json!({"name": "a.example", "primaries": ["127.0.0.1:1"]});
+    let zone = json!({"name": "a.example", "primaries": [UNREACHABLE_PRIMARY]});
     assert_eq!(fixture.call("POST", "/v1/zones", Some(zone)).await.status, 201);
     wait::until_async("the failure is shown", WAIT_TIMEOUT, async || {
         let text = fixture.call("GET", "/v1/zones", None).await.body;
         wait::require(text.contains("cannot connect to 127.0.0.1:1"), || text)
     })
     .await;
-    assert!(fixture.refresh_count("failed").await > 0);
+    assert!(fixture.refresh_count(OUTCOME_FAILED).await > 0);
 }
 
 /// A NOTIFY from a host that is not a primary gets REFUSED, and one for an unknown zone gets NOTAUTH. Expects
@@ -318,25 +322,26 @@ fn serve_one_zone(zone: &str, serial: u32, address: &str) -> SocketAddr {
 
 /// Starts a minimal TCP primary for `zones`, which are pairs of a name and the records besides SOA and NS.
 pub(crate) fn serve_zones(serial: u32, refresh_s: u32, zones: &[(&str, &str)]) -> SocketAddr {
-    let build_tree = |(zone, records): &(&str, &str)| {
+    let build_snapshot = |(zone, records): &(&str, &str)| {
         let text = format!("$TTL 60\n@ SOA ns h {serial} {refresh_s} 1 600 5\n@ NS ns.invalid.\n{records}\n");
         let apex = zone.parse().unwrap();
-        let mut catalog = Catalog::small();
+        // `Catalog` is the in-memory store of records here, not a catalog zone.
+        let mut record_store = Catalog::small();
         ZoneFile::read(&text, &apex)
             .unwrap()
-            .add_to(&mut catalog)
+            .add_to(&mut record_store)
             .unwrap();
-        (apex, catalog.snapshot(serial))
+        (apex, record_store.snapshot(serial))
     };
-    let trees: Arc<HashMap<DnsName, Snapshot>> = Arc::new(zones.iter().map(build_tree).collect());
+    let snapshots: Arc<HashMap<DnsName, Snapshot>> = Arc::new(zones.iter().map(build_snapshot).collect());
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap();
     std::thread::spawn(move || {
         for mut stream in listener.incoming().flatten() {
-            let trees = trees.clone();
+            let snapshots = snapshots.clone();
             std::thread::spawn(move || {
                 // Answer queries until the client closes the connection.
-                while answer_one_query(&mut stream, &trees).is_ok() {}
+                while answer_one_query(&mut stream, &snapshots).is_ok() {}
             });
         }
     });
@@ -344,21 +349,24 @@ pub(crate) fn serve_zones(serial: u32, refresh_s: u32, zones: &[(&str, &str)]) -
 }
 
 /// Reads one query or transfer request for a zone's apex, and answers it from that zone's snapshot.
-fn answer_one_query(stream: &mut TcpStream, trees: &HashMap<DnsName, Snapshot>) -> std::io::Result<()> {
+fn answer_one_query(stream: &mut TcpStream, snapshots: &HashMap<DnsName, Snapshot>) -> std::io::Result<()> {
     let query = wire::read_framed(stream)?;
     let question = &query[wire::HEADER_BYTES..];
     let name_length = flashdns_core::name::wire_len(question).unwrap();
-    let snapshot = &trees[&question[..name_length]];
+    let snapshot = &snapshots[&question[..name_length]];
     let mut reply = Vec::new();
     let mut send = |reply: &[u8]| {
         stream.write_all(&u16::try_from(reply.len()).unwrap().to_be_bytes())?;
         stream.write_all(reply)
     };
-    let Some(request) = transfer::parse_request(&query) else {
+    let Some(parsed_transfer) = transfer::parse_request(&query) else {
+        // This is an ordinary query.
         answer(snapshot, &query, Transport::Tcp, &mut reply);
         return send(&reply);
     };
-    let request = request.unwrap();
+
+    // Without a journal of changes, every transfer sends the whole zone.
+    let request = parsed_transfer.unwrap();
     let journal_steps = None;
     // The time is used only for signatures, and these zones are not signed.
     let now_s = 0;
@@ -467,6 +475,27 @@ async fn catalog_members_are_transferred() {
     fixture.server.stop().await;
 }
 
+/// Sends a request to `/v1/zones` plus `subpath`, asserts success, and returns the body.
+async fn call_zones_api(
+    fixture: &SecondaryFixture,
+    method: &str,
+    subpath: &str,
+    body: Option<Value>,
+) -> String {
+    let Response { status, body: text } = fixture.call(method, &format!("/v1/zones{subpath}"), body).await;
+    assert!(status < 300, "{subpath}: {text}");
+    text
+}
+
+async fn create_zone(fixture: &SecondaryFixture, request: Value) {
+    call_zones_api(fixture, "POST", "", Some(request)).await;
+}
+
+async fn set_primary(fixture: &SecondaryFixture, zone: &str, primary: SocketAddr) {
+    let update = json!({"primaries": [primary]});
+    call_zones_api(fixture, "PATCH", &format!("/{zone}"), Some(update)).await;
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn secondary_zones_survive_reconfiguration_and_restart_and_can_be_promoted() {
     let Some(fixture) = SecondaryFixture::new().await else {
@@ -477,9 +506,10 @@ async fn secondary_zones_survive_reconfiguration_and_restart_and_can_be_promoted
 
     // The primary serves `plain.example`, and a catalog with the members `a`, `b` and `c.example`.
     let zones = ["plain.example", "a.example", "b.example", "c.example"];
-    let catalog = "version TXT \"2\"\na.zones PTR a.example.\nb.zones PTR b.example.\nc.zones PTR c.example.";
+    let catalog_records =
+        "version TXT \"2\"\na.zones PTR a.example.\nb.zones PTR b.example.\nc.zones PTR c.example.";
     let mut served = zones.map(|zone| (zone, "www A 192.0.2.1")).to_vec();
-    served.push(("catalog.test", catalog));
+    served.push(("catalog.test", catalog_records));
     let serial = 7;
     let refresh_s = 1;
     let primary = serve_zones(serial, refresh_s, &served);
@@ -493,42 +523,37 @@ async fn secondary_zones_survive_reconfiguration_and_restart_and_can_be_promoted
             .await;
         }
     };
-    // Sends a request to `path` below `/v1/zones`, asserts success, and returns the body.
-    let call = async |fixture: &SecondaryFixture, method, path: &str, body| {
-        let Response { status, body: text } = fixture.call(method, &format!("/v1/zones{path}"), body).await;
-        assert!(status < 300, "{path}: {text}");
-        text
-    };
     for (name, is_catalog) in [("plain.example", false), ("catalog.test", true)] {
         let new_zone = json!({"name": name, "primaries": [primary], "catalog": is_catalog});
-        call(&fixture, "POST", "", Some(new_zone)).await;
+        create_zone(&fixture, new_zone).await;
     }
     wait_until_all_are_served().await;
 
     // With an unreachable primary, the existing copies are still served, also after a restart.
-    for path in ["/plain.example", "/catalog.test"] {
-        call(&fixture, "PATCH", path, Some(json!({"primaries": [unreachable]}))).await;
+    for zone in ["plain.example", "catalog.test"] {
+        set_primary(&fixture, zone, unreachable).await;
     }
     // The member `c.example` also keeps its copy when it is given a configuration of its own.
     let own_config = json!({"name": "c.example", "primaries": [unreachable]});
-    call(&fixture, "POST", "", Some(own_config)).await;
+    create_zone(&fixture, own_config).await;
     wait_until_all_are_served().await;
     let fixture = fixture.restart().await;
     wait_until_all_are_served().await;
 
     // A member follows the change of its catalog's primaries.
-    let member = call(&fixture, "GET", "/a.example", None).await;
+    let member = call_zones_api(&fixture, "GET", "/a.example", None).await;
     assert!(member.contains(&unreachable.to_string()));
 
-    // The promotion refreshes from this primary once more, and must not accept its older serial.
+    // A promotion first refreshes the zone once more. Give `plain.example` a primary with an older serial,
+    // which that refresh must not accept.
     let older_serial = 3;
-    let stale = json!({"primaries": [serve_one_zone("plain.example", older_serial, "192.0.2.9")]});
-    call(&fixture, "PATCH", "/plain.example", Some(stale)).await;
+    let stale_primary = serve_one_zone("plain.example", older_serial, "192.0.2.9");
+    set_primary(&fixture, "plain.example", stale_primary).await;
 
     // Promote the zones to primary zones, which raises their serials by one. `b.example` is promoted with its
     // catalog.
     for zone in ["plain.example", "a.example", "c.example", "catalog.test"] {
-        call(&fixture, "POST", &format!("/{zone}/promote"), Some(json!({}))).await;
+        call_zones_api(&fixture, "POST", &format!("/{zone}/promote"), Some(json!({}))).await;
     }
     let promoted_serial = format!(" {} ", serial + 1);
     for zone in zones {
@@ -539,7 +564,7 @@ async fn secondary_zones_survive_reconfiguration_and_restart_and_can_be_promoted
     }
 
     // The promoted zones no longer depend on the catalog.
-    call(&fixture, "DELETE", "/catalog.test", None).await;
+    call_zones_api(&fixture, "DELETE", "/catalog.test", None).await;
     wait_until_all_are_served().await;
     fixture.server.stop().await;
 }
@@ -550,27 +575,29 @@ async fn large_catalog_loads_despite_a_silent_primary_and_reports_excluded_membe
         return;
     };
 
-    // The catalog has many small members, and two that are parents of other zones: `corp.test` of the small
-    // members, and `10.in-addr.arpa` of the cluster's reverse zone. It also lists a name in the cluster's
-    // domain, which the server must leave out.
-    let mut members: Vec<String> = (0..test_env::size(1200, 10_000))
+    // The catalog has many small members. Two more members are parents of other zones: `corp.test` of the
+    // small members, and `10.in-addr.arpa` of the cluster's reverse zone.
+    let small_member_count = test_env::size(1200, 10_000);
+    let mut members: Vec<String> = (0..small_member_count)
         .map(|n| format!("z{n}.corp.test"))
         .collect();
     let parents_of_other_zones = ["corp.test", "10.in-addr.arpa"];
     members.extend(parents_of_other_zones.map(str::to_owned));
+    // It also lists a name in the cluster's domain, which the server must leave out.
     let excluded_member = "web.hearth.internal";
     let listed = members.iter().map(String::as_str).chain([excluded_member]);
-    let mut catalog = String::new();
+    let mut catalog_records = String::new();
     for (n, zone) in listed.enumerate() {
-        catalog += &format!("m{n}.zones PTR {zone}.\n");
+        catalog_records += &format!("m{n}.zones PTR {zone}.\n");
     }
-    catalog += "version TXT 2";
+    catalog_records += "version TXT 2";
+
     // Every member has the same record. In `10.in-addr.arpa`, that record lies within the cluster's reverse
     // zone.
     let zones = members
         .iter()
         .map(|zone| (zone.as_str(), "5.0.77 PTR host"))
-        .chain([("catalog.test", catalog.as_str())]);
+        .chain([("catalog.test", catalog_records.as_str())]);
     let serial = 7;
     let refresh_s = 3600;
     let primary = serve_zones(serial, refresh_s, &Vec::from_iter(zones));
@@ -615,6 +642,8 @@ async fn large_catalog_loads_despite_a_silent_primary_and_reports_excluded_membe
     );
 }
 
+/// The server warns about the member that it leaves out, and about the member whose record is hidden by the
+/// cluster's reverse zone. A member that is a parent of other members keeps only its own records.
 async fn check_overlapping_members(fixture: &SecondaryFixture) {
     for (zone, warning) in [
         ("catalog.test", "the member `web.hearth.internal.` is left out"),

@@ -2,7 +2,8 @@
 //!
 //! A name can *follow* a VM or floating IP: the server then keeps the name's address records up to date.
 //! *Built-in* zones exist by configuration, projects create *primary* zones, and *secondary* zones are
-//! transferred from other servers and can only be read.
+//! transferred from other servers and can only be read. A built-in zone also has generated records for each
+//! running VM, which are listed beside the *stored* records.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -79,28 +80,36 @@ impl Precondition {
 }
 
 /// A parsed and validated [`RecordChange`].
-struct SetChange {
+struct RrSetChange {
     name: DnsName,
     rtype: Rtype,
     ttl_s: Option<u32>,
     action: Action,
-    expected: Precondition,
+    precondition: Precondition,
 }
 
 enum Action {
     /// Adds these records to the set.
     Add(Vec<Box<[u8]>>),
     /// Adds one record, and fails if the record exists.
-    Create(Box<[u8]>),
+    CreateOne(Box<[u8]>),
     /// Replaces the set with these records.
-    Set(Vec<Box<[u8]>>),
+    Replace(Vec<Box<[u8]>>),
     /// Makes the name follow a VM or floating IP. `published` is its Chainfire entry with the addresses.
     Follow {
         follow: Follow,
         published: Option<Bytes>,
     },
-    /// Deletes these records, or the whole set if the list is empty.
-    Delete(Vec<Box<[u8]>>),
+    /// Deletes these records, and fails if one of them does not exist.
+    DeleteRecords(Vec<Box<[u8]>>),
+    /// Deletes the whole set.
+    DeleteSet,
+}
+
+/// One page of a zone's names.
+struct NamesPage {
+    names: Vec<ListedName>,
+    has_more: bool,
 }
 
 fn parse_type(rtype: &str) -> Result<Rtype, ApiError> {
@@ -113,7 +122,7 @@ fn parse_rdata(rtype: Rtype, data: &str) -> Result<Box<[u8]>, ApiError> {
 
 /// Parses data that selects an existing record. Falls back to zone file syntax, because a zone file or an
 /// older release may have stored the data exactly as it was typed.
-fn parse_stored_rdata(rtype: Rtype, data: &str) -> Result<Box<[u8]>, ApiError> {
+fn parse_existing_rdata(rtype: Rtype, data: &str) -> Result<Box<[u8]>, ApiError> {
     parse_rdata(rtype, data).or_else(|error| text::parse_rdata(rtype, data).map_err(|_| error))
 }
 
@@ -171,8 +180,9 @@ fn to_api_records(listed: &ListedName, type_filter: Option<Rtype>) -> Vec<Record
     records
 }
 
-/// Returns one page of a primary or secondary zone, and whether more names follow. The page is the single
-/// name `name_filter` if that is set, and otherwise up to `limit` names that sort after `after`.
+/// Returns one page of a primary or secondary zone. The page is the single name `name_filter` if that is set,
+/// and otherwise up to `limit` names that sort after `after`.
+///
 /// `sorted_names` is a closure so that looking up a single name does not need the whole list.
 fn paginate_names<'a>(
     sorted_names: impl FnOnce() -> &'a [Box<str>],
@@ -180,14 +190,17 @@ fn paginate_names<'a>(
     name_filter: Option<DnsName>,
     after: Option<&str>,
     limit: usize,
-) -> (Vec<ListedName>, bool) {
+) -> NamesPage {
     let to_entry = |name: DnsName| ListedName {
         data: get(&name),
         name,
         is_vm: false,
     };
     if let Some(name) = name_filter {
-        return (vec![to_entry(name)], false);
+        return NamesPage {
+            names: vec![to_entry(name)],
+            has_more: false,
+        };
     }
     let all = sorted_names();
     let start = match after {
@@ -196,15 +209,18 @@ fn paginate_names<'a>(
     };
     let rest = &all[start..];
     let names = rest.iter().take(limit).filter_map(|name| name.parse().ok());
-    (names.map(to_entry).collect(), rest.len() > limit)
+    NamesPage {
+        names: names.map(to_entry).collect(),
+        has_more: rest.len() > limit,
+    }
 }
 
-impl SetChange {
+impl RrSetChange {
     fn apply(&self, zone: &ZoneRef, data: &mut NameData) -> Result<(), ApiError> {
         let name = &self.name;
         let rtype = self.rtype;
         let type_name = text::format_type(rtype);
-        if !self.expected.holds(rtype, data) {
+        if !self.precondition.holds(rtype, data) {
             let message = format!("the {type_name} records of `{name}` have changed since they were read");
             return Err(ApiError::new(ErrorKind::FailedPrecondition, message)
                 .hint("read them again, then repeat the change"));
@@ -217,8 +233,8 @@ impl SetChange {
             .unwrap_or(DEFAULT_TTL_S);
         let mut rdatas = old.map_or_else(Vec::new, |set| set.rdatas().to_vec());
 
-        // A change of a name's addresses stops the name from following its VM. `rdatas` keeps the current
-        // addresses of this type, and the action below is applied to them.
+        // A change of a name's addresses stops the name from following its VM. The VM's addresses of this
+        // type were copied into `rdatas` above, so they become ordinary records to which the action applies.
         let was_following = is_address(rtype) && data.follows.is_some();
         if was_following {
             data.follows = None;
@@ -239,7 +255,7 @@ impl SetChange {
         };
 
         match &self.action {
-            Action::Create(rdata) => {
+            Action::CreateOne(rdata) => {
                 if find_record(&rdatas, rdata).is_some() {
                     return Err(ApiError::new(
                         ErrorKind::AlreadyExists,
@@ -249,7 +265,7 @@ impl SetChange {
                 rdatas.push(rdata.clone());
             }
             Action::Add(new) => rdatas.extend_from_slice(new),
-            Action::Set(new) => rdatas.clone_from(new),
+            Action::Replace(new) => rdatas.clone_from(new),
             Action::Follow { follow, published } => {
                 data.follows = Some(follow.clone());
                 if let Some(primary) = zone.primary() {
@@ -257,18 +273,17 @@ impl SetChange {
                 }
                 return Ok(());
             }
-            Action::Delete(selected) => {
-                if rtype == Rtype::SOA {
-                    return Err(invalid("a zone's SOA cannot be deleted"));
-                }
+            Action::DeleteSet | Action::DeleteRecords(_) if rtype == Rtype::SOA => {
+                return Err(invalid("a zone's SOA cannot be deleted"));
+            }
+            Action::DeleteSet => {
                 // A name that followed a VM had something to delete, even if it had no addresses.
                 if rdatas.is_empty() && !was_following {
                     return Err(missing());
                 }
-                let deletes_whole_set = selected.is_empty();
-                if deletes_whole_set {
-                    rdatas.clear();
-                }
+                rdatas.clear();
+            }
+            Action::DeleteRecords(selected) => {
                 for rdata in selected {
                     let index = find_record(&rdatas, rdata).ok_or_else(missing)?;
                     rdatas.swap_remove(index);
@@ -285,9 +300,10 @@ impl SetChange {
         let rtype = self.rtype;
         let has_other_types = data.sets.iter().any(|set| set.rtype() != rtype);
         data.remove(rtype);
-        // Only `Create` is checked against other types here. With another action, a later change in the same
-        // request may still remove them, and `change_names` checks the final result.
-        let creates_beside_others = has_other_types && matches!(self.action, Action::Create(_));
+        // A CNAME cannot stand beside other types. Only `CreateOne` is checked for that here, because it is
+        // the only change in its request. Any other action may be followed by a change that removes the other
+        // types, so `change_names` checks the final result instead.
+        let creates_beside_others = has_other_types && matches!(self.action, Action::CreateOne(_));
         if rtype == Rtype::CNAME && (rdatas.len() > 1 || creates_beside_others) {
             return Err(ApiError::new(
                 ErrorKind::FailedPrecondition,
@@ -324,7 +340,7 @@ impl App {
             .transpose()?;
         let limit = usize::try_from(page.limit.unwrap_or(DEFAULT_PAGE_SIZE)).unwrap_or(usize::MAX);
         let after = page.after().map(str::to_owned);
-        let (names, has_more) = match zone {
+        let NamesPage { names, has_more } = match zone {
             ReadableZone::Local(zone) => self.page_of_names(&zone, name, after, limit).await?,
             ReadableZone::Secondary(zone) => {
                 self.run_blocking(move || {
@@ -353,27 +369,16 @@ impl App {
         })
     }
 
-    /// Returns one page of a primary or built-in zone, and whether more names follow. See [`paginate_names`].
+    /// Returns one page of a primary or built-in zone. See [`paginate_names`].
     async fn page_of_names(
         &self,
         zone: &ZoneRef,
         name_filter: Option<DnsName>,
         after: Option<String>,
         limit: usize,
-    ) -> Result<(Vec<ListedName>, bool), ApiError> {
+    ) -> Result<NamesPage, ApiError> {
         let ZoneRef::Primary(primary) = zone.clone() else {
-            // A built-in zone can only be listed, so finding one name takes the whole list.
-            let limit = if name_filter.is_some() { usize::MAX } else { limit };
-            let mut page = self.list_local_names(zone.name(), after, limit).await?;
-            if let Some(wanted) = &name_filter {
-                page.names.retain(|listed| listed.name == *wanted);
-            }
-            // The serial in a built-in zone's stored SOA is only an offset, so show the serial that is
-            // served. `with_serial` leaves sets of other types unchanged.
-            for set in page.names.iter_mut().flat_map(|listed| &mut listed.data.sets) {
-                *set = serial::with_serial(set, self.builtin_serial(zone));
-            }
-            return Ok((page.names, page.has_more));
+            return self.page_of_builtin_names(zone, name_filter, after, limit).await;
         };
         self.run_blocking(move || {
             paginate_names(
@@ -385,6 +390,30 @@ impl App {
             )
         })
         .await
+    }
+
+    async fn page_of_builtin_names(
+        &self,
+        zone: &ZoneRef,
+        name_filter: Option<DnsName>,
+        after: Option<String>,
+        limit: usize,
+    ) -> Result<NamesPage, ApiError> {
+        // A built-in zone has no lookup of a single name, so finding one takes the whole list.
+        let limit = if name_filter.is_some() { usize::MAX } else { limit };
+        let mut page = self.list_local_names(zone.name(), after, limit).await?;
+        if let Some(wanted) = &name_filter {
+            page.names.retain(|listed| listed.name == *wanted);
+        }
+        // A built-in zone's stored SOA holds an offset from a serial that all built-in zones share. Show the
+        // serial that is served instead. `with_serial` leaves sets of other types unchanged.
+        for set in page.names.iter_mut().flat_map(|listed| &mut listed.data.sets) {
+            *set = serial::with_serial(set, self.builtin_serial(zone));
+        }
+        Ok(NamesPage {
+            names: page.names,
+            has_more: page.has_more,
+        })
     }
 
     fn parse_record_name(&self, zone: &ReadableZone, text: &str) -> Result<DnsName, ApiError> {
@@ -445,12 +474,12 @@ impl App {
         check_owner_name(&zone, &new.name)?;
         let rdata = parse_rdata(rtype, &new.data)?;
         let created = stored_record(&name, rtype, new.ttl_s, text::format_rdata(rtype, &rdata));
-        let change = SetChange {
+        let change = RrSetChange {
             name,
             rtype,
             ttl_s: Some(new.ttl_s),
-            action: Action::Create(rdata),
-            expected: Precondition::default(),
+            action: Action::CreateOne(rdata),
+            precondition: Precondition::default(),
         };
         self.apply_changes(Editor::new(ctx, "record added"), &zone, &[change])
             .await?;
@@ -468,17 +497,16 @@ impl App {
         let zone = self.open_zone(ctx, DELETE, zone)?;
         let name = self.parse_name_in_zone(&zone, name)?;
         let rtype = parse_type(rtype)?;
-        let selected = match data {
-            Some(data) => vec![parse_stored_rdata(rtype, data)?],
-            // An empty list deletes the whole set.
-            None => Vec::new(),
+        let action = match data {
+            Some(data) => Action::DeleteRecords(vec![parse_existing_rdata(rtype, data)?]),
+            None => Action::DeleteSet,
         };
-        let change = SetChange {
+        let change = RrSetChange {
             name,
             rtype,
             ttl_s: None,
-            action: Action::Delete(selected),
-            expected: Precondition::default(),
+            action,
+            precondition: Precondition::default(),
         };
         self.apply_changes(Editor::new(ctx, "record deleted"), &zone, &[change])
             .await?;
@@ -512,7 +540,7 @@ impl App {
         Ok(result)
     }
 
-    async fn parse_change(&self, zone: &ZoneRef, change: &RecordChange) -> Result<SetChange, ApiError> {
+    async fn parse_change(&self, zone: &ZoneRef, change: &RecordChange) -> Result<RrSetChange, ApiError> {
         let name = self.parse_name_in_zone(zone, &change.name)?;
         let rtype = parse_type(&change.rtype)?;
         let is_delete = change.action == RecordAction::Delete;
@@ -520,7 +548,7 @@ impl App {
             check_owner_name(zone, &change.name)?;
         }
         let parse_data = if is_delete {
-            parse_stored_rdata
+            parse_existing_rdata
         } else {
             parse_rdata
         };
@@ -542,20 +570,11 @@ impl App {
         let follows = change.vm.is_some() || change.floating_ip.is_some();
         let action = match change.action {
             RecordAction::Add if has_data && !follows => Action::Add(rdatas),
-            RecordAction::Set if has_data && !follows => Action::Set(rdatas),
-            RecordAction::Delete if !follows => Action::Delete(rdatas),
+            RecordAction::Set if has_data && !follows => Action::Replace(rdatas),
+            RecordAction::Delete if has_data && !follows => Action::DeleteRecords(rdatas),
+            RecordAction::Delete if !has_data && !follows => Action::DeleteSet,
             RecordAction::Set if follows && !has_data && is_address(rtype) => {
-                let follow = Follow {
-                    vm: change.vm.clone(),
-                    floating_ip: change.floating_ip.clone(),
-                    ttl_s: change.ttl_s.unwrap_or(plasmavmc_dns::names::DEFAULT_TTL_S),
-                };
-                let published = match zone.primary() {
-                    Some(primary) => self.read_followed_entry(primary, &follow).await?,
-                    // Only a primary zone can follow a VM. `change_names` refuses the change in other zones.
-                    None => None,
-                };
-                Action::Follow { follow, published }
+                self.follow_action(zone, change).await?
             }
             _ => {
                 return Err(invalid(
@@ -567,11 +586,11 @@ impl App {
         let parse_all = |values: &Vec<String>| {
             values
                 .iter()
-                .map(|data| parse_stored_rdata(rtype, data))
+                .map(|data| parse_existing_rdata(rtype, data))
                 .collect()
         };
-        Ok(SetChange {
-            expected: Precondition {
+        Ok(RrSetChange {
+            precondition: Precondition {
                 rdatas: change.expected.as_ref().map(parse_all).transpose()?,
                 ttl_s: change.expected_ttl_s,
             },
@@ -582,17 +601,32 @@ impl App {
         })
     }
 
+    /// Builds the action for a change that makes a name follow a VM or floating IP.
+    async fn follow_action(&self, zone: &ZoneRef, change: &RecordChange) -> Result<Action, ApiError> {
+        let follow = Follow {
+            vm: change.vm.clone(),
+            floating_ip: change.floating_ip.clone(),
+            ttl_s: change.ttl_s.unwrap_or(plasmavmc_dns::names::DEFAULT_TTL_S),
+        };
+        let published = match zone.primary() {
+            Some(primary) => self.read_followed_entry(primary, &follow).await?,
+            // Only a primary zone can follow a VM. `change_names` refuses the change in other zones.
+            None => None,
+        };
+        Ok(Action::Follow { follow, published })
+    }
+
     /// Applies `changes` as one change of the zone, and returns its ID in the history. Returns `None` if
     /// nothing changed.
     async fn apply_changes(
         &self,
         mut editor: Editor,
         zone: &ZoneRef,
-        changes: &[SetChange],
+        changes: &[RrSetChange],
     ) -> Result<Option<String>, ApiError> {
-        // `SetChange::apply` decides itself which names follow a VM.
+        // `RrSetChange::apply` decides itself which names follow a VM.
         editor.manages_follows = true;
-        let mut by_name: BTreeMap<&DnsName, Vec<&SetChange>> = BTreeMap::new();
+        let mut by_name: BTreeMap<&DnsName, Vec<&RrSetChange>> = BTreeMap::new();
         for change in changes {
             by_name.entry(&change.name).or_default().push(change);
         }

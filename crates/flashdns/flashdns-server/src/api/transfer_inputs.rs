@@ -1,12 +1,13 @@
-//! Refreshes the values that outbound zone transfers need besides the records: the signing time once a day,
-//! and the addresses of external ALIAS targets once a minute.
+//! Refreshes the *inputs* of outbound zone transfers, which are the values that a transfer needs besides the
+//! records:
+//! - the time at which its signatures are made, once a day;
+//! - the addresses of ALIAS targets that lie outside the served zones, once a minute.
+//!
+//! Inputs are stored per *tree*, a set of served records with one serial: either one primary zone, or all of
+//! the cluster's built-in zones. A [`Snapshot`] is one version of a tree.
 //!
 //! Every server runs this task. Each update is a conditional write that raises the serial, so that
 //! secondaries transfer the zone again.
-//!
-//! The signing time and the addresses are a tree's *inputs*.
-//! A *tree* is a set of served records with one serial: either one primary zone, or all of the cluster's
-//! built-in zones.
 
 use std::{
     collections::{HashMap, HashSet},
@@ -47,21 +48,23 @@ use super::{
 const FULL_PASS_INTERVAL: Duration = Duration::from_secs(60);
 const DEBOUNCE_INTERVAL: Duration = Duration::from_millis(20);
 const RETRY_DELAY: Duration = Duration::from_secs(5);
-/// Maximum number of concurrent target lookups in each [`LookupScope`].
+/// Maximum number of concurrent target lookups for each [`PassKind`].
 const MAX_LOOKUPS: usize = 32;
 const MAX_LOOKUPS_PER_TREE: usize = 4;
 /// Maximum number of addresses stored for all targets of one tree. A primary zone stores them in its
-/// metadata, and this many take about as much space as the rest of the metadata may.
+/// metadata, where they may take about as much space as is allowed for all other metadata.
 const MAX_STORED_ADDRESSES: usize = 1024;
+/// The number of the shared network, which is not a private one.
+const SHARED_NETWORK: u16 = 0;
 
-/// Which targets of a tree a job resolves. Each scope has its own semaphore, so that new targets do not queue
-/// behind the periodic lookups.
+/// The kind of a pass over the trees. Each kind has its own semaphore for lookups, so that new targets do not
+/// queue behind the periodic lookups.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
-enum LookupScope {
-    /// Only the targets that have not been looked up yet.
-    New,
-    /// Every target. This is the scope of the periodic pass.
-    All,
+enum PassKind {
+    /// Visits the trees that have changed, and resolves only the targets that were never looked up.
+    Incremental,
+    /// Visits every tree, and resolves every target.
+    Full,
 }
 
 /// The addresses of an ALIAS target. `None` means that the lookup for that family failed.
@@ -76,7 +79,7 @@ type LookupResults = HashMap<DnsName, TargetAddresses>;
 #[derive(PartialEq, Eq, Hash)]
 struct JobId {
     tree: TreeId,
-    scope: LookupScope,
+    pass: PassKind,
 }
 
 struct Updater {
@@ -101,7 +104,7 @@ pub(crate) async fn run(
     });
     tokio::select! {
         () = tasks.stopping() => {}
-        () = updater.watch(changes) => {}
+        () = updater.run_passes(changes) => {}
     }
     Ok(())
 }
@@ -111,6 +114,7 @@ pub(crate) async fn run(
 fn merge_lookup_results(tree: &Snapshot, mut stored: Targets, results: &LookupResults) -> Targets {
     let mut current_targets = tree.external_targets();
     current_targets.truncate(MAX_TARGETS);
+    // Share the limit evenly among the targets, and between IPv4 and IPv6.
     let per_target = MAX_STORED_ADDRESSES / current_targets.len().max(1);
     let per_family = MAX_ADDRESSES.min(per_target / 2);
     let mut merged = Targets::default();
@@ -120,8 +124,8 @@ fn merge_lookup_results(tree: &Snapshot, mut stored: Targets, results: &LookupRe
         if old.is_none() && new.is_none() {
             continue;
         }
-        // A family without a new result falls back to the previous addresses. These are one list with both
-        // families, so each family is filtered below.
+        // If the lookup of IPv4 or IPv6 failed, that family falls back to `previous`. That list mixes both
+        // families, which is why the addresses are filtered below.
         let previous = old.unwrap_or_default();
         let v4 = new.and_then(|new| new.v4.as_ref()).unwrap_or(&previous);
         let v6 = new.and_then(|new| new.v6.as_ref()).unwrap_or(&previous);
@@ -134,11 +138,11 @@ fn merge_lookup_results(tree: &Snapshot, mut stored: Targets, results: &LookupRe
 }
 
 impl Updater {
-    /// Runs a pass over the changed trees after every new snapshot or finished job, and a pass over all trees
-    /// periodically. A pass renews the signing times and starts lookup jobs.
-    async fn watch(self: Arc<Self>, mut changes: watch::Receiver<u32>) {
+    /// Runs an incremental pass after every new snapshot or finished job, and a full pass periodically. A
+    /// pass renews the signing times and starts lookup jobs.
+    async fn run_passes(self: Arc<Self>, mut changes: watch::Receiver<u32>) {
         let mut clock_adjustments = self.app.clock.subscribe();
-        let mut next_pass = Instant::now() + FULL_PASS_INTERVAL;
+        let mut next_full_pass = Instant::now() + FULL_PASS_INTERVAL;
         // The zones as the previous pass saw them. A pass visits only the zones that differ from these.
         let mut seen_zones = Arc::<PrimaryZones>::default();
         let mut tsig_keys = self.app.keys.load_full();
@@ -147,27 +151,31 @@ impl Updater {
         // Start the first pass at once.
         changes.mark_changed();
         loop {
-            let mut scope = LookupScope::New;
+            // Wait for a reason to run a pass.
             let mut finished: Vec<JobId> = Vec::new();
-            tokio::select! {
+            let pass = tokio::select! {
                 changed = changes.changed() => {
-                    if changed.is_err() {
+                    let is_sender_dropped = changed.is_err();
+                    if is_sender_dropped {
                         return;
                     }
+                    PassKind::Incremental
                 }
-                _ = done_rx.recv_many(&mut finished, MAX_LOOKUPS) => {}
-                _ = clock_adjustments.changed() => scope = LookupScope::All,
-                () = tokio::time::sleep_until(next_pass) => {
-                    scope = LookupScope::All;
-                    next_pass = Instant::now() + FULL_PASS_INTERVAL;
+                _ = done_rx.recv_many(&mut finished, MAX_LOOKUPS) => PassKind::Incremental,
+                _ = clock_adjustments.changed() => PassKind::Full,
+                () = tokio::time::sleep_until(next_full_pass) => {
+                    next_full_pass = Instant::now() + FULL_PASS_INTERVAL;
+                    PassKind::Full
                 }
-            }
+            };
 
-            // A new TSIG key or catalog may make any zone transferable. Forgetting `seen_zones` makes this
-            // pass visit all zones.
+            // Choose the trees to visit. A new TSIG key or catalog may make any zone transferable.
             let old_keys = std::mem::replace(&mut tsig_keys, self.app.keys.load_full());
             let keys_changed = !Arc::ptr_eq(&old_keys, &tsig_keys);
-            if scope == LookupScope::All || keys_changed || self.has_new_catalog(&seen_zones) {
+            let visits_all_zones =
+                pass == PassKind::Full || keys_changed || self.has_new_catalog(&seen_zones);
+            if visits_all_zones {
+                // Compared with an empty set, every zone counts as changed.
                 seen_zones = Arc::default();
             }
             let mut trees = TreeId::changed(&self.context, &mut seen_zones, Snapshot::uses_inputs);
@@ -179,29 +187,37 @@ impl Updater {
             }
 
             for id in trees {
-                if let Err(error) = self.renew_signatures(&id, scope).await {
-                    tracing::warn!(
-                        ?id,
-                        error = error.message,
-                        "cannot renew the signatures for secondaries; will retry"
-                    );
-                }
-                if !self.needs_lookups(&id, scope).await {
-                    continue;
-                }
-                let is_new_job = running.insert(JobId {
-                    tree: id.clone(),
-                    scope,
-                });
-                if is_new_job {
-                    self.app.tasks.spawn(
-                        "alias-targets",
-                        Kind::Background,
-                        self.clone().run_lookup_job(id, scope, done_tx.clone()),
-                    );
-                }
+                self.visit_tree(id, pass, &mut running, &done_tx).await;
             }
             tokio::time::sleep(DEBOUNCE_INTERVAL).await;
+        }
+    }
+
+    /// Renews the tree's signing time if that is due, and starts a lookup job if the tree needs one.
+    async fn visit_tree(
+        self: &Arc<Self>,
+        id: TreeId,
+        pass: PassKind,
+        running: &mut HashSet<JobId>,
+        done_tx: &mpsc::Sender<JobId>,
+    ) {
+        if let Err(error) = self.renew_signing_time(&id, pass).await {
+            tracing::warn!(
+                ?id,
+                error = error.message,
+                "cannot renew the signatures for secondaries; will retry"
+            );
+        }
+        if !self.needs_lookups(&id, pass).await {
+            return;
+        }
+        let is_new_job = running.insert(JobId {
+            tree: id.clone(),
+            pass,
+        });
+        if is_new_job {
+            let job = Arc::clone(self).run_lookup_job(id, pass, done_tx.clone());
+            self.app.tasks.spawn("alias-targets", Kind::Background, job);
         }
     }
 
@@ -216,13 +232,12 @@ impl Updater {
     }
 
     /// Sets the tree's signing time to the current time if its signatures are due for renewal.
-    async fn renew_signatures(&self, id: &TreeId, scope: LookupScope) -> Result<(), ApiError> {
+    async fn renew_signing_time(&self, id: &TreeId, pass: PassKind) -> Result<(), ApiError> {
         let now_s = self.app.clock.now_s();
-        // Move the signing time backwards only in the periodic pass. Otherwise servers whose clocks differ
+        // Move the signing time backwards only in a full pass. Otherwise servers whose clocks differ
         // would overwrite each other's time in a tight loop.
         let is_due = |tree: &Snapshot| {
-            tree.is_resigning_due(now_s)
-                || (scope == LookupScope::All && tree.is_signing_time_in_future(now_s))
+            tree.is_resigning_due(now_s) || (pass == PassKind::Full && tree.is_signing_time_in_future(now_s))
         };
         if !id.load(&self.context).is_some_and(|tree| is_due(&tree)) {
             return Ok(());
@@ -235,32 +250,37 @@ impl Updater {
         .await
     }
 
-    async fn needs_lookups(&self, id: &TreeId, scope: LookupScope) -> bool {
+    async fn needs_lookups(&self, id: &TreeId, pass: PassKind) -> bool {
         let Some(tree) = id.load(&self.context) else {
             return false;
         };
-        // The periodic pass resolves the stored targets again, and drops those that no ALIAS names any more.
-        let is_refresh =
-            scope == LookupScope::All && tree.inputs().is_some_and(|inputs| !inputs.targets.is_empty());
+        // A full pass resolves the stored targets again, and drops those that no ALIAS points to any more.
+        let refreshes_stored_targets =
+            pass == PassKind::Full && tree.inputs().is_some_and(|inputs| !inputs.targets.is_empty());
         let zone = id.zone(&self.context);
-        if !is_refresh && tree.aliases().next().is_none() {
+        let has_nothing_to_resolve = !refreshes_stored_targets && tree.aliases().next().is_none();
+        if has_nothing_to_resolve {
             return false;
         }
-        // Stored addresses are used only for transfers and for zones that serve their NSEC or NSEC3 chain.
+        // Stored addresses are used only for transfers and for zones that serve a precomputed NSEC or NSEC3
+        // chain.
         let serves_chain = zone.as_ref().is_some_and(|zone| zone.head.serves_chain());
-        let is_used = serves_chain || self.context.may_be_transferred(zone.as_deref());
-        is_used && (is_refresh || inputs::has_new_targets(tree).await)
+        let uses_stored_addresses = serves_chain || self.context.may_be_transferred(zone.as_deref());
+        if !uses_stored_addresses {
+            return false;
+        }
+        refreshes_stored_targets || inputs::has_new_targets(tree).await
     }
 
     /// Resolves the tree's targets, stores their addresses, and reports the end of the job on `done_tx`.
     async fn run_lookup_job(
         self: Arc<Self>,
         id: TreeId,
-        scope: LookupScope,
+        pass: PassKind,
         done_tx: mpsc::Sender<JobId>,
     ) -> Result<(), TaskError> {
         let work = async {
-            let results = self.look_up(&id, scope).await.unwrap_or_default();
+            let results = self.look_up(&id, pass).await.unwrap_or_default();
             let edit = |tree: &Snapshot, inputs: &mut RenderInputs| {
                 let stored = std::mem::take(&mut inputs.targets);
                 inputs.targets = merge_lookup_results(tree, stored, &results);
@@ -277,7 +297,7 @@ impl Updater {
             done_tx
                 .send(JobId {
                     tree: id.clone(),
-                    scope,
+                    pass,
                 })
                 .await
         };
@@ -287,9 +307,9 @@ impl Updater {
         }
     }
 
-    /// Resolves the tree's targets in `scope`. Returns `None` if the tree is no longer served or has no
-    /// inputs.
-    async fn look_up(&self, id: &TreeId, scope: LookupScope) -> Option<LookupResults> {
+    /// Resolves the tree's targets: all of them in a full pass, and otherwise only the new ones. Returns
+    /// `None` if the tree is no longer served or has no inputs.
+    async fn look_up(&self, id: &TreeId, pass: PassKind) -> Option<LookupResults> {
         let tree = id.load(&self.context)?;
         // The targets of a private zone are resolved as they would be for a VM of the owning project.
         let guest = id
@@ -297,20 +317,21 @@ impl Updater {
             .filter(|zone| zone.is_private())
             .map(|zone| Guest {
                 zone: zone.served.owner.clone(),
-                // Network 0 is the shared network, not a private one.
-                network: 0,
+                network: SHARED_NETWORK,
             });
         let known_targets = &tree.inputs()?.targets;
         let mut names = tree.external_targets();
-        if let Some(first) = names.get(MAX_TARGETS) {
-            tracing::warn!(?id, %first, "more than {MAX_TARGETS} external ALIAS targets; secondaries get no addresses for the rest");
+        if let Some(first_omitted) = names.get(MAX_TARGETS) {
+            tracing::warn!(?id, first = %first_omitted, "more than {MAX_TARGETS} external ALIAS targets; secondaries get no addresses for the rest");
         }
         names.truncate(MAX_TARGETS);
-        names.retain(|name| scope == LookupScope::All || !known_targets.contains_key(name));
+        if pass == PassKind::Incremental {
+            names.retain(|name| !known_targets.contains_key(name));
+        }
 
-        let permits = match scope {
-            LookupScope::New => &self.new_target_permits,
-            LookupScope::All => &self.periodic_permits,
+        let permits = match pass {
+            PassKind::Incremental => &self.new_target_permits,
+            PassKind::Full => &self.periodic_permits,
         };
         let guest = &guest;
         let resolve_target = move |name: DnsName| async move {
@@ -344,27 +365,29 @@ impl Updater {
             let tree = id.load(&self.context)?;
             let mut new = old.clone();
             edit(&tree, &mut new);
-            (new != old).then_some(new)
+            if new == old { None } else { Some(new) }
         };
         if let Some(zone) = id.zone(&self.context) {
-            // A primary zone keeps its inputs in its head, the entry with its serial and options. The signing
-            // time is derived from the time of the last serial change. Returning `true` raises the serial, so
-            // only the targets need to be set.
+            // A primary zone keeps its inputs in its head, the entry with its serial and options. The head
+            // has no field for the signing time, which is derived from the time of the last serial change.
+            // Raising the serial is therefore enough to renew it.
             let change = |head: &mut Head| {
-                let Some(new) = apply_edit(head.inputs()) else {
-                    return Ok(false);
-                };
-                head.set_targets(&new.targets);
-                Ok(true)
+                let edited = apply_edit(head.inputs());
+                if let Some(new) = &edited {
+                    head.set_targets(&new.targets);
+                }
+                let raises_serial = edited.is_some();
+                Ok(raises_serial)
             };
             self.app.change_head(&zone, NameGuard::Skip, &change).await?;
         } else if *id == TreeId::BuiltIn {
             // The inputs of the built-in zones have a key of their own.
             let stored = self.app.store.get(inputs::KEY).await.map_err(store_error)?;
-            // An absent key has the revision 0.
-            let (revision, old) = stored
-                .map(|kv| (kv.mod_revision, inputs::parse(&kv.value)))
-                .unwrap_or_default();
+            let (revision, old) = match stored {
+                Some(kv) => (kv.mod_revision, inputs::parse(&kv.value)),
+                // An absent key has the revision 0.
+                None => (0, RenderInputs::default()),
+            };
             self.app.wait_until_served(revision).await;
             let Some(new) = apply_edit(old) else { return Ok(()) };
             let value =

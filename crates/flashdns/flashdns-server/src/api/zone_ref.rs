@@ -2,7 +2,8 @@
 //!
 //! *Built-in* zones exist without being created: the cluster's domain, its reverse zones, and one zone per
 //! project. Projects also create *primary* zones, which are public or private. Several projects may each have
-//! a private zone of the same name, so a request can name a zone as `NAME@PROJECT`.
+//! a private zone of the same name, so a request can name a zone as `NAME@PROJECT`. *Secondary* zones are
+//! read-only copies from other servers, so opening one here is an error.
 
 use std::sync::Arc;
 
@@ -78,8 +79,8 @@ fn parse_reference(text: &str) -> Result<(DnsName, Option<Name>), ApiError> {
 }
 
 impl App {
-    /// Returns the IAM resource on which permissions for `owner`'s data are checked. Data left by a deleted
-    /// project belongs to the root.
+    /// Returns the IAM resource on which permissions for `owner`'s data are checked. That is the root if the
+    /// data has no owning project, or if the project has been deleted.
     pub(crate) fn resource(&self, owner: Option<ProjectId>) -> ResourceRef {
         let project = owner.filter(|id| self.authorizer.project_by_id(*id).is_some());
         project.map_or(ResourceRef::Root, ResourceRef::Project)
@@ -116,48 +117,47 @@ impl App {
 
         // A network such as `192.0.2.0/24` is parsed as the name of its reverse zone, but older releases took
         // that text as the zone's literal name. If the caller can see such an old zone, it takes precedence.
-        let literal: Option<DnsName> = reference
-            .split('@')
-            .next()
-            .and_then(|reference| reference.parse().ok());
-        if let Some(literal) = literal
-            && literal != name
-            && primaries.named(&literal).any(|zone| is_visible(zone))
+        let name_text = reference.split('@').next().unwrap_or(reference);
+        if let Ok(literal_name) = name_text.parse::<DnsName>()
+            && literal_name != name
+            && primaries.named(&literal_name).any(|zone| is_visible(zone))
         {
-            name = literal;
+            name = literal_name;
         }
 
-        let mut visible: Vec<&Arc<PrimaryZone>> = primaries
-            .named(&name)
-            .filter(|zone| {
-                project
-                    .as_ref()
-                    .is_none_or(|project| zone.head.project_name == *project)
-            })
-            .filter(|zone| is_visible(zone))
-            .collect();
-        // Sort the preferred zone to the front: the public zone for a plain name, and the private zone for
-        // `NAME@PROJECT`.
-        let prefers_private = project.is_some();
-        visible.sort_by_key(|zone| zone.is_private() != prefers_private);
-
-        // A plain name without a public zone selects a built-in or secondary zone before a private one.
-        let has_public = visible.iter().any(|zone| !zone.is_private());
-        if project.is_none() && !has_public {
-            let builtin = self.open_builtin(ctx, action, &name);
-            let is_not_found = builtin
+        let is_in_named_project = |zone: &PrimaryZone| {
+            project
                 .as_ref()
-                .is_err_and(|error| error.kind == hearth_types::ErrorKind::NotFound);
-            let falls_back_to_private = is_not_found && !visible.is_empty();
-            if !falls_back_to_private {
-                return builtin;
-            }
-            if visible.len() > 1 {
-                return Err(invalid(format!("several projects have a private zone `{name}`"))
-                    .hint(format!("select one as `{name}@PROJECT`")));
+                .is_none_or(|project| zone.head.project_name == *project)
+        };
+        let mut candidates: Vec<&Arc<PrimaryZone>> = primaries
+            .named(&name)
+            .filter(|zone| is_in_named_project(zone) && is_visible(zone))
+            .collect();
+        if project.is_some() {
+            // `NAME@PROJECT` prefers the private zone, so sort it to the front.
+            candidates.sort_by_key(|zone| !zone.is_private());
+        } else {
+            // A plain name prefers the public zone, so sort the private zones to the back.
+            candidates.sort_by_key(|zone| zone.is_private());
+        }
+
+        // Without a public zone, a plain name selects a built-in or secondary zone before a private one.
+        let has_public = candidates.iter().any(|zone| !zone.is_private());
+        if project.is_none() && !has_public {
+            let has_private = !candidates.is_empty();
+            match self.open_builtin(ctx, action, &name) {
+                Err(error) if error.kind == hearth_types::ErrorKind::NotFound && has_private => {
+                    // Fall back to the private zone, provided that there is only one.
+                    if candidates.len() > 1 {
+                        return Err(invalid(format!("several projects have a private zone `{name}`"))
+                            .hint(format!("select one as `{name}@PROJECT`")));
+                    }
+                }
+                builtin => return builtin,
             }
         }
-        let zone = visible.first().ok_or(Denied::Invisible)?;
+        let zone = candidates.first().ok_or(Denied::Invisible)?;
         check(zone)?;
         Ok(ZoneRef::Primary(Arc::clone(zone)))
     }
@@ -203,11 +203,12 @@ impl App {
             return Ok(ZoneRef::Cluster(self.zones.domain.clone()));
         }
         // Either permission is enough. If both are missing, the error for the first is returned.
-        self.open_zone(ctx, "dns.record.create", reference)
-            .or_else(|error| {
-                self.open_zone(ctx, "dns.record.delete", reference)
-                    .map_err(|_| error)
-            })
+        let create_error = match self.open_zone(ctx, "dns.record.create", reference) {
+            Ok(zone) => return Ok(zone),
+            Err(error) => error,
+        };
+        self.open_zone(ctx, "dns.record.delete", reference)
+            .map_err(|_| create_error)
     }
 
     /// Returns whether the key's scope allows access to `zone`.

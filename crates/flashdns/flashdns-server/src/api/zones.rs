@@ -1,8 +1,9 @@
 //! Lists zones, and creates, changes and deletes primary zones.
 //!
-//! A primary zone's *head* is the Chainfire entry with its owner, options, serial and DNSSEC keys. To
-//! *promote* a secondary zone is to replace it with a primary zone that has the same records. *Built-in*
-//! zones exist without being created: the cluster's domain, its reverse zones, and one zone per project.
+//! A primary zone's *head* is the entry in Chainfire (the cluster's key-value store) with its owner, options,
+//! serial and DNSSEC keys. To *promote* a secondary zone is to replace it with a primary zone that has the
+//! same records. *Built-in* zones exist without being created: the cluster's domain, its reverse zones, and
+//! one zone per project.
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -19,7 +20,7 @@ use flashdns_nameserver::{
     store::{
         dnssec::StoredZone,
         history,
-        primary::{self, Head, PrimaryZone},
+        primary::{self, Head, PrimaryZone, write::Commit},
         secondary::{self, OutboundTransferConfig},
     },
     transfer::notify::ZoneId,
@@ -146,45 +147,44 @@ impl App {
             ZoneRef::Project(_) | ZoneRef::Primary(_) => ZoneKind::Project,
         };
         let mut details = ZoneDetails::new(name.to_string(), kind, self.builtin_serial(zone));
-        let Some(primary) = zone.primary() else {
-            // This is a built-in zone.
+        if let Some(primary) = zone.primary() {
+            details.primary = Some(self.primary_details(primary));
+            details.id = zone.id();
+            details.project = Some(primary.head.project_name.clone());
+            // A primary zone has its own serial, which replaces that of the built-in zones.
+            details.serial = primary.serial();
+            details.signed = primary.head.dnssec.is_some();
+        } else {
             if zone.is_project() {
                 details.project = self.zones.project_of_zone(name);
             }
             details.signed = snapshot.is_signed(name);
-            return details;
-        };
-
-        let primary_details = self.primary_details(primary);
-        details.id = zone.id();
-        details.project = Some(primary.head.project_name.clone());
-        details.serial = primary.serial();
-        details.signed = primary.head.dnssec.is_some();
-        details.primary = Some(primary_details);
+        }
         details
     }
 
     fn primary_details(&self, primary: &PrimaryZone) -> PrimaryDetails {
         let options = primary.options();
-        let mut view = PrimaryDetails::default();
-        view.visibility = options.visibility;
-        view.approved = options.approved;
-        (view.update_keys, view.allow_update) = super::update_access::allowed_keys_and_networks(options);
-        view.names = primary.name_count();
-        view.allow_transfer = to_strings(&options.allow_transfer);
-        view.transfer_keys = to_strings(&options.transfer_keys);
-        view.notify = to_strings(&options.notify);
-        view.notify_key = options.notify_key.as_ref().map(ToString::to_string);
-        view.notify_nameservers = options.notifies_nameservers();
-        view.producer = options.producer();
-        view.member_of = options.member_of().map(|catalog| catalog.to_string());
-        view.catalogs = self
+        let mut details = PrimaryDetails::default();
+        details.visibility = options.visibility;
+        details.approved = options.approved;
+        (details.update_keys, details.allow_update) =
+            super::update_access::allowed_keys_and_networks(options);
+        details.names = primary.name_count();
+        details.allow_transfer = to_strings(&options.allow_transfer);
+        details.transfer_keys = to_strings(&options.transfer_keys);
+        details.notify = to_strings(&options.notify);
+        details.notify_key = options.notify_key.as_ref().map(ToString::to_string);
+        details.notify_nameservers = options.notifies_nameservers();
+        details.producer = options.producer();
+        details.member_of = options.member_of().map(|catalog| catalog.to_string());
+        details.catalogs = self
             .primaries
             .load()
             .catalogs_of(primary)
             .map(|catalog| catalog.reference())
             .collect();
-        view
+        details
     }
 
     /// Returns the zones that the caller may see, sorted by ID.
@@ -194,25 +194,22 @@ impl App {
             Err(Denied::Stale) => Err(ApiError::from(Denied::Stale)),
             Err(Denied::Forbidden { .. } | Denied::Invisible) => Ok(false),
         };
-        // Find the owners whose zones the caller may list, and collect their built-in zones. Secondary zones
-        // belong to the root. A `ZoneRef` cannot name them, so their details are built at once.
-        let mut local_zones = Vec::new();
-        let mut details_list = Vec::new();
+        // The owners whose zones the caller may list.
         let mut owners = std::collections::HashSet::new();
+        let mut local_zones: Vec<ZoneRef> = Vec::new();
+        let mut secondaries: Vec<ZoneDetails> = Vec::new();
+
+        // The root owns the cluster's domain, its reverse zones and all secondary zones.
         if may_list(&ResourceRef::Root)? {
-            let cluster = std::iter::once(&self.zones.domain).chain(&self.zones.reverse);
-            local_zones.extend(cluster.cloned().map(ZoneRef::Cluster));
-            details_list = self
-                .secondaries
-                .load()
-                .iter()
-                .map(|zone| secondary_details(zone))
-                .collect();
+            let cluster_zones = std::iter::once(&self.zones.domain).chain(&self.zones.reverse);
+            local_zones.extend(cluster_zones.cloned().map(ZoneRef::Cluster));
+            secondaries.extend(self.secondaries.load().iter().map(|zone| secondary_details(zone)));
             owners.insert(ResourceRef::Root);
         }
+
+        // Each project owns a built-in zone, unless the zone's name would be too long for DNS.
         for project in ctx.authorizer().projects_visible_to(ctx.actor()) {
             if may_list(&ResourceRef::Project(project.id))? {
-                // A project has no built-in zone if the zone's name would be too long for DNS.
                 if let Ok(name) = self.zones.project_zone(&project.name) {
                     local_zones.push(ZoneRef::Project(name));
                 }
@@ -226,9 +223,11 @@ impl App {
             .iter()
             .filter(|zone| owners.contains(&self.resource(Some(zone.head.project))));
         local_zones.extend(visible.cloned().map(ZoneRef::Primary));
-        details_list.extend(local_zones.iter().map(|zone| self.details(zone)));
-        details_list.sort_by(|a, b| a.id.cmp(&b.id));
-        Ok(details_list)
+
+        let local_details = local_zones.iter().map(|zone| self.details(zone));
+        let mut listed: Vec<ZoneDetails> = secondaries.into_iter().chain(local_details).collect();
+        listed.sort_by(|a, b| a.id.cmp(&b.id));
+        Ok(listed)
     }
 
     fn details_with_warnings(&self, zone: &ZoneRef) -> ZoneDetails {
@@ -343,20 +342,25 @@ impl App {
             let (project, _) = authorizer.check_project(ctx.actor(), CREATE_PERMISSION, &name)?;
             return Ok(project);
         }
-        let mut projects = authorizer.projects_visible_to(ctx.actor());
-        projects.retain(|project| {
+        let mut allowed = authorizer.projects_visible_to(ctx.actor());
+        allowed.retain(|project| {
             ctx.check(CREATE_PERMISSION, &ResourceRef::Project(project.id))
                 .is_ok()
         });
-        if projects.is_empty() {
-            // Report the missing permission instead of asking for a project.
+        if allowed.is_empty() {
+            // If the caller may not create zones at all, report that instead of asking for a project.
             ctx.check(CREATE_PERMISSION, &ResourceRef::Root)?;
-        } else if projects.len() > 1 {
-            projects.retain(|project| project.name.as_str() == "default");
         }
-        projects
-            .pop()
-            .ok_or_else(|| invalid("name the project that will own the zone"))
+
+        // Choose the only allowed project, or `default` among several.
+        let chosen = if allowed.len() == 1 {
+            allowed.pop()
+        } else {
+            allowed
+                .into_iter()
+                .find(|project| project.name.as_str() == "default")
+        };
+        chosen.ok_or_else(|| invalid("name the project that will own the zone"))
     }
 
     /// Checks the owner, name and records of a zone as [`Self::create_primary`] would, for a dry run.
@@ -402,23 +406,12 @@ impl App {
             mut names,
         } = new;
         let project = self.owning_project(ctx, project)?;
-        self.zones
-            .project_zone(&project.name)
-            .map_err(|_| invalid("the project's name is too long for DNS"))?;
-
-        // Add a default SOA if there is none. The zone starts with the SOA's serial.
-        let apex = names.entry(name.clone()).or_default();
-        if apex.set(Rtype::SOA).is_none() {
-            let defaults = self.default_apex(&name, Vec::new(), INITIAL_SERIAL)?;
-            apex.sets
-                .extend(defaults.into_iter().filter(|set| set.rtype() == Rtype::SOA));
+        if self.zones.project_zone(&project.name).is_err() {
+            return Err(invalid("the project's name is too long for DNS"));
         }
-        let serial = apex
-            .set(Rtype::SOA)
-            .and_then(serial::of_soa)
-            .unwrap_or(INITIAL_SERIAL);
+        let serial = self.ensure_soa(&name, &mut names)?;
 
-        // Build the head. A zone that an administrator creates is approved from the start.
+        // Build the head. A zone that a cluster administrator creates needs no separate approval.
         let mut head = Head::new(
             name.clone(),
             (project.id, project.name),
@@ -428,6 +421,9 @@ impl App {
         );
         head.options = options;
         head.options.approved |= ctx.check(APPROVE, &ResourceRef::Root).is_ok();
+
+        // A promoted zone inherits its DNSSEC keys and the owners of its TSIG keys. Only the options that
+        // differ from the inherited ones are checked.
         head.dnssec = promotion.as_ref().and_then(|promotion| promotion.dnssec.clone());
         let inherited = promotion
             .as_ref()
@@ -436,7 +432,6 @@ impl App {
         head.key_owners.clone_from(&inherited.key_owners);
         self.check_options(ctx, &inherited.options, &head.options, &mut head.key_owners)?;
 
-        // Plan and validate the initial records.
         let is_catalog = head.options.producer().is_some();
         if is_catalog {
             // A catalog lists the project's zones, so wait until this server has loaded them all.
@@ -444,55 +439,76 @@ impl App {
             self.fill_catalog(&head, &mut names)?;
         }
         let editor = Editor::new(ctx, "zone created");
-        let mut plan = ChangePlan::default();
-        for (name, data) in names {
-            plan.add(&editor, &name, NameData::default(), data);
-        }
-        plan.edits
-            .iter()
-            .try_for_each(|edit| super::change::validate_new(&name, edit))?;
+        let plan = plan_initial_records(&editor, &name, names)?;
 
-        // Check the name and commit. If the set of zones changes in between, the commit fails and the checks
-        // run again.
-        let mut reservation = Reservation::new(&self.ledger);
+        // If another zone is created between the checks and the commit, the commit fails and both run again.
+        let mut quota_reservation = Reservation::new(&self.ledger);
         let id = primary::new_id().map_err(primary_error)?;
         let mut retry = Retry::new();
         let revision = loop {
             retry.attempt().await.map_err(|_| contended(&name))?;
-            let mut commit = commit_on(&id, ABSENT_REVISION, head.clone());
-            self.guard_names(&mut commit).await?;
-            self.check_placement(ctx, &id, &head, promotion.is_some())?;
-            let old_options = None;
-            self.check_catalog_options(ctx, old_options, &head)?;
-            commit.head.cluster = self.primaries.load().cluster;
-            self.continue_serial(&mut commit.head).await?;
-            if let Some(promotion) = &promotion {
-                // Delete the secondary zone's configuration and its settings for onward transfers.
-                commit
-                    .when
-                    .push(Compare::mod_revision(secondary::key(&name)).equal(promotion.config_revision));
-                commit
-                    .then
-                    .extend([secondary::key(&name), secondary::onward_key(&name)].map(Op::delete));
-            }
+            let mut commit = self.begin_creation(ctx, &id, &head, promotion.as_ref()).await?;
             let existing_name_count = 0;
             add_edits(&mut commit, &editor, &plan, existing_name_count)?;
+            // The project must still accept new resources.
             commit.when.push(iam_client::projects::is_open(head.project));
-            self.admit_commit(&editor, &commit, &plan.edits, &mut reservation)
+            self.admit_commit(&editor, &commit, &plan.edits, &mut quota_reservation)
                 .await?;
-            match commit.run(&self.store).await.map_err(primary_error)? {
-                Some(revision) => break revision,
-                // A comparison failed. For a promotion, the cause may be a change of the secondary zone,
-                // which only the caller can read again.
-                None if promotion.is_some() => return Err(contended(&name)),
-                // Otherwise, check and commit again.
-                None => {}
+            if let Some(revision) = commit.run(&self.store).await.map_err(primary_error)? {
+                break revision;
+            }
+            // A condition of the commit failed. A promotion is not retried here, because the cause may be a
+            // change of the secondary zone, which only the caller can read again.
+            if promotion.is_some() {
+                return Err(contended(&name));
             }
         };
         if !self.store.is_dry_run() {
             tracing::info!(actor = ctx.actor().name(), request = ctx.request_id(), zone = %name, id, "primary zone created");
         }
         Ok(ZoneRef::Primary(self.at_revision(&id, revision).await?))
+    }
+
+    /// Adds a default SOA to a new zone's `names` if they have none. Returns the SOA's serial.
+    fn ensure_soa(&self, zone: &DnsName, names: &mut Names) -> Result<u32, ApiError> {
+        let apex = names.entry(zone.clone()).or_default();
+        if apex.set(Rtype::SOA).is_none() {
+            let defaults = self.default_apex(zone, Vec::new(), INITIAL_SERIAL)?;
+            apex.sets
+                .extend(defaults.into_iter().filter(|set| set.rtype() == Rtype::SOA));
+        }
+        let soa_serial = apex.set(Rtype::SOA).and_then(serial::of_soa);
+        Ok(soa_serial.unwrap_or(INITIAL_SERIAL))
+    }
+
+    /// Checks a new zone against the zones that exist now, and returns a commit that creates it without
+    /// records. That commit fails if the set of zones changes before it runs.
+    async fn begin_creation(
+        &self,
+        ctx: &OpContext,
+        id: &str,
+        head: &Head,
+        promotion: Option<&Promotion>,
+    ) -> Result<Commit, ApiError> {
+        let mut commit = commit_on(id, ABSENT_REVISION, head.clone());
+        self.guard_names(&mut commit).await?;
+        let promotes = promotion.is_some();
+        self.check_placement(ctx, id, head, promotes)?;
+        let old_options = None;
+        self.check_catalog_options(ctx, old_options, head)?;
+        commit.head.cluster = self.primaries.load().cluster;
+        self.continue_serial(&mut commit.head).await?;
+        if let Some(promotion) = promotion {
+            // Delete the secondary zone's configuration and its settings for onward transfers.
+            let name = &head.name;
+            commit
+                .when
+                .push(Compare::mod_revision(secondary::key(name)).equal(promotion.config_revision));
+            commit
+                .then
+                .extend([secondary::key(name), secondary::onward_key(name)].map(Op::delete));
+        }
+        Ok(commit)
     }
 
     /// Raises the new zone's serial above that of a deleted zone with the same name. Secondaries may still
@@ -532,7 +548,7 @@ impl App {
                 let promotes = false;
                 self.check_placement(ctx, &primary.id, head, promotes)?;
             }
-            // The records are unchanged.
+            // Options do not change the zone's records, so its serial stays the same.
             let raises_serial = false;
             Ok(raises_serial)
         };
@@ -555,11 +571,9 @@ impl App {
         update: ZoneUpdate,
     ) -> Result<ZoneDetails, ApiError> {
         let mut zone = match self.open_zone(ctx, UPDATE_PERMISSION, reference) {
-            // `open_zone` reports a secondary zone with this error.
-            Err(error) if error.kind == ErrorKind::FailedPrecondition => {
-                return self
-                    .update_secondary(ctx, &parse_existing_zone(reference)?, update)
-                    .await;
+            Err(error) if is_secondary_zone_error(&error) => {
+                let name = parse_existing_zone(reference)?;
+                return self.update_secondary(ctx, &name, update).await;
             }
             result => result?,
         };
@@ -579,7 +593,8 @@ impl App {
             .hint("a serial can only rise, by less than 2147483648 at a time (RFC 1982)"));
         }
 
-        if options_update != ZoneUpdate::default() {
+        let changes_options = options_update != ZoneUpdate::default();
+        if changes_options {
             zone = self
                 .update_options(ctx, &zone, &|options| apply_update(&options_update, options))
                 .await?;
@@ -603,22 +618,19 @@ impl App {
 
     /// Deletes a primary zone with its records, keys and history, or a secondary zone.
     pub(crate) async fn delete_zone(&self, ctx: &OpContext, reference: &str) -> Result<(), ApiError> {
-        let zone = match self.open_zone(ctx, "dns.zone.list", reference) {
-            Ok(ZoneRef::Primary(zone)) => zone,
-            Err(error) if error.kind == ErrorKind::InvalidArgument => return Err(error),
-            // Secondary zones are deleted with `dns.record.delete` on the root. A caller without that
-            // permission gets "not found" for a missing zone, and not the denial that `delete_secondary`
-            // would return.
-            Err(error)
-                if error.kind == ErrorKind::NotFound
-                    && ctx.check("dns.record.delete", &ResourceRef::Root).is_err() =>
-            {
-                return Err(error);
-            }
+        let may_delete_secondaries = || ctx.check("dns.record.delete", &ResourceRef::Root).is_ok();
+        match self.open_zone(ctx, "dns.zone.list", reference) {
+            Ok(ZoneRef::Primary(zone)) => self.delete_primary_zone(ctx, zone).await,
+            Err(error) if error.kind == ErrorKind::InvalidArgument => Err(error),
+            // For this caller, `delete_secondary` would turn "not found" into "permission denied".
+            Err(error) if error.kind == ErrorKind::NotFound && !may_delete_secondaries() => Err(error),
             // Any other name may be a secondary zone. `delete_secondary` also returns the right error if the
             // zone is built in or missing.
-            _ => return self.delete_secondary(ctx, reference).await,
-        };
+            _ => self.delete_secondary(ctx, reference).await,
+        }
+    }
+
+    async fn delete_primary_zone(&self, ctx: &OpContext, zone: Arc<PrimaryZone>) -> Result<(), ApiError> {
         ctx.check("dns.zone.delete", &self.resource(Some(zone.head.project)))?;
         let mut retry = Retry::new();
         let revision = loop {
@@ -650,6 +662,7 @@ impl App {
         let id = match zone {
             ZoneRef::Primary(primary) => ZoneId::Primary(primary.id.clone()),
             ZoneRef::Cluster(name) => ZoneId::BuiltIn(name.clone()),
+            // A project's built-in zone is served as part of the cluster's domain.
             ZoneRef::Project(_) => ZoneId::BuiltIn(self.zones.domain.clone()),
         };
         self.notify_again(id).await;
@@ -662,6 +675,23 @@ impl App {
     }
 }
 
+/// Returns whether [`App::open_zone`] failed because the name is that of a secondary zone.
+fn is_secondary_zone_error(error: &ApiError) -> bool {
+    error.kind == ErrorKind::FailedPrecondition
+}
+
+/// Returns the validated edits that fill the new, empty `zone` with `names`.
+fn plan_initial_records(editor: &Editor, zone: &DnsName, names: Names) -> Result<ChangePlan, ApiError> {
+    let mut plan = ChangePlan::default();
+    for (name, data) in names {
+        plan.add(editor, &name, NameData::default(), data);
+    }
+    plan.edits
+        .iter()
+        .try_for_each(|edit| super::change::validate_new(zone, edit))?;
+    Ok(plan)
+}
+
 /// Returns the transaction that deletes `zone`, unless its head has changed. It keeps the last serial for
 /// [`App::continue_serial`].
 fn delete_zone_txn(zone: &Arc<PrimaryZone>) -> Txn {
@@ -670,6 +700,7 @@ fn delete_zone_txn(zone: &Arc<PrimaryZone>) -> Txn {
         .when([Compare::mod_revision(&key).equal(zone.revision)])
         .then([
             Op::delete(&key),
+            // A zone's records are stored in batches, called runs.
             Op::delete_prefix(primary::runs_prefix(&zone.id)),
             Op::delete_prefix(history::prefix(&zone.id)),
             Op::put(zone.head.serial_key(), zone.serial().to_string()),

@@ -6,13 +6,64 @@
 
 use std::{fs::File, net::SocketAddr, process::Command};
 
-use serde_json::{Value, json};
+use serde_json::{Map, Value, json};
 
 use super::{Daemon, PowerDnsFixture, SERVER_PATH, has_programs};
 use crate::common::{Response, dig, free_port};
 
 const SCHEMA: &str = "/usr/share/pdns-backend-sqlite3/schema/schema.sqlite3.sql";
-const ZONE_PATH: &str = "zones/example.org.";
+const TEST_ZONE_PATH: &str = "zones/example.org.";
+/// In a request, a path that starts with this letter refers to [`TEST_ZONE_PATH`].
+const TEST_ZONE: &str = "Z";
+/// The requests set only timestamps below this value. Larger ones come from a server's clock.
+const REQUEST_TIMESTAMP_LIMIT: u64 = 100;
+
+/// How the two responses to a request are compared.
+enum Comparison<'a> {
+    StatusAndBody,
+    StatusOnly,
+    /// The servers are known to differ. The statuses must be these, written as `POWERDNS/FLASHDNS`.
+    KnownStatuses(&'a str),
+}
+
+/// One line of `requests.txt`.
+enum Step<'a> {
+    Dig {
+        name: &'a str,
+        rtype: &'a str,
+    },
+    Http {
+        method: &'a str,
+        path: &'a str,
+        body: &'a str,
+        comparison: Comparison<'a>,
+    },
+}
+
+impl<'a> Step<'a> {
+    fn parse(line: &'a str) -> Self {
+        let (comparison, request) = if let Some(rest) = line.strip_prefix('!') {
+            let (statuses, request) = rest.split_once(' ').unwrap();
+            (Comparison::KnownStatuses(statuses), request)
+        } else if let Some(request) = line.strip_prefix('~') {
+            (Comparison::StatusOnly, request)
+        } else {
+            (Comparison::StatusAndBody, line)
+        };
+        let (method, arguments) = request.split_once(' ').unwrap();
+        if method == "DIG" {
+            let (name, rtype) = arguments.split_once(' ').unwrap();
+            return Self::Dig { name, rtype };
+        }
+        let (path, body) = arguments.split_once(' ').unwrap_or((arguments, ""));
+        Self::Http {
+            method,
+            path,
+            body,
+            comparison,
+        }
+    }
+}
 
 /// The API and DNS endpoints of one of the two servers being compared.
 struct Peer {
@@ -24,10 +75,10 @@ struct Peer {
 
 impl Peer {
     /// Sends a request without a content type, as curl does, and returns the status and the normalized body.
-    /// A leading `Z` in `path` stands for the test zone. Other relative paths start at [`SERVER_PATH`].
+    /// A relative `path` starts at [`SERVER_PATH`].
     async fn send(&self, method: &str, path: &str, body: &str) -> Response<Value> {
-        let path = match path.strip_prefix('Z') {
-            Some(rest) => format!("{SERVER_PATH}/{ZONE_PATH}{rest}"),
+        let path = match path.strip_prefix(TEST_ZONE) {
+            Some(rest) => format!("{SERVER_PATH}/{TEST_ZONE_PATH}{rest}"),
             None if path.starts_with('/') => path.to_owned(),
             None => format!("{SERVER_PATH}/{path}"),
         };
@@ -47,9 +98,10 @@ impl Peer {
         Response { status, body: value }
     }
 
-    fn answer(&self, name: &str, rtype: &str) -> (String, Vec<String>) {
-        let answer = dig(self.dns, &[name, rtype, "+norecurse"]);
-        (answer.status, answer.answer)
+    /// Returns the response code and the answer section of a DNS query, as one text.
+    fn dns_answer(&self, name: &str, rtype: &str) -> String {
+        let output = dig(self.dns, &[name, rtype, "+norecurse"]);
+        format!("{:?}", (output.status, output.answer))
     }
 }
 
@@ -72,48 +124,58 @@ fn normalize(value: &mut Value) {
             items.sort_by_key(Value::to_string);
         }
         Value::Object(fields) => {
-            for field in [
-                "serial",
-                "edited_serial",
-                "notified_serial",
-                "version",
-                "modified_at",
-            ] {
-                let Some(value) = fields.get_mut(field) else {
-                    continue;
-                };
-                // The requests set only timestamps below 100, and these are compared. Other values depend on
-                // the server or its clock, so compare only whether they are numbers.
-                let is_from_request = field == "modified_at" && value.as_u64().unwrap() < 100;
-                if !is_from_request {
-                    *value = json!(value.is_number());
-                }
-            }
-            match fields.get("type").and_then(Value::as_str) {
-                Some("Zone") => fields.retain(|field, _| field != "type"),
-                Some("Cryptokey") => fields.retain(|field, _| field != "id" && field != "privatekey"),
-                _ => {}
-            }
-
-            // Compare only the DS records with digest type 2, SHA-256.
-            if let Some(Value::Array(digests)) = fields.get_mut("ds") {
-                digests.retain(|ds| ds.as_str().unwrap().split(' ').nth(2) == Some("2"));
-            }
+            mask_server_dependent_fields(fields);
+            drop_uncompared_fields(fields);
             fields.sort_keys();
             fields.values_mut().for_each(normalize);
         }
-        Value::String(text) => {
-            // Mask the serial in an SOA record, which ends with the mailbox, the serial and four timers.
-            let mut words: Vec<&str> = text.split(' ').collect();
-            if let [.., mailbox, serial, _, _, _, _] = &mut words[..]
-                && mailbox.ends_with('.')
-                && serial.parse::<u32>().is_ok()
-            {
-                *serial = "SERIAL";
-                *text = words.join(" ");
-            }
-        }
+        Value::String(text) => mask_soa_serial(text),
         _ => {}
+    }
+}
+
+/// Replaces each value that depends on the server or its clock with whether it is a number.
+fn mask_server_dependent_fields(fields: &mut Map<String, Value>) {
+    for field in [
+        "serial",
+        "edited_serial",
+        "notified_serial",
+        "version",
+        "modified_at",
+    ] {
+        let Some(value) = fields.get_mut(field) else {
+            continue;
+        };
+        let is_from_request = field == "modified_at" && value.as_u64().unwrap() < REQUEST_TIMESTAMP_LIMIT;
+        if !is_from_request {
+            *value = json!(value.is_number());
+        }
+    }
+}
+
+fn drop_uncompared_fields(fields: &mut Map<String, Value>) {
+    match fields.get("type").and_then(Value::as_str) {
+        Some("Zone") => fields.retain(|field, _| field != "type"),
+        Some("Cryptokey") => fields.retain(|field, _| field != "id" && field != "privatekey"),
+        _ => {}
+    }
+
+    // Compare only the DS records whose third field, the digest type, is SHA-256.
+    const SHA_256: &str = "2";
+    if let Some(Value::Array(ds_records)) = fields.get_mut("ds") {
+        ds_records.retain(|ds| ds.as_str().unwrap().split(' ').nth(2) == Some(SHA_256));
+    }
+}
+
+/// Masks the serial if `text` is an SOA record.
+fn mask_soa_serial(text: &mut String) {
+    let mut words: Vec<&str> = text.split(' ').collect();
+    if let [.., mailbox, serial, _refresh, _retry, _expire, _minimum] = &mut words[..]
+        && mailbox.ends_with('.')
+        && serial.parse::<u32>().is_ok()
+    {
+        *serial = "SERIAL";
+        *text = words.join(" ");
     }
 }
 
@@ -163,7 +225,7 @@ async fn responses_match_powerdns() {
         dns: fixture.server.dns,
     };
 
-    // Fill in the file's two placeholders.
+    // Fill in the file's two placeholders: a text that is too long for one TXT string, and an unused port.
     let requests = include_str!("requests.txt").replace("LONG", &"A".repeat(400));
     let requests = requests.replace("NOTIFY_PORT", &free_port().to_string());
     let mut differences = Vec::new();
@@ -171,61 +233,65 @@ async fn responses_match_powerdns() {
         .lines()
         .filter(|line| !line.is_empty() && !line.starts_with('#'))
     {
-        // `known_difference` holds the two expected statuses, as `POWERDNS/FLASHDNS`.
-        let (known_difference, request) = match line.strip_prefix('!').and_then(|rest| rest.split_once(' ')) {
-            Some((statuses, request)) => (Some(statuses), request),
-            None => (None, line.trim_start_matches('~')),
-        };
-        let mut words = request.splitn(3, ' ');
-        let method = words.next().unwrap_or_default();
-        let path = words.next().unwrap_or_default();
-        let body = words.next().unwrap_or_default();
-        let mut compare = |expected: String, actual: String| {
-            if expected != actual {
-                differences.push(format!(
-                    "{line:.200}\n  PowerDNS: {expected}\n  FlashDNS: {actual}"
-                ));
-            }
-        };
-
-        if method == "DIG" {
-            let name = path;
-            let rtype = body;
-            compare(
-                format!("{:?}", powerdns.answer(name, rtype)),
-                format!("{:?}", flashdns.answer(name, rtype)),
-            );
-            continue;
-        }
-        let expected = powerdns.send(method, path, body).await;
-        let actual = flashdns.send(method, path, body).await;
-        assert!(
-            actual.status < 400 || actual.body["error"].is_string(),
-            "{line}: {actual:?}"
-        );
-        let format_response = |Response { status, body }: &Response<Value>| format!("{status} {body}");
-        // Error messages are worded differently, so their bodies are not compared.
-        let ignores_body = actual.status >= 400 || line.starts_with('~');
-        let status_match_suffices = ignores_body && expected.status == actual.status;
-        if let Some(known_statuses) = known_difference {
-            compare(
-                known_statuses.to_owned(),
-                format!("{}/{}", expected.status, actual.status),
-            );
-        } else if !status_match_suffices {
-            compare(format_response(&expected), format_response(&actual));
-        }
-
-        // After a change, both servers must hold the same zone.
-        if method != "GET" {
-            let expected = powerdns.send("GET", "Z", "").await;
-            let actual = flashdns.send("GET", "Z", "").await;
-            let is_missing_on_both = expected.status == 404 && actual.status == 404;
-            if !is_missing_on_both {
-                compare(format_response(&expected), format_response(&actual));
-            }
-        }
+        differences.extend(run_line(&powerdns, &flashdns, line).await);
     }
     fixture.server.stop().await;
     assert!(differences.is_empty(), "{}", differences.join("\n"));
+}
+
+/// Runs one line of `requests.txt` on both servers, and returns a description of each difference.
+async fn run_line(powerdns: &Peer, flashdns: &Peer, line: &str) -> Vec<String> {
+    let mut differences = Vec::new();
+    let mut compare = |expected: String, actual: String| {
+        if expected != actual {
+            differences.push(format!(
+                "{line:.200}\n  PowerDNS: {expected}\n  FlashDNS: {actual}"
+            ));
+        }
+    };
+    match Step::parse(line) {
+        Step::Dig { name, rtype } => {
+            compare(powerdns.dns_answer(name, rtype), flashdns.dns_answer(name, rtype));
+        }
+        Step::Http {
+            method,
+            path,
+            body,
+            comparison,
+        } => {
+            let expected = powerdns.send(method, path, body).await;
+            let actual = flashdns.send(method, path, body).await;
+            let is_error = actual.status >= 400;
+            assert!(
+                !is_error || actual.body["error"].is_string(),
+                "{line}: {actual:?}"
+            );
+
+            // Error messages are worded differently, so their bodies are not compared.
+            let ignores_body = is_error || matches!(comparison, Comparison::StatusOnly);
+            if let Comparison::KnownStatuses(statuses) = comparison {
+                compare(
+                    statuses.to_owned(),
+                    format!("{}/{}", expected.status, actual.status),
+                );
+            } else if expected.status != actual.status || !ignores_body {
+                compare(status_and_body(&expected), status_and_body(&actual));
+            }
+
+            // After a change, both servers must hold the same zone.
+            if method != "GET" {
+                let expected = powerdns.send("GET", TEST_ZONE, "").await;
+                let actual = flashdns.send("GET", TEST_ZONE, "").await;
+                let is_missing_on_both = expected.status == 404 && actual.status == 404;
+                if !is_missing_on_both {
+                    compare(status_and_body(&expected), status_and_body(&actual));
+                }
+            }
+        }
+    }
+    differences
+}
+
+fn status_and_body(response: &Response<Value>) -> String {
+    format!("{} {}", response.status, response.body)
 }
