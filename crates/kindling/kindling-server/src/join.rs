@@ -49,6 +49,16 @@ pub(crate) fn already_joined(node: &Name) -> ApiError {
     ))
 }
 
+/// Converts a failure to have a certificate signed.
+pub(crate) fn signing_unavailable(error: ClientError) -> ApiError {
+    ApiError::new(
+        ErrorKind::Unavailable,
+        "Aegis cannot issue certificates at the moment",
+    )
+    .hint("run the same command again; the token stays valid for this machine")
+    .source(error)
+}
+
 /// Generates a machine name: the truncated node name and a random suffix.
 fn machine_name(node: &Name) -> String {
     let prefix: String = node.as_str().chars().take(MAX_MACHINE_PREFIX_CHARS).collect();
@@ -297,21 +307,14 @@ impl App {
     }
 
     /// Has Aegis, the cluster's identity service, sign each of the requests.
-    pub(crate) async fn issue_certificates(
+    async fn issue_certificates(
         &self,
         machine: &str,
         address: IpAddr,
         requested: &GrantedRequests<'_>,
     ) -> Result<Vec<Certificate>, ApiError> {
-        let aegis_error = |error: ClientError| {
-            ApiError::new(
-                ErrorKind::Unavailable,
-                "Aegis cannot issue certificates at the moment",
-            )
-            .hint("run the same command again; the token stays valid for this machine")
-            .source(error)
-        };
-        let aegis = AegisClient::with_identity(&self.config.sign_at, &self.identity).map_err(aegis_error)?;
+        let aegis =
+            AegisClient::with_identity(&self.config.sign_at, &self.identity).map_err(signing_unavailable)?;
         let mut certificates = Vec::new();
         for (request, identity) in &requested.certificates {
             let issue = IssueRequest {
@@ -320,7 +323,10 @@ impl App {
                 address,
                 csr: request.csr.clone(),
             };
-            let issued = aegis.issue_certificate(&issue).await.map_err(aegis_error)?;
+            let issued = aegis
+                .issue_certificate(&issue)
+                .await
+                .map_err(signing_unavailable)?;
             certificates.push(Certificate {
                 process: request.process.clone(),
                 certificate: issued.certificate,

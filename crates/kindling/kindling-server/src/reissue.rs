@@ -14,20 +14,23 @@ use std::time::Duration;
 
 use axum::Extension;
 use axum::extract::{ConnectInfo, State};
+use chainfire_client::Stored;
 use hearth_api::Json;
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_service::machines::PeerNames;
 use hearth_service::pki::requested_key;
 use hearth_service::tls::{peer_identity, roots};
+use hearth_types::Name;
+use iam_client::AegisClient;
+use iam_client::wire::IssueRequest;
 use kindling_client::renewal::{ReissueRequest, ReissuedCertificate};
-use kindling_client::types::SigningRequest;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, UnixTime};
 use rustls::server::{ParsedCertificate, WebPkiClientVerifier};
 
 use crate::app::App;
-use crate::record::Stage;
-use crate::signing::GrantedRequests;
+use crate::join::signing_unavailable;
+use crate::record::{MachineRecord, Stage};
 
 fn reissue_denied(reason: &str) -> ApiError {
     ApiError::new(
@@ -102,62 +105,75 @@ impl App {
         let old = self.verify_old_certificate(&request)?;
 
         // The certificate must be the node certificate of a machine that is still a member.
-        let names = PeerNames::of(&old);
-        let path = peer_identity(&old).map(|identity| identity.path);
+        let old_names = PeerNames::of(&old);
+        let old_identity = peer_identity(&old).map(|identity| identity.path);
         let machines = self.store.machines().await?;
         let member = machines
             .iter()
-            .find(|(_, stored)| names.machine() == Some(stored.value.machine.as_str()));
+            .find(|(_, stored)| old_names.machine() == Some(stored.value.machine.as_str()));
         let (node, stored) =
             member.ok_or_else(|| reissue_denied("its machine was removed from the cluster"))?;
-        let node_path = format!("node/{node}");
-        if path.as_ref() != Some(&node_path) {
+        let node_identity = format!("node/{node}");
+        if old_identity.as_ref() != Some(&node_identity) {
             return Err(reissue_denied("it is not this machine's node certificate").hint(
                 "a control-plane node signs its own; copy pki/ca.key from another one if it is missing",
             ));
         }
 
-        // A request from another address asks for a change of address. Only a compute-only machine with a
-        // currently valid certificate may do that.
-        let mut record = stored.value.clone();
-        if record.address() != Some(source) {
-            let may_move = !record.roles.has_control_plane() && self.is_valid_at(&old, UnixTime::now());
-            match &mut record.stage {
-                Stage::Joined { address, .. } if may_move => *address = source,
-                _ => {
-                    return Err(reissue_denied(
-                        "the request does not come from the machine's address",
-                    ));
-                }
-            }
-            if tls_client.machine() != Some(record.machine.as_str()) {
-                return Err(reissue_denied("a change of address requires the node's client certificate")
-                    .hint("install the cluster's version of Hearth on the node; see docs/runbooks/address-change.md"));
-            }
-            self.check_address_is_free(node, source).await?;
-            let is_stored = self.store.put(node, stored.revision, &record).await?;
-            if !is_stored {
-                return Err(
-                    ApiError::new(ErrorKind::Unavailable, "the machine changed meanwhile").hint("try again"),
-                );
-            }
+        let comes_from_recorded_address = stored.value.address() == Some(source);
+        if !comes_from_recorded_address {
+            self.change_address(node, stored, source, &old, tls_client)
+                .await?;
         }
 
-        // Sign as for a join, but with a single request. Only a join needs the process name and the key
-        // digest.
-        let signing = SigningRequest {
-            process: String::new(),
+        // Aegis, the cluster's identity service, signs the new certificate.
+        let issue = IssueRequest {
+            path: node_identity,
+            machine: stored.value.machine.clone(),
+            address: source,
             csr: request.csr,
         };
-        let requested = GrantedRequests {
-            certificates: vec![(&signing, node_path)],
-            keys: String::new(),
-        };
-        let issued = self
-            .issue_certificates(&record.machine, source, &requested)
-            .await?;
+        let aegis =
+            AegisClient::with_identity(&self.config.sign_at, &self.identity).map_err(signing_unavailable)?;
+        let issued = aegis
+            .issue_certificate(&issue)
+            .await
+            .map_err(signing_unavailable)?;
         tracing::info!(%node, %source, "reissued a certificate");
-        let only_certificate = issued.into_iter().next().map(|issued| issued.certificate);
-        Ok(only_certificate.unwrap_or_default())
+        Ok(issued.certificate)
+    }
+
+    /// Stores `new_address` in a machine's record. The machine must be compute-only, its certificate must not
+    /// have expired, and it must have authenticated in the TLS handshake.
+    async fn change_address(
+        &self,
+        node: &Name,
+        stored: &Stored<MachineRecord>,
+        new_address: IpAddr,
+        old_certificate: &CertificateDer<'static>,
+        tls_client: &PeerNames,
+    ) -> Result<(), ApiError> {
+        let wrong_address = || reissue_denied("the request does not come from the machine's address");
+        let mut record = stored.value.clone();
+        if record.roles.has_control_plane() || !self.is_valid_at(old_certificate, UnixTime::now()) {
+            return Err(wrong_address());
+        }
+        let Stage::Joined { address, .. } = &mut record.stage else {
+            return Err(wrong_address());
+        };
+        *address = new_address;
+
+        if tls_client.machine() != Some(record.machine.as_str()) {
+            return Err(reissue_denied("a change of address requires the node's client certificate")
+                .hint("install the cluster's version of Hearth on the node; see docs/runbooks/address-change.md"));
+        }
+        self.check_address_is_free(node, new_address).await?;
+        let is_stored = self.store.put(node, stored.revision, &record).await?;
+        if !is_stored {
+            return Err(
+                ApiError::new(ErrorKind::Unavailable, "the machine changed meanwhile").hint("try again"),
+            );
+        }
+        Ok(())
     }
 }

@@ -1,4 +1,7 @@
-//! Starts a Kindling server from its configuration.
+//! Starts Kindling, the service that admits machines to the cluster, from its configuration.
+//!
+//! A *node name* is what users see, and can be reused. A *machine name* is the unique name in a machine's
+//! certificates.
 
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
@@ -78,10 +81,11 @@ pub fn run(config: Config, tasks: Tasks) -> RoleFuture<RunError> {
         let authorizer_config = AuthorizerConfig::new(&config.kindling.aegis_url, &config.kindling.domain);
         let authorizer = Authorizer::start(client.clone(), authorizer_config, &tasks).await?;
         let store = Store::new(&client);
-        // This key encrypts BMC passwords, and idempotency records, whose responses contain join tokens.
+        // The seal key encrypts BMC passwords. It also encrypts the responses that are stored for idempotent
+        // requests, because they contain join tokens.
         let sealer = Sealer::load(&config.kindling.seal_key_file).map_err(RunError::SealKey)?;
         let scope_authorizer = authorizer.clone();
-        let requests = RequestStore::new(&client, REQUESTS_PREFIX, &tasks, move |parts| {
+        let idempotency_store = RequestStore::new(&client, REQUESTS_PREFIX, &tasks, move |parts| {
             scope_authorizer.caller_scope(parts)
         })
         .sealed(sealer.keyring().first());
@@ -93,36 +97,26 @@ pub fn run(config: Config, tasks: Tasks) -> RoleFuture<RunError> {
             None => None,
         };
         let has_joined = layout.as_ref().is_some_and(|layout| layout.spec.joined);
-        let restore_marker =
-            crate::restore::marker_path(&config.service.data_dir, identity.incarnation(), has_joined);
         let roles = layout.map(|layout| Roles::from_sets(&layout.spec.roles));
         let health = Health::new(&config.service.name);
 
         // A restored backup lists the machines of the cluster that it was taken from. Remove them before
-        // serving, so that no client can list them and connect to their addresses.
+        // serving, so that no client can list them and connect to their addresses. A restore requests this
+        // cleanup with a marker file that is named after the restore's ID.
+        let restore_id = identity.incarnation();
+        let restore_marker = crate::restore::marker_path(&config.service.data_dir, restore_id, has_joined);
         tokio::select! {
             () = crate::restore::remove_lost_machines(&store, restore_marker, &machine) => {}
             () = tasks.stopping() => return Ok(()),
         }
 
-        // Register this machine, and then keep the files of revoked and admitted machines in sync.
-        let stop = tasks.clone();
-        let node = config.kindling.node.clone();
-        let task_store = store.clone();
-        let revoked_file = refused_file(&config.tls.ca);
-        let task_health = health.clone();
-        let roster_file = config.service.data_dir.join(crate::roster::FILE);
-        tasks.spawn("machines", Kind::Background, async move {
-            let work = async {
-                register(&task_store, &node, machine, address, roles).await;
-                revocations::run(task_store.clone(), revoked_file, roster_file, task_health).await;
-            };
-            tokio::select! {
-                () = work => {}
-                () = stop.stopping() => {}
-            }
-            Ok(())
-        });
+        let own_machine = OwnMachine {
+            node: config.kindling.node.clone(),
+            machine,
+            address,
+            roles,
+        };
+        spawn_machine_sync(&tasks, &config, store.clone(), health.clone(), own_machine);
 
         // Serve the API and, if it is enabled, network boot.
         let app = App::new(Inner {
@@ -146,7 +140,7 @@ pub fn run(config: Config, tasks: Tasks) -> RoleFuture<RunError> {
                 Ok(())
             });
         }
-        let router = http::router(app, requests, health::router(health));
+        let router = http::router(app, idempotency_store, health::router(health));
         let options = ServeOptions::tls(identity, ClientAuth::Optional);
         let stop = tasks.clone();
         tracing::info!(address = %listener.local_addr(), "listening");
@@ -157,61 +151,83 @@ pub fn run(config: Config, tasks: Tasks) -> RoleFuture<RunError> {
     })
 }
 
-/// Creates this machine's record if there is none, as on the cluster's first machine, which needed no token.
-/// Otherwise updates the record's roles and address, unless it belongs to another machine. Retries until it
-/// succeeds.
-///
-/// `roles` is `None` if the node spec is not configured. An existing record then keeps its roles, and a new
-/// record gets all roles.
-async fn register(store: &Store, node: &Name, machine: String, address: IpAddr, roles: Option<Roles>) {
-    let initial_record = MachineRecord {
-        v: VERSION,
-        creator: None,
-        machine,
-        secret: None,
-        roles: roles.clone().unwrap_or_default(),
-        stage: Stage::Joined {
-            // This machine sent no signing requests, so there are no keys or certificates to remember.
-            keys: String::new(),
-            address,
-            certificates: vec![],
-        },
-    };
-    loop {
-        match try_register(store, node, &initial_record, address, roles.as_ref()).await {
-            Ok(true) => return,
-            // The record changed after it was read.
-            Ok(false) => {}
-            Err(error) => tracing::warn!(%error, "cannot register this machine; retrying"),
+/// Spawns the task that registers this machine, and then keeps the files of revoked and admitted machines in
+/// sync with Chainfire.
+fn spawn_machine_sync(tasks: &Tasks, config: &Config, store: Store, health: Health, own_machine: OwnMachine) {
+    let stop = tasks.clone();
+    let revoked_file = refused_file(&config.tls.ca);
+    let admitted_file = config.service.data_dir.join(crate::roster::FILE);
+    tasks.spawn("machines", Kind::Background, async move {
+        let work = async {
+            own_machine.register(&store).await;
+            revocations::run(store.clone(), revoked_file, admitted_file, health).await;
+        };
+        tokio::select! {
+            () = work => {}
+            () = stop.stopping() => {}
         }
-        tokio::time::sleep(RETRY_DELAY).await;
-    }
+        Ok(())
+    });
 }
 
-/// One attempt of [`register`]. Returns `false` if the conditional write failed.
-async fn try_register(
-    store: &Store,
-    node: &Name,
-    initial_record: &MachineRecord,
+/// The machine that this server runs on.
+struct OwnMachine {
+    node: Name,
+    machine: String,
     address: IpAddr,
-    roles: Option<&Roles>,
-) -> Result<bool, ApiError> {
-    let Some(stored) = store.machine(node).await? else {
-        return store.put(node, ABSENT_REVISION, initial_record).await;
-    };
-    let mut updated = stored.value.clone();
-    if let Some(roles) = roles {
-        updated.roles = roles.clone();
+    /// `None` if the node spec is not configured. An existing record then keeps its roles, and a new record
+    /// gets all roles.
+    roles: Option<Roles>,
+}
+
+impl OwnMachine {
+    /// Creates or updates this machine's record. Retries until it succeeds.
+    async fn register(&self, store: &Store) {
+        loop {
+            match self.try_register(store).await {
+                Ok(true) => return,
+                // The record changed after it was read.
+                Ok(false) => {}
+                Err(error) => tracing::warn!(%error, "cannot register this machine; retrying"),
+            }
+            tokio::time::sleep(RETRY_DELAY).await;
+        }
     }
-    if let Stage::Joined {
-        address: recorded, ..
-    } = &mut updated.stage
-    {
-        *recorded = address;
+
+    /// Creates the record if there is none, as on the cluster's first machine, which needed no token.
+    /// Otherwise updates its roles and address. Returns whether registration is done.
+    async fn try_register(&self, store: &Store) -> Result<bool, ApiError> {
+        let Some(stored) = store.machine(&self.node).await? else {
+            return store.put(&self.node, ABSENT_REVISION, &self.new_record()).await;
+        };
+        let mut updated = stored.value.clone();
+        if let Some(roles) = &self.roles {
+            updated.roles = roles.clone();
+        }
+        if let Stage::Joined { address, .. } = &mut updated.stage {
+            *address = self.address;
+        }
+        // Another machine may have taken over the node name. Its record is left alone.
+        let belongs_to_other_machine = stored.value.machine != self.machine;
+        if belongs_to_other_machine || updated == stored.value {
+            return Ok(true);
+        }
+        store.put(&self.node, stored.revision, &updated).await
     }
-    let belongs_to_other_machine = updated.machine != initial_record.machine;
-    if belongs_to_other_machine || updated == stored.value {
-        return Ok(true);
+
+    fn new_record(&self) -> MachineRecord {
+        MachineRecord {
+            v: VERSION,
+            creator: None,
+            machine: self.machine.clone(),
+            secret: None,
+            roles: self.roles.clone().unwrap_or_default(),
+            stage: Stage::Joined {
+                // This machine sent no signing requests, so there are no keys or certificates to remember.
+                keys: String::new(),
+                address: self.address,
+                certificates: vec![],
+            },
+        }
     }
-    store.put(node, stored.revision, &updated).await
 }

@@ -1,7 +1,7 @@
 //! Registered baseboard management controllers (BMCs), and power and boot control through them.
 //!
 //! A BMC is keyed by its machine's MAC address. It is independent of the machine's provisioning record,
-//! because it must power the machine on before the first network boot, and again after `hearth metal forget`.
+//! because it must power the machine on before the first network boot, and again after that record is deleted.
 //!
 //! A *system* is the Redfish resource for one computer. A BMC can manage several, so each record names one.
 
@@ -34,8 +34,8 @@ pub(crate) struct Bmcs {
     table: Table<BmcRecord>,
     sealer: PasswordSealer,
     tasks: Tasks,
-    /// True in a restore drill: a trial copy of the cluster, which must not control the real machines.
-    is_drill: bool,
+    /// True in a trial copy of the cluster that tests a backup. It must not control the real machines.
+    is_restore_drill: bool,
 }
 
 fn not_found(machine: &Mac) -> ApiError {
@@ -54,22 +54,27 @@ fn seal_context(machine: &Mac, address: &str) -> String {
 }
 
 impl Bmcs {
-    pub(crate) fn new(client: &Client, sealer: hearth_seal::Sealer, tasks: &Tasks, is_drill: bool) -> Self {
+    pub(crate) fn new(
+        client: &Client,
+        sealer: hearth_seal::Sealer,
+        tasks: &Tasks,
+        is_restore_drill: bool,
+    ) -> Self {
         Self {
-            is_drill,
+            is_restore_drill,
             table: Table::new(client, PREFIX).versioned(FORMAT, "v"),
             sealer: PasswordSealer::new(sealer),
             tasks: tasks.clone(),
         }
     }
 
-    async fn record(&self, machine: &Mac) -> Result<BmcRecord, ApiError> {
+    async fn load_record(&self, machine: &Mac) -> Result<BmcRecord, ApiError> {
         let stored = self.table.get(&machine.to_string()).await?;
         Ok(stored.ok_or_else(|| not_found(machine))?.value)
     }
 
     async fn get(&self, machine: Mac) -> Result<Bmc, ApiError> {
-        Ok(self.record(&machine).await?.into_view(machine))
+        Ok(self.load_record(&machine).await?.into_view(machine))
     }
 
     async fn list(&self) -> Result<Vec<Bmc>, ApiError> {
@@ -103,9 +108,12 @@ impl Bmcs {
                 .hint("delete some with `hearth metal bmc delete`"));
         }
 
-        let record = self.verify(&machine, target, request.system).await?;
+        let record = self
+            .log_in_and_build_record(&machine, target, request.system)
+            .await?;
 
-        // Another request may have registered a BMC for this machine during the login.
+        // Another request may have registered a BMC for this machine during the login. The closure returns
+        // the change to the table and a result for the caller, which is `()` throughout this file.
         let create = |existing: Option<BmcRecord>| match existing {
             None => Ok((Update::Put(record.clone()), ())),
             Some(existing) if existing == record => Ok((Update::Keep, ())),
@@ -117,7 +125,7 @@ impl Bmcs {
 
     /// Changes the settings that `update` gives, if a login with the resulting settings succeeds.
     async fn update(&self, machine: Mac, update: BmcUpdate) -> Result<Bmc, ApiError> {
-        let old = self.record(&machine).await?;
+        let old = self.load_record(&machine).await?;
         let address = record::parse_address(update.address.as_deref().unwrap_or(&old.address))?;
         let trust = record::parse_trust(update.ca_pem, update.fingerprint)?;
         let trust = trust.unwrap_or_else(|| old.trust.clone());
@@ -140,9 +148,12 @@ impl Bmcs {
             auth: update.auth.unwrap_or(old.auth),
         };
         let system = update.system.unwrap_or_else(|| old.system.clone());
-        let record = self.verify(&machine, target, Some(system)).await?;
+        let record = self
+            .log_in_and_build_record(&machine, target, Some(system))
+            .await?;
 
-        // The login took time. Refuse the write if another request has stored different settings since.
+        // The login took time. Refuse the write if another request has stored different settings since. A
+        // stored record that equals the new one is no conflict.
         let replace = |existing: Option<BmcRecord>| match existing {
             None => Err(not_found(&machine)),
             Some(existing) if existing == old || existing == record => Ok((Update::Put(record.clone()), ())),
@@ -165,7 +176,7 @@ impl Bmcs {
 
     /// Logs in, finds the requested system, and returns the record to store. If no system is requested, the
     /// BMC must manage exactly one.
-    async fn verify(
+    async fn log_in_and_build_record(
         &self,
         machine: &Mac,
         target: Target,
@@ -175,7 +186,7 @@ impl Bmcs {
             .map(|id| record::check_text("system", id))
             .transpose()?;
         let find = move |bmc: Connection| async move { bmc.find_system(requested_system.as_deref()).await };
-        let system_info = self.connect(target.clone(), find).await?;
+        let system_info = self.run_on_bmc(target.clone(), find).await?;
         let Target {
             address,
             trust,
@@ -184,19 +195,11 @@ impl Bmcs {
             auth,
         } = target;
 
-        // Reject a system that is registered for another machine. This catches a copied command line, which
-        // would later power off the wrong machine.
-        let is_duplicate =
-            |bmc: &Bmc| bmc.machine != *machine && bmc.address == address && bmc.system == system_info.path;
-        if let Some(other) = self.list().await?.into_iter().find(is_duplicate) {
-            let message = format!(
-                "system `{}` of this BMC is already registered for machine `{}`",
-                system_info.path, other.machine
-            );
-            return Err(ApiError::new(ErrorKind::AlreadyExists, message)
-                .hint("check the address and the system, or delete that machine's BMC first"));
-        }
+        self.check_system_is_free(machine, &address, &system_info.path)
+            .await?;
 
+        // Without a CA certificate or a fingerprint the login above has already failed, with an error that
+        // shows the fingerprint of the BMC's certificate.
         let trust: Trust = trust.ok_or_else(|| invalid("a CA certificate or a fingerprint is required"))?;
         let sealed_password = self
             .sealer
@@ -213,6 +216,27 @@ impl Bmcs {
             model: system_info.model,
             serial: system_info.serial,
         })
+    }
+
+    /// Rejects a system that is registered for another machine. This catches a copied command line, which
+    /// would later power off the wrong machine.
+    async fn check_system_is_free(
+        &self,
+        machine: &Mac,
+        address: &str,
+        system_path: &str,
+    ) -> Result<(), ApiError> {
+        let is_duplicate =
+            |bmc: &Bmc| bmc.machine != *machine && bmc.address == address && bmc.system == system_path;
+        let Some(other) = self.list().await?.into_iter().find(is_duplicate) else {
+            return Ok(());
+        };
+        let message = format!(
+            "system `{system_path}` of this BMC is already registered for machine `{}`",
+            other.machine
+        );
+        Err(ApiError::new(ErrorKind::AlreadyExists, message)
+            .hint("check the address and the system, or delete that machine's BMC first"))
     }
 
     /// Decrypts the record's password.
@@ -237,7 +261,7 @@ impl Bmcs {
         T: Send + 'static,
         F: Future<Output = Result<T, RedfishError>> + Send + 'static,
     {
-        let record = self.record(machine).await?;
+        let record = self.load_record(machine).await?;
         let target = Target {
             password: self.password(machine, &record)?,
             address: record.address,
@@ -246,12 +270,12 @@ impl Bmcs {
             auth: record.auth,
         };
         let system = record.system;
-        self.connect(target, move |bmc| operation(bmc, system)).await
+        self.run_on_bmc(target, move |bmc| operation(bmc, system)).await
     }
 
     /// Connects to `target` and runs `operation` in a separate task. A client that disconnects therefore
     /// cannot leave a session open or a power cycle half done.
-    async fn connect<T, F>(
+    async fn run_on_bmc<T, F>(
         &self,
         target: Target,
         operation: impl FnOnce(Connection) -> F + Send + 'static,
@@ -260,7 +284,7 @@ impl Bmcs {
         T: Send + 'static,
         F: Future<Output = Result<T, RedfishError>> + Send + 'static,
     {
-        if self.is_drill {
+        if self.is_restore_drill {
             return Err(
                 ApiError::new(ErrorKind::FailedPrecondition, "a restore drill contacts no BMC")
                     .hint("use the original cluster"),
@@ -269,6 +293,7 @@ impl Bmcs {
         let (sender, receiver) = tokio::sync::oneshot::channel();
         let work = async move {
             let result = Box::pin(redfish::with_connection(&target, operation)).await;
+            // Sending fails only if the client has disconnected, and then nobody needs the result.
             let _ = sender.send(result.map_err(|error| error.into_api(&target)));
             Ok(())
         };

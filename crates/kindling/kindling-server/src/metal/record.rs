@@ -2,7 +2,8 @@
 //!
 //! A machine is known only by its MAC address, which can be spoofed. Its installer therefore generates a
 //! secret at boot, and an approval holds only for that secret. A *wipe* withdraws an approval, and erases any
-//! disks that the installation has written to.
+//! disks that the installation has written to. A *layout* describes an installation's further disks and its
+//! network settings.
 //!
 //! ```text
 //!                        ┌── another secret ──> doubted
@@ -29,8 +30,8 @@ use crate::roles::Roles;
 
 /// The version that is written. Versions 1 and 2 lack an approval's roles or layout.
 pub(super) const VERSION: u32 = 3;
-/// Minimum interval between updates of `seen_s`, so that a polling machine does not cause a write on every
-/// request.
+/// Minimum interval between updates of `last_seen_s`, so that a polling machine does not cause a write on
+/// every request.
 const LAST_SEEN_INTERVAL_S: u64 = 60;
 
 /// The provisioning state and hardware inventory of one machine.
@@ -97,6 +98,7 @@ impl Plan {
         self.wipe || self.begun
     }
 
+    /// The serial numbers of all disks that the installation writes to.
     fn disks(&self) -> Vec<String> {
         self.layout.disks(&self.disk)
     }
@@ -164,6 +166,16 @@ impl TransitionError {
     }
 }
 
+/// Whether any disk holds data. Such a machine may be in use, so it boots its own system until approved.
+fn has_data(inventory: &HardwareInventory) -> bool {
+    inventory.disks.iter().any(|disk| disk.in_use)
+}
+
+/// Whether the system can be installed on `disk`.
+const fn is_usable(disk: &Disk) -> bool {
+    !disk.serial.is_empty() && disk.size_bytes >= MIN_DISK_BYTES
+}
+
 fn describe_disks(disks: &[Disk]) -> String {
     let names: Vec<String> = disks
         .iter()
@@ -199,8 +211,9 @@ impl MetalRecord {
         if !predates_restore {
             return;
         }
-        // A machine that may have joined counts as installed. Any other becomes `Discovered`. That includes a
-        // machine that was being erased, because another machine may have taken its node name by now.
+        // The stored stage may be out of date. An installation that had begun may have finished since, so it
+        // counts as installed. Any other machine becomes `Discovered`. A machine that was being erased must
+        // not count as installed, because another machine may have taken its node name by now.
         let stage = match self.joinable_plan() {
             Some(plan) => Stage::Installed(plan.clone()),
             None => Stage::Discovered,
@@ -225,8 +238,7 @@ impl MetalRecord {
             stage => stage.clone(),
         };
         let action = match &stage {
-            // A machine with data on a disk may be in use, so it boots its own system.
-            Stage::Discovered if facts.disks.iter().any(|disk| disk.in_use) => NextAction::Leave,
+            Stage::Discovered if has_data(&facts) => NextAction::Leave,
             Stage::Discovered | Stage::Doubted(_) => NextAction::Wait,
             Stage::Approved(plan) | Stage::Installing(plan) => NextAction::Install(plan.clone()),
             Stage::Installed(_) => NextAction::Leave,
@@ -258,8 +270,7 @@ impl MetalRecord {
     /// Whether the machine's next network boot starts the installer instead of the system on its disk.
     pub(crate) fn starts_installer(&self) -> bool {
         match &self.stage {
-            // A discovered machine with data on a disk may be in use, so it boots its own system.
-            Stage::Discovered => !self.facts.disks.iter().any(|disk| disk.in_use),
+            Stage::Discovered => !has_data(&self.facts),
             Stage::Installed(_) => false,
             Stage::Approved(_) | Stage::Doubted(_) | Stage::Installing(_) | Stage::Erasing(_) => true,
         }
@@ -295,54 +306,58 @@ impl MetalRecord {
             return Err(TransitionError::NoLayouts);
         }
         let devices = self.devices.clone().unwrap_or_default();
-        let requested_disk = approval.disk.as_deref();
-        let requested_serial = requested_disk.map(|id| devices.serial_of(id, &self.facts));
-        let disk = self.select_disk(requested_serial)?;
+        // The request may name the system disk by any of its IDs, such as its WWID.
+        let system_disk = match approval.disk.as_deref() {
+            Some(id) => self.usable_disk(devices.serial_of(id, &self.facts))?,
+            None => self.only_usable_disk()?,
+        };
         let layout = approval
             .layout
-            .resolve(&disk.serial, machine, &self.facts, &devices)?;
+            .resolve(&system_disk.serial, machine, &self.facts, &devices)?;
 
         // Refuse to overwrite data without permission.
-        let serials = layout.disks(&disk.serial);
-        let has_written_disks = previous_plan.is_some_and(|plan| plan.begun && plan.disks() == serials);
-        let holds_data = |disk: &&Disk| disk.in_use && serials.contains(&disk.serial);
-        if let Some(occupied) = self.facts.disks.iter().find(holds_data)
-            && !approval.wipe
-            && !has_written_disks
-        {
-            return Err(TransitionError::InUse(occupied.serial.clone()));
+        let target_serials = layout.disks(&system_disk.serial);
+        let has_written_disks =
+            previous_plan.is_some_and(|plan| plan.begun && plan.disks() == target_serials);
+        let may_overwrite = approval.wipe || has_written_disks;
+        for disk in &self.facts.disks {
+            if disk.in_use && target_serials.contains(&disk.serial) && !may_overwrite {
+                return Err(TransitionError::InUse(disk.serial.clone()));
+            }
         }
         Ok(self.with_stage(Stage::Approved(Plan {
             layout: Box::new(layout),
             node: approval.node.clone(),
-            disk: disk.serial.clone(),
+            disk: system_disk.serial.clone(),
             wipe: approval.wipe,
             begun: has_written_disks,
             roles: roles.clone(),
         })))
     }
 
-    /// Returns the usable disk with this serial number, or the only usable disk if `serial` is `None`.
-    fn select_disk(&self, serial: Option<&str>) -> Result<&Disk, TransitionError> {
-        let mut usable = self.facts.disks.clone();
-        usable.retain(|disk| !disk.serial.is_empty() && disk.size_bytes >= MIN_DISK_BYTES);
-        let selected_serial = match (serial, usable.as_slice()) {
-            (Some(serial), _) => serial,
-            (None, [only]) => only.serial.as_str(),
-            (None, []) => return Err(TransitionError::NoDisk),
-            (None, _) => return Err(TransitionError::SeveralDisks(describe_disks(&usable))),
-        };
-        let selected = self
-            .facts
-            .disks
-            .iter()
-            .find(|disk| disk.serial == selected_serial);
-        match selected {
-            Some(disk) if usable.contains(disk) => Ok(disk),
+    fn usable_disks(&self) -> Vec<Disk> {
+        let mut disks = self.facts.disks.clone();
+        disks.retain(is_usable);
+        disks
+    }
+
+    /// Returns the disk with this serial number. Fails if there is none, or if it is not usable.
+    fn usable_disk(&self, serial: &str) -> Result<&Disk, TransitionError> {
+        match self.facts.disks.iter().find(|disk| disk.serial == serial) {
+            Some(disk) if is_usable(disk) => Ok(disk),
             _ => Err(TransitionError::UnknownDisk {
-                requested: selected_serial.to_owned(),
-                available: describe_disks(&usable),
+                requested: serial.to_owned(),
+                available: describe_disks(&self.usable_disks()),
             }),
+        }
+    }
+
+    /// Returns the machine's usable disk. Fails unless there is exactly one.
+    fn only_usable_disk(&self) -> Result<&Disk, TransitionError> {
+        match self.usable_disks().as_slice() {
+            [] => Err(TransitionError::NoDisk),
+            [only] => self.usable_disk(&only.serial),
+            several => Err(TransitionError::SeveralDisks(describe_disks(several))),
         }
     }
 
@@ -467,8 +482,7 @@ impl MetalRecord {
 
     /// Converts the record to its API representation.
     pub(crate) fn into_view(self, machine: Mac, joined: bool) -> MetalMachine {
-        let state = match &self.stage {
-            _ if joined => MetalState::Joined,
+        let stage_state = match &self.stage {
             Stage::Discovered => MetalState::Discovered,
             Stage::Approved(_) => MetalState::Approved,
             Stage::Doubted(_) => MetalState::Doubted,
@@ -476,8 +490,9 @@ impl MetalRecord {
             Stage::Installed(_) => MetalState::Installed,
             Stage::Erasing(_) => MetalState::Erasing,
         };
-        let plan = self.plan().cloned();
-        let (node, disk) = plan.map(|plan| (plan.node, plan.disk)).unzip();
+        let state = if joined { MetalState::Joined } else { stage_state };
+        let node = self.plan().map(|plan| plan.node.clone());
+        let disk = self.plan().map(|plan| plan.disk.clone());
         MetalMachine {
             machine,
             state,
@@ -499,6 +514,8 @@ mod tests {
 
     /// The digest of the secret of the installer that an approval is meant for.
     const DIGEST: &str = "k";
+    /// Leaves the choice of the system disk to the server.
+    const ANY_DISK: Option<&str> = None;
 
     fn mac() -> Mac {
         "525400000007".parse().unwrap()
@@ -563,7 +580,7 @@ mod tests {
 
         // After the approval, the installer gets its plan, but no join token yet.
         let approved = discovered
-            .approve(&mac(), &approval(None), &Roles::default())
+            .approve(&mac(), &approval(ANY_DISK), &Roles::default())
             .unwrap();
         let (approved, action) = approved.register(DIGEST, facts(&disks), 2);
         let NextAction::Install(plan) = action else {
@@ -575,7 +592,7 @@ mod tests {
             "no token before the installation starts"
         );
 
-        // The token is available once partitioning, the first write to the disk, has begun.
+        // A failed check of the disk starts the installation, but writes nothing.
         let checked = approved
             .report(DIGEST, entry(Step::Disk, Outcome::Failed))
             .unwrap();
@@ -584,6 +601,8 @@ mod tests {
             checked.claimable_plan(DIGEST).is_none(),
             "no token before the first disk write"
         );
+
+        // The token is available once partitioning, the first write to the disk, has begun.
         let partitioning = checked
             .report(DIGEST, entry(Step::Partition, Outcome::Begun))
             .unwrap();
@@ -609,7 +628,7 @@ mod tests {
         let (_, action) = installed.register(DIGEST, facts(&partly_written), 4);
         assert_eq!(action, NextAction::Leave);
         assert_eq!(
-            installed.approve(&mac(), &approval_with_wipe(None), &Roles::default()),
+            installed.approve(&mac(), &approval_with_wipe(ANY_DISK), &Roles::default()),
             Err(TransitionError::Installed)
         );
 
@@ -646,7 +665,7 @@ mod tests {
     fn a_different_secret_requires_a_new_approval() {
         let disks = [blank_disk("A", 100)];
         let approved = waiting_record(&disks)
-            .approve(&mac(), &approval(None), &Roles::default())
+            .approve(&mac(), &approval(ANY_DISK), &Roles::default())
             .unwrap();
         let (doubted, action) = approved.register("other", facts(&disks), 2);
         assert_eq!(action, NextAction::Wait);
@@ -656,7 +675,7 @@ mod tests {
             None
         );
         let reapproved = doubted
-            .approve(&mac(), &approval(None), &Roles::default())
+            .approve(&mac(), &approval(ANY_DISK), &Roles::default())
             .unwrap();
         let (_, action) = reapproved.register("other", facts(&disks), 3);
         assert!(matches!(action, NextAction::Install(_)));
@@ -667,7 +686,7 @@ mod tests {
             .unwrap();
         let (doubted, _) = partitioning.register("other", facts(&[used_disk("A", 100)]), 4);
         assert_eq!(
-            doubted.approve(&mac(), &approval(None), &Roles::default()),
+            doubted.approve(&mac(), &approval(ANY_DISK), &Roles::default()),
             Err(TransitionError::InUse("A".into()))
         );
     }
@@ -675,7 +694,7 @@ mod tests {
     #[test]
     fn an_approval_or_wipe_from_a_restored_backup_touches_no_disk() {
         let approved = waiting_record(&[blank_disk("A", 100)])
-            .approve(&mac(), &approval_with_wipe(None), &Roles::default())
+            .approve(&mac(), &approval_with_wipe(ANY_DISK), &Roles::default())
             .unwrap();
         let installing = approved
             .report(DIGEST, entry(Step::Partition, Outcome::Begun))
@@ -683,9 +702,9 @@ mod tests {
         let erasing = installing.wipe().unwrap();
         let (doubted, _) = approved.register("other", facts(&[]), 2);
         for record in [approved, doubted, installing, erasing] {
-            // Reads the record in the current cluster, and returns whether the machine leaves its disk alone.
             let current_cluster = 1;
             let cluster_before_restore = 2;
+            // Reads the record in the current cluster, and returns whether the machine leaves its disk alone.
             let leaves_disk_alone = |decision_cluster_id: Option<u64>| {
                 let mut record = MetalRecord {
                     decision_cluster_id,
@@ -705,7 +724,7 @@ mod tests {
     fn an_approval_fixes_the_roles_of_the_token() {
         let roles = Roles::parse(&["compute".to_owned()]).unwrap();
         let approved = waiting_record(&[blank_disk("A", 100)])
-            .approve(&mac(), &approval(None), &roles)
+            .approve(&mac(), &approval(ANY_DISK), &roles)
             .unwrap();
         let partitioning = approved
             .report(DIGEST, entry(Step::Partition, Outcome::Begun))
@@ -717,7 +736,7 @@ mod tests {
     fn an_approval_with_a_fingerprint_must_match_the_waiting_machine() {
         let discovered = waiting_record(&[blank_disk("A", 100)]);
         let approve_with = |secret_digest: &str| {
-            let mut request = approval(None);
+            let mut request = approval(ANY_DISK);
             request.fingerprint = Some(fingerprint(secret_digest));
             discovered.approve(&mac(), &request, &Roles::default())
         };
@@ -799,18 +818,19 @@ mod tests {
         let small = blank_disk("S", 1);
         let no_serial = blank_disk("", 100);
         assert_eq!(
-            selected_disk(&[a.clone(), small.clone(), no_serial.clone()], None),
+            selected_disk(&[a.clone(), small.clone(), no_serial.clone()], ANY_DISK),
             Ok("A".into())
         );
         assert_eq!(selected_disk(&[a.clone(), b.clone()], Some("B")), Ok("B".into()));
         assert!(matches!(
-            selected_disk(&[a.clone(), b], None),
+            selected_disk(&[a.clone(), b], ANY_DISK),
             Err(TransitionError::SeveralDisks(_))
         ));
         assert_eq!(
-            selected_disk(&[small.clone(), no_serial], None),
+            selected_disk(&[small.clone(), no_serial], ANY_DISK),
             Err(TransitionError::NoDisk)
         );
+        // A disk that is too small, one that does not exist, and an empty serial number.
         for unusable in ["S", "X", ""] {
             assert!(matches!(
                 selected_disk(&[a.clone(), small.clone()], Some(unusable)),

@@ -45,14 +45,14 @@ pub struct Ledger {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 struct Entry {
     revision: u64,
-    /// While the alert is pending, its status is `Resolved` and it has no receipts, so it is not due.
+    /// A pending alert is stored with the status `Resolved`. See [`Entry::is_pending`].
     alert: Alert,
     /// Number of findings in the alert.
     #[serde(rename = "count")]
     finding_count: usize,
     #[serde(rename = "seen_ms")]
     last_seen_ms: u64,
-    /// When the checks began to disagree with the alert's status.
+    /// When the checks began to observe the opposite of the alert's status. `None` while they agree with it.
     #[serde(rename = "contradicted_ms")]
     contradicted_since_ms: Option<u64>,
     /// By target ID.
@@ -63,13 +63,13 @@ struct Entry {
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 struct Receipt {
     revision: u64,
-    /// `None` after a failed delivery.
+    /// `None` after a failed delivery. That differs from every status, so the alert stays due.
     status: Option<Status>,
     started_ms: u64,
     #[serde(rename = "count")]
     finding_count: usize,
-    /// The stable part of each finding's cause. A new subject reveals a new finding even if the count is
-    /// unchanged.
+    /// The part of each finding's cause that does not change, without error texts and measurements. A new
+    /// subject reveals a new finding even if the count is unchanged.
     subjects: BTreeSet<String>,
     /// When the alert was last delivered as firing. Reminders and the tenants' rate limit count from then.
     fired_ms: Option<u64>,
@@ -90,6 +90,28 @@ pub struct Delivery {
 }
 
 impl Entry {
+    /// Creates the entry of an alert that is seen for the first time. An alert of findings starts as
+    /// `Resolved`, so that it is not sent before a later check confirms it.
+    fn new(alert: &Alert, finding_count: usize, revision: u64, now_ms: u64) -> Self {
+        let mut alert = alert.clone();
+        if !alert.is_event() {
+            alert.status = Status::Resolved;
+        }
+        Self {
+            revision,
+            alert,
+            finding_count,
+            last_seen_ms: now_ms,
+            contradicted_since_ms: None,
+            receipts: BTreeMap::new(),
+        }
+    }
+
+    /// Whether the checks report the alert's findings, but have not done so for long enough to fire it.
+    fn is_pending(&self) -> bool {
+        self.alert.status != Status::Firing && self.contradicted_since_ms.is_some()
+    }
+
     /// Records that `target` has received the alert in its current state.
     fn update_receipt(&mut self, target: &str, revision: u64) -> &mut Receipt {
         let receipt = self.receipts.entry(target.to_owned()).or_default();
@@ -103,7 +125,7 @@ impl Entry {
 
     /// Records that the checks have observed `status`. The alert changes to that status once they have
     /// observed it for `CONFIRM_MS` without interruption. Returns whether the status changed.
-    fn confirm(&mut self, status: Status, now_ms: u64) -> bool {
+    fn observe_status(&mut self, status: Status, now_ms: u64) -> bool {
         if status == self.alert.status {
             self.contradicted_since_ms = None;
             return false;
@@ -118,8 +140,8 @@ impl Entry {
         true
     }
 
-    /// Applies a new observation. A finding fires only once it is confirmed. An event is replaced at once, by
-    /// another occurrence or by its resolution.
+    /// Applies a new observation. An event needs no confirmation: another occurrence or its resolution
+    /// replaces it at once.
     fn update(&mut self, alert: Alert, finding_count: usize, now_ms: u64) {
         if alert.is_event() {
             let is_new_occurrence = alert.started_ms != self.alert.started_ms;
@@ -133,7 +155,7 @@ impl Entry {
     }
 
     fn update_finding(&mut self, mut alert: Alert, finding_count: usize, now_ms: u64) {
-        let has_begun_firing = self.confirm(Status::Firing, now_ms);
+        let has_begun_firing = self.observe_status(Status::Firing, now_ms);
         // Unless the alert begins to fire now, it takes the new text but keeps its status and start time.
         if !has_begun_firing {
             alert.status = self.alert.status;
@@ -157,29 +179,35 @@ impl Entry {
 
         let is_new_occurrence = alert.is_event() && receipt.started_ms != alert.started_ms;
         let has_changed = receipt.status != Some(alert.status) || is_new_occurrence;
-        // Resolutions and HA restarts are sent once, without reminders or a rate limit.
+        // Resolutions and restarts of high-availability VMs are sent once, without reminders or a rate limit.
         if alert.status == Status::Resolved || alert.check == HA_RESTART {
             return has_changed;
         }
 
-        // An alert that was never delivered as firing counts as delivered infinitely long ago.
-        let since_fired_ms = receipt
-            .fired_ms
-            .map_or(u64::MAX, |fired_ms| now_ms.abs_diff(fired_ms));
-        let is_reminder = alert.severity == Severity::Critical && since_fired_ms >= DAY_MS;
+        let fired_within = |interval_ms: u64| {
+            receipt
+                .fired_ms
+                .is_some_and(|fired_ms| now_ms.abs_diff(fired_ms) < interval_ms)
+        };
+        let is_reminder = alert.severity == Severity::Critical && !fired_within(DAY_MS);
         let has_new_subject = !alert.subjects().is_subset(&receipt.subjects);
         let has_grown = self.finding_count > receipt.finding_count || has_new_subject;
         let is_project_alert = !alert.project.is_empty();
-        let is_rate_limited = is_project_alert && since_fired_ms < TENANT_INTERVAL_MS;
+        let is_rate_limited = is_project_alert && fired_within(TENANT_INTERVAL_MS);
         (has_changed || is_reminder || has_grown) && !is_rate_limited
     }
 }
 
 impl Ledger {
-    /// Returns the next revision. Revisions follow the wall clock, which also orders the changes of monitors
-    /// that have not exchanged ledgers.
-    fn next_revision(&mut self, now_ms: u64) -> u64 {
-        self.revision = now_ms.max(self.revision + 1);
+    /// Returns the revision for the next change. Revisions follow the wall clock, which also orders the
+    /// changes of monitors that have not exchanged ledgers.
+    fn peek_revision(&self, now_ms: u64) -> u64 {
+        now_ms.max(self.revision + 1)
+    }
+
+    /// Advances the ledger to its next revision, and returns that revision.
+    fn advance_revision(&mut self, now_ms: u64) -> u64 {
+        self.revision = self.peek_revision(now_ms);
         self.revision
     }
 
@@ -202,24 +230,11 @@ impl Ledger {
             if self.alerts.len() >= MAX_ALERTS && is_new_project_alert {
                 continue;
             }
-            let revision = self.next_revision(now_ms);
-            // A new finding is pending: it counts as resolved until a later check confirms it.
-            let status = if alert.is_event() {
-                alert.status
-            } else {
-                Status::Resolved
-            };
-            let entry = self.alerts.entry(id).or_insert_with(|| Entry {
-                revision,
-                alert: Alert {
-                    status,
-                    ..alert.clone()
-                },
-                finding_count,
-                last_seen_ms: now_ms,
-                contradicted_since_ms: None,
-                receipts: BTreeMap::new(),
-            });
+            let revision = self.advance_revision(now_ms);
+            let entry = self
+                .alerts
+                .entry(id)
+                .or_insert_with(|| Entry::new(&alert, finding_count, revision, now_ms));
             entry.revision = revision;
             entry.update(alert, finding_count, now_ms);
         }
@@ -228,29 +243,32 @@ impl Ledger {
     /// Handles an alert that the latest check did not produce. The alert moves toward `Resolved`, unless an
     /// outage hides its source.
     fn observe_absence(&mut self, id: &str, facts: &ClusterFacts) {
-        // The entry is taken out of the map while it changes, because `next_revision` borrows the ledger.
-        let Some(mut entry) = self.alerts.remove(id) else {
+        let revision = self.peek_revision(facts.now_ms);
+        let Some(entry) = self.alerts.get_mut(id) else {
             return;
         };
         let is_firing = entry.alert.status == Status::Firing;
-        let is_pending = !is_firing && entry.contradicted_since_ms.is_some();
-        if !entry.alert.is_event() && (is_firing || is_pending) {
-            let may_persist = is_firing && observe::is_hidden(&entry.alert, facts);
-            let assumed_status = if may_persist {
-                Status::Firing
-            } else {
-                Status::Resolved
-            };
-            entry.confirm(assumed_status, facts.now_ms);
-            entry.revision = self.next_revision(facts.now_ms);
-            entry.last_seen_ms = facts.now_ms;
+        let is_active = is_firing || entry.is_pending();
+        if entry.alert.is_event() || !is_active {
+            return;
         }
-        self.alerts.insert(id.to_owned(), entry);
+
+        let is_hidden_by_outage = is_firing && observe::is_hidden(&entry.alert, facts);
+        let assumed_status = if is_hidden_by_outage {
+            Status::Firing
+        } else {
+            Status::Resolved
+        };
+        entry.observe_status(assumed_status, facts.now_ms);
+        entry.last_seen_ms = facts.now_ms;
+        entry.revision = revision;
+        self.revision = revision;
     }
 
-    /// Returns the alerts to send to a target that was created at `created_ms`. A finding that
-    /// `passes_filter` rejects stays due for later. An event that it rejects, or that predates the target, is
-    /// dropped.
+    /// Returns the alerts to send to a target that was created at `created_ms`.
+    ///
+    /// An alert of findings that `passes_filter` rejects stays due for later. An event is dropped for good if
+    /// the filter rejects it or if it predates the target, which is why this method changes the ledger.
     pub fn due(
         &mut self,
         target: &str,
@@ -259,8 +277,7 @@ impl Ledger {
         passes_filter: impl Fn(&Alert) -> bool,
     ) -> Vec<Alert> {
         let mut due = Vec::new();
-        // Receipts for dropped events get the next revision. The ledger advances to it only if there are any.
-        let revision = now_ms.max(self.revision + 1);
+        let revision = self.peek_revision(now_ms);
         for entry in self.alerts.values_mut() {
             if !entry.is_due(target, now_ms) {
                 continue;
@@ -294,10 +311,10 @@ impl Ledger {
     /// delivery.
     pub fn defer(&mut self, target: &str, due: &[Alert], now_ms: u64) {
         for alert in due {
-            let revision = self.next_revision(now_ms);
+            let revision = self.advance_revision(now_ms);
             if let Some(entry) = self.alerts.get_mut(&alert.id) {
                 let receipt = entry.update_receipt(target, revision);
-                // `None` differs from every status, so the alert stays due.
+                // Without a status in the receipt, the alert stays due.
                 receipt.status = None;
             }
         }
@@ -305,7 +322,7 @@ impl Ledger {
 
     /// Records the result of a delivery.
     pub fn record(&mut self, target: &str, due: &[Alert], result: Result<(), String>, now_ms: u64) {
-        let revision = self.next_revision(now_ms);
+        let revision = self.advance_revision(now_ms);
         let delivery = self.deliveries.entry(target.to_owned()).or_default();
         delivery.revision = revision;
         delivery.attempted_ms = now_ms;
@@ -340,13 +357,18 @@ impl Ledger {
         keep_newer(&mut self.deliveries, other.deliveries, |delivery| {
             delivery.revision
         });
-        for (id, mut remote) in other.alerts {
-            // `local` becomes the newer entry and `remote` the older one. Their receipts are then merged.
-            let local = self.alerts.entry(id).or_insert_with(|| remote.clone());
-            if remote.revision > local.revision {
-                std::mem::swap(local, &mut remote);
-            }
-            keep_newer(&mut local.receipts, remote.receipts, |receipt| receipt.revision);
+        for (id, remote) in other.alerts {
+            let Some(local) = self.alerts.get_mut(&id) else {
+                self.alerts.insert(id, remote);
+                continue;
+            };
+            // The newer entry stays in the ledger. The older one may still have newer receipts.
+            let older = if remote.revision > local.revision {
+                std::mem::replace(local, remote)
+            } else {
+                remote
+            };
+            keep_newer(&mut local.receipts, older.receipts, |receipt| receipt.revision);
         }
     }
 

@@ -1,7 +1,8 @@
 //! Checks of compute nodes, images, volumes, VMs and backup schedules.
 //!
 //! A *server* is the PlasmaVMC server of a control-plane node, and an *agent* runs the VMs of a compute node.
-//! Projects' resources are named `PROJECT/NAME`.
+//! Projects' resources are named `PROJECT/NAME`. An *orphan* is a resource that is in no project, because it
+//! was created after the backup from which the cluster was restored.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,8 +15,15 @@ use crate::checks::{
 use crate::facts::{AgentFacts, BackupFacts, ClusterFacts, ComputeFacts, NodeFacts};
 use crate::finding::{Finding, format_list};
 
-/// How late a backup may start. A run in progress may last until this long after the next one is due.
+/// How long after its deadline a backup counts as overdue, unless its schedule says otherwise.
 const BACKUP_GRACE_MS: u64 = 15 * 60_000;
+/// The node name of a finding that concerns no single node.
+const NO_NODE: &str = "";
+
+/// Returns the project in `PROJECT/NAME`. It is empty for a resource of the cluster, whose name has no slash.
+fn project_of(qualified_name: &str) -> &str {
+    qualified_name.split_once('/').map_or("", |(project, _)| project)
+}
 
 pub(super) fn check_all(facts: &ClusterFacts, findings: &mut Vec<Finding>) {
     for (machine, node_facts) in facts.reported() {
@@ -23,7 +31,8 @@ pub(super) fn check_all(facts: &ClusterFacts, findings: &mut Vec<Finding>) {
             let fix = format!("see `hearth logs {role} --node {}`", machine.name);
             findings.push(CHECK_FAILED.finding(&machine.name, format!("cannot check {role}: {reason}"), fix));
         }
-        // An isolated node cannot reach Chainfire to hold a lease. Another check reports that cause.
+        // A node that lacks its address or a valid certificate is isolated, and cannot hold a lease in
+        // Chainfire. Another check reports that cause.
         if !node_facts.is_isolated() {
             check_fencing_agents(node_facts, findings);
         }
@@ -34,19 +43,23 @@ pub(super) fn check_all(facts: &ClusterFacts, findings: &mut Vec<Finding>) {
         .filter_map(|(_, node_facts)| node_facts.compute.as_ref())
         .collect();
     check_orphans(facts, &servers, findings);
-    // All servers read the same records, so one report is enough, except for their image files.
-    let Some(compute) = servers.first() else { return };
-    check_agent_connections(facts, compute, findings);
+    // Each server has its own image files. For everything else, all servers read the same records, so the
+    // first report is enough.
+    let Some(first_server) = servers.first() else {
+        return;
+    };
+    check_agent_connections(facts, first_server, findings);
     check_lost_images(&servers, findings);
     check_image_replication(&servers, findings);
-    check_volume_files(facts, compute, findings);
-    super::guest_disks::check_all(facts, compute, findings);
-    check_failed_vms(compute, findings);
-    for schedule in &compute.backups {
+    check_volume_files(facts, first_server, findings);
+    super::guest_disks::check_all(facts, first_server, findings);
+    check_failed_vms(first_server, findings);
+    for schedule in &first_server.backups {
         check_backup_schedule(schedule, facts.now_ms, findings);
     }
 }
 
+/// Reports the fencing agents ("guards") that have no lease or whose node is fenced.
 fn check_fencing_agents(node_facts: &NodeFacts, findings: &mut Vec<Finding>) {
     for guard in &node_facts.guards {
         if guard.lease_held && !guard.fenced {
@@ -124,8 +137,8 @@ fn check_lost_images(servers: &[&ComputeFacts], findings: &mut Vec<Finding>) {
     }
 }
 
-/// Reports images that only one of several servers has. Every image is in this state just after a tenant has
-/// imported it, so each project has its own finding.
+/// Reports images that only one of several servers has. Tenants cause this briefly whenever they import an
+/// image, so the findings are attributed to the images' projects instead of the cluster.
 fn check_image_replication(servers: &[&ComputeFacts], findings: &mut Vec<Finding>) {
     // For each image that some server lacks, the number of servers that lack it.
     let mut missing_counts: BTreeMap<&str, usize> = BTreeMap::new();
@@ -138,8 +151,7 @@ fn check_image_replication(servers: &[&ComputeFacts], findings: &mut Vec<Finding
     for (image, missing_count) in missing_counts {
         let copies = servers.len() - missing_count;
         if copies == 1 {
-            let (project, _) = image.split_once('/').unwrap_or_default();
-            by_project.entry(project).or_default().push(image);
+            by_project.entry(project_of(image)).or_default().push(image);
         }
     }
     for (project, images) in by_project {
@@ -157,6 +169,7 @@ fn check_image_replication(servers: &[&ComputeFacts], findings: &mut Vec<Finding
     }
 }
 
+/// Whether every agent has reported. A compute machine that has not reported at all counts as a silent agent.
 fn have_all_agents_responded(facts: &ClusterFacts) -> bool {
     facts.machines.iter().all(|machine| {
         let runs_agents = machine.roles.iter().any(|role| role == "compute");
@@ -171,8 +184,8 @@ fn have_all_agents_responded(facts: &ClusterFacts) -> bool {
     })
 }
 
-/// Reports volumes whose file no agent has. A local volume is reported only if its node's agent responded. A
-/// shared volume is reported only if some agent has the shared directory mounted, or all agents responded.
+/// Reports volumes whose file no agent has. A file counts as missing only if an agent that should see it has
+/// responded.
 fn check_volume_files(facts: &ClusterFacts, compute: &ComputeFacts, findings: &mut Vec<Finding>) {
     let agents: Vec<&AgentFacts> = facts
         .reported()
@@ -181,25 +194,28 @@ fn check_volume_files(facts: &ClusterFacts, compute: &ComputeFacts, findings: &m
     let existing: BTreeSet<&String> = agents.iter().flat_map(|agent| &agent.volumes).collect();
     let all_agents_responded = have_all_agents_responded(facts);
     let is_shared_mounted = agents.iter().any(|agent| agent.shared_mounted);
+    // A shared file is missing if an agent has the shared directory mounted and does not find the file there.
+    // It is also missing if every agent has responded and none has the directory mounted.
+    let can_judge_shared = is_shared_mounted || (all_agents_responded && !agents.is_empty());
 
-    // Volume names by node. Shared volumes are under the empty node name.
-    let mut missing: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
+    let mut missing_by_node: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
     for volume in &compute.volumes {
         if existing.contains(&volume.id) {
             continue;
         }
-        let is_certain = match &volume.node {
+        // A shared volume has no node.
+        let can_judge = match &volume.node {
             Some(node) => agents.iter().any(|agent| agent.node == *node),
-            None => is_shared_mounted || (all_agents_responded && !agents.is_empty()),
+            None => can_judge_shared,
         };
-        if is_certain {
-            let node = volume.node.as_deref().unwrap_or_default();
-            missing.entry(node).or_default().push(&volume.name);
+        if can_judge {
+            let node = volume.node.as_deref().unwrap_or(NO_NODE);
+            missing_by_node.entry(node).or_default().push(&volume.name);
         }
     }
 
-    for (node, names) in missing {
-        let is_shared = node.is_empty();
+    for (node, names) in missing_by_node {
+        let is_shared = node == NO_NODE;
         let fix = if is_shared && !is_shared_mounted {
             "mount the shared directory, with its file `.hearth-shared`, at `shared` in the nodes' data directories"
         } else {
@@ -226,9 +242,9 @@ fn check_backup_schedule(schedule: &BackupFacts, now_ms: u64, findings: &mut Vec
             "hearth cluster backup status".to_owned(),
         ),
     };
-    let (project, _) = schedule.name.split_once('/').unwrap_or_default();
+    let project = project_of(&schedule.name);
 
-    // A run in progress has time until the next run is due.
+    // A run must start when it is due. Once it is in progress, it has until the next run is due.
     let deadline_ms = if schedule.running {
         schedule.next_due_ms
     } else {

@@ -1,4 +1,4 @@
-//! Checks of Chainfire and FlareDB.
+//! Checks of Chainfire, the cluster's metadata store, and of FlareDB, its database.
 //!
 //! A node is *isolated* if it lacks its address or a valid certificate. It then cannot reach the others, so
 //! its view of them is ignored. A process that is *known to be down* already has a finding of its own.
@@ -15,6 +15,7 @@ use crate::checks::{
 use crate::facts::{ClusterFacts, Contact, MemberFacts};
 use crate::finding::{Finding, format_list};
 
+/// Lower than the 80 % at which Chainfire refuses new resources, so that the warning comes first.
 const QUOTA_WARNING_PERCENT: u64 = 70;
 
 /// Whether at least one node tried a linearizable read and none succeeded. Stopped and isolated nodes are
@@ -43,13 +44,14 @@ fn quorum_fix(facts: &ClusterFacts) -> String {
     let (running, stopped): (Vec<_>, Vec<_>) = processes
         .filter(|process| process.role == "chainfire")
         .partition(|process| process.health.pid.is_some());
-    // Every machine that is not compute-only has a member. If the machine is silent, its member counts as
-    // down.
+    // Every machine that is not compute-only has a member. If the machine has not reported, its member counts
+    // as down.
     let unreported_members = facts
         .machines
         .iter()
         .filter(|machine| machine.facts().is_none() && machine.roles != ["compute"]);
-    let majority_runs = running.len() > stopped.len() + unreported_members.count();
+    let down_count = stopped.len() + unreported_members.count();
+    let majority_runs = running.len() > down_count;
     let (first_step, last_resort) = if majority_runs {
         (
             "most members run, so do not restore anything",
@@ -66,8 +68,8 @@ fn quorum_fix(facts: &ClusterFacts) -> String {
 
 pub(super) fn check_chainfire(facts: &ClusterFacts, lost_quorum: bool, findings: &mut Vec<Finding>) {
     let mut responding: BTreeMap<&str, &MemberFacts> = BTreeMap::new();
-    // For each voting member that does not respond: the nodes that observed this.
-    let mut unresponsive: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
+    // A member can be in both maps, if it responds to some nodes but not to others.
+    let mut observers_by_silent_voter: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
     for (machine, node_facts) in facts.reported() {
         if node_facts.is_isolated() {
             continue;
@@ -79,7 +81,10 @@ pub(super) fn check_chainfire(facts: &ClusterFacts, lost_quorum: bool, findings:
             if member.responding {
                 responding.insert(&member.name, member);
             } else if !member.learner {
-                unresponsive.entry(&member.name).or_default().push(&machine.name);
+                observers_by_silent_voter
+                    .entry(&member.name)
+                    .or_default()
+                    .push(&machine.name);
             }
         }
     }
@@ -91,7 +96,7 @@ pub(super) fn check_chainfire(facts: &ClusterFacts, lost_quorum: bool, findings:
         };
         findings.push(no_quorum_finding(&cause, &quorum_fix(facts)));
     }
-    for (member, observers) in &unresponsive {
+    for (member, observers) in &observers_by_silent_voter {
         if facts.is_known_down(member) {
             continue;
         }
@@ -104,22 +109,30 @@ pub(super) fn check_chainfire(facts: &ClusterFacts, lost_quorum: bool, findings:
         let fix = outage_fix(facts, "chainfire", first_step, last_resort);
         findings.push(MEMBER_DOWN.cluster_finding(cause, fix));
     }
-    check_alarms(&responding, findings);
+    check_space(&responding, findings);
+    check_corruption(&responding, findings);
 }
 
-fn check_alarms(members: &BTreeMap<&str, &MemberFacts>, findings: &mut Vec<Finding>) {
-    let members_with_error = |text: &str| -> Vec<&str> {
-        let has_error = |member: &MemberFacts| member.errors.iter().any(|error| error.contains(text));
-        let matching = members.iter().filter(|(_, member)| has_error(member));
-        matching.map(|(name, _)| *name).collect()
-    };
+/// Returns the names of the members that report an error containing `text`.
+fn members_with_error<'a>(members: &BTreeMap<&'a str, &MemberFacts>, text: &str) -> Vec<&'a str> {
+    let mut names = Vec::new();
+    for (name, member) in members {
+        if member.errors.iter().any(|error| error.contains(text)) {
+            names.push(*name);
+        }
+    }
+    names
+}
+
+/// Reports full disks, and a quota that is exceeded or nearly used up.
+fn check_space(members: &BTreeMap<&str, &MemberFacts>, findings: &mut Vec<Finding>) {
     let quota_fix = "delete keys and run `hearth chainfire compact`, or raise `chainfire.quota_bytes` \
                      (docs/guides/chainfire-storage.md)";
 
     // Both a full disk and an exceeded quota raise the NOSPACE alarm. A full disk adds an error of its own,
     // so a member that has only the alarm is over its quota.
-    let disk_full = members_with_error("NOSPACE: the disk");
-    let alarmed = members_with_error("alarm:NOSPACE");
+    let disk_full = members_with_error(members, "NOSPACE: the disk");
+    let alarmed = members_with_error(members, "alarm:NOSPACE");
     let is_over_quota = alarmed.iter().any(|member| !disk_full.contains(member));
     if !disk_full.is_empty() {
         let cause = format!(
@@ -131,7 +144,9 @@ fn check_alarms(members: &BTreeMap<&str, &MemberFacts>, findings: &mut Vec<Findi
     }
 
     let fullest = members.values().max_by_key(|member| member.used_bytes);
-    let (used, quota) = fullest.map_or((0, 0), |member| (member.used_bytes, member.quota_bytes));
+    let used = fullest.map_or(0, |member| member.used_bytes);
+    let quota = fullest.map_or(0, |member| member.quota_bytes);
+    let is_quota_known = quota > 0;
     let usage = format!(
         "it uses {} of its quota of {}",
         format::rounded_size(used),
@@ -140,14 +155,16 @@ fn check_alarms(members: &BTreeMap<&str, &MemberFacts>, findings: &mut Vec<Findi
     if is_over_quota {
         let cause = format!("Chainfire refuses writes (NOSPACE): {usage}");
         findings.push(NOSPACE.cluster_finding(cause, quota_fix));
-    } else if quota > 0 && used > quota / 100 * QUOTA_WARNING_PERCENT {
+    } else if is_quota_known && used > quota / 100 * QUOTA_WARNING_PERCENT {
         findings.push(QUOTA.cluster_finding(
             format!("Chainfire is nearly full, and refuses new resources as soon as 80 % are used: {usage}"),
             quota_fix,
         ));
     }
+}
 
-    if !members_with_error("alarm:CORRUPT").is_empty() {
+fn check_corruption(members: &BTreeMap<&str, &MemberFacts>, findings: &mut Vec<Finding>) {
+    if !members_with_error(members, "alarm:CORRUPT").is_empty() {
         findings.push(CORRUPT.cluster_finding(
             "the data of Chainfire's members differs (CORRUPT)",
             "`hearth chainfire status` names the member; replace it as docs/guides/chainfire-storage.md describes",
@@ -155,11 +172,13 @@ fn check_alarms(members: &BTreeMap<&str, &MemberFacts>, findings: &mut Vec<Findi
     }
 }
 
-/// Whether every placement driver (FlareDB's coordinator) that could be the leader has reported.
+/// Whether every placement driver (FlareDB's coordinator) that could be the leader has reported. That cannot
+/// be assumed if the node that gathered the facts did not query the others, or cannot reach them.
 fn has_all_placement_driver_reports(facts: &ClusterFacts) -> bool {
     if facts.local_only || facts.observer_is_isolated() {
         return false;
     }
+    // An unmonitored machine runs its services, but its monitor does not respond.
     let any_unmonitored = facts
         .machines
         .iter()

@@ -12,6 +12,7 @@ use crate::{CHECKS, HealthReport, NodeState};
 
 const NOW_S: u64 = 1_800_000_000;
 const NOW_MS: u64 = NOW_S * 1000;
+const HOUR_MS: u64 = 3_600_000;
 const DAY_S: u64 = 86_400;
 const GIB: u64 = 1 << 30;
 const NODES: [&str; 3] = ["a", "b", "c"];
@@ -145,6 +146,7 @@ impl Cluster {
             roles: vec!["control-plane".to_owned(), "compute".to_owned()],
             contact: Contact::Reported {
                 facts: Box::new(healthy_node(name)),
+                // A negligible offset that differs between the machines.
                 clock_offset_ms: i64::from(number),
             },
         };
@@ -185,7 +187,7 @@ impl Cluster {
         self.each_node(|node| change(&mut node.chainfire.as_mut().unwrap().members[index]));
     }
 
-    /// Makes `image` missing on all nodes but the first.
+    /// Makes `image` missing on the nodes b and c.
     fn leave_single_copy(&mut self, image: &str) {
         for index in [B, C] {
             let compute = self.compute(index);
@@ -197,6 +199,7 @@ impl Cluster {
         self.node(index).dns.get_or_insert_default()
     }
 
+    /// The result of a node's probe of the guest network, which lists the other nodes that replied.
     fn network_probe(&mut self, index: usize) -> &mut NetworkProbe {
         &mut self.node(index).agents[0].network_probes[0]
     }
@@ -432,7 +435,8 @@ const FAULTS: &[(&str, &str, Injection)] = &[
         cluster.add_network_problem("port-forward-suspended")
     }),
     ("guests-unreachable@b", "cannot reach those on a in", |cluster| {
-        // Both a and c lack the reply of b, but only a lacked it in the previous probe too.
+        // No node gets a reply from b in this probe. Only node a missed it in the previous probe too, so
+        // the finding does not name node c.
         for node in [A, B, C] {
             let probe = cluster.network_probe(node);
             probe.previous_replies = Some(probe.replies.clone());
@@ -441,6 +445,7 @@ const FAULTS: &[(&str, &str, Injection)] = &[
         cluster.network_probe(A).previous_replies = Some(vec![]);
     }),
     ("host-network@b", "as the agent says", |cluster| {
+        // The agent names a check that this monitor does not know.
         cluster.add_network_problem("of-a-later-release")
     }),
     (
@@ -560,9 +565,10 @@ const FAULTS: &[(&str, &str, Injection)] = &[
             resources: "VMs (1)".to_owned(),
         });
     }),
+    // Two databases belong to no project. The cause ends with their number.
     ("orphans@", ": 2", |cluster| cluster.database().orphans = 2),
     ("backup-overdue@", "shop/nightly was due 3 h ago", |cluster| {
-        cluster.each_compute(|compute| compute.backups[0].due_ms = Some(NOW_MS - 3 * 3_600_000));
+        cluster.each_compute(|compute| compute.backups[0].due_ms = Some(NOW_MS - 3 * HOUR_MS));
     }),
     (
         "backup-overdue@",
@@ -661,16 +667,18 @@ const FAULTS: &[(&str, &str, Injection)] = &[
 const HARMLESS: &[Injection] = &[
     // No change at all.
     |_| {},
-    // A clock offset, a sync latency and a time without backups that are below their thresholds.
+    // A clock offset just below the threshold.
     |cluster| cluster.set_clock_offset_s(B, 9),
+    // A sync latency just below the threshold.
     |cluster| cluster.node(B).sync_latencies.push(latency("chainfire", 499)),
-    |cluster| cluster.each_compute(|compute| compute.unprotected_ms = Some(3_600_000)),
+    // Only one hour without a cluster backup.
+    |cluster| cluster.each_compute(|compute| compute.unprotected_ms = Some(HOUR_MS)),
     // A backup that is late, but within its grace period.
     |cluster| {
         cluster.each_compute(|compute| {
             let late = &mut compute.backups[0];
-            late.due_ms = Some(NOW_MS - 7_200_000);
-            late.grace_ms = Some(7_200_000);
+            late.due_ms = Some(NOW_MS - 2 * HOUR_MS);
+            late.grace_ms = Some(2 * HOUR_MS);
         });
     },
     // An image that two of the three servers have.
@@ -688,7 +696,7 @@ const HARMLESS: &[Injection] = &[
     // A long backup that is still running before the next one is due.
     |cluster| {
         cluster.each_compute(|compute| {
-            compute.backups[0].due_ms = Some(NOW_MS - 7_200_000);
+            compute.backups[0].due_ms = Some(NOW_MS - 2 * HOUR_MS);
             compute.backups[0].running = true;
         })
     },
@@ -778,41 +786,53 @@ fn an_isolated_observer_does_not_report_others_as_down() {
 
 #[test]
 fn a_client_without_a_report_diagnoses_the_api_addresses() {
-    // Any text after `|` is used as the `Hearth-Waiting-For` header.
-    let response = |text: &str| Readiness {
-        ready: text == "ok",
-        waiting_for: text.split_once('|').map(|(_, header)| header.to_owned()),
-        text: text.to_owned(),
+    // An API address either responds to `/readyz`, or the connection to it fails.
+    let responds = |text: &str, waiting_for_header: Option<&str>| -> Result<Readiness, String> {
+        Ok(Readiness {
+            ready: text == "ok",
+            waiting_for: waiting_for_header.map(str::to_owned),
+            text: text.to_owned(),
+        })
     };
-    // Each result is the response of one API address, or the error of connecting to it.
-    let check = |results: &[Result<&str, &str>]| {
-        let endpoint = |result: &Result<&str, &str>| EndpointFacts {
+    let fails = |error: &str| -> Result<Readiness, String> { Err(error.to_owned()) };
+    // Returns the findings for a list of addresses.
+    let check = |results: &[Result<Readiness, String>]| {
+        let endpoint = |result: &Result<Readiness, String>| EndpointFacts {
             url: "https://a".to_owned(),
-            readiness: result.map(response).map_err(str::to_owned),
+            readiness: result.clone(),
         };
         let endpoints: Vec<_> = results.iter().map(endpoint).collect();
         names(&diagnose_endpoints(&endpoints))
     };
-    let no_quorum = Ok("not ready: aegis is not ready; Chainfire has no quorum");
-    assert_eq!(check(&[Ok("ok")]), "");
+    let no_header = None;
+    let ready = || responds("ok", no_header);
+    let no_quorum = || {
+        responds(
+            "not ready: aegis is not ready; Chainfire has no quorum",
+            no_header,
+        )
+    };
+    assert_eq!(check(&[ready()]), "");
 
-    // If there is a header, it decides, whatever the text says.
-    assert_eq!(check(&[Ok("reworded|aegis,quorum")]), "chainfire-no-quorum@");
-    assert_eq!(check(&[Ok("aegis: no quorum|aegis")]), "process-not-ready@");
+    // If there is a `Hearth-Waiting-For` header, it decides, whatever the text says.
+    let only_header_names_quorum = responds("reworded", Some("aegis,quorum"));
+    assert_eq!(check(&[only_header_names_quorum]), "chainfire-no-quorum@");
+    let only_text_names_quorum = responds("aegis: no quorum", Some("aegis"));
+    assert_eq!(check(&[only_text_names_quorum]), "process-not-ready@");
 
     // The quorum counts as lost only if every address that responds says so.
     assert_eq!(
-        check(&[no_quorum, Err("refused")]),
+        check(&[no_quorum(), fails("refused")]),
         "chainfire-no-quorum@ api-unreachable@"
     );
-    assert_eq!(check(&[no_quorum, Ok("ok")]), "process-not-ready@");
+    assert_eq!(check(&[no_quorum(), ready()]), "process-not-ready@");
 
     assert_eq!(
-        check(&[Err("invalid peer certificate: certificate expired: at")]),
+        check(&[fails("invalid peer certificate: certificate expired: at")]),
         "certificate-expired@"
     );
     assert_eq!(
-        check(&[Err("certificate not valid yet: at")]),
+        check(&[fails("certificate not valid yet: at")]),
         "certificate-not-yet-valid@"
     );
 }
@@ -830,8 +850,10 @@ fn only_a_large_offset_of_the_clients_clock_is_reported() {
 
 #[test]
 fn a_slow_response_is_not_mistaken_for_clock_offset() {
-    // The pairs are the start and end of a request, by the local clock and by the remote one.
+    // The first pair is the start and end of a request by the local clock. The second is the start and end of
+    // its handling by the remote clock. The remote times fit into this slow request, so they prove no offset.
     assert_eq!(clock_offset_ms((0, 90_000), (80_000, 81_000)), 0);
+    // Here they fit only if the remote clock is at least 59.5 s ahead, or that far behind.
     assert_eq!(clock_offset_ms((0, 2000), (60_500, 61_500)), 59_500);
     assert_eq!(clock_offset_ms((60_000, 62_000), (500, 1500)), -59_500);
 }
