@@ -43,16 +43,19 @@ const RECEIVE_BUFFER_BYTES: usize = 32 << 20;
 /// Maximum number of datagrams that one call of `drain` reads.
 const MAX_READS: usize = 100_000;
 
+/// The low 16 bits of a generation, in network byte order.
+type Generation = [u8; 2];
+
 /// The changes to the node's nftables tables that have been observed but not yet handled.
 #[derive(Debug, Default)]
 struct RulesetChanges {
-    /// The generation of the transaction whose notifications are being read. `None` between transactions, and
-    /// if the transaction is not an agent's.
-    own_generation: Option<[u8; 2]>,
+    /// The agent's transaction whose notifications are being read, identified by its generation. `None`
+    /// between transactions, and during another program's transaction.
+    agent_transaction: Option<Generation>,
     /// The agent changed the node's firewall.
-    is_written: bool,
+    changed_by_agent: bool,
     /// Another program changed the node's tables, or may have done so.
-    is_tampered: bool,
+    changed_by_other: bool,
 }
 
 /// Subscriptions to the kernel's routing and nftables notifications.
@@ -70,11 +73,12 @@ pub(super) struct Events {
 }
 
 /// Returns the ruleset generation, which is the `res_id` field of `struct nfgenmsg`.
-fn generation(body: &[u8]) -> Option<[u8; 2]> {
+fn generation(body: &[u8]) -> Option<Generation> {
     body.get(2..)?.first_chunk().copied()
 }
 
-fn current_generation() -> Option<[u8; 2]> {
+/// Asks the kernel for the ruleset's generation. Returns `None` if that fails.
+fn current_generation() -> Option<Generation> {
     let mut client = Client::open(libc::NETLINK_NETFILTER).ok()?;
     let mut current = None;
     client
@@ -116,28 +120,32 @@ impl Events {
         })
     }
 
-    /// Processes the queued notifications and returns the changes to the node's tables so far.
+    /// Processes the queued notifications, wakes the tasks that wait for a change, and returns the changes to
+    /// the node's tables so far.
     fn poll_changes(&self) -> MutexGuard<'_, RulesetChanges> {
         let mut changes = self.changes.lock().unwrap_or_else(PoisonError::into_inner);
-        let was_written = changes.is_written;
-        let was_tampered = changes.is_tampered;
+        let was_changed_by_agent = changes.changed_by_agent;
+        let was_changed_by_other = changes.changed_by_other;
         let is_complete = drain(self.ruleset.get_ref(), |datagram| {
             for (kind, body) in netlink::messages(datagram) {
                 self.record_notification(&mut changes, kind, body);
             }
         });
         if !is_complete {
-            // The loss is harmless only if it hit an agent's transaction, and no other transaction has
-            // followed: the lost notifications were then all the agent's own.
-            let own_generation = changes.own_generation.take();
-            let is_harmless = own_generation.is_some() && own_generation == current_generation();
-            changes.is_tampered |= !is_harmless;
-            changes.is_written = true;
+            // Notifications were lost, so assume that the firewall has changed. They were all the agent's own
+            // if the loss hit an agent's transaction, and no other transaction has followed.
+            let interrupted_transaction = changes.agent_transaction.take();
+            let lost_only_own =
+                interrupted_transaction.is_some() && interrupted_transaction == current_generation();
+            if !lost_only_own {
+                changes.changed_by_other = true;
+            }
+            changes.changed_by_agent = true;
         }
-        if changes.is_written && !was_written {
+        if changes.changed_by_agent && !was_changed_by_agent {
             self.written.notify_one();
         }
-        if changes.is_tampered && !was_tampered {
+        if changes.changed_by_other && !was_changed_by_other {
             self.wake.notify_one();
         }
         changes
@@ -146,7 +154,7 @@ impl Events {
     fn record_notification(&self, changes: &mut RulesetChanges, kind: u16, body: &[u8]) {
         // `NFT_MSG_NEWGEN` is the last message of each transaction.
         if kind == NFT_MSG_NEWGEN {
-            changes.own_generation = None;
+            changes.agent_transaction = None;
             return;
         }
         let name = body
@@ -154,31 +162,32 @@ impl Events {
             .and_then(|attributes| netlink::text(attributes, TABLE_ATTRIBUTE))
             .unwrap_or_default();
         if name == table::MARKER_TABLE {
-            changes.own_generation = generation(body);
+            changes.agent_transaction = generation(body);
             return;
         }
         let (base, suffix) = name.split_once('.').unwrap_or((name, ""));
         if base != self.base_table {
             return;
         }
-        let is_agents_transaction = changes.own_generation.is_some();
+        let is_agents_transaction = changes.agent_transaction.is_some();
         if !is_agents_transaction {
-            changes.is_tampered = true;
+            changes.changed_by_other = true;
         } else if suffix != super::gate::TABLE_SUFFIX {
-            // The `gate` module rewrites its table after every change of the firewall. If that counted as a
-            // change too, the rewriting would never end.
-            changes.is_written = true;
+            // The gate, which drops guest traffic while the firewall is outdated, rewrites its own table
+            // after every change of the firewall. If that counted as a change too, the rewriting would never
+            // end.
+            changes.changed_by_agent = true;
         }
     }
 
     /// Whether the agent has changed the node's firewall since the last call.
     pub(super) fn take_written(&self) -> bool {
-        std::mem::take(&mut self.poll_changes().is_written)
+        std::mem::take(&mut self.poll_changes().changed_by_agent)
     }
 
     /// Whether another program has changed the node's tables since the last call.
     pub(super) fn take_tampered(&self) -> bool {
-        std::mem::take(&mut self.poll_changes().is_tampered)
+        std::mem::take(&mut self.poll_changes().changed_by_other)
     }
 
     /// Waits until the agent has changed the firewall. [`Self::wait`] must run concurrently, because it reads

@@ -4,6 +4,7 @@
 
 use std::net::{Ipv4Addr, Ipv6Addr};
 use std::path::PathBuf;
+use std::str::FromStr;
 
 use plasmavmc_client::agent::{Nic, VmSpec};
 use plasmavmc_hypervisor::{MachineId, NicSpec};
@@ -18,40 +19,39 @@ const MAX_USER_DATA_BYTES: usize = 2 * plasmavmc_core::MAX_USER_DATA_LIMIT;
 /// The syntax of the `meta-data` file on a seed drive.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Syntax {
-    /// Block-style YAML, for seed drives that are virtio disks. Some minimal images that users have already
-    /// imported look for the seed only on such a disk, and cannot parse JSON.
+    /// Block-style YAML. Some minimal images that users have already imported cannot parse JSON.
     Yaml,
     /// JSON, which is YAML too, and the only form that CirrOS reads.
     Json,
 }
 
-/// One port of a guest: the settings of a NIC, and the metadata that is served through it.
+/// A guest as one of its ports sees it: the settings of that NIC, and the VM's metadata. A VM with several
+/// NICs has one `Guest` for each.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Guest {
-    /// The name of its network port on this host.
+    /// The port's id: the VM's id, with a suffix for a secondary NIC.
     pub(crate) id: MachineId,
-    /// The VM's id.
     pub(crate) instance: MachineId,
     /// Set for a restored guest. It replaces the VM's id in cloud-init's instance id.
-    pub(crate) uuid: Option<String>,
+    pub(crate) restored_uuid: Option<String>,
     /// The number of times that the guest's SSH keys or user data have changed.
     pub(crate) revision: u32,
     /// The guest is still migrating here, so no traffic is routed to it.
     pub(crate) standby: bool,
-    /// The MAC address that its gateway must have; `None` for any.
+    /// The MAC address to give to the tap, which is the guest's gateway. With `None`, the tap keeps the MAC
+    /// address that the host has chosen.
     pub(crate) gateway_mac: Option<[u8; 6]>,
     pub(crate) hostname: String,
     pub(crate) project: String,
     pub(crate) ssh_keys: Vec<String>,
     pub(crate) user_data: String,
-    /// The syntax of its seed drive on a routed network.
     pub(crate) seed_syntax: Syntax,
     pub(crate) mac: [u8; 6],
     pub(crate) address: Ipv4Addr,
     pub(crate) prefix: u8,
     pub(crate) gateway: Ipv4Addr,
     pub(crate) search_domain: String,
-    /// The number of its private network; 0 for the shared network.
+    /// The number of the NIC's private network; 0 for the network that all projects share.
     pub(crate) network: u16,
     /// Whether the network is bridged. The guest's address is then unspecified until the LAN's DHCP server
     /// assigns one.
@@ -67,72 +67,61 @@ pub(crate) struct Guest {
 
 impl Guest {
     /// The port of NIC 0.
-    pub(crate) fn from_spec(id: &MachineId, spec: &VmSpec) -> Result<Self, NetError> {
+    pub(crate) fn from_spec(vm_id: &MachineId, spec: &VmSpec) -> Result<Self, NetError> {
         let nic = spec
             .nic
             .as_ref()
             .ok_or_else(|| NetError::Invalid("it has no network interface".to_owned()))?;
-        Self::from_nic(id, spec, nic)
+        Self::from_nic(vm_id, spec, nic)
     }
 
-    /// The port of one NIC of the VM `id`. Validates everything that came over the network.
-    pub(crate) fn from_nic(id: &MachineId, spec: &VmSpec, nic: &Nic) -> Result<Self, NetError> {
-        let invalid = |what: &str, value: &str| NetError::Invalid(format!("{what} `{value}`"));
+    /// The port of one NIC of a VM. Validates everything that came over the network.
+    pub(crate) fn from_nic(vm_id: &MachineId, spec: &VmSpec, nic: &Nic) -> Result<Self, NetError> {
         let options = PortOptions::from_nic(nic)?;
-        let ipv6 = match nic.ipv6_address.as_str() {
-            "" => None,
-            text => Some(text.parse().map_err(|_| invalid("IPv6 address", text))),
-        };
-        let address = nic
-            .address
-            .parse()
-            .map_err(|_| invalid("address", &nic.address))?;
+        let address = parse_field("address", &nic.address)?;
         // With QEMU's user-mode network, the control plane assigns no gateway.
         let gateway = if nic.gateway.is_empty() {
             Ipv4Addr::UNSPECIFIED
         } else {
-            nic.gateway
-                .parse()
-                .map_err(|_| invalid("gateway", &nic.gateway))?
+            parse_field("gateway", &nic.gateway)?
         };
-        let prefix = u8::try_from(nic.prefix_length)
-            .ok()
-            .filter(|prefix| *prefix <= 32);
-
-        let is_valid_name = |text: &str| {
-            text.len() <= 253
-                && text
-                    .bytes()
-                    .all(|b| b.is_ascii_alphanumeric() || b == b'-' || b == b'.')
+        check_metadata(spec, nic)?;
+        let mac = parse_mac(&nic.mac).ok_or_else(|| invalid("MAC address", &nic.mac))?;
+        let Ok(prefix @ 0..=32) = u8::try_from(nic.prefix_length) else {
+            return Err(invalid("prefix length", &nic.prefix_length.to_string()));
         };
-        if !is_valid_name(&spec.hostname) || spec.hostname.is_empty() {
-            return Err(invalid("host name", &spec.hostname));
-        }
-        if !is_valid_name(&nic.search_domain) {
-            return Err(invalid("search domain", &nic.search_domain));
-        }
-        if spec.user_data.len() > MAX_USER_DATA_BYTES {
-            return Err(NetError::Invalid(format!(
-                "user data is longer than {MAX_USER_DATA_BYTES} bytes"
-            )));
-        }
+        let network = u16::try_from(nic.network).map_err(|_| invalid("network", &nic.network.to_string()))?;
+        let ipv6 = if nic.ipv6_address.is_empty() {
+            None
+        } else {
+            Some(parse_field("IPv6 address", &nic.ipv6_address)?)
+        };
 
-        // An empty hypervisor name means the default, `kvm`.
-        let is_kvm = matches!(spec.hypervisor.as_str(), "" | "kvm");
+        // `kvm` is QEMU's q35 machine. It is the default, which an empty name selects.
+        let is_q35 = matches!(spec.hypervisor.as_str(), "" | "kvm");
         let bridged = !nic.bridged_network.is_empty();
         let is_primary_nic = options.index == 0;
-        // A secondary NIC's gateway has the same MAC address on every node, so that it survives a migration.
-        // The gateway MAC address of the primary NIC is transferred with the guest instead.
+        // The images that cannot parse JSON look for their seed only on a virtio disk. A seed that is not on
+        // a CD-ROM is on such a disk, and must therefore be YAML.
+        let is_seed_on_cdrom = is_q35 && !bridged;
+        let seed_syntax = if is_seed_on_cdrom {
+            Syntax::Json
+        } else {
+            Syntax::Yaml
+        };
+        // A gateway's MAC address must survive a migration. For the primary NIC, the migration sends it
+        // along, and the receiver sets this field. A secondary NIC's gateway has the same MAC address on
+        // every node.
         let gateway_mac = if is_primary_nic {
             None
         } else {
             Some([0xfe, 0x54, 0, 0, 0, options.index])
         };
         Ok(Self {
-            id: port_id(id, options.index),
-            instance: id.clone(),
-            uuid: spec.guest_uuid.clone(),
-            multiqueue: is_primary_nic && spec.vcpus > 1 && is_kvm,
+            id: port_id(vm_id, options.index),
+            instance: vm_id.clone(),
+            restored_uuid: spec.guest_uuid.clone(),
+            multiqueue: is_primary_nic && spec.vcpus > 1 && is_q35,
             revision: spec.guest_data_revision,
             standby: false,
             gateway_mac,
@@ -140,29 +129,27 @@ impl Guest {
             project: spec.project.clone(),
             ssh_keys: spec.ssh_keys.clone(),
             user_data: spec.user_data.clone(),
-            // A `kvm` guest (QEMU's q35 machine) gets the seed as a CD-ROM. Other machine types and bridged
-            // guests get a virtio disk.
-            seed_syntax: if is_kvm && !bridged {
-                Syntax::Json
-            } else {
-                Syntax::Yaml
-            },
-            mac: parse_mac(&nic.mac).ok_or_else(|| invalid("MAC address", &nic.mac))?,
+            seed_syntax,
+            mac,
             address,
-            prefix: prefix.ok_or_else(|| invalid("prefix length", &nic.prefix_length.to_string()))?,
+            prefix,
             gateway,
             search_domain: nic.search_domain.clone(),
-            network: u16::try_from(nic.network).map_err(|_| invalid("network", &nic.network.to_string()))?,
+            network,
             bridged,
-            ipv6: ipv6.transpose()?,
+            ipv6,
             options,
             nics: nic_summaries(spec),
         })
     }
 
-    /// cloud-init applies keys and user data once per instance id, so the id changes with them.
+    /// Returns cloud-init's `instance-id`. cloud-init applies keys and user data only once per id, so the id
+    /// changes with them.
     pub(super) fn instance_id(&self) -> String {
-        let uuid = self.uuid.as_deref().unwrap_or_else(|| self.instance.as_str());
+        let uuid = self
+            .restored_uuid
+            .as_deref()
+            .unwrap_or_else(|| self.instance.as_str());
         match self.revision {
             0 => uuid.to_owned(),
             revision => format!("{uuid}-{revision}"),
@@ -177,6 +164,36 @@ impl Guest {
     pub(crate) fn mac_text(&self) -> String {
         self.mac.map(|b| format!("{b:02x}")).join(":")
     }
+}
+
+fn invalid(field: &str, value: &str) -> NetError {
+    NetError::Invalid(format!("{field} `{value}`"))
+}
+
+fn parse_field<T: FromStr>(field: &str, text: &str) -> Result<T, NetError> {
+    text.parse().map_err(|_| invalid(field, text))
+}
+
+/// Checks the host name, the search domain and the size of the user data.
+fn check_metadata(spec: &VmSpec, nic: &Nic) -> Result<(), NetError> {
+    let is_valid_name = |text: &str| {
+        text.len() <= 253
+            && text
+                .bytes()
+                .all(|b| b.is_ascii_alphanumeric() || b == b'-' || b == b'.')
+    };
+    if !is_valid_name(&spec.hostname) || spec.hostname.is_empty() {
+        return Err(invalid("host name", &spec.hostname));
+    }
+    if !is_valid_name(&nic.search_domain) {
+        return Err(invalid("search domain", &nic.search_domain));
+    }
+    if spec.user_data.len() > MAX_USER_DATA_BYTES {
+        return Err(NetError::Invalid(format!(
+            "user data is longer than {MAX_USER_DATA_BYTES} bytes"
+        )));
+    }
+    Ok(())
 }
 
 /// Returns the NICs for [`Guest::nics`].
@@ -221,7 +238,7 @@ pub(crate) mod tests {
             project: "default".into(),
             id: MachineId::try_from(id.to_owned()).unwrap(),
             instance: MachineId::try_from(id.to_owned()).unwrap(),
-            uuid: None,
+            restored_uuid: None,
             revision: 0,
             standby: false,
             gateway_mac: None,

@@ -44,15 +44,31 @@ pub(super) struct Traffic {
     pub(super) has_bridged_ipv6: bool,
 }
 
+/// Whether a packet enters or leaves through an interface.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Side {
+    In,
+    Out,
+}
+
+impl Side {
+    const fn nft_key(self) -> &'static str {
+        match self {
+            Self::In => "iifname",
+            Self::Out => "oifname",
+        }
+    }
+}
+
 /// A model of the first packet of a connection from or to a guest, which is evaluated against the host's
 /// firewall rules.
 #[derive(Debug, Clone)]
 struct Probe {
     /// The netfilter hook that sees the packet: `forward` or `input`.
     hook: &'static str,
-    /// The packet's interfaces, as `iifname` or `oifname` with a name or a pattern. Empty for a load
-    /// balancer's packet to another node, which may use any interface and is identified by its mark.
-    interfaces: Vec<(&'static str, String)>,
+    /// The packet's interfaces, each with its name or a pattern. Empty for a load balancer's packet to
+    /// another node, which may use any interface and is identified by its mark.
+    interfaces: Vec<(Side, String)>,
 }
 
 const TAP_PATTERN: &str = "hv*";
@@ -61,30 +77,32 @@ const TAP_PATTERN: &str = "hv*";
 const FILTER_BRIDGE_PATTERN: &str = "hbf*";
 
 impl Probe {
-    fn new(hook: &'static str, keys: &[&'static str], device: &str) -> Self {
+    fn new(hook: &'static str, sides: &[Side], device: &str) -> Self {
         Self {
             hook,
-            interfaces: keys.iter().map(|key| (*key, device.to_owned())).collect(),
+            interfaces: sides.iter().map(|side| (*side, device.to_owned())).collect(),
         }
     }
 
     fn load_balancer() -> Self {
-        Self::new("forward", &[], "")
+        Self {
+            hook: "forward",
+            interfaces: Vec::new(),
+        }
     }
 
     /// Whether this models a load balancer's packet to another node.
-    fn is_balanced(&self) -> bool {
+    fn is_load_balancer(&self) -> bool {
         self.interfaces.is_empty()
     }
 
     /// Formats the interfaces as command-line arguments of iptables or ufw, whose wildcard is `+`.
     fn interface_args(&self, input_option: &str, output_option: &str) -> String {
         let mut args = Vec::new();
-        for (key, device) in &self.interfaces {
-            let option = if *key == "iifname" {
-                input_option
-            } else {
-                output_option
+        for (side, device) in &self.interfaces {
+            let option = match side {
+                Side::In => input_option,
+                Side::Out => output_option,
             };
             args.push(format!("{option} {}", device.replace('*', "+")));
         }
@@ -93,7 +111,7 @@ impl Probe {
 
     /// Returns the iptables arguments that accept the packet.
     fn iptables(&self) -> String {
-        if self.is_balanced() {
+        if self.is_load_balancer() {
             return format!("-m mark --mark {BALANCED_MARK:#x} -j ACCEPT");
         }
         self.interface_args("-i", "-o") + " -j ACCEPT"
@@ -101,20 +119,20 @@ impl Probe {
 
     /// Returns the nft expression that matches the packet.
     fn nft(&self) -> String {
-        if self.is_balanced() {
+        if self.is_load_balancer() {
             return format!("meta mark {BALANCED_MARK:#x}");
         }
         let matches: Vec<String> = self
             .interfaces
             .iter()
-            .map(|(key, device)| format!("{key} \"{device}\""))
+            .map(|(side, device)| format!("{} \"{device}\"", side.nft_key()))
             .collect();
         matches.join(" ")
     }
 
     /// Returns the command that makes ufw accept the packet.
     fn ufw(&self) -> String {
-        if self.is_balanced() {
+        if self.is_load_balancer() {
             return format!("iptables -I ufw-before-forward {}", self.iptables());
         }
         let route = if self.hook == "forward" { "route " } else { "" };
@@ -128,22 +146,21 @@ impl Traffic {
         let is_ipv4 = program == "iptables";
         let mut probes = Vec::new();
         if is_ipv4 || self.has_ipv6 {
-            let routed = [
-                ("forward", "iifname"),
-                ("forward", "oifname"),
-                ("input", "iifname"),
-            ];
-            probes.extend(routed.map(|(hook, key)| Probe::new(hook, &[key], TAP_PATTERN)));
+            probes.extend([
+                Probe::new("forward", &[Side::In], TAP_PATTERN),
+                Probe::new("forward", &[Side::Out], TAP_PATTERN),
+                Probe::new("input", &[Side::In], TAP_PATTERN),
+            ]);
         }
         if !self.bridges.is_empty() && (is_ipv4 || self.has_bridged_ipv6) {
-            probes.push(Probe::new("forward", &["iifname"], FILTER_BRIDGE_PATTERN));
+            probes.push(Probe::new("forward", &[Side::In], FILTER_BRIDGE_PATTERN));
             // Docker and Kubernetes turn this setting on. It passes the frames of every bridge to the
             // firewall.
             if read_sysctl(&format!("net/bridge/bridge-nf-call-{program}")).as_deref() == Some("1") {
                 probes.extend(
                     self.bridges
                         .iter()
-                        .map(|bridge| Probe::new("forward", &["iifname", "oifname"], bridge)),
+                        .map(|bridge| Probe::new("forward", &[Side::In, Side::Out], bridge)),
                 );
             }
         }
@@ -204,7 +221,7 @@ async fn nft_list(args: &[&str]) -> Result<Value, NetError> {
 }
 
 /// Builds a finding whose remedy is `commands`. Without commands nothing is dropped, so there is no finding.
-fn finding(firewall: &str, hook: &str, mut commands: Vec<String>) -> Option<HostFinding> {
+fn build_finding(firewall: &str, hook: &str, mut commands: Vec<String>) -> Option<HostFinding> {
     commands.dedup();
     let (check, dropped_traffic) = match hook {
         "forward" => ("forward-drop", "guests' traffic to and from other hosts"),
@@ -231,14 +248,14 @@ fn check_table(listing: &Value, probes: &[Probe], guest: Option<Ipv4Addr>) -> Ve
             .filter(|probe| probe.hook == hook && chain_drops(listing, chain, probe, guest))
             .collect();
         let (firewall, commands) = identify_firewall(listing, chain, &dropped);
-        findings.extend(finding(&firewall, hook, commands));
+        findings.extend(build_finding(&firewall, hook, commands));
     }
     findings
 }
 
 /// Whether a base chain drops the probe, by a rule or by its policy.
 fn chain_drops(listing: &Value, chain: &Value, probe: &Probe, guest: Option<Ipv4Addr>) -> bool {
-    match verdict(listing, string_field(chain, "name"), probe, guest, MAX_DEPTH) {
+    match evaluate_chain(listing, string_field(chain, "name"), probe, guest, MAX_DEPTH) {
         Some(Verdict::Accept) => false,
         Some(Verdict::Drop) => true,
         None => string_field(chain, "policy") == "drop",
@@ -290,10 +307,10 @@ fn identify_firewall(listing: &Value, chain: &Value, dropped: &[&Probe]) -> (Str
 
 /// Returns the commands that make firewalld accept the probe.
 fn firewalld_commands(probe: &Probe) -> String {
-    let [(key, device)] = probe.interfaces.as_slice() else {
-        // The probe is for a host bridge or a load balancer, so it uses the host's own interfaces. Adding
-        // those to the trusted zone would open the host itself to the LAN, so a plain nft rule is suggested
-        // instead.
+    let [(side, device)] = probe.interfaces.as_slice() else {
+        // Only the probes of the agent's own devices have exactly one interface. The others, for a host
+        // bridge or a load balancer, use the host's interfaces. Adding those to the trusted zone would open
+        // the host itself to the LAN, so a plain nft rule is suggested instead.
         return format!(
             "nft 'insert rule inet firewalld filter_FORWARD {} accept'",
             probe.nft()
@@ -305,9 +322,9 @@ fn firewalld_commands(probe: &Probe) -> String {
     );
     let policy = "firewall-cmd --permanent --policy=hearth";
     // A zone covers only traffic from its interfaces. Traffic to them needs a policy.
-    match *key {
-        "iifname" => format!("{trust}; firewall-cmd --reload"),
-        _ => format!(
+    match side {
+        Side::In => format!("{trust}; firewall-cmd --reload"),
+        Side::Out => format!(
             "firewall-cmd --permanent --new-policy=hearth; {policy} --add-ingress-zone=ANY; \
              {policy} --add-egress-zone=trusted; {policy} --set-target=ACCEPT; firewall-cmd --reload"
         ),
@@ -321,7 +338,7 @@ enum Verdict {
 }
 
 /// Evaluates a chain for the probe. Returns `None` if the chain returns to its caller without a verdict.
-fn verdict(
+fn evaluate_chain(
     listing: &Value,
     chain: &str,
     probe: &Probe,
@@ -341,7 +358,7 @@ fn verdict(
                 continue;
             };
             let evaluate_target = || {
-                verdict(
+                evaluate_chain(
                     listing,
                     string_field(value, "target"),
                     probe,
@@ -362,11 +379,15 @@ fn verdict(
                 }
                 "counter" | "log" => {}
                 "match" if always_matches(value, probe, guest) => {}
-                // A conditional `return` may apply to guest packets, so the rest of the chain is not
-                // conclusive.
-                _ if ends_with_return => return None,
-                // The rule matches only some guest packets, or none, so it does not decide the verdict.
-                _ => break,
+                _ => {
+                    // This condition holds only for some of the probe's packets, or for none.
+                    if ends_with_return {
+                        // Those packets may return here, so the rest of the chain is not conclusive.
+                        return None;
+                    }
+                    // The rule does not decide the verdict. Go on with the next rule.
+                    break;
+                }
             }
         }
     }
@@ -399,17 +420,17 @@ fn always_matches(condition: &Value, probe: &Probe, guest: Option<Ipv4Addr>) -> 
         None => std::slice::from_ref(right),
     };
 
-    for (key, device) in &probe.interfaces {
-        if left["meta"]["key"] == *key {
+    for (side, device) in &probe.interfaces {
+        if left["meta"]["key"] == side.nft_key() {
             let mut patterns = values.iter().filter_map(Value::as_str);
             return patterns.any(|pattern| matches_interface(pattern, device));
         }
     }
     if left["meta"]["key"] == "mark" {
-        return probe.is_balanced() && *right == BALANCED_MARK;
+        return probe.is_load_balancer() && *right == BALANCED_MARK;
     }
     if left["ct"]["key"] == "status" {
-        return probe.is_balanced() && right == "dnat";
+        return probe.is_load_balancer() && right == "dnat";
     }
     if left["ct"]["key"] == "state" {
         // Several states are listed either as a plain array or as a set.
@@ -418,11 +439,14 @@ fn always_matches(condition: &Value, probe: &Probe, guest: Option<Ipv4Addr>) -> 
     }
 
     // A rule may also select routed guests by their subnet.
-    if let [(key, device)] = probe.interfaces.as_slice()
+    if let [(side, device)] = probe.interfaces.as_slice()
         && device == TAP_PATTERN
         && let Some(guest) = guest
     {
-        let guest_field = if *key == "iifname" { "saddr" } else { "daddr" };
+        let guest_field = match side {
+            Side::In => "saddr",
+            Side::Out => "daddr",
+        };
         return left["payload"]["field"] == guest_field
             && values
                 .iter()
@@ -467,7 +491,7 @@ fn check_legacy_table(program: &str, rules: &str, probes: &[Probe]) -> Vec<HostF
                 commands.push(format!("{program} -I {chain} {accept_args}"));
             }
         }
-        findings.extend(finding(
+        findings.extend(build_finding(
             &format!("the {chain} chain of {program}"),
             hook,
             commands,

@@ -7,8 +7,7 @@
 //!
 //! - `sender.assert_udp_arrives(source_port, receiver, port, text)`
 //! - `sender.udp_frame((source_address, source_port), receiver, port, text)`
-//! - `node.assert_dropped(sender, frame, counted_on, reason, victim, bytes)`: the drop counter `reason` of
-//!   the guest `counted_on` must rise, and `victim` must not receive `bytes`
+//! - `sender.assert_arrives(frame, receiver, bytes)`: `receiver` must get a frame that contains `bytes`
 //! - `group(id, ingress_rules, members)` builds a security group, and `node.plug(guest, id)` attaches a guest
 //!   with that group
 //!
@@ -35,11 +34,48 @@ const RED_NETWORK: u16 = 1;
 const BLUE_NETWORK: u16 = 2;
 const THIRD_NETWORK: u16 = 3;
 
+/// The guests' usual destination port. It is also the port of the node's DNS resolver in these tests.
+const TEST_PORT: u16 = 9;
+/// A second destination port, which stays open when `TEST_PORT` is closed.
+const SECOND_PORT: u16 = 10;
+const TCP: u8 = 6;
+
 const METADATA: IpAddr = IpAddr::V4(Ipv4Addr::new(169, 254, 169, 254));
 
 /// Returns a rule that allows every protocol and port from the members of a security group.
 fn allow_members_of(group_id: &str) -> FirewallRule {
-    allow("", 0, group_id)
+    let any_protocol = "";
+    let any_port = 0;
+    allow(any_protocol, any_port, group_id)
+}
+
+/// Sends a frame that the rules of the sender's port must drop. The sender's drop counter `reason` must rise,
+/// and `receiver` must not get `bytes`.
+async fn assert_dropped_at_sender(
+    node: &Node,
+    sender: &TapEndpoint,
+    sent: &[u8],
+    reason: &str,
+    receiver: &TapEndpoint,
+    bytes: &[u8],
+) {
+    let counted_on = sender;
+    node.assert_dropped(sender, sent, counted_on, reason, receiver, bytes)
+        .await;
+}
+
+/// Sends a frame that the receiver's security group must drop. The receiver's drop counter `ingress` must
+/// rise, and `receiver` must not get `bytes`.
+async fn assert_dropped_at_receiver(
+    node: &Node,
+    sender: &TapEndpoint,
+    sent: &[u8],
+    receiver: &TapEndpoint,
+    bytes: &[u8],
+) {
+    let counted_on = receiver;
+    node.assert_dropped(sender, sent, counted_on, "ingress", receiver, bytes)
+        .await;
 }
 
 /// Runs the ignored test `net::{inner}` in its own network namespace.
@@ -107,7 +143,7 @@ async fn guests_are_kept_apart_inside() {
     let dir = tempfile::tempdir().unwrap();
     let node = Node::start("node01", dir.path()).await;
     let [ann, bob, eve] = three_guests(&node, |guest| guest).await;
-    ann.assert_udp_arrives(5000, &bob, 9, "hello bob").await;
+    ann.assert_udp_arrives(5000, &bob, TEST_PORT, "hello bob").await;
     check_project_isolation(&node, &bob, &eve).await;
     check_source_spoofing_is_dropped(&node, &ann, &bob, &eve).await;
     check_neighbor_spoofing_is_dropped(&node, &ann, &eve).await;
@@ -130,15 +166,14 @@ async fn guests_are_kept_apart_inside() {
 pub(super) async fn check_project_isolation(node: &Node, bob: &TapEndpoint, eve: &TapEndpoint) {
     // A guest without security groups, as an older control plane attaches it, accepts all traffic.
     node.routed.set_security_groups(&bob.guest.id, &[]).await.unwrap();
-    eve.assert_udp_arrives(5000, bob, 9, "eve was here").await;
+    eve.assert_udp_arrives(5000, bob, TEST_PORT, "eve was here").await;
 
     node.routed
         .set_security_groups(&bob.guest.id, &["p1/default".to_owned()])
         .await
         .unwrap();
-    let sent = eve.udp_frame((eve.address, 5001), bob, 9, "eve again");
-    node.assert_dropped(eve, &sent, bob, "ingress", bob, b"eve again")
-        .await;
+    let sent = eve.udp_frame((eve.address, 5001), bob, TEST_PORT, "eve again");
+    assert_dropped_at_receiver(node, eve, &sent, bob, b"eve again").await;
 }
 
 /// A guest can neither use another guest's IP or MAC address, nor act as a DHCP server.
@@ -154,9 +189,9 @@ pub(super) async fn check_source_spoofing_is_dropped(
     } else {
         (67, 68)
     };
-    let forged = eve.udp_frame((ann.address, 6000), bob, 9, "ann, honestly");
+    let forged = eve.udp_frame((ann.address, 6000), bob, TEST_PORT, "ann, honestly");
     let offer = eve.udp_frame((ann.address, server_port), bob, client_port, "an offer");
-    let mut spoofed_mac = eve.udp_frame((ann.address, 6001), bob, 9, "a thief");
+    let mut spoofed_mac = eve.udp_frame((ann.address, 6001), bob, TEST_PORT, "a thief");
     // Bytes 6 to 11 of a frame are its source MAC address.
     spoofed_mac[6..12].copy_from_slice(&ann.guest.mac);
 
@@ -168,13 +203,10 @@ pub(super) async fn check_source_spoofing_is_dropped(
 
     // With the rules restored, the forged packets are dropped.
     node.routed.rewrite_rules().await;
-    node.assert_dropped(eve, &forged, eve, "source", bob, b"ann, honestly")
-        .await;
-    node.assert_dropped(eve, &spoofed_mac, eve, "mac", bob, b"a thief")
-        .await;
+    assert_dropped_at_sender(node, eve, &forged, "source", bob, b"ann, honestly").await;
+    assert_dropped_at_sender(node, eve, &spoofed_mac, "mac", bob, b"a thief").await;
     let rogue_offer = ann.udp_frame((ann.address, server_port), bob, client_port, "my offer");
-    node.assert_dropped(ann, &rogue_offer, ann, "dhcp_server", bob, b"my offer")
-        .await;
+    assert_dropped_at_sender(node, ann, &rogue_offer, "dhcp_server", bob, b"my offer").await;
 }
 
 /// Eve sends an ARP request or neighbor solicitation for the gateway with Ann's address as the source. Unless
@@ -183,7 +215,7 @@ async fn check_neighbor_spoofing_is_dropped(node: &Node, ann: &TapEndpoint, eve:
     let mac = eve.guest.mac;
     let gateway = Variant::current().gateway(&eve.guest);
     // `reply` is a part of the node's answer, which shows that the node accepted the request.
-    let (request, reply, reason) = if ann.address.is_ipv6() {
+    let (request, reply, drop_reason) = if ann.address.is_ipv6() {
         let request = eve.frame(&ndp(NEIGHBOR_SOLICITATION, mac, ann.address, gateway, gateway));
         // The destination address ends the IPv6 header, and the ICMPv6 type follows it.
         let reply = [packets::octets(ann.address), vec![NEIGHBOR_ADVERTISEMENT]].concat();
@@ -192,7 +224,12 @@ async fn check_neighbor_spoofing_is_dropped(node: &Node, ann: &TapEndpoint, eve:
         let address = ann.guest.address;
         let gateway = eve.guest.gateway;
         let broadcast = [0xff; 6];
-        let request = frame(broadcast, mac, &arp(ARP_REQUEST, mac, address, [0; 6], gateway));
+        let unknown_mac = [0; 6];
+        let request = frame(
+            broadcast,
+            mac,
+            &arp(ARP_REQUEST, mac, address, unknown_mac, gateway),
+        );
         let reply = arp(ARP_REPLY, eve.host_mac, gateway, mac, address);
         (request, reply, "arp")
     };
@@ -200,7 +237,7 @@ async fn check_neighbor_spoofing_is_dropped(node: &Node, ann: &TapEndpoint, eve:
     node.nft(node.flush_anti_spoofing, eve);
     eve.assert_arrives(&request, eve, &reply).await;
     node.routed.rewrite_rules().await;
-    node.assert_dropped(eve, &request, eve, reason, eve, &reply).await;
+    assert_dropped_at_sender(node, eve, &request, drop_reason, eve, &reply).await;
 }
 
 /// A guest reaches the metadata service only from its own address. The service has only an IPv4 address, even
@@ -215,13 +252,11 @@ async fn check_metadata_isolation(node: &Node, ann: &TapEndpoint, eve: &TapEndpo
     eve.assert_arrives(&syn_from(eve, 7000), eve, &reply_ports(7000))
         .await;
     let as_ann = syn_from(ann, 7001);
-    node.assert_dropped(eve, &as_ann, eve, "metadata", eve, &reply_ports(7001))
-        .await;
+    assert_dropped_at_sender(node, eve, &as_ann, "metadata", eve, &reply_ports(7001)).await;
 
     // Nothing else is forwarded to that address.
     let other = eve.frame(&udp((eve.guest.address.into(), 7002), (METADATA, 53), "other"));
-    node.assert_dropped(eve, &other, eve, "metadata", ann, b"other")
-        .await;
+    assert_dropped_at_sender(node, eve, &other, "metadata", ann, b"other").await;
 }
 
 /// Rules that allow everything do not open IPv6 for IPv4-only guests, and the host's IPv6 settings are
@@ -239,8 +274,7 @@ async fn check_ipv6_stays_disabled(node: &Node, ann: &TapEndpoint, bob: &TapEndp
         assert_eq!(node.drop_count(ann, "ipv6").await, before);
         let tap = super::routed::tap_name(&ann.guest.id);
         std::fs::write(format!("/proc/sys/net/ipv6/conf/{tap}/disable_ipv6"), "0").unwrap();
-        node.assert_dropped(ann, &ann.frame(&packet), ann, "ipv6", bob, b"over IPv6")
-            .await;
+        assert_dropped_at_sender(node, ann, &ann.frame(&packet), "ipv6", bob, b"over IPv6").await;
         std::fs::write(format!("/proc/sys/net/ipv6/conf/{tap}/disable_ipv6"), "1").unwrap();
         assert_eq!(shell("cat /proc/sys/net/ipv6/conf/all/forwarding"), "0\n");
     }
@@ -249,40 +283,40 @@ async fn check_ipv6_stays_disabled(node: &Node, ann: &TapEndpoint, bob: &TapEndp
 /// Runs only if the guests use their second NIC. Adds Ann's first NIC in a private network, and checks that
 /// neither of her NICs may use the other's address.
 async fn check_per_nic_source_addresses(node: &Node, ann: &TapEndpoint, bob: &TapEndpoint) {
-    let mut first = Variant::current().private_guest("ann", THIRD_NETWORK, 11);
+    let mut first_nic = Variant::current().private_guest("ann", THIRD_NETWORK, 11);
     // The port of NIC 0 has the VM's own id.
-    first.id = first.instance.clone();
-    first.options.index = 0;
-    let first = node.plug(&first, "p1/default").await;
-    for (nic, other) in [(ann, &first), (&first, ann)] {
-        let sent = nic.udp_frame((other.address, 6100), bob, 9, "crossed");
-        node.assert_dropped(nic, &sent, nic, "source", bob, b"crossed")
-            .await;
+    first_nic.id = first_nic.instance.clone();
+    first_nic.options.index = 0;
+    let first_nic = node.plug(&first_nic, "p1/default").await;
+    for (nic, other) in [(ann, &first_nic), (&first_nic, ann)] {
+        let sent = nic.udp_frame((other.address, 6100), bob, TEST_PORT, "crossed");
+        assert_dropped_at_sender(node, nic, &sent, "source", bob, b"crossed").await;
     }
-    node.routed.detach(&first.guest.id).await.unwrap();
+    node.routed.detach(&first_nic.guest.id).await.unwrap();
 }
 
 /// Removing a rule cuts the established flows that it allowed, and no others. Afterwards, the group of Ann
-/// and Bob allows only UDP port 10.
+/// and Bob allows only UDP to `SECOND_PORT`.
 pub(super) async fn check_live_rule_updates(node: &Node, ann: &TapEndpoint, bob: &TapEndpoint) {
     let before = node.drop_count(bob, "ingress").await;
-    let allow_only = |ports: &[u32]| {
-        let rules = ports.iter().map(|port| allow("udp", *port, "p1/default"));
+    let allow_only = |ports: &[u16]| {
+        let rules = ports
+            .iter()
+            .map(|port| allow("udp", u32::from(*port), "p1/default"));
         vec![group("p1/default", rules.collect(), &[&ann.guest, &bob.guest])]
     };
-    node.set_groups(allow_only(&[9, 10])).await;
-    ann.assert_udp_arrives(8000, bob, 9, "one").await;
-    ann.assert_udp_arrives(8001, bob, 10, "two").await;
+    node.set_groups(allow_only(&[TEST_PORT, SECOND_PORT])).await;
+    ann.assert_udp_arrives(8000, bob, TEST_PORT, "one").await;
+    ann.assert_udp_arrives(8001, bob, SECOND_PORT, "two").await;
     // Replies pass, although no rule allows port 8000.
-    bob.assert_udp_arrives(9, ann, 8000, "yes").await;
+    bob.assert_udp_arrives(TEST_PORT, ann, 8000, "yes").await;
 
-    // The rule for port 9 is removed.
-    node.set_groups(allow_only(&[10])).await;
-    let sent = ann.udp_frame((ann.address, 8000), bob, 9, "one more");
-    node.assert_dropped(ann, &sent, bob, "ingress", bob, b"one more")
-        .await;
-    ann.assert_udp_arrives(8001, bob, 10, "two more").await;
-    bob.assert_udp_arrives(10, ann, 8001, "yes, too").await;
+    // The rule for `TEST_PORT` is removed.
+    node.set_groups(allow_only(&[SECOND_PORT])).await;
+    let sent = ann.udp_frame((ann.address, 8000), bob, TEST_PORT, "one more");
+    assert_dropped_at_receiver(node, ann, &sent, bob, b"one more").await;
+    ann.assert_udp_arrives(8001, bob, SECOND_PORT, "two more").await;
+    bob.assert_udp_arrives(SECOND_PORT, ann, 8001, "yes, too").await;
     assert!(
         node.drop_count(bob, "ingress").await > before,
         "the rule update reset the counters"
@@ -292,12 +326,15 @@ pub(super) async fn check_live_rule_updates(node: &Node, ann: &TapEndpoint, bob:
 /// Sends identical flows and their replies in two networks with the same addresses, and checks that none
 /// reaches the other network.
 async fn check_identical_flows_stay_separate([red5, red6, blue5, blue6]: [&TapEndpoint; 4]) {
-    red5.assert_udp_arrives(5000, red6, 9, "to red").await;
-    blue5.assert_udp_arrives(5000, blue6, 9, "to blue").await;
+    red5.assert_udp_arrives(5000, red6, TEST_PORT, "to red").await;
+    blue5.assert_udp_arrives(5000, blue6, TEST_PORT, "to blue").await;
     assert!(!blue6.has_received(b"to red"));
     assert!(!red6.has_received(b"to blue"));
-    red6.assert_udp_arrives(9, red5, 5000, "red answers").await;
-    blue6.assert_udp_arrives(9, blue5, 5000, "blue answers").await;
+    red6.assert_udp_arrives(TEST_PORT, red5, 5000, "red answers")
+        .await;
+    blue6
+        .assert_udp_arrives(TEST_PORT, blue5, 5000, "blue answers")
+        .await;
     assert!(!blue5.has_received(b"red answers"));
     assert!(!red5.has_received(b"blue answers"));
 }
@@ -323,6 +360,7 @@ async fn check_overlapping_networks(node: &Node, shared: &TapEndpoint) {
 
     // An external host sees two distinct connections, and each guest receives its own reply.
     let outside = TapEndpoint::outside();
+    // `count_now` runs a repair pass, which turns forwarding on for the external host's new interface.
     node.routed.count_now().await;
     for (guest, request, response) in [(&red5, "red asks", "for red"), (&blue5, "blue asks", "for blue")] {
         // The guest repeats its request until the external host sees it. The source is then the node's
@@ -353,15 +391,13 @@ async fn check_overlapping_networks(node: &Node, shared: &TapEndpoint) {
         outside.assert_arrives(&reply, guest, response.as_bytes()).await;
     }
 
-    // The node's resolver uses port 9 in these tests. Guests may not query that port on other hosts directly.
-    let direct_query = red5.udp_frame((red5.address, 5003), &outside, 9, "past its node");
-    node.assert_dropped(&red5, &direct_query, &red5, "egress", &outside, b"past its node")
-        .await;
+    // Guests may not query the resolver's port on other hosts directly.
+    let direct_query = red5.udp_frame((red5.address, 5003), &outside, TEST_PORT, "past its node");
+    assert_dropped_at_sender(node, &red5, &direct_query, "egress", &outside, b"past its node").await;
 
     // A private network cannot reach the shared network either.
-    let stray = red5.udp_frame((red5.address, 5002), shared, 10, "astray");
-    node.assert_dropped(&red5, &stray, &red5, "egress", shared, b"astray")
-        .await;
+    let stray = red5.udp_frame((red5.address, 5002), shared, SECOND_PORT, "astray");
+    assert_dropped_at_sender(node, &red5, &stray, "egress", shared, b"astray").await;
 
     // Detaching the guests removes the networks' routing rules, whose marks start with 0x4848.
     for endpoint in [red5, red6, blue5, blue6] {
@@ -385,10 +421,9 @@ async fn check_rules_survive_agent_restart(bob_drops: u64, [ann, bob, eve]: [&Ta
         .await
         .unwrap();
     assert_eq!(node.drop_count(bob, "ingress").await, bob_drops);
-    let sent = eve.udp_frame((eve.address, 9000), bob, 10, "still eve");
-    node.assert_dropped(eve, &sent, bob, "ingress", bob, b"still eve")
-        .await;
-    ann.assert_udp_arrives(9001, bob, 10, "still ann").await;
+    let sent = eve.udp_frame((eve.address, 9000), bob, SECOND_PORT, "still eve");
+    assert_dropped_at_receiver(&node, eve, &sent, bob, b"still eve").await;
+    ann.assert_udp_arrives(9001, bob, SECOND_PORT, "still ann").await;
 
     // If another program flushes the host's ruleset, the agent writes its rules again. Ann's drop counters
     // reappear with them.
@@ -527,16 +562,19 @@ async fn two_machines_inside() {
 
     // Every network connects its guests across the hosts.
     check_identical_flows_stay_separate([red5, red6, blue5, blue6]).await;
-    shared5.assert_udp_arrives(5000, shared6, 9, "shared").await;
+    shared5
+        .assert_udp_arrives(5000, shared6, TEST_PORT, "shared")
+        .await;
     shared6
-        .assert_udp_arrives(9, shared5, 5000, "shared answers")
+        .assert_udp_arrives(TEST_PORT, shared5, 5000, "shared answers")
         .await;
 
     // A guest on another host does not count as `outside`.
-    closed.assert_udp_arrives(5000, red6, 9, "from closed").await;
-    let sent = red6.udp_frame((red6.address, 6000), closed, 10, "a neighbor");
-    node.assert_dropped(red6, &sent, closed, "ingress", closed, b"a neighbor")
+    closed
+        .assert_udp_arrives(5000, red6, TEST_PORT, "from closed")
         .await;
+    let sent = red6.udp_frame((red6.address, 6000), closed, SECOND_PORT, "a neighbor");
+    assert_dropped_at_receiver(&node, red6, &sent, closed, b"a neighbor").await;
 
     let blue_tunnel = run_on_second_host("ip -o link show hx2");
     check_private_network_isolation(&node, red5, [blue6, shared6], &blue_tunnel).await;
@@ -594,16 +632,17 @@ async fn check_private_network_isolation(
     tunnel: &str,
 ) {
     let mac = super::guest::parse_mac(word_after(tunnel, "link/ether").unwrap()).unwrap();
-    let inner = udp((red.address, 6000), (blue.address, 9), "a red one");
-    // A VXLAN header for the blue network (2), followed by the inner frame.
+    let inner = udp((red.address, 6000), (blue.address, TEST_PORT), "a red one");
+    let vxlan_header_of_blue_network = vec![8, 0, 0, 0, 0, 0, 2, 0];
+    let arbitrary_source_mac = [2, 0, 0, 0, 9, 9];
     let vxlan = [
-        vec![8, 0, 0, 0, 0, 0, 2, 0],
-        frame(mac, [2, 0, 0, 0, 9, 9], &inner),
+        vxlan_header_of_blue_network,
+        frame(mac, arbitrary_source_mac, &inner),
     ]
     .concat();
     let tunnel_endpoint = (Ipv4Addr::new(192, 0, 2, 2).into(), super::layout::TUNNEL_PORT);
     let forged = red.frame(&udp((red.guest.address.into(), 6000), tunnel_endpoint, vxlan));
-    let stray = red.udp_frame((red.address, 6001), shared, 10, "astray");
+    let stray = red.udp_frame((red.address, 6001), shared, SECOND_PORT, "astray");
 
     // Without the chain that checks what the guest sends, both packets arrive.
     node.nft("flush chain inet TABLE TAP_sends", red);
@@ -611,13 +650,10 @@ async fn check_private_network_isolation(
     red.assert_arrives(&stray, shared, b"astray").await;
 
     node.routed.rewrite_rules().await;
-    node.assert_dropped(red, &forged, red, "egress", blue, b"a red one")
-        .await;
-    node.assert_dropped(red, &stray, red, "egress", shared, b"astray")
-        .await;
+    assert_dropped_at_sender(node, red, &forged, "egress", blue, b"a red one").await;
+    assert_dropped_at_sender(node, red, &stray, "egress", shared, b"astray").await;
 
-    // A truncated TCP segment (protocol 6) is dropped too, although connection tracking ignores it.
-    let invalid = red.frame(&packets::ip(6, red.address, shared.address, b"invalid"));
-    node.assert_dropped(red, &invalid, red, "egress", shared, b"invalid")
-        .await;
+    // A truncated TCP segment is dropped too, although connection tracking ignores it.
+    let invalid = red.frame(&packets::ip(TCP, red.address, shared.address, b"invalid"));
+    assert_dropped_at_sender(node, red, &invalid, "egress", shared, b"invalid").await;
 }

@@ -1,5 +1,6 @@
-//! Decides which tracked connections become stale when the NAT rules of external addresses change. The kernel
-//! keeps translating a connection as it translated its first packet, regardless of the current rules.
+//! Decides which tracked connections become stale when the NAT rules of external addresses (floating IPs,
+//! port forwards and load balancers) change. The kernel keeps translating a connection as it translated its
+//! first packet, regardless of the current rules.
 //!
 //! Connections are deleted after the new rules are in place, because otherwise the old rules would track them
 //! again. By then the new rules may already have translated new connections, which must be preserved.
@@ -25,15 +26,23 @@ struct Filter {
 }
 
 impl Filter {
-    const fn new(address: IpAddr, ports: Option<Ports>) -> Self {
+    const fn whole_address(address: IpAddr) -> Self {
         Self {
             address,
-            ports,
+            ports: None,
             endpoint: None,
         }
     }
 
-    fn contains(&self, protocol: u8, socket: SocketAddr) -> bool {
+    const fn port_range(address: IpAddr, ports: Ports) -> Self {
+        Self {
+            address,
+            ports: Some(ports),
+            endpoint: None,
+        }
+    }
+
+    fn covers(&self, protocol: u8, socket: SocketAddr) -> bool {
         let is_in_range = |ports: Ports| {
             let expected_protocol = if ports.udp { UDP } else { TCP };
             protocol == expected_protocol && (ports.first..=ports.last).contains(&socket.port())
@@ -43,13 +52,13 @@ impl Filter {
 
     fn is_inbound(&self, connection: &Connection) -> bool {
         let original = &connection.original;
-        self.contains(original.protocol, original.destination)
+        self.covers(original.protocol, original.destination)
     }
 
     fn is_outbound(&self, connection: &Connection) -> bool {
         connection
             .translated_source()
-            .is_some_and(|source| self.contains(connection.original.protocol, source))
+            .is_some_and(|source| self.covers(connection.original.protocol, source))
     }
 
     fn matches(&self, connection: &Connection) -> bool {
@@ -70,17 +79,18 @@ struct Target {
     /// The guest's network, which is needed because private networks may use the same addresses. `None` for a
     /// load balancer's endpoint.
     network: Option<u16>,
-    /// The translation that leads to a guest. It is only compared: if the translation changes in any way, the
-    /// target counts as removed, even though another guest may have the same address.
+    /// The translation that leads to a guest; `None` for a load balancer's endpoint. It makes the targets of
+    /// two guests differ even if the guests have the same address.
     translation: Option<Translation>,
 }
 
 impl Target {
-    fn guest(translation: &Translation, filter: Filter, to: &Destination, port: Option<u16>) -> Self {
+    /// Returns a guest as a target that keeps port numbers.
+    fn guest(translation: &Translation, filter: Filter, to: &Destination) -> Self {
         Self {
             filter,
             address: to.address.addr(),
-            port,
+            port: None,
             network: Some(to.network),
             translation: Some(translation.clone()),
         }
@@ -88,7 +98,7 @@ impl Target {
 
     /// Whether the connection is translated as this target's rule would translate it.
     fn has_translated(&self, connection: &Connection) -> bool {
-        let is_target = |socket: SocketAddr| {
+        let is_this_target = |socket: SocketAddr| {
             socket.ip() == self.address
                 && self.port.is_none_or(|port| port == socket.port())
                 && self
@@ -97,23 +107,34 @@ impl Target {
         };
         if !self.filter.is_inbound(connection) {
             // An outbound connection belongs to the target from which it originates.
-            return self.filter.is_outbound(connection) && is_target(connection.original.source);
+            return self.filter.is_outbound(connection) && is_this_target(connection.original.source);
         }
         match connection.translated_destination() {
-            Some(destination) => is_target(destination),
-            // A connection that enters the hairpin keeps its destination, and gets the external address as
-            // its source.
-            None => connection.translated_source().map(|source| source.ip()) == Some(self.filter.address),
+            Some(destination) => is_this_target(destination),
+            None => {
+                // A connection that enters the hairpin keeps its destination, and gets the external address
+                // as its source.
+                let new_source = connection.translated_source();
+                new_source.is_some_and(|source| source.ip() == self.filter.address)
+            }
         }
     }
+}
+
+/// The properties of a rule whose change can make connections stale.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+struct RuleKey {
+    /// The connections that may be stale when this key appears or disappears.
+    filter: Filter,
+    /// If set, any change of this translation also changes the key.
+    translation: Option<Translation>,
 }
 
 /// A summary of the connections that a set of rules translates.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Flows {
-    /// One element for each address, translation and UDP backend. If a change adds or removes an element, the
-    /// connections that match its filter may be stale. The translation is only compared, to detect changes.
-    watched: BTreeSet<(Filter, Option<Translation>)>,
+    /// One key for each address, translation and UDP backend.
+    rule_keys: BTreeSet<RuleKey>,
     targets: BTreeSet<Target>,
 }
 
@@ -121,7 +142,7 @@ impl Flows {
     pub(super) fn of(setup: &Setup) -> Self {
         let mut flows = Self::default();
         for address in &setup.addresses {
-            flows.watched.insert((Filter::new(*address, None), None));
+            flows.watch_existence(Filter::whole_address(*address));
         }
         for translation in &setup.translations {
             flows.add(translation);
@@ -129,12 +150,28 @@ impl Flows {
         flows
     }
 
+    /// Makes the filter's connections candidates for deletion when the filter is added or removed.
+    fn watch_existence(&mut self, filter: Filter) {
+        self.rule_keys.insert(RuleKey {
+            filter,
+            translation: None,
+        });
+    }
+
+    /// Like [`Self::watch_existence`], and also when `translation` changes in any way.
+    fn watch_translation(&mut self, filter: Filter, translation: &Translation) {
+        self.rule_keys.insert(RuleKey {
+            filter,
+            translation: Some(translation.clone()),
+        });
+    }
+
     fn add(&mut self, translation: &Translation) {
         match translation {
             Translation::OneToOne { address, to } => {
-                let filter = Filter::new(*address, None);
-                self.targets.insert(Target::guest(translation, filter, to, None));
-                self.watched.insert((filter, Some(translation.clone())));
+                let filter = Filter::whole_address(*address);
+                self.targets.insert(Target::guest(translation, filter, to));
+                self.watch_translation(filter, translation);
             }
             Translation::Forward {
                 address,
@@ -149,16 +186,18 @@ impl Flows {
                 target_port,
                 ..
             } => {
-                let filter = Filter::new(*address, Some(*ports));
+                let filter = Filter::port_range(*address, *ports);
+                let mut target = Target::guest(translation, filter, to);
                 // A range keeps its port numbers. Only a single port is translated.
-                let port = (ports.first == ports.last).then_some(*target_port);
-                self.targets.insert(Target::guest(translation, filter, to, port));
-                self.watched.insert((filter, Some(translation.clone())));
+                if ports.first == ports.last {
+                    target.port = Some(*target_port);
+                }
+                self.targets.insert(target);
+                self.watch_translation(filter, translation);
             }
             // Another node translates these packets, so there is no target here.
             Translation::Handoff { address, ports, .. } => {
-                let filter = Filter::new(*address, Some(*ports));
-                self.watched.insert((filter, Some(translation.clone())));
+                self.watch_translation(Filter::port_range(*address, *ports), translation);
             }
             Translation::Listener {
                 address,
@@ -166,7 +205,7 @@ impl Flows {
                 endpoints,
                 ..
             } => {
-                let filter = Filter::new(*address, Some(*ports));
+                let filter = Filter::port_range(*address, *ports);
                 self.add_listener(filter, ports.udp, endpoints);
             }
         }
@@ -175,7 +214,7 @@ impl Flows {
     /// Adds a load balancer's port. Its translation is not watched, so that a change of the backends does not
     /// affect every connection.
     fn add_listener(&mut self, filter: Filter, is_udp: bool, endpoints: &[SocketAddr]) {
-        self.watched.insert((filter, None));
+        self.watch_existence(filter);
         for endpoint in endpoints {
             self.targets.insert(Target {
                 filter,
@@ -188,7 +227,7 @@ impl Flows {
             // are deleted, which moves them to another backend.
             if is_udp {
                 let endpoint = Some(*endpoint);
-                self.watched.insert((Filter { endpoint, ..filter }, None));
+                self.watch_existence(Filter { endpoint, ..filter });
             }
         }
     }
@@ -197,9 +236,9 @@ impl Flows {
     /// if there can be none.
     pub(super) fn stale_after(&self, new: &Self) -> Option<impl Fn(&Connection) -> bool + use<>> {
         let changed: Vec<Filter> = self
-            .watched
-            .symmetric_difference(&new.watched)
-            .map(|(filter, _)| *filter)
+            .rule_keys
+            .symmetric_difference(&new.rule_keys)
+            .map(|key| key.filter)
             .collect();
         if changed.is_empty() {
             return None;
@@ -209,10 +248,10 @@ impl Flows {
         Some(move |connection: &Connection| {
             let is_translated_by =
                 |targets: &BTreeSet<Target>| targets.iter().any(|target| target.has_translated(connection));
+            let is_affected = changed.iter().any(|filter| filter.matches(connection));
             // An affected connection is stale if it leads to a removed target, or to none of the current
             // ones.
-            changed.iter().any(|filter| filter.matches(connection))
-                && (is_translated_by(&removed) || !is_translated_by(&current))
+            is_affected && (is_translated_by(&removed) || !is_translated_by(&current))
         })
     }
 }
@@ -253,9 +292,17 @@ mod tests {
         }
     }
 
-    /// Whether replacing `old` with `new` makes a connection of network 1 stale. `connection` lists the
-    /// source and destination before translation, and then after translation.
-    fn is_stale(old: &[Translation], new: &[Translation], connection: &str) -> bool {
+    /// A TCP connection of network 1, before and after NAT.
+    #[derive(Debug, Clone, Copy)]
+    struct Tracked {
+        source: &'static str,
+        destination: &'static str,
+        translated_source: &'static str,
+        translated_destination: &'static str,
+    }
+
+    /// Whether replacing `old` with `new` makes the connection stale.
+    fn is_stale(old: &[Translation], new: &[Translation], connection: Tracked) -> bool {
         let [old, new] = [old, new].map(|translations| {
             Flows::of(&Setup {
                 addresses: if translations.is_empty() {
@@ -267,34 +314,54 @@ mod tests {
                 ..Setup::default()
             })
         });
-        let sockets: Vec<SocketAddr> = connection
-            .split(' ')
-            .map(|socket| socket.parse().unwrap())
-            .collect();
-        let [source, destination, translated_source, translated_destination] = sockets[..] else {
-            panic!("not four sockets: {connection}");
-        };
-        let tuple = |source, destination| Tuple {
+        let tuple = |source: &str, destination: &str| Tuple {
             protocol: TCP,
-            source,
-            destination,
+            source: source.parse().unwrap(),
+            destination: destination.parse().unwrap(),
         };
         let connection = Connection {
-            original: tuple(source, destination),
-            reply: tuple(translated_destination, translated_source),
+            original: tuple(connection.source, connection.destination),
+            reply: tuple(connection.translated_destination, connection.translated_source),
             mark: layout::mark(1),
         };
         old.stale_after(&new)
             .is_some_and(|is_stale| is_stale(&connection))
     }
 
-    // Connections for `is_stale`. 192.0.2.9 is a client outside, and 192.0.2.1 is the node. 10.0.0.5 is the
-    // guest behind `ADDRESS`, and 10.0.0.9 is another guest.
-    const UNTRANSLATED: &str = "192.0.2.9:4000 192.0.2.100:80 192.0.2.9:4000 192.0.2.100:80";
-    const MASQUERADED: &str = "10.0.0.9:4000 192.0.2.100:80 192.0.2.1:4000 192.0.2.100:80";
-    const HAIRPIN: &str = "10.0.0.9:4000 192.0.2.100:80 192.0.2.100:4000 192.0.2.100:80";
-    const INBOUND: &str = "192.0.2.9:4000 192.0.2.100:80 192.0.2.9:4000 10.0.0.5:80";
-    const OUTBOUND: &str = "10.0.0.5:80 192.0.2.9:4000 192.0.2.100:80 192.0.2.9:4000";
+    /// Port 80 of `ADDRESS`, and of the guest behind it.
+    const EXTERNAL: &str = "192.0.2.100:80";
+    const GUEST: &str = "10.0.0.5:80";
+    const CLIENT: &str = "192.0.2.9:4000";
+    const OTHER_GUEST: &str = "10.0.0.9:4000";
+
+    const UNTRANSLATED: Tracked = Tracked {
+        source: CLIENT,
+        destination: EXTERNAL,
+        translated_source: CLIENT,
+        translated_destination: EXTERNAL,
+    };
+    /// The source becomes the node's address.
+    const MASQUERADED: Tracked = Tracked {
+        source: OTHER_GUEST,
+        translated_source: "192.0.2.1:4000",
+        ..UNTRANSLATED
+    };
+    /// The source becomes `ADDRESS`.
+    const HAIRPIN: Tracked = Tracked {
+        source: OTHER_GUEST,
+        translated_source: "192.0.2.100:4000",
+        ..UNTRANSLATED
+    };
+    const INBOUND: Tracked = Tracked {
+        translated_destination: GUEST,
+        ..UNTRANSLATED
+    };
+    const OUTBOUND: Tracked = Tracked {
+        source: GUEST,
+        destination: CLIENT,
+        translated_source: EXTERNAL,
+        translated_destination: CLIENT,
+    };
 
     #[test]
     fn new_rules_delete_only_connections_they_did_not_translate() {
@@ -312,9 +379,13 @@ mod tests {
                 (INBOUND, false),
                 (OUTBOUND, false),
             ] {
-                assert_eq!(is_stale(&[], &new, connection), expected, "{new:?}: {connection}");
+                assert_eq!(
+                    is_stale(&[], &new, connection),
+                    expected,
+                    "{new:?}: {connection:?}"
+                );
                 // Removing the rules makes every one of these connections stale.
-                assert!(is_stale(&new, &[], connection), "{new:?}: {connection}");
+                assert!(is_stale(&new, &[], connection), "{new:?}: {connection:?}");
             }
         }
     }
@@ -334,7 +405,7 @@ mod tests {
         let old = [one_to_one("c", "10.0.0.5")];
         for connection in [INBOUND, OUTBOUND] {
             for new in [one_to_one("b", "10.0.0.5"), forward(80)] {
-                assert!(is_stale(&old, &[new], connection), "{connection}");
+                assert!(is_stale(&old, &[new], connection), "{connection:?}");
             }
             // After a repair or a failed change, the old rules are unknown. The connection's mark still shows
             // that it belongs to network 1, and not to the new guest's network.
@@ -344,7 +415,7 @@ mod tests {
                     ..guest("b", "10.0.0.5")
                 };
                 let new = Translation::OneToOne { address: ADDRESS, to };
-                assert!(is_stale(&[], &[new], connection), "{network}: {connection}");
+                assert!(is_stale(&[], &[new], connection), "{network}: {connection:?}");
             }
         }
     }

@@ -1,5 +1,5 @@
-//! Announces external addresses and answers requests for them, using ARP (RFC 826, RFC 5227) and neighbor
-//! discovery (RFC 4861).
+//! Announces external addresses (floating IPs and load balancers) and answers requests for them, using ARP
+//! (RFC 826, RFC 5227) and neighbor discovery (RFC 4861).
 //!
 //! The agent responds instead of the kernel, so a node whose agent is dead cannot hold on to an address that
 //! has moved. A node that has lost its liveness lease keeps responding, because the control plane may merely
@@ -32,6 +32,8 @@ const ALL_NODES_MAC: [u8; 6] = [0x33, 0x33, 0, 0, 0, 1];
 const ICMPV6: u8 = 58;
 const SOLICITATION: u8 = 135;
 const ADVERTISEMENT: u8 = 136;
+/// Neighbor discovery is sent with this hop limit. A lower one means that the packet has passed a router.
+const NDP_HOP_LIMIT: u8 = 255;
 const ALL_NODES: Ipv6Addr = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 1);
 /// The packet type of a frame for another host or VLAN.
 const PACKET_OTHERHOST: u8 = 3;
@@ -100,12 +102,12 @@ enum Message {
 }
 
 /// Reads the field at `offset`, which counts from the start of the Ethernet header.
-fn bytes<const N: usize>(frame: &[u8], offset: usize) -> Option<[u8; N]> {
+fn field_at<const N: usize>(frame: &[u8], offset: usize) -> Option<[u8; N]> {
     frame.get(offset..)?.first_chunk().copied()
 }
 
 fn parse(frame: &[u8]) -> Option<Message> {
-    let ethertype = bytes::<2>(frame, 12)?;
+    let ethertype = field_at::<2>(frame, 12)?;
     match ethertype {
         ARP => parse_arp(frame),
         IPV6 => parse_neighbor_discovery(frame),
@@ -114,11 +116,11 @@ fn parse(frame: &[u8]) -> Option<Message> {
 }
 
 fn parse_arp(frame: &[u8]) -> Option<Message> {
-    let format = bytes::<6>(frame, 14)?;
-    let opcode = bytes::<2>(frame, 20)?;
-    let sender_mac = bytes::<6>(frame, 22)?;
-    let sender_address = IpAddr::from(bytes::<4>(frame, 28)?);
-    let target = IpAddr::from(bytes::<4>(frame, 38)?);
+    let format = field_at::<6>(frame, 14)?;
+    let opcode = field_at::<2>(frame, 20)?;
+    let sender_mac = field_at::<6>(frame, 22)?;
+    let sender_address = IpAddr::from(field_at::<4>(frame, 28)?);
+    let target = IpAddr::from(field_at::<4>(frame, 38)?);
     if format != ARP_FORMAT {
         return None;
     }
@@ -132,13 +134,12 @@ fn parse_arp(frame: &[u8]) -> Option<Message> {
 }
 
 fn parse_neighbor_discovery(frame: &[u8]) -> Option<Message> {
-    let mac = bytes::<6>(frame, 6)?;
-    let [next_header, hop_limit] = bytes(frame, 20)?;
-    let source = IpAddr::from(bytes::<16>(frame, 22)?);
-    let [icmp_type] = bytes(frame, 54)?;
-    let target = IpAddr::from(bytes::<16>(frame, 62)?);
-    // A lower hop limit means that the packet has passed a router.
-    if next_header != ICMPV6 || hop_limit != 255 {
+    let mac = field_at::<6>(frame, 6)?;
+    let [next_header, hop_limit] = field_at(frame, 20)?;
+    let source = IpAddr::from(field_at::<16>(frame, 22)?);
+    let [icmp_type] = field_at(frame, 54)?;
+    let target = IpAddr::from(field_at::<16>(frame, 62)?);
+    if next_header != ICMPV6 || hop_limit != NDP_HOP_LIMIT {
         return None;
     }
     match icmp_type {
@@ -153,7 +154,7 @@ fn parse_neighbor_discovery(frame: &[u8]) -> Option<Message> {
 
 /// Builds the frame that maps `address` to `mac`. It is a reply to `requester`, or an announcement to all
 /// hosts if there is no requester.
-fn reply(mac: [u8; 6], address: IpAddr, requester: Option<Station>) -> Vec<u8> {
+fn reply_or_announcement(mac: [u8; 6], address: IpAddr, requester: Option<Station>) -> Vec<u8> {
     match address {
         IpAddr::V4(claimed) => match requester {
             Some((to_mac, IpAddr::V4(to))) => arp_reply((mac, claimed), (to_mac, to), to_mac),
@@ -167,10 +168,10 @@ fn reply(mac: [u8; 6], address: IpAddr, requester: Option<Station>) -> Vec<u8> {
     }
 }
 
-fn arp_reply(sender: ([u8; 6], Ipv4Addr), target: ([u8; 6], Ipv4Addr), to: [u8; 6]) -> Vec<u8> {
+fn arp_reply(sender: ([u8; 6], Ipv4Addr), target: ([u8; 6], Ipv4Addr), destination_mac: [u8; 6]) -> Vec<u8> {
     let (sender_mac, sender_address) = sender;
     let (target_mac, target_address) = target;
-    let header = [&to[..], &sender_mac, &ARP, &ARP_FORMAT, &ARP_REPLY].concat();
+    let header = [&destination_mac[..], &sender_mac, &ARP, &ARP_FORMAT, &ARP_REPLY].concat();
     [
         &header[..],
         &sender_mac,
@@ -184,27 +185,32 @@ fn arp_reply(sender: ([u8; 6], Ipv4Addr), target: ([u8; 6], Ipv4Addr), to: [u8; 
 fn advertisement(mac: [u8; 6], claimed: Ipv6Addr, to_mac: [u8; 6], to: Ipv6Addr) -> Vec<u8> {
     const OVERRIDE: u8 = 0x20;
     const SOLICITED: u8 = 0x40;
+    /// The type of the option that holds the target's MAC address, and its length in units of 8 bytes.
+    const TARGET_MAC_OPTION: [u8; 2] = [2, 1];
+    const ICMP_TYPE_AND_CODE: [u8; 2] = [ADVERTISEMENT, 0];
+    const MESSAGE_LENGTH: [u8; 2] = 32_u16.to_be_bytes();
+    /// IP version 6, with no traffic class and no flow label.
+    const IPV6_HEADER_START: [u8; 4] = [0x60, 0, 0, 0];
     let flags = if to.is_multicast() {
         OVERRIDE
     } else {
         OVERRIDE | SOLICITED
     };
     let addresses = [claimed.octets(), to.octets()].concat();
-    // Flags, the target address, and option 2 (the target's MAC address) with a length of one 8-byte unit.
-    let body = [&[flags, 0, 0, 0][..], &claimed.octets(), &[2, 1], &mac].concat();
-    // The checksum covers both addresses, the message's length (32) and the protocol, and then the message.
-    let checksum_input = [&addresses[..], &[0, 32, 0, ICMPV6, ADVERTISEMENT, 0], &body].concat();
-    let checksum = internet_checksum(&checksum_input);
-    // Ethernet header, then IPv6: version, payload length, next header and hop limit.
-    let header = [&to_mac[..], &mac, &IPV6, &[0x60, 0, 0, 0, 0, 32, ICMPV6, 255]].concat();
-    [
-        &header[..],
+    let body = [&[flags, 0, 0, 0][..], &claimed.octets(), &TARGET_MAC_OPTION, &mac].concat();
+    let pseudo_header = [&addresses[..], &MESSAGE_LENGTH, &[0, ICMPV6]].concat();
+    let checksum = internet_checksum(&[&pseudo_header[..], &ICMP_TYPE_AND_CODE, &body].concat());
+
+    let ethernet_header = [to_mac.as_slice(), &mac, &IPV6].concat();
+    let ipv6_header = [
+        &IPV6_HEADER_START[..],
+        &MESSAGE_LENGTH,
+        &[ICMPV6, NDP_HOP_LIMIT],
         &addresses,
-        &[ADVERTISEMENT, 0],
-        &checksum.to_be_bytes(),
-        &body,
     ]
-    .concat()
+    .concat();
+    let message = [&ICMP_TYPE_AND_CODE[..], &checksum.to_be_bytes(), &body].concat();
+    [ethernet_header, ipv6_header, message].concat()
 }
 
 /// The one's complement checksum (RFC 1071) of an even number of bytes.
@@ -273,7 +279,7 @@ impl ServedAddress {
     }
 
     fn send(&self, socket: &AsyncFd<Socket>, address: IpAddr, requester: Option<Station>) {
-        let frame = reply(self.uplink.mac, address, requester);
+        let frame = reply_or_announcement(self.uplink.mac, address, requester);
         if let Err(error) = sendto(socket.as_raw_fd(), &frame, &self.uplink.link, MsgFlags::empty()) {
             tracing::debug!(%error, %address, "cannot announce an external address");
         }
@@ -289,11 +295,53 @@ impl ServedAddress {
             self.last_conflict = None;
         }
         if self.last_conflict.is_none() {
-            self.send(socket, address, None);
+            let no_requester = None;
+            self.send(socket, address, no_requester);
         }
         let delay = INITIAL_ANNOUNCE_DELAYS.get(self.announcements).copied();
         self.due = Instant::now() + delay.unwrap_or(ANNOUNCE_INTERVAL);
         self.announcements += 1;
+    }
+
+    /// Answers a request for `address`, or yields to another host that claims it.
+    fn handle(&mut self, socket: &AsyncFd<Socket>, address: IpAddr, message: &Message, is_confirmed: bool) {
+        let has_yielded = self.last_conflict.is_some();
+        match message {
+            Message::Request { from, .. } => {
+                if !has_yielded {
+                    self.send(socket, address, Some(*from));
+                }
+            }
+            Message::Reply((mac, _)) => {
+                let is_own_claim = *mac == self.uplink.mac;
+                let keeps_address = is_confirmed && !has_yielded;
+                if is_own_claim || keeps_address {
+                    return;
+                }
+                self.last_conflict = Some(Instant::now());
+                if !has_yielded {
+                    tracing::warn!(%address, "another host has taken over an external address");
+                }
+            }
+        }
+    }
+}
+
+/// Starts and stops serving addresses, so that exactly the `claimed` ones are served.
+fn update_served(served_addresses: &mut BTreeMap<IpAddr, ServedAddress>, claimed: BTreeMap<IpAddr, Uplink>) {
+    served_addresses.retain(|address, served| claimed.get(address) == Some(&served.uplink));
+    for (address, uplink) in claimed {
+        served_addresses
+            .entry(address)
+            .or_insert_with(|| ServedAddress::new(address, uplink));
+    }
+}
+
+fn announce_due(served_addresses: &mut BTreeMap<IpAddr, ServedAddress>, socket: &AsyncFd<Socket>) {
+    for (address, served) in served_addresses {
+        if served.due <= Instant::now() {
+            served.announce(socket, *address);
+        }
     }
 }
 
@@ -315,7 +363,9 @@ pub(super) async fn run(mut claims: watch::Receiver<Claims>) {
 async fn serve(claims: &mut watch::Receiver<Claims>) -> io::Result<()> {
     let arp = packet_socket(ARP)?;
     let ndp = packet_socket(IPV6)?;
-    let mut active = BTreeMap::<IpAddr, ServedAddress>::new();
+    // A packet socket can send any frame, so the ARP socket also sends the IPv6 frames.
+    let sender = &arp;
+    let mut served_addresses = BTreeMap::<IpAddr, ServedAddress>::new();
     // The node is confirmed if it has its lease and its addresses come from the control plane. Only then does
     // it announce them. Otherwise it just answers requests, and yields to any host that announces an address.
     let mut is_confirmed = false;
@@ -323,7 +373,7 @@ async fn serve(claims: &mut watch::Receiver<Claims>) -> io::Result<()> {
     claims.mark_changed();
     loop {
         let due = if is_confirmed {
-            active.values().map(|served| served.due).min()
+            served_addresses.values().map(|served| served.due).min()
         } else {
             None
         };
@@ -333,19 +383,14 @@ async fn serve(claims: &mut watch::Receiver<Claims>) -> io::Result<()> {
                 changed.map_err(io::Error::other)?;
                 let desired = claims.borrow_and_update().clone();
                 is_confirmed = desired.has_lease && desired.is_current;
-                active.retain(|address, served| desired.addresses.get(address) == Some(&served.uplink));
-                for (address, uplink) in desired.addresses {
-                    active.entry(address).or_insert_with(|| ServedAddress::new(address, uplink));
-                }
-                if active.is_empty() {
+                update_served(&mut served_addresses, desired.addresses);
+                if served_addresses.is_empty() {
                     return Ok(());
                 }
                 continue;
             }
             () = tokio::time::sleep_until(due.unwrap_or_else(Instant::now)), if due.is_some() => {
-                for (address, served) in active.iter_mut().filter(|(_, served)| served.due <= Instant::now()) {
-                    served.announce(&arp, *address);
-                }
+                announce_due(&mut served_addresses, sender);
                 continue;
             }
             received = receive(&arp) => received?,
@@ -357,25 +402,11 @@ async fn serve(claims: &mut watch::Receiver<Claims>) -> io::Result<()> {
             Message::Request { target, .. } => target,
             Message::Reply((_, claimed)) => claimed,
         };
-        let Some(served) = active.get_mut(&address) else {
+        let Some(served) = served_addresses.get_mut(&address) else {
             continue;
         };
-        if served.uplink.link.ifindex() != interface {
-            continue;
-        }
-
-        let has_yielded = served.last_conflict.is_some();
-        match message {
-            // A packet socket can send any frame, so the ARP socket also sends the IPv6 replies.
-            Message::Request { from, .. } if !has_yielded => served.send(&arp, address, Some(from)),
-            // Another host claims the address. A confirmed node ignores that, unless it has already yielded.
-            Message::Reply((mac, _)) if mac != served.uplink.mac && (!is_confirmed || has_yielded) => {
-                served.last_conflict = Some(Instant::now());
-                if !has_yielded {
-                    tracing::warn!(%address, "another host has taken over an external address");
-                }
-            }
-            Message::Request { .. } | Message::Reply(_) => {}
+        if served.uplink.link.ifindex() == interface {
+            served.handle(sender, address, &message, is_confirmed);
         }
     }
 }

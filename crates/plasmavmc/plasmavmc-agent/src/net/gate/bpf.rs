@@ -4,6 +4,7 @@
 //! The firewall's *generation* is a number that increases with each of its changes. A *stamp* is the
 //! generation that the firewall writes into the priority of a packet it has checked.
 
+use std::ffi::CStr;
 use std::io;
 use std::os::fd::{AsRawFd, FromRawFd, OwnedFd};
 
@@ -26,17 +27,45 @@ const PROG_TYPE_SCHED_CLS: u32 = 3;
 const U32_BYTES: u32 = 4;
 const FILTER_NAME_PREFIX: &str = "hearth-gate-";
 
-/// The start of `union bpf_attr`. The meaning of the fields depends on the command:
-///
-/// | command | 32-bit fields | 64-bit fields |
-/// |---|---|---|
-/// | `MAP_CREATE` | map type, key size | value size and number of entries, in one word |
-/// | `MAP_LOOKUP_ELEM`, `MAP_UPDATE_ELEM` | descriptor | pointers to the key and the value |
-/// | `PROG_LOAD` | program type, instruction count | pointers to the instructions and the license |
-/// | `MAP_GET_FD_BY_ID` | id | |
-/// | `OBJ_GET_INFO_BY_FD` | descriptor, buffer length | pointer to the buffer |
+/// The first 24 bytes of `union bpf_attr`. Each constructor lays out the arguments of a command.
 #[repr(C)]
 struct Attributes([u32; 2], [u64; 2]);
+
+impl Attributes {
+    /// For `MAP_CREATE`.
+    fn new_map(map_type: u32, key_size: u32, value_size: u32, max_entries: u32) -> Self {
+        // `value_size` and `max_entries` are adjacent 32-bit fields, which share one 64-bit word here.
+        let size_and_entries = if cfg!(target_endian = "little") {
+            u64::from(value_size) | (u64::from(max_entries) << 32)
+        } else {
+            (u64::from(value_size) << 32) | u64::from(max_entries)
+        };
+        Self([map_type, key_size], [size_and_entries, 0])
+    }
+
+    /// For `MAP_GET_FD_BY_ID`.
+    fn map_id(id: u32) -> Self {
+        Self([id, 0], [0, 0])
+    }
+
+    /// For `MAP_LOOKUP_ELEM` and `MAP_UPDATE_ELEM`.
+    fn map_entry(map: &OwnedFd, key: *const u32, value: *mut u32) -> Self {
+        Self([descriptor(map), 0], [key as u64, value as u64])
+    }
+
+    /// For `OBJ_GET_INFO_BY_FD`.
+    fn object_info(object: &OwnedFd, buffer: *mut u8, buffer_bytes: u32) -> Self {
+        Self([descriptor(object), buffer_bytes], [buffer as u64, 0])
+    }
+
+    /// For `PROG_LOAD` of a tc classifier.
+    fn classifier(code: *const Instruction, instruction_count: u32, license: &'static CStr) -> Self {
+        Self(
+            [PROG_TYPE_SCHED_CLS, instruction_count],
+            [code as u64, license.as_ptr() as u64],
+        )
+    }
+}
 
 /// # Safety
 /// The pointers among the attributes must be valid for what the command reads and writes.
@@ -59,7 +88,7 @@ unsafe fn bpf(command: u32, mut attributes: Attributes) -> io::Result<i32> {
 
 /// # Safety
 /// As for [`bpf`], and the command must return a new file descriptor.
-unsafe fn open(command: u32, attributes: Attributes) -> io::Result<OwnedFd> {
+unsafe fn bpf_returning_fd(command: u32, attributes: Attributes) -> io::Result<OwnedFd> {
     // SAFETY: the caller guarantees that the pointers are valid and that the result is a new file descriptor.
     unsafe { Ok(OwnedFd::from_raw_fd(bpf(command, attributes)?)) }
 }
@@ -77,36 +106,27 @@ pub(super) struct Map {
 
 impl Map {
     pub(super) fn create() -> io::Result<Self> {
-        // Two 32-bit fields in one word: `value_size` is 4, and `max_entries` is 1.
-        let size_and_entries = if cfg!(target_endian = "little") {
-            4 | (1 << 32)
-        } else {
-            (4 << 32) | 1
-        };
-        let attributes = Attributes([MAP_TYPE_ARRAY, U32_BYTES], [size_and_entries, 0]);
+        let max_entries = 1;
+        let attributes = Attributes::new_map(MAP_TYPE_ARRAY, U32_BYTES, U32_BYTES, max_entries);
         // SAFETY: there are no pointers, and the command returns a descriptor.
-        let fd = unsafe { open(MAP_CREATE, attributes) }?;
-        Self::checked(fd)
+        let fd = unsafe { bpf_returning_fd(MAP_CREATE, attributes) }?;
+        Self::from_fd(fd)
     }
 
     /// Opens the map of the filter that has this [name](Self::filter_name).
     pub(super) fn of_filter(name: &str) -> Option<Self> {
         let id = name.strip_prefix(FILTER_NAME_PREFIX)?.parse().ok()?;
         // SAFETY: there are no pointers, and the command returns a descriptor.
-        let fd = unsafe { open(MAP_GET_FD_BY_ID, Attributes([id, 0], [0, 0])) }.ok()?;
-        Self::checked(fd).ok()
+        let fd = unsafe { bpf_returning_fd(MAP_GET_FD_BY_ID, Attributes::map_id(id)) }.ok()?;
+        Self::from_fd(fd).ok()
     }
 
     /// Wraps a descriptor after verifying that it is an array map with four-byte keys and values.
-    fn checked(fd: OwnedFd) -> io::Result<Self> {
+    fn from_fd(fd: OwnedFd) -> io::Result<Self> {
         let mut info = [0_u8; 16];
+        let attributes = Attributes::object_info(&fd, info.as_mut_ptr(), 16);
         // SAFETY: the kernel writes at most 16 bytes, which is the length of `info`.
-        unsafe {
-            bpf(
-                OBJ_GET_INFO_BY_FD,
-                Attributes([descriptor(&fd), 16], [info.as_mut_ptr() as u64, 0]),
-            )
-        }?;
+        unsafe { bpf(OBJ_GET_INFO_BY_FD, attributes) }?;
         // `struct bpf_map_info` starts with the type, the id, the key size and the value size.
         match [0, 4, 8, 12].map(|offset| u32_at(&info, offset)) {
             [Some(MAP_TYPE_ARRAY), Some(id), Some(U32_BYTES), Some(U32_BYTES)] => Ok(Self { fd, id }),
@@ -123,16 +143,16 @@ impl Map {
     /// Runs a lookup or an update of the only entry. A lookup overwrites `value`.
     fn access(&self, command: u32, mut value: u32) -> io::Result<u32> {
         let key = 0_u32;
-        let pointers = [&raw const key as u64, &raw mut value as u64];
-        // SAFETY: `checked` has verified that keys and values have four bytes.
-        unsafe { bpf(command, Attributes([descriptor(&self.fd), 0], pointers)) }?;
+        let attributes = Attributes::map_entry(&self.fd, &raw const key, &raw mut value);
+        // SAFETY: `from_fd` has verified that keys and values have four bytes.
+        unsafe { bpf(command, attributes) }?;
         Ok(value)
     }
 
     pub(super) fn get(&self) -> io::Result<u16> {
-        self.access(MAP_LOOKUP_ELEM, 0)?
-            .try_into()
-            .map_err(io::Error::other)
+        let overwritten_by_lookup = 0;
+        let generation = self.access(MAP_LOOKUP_ELEM, overwritten_by_lookup)?;
+        u16::try_from(generation).map_err(io::Error::other)
     }
 
     pub(super) fn set(&self, generation: u16) -> io::Result<()> {
@@ -168,6 +188,25 @@ const fn op(opcode: u8, destination: u8, source: u8, offset: i16, immediate: u32
 /// Encodes an operation on a register and a constant.
 const fn with_constant(opcode: u8, register: u8, constant: u32) -> Instruction {
     op(opcode, register, 0, 0, constant)
+}
+
+/// Encodes an operation on two registers, which leaves its result in `destination`.
+const fn with_register(opcode: u8, destination: u8, source: u8) -> Instruction {
+    op(opcode, destination, source, 0, 0)
+}
+
+/// Stores a register in a field of the packet.
+const fn store_field(offset: i16, register: u8) -> Instruction {
+    op(STORE, PACKET, register, offset, 0)
+}
+
+/// Loads the map's only value into [`GENERATION`].
+fn read_generation(map: &Map) -> [Instruction; 3] {
+    // A wide load occupies two instructions. The second holds the offset within the value, which is zero.
+    let load_address = op(LOAD_WIDE, GENERATION, PSEUDO_MAP_VALUE, 0, descriptor(&map.fd));
+    let zero_offset = op(0, 0, 0, 0, 0);
+    let dereference = with_register(LOAD, GENERATION, GENERATION);
+    [load_address, zero_offset, dereference]
 }
 
 /// Loads a field of the packet into [`SCRATCH`].
@@ -210,18 +249,20 @@ const ETHERTYPE_ARP: u16 = 0x0806;
 /// The bits of a mark or stamp that hold the generation. The other bits are those of [`GATE_MARK`].
 const GENERATION_MASK: u32 = 0xffff;
 
-/// Returns `TC_ACT_UNSPEC`: the next filter or the default class takes the packet.
-const PASS: [Instruction; 2] = [with_constant(SET, RESULT, u32::MAX), EXIT];
-/// Returns `TC_ACT_SHOT`.
-const DROP: [Instruction; 2] = [with_constant(SET, RESULT, 2), EXIT];
+/// The verdict `TC_ACT_UNSPEC` (-1): the next filter or the default class takes the packet.
+const TC_ACT_UNSPEC: u32 = u32::MAX;
+const TC_ACT_SHOT: u32 = 2;
+const PASS: [Instruction; 2] = [with_constant(SET, RESULT, TC_ACT_UNSPEC), EXIT];
+const DROP: [Instruction; 2] = [with_constant(SET, RESULT, TC_ACT_SHOT), EXIT];
 
-fn load(parts: &[&[Instruction]]) -> io::Result<OwnedFd> {
+/// Loads the concatenation of `parts` into the kernel.
+fn load_program(parts: &[&[Instruction]]) -> io::Result<OwnedFd> {
     let code = parts.concat();
-    let count = code.len().try_into().map_err(io::Error::other)?;
+    let count = u32::try_from(code.len()).map_err(io::Error::other)?;
     // The programs call no helper functions, so they need not declare a license.
-    let pointers = [code.as_ptr() as u64, c"".as_ptr() as u64];
+    let license = c"";
     // SAFETY: the kernel reads `count` instructions and a C string, and returns a descriptor.
-    unsafe { open(PROG_LOAD, Attributes([PROG_TYPE_SCHED_CLS, count], pointers)) }
+    unsafe { bpf_returning_fd(PROG_LOAD, Attributes::classifier(code.as_ptr(), count, license)) }
 }
 
 #[derive(Debug)]
@@ -237,16 +278,11 @@ pub(super) struct Programs {
 
 impl Programs {
     pub(super) fn load(map: Map) -> io::Result<Self> {
-        // GENERATION = map[0]. The wide load of the value's address takes two instructions.
-        let load_generation = [
-            op(LOAD_WIDE, GENERATION, PSEUDO_MAP_VALUE, 0, descriptor(&map.fd)),
-            op(0, 0, 0, 0, 0),
-            op(LOAD, GENERATION, GENERATION, 0, 0),
-        ];
+        let load_generation = read_generation(&map);
         // packet.mark = GATE_MARK | GENERATION
         let set_mark = [
             with_constant(OR, GENERATION, GATE_MARK),
-            op(STORE, PACKET, GENERATION, MARK, 0),
+            store_field(MARK, GENERATION),
         ];
         // Followed by DROP and PASS. The XOR clears the high half of the mark only if it is that of
         // GATE_MARK.
@@ -267,14 +303,14 @@ impl Programs {
             with_constant(XOR, SCRATCH, GATE_MARK),
             skip(5, IF_ABOVE, GENERATION_MASK), // to DROP
             // The low half must be GENERATION or GENERATION + 1.
-            op(SUBTRACT, SCRATCH, GENERATION, 0, 0),
+            with_register(SUBTRACT, SCRATCH, GENERATION),
             with_constant(AND, SCRATCH, GENERATION_MASK),
             skip(2, IF_ABOVE, 1), // to DROP
         ];
         Ok(Self {
-            mark: load(&[&load_generation, &set_mark, &PASS])?,
-            drop_marked: load(&[&check_mark, &DROP, &PASS])?,
-            require_stamp: load(&[&load_generation, &check_stamp, &PASS, &DROP])?,
+            mark: load_program(&[&load_generation, &set_mark, &PASS])?,
+            drop_marked: load_program(&[&check_mark, &DROP, &PASS])?,
+            require_stamp: load_program(&[&load_generation, &check_stamp, &PASS, &DROP])?,
             map,
         })
     }
@@ -286,6 +322,8 @@ impl Programs {
         const TCA_BPF_FLAGS: u16 = 8;
         const DIRECT_ACTION: u32 = 1;
         const ETH_P_ALL: u16 = 3;
+        const FIRST_PRIORITY: u32 = 1;
+        const FILTER_HANDLE: u32 = 1;
         // A tap's ingress sees packets from the guest, and its root qdisc those to the guest. Egress is the
         // hook of the veth through which a bridged guest's packets leave.
         let program = match hook {
@@ -298,10 +336,10 @@ impl Programs {
             encode(TCA_BPF_NAME, (self.map.filter_name() + "\0").as_bytes()),
             encode(TCA_BPF_FLAGS, &DIRECT_ACTION.to_ne_bytes()),
         ];
-        let priority_and_protocol = (1 << 16) | u32::from(ETH_P_ALL.to_be());
+        let priority_and_protocol = (FIRST_PRIORITY << 16) | u32::from(ETH_P_ALL.to_be());
         let body = [
             // `struct tcmsg`: family, device, handle, parent and info.
-            [0, index, 1, hook as u32, priority_and_protocol]
+            [0, index, FILTER_HANDLE, hook as u32, priority_and_protocol]
                 .map(u32::to_ne_bytes)
                 .concat(),
             encode(libc::TCA_KIND, b"bpf\0"),

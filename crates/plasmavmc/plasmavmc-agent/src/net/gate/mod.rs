@@ -16,9 +16,9 @@
 //! firewall therefore gives a *proof of presence*: it sets each packet's priority to the tap's device group.
 //! The gate clears the mark, or writes the stamp, only on packets with that proof.
 //!
-//! The choice of qdiscs matters for downgrades. An older agent that supports rate limits deletes a tap's root
-//! and ingress qdiscs, which removes these filters too; it would not delete a `clsact` qdisc. An even older
-//! agent touches neither the filters nor the gate's own tables.
+//! The filters are attached to a tap's root and ingress qdiscs, and not to a `clsact` qdisc, for the sake of
+//! downgrades. An older agent that supports rate limits deletes those two qdiscs, and the filters with them.
+//! An agent without rate limits leaves both the filters and the gate's tables in place.
 
 mod blackhole;
 #[expect(unsafe_code, reason = "`bpf` has no wrapper in nix")]
@@ -46,6 +46,20 @@ pub(super) struct Ports {
     pub(super) bridged: BTreeSet<String>,
 }
 
+/// The ports that the gate's tables admit.
+#[derive(Debug, PartialEq, Eq)]
+enum AdmittedPorts {
+    Known(Ports),
+    /// A previous agent process wrote the tables.
+    Unknown,
+}
+
+impl AdmittedPorts {
+    fn are_known_to_be(&self, ports: &Ports) -> bool {
+        matches!(self, Self::Known(admitted) if admitted == ports)
+    }
+}
+
 #[derive(Debug)]
 pub(super) struct Gate {
     table: String,
@@ -56,23 +70,21 @@ pub(super) struct Gate {
     programs: Result<Programs, String>,
     /// The generation of the gate's tables.
     generation: u16,
-    /// The ports that the tables admit. `None` if they are unknown, because a previous agent process wrote
-    /// the tables.
-    ports: Option<Ports>,
+    ports: AdmittedPorts,
     /// The nftables families in which the gate's table exists.
-    families: BTreeSet<String>,
+    table_families: BTreeSet<String>,
 }
 
 /// Returns the device group of the node that owns this table.
 pub(super) fn group_of(table: &str) -> u32 {
     // A node's tables are named `BASE` or `BASE.SUFFIX`, and all of them yield the same group.
     let base = table.split_once('.').map_or(table, |(base, _)| base);
-    let [a, b, c] = ip::digest(base);
-    u32::from_be_bytes([GROUP_PREFIX, a, b, c])
+    let [high, middle, low] = ip::digest(base);
+    u32::from_be_bytes([GROUP_PREFIX, high, middle, low])
 }
 
-/// Returns the chains with which the table of routed ports proves to the gate that it exists: they set a
-/// packet's priority to the device group.
+/// Returns the chains that the firewall adds to its `table` for routed ports. They prove to the gate that
+/// this table exists, by setting a packet's priority to the tap's device group.
 pub(super) fn proof_of_presence(table: &str) -> String {
     let group = group_of(table);
     let mut script = String::new();
@@ -108,7 +120,8 @@ pub(super) fn taps_of(node: &str) -> Result<Vec<String>, NetError> {
 
 /// Removes the blackhole routing rule, unless any agent on this host still has a tap.
 pub(super) fn release() -> Result<(), NetError> {
-    if links()?.0.values().any(|link| is_agent_group(link.group)) {
+    let Links(devices) = links()?;
+    if devices.values().any(|link| is_agent_group(link.group)) {
         return Ok(());
     }
     blackhole::remove().map_err(NetError::io("delete the routing rule for unchecked packets"))
@@ -136,26 +149,28 @@ impl Gate {
             group: group_of(&table::name_of(node)),
             programs: programs.map_err(|error| format!("cannot load an eBPF program: {error}")),
             generation: map_generation.unwrap_or_else(rand::random),
-            ports: Some(Ports::default()),
-            families: BTreeSet::new(),
+            ports: AdmittedPorts::Known(Ports::default()),
+            table_families: BTreeSet::new(),
         };
         let Some(map_generation) = map_generation else {
-            // The gate is new, so there is no earlier ruleset to compare with.
-            return Ok((gate, true));
+            // The gate is new, so there is no earlier ruleset that could be outdated.
+            let is_firewall_current = true;
+            return Ok((gate, is_firewall_current));
         };
 
         let table_generations = gate.read_table_generations().await?;
         // The previous agent may have died after writing the tables but before updating the map, so the
         // tables may be one generation ahead.
-        let current = [map_generation, map_generation.wrapping_add(1)]
+        let matching_generation = [map_generation, map_generation.wrapping_add(1)]
             .into_iter()
             .find(|generation| table_generations == [*generation]);
-        if let Some(generation) = current {
+        if let Some(generation) = matching_generation {
             gate.generation = generation;
-            gate.ports = None;
+            gate.ports = AdmittedPorts::Unknown;
             gate.publish_generation()?;
         }
-        Ok((gate, current.is_some()))
+        let is_firewall_current = matching_generation.is_some();
+        Ok((gate, is_firewall_current))
     }
 
     /// Reads the generation that the gate's table records in the name of an empty chain. There are several
@@ -191,21 +206,21 @@ impl Gate {
     /// host.
     pub(super) fn find_tables(&mut self, tables: &[(String, String)]) {
         let gate_tables = tables.iter().filter(|(_, name)| *name == self.table);
-        self.families = gate_tables.map(|(family, _)| family.clone()).collect();
+        self.table_families = gate_tables.map(|(family, _)| family.clone()).collect();
     }
 
-    /// Whether the gate works on this host and may have ports. Unknown ports count as ports.
+    /// Whether the gate works on this host and may have ports.
     fn is_used(&self) -> bool {
-        self.programs.is_ok() && self.ports != Some(Ports::default())
+        let has_no_ports = self.ports.are_known_to_be(&Ports::default());
+        self.programs.is_ok() && !has_no_ports
     }
 
-    /// Admits exactly these ports, without interrupting their traffic. If the ports differ or the firewall
-    /// `has_changed`, this moves to the next generation, which invalidates every saved ruleset. Fails if the
+    /// Admits exactly these ports, without interrupting their traffic. If the ports or the firewall have
+    /// changed, this moves to the next generation, which invalidates every saved ruleset. Fails if the
     /// kernel's ruleset is not the current one.
-    pub(super) async fn advance(&mut self, ports: Ports, has_changed: bool) -> Result<(), NetError> {
-        // Tables that exist although the gate is unused must be deleted.
-        let is_left_over = !self.is_used() && !self.families.is_empty();
-        if self.ports.as_ref() == Some(&ports) && !has_changed && !is_left_over {
+    pub(super) async fn advance(&mut self, ports: Ports, firewall_has_changed: bool) -> Result<(), NetError> {
+        let has_tables_to_delete = !self.is_used() && !self.table_families.is_empty();
+        if self.ports.are_known_to_be(&ports) && !firewall_has_changed && !has_tables_to_delete {
             return Ok(());
         }
         // Deleting the current generation's chain fails the whole transaction if another program has replaced
@@ -217,18 +232,20 @@ impl Gate {
                 self.table, self.generation
             );
         }
-        let generation_step = 1;
-        self.write(precondition, ports, generation_step).await?;
+        let next_generation = self.generation.wrapping_add(1);
+        self.replace_tables(&precondition, ports, next_generation).await?;
         self.publish_generation()
     }
 
-    /// Writes tables that pass nothing until [`Self::advance`] is called. They are two generations ahead of
-    /// the map, and the checks tolerate a difference of only one. If the ruleset is flushed in between,
-    /// `advance` fails and the gate stays closed.
+    /// Writes tables that pass nothing until [`Self::advance`] is called. If the ruleset is flushed in
+    /// between, `advance` fails and the gate stays closed.
     pub(super) async fn close(&mut self, ports: Ports) -> Result<(), NetError> {
-        let no_precondition = String::new();
-        let generation_step = 2;
-        self.write(no_precondition, ports, generation_step).await
+        // The tables pass packets only while they are at most one generation ahead of the map. The map is not
+        // updated here, so tables that are two ahead pass nothing.
+        let rejected_generation = self.generation.wrapping_add(2);
+        let no_precondition = "";
+        self.replace_tables(no_precondition, ports, rejected_generation)
+            .await
     }
 
     /// Stores the tables' generation in the map, so that the tc filters use it.
@@ -240,15 +257,20 @@ impl Gate {
         result.map_err(NetError::io("update the firewall's generation"))
     }
 
-    /// Replaces the gate's tables with those of the generation `step` ahead, in one transaction that starts
-    /// with `script`.
-    async fn write(&mut self, mut script: String, ports: Ports, step: u16) -> Result<(), NetError> {
+    /// Replaces the gate's tables with those of `generation`, in one transaction. Nothing changes if the nft
+    /// commands in `precondition` fail.
+    async fn replace_tables(
+        &mut self,
+        precondition: &str,
+        ports: Ports,
+        generation: u16,
+    ) -> Result<(), NetError> {
         let table = &self.table;
-        let generation = self.generation.wrapping_add(step);
-        for family in &self.families {
+        let mut script = precondition.to_owned();
+        for family in &self.table_families {
             script += &format!("add table {family} {table}\ndelete table {family} {table}\n");
         }
-        let mut families = BTreeSet::new();
+        let mut table_families = BTreeSet::new();
         for (family, taps) in [
             ("inet", &ports.routed),
             ("arp", &ports.routed),
@@ -259,15 +281,15 @@ impl Gate {
             let holds_generation = family == "inet" && !ports.bridged.is_empty();
             if self.programs.is_ok() && (holds_generation || !taps.is_empty()) {
                 script += &self.table_text(family, taps, generation);
-                families.insert(family.to_owned());
+                table_families.insert(family.to_owned());
             }
         }
         if !script.is_empty() {
             table::apply(&script).await?;
         }
         self.generation = generation;
-        self.ports = Some(ports);
-        self.families = families;
+        self.ports = AdmittedPorts::Known(ports);
+        self.table_families = table_families;
 
         // Release the routing rule only when this call has removed the gate's last table.
         let has_removed_last_table = !self.is_used() && !script.is_empty();
@@ -303,7 +325,8 @@ impl Gate {
 
         // On a bridged port, `checked` must run after the anti-spoofing rules, whose priority is -300.
         let checked_priority = if family == "bridge" { -290 } else { -460 };
-        // Packets of taps in the set `strict` need the proof of presence. `hand_over` empties that set.
+        // The set `strict` lists the taps whose packets need the proof of presence. It starts with every tap,
+        // and `hand_over` empties it.
         let require_proof = |selector: &str| format!("{selector} @strict meta priority != {group} return\n");
         let (require_proof_in, require_proof_out) = match family {
             // On the way to a bridged guest, only IP packets pass the rules that give the proof.
@@ -403,6 +426,7 @@ impl Gate {
     }
 }
 
+/// Returns each device and hook at which a port has one of the gate's filters.
 fn hooks<'a>(tap: &'a str, veth: Option<&'a str>) -> impl Iterator<Item = (&'a str, Hook)> {
     [(tap, Hook::Root), (tap, Hook::Ingress)]
         .into_iter()
