@@ -29,6 +29,7 @@ const ERROR_LINES: usize = 10;
 
 /// Which lines of one log to return.
 struct Selection<'a> {
+    /// Labels the returned entries; it does not filter them.
     node: &'a str,
     process: &'a str,
     /// The earliest time, from [`format_timestamp`]. Empty for no limit.
@@ -36,6 +37,25 @@ struct Selection<'a> {
     /// Text that a line must contain. Empty for any line.
     contains: &'a str,
     limit: usize,
+}
+
+impl Selection<'_> {
+    /// Returns the last `limit` selected lines of `text`.
+    fn tail_of(&self, text: &str, limit: usize) -> Tail {
+        let (entries, needs_older_lines) =
+            select(text, self.node, self.process, self.since, self.contains, limit);
+        Tail {
+            entries,
+            needs_older_lines,
+        }
+    }
+}
+
+/// The last selected lines of a part of a log.
+struct Tail {
+    entries: Vec<LogEntry>,
+    /// Whether an earlier part of the log could add to `entries`.
+    needs_older_lines: bool,
 }
 
 /// Whether the query asks for all processes, or names this one by its local name, its role or its
@@ -97,12 +117,15 @@ impl Probe {
             return self.local_logs(query).await;
         }
         let body = self.query_peer(member, paths::LOGS, query).await;
-        body.and_then(|body| parse(&body)).unwrap_or_else(|reason| {
-            let mut page = LogPage::default();
-            page.errors
-                .push(format!("{} does not respond: {reason}", member.name));
-            page
-        })
+        match body.and_then(|body| parse(&body)) {
+            Ok(page) => page,
+            Err(reason) => {
+                let mut page = LogPage::default();
+                page.errors
+                    .push(format!("{} does not respond: {reason}", member.name));
+                page
+            }
+        }
     }
 
     /// Returns the newest matching lines from this machine.
@@ -159,11 +182,13 @@ pub(crate) fn read(layout: &Layout, query: &LogQuery) -> LogPage {
 fn format_timestamp(ms: u64) -> String {
     let ms = ms.min(MAX_SINCE_MS);
     let seconds = hearth_service::clock::rfc3339(Duration::from_secs(ms / 1000)).unwrap_or_default();
+    // Log lines have microseconds, so three zeros follow the milliseconds.
     format!("{}.{:03}000Z", seconds.trim_end_matches('Z'), ms % 1000)
 }
 
 /// Returns the error with which a process last exited: an `error: ` line after the last regular log event.
 pub(crate) fn last_error(layout: &Layout, name: &str) -> Option<String> {
+    // Read the end of the log, without any filter.
     let selection = Selection {
         node: "",
         process: name,
@@ -201,23 +226,24 @@ fn read_log(layout: &Layout, selection: &Selection<'_>) -> io::Result<Vec<LogEnt
         return Ok(read_journal(layout, selection));
     }
 
-    // Read from the newest file to the oldest (`NAME.log`, `NAME.log.1`, ...), and prepend each file's lines.
+    // Read from the newest file to the oldest (`NAME.log`, `NAME.log.1`, ...).
     let rotated = (1..).map(|number| current.with_extension(format!("log.{number}")));
     let paths = std::iter::once(current.clone()).chain(rotated);
     let mut entries = vec![];
     for path in paths.take_while(|path| path.exists()) {
         let remaining = selection.limit - entries.len();
-        let (older, needs_older_lines) = read_file(&path, selection, remaining)?;
-        entries.splice(..0, older);
-        if !needs_older_lines {
+        let older = read_file(&path, selection, remaining)?;
+        // Put this file's lines before those of the newer files.
+        entries.splice(..0, older.entries);
+        if !older.needs_older_lines {
             break;
         }
     }
     Ok(entries)
 }
 
-/// Returns the last `limit` selected lines of a file, and whether an older file could add to them.
-fn read_file(path: &Path, selection: &Selection<'_>, limit: usize) -> io::Result<(Vec<LogEntry>, bool)> {
+/// Returns the last `limit` selected lines of a file.
+fn read_file(path: &Path, selection: &Selection<'_>, limit: usize) -> io::Result<Tail> {
     let mut file = File::open(path)?;
     let length = file.metadata()?.len();
     let mut window = FIRST_WINDOW_BYTES;
@@ -235,16 +261,10 @@ fn read_file(path: &Path, selection: &Selection<'_>, limit: usize) -> io::Result
         } else {
             &text
         };
-        let (entries, needs_older_lines) = select(
-            text,
-            selection.node,
-            selection.process,
-            selection.since,
-            selection.contains,
-            limit,
-        );
-        if !needs_older_lines || start == 0 || window >= MAX_WINDOW_BYTES {
-            return Ok((entries, needs_older_lines));
+        let tail = selection.tail_of(text, limit);
+        let can_grow_window = start > 0 && window < MAX_WINDOW_BYTES;
+        if !tail.needs_older_lines || !can_grow_window {
+            return Ok(tail);
         }
         window = MAX_WINDOW_BYTES.min(window * WINDOW_GROWTH_FACTOR);
     }
@@ -252,7 +272,8 @@ fn read_file(path: &Path, selection: &Selection<'_>, limit: usize) -> io::Result
 
 /// Reads a process's log from the journal. A deployment with one systemd unit per process has no log files.
 fn read_journal(layout: &Layout, selection: &Selection<'_>) -> Vec<LogEntry> {
-    if !Path::new("/run/systemd/system").exists() {
+    let has_systemd = Path::new("/run/systemd/system").exists();
+    if !has_systemd {
         return vec![];
     }
     let Some(process) = layout.process(selection.process) else {
@@ -272,16 +293,9 @@ fn read_journal(layout: &Layout, selection: &Selection<'_>) -> Vec<LogEntry> {
         ])
         .arg(format!("_SYSTEMD_UNIT={unit}"))
         .output();
-    let text = output.map(|output| output.stdout).unwrap_or_default();
-    let (entries, _) = select(
-        &String::from_utf8_lossy(&text),
-        selection.node,
-        selection.process,
-        selection.since,
-        selection.contains,
-        selection.limit,
-    );
-    entries
+    let stdout = output.map(|output| output.stdout).unwrap_or_default();
+    let text = String::from_utf8_lossy(&stdout);
+    selection.tail_of(&text, selection.limit).entries
 }
 
 #[cfg(test)]
@@ -312,7 +326,8 @@ mod tests {
             [lines(3998, 3999).as_bytes(), b"error: \xff\n"].concat(),
         )
         .unwrap();
-        let check = |change: &dyn Fn(&mut LogQuery)| {
+        // Runs the default query with `change` applied, and returns each entry as `PROCESS MESSAGE`.
+        let run_query = |change: &dyn Fn(&mut LogQuery)| {
             let mut query = LogQuery::default();
             change(&mut query);
             let entries = read(&layout, &query).entries.into_iter();
@@ -323,7 +338,7 @@ mod tests {
 
         // The newest lines of both logs are merged by time.
         assert_eq!(
-            check(&|query| query.lines = Some(3)),
+            run_query(&|query| query.lines = Some(3)),
             [
                 "api INFO line 3998.",
                 "api error: \u{fffd}",
@@ -332,17 +347,19 @@ mod tests {
         );
         // Line 7 is in the rotated file.
         assert_eq!(
-            check(&|query| query.contains = Some("line 7.".to_owned())),
+            run_query(&|query| query.contains = Some("line 7.".to_owned())),
             ["aegis INFO line 7."]
         );
-        let since = check(&|query| {
+        // A query by time spans both files of `aegis`, and omits only its lines 0 to 4.
+        let since_line_5 = run_query(&|query| {
             query.since_ms = Some(5);
             query.lines = Some(9000);
             query.process = Some("aegis".to_owned());
         });
-        assert_eq!(since.len(), 4000 - 5);
-        assert_eq!(since[0].as_str(), "aegis INFO line 5.");
+        assert_eq!(since_line_5.len(), 4000 - 5);
+        assert_eq!(since_line_5[0].as_str(), "aegis INFO line 5.");
 
+        // Only `api` has exited with an error. Its invalid byte reads as the replacement character.
         assert_eq!(last_error(&layout, "api").unwrap(), "\u{fffd}");
         assert_eq!(last_error(&layout, "aegis"), None);
     }

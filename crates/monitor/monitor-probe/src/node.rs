@@ -1,4 +1,7 @@
-//! Gathers the facts of this node.
+//! Gathers the facts of this node: the state of its host and processes, and the reports of its services.
+//!
+//! A service has at most one *main* report. If that cannot be fetched or parsed, the failure becomes a fact
+//! itself. Its other reports are *optional*, and their failures are ignored.
 
 use std::time::Duration;
 
@@ -7,7 +10,7 @@ use futures::future::join_all;
 use hearth_node::Process;
 use hearth_service::clock::now_ms;
 use monitor_core::ProcessHealth;
-use monitor_core::facts::{GuardFacts, NodeFacts, ProcessFacts};
+use monitor_core::facts::{ChainfireFacts, GuardFacts, NodeFacts, ProcessFacts};
 use serde::Deserialize;
 
 use crate::http::{Failure, NO_QUERY, is_listening, parse};
@@ -22,6 +25,18 @@ pub(crate) const REPORT_TIMEOUT: Duration = Duration::from_secs(8);
 const CONCURRENT_PROCESSES: usize = 3;
 /// The route on which a service reports its facts to the monitor.
 const SERVICE_FACTS_PATH: &str = "/internal/health";
+/// The index of the port on which a process serves its health and reports. Agents and guards have no ports,
+/// only a control socket.
+const HEALTH_PORT_INDEX: usize = 0;
+/// The body of a failed readiness check is cut to this length.
+const MAX_DETAIL_CHARS: usize = 500;
+
+/// The result of requesting a process's main report.
+enum MainReport {
+    NotOffered,
+    Received { body: String },
+    Failed { reason: String },
+}
 
 /// The response of `/status` from a guard, the node's fencing agent.
 #[derive(Default, Deserialize)]
@@ -74,11 +89,13 @@ impl Probe {
         health.uptime_s = handle.and_then(ProcessHandle::age_s);
         health.memory_bytes = handle.and_then(ProcessHandle::resident_bytes);
         health.ports.clone_from(&process.ports);
-        // For a ready process, the message is empty.
-        let failure = readiness.err().unwrap_or_default();
-        health.detail = failure.message;
+        let mut waiting_for = None;
+        if let Err(failure) = readiness {
+            health.detail = failure.message;
+            waiting_for = failure.waiting_for;
+        }
         ProcessFacts {
-            waiting_for: failure.waiting_for,
+            waiting_for,
             role: process.role.name.to_owned(),
             health,
             ..ProcessFacts::default()
@@ -86,8 +103,7 @@ impl Probe {
     }
 
     pub(crate) async fn readiness(&self, process: &Process) -> Result<(), Failure> {
-        // A process serves its health on its first port. Agents and guards have only a control socket.
-        let Some(address) = process.listen(0) else {
+        let Some(address) = process.listen(HEALTH_PORT_INDEX) else {
             let accepts = control::accepts(&self.layout.control_socket(&process.name)).await;
             if accepts {
                 return Ok(());
@@ -99,14 +115,14 @@ impl Probe {
             return Ok(());
         }
         Err(Failure {
-            message: format!("{:.500}", response.body.trim()),
+            message: format!("{:.MAX_DETAIL_CHARS$}", response.body.trim()),
             timed_out: false,
             waiting_for: response.waiting_for,
         })
     }
 
     async fn version(&self, process: &Process) -> Option<String> {
-        let address = process.listen(0)?;
+        let address = process.listen(HEALTH_PORT_INDEX)?;
         let body = self
             .http
             .text(address, "/version", NO_QUERY, READY_TIMEOUT)
@@ -118,7 +134,7 @@ impl Probe {
 
     /// Requests a path from a process's port or control socket.
     pub(crate) async fn query_process(&self, process: &Process, path: &str) -> Result<String, String> {
-        match process.listen(0) {
+        match process.listen(HEALTH_PORT_INDEX) {
             Some(address) => self.http.text(address, path, NO_QUERY, REPORT_TIMEOUT).await,
             None => control::get(&self.layout.control_socket(&process.name), path, REPORT_TIMEOUT).await,
         }
@@ -134,6 +150,7 @@ impl Probe {
         let local_processes = processes.clone();
         let host_facts = tokio::task::spawn_blocking(move || NodeFacts {
             address_missing: host::address_is_missing(&layout),
+            // A drill is a trial copy of the cluster, restored only to rehearse a restore.
             drill: hearth_node::pki::is_drill(&layout),
             config_errors: host::config_errors(&layout, &local_processes),
             missing_data: host::missing_data(&layout),
@@ -155,9 +172,6 @@ impl Probe {
     }
 
     /// Fetches the services' own reports concurrently. `facts.processes` must already say which are ready.
-    ///
-    /// A process has at most one *main* report, whose failure is recorded in `facts.failed_probes`. The other
-    /// reports are optional, and their failures are ignored.
     async fn add_service_reports(&self, facts: &mut NodeFacts, processes: &[Process]) {
         let is_ready = |process: &&Process| {
             let mut states = facts.processes.iter();
@@ -165,47 +179,50 @@ impl Probe {
         };
         let ready: Vec<&Process> = processes.iter().filter(is_ready).collect();
         let is_any_running = facts.processes.iter().any(|state| state.health.pid.is_some());
-        let query_chainfire = async {
-            let identity = self.http.identity.as_ref()?;
-            if !is_any_running || !self.layout.spec.runs("chainfire") {
-                return None;
-            }
-            chainfire::facts(&self.layout, identity).await
-        };
         let query_main_reports = join_all(ready.iter().map(|process| self.main_report(process)));
-        let (
-            chainfire,
-            main_reports,
-            stranded,
-            failing_directories,
-            dns,
-            failing_targets,
-            feature_level,
-            sync_latencies,
-        ) = tokio::join!(
-            query_chainfire,
+        let (chainfire, main_reports, (), sync_latencies) = tokio::join!(
+            self.chainfire_report(is_any_running),
             query_main_reports,
-            self.optional_report(&ready, "aegis", "/internal/stranded"),
-            self.optional_report(&ready, "aegis", "/internal/directories"),
-            self.optional_report(&ready, "flashdns", SERVICE_FACTS_PATH),
-            self.optional_report(&ready, "monitor", crate::paths::FAILING_TARGETS),
-            self.optional_report(&ready, "aegis", "/v1/feature-level"),
+            self.add_optional_reports(facts, &ready),
             self.sync_latencies(processes),
         );
 
         facts.chainfire = chainfire;
-        facts.stranded = stranded.unwrap_or_default();
+        facts.sync_latencies = sync_latencies;
+        for (process, report) in ready.into_iter().zip(main_reports) {
+            let outcome = match report {
+                MainReport::NotOffered => continue,
+                MainReport::Received { body } => add_main_report(facts, process, &body),
+                MainReport::Failed { reason } => Err(reason),
+            };
+            if let Err(reason) = outcome {
+                facts.failed_probes.push((process.role.name.to_owned(), reason));
+            }
+        }
+    }
+
+    /// Queries Chainfire, unless this node has no usable certificate, is stopped or has no Chainfire member.
+    async fn chainfire_report(&self, is_any_process_running: bool) -> Option<ChainfireFacts> {
+        let identity = self.http.identity.as_ref()?;
+        if !is_any_process_running || !self.layout.spec.runs("chainfire") {
+            return None;
+        }
+        chainfire::facts(&self.layout, identity).await
+    }
+
+    async fn add_optional_reports(&self, facts: &mut NodeFacts, ready: &[&Process]) {
+        let (deleted_projects_with_resources, failing_directories, dns, failing_targets, feature_level) = tokio::join!(
+            self.optional_report(ready, "aegis", "/internal/stranded"),
+            self.optional_report(ready, "aegis", "/internal/directories"),
+            self.optional_report(ready, "flashdns", SERVICE_FACTS_PATH),
+            self.optional_report(ready, "monitor", crate::paths::FAILING_TARGETS),
+            self.optional_report(ready, "aegis", "/v1/feature-level"),
+        );
+        facts.stranded = deleted_projects_with_resources.unwrap_or_default();
         facts.failing_directories = failing_directories;
         facts.dns = dns;
         facts.failing_targets = failing_targets.unwrap_or_default();
         facts.feature_level = feature_level;
-        facts.sync_latencies = sync_latencies;
-        for (process, report) in ready.into_iter().zip(main_reports) {
-            let Some(report) = report else { continue };
-            if let Err(reason) = report.and_then(|body| add_report(facts, process, &body)) {
-                facts.failed_probes.push((process.role.name.to_owned(), reason));
-            }
-        }
     }
 
     /// Fetches a report from the ready process with this role. Failures are ignored: an older release may
@@ -247,25 +264,26 @@ impl Probe {
         }
     }
 
-    /// Fetches the main report of a process, or returns `None` if it has none.
-    async fn main_report(&self, process: &Process) -> Option<Result<String, String>> {
-        let path = match process.role.name {
+    async fn main_report(&self, process: &Process) -> MainReport {
+        let role = process.role.name;
+        let path = match role {
             "plasmavmc" | "flaredb-pd" | "agent" => SERVICE_FACTS_PATH,
             "guard" => "/status",
-            "aegis" => {
-                // A failure counts as having no report: an older Aegis lacks the route, and one that cannot
-                // read Chainfire is already reported as not ready.
-                let body = self.query_process(process, "/v1/key-rotation").await.ok()?;
-                return Some(Ok(body));
-            }
-            _ => return None,
+            "aegis" => "/v1/key-rotation",
+            _ => return MainReport::NotOffered,
         };
-        Some(self.query_process(process, path).await)
+        match self.query_process(process, path).await {
+            Ok(body) => MainReport::Received { body },
+            // An older Aegis lacks the route. An Aegis that cannot read Chainfire is already reported as not
+            // ready.
+            Err(_) if role == "aegis" => MainReport::NotOffered,
+            Err(reason) => MainReport::Failed { reason },
+        }
     }
 }
 
 /// Parses the main report of `process` into `facts`.
-fn add_report(facts: &mut NodeFacts, process: &Process, body: &str) -> Result<(), String> {
+fn add_main_report(facts: &mut NodeFacts, process: &Process, body: &str) -> Result<(), String> {
     match process.role.name {
         "plasmavmc" => facts.compute = Some(parse(body)?),
         // A placement driver that is not the leader reports `null`.

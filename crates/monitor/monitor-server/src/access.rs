@@ -23,12 +23,37 @@ const GRACE_S: u64 = 24 * 3600;
 const ACTION: &str = "cluster.health.get";
 const MAX_CREDENTIALS: usize = 1024;
 
-/// The digest of a bearer token, and its source address, on which a grant may depend.
-type Credential = ([u8; 32], Option<IpAddr>);
+/// A bearer token as used from one address. A grant may depend on the source address.
+#[derive(Debug, PartialEq, Eq, Hash)]
+struct Credential {
+    token_digest: [u8; 32],
+    source: Option<IpAddr>,
+}
 
-/// The credentials that passed their last check, each with its actor and the end of its grace period.
+/// What is remembered of a credential's last successful check.
+#[derive(Debug)]
+struct Accepted {
+    actor: Actor,
+    grace_ends_s: u64,
+}
+
+/// The credentials that passed their last check.
 #[derive(Debug, Default)]
-pub(crate) struct CredentialCache(Mutex<HashMap<Credential, (Actor, u64)>>);
+pub(crate) struct CredentialCache(Mutex<HashMap<Credential, Accepted>>);
+
+/// Checks `actor` against the last known revocations and policy, even if they are out of date.
+fn check_with_last_known_policy(authorizer: &Authorizer, actor: &Actor) -> Result<(), ApiError> {
+    authorizer.revalidate(actor)?;
+    // Unlike a regular check, `explain` does not require a current policy.
+    let explanation = authorizer.explain(actor.subject(), ACTION, &ResourceRef::Root, actor.context());
+    if !explanation.decision.allowed {
+        let denied = Denied::Forbidden {
+            action: ACTION.to_owned(),
+        };
+        return Err(denied.into());
+    }
+    Ok(())
+}
 
 impl CredentialCache {
     /// Decides a request from `regular_check`, the result of authorizing it against the current policy.
@@ -45,30 +70,20 @@ impl CredentialCache {
         now_s: u64,
     ) -> Result<(), ApiError> {
         let mut entries = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        entries.retain(|_, (_, until_s)| *until_s > now_s);
+        entries.retain(|_, accepted| accepted.grace_ends_s > now_s);
         match regular_check {
             Ok(actor) => {
                 let has_room = entries.len() < MAX_CREDENTIALS || entries.contains_key(&credential);
                 if has_room {
                     let expires_s = actor.expires_s().unwrap_or(u64::MAX);
-                    let until_s = expires_s.min(now_s + GRACE_S);
-                    entries.insert(credential, (actor, until_s));
+                    let grace_ends_s = expires_s.min(now_s + GRACE_S);
+                    entries.insert(credential, Accepted { actor, grace_ends_s });
                 }
                 Ok(())
             }
             Err(error) if error.kind == ErrorKind::Unavailable => {
-                let (actor, _) = entries.get(&credential).ok_or(error)?;
-                authorizer.revalidate(actor)?;
-                let last_known =
-                    authorizer.explain(actor.subject(), ACTION, &ResourceRef::Root, actor.context());
-                if last_known.decision.allowed {
-                    Ok(())
-                } else {
-                    Err(Denied::Forbidden {
-                        action: ACTION.to_owned(),
-                    }
-                    .into())
-                }
+                let accepted = entries.get(&credential).ok_or(error)?;
+                check_with_last_known_policy(authorizer, &accepted.actor)
             }
             Err(error) => {
                 entries.remove(&credential);
@@ -91,13 +106,14 @@ impl FromRequestParts<App> for HealthReader {
         });
         let Some(token) = parts.headers.get(AUTHORIZATION) else {
             // Without a token, there is no credential to cache or to look up.
-            return regular_check.map(|_| Self);
+            regular_check?;
+            return Ok(Self);
         };
         let source = parts.extensions.get::<ConnectInfo<SocketAddr>>();
-        let credential = (
-            Sha256::digest(token.as_bytes()).into(),
-            source.map(|peer| peer.0.ip()),
-        );
+        let credential = Credential {
+            token_digest: Sha256::digest(token.as_bytes()).into(),
+            source: source.map(|peer| peer.0.ip()),
+        };
         app.credential_cache
             .authorize(&Authorizer::from_ref(app), credential, regular_check, now_s())?;
         Ok(Self)
@@ -113,6 +129,14 @@ mod tests {
 
     use super::*;
 
+    /// Returns a credential without a source address. Different numbers stand for different tokens.
+    const fn numbered_credential(token: u8) -> Credential {
+        Credential {
+            token_digest: [token; 32],
+            source: None,
+        }
+    }
+
     #[test]
     fn only_recently_accepted_credentials_work_during_an_outage() {
         let cache = CredentialCache::default();
@@ -121,12 +145,12 @@ mod tests {
         let authorizer = world.authorizer();
         let user = world.user("ada").unwrap();
         let binding = world.bind(user, Role::Viewer, Node::Root);
-        // Keys are identified by a number, which stands in for the digest of their token. `after_s` counts
-        // from the start of the test.
+        // Returns whether a request is allowed, `after_s` seconds into the test, if its regular check has
+        // the result `check`.
         let decide = |token: u8, check: Result<Actor, ErrorKind>, after_s: u64| {
             let check = check.map_err(|kind| ApiError::new(kind, ""));
             cache
-                .authorize(&authorizer, ([token; 32], None), check, start_s + after_s)
+                .authorize(&authorizer, numbered_credential(token), check, start_s + after_s)
                 .is_ok()
         };
         // Creates an API key, caches it through a successful check, and returns its ID.
@@ -137,6 +161,8 @@ mod tests {
             id
         };
         let works_in_outage = |token, after_s| decide(token, Err(ErrorKind::Unavailable), after_s);
+
+        // The token numbers of the API keys, named after what happens to each key.
         let long_lived = 1;
         let short_lived = 2;
         let rejected = 3;
@@ -189,7 +215,7 @@ mod tests {
         let user = world.user("ada").unwrap();
         let actor = viewer(&world, user);
         let cache = CredentialCache::default();
-        let decide = |check| cache.authorize(&world.authorizer(), ([1; 32], None), check, now_s());
+        let decide = |check| cache.authorize(&world.authorizer(), numbered_credential(1), check, now_s());
         decide(Ok(actor)).unwrap();
         decide(outage()).unwrap();
         world.revoke_credentials(user, "ada").unwrap();
@@ -201,9 +227,14 @@ mod tests {
         let world = TestWorld::new().unwrap();
         let actor = viewer(&world, world.user("ada").unwrap());
         let cache = CredentialCache::default();
-        // All requests carry the same token. `host` is the last byte of their source address.
-        let allows = |host: u8, check: Result<Actor, ApiError>| {
-            let credential = ([1; 32], Some(IpAddr::from([192, 0, 2, host])));
+        // All requests carry the same token.
+        let cached_address = IpAddr::from([192, 0, 2, 1]);
+        let other_address = IpAddr::from([192, 0, 2, 2]);
+        let allows = |source: IpAddr, check: Result<Actor, ApiError>| {
+            let credential = Credential {
+                source: Some(source),
+                ..numbered_credential(1)
+            };
             cache
                 .authorize(&world.authorizer(), credential, check, now_s())
                 .is_ok()
@@ -213,11 +244,13 @@ mod tests {
             ErrorKind::PermissionDenied,
             ErrorKind::Internal,
         ] {
-            assert!(allows(1, Ok(actor.clone())));
-            assert!(allows(1, outage()));
-            assert!(!allows(2, outage()));
-            assert!(!allows(1, Err(ApiError::new(kind, ""))), "{kind:?}");
-            assert!(!allows(1, outage()), "{kind:?}");
+            assert!(allows(cached_address, Ok(actor.clone())));
+            assert!(allows(cached_address, outage()));
+            assert!(!allows(other_address, outage()));
+
+            // After one rejection, the token no longer works in an outage.
+            assert!(!allows(cached_address, Err(ApiError::new(kind, ""))), "{kind:?}");
+            assert!(!allows(cached_address, outage()), "{kind:?}");
         }
     }
 }

@@ -54,13 +54,16 @@ pub(crate) struct Manifest {
 impl Manifest {
     /// Returns the manifest for a live migration, or `None` if QEMU itself sends everything that is needed.
     ///
-    /// The firmware state files are listed although QEMU sends the state that is in use. The reason is that
-    /// the target's QEMU writes the UEFI variables to disk only when the guest resumes, and that QEMU does
-    /// not send the state of a disabled device at all.
+    /// The firmware state files are listed, although QEMU's migration carries the state that is in use. That
+    /// alone has two gaps. The target's QEMU writes the UEFI variables to disk only when the guest resumes,
+    /// and the state of a disabled device is not carried at all.
     ///
-    /// QEMU mirrors only the contents of the active layer, so that layer must have the same backing chain on
-    /// the target. Unless the manifest says otherwise, the target backs it with the VM's image. That would be
-    /// wrong for a disk without a backing file, such as a restored one, so an empty layer is sent for it.
+    /// QEMU mirrors only the contents of the active layer. The empty active layer on the target therefore
+    /// needs the same backing file as the one here:
+    ///
+    /// - If that is a frozen layer, `parent` names it.
+    /// - If it is the VM's base image, nothing is listed, because the target uses that image by default.
+    /// - If there is none, as for a restored disk, `empty_active_layer` is sent to override that default.
     pub(crate) async fn for_running_vm(disk: &LayeredDisk) -> Result<Option<Self>, MigrationError> {
         let mut manifest = Self {
             files: disk.frozen_files()?,
@@ -69,15 +72,14 @@ impl Manifest {
         };
         if disk.active.exists() {
             let chain = Chain::read(&disk.active)?;
-            manifest.parent = chain
-                .frozen
-                .first()
-                .map(|layer| (layer.to_string(), chain.size_bytes));
+            if let Some(top_frozen_layer) = chain.frozen.first() {
+                manifest.parent = Some((top_frozen_layer.to_string(), chain.size_bytes));
+            }
             let has_no_backing_file = chain.file_count() == 1;
             if has_no_backing_file {
                 // Sending the empty layer as an ordinary file, after the others, also works with targets that
                 // run older releases.
-                manifest.files.extend(disk.active.file_name().map(PathBuf::from));
+                manifest.list_active_layer(disk);
                 manifest.empty_active_layer = Some(empty_layer(disk, chain.size_bytes).await?);
             }
         }
@@ -96,13 +98,19 @@ impl Manifest {
             ..Self::default()
         };
         if !is_open {
-            manifest.files.extend(disk.active.file_name().map(PathBuf::from));
+            manifest.list_active_layer(disk);
         } else if let Some(layer) = chain.frozen.first() {
             manifest.parent = Some((layer.to_string(), chain.size_bytes));
         } else {
             manifest.blank_bytes = Some(chain.size_bytes);
         }
         Ok(manifest)
+    }
+
+    fn list_active_layer(&mut self, disk: &LayeredDisk) {
+        if let Some(name) = disk.active.file_name() {
+            self.files.push(PathBuf::from(name));
+        }
     }
 
     /// Whether the target only creates the active layer, so that QEMU must mirror the contents into it.
@@ -115,29 +123,29 @@ impl Manifest {
         &self,
         from: &LayeredDisk,
         to: &LayeredDisk,
-        image: Option<&DiskSpec>,
+        base_image: Option<&DiskSpec>,
         progress: ProgressCallback<'_>,
     ) -> Result<u64, MigrationError> {
         let (mut writer, mut reader) = tokio::io::duplex(2 * EXTENT_BYTES);
         let (sent_bytes, ()) = tokio::try_join!(
             self.send(from, &mut writer, progress),
-            self.receive(to, image, &mut reader)
+            self.receive(to, base_image, &mut reader)
         )?;
         Ok(sent_bytes)
     }
 
     /// Returns the manifest for a stopped VM: all layers, including the active one, and the firmware state.
     pub(crate) fn for_stopped_vm(disk: &LayeredDisk) -> Result<Self, HypervisorError> {
-        let mut files = disk.frozen_files()?;
-        // A VM that has never run, or that boots from a volume, has no active layer.
-        if disk.active.exists() {
-            files.extend(disk.active.file_name().map(PathBuf::from));
-        }
-        Ok(Self {
-            files,
+        let mut manifest = Self {
+            files: disk.frozen_files()?,
             state_files: state_file_names(disk),
             ..Self::default()
-        })
+        };
+        // A VM that has never run, or that boots from a volume, has no active layer.
+        if disk.active.exists() {
+            manifest.list_active_layer(disk);
+        }
+        Ok(manifest)
     }
 
     /// Sends the files and returns their total length. `progress` is called with the bytes sent and the bytes
@@ -168,7 +176,7 @@ impl Manifest {
         if self.empty_active_layer.is_some() {
             paths.retain(|path| *path != disk.active);
         }
-        let total: u64 = paths
+        let total_bytes: u64 = paths
             .iter()
             .filter_map(|path| path.metadata().ok())
             .map(|file| file.len())
@@ -195,7 +203,7 @@ impl Manifest {
                     // Send the extent even if it is all zeros, so that the target does not mistake a long run
                     // of zeros for a stall. Sending an extent twice is harmless.
                     write_extent(writer, offset, bytes).await?;
-                    progress(done_bytes, total.saturating_sub(done_bytes));
+                    progress(done_bytes, total_bytes.saturating_sub(done_bytes));
                     last_report_at = Instant::now();
                 }
                 offset += length as u64;
@@ -221,17 +229,18 @@ impl Manifest {
         Ok(())
     }
 
-    /// Receives the files, syncs them and assembles the disk from them. For a root disk, `image` is this
+    /// Receives the files, syncs them and assembles the disk from them. For a root disk, `base_image` is this
     /// node's copy of its base image.
     pub(crate) async fn receive(
         &self,
         disk: &LayeredDisk,
-        image: Option<&DiskSpec>,
+        base_image: Option<&DiskSpec>,
         reader: Reader<'_>,
     ) -> Result<(), MigrationError> {
         create_dir(disk.dir()).await?;
         for name in &self.files {
-            if !name.components().all(|part| matches!(part, Component::Normal(_))) {
+            let stays_in_directory = name.components().all(|part| matches!(part, Component::Normal(_)));
+            if !stays_in_directory {
                 return Err(invalid_data("a file name leaves the VM's directory"));
             }
             receive_file(&disk.dir().join(name), reader).await?;
@@ -242,16 +251,16 @@ impl Manifest {
         }
 
         // The copied layers still name the source node's copy of the base image as their backing file.
-        if let Some(image) = image
-            && image.base().is_some()
+        if let Some(spec) = base_image
+            && spec.base().is_some()
         {
-            disk.adopt_copied(&image.image, image.format).await?;
+            disk.adopt_copied(&spec.image, spec.format).await?;
         }
 
         // For a mirrored disk, create the active layer that QEMU will fill.
         if let Some(size_bytes) = self.blank_bytes {
-            let base_image = None;
-            volume_file::create(&disk.active, size_bytes, base_image).await?;
+            let backing_image = None;
+            volume_file::create(&disk.active, size_bytes, backing_image).await?;
         }
         if let Some((parent, size_bytes)) = &self.parent {
             let parent = LayerName::parse(parent).ok_or_else(|| invalid_data("a layer's name is invalid"))?;
@@ -380,6 +389,13 @@ mod tests {
 
     use super::*;
 
+    const TPM_STATE_FILE: &str = "tpm2-00.permall";
+    const NO_BASE_IMAGE: Option<&DiskSpec> = None;
+    /// An empty file on the wire is only its final extent: offset 0 and length 0, in eight bytes each.
+    const EMPTY_FILE: &[u8] = &[0; 16];
+
+    fn ignore_progress(_sent_bytes: u64, _remaining_bytes: u64) {}
+
     fn disk_in(dir: &Path, name: &str) -> LayeredDisk {
         LayeredDisk {
             volume: None,
@@ -396,20 +412,27 @@ mod tests {
         disk[EXTENT_BYTES + 1] = 7;
         fs::create_dir(source.dir()).unwrap();
         fs::write(&source.active, &disk).unwrap();
-        state_files::write(source.dir(), "tpm2-00.permall", b"sealed").unwrap();
+        state_files::write(source.dir(), TPM_STATE_FILE, b"sealed").unwrap();
 
+        // The whole disk counts as sent, although its extents of zeros are omitted.
         let manifest = Manifest::for_stopped_vm(&source).unwrap();
         let mut wire = Vec::new();
-        let sent = manifest.send(&source, &mut wire, &|_, _| ()).await.unwrap();
+        let sent = manifest.send(&source, &mut wire, &ignore_progress).await.unwrap();
         assert_eq!(sent, disk.len() as u64);
         assert!(wire.len() < 3 * EXTENT_BYTES);
-        manifest.receive(&target, None, &mut &wire[..]).await.unwrap();
+
+        // The target gets the same disk and firmware state.
+        manifest
+            .receive(&target, NO_BASE_IMAGE, &mut &wire[..])
+            .await
+            .unwrap();
         assert!(fs::read(&target.active).unwrap() == disk);
         let state = state_files::read(target.dir()).unwrap();
-        assert_eq!(state, [("tpm2-00.permall", b"sealed".to_vec())]);
+        assert_eq!(state, [(TPM_STATE_FILE, b"sealed".to_vec())]);
 
+        let mut without_last_byte = &wire[..wire.len() - 1];
         let error = manifest
-            .receive(&truncated, None, &mut &wire[..wire.len() - 1])
+            .receive(&truncated, NO_BASE_IMAGE, &mut without_last_byte)
             .await;
         assert!(matches!(error, Err(MigrationError::Disconnected)), "{error:?}");
     }
@@ -423,8 +446,9 @@ mod tests {
                 files: vec![name],
                 ..Manifest::default()
             };
+            let mut wire = EMPTY_FILE;
             let received = manifest
-                .receive(&disk_in(dir.path(), "vm"), None, &mut &[0; 16][..])
+                .receive(&disk_in(dir.path(), "vm"), NO_BASE_IMAGE, &mut wire)
                 .await;
             assert!(received.is_err());
             assert!(!outside.exists());
@@ -438,6 +462,7 @@ mod tests {
         let Some(scenario) = test_env::power_cut::begin() else {
             return;
         };
+        // The source has a snapshot, so that the copy must also create a nested directory.
         let source = disk_in(scenario.dir(), "source");
         let snapshot = source
             .dir()
@@ -445,11 +470,16 @@ mod tests {
         fs::create_dir_all(&snapshot).unwrap();
         fs::write(snapshot.join("pin.json"), "pin").unwrap();
         fs::write(&source.active, "disk").unwrap();
-        state_files::write(source.dir(), "tpm2-00.permall", b"sealed").unwrap();
+        state_files::write(source.dir(), TPM_STATE_FILE, b"sealed").unwrap();
         scenario.assume_durable();
+
+        // Everything that the copy writes must be durable by the time it is acknowledged.
         let target = disk_in(scenario.dir(), "pool/volumes/target");
         let manifest = Manifest::for_stopped_vm(&source).unwrap();
-        manifest.copy(&source, &target, None, &|_, _| ()).await.unwrap();
+        manifest
+            .copy(&source, &target, NO_BASE_IMAGE, &ignore_progress)
+            .await
+            .unwrap();
         scenario.acknowledge("receive");
     }
 
@@ -461,15 +491,13 @@ mod tests {
             files: vec![PathBuf::from("disk.qcow2")],
             ..Manifest::default()
         };
-        // Only the final extent: offset 0 and length 0.
-        let empty_file = [0_u8; 16];
-        manifest
-            .receive(&target, None, &mut &empty_file[..])
-            .await
-            .unwrap();
+        let mut wire = EMPTY_FILE;
+        manifest.receive(&target, NO_BASE_IMAGE, &mut wire).await.unwrap();
         fs::write(&target.active, "data").unwrap();
+
+        let mut wire = EMPTY_FILE;
         manifest
-            .receive(&target, None, &mut &empty_file[..])
+            .receive(&target, NO_BASE_IMAGE, &mut wire)
             .await
             .unwrap_err();
         assert_eq!(fs::read_to_string(&target.active).unwrap(), "data");
@@ -478,20 +506,24 @@ mod tests {
     #[tokio::test]
     async fn an_extent_above_the_limit_is_refused() {
         let mut wire = Vec::<u8>::new();
-        write_extent(&mut wire, 0, b"data").await.unwrap();
-        read_extent(&mut &wire[..], 4).await.unwrap();
-        read_extent(&mut &wire[..], 3).await.unwrap_err();
+        let data = b"data";
+        write_extent(&mut wire, 0, data).await.unwrap();
+        read_extent(&mut &wire[..], data.len()).await.unwrap();
+        read_extent(&mut &wire[..], data.len() - 1).await.unwrap_err();
     }
 
     #[tokio::test]
     async fn firmware_state_that_has_vanished_fails_the_copy() {
         let dir = tempfile::tempdir().unwrap();
         let source = disk_in(dir.path(), "vm");
-        state_files::write(source.dir(), "tpm2-00.permall", b"sealed").unwrap();
+        state_files::write(source.dir(), TPM_STATE_FILE, b"sealed").unwrap();
         let manifest = Manifest::for_stopped_vm(&source).unwrap();
         let mut wire = Vec::<u8>::new();
-        manifest.send(&source, &mut wire, &|_, _| ()).await.unwrap();
+        manifest.send(&source, &mut wire, &ignore_progress).await.unwrap();
         state_files::clear(source.dir()).unwrap();
-        manifest.send(&source, &mut wire, &|_, _| ()).await.unwrap_err();
+        manifest
+            .send(&source, &mut wire, &ignore_progress)
+            .await
+            .unwrap_err();
     }
 }

@@ -42,7 +42,7 @@ const READ_PAUSE: Duration = Duration::from_millis(2);
 /// Route protocol number that identifies this module's routes, so that [`flush`] can remove them.
 const ROUTE_PROTOCOL: u8 = 72;
 /// Metric of the route to other nodes. It is high so that a local guest's route to the same range wins.
-const REMOTE_METRIC: u32 = 1024;
+const REMOTE_ROUTE_METRIC: u32 = 1024;
 /// Maximum number of frames that are discarded from a newly opened socket.
 const MAX_DISCARDED_FRAMES: usize = 4096;
 const ETHERTYPE_ARP: u16 = 0x0806;
@@ -55,10 +55,25 @@ struct AllowedRange {
     range: Ipv4Net,
     /// The address that the guest must answer for.
     probed_address: Ipv4Addr,
-    /// Number of probes since the last reply; `None` while there is no route.
-    unanswered_probes: Option<u32>,
+    route_state: RouteState,
     /// How many more times the virtual IP will be announced to the other nodes.
     announcements_left: u32,
+}
+
+/// Whether an allowed range is routed to the guest.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum RouteState {
+    Absent,
+    Present { unanswered_probes: u32 },
+}
+
+impl RouteState {
+    /// The guest has answered the latest probe.
+    const CONFIRMED: Self = Self::Present { unanswered_probes: 0 };
+    /// The guest has been silent for so long that the route must be removed.
+    const EXPIRED: Self = Self::Present {
+        unanswered_probes: MAX_UNANSWERED_PROBES,
+    };
 }
 
 fn is_virtual_ip(range: Ipv4Net) -> bool {
@@ -92,7 +107,7 @@ pub(super) async fn flush(tap: &str, network: u16) {
     let mut script = format!("route flush table all proto {ROUTE_PROTOCOL} dev {tap}\n");
     if network != SHARED_NETWORK {
         let table = layout::table(network);
-        script += &format!("route flush table {table} proto {ROUTE_PROTOCOL} metric {REMOTE_METRIC}\n");
+        script += &format!("route flush table {table} proto {ROUTE_PROTOCOL} metric {REMOTE_ROUTE_METRIC}\n");
     }
     ip::try_all("ip", &script).await;
 }
@@ -146,7 +161,8 @@ impl AllowedAddressTracker {
         nix::sys::socket::bind(socket.as_raw_fd(), &tap_address)?;
         // Discard the frames that the socket received from all devices before it was bound.
         for _ in 0..MAX_DISCARDED_FRAMES {
-            if (&socket).read(&mut [0; 1]).is_err() {
+            let is_drained = (&socket).read(&mut [0; 1]).is_err();
+            if is_drained {
                 break;
             }
         }
@@ -158,7 +174,7 @@ impl AllowedAddressTracker {
             } else {
                 guest.address
             },
-            unanswered_probes: None,
+            route_state: RouteState::Absent,
             announcements_left: 0,
         });
         Ok(Self {
@@ -176,7 +192,7 @@ impl AllowedAddressTracker {
     }
 
     /// Returns the device that currently leads to this network's guests on other nodes.
-    fn peer_device(&self) -> Option<String> {
+    fn device_to_other_nodes(&self) -> Option<String> {
         self.cluster_link
             .borrow()
             .as_ref()
@@ -206,20 +222,20 @@ impl AllowedAddressTracker {
         let mut allowed_ranges = std::mem::take(&mut self.allowed_ranges);
         for allowed in &mut allowed_ranges {
             // Act only once for each probe, however many frames arrive.
-            let has_answered_last_probe = allowed.unanswered_probes == Some(0);
+            let has_answered_last_probe = allowed.route_state == RouteState::CONFIRMED;
             if allowed.probed_address != sender || has_answered_last_probe {
                 continue;
             }
             // Add the route after every probe, not just the first, because another port of this node may have
             // taken it over in the meantime.
             self.add_route(self.route_to_guest(allowed)).await;
-            let is_new_route = allowed.unanswered_probes.is_none();
-            allowed.unanswered_probes = Some(0);
+            let is_new_route = allowed.route_state == RouteState::Absent;
+            allowed.route_state = RouteState::CONFIRMED;
             if is_new_route {
                 tracing::info!(range = %allowed.range, "the guest has an allowed address");
                 allowed.announcements_left = ANNOUNCEMENT_COUNT;
             }
-            if let Some(device) = self.peer_device()
+            if let Some(device) = self.device_to_other_nodes()
                 && allowed.announcements_left > 0
                 && is_virtual_ip(allowed.range)
             {
@@ -237,8 +253,8 @@ impl AllowedAddressTracker {
     async fn tick(&mut self) {
         let mut allowed_ranges = std::mem::take(&mut self.allowed_ranges);
         for allowed in &mut allowed_ranges {
-            if allowed.unanswered_probes == Some(MAX_UNANSWERED_PROBES) {
-                allowed.unanswered_probes = None;
+            if allowed.route_state == RouteState::EXPIRED {
+                allowed.route_state = RouteState::Absent;
                 // The deletion fails if another port has taken over the route.
                 let deleted = self
                     .netlink
@@ -248,32 +264,33 @@ impl AllowedAddressTracker {
                     .await;
                 tracing::info!(range = %allowed.range, deleted = deleted.is_ok(), "the guest gave up an allowed address");
             }
-            if let Some(count) = &mut allowed.unanswered_probes {
-                *count += 1;
+            // The next probe counts as unanswered until a reply arrives.
+            if let RouteState::Present { unanswered_probes } = &mut allowed.route_state {
+                *unanswered_probes += 1;
             }
+            let arp_request = probe(self.tap_mac, self.gateway, allowed.probed_address);
             // Sending fails while no guest has the tap open, which is harmless.
-            let _ = self
-                .socket
-                .get_ref()
-                .send(&probe(self.tap_mac, self.gateway, allowed.probed_address));
+            let _ = self.socket.get_ref().send(&arp_request);
         }
         self.allowed_ranges = allowed_ranges;
         self.renew_remote_routes().await;
     }
 
     async fn renew_remote_routes(&self) {
-        let Some(device) = self.peer_device() else { return };
+        let Some(device) = self.device_to_other_nodes() else {
+            return;
+        };
         // Look up the index on every tick, because the device may have been recreated.
-        let Ok(peer_index) = if_nametoindex(device.as_str()) else {
+        let Ok(device_index) = if_nametoindex(device.as_str()) else {
             return;
         };
         for range in &self.secondary_ranges {
-            let route = self.route(*range, peer_index).scope(RouteScope::Link);
-            self.add_route(route.priority(REMOTE_METRIC).build()).await;
+            let route = self.route_builder(*range, device_index).scope(RouteScope::Link);
+            self.add_route(route.priority(REMOTE_ROUTE_METRIC).build()).await;
         }
     }
 
-    fn route(&self, range: Ipv4Net, device: u32) -> RouteMessageBuilder<Ipv4Addr> {
+    fn route_builder(&self, range: Ipv4Net, device: u32) -> RouteMessageBuilder<Ipv4Addr> {
         RouteMessageBuilder::<Ipv4Addr>::new()
             .destination_prefix(range.addr(), range.prefix_len())
             .output_interface(device)
@@ -282,7 +299,7 @@ impl AllowedAddressTracker {
     }
 
     fn route_to_guest(&self, allowed: &AllowedRange) -> RouteMessage {
-        let route = self.route(allowed.range, self.tap_index);
+        let route = self.route_builder(allowed.range, self.tap_index);
         if is_virtual_ip(allowed.range) {
             route.scope(RouteScope::Link).build()
         } else {

@@ -13,6 +13,9 @@ use plasmavmc_core::bridged_port::{Ipv6Prefix, interface_id};
 use super::networks::Network;
 use super::rules::Port;
 
+/// The names of a packet's headers in nftables' raw payload syntax.
+const NETWORK_HEADER: &str = "nh";
+const TRANSPORT_HEADER: &str = "th";
 /// Bit offset of the source address in an IPv6 header.
 const SOURCE_ADDRESS_BIT: u32 = 64;
 /// Bit offset of the target address in a neighbor advertisement.
@@ -48,8 +51,8 @@ impl Access {
         let is_trusted = network.is_some_and(|network| network.trusted_macs.contains(&port.mac));
         let requested = port.options.clone().unwrap_or_default();
 
-        // Where the LAN's DHCP server assigns the addresses, a port may choose one only from the granted
-        // ranges. Where the control plane assigns them, no grant is needed.
+        // The network's administrator grants the ranges from which a port may choose addresses. A grant is
+        // needed only where the LAN's DHCP server assigns the addresses, not where the control plane does.
         let may_choose = |address: Ipv4Addr| !port.lan_dhcp || grants.is_static(address.into());
         let mut access = Self::default();
         for range in &port.allowed {
@@ -58,8 +61,8 @@ impl Access {
             }
         }
 
-        // A static address needs a grant. Any other assigned address is valid only until the port has a
-        // lease.
+        // `port.address` is the address that the control plane knows. If the NIC requests it as a static
+        // address, the rule above applies. Otherwise it is valid only until the port has a lease.
         let may_use_assigned = if requested.static_ipv4 {
             may_choose(port.address)
         } else {
@@ -68,13 +71,13 @@ impl Access {
         if may_use_assigned && !port.address.is_unspecified() {
             access.sources.push(port.address.to_string());
         }
-        // An expired lease has the unspecified address.
         if let Some(lease) = port.lease
-            && !lease.address.is_unspecified()
+            && !lease.is_revoked()
         {
             access.sources.push(lease.address.to_string());
         }
 
+        // Only a port that the network trusts may turn off the filters or carry VLAN tags.
         if is_trusted {
             access.is_unfiltered = requested.unfiltered;
             access.trunk_vlans = requested
@@ -102,7 +105,7 @@ impl Access {
 
 impl Ipv6Access {
     /// Returns rules that apply `verdict` if the address at offset `bit` of `header` belongs to the port.
-    /// `header` is `nh` for the network header, or `th` for the transport header.
+    /// `header` is [`NETWORK_HEADER`] or [`TRANSPORT_HEADER`].
     fn match_port_address(&self, header: &str, bit: u32, verdict: &str) -> String {
         // `@header,offset,length` is nftables' raw payload syntax, in bits.
         let whole_address = format!("@{header},{bit},128");
@@ -125,9 +128,10 @@ impl Ipv6Access {
 
     /// Returns the chain `TAP_from6`, which sees every IPv6 frame from the guest. Frames may be fragments, so
     /// it checks only the source address.
+    ///
     /// ICMPv6 (protocol 58) may also come from `::`, which duplicate address detection uses.
     pub(super) fn frame_chain(&self, tap: &str) -> String {
-        let accept_own_source = self.match_port_address("nh", SOURCE_ADDRESS_BIT, "accept");
+        let accept_own_source = self.match_port_address(NETWORK_HEADER, SOURCE_ADDRESS_BIT, "accept");
         format!(
             "chain {tap}_from6 {{\n\
              {accept_own_source}\
@@ -141,11 +145,17 @@ impl Ipv6Access {
     /// a router and from advertising addresses other than its own.
     pub(super) fn packet_chains(&self, tap: &str) -> String {
         let drop = format!("counter name {tap}_egress drop");
-        let accept_own_target = self.match_port_address("th", TARGET_ADDRESS_BIT, "ip6 hoplimit 255 accept");
+        let accept_own_target =
+            self.match_port_address(TRANSPORT_HEADER, TARGET_ADDRESS_BIT, "ip6 hoplimit 255 accept");
         let [ec2_metadata, gce_metadata] = plasmavmc_core::trace::FOREIGN_METADATA;
-        // ICMPv6 types 133-135 are neighbor discovery; 131, 132 and 143 report multicast membership.
-        // DHCPv6 uses port 546 (client) and 547 (server). The guest may send only its message type 11,
-        // Information-request; `@th,64,8` is the type field. Port 67 belongs to DHCPv4 servers.
+        // The rules of `TAP_sends6`, in order:
+        // 1. Drop routing headers, fragments, and the messages that only a router sends.
+        // 2. Drop DHCPv6 server traffic (from port 547, or to port 546), and anything for the DHCPv4 port 67.
+        // 3. Drop packets for the metadata addresses of other clouds.
+        // 4. Check the target of a neighbor advertisement in `TAP_advertises`.
+        // 5. Accept neighbor discovery (ICMPv6 types 133-135) and multicast membership (131, 132 and 143).
+        // 6. Drop any other packet from `::`.
+        // 7. Of the DHCPv6 requests, accept only Information-request: `@th,64,8` is the type, and must be 11.
         format!(
             "chain {tap}_advertises {{\n\
              {accept_own_target}\

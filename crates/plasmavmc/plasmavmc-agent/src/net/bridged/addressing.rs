@@ -1,5 +1,5 @@
-//! Reads an interface's addresses and routes, and generates the `ip` commands that move them to another
-//! interface.
+//! Reads an interface's addresses and routes from the JSON output of `ip`, and generates the `ip` commands
+//! that move them to another interface.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -20,42 +20,55 @@ pub(super) struct Addressing {
 }
 
 /// Formats a JSON value as a command argument, without quotes.
-fn argument(value: &Value) -> String {
+fn unquoted(value: &Value) -> String {
     value.as_str().map_or_else(|| value.to_string(), str::to_owned)
 }
 
-fn items(value: &Value) -> impl Iterator<Item = &Value> {
+fn array_items(value: &Value) -> impl Iterator<Item = &Value> {
     value.as_array().into_iter().flatten()
 }
 
-/// Returns ` NAME VALUE` for each `(JSON key, NAME)` pair whose key is present in the object.
+/// Formats some fields of `object` as command options. Each pair in `keys` is a JSON key, and the name of
+/// the `ip` option that sets it. Absent fields are skipped, and each option starts with a space.
 fn options(object: &Value, keys: &[(&str, &str)]) -> String {
     let mut text = String::new();
     for (key, name) in keys {
         if let Some(value) = object.get(key) {
-            text += &format!(" {name} {}", argument(value));
+            text += &format!(" {name} {}", unquoted(value));
         }
     }
     text
 }
 
-/// Converts an address from the JSON output of `ip` to command arguments. Returns `None` if the kernel
-/// creates the address by itself, and an error with the reason if it cannot be moved.
-fn address_arguments(info: &Value) -> Result<Option<String>, String> {
-    let local = argument(&info["local"]);
+/// What to do with one address or route when the interface's configuration is moved.
+#[derive(Debug, PartialEq, Eq)]
+enum Move {
+    /// Add it to the other interface with these arguments.
+    Recreate(String),
+    /// Do nothing, because the kernel creates it by itself.
+    LeaveToKernel,
+    /// It cannot be moved, for this reason.
+    Impossible(String),
+}
+
+fn plan_address_move(info: &Value) -> Move {
+    let local = unquoted(&info["local"]);
     let is_v6 = info["family"] == "inet6";
+    let is_dynamic = info["dynamic"] == true;
     // A dynamic /128 comes from DHCPv6. Other dynamic IPv6 addresses come from SLAAC.
-    let is_autoconfigured = is_v6 && info["dynamic"] == true && info["prefixlen"] != 128;
-    if is_autoconfigured || (is_v6 && info["scope"] == "link") {
-        return Ok(None);
+    let is_slaac = is_v6 && is_dynamic && info["prefixlen"] != 128;
+    let is_v6_link_local = is_v6 && info["scope"] == "link";
+    if is_slaac || is_v6_link_local {
+        return Move::LeaveToKernel;
     }
-    if info["dynamic"] == true {
-        return Err(format!(
+    if is_dynamic {
+        return Move::Impossible(format!(
             "its address {local} comes from a DHCP client, which would stop renewing it"
         ));
     }
+    // On a point-to-point link, the key `address` holds the other end.
     let peer = options(info, &[("address", "peer")]);
-    let prefix_length = argument(&info["prefixlen"]);
+    let prefix_length = unquoted(&info["prefixlen"]);
     let mut text = format!("{local}{peer}/{prefix_length}");
     text += &options(
         info,
@@ -72,12 +85,12 @@ fn address_arguments(info: &Value) -> Result<Option<String>, String> {
         // Skip duplicate address detection, so that the address is usable at once.
         text += " nodad";
     }
-    Ok(Some(text))
+    Move::Recreate(text)
 }
 
-/// Like [`address_arguments`], but for a route. `default_prefix` is the prefix of the family's default route.
-fn route_arguments(route: &Value, default_prefix: &str) -> Result<Option<String>, String> {
-    const OPTIONS: [(&str, &str); 8] = [
+/// `default_prefix` is the destination of a default route in the route's address family.
+fn plan_route_move(route: &Value, default_prefix: &str) -> Move {
+    const ROUTE_OPTIONS: [(&str, &str); 8] = [
         ("from", "from"),
         ("gateway", "via"),
         ("table", "table"),
@@ -89,29 +102,33 @@ fn route_arguments(route: &Value, default_prefix: &str) -> Result<Option<String>
     ];
     // The kernel creates these routes by itself, from addresses and from router advertisements.
     if route["protocol"] == "kernel" || route["protocol"] == "ra" {
-        return Ok(None);
+        return Move::LeaveToKernel;
     }
-    let mut text = argument(&route["dst"]).replace("default", default_prefix);
+    let mut text = unquoted(&route["dst"]).replace("default", default_prefix);
 
     // An attribute that this function does not know would be lost in the move.
     let is_known = |key: &str| {
-        ["dst", "dev", "flags", "metrics"].contains(&key) || OPTIONS.iter().any(|(known, _)| *known == key)
+        ["dst", "dev", "flags", "metrics"].contains(&key)
+            || ROUTE_OPTIONS.iter().any(|(known, _)| *known == key)
     };
     let mut keys = route.as_object().into_iter().flat_map(|route| route.keys());
     if let Some(key) = keys.find(|key| !is_known(key)) {
-        return Err(format!(
+        return Move::Impossible(format!(
             "its route to {text} has the attribute `{key}`, which cannot be moved"
         ));
     }
 
-    text += &options(route, &OPTIONS);
-    for (name, value) in items(&route["metrics"]).filter_map(Value::as_object).flatten() {
-        text += &format!(" {name} {}", argument(value));
+    text += &options(route, &ROUTE_OPTIONS);
+    // `metrics` is a list of objects, such as `[{"mtu": 1400}]`.
+    for metrics in array_items(&route["metrics"]).filter_map(Value::as_object) {
+        for (name, value) in metrics {
+            text += &format!(" {name} {}", unquoted(value));
+        }
     }
-    if items(&route["flags"]).any(|flag| flag == "onlink") {
+    if array_items(&route["flags"]).any(|flag| flag == "onlink") {
         text += " onlink";
     }
-    Ok(Some(text))
+    Move::Recreate(text)
 }
 
 impl Addressing {
@@ -121,11 +138,11 @@ impl Addressing {
         let mut addressing = Self::default();
         let mut unmovable_reason = None;
         for link in ip::list(&format!("ip -j address show dev {device}")).await? {
-            for info in items(&link["addr_info"]) {
-                match address_arguments(info) {
-                    Ok(Some(address)) => addressing.addresses.push(address),
-                    Ok(None) => {}
-                    Err(reason) => unmovable_reason = Some(reason),
+            for info in array_items(&link["addr_info"]) {
+                match plan_address_move(info) {
+                    Move::Recreate(arguments) => addressing.addresses.push(arguments),
+                    Move::LeaveToKernel => {}
+                    Move::Impossible(reason) => unmovable_reason = Some(reason),
                 }
             }
         }
@@ -133,20 +150,21 @@ impl Addressing {
         for (family, default_prefix) in [("-4", "0.0.0.0/0"), ("-6", "::/0")] {
             let all_routes = ip::list(&format!("ip -j {family} route show table all")).await?;
             let uses_device = |entry: &&Value| {
-                entry["dev"] == device || items(&entry["nexthops"]).any(|hop| hop["dev"] == device)
+                entry["dev"] == device || array_items(&entry["nexthops"]).any(|hop| hop["dev"] == device)
             };
             for entry in all_routes.iter().filter(uses_device) {
-                match route_arguments(entry, default_prefix) {
-                    Ok(Some(route)) => addressing.routes.push(route),
-                    Ok(None) => {}
-                    Err(reason) => unmovable_reason = Some(reason),
+                match plan_route_move(entry, default_prefix) {
+                    Move::Recreate(arguments) => addressing.routes.push(arguments),
+                    Move::LeaveToKernel => {}
+                    Move::Impossible(reason) => unmovable_reason = Some(reason),
                 }
-                if let Ok(gateway) = argument(&entry["gateway"]).parse::<IpAddr>() {
+                if let Ok(gateway) = unquoted(&entry["gateway"]).parse::<IpAddr>() {
                     addressing.gateways.insert(gateway);
                 }
             }
         }
-        addressing.routes.sort_by_key(|route| route.contains(" via "));
+        let has_gateway = |route: &String| route.contains(" via ");
+        addressing.routes.sort_by_key(has_gateway);
         Ok((addressing, unmovable_reason))
     }
 
@@ -189,17 +207,21 @@ mod tests {
 
     use super::*;
 
+    fn refusal(plan: Move) -> String {
+        match plan {
+            Move::Impossible(reason) => reason,
+            other => panic!("{other:?}"),
+        }
+    }
+
     #[test]
     fn dhcp_addresses_and_multipath_routes_cannot_be_moved() {
         let leased = json!({"family": "inet", "local": "192.0.2.5", "prefixlen": 24, "dynamic": true});
-        assert!(address_arguments(&leased).unwrap_err().contains("DHCP client"));
+        assert!(refusal(plan_address_move(&leased)).contains("DHCP client"));
         let slaac = json!({"family": "inet6", "local": "2001:db8::5", "prefixlen": 64, "dynamic": true});
-        assert_eq!(address_arguments(&slaac), Ok(None));
+        assert_eq!(plan_address_move(&slaac), Move::LeaveToKernel);
         let multipath = json!({"dst": "default", "nexthops": []});
-        assert!(
-            route_arguments(&multipath, "::/0")
-                .unwrap_err()
-                .contains("::/0 has the attribute `nexthops`")
-        );
+        let reason = refusal(plan_route_move(&multipath, "::/0"));
+        assert!(reason.contains("::/0 has the attribute `nexthops`"));
     }
 }

@@ -24,13 +24,15 @@ use crate::net::guest::Guest;
 
 const SERVER_PORT: u16 = 67;
 const CLIENT_PORT: u16 = 68;
-const ETHERNET_HEADER: usize = 14;
+const ETHERNET_HEADER_BYTES: usize = 14;
 const ETHERTYPE_IPV4: [u8; 2] = [8, 0];
-const UDP_HEADER: usize = 8;
-const BROADCAST: [u8; 6] = [0xff; 6];
+const IPV4_HEADER_BYTES: u16 = 20;
+const PROTOCOL_UDP: u8 = 17;
+const UDP_HEADER_BYTES: usize = 8;
+const BROADCAST_MAC: [u8; 6] = [0xff; 6];
 /// The source MAC address of the agent's responses to broadcasts.
 const SERVER_MAC: [u8; 6] = [0xfe, 0xff, 0xff, 0xff, 0xff, 0xff];
-const MAX_FRAME: usize = 2048;
+const MAX_FRAME_BYTES: usize = 2048;
 const READ_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// The DHCP options that the agent serves in addition to the guest's address.
@@ -61,30 +63,49 @@ pub(super) enum Direction {
 /// Returns a classic BPF program (`Documentation/networking/filter.rst`) that accepts only DHCP messages in
 /// one direction. The direction matters: a guest may send what looks like a lease.
 fn dhcp_filter(direction: Direction) -> [SockFilter; 11] {
+    // Opcodes.
+    const LOAD_WORD: u16 = 0x20;
+    const LOAD_HALF_WORD: u16 = 0x28;
+    const LOAD_BYTE: u16 = 0x30;
+    const SET_INDEX_TO_IP_HEADER_LENGTH: u16 = 0xb1;
+    const LOAD_HALF_WORD_AFTER_INDEX: u16 = 0x48;
+    const JUMP_IF_EQUAL: u16 = 0x15;
+    const RETURN: u16 = 0x06;
+    // Offsets in the frame.
+    const ETHERTYPE_OFFSET: u32 = 12;
+    const IP_HEADER_OFFSET: u32 = 14;
+    const IP_PROTOCOL_OFFSET: u32 = IP_HEADER_OFFSET + 9;
+    /// The offset of the UDP destination port, not counting the IP header, whose length varies.
+    const DESTINATION_PORT_OFFSET: u32 = IP_HEADER_OFFSET + 2;
     /// The offset at which the kernel provides the packet's type (`SKF_AD_OFF + SKF_AD_PKTTYPE`).
-    const PACKET_TYPE: u32 = 0xffff_f004;
-    // Jump distances from the second instruction.
-    const CONTINUE: u8 = 0;
-    const DROP: u8 = 8;
+    const PACKET_TYPE_OFFSET: u32 = 0xffff_f004;
+    // The program returns the number of bytes to keep.
+    const ACCEPT: u32 = u32::MAX;
+    const DROP: u32 = 0;
+
+    // A jump gives the number of instructions to skip. A frame is dropped by skipping to the last one.
+    let statement = |opcode: u16, operand: u32| SockFilter::new(opcode, 0, 0, operand);
+    let skip_if_equal = |value: u32, count: u8| SockFilter::new(JUMP_IF_EQUAL, count, 0, value);
+    let skip_unless_equal = |value: u32, count: u8| SockFilter::new(JUMP_IF_EQUAL, 0, count, value);
+
     // A frame to the guest is an outgoing frame of the tap.
-    let (port, if_outgoing, if_incoming) = match direction {
-        Direction::ToGuest => (CLIENT_PORT, CONTINUE, DROP),
-        Direction::FromGuest => (SERVER_PORT, DROP, CONTINUE),
+    let outgoing = u32::from(libc::PACKET_OUTGOING);
+    let (check_direction, port) = match direction {
+        Direction::ToGuest => (skip_unless_equal(outgoing, 8), CLIENT_PORT),
+        Direction::FromGuest => (skip_if_equal(outgoing, 8), SERVER_PORT),
     };
-    // The arguments are the opcode, the instructions to skip if true and if false, and the operand.
     [
-        // Check the direction.
-        SockFilter::new(0x20, 0, 0, PACKET_TYPE),
-        SockFilter::new(0x15, if_outgoing, if_incoming, libc::PACKET_OUTGOING.into()),
-        SockFilter::new(0x28, 0, 0, 12),          // load the EtherType
-        SockFilter::new(0x15, 0, 6, 0x0800),      // drop unless IPv4
-        SockFilter::new(0x30, 0, 0, 23),          // load the IP protocol
-        SockFilter::new(0x15, 0, 4, 17),          // drop unless UDP
-        SockFilter::new(0xb1, 0, 0, 14),          // load the IP header's length
-        SockFilter::new(0x48, 0, 0, 16),          // load the destination port
-        SockFilter::new(0x15, 0, 1, port.into()), // drop unless `port`
-        SockFilter::new(0x06, 0, 0, u32::MAX),    // accept
-        SockFilter::new(0x06, 0, 0, 0),           // drop
+        statement(LOAD_WORD, PACKET_TYPE_OFFSET),
+        check_direction,
+        statement(LOAD_HALF_WORD, ETHERTYPE_OFFSET),
+        skip_unless_equal(u16::from_be_bytes(ETHERTYPE_IPV4).into(), 6),
+        statement(LOAD_BYTE, IP_PROTOCOL_OFFSET),
+        skip_unless_equal(PROTOCOL_UDP.into(), 4),
+        statement(SET_INDEX_TO_IP_HEADER_LENGTH, IP_HEADER_OFFSET),
+        statement(LOAD_HALF_WORD_AFTER_INDEX, DESTINATION_PORT_OFFSET),
+        skip_unless_equal(port.into(), 1),
+        statement(RETURN, ACCEPT),
+        statement(RETURN, DROP),
     ]
 }
 
@@ -104,7 +125,7 @@ pub(super) fn socket(tap: &str, direction: Direction) -> io::Result<AsyncFd<Sock
 /// Waits for the next DHCP message whose client hardware address is `mac`. Also returns the frame's
 /// destination MAC address.
 async fn receive(socket: &AsyncFd<Socket>, mac: [u8; 6]) -> (Message, [u8; 6]) {
-    let mut frame = [0; MAX_FRAME];
+    let mut frame = [0; MAX_FRAME_BYTES];
     loop {
         let read = socket.async_io(Interest::READABLE, |mut socket| socket.read(&mut frame));
         match read.await {
@@ -121,10 +142,11 @@ async fn receive(socket: &AsyncFd<Socket>, mac: [u8; 6]) -> (Message, [u8; 6]) {
 /// Returns the DHCP message in an Ethernet frame, and the frame's destination MAC address.
 fn decode(frame: &[u8]) -> Option<(Message, [u8; 6])> {
     // The low four bits of the first byte give the IP header's length, in 32-bit words.
-    let ip_header = usize::from(frame.get(ETHERNET_HEADER)? & 15) * 4;
-    let payload = frame.get(ETHERNET_HEADER + ip_header + UDP_HEADER..)?;
+    let ip_header_bytes = usize::from(frame.get(ETHERNET_HEADER_BYTES)? & 0x0f) * 4;
+    let payload = frame.get(ETHERNET_HEADER_BYTES + ip_header_bytes + UDP_HEADER_BYTES..)?;
     let message = decode_message(payload)?;
-    Some((message, *frame.first_chunk()?))
+    let destination_mac: [u8; 6] = *frame.first_chunk()?;
+    Some((message, destination_mac))
 }
 
 /// Reports the leases that the LAN's server grants to the guest, until the future is dropped.
@@ -165,19 +187,10 @@ pub(super) async fn serve(socket: AsyncFd<Socket>, mut guest: Guest, settings: S
         let Some(mut response) = crate::net::dhcp::reply_to(&request, &guest, mtu) else {
             continue;
         };
-        // The reply was built for a routed port. Replace its routes and DNS servers with the LAN's.
-        let options = response.opts_mut();
-        options.remove(OptionCode::ClasslessStaticRoute);
-        if settings.gateway.is_none() {
-            options.remove(OptionCode::Router);
-        }
-        let had_dns_servers = options.remove(OptionCode::DomainNameServer).is_some();
-        if had_dns_servers && !settings.dns_servers.is_empty() {
-            options.insert(DhcpOption::DomainNameServer(settings.dns_servers.clone()));
-        }
+        adapt_to_lan(&mut response, &settings);
 
         // Answer a unicast renewal from the MAC address to which it was sent.
-        let from_mac = if destination == BROADCAST {
+        let from_mac = if destination == BROADCAST_MAC {
             SERVER_MAC
         } else {
             destination
@@ -187,11 +200,17 @@ pub(super) async fn serve(socket: AsyncFd<Socket>, mut guest: Guest, settings: S
         } else {
             request.ciaddr()
         };
+        let server = Endpoint {
+            mac: from_mac,
+            address: guest.gateway,
+        };
+        let client = Endpoint {
+            mac: guest.mac,
+            address: to_address,
+        };
         let mut payload = Vec::new();
-        let encoded = response.encode(&mut Encoder::new(&mut payload));
-        let frame = frame((from_mac, guest.gateway), (guest.mac, to_address), &payload);
-        let sent = match encoded {
-            Ok(()) => socket.get_ref().send(&frame),
+        let sent = match response.encode(&mut Encoder::new(&mut payload)) {
+            Ok(()) => socket.get_ref().send(&response_frame(server, client, &payload)),
             Err(error) => Err(io::Error::other(error)),
         };
         if let Err(error) = sent {
@@ -200,38 +219,76 @@ pub(super) async fn serve(socket: AsyncFd<Socket>, mut guest: Guest, settings: S
     }
 }
 
+/// Replaces the routes and DNS servers of a response, which was built for a routed port, with the LAN's.
+fn adapt_to_lan(response: &mut Message, settings: &Settings) {
+    let options = response.opts_mut();
+    options.remove(OptionCode::ClasslessStaticRoute);
+    if settings.gateway.is_none() {
+        options.remove(OptionCode::Router);
+    }
+    // Only the response to a guest's primary NIC names DNS servers.
+    let had_dns_servers = options.remove(OptionCode::DomainNameServer).is_some();
+    if had_dns_servers && !settings.dns_servers.is_empty() {
+        options.insert(DhcpOption::DomainNameServer(settings.dns_servers.clone()));
+    }
+}
+
+#[derive(Clone, Copy)]
+struct Endpoint {
+    mac: [u8; 6],
+    address: Ipv4Addr,
+}
+
 /// Builds an Ethernet frame with a UDP datagram from the DHCP server port to the client port.
-pub(super) fn frame(from: ([u8; 6], Ipv4Addr), to: ([u8; 6], Ipv4Addr), payload: &[u8]) -> Vec<u8> {
-    let udp_length = u16::try_from(UDP_HEADER + payload.len()).unwrap_or(0);
-    let (from_mac, from_address) = from;
-    let (to_mac, to_address) = to;
-    let addresses = [from_address.octets(), to_address.octets()].concat();
-    // An IPv4 header of 20 bytes, with TTL 64 and the protocol UDP (17).
-    let header = |checksum: [u8; 2]| {
-        let length = (20 + udp_length).to_be_bytes();
+fn response_frame(server: Endpoint, client: Endpoint, payload: &[u8]) -> Vec<u8> {
+    const NO_UDP_CHECKSUM: u16 = 0;
+    const TTL: u8 = 64;
+    let udp_length = u16::try_from(UDP_HEADER_BYTES + payload.len()).unwrap_or(0);
+    let udp = [SERVER_PORT, CLIENT_PORT, udp_length, NO_UDP_CHECKSUM]
+        .map(u16::to_be_bytes)
+        .concat();
+
+    // Version 4, a header of five 32-bit words, and the default type of service.
+    let version_and_service = [0x45_u8, 0];
+    let total_length = (IPV4_HEADER_BYTES + udp_length).to_be_bytes();
+    let not_fragmented = [0_u8; 4];
+    let addresses = [server.address.octets(), client.address.octets()].concat();
+    let ip_header = |checksum: [u8; 2]| {
         [
-            &[0x45, 0][..],
-            &length,
-            &[0, 0, 0, 0, 64, 17],
+            &version_and_service[..],
+            &total_length,
+            &not_fragmented,
+            &[TTL, PROTOCOL_UDP],
             &checksum,
             &addresses,
         ]
         .concat()
     };
-    let header_checksum = super::probe::checksum(&header([0, 0]));
-    let ip = header(header_checksum);
-    // The UDP checksum is 0, which means "none" in IPv4.
-    let udp = [SERVER_PORT, CLIENT_PORT, udp_length, 0]
-        .map(u16::to_be_bytes)
-        .concat();
-    [&to_mac[..], &from_mac, &ETHERTYPE_IPV4, &ip, &udp, payload].concat()
+    // The checksum is computed over a header whose checksum field is zero.
+    let header_checksum = super::probe::checksum(&ip_header([0, 0]));
+    let ip = ip_header(header_checksum);
+
+    [&client.mac[..], &server.mac, &ETHERTYPE_IPV4, &ip, &udp, payload].concat()
 }
 
 /// Sends a RARP request (RFC 903) from `mac`, so that bridges and switches learn where it is now.
 pub(super) fn announce(device: &str, mac: [u8; 6]) -> io::Result<()> {
-    // EtherType RARP; then Ethernet, IPv4, their address lengths, and the opcode of a reverse request.
-    let header = [0x80, 0x35, 0, 1, 8, 0, 6, 4, 0, 3];
-    // Both IP addresses are zero. The remaining zeros pad the frame to Ethernet's minimum of 60 bytes.
-    let frame = [&BROADCAST[..], &mac, &header, &mac, &[0; 4], &mac, &[0; 22]].concat();
+    const ETHERTYPE_RARP: [u8; 2] = [0x80, 0x35];
+    // Hardware type Ethernet, protocol type IPv4, their address lengths, and the opcode of a reverse request.
+    let rarp_header = [0_u8, 1, 8, 0, 6, 4, 0, 3];
+    // The sender and the target are the same: `mac`, with the IP address 0.0.0.0.
+    let host = [&mac[..], &Ipv4Addr::UNSPECIFIED.octets()].concat();
+    // Ethernet requires a frame of at least 60 bytes.
+    let padding = [0_u8; 18];
+    let frame = [
+        &BROADCAST_MAC[..],
+        &mac,
+        &ETHERTYPE_RARP,
+        &rarp_header,
+        &host,
+        &host,
+        &padding,
+    ]
+    .concat();
     packet_socket(device, None)?.send(&frame).map(drop)
 }

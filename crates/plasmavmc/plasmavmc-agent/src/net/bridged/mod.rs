@@ -3,6 +3,9 @@
 //!
 //! A port is the host's side of one NIC, and is identified by the name of its tap. An uplink is an interface
 //! of the host that the agent has moved into a bridge.
+//!
+//! Most setters of [`Bridged`] change only its memory. [`Bridged::apply`] then stores the ports and writes
+//! their nftables rules.
 
 mod access;
 mod addressing;
@@ -15,7 +18,6 @@ mod sharing;
 mod uplink;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
 
 use hearth_service::clock::now_s;
@@ -72,20 +74,19 @@ pub(super) struct Bridged {
     node: String,
     path: PathBuf,
     record: Record,
-    /// The last version of `record` that was written to disk.
-    stored_record: Record,
-    connected: BTreeMap<String, ConnectedPort>,
+    record_on_disk: Record,
+    connected_ports: BTreeMap<String, ConnectedPort>,
     networks: Networks,
     /// Number and generation of each network for which the host has been prepared.
     ready_generations: BTreeSet<(u32, u64)>,
     /// The taps whose rules are in the kernel.
     filtered_taps: BTreeSet<String>,
     /// The inputs that the rules of all ports share.
-    context: Context,
+    rule_context: Context,
     /// The rule script as last written, with zeroed counters. `None` if the rules in the kernel are unknown.
     applied_script: Option<String>,
     /// The last counts of dropped packets, with which rewritten rules start their counters.
-    drops: Drops,
+    last_drop_counts: Drops,
     lease_sender: mpsc::Sender<(String, Lease)>,
     tasks: Tasks,
 }
@@ -122,17 +123,17 @@ impl Bridged {
             node: node.to_owned(),
             path,
             applied_script,
-            stored_record: record.clone(),
+            record_on_disk: record.clone(),
             filtered_taps: record.ports.keys().cloned().collect(),
             ready_generations: BTreeSet::new(),
             record,
-            connected: BTreeMap::new(),
+            connected_ports: BTreeMap::new(),
             networks: Networks::new(),
-            context: Context {
+            rule_context: Context {
                 resolver_ports,
                 ..Context::default()
             },
-            drops: Drops::new(),
+            last_drop_counts: Drops::new(),
             lease_sender,
             tasks: tasks.clone(),
         };
@@ -142,12 +143,12 @@ impl Bridged {
     /// Records the networks sent by the control plane; [`Self::apply`] applies them.
     pub(super) fn set_networks(&mut self, host_networks: &HostNetworks) {
         self.networks = networks::validated(&self.node, &host_networks.bridges);
-        self.context.vm_macs = self
+        self.rule_context.vm_macs = self
             .networks
             .iter()
             .map(|(number, network)| (*number, network.macs.clone()))
             .collect();
-        self.context.shared_subnet = host_networks.shared_subnet.parse().ok();
+        self.rule_context.shared_subnet = host_networks.shared_subnet.parse().ok();
     }
 
     pub(super) const fn networks(&self) -> &Networks {
@@ -163,7 +164,7 @@ impl Bridged {
     }
 
     pub(super) fn guests(&self) -> impl Iterator<Item = &Guest> {
-        self.connected.values().map(|port| &port.guest)
+        self.connected_ports.values().map(|port| &port.guest)
     }
 
     /// Records which networks [`Setup`] has prepared without an error.
@@ -190,13 +191,13 @@ impl Bridged {
 
     /// Whether any port may carry IPv6.
     pub(super) fn has_ipv6(&self) -> bool {
-        self.context
+        self.rule_context
             .access
             .values()
             .any(|access| access.is_unfiltered || access.ipv6.is_some())
     }
 
-    /// Returns the kernel state that [`Setup`] has established.
+    /// Returns the kernel state that [`Setup`] has established, so that the caller can detect outside changes.
     pub(super) fn bridge_facts(&self) -> Vec<Fact> {
         let mut facts = Vec::new();
         for network in self.ready_networks() {
@@ -237,10 +238,20 @@ impl Bridged {
         group_ids: &[String],
         groups: &Groups,
     ) -> Result<(), NetError> {
-        let network = self.networks.get(&guest.network).cloned();
-        let network = network
-            .ok_or_else(|| NetError::Invalid("this node does not have its bridged network".to_owned()))?;
+        let Some(network) = self.networks.get(&guest.network) else {
+            return Err(NetError::Invalid(
+                "this node does not have its bridged network".to_owned(),
+            ));
+        };
         let mac_address = parse_mac(guest.mac)?;
+        let mut allowed_macs = Vec::new();
+        for octets in &guest.options.allowed_macs {
+            allowed_macs.push(parse_mac(*octets)?);
+        }
+        // The stored form of a range is another type, which is built from the range's text.
+        let range_texts = guest.options.allowed.iter().map(ToString::to_string);
+        let allowed = range_texts.filter_map(|text| text.parse().ok()).collect();
+
         // The tap's earlier port counts only if its network and MAC address are unchanged.
         let previous = self.record.ports.get(tap);
         let previous = previous.filter(|port| port.network == guest.network && port.mac == mac_address);
@@ -251,20 +262,8 @@ impl Bridged {
             mac: mac_address,
             address: guest.address,
             lease: previous.and_then(|port| port.lease),
-            // The stored form of a range is another type, which is built from the range's text.
-            allowed: guest
-                .options
-                .allowed
-                .iter()
-                .filter_map(|range| range.to_string().parse().ok())
-                .collect(),
-            allowed_macs: guest
-                .options
-                .allowed_macs
-                .iter()
-                .copied()
-                .map(parse_mac)
-                .collect::<Result<_, _>>()?,
+            allowed,
+            allowed_macs,
             groups: group_ids.to_vec(),
             options: Some(guest.options.bridged.clone()),
         };
@@ -275,7 +274,7 @@ impl Bridged {
         }
         // The port is new, or its network or MAC address has changed, so any existing devices are stale.
         if previous.is_none() {
-            self.connected.remove(tap);
+            self.connected_ports.remove(tap);
             Devices::of(tap).delete().await?;
         }
         self.record.ports.insert(tap.to_owned(), port);
@@ -283,7 +282,7 @@ impl Bridged {
         // Write the rules before connecting the devices, so that the port never passes unfiltered frames.
         self.apply(groups).await?;
         let is_up_to_date = self
-            .connected
+            .connected_ports
             .get(tap)
             .is_some_and(|connected| connected.guest == *guest);
         if !is_up_to_date {
@@ -306,8 +305,10 @@ impl Bridged {
             )
             .await?;
 
-        // Without DHCP settings, the LAN has its own server. The agent then reads that server's replies.
-        let direction = if network.dhcp.is_none() {
+        // If the LAN has its own DHCP server, the agent reads that server's replies. Otherwise the agent
+        // answers the guest's requests.
+        let lan_has_dhcp_server = network.dhcp.is_none();
+        let direction = if lan_has_dhcp_server {
             dhcp::Direction::ToGuest
         } else {
             dhcp::Direction::FromGuest
@@ -319,18 +320,19 @@ impl Bridged {
         let dhcp_guest = guest.clone();
         let tap_name = tap.to_owned();
         let leases = self.lease_sender.clone();
-        let service = async move {
+        let dhcp_service = async move {
             match settings {
                 Some(settings) => dhcp::serve(socket, dhcp_guest, settings, mtu).await,
                 None => dhcp::snoop(socket, tap_name, dhcp_guest.mac, leases).await,
             }
         };
+        // Run the service until the `ConnectedPort` is dropped.
         let stop = CancellationToken::new();
         let stopped = stop.clone();
         let tasks = self.tasks.clone();
         self.tasks.spawn("DHCP (bridged)", Kind::Background, async move {
             tokio::select! {
-                () = service => {}
+                () = dhcp_service => {}
                 () = stopped.cancelled() => {}
                 () = tasks.stopping() => {}
             }
@@ -341,7 +343,7 @@ impl Bridged {
             dhcp: network.dhcp.clone(),
             _stop: stop.drop_guard(),
         };
-        self.connected.insert(tap.to_owned(), port);
+        self.connected_ports.insert(tap.to_owned(), port);
         Ok(())
     }
 
@@ -354,7 +356,9 @@ impl Bridged {
 
     /// Lets a port use a leased address; [`Self::apply`] applies it.
     pub(super) fn record_lease(&mut self, tap: &str, lease: Lease) {
-        if let Some(port) = self.record.ports.get_mut(tap).filter(|port| port.lan_dhcp) {
+        if let Some(port) = self.record.ports.get_mut(tap)
+            && port.lan_dhcp
+        {
             port.lease = Some(lease);
         }
     }
@@ -387,14 +391,14 @@ impl Bridged {
         if self.has_port(tap) {
             Devices::of(tap).delete().await?;
             self.record.ports.remove(tap);
-            self.connected.remove(tap);
+            self.connected_ports.remove(tap);
         }
         Ok(())
     }
 
     /// Writes the record to disk if it has changed. Without ports, the file is removed.
     fn store_record(&mut self) -> Result<(), NetError> {
-        if self.stored_record == self.record {
+        if self.record_on_disk == self.record {
             return Ok(());
         }
         let record = if self.record.ports.is_empty() {
@@ -403,8 +407,30 @@ impl Bridged {
             Some(&self.record)
         };
         stored::write(&self.path, record)?;
-        self.stored_record = self.record.clone();
+        self.record_on_disk = self.record.clone();
         Ok(())
+    }
+
+    /// Recomputes what the rules take from the security groups and from the networks' grants.
+    fn update_rule_context(&mut self, table: &str, groups: &Groups) {
+        let ports = &self.record.ports;
+        let used_group_ids = ports.values().flat_map(|port| &port.groups);
+        // A part is one nftables chain or set of a security group.
+        let group_parts = groups.parts(used_group_ids);
+        self.rule_context.groups_script = group_parts
+            .iter()
+            .map(|(part, text)| part.write_script(table, text))
+            .collect();
+        let access = |port: &Port| Access::of(port, self.networks.get(&port.network));
+        self.rule_context.access = ports
+            .iter()
+            .map(|(tap, port)| (tap.clone(), access(port)))
+            .collect();
+        self.rule_context.shared_ipv6 = groups
+            .shared_ranges()
+            .iter()
+            .find(|range| range.addr().is_ipv6())
+            .copied();
     }
 
     /// Stores the ports and writes their rules, if they have changed. The rules are written even if storing
@@ -412,33 +438,19 @@ impl Bridged {
     pub(super) async fn apply(&mut self, groups: &Groups) -> Result<(), NetError> {
         let store_result = self.store_record();
         let table = rules::table_name(&self.node);
+        self.update_rule_context(&table, groups);
         let ports = &self.record.ports;
 
-        // Compute the inputs of the rules.
-        let group_parts = groups.parts(ports.values().flat_map(|port| &port.groups));
-        self.context.groups_script = group_parts
-            .iter()
-            .map(|(part, text)| part.write_script(&table, text))
-            .collect();
-        let access = |port: &Port| Access::of(port, self.networks.get(&port.network));
-        self.context.access = ports
-            .iter()
-            .map(|(tap, port)| (tap.clone(), access(port)))
-            .collect();
-        self.context.shared_ipv6 = groups
-            .shared_ranges()
-            .iter()
-            .find(|range| range.addr().is_ipv6())
-            .copied();
-
         // Compare scripts without counter values, so that a dropped packet does not count as a change.
-        let desired_script = rules::script(&table, ports, &self.context, &Drops::new());
+        let desired_script = rules::script(&table, ports, &self.rule_context, &Drops::new());
         if self.applied_script.as_ref() != Some(&desired_script) {
             // If a step below fails, the rules in the kernel are unknown.
             self.applied_script = None;
-            self.drops.extend(rules::drops(&table).await?);
-            self.drops.retain(|tap, _| ports.contains_key(tap));
-            table::apply(&rules::script(&table, ports, &self.context, &self.drops)).await?;
+            // Replacing the rules also replaces their counters, so carry the current counts over.
+            self.last_drop_counts.extend(rules::drops(&table).await?);
+            self.last_drop_counts.retain(|tap, _| ports.contains_key(tap));
+            let script_with_counts = rules::script(&table, ports, &self.rule_context, &self.last_drop_counts);
+            table::apply(&script_with_counts).await?;
             self.applied_script = Some(desired_script);
             self.filtered_taps = ports.keys().cloned().collect();
         }
@@ -461,10 +473,13 @@ impl Bridged {
             .values_mut()
             .filter_map(|port| port.lease.as_mut());
         let mut has_expired = false;
-        for lease in leases.filter(|lease| lease.expires_s < now_s() && !lease.address.is_unspecified()) {
-            // Keep the lease, without an address. A port with no lease could use its assigned address again.
-            lease.address = Ipv4Addr::UNSPECIFIED;
-            has_expired = true;
+        for lease in leases {
+            if lease.expires_s < now_s() && !lease.is_revoked() {
+                // Revoke the lease instead of removing it. A port with no lease could use its assigned
+                // address again.
+                lease.revoke();
+                has_expired = true;
+            }
         }
         has_expired
     }
@@ -475,26 +490,26 @@ impl Bridged {
             return Ok(Some(Drops::new()));
         }
         let drops = rules::drops(&rules::table_name(&self.node)).await?;
-        let counters_per_tap: usize = rules::REASONS.iter().map(|(_, reasons)| reasons.len()).sum();
+        let counters_per_tap = rules::BRIDGE_DROP_REASONS.len() + rules::INET_DROP_REASONS.len();
         let found_counters: usize = drops.values().map(BTreeMap::len).sum();
         let is_complete = found_counters == counters_per_tap * self.filtered_taps.len();
-        self.drops.extend(drops);
+        self.last_drop_counts.extend(drops);
         if !is_complete {
             return Ok(None);
         }
-        Ok(Some(self.drops.clone()))
+        Ok(Some(self.last_drop_counts.clone()))
     }
 
     /// Reconnects the ports whose DHCP settings have changed.
     pub(super) async fn reconnect_changed(&mut self) -> Result<(), NetError> {
-        let stale = self.connected.iter().filter(|(_, port)| {
-            self.networks
-                .get(&port.guest.network)
-                .is_some_and(|network| network.dhcp != port.dhcp)
-        });
-        let stale: Vec<(String, Guest)> = stale
-            .map(|(tap, port)| (tap.clone(), port.guest.clone()))
-            .collect();
+        let mut stale = Vec::new();
+        for (tap, port) in &self.connected_ports {
+            if let Some(network) = self.networks.get(&port.guest.network)
+                && network.dhcp != port.dhcp
+            {
+                stale.push((tap.clone(), port.guest.clone()));
+            }
+        }
         for (tap, guest) in stale {
             self.connect(&tap, guest).await?;
         }

@@ -4,7 +4,16 @@
 //! are carried over.
 //!
 //! A port connects a guest's tap to a LAN through a small bridge of its own, the filter bridge (see
-//! `devices`). The names of a port's chains and counters start with the name of its tap.
+//! `devices`). The names of a port's chains and counters start with the name of its tap:
+//!
+//! | Table    | Chain        | Sees                                                              |
+//! |----------|--------------|-------------------------------------------------------------------|
+//! | `bridge` | `TAP_from`   | frames from the guest                                             |
+//! | `bridge` | `TAP_to`     | frames to the guest                                               |
+//! | `bridge` | `TAP_local`  | frames from the guest to the filter bridge itself                 |
+//! | `inet`   | `TAP_tracks` | all IP packets, before conntrack                                  |
+//! | `inet`   | `TAP_passes` | all IP packets, after conntrack; it filters those to the guest    |
+//! | `inet`   | `TAP_sends`  | IP packets from the guest, which `TAP_passes` hands to this chain |
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
@@ -19,14 +28,10 @@ use super::devices::Devices;
 use crate::net::table::{self, Drops};
 use crate::net::{gate, groups, layout};
 
-/// Reasons for dropped packets, by the nftables family that counts them.
-pub(super) const REASONS: [(&str, &[&str]); 2] = [
-    ("bridge", &["mac", "arp", "ipv6", "ethertype", "source", "host"]),
-    (
-        "inet",
-        &["metadata", "dhcp_server", "dhcp_client", "egress", "ingress"],
-    ),
-];
+/// The reasons for dropped packets that each table counts.
+pub(super) const BRIDGE_DROP_REASONS: &[&str] = &["mac", "arp", "ipv6", "ethertype", "source", "host"];
+pub(super) const INET_DROP_REASONS: &[&str] =
+    &["metadata", "dhcp_server", "dhcp_client", "egress", "ingress"];
 
 /// The conntrack mark of a connection whose last packet was dropped by the receiver's rules.
 ///
@@ -47,9 +52,19 @@ const IS_UNICAST: &str = "ether daddr & 01:00:00:00:00:00 == 00:00:00:00:00:00";
 /// An address from the LAN's DHCP server.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(in crate::net) struct Lease {
-    /// `0.0.0.0` once the lease has expired.
+    /// `0.0.0.0` once the lease has expired and has been revoked.
     pub(super) address: Ipv4Addr,
     pub(super) expires_s: u64,
+}
+
+impl Lease {
+    pub(super) const fn revoke(&mut self) {
+        self.address = Ipv4Addr::UNSPECIFIED;
+    }
+
+    pub(super) const fn is_revoked(self) -> bool {
+        self.address.is_unspecified()
+    }
 }
 
 /// The inputs of a port's rules. They are stored, so that a restarted agent keeps the rules of guests that it
@@ -97,8 +112,8 @@ pub(super) fn table_name(node: &str) -> String {
 
 /// Returns nft commands that remove both tables, and succeed even if they do not exist.
 pub(super) fn removal_script(table: &str) -> String {
-    REASONS
-        .map(|(family, _)| format!("add table {family} {table}\ndelete table {family} {table}\n"))
+    ["bridge", "inet"]
+        .map(|family| format!("add table {family} {table}\ndelete table {family} {table}\n"))
         .concat()
 }
 
@@ -117,8 +132,7 @@ impl Port {
         format!("{{ {} }}", join(self.allowed_macs.iter().chain([&self.mac])))
     }
 
-    /// Returns the chains for frames from the guest (`_from`), to the guest (`_to`), and from the guest to
-    /// the filter bridge itself (`_local`).
+    /// Returns the port's chains in the `bridge` table.
     fn frame_chains(&self, tap: &str, access: &Access) -> String {
         let macs = self.macs();
         let local_chain =
@@ -132,8 +146,9 @@ impl Port {
         } else {
             String::new()
         };
-        // Unfiltered and trunk frames may have any source address. A tunnel packet with a node's address as
-        // its source would reach any project's private network.
+        // An unfiltered port and a VLAN trunk may send from any source address, including a node's. A VXLAN
+        // packet that seems to come from a node would be let into any project's private network, so these
+        // ports may not send to the tunnel port.
         let drop_tunnels = if access.is_unfiltered || has_trunk {
             format!("udp dport {} counter name {tap}_host drop\n", layout::TUNNEL_PORT)
         } else {
@@ -157,14 +172,14 @@ impl Port {
         }
 
         // IPv6 frames are dropped in both directions, unless the port may use IPv6.
-        let (ipv6_chain, ipv6_verdict, unless_ipv6) = match &access.ipv6 {
-            Some(ipv6) => (
-                ipv6.frame_chain(tap),
-                format!("goto {tap}_from6"),
-                "ether type != ip6 ",
-            ),
-            None => (String::new(), format!("counter name {tap}_ipv6 drop"), ""),
-        };
+        let mut ipv6_chain = String::new();
+        let mut ipv6_verdict = format!("counter name {tap}_ipv6 drop");
+        let mut unless_ipv6 = "";
+        if let Some(ipv6) = &access.ipv6 {
+            ipv6_chain = ipv6.frame_chain(tap);
+            ipv6_verdict = format!("goto {tap}_from6");
+            unless_ipv6 = "ether type != ip6 ";
+        }
         let accept_own_sources: String = access
             .sources
             .iter()
@@ -199,20 +214,19 @@ impl Port {
         )
     }
 
-    /// Returns the chains for the port's IP packets. `_tracks` runs before conntrack, and `_passes` after it.
-    /// `_passes` filters the packets to the guest, and hands those from the guest to `_sends`.
+    /// Returns the port's chains in the `inet` table.
     fn packet_chains(&self, tap: &str, access: &Access, context: &Context) -> String {
         if access.is_unfiltered {
             return format!("chain {tap}_tracks {{\nnotrack\n}}\nchain {tap}_passes {{\n}}\n");
         }
-        let (ipv6_chains, ipv6_egress, ipv6_ingress) = match &access.ipv6 {
-            Some(ipv6) => (
-                ipv6.packet_chains(tap),
-                format!("meta nfproto ipv6 jump {tap}_sends6\n"),
-                IPV6_INGRESS_EXEMPTIONS,
-            ),
-            None => (String::new(), String::new(), ""),
-        };
+        let mut ipv6_chains = String::new();
+        let mut ipv6_egress = String::new();
+        let mut ipv6_ingress = "";
+        if let Some(ipv6) = &access.ipv6 {
+            ipv6_chains = ipv6.packet_chains(tap);
+            ipv6_egress = format!("meta nfproto ipv6 jump {tap}_sends6\n");
+            ipv6_ingress = IPV6_INGRESS_EXEMPTIONS;
+        }
         let network = self.network;
         let macs = self.macs();
         let dhcp_request_rules = self.dhcp_request_rules(tap);
@@ -220,6 +234,8 @@ impl Port {
         let drop_cluster_internal = self.cluster_internal_rules(tap, context);
         let egress_groups = self.security_group_rules(tap, "egress", "daddr");
         let ingress_groups = self.security_group_rules(tap, "ingress", "saddr");
+        // Each network has its own conntrack zone. A guest may neither reach the cloud metadata address nor
+        // act as a DHCP server, which sends from port 67 to port 68.
         format!(
             "{ipv6_chains}\
              chain {tap}_tracks {{\n\
@@ -263,7 +279,8 @@ impl Port {
     fn cluster_internal_rules(&self, tap: &str, context: &Context) -> String {
         let network = self.network;
         let mut conditions = vec![format!("udp dport {}", layout::TUNNEL_PORT)];
-        // Port 53 stays open, because all other DNS servers use it too.
+        // Block the cluster's DNS ports, except towards the network's own VMs. Port 53 stays open, because
+        // all other DNS servers use it too.
         for port in context.resolver_ports.iter().filter(|port| **port != 53) {
             for protocol in ["tcp", "udp"] {
                 conditions.push(format!("ether daddr != @vms_{network} {protocol} dport {port}"));
@@ -294,8 +311,10 @@ impl Port {
         for id in &self.groups {
             let chain = format!("{}_{direction}", groups::name_of(id));
             try_groups += &format!("jump {chain}\n");
+            // A group's `_outside` chain holds its rules for peers that are not VMs.
             try_groups += &format!("ether {peer_field} != @vms_{network} jump {chain}_outside\n");
         }
+        // The mark is cleared before the groups are tried, and is set again only if none of them accepts.
         format!(
             "ct mark != {REFUSED_MARK} ct direction reply accept\n\
              ct mark != {REFUSED_MARK} ct state related accept\n\
@@ -319,6 +338,22 @@ fn counter_declarations(ports: &BTreeMap<String, Port>, reasons: &[&'static str]
     counters
 }
 
+/// Declares the set `vms_NETWORK` for each network that has a port here. It lists the MAC addresses of the
+/// network's VMs. Any other peer counts as `outside` in security groups.
+fn vm_set_declarations(ports: &BTreeMap<String, Port>, context: &Context) -> String {
+    let mut vm_macs: BTreeMap<u16, BTreeSet<MacAddress>> = BTreeMap::new();
+    for port in ports.values() {
+        let known = || context.vm_macs.get(&port.network).cloned().unwrap_or_default();
+        vm_macs.entry(port.network).or_insert_with(known).insert(port.mac);
+    }
+    let mut sets = String::new();
+    for (network, macs) in vm_macs {
+        let macs = join(macs);
+        sets += &format!("set vms_{network} {{ type ether_addr; elements = {{ {macs} }} }}\n");
+    }
+    sets
+}
+
 /// Returns the script that replaces both tables. The counters are initialized from `drops`.
 pub(super) fn script(
     table: &str,
@@ -329,21 +364,11 @@ pub(super) fn script(
     if ports.is_empty() {
         return removal_script(table);
     }
-    let [mut bridge_objects, mut inet_objects] =
-        REASONS.map(|(_, reasons)| counter_declarations(ports, reasons, drops));
 
-    // List the MAC addresses of each network's VMs. Any other peer counts as `outside` in security groups.
-    let mut vm_macs: BTreeMap<u16, BTreeSet<MacAddress>> = BTreeMap::new();
-    for port in ports.values() {
-        let known = || context.vm_macs.get(&port.network).cloned().unwrap_or_default();
-        vm_macs.entry(port.network).or_insert_with(known).insert(port.mac);
-    }
-    for (network, macs) in vm_macs {
-        inet_objects += &format!(
-            "set vms_{network} {{ type ether_addr; elements = {{ {} }} }}\n",
-            join(macs)
-        );
-    }
+    // Declare the counters, sets and per-port chains of both tables.
+    let mut bridge_objects = counter_declarations(ports, BRIDGE_DROP_REASONS, drops);
+    let mut inet_objects = counter_declarations(ports, INET_DROP_REASONS, drops);
+    inet_objects += &vm_set_declarations(ports, context);
     for (tap, port) in ports {
         let no_access = Access::default();
         let access = context.access.get(tap).unwrap_or(&no_access);
@@ -378,8 +403,9 @@ pub(super) fn script(
     let inet_forward = join(inet_forward);
     let filter_bridges = join(filter_bridges);
 
-    // The `gate` module drops a guest's packets unless their priority equals the device group of this node's
-    // taps. Only these tables set that priority, so no packet passes while they are missing.
+    // The port must fail closed if these tables are deleted. The `gate` module therefore passes a guest's
+    // packet only if it carries a stamp: its priority must equal the device group of this node's taps. Only
+    // these tables set that priority.
     let device_group = gate::group_of(table);
 
     // The NAT rules map each address to itself. They run first, which keeps the host's other NAT rules from
@@ -444,11 +470,11 @@ pub(super) async fn drops(table: &str) -> Result<Drops, crate::net::NetError> {
     let mut drops = Drops::new();
     for counter in table::objects(&listing, "counter").filter(|counter| counter["table"] == table) {
         // A counter is named `TAP_REASON`.
-        let (tap, name) = table::string_field(counter, "name")
+        let (tap, counted_reason) = table::string_field(counter, "name")
             .split_once('_')
             .unwrap_or_default();
-        let mut reasons = REASONS.iter().flat_map(|(_, reasons)| reasons.iter());
-        if let Some(reason) = reasons.find(|reason| **reason == name)
+        let mut reasons = BRIDGE_DROP_REASONS.iter().chain(INET_DROP_REASONS);
+        if let Some(reason) = reasons.find(|reason| **reason == counted_reason)
             && let Some(count) = counter["packets"].as_u64()
         {
             drops.entry(tap.to_owned()).or_default().insert(reason, count);
