@@ -22,18 +22,20 @@ use super::{ip, table, wireguard};
 
 /// The VNI of the shared network. A private network's VNI is its number.
 const SHARED_VNI: u32 = 1 << 16;
-/// The priority of the routing rule for replies to other nodes, ahead of those of private networks.
-const REPLY_PRIORITY: u32 = 999;
-/// The routing table for traffic from the shared network's guests to other nodes' own addresses. The shared
-/// network itself uses the main table, so the table number that its mark stands for is free.
-const REPLY_TABLE: u32 = mark(SHARED_NETWORK);
+/// The priority of the routing rule that selects [`TO_NODES_TABLE`]. It precedes the private networks' rules.
+const TO_NODES_PRIORITY: u32 = 999;
+/// The routing table for traffic from the shared network's guests to other nodes' own addresses.
+///
+/// Each private network's table is numbered after the network's packet mark. The shared network uses the main
+/// table instead, which leaves the number of its mark free for this purpose.
+const TO_NODES_TABLE: u32 = mark(SHARED_NETWORK);
 /// The all-zero MAC address, whose forwarding entries list the destinations of broadcasts.
 const FLOOD_MAC: &str = "00:00:00:00:00:00";
 
 /// The underlay that carries the tunnels' packets.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Transport {
-    /// The node's cluster address.
+    /// The node's cluster address, which is its address on the link to the other nodes.
     own_address: IpAddr,
     /// The other nodes' cluster addresses.
     peer_addresses: BTreeSet<IpAddr>,
@@ -79,7 +81,7 @@ impl Transport {
 
     /// Returns a network's multicast group, which has link-local scope (RFC 2365, section 6.1; RFC 4291,
     /// section 2.7).
-    fn group(&self, network: u16) -> Option<IpAddr> {
+    fn multicast_group(&self, network: u16) -> Option<IpAddr> {
         if !self.multicast || network == SHARED_NETWORK {
             return None;
         }
@@ -97,15 +99,24 @@ impl Transport {
         self.update_flood_entries(&tunnel_device(network)).await
     }
 
+    /// The underlay device to which a network's VXLAN device is bound, if any. Multicast needs a fixed
+    /// device, and encrypted packets must not leave through any device but WireGuard's.
+    fn bound_device(&self, network: u16) -> Option<&str> {
+        let needs_binding = self.multicast_group(network).is_some() || self.device == WIREGUARD_DEVICE;
+        if needs_binding && ip::exists(&self.device) {
+            Some(self.device.as_str())
+        } else {
+            None
+        }
+    }
+
     async fn ensure_device(&self, network: u16) -> Result<(), NetError> {
-        let Self {
-            device, local, mtu, ..
-        } = self;
+        let Self { local, mtu, .. } = self;
         let name = tunnel_device(network);
-        let group = self.group(network);
-        // Multicast needs a fixed device, and encrypted packets must not leave through any other.
-        let is_bound = (group.is_some() || device == WIREGUARD_DEVICE) && ip::exists(device);
-        let bound_device = is_bound.then_some(device.as_str());
+        let group = self.multicast_group(network);
+        let bound_device = self.bound_device(network);
+
+        // Keep an existing device if it already has the desired settings.
         let existing = ip::link(&name).await?;
         let is_up_to_date = existing.as_ref().is_some_and(|link| {
             let vxlan = &link["linkinfo"]["info_data"];
@@ -123,7 +134,7 @@ impl Transport {
             return Ok(());
         }
 
-        // Keep the device's MAC address, because the other nodes have it in their ARP caches.
+        // Otherwise replace it. Keep its MAC address, because the other nodes have that in their ARP caches.
         let existing_mac = existing.as_ref().and_then(|link| link["address"].as_str());
         let mac = existing_mac.map_or_else(|| tunnel_mac(self.own_address, network), str::to_owned);
         let vni = if network == SHARED_NETWORK {
@@ -137,7 +148,7 @@ impl Transport {
         if let Some(group) = group {
             add_command += &format!(" group {group}");
         }
-        if is_bound {
+        if let Some(device) = bound_device {
             add_command += &format!(" dev {device}");
         }
         ip::delete(&[&name]).await?;
@@ -171,19 +182,19 @@ impl Transport {
 
     /// Routes traffic from shared-network guests to other nodes' own addresses through the tunnel too. The
     /// underlay may drop packets with guest addresses, and does not encrypt them.
-    pub(super) async fn route_replies(&self, subnet: Subnet) -> Result<(), NetError> {
+    pub(super) async fn route_guests_to_nodes(&self, subnet: Subnet) -> Result<(), NetError> {
         let (subnet_address, prefix) = subnet;
         let device = tunnel_device(SHARED_NETWORK);
         let mut script = String::new();
         // Delete the routes to nodes that have left.
         for route in ip::list("ip -j -4 route show table all").await? {
             let node = route["dst"].as_str().and_then(|node| node.parse::<IpAddr>().ok());
-            let is_in_reply_table = route["table"].as_str() == Some(&REPLY_TABLE.to_string());
-            if is_in_reply_table
+            let is_in_to_nodes_table = route["table"].as_str() == Some(&TO_NODES_TABLE.to_string());
+            if is_in_to_nodes_table
                 && let Some(node) = node
                 && !self.peer_addresses.contains(&node)
             {
-                script += &format!("route delete {node} table {REPLY_TABLE}\n");
+                script += &format!("route delete {node} table {TO_NODES_TABLE}\n");
             }
         }
         for node in self.peer_addresses.iter().filter(|node| node.is_ipv4()) {
@@ -191,17 +202,17 @@ impl Transport {
             // a proxy.
             let mac = tunnel_mac(*node, SHARED_NETWORK);
             script += &format!("neighbour replace {node} lladdr {mac} dev {device}\n");
-            script += &format!("route replace {node} dev {device} table {REPLY_TABLE}\n");
+            script += &format!("route replace {node} dev {device} table {TO_NODES_TABLE}\n");
         }
-        if !has_reply_rule().await? {
+        if !has_to_nodes_rule().await? {
             script += &format!(
-                "rule add from {subnet_address}/{prefix} priority {REPLY_PRIORITY} table {REPLY_TABLE}\n"
+                "rule add from {subnet_address}/{prefix} priority {TO_NODES_PRIORITY} table {TO_NODES_TABLE}\n"
             );
         }
         ip::batch(&script).await
     }
 
-    /// Returns the kernel state that [`Self::connect`] and [`Self::route_replies`] establish.
+    /// Returns the kernel state that [`Self::connect`] and [`Self::route_guests_to_nodes`] establish.
     pub(super) fn facts(&self, network: u16) -> Vec<Fact> {
         let device = tunnel_device(network);
         let mut facts = Vec::from_iter(
@@ -211,11 +222,11 @@ impl Transport {
         );
         if network == SHARED_NETWORK {
             facts.push(Fact::Rule {
-                priority: REPLY_PRIORITY,
-                table: REPLY_TABLE,
+                priority: TO_NODES_PRIORITY,
+                table: TO_NODES_TABLE,
             });
             for node in self.peer_addresses.iter().filter(|node| node.is_ipv4()) {
-                facts.push(Fact::Route(REPLY_TABLE, (*node).into(), device.clone()));
+                facts.push(Fact::Route(TO_NODES_TABLE, (*node).into(), device.clone()));
             }
         }
         facts
@@ -279,17 +290,17 @@ fn removal_script(table: &str) -> String {
     format!("add table inet {table}\ndelete table inet {table}\n")
 }
 
-async fn has_reply_rule() -> Result<bool, NetError> {
-    let rules = ip::list(&format!("ip -j -4 rule show priority {REPLY_PRIORITY}")).await?;
+async fn has_to_nodes_rule() -> Result<bool, NetError> {
+    let rules = ip::list(&format!("ip -j -4 rule show priority {TO_NODES_PRIORITY}")).await?;
     Ok(rules
         .iter()
-        .any(|rule| rule["table"].as_str() == Some(&REPLY_TABLE.to_string())))
+        .any(|rule| rule["table"].as_str() == Some(&TO_NODES_TABLE.to_string())))
 }
 
-async fn delete_reply_rule() -> Result<(), NetError> {
-    if has_reply_rule().await? {
+async fn delete_to_nodes_rule() -> Result<(), NetError> {
+    if has_to_nodes_rule().await? {
         ip::batch(&format!(
-            "rule delete priority {REPLY_PRIORITY} table {REPLY_TABLE}\n"
+            "rule delete priority {TO_NODES_PRIORITY} table {TO_NODES_TABLE}\n"
         ))
         .await?;
     }
@@ -301,10 +312,9 @@ async fn delete_reply_rule() -> Result<(), NetError> {
 pub(super) struct Endpoint {
     node: String,
     data_dir: PathBuf,
-    /// Whether the kernel supports WireGuard; `None` until that has been checked.
-    kernel_support: Option<Result<(), String>>,
-    /// The node's WireGuard key, or why it has none. The initial reason holds until [`Self::find_key`] runs,
-    /// which only happens on a node with a cluster address.
+    /// The result of checking that the kernel supports WireGuard; `None` until the check has run.
+    kernel_check: Option<Result<(), String>>,
+    /// The node's WireGuard key, or why it has none.
     public_key: Result<String, String>,
     /// The rules of the current transport.
     rules: Option<String>,
@@ -316,7 +326,8 @@ impl Endpoint {
         Self {
             node: node.to_owned(),
             data_dir: data_dir.to_owned(),
-            kernel_support: None,
+            kernel_check: None,
+            // A node with a cluster address calls `find_key`, which replaces this reason.
             public_key: Err("it has no cluster address".to_owned()),
             rules: None,
             encrypted: false,
@@ -329,10 +340,10 @@ impl Endpoint {
         if self.public_key.is_ok() {
             return false;
         }
-        if self.kernel_support.is_none() {
-            self.kernel_support = Some(wireguard::require_kernel().await.map_err(|error| chain(&error)));
+        if self.kernel_check.is_none() {
+            self.kernel_check = Some(wireguard::require_kernel().await.map_err(|error| chain(&error)));
         }
-        self.public_key = match &self.kernel_support {
+        self.public_key = match &self.kernel_check {
             Some(Err(reason)) => Err(reason.clone()),
             _ => wireguard::public_key(&self.data_dir)
                 .await
@@ -341,6 +352,7 @@ impl Endpoint {
         self.public_key.is_ok()
     }
 
+    /// Writes the state of encryption into the status for the control plane.
     pub(super) fn report(&self, status: &mut HostNetworkStatus) {
         status.public_key = self.public_key.clone().unwrap_or_default();
         status.wireguard_missing = self.public_key.clone().err().unwrap_or_default();
@@ -348,11 +360,14 @@ impl Endpoint {
     }
 
     /// Applies the control plane's overlay configuration. If the control plane has sent none, the transport
-    /// uses only multicast. The returned transport is safe to use even if the result is an error.
+    /// uses only multicast. `shared_subnet` is the address range of the shared network.
+    ///
+    /// Returns the transport for the tunnels, and the first error. The transport is safe to use even after an
+    /// error.
     pub(super) async fn apply(
         &mut self,
         link: &ClusterLink,
-        guests: Subnet,
+        shared_subnet: Subnet,
         overlay: Option<&Overlay>,
     ) -> (Transport, Result<(), NetError>) {
         let mut transport = Transport::multicast(link);
@@ -368,22 +383,12 @@ impl Endpoint {
             .collect();
         transport.remotes = transport.peer_addresses.clone();
         transport.multicast = overlay.multicast && !link.encrypted;
-        transport.shared = link.tunnels_shared.then_some(guests);
+        if link.tunnels_shared {
+            transport.shared = Some(shared_subnet);
+        }
 
-        // Set up or remove WireGuard.
         let mut outcome = if overlay.encrypted {
-            let mtu = link.mtu.saturating_sub(wireguard::overhead(link.address));
-            WIREGUARD_DEVICE.clone_into(&mut transport.device);
-            transport.local = wireguard::address(&self.node).into();
-            transport.mtu = mtu.saturating_sub(overhead(transport.local));
-            let peers_with_key = peers.iter().filter(|peer| !peer.public_key.is_empty());
-            transport.remotes = peers_with_key
-                .map(|peer| wireguard::address(&peer.node).into())
-                .collect();
-            match &self.public_key {
-                Ok(_) => wireguard::configure(&self.node, &self.data_dir, mtu, &peers).await,
-                Err(reason) => Err(NetError::Host(format!("encryption is on, but {reason}"))),
-            }
+            self.switch_to_wireguard(&mut transport, link, &peers).await
         } else {
             ip::delete(&[WIREGUARD_DEVICE]).await
         };
@@ -398,11 +403,34 @@ impl Endpoint {
         outcome = outcome.and(table::apply(&rules).await);
         self.rules = Some(rules);
         if transport.shared.is_none() {
-            outcome = outcome.and(delete_reply_rule().await);
+            outcome = outcome.and(delete_to_nodes_rule().await);
         }
         (transport, outcome)
     }
 
+    /// Moves `transport` onto the WireGuard device, and configures that device. `transport` is changed even
+    /// if the configuration fails.
+    async fn switch_to_wireguard(
+        &self,
+        transport: &mut Transport,
+        link: &ClusterLink,
+        peers: &[OverlayPeer],
+    ) -> Result<(), NetError> {
+        let wireguard_mtu = link.mtu.saturating_sub(wireguard::overhead(link.address));
+        WIREGUARD_DEVICE.clone_into(&mut transport.device);
+        transport.local = wireguard::address(&self.node).into();
+        transport.mtu = wireguard_mtu.saturating_sub(overhead(transport.local));
+        let peers_with_key = peers.iter().filter(|peer| !peer.public_key.is_empty());
+        transport.remotes = peers_with_key
+            .map(|peer| wireguard::address(&peer.node).into())
+            .collect();
+        match &self.public_key {
+            Ok(_) => wireguard::configure(&self.node, &self.data_dir, wireguard_mtu, peers).await,
+            Err(reason) => Err(NetError::Host(format!("encryption is on, but {reason}"))),
+        }
+    }
+
+    /// Returns the kernel state that [`Self::apply`] has established.
     pub(super) fn facts(&self) -> Vec<Fact> {
         if !self.encrypted {
             return Vec::new();
@@ -426,6 +454,6 @@ impl Endpoint {
 /// Removes everything that the overlay has added to the host, except the tunnel devices.
 pub(super) async fn restore_host(node: &str) -> Result<(), NetError> {
     ip::delete(&[WIREGUARD_DEVICE]).await?;
-    delete_reply_rule().await?;
+    delete_to_nodes_rule().await?;
     table::apply(&removal_script(&table_name(node))).await
 }

@@ -51,73 +51,93 @@ pub(super) const DROP_REASONS: [&str; 11] = [
 const ACCEPT_REPLIES: &str = "ct direction reply accept\nct state related accept\n";
 
 /// A netfilter hook that guest packets pass. Each has a base chain `at_NAME`, which dispatches a packet to
-/// its guest's chain through a verdict map.
+/// its guest's chain through a verdict map. The header of this file describes these chains.
 pub(super) struct HookPoint {
     pub(super) name: &'static str,
     /// The base chain's type, hook and priority.
     pub(super) hook: &'static str,
-    /// The expression that yields the guest's tap, used as the key of the map.
-    pub(super) device: &'static str,
+    /// The expression that yields the guest's tap, which is looked up in `map`.
+    pub(super) map_key: &'static str,
     /// The name of the verdict map. Several hook points may share one.
     pub(super) map: &'static str,
 }
 
-const fn hook_point(
-    name: &'static str,
-    hook: &'static str,
-    device: &'static str,
-    map: &'static str,
-) -> HookPoint {
-    HookPoint {
-        name,
-        hook,
-        device,
-        map,
-    }
-}
+/// The only hook point of the `arp` table.
+pub(super) const ARP_HOOK_POINT: HookPoint = HookPoint {
+    name: "speaks",
+    hook: "filter hook input priority 0",
+    map_key: "iifname",
+    map: "speaks",
+};
 
-/// Egress and ingress use separate base chains, so a packet that the sender's chain accepts is still checked
-/// by the receiver's.
+/// The hook points of the `inet` table. Egress and ingress use separate base chains, so a packet that the
+/// sender's chain accepts is still checked by the receiver's.
 pub(super) const HOOK_POINTS: [HookPoint; 10] = [
-    hook_point(
-        "speaks",
-        "filter hook prerouting priority raw",
-        "iifname",
-        "speaks",
-    ),
-    hook_point(
-        "marks",
-        "filter hook prerouting priority mangle",
-        "iifname",
-        "marks",
-    ),
-    hook_point("answers", "filter hook output priority raw", "oifname", "answers"),
-    hook_point("asks", "nat hook prerouting priority dstnat", "iifname", "asks"),
-    hook_point(
-        "leaves",
-        "nat hook postrouting priority srcnat",
-        "iifname",
-        "leaves",
-    ),
-    hook_point("calls", "filter hook input priority filter", "iifname", "calls"),
-    hook_point("sends", "filter hook forward priority 0", "iifname", "sends"),
-    hook_point(
-        "receives",
-        "filter hook forward priority 1",
-        "oifname",
-        "receives",
-    ),
+    HookPoint {
+        name: "speaks",
+        hook: "filter hook prerouting priority raw",
+        map_key: "iifname",
+        map: "speaks",
+    },
+    HookPoint {
+        name: "marks",
+        hook: "filter hook prerouting priority mangle",
+        map_key: "iifname",
+        map: "marks",
+    },
+    HookPoint {
+        name: "answers",
+        hook: "filter hook output priority raw",
+        map_key: "oifname",
+        map: "answers",
+    },
+    HookPoint {
+        name: "asks",
+        hook: "nat hook prerouting priority dstnat",
+        map_key: "iifname",
+        map: "asks",
+    },
+    HookPoint {
+        name: "leaves",
+        hook: "nat hook postrouting priority srcnat",
+        map_key: "iifname",
+        map: "leaves",
+    },
+    HookPoint {
+        name: "calls",
+        hook: "filter hook input priority filter",
+        map_key: "iifname",
+        map: "calls",
+    },
+    HookPoint {
+        name: "sends",
+        hook: "filter hook forward priority 0",
+        map_key: "iifname",
+        map: "sends",
+    },
+    HookPoint {
+        name: "receives",
+        hook: "filter hook forward priority 1",
+        map_key: "oifname",
+        map: "receives",
+    },
     // Applies the ingress filter to the host's own packets as well.
-    hook_point("hears", "filter hook output priority 0", "oifname", "receives"),
-    // Filters the node's own connections to a forwarded port on its own address. The output hook misses them,
-    // because at that point they are still routed to loopback. The matches before the key `oifname` select
-    // locally created packets (`meta iif 0`) whose destination was rewritten.
-    hook_point(
-        "redirected",
-        "filter hook postrouting priority 0",
-        "meta iif 0 ct status dnat ct direction original oifname",
-        "receives",
-    ),
+    HookPoint {
+        name: "hears",
+        hook: "filter hook output priority 0",
+        map_key: "oifname",
+        map: "receives",
+    },
+    // Applies the ingress filter to the host's own connections to a forwarded port on its own address. The
+    // output hook misses them, because at that point they are still routed to loopback.
+    HookPoint {
+        name: "redirected",
+        hook: "filter hook postrouting priority 0",
+        // The key is `oifname`. The matches before it restrict the lookup to locally created packets
+        // (`meta iif 0`) whose destination was rewritten.
+        map_key: "meta iif 0 ct status dnat ct direction original oifname",
+        map: "receives",
+    },
 ];
 
 /// The settings from which the rules of one guest port are generated.
@@ -165,7 +185,8 @@ fn any_of(items: impl Iterator<Item = String>) -> String {
 }
 
 impl GuestRules {
-    fn macs(&self) -> String {
+    /// An nftables value that matches the MAC addresses that the guest may send from.
+    fn any_own_mac(&self) -> String {
         any_of(
             self.macs
                 .iter()
@@ -208,10 +229,14 @@ impl GuestRules {
         std::iter::once(ipv4).chain(ipv6).collect()
     }
 
-    /// Returns the rules of each of the guest's chains, with the name of its verdict map. `groups` are the
-    /// names of its security groups in the table; `None` allows all traffic. `shared` are the ranges of the
-    /// shared network.
-    pub(super) fn chains(&self, groups: Option<&[String]>, shared: &[IpNet]) -> Vec<(&'static str, String)> {
+    /// Returns each of the guest's chains as a pair of its name and its rules. `groups` are the names of the
+    /// guest's security groups in the table; `None` allows all traffic. `shared_ranges` are the address
+    /// ranges of the shared network.
+    pub(super) fn chains(
+        &self,
+        groups: Option<&[String]>,
+        shared_ranges: &[IpNet],
+    ) -> Vec<(&'static str, String)> {
         let families = self.families();
         let mut mark_rules = String::new();
         let mut zone_rules = String::new();
@@ -227,14 +252,14 @@ impl GuestRules {
             ));
         }
 
-        let mut egress_rules = self.confinement(&families, shared);
+        let mut egress_rules = self.confinement_rules(&families, shared_ranges);
         let mut ingress_rules = String::new();
         if let Some(groups) = groups {
             egress_rules.push_str(ACCEPT_REPLIES);
-            egress_rules.push_str(&self.filter(groups, &families, Direction::Egress));
+            egress_rules.push_str(&self.security_group_rules(groups, &families, Direction::Egress));
             ingress_rules.push_str(ACCEPT_REPLIES);
             ingress_rules.push_str(&self.ingress_exemptions());
-            ingress_rules.push_str(&self.filter(groups, &families, Direction::Ingress));
+            ingress_rules.push_str(&self.security_group_rules(groups, &families, Direction::Ingress));
         }
         vec![
             ("speaks", self.anti_spoofing_rules()),
@@ -314,10 +339,11 @@ impl GuestRules {
                 private_network::mark_and_zone_rules(network, "ip", &internal_ranges)
             }
         };
-        // A DHCP client may send before it has an address, but no guest may act as a DHCP server. The
-        // metadata address is open only on port 80 and from the guest's own address. If other packets to it
-        // were forwarded and this host is itself a VM in a cloud, that cloud's metadata service might answer
-        // them.
+        // A DHCP client may send before it has an address, but no guest may act as a DHCP server.
+        //
+        // The metadata address is open only on port 80, and only from the guest's own address. Other packets
+        // to it must not be forwarded: if this host is itself a VM in a cloud, that cloud's metadata service
+        // might answer them.
         format!(
             "ether saddr != {macs} counter name {tap}_mac drop\n\
              meta nfproto ipv6 {ipv6_action}\n\
@@ -328,7 +354,7 @@ impl GuestRules {
              ip daddr 169.254.169.254 tcp dport 80 accept\n\
              ip daddr 169.254.169.254 counter name {tap}_metadata drop\n\
              udp sport 67 counter name {tap}_dhcp_server drop\n",
-            macs = self.macs(),
+            macs = self.any_own_mac(),
             sources = any_of(self.sources()),
         )
     }
@@ -342,7 +368,7 @@ impl GuestRules {
     }
 
     /// Returns the egress rules that apply regardless of the guest's security groups.
-    fn confinement(&self, families: &[Family], shared: &[IpNet]) -> String {
+    fn confinement_rules(&self, families: &[Family], shared_ranges: &[IpNet]) -> String {
         let drop_statement = format!("counter name {}_egress drop\n", self.tap);
         let mut text = String::new();
         for Family { keyword, ranges, .. } in families {
@@ -354,13 +380,15 @@ impl GuestRules {
                     ranges,
                 ));
             }
-            // A forged tunnel packet would be decapsulated on another node and could impersonate any guest.
+            // Guests may not send to the port of the VXLAN tunnels between nodes. Another node would
+            // decapsulate such a packet, whose contents could impersonate any guest.
             text.push_str(&format!(
                 "{keyword} daddr != {ranges} udp dport {} {drop_statement}",
                 layout::TUNNEL_PORT
             ));
-            // After NAT, another node's DNS server would treat the query as coming from this node, which may
-            // resolve all names. Port 53 stays open, because all other DNS servers use it too.
+            // Guests may not query the cluster's name servers directly. After NAT, the query would seem to
+            // come from this node, which is allowed to resolve all names. Port 53 stays open, because all
+            // other DNS servers use it too.
             for port in self.resolver_ports.iter().filter(|port| **port != 53) {
                 for protocol in ["tcp", "udp"] {
                     text.push_str(&format!(
@@ -370,14 +398,15 @@ impl GuestRules {
             }
         }
         // A private network may not reach the shared network. After NAT, a shared-network guest on another
-        // node would treat the packet as external traffic. Only connections that were redirected there (DNAT)
-        // pass. Packets that conntrack does not track have no status, so they need a rule of their own.
+        // node would mistake the packet for external traffic.
         if self.network != SHARED_NETWORK {
-            for range in shared {
+            for range in shared_ranges {
                 let keyword = if range.addr().is_ipv4() { "ip" } else { "ip6" };
+                // These packets have no conntrack status, so the next rule would not match them.
                 text.push_str(&format!(
                     "{keyword} daddr {range} ct state invalid,untracked {drop_statement}"
                 ));
+                // Only connections that DNAT has redirected into the shared network pass.
                 text.push_str(&format!(
                     "{keyword} daddr {range} ct status & dnat == 0 {drop_statement}"
                 ));
@@ -389,23 +418,23 @@ impl GuestRules {
     /// Returns the rules that evaluate the guest's security groups. Each group has two chains per direction:
     /// one for its ordinary rules, and one for its `outside` rules, which apply only if the peer is not a
     /// guest.
-    fn filter(&self, groups: &[String], families: &[Family], direction: Direction) -> String {
-        let (device, peer) = match direction {
+    fn security_group_rules(&self, groups: &[String], families: &[Family], direction: Direction) -> String {
+        let (peer_device, peer_address) = match direction {
             Direction::Ingress => ("iifname", "saddr"),
             Direction::Egress => ("oifname", "daddr"),
         };
         let direction_name = direction.as_str();
         let drop_statement = format!("counter name {}_{direction_name} drop\n", self.tap);
-        let jumps = |suffix: &str| -> String {
-            groups
-                .iter()
-                .map(|group| format!("jump {group}_{direction_name}{suffix}\n"))
-                .collect()
-        };
-        // Try the ordinary rules. Then drop traffic with other guests, whether they are on this host or
-        // elsewhere in the network, so that only outside peers reach the `outside` rules.
-        let mut text = jumps("");
-        text.push_str(&format!("{device} \"hv*\" {drop_statement}"));
+
+        // Try the groups' ordinary rules.
+        let mut text = String::new();
+        for group in groups {
+            text.push_str(&format!("jump {group}_{direction_name}\n"));
+        }
+
+        // Drop the remaining traffic with other guests, whether they are on this host or elsewhere in the
+        // network.
+        text.push_str(&format!("{peer_device} \"hv*\" {drop_statement}"));
         for Family {
             keyword,
             ranges,
@@ -414,19 +443,23 @@ impl GuestRules {
         } in families
         {
             text.push_str(&format!(
-                "{keyword} {peer} {ranges} {keyword} {peer} != {gateway} {drop_statement}"
+                "{keyword} {peer_address} {ranges} {keyword} {peer_address} != {gateway} {drop_statement}"
             ));
         }
-        text.push_str(&jumps("_outside"));
+
+        // Only peers that are not guests are left. Try the groups' `outside` rules, and drop the rest.
+        for group in groups {
+            text.push_str(&format!("jump {group}_{direction_name}_outside\n"));
+        }
         text.push_str(&drop_statement);
         text
     }
 
     /// Returns the ARP rules: the guest may claim only its own IP and MAC addresses. The sender 0.0.0.0 is
     /// allowed, because it is used to probe whether an address is free.
-    pub(super) fn arp(&self) -> String {
+    pub(super) fn arp_rules(&self) -> String {
         let tap = &self.tap;
-        let macs = self.macs();
+        let macs = self.any_own_mac();
         let senders = any_of(self.sources());
         // The mark makes proxy ARP use the routing table of the guest's network, so the host answers only for
         // neighbors in that network.
@@ -480,7 +513,9 @@ mod tests {
     fn a_guest_without_security_groups_is_still_confined() {
         let shared: [IpNet; 1] = ["10.88.0.0/16".parse().unwrap()];
         let private_network = 1;
-        let chains = std::collections::BTreeMap::from_iter(rules(private_network).chains(None, &shared));
+        let no_security_groups = None;
+        let chains = rules(private_network).chains(no_security_groups, &shared);
+        let chains = std::collections::BTreeMap::from_iter(chains);
         let tunnel = format!("udp dport {} counter name hv1_egress drop", layout::TUNNEL_PORT);
         for (chain, rule) in [
             (
@@ -522,7 +557,7 @@ mod tests {
     #[test]
     fn rules_for_the_outside_admit_no_guest_of_this_node_or_of_the_network() {
         let rules = rules(SHARED_NETWORK);
-        let text = rules.filter(&["web".to_owned()], &rules.families(), Direction::Ingress);
+        let text = rules.security_group_rules(&["web".to_owned()], &rules.families(), Direction::Ingress);
         assert_eq!(
             Vec::from_iter(text.lines()),
             [

@@ -24,7 +24,7 @@ use tokio::process::Command;
 use super::error::NetError;
 use super::layout;
 use super::private_network::RESTORE_MARK_RULE;
-use super::rules::{DROP_REASONS, GuestRules, HOOK_POINTS};
+use super::rules::{ARP_HOOK_POINT, DROP_REASONS, GuestRules, HOOK_POINTS, HookPoint};
 
 const NFT_TIMEOUT: Duration = Duration::from_secs(30);
 /// Name of the table that every transaction of an agent adds and deletes, so that `events` can recognize
@@ -58,13 +58,25 @@ pub(super) enum Part {
 /// Counts of dropped packets, by tap and reason.
 pub(super) type Drops = BTreeMap<String, BTreeMap<&'static str, u64>>;
 
+/// What the agent knows about the rules of a part.
+#[derive(Debug, Clone, PartialEq, Eq)]
+enum Contents {
+    /// The rule text that this process writes.
+    Text(String),
+    /// A previous agent process wrote the part, so its text is unknown.
+    Inherited,
+    /// The part was inherited, but its guest no longer exists. The next update removes the part.
+    Obsolete,
+}
+
+type Parts = BTreeMap<Part, Contents>;
+
 /// The agent's record of what the node's tables contain.
 #[derive(Debug)]
 pub(super) struct Table {
     name: String,
-    /// The text that was last written for each part. `None` marks a part inherited from a previous agent
-    /// process.
-    applied: BTreeMap<Part, Option<String>>,
+    /// The parts that are in the kernel.
+    applied: Parts,
     /// Whether this process has created the base chains.
     has_base_chains: bool,
     /// Whether the kernel's rules may differ from `applied`, so that the next update must rewrite everything.
@@ -84,8 +96,9 @@ pub(super) fn name_of(node: &str) -> String {
     format!("hearth_{}", node.replace('-', "_"))
 }
 
-/// Returns the rule text of a guest's part. `groups` are the names of its security groups; `None` allows all
-/// traffic. `shared` are the address ranges of the shared network.
+/// Returns the nft script of a guest's part: its drop counters, its chains, and the map entries that jump to
+/// them. `groups` are the names of its security groups; `None` allows all traffic. `shared` are the address
+/// ranges of the network that all projects share.
 pub(super) fn guest_text(
     table: &str,
     guest: &GuestRules,
@@ -114,7 +127,7 @@ pub(super) fn guest_text(
             "add element inet {table} {map} {{ \"{tap}\" : jump {tap}_{map} }}\n"
         ));
     }
-    arp_objects.push_str(&format!("chain {tap}_speaks {{\n{}}}\n", guest.arp()));
+    arp_objects.push_str(&format!("chain {tap}_speaks {{\n{}}}\n", guest.arp_rules()));
     format!(
         "table inet {table} {{\n{inet_objects}}}\ntable arp {table} {{\n{arp_objects}}}\n{map_elements}\
          add element arp {table} speaks {{ \"{tap}\" : jump {tap}_speaks }}\n"
@@ -163,17 +176,13 @@ impl Part {
             ));
         }
         match self {
-            Self::Members(group) | Self::Members6(group) => {
-                let (suffix, kind) = if matches!(self, Self::Members(_)) {
-                    ("", "ipv4_addr")
-                } else {
-                    ("6", "ipv6_addr")
-                };
-                let set = format!("inet {table} {group}_members{suffix}");
-                script.push_str(&format!("add set {set} {{ type {kind}; }}\nflush set {set}\n"));
-                if !text.is_empty() {
-                    script.push_str(&format!("add element {set} {{ {text} }}\n"));
-                }
+            Self::Members(group) => {
+                let set = format!("inet {table} {group}_members");
+                script.push_str(&fill_set_script(&set, "ipv4_addr", text));
+            }
+            Self::Members6(group) => {
+                let set = format!("inet {table} {group}_members6");
+                script.push_str(&fill_set_script(&set, "ipv6_addr", text));
             }
             Self::Ingress(_) | Self::Egress(_) | Self::Outside(_) => {
                 for (family, chain) in self.chains() {
@@ -234,27 +243,38 @@ impl Part {
     }
 }
 
+/// Returns the nft commands that create `set` if it is missing, and replace its contents with `elements`.
+fn fill_set_script(set: &str, element_type: &str, elements: &str) -> String {
+    let mut script = format!("add set {set} {{ type {element_type}; }}\nflush set {set}\n");
+    if !elements.is_empty() {
+        script.push_str(&format!("add element {set} {{ {elements} }}\n"));
+    }
+    script
+}
+
 /// Returns the nft commands that create the base chains and the maps that dispatch to the guests' chains.
 fn base_chains_script(table: &str) -> String {
     let mut script = format!("add table inet {table}\nadd table arp {table}\n");
-    let mut add_base_chain = |family: &str, name: &str, hook: &str, device: &str, map: &str| {
+    let mut add_base_chain = |family: &str, point: HookPoint| {
+        let HookPoint {
+            name,
+            hook,
+            map_key,
+            map,
+        } = point;
         script.push_str(&format!(
             "add map {family} {table} {map} {{ type ifname : verdict; }}\n\
              add chain {family} {table} at_{name} {{ type {hook}; policy accept; }}\n\
              flush chain {family} {table} at_{name}\n\
-             add rule {family} {table} at_{name} {device} vmap @{map}\n"
+             add rule {family} {table} at_{name} {map_key} vmap @{map}\n"
         ));
     };
     for point in HOOK_POINTS {
-        add_base_chain("inet", point.name, point.hook, point.device, point.map);
+        add_base_chain("inet", point);
     }
-    add_base_chain(
-        "arp",
-        "speaks",
-        "filter hook input priority 0",
-        "iifname",
-        "speaks",
-    );
+    add_base_chain("arp", ARP_HOOK_POINT);
+    // The gate (tc filters on each tap) blocks the guests' traffic unless these chains show that the table
+    // exists.
     script += &super::gate::proof_of_presence(table);
     // The last rule drops tunnel packets that arrive on a device other than the links between the nodes.
     script += &format!(
@@ -287,7 +307,7 @@ impl Table {
         if table_exists {
             table.applied = parts_in(&listing.stdout)
                 .into_iter()
-                .map(|part| (part, None))
+                .map(|part| (part, Contents::Inherited))
                 .collect();
             if table.applied.is_empty() {
                 // No part was recognized, so the table is from an agent version with different chains.
@@ -304,7 +324,10 @@ impl Table {
     /// Returns the taps whose rules were inherited from a previous agent process and have been neither
     /// replaced nor marked for removal.
     pub(super) fn inherited_taps(&self) -> Vec<String> {
-        let inherited = self.applied.iter().filter(|(_, text)| text.is_none());
+        let inherited = self
+            .applied
+            .iter()
+            .filter(|(_, contents)| **contents == Contents::Inherited);
         inherited
             .filter_map(|(part, _)| match part {
                 Part::Guest(tap) => Some(tap.clone()),
@@ -325,10 +348,10 @@ impl Table {
     /// Records that a tap's guest no longer exists, so that the next update also removes inherited rules for
     /// the tap.
     pub(super) fn mark_removed(&mut self, tap: &str) {
-        if let Some(text) = self.applied.get_mut(&Part::Guest(tap.to_owned())) {
-            // Replace the `None` that marks an inherited part with an empty text. The part then counts as
-            // this process's own, and the next update removes it because it is not desired.
-            text.get_or_insert_default();
+        if let Some(contents) = self.applied.get_mut(&Part::Guest(tap.to_owned()))
+            && *contents == Contents::Inherited
+        {
+            *contents = Contents::Obsolete;
         }
     }
 
@@ -339,9 +362,9 @@ impl Table {
 
     /// Atomically updates the tables to contain the given parts.
     pub(super) async fn set(&mut self, desired: BTreeMap<Part, String>) -> Result<(), NetError> {
-        let desired: BTreeMap<Part, Option<String>> = desired
+        let desired: Parts = desired
             .into_iter()
-            .map(|(part, text)| (part, Some(text)))
+            .map(|(part, text)| (part, Contents::Text(text)))
             .collect();
         if self.needs_rewrite {
             return self.rewrite(desired).await;
@@ -363,7 +386,7 @@ impl Table {
 
     /// Replaces the tables entirely, whatever they contain. After a failure, the next update is a rewrite
     /// too.
-    async fn rewrite(&mut self, desired: BTreeMap<Part, Option<String>>) -> Result<(), NetError> {
+    async fn rewrite(&mut self, desired: Parts) -> Result<(), NetError> {
         self.needs_rewrite = true;
         self.applied.clear();
         self.has_base_chains = false;
@@ -377,20 +400,15 @@ impl Table {
     /// Adds the parts of inherited guests that this process has not taken over yet. While such a guest
     /// exists, all existing non-guest parts are retained too, because its chains may refer to any security
     /// group.
-    fn with_inherited_parts(
-        &self,
-        mut desired: BTreeMap<Part, Option<String>>,
-    ) -> BTreeMap<Part, Option<String>> {
+    fn with_inherited_parts(&self, mut desired: Parts) -> Parts {
         let is_guest = |part: &Part| matches!(part, Part::Guest(_));
-        let has_inherited_guest = self.applied.iter().any(|(part, text)| {
-            let is_inherited = text.is_none();
-            is_guest(part) && is_inherited && !desired.contains_key(part)
+        let has_inherited_guest = self.applied.iter().any(|(part, contents)| {
+            is_guest(part) && *contents == Contents::Inherited && !desired.contains_key(part)
         });
         if has_inherited_guest {
-            for (part, text) in &self.applied {
-                let is_inherited = text.is_none();
-                if !is_guest(part) || is_inherited {
-                    desired.entry(part.clone()).or_insert_with(|| text.clone());
+            for (part, contents) in &self.applied {
+                if !is_guest(part) || *contents == Contents::Inherited {
+                    desired.entry(part.clone()).or_insert_with(|| contents.clone());
                 }
             }
         }
@@ -398,7 +416,7 @@ impl Table {
     }
 
     /// Returns the nft commands that change the tables from their recorded state to `next`.
-    fn diff_script(&self, next: &BTreeMap<Part, Option<String>>) -> String {
+    fn diff_script(&self, next: &Parts) -> String {
         if next.is_empty() {
             return if self.applied.is_empty() {
                 String::new()
@@ -407,11 +425,10 @@ impl Table {
             };
         }
         let mut script = String::new();
-        for (part, text) in next {
-            // An inherited part has no text, and stays as it is.
-            let Some(text) = text else { continue };
-            let applied_text = self.applied.get(part).and_then(Option::as_ref);
-            if applied_text != Some(text) {
+        for (part, contents) in next {
+            if let Contents::Text(text) = contents
+                && self.applied.get(part) != Some(contents)
+            {
                 script.push_str(&part.write_script(&self.name, text));
             }
         }
@@ -437,8 +454,9 @@ impl Table {
         if !self.is_used() {
             return Ok(Some(Drops::new()));
         }
-        // The rules of an older agent version lack some counters. Check only one counter in each table: `mac`
-        // in the `inet` table and `arp` in the `arp` table.
+        // A guest's rules count as present if each table has one of its counters: `mac` in the `inet` table
+        // and `arp` in the `arp` table. The other counters are not required, because rules inherited from an
+        // older agent version lack some of them.
         let is_complete = |drops: &Drops| {
             self.applied.keys().all(|part| match part {
                 Part::Guest(tap) => drops

@@ -204,7 +204,7 @@ impl Tunnels {
         let routed = self.netlink.route().add(route).replace().execute().await;
         routed.map_err(netlink_error("route to a network's guests on other machines"))?;
         if network == SHARED_NETWORK {
-            self.transport.route_replies(subnet).await?;
+            self.transport.route_guests_to_nodes(subnet).await?;
         }
         Ok(())
     }

@@ -50,15 +50,15 @@ type Differences = Vec<(Part, Vec<Fact>)>;
 
 #[derive(Debug, Default)]
 pub(super) struct Repairs {
-    /// Whether the node's tables may differ from what the agent wrote.
+    /// Whether the firewall (the node's nftables tables) may differ from what the agent wrote. The next pass
+    /// then rewrites all of it.
     pub(super) is_firewall_lost: bool,
     /// The differences that the last repair could not fix. Only periodic passes retry them, because a failing
     /// repair causes events itself.
     unresolved: Differences,
     /// Descriptions of `unresolved`, for the node's status.
-    problems: Vec<String>,
-    /// The differences that the last pass found.
-    last_found: Differences,
+    unresolved_descriptions: Vec<String>,
+    found_in_last_pass: Differences,
     /// The error that keeps the tables or tunnels from being up to date.
     sync_error: Option<String>,
 }
@@ -74,18 +74,20 @@ impl Repairs {
 
 impl State {
     /// Advances the gate's generation. Called after every change of the tables. While the firewall is lost,
-    /// the gate is left to [`Self::restore_firewall`].
+    /// this does nothing, because [`Self::restore_firewall`] must rewrite the tables first.
     pub(super) async fn advance_gate(&mut self) {
-        self.repairs.is_firewall_lost |= self.events.take_tampered();
+        if self.events.take_tampered() {
+            self.repairs.is_firewall_lost = true;
+        }
         if self.repairs.is_firewall_lost {
             return;
         }
         let ports = self.filtered_ports();
-        // Set the flag during the call: if this future is cancelled, the generation is unknown and the
-        // firewall must be restored.
+        // If the call below fails or is cancelled, the generation is unknown. The firewall therefore counts
+        // as lost until the call has succeeded.
         self.repairs.is_firewall_lost = true;
-        let has_changed = self.events.take_written();
-        match self.gate.advance(ports, has_changed).await {
+        let has_agent_changed_tables = self.events.take_written();
+        match self.gate.advance(ports, has_agent_changed_tables).await {
             Ok(()) => self.repairs.is_firewall_lost = false,
             Err(error) => {
                 tracing::warn!(error = %chain(&error), "cannot advance the firewall's generation");
@@ -94,14 +96,16 @@ impl State {
         }
     }
 
-    /// Deletes unused tables that were brought back by loading a saved ruleset, and that no other step would
-    /// replace.
+    /// Deletes the tables of features that this node does not use. An administrator brings them back by
+    /// loading a saved ruleset, and no other step would replace them.
     pub(super) async fn remove_unused_tables(&mut self) -> Result<(), NetError> {
         let tables = table::list().await?;
+        // The gate also needs to know which of its own tables exist.
         self.gate.find_tables(&tables);
         for (family, name) in tables {
             // The node's tables are named after its main table, with a suffix for each feature.
             let is_unused = match name.strip_prefix(self.table.name()) {
+                // The `ip6` table without a suffix restricts IPv6 forwarding to guests.
                 Some("") => family == "ip6" && !self.host.enabled_ipv6_forwarding(),
                 Some(".bridged") => self.bridged.taps().is_empty(),
                 Some(".overlay") => self.host_networks.desired.overlay.is_none(),
@@ -146,10 +150,13 @@ impl State {
         self.repairs.sync_error = self.sync().await.err().map(|error| chain(&error));
         self.edge.restore_rules().await;
 
-        // Reopen the gate. This advance covers the writes above, so their record is cleared.
+        // Reopen the gate with a new generation. Discard the notification of the writes above, so that they
+        // do not advance the generation a second time.
         self.events.take_written();
-        let has_changed = true;
-        self.gate.advance(self.filtered_ports(), has_changed).await?;
+        let has_agent_changed_tables = true;
+        self.gate
+            .advance(self.filtered_ports(), has_agent_changed_tables)
+            .await?;
         self.repairs.is_firewall_lost = false;
         overlay_result
     }
@@ -194,7 +201,8 @@ impl State {
             let id = &guest.id;
             let tap = tap_name(&guest.id);
             let link = kernel.links.get(&tap);
-            // Another agent on this host has taken over the tap.
+            // An agent marks its taps with its device group. Skip a tap that another agent on this host has
+            // taken over.
             if link.is_some_and(|link| self.gate.is_other_agents_group(link.group)) {
                 continue;
             }
@@ -219,32 +227,25 @@ impl State {
     }
 
     async fn repair(&mut self, part: &Part) -> Result<(), NetError> {
-        let id = match part {
-            Part::Cluster => return self.join().await,
+        match part {
+            Part::Cluster => self.join().await,
             Part::Bridges => {
                 // Moving an uplink takes seconds, so it is left to the bridged networks task.
                 self.host_networks.changed.notify_one();
-                return Ok(());
+                Ok(())
             }
-            Part::Port(id) | Part::Filters(id) => id,
-        };
-        let Some(mut guest) = self.guests().find(|guest| guest.id == *id).cloned() else {
+            Part::Port(id) => self.repair_port(id).await,
+            Part::Filters(id) => self.repair_filters(id).await,
+        }
+    }
+
+    async fn repair_port(&mut self, id: &MachineId) -> Result<(), NetError> {
+        let Some(mut guest) = self.find_guest(id) else {
             return Ok(());
         };
-        let tap = tap_name(id);
-        if !ip::exists(&tap) {
-            let project = &guest.project;
-            let name = &guest.hostname;
-            return Err(NetError::Host(format!(
-                "a tap of the VM {project}/{name} was deleted; stop and start that VM"
-            )));
-        }
-        if matches!(part, Part::Filters(_)) {
-            let veth = bridged::veth(&tap, &guest);
-            self.gate.attach(&tap, veth.as_deref()).await?;
-            shaping::apply(&tap, guest.options.rates()).await
-        } else if let Some(routed_port) = self.attached.get(id) {
-            // A guest that is still migrating here stays on standby.
+        let tap = existing_tap(&guest)?;
+        if let Some(routed_port) = self.attached.get(id) {
+            // A guest that is still migrating here stays on standby, so its address is not routed here yet.
             guest.standby = !routed_port.is_routed;
             self.configure_tap(&tap, &guest, routed_port.mtu).await
         } else {
@@ -252,20 +253,34 @@ impl State {
         }
     }
 
+    async fn repair_filters(&mut self, id: &MachineId) -> Result<(), NetError> {
+        let Some(guest) = self.find_guest(id) else {
+            return Ok(());
+        };
+        let tap = existing_tap(&guest)?;
+        let veth = bridged::veth(&tap, &guest);
+        self.gate.attach(&tap, veth.as_deref()).await?;
+        shaping::apply(&tap, guest.options.rates()).await
+    }
+
+    fn find_guest(&self, id: &MachineId) -> Option<Guest> {
+        self.guests().find(|guest| guest.id == *id).cloned()
+    }
+
     /// Repairs the parts that differ from the desired state, and records those that could not be repaired.
     async fn repair_parts(&mut self, is_periodic: bool, uplinks_are_stable: bool) -> Result<(), NetError> {
-        let current = self.differences(uplinks_are_stable).await?;
-        let has_changed = current != self.repairs.unresolved;
+        let found = self.differences(uplinks_are_stable).await?;
+        let differs_from_known_failures = found != self.repairs.unresolved;
         // Known failures are retried only in periodic passes.
-        let is_retry_due = is_periodic && !current.is_empty();
-        if !has_changed && !is_retry_due {
-            self.repairs.last_found = current;
+        let is_retry_due = is_periodic && !found.is_empty();
+        if !differs_from_known_failures && !is_retry_due {
+            self.repairs.found_in_last_pass = found;
             return Ok(());
         }
 
         let mut errors = Vec::new();
-        for (part, facts) in &current {
-            if has_changed {
+        for (part, facts) in &found {
+            if differs_from_known_failures {
                 tracing::info!(
                     difference = facts.first().map(Fact::to_string),
                     "repairing the host's network"
@@ -282,29 +297,32 @@ impl State {
         let error_of = |part: &Part| errors.iter().find(|(failed_part, _)| *failed_part == part);
         remaining.retain(|difference| {
             let (part, _) = difference;
-            error_of(part).is_some() || self.repairs.last_found.contains(difference)
+            error_of(part).is_some() || self.repairs.found_in_last_pass.contains(difference)
         });
 
-        self.repairs.problems.clear();
+        self.repairs.unresolved_descriptions.clear();
         for (part, facts) in &remaining {
             let Some(fact) = facts.first() else { continue };
-            self.repairs.problems.push(match error_of(part) {
+            self.repairs.unresolved_descriptions.push(match error_of(part) {
                 Some((_, error)) => format!("{fact} ({error})"),
                 None => fact.to_string(),
             });
         }
         self.repairs.unresolved = remaining;
-        self.repairs.last_found = current;
+        self.repairs.found_in_last_pass = found;
         Ok(())
     }
 
     /// Runs one pass. Each step runs even if earlier steps have failed.
     pub(super) async fn reconcile(&mut self, is_periodic: bool) {
         let mut results = Vec::new();
-        self.repairs.is_firewall_lost |= self.events.take_tampered();
+        if self.events.take_tampered() {
+            self.repairs.is_firewall_lost = true;
+        }
         if self.repairs.is_firewall_lost {
             results.push(Box::pin(self.restore_firewall()).await);
         }
+        // This routing rule is part of the gate: it discards packets that the firewall has not checked.
         results.push(self.gate.ensure_blackhole_rule());
         results.push(self.host.forward_for_guests().await);
 
@@ -323,6 +341,7 @@ impl State {
         }
         drop(uplink_guard);
 
+        // The rules of bridged guests depend on their DHCP leases.
         let leases_expired = self.bridged.expire_leases();
         if leases_expired || (self.is_out_of_sync && is_periodic) {
             self.repairs.sync_error = Box::pin(self.sync()).await.err().map(|error| chain(&error));
@@ -339,7 +358,7 @@ impl State {
         if !self.is_out_of_sync {
             self.repairs.sync_error = None;
         }
-        let mut problems = self.repairs.problems.clone();
+        let mut problems = self.repairs.unresolved_descriptions.clone();
         problems.extend(self.repairs.sync_error.clone());
         for error in results.into_iter().filter_map(Result::err) {
             problems.push(chain(&error));
@@ -350,6 +369,19 @@ impl State {
         }
         self.host_networks.report(|status| status.differences = problems);
     }
+}
+
+/// Returns the name of the guest's tap. Fails if the tap was deleted, which the agent cannot repair.
+fn existing_tap(guest: &Guest) -> Result<String, NetError> {
+    let tap = tap_name(&guest.id);
+    if !ip::exists(&tap) {
+        let project = &guest.project;
+        let name = &guest.hostname;
+        return Err(NetError::Host(format!(
+            "a tap of the VM {project}/{name} was deleted; stop and start that VM"
+        )));
+    }
+    Ok(tap)
 }
 
 /// What started a pass.

@@ -2,9 +2,6 @@
 //!
 //! The LAN is the bridge `br0`, and the endpoint `lan` is a host on it that is not a VM. The guests Ann and
 //! Bob belong to one project, and Eve, who sends the forged frames, belongs to another.
-//!
-//! `assert_dropped(sender, frame, counted_on, reason, victim, marker)` sends `frame` once. The drop counter
-//! `reason` of the guest `counted_on` must rise, and `victim` must not receive the bytes `marker`.
 
 use dhcproto::v4::{DhcpOption, Message, MessageType, Opcode};
 use dhcproto::{Encodable, Encoder};
@@ -29,6 +26,15 @@ const DHCP6_SERVER_PORT: u16 = 547;
 const DHCP6_CLIENT_PORT: u16 = 546;
 /// The type of the IPv6 extension header with destination options.
 const DESTINATION_OPTIONS: u8 = 60;
+/// The body of an options header that contains only padding.
+const PADDING: [u8; 6] = [1, 4, 0, 0, 0, 0];
+/// A VLAN tag is inserted at this position of a frame, after the two MAC addresses.
+const VLAN_TAG_OFFSET: usize = 12;
+/// The port of the nodes' name servers, as `Node::start` configures it.
+const RESOLVER_PORT: u16 = 9;
+const METADATA_ADDRESS: Ipv4Addr = Ipv4Addr::new(169, 254, 169, 254);
+/// An address in the routed network that all projects share.
+const SHARED_NETWORK_ADDRESS: Ipv4Addr = Ipv4Addr::new(10, 77, 0, 9);
 const BROADCAST: [u8; 6] = [0xff; 6];
 const ROUTER: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 254);
 
@@ -94,16 +100,19 @@ pub(super) fn run_with_kernel_feature(feature: &str, probe: &str, outer: &str, i
 pub(super) fn host_network() -> String {
     // Of a device, only the name and its bridge are kept. `sed` removes the interface indexes, which change
     // when a device is recreated.
-    shell(
-        "ip -o link | grep -o '^[0-9]*: [^:]*\\|master [^ ]*' | sed 's/^[0-9]*//' | sort; ip -o address show scope global | sed 's/^[0-9]*//' | sort
-         ip -4 route show table all | sort; ip -6 route | grep -v ^fe80 | sort; ip rule; nft list tables",
-    )
+    let devices = "ip -o link | grep -o '^[0-9]*: [^:]*\\|master [^ ]*' | sed 's/^[0-9]*//' | sort";
+    let addresses = "ip -o address show scope global | sed 's/^[0-9]*//' | sort";
+    let routes = "ip -4 route show table all | sort; ip -6 route | grep -v ^fe80 | sort";
+    shell(&format!(
+        "{devices}; {addresses}; {routes}; ip rule; nft list tables"
+    ))
 }
 
 /// Starts a node whose test helpers address the tables of bridged ports instead of those of routed ports.
 pub(super) async fn start(dir: &Path) -> Node {
     let mut node = Node::start("node01", dir).await;
     node.table += ".bridged";
+    // `Node::nft` replaces `TABLE` and `TAP` with the real names.
     node.flush_anti_spoofing = "flush chain bridge TABLE TAP_from; flush chain inet TABLE TAP_passes";
     node
 }
@@ -176,7 +185,21 @@ pub(super) fn datagram(
     frame(to_mac, from_mac, &udp(from, to, data))
 }
 
-/// Asserts that the ingress rules of `to` drop a datagram from `from`.
+/// Sends `frame` once, and asserts that the sender's own port drops it and counts the drop as `reason`.
+/// `marker` is the text by which `victim` would recognize the frame.
+async fn assert_dropped_at_sender(
+    node: &Node,
+    sender: &TapEndpoint,
+    frame: &[u8],
+    reason: &str,
+    victim: &TapEndpoint,
+    marker: &[u8],
+) {
+    node.assert_dropped(sender, frame, sender, reason, victim, marker)
+        .await;
+}
+
+/// Asserts that the ingress rules of `to` drop a datagram from `from`'s `source_port` to `port`.
 async fn assert_ingress_refused(
     node: &Node,
     from: &TapEndpoint,
@@ -266,7 +289,7 @@ async fn kept_apart_inside() {
     check_live_rule_updates(&node, &ann, &bob).await;
 
     // The rules stay in place while no agent runs. The new agent attaches only Ann, and must keep Bob's rules
-    // and counters. The last check has left only Bob's port 10 open.
+    // and counters. `check_live_rule_updates` has left only Bob's port 10 open.
     let drops_before = node.drop_count(&bob, "ingress").await;
     node.stop().await;
     let node = start(dir.path()).await;
@@ -281,16 +304,7 @@ async fn kept_apart_inside() {
     shell("nft flush ruleset");
     assert_ingress_refused(&node, &ann, 9002, 9, &bob).await;
 
-    // Reloading the host's network configuration removes unknown ports (`hbo*`, the guests' veths) from the
-    // bridge. Also make the guests' filter bridges (`hbf*`) bypass the IP rules. `count_now` runs a repair
-    // pass, which must undo both.
-    shell(
-        "for port in $(ip -br link show master br0 | grep -o '^hbo[0-9a-f]*'); do ip link set $port nomaster; done
-         for bridge in $(ip -br link | grep -o '^hbf[0-9a-f]*'); do ip link set $bridge type bridge nf_call_iptables 0; done",
-    );
-    node.routed.count_now().await;
-    ann.assert_udp_arrives(9003, &lan, 7, "connected again").await;
-    lan.assert_udp_arrives(7, &ann, 9003, "filtered again").await;
+    check_port_is_reconnected(&node, &ann, &lan).await;
 
     node.routed.detach(&ann.guest.id).await.unwrap();
     // Bob and Eve remain, each with three `hb*` devices: a filter bridge and a veth pair.
@@ -298,6 +312,22 @@ async fn kept_apart_inside() {
     node.stop().await;
     restore_host(dir.path()).await.unwrap();
     assert_eq!(host_network(), before);
+}
+
+/// Breaks the guests' ports in two ways, and checks that a repair pass undoes both.
+async fn check_port_is_reconnected(node: &Node, ann: &TapEndpoint, lan: &TapEndpoint) {
+    // Remove the guests' veths (`hbo*`) from the LAN's bridge, as reloading the host's network configuration
+    // does.
+    let unplug_veths = "for port in $(ip -br link show master br0 | grep -o '^hbo[0-9a-f]*'); do ip link set $port nomaster; done";
+    // Each guest has a small bridge of its own (`hbf*`), which passes its frames to the IP rules. Turn that
+    // off.
+    let bypass_ip_rules = "for bridge in $(ip -br link | grep -o '^hbf[0-9a-f]*'); do ip link set $bridge type bridge nf_call_iptables 0; done";
+    shell(&format!("{unplug_veths}\n{bypass_ip_rules}"));
+
+    // Reading the counters runs a repair pass.
+    node.routed.count_now().await;
+    ann.assert_udp_arrives(9003, lan, 7, "connected again").await;
+    lan.assert_udp_arrives(7, ann, 9003, "filtered again").await;
 }
 
 /// Checks that a rule for the peer `outside` admits hosts of the LAN, but no VM of another project.
@@ -311,7 +341,7 @@ async fn only_the_lan_is_outside(node: &Node, [ann, bob, eve]: [&TapEndpoint; 3]
     .await;
     lan.assert_udp_arrives(5002, bob, 7, "from the LAN").await;
     assert_ingress_refused(node, eve, 5002, 7, bob).await;
-    // A packet that Bob's rules refused must not let him send in the opposite direction.
+    // Bob's rules have refused Eve's packet. It must not count as a connection to which Bob may reply.
     assert_ingress_refused(node, bob, 7, 5002, eve).await;
     // The LAN host is refused once its MAC address is listed as a VM on another node.
     let mut with_vm = network("br0");
@@ -342,8 +372,8 @@ async fn spoofing_is_dropped(node: &Node, ann: &TapEndpoint, eve: &TapEndpoint, 
         )
     };
     let mut tagged = datagram_to(ROUTER, (1, 7));
-    // Insert a tag for VLAN 9 after the MAC addresses.
-    tagged.splice(12..12, [0x81, 0, 0, 9]);
+    let vlan_9_tag = [0x81, 0, 0, 9];
+    tagged.splice(VLAN_TAG_OFFSET..VLAN_TAG_OFFSET, vlan_9_tag);
     // Each row has the drop counter that must rise, and a frame.
     let frames = [
         ("source", eve.udp_frame((ROUTER.into(), 6000), lan, 7, "spoofed")),
@@ -354,15 +384,10 @@ async fn spoofing_is_dropped(node: &Node, ann: &TapEndpoint, eve: &TapEndpoint, 
             "dhcp_server",
             datagram_to(ROUTER, (DHCP_SERVER_PORT, DHCP_CLIENT_PORT)),
         ),
-        (
-            "metadata",
-            datagram_to(Ipv4Addr::new(169, 254, 169, 254), (7000, 80)),
-        ),
+        ("metadata", datagram_to(METADATA_ADDRESS, (7000, 80))),
         ("egress", datagram_to(ROUTER, (7000, layout::TUNNEL_PORT))),
-        // Port 9 is the port of the nodes' name servers in this test.
-        ("egress", datagram_to(ROUTER, (7000, 9))),
-        // An address in the shared network.
-        ("egress", datagram_to(Ipv4Addr::new(10, 77, 0, 9), (7000, 7))),
+        ("egress", datagram_to(ROUTER, (7000, RESOLVER_PORT))),
+        ("egress", datagram_to(SHARED_NETWORK_ADDRESS, (7000, 7))),
     ];
     node.nft(node.flush_anti_spoofing, eve);
     for (_, sent) in &frames {
@@ -371,7 +396,7 @@ async fn spoofing_is_dropped(node: &Node, ann: &TapEndpoint, eve: &TapEndpoint, 
     }
     node.routed.rewrite_rules().await;
     for (reason, sent) in &frames {
-        node.assert_dropped(eve, sent, eve, reason, lan, b"spoofed").await;
+        assert_dropped_at_sender(node, eve, sent, reason, lan, b"spoofed").await;
     }
 
     // Eve cannot reach the host through the devices of her own port.
@@ -381,8 +406,7 @@ async fn spoofing_is_dropped(node: &Node, ann: &TapEndpoint, eve: &TapEndpoint, 
         (ROUTER, 7),
         "spoofed",
     );
-    node.assert_dropped(eve, &to_tap, eve, "host", lan, b"spoofed")
-        .await;
+    assert_dropped_at_sender(node, eve, &to_tap, "host", lan, b"spoofed").await;
 
     // Eve does not receive frames for other MAC addresses that the bridge floods. The second frame does
     // arrive, and marks the end of the wait.
@@ -407,20 +431,19 @@ async fn no_ipv6_passes(node: &Node, ann: &TapEndpoint, eve: &TapEndpoint, lan: 
     let marker = b"over IPv6";
     // 33:33:00:00:00:01 is the MAC address of the all-nodes group.
     let to_all = |from: &TapEndpoint, packet: &[u8]| frame([0x33, 0x33, 0, 0, 0, 1], from.guest.mac, packet);
-    let message = |kind, body: &[u8]| icmp(kind, eve_address, all_nodes, &[body, &marker[..]].concat());
-    let advertisement = message(ROUTER_ADVERTISEMENT, &[0; 12]);
+    let icmp_from_eve = |kind, body: &[u8]| icmp(kind, eve_address, all_nodes, &[body, &marker[..]].concat());
+    let advertisement = icmp_from_eve(ROUTER_ADVERTISEMENT, &[0; 12]);
     // A neighbor advertisement for `address`, with the "override" flag.
     let claim = |address| {
-        message(
+        icmp_from_eve(
             NEIGHBOR_ADVERTISEMENT,
             &[vec![0x20, 0, 0, 0], packets::octets(address)].concat(),
         )
     };
     let packets = [
         advertisement.clone(),
-        // The same behind a destination options header that holds only padding.
-        with_header(&advertisement, DESTINATION_OPTIONS, [1, 4, 0, 0, 0, 0]),
-        message(REDIRECT, &[0; 36]),
+        with_header(&advertisement, DESTINATION_OPTIONS, PADDING),
+        icmp_from_eve(REDIRECT, &[0; 36]),
         udp(
             (eve_address, DHCP6_SERVER_PORT),
             (all_nodes, DHCP6_CLIENT_PORT),
@@ -435,7 +458,7 @@ async fn no_ipv6_passes(node: &Node, ann: &TapEndpoint, eve: &TapEndpoint, lan: 
     // Hosts accept a frame with VLAN 0 as untagged. Try both an 802.1Q and an 802.1ad tag.
     for tag in [[0x81, 0, 0, 0], [0x88, 0xa8, 0, 0]] {
         let mut tagged = to_all(eve, &advertisement);
-        tagged.splice(12..12, tag);
+        tagged.splice(VLAN_TAG_OFFSET..VLAN_TAG_OFFSET, tag);
         frames.push(("ethertype", tagged));
     }
     let inbound = to_all(lan, &udp((router, 1), (all_nodes, 7), "from the LAN's router"));
@@ -454,7 +477,7 @@ async fn no_ipv6_passes(node: &Node, ann: &TapEndpoint, eve: &TapEndpoint, lan: 
     // With her rules restored, every frame is dropped.
     node.routed.rewrite_rules().await;
     for (reason, sent) in &frames {
-        node.assert_dropped(eve, sent, eve, reason, lan, marker).await;
+        assert_dropped_at_sender(node, eve, sent, reason, lan, marker).await;
     }
 
     // The bridge flooded the control frames to Ann too, but her own rules blocked them.
@@ -497,8 +520,8 @@ async fn a_host_firewall_is_reported(node: &Node, ann: &TapEndpoint, lan: &TapEn
 /// Checks that guests can neither request leases for others nor act as a DHCP server, and that the agent
 /// follows the leases that the LAN grants.
 async fn only_the_lan_grants_leases(node: &Node, ann: &TapEndpoint, eve: &TapEndpoint, lan: &TapEndpoint) {
-    let leased = |last_octet| Ipv4Addr::new(192, 0, 2, last_octet);
-    let reported = || -> Vec<String> {
+    let lan_address = |last_octet| Ipv4Addr::new(192, 0, 2, last_octet);
+    let reported_leases = || -> Vec<String> {
         let status = node.routed.host_status.borrow();
         status.leases.iter().map(|lease| lease.address.clone()).collect()
     };
@@ -509,49 +532,47 @@ async fn only_the_lan_grants_leases(node: &Node, ann: &TapEndpoint, eve: &TapEnd
     // Eve may ask for a lease for her own MAC address, but not for Ann's.
     eve.assert_arrives(&dhcp_request(eve, mac), lan, b"DHCP").await;
     let starvation_request = dhcp_request(eve, ann.guest.mac);
-    node.assert_dropped(eve, &starvation_request, eve, "dhcp_client", lan, b"DHCP")
-        .await;
+    assert_dropped_at_sender(node, eve, &starvation_request, "dhcp_client", lan, b"DHCP").await;
 
     // An acknowledgement from a guest is dropped, and creates no lease.
     for forger in [eve, ann] {
-        let forged = dhcp_ack(forger, mac, leased(66), hour_s);
-        node.assert_dropped(forger, &forged, forger, "dhcp_server", eve, b"DHCP")
-            .await;
+        let forged = dhcp_ack(forger, mac, lan_address(66), hour_s);
+        assert_dropped_at_sender(node, forger, &forged, "dhcp_server", eve, b"DHCP").await;
     }
-    assert_eq!(reported(), Vec::<String>::new());
+    assert_eq!(reported_leases(), Vec::<String>::new());
 
     // A lease from the LAN replaces Eve's address until it expires.
-    lan.send_frame(&dhcp_ack(lan, mac, leased(50), hour_s));
-    until("the lease is reported", || reported() == ["192.0.2.50"]).await;
+    lan.send_frame(&dhcp_ack(lan, mac, lan_address(50), hour_s));
+    until("the lease is reported", || reported_leases() == ["192.0.2.50"]).await;
     let frame_from = |address: Ipv4Addr| eve.udp_frame((address.into(), 1), lan, 7, "leased");
-    eve.assert_arrives(&frame_from(leased(50)), lan, b"leased").await;
-    node.assert_dropped(eve, &frame_from(original_address), eve, "source", lan, b"leased")
+    eve.assert_arrives(&frame_from(lan_address(50)), lan, b"leased")
         .await;
+    assert_dropped_at_sender(node, eve, &frame_from(original_address), "source", lan, b"leased").await;
 
     // An expired lease is reported as 0.0.0.0.
     let expires_at_once = 0;
-    lan.send_frame(&dhcp_ack(lan, mac, leased(50), expires_at_once));
-    until("the lease expires", || reported() == ["0.0.0.0"]).await;
-    node.assert_dropped(eve, &frame_from(leased(50)), eve, "source", lan, b"leased")
-        .await;
+    lan.send_frame(&dhcp_ack(lan, mac, lan_address(50), expires_at_once));
+    until("the lease expires", || reported_leases() == ["0.0.0.0"]).await;
+    assert_dropped_at_sender(node, eve, &frame_from(lan_address(50)), "source", lan, b"leased").await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "run by `a_bridged_guest_gets_a_lease` in a network namespace of its own"]
 async fn lease_inside() {
-    get_leases(UNTAGGED).await;
+    check_leases(UNTAGGED).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "run by `a_bridged_guest_gets_a_lease_on_a_vlan` in a network namespace of its own"]
 async fn vlan_inside() {
-    get_leases(42).await;
+    let vlan = 42;
+    check_leases(vlan).await;
 }
 
 /// A child process that is killed when dropped.
-struct Server(std::process::Child);
+struct KillOnDrop(std::process::Child);
 
-impl Drop for Server {
+impl Drop for KillOnDrop {
     fn drop(&mut self) {
         let _ = self.0.kill();
         let _ = self.0.wait();
@@ -559,7 +580,7 @@ impl Drop for Server {
 }
 
 /// Requests a lease through a guest's tap, and returns the address, the router and the DNS servers.
-fn run_client(guest: &Guest, dir: &Path) -> String {
+fn request_lease(guest: &Guest, dir: &Path) -> String {
     let device = guest.id.as_str();
     let mac = guest.mac_text();
     let script = dir.join("script");
@@ -591,8 +612,34 @@ fn run_client(guest: &Guest, dir: &Path) -> String {
     ))
 }
 
+/// Attaches a guest without an address, checks that the LAN's server leases it `{subnet}.50` and that the
+/// agent reports the lease, and detaches the guest again.
+async fn check_lease_from_lan(node: &Node, subnet: &str, dir: &Path) {
+    let guest = Guest {
+        address: Ipv4Addr::UNSPECIFIED,
+        ..bridged("first", 1)
+    };
+    node.routed.attach(&guest, &["none".to_owned()]).await.unwrap();
+    // The server names no DNS servers, so the last field is empty.
+    assert_eq!(request_lease(&guest, dir), format!("{subnet}.50 {subnet}.254 "));
+    let status = &node.routed.host_status;
+    until("the lease is reported", || {
+        status
+            .borrow()
+            .leases
+            .iter()
+            .any(|lease| lease.address == format!("{subnet}.50"))
+    })
+    .await;
+
+    node.routed.detach(&guest.id).await.unwrap();
+    assert!(status.borrow().leases.is_empty());
+    // Delete the client's tap, which `request_lease` has named after the guest.
+    shell("ip link delete first");
+}
+
 /// Tests DHCP with a LAN server that leases 192.0.2.50 untagged, and 198.51.100.50 on the VLAN.
-async fn get_leases(vlan: u32) {
+async fn check_leases(vlan: u32) {
     set_up(
         "ip link add br0 up type bridge && ip link add lan0 up type veth peer name lan1 && ip link set lan1 master br0 up
          ip address add 192.0.2.254/24 dev lan0",
@@ -608,46 +655,25 @@ async fn get_leases(vlan: u32) {
     let node = start(dir.path()).await;
     let options = "--no-daemon --conf-file=/dev/null --port=0 --no-ping --leasefile-ro --interface=lan0 --interface=lan2 \
                    --dhcp-range=192.0.2.50,192.0.2.50 --dhcp-range=198.51.100.50,198.51.100.50";
-    let _server = Server(Command::new("dnsmasq").args(options.split(' ')).spawn().unwrap());
+    let _server = KillOnDrop(Command::new("dnsmasq").args(options.split(' ')).spawn().unwrap());
     let mut lan = BridgedNetwork {
         vlan,
         ..network("br0")
     };
     assert_eq!(apply_network(&node, lan.clone()).await, "");
     if is_tagged {
-        // A VLAN is tested twice. In the first round, the LAN's side is a trunk port of a VLAN-aware bridge.
-        // In the second round, the bridge ignores VLANs.
+        // Make the bridge VLAN-aware, with the LAN's side as a trunk port.
         shell(&format!(
             "ip link set br0 type bridge vlan_filtering 1 && bridge vlan add dev lan1 vid {vlan}"
         ));
     }
 
     // The guest gets its lease from the LAN's server.
-    let first = Guest {
-        address: Ipv4Addr::UNSPECIFIED,
-        ..bridged("first", 1)
-    };
-    // The server names no DNS servers, so the last field is empty.
-    let leased = format!("{subnet}.50 {subnet}.254 ");
-    let rounds = if is_tagged { 2 } else { 1 };
-    for round in 0..rounds {
-        if round > 0 {
-            shell("ip link set br0 type bridge vlan_filtering 0");
-        }
-        node.routed.attach(&first, &["none".to_owned()]).await.unwrap();
-        assert_eq!(run_client(&first, dir.path()), leased);
-        let status = &node.routed.host_status;
-        until("the lease is reported", || {
-            status
-                .borrow()
-                .leases
-                .iter()
-                .any(|lease| lease.address == format!("{subnet}.50"))
-        })
-        .await;
-        node.routed.detach(&first.id).await.unwrap();
-        assert!(status.borrow().leases.is_empty());
-        shell("ip link delete first");
+    check_lease_from_lan(&node, subnet, dir.path()).await;
+    if is_tagged {
+        // The VLAN also works on a bridge that ignores VLANs.
+        shell("ip link set br0 type bridge vlan_filtering 0");
+        check_lease_from_lan(&node, subnet, dir.path()).await;
     }
 
     // When Hearth assigns the addresses, the agent responds instead of the LAN's server.
@@ -660,7 +686,7 @@ async fn get_leases(vlan: u32) {
     let second = bridged("second", 100);
     node.routed.attach(&second, &["none".to_owned()]).await.unwrap();
     assert_eq!(
-        run_client(&second, dir.path()),
+        request_lease(&second, dir.path()),
         "192.0.2.100 192.0.2.253 192.0.2.53"
     );
     node.stop().await;

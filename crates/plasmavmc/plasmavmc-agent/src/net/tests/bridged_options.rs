@@ -1,8 +1,9 @@
 //! Tests static addresses, IPv6, trunks and unfiltered ports on a bridged network, with and without the
 //! network's grants.
 //!
-//! A port requests these options, and gets only what its network grants. Each phase sends the same named
-//! cases, and compares the names of those that arrive with an expected list.
+//! A port requests these options, and gets only what its network grants. Trunks and unfiltered ports also
+//! require that the network trusts the port's MAC address. Each phase sends the same named cases, and
+//! compares the names of those that arrive with an expected list.
 
 use plasmavmc_client::agent::BridgedNetwork;
 use plasmavmc_core::bridged_port::BridgedOptions;
@@ -19,10 +20,19 @@ fn a_bridged_port_gets_what_its_network_grants() {
     Variant::default().run("tests::bridged_options::inside");
 }
 
-/// Returns the names of the cases whose frames arrive, separated by spaces. A case is a name and one or more
-/// frames. Each case is followed by an ARP probe that always arrives, and so marks the end of the case.
-fn delivered_cases(from: &TapEndpoint, to: &TapEndpoint, cases: &[(&'static str, Vec<Vec<u8>>)]) -> String {
-    let sentinel = frame(
+// Positions in an Ethernet frame.
+const SOURCE_MAC_AND_ETHERTYPE: std::ops::Range<usize> = 6..14;
+const LAST_BYTE_OF_SOURCE_MAC: usize = 11;
+const VLAN_TAG_OFFSET: usize = 12;
+const ETHERNET_HEADER_BYTES: usize = 14;
+
+/// A name, and the frames of one packet. Only a fragmented packet has more than one frame.
+type Case = (&'static str, Vec<Vec<u8>>);
+
+/// Returns the names of the cases whose frames arrive, separated by spaces. Each case is followed by an ARP
+/// probe that always arrives, and so marks the end of the case.
+fn names_of_arriving_cases(from: &TapEndpoint, to: &TapEndpoint, cases: &[Case]) -> String {
+    let end_marker = frame(
         [0xff; 6],
         from.guest.mac,
         &packets::arp(
@@ -38,21 +48,27 @@ fn delivered_cases(from: &TapEndpoint, to: &TapEndpoint, cases: &[(&'static str,
         for frame in frames {
             from.send_frame(frame);
         }
-        from.send_frame(&sentinel);
-        let received = to.frames_before(&sentinel);
+        from.send_frame(&end_marker);
+        let received = to.frames_before(&end_marker);
         // Fragments may be reassembled on the way, so a case is recognized by its Ethernet header alone.
-        let source_and_ethertype = &frames[0][6..14];
-        if received.iter().any(|frame| &frame[6..14] == source_and_ethertype) {
+        let sent_header = &frames[0][SOURCE_MAC_AND_ETHERTYPE];
+        if received
+            .iter()
+            .any(|frame| &frame[SOURCE_MAC_AND_ETHERTYPE] == sent_header)
+        {
             arrived.push(*name);
         }
     }
     arrived.join(" ")
 }
 
-/// Returns a case with one frame, which has an 802.1Q tag inserted after its MAC addresses.
-fn tagged(mut frame: Vec<u8>, vlan: u8) -> Vec<Vec<u8>> {
-    frame.splice(12..12, [0x81, 0, 0, vlan]);
-    vec![frame]
+/// Inserts an 802.1Q tag into each of a case's frames.
+fn tagged(frames: &[Vec<u8>], vlan: u8) -> Vec<Vec<u8>> {
+    let mut frames = frames.to_vec();
+    for frame in &mut frames {
+        frame.splice(VLAN_TAG_OFFSET..VLAN_TAG_OFFSET, [0x81, 0, 0, vlan]);
+    }
+    frames
 }
 
 fn ip(text: &str) -> IpAddr {
@@ -66,6 +82,13 @@ const LINK_LOCAL: &str = "fe80::848:ff:fe00:b";
 const ROUTER: &str = "2001:db8::1";
 /// The type of the IPv6 extension header with destination options.
 const DESTINATION_OPTIONS: u8 = 60;
+/// The body of an options header that contains only padding.
+const PADDING: [u8; 6] = [1, 4, 0, 0, 0, 0];
+const DHCP6_SERVER_PORT: u16 = 547;
+const DHCP6_CLIENT_PORT: u16 = 546;
+// The guest's security group admits only `OPEN_PORT`.
+const OPEN_PORT: u16 = 7;
+const CLOSED_PORT: u16 = 8;
 
 /// Returns the names of the test frames that pass from the guest to the LAN.
 fn delivered_outbound(guest: &TapEndpoint, lan: &TapEndpoint) -> String {
@@ -75,7 +98,7 @@ fn delivered_outbound(guest: &TapEndpoint, lan: &TapEndpoint) -> String {
         let destination = if source.is_ipv6() { ip(ROUTER) } else { lan.address };
         single_frame(udp((source, 1), (destination, 7), "hello"))
     };
-    let claim = |target: &str| {
+    let neighbor_claim = |target: &str| {
         single_frame(ndp(
             NEIGHBOR_ADVERTISEMENT,
             guest.guest.mac,
@@ -85,17 +108,20 @@ fn delivered_outbound(guest: &TapEndpoint, lan: &TapEndpoint) -> String {
         ))
     };
     let advertisement = icmp(ROUTER_ADVERTISEMENT, ip(LINK_LOCAL), ALL_NODES.into(), &[0; 28]);
-    // The advertisement behind a destination options header that holds only padding.
-    let hidden = with_header(&advertisement, DESTINATION_OPTIONS, [1, 4, 0, 0, 0, 0]);
+    let advertisement_behind_header = with_header(&advertisement, DESTINATION_OPTIONS, PADDING);
+    let fragmented_advertisement = |first_fragment_bytes: usize, packet_id: u8| {
+        let packets = fragments(&advertisement_behind_header, first_fragment_bytes, packet_id);
+        packets.map(single_frame).concat()
+    };
+    let solicited_node_group = ip("ff02::1:ff00:b");
     let tunnel = single_frame(udp(
         (guest.address, 1),
         (lan.address, crate::net::layout::TUNNEL_PORT),
         "hello",
     ));
     let mut other_mac = udp_from("192.0.2.11");
-    // Change the last byte of the source MAC address.
-    other_mac[0][11] = 0x77;
-    delivered_cases(
+    other_mac[0][LAST_BYTE_OF_SOURCE_MAC] = 0x77;
+    names_of_arriving_cases(
         guest,
         lan,
         &[
@@ -103,43 +129,46 @@ fn delivered_outbound(guest: &TapEndpoint, lan: &TapEndpoint) -> String {
             ("static4", udp_from("192.0.2.11")),
             ("slaac", udp_from(SLAAC)),
             ("static6", udp_from("2001:db8::11")),
-            ("own-claim", claim(SLAAC)),
+            ("own-claim", neighbor_claim(SLAAC)),
             (
                 "dad",
                 single_frame(icmp(
                     NEIGHBOR_SOLICITATION,
                     ip("::"),
-                    ip("ff02::1:ff00:b"),
+                    solicited_node_group,
                     &[vec![0; 4], packets::octets(ip(SLAAC))].concat(),
                 )),
             ),
             // On a trunk, any source MAC address is allowed. Only VLAN 10 is both requested and granted.
-            ("vlan10", tagged(other_mac[0].clone(), 10)),
-            ("vlan20", tagged(other_mac[0].clone(), 20)),
-            ("vlan30", tagged(other_mac[0].clone(), 30)),
-            ("vlan0", tagged(other_mac[0].clone(), 0)),
+            ("vlan10", tagged(&other_mac, 10)),
+            ("vlan20", tagged(&other_mac, 20)),
+            ("vlan30", tagged(&other_mac, 30)),
+            ("vlan0", tagged(&other_mac, 0)),
             // Packets to the port of the nodes' tunnels never pass.
             ("tunnel", tunnel.clone()),
-            ("tagged-tunnel", tagged(tunnel[0].clone(), 10)),
+            ("tagged-tunnel", tagged(&tunnel, 10)),
             // Forgeries, which only an unfiltered port may send. `ra` is a router advertisement.
             ("forged4", udp_from("192.0.2.66")),
             ("forged6", udp_from("2001:db8::66")),
             ("other-prefix", udp_from("2001:db9::848:ff:fe00:b")),
             ("other-mac", other_mac),
-            ("routers-claim", claim(ROUTER)),
+            ("routers-claim", neighbor_claim(ROUTER)),
             ("ra", single_frame(advertisement)),
-            ("ra-behind-header", single_frame(hidden.clone())),
             (
-                "ra-in-fragments",
-                fragments(&hidden, 16, 1).map(single_frame).concat(),
+                "ra-behind-header",
+                single_frame(advertisement_behind_header.clone()),
             ),
-            (
-                "ra-in-second-fragment",
-                fragments(&hidden, 8, 2).map(single_frame).concat(),
-            ),
+            // The options header has 8 bytes. A first fragment of 16 bytes therefore includes the start of
+            // the advertisement, and one of 8 bytes does not.
+            ("ra-in-fragments", fragmented_advertisement(16, 1)),
+            ("ra-in-second-fragment", fragmented_advertisement(8, 2)),
             (
                 "dhcp6-server",
-                single_frame(udp((ip(LINK_LOCAL), 547), (ip("fe80::2"), 546), "offer")),
+                single_frame(udp(
+                    (ip(LINK_LOCAL), DHCP6_SERVER_PORT),
+                    (ip("fe80::2"), DHCP6_CLIENT_PORT),
+                    "offer",
+                )),
             ),
         ],
     )
@@ -148,9 +177,8 @@ fn delivered_outbound(guest: &TapEndpoint, lan: &TapEndpoint) -> String {
 /// Returns the names of the test frames that pass from the LAN to the guest.
 fn delivered_inbound(guest: &TapEndpoint, lan: &TapEndpoint) -> String {
     let single_frame = |packet: Vec<u8>| vec![lan.frame_for(guest, &packet)];
-    // The guest's security group opens port 7, but not port 8.
     let to_port = |port| single_frame(udp((ip(ROUTER), 2), (ip(SLAAC), port), "hello"));
-    delivered_cases(
+    names_of_arriving_cases(
         lan,
         guest,
         &[
@@ -163,10 +191,11 @@ fn delivered_inbound(guest: &TapEndpoint, lan: &TapEndpoint) -> String {
                     &[0; 12],
                 )),
             ),
-            ("open", to_port(7)),
-            ("vlan10", tagged(to_port(8).remove(0), 10)),
-            ("vlan30", tagged(to_port(7).remove(0), 30)),
-            ("closed", to_port(8)),
+            ("open", to_port(OPEN_PORT)),
+            // Security groups do not apply to a trunk's VLANs, so only the VLAN decides these two cases.
+            ("vlan10", tagged(&to_port(CLOSED_PORT), 10)),
+            ("vlan30", tagged(&to_port(OPEN_PORT), 30)),
+            ("closed", to_port(CLOSED_PORT)),
         ],
     )
 }
@@ -198,11 +227,12 @@ async fn inside() {
     // Only bridges that opt in pass their frames to the IP rules.
     shell("cd /proc/sys/net/bridge; echo 0 | tee bridge-nf-call-iptables bridge-nf-call-ip6tables");
 
-    // A routed dual-stack guest makes the host restrict IPv6 forwarding.
+    // A routed dual-stack guest makes the host restrict IPv6 forwarding. The bridged port's IPv6 traffic must
+    // pass despite that.
     let _routed = node
         .plug(&Variant { ipv6: true, nic: 0 }.shared_guest("routed", 5), "web")
         .await;
-    node.set_groups(vec![group("web", vec![allow("udp", 7, "")], &[])])
+    node.set_groups(vec![group("web", vec![allow("udp", OPEN_PORT.into(), "")], &[])])
         .await;
     let mut guest = node.plug(&port, "web").await;
     let mut lan = TapEndpoint::plug_into("lan0", &bridged("lan", 254));
@@ -211,8 +241,9 @@ async fn inside() {
     // Both taps are ready once one frame has passed in each direction.
     guest.assert_udp_arrives(1, &lan, 7, "first").await;
     lan.assert_udp_arrives(7, &guest, 1, "first").await;
-    // A dummy case, which drains the frames that are still queued.
-    delivered_cases(&guest, &lan, &[("rest", vec![vec![0; 14]])]);
+    // Drain the frames that are still queued at the LAN host, by running a case whose result is ignored.
+    let blank_frame = vec![0; ETHERNET_HEADER_BYTES];
+    names_of_arriving_cases(&guest, &lan, &[("rest", vec![blank_frame])]);
 
     // The network does not trust the port yet. The port gets its addresses, but no trunk, and stays filtered.
     let outbound = || delivered_outbound(&guest, &lan);

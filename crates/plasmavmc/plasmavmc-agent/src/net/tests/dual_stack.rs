@@ -1,8 +1,8 @@
 //! Tests of IPv6-specific behavior: neighbor discovery, extension headers, DHCPv6 with a real client, and the
 //! host's forwarding.
 //!
-//! `assert_dropped(sender, frame, counted_on, reason, victim, marker)` sends `frame` once. The drop counter
-//! `reason` of the guest `counted_on` must rise, and `victim` must not receive the bytes `marker`.
+//! The guests Ann and Bob belong to one project. The outer tests start this binary again in a new network
+//! namespace, where it runs the ignored `*_inside` tests.
 
 use std::fs::File;
 use std::io::{Read, Write};
@@ -35,9 +35,45 @@ const DESTINATION_OPTIONS: u8 = 60;
 const DHCP6_SERVER_PORT: u16 = 547;
 const DHCP6_CLIENT_PORT: u16 = 546;
 const SSH_PORT: u16 = 22;
+const OPEN_PORT: u16 = 10;
+const CLOSED_PORT: u16 = 11;
 
 fn address(text: &str) -> IpAddr {
     text.parse().unwrap()
+}
+
+/// Sends `packet` once, and asserts that the sender's own port drops it and counts the drop as `reason`.
+/// `victim` must not receive the packet's payload.
+async fn assert_dropped_at_sender(
+    node: &Node,
+    sender: &TapEndpoint,
+    packet: &[u8],
+    reason: &str,
+    victim: &TapEndpoint,
+) {
+    let payload = &packet[IPV6_HEADER_BYTES..];
+    node.assert_dropped(sender, &sender.frame(packet), sender, reason, victim, payload)
+        .await;
+}
+
+/// Sends `packet` once, and asserts that the receiver's security group drops it. `marker` is the text by
+/// which the receiver would recognize the packet.
+async fn assert_dropped_at_receiver(
+    node: &Node,
+    sender: &TapEndpoint,
+    packet: &[u8],
+    receiver: &TapEndpoint,
+    marker: &[u8],
+) {
+    node.assert_dropped(
+        sender,
+        &sender.frame(packet),
+        receiver,
+        "ingress",
+        receiver,
+        marker,
+    )
+    .await;
 }
 
 #[test]
@@ -55,43 +91,57 @@ async fn forgeries_inside() {
     let [ann, bob, _] = three_guests(&node, |guest| guest).await;
 
     // Bob accepts everything from Ann, so only anti-spoofing stops her forged packets.
-    let from = ann.address;
-    let to = bob.address;
-    let mac = ann.guest.mac;
-    let offer = udp((from, DHCP6_SERVER_PORT), (to, DHCP6_CLIENT_PORT), "forged");
-    // Each row has the drop counter that must rise, and a packet. The packet is recognized by what follows
-    // its IPv6 header of 40 bytes.
+    let ann_ip = ann.address;
+    let bob_ip = bob.address;
+    let third_guest_ip = address("fd77::a4d:d");
+    let ann_mac = ann.guest.mac;
+    // Any six bytes serve as a foreign MAC address.
+    let foreign_mac = *b"forged";
+    let dhcp_offer = udp((ann_ip, DHCP6_SERVER_PORT), (bob_ip, DHCP6_CLIENT_PORT), "forged");
+    // Each row has the drop counter that must rise, and a packet. The receiver recognizes a packet by its
+    // payload.
     let forgeries = [
         (
             "router_advert",
-            icmp(ROUTER_ADVERTISEMENT, from, to, b"\0\0\0\0\0\0\0\0\0\0\0\0forged"),
+            icmp(
+                ROUTER_ADVERTISEMENT,
+                ann_ip,
+                bob_ip,
+                b"\0\0\0\0\0\0\0\0\0\0\0\0forged",
+            ),
         ),
         (
             "router_advert",
             with_header(
-                &icmp(ROUTER_ADVERTISEMENT, from, to, b"\0\0\0\0forged"),
+                &icmp(ROUTER_ADVERTISEMENT, ann_ip, bob_ip, b"\0\0\0\0forged"),
                 DESTINATION_OPTIONS,
                 PADDING,
             ),
         ),
-        ("router_advert", icmp(REDIRECT, from, to, b"\0\0\0\0forged")),
-        ("dhcp_server", with_header(&offer, DESTINATION_OPTIONS, PADDING)),
-        // Ann claims Eve's address, and then her own. Both times, the six bytes of "forged" are the MAC
-        // address.
+        ("router_advert", icmp(REDIRECT, ann_ip, bob_ip, b"\0\0\0\0forged")),
+        (
+            "dhcp_server",
+            with_header(&dhcp_offer, DESTINATION_OPTIONS, PADDING),
+        ),
+        // Ann claims that another guest's address, and then her own, is at a foreign MAC address.
         (
             "ndp",
             ndp(
                 NEIGHBOR_ADVERTISEMENT,
-                *b"forged",
-                from,
-                to,
-                address("fd77::a4d:d"),
+                foreign_mac,
+                ann_ip,
+                bob_ip,
+                third_guest_ip,
             ),
         ),
-        ("ndp", ndp(NEIGHBOR_ADVERTISEMENT, *b"forged", from, to, from)),
+        (
+            "ndp",
+            ndp(NEIGHBOR_ADVERTISEMENT, foreign_mac, ann_ip, bob_ip, ann_ip),
+        ),
+        // No routing header is allowed.
         (
             "ipv6",
-            with_header(&udp((from, 1), (to, 9), "forged"), ROUTING, [0; 6]),
+            with_header(&udp((ann_ip, 1), (bob_ip, 9), "forged"), ROUTING, [0; 6]),
         ),
     ];
 
@@ -115,38 +165,41 @@ async fn forgeries_inside() {
         // Ann claims Bob's address, and then the router's.
         (
             "ndp",
-            ndp(NEIGHBOR_ADVERTISEMENT, mac, link_local, ALL_NODES.into(), to),
+            ndp(
+                NEIGHBOR_ADVERTISEMENT,
+                ann_mac,
+                link_local,
+                ALL_NODES.into(),
+                bob_ip,
+            ),
         ),
         (
             "ndp",
-            ndp(NEIGHBOR_ADVERTISEMENT, mac, link_local, ALL_NODES.into(), router),
+            ndp(
+                NEIGHBOR_ADVERTISEMENT,
+                ann_mac,
+                link_local,
+                ALL_NODES.into(),
+                router,
+            ),
         ),
         // She sends as the router, and from a link-local address to another guest.
         ("source", udp((router, 1), (ALL_NODES.into(), 9), "forged")),
-        ("source", udp((link_local, 1), (to, 9), "forged")),
+        ("source", udp((link_local, 1), (bob_ip, 9), "forged")),
         // She calls the host at its link-local address and at the gateway's.
         ("host", udp((link_local, 1), (router, SSH_PORT), "forged")),
-        ("host", udp((from, 1), (address("fd77::1"), SSH_PORT), "forged")),
+        ("host", udp((ann_ip, 1), (address("fd77::1"), SSH_PORT), "forged")),
     ];
     for (reason, packet) in forgeries.iter().chain(&on_link) {
-        node.assert_dropped(
-            &ann,
-            &ann.frame(packet),
-            &ann,
-            reason,
-            &bob,
-            &packet[IPV6_HEADER_BYTES..],
-        )
-        .await;
+        assert_dropped_at_sender(&node, &ann, packet, reason, &bob).await;
     }
     ports_are_found_behind_headers(&node, &ann, &bob).await;
     node.stop().await;
 }
 
-/// Checks that the rules see the ports behind extension headers and in fragments. Bob admits UDP port 10, but
-/// not port 11.
+/// Checks that the rules see the ports behind extension headers and in fragments.
 async fn ports_are_found_behind_headers(node: &Node, ann: &TapEndpoint, bob: &TapEndpoint) {
-    let rules = vec![allow("udp", 10, "p1/default")];
+    let rules = vec![allow("udp", OPEN_PORT.into(), "p1/default")];
     node.set_groups(vec![group("p1/default", rules, &[&ann.guest, &bob.guest])])
         .await;
     let udp_behind_header = |port, text: &str| {
@@ -156,45 +209,39 @@ async fn ports_are_found_behind_headers(node: &Node, ann: &TapEndpoint, bob: &Ta
             PADDING,
         )
     };
-    ann.assert_arrives(&ann.frame(&udp_behind_header(10, "allowed")), bob, b"allowed")
-        .await;
-    node.assert_dropped(
-        ann,
-        &ann.frame(&udp_behind_header(11, "denied")),
-        bob,
-        "ingress",
-        bob,
-        b"denied",
-    )
-    .await;
+    let allowed = udp_behind_header(OPEN_PORT, "allowed");
+    ann.assert_arrives(&ann.frame(&allowed), bob, b"allowed").await;
+    let denied = udp_behind_header(CLOSED_PORT, "denied");
+    assert_dropped_at_receiver(node, ann, &denied, bob, b"denied").await;
 
-    // `fragments` takes the first fragment's payload length and a packet ID. With 16 bytes, the first
-    // fragment holds the options header and the UDP header.
-    let [first, second] = fragments(&udp_behind_header(10, "in pieces"), 16, 1);
+    // The first fragment holds both the options header and the UDP header. The last argument of `fragments`
+    // is the packet's ID.
+    let options_header_bytes = 8;
+    let both_headers_bytes = 16;
+    let [first, second] = fragments(&udp_behind_header(OPEN_PORT, "in pieces"), both_headers_bytes, 1);
     ann.send_frame(&ann.frame(&first));
     ann.assert_arrives(&ann.frame(&second), bob, b"in pieces").await;
-    let [first, second] = fragments(&udp_behind_header(11, "no pieces"), 16, 2);
+    let [first, second] = fragments(
+        &udp_behind_header(CLOSED_PORT, "no pieces"),
+        both_headers_bytes,
+        2,
+    );
     ann.send_frame(&ann.frame(&first));
-    node.assert_dropped(ann, &ann.frame(&second), bob, "ingress", bob, b"no pieces")
-        .await;
+    assert_dropped_at_receiver(node, ann, &second, bob, b"no pieces").await;
 
-    // With 8 bytes, the first fragment has no UDP header, so no rule could see the ports.
-    let [first, _] = fragments(&udp_behind_header(11, "headless"), 8, 3);
-    node.assert_dropped(
-        ann,
-        &ann.frame(&first),
-        ann,
-        "ipv6",
-        bob,
-        &first[IPV6_HEADER_BYTES..],
-    )
-    .await;
+    // A first fragment without the UDP header is dropped, because no rule could see the ports.
+    let [first, _] = fragments(
+        &udp_behind_header(CLOSED_PORT, "headless"),
+        options_header_bytes,
+        3,
+    );
+    assert_dropped_at_sender(node, ann, &first, "ipv6", bob).await;
 }
 
 /// A child process that is killed when dropped.
-struct Process(Child);
+struct KillOnDrop(Child);
 
-impl Drop for Process {
+impl Drop for KillOnDrop {
     fn drop(&mut self) {
         let _ = self.0.kill();
         let _ = self.0.wait();
@@ -202,12 +249,14 @@ impl Drop for Process {
 }
 
 /// A Linux network stack in its own namespace, whose `eth0` is connected to a guest's tap.
-struct GuestStack(Process);
+struct GuestStack {
+    namespace_process: KillOnDrop,
+}
 
 impl GuestStack {
     fn plug(guest: &Guest) -> Self {
         // A sleeping process keeps the new namespace alive.
-        let namespace_process = Process(
+        let namespace_process = KillOnDrop(
             Command::new("unshare")
                 .args(["--net", "sleep", "300"])
                 .spawn()
@@ -237,12 +286,11 @@ impl GuestStack {
         };
         copy(&inner, &outer);
         copy(&outer, &inner);
-        Self(namespace_process)
+        Self { namespace_process }
     }
 
     fn pid(&self) -> u32 {
-        let Self(Process(child)) = self;
-        child.id()
+        self.namespace_process.0.id()
     }
 
     fn run(&self, script: &str) -> String {
@@ -280,7 +328,7 @@ impl GuestStack {
             .args(["-sf", &script, "-lf", &leases, "-pf", &pid_file, "eth0"])
             .stdin(Stdio::null())
             .spawn();
-        let _client = Process(client.unwrap());
+        let _client = KillOnDrop(client.unwrap());
         let read = || std::fs::read_to_string(&result_file).unwrap_or_default();
         until("dhclient is bound", || read().ends_with('\n')).await;
         read()
@@ -295,8 +343,8 @@ fn dhclient_configures_a_guest() {
     IPV6.run("tests::dual_stack::dhclient_inside");
 }
 
-/// Starts a fake resolver that echoes each query as its response, and asserts that it comes from the guest in
-/// network 1.
+/// Starts a fake resolver that echoes each query as its response. It asserts that the query comes from the
+/// guest 10.0.0.5 in private network 1. Port 9 is where `Node::start` expects its resolver.
 fn start_fake_resolver() {
     let socket = UdpSocket::bind("127.0.0.1:9").unwrap();
     std::thread::spawn(move || {
@@ -321,13 +369,19 @@ async fn dhclient_inside() {
     let node = Node::start("node01", dir.path()).await;
     start_fake_resolver();
 
-    // Two guests in private network 1. The first has a small MTU, and the second is connected by its NIC 1.
+    // Two guests in private network 1, at 10.0.0.5 (fd10::a00:5) and 10.0.0.6 (fd10::a00:6). The first has a
+    // small MTU, and the second is connected by its NIC 1.
     let mut first = variant.private_guest("first", 1, 5);
     first.options.mtu = Some(1400);
     let second = Variant { nic: 1, ..variant }.private_guest("second", 1, 6);
 
     // The group allows only pings, because neighbor discovery, DHCPv6 and DNS need no rule.
-    let mut pings = group("pings", vec![allow(ICMPV6, 0, "pings")], &[&first, &second]);
+    let any_port = 0;
+    let mut pings = group(
+        "pings",
+        vec![allow(ICMPV6, any_port, "pings")],
+        &[&first, &second],
+    );
     pings.egress.clone_from(&pings.ingress);
     node.set_groups(vec![pings]).await;
     for guest in [&first, &second] {
@@ -369,6 +423,7 @@ async fn check_connectivity(node: &Node, first: &GuestStack, second: &GuestStack
     let answer = first.run("dig +tries=5 @fd10::1 web.default.hearth.internal AAAA");
     assert!(answer.contains("status: NOERROR"), "{answer}");
 
+    // None of this traffic was counted as dropped.
     for reason in ["ndp", "source", "host", "ingress", "egress"] {
         let drops = node.routed.count_now().await;
         assert!(
@@ -400,8 +455,8 @@ async fn host_inside() {
         ROUTER_ADVERTISEMENT,
         address("fe80::99"),
         ALL_NODES.into(),
-        // Hop limit 64, no flags, and a router lifetime of 1800 s.
-        &[64, 0, 7, 8, 0, 0, 0, 0, 0, 0, 0, 0],
+        // Hop limit 64, no flags, and a router lifetime of 0x0708 = 1800 s.
+        &[64, 0, 0x07, 0x08, 0, 0, 0, 0, 0, 0, 0, 0],
     );
     let has_default_route = || shell("ip -6 route").contains("default via fe80::99");
     until("the host has a default route", || {

@@ -9,7 +9,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::time::{Duration, Instant};
 
 use hearth_types::Name;
-use plasmavmc_client::agent::FirewallRule;
+use plasmavmc_client::agent::{FirewallRule, SecurityGroup};
 use plasmavmc_core::trace::{Endpoint, Packet, Port, Segment, Topology, Trace, Verdict, trace};
 use plasmavmc_core::{Direction, Peer, SecurityRule, Subnet6, Traffic};
 use rand::SeedableRng;
@@ -19,6 +19,7 @@ use rand::seq::IndexedRandom;
 use super::packets::{icmp, ip, syn, udp};
 use super::{Node, SHARED6, TapEndpoint, Variant, WAIT_TIMEOUT, group, open_group, shell};
 use crate::net::guest::Guest;
+use crate::net::layout::SHARED_NETWORK;
 
 const SHARED: &str = "10.77.0.0/16";
 const GROUPS: [&str; 3] = ["a", "b", "c"];
@@ -28,12 +29,22 @@ const SCTP: u8 = 132;
 /// Length of the text, such as `probe0010042`, that ends a test packet and identifies it.
 const MARKER_BYTES: usize = 12;
 const RULES_PER_GROUP: usize = 14;
-// Space-separated lists. Random rules draw from `TRAFFIC` and `PEERS`.
+/// The kinds of traffic that random rules draw from, separated by spaces.
 const TRAFFIC: &str = "any tcp udp tcp:443 tcp:400-442 udp:53 udp:1-10 icmp icmpv6 gre esp sctp sctp:443";
+/// The peers that random rules draw from: keywords, the `GROUPS`, and addresses of and around the guests.
 const PEERS: &str = "anyone outside a b c 0.0.0.0/0 ::/0 10.77.0.11 fd77::a4d:c 10.0.0.0/24 fd10::/64 198.51.100.0/30 2001:db8::/32";
 /// The packets that each pair of hosts exchanges. `portless` is a protocol without ports, and UDP port 14789
 /// is the port of the nodes' tunnels.
-const PROBES: &str = "tcp:443 tcp:442 udp:53 udp:9 udp:14789 sctp:443 sctp:444 ping portless";
+const PROBE_KINDS: &str = "tcp:443 tcp:442 udp:53 udp:9 udp:14789 sctp:443 sctp:444 ping portless";
+
+const FIRST_SOURCE_PORT: u16 = 20_000;
+/// Each round has its own source ports, so that no earlier connection is still tracked for them.
+const SOURCE_PORTS_PER_ROUND: u16 = 1000;
+/// The source ports repeat after this many rounds, because they must fit into 16 bits.
+const ROUNDS_UNTIL_PORTS_REPEAT: u16 = 40;
+const ICMP_ECHO_REQUEST: u8 = 8;
+const ICMPV6_ECHO_REQUEST: u8 = 128;
+const DEFAULT_SEED: u64 = 21;
 
 #[test]
 fn traces_agree_with_real_packets() {
@@ -46,12 +57,15 @@ fn name(text: &str) -> Name {
 
 fn random_rules(rng: &mut StdRng) -> Vec<SecurityRule> {
     let mut pick = |words: &'static str| *Vec::from_iter(words.split(' ')).choose(rng).unwrap();
-    let rule = |_| SecurityRule {
-        direction: pick("ingress egress").parse().unwrap(),
-        traffic: pick(TRAFFIC).parse().unwrap(),
-        peer: pick(PEERS).parse().unwrap(),
-    };
-    (0..RULES_PER_GROUP).map(rule).collect()
+    let mut rules = Vec::new();
+    for _ in 0..RULES_PER_GROUP {
+        rules.push(SecurityRule {
+            direction: pick("ingress egress").parse().unwrap(),
+            traffic: pick(TRAFFIC).parse().unwrap(),
+            peer: pick(PEERS).parse().unwrap(),
+        });
+    }
+    rules
 }
 
 /// Converts a rule to the form that the control plane sends.
@@ -82,13 +96,34 @@ fn wire_rule(rule: &SecurityRule) -> FirewallRule {
     }
 }
 
+/// Converts a security group to the form that the control plane sends.
+fn wire_group(id: &str, rules: &[SecurityRule], guests: &[(Guest, Vec<&'static str>)]) -> SecurityGroup {
+    let mut members = Vec::new();
+    for (guest, groups) in guests {
+        if groups.contains(&id) {
+            members.push(guest);
+        }
+    }
+    let wire_rules = |direction: Direction| -> Vec<FirewallRule> {
+        rules
+            .iter()
+            .filter(|rule| rule.direction == direction)
+            .map(wire_rule)
+            .collect()
+    };
+    SecurityGroup {
+        egress: wire_rules(Direction::Egress),
+        ..group(id, wire_rules(Direction::Ingress), &members)
+    }
+}
+
 /// Describes a guest to the tracer.
 fn port(guest: &Guest, groups: &[&str]) -> Port {
     let (network, prefix) = guest.subnet();
     Port {
         name: guest.id.to_string(),
         segment: match guest.network {
-            0 => Segment::Shared,
+            SHARED_NETWORK => Segment::Shared,
             number => Segment::Private(name(&format!("net{number}"))),
         },
         subnet: format!("{network}/{prefix}").parse().unwrap(),
@@ -103,7 +138,8 @@ fn port(guest: &Guest, groups: &[&str]) -> Port {
 
 /// Returns the project's guests with their security groups. The last guest has no IPv6.
 fn project(variant: Variant) -> Vec<(Guest, Vec<&'static str>)> {
-    // The private networks `red` and `blue` need different subnets, so that an address names one guest.
+    // Private network 1 has the `red` guests, and network 2 the guest `blue`. The two networks need different
+    // subnets, so that an address names one guest.
     let mut blue = variant.private_guest("blue", 2, 5);
     blue.address = Ipv4Addr::new(10, 1, 0, 5);
     blue.gateway = Ipv4Addr::new(10, 1, 0, 1);
@@ -129,32 +165,34 @@ struct Probe {
     traffic: Traffic,
 }
 
-/// Builds the first packet of a connection that no other probe shares. Its payload ends in `marker`.
-fn packet(traffic: Traffic, from: IpAddr, to: IpAddr, port_offset: u16, marker: &[u8]) -> Vec<u8> {
-    let source_port = 20_000 + port_offset;
+/// Builds the first packet of a connection. Its payload ends in `marker`.
+fn packet(traffic: Traffic, from: IpAddr, to: IpAddr, source_port: u16, marker: &[u8]) -> Vec<u8> {
     match traffic {
         Traffic::Tcp(port, _) => syn((from, source_port), (to, port), marker),
         Traffic::Udp(port, _) => udp((from, source_port), (to, port), marker),
-        Traffic::Sctp(port, _) => ip(
-            SCTP,
-            from,
-            to,
-            &[
+        Traffic::Sctp(port, _) => {
+            let tag_and_checksum = [0; 8];
+            let header = [
                 &source_port.to_be_bytes()[..],
                 &port.to_be_bytes(),
-                &[0; 8],
-                marker,
+                &tag_and_checksum,
             ]
-            .concat(),
-        ),
+            .concat();
+            ip(SCTP, from, to, &[&header[..], marker].concat())
+        }
         Traffic::Icmp | Traffic::ICMPV6 => {
-            let echo_request = if to.is_ipv6() { 128 } else { 8 };
-            // The source port serves as the echo identifier.
+            let echo_request = if to.is_ipv6() {
+                ICMPV6_ECHO_REQUEST
+            } else {
+                ICMP_ECHO_REQUEST
+            };
+            let identifier = source_port.to_be_bytes();
+            let sequence_number = [0, 1];
             icmp(
                 echo_request,
                 from,
                 to,
-                &[&source_port.to_be_bytes()[..], &[0, 1], marker].concat(),
+                &[&identifier[..], &sequence_number, marker].concat(),
             )
         }
         other => ip(
@@ -167,7 +205,7 @@ fn packet(traffic: Traffic, from: IpAddr, to: IpAddr, port_offset: u16, marker: 
 }
 
 /// Returns the address that the endpoint `index` uses towards the endpoint `peer`, or `None` if it has no
-/// address in that family.
+/// address in that family. The last endpoint is the external host.
 fn address_towards(endpoints: &[TapEndpoint], index: usize, peer: usize, ipv6: bool) -> Option<IpAddr> {
     let is_external = index == endpoints.len() - 1;
     if is_external {
@@ -192,20 +230,21 @@ fn address_towards(endpoints: &[TapEndpoint], index: usize, peer: usize, ipv6: b
 /// first, then another project's guest and the external host.
 fn probes(topology: &Topology, endpoints: &[TapEndpoint], round: u16) -> BTreeMap<Vec<u8>, Probe> {
     let mut probes = BTreeMap::new();
-    let mut routes = Vec::new();
+    // Every sender and receiver, once for IPv4 and once for IPv6.
+    let mut pairs = Vec::new();
     for from in 0..endpoints.len() {
         for to in (0..endpoints.len()).filter(|to| *to != from) {
-            routes.extend([false, true].map(|ipv6| (from, to, ipv6)));
+            pairs.extend([false, true].map(|ipv6| (from, to, ipv6)));
         }
     }
-    for (from, to, ipv6) in routes {
+    for (from, to, ipv6) in pairs {
         let Some(source) = address_towards(endpoints, from, to, ipv6) else {
             continue;
         };
         let Some(destination) = address_towards(endpoints, to, from, ipv6) else {
             continue;
         };
-        for probe in PROBES.split(' ') {
+        for probe in PROBE_KINDS.split(' ') {
             let traffic: Traffic = match probe {
                 "ping" if ipv6 => Traffic::ICMPV6,
                 "ping" => Traffic::Icmp,
@@ -228,10 +267,9 @@ fn probes(topology: &Topology, endpoints: &[TapEndpoint], round: u16) -> BTreeMa
             };
             let serial = u16::try_from(probes.len()).unwrap();
             let marker = format!("probe{round:03}{serial:04}").into_bytes();
-            // Each round has its own 1000 source ports, so that no earlier connection is still tracked for
-            // them. After 40 rounds the ports repeat, because they must fit into 16 bits.
-            let port_offset = round % 40 * 1000 + serial;
-            let frame = endpoints[from].frame(&packet(traffic, source, destination, port_offset, &marker));
+            let source_port =
+                FIRST_SOURCE_PORT + (round % ROUNDS_UNTIL_PORTS_REPEAT) * SOURCE_PORTS_PER_ROUND + serial;
+            let frame = endpoints[from].frame(&packet(traffic, source, destination, source_port, &marker));
             probes.insert(
                 marker,
                 Probe {
@@ -254,14 +292,20 @@ async fn send(probes: &BTreeMap<Vec<u8>, Probe>, endpoints: &[TapEndpoint]) -> B
     let mut arrived = BTreeSet::new();
     // Run at least two passes, because neighbors are resolved only during the first.
     for pass in 0.. {
-        let missing = probes.iter().filter(|(marker, _)| !arrived.contains(*marker));
-        let only_dropped_are_missing = missing
-            .clone()
-            .all(|(_, probe)| probe.trace.verdict() == Verdict::Dropped);
-        if (pass >= 2 && only_dropped_are_missing) || started.elapsed() > WAIT_TIMEOUT / 3 {
+        let missing: Vec<&Probe> = probes
+            .iter()
+            .filter(|(marker, _)| !arrived.contains(*marker))
+            .map(|(_, probe)| probe)
+            .collect();
+        let all_expected_arrived = missing
+            .iter()
+            .all(|probe| probe.trace.verdict() == Verdict::Dropped);
+        if (pass >= 2 && all_expected_arrived) || started.elapsed() > WAIT_TIMEOUT / 3 {
             break;
         }
-        missing.for_each(|(_, probe)| endpoints[probe.from].send_frame(&probe.frame));
+        for probe in missing {
+            endpoints[probe.from].send_frame(&probe.frame);
+        }
         tokio::time::sleep(Duration::from_millis(150)).await;
         for (index, endpoint) in endpoints.iter().enumerate() {
             for frame in endpoint.received.try_iter() {
@@ -280,8 +324,10 @@ async fn send(probes: &BTreeMap<Vec<u8>, Probe>, endpoints: &[TapEndpoint]) -> B
 async fn inside() {
     let variant = Variant::current();
     let dir = tempfile::tempdir().unwrap();
-    let seed = std::env::var("SEED").map_or(21, |seed| seed.parse().unwrap());
+    let seed = std::env::var("SEED").map_or(DEFAULT_SEED, |seed| seed.parse().unwrap());
     let mut rng = StdRng::seed_from_u64(seed);
+
+    // The external host is the node's default router, so it stands for all addresses outside the node.
     let outside = TapEndpoint::outside();
     shell("ip route add default via 192.0.2.2; ip -6 route add default via 2001:db8::2");
     let node = Node::start("node01", dir.path()).await;
@@ -298,7 +344,8 @@ async fn inside() {
 
     // Each round gives the tracer and the kernel the same random rules, and compares their verdicts.
     let mut verdicts = BTreeMap::<Verdict, usize>::new();
-    for round in 0..test_env::size(10, 40) {
+    let rounds = test_env::size(10, 40);
+    for round in 0..rounds {
         let topology = Topology {
             shared: SHARED.parse().unwrap(),
             shared6: SHARED6.parse().ok(),
@@ -307,23 +354,10 @@ async fn inside() {
             external: Vec::new(),
             resolver_port: 9,
         };
-        let security_groups = topology.groups.iter().map(|(id, rules)| {
-            let members = guests.iter().filter(|(_, groups)| groups.contains(&id.as_str()));
-            let wire_rules = |direction| {
-                rules
-                    .iter()
-                    .filter(|rule| rule.direction == direction)
-                    .map(wire_rule)
-                    .collect::<Vec<_>>()
-            };
-            let mut security_group = group(
-                id.as_str(),
-                wire_rules(Direction::Ingress),
-                &Vec::from_iter(members.map(|(guest, _)| guest)),
-            );
-            security_group.egress = wire_rules(Direction::Egress);
-            security_group
-        });
+        let security_groups = topology
+            .groups
+            .iter()
+            .map(|(id, rules)| wire_group(id.as_str(), rules, &guests));
         node.set_groups(security_groups.collect()).await;
 
         let probes = probes(&topology, &endpoints, round);
@@ -342,6 +376,7 @@ async fn inside() {
         }
     }
     println!("{verdicts:?}");
+    // The verdicts are `Allowed`, `Unknown` and `Dropped`.
     assert_eq!(verdicts.len(), 3, "every verdict occurs");
     node.stop().await;
 }
