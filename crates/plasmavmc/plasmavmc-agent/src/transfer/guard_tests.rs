@@ -11,12 +11,15 @@ use serde_json::json;
 
 use super::Lease;
 use super::disks::Disk;
-use super::staging::{Staging, discard_volume_imports, staged_path};
+use super::staging::{Destination, Staging, discard_volume_imports, staged_path};
 use crate::vm_tests::{AgentFixture, vm_assignment};
 
-// Whether an import also replaces the VM's firmware state.
-const REPLACE_STATE: bool = true;
-const KEEP_STATE: bool = false;
+fn vm_and_its_boot_disk(directory: &Path) -> Destination<'_> {
+    Destination::Vm {
+        directory,
+        replaces_boot_disk: true,
+    }
+}
 
 /// Sets fields in the record of the import into `vm-1`, and returns the record's path.
 fn edit_record(data_dir: &Path, fields: &[(&str, serde_json::Value)]) -> PathBuf {
@@ -47,7 +50,7 @@ async fn an_interrupted_import_is_applied_only_if_it_was_committed() {
         fs::write(disks[0].path(), "old").unwrap();
         // Simulate a crash of the agent: skip the cleanup in `Drop`.
         std::mem::forget(
-            Staging::create(&node, "vm-1", Some((&vm_directory, REPLACE_STATE)), &disks).unwrap(),
+            Staging::create(&node, "vm-1", vm_and_its_boot_disk(&vm_directory), &disks).unwrap(),
         );
         fs::write(staged_path(&node, &disks[0]), "new").unwrap();
         let record_path = edit_record(dir.path(), &fields);
@@ -78,7 +81,7 @@ async fn an_import_puts_the_replaced_root_disk_and_volume_into_the_trash() {
         Disk::Root(vm_directory.clone()),
         Disk::Volume(Box::new(ready), Box::new(volume)),
     ];
-    let staging = Staging::create(&node, "vm-1", Some((&vm_directory, REPLACE_STATE)), &disks).unwrap();
+    let staging = Staging::create(&node, "vm-1", vm_and_its_boot_disk(&vm_directory), &disks).unwrap();
     for disk in &disks {
         fs::write(disk.path(), "old").unwrap();
         fs::write(staged_path(&node, disk), "new").unwrap();
@@ -161,8 +164,12 @@ async fn import_recovery_skips_a_volume_that_has_been_detached() {
         let ready = node.volumes.claim_for_import(&volume).await.unwrap();
         let file = ready.disk.path.clone();
         let disks = [Disk::Volume(Box::new(ready), Box::new(volume.clone()))];
+        let destination = Destination::Vm {
+            directory: &vm_directory,
+            replaces_boot_disk: false,
+        };
         // Simulate a crash of the agent after it has committed the import.
-        std::mem::forget(Staging::create(&node, "vm-1", Some((&vm_directory, KEEP_STATE)), &disks).unwrap());
+        std::mem::forget(Staging::create(&node, "vm-1", destination, &disks).unwrap());
         fs::write(&file, "old").unwrap();
         fs::write(staged_path(&node, &disks[0]), "new").unwrap();
         // Release the volume's claim, as the crash would.

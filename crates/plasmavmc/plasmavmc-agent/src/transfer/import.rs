@@ -15,7 +15,7 @@ use plasmavmc_image::Qcow2Writer;
 use tonic::Streaming;
 
 use super::disks::{Disk, item_volume};
-use super::staging::{Staging, staged_path};
+use super::staging::{Destination, Staging, staged_path};
 use super::{Frame, Lease, LeaseGrant, Sender, TransferError, receive, wait_for_low_space};
 use crate::node::Node;
 
@@ -36,8 +36,7 @@ pub(super) async fn serve(
 ) -> Result<(), TransferError> {
     if let Some(volume) = &request.volume {
         let disks = [Disk::of_volume_for_import(node, volume).await?];
-        let no_vm = None;
-        let staging = Staging::create(node, &volume.volume_id, no_vm, &disks)?;
+        let staging = Staging::create(node, &volume.volume_id, Destination::DetachedVolume, &disks)?;
         let no_grant = None;
         return import(node, staging, &disks, no_grant, &request.items, sender, inbound).await;
     }
@@ -51,18 +50,15 @@ pub(super) async fn serve(
             let volume = item_volume(&grant.spec, item)?;
             disks.push(Disk::of_vm_for_import(node, volume, grant.root.dir()).await?);
         }
-        // Firmware state belongs to the operating system on the root disk, so replacing the root disk also
-        // clears the old state.
-        let clears_state = grant
+        let replaces_boot_disk = grant
             .disks
             .iter()
             .any(|item| matches!(item.kind, Some(Kind::Root(_))));
-        let staging = Staging::create(
-            node,
-            lease.id.as_str(),
-            Some((grant.root.dir(), clears_state)),
-            &disks,
-        )?;
+        let destination = Destination::Vm {
+            directory: grant.root.dir(),
+            replaces_boot_disk,
+        };
+        let staging = Staging::create(node, lease.id.as_str(), destination, &disks)?;
         import(
             node,
             staging,

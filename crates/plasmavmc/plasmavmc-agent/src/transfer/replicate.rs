@@ -2,7 +2,8 @@
 //! the replica's node.
 //!
 //! A *run* is one transfer of the disks as of one point in time, which its *checkpoint* names. During a run,
-//! this task holds a *lease* on the disks, which the VM's task can revoke.
+//! this task holds a *lease* on the disks, which the VM's task can revoke. The *assignment* is the control
+//! plane's desired state of the VM, and its *generation* counts changes.
 
 use std::os::unix::fs::MetadataExt;
 use std::time::Duration;
@@ -105,8 +106,10 @@ impl Job {
                 items.push(item(Kind::VolumeId(disk.name.clone())));
             }
         }
-        // An empty list would select all disks, so add a placeholder in case the VM has no local ones.
-        items.push(item(Kind::StateFile(String::new())));
+        // A request without items would select all disks, even if the VM has no local ones. The lease ignores
+        // state files, so a nameless one keeps the list from being empty.
+        let placeholder = item(Kind::StateFile(String::new()));
+        items.push(placeholder);
         items
     }
 }
@@ -120,12 +123,10 @@ impl From<MigrationError> for TransferError {
 /// Replicates the VM according to its current assignment, until the VM leaves this node.
 pub(crate) async fn replicate(node: &Node, mut desired: watch::Receiver<Assignment>) {
     let mut reporter = None::<Reporter>;
-    let mut failures = 0;
-    let mut cancelled_time = Duration::ZERO;
+    let mut runner = Runner::default();
     loop {
         let assignment = desired.borrow_and_update().clone();
         let job = Job::from_assignment(&assignment);
-        let started = Instant::now();
 
         // Dropping the reporter withdraws the report of a plan that was removed or replaced.
         let plan_id = job.as_ref().map(|job| job.plan.id.as_str());
@@ -133,52 +134,75 @@ pub(crate) async fn replicate(node: &Node, mut desired: watch::Receiver<Assignme
             reporter = None;
         }
 
-        // Run once, and choose the delay until the next run. Without a job, only a new assignment ends the
-        // wait.
-        let mut delay = Duration::MAX;
-        if let Some(job) = &job {
-            let reporter =
-                reporter.get_or_insert_with(|| Reporter::new(&node.storage, &job.plan.id, &assignment.vm_id));
-            // A report with an empty error means success.
-            let report = |error| {
-                reporter.put(StorageReport {
-                    error,
-                    request: job.plan.request,
-                    ..Default::default()
-                })
-            };
-            let interval = Duration::from_secs(job.plan.interval_s.into());
-            let may_yield = cancelled_time < MAX_CANCELLED_TIME;
-            delay = match Box::pin(run(node, &assignment, job, may_yield)).await {
-                Ok(()) => {
-                    failures = 0;
-                    cancelled_time = Duration::ZERO;
-                    report(String::new());
-                    interval.saturating_sub(started.elapsed())
-                }
-                Err(TransferError::Cancelled) => {
-                    cancelled_time += started.elapsed();
-                    INITIAL_BACKOFF
-                }
-                Err(error) if error.is_temporary() => INITIAL_BACKOFF,
-                Err(error) => {
-                    failures += 1;
-                    tracing::warn!(vm = assignment.vm_id, error = %chain(&error), "replication failed; retrying");
-                    if failures >= FAILURE_REPORT_THRESHOLD {
-                        report(chain(&error));
-                    }
-                    Backoff::new(INITIAL_BACKOFF, MAX_BACKOFF.min(interval)).delay(failures - 1)
-                }
-            };
-        }
+        let delay = match &job {
+            Some(job) => {
+                let reporter = reporter
+                    .get_or_insert_with(|| Reporter::new(&node.storage, &job.plan.id, &assignment.vm_id));
+                runner.run_and_report(node, &assignment, job, reporter).await
+            }
+            // Without a job, only a new assignment ends the wait.
+            None => Duration::MAX,
+        };
 
-        // A changed job starts the next run at once. The channel closes when the VM leaves this node.
+        // A changed job starts the next run at once.
+        let has_other_job = |assignment: &Assignment| Job::from_assignment(assignment) != job;
         tokio::select! {
             () = sleep(delay) => {}
-            changed = desired.wait_for(|assignment| Job::from_assignment(assignment) != job) => match changed {
-                Ok(_) => failures = 0,
+            changed = desired.wait_for(has_other_job) => match changed {
+                Ok(_) => runner.consecutive_failures = 0,
+                // The channel closes when the VM leaves this node.
                 Err(_) => return,
             },
+        }
+    }
+}
+
+/// Performs a VM's runs, and remembers how they have ended since the last successful one.
+#[derive(Default)]
+struct Runner {
+    consecutive_failures: u32,
+    /// The total duration of the runs that other work on the VM has cancelled.
+    cancelled_time: Duration,
+}
+
+impl Runner {
+    /// Performs one run, reports its outcome, and returns the delay until the next run.
+    async fn run_and_report(
+        &mut self,
+        node: &Node,
+        assignment: &Assignment,
+        job: &Job,
+        reporter: &Reporter,
+    ) -> Duration {
+        let started = Instant::now();
+        let success_report = || StorageReport {
+            request: job.plan.request,
+            ..Default::default()
+        };
+        let interval = Duration::from_secs(job.plan.interval_s.into());
+        let may_yield = self.cancelled_time < MAX_CANCELLED_TIME;
+        match Box::pin(run(node, assignment, job, may_yield)).await {
+            Ok(()) => {
+                *self = Self::default();
+                reporter.put(success_report());
+                interval.saturating_sub(started.elapsed())
+            }
+            Err(TransferError::Cancelled) => {
+                self.cancelled_time += started.elapsed();
+                INITIAL_BACKOFF
+            }
+            Err(error) if error.is_temporary() => INITIAL_BACKOFF,
+            Err(error) => {
+                self.consecutive_failures += 1;
+                tracing::warn!(vm = assignment.vm_id, error = %chain(&error), "replication failed; retrying");
+                if self.consecutive_failures >= FAILURE_REPORT_THRESHOLD {
+                    reporter.put(StorageReport {
+                        error: chain(&error),
+                        ..success_report()
+                    });
+                }
+                Backoff::new(INITIAL_BACKOFF, MAX_BACKOFF.min(interval)).delay(self.consecutive_failures - 1)
+            }
         }
     }
 }
@@ -238,9 +262,11 @@ async fn run(node: &Node, assignment: &Assignment, job: &Job, may_yield: bool) -
             MigrationError::Disconnected
         )))
     );
-    if is_disconnected && let Ok(Err(error)) = timeout(HANDSHAKE_TIMEOUT, Message::receive(&mut stream)).await
-    {
-        return Err(error.into());
+    if is_disconnected {
+        let last_message = timeout(HANDSHAKE_TIMEOUT, Message::receive(&mut stream)).await;
+        if let Ok(Err(reason)) = last_message {
+            return Err(reason.into());
+        }
     }
     send_result?;
     match Message::receive(&mut stream).await?.0 {
@@ -372,6 +398,7 @@ impl RunSender<'_> {
         Ok(disks)
     }
 
+    /// Exports the disks, and sends the whole run up to its `Commit` message.
     async fn send(self, assignment: &Assignment, stream: &mut PeerStream) -> Result<(), TransferError> {
         let grant = &self.lease.grant;
         let taken_at_ms = i64::try_from(hearth_service::clock::now_s() * 1000).unwrap_or(0);
@@ -389,7 +416,7 @@ impl RunSender<'_> {
             Some(plan) => plan.files.clone(),
             None => Vec::new(),
         };
-        missing_files.retain(|file| state.iter().all(|(name, _)| name != file));
+        missing_files.retain(|file| !state.iter().any(|(name, _)| name == file));
         firmware_state::check_state(grant.root.dir(), &grant.spec, &missing_files).map_err(VmError::from)?;
 
         // Send the run's description, the disks and the state files.
@@ -403,11 +430,12 @@ impl RunSender<'_> {
         };
         Message::Run(run).send(stream, &[]).await?;
         for (reader, disk) in std::mem::take(&mut export.readers).into_iter().zip(&disks) {
+            let vm_directories = vec![grant.root.dir().to_owned()];
             tokio::select! {
                 sent = send_disk(reader, disk.mode, stream) => sent?,
-                // The export saves old data before the guest overwrites it. Without free space for that, the
-                // guest's writes would fail.
-                error = wait_for_low_space(self.node, vec![grant.root.dir().to_owned()]), if is_live => return Err(error),
+                // A live export saves old data before the guest overwrites it. Without free space for that,
+                // the guest's writes would fail.
+                error = wait_for_low_space(self.node, vm_directories), if is_live => return Err(error),
             }
         }
         self.node.fail_points.reach("agent.replica.sent").await;
@@ -496,7 +524,8 @@ async fn send_disk(mut reader: DiskReader, mode: SyncMode, stream: &mut PeerStre
             Extent::Zero(length) if mode == SyncMode::Dirty => {
                 Message::Zero { offset, length }.send(stream, &[]).await?
             }
-            // There is no data to send. Clear any chunks that the replica has in this range.
+            // The range is empty or unchanged, so it has no data to send. In `Compared` mode, the replica may
+            // still have data there, which must be zeroed.
             Extent::Zero(length) | Extent::Unchanged(length) => {
                 let range = offset..offset + length;
                 while let Some(chunk) = &replica_chunk

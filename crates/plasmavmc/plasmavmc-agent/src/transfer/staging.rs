@@ -34,12 +34,11 @@ const FORMAT_VERSION: u32 = 1;
 #[derive(Debug, Default, Serialize, Deserialize)]
 struct Record {
     format: u32,
-    /// Set at the commit point. `Drop` leaves the files of a committed import alone.
+    /// Set at the commit point.
     committed: bool,
     /// `None` for a detached volume.
     vm_directory: Option<PathBuf>,
-    /// Whether the VM's state files are removed before the new ones are written. This is set if the import
-    /// replaces the disk that the VM boots from.
+    /// Whether the VM's state files are removed before the new ones are written.
     clear_state: bool,
     disks: Vec<StagedDisk>,
 }
@@ -51,12 +50,23 @@ struct StagedDisk {
     path: PathBuf,
 }
 
-/// The staged files of an import. Dropping this value removes them, unless the import is committed and not
-/// yet applied.
+/// What an import writes to.
+#[derive(Clone, Copy)]
+pub(super) enum Destination<'a> {
+    DetachedVolume,
+    Vm {
+        directory: &'a Path,
+        replaces_boot_disk: bool,
+    },
+}
+
+/// The staged files of an import.
 #[derive(Debug)]
 pub(crate) struct Staging {
     directory: PathBuf,
     record: Record,
+    /// Dropping this value removes the staged files, unless a later recovery needs them.
+    keep_files_on_drop: bool,
 }
 
 /// Returns the path of a disk's staged contents. It includes the node's name, so that a node that cleans up
@@ -89,9 +99,8 @@ pub(crate) fn discard_volume_imports(node: &Node) {
     };
     for entry in entries.flatten() {
         match Staging::find(node, &entry.file_name().to_string_lossy()) {
-            // An import into a detached volume is never committed, so dropping it removes its files.
-            Ok(Some(staging)) if staging.record.vm_directory.is_none() => drop(staging),
-            Ok(Some(staging)) => staging.keep(),
+            Ok(Some(staging)) if staging.is_for_detached_volume() => staging.discard(),
+            Ok(Some(staging)) => staging.leave_for_vm_task(),
             Ok(None) => {}
             Err(error) => tracing::warn!(error = %chain(&error), "cannot read an interrupted import"),
         }
@@ -105,19 +114,28 @@ fn read_record(path: &Path) -> io::Result<Record> {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Record::default()),
         Err(error) => return Err(error),
     };
-    Format::new("the record of a disk import", FORMAT_VERSION).check_json("", "format", &bytes)?;
+    // The location is empty because the caller's error names the path.
+    let location = "";
+    Format::new("the record of a disk import", FORMAT_VERSION).check_json(location, "format", &bytes)?;
     Ok(serde_json::from_slice(&bytes)?)
 }
 
 impl Staging {
-    /// Starts an import and saves its uncommitted record. `vm` is `None` for a detached volume. Otherwise it
-    /// holds the VM's directory and the value of `Record::clear_state`.
+    /// Starts an import and saves its uncommitted record.
     pub(super) fn create(
         node: &Node,
         id: &str,
-        vm: Option<(&Path, bool)>,
+        destination: Destination<'_>,
         disks: &[Disk],
     ) -> Result<Self, TransferError> {
+        let (vm_directory, clear_state) = match destination {
+            Destination::DetachedVolume => (None, false),
+            // The state files belong to the operating system on the boot disk, and are replaced with it.
+            Destination::Vm {
+                directory,
+                replaces_boot_disk,
+            } => (Some(directory.to_owned()), replaces_boot_disk),
+        };
         let staged = |disk: &Disk| StagedDisk {
             volume_id: disk.volume_id().map(str::to_owned),
             path: staged_path(node, disk),
@@ -127,15 +145,16 @@ impl Staging {
             record: Record {
                 format: FORMAT_VERSION,
                 committed: false,
-                vm_directory: vm.map(|(directory, _)| directory.to_owned()),
-                clear_state: vm.is_some_and(|(_, clear_state)| clear_state),
+                vm_directory,
+                clear_state,
                 disks: disks.iter().map(staged).collect(),
             },
+            keep_files_on_drop: false,
         };
         create_private_dir(&staging.directory)?;
         staging.save()?;
         // Remove any staged files that an earlier attempt left at these paths.
-        staging.remove_disks()?;
+        staging.remove_staged_disks()?;
         Ok(staging)
     }
 
@@ -148,7 +167,15 @@ impl Staging {
         let path = directory.join(RECORD_FILE);
         let record = read_record(&path)
             .map_err(|error| TransferError::Refused(format!("cannot read `{}`: {error}", path.display())))?;
-        Ok(Some(Self { directory, record }))
+        Ok(Some(Self {
+            keep_files_on_drop: record.committed,
+            directory,
+            record,
+        }))
+    }
+
+    fn is_for_detached_volume(&self) -> bool {
+        self.record.vm_directory.is_none()
     }
 
     pub(super) fn put_state(&self, name: &str, bytes: &[u8]) -> Result<(), TransferError> {
@@ -176,7 +203,8 @@ impl Staging {
 
         // A detached volume needs no commit record: it is a single disk, and it has no VM task that would
         // resume the import.
-        if self.record.vm_directory.is_some() {
+        if !self.is_for_detached_volume() {
+            self.keep_files_on_drop = true;
             self.record.committed = true;
             self.save()?;
             node.fail_points.reach("agent.import.committed").await;
@@ -205,15 +233,14 @@ impl Staging {
         self.apply(node, &disks).await
     }
 
-    /// Removes the import even if it was committed: with the flag cleared, `Drop` removes the files.
+    /// Removes the import's files, even if it was committed.
     pub(crate) fn discard(mut self) {
-        self.record.committed = false;
+        self.keep_files_on_drop = false;
     }
 
-    /// Leaves the files for the VM's task to recover. The flag only stops `Drop` from removing them; the
-    /// record on disk is not changed.
-    fn keep(mut self) {
-        self.record.committed = true;
+    /// Leaves the import's files for the VM's task to recover.
+    fn leave_for_vm_task(mut self) {
+        self.keep_files_on_drop = true;
     }
 
     /// Moves the staged files into place. Disks whose staged file is gone are skipped, so this can be
@@ -238,10 +265,10 @@ impl Staging {
         }
         // Clean up here rather than in `Drop`, which only logs errors. If the record survived, a later
         // recovery would repeat the import and undo the guest's writes.
-        self.remove_disks()?;
+        self.remove_staged_disks()?;
         remove(&self.directory.join(RECORD_FILE))?;
         // Let `Drop` remove the rest of the directory.
-        self.record.committed = false;
+        self.keep_files_on_drop = false;
         Ok(())
     }
 
@@ -252,17 +279,17 @@ impl Staging {
         write_result.map_err(TransferError::write(&path))
     }
 
-    fn remove_disks(&self) -> Result<(), TransferError> {
+    fn remove_staged_disks(&self) -> Result<(), TransferError> {
         self.record.disks.iter().try_for_each(|disk| remove(&disk.path))
     }
 }
 
 impl Drop for Staging {
     fn drop(&mut self) {
-        if self.record.committed {
+        if self.keep_files_on_drop {
             return;
         }
-        let result = self.remove_disks().and_then(|()| {
+        let result = self.remove_staged_disks().and_then(|()| {
             durable::remove_dir_all(&self.directory).map_err(TransferError::write(&self.directory))
         });
         if let Err(error) = result {
@@ -288,14 +315,18 @@ mod tests {
         scenario.assume_durable();
         let disks = [Disk::Root(vm_directory.clone())];
         for (step, state_file) in [("first import", "efivars.fd"), ("overwrite", "tpm2-00.permall")] {
-            let clear_state = true;
-            let staging = Staging::create(&node, "vm-1", Some((&vm_directory, clear_state)), &disks).unwrap();
+            let destination = Destination::Vm {
+                directory: &vm_directory,
+                replaces_boot_disk: true,
+            };
+            let staging = Staging::create(&node, "vm-1", destination, &disks).unwrap();
             staging.put_state(state_file, b"state").unwrap();
             let file = fs::File::create(staged_path(&node, &disks[0])).unwrap();
             let mut writer = Qcow2Writer::new(file, 1 << 20).unwrap();
             writer.write(0, &vec![7; 64 << 10]).unwrap();
             writer.finish().unwrap();
             staging.commit(&node, &disks).await.unwrap();
+            // The import must be durable from this point on.
             scenario.acknowledge(step);
         }
     }

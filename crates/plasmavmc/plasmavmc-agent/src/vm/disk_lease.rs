@@ -18,11 +18,23 @@ use super::{VmTask, power_generation};
 use crate::error::VmError;
 use crate::transfer::{LeaseCommand, LeaseGrant, Staging, TransferError, item_volume, volumes_of};
 
-fn is_moving(assignment: &Assignment) -> bool {
+const CHANGE_NOT_APPLIED: &str = "the node has not applied the latest change to the VM yet";
+
+fn has_disk_move(assignment: &Assignment) -> bool {
     assignment
         .disks
         .as_ref()
         .is_some_and(|plan| plan.moving.is_some())
+}
+
+/// Returns whether a volume was detached, reattached or resized. An additional volume does not count.
+fn has_volume_changed(before: &Assignment, after: &Assignment) -> bool {
+    let is_unchanged = |old: &Volume| {
+        after.spec.iter().flat_map(volumes_of).any(|new| {
+            new.volume_id == old.volume_id && new.epoch == old.epoch && new.size_bytes == old.size_bytes
+        })
+    };
+    !before.spec.iter().flat_map(volumes_of).all(is_unchanged)
 }
 
 /// Returns whether changing the assignment from `before` to `after` needs the disks, so that the lease must
@@ -32,17 +44,9 @@ fn needs_disks(before: &Assignment, after: &Assignment, running: bool) -> bool {
     let power_changed = before.power != after.power || power_generation(before) != power_generation(after);
     // A rollback raises the boot generation.
     let is_rolled_back = before.boot_generation != after.boot_generation;
-    let relocates_disks = |assignment: &Assignment| assignment.migrate_out.is_some() || is_moving(assignment);
+    let relocates_disks =
+        |assignment: &Assignment| assignment.migrate_out.is_some() || has_disk_move(assignment);
     let disk_bytes = |assignment: &Assignment| assignment.spec.as_ref().map(|spec| spec.disk_bytes);
-    let volumes = |assignment: &Assignment| -> Vec<_> {
-        let key = |volume: &Volume| (volume.volume_id.clone(), volume.epoch, volume.size_bytes);
-        assignment.spec.iter().flat_map(volumes_of).map(key).collect()
-    };
-    // A volume that is detached, reattached or resized counts as a change. An additional volume does not.
-    let volumes_after = volumes(after);
-    let volume_changed = volumes(before)
-        .iter()
-        .any(|volume| !volumes_after.contains(volume));
 
     before.epoch != after.epoch
         || before.delete != after.delete
@@ -50,7 +54,7 @@ fn needs_disks(before: &Assignment, after: &Assignment, running: bool) -> bool {
         || (power_changed && !stays_off)
         || is_rolled_back
         || disk_bytes(before) != disk_bytes(after)
-        || volume_changed
+        || has_volume_changed(before, after)
 }
 
 /// Returns the disks that a request selects. An export without items selects all disks that are not excluded.
@@ -159,10 +163,10 @@ impl VmTask {
     /// Handles a transfer's request. If the transfer is no longer waiting for the reply, the grant is
     /// dropped, and the next step ends the lease.
     pub(super) async fn handle_lease(&mut self, command: LeaseCommand) {
-        let export = self.machine.as_mut().and_then(|machine| machine.export());
         // `Start` and `Complete` need a running guest, a lease, and a transfer that still waits for the
         // reply. Otherwise the reply channel is dropped, which cancels the transfer.
-        let leased_export = export.zip(self.disk_lease.holder.as_ref());
+        let guest_export = self.machine.as_mut().and_then(|machine| machine.export());
+        let holder = self.disk_lease.holder.as_ref();
         match command {
             LeaseCommand::Acquire {
                 request,
@@ -172,7 +176,7 @@ impl VmTask {
                 drop(done.send(self.grant_disk_lease(&request, importing).await));
             }
             LeaseCommand::Start { checkpoint, done } => {
-                let Some((export, holder)) = leased_export else {
+                let (Some(export), Some(holder)) = (guest_export, holder) else {
                     return;
                 };
                 if done.is_closed() {
@@ -182,8 +186,8 @@ impl VmTask {
                 drop(done.send(readers.map_err(Into::into)));
             }
             LeaseCommand::Complete { done } => {
-                let Some((export, _)) = leased_export else { return };
-                if done.is_closed() {
+                let Some(export) = guest_export else { return };
+                if holder.is_none() || done.is_closed() {
                     return;
                 }
                 let is_complete = true;
@@ -193,6 +197,7 @@ impl VmTask {
         }
     }
 
+    /// Checks the request, revokes a lease that must yield to it, and grants the new lease.
     async fn grant_disk_lease(
         &mut self,
         request: &TransferRequest,
@@ -203,12 +208,9 @@ impl VmTask {
         // and an export may be the only way to save their data.
         if !importing && self.machine.is_none() {
             self.inspect_disks(&assignment, &*self.hypervisor(&assignment)?);
-            let is_behind =
-                self.desired.has_changed().unwrap_or(true) || assignment.generation < request.generation;
-            if is_behind || self.presence.is_unconfirmed() {
-                return Err(TransferError::Busy(
-                    "the node has not applied the latest change to the VM yet",
-                ));
+            let is_behind = self.has_unread_assignment() || assignment.generation < request.generation;
+            if is_behind || self.presence.is_disk_creation_unconfirmed() {
+                return Err(TransferError::Busy(CHANGE_NOT_APPLIED));
             }
             self.presence.check()?;
         }
@@ -217,9 +219,10 @@ impl VmTask {
         if !request.background {
             self.revoke_background_lease().await;
         }
-        // The control plane makes an import wait for running exports, except for cluster backups and
-        // replication. Any export that still holds the lease is thus one of those, and can start again later.
-        if importing && let Some(holder) = self.disk_lease.holder.take_if(|holder| !holder.importing) {
+        // An import displaces an export. The control plane lets only cluster backups and replication overlap
+        // with an import, and both can start again later.
+        let is_export = |holder: &mut LeaseHolder| !holder.importing;
+        if importing && let Some(holder) = self.disk_lease.holder.take_if(is_export) {
             holder.revoke().await;
         }
         self.reconcile_disk_lease(&assignment).await?;
@@ -248,6 +251,7 @@ impl VmTask {
         };
         let root = hypervisor.root_disk(&self.id).ok_or_else(unsupported)?;
         root.create_dir()?;
+        // No background merge of snapshot layers may change the files during the transfer.
         self.yield_disks().await;
         let spec = assignment.spec.clone().unwrap_or_default();
         let items = requested_disks(request, &spec, importing);
@@ -288,6 +292,11 @@ impl VmTask {
         })
     }
 
+    /// Returns whether a newer assignment waits for the task's main loop. A closed channel counts as well.
+    fn has_unread_assignment(&self) -> bool {
+        self.desired.has_changed().unwrap_or(true)
+    }
+
     /// Checks that the request matches the applied assignment and that the VM is steadily running or stopped.
     fn check_lease_allowed(
         &self,
@@ -296,36 +305,48 @@ impl VmTask {
         importing: bool,
     ) -> Result<(), TransferError> {
         let should_run = assignment.power() == Power::On && !self.is_left_off(assignment);
-        let has_unapplied_change = self.desired.has_changed().unwrap_or(true) || !self.is_adopted;
+        let is_behind = self.has_unread_assignment()
+            || !self.is_adopted
+            || assignment.epoch < request.epoch
+            || assignment.generation < request.generation;
         if assignment.delete || assignment.epoch > request.epoch {
             return Err(TransferError::Cancelled);
         }
+
         // A transfer retries after `Busy`, so that error is for conditions that pass by themselves.
-        let reason = if has_unapplied_change
-            || assignment.epoch < request.epoch
-            || assignment.generation < request.generation
-        {
-            "the node has not applied the latest change to the VM yet"
-        } else if assignment.migrate_in.is_some() || assignment.migrate_out.is_some() {
-            "the VM is being migrated"
-        } else if is_moving(assignment) {
-            "a disk of the VM is being moved"
-        } else if request.background && self.snapshots.is_merging() {
-            "a deleted snapshot is being merged"
-        } else if self.snapshots.replaces_disks(assignment) {
-            "the VM is being rolled back or cloned"
-        } else if self.shutdown_hold.is_some() {
-            "the node is shutting down"
-        } else if should_run && importing {
+        if is_behind {
+            return Err(TransferError::Busy(CHANGE_NOT_APPLIED));
+        }
+        if let Some(reason) = self.conflicting_work(assignment, request) {
+            return Err(TransferError::Busy(reason));
+        }
+        if should_run && importing {
             return Err(TransferError::Refused("the VM is not stopped".to_owned()));
-        } else if should_run && (self.machine.is_none() || self.is_outdated(assignment)) {
-            "the VM is starting"
-        } else if !should_run && self.machine.is_some() {
-            "the VM is stopping"
+        }
+        if should_run && (self.machine.is_none() || self.is_outdated(assignment)) {
+            return Err(TransferError::Busy("the VM is starting"));
+        }
+        if !should_run && self.machine.is_some() {
+            return Err(TransferError::Busy("the VM is stopping"));
+        }
+        Ok(())
+    }
+
+    /// Describes the work in progress that the request must wait for, if there is any.
+    fn conflicting_work(&self, assignment: &Assignment, request: &TransferRequest) -> Option<&'static str> {
+        if assignment.migrate_in.is_some() || assignment.migrate_out.is_some() {
+            Some("the VM is being migrated")
+        } else if has_disk_move(assignment) {
+            Some("a disk of the VM is being moved")
+        } else if request.background && self.snapshots.is_merging() {
+            Some("a deleted snapshot is being merged")
+        } else if self.snapshots.replaces_disks(assignment) {
+            Some("the VM is being rolled back or cloned")
+        } else if self.shutdown_hold.is_some() {
+            Some("the node is shutting down")
         } else {
-            return Ok(());
-        };
-        Err(TransferError::Busy(reason))
+            None
+        }
     }
 }
 
@@ -357,6 +378,7 @@ mod tests {
             let running = true;
             needs_disks(&before, &after, running)
         };
+        // A pause and an additional volume leave the transferred disks alone.
         assert!(!cancels(&|assignment, _| assignment.paused = true));
         assert!(!cancels(&|_, spec| spec.volumes.push(volume("b"))));
         assert!(cancels(&|_, spec| spec.volumes.clear()));
@@ -371,6 +393,7 @@ mod tests {
         assert!(cancels(
             &|assignment, _| assignment.migrate_out = Some(Default::default())
         ));
+        // A disk plan cancels the transfer only if it moves a disk.
         assert!(!cancels(
             &|assignment, _| assignment.disks = Some(Default::default())
         ));
@@ -415,15 +438,17 @@ mod tests {
             let items = requested_disks(request, &spec, importing);
             items.into_iter().filter_map(|item| item.kind).collect()
         };
+        let for_export = false;
+        let for_import = true;
         let mut request = TransferRequest {
             excluded_volume_ids: vec!["a".to_owned()],
             ..TransferRequest::default()
         };
         assert_eq!(
-            kinds(&request, false),
+            kinds(&request, for_export),
             [Kind::Root(true), Kind::VolumeId("b".to_owned())]
         );
-        assert!(kinds(&request, true).is_empty());
+        assert!(kinds(&request, for_import).is_empty());
 
         request.items.push(TransferItem {
             kind: Some(Kind::Root(true)),

@@ -9,11 +9,10 @@
 //! plane may choose either. HELD is written to the agent's journal before it is reported. The choice arrives
 //! in the *assignment*, the control plane's desired state of the VM, whose *generation* counts its changes.
 
-use std::time::Duration;
-
 use hearth_service::tasks::chain;
 use plasmavmc_client::agent::{Assignment, MoveDisk, StorageReport, VmSpec, VmState, Volume};
 use plasmavmc_hypervisor::{Hypervisor, RunState};
+use tokio::sync::watch;
 
 use super::migration::wait_for_cancellation;
 use super::{Next, VmTask};
@@ -38,6 +37,25 @@ fn planned_move(assignment: &Assignment) -> Option<&MoveDisk> {
 
 fn has_move(assignment: &Assignment, id: &str) -> bool {
     planned_move(assignment).is_some_and(|moving| moving.id == id)
+}
+
+/// Waits until the control plane shows that it is reachable: reports a random number, and waits for an
+/// assignment that echoes it.
+async fn wait_for_control_plane(
+    reporter: &Reporter,
+    desired: &mut watch::Receiver<Assignment>,
+) -> Result<(), VmError> {
+    let (_, nonce) = uuid::Uuid::now_v7().as_u64_pair();
+    reporter.put(StorageReport {
+        request: nonce,
+        ..Default::default()
+    });
+    let echoes_nonce =
+        |assignment: &Assignment| planned_move(assignment).is_some_and(|plan| plan.request == nonce);
+    if desired.wait_for(echoes_nonce).await.is_err() {
+        return Err(MigrationError::Cancelled.into());
+    }
+    Ok(())
 }
 
 impl VmTask {
@@ -122,7 +140,8 @@ impl VmTask {
         self.end_move(assignment, kept).await?;
         self.node.fail_points.reach("agent.move.switched").await;
         self.hotplug.invalidate();
-        // The old copy of a moved root disk is now obsolete, and the new copy becomes the volume for good.
+        // After a commit, remove the old copy of a moved root disk. Also mark the new copy as the volume
+        // itself, so that it no longer counts as unfinished.
         if let Some(spec) = &assignment.spec
             && is_committed
         {
@@ -153,8 +172,8 @@ impl VmTask {
         let Err(error) = mirrors.end_move(switch_to_new).await else {
             return Ok(());
         };
-        // QEMU's monitor failed. This must not block a forced stop, so the guest is killed in that case. The
-        // failure is irrelevant once the guest has exited.
+        // QEMU's monitor has failed. That must not block a forced stop, so kill the guest in that case.
+        // Once the guest has exited, the failure no longer matters.
         if assignment.power() == plasmavmc_client::agent::Power::OffForced {
             machine.end().await?;
         }
@@ -192,8 +211,7 @@ impl VmTask {
         let is_from_control_plane = || self.node.vms.assigned_ms(&self.id).is_some();
         let was_attempted = self.disk_move.is_some();
         let is_due = !was_attempted && self.shutdown_hold.is_none() && is_from_control_plane();
-        // `is_unconfirmed` means that a disk is absent and may not be created yet.
-        if !is_due || self.presence.is_unconfirmed() {
+        if !is_due || self.presence.is_disk_creation_unconfirmed() {
             return None;
         }
         let plan = planned_move(assignment)?;
@@ -246,56 +264,50 @@ impl VmTask {
     ) -> Result<(), VmError> {
         let node = self.node.clone();
         let port = self.port();
-        let (Some(spec), Some(to)) = (&assignment.spec, &plan.to) else {
+        let (Some(spec), Some(target_copy)) = (&assignment.spec, &plan.to) else {
             return Err(MigrationError::Cancelled.into());
         };
         self.presence.check()?;
         // A background merge must not rewrite the layers while they are copied.
-        self.stop_reclaiming(Duration::ZERO).await?;
-        let original = self.prepare_move_source(spec, &to.volume_id, hypervisor).await?;
+        self.cancel_merge().await?;
+        let source_disk = self
+            .prepare_move_source(spec, &target_copy.volume_id, hypervisor)
+            .await?;
         // The active layer needs a mirror only if a running guest writes to it.
         let mirrors = match &mut self.machine {
-            Some(machine) if original.is_open => machine.mirrors(),
+            Some(machine) if source_disk.is_open => machine.mirrors(),
             _ => None,
         };
 
         let mut desired = self.desired.clone();
         let copying = Box::pin(async {
-            let target = copies::begin(&node, to).await?;
-            let copied_bytes = original
-                .copy_to(&target.disk, to, &|sent, left| reporter.progress(sent, left))
+            let target = copies::begin(&node, target_copy).await?;
+            let copied_bytes = source_disk
+                .copy_to(&target.disk, target_copy, &|sent, left| {
+                    reporter.progress(sent, left)
+                })
                 .await?;
             if let Some(mirrors) = mirrors {
-                mirrors.start_move(&original.files, &target.disk).await?;
+                mirrors.start_move(&source_disk.files, &target.disk).await?;
                 copy::wait_for_mirrors(mirrors, &|sent, left| {
                     reporter.progress(copied_bytes + sent, left)
                 })
                 .await?;
                 node.fail_points.reach("agent.move.mirrored").await;
-                // Block the guest's disk requests only when the control plane is available to decide. To find
-                // out, report a random number and wait until an assignment echoes it. During an outage the
-                // guest keeps writing and the mirror keeps up.
-                let (_, nonce) = uuid::Uuid::now_v7().as_u64_pair();
-                reporter.put(StorageReport {
-                    request: nonce,
-                    ..Default::default()
-                });
-                let echoes_nonce = |assignment: &Assignment| {
-                    planned_move(assignment).is_some_and(|plan| plan.request == nonce)
-                };
-                if desired.wait_for(echoes_nonce).await.is_err() {
-                    return Err(VmError::from(MigrationError::Cancelled));
-                }
+                // Holding the move blocks the guest's disk requests until the control plane decides. If the
+                // control plane is unreachable, let the guest keep writing to both copies instead.
+                wait_for_control_plane(reporter, &mut desired).await?;
                 mirrors.hold_move().await?;
             }
-            Ok(())
+            Ok::<_, VmError>(())
         });
 
         // Run the copy until it completes, the pool is nearly full, or something interrupts it.
         let is_still_assigned = |assignment: &Assignment| has_move(assignment, &plan.id);
+        let new_copies = std::slice::from_ref(target_copy);
         let mut interrupting_command = None;
         let copy_result = tokio::select! {
-            copy_result = copies::within_reserve(&node, std::slice::from_ref(to), copying) => copy_result,
+            copy_result = copies::within_reserve(&node, new_copies, copying) => copy_result,
             () = wait_for_cancellation(&mut self.desired, is_still_assigned, &node, &port) => {
                 Err(MigrationError::Cancelled.into())
             }
@@ -316,7 +328,7 @@ impl VmTask {
             id: plan.id.clone(),
             generation: assignment.generation,
             // `prepare_move_source` sets the image only for the root disk.
-            is_root: original.image.is_some(),
+            is_root: source_disk.image.is_some(),
         };
         self.save_progress(Progress {
             held_move: Some(held_move),

@@ -6,7 +6,8 @@
 //!                               └──not within UNPLUG_TIMEOUT──> reported as `kept`, no more requests
 //! ```
 //!
-//! The attached disks are read from the hypervisor every time. Only the unplug deadlines are kept in memory.
+//! The disks that QEMU has *open* are read from it every time; an open disk is *attached* if the guest sees
+//! its device too. Only the unplug deadlines are kept in memory.
 //!
 //! The *assignment* is the control plane's desired state of the VM, and its *generation* counts changes. A
 //! volume's *epoch* is its fencing token. An *observation* (`VolumeSeen`) is a volume's state as it is
@@ -41,6 +42,14 @@ struct PendingUnplug {
     retry_at: Instant,
 }
 
+/// A volume that the hypervisor is copying while the guest runs.
+#[derive(Debug)]
+struct PendingCopy {
+    source: DiskId,
+    /// Receives whether the hypervisor has made the copy, or else the error message.
+    done: oneshot::Sender<Result<bool, String>>,
+}
+
 /// The hotplug state of a guest's volumes.
 #[derive(Debug, Default)]
 pub(crate) struct Hotplug {
@@ -51,10 +60,8 @@ pub(crate) struct Hotplug {
     /// `clear`, so that a stopped VM's volumes are not measured again in every step.
     observed_while_stopped: Vec<VolumeSeen>,
     /// The assignment generation for which `observed` is complete, or `None` if it is stale.
-    generation: Option<u64>,
-    /// The volumes that the hypervisor is copying while the guest runs. Each channel receives `Ok(true)` when
-    /// its copy is complete.
-    copies: Vec<(DiskId, oneshot::Sender<Result<bool, String>>)>,
+    complete_for_generation: Option<u64>,
+    pending_copies: Vec<PendingCopy>,
 }
 
 fn assigned_volumes(assignment: &Assignment) -> Vec<&Volume> {
@@ -79,7 +86,7 @@ impl Hotplug {
         let mut measurements = std::mem::take(&mut self.observed_while_stopped);
         measurements.retain(|observation| volumes.iter().any(|volume| matches_volume(observation, volume)));
         *self = Self {
-            generation: Some(assignment.generation),
+            complete_for_generation: Some(assignment.generation),
             observed: measurements.clone(),
             observed_while_stopped: measurements,
             ..Self::default()
@@ -118,8 +125,8 @@ impl Hotplug {
         source: &DiskId,
         to: &Path,
     ) -> Result<bool, String> {
-        let attached = machine.disks().await.map_err(|error| chain(&error))?;
-        if attached.iter().all(|disk| disk.id != *source) {
+        let open_disks = machine.disks().await.map_err(|error| chain(&error))?;
+        if open_disks.iter().all(|disk| disk.id != *source) {
             return Ok(false);
         }
         machine
@@ -131,31 +138,33 @@ impl Hotplug {
 
     /// Registers the reply channel of a copy.
     pub(crate) fn register_copy(&mut self, source: DiskId, done: oneshot::Sender<Result<bool, String>>) {
-        self.copies.push((source, done));
+        self.pending_copies.push(PendingCopy { source, done });
     }
 
     /// Sends the replies for the copies that have finished.
     async fn poll_copies(&mut self, machine: &mut dyn Machine) {
-        let mut pending = Vec::new();
-        for (source, done) in std::mem::take(&mut self.copies) {
-            match machine.poll_copy(&source).await {
-                Ok(true) => drop(done.send(Ok(true))),
-                // The copy is still running.
-                Ok(false) => pending.push((source, done)),
-                Err(error) => drop(done.send(Err(chain(&error)))),
+        let mut still_running = Vec::new();
+        for copy in std::mem::take(&mut self.pending_copies) {
+            let result = machine.poll_copy(&copy.source).await;
+            let is_running = matches!(result, Ok(false));
+            if is_running {
+                still_running.push(copy);
+            } else {
+                // The requester may no longer be waiting.
+                let _ = copy.done.send(result.map_err(|error| chain(&error)));
             }
         }
-        self.copies = pending;
+        self.pending_copies = still_running;
     }
 
     /// Marks the observed state as stale until the next reconciliation.
     pub(crate) fn invalidate(&mut self) {
-        self.generation = None;
+        self.complete_for_generation = None;
     }
 
     /// Records why a volume prevents the guest from starting.
     pub(crate) fn record_failure(&mut self, volume: &Volume, error: &VmError) {
-        self.generation = None;
+        self.invalidate();
         self.observed
             .retain(|observation| observation.volume_id != volume.volume_id);
         let unknown_size = 0;
@@ -171,7 +180,7 @@ impl Hotplug {
 
     /// Returns the volume states to report, and whether they are complete for this assignment.
     pub(crate) fn report(&self, assignment: &Assignment) -> (Vec<VolumeSeen>, bool) {
-        let is_complete = self.generation == Some(assignment.generation);
+        let is_complete = self.complete_for_generation == Some(assignment.generation);
         (self.observed.clone(), is_complete)
     }
 
@@ -186,15 +195,15 @@ impl Hotplug {
         self.observed_while_stopped.clear();
         self.poll_copies(machine).await;
         let volumes = assigned_volumes(assignment);
-        let mut attached = machine.disks().await?;
-        if attached.is_empty() && volumes.is_empty() {
+        let mut open_disks = machine.disks().await?;
+        if open_disks.is_empty() && volumes.is_empty() {
             self.clear(assignment);
             return Ok(None);
         }
 
-        let errors = self.attach_or_grow(node, machine, &volumes, &attached).await;
+        let errors = self.attach_or_grow(node, machine, &volumes, &open_disks).await;
 
-        let to_unplug: Vec<DiskId> = attached
+        let to_unplug: Vec<DiskId> = open_disks
             .iter()
             .filter(|disk| is_unassigned(disk, &volumes))
             .map(|disk| disk.id.clone())
@@ -205,15 +214,15 @@ impl Hotplug {
         }
 
         // Read the disks again to record the result.
-        attached = machine.disks().await?;
-        self.observed = self.observe(node, &volumes, &attached, &errors);
-        self.generation = Some(assignment.generation);
-        let is_unplug_pending = attached.iter().any(|disk| {
+        open_disks = machine.disks().await?;
+        self.observed = self.observe(node, &volumes, &open_disks, &errors);
+        self.complete_for_generation = Some(assignment.generation);
+        let is_unplug_pending = open_disks.iter().any(|disk| {
             self.unplugging
                 .get(&disk.id)
                 .is_some_and(|unplugging| Instant::now() < unplugging.deadline)
         });
-        let is_in_progress = is_unplug_pending || !self.copies.is_empty();
+        let is_in_progress = is_unplug_pending || !self.pending_copies.is_empty();
         Ok(is_in_progress.then_some(POLL_INTERVAL))
     }
 
@@ -223,7 +232,7 @@ impl Hotplug {
         node: &Node,
         machine: &mut dyn Machine,
         volumes: &[&Volume],
-        attached: &[PluggedDisk],
+        open_disks: &[PluggedDisk],
     ) -> BTreeMap<DiskId, String> {
         let mut errors = BTreeMap::new();
         for volume in volumes {
@@ -231,13 +240,11 @@ impl Hotplug {
                 continue;
             };
             self.unplugging.remove(&id);
-            // `attached` lists the disks that QEMU has open; `in_guest` says whether the guest sees the
-            // device.
-            let plugged = attached.iter().find(|disk| disk.id == id && disk.in_guest);
+            let plugged = open_disks.iter().find(|disk| disk.id == id && disk.in_guest);
             let result = match plugged {
                 None => {
-                    let half_open = attached.iter().any(|disk| disk.id == id);
-                    plug(node, machine, volume, half_open).await
+                    let is_already_open = open_disks.iter().any(|disk| disk.id == id);
+                    plug(node, machine, volume, is_already_open).await
                 }
                 Some(disk) if disk.size_bytes < volume.size_bytes => {
                     let grow_result = machine.grow(&id, volume.size_bytes).await.map_err(VmError::from);
@@ -264,9 +271,9 @@ impl Hotplug {
         let is_attached = |(observation, volume): (&VolumeSeen, &&Volume)| {
             observation.plugged && observation.trouble.is_empty() && observation.epoch == volume.epoch
         };
-        self.generation == Some(assignment.generation)
+        self.complete_for_generation == Some(assignment.generation)
             && volumes.iter().any(|volume| volume.class == ceph::CLASS)
-            && self.copies.is_empty()
+            && self.pending_copies.is_empty()
             && self.observed.len() == volumes.len()
             && self.observed.iter().zip(&volumes).all(is_attached)
     }
@@ -290,11 +297,13 @@ impl Hotplug {
             .await?
             .iter()
             .any(|disk| disk.id == *id && disk.in_guest);
-        // Once the guest has released a disk, always close its file. Never send an unplug request to a paused
-        // guest: the request cannot be withdrawn, so the guest would drop the disk on resuming, long after
-        // the detach has failed.
+        // Never send an unplug request to a paused guest. The request cannot be withdrawn, so the guest would
+        // drop the disk on resuming, long after the detach has failed.
         let is_request_due = now >= unplugging.retry_at && now < unplugging.deadline;
-        if !in_guest || (is_request_due && !is_paused) {
+        let should_ask_guest = is_request_due && !is_paused;
+        // `unplug` also closes the file of a disk that the guest has released, which is always safe.
+        let is_released = !in_guest;
+        if is_released || should_ask_guest {
             unplugging.retry_at = now + UNPLUG_RETRY_INTERVAL;
             machine.unplug(id).await?;
             node.fail_points.reach("agent.volume.unplugging").await;
@@ -307,12 +316,12 @@ impl Hotplug {
         &self,
         node: &Node,
         volumes: &[&Volume],
-        attached: &[PluggedDisk],
+        open_disks: &[PluggedDisk],
         errors: &BTreeMap<DiskId, String>,
     ) -> Vec<VolumeSeen> {
         let mut observations = Vec::new();
         for volume in volumes {
-            let disk = attached
+            let disk = open_disks
                 .iter()
                 .find(|disk| disk.id.as_str() == volume.volume_id && disk.in_guest);
             let size_bytes = disk.map_or(0, |disk| disk.size_bytes);
@@ -325,7 +334,7 @@ impl Hotplug {
                 ..volume_observation(volume, size_bytes, error)
             });
         }
-        for disk in attached.iter().filter(|disk| is_unassigned(disk, volumes)) {
+        for disk in open_disks.iter().filter(|disk| is_unassigned(disk, volumes)) {
             let is_timed_out = self
                 .unplugging
                 .get(&disk.id)
@@ -360,15 +369,14 @@ fn volume_observation(volume: &Volume, size_bytes: u64, error: Option<String>) -
     }
 }
 
-/// Claims a volume and attaches it. `half_open` means that QEMU has its file open but the guest lacks the
-/// disk.
+/// Claims a volume and attaches it to the guest. `is_already_open` says that QEMU has the volume's file open.
 async fn plug(
     node: &Node,
     machine: &mut dyn Machine,
     volume: &Volume,
-    half_open: bool,
+    is_already_open: bool,
 ) -> Result<(), VmError> {
-    if half_open {
+    if is_already_open {
         // An earlier attempt opened the file but did not attach it; start over.
         let id = DiskId::try_from(volume.volume_id.clone())?;
         machine.unplug(&id).await?;

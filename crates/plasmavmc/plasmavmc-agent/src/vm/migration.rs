@@ -23,7 +23,7 @@
 use hearth_service::tasks::chain;
 use plasmavmc_client::agent::{Assignment, MigrateIn, MigrateOut, Observed, Passage, Power, VmState};
 use plasmavmc_hypervisor::space::Reserve;
-use plasmavmc_hypervisor::{Hypervisor, MachineId, RunState};
+use plasmavmc_hypervisor::{DiskId, DiskSpec, Hypervisor, MachineId, Medium, RunState};
 use tokio::sync::watch;
 
 use super::migration_receiver::{MigrationReceiver, ReceivedGuest};
@@ -34,28 +34,25 @@ use crate::command::next_interruption;
 use crate::copy::files::Manifest;
 use crate::copy::listener::Listener;
 use crate::error::{MigrationError, VmError};
-use crate::journal::{Incoming, LiveConfig, Progress};
+use crate::journal::{Incoming, LiveConfig, Progress, TransferStats};
 use crate::node::Node;
 use crate::storage::copies;
 use crate::transfer::volumes_of;
 use crate::{disks, fencing};
 
-/// Waits until a new assignment no longer satisfies `predicate`. That assignment is marked as unread again,
-/// so that the VM's main loop wakes up for it.
-async fn wait_for_assignment_change(
-    desired: &mut watch::Receiver<Assignment>,
-    predicate: impl Fn(&Assignment) -> bool,
-) {
+/// Waits until a new assignment cancels an incoming migration. That assignment is marked as unread again, so
+/// that the VM's main loop wakes up for it.
+async fn wait_for_incoming_cancellation(desired: &mut watch::Receiver<Assignment>, epoch: u64) {
     while desired.changed().await.is_ok() {
-        if !predicate(&desired.borrow_and_update()) {
+        if !is_migrating_in(&desired.borrow_and_update(), epoch) {
             desired.mark_changed();
             return;
         }
     }
 }
 
-/// Waits until a new assignment cancels a migration or disk move. Security group changes are applied in the
-/// meantime.
+/// Waits until a new assignment cancels an outgoing migration or a disk move. The guest may run meanwhile, so
+/// changes to its security groups are applied during the wait.
 pub(super) async fn wait_for_cancellation(
     desired: &mut watch::Receiver<Assignment>,
     is_still_assigned: impl Fn(&Assignment) -> bool,
@@ -92,6 +89,42 @@ fn is_migrating_out(assignment: &Assignment, epoch: u64) -> bool {
 /// Returns whether the assignment requests the incoming migration with this epoch.
 fn is_migrating_in(assignment: &Assignment, epoch: u64) -> bool {
     assignment.migrate_in.is_some() && !assignment.delete && assignment.epoch == epoch
+}
+
+fn has_arrived(incoming: &Incoming) -> bool {
+    incoming.at_ms.is_some()
+}
+
+fn has_resumed(incoming: &Incoming) -> bool {
+    incoming.paused_ms.is_some()
+}
+
+/// Returns the state in which the source reports a VM that it is sending or has handed over.
+fn source_state(is_offline: bool) -> VmState {
+    if is_offline {
+        VmState::Stopped
+    } else {
+        VmState::Running
+    }
+}
+
+/// Caches the images that an incoming VM needs. Returns its root disk, unless it boots from a volume, and the
+/// medium in each CD-ROM drive.
+async fn fetch_images(
+    node: &Node,
+    assignment: &Assignment,
+) -> Result<(Option<DiskSpec>, Vec<Option<Medium>>), VmError> {
+    let Some(spec) = &assignment.spec else {
+        return Ok((None, Vec::new()));
+    };
+    let root_disk = if spec.boot_volume.is_none() {
+        let (disk, _) = disks::root_disk(node, spec).await?;
+        Some(disk)
+    } else {
+        None
+    };
+    let media = crate::hardware::fetch_media(node, spec).await?;
+    Ok((root_disk, media))
 }
 
 impl VmTask {
@@ -142,11 +175,12 @@ impl VmTask {
         hypervisor: &dyn Hypervisor,
     ) -> Result<Option<Next>, VmError> {
         if let Some((epoch, _)) = self.progress.handed_over {
-            let is_decision_pending = assignment.epoch < epoch && assignment.spent_epoch < epoch;
-            if is_decision_pending {
+            let is_aborted = assignment.spent_epoch >= epoch;
+            let is_reassigned_here = assignment.epoch >= epoch;
+            if !is_aborted && !is_reassigned_here {
                 return Ok(Some(self.wait_after_handover(assignment).await?));
             }
-            // `paused_by_agent` stays set, so the next step resumes the guest.
+            // The journal still says that the agent has paused the guest, so a later step resumes it.
             tracing::info!(vm = %self.id, epoch, "migration aborted; the guest stays on this node");
             self.save_progress(Progress {
                 handed_over: None,
@@ -158,9 +192,8 @@ impl VmTask {
             return Ok(Some(next));
         }
         // The assignment has no `migrate_in`, so a guest that arrived in its epoch now belongs to this node.
-        // `at_ms` is set when the guest has arrived, and `paused_ms` when it has resumed.
         let awaits_resume = |incoming: &Incoming| {
-            incoming.epoch == assignment.epoch && incoming.at_ms.is_some() && incoming.paused_ms.is_none()
+            incoming.epoch == assignment.epoch && has_arrived(incoming) && !has_resumed(incoming)
         };
         if let Some(incoming) = self.progress.incoming.filter(awaits_resume)
             && self.machine.is_some()
@@ -189,13 +222,8 @@ impl VmTask {
             }
             self.notify_stopped();
         }
-        let offline = assignment.migrate_out.as_ref().is_some_and(|out| out.offline);
-        let state = if offline {
-            VmState::Stopped
-        } else {
-            VmState::Running
-        };
-        self.report(assignment, state, String::new());
+        let is_offline = assignment.migrate_out.as_ref().is_some_and(|out| out.offline);
+        self.report(assignment, source_state(is_offline), String::new());
         Ok(self.idle())
     }
 
@@ -228,16 +256,12 @@ impl VmTask {
             self.failed_migration = Some((out.epoch, MigrationError::NotStopped.to_string()));
             return Ok(Next::Again);
         }
-        // Stop any background merge of snapshot layers, because it writes to the files that are to be sent.
-        // Other changes stop it by raising the assignment's generation, but a migration does not raise that.
-        self.stop_reclaiming(std::time::Duration::ZERO).await?;
-        let state = if out.offline {
-            VmState::Stopped
-        } else {
-            VmState::Running
-        };
+        // A background merge of snapshot layers would write to the files that are to be sent. A change of the
+        // generation cancels such a merge, but a migration leaves the generation as it is.
+        self.cancel_merge().await?;
         let is_paused = false;
-        let base_observation = self.build_observation(assignment, state, is_paused, String::new());
+        let base_observation =
+            self.build_observation(assignment, source_state(out.offline), is_paused, String::new());
         let (disks, volume_manifests) = match Box::pin(self.local_disks(assignment, &out, hypervisor)).await {
             Ok(result) => result,
             Err(error) => {
@@ -250,21 +274,8 @@ impl VmTask {
         tracing::info!(vm = %self.id, epoch = out.epoch, to = out.node, "outgoing migration started");
         let node = self.node.clone();
         let id = self.id.clone();
-        let resets = self.progress.resets;
         let port = self.port();
-        let handshake = Handshake {
-            vm_id: id.to_string(),
-            epoch: out.epoch,
-            // `transfer::send` fills in these two fields.
-            migration_spec: None,
-            files: None,
-            volumes: volume_manifests,
-            running: self.progress.running.clone(),
-            guest_off,
-            resets,
-            gateway_mac: node.network.gateway_mac(&port),
-            usage_history: node.history.export(&id),
-        };
+        let handshake = self.build_handshake(out.epoch, volume_manifests, guest_off);
         let report_progress = |sent_bytes, left_bytes| {
             let mut observation = base_observation.clone();
             observation.passage = Some(Passage {
@@ -294,17 +305,12 @@ impl VmTask {
             () = tasks.stopping() => Err(MigrationError::Cancelled),
         };
 
+        // Hand the guest over if it was sent completely. Otherwise, keep it here.
         let handover_result = match send_result {
             Ok(stats) => {
                 self.node.fail_points.reach("agent.migrate.sent").await;
-                // Journal the handover before reporting it.
-                let progress = Progress {
-                    handed_over: Some((out.epoch, stats)),
-                    copied_volumes: u32::try_from(disks.volumes.len()).ok(),
-                    paused_by_agent: true,
-                    ..self.progress.clone()
-                };
-                self.save_progress(progress).map_err(|error| chain(&error))
+                self.journal_handover(out.epoch, stats, &disks)
+                    .map_err(|error| chain(&error))
             }
             Err(error) => Err(chain(&error)),
         };
@@ -327,13 +333,44 @@ impl VmTask {
         Ok(Next::Again)
     }
 
+    /// Describes the VM to the target.
+    fn build_handshake(&self, epoch: u64, volumes: Vec<(DiskId, Manifest)>, guest_off: bool) -> Handshake {
+        Handshake {
+            vm_id: self.id.to_string(),
+            epoch,
+            // `transfer::send` fills in these two fields.
+            migration_spec: None,
+            files: None,
+            volumes,
+            running: self.progress.running.clone(),
+            guest_off,
+            resets: self.progress.resets,
+            gateway_mac: self.node.network.gateway_mac(&self.port()),
+            usage_history: self.node.history.export(&self.id),
+        }
+    }
+
+    fn journal_handover(
+        &mut self,
+        epoch: u64,
+        stats: TransferStats,
+        sent_disks: &LocalDisks,
+    ) -> Result<(), VmError> {
+        self.save_progress(Progress {
+            handed_over: Some((epoch, stats)),
+            copied_volumes: u32::try_from(sent_disks.volumes.len()).ok(),
+            paused_by_agent: true,
+            ..self.progress.clone()
+        })
+    }
+
     /// Returns the disks to send, and the file manifest of each volume among them.
     async fn local_disks(
         &mut self,
         assignment: &Assignment,
         out: &MigrateOut,
         hypervisor: &dyn Hypervisor,
-    ) -> Result<(LocalDisks, Vec<(plasmavmc_hypervisor::DiskId, Manifest)>), VmError> {
+    ) -> Result<(LocalDisks, Vec<(DiskId, Manifest)>), VmError> {
         let spec = assignment.spec.clone().unwrap_or_default();
         let mut disks = LocalDisks {
             root: hypervisor.root_disk(&self.id),
@@ -375,7 +412,7 @@ impl VmTask {
             return Ok(self.idle());
         }
 
-        // The guest that arrived is no longer paused here, for example because its process has died.
+        // The guest that arrived is lost, for example because its process has died.
         self.failed_migration = Some((assignment.epoch, MigrationError::Lost.to_string()));
         // Keep the disk: if the VM was already assigned to this node, there is no other copy.
         if let Some(mut machine) = self.machine.take() {
@@ -396,7 +433,7 @@ impl VmTask {
     ) -> Result<Next, VmError> {
         let epoch = assignment.epoch;
         let incoming = self.progress.incoming;
-        if incoming.is_some_and(|incoming| incoming.epoch == epoch && incoming.at_ms.is_some()) {
+        if incoming.is_some_and(|incoming| incoming.epoch == epoch && has_arrived(&incoming)) {
             return self.wait_after_arrival(assignment, migrate_in).await;
         }
 
@@ -416,7 +453,8 @@ impl VmTask {
             ..Progress::default()
         })?;
 
-        // Prepare to receive the VM.
+        // Prepare to receive the VM. A failure to listen is raised inside `receive`, so that it counts as
+        // a failed migration.
         let listener = Listener::open(&self.node, &migrate_in.node, self.id.as_str()).await;
         let address = listener.as_ref().ok().map(Listener::address);
         let listening_report = self.incoming_observation(assignment, address.unwrap_or_default());
@@ -424,18 +462,7 @@ impl VmTask {
         let node = self.node.clone();
         let mut interrupting_command = None;
         let receive = async {
-            // A VM that boots from a volume has no root disk to receive.
-            let root_disk = match &assignment.spec {
-                Some(spec) if spec.boot_volume.is_none() => {
-                    let (disk, _) = disks::root_disk(&node, spec).await?;
-                    Some(disk)
-                }
-                _ => None,
-            };
-            let media = match &assignment.spec {
-                Some(spec) => crate::hardware::fetch_media(&node, spec).await?,
-                None => Vec::new(),
-            };
+            let (root_disk, media) = fetch_images(&node, assignment).await?;
             // Announce the address only now that the images are cached. The source connects as soon as it
             // learns the address, and would time out during a download.
             node.observations.put(&self.id, listening_report);
@@ -453,11 +480,10 @@ impl VmTask {
         // Receive until the VM has arrived, the disk is nearly full, or the migration is interrupted.
         let root = hypervisor.root_disk(&self.id);
         let reserve = Reserve::new(root.as_ref().map_or(&node.data_dir, |root| &root.active));
-        let is_still_assigned = |assignment: &Assignment| is_migrating_in(assignment, epoch);
         let arrival = tokio::select! {
             arrival = receive => arrival,
             error = reserve.wait_until_exhausted() => Err(error.into()),
-            () = wait_for_assignment_change(&mut self.desired, is_still_assigned) => {
+            () = wait_for_incoming_cancellation(&mut self.desired, epoch) => {
                 Err(MigrationError::Cancelled.into())
             }
             Some(command) = next_interruption(&mut self.commands) => {
@@ -502,7 +528,7 @@ impl VmTask {
         }
         self.machine = machine;
         // A live guest keeps the configuration that it ran with on the source, if the source has sent it.
-        let running = match &assignment.spec {
+        let live_config = match &assignment.spec {
             Some(spec) if is_live => Some(LiveConfig {
                 movable: spec.movable,
                 ..handshake.running.unwrap_or_else(|| LiveConfig::inherited(spec))
@@ -512,12 +538,12 @@ impl VmTask {
         self.node.fail_points.reach("agent.migrate.loaded").await;
         self.save_progress(Progress {
             resets: handshake.resets,
-            running,
+            running: live_config,
             paused_by_agent: is_live,
             incoming: Some(Incoming {
                 epoch,
                 at_ms: Some(fencing::boot_ms()),
-                // A stopped VM has no guest to resume.
+                // A stopped VM has no guest to resume, so it counts as resumed after a pause of 0 ms.
                 paused_ms: if is_live { None } else { Some(0) },
             }),
             ..Progress::default()
@@ -615,24 +641,29 @@ mod tests {
 
     #[test]
     fn a_migration_continues_only_in_its_epoch_and_until_the_vm_is_deleted() {
-        // The assignment has epoch 5, which is that of an incoming migration. The outgoing one gets epoch 6.
+        // An incoming migration has the assignment's own epoch, and an outgoing one has a later epoch.
         let mut assignment = crate::vm_tests::vm_assignment(Power::On);
-        assert!(!is_migrating_out(&assignment, 6));
-        assert!(!is_migrating_in(&assignment, 5));
+        let in_epoch = assignment.epoch;
+        let out_epoch = in_epoch + 1;
+        assert!(!is_migrating_out(&assignment, out_epoch));
+        assert!(!is_migrating_in(&assignment, in_epoch));
         assignment.migrate_in = Some(MigrateIn::default());
-        assignment.migrate_out.get_or_insert_default().epoch = 6;
-        for epoch in 4..=7 {
-            assert_eq!(is_migrating_out(&assignment, epoch), epoch == 6);
-            assert_eq!(is_migrating_in(&assignment, epoch), epoch == 5);
+        assignment.migrate_out.get_or_insert_default().epoch = out_epoch;
+        for epoch in (in_epoch - 1)..=(out_epoch + 1) {
+            assert_eq!(is_migrating_out(&assignment, epoch), epoch == out_epoch);
+            assert_eq!(is_migrating_in(&assignment, epoch), epoch == in_epoch);
         }
 
         assignment.power = Power::Off.into();
-        assert!(!is_migrating_out(&assignment, 6), "a stop ends a live migration");
+        assert!(
+            !is_migrating_out(&assignment, out_epoch),
+            "a stop ends a live migration"
+        );
         assignment.migrate_out.get_or_insert_default().offline = true;
-        assert!(is_migrating_out(&assignment, 6));
+        assert!(is_migrating_out(&assignment, out_epoch));
 
         assignment.delete = true;
-        assert!(!is_migrating_out(&assignment, 6));
-        assert!(!is_migrating_in(&assignment, 5));
+        assert!(!is_migrating_out(&assignment, out_epoch));
+        assert!(!is_migrating_in(&assignment, in_epoch));
     }
 }

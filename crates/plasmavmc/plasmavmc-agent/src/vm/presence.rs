@@ -40,7 +40,7 @@ impl DiskPresence {
         (self.epoch == assignment.epoch).then(|| self.report.clone())
     }
 
-    pub(super) const fn is_unconfirmed(&self) -> bool {
+    pub(super) const fn is_disk_creation_unconfirmed(&self) -> bool {
         self.unconfirmed
     }
 
@@ -61,10 +61,21 @@ impl DiskPresence {
     }
 }
 
+/// Makes sure that `message` names the volume. An older control plane ignores `MissingDisks::volume_ids`, and
+/// searches the message for the id instead.
+fn missing_volume_message(id: &str, message: String) -> String {
+    if message.contains(id) {
+        message
+    } else {
+        format!("volume {id}: {message}")
+    }
+}
+
 impl VmTask {
     /// Checks the VM's root disk, firmware state and volumes, and stores the result in `self.presence`.
     pub(super) fn inspect_disks(&mut self, assignment: &Assignment, hypervisor: &dyn Hypervisor) {
         let Some(spec) = &assignment.spec else { return };
+        // These are the files that the VM once had: its root disk and its state files.
         let mut expected_files: BTreeSet<String> = assignment
             .disks
             .iter()
@@ -72,7 +83,7 @@ impl VmTask {
             .collect();
 
         // Check the files in the VM's directory.
-        let mut checks = Vec::new();
+        let mut file_errors = Vec::new();
         let mut has_uncreated_disk = false;
         if let Some(root) = hypervisor.root_file(&self.id) {
             // The control plane's list lags behind, so also expect a root disk that this task has seen.
@@ -84,19 +95,18 @@ impl VmTask {
                 if was_reported || root.exists() {
                     expected_files.insert(ROOT_FILE.to_owned());
                 }
-                if expected_files.contains(ROOT_FILE) {
-                    checks.push(check_layers(&root));
-                } else {
+                if !expected_files.contains(ROOT_FILE) {
                     has_uncreated_disk = true;
+                } else if let Err(error) = check_layers(&root) {
+                    file_errors.push(error);
                 }
             }
-            checks.push(self.inspect_state(root.parent().unwrap_or(&root), spec, &mut expected_files));
+            let vm_directory = root.parent().unwrap_or(&root);
+            if let Err(error) = self.inspect_state(vm_directory, spec, &mut expected_files) {
+                file_errors.push(error);
+            }
         }
-        let mut missing: Vec<String> = checks
-            .iter()
-            .filter_map(|check| check.as_ref().err())
-            .map(|error| chain(error))
-            .collect();
+        let mut missing: Vec<String> = file_errors.iter().map(|error| chain(error)).collect();
         let mut missing_disks = MissingDisks {
             own_files: !missing.is_empty(),
             volume_ids: Vec::new(),
@@ -112,19 +122,15 @@ impl VmTask {
             }
             if let Err(error) = self.node.volumes.check_present(volume) {
                 missing_disks.volume_ids.push(volume.volume_id.clone());
-                // An older control plane ignores `volume_ids`, and searches the message for the volume's id.
-                let id = &volume.volume_id;
-                let message = chain(&error);
-                missing.push(if message.contains(id) {
-                    message
-                } else {
-                    format!("volume {id}: {message}")
-                });
+                missing.push(missing_volume_message(&volume.volume_id, chain(&error)));
             }
-            has_uncreated_disk |=
-                volume.class != crate::ceph::CLASS && self.node.volumes.is_new(volume).unwrap_or(false);
+            let is_rbd = volume.class == crate::ceph::CLASS;
+            if !is_rbd && self.node.volumes.is_new(volume).unwrap_or(false) {
+                has_uncreated_disk = true;
+            }
         }
 
+        // A snapshot may have been lost or regained together with a disk.
         if missing != self.presence.report.missing {
             self.snapshots.recheck();
         }

@@ -58,7 +58,7 @@ fn inspect(task: &mut VmTask, assignment: &Assignment) -> Verdict {
     task.inspect_disks(assignment, &*hypervisor);
     let verdict = if task.presence.missing().is_some() {
         Verdict::Missing
-    } else if task.presence.is_unconfirmed() {
+    } else if task.presence.is_disk_creation_unconfirmed() {
         Verdict::Unconfirmed
     } else {
         Verdict::Usable

@@ -3,8 +3,6 @@
 //! To *retire* a directory is to destroy it or to move it to the trash. The *assignment* is the control
 //! plane's desired state of the VM; its *epoch* rises when the VM changes node.
 
-use std::time::Duration;
-
 use plasmavmc_client::agent::Assignment;
 use plasmavmc_client::trash::TrashReason;
 use plasmavmc_hypervisor::{AdoptOutcome, Hypervisor};
@@ -106,7 +104,7 @@ impl VmTask {
         }
 
         // Cancel any background merge of layers, because the files are about to be replaced.
-        self.stop_reclaiming(Duration::ZERO).await?;
+        self.cancel_merge().await?;
         if let Some(source) = directory_source
             && let Some(root) = hypervisor.root_file(&self.id)
         {

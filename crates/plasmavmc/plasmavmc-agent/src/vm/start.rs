@@ -1,7 +1,5 @@
 //! Starts a guest: prepares its disks and network, then launches the hypervisor process.
 
-use std::time::Duration;
-
 use hearth_service::tasks::chain;
 use plasmavmc_client::agent::{Assignment, VmState, Volume};
 use plasmavmc_hypervisor::{Hardware, Hypervisor, HypervisorError, MachineSpec};
@@ -25,7 +23,7 @@ impl VmTask {
             .as_ref()
             .ok_or_else(|| VmError::Spec("the assignment has no specification".into()))?;
         // Cancel any background merge of snapshot layers, because the guest is about to open them.
-        self.stop_reclaiming(Duration::ZERO).await?;
+        self.cancel_merge().await?;
         self.node.fail_points.reach("agent.start.journaled").await;
         if let Some(next) = self.wait_for_disks(assignment) {
             return Ok(next);

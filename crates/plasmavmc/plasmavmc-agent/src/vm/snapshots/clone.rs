@@ -4,8 +4,6 @@
 //! A linked clone shares the frozen layers of its source. To *claim* a volume is to lock it as its owner. A
 //! *capture* is the frozen contents of all of a VM's disks at one point in time.
 
-use std::time::Duration;
-
 use hearth_service::tasks::chain;
 use plasmavmc_client::agent::{Assignment, CloneSource, VmSpec, VmState};
 use tokio::sync::oneshot;
@@ -92,8 +90,8 @@ impl VmTask {
             return refuse("a backup or transfer of it is in progress");
         }
 
-        // Cancel any background merge, and make sure that the source disks exist.
-        self.stop_reclaiming(Duration::ZERO).await?;
+        // The source's layers must not change while they are linked, and its disks must exist.
+        self.cancel_merge().await?;
         self.inspect_disks(&assignment, &*self.hypervisor(&assignment)?);
         self.create_missing_disks(spec, &request.source_volumes).await?;
         let disks = self.claim_disks(spec, &request.source_volumes).await?;

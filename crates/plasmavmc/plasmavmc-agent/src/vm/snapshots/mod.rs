@@ -8,7 +8,7 @@
 //! ```
 //!
 //! A *pin* is a file that keeps a frozen layer from being merged. To *reclaim* is to merge the layers without
-//! a pin in the background; `stop_reclaiming` cancels that before the disks are changed.
+//! a pin in the background; `cancel_merge` interrupts that before the disks are changed.
 //!
 //! Nothing is journaled. A snapshot exists when all its disks have it; an interrupted one is taken again from
 //! the beginning.
@@ -19,8 +19,6 @@ mod disk_set;
 mod reclaim;
 mod state;
 mod storage;
-
-use std::time::Duration;
 
 use hearth_service::tasks::chain;
 use plasmavmc_client::agent::{Assignment, Rollback, SnapshotGoal, SnapshotSpec, SnapshotStatus, VmSpec};
@@ -73,8 +71,7 @@ impl VmTask {
         {
             return Ok(None);
         }
-        // A disk is absent, and the control plane has not yet confirmed that it may be created.
-        if self.presence.is_unconfirmed() {
+        if self.presence.is_disk_creation_unconfirmed() {
             return Ok(None);
         }
 
@@ -95,10 +92,33 @@ impl VmTask {
             return Ok(Some(next));
         }
 
-        // Create and delete snapshots.
-        let is_planned = |id: &String| plan.snapshots.iter().any(|snapshot| snapshot.id == *id);
+        self.advance_planned_snapshots(spec, &plan.snapshots).await?;
+
+        // Do not reclaim while a layer is missing, because the layers below it would appear unused.
+        let is_merging = if self.presence.missing().is_none() {
+            self.reclaim(assignment, spec).await
+        } else {
+            false
+        };
+        if !is_merging {
+            // A deleted snapshot loses its pins at once, but stays pending until no merge runs.
+            for id in std::mem::take(&mut self.snapshots.unpinned) {
+                self.record_snapshot_status(&id, SnapshotStatus::Deleted);
+            }
+        }
+        Ok(None)
+    }
+
+    /// Takes each planned snapshot towards its goal, and forgets all others. If one fails, its error is
+    /// recorded and the remaining snapshots are still processed.
+    async fn advance_planned_snapshots(
+        &mut self,
+        spec: &VmSpec,
+        planned: &[SnapshotSpec],
+    ) -> Result<(), VmError> {
+        let is_planned = |id: &String| planned.iter().any(|snapshot| snapshot.id == *id);
         self.snapshots.observed.retain(|id, _| is_planned(id));
-        for snapshot in &plan.snapshots {
+        for snapshot in planned {
             if let Err(error) = self.advance_snapshot(spec, snapshot).await {
                 let error = chain(&error);
                 tracing::warn!(vm = %self.id, snapshot = snapshot.name, error, "a snapshot step failed");
@@ -111,18 +131,11 @@ impl VmTask {
                 let consistent = false;
                 self.snapshots
                     .record_status(&snapshot.id, status, error, consistent);
-                self.stop_reclaiming(Duration::ZERO).await?;
+                // Let QEMU clean up whatever the failed step has left unfinished.
+                self.cancel_merge().await?;
             }
         }
-        // Do not reclaim while a layer is missing, because the layers below it would appear unused.
-        let is_merging = self.presence.missing().is_none() && self.reclaim(assignment, spec).await;
-        if !is_merging {
-            // A deleted snapshot loses its pins at once, but stays pending until no merge runs.
-            for id in std::mem::take(&mut self.snapshots.unpinned) {
-                self.record_snapshot_status(&id, SnapshotStatus::Deleted);
-            }
-        }
-        Ok(None)
+        Ok(())
     }
 
     /// Takes one snapshot towards its goal: `Create` it, `Keep` it (check that it still exists), or `Delete`
@@ -146,7 +159,7 @@ impl VmTask {
             return Ok(());
         }
 
-        self.stop_reclaiming(Duration::ZERO).await?;
+        self.cancel_merge().await?;
         if snapshot.goal() == SnapshotGoal::Create {
             self.create_missing_disks(spec, &snapshot.volume_ids).await?;
         }
@@ -167,20 +180,30 @@ impl VmTask {
         } else if disks.find(&id).await?.is_some() {
             self.record_snapshot_status(&snapshot.id, SnapshotStatus::Ready);
         } else if snapshot.goal() == SnapshotGoal::Create {
-            // Remove what an interrupted attempt left.
-            disks.delete(&id).await?;
-            let (capture, consistent) = self.capture(&disks, &id).await?;
-            self.node.fail_points.reach("agent.snapshot.frozen").await;
-            disks.pin(&capture, &self.id)?;
-            self.node.fail_points.reach("agent.snapshot.pinned").await;
-            tracing::info!(vm = %self.id, snapshot = snapshot.name, consistent, "snapshot created");
-            let no_error = String::new();
-            self.snapshots
-                .record_status(&snapshot.id, SnapshotStatus::Ready, no_error, consistent);
+            self.create_snapshot(&disks, &id, snapshot).await?;
         } else {
             // The snapshot is to be kept, but the disks no longer have it.
             self.snapshots.record_lost(&snapshot.id);
         }
+        Ok(())
+    }
+
+    async fn create_snapshot(
+        &mut self,
+        disks: &DiskSet,
+        id: &DiskId,
+        snapshot: &SnapshotSpec,
+    ) -> Result<(), VmError> {
+        // Remove what an interrupted attempt left.
+        disks.delete(id).await?;
+        let (capture, consistent) = self.capture(disks, id).await?;
+        self.node.fail_points.reach("agent.snapshot.frozen").await;
+        disks.pin(&capture, &self.id)?;
+        self.node.fail_points.reach("agent.snapshot.pinned").await;
+        tracing::info!(vm = %self.id, snapshot = snapshot.name, consistent, "snapshot created");
+        let no_error = String::new();
+        self.snapshots
+            .record_status(&snapshot.id, SnapshotStatus::Ready, no_error, consistent);
         Ok(())
     }
 
@@ -217,9 +240,7 @@ impl VmTask {
                 return Ok((capture, consistent));
             }
         }
-        let capture_result = disks
-            .capture(id, self.machine.as_mut().map(|machine| &mut **machine as _))
-            .await;
+        let capture_result = disks.capture(id, self.machine.as_deref_mut()).await;
         let consistent = freeze.thaw().await == Consistency::FileSystem;
         Ok((capture_result?, consistent))
     }
@@ -234,8 +255,11 @@ impl VmTask {
         rollback: &Rollback,
     ) -> Result<Option<Next>, VmError> {
         let snapshot = find_snapshot(assignment, &rollback.snapshot_id);
-        let volumes = snapshot.map_or(&[][..], |snapshot| &snapshot.volume_ids);
-        let disks = match self.claim_disks(spec, volumes).await {
+        let volume_ids: &[String] = match snapshot {
+            Some(snapshot) => &snapshot.volume_ids,
+            None => &[],
+        };
+        let disks = match self.claim_disks(spec, volume_ids).await {
             Ok(disks) => disks,
             Err(VmError::Volume(error)) if error.is_lost() => {
                 self.finish_rollback(rollback, chain(&error));
@@ -255,14 +279,7 @@ impl VmTask {
                 return Ok(None);
             };
             if self.machine.is_some() {
-                // Anything that the guest still writes would be discarded, so it needs no clean shutdown.
-                // A deadline that has already passed makes `stop` kill it.
-                let now = Instant::now();
-                self.stopping = Some(GracefulShutdown {
-                    deadline: now,
-                    press_at: now,
-                });
-                return Ok(Some(self.stop(assignment).await?));
+                return Ok(Some(self.kill_for_rollback(assignment).await?));
             }
             disks.roll_back(&capture, &self.node).await?;
             self.node.fail_points.reach("agent.rollback.replaced").await;
@@ -272,6 +289,17 @@ impl VmTask {
         let no_error = String::new();
         self.finish_rollback(rollback, no_error);
         Ok(None)
+    }
+
+    /// Stops the guest without a clean shutdown, because the rollback discards whatever it still writes.
+    async fn kill_for_rollback(&mut self, assignment: &Assignment) -> Result<Next, VmError> {
+        // `stop` kills a guest whose shutdown has reached its deadline.
+        let now = Instant::now();
+        self.stopping = Some(GracefulShutdown {
+            deadline: now,
+            press_at: now,
+        });
+        self.stop(assignment).await
     }
 
     /// Records the outcome of a rollback, which is then not attempted again.

@@ -13,7 +13,7 @@ use hearth_service::tasks::{Kind, chain};
 use plasmavmc_client::agent::{Assignment, Power, VmSpec, Volume};
 use plasmavmc_hypervisor::kvm::layers::{LayeredDisk, Step};
 use plasmavmc_hypervisor::space::RESERVE_BYTES;
-use plasmavmc_hypervisor::{HypervisorError, RunState};
+use plasmavmc_hypervisor::{DiskId, HypervisorError, MachineId, RunState};
 use tokio::sync::oneshot;
 use tokio::sync::oneshot::error::TryRecvError;
 use tokio::time::Instant;
@@ -29,6 +29,41 @@ use crate::vm::VmTask;
 /// source is deleted.
 const RECLAIM_INTERVAL: Duration = Duration::from_secs(30);
 
+/// Returns the snapshots on `disk` that do not belong to `vm`. They were left by a VM that used the volume
+/// earlier, or by an interrupted clone.
+fn stale_snapshots(disk: &LayeredDisk, vm: &MachineId) -> Result<Vec<DiskId>, VmError> {
+    let mut stale = Vec::new();
+    for id in disk.snapshots()? {
+        if disk.read_pin(&id)?.is_none_or(|pin| pin.vm != *vm) {
+            stale.push(id);
+        }
+    }
+    Ok(stale)
+}
+
+/// The next merge of a disk's layers.
+struct NextMerge {
+    step: Step,
+    /// Whether the layers are on a branch that is not below the active layer, as a rollback can leave one.
+    is_off_chain: bool,
+}
+
+/// Removes unused layers until the next step is a merge. Returns `None` if there is nothing to merge.
+async fn remove_unused_layers(disk: &LayeredDisk) -> Result<Option<NextMerge>, VmError> {
+    loop {
+        let tree = disk.tree()?;
+        match tree.next_step() {
+            None => return Ok(None),
+            Some(step @ Step::Remove(_)) => disk.apply(&step).await?,
+            Some(step) => {
+                let is_off_chain =
+                    matches!(&step, Step::Commit { child, .. } if !tree.chain().contains(&child));
+                return Ok(Some(NextMerge { step, is_off_chain }));
+            }
+        }
+    }
+}
+
 impl VmTask {
     /// Cancels the merge if the assignment has changed, and cleans up jobs that an earlier agent process left
     /// in QEMU. Runs before any step that touches the disks.
@@ -40,7 +75,7 @@ impl VmTask {
         if is_unchanged && reclaim.settled {
             return Ok(());
         }
-        let Err(error) = self.stop_reclaiming(Duration::ZERO).await else {
+        let Err(error) = self.cancel_merge().await else {
             return Ok(());
         };
         // Ignore the error if the guest has exited or is to be stopped, so that an unresponsive monitor
@@ -53,8 +88,14 @@ impl VmTask {
         if is_stopping { Ok(()) } else { Err(error) }
     }
 
-    /// Cancels the running merge, if any, and delays the next one by `pause`.
-    pub(in crate::vm) async fn stop_reclaiming(&mut self, pause: Duration) -> Result<(), VmError> {
+    /// Cancels the running merge, if any, and settles QEMU. The next merge may start at once.
+    pub(in crate::vm) async fn cancel_merge(&mut self) -> Result<(), VmError> {
+        self.cancel_merge_and_pause(Duration::ZERO).await
+    }
+
+    /// Like [`Self::cancel_merge`], but delays the next merge by `pause`. Disks that have failed are tried
+    /// again.
+    async fn cancel_merge_and_pause(&mut self, pause: Duration) -> Result<(), VmError> {
         let reclaim = &mut self.snapshots.reclaim;
         reclaim.not_before = Some(Instant::now() + pause);
         reclaim.failed_disks.clear();
@@ -65,6 +106,7 @@ impl VmTask {
             // files.
             let _ = result.await;
         }
+        // Make QEMU end its own merge and any unfinished snapshot. If that fails, it stays unsettled.
         reclaim.settled = false;
         if let Some(layers) = self.machine.as_mut().and_then(|machine| machine.layers()) {
             layers.reconcile_layers().await?;
@@ -76,7 +118,7 @@ impl VmTask {
     /// Cancels merging so that a copy or export can use the disks. An error is only logged, because the copy
     /// or export then fails on its own locks.
     pub(in crate::vm) async fn yield_disks(&mut self) {
-        if let Err(error) = self.stop_reclaiming(RECLAIM_INTERVAL).await {
+        if let Err(error) = self.cancel_merge_and_pause(RECLAIM_INTERVAL).await {
             tracing::warn!(vm = %self.id, error = %chain(&error), "cannot cancel a merge");
         }
     }
@@ -85,7 +127,7 @@ impl VmTask {
     /// progress.
     pub(super) async fn reclaim(&mut self, assignment: &Assignment, spec: &VmSpec) -> bool {
         loop {
-            let error = match self.reclaim_step(assignment, spec).await {
+            let error = match self.poll_or_start_merge(assignment, spec).await {
                 Ok(merging) => return merging,
                 Err(error) => error,
             };
@@ -101,9 +143,9 @@ impl VmTask {
             let reclaim = &mut self.snapshots.reclaim;
             reclaim.merge = None;
             let failed_disk = reclaim.current_disk.take();
-            // Save the list of failed disks, because `stop_reclaiming` clears it.
+            // Save the list of failed disks, because the cancellation clears it.
             let mut failed_disks = std::mem::take(&mut reclaim.failed_disks);
-            let settled = self.stop_reclaiming(RECLAIM_INTERVAL).await.is_ok();
+            let settled = self.cancel_merge_and_pause(RECLAIM_INTERVAL).await.is_ok();
             if !settled {
                 return false;
             }
@@ -144,7 +186,7 @@ impl VmTask {
     }
 
     /// Starts the next merge once the current one has ended. Returns whether one is in progress.
-    async fn reclaim_step(&mut self, assignment: &Assignment, spec: &VmSpec) -> Result<bool, VmError> {
+    async fn poll_or_start_merge(&mut self, assignment: &Assignment, spec: &VmSpec) -> Result<bool, VmError> {
         if !self.has_merge_ended().await? {
             return Ok(true);
         }
@@ -164,12 +206,12 @@ impl VmTask {
             // The hypervisor has no layered disks.
             return Ok(false);
         };
-        if spec.boot_volume.is_none() && self.reclaim_disk(&root, None).await? {
+        if spec.boot_volume.is_none() && self.start_disk_merge(&root, None).await? {
             return Ok(true);
         }
         for volume in spec.boot_volume.iter().chain(&spec.volumes) {
             if let Storage::File(disk) = storage(&self.node, volume)?
-                && self.reclaim_disk(&disk, Some(volume)).await?
+                && self.start_disk_merge(&disk, Some(volume)).await?
             {
                 return Ok(true);
             }
@@ -184,7 +226,11 @@ impl VmTask {
 
     /// Removes a disk's unused layers and starts its next merge. `volume` is `None` for the root disk.
     /// Returns whether a merge was started.
-    async fn reclaim_disk(&mut self, disk: &LayeredDisk, volume: Option<&Volume>) -> Result<bool, VmError> {
+    async fn start_disk_merge(
+        &mut self,
+        disk: &LayeredDisk,
+        volume: Option<&Volume>,
+    ) -> Result<bool, VmError> {
         let reclaim = &mut self.snapshots.reclaim;
         let directory = disk.dir().to_owned();
         if reclaim.failed_disks.contains(&directory) {
@@ -192,13 +238,7 @@ impl VmTask {
         }
         // `Self::reclaim` attributes any error from here on to this disk.
         reclaim.current_disk = Some(directory);
-        // Stale snapshots were left by a VM that used the volume earlier, or by an interrupted clone.
-        let mut stale = Vec::new();
-        for id in disk.snapshots()? {
-            if disk.read_pin(&id)?.is_none_or(|pin| pin.vm != self.id) {
-                stale.push(id);
-            }
-        }
+        let stale = stale_snapshots(disk, &self.id)?;
         if stale.is_empty() && disk.tree()?.next_step().is_none() {
             return Ok(false);
         }
@@ -209,19 +249,8 @@ impl VmTask {
         };
         stale.iter().try_for_each(|id| disk.unpin(id))?;
 
-        // Remove unused layers until the next step is a merge.
-        let (step, is_off_chain) = loop {
-            let tree = disk.tree()?;
-            match tree.next_step() {
-                None => return Ok(false),
-                Some(step @ Step::Remove(_)) => disk.apply(&step).await?,
-                Some(step) => {
-                    // After a rollback, snapshots can form a branch that is not below the active layer.
-                    let is_off_chain =
-                        matches!(&step, Step::Commit { child, .. } if !tree.chain().contains(&child));
-                    break (step, is_off_chain);
-                }
-            }
+        let Some(NextMerge { step, is_off_chain }) = remove_unused_layers(disk).await? else {
+            return Ok(false);
         };
         tracing::info!(vm = %self.id, volume = ?disk.volume, ?step, "merging layers");
         // A running guest has its backing chain open, so QEMU must merge the layers of that chain.
@@ -240,6 +269,7 @@ impl VmTask {
         let (done, result) = oneshot::channel();
         let disk = disk.clone();
         self.node.tasks.spawn("merge", Kind::Background, async move {
+            // Nothing is sent on this channel. Dropping `cancel` closes it, which ends the wait.
             let cancellation = async { cancelled.await.unwrap_or(()) };
             let merge_result = disk.apply_until(&step, cancellation).await;
             drop(claim);
