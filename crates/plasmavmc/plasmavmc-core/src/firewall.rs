@@ -172,11 +172,18 @@ impl Traffic {
     /// # Errors
     /// Fails if an item is invalid or a port has no protocol.
     pub fn parse_list(text: &str) -> Result<Vec<Self>, InvalidRule> {
-        if let Some(list) = Self::parse_protocol_list(text) {
-            return Ok(list);
-        }
+        let mut list = match Self::parse_protocol_list(text) {
+            Some(list) => list,
+            None => Self::parse_port_list(text).ok_or_else(|| InvalidRule::Traffic(text.to_owned()))?,
+        };
+        list.sort_unstable();
+        Ok(list)
+    }
 
-        let mut items: Vec<_> = text.split(',').map(split_traffic).collect();
+    /// Parses a list in which a bare port shares the protocol of a neighbouring item. Returns `None` if the
+    /// list is invalid.
+    fn parse_port_list(text: &str) -> Option<Vec<Self>> {
+        let mut items: Vec<TrafficParts<'_>> = text.split(',').map(split_traffic).collect();
         // A bare port takes the protocol before it in `tcp:80,443`, and the one after it in `80,443/tcp`.
         // Reversing the second form lets the loop always inherit from the previous item.
         let protocol_comes_last = !text.trim_start().starts_with(char::is_alphabetic);
@@ -184,16 +191,14 @@ impl Traffic {
             items.reverse();
         }
         let mut list = Vec::new();
-        let mut inherited = None;
-        for (protocol, ports) in items {
-            let protocol = protocol.or(inherited);
+        let mut inherited_name = None;
+        for item in items {
+            let name = item.name.or(inherited_name)?;
+            list.push(Self::from_parts(name, item.argument)?);
             // Only an item with ports passes its protocol on, so `tcp,80` is invalid.
-            inherited = if ports.is_some() { protocol } else { None };
-            let traffic = protocol.and_then(|protocol| Self::from_parts(protocol, ports));
-            list.push(traffic.ok_or_else(|| InvalidRule::Traffic(text.to_owned()))?);
+            inherited_name = if item.argument.is_some() { Some(name) } else { None };
         }
-        list.sort_unstable();
-        Ok(list)
+        Some(list)
     }
 
     /// Parses a list of whole protocols, such as `esp,47`. Returns `None` if the text is not such a list.
@@ -207,12 +212,10 @@ impl Traffic {
         if list.len() > 1 && list.iter().any(|traffic| traffic.ports().is_some()) {
             return None;
         }
-        list.sort_unstable();
         Some(list)
     }
 
-    /// Parses the two parts that [`split_traffic`] returns. `argument` is a port or port range, except in
-    /// `proto:47`, where it is the protocol number.
+    /// Parses one item from the fields of its [`TrafficParts`].
     fn from_parts(name: &str, argument: Option<&str>) -> Option<Self> {
         let keyword = name.to_ascii_lowercase();
         let Some(argument) = argument else {
@@ -224,8 +227,12 @@ impl Traffic {
         if keyword == "proto" {
             return protocol::by_number(argument).map(Self::from_protocol);
         }
+        Self::from_port_range(name, argument)
+    }
 
-        let (first, last) = argument.split_once(['-', ':']).unwrap_or((argument, argument));
+    /// Parses a protocol's name with `ports` such as `22`, `8000-8100` or `8000:8100`.
+    fn from_port_range(name: &str, ports: &str) -> Option<Self> {
+        let (first, last) = ports.split_once(['-', ':']).unwrap_or((ports, ports));
         // Port 0 is not usable, but ranges are often written from it.
         let first = first.trim().parse::<u16>().ok()?.max(1);
         let last: u16 = last.trim().parse().ok()?;
@@ -241,30 +248,45 @@ impl Traffic {
     }
 }
 
-/// Splits `tcp:22`, `tcp/22`, `22/tcp`, `tcp` or `22` into its protocol and ports.
-fn split_traffic(text: &str) -> (Option<&str>, Option<&str>) {
+/// The text of one [`Traffic`] value, split but not yet checked.
+struct TrafficParts<'a> {
+    /// A protocol's name, or a keyword such as `any` or `proto`. `None` for a bare number.
+    name: Option<&'a str>,
+    /// A port or port range, or the protocol number in `proto:47`.
+    argument: Option<&'a str>,
+}
+
+/// Splits `tcp:22`, `tcp/22`, `22/tcp`, `tcp` or `22`.
+fn split_traffic(text: &str) -> TrafficParts<'_> {
     let text = text.trim();
-    if text.starts_with(char::is_alphabetic) {
+    let starts_with_name = text.starts_with(char::is_alphabetic);
+    let (name, argument) = if starts_with_name {
         match text.split_once([':', '/']) {
-            Some((protocol, ports)) => (Some(protocol), Some(ports)),
+            Some((name, argument)) => (Some(name), Some(argument)),
             None => (Some(text), None),
         }
     } else {
         match text.split_once('/') {
-            Some((ports, protocol)) => (Some(protocol), Some(ports)),
+            Some((argument, name)) => (Some(name), Some(argument)),
             None => (None, Some(text)),
         }
-    }
+    };
+    TrafficParts { name, argument }
 }
 
 impl FromStr for Traffic {
     type Err = InvalidRule;
 
     fn from_str(text: &str) -> Result<Self, InvalidRule> {
-        let (name, ports) = split_traffic(text);
-        name.and_then(|name| Self::from_parts(name, ports))
-            .or_else(|| protocol::by_bare_number(text).map(Self::from_protocol))
-            .ok_or_else(|| InvalidRule::Traffic(text.to_owned()))
+        let parts = split_traffic(text);
+        if let Some(name) = parts.name
+            && let Some(traffic) = Self::from_parts(name, parts.argument)
+        {
+            return Ok(traffic);
+        }
+        // A number on its own, such as `47`, can only be a protocol number.
+        let number = protocol::by_bare_number(text).ok_or_else(|| InvalidRule::Traffic(text.to_owned()))?;
+        Ok(Self::from_protocol(number))
     }
 }
 
@@ -307,7 +329,8 @@ impl FromStr for Peer {
         if let Ok(address) = text.parse::<Ipv6Addr>() {
             return Ok(Self::Network6(address, 128));
         }
-        if text.contains(':') {
+        let is_ipv6_network = text.contains(':');
+        if is_ipv6_network {
             let network: Ipv6Net = text.parse().map_err(|_| invalid())?;
             let has_host_bits = network != network.trunc();
             if has_host_bits {
@@ -315,11 +338,12 @@ impl FromStr for Peer {
             }
             return Ok(Self::Network6(network.addr(), network.prefix_len()));
         }
-        if !text.contains('/') {
-            return text.parse().map(Self::Group).map_err(|_| invalid());
+        let is_ipv4_network = text.contains('/');
+        if is_ipv4_network {
+            let network = crate::address::parse_cidr(text).ok_or_else(invalid)?;
+            return Ok(Self::Network(network.addr(), network.prefix_len()));
         }
-        let network = crate::address::parse_cidr(text).ok_or_else(invalid)?;
-        Ok(Self::Network(network.addr(), network.prefix_len()))
+        text.parse().map(Self::Group).map_err(|_| invalid())
     }
 }
 
@@ -354,7 +378,7 @@ pub const fn allow_all_egress() -> SecurityRule {
 /// Returns the initial rules of a project's default group. They allow ingress from the group's members and
 /// from any address that is not a VM, and all egress.
 #[must_use]
-pub fn default_rules(default: &Name) -> Vec<SecurityRule> {
+pub fn default_rules(default_group: &Name) -> Vec<SecurityRule> {
     let ingress = |peer| SecurityRule {
         direction: Direction::Ingress,
         traffic: Traffic::Any,
@@ -362,7 +386,7 @@ pub fn default_rules(default: &Name) -> Vec<SecurityRule> {
     };
     vec![
         ingress(Peer::Outside),
-        ingress(Peer::Group(default.clone())),
+        ingress(Peer::Group(default_group.clone())),
         allow_all_egress(),
     ]
 }

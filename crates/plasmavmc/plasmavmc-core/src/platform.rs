@@ -44,6 +44,14 @@ pub struct Host {
     pub devices: Vec<crate::device::HostDevice>,
 }
 
+impl Host {
+    /// Returns whether the node reports a reason why `feature` is unavailable. A feature that the node does
+    /// not mention may still be available.
+    fn reports_unavailable(&self, feature: &str) -> bool {
+        self.features.get(feature).is_some_and(Option::is_some)
+    }
+}
+
 /// The platform that a running guest was started with.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GuestPlatform {
@@ -139,17 +147,17 @@ impl Requirement {
         if is_emulated {
             return self;
         }
-        self.cpu_vendor.get_or_insert_with(|| source.cpu_vendor.clone());
-        // Require the lower of the two known values. Older releases gave a named CPU model 40 address bits
-        // even on a node with fewer, but the guest cannot have used more than its node has.
-        self.address_bits = match (self.address_bits, source.address_bits) {
-            (Some(guest_bits), Some(source_bits)) => Some(guest_bits.min(source_bits)),
-            (guest_bits, source_bits) => guest_bits.or(source_bits),
-        };
+        if self.cpu_vendor.is_none() {
+            self.cpu_vendor = Some(source.cpu_vendor.clone());
+        }
+        // Older releases gave a named CPU model 40 address bits even on a node with fewer. The guest cannot
+        // have used more bits than its node has, so the lower value is required.
+        let known_address_bits = [self.address_bits, source.address_bits].into_iter().flatten();
+        self.address_bits = known_address_bits.min();
         let uses_host_cpu = self.cpu_model.is_none();
         if uses_host_cpu {
-            // After a migration, such a guest can see the flags of the node that it has moved to. The flags
-            // of its current node are therefore required, rather than those of the node where it booted.
+            // With the model `host`, a guest sees the flags of whichever node it runs on, even after a
+            // migration. It may therefore be using any flag of `source`.
             self.cpu_flags.clone_from(&source.cpu_flags);
         }
         self
@@ -208,8 +216,7 @@ impl Requirement {
         {
             mismatches.push(Mismatch::AddressBits { bits, needed });
         }
-        let lacks_hyper_v = matches!(host.features.get(HYPER_V), Some(Some(_reason)));
-        if self.hyper_v && lacks_hyper_v {
+        if self.hyper_v && host.reports_unavailable(HYPER_V) {
             mismatches.push(Mismatch::HyperV);
         }
         mismatches
@@ -288,25 +295,22 @@ mod tests {
             address_bits,
             ..GuestPlatform::default()
         };
-        // `required_bits` is the number in the expected mismatch, or `None` if the target is accepted.
-        for (guest_bits, source_bits, target_bits, required_bits) in [
+        let accepted = Vec::new;
+        let needs_bits = |needed| vec![Mismatch::AddressBits { bits: 39, needed }];
+        for (guest_bits, source_bits, target_bits, expected) in [
             // The lower of the guest's and the source's bits counts.
-            (Some(39), Some(46), Some(39), None),
-            (Some(40), Some(39), Some(39), None),
-            (Some(40), Some(46), Some(39), Some(40)),
+            (Some(39), Some(46), Some(39), accepted()),
+            (Some(40), Some(39), Some(39), accepted()),
+            (Some(40), Some(46), Some(39), needs_bits(40)),
             // If the guest's bits are unknown, the source's count.
-            (None, Some(46), Some(39), Some(46)),
+            (None, Some(46), Some(39), needs_bits(46)),
             // There is nothing to compare.
-            (None, None, Some(39), None),
-            (Some(46), Some(46), None, None),
+            (None, None, Some(39), accepted()),
+            (Some(46), Some(46), None, accepted()),
         ] {
             let source = node("Intel", source_bits);
             let target = node("Intel", target_bits);
             let requirement = Requirement::to_migrate(&guest(guest_bits), Some(&source));
-            let expected = match required_bits {
-                Some(needed) => vec![Mismatch::AddressBits { bits: 39, needed }],
-                None => Vec::new(),
-            };
             assert_eq!(
                 requirement.mismatches(Some(&target)),
                 expected,
@@ -316,10 +320,10 @@ mod tests {
 
         let intel = node("Intel", None);
         let mut amd = node("AMD", None);
-        let vendor = || Mismatch::Vendor("Intel".to_owned());
+        let vendor_mismatch = || Mismatch::Vendor("Intel".to_owned());
         // A guest that reports nothing is assumed to have the vendor of its node.
         let unreported = Requirement::default().running_on(Some(&intel));
-        assert_eq!(unreported.mismatches(Some(&amd)), [vendor()]);
+        assert_eq!(unreported.mismatches(Some(&amd)), [vendor_mismatch()]);
 
         // A guest that reports its vendor and uses Hyper-V enlightenments. The Intel node does not mention
         // the feature and is accepted. The AMD node reports it as unavailable.
@@ -330,14 +334,19 @@ mod tests {
         };
         let requirement = Requirement::to_migrate(&windows, None);
         assert_eq!(requirement.mismatches(Some(&intel)), []);
-        amd.features.insert(HYPER_V.to_owned(), Some("no".to_owned()));
-        assert_eq!(requirement.mismatches(Some(&amd)), [vendor(), Mismatch::HyperV]);
+        let reason = "no".to_owned();
+        amd.features.insert(HYPER_V.to_owned(), Some(reason));
+        assert_eq!(
+            requirement.mismatches(Some(&amd)),
+            [vendor_mismatch(), Mismatch::HyperV]
+        );
     }
 
     #[test]
     fn guests_migrate_only_to_hosts_that_have_what_they_use() {
+        // `q7` and `q10` stand for the machine types of QEMU 7 and 10. `a` to `h` are eight newer CPU flags.
         let old = host("7.2.22", "q7", "host x86-64-v2", "Intel", "sse");
-        let patched = host("7.2.3", "q7", "host x86-64-v2", "Intel", "sse");
+        let older_patch_version = host("7.2.3", "q7", "host x86-64-v2", "Intel", "sse");
         let new = host(
             "10.0.2",
             "q7 q10",
@@ -346,13 +355,19 @@ mod tests {
             "sse a b c d e f g h",
         );
         let amd = host("10.0.2", "q7 q10", "host x86-64-v2 x86-64-v3", "AMD", "sse");
+
+        // Each migration adds one line, its mismatches, to the table.
         let mut table = String::new();
         for (source, model, machine_type, target) in [
+            // A newer node and an older patch version are accepted.
             (&old, "host", "q7", Some(&new)),
-            (&old, "host", "q7", Some(&patched)),
+            (&old, "host", "q7", Some(&older_patch_version)),
+            // Another vendor is refused, whatever the CPU model.
             (&old, "x86-64-v2", "q7", Some(&amd)),
             (&old, "host", "q7", Some(&amd)),
+            // A target that reports no capabilities is refused.
             (&old, "host", "q7", None),
+            // An older node lacks what the guest uses.
             (&new, "host", "q7", Some(&old)),
             (&new, "x86-64-v3", "q10", Some(&old)),
         ] {
@@ -363,10 +378,8 @@ mod tests {
                 ..GuestPlatform::default()
             };
             let mismatches = Requirement::to_migrate(&guest, Some(source)).mismatches(target);
-            table += &format!(
-                "{:?}\n",
-                mismatches.iter().map(ToString::to_string).collect::<Vec<_>>()
-            );
+            let messages: Vec<String> = mismatches.iter().map(ToString::to_string).collect();
+            table += &format!("{messages:?}\n");
         }
         expect_test::expect![[r#"
             []
@@ -382,6 +395,7 @@ mod tests {
         // A VM with the CPU model `host` can boot even on a node that reports nothing.
         assert_eq!(Requirement::to_boot(Some("host"), None).mismatches(None), []);
 
+        // The baseline and the latest machine type are the best that all given nodes have.
         assert_eq!(cpu_baseline(&[&new, &amd]), Some("x86-64-v3"));
         assert_eq!(cpu_baseline(&[&new, &old]), Some("x86-64-v2"));
         assert_eq!(cpu_baseline(&[]), None);

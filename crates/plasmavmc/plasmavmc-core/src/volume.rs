@@ -96,6 +96,12 @@ pub enum Holder {
 }
 
 impl Holder {
+    /// Returns the holder of a volume that is attached to `vm`, and that the guest does not have yet.
+    fn newly_attached(vm: VmId, node: &str) -> Self {
+        let plugged = false;
+        Self::attached(vm, node, plugged)
+    }
+
     /// Returns the holder of a volume that is attached to `vm` and is not being detached.
     fn attached(vm: VmId, node: &str, plugged: bool) -> Self {
         Self::Vm {
@@ -116,7 +122,7 @@ pub struct Volume {
     /// The named pool that stores a local volume.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pool: Option<String>,
-    /// The epoch that was last reserved for a new copy.
+    /// The epoch that was last reserved for a copy of the file, such as the destination of a move.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub copy_epoch: Option<u64>,
     /// The move to other storage that is in progress.
@@ -149,7 +155,8 @@ pub struct Volume {
     /// The serial number inherited from the volume that this one was restored from.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub serial: Option<String>,
-    /// During deletion, the trash item that receives the data. If `None`, the data is destroyed.
+    /// During deletion, the trash item in which the data is kept for a later restore. If `None`, the data is
+    /// destroyed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub trash_item: Option<String>,
     /// The most recent restore from the trash.
@@ -157,8 +164,8 @@ pub struct Volume {
     pub restore: Option<Box<TrashSource>>,
 }
 
-/// A disk in the trash, which a node restores by moving it into the place of the current disk. This record
-/// has no effect once the entry no longer exists.
+/// A request to restore a disk from the trash. The node moves the trash entry into the place of the current
+/// disk. That consumes the entry, so the request has no effect when the node sees it again.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TrashSource {
     /// The trash entry that has the disk to restore.
@@ -353,14 +360,8 @@ impl Volume {
     /// Returns a new shared volume that is attached to a VM from the start. The VM's node creates the file.
     #[must_use]
     pub fn new_attached(vm: VmId, node: &str, size_bytes: u64) -> Self {
-        let holder = Holder::Vm {
-            vm,
-            node: node.to_owned(),
-            leaving: false,
-            plugged: false,
-        };
         Self {
-            holder,
+            holder: Holder::newly_attached(vm, node),
             ..Self::new(StorageClass::Shared, node, size_bytes)
         }
     }
@@ -454,12 +455,7 @@ impl Volume {
                 vm: node.to_owned(),
             });
         }
-        let holder = Holder::Vm {
-            vm,
-            node: node.to_owned(),
-            leaving: false,
-            plugged: false,
-        };
+        let holder = Holder::newly_attached(vm, node);
         Ok(self.with_new_holder(holder).next_generation())
     }
 
@@ -597,37 +593,41 @@ impl Volume {
         }
         let mut next = self.clone();
 
-        if let Some(entry) = &observation.entry {
-            // An entry for another epoch of the volume says nothing about the current attachment.
-            if entry.epoch != self.epoch {
-                return VolumeTransition::Unchanged;
-            }
-            next.provisioned |= entry.size_bytes > 0;
-            next.observed_bytes = next.observed_bytes.max(entry.size_bytes);
-            if !*is_detaching {
-                next.holder = Holder::attached(*vm, node, entry.plugged);
-            } else if observation.up_to_date && entry.detach_refused {
-                // The guest did not release the volume, so the detach is cancelled.
-                let still_plugged = true;
-                next.holder = Holder::attached(*vm, node, still_plugged);
-                next = next.next_generation();
-            }
-            next.last_error.clone_from(&entry.error);
-        } else {
-            // A missing entry proves nothing if the report is partial or outdated.
-            if !observation.is_complete || !observation.up_to_date {
+        // First case: the report does not list the volume.
+        let Some(entry) = &observation.entry else {
+            let is_known_closed = observation.is_complete && observation.up_to_date;
+            if !is_known_closed {
                 return VolumeTransition::Unchanged;
             }
             if *is_detaching {
-                next = next.freed();
-            } else {
-                // A stopped VM has no volumes open. It gets this one at its next start, which counts as
-                // plugged.
-                let plugged = *was_plugged || observation.vm_stopped;
-                next.holder = Holder::attached(*vm, node, plugged);
-                next.last_error = None;
+                return VolumeTransition::between(self, self.freed());
             }
+            // A stopped VM has no volumes open. It gets this one at its next start, which counts as plugged.
+            let plugged = *was_plugged || observation.vm_stopped;
+            next.holder = Holder::attached(*vm, node, plugged);
+            next.last_error = None;
+            return VolumeTransition::between(self, next);
+        };
+
+        // Second case: the report lists the volume. An entry for another epoch of the volume says nothing
+        // about the current attachment.
+        if entry.epoch != self.epoch {
+            return VolumeTransition::Unchanged;
         }
+        let file_exists = entry.size_bytes > 0;
+        if file_exists {
+            next.provisioned = true;
+            next.observed_bytes = next.observed_bytes.max(entry.size_bytes);
+        }
+        if !*is_detaching {
+            next.holder = Holder::attached(*vm, node, entry.plugged);
+        } else if observation.up_to_date && entry.detach_refused {
+            // The guest did not release the volume, so the detach is cancelled.
+            let still_plugged = true;
+            next.holder = Holder::attached(*vm, node, still_plugged);
+            next = next.next_generation();
+        }
+        next.last_error.clone_from(&entry.error);
         VolumeTransition::between(self, next)
     }
 }

@@ -77,18 +77,23 @@ enum Lease {
 pub struct Guard {
     timings: FenceTimings,
     lease: Lease,
-    /// The time of the last proof, from which the deadlines are measured. `None` if there has been no proof.
+    /// When the last proof of either kind was requested. The deadlines count from this time. `None` if there
+    /// has been no proof.
     last_proof_ms: Option<u64>,
-    /// When the last confirmed renewal was sent. Unlike `last_proof_ms`, this ignores proofs from leaderless
-    /// members.
+    /// When the last confirmed renewal was sent. `None` until this process has had a renewal confirmed.
     renewed_ms: Option<u64>,
     /// Since when the lease has been held without interruption.
     held_since_ms: Option<u64>,
-    /// For each member that currently refuses connections, since when it has done so in every round. The
-    /// time is the end of the first such round.
+    /// One entry per member. If the member has refused connections in every recent round, the entry is the
+    /// end of the first such round.
     refusing_since_ms: Vec<Option<u64>>,
     /// When the last round ended.
     last_round_ms: Option<u64>,
+}
+
+/// Sets `latest_ms` to `time_ms`, unless it already holds a later time.
+fn keep_latest(latest_ms: &mut Option<u64>, time_ms: u64) {
+    *latest_ms = (*latest_ms).max(Some(time_ms));
 }
 
 impl Guard {
@@ -118,8 +123,8 @@ impl Guard {
                 self.lease = Lease::Held;
                 let sent_ms = sent_ms.min(now_ms);
                 // A late response to an older request must not move these times back.
-                self.renewed_ms = self.renewed_ms.max(Some(sent_ms));
-                self.last_proof_ms = self.last_proof_ms.max(self.renewed_ms);
+                keep_latest(&mut self.renewed_ms, sent_ms);
+                keep_latest(&mut self.last_proof_ms, sent_ms);
             }
             GuardInput::Gone => {
                 if self.lease == Lease::Held {
@@ -136,9 +141,26 @@ impl Guard {
     /// `began_ms` is when the first request was sent, and `ended_ms` is when the last one completed or timed
     /// out. `responses` must list the members in the same order in every round.
     pub fn record_round(&mut self, began_ms: u64, ended_ms: u64, responses: &[MemberResponse]) {
+        self.track_refusals(began_ms, ended_ms, responses);
+        let leaderless = self.count_leaderless(began_ms, ended_ms, responses);
+        let not_running = self.count_not_running(began_ms);
+        let is_majority = (leaderless + not_running) * 2 > responses.len();
+        // Refusals alone prove nothing, so at least one member must have reported that it has no leader.
+        let is_proof = is_majority && leaderless > 0;
+
+        // Once the lease is lost or the level has reached `Kill`, only a renewal lets guests run again.
+        let accepts_round = self.lease == Lease::Held && self.level(ended_ms) != Level::Kill;
+        if is_proof && accepts_round {
+            keep_latest(&mut self.last_proof_ms, began_ms);
+        }
+    }
+
+    /// Updates, for each member, since when it has refused connections in every round.
+    fn track_refusals(&mut self, began_ms: u64, ended_ms: u64, responses: &[MemberResponse]) {
+        let max_gap_ms = self.timings.rounds_ms;
         let is_consecutive = self
             .last_round_ms
-            .is_some_and(|last| began_ms.saturating_sub(last) <= self.timings.rounds_ms);
+            .is_some_and(|last| began_ms.saturating_sub(last) <= max_gap_ms);
         self.last_round_ms = Some(ended_ms);
         if !is_consecutive {
             // A member may have been running during the gap.
@@ -146,39 +168,36 @@ impl Guard {
         }
         self.refusing_since_ms.resize(responses.len(), None);
 
-        // Count the members that had been leaderless, or not running, for `required_ms` when the round began.
-        let required_ms = self.timings.leaderless_ms;
-        let mut leaderless = 0;
-        let mut refused = 0;
-        let round_ms = ended_ms.saturating_sub(began_ms);
-        for (response, refusing_since_ms) in responses.iter().zip(&mut self.refusing_since_ms) {
-            match response {
-                MemberResponse::Refused => {
-                    let since_ms = *refusing_since_ms.get_or_insert(ended_ms);
-                    if began_ms.saturating_sub(since_ms) >= required_ms {
-                        refused += 1;
-                    }
-                }
-                MemberResponse::NoLeader { for_ms } => {
-                    *refusing_since_ms = None;
-                    // The member may have responded as late as the end of the round, so the time that it
-                    // reports must cover the round too.
-                    if *for_ms >= required_ms + round_ms {
-                        leaderless += 1;
-                    }
-                }
-                MemberResponse::Leader | MemberResponse::Nothing => *refusing_since_ms = None,
+        for (response, since_ms) in responses.iter().zip(&mut self.refusing_since_ms) {
+            if *response != MemberResponse::Refused {
+                *since_ms = None;
+            } else if since_ms.is_none() {
+                *since_ms = Some(ended_ms);
             }
         }
+    }
 
-        // A round can only extend a lease that is still held. After a loss or at `Kill`, only a renewal
-        // helps.
-        let can_extend = self.lease == Lease::Held && self.level(ended_ms) != Level::Kill;
-        let is_majority = (leaderless + refused) * 2 > responses.len();
-        // Refusals alone prove nothing, so at least one member must have responded.
-        if can_extend && leaderless > 0 && is_majority {
-            self.last_proof_ms = self.last_proof_ms.max(Some(began_ms));
-        }
+    /// Counts the members that had been without a leader for long enough when the round began.
+    fn count_leaderless(&self, began_ms: u64, ended_ms: u64, responses: &[MemberResponse]) -> usize {
+        // A member may have responded as late as the end of the round, so the time that it reports must
+        // cover the round too.
+        let round_duration_ms = ended_ms.saturating_sub(began_ms);
+        let required_ms = self.timings.leaderless_ms + round_duration_ms;
+        responses
+            .iter()
+            .filter(
+                |response| matches!(response, MemberResponse::NoLeader { for_ms } if *for_ms >= required_ms),
+            )
+            .count()
+    }
+
+    /// Counts the members that had been refusing connections for long enough when the round began.
+    fn count_not_running(&self, began_ms: u64) -> usize {
+        self.refusing_since_ms
+            .iter()
+            .flatten()
+            .filter(|since_ms| began_ms.saturating_sub(**since_ms) >= self.timings.leaderless_ms)
+            .count()
     }
 
     /// Returns the fencing level at `now_ms`.
@@ -187,9 +206,8 @@ impl Guard {
         let Some(last_proof_ms) = self.last_proof_ms else {
             return Level::Kill;
         };
-        // A lease that is longer than the default lets a renewal delay the deadlines by `grace_ms`. A proof
-        // saved by a previous process gets no such delay, because this process may have taken a shorter
-        // lease.
+        // If the lease is longer than the default, the countdown starts only `grace_ms` after a renewal.
+        // That applies only to renewals by this process: a previous process may have had a longer lease.
         let countdown_start_ms = match self.renewed_ms {
             Some(renewed_ms) => last_proof_ms.max(renewed_ms.saturating_add(self.timings.grace_ms)),
             None => last_proof_ms,
@@ -214,9 +232,10 @@ impl Guard {
 
     /// Returns the deadline for starting a movable guest, or `None` if the lease is not held.
     ///
-    /// The deadline is early, because a start takes time and must finish before the lease can end. A longer
-    /// lease does not delay it by `grace_ms`: the node's VM agent also takes a deadline in the future as
-    /// evidence that a guard is running.
+    /// The deadline is earlier than the pause, because a start must finish before the lease can end.
+    ///
+    /// The deadline does not include the `grace_ms` of a longer lease. The node's VM agent assumes that a
+    /// guard is running until the deadline has passed, so a later deadline would hide a dead guard.
     #[must_use]
     pub fn may_start_until_ms(&self) -> Option<u64> {
         Some(self.renewed_ms()?.saturating_add(self.timings.start_ms))
@@ -275,9 +294,21 @@ mod tests {
 
     /// Returns a guard whose renewal was sent at `at_ms` and confirmed 10 ms later.
     fn guard_renewed_at(at_ms: u64) -> Guard {
-        let mut guard = Guard::new(DEFAULT_TIMINGS, None, None);
+        let mut guard = fresh_guard(DEFAULT_TIMINGS);
         guard.handle_input(GuardInput::Held { sent_ms: at_ms }, at_ms + 10);
         guard
+    }
+
+    /// The [`levels`] after a proof at 0 s: guests are paused at 8 s and killed at 11 s.
+    const PROOF_AT_0_S: &str = "rrrrrrrrpppKKKKK";
+    /// The [`levels`] after a proof at 2 s.
+    const PROOF_AT_2_S: &str = "rrrrrrrrrrpppKKK";
+    /// The [`levels`] after a proof at 4 s.
+    const PROOF_AT_4_S: &str = "rrrrrrrrrrrrpppK";
+
+    /// Returns a guard that starts with nothing saved by a previous process.
+    fn fresh_guard(timings: FenceTimings) -> Guard {
+        Guard::new(timings, None, None)
     }
 
     /// Renders the level at each of the first 16 seconds. `r`: run, `p`: pause, `K`: kill.
@@ -304,20 +335,18 @@ mod tests {
 
         // A timeout of 60 s gives a renewal 36 s of grace, so the deadlines are at 44 s and 47 s.
         let timings = FenceTimings::with_timeout(60).unwrap();
-        let mut guard = Guard::new(timings, None, None);
+        let mut guard = fresh_guard(timings);
         guard.handle_input(GuardInput::Held { sent_ms: 0 }, 10);
         assert_eq!(
             [43_999, 44_000, 47_000].map(|ms| guard.level(ms)),
             [Level::Run, Level::Pause, Level::Kill]
         );
 
-        // A saved proof does not get the grace.
-        assert_eq!(
-            levels(&Guard::new(timings, guard.last_proof_ms(), None)),
-            "rrrrrrrrpppKKKKK"
-        );
+        // A restarted guard that has only the saved proof gets no grace.
+        let restarted = Guard::new(timings, guard.last_proof_ms(), None);
+        assert_eq!(levels(&restarted), PROOF_AT_0_S);
 
-        // Nor does a leaderless round: 8 s and 11 s after the round at 40 s, the usual deadlines apply.
+        // A round gets no grace either. After a round at 40 s, the deadlines are at 48 s and 51 s.
         guard.record_round(40_000, 40_000, &[MemberResponse::NoLeader { for_ms: 9000 }]);
         assert_eq!(
             [47_999, 51_000].map(|ms| guard.level(ms)),
@@ -328,28 +357,24 @@ mod tests {
     #[test]
     fn deadlines_count_from_when_the_last_renewal_was_sent() {
         // Without any proof, guests may never run.
-        assert_eq!(
-            levels(&Guard::new(DEFAULT_TIMINGS, None, None)),
-            "KKKKKKKKKKKKKKKK"
-        );
+        assert_eq!(levels(&fresh_guard(DEFAULT_TIMINGS)), "KKKKKKKKKKKKKKKK");
 
         // The second renewal is sent at 2 s and confirmed at 9 s. The deadlines move by only 2 s.
         let mut guard = guard_renewed_at(0);
-        assert_eq!(levels(&guard), "rrrrrrrrpppKKKKK");
+        assert_eq!(levels(&guard), PROOF_AT_0_S);
         guard.handle_input(GuardInput::Held { sent_ms: 2000 }, 9000);
-        assert_eq!(levels(&guard), "rrrrrrrrrrpppKKK");
+        assert_eq!(levels(&guard), PROOF_AT_2_S);
         guard.handle_input(GuardInput::Held { sent_ms: 1000 }, 9100);
         assert_eq!(
             levels(&guard),
-            "rrrrrrrrrrpppKKK",
+            PROOF_AT_2_S,
             "a late response must not move the deadlines back"
         );
 
         // A proof that a previous process saved sets the same deadlines as a renewal.
-        assert_eq!(
-            levels(&Guard::new(DEFAULT_TIMINGS, Some(0), None)),
-            "rrrrrrrrpppKKKKK"
-        );
+        let saved_proof_ms = Some(0);
+        let restarted = Guard::new(DEFAULT_TIMINGS, saved_proof_ms, None);
+        assert_eq!(levels(&restarted), PROOF_AT_0_S);
     }
 
     #[test]
@@ -375,7 +400,7 @@ mod tests {
         assert!(!guard.may_acquire(fenced, 1));
         assert!(guard.may_acquire(fenced, 0));
 
-        // The end of the old lease does not clear the fence.
+        // The end of the old lease does not clear the fence. That lease was confirmed at 10 ms.
         guard.handle_input(GuardInput::Gone, 200);
         assert!(guard.is_fenced());
         assert_eq!(guard.held_since_ms(), Some(10));
@@ -410,19 +435,17 @@ mod tests {
 
     #[test]
     fn a_majority_without_a_leader_for_long_counts_as_a_renewal() {
-        // Each round begins at 4 s. If it counts as a proof, both deadlines move by 4 s.
-        let renewed = "rrrrrrrrrrrrpppK";
-        let not_renewed = "rrrrrrrrpppKKKKK";
+        // The guard renews at 0 s and polls at 4 s. The deadlines show whether the round counted as a proof.
         assert_eq!(
             levels_after(&[(4000, [LONG_LEADERLESS, LONG_LEADERLESS, MemberResponse::Nothing])]),
-            renewed
+            PROOF_AT_4_S
         );
         assert_eq!(
             levels_after(&[(
                 4000,
                 [LONG_LEADERLESS, BRIEFLY_LEADERLESS, MemberResponse::Nothing]
             )]),
-            not_renewed,
+            PROOF_AT_0_S,
             "Chainfire may have served a request recently"
         );
         assert_eq!(
@@ -430,7 +453,7 @@ mod tests {
                 4000,
                 [LONG_LEADERLESS, MemberResponse::Nothing, MemberResponse::Nothing]
             )]),
-            not_renewed,
+            PROOF_AT_0_S,
             "no majority"
         );
         assert_eq!(
@@ -438,8 +461,9 @@ mod tests {
                 4000,
                 [LONG_LEADERLESS, MemberResponse::Leader, MemberResponse::Nothing]
             )]),
-            not_renewed
+            PROOF_AT_0_S
         );
+
         // Guests may be started only until 5 s after the renewal at 0 s.
         let mut guard = guard_renewed_at(0);
         guard.record_round(
@@ -461,22 +485,22 @@ mod tests {
         // The refusals count from the end of the first round, at 1.65 s, and must last for 2.3 s.
         assert_eq!(
             levels_after(&rounds(&[1600, 2700])),
-            "rrrrrrrrpppKKKKK",
+            PROOF_AT_0_S,
             "not long enough"
         );
-        assert_eq!(levels_after(&rounds(&[1600, 2700, 4000])), "rrrrrrrrrrrrpppK");
+        assert_eq!(levels_after(&rounds(&[1600, 2700, 4000])), PROOF_AT_4_S);
 
         // Rounds that are more than 1.5 s apart are not consecutive.
         assert_eq!(
             levels_after(&rounds(&[1000, 4000])),
-            "rrrrrrrrpppKKKKK",
+            PROOF_AT_0_S,
             "the members may have run between the rounds"
         );
 
         let all_refused = [1600, 2700, 4000, 5000].map(|at| (at, [MemberResponse::Refused; 3]));
         assert_eq!(
             levels_after(&all_refused),
-            "rrrrrrrrpppKKKKK",
+            PROOF_AT_0_S,
             "at least one member must respond"
         );
     }

@@ -307,15 +307,27 @@ fn the_smallest_cell_that_fits_is_chosen() {
     );
 }
 
-/// A scheduler under test: the real one or a mutant.
-type Scheduler = fn(&Cluster, &Placement, u64) -> Result<Decision, PlacementError>;
+type DecisionResult = Result<Decision, PlacementError>;
 
-fn real_scheduler(cluster: &Cluster, placement: &Placement, random: u64) -> Result<Decision, PlacementError> {
+/// A scheduler under test: the real one or a mutant. The last argument is the random number.
+type Scheduler = dyn Fn(&Cluster, &Placement, u64) -> DecisionResult;
+
+fn real_scheduler(cluster: &Cluster, placement: &Placement, random: u64) -> DecisionResult {
     cluster.decide(placement, Pick::AnyCandidate, random)
 }
 
-/// An independent implementation of the filters. Returns the number of reasons to reject `node`.
-fn oracle(node: &NodeView, placement: &Placement, policy: &Policy) -> usize {
+/// The oracle: an independent implementation of the filters. Returns the number of reasons to reject `node`.
+fn count_rejection_reasons(node: &NodeView, placement: &Placement, policy: &Policy) -> usize {
+    count_capacity_shortages(node, placement, policy)
+        + count_unmet_requirements(node, placement)
+        + count_violated_groups(node, placement)
+}
+
+fn count_true(conditions: &[bool]) -> usize {
+    conditions.iter().filter(|condition| **condition).count()
+}
+
+fn count_capacity_shortages(node: &NodeView, placement: &Placement, policy: &Policy) -> usize {
     let usable = node.capacity.saturating_sub(policy.reserve);
     let need = placement.resources;
     let exceeds = |claimed: u64, added: u64, capacity: u64, percent: u32| {
@@ -359,9 +371,13 @@ fn oracle(node: &NodeView, placement: &Placement, policy: &Policy) -> usize {
         .enumerate()
         .any(|(number, cell)| cell_fits(number, cell));
 
-    let violations = [
-        !node.alive,
-        !node.schedulable,
+    let lacks_pool_space = placement.pools.iter().any(|(pool, bytes)| {
+        node.pools
+            .get(pool)
+            .is_none_or(|(size, claimed)| claimed + bytes > *size)
+    });
+
+    count_true(&[
         exceeds_vcpus(node.claimed, usable.vcpus),
         exceeds_memory(node.claimed, usable.memory_bytes),
         exceeds(
@@ -371,11 +387,14 @@ fn oracle(node: &NodeView, placement: &Placement, policy: &Policy) -> usize {
             policy.disk_percent,
         ),
         placement.one_cell && !some_cell_fits,
-        placement.pools.iter().any(|(pool, bytes)| {
-            node.pools
-                .get(pool)
-                .is_none_or(|(size, claimed)| claimed + bytes > *size)
-        }),
+        lacks_pool_space,
+    ])
+}
+
+fn count_unmet_requirements(node: &NodeView, placement: &Placement) -> usize {
+    let failed_checks = count_true(&[
+        !node.alive,
+        !node.schedulable,
         placement
             .network_mode
             .is_some_and(|mode| mode != node.network_mode),
@@ -390,111 +409,161 @@ fn oracle(node: &NodeView, placement: &Placement, policy: &Policy) -> usize {
             .is_some_and(|volume_node| *volume_node != node.name),
         // A node that reports its platform always has the one CPU model that requests ask for.
         placement.platform != Requirement::default() && node.host.is_none(),
-    ];
-    let violated_groups = placement.groups.iter().filter(|group| {
-        let has_member = group.members.contains_key(&node.name);
-        let has_remote_member = group.members.keys().any(|name| *name != node.name);
-        group.strict
-            && match group.rule {
-                GroupRule::Apart => has_member,
-                GroupRule::Together => !has_member && has_remote_member,
-            }
-    });
-    let failed_checks = violations.into_iter().filter(|is_violated| *is_violated).count();
+    ]);
     let missing_labels = placement
         .node_selector
         .iter()
         .filter(|(key, value)| node.labels.get(key) != Some(*value))
         .count();
     let missing_features = placement.features.difference(&node.features).count();
-    failed_checks + violated_groups.count() + missing_labels + missing_features
+    failed_checks + missing_labels + missing_features
 }
 
-/// One step of a history: a request, a random number, and whether the oldest VM is deleted afterwards.
-type HistoryStep = (Placement, u64, bool);
+fn count_violated_groups(node: &NodeView, placement: &Placement) -> usize {
+    let is_violated = |group: &Group| {
+        let has_member = group.members.contains_key(&node.name);
+        let has_remote_member = group.members.keys().any(|name| *name != node.name);
+        match group.rule {
+            GroupRule::Apart => has_member,
+            GroupRule::Together => !has_member && has_remote_member,
+        }
+    };
+    placement
+        .groups
+        .iter()
+        .filter(|group| group.strict && is_violated(group))
+        .count()
+}
+
+/// One step of a history, which tries to place one VM.
+#[derive(Clone, Debug)]
+struct HistoryStep {
+    request: Placement,
+    random: u64,
+    /// Whether the oldest VM is deleted afterwards.
+    delete_oldest: bool,
+}
+
+/// The state of a cluster during a history.
+struct Simulation {
+    nodes: Vec<NodeView>,
+    /// The claims on each node, in the order of `nodes`.
+    allocs: Vec<Alloc>,
+    /// What the scheduler sees.
+    view: Cluster,
+    /// The index of each VM's node.
+    placed: BTreeMap<VmId, usize>,
+    /// The members per node of the history's only anti-affinity group.
+    apart_members: BTreeMap<String, u32>,
+    /// The members per node of the history's only affinity group.
+    together_members: BTreeMap<String, u32>,
+}
+
+impl Simulation {
+    fn new(nodes: Vec<NodeView>, policy: &Policy) -> Self {
+        Self {
+            allocs: vec![Alloc::default(); nodes.len()],
+            view: cluster(nodes.clone(), policy.clone()),
+            nodes,
+            placed: BTreeMap::new(),
+            apart_members: BTreeMap::new(),
+            together_members: BTreeMap::new(),
+        }
+    }
+
+    fn group_members(&mut self, rule: GroupRule) -> &mut BTreeMap<String, u32> {
+        match rule {
+            GroupRule::Apart => &mut self.apart_members,
+            GroupRule::Together => &mut self.together_members,
+        }
+    }
+
+    /// Checks that the chosen node can take `vm`, and places the VM there. Returns the node's index.
+    fn place(&mut self, vm: VmId, request: &Placement, decision: &Decision) -> Result<usize, String> {
+        let index = self
+            .nodes
+            .iter()
+            .position(|node| node.name == decision.node)
+            .unwrap();
+        if count_rejection_reasons(&self.nodes[index], request, &self.view.policy) > 0 {
+            return Err(format!("{} cannot take {request:?}", decision.node));
+        }
+        let claimed = self.allocs[index].claim(vm, request.resources, decision.limits);
+        if claimed.is_err() {
+            return Err(format!("the claim does not fit {}", decision.node));
+        }
+        for group in &request.groups {
+            let members = self.group_members(group.rule);
+            *members.entry(decision.node.clone()).or_default() += 1;
+        }
+        self.placed.insert(vm, index);
+        Ok(index)
+    }
+
+    /// Checks that no node fits, and that `error` gives as many reasons for each node as the oracle.
+    fn check_refusal(&self, request: &Placement, error: &PlacementError) -> Result<(), String> {
+        // The error lists the nodes by name, so sort the oracle's counts in the same way.
+        let mut counts_by_name: BTreeMap<&str, usize> = BTreeMap::new();
+        for node in &self.nodes {
+            let count = count_rejection_reasons(node, request, &self.view.policy);
+            counts_by_name.insert(node.name.as_str(), count);
+        }
+        let expected_counts: Vec<usize> = counts_by_name.into_values().collect();
+        if expected_counts.contains(&0) {
+            return Err("refused although a node fits".to_owned());
+        }
+        let reported_counts: Vec<usize> = error.rejected.iter().map(|(_, reasons)| reasons.len()).collect();
+        if reported_counts != expected_counts {
+            return Err("the number of reported reasons differs from the oracle's".to_owned());
+        }
+        Ok(())
+    }
+
+    /// Shows a node's current claims to the scheduler, and checks that they fit the node.
+    fn publish_claims(&mut self, index: usize) -> Result<(), String> {
+        let node = &mut self.nodes[index];
+        node.claimed = self.allocs[index].total();
+        node.claimed_in_cells = self.allocs[index].in_cells();
+        self.view.upsert(node.clone());
+        if !node.claimed.fits_in(self.view.policy.allocatable(node.capacity)) {
+            return Err(format!("{} is oversubscribed", node.name));
+        }
+        Ok(())
+    }
+}
 
 /// Runs a history of creations and deletions on a scheduler, and checks every result against the oracle.
 fn check_history(
-    scheduler: Scheduler,
-    mut nodes: Vec<NodeView>,
+    scheduler: &Scheduler,
+    nodes: Vec<NodeView>,
     policy: &Policy,
     steps: &[HistoryStep],
 ) -> Result<(), String> {
-    // The claims on each node, in the order of `nodes`.
-    let mut allocs = vec![Alloc::default(); nodes.len()];
-    let mut view = cluster(nodes.clone(), policy.clone());
-    // The index of each VM's node.
-    let mut placed: BTreeMap<VmId, usize> = BTreeMap::new();
-    // The members per node of the one anti-affinity group and the one affinity group.
-    let mut apart: BTreeMap<String, u32> = BTreeMap::new();
-    let mut together: BTreeMap<String, u32> = BTreeMap::new();
-    for (number, (request, random, delete_oldest)) in steps.iter().enumerate() {
-        let mut request = request.clone();
+    let mut simulation = Simulation::new(nodes, policy);
+    for (number, step) in steps.iter().enumerate() {
+        let mut request = step.request.clone();
         for group in &mut request.groups {
-            group.members = match group.rule {
-                GroupRule::Apart => apart.clone(),
-                GroupRule::Together => together.clone(),
-            };
+            group.members = simulation.group_members(group.rule).clone();
         }
         // The ids increase with the step, so the first entry of `placed` is the oldest VM.
         let vm: VmId = format!("0190d0c0-0000-7000-8000-{number:012}").parse().unwrap();
-        let reason_counts: Vec<usize> = nodes.iter().map(|node| oracle(node, &request, policy)).collect();
 
-        // Place the VM. A chosen node must fit, and a refusal must give as many reasons as the oracle.
-        let mut changed = Vec::new();
-        match scheduler(&view, &request, *random) {
+        let mut changed_nodes = Vec::new();
+        match scheduler(&simulation.view, &request, step.random) {
             Ok(decision) => {
-                let index = nodes.iter().position(|node| node.name == decision.node).unwrap();
-                if reason_counts[index] > 0 {
-                    return Err(format!("{} cannot take {request:?}", decision.node));
-                }
-                if allocs[index]
-                    .claim(vm, request.resources, decision.limits)
-                    .is_err()
-                {
-                    return Err(format!("the claim does not fit {}", decision.node));
-                }
-                for group in &request.groups {
-                    let members = match group.rule {
-                        GroupRule::Apart => &mut apart,
-                        GroupRule::Together => &mut together,
-                    };
-                    *members.entry(decision.node.clone()).or_default() += 1;
-                }
-                placed.insert(vm, index);
-                changed.push(index);
+                let index = simulation.place(vm, &request, &decision)?;
+                changed_nodes.push(index);
             }
-            Err(error) => {
-                if reason_counts.contains(&0) {
-                    return Err("refused although a node fits".to_owned());
-                }
-                // The error lists the nodes by name, so sort the oracle's counts in the same way.
-                let names = nodes.iter().map(|node| node.name.as_str());
-                let counts_by_name: BTreeMap<&str, usize> = names.zip(reason_counts).collect();
-                let expected_counts: Vec<usize> = counts_by_name.into_values().collect();
-                let reported_counts: Vec<usize> =
-                    error.rejected.iter().map(|(_, reasons)| reasons.len()).collect();
-                if reported_counts != expected_counts {
-                    return Err("the number of reported reasons differs from the oracle's".to_owned());
-                }
-            }
+            Err(error) => simulation.check_refusal(&request, &error)?,
         }
-        if *delete_oldest && let Some((vm, index)) = placed.pop_first() {
-            allocs[index].release(vm);
-            changed.push(index);
+        if step.delete_oldest
+            && let Some((oldest_vm, index)) = simulation.placed.pop_first()
+        {
+            simulation.allocs[index].release(oldest_vm);
+            changed_nodes.push(index);
         }
-
-        // Show the new claims to the scheduler.
-        for index in changed {
-            nodes[index].claimed = allocs[index].total();
-            nodes[index].claimed_in_cells = allocs[index].in_cells();
-            view.upsert(nodes[index].clone());
-            if !allocs[index]
-                .total()
-                .fits_in(policy.allocatable(nodes[index].capacity))
-            {
-                return Err(format!("{} is oversubscribed", nodes[index].name));
-            }
+        for index in changed_nodes {
+            simulation.publish_claims(index)?;
         }
     }
     Ok(())
@@ -511,11 +580,8 @@ fn any_resources() -> impl Strategy<Value = Resources> {
 /// Generates nodes without a name, which the caller assigns.
 fn any_node() -> impl Strategy<Value = NodeView> {
     let cells = prop::collection::vec((1_u32..8, 1_u64..8), 0..3);
-    let flags = (
-        prop::bool::weighted(0.9),
-        prop::bool::weighted(0.9),
-        any::<[bool; 6]>(),
-    );
+    let usually = || prop::bool::weighted(0.9);
+    let flags = (usually(), usually(), any::<[bool; 6]>());
     (any_resources(), cells, flags).prop_map(|(capacity, cells, (alive, schedulable, traits))| {
         let [
             in_rack_a,
@@ -525,10 +591,11 @@ fn any_node() -> impl Strategy<Value = NodeView> {
             has_kvm,
             reports_host,
         ] = traits;
-        // Nodes with an even number of vCPUs have a pool. That number is reused as the GiB claimed in the
-        // pool.
+        // The number of vCPUs also serves as a random number for the pool: about half of the nodes have a
+        // pool of 8 GiB, which may be empty, partly claimed or overfull.
         let mut pools = BTreeMap::new();
-        if capacity.vcpus % 2 == 0 {
+        let has_pool = capacity.vcpus % 2 == 0;
+        if has_pool {
             let claimed_bytes = u64::from(capacity.vcpus) * GIB;
             pools.insert("fast".to_owned(), (8 * GIB, claimed_bytes));
         }
@@ -643,7 +710,7 @@ fn any_request() -> impl Strategy<Value = Placement> {
 }
 
 /// Checks random histories on a scheduler. The error describes the first failing history, after shrinking.
-fn check_random_histories(scheduler: Scheduler, cases: u32) -> Result<(), String> {
+fn check_random_histories(scheduler: &Scheduler, cases: u32) -> Result<(), String> {
     let nodes = prop::collection::vec(any_node(), 1..6).prop_map(|nodes| {
         let named = |(i, node)| NodeView {
             name: format!("node{i}"),
@@ -651,7 +718,14 @@ fn check_random_histories(scheduler: Scheduler, cases: u32) -> Result<(), String
         };
         nodes.into_iter().enumerate().map(named).collect::<Vec<_>>()
     });
-    let steps = prop::collection::vec((any_request(), any::<u64>(), prop::bool::weighted(0.3)), 1..40);
+    let step = (any_request(), any::<u64>(), prop::bool::weighted(0.3)).prop_map(
+        |(request, random, delete_oldest)| HistoryStep {
+            request,
+            random,
+            delete_oldest,
+        },
+    );
+    let steps = prop::collection::vec(step, 1..40);
     let policy =
         (50_u32..400, 80_u32..150, any::<bool>(), 0_u64..3).prop_map(|(cpu, memory, pack, reserve)| Policy {
             vcpu_percent: cpu,
@@ -679,109 +753,61 @@ fn check_random_histories(scheduler: Scheduler, cases: u32) -> Result<(), String
 
 #[test]
 fn never_oversubscribes_and_reports_every_failed_filter() {
-    assert_eq!(check_random_histories(real_scheduler, 2000), Ok(()));
+    assert_eq!(check_random_histories(&real_scheduler, 2000), Ok(()));
 }
 
-/// Runs the real scheduler after applying `mutate` to every node.
-fn with_mutated_nodes(
-    cluster: &Cluster,
-    placement: &Placement,
-    random: u64,
-    mutate: impl Fn(&mut NodeView),
-) -> Result<Decision, PlacementError> {
-    let mut mutated = Cluster::new(cluster.policy.clone());
-    for entry in &cluster.entries {
-        let mut node = entry.node.clone();
-        mutate(&mut node);
-        mutated.upsert(node);
-    }
-    mutated.decide(placement, Pick::AnyCandidate, random)
+/// Returns a mutant that runs the real scheduler after applying `mutate` to every node.
+fn mutating_nodes(mutate: fn(&mut NodeView)) -> Box<Scheduler> {
+    Box::new(move |view: &Cluster, request: &Placement, random: u64| {
+        let mut mutated = Cluster::new(view.policy.clone());
+        for entry in &view.entries {
+            let mut node = entry.node.clone();
+            mutate(&mut node);
+            mutated.upsert(node);
+        }
+        real_scheduler(&mutated, request, random)
+    })
 }
 
-/// Runs the real scheduler after applying `mutate` to the request.
-fn with_mutated_request(
-    cluster: &Cluster,
-    placement: &Placement,
-    random: u64,
-    mutate: impl Fn(&mut Placement),
-) -> Result<Decision, PlacementError> {
-    let mut mutated = placement.clone();
-    mutate(&mut mutated);
-    cluster.decide(&mutated, Pick::AnyCandidate, random)
+/// Returns a mutant that runs the real scheduler after applying `mutate` to the request.
+fn mutating_request(mutate: fn(&mut Placement)) -> Box<Scheduler> {
+    Box::new(move |view: &Cluster, request: &Placement, random: u64| {
+        let mut mutated = request.clone();
+        mutate(&mut mutated);
+        real_scheduler(view, &mutated, random)
+    })
 }
 
-/// Returns a scheduler that ignores one filter. The match is exhaustive, so a new reason needs a mutant to
-/// compile.
-fn mutant(reason: &RejectionReason) -> Scheduler {
+/// Returns a mutant that ignores the filter for `reason`. The match is exhaustive, so a new reason does not
+/// compile until it has a mutant.
+fn mutant_ignoring(reason: &RejectionReason) -> Box<Scheduler> {
     match reason {
-        RejectionReason::NotAlive => {
-            |view, request, random| with_mutated_nodes(view, request, random, |node| node.alive = true)
-        }
-        RejectionReason::NotSchedulable => {
-            |view, request, random| with_mutated_nodes(view, request, random, |node| node.schedulable = true)
-        }
-        RejectionReason::Label(_) => |view, request, random| {
-            with_mutated_request(view, request, random, |placement| {
-                placement.node_selector = Labels::default()
-            })
-        },
-        RejectionReason::NetworkMode(_) => |view, request, random| {
-            with_mutated_request(view, request, random, |placement| placement.network_mode = None)
-        },
-        RejectionReason::Hypervisor(_) => |view, request, random| {
-            with_mutated_request(view, request, random, |placement| {
-                placement.hypervisor = Hypervisor::KVM
-            })
-        },
-        RejectionReason::Architecture(_) => |view, request, random| {
-            with_mutated_request(view, request, random, |placement| placement.architecture = None)
-        },
-        RejectionReason::Feature(_) => |view, request, random| {
-            with_mutated_request(view, request, random, |placement| placement.features.clear())
-        },
-        RejectionReason::Platform(_) => |view, request, random| {
-            with_mutated_request(view, request, random, |placement| {
-                placement.platform = Requirement::default()
-            })
-        },
-        RejectionReason::Device(_) => |view, request, random| {
-            with_mutated_request(view, request, random, |placement| placement.excluded.clear())
-        },
-        RejectionReason::Volume(_) => |view, request, random| {
-            with_mutated_request(view, request, random, |placement| placement.node = None)
-        },
-        RejectionReason::AntiAffinity(_) => |view, request, random| {
-            with_mutated_request(view, request, random, |placement| {
-                placement.groups.retain(|group| group.rule != GroupRule::Apart);
-            })
-        },
-        RejectionReason::Affinity(_) => |view, request, random| {
-            with_mutated_request(view, request, random, |placement| {
-                placement.groups.retain(|group| group.rule != GroupRule::Together);
-            })
-        },
-        RejectionReason::NoPool(_) => |view, request, random| {
-            with_mutated_nodes(view, request, random, |node| {
-                node.pools.entry("fast".to_owned()).or_insert((8 * GIB, 0));
-            })
-        },
-        RejectionReason::Pool(..) => |view, request, random| {
-            with_mutated_nodes(view, request, random, |node| {
-                node.pools.values_mut().for_each(|(_, claimed)| *claimed = 0)
-            })
-        },
-        RejectionReason::Vcpus { .. } => {
-            |view, request, random| with_mutated_nodes(view, request, random, |node| node.claimed.vcpus = 0)
-        }
-        RejectionReason::Memory { .. } => |view, request, random| {
-            with_mutated_nodes(view, request, random, |node| node.claimed.memory_bytes = 0)
-        },
-        RejectionReason::Disk { .. } => |view, request, random| {
-            with_mutated_nodes(view, request, random, |node| node.claimed.disk_bytes = 0)
-        },
-        RejectionReason::Cell => |view, request, random| {
-            with_mutated_nodes(view, request, random, |node| node.claimed_in_cells.clear())
-        },
+        RejectionReason::NotAlive => mutating_nodes(|node| node.alive = true),
+        RejectionReason::NotSchedulable => mutating_nodes(|node| node.schedulable = true),
+        RejectionReason::Label(_) => mutating_request(|request| request.node_selector = Labels::default()),
+        RejectionReason::NetworkMode(_) => mutating_request(|request| request.network_mode = None),
+        RejectionReason::Hypervisor(_) => mutating_request(|request| request.hypervisor = Hypervisor::KVM),
+        RejectionReason::Architecture(_) => mutating_request(|request| request.architecture = None),
+        RejectionReason::Feature(_) => mutating_request(|request| request.features.clear()),
+        RejectionReason::Platform(_) => mutating_request(|request| request.platform = Requirement::default()),
+        RejectionReason::Device(_) => mutating_request(|request| request.excluded.clear()),
+        RejectionReason::Volume(_) => mutating_request(|request| request.node = None),
+        RejectionReason::AntiAffinity(_) => mutating_request(|request| {
+            request.groups.retain(|group| group.rule != GroupRule::Apart);
+        }),
+        RejectionReason::Affinity(_) => mutating_request(|request| {
+            request.groups.retain(|group| group.rule != GroupRule::Together);
+        }),
+        RejectionReason::NoPool(_) => mutating_nodes(|node| {
+            node.pools.entry("fast".to_owned()).or_insert((8 * GIB, 0));
+        }),
+        RejectionReason::Pool(..) => mutating_nodes(|node| {
+            node.pools.values_mut().for_each(|(_, claimed)| *claimed = 0);
+        }),
+        RejectionReason::Vcpus { .. } => mutating_nodes(|node| node.claimed.vcpus = 0),
+        RejectionReason::Memory { .. } => mutating_nodes(|node| node.claimed.memory_bytes = 0),
+        RejectionReason::Disk { .. } => mutating_nodes(|node| node.claimed.disk_bytes = 0),
+        RejectionReason::Cell => mutating_nodes(|node| node.claimed_in_cells.clear()),
     }
 }
 
@@ -823,47 +849,47 @@ fn every_mutant_is_detected() {
         },
         RejectionReason::Cell,
     ];
-    let assert_detected = |description: &str, scheduler: Scheduler| {
+    let assert_detected = |description: &str, scheduler: &Scheduler| {
         assert!(
             check_random_histories(scheduler, 400).is_err(),
             "mutant not detected: {description}"
         );
     };
     for reason in &reasons {
-        assert_detected(&format!("{reason:?} is ignored"), mutant(reason));
+        assert_detected(
+            &format!("{reason:?} is ignored"),
+            mutant_ignoring(reason).as_ref(),
+        );
     }
-    for (description, scheduler) in other_mutants() {
-        assert_detected(description, scheduler);
-    }
+    assert_detected("the reserve is ignored", &mutant_without_reserve);
+    assert_detected("only the first reason is reported", &mutant_reporting_one_reason);
+    assert_detected("a busy cluster is reported as full", &mutant_refusing_when_busy);
 }
 
-/// Returns mutants that do something other than ignore one filter.
-fn other_mutants() -> [(&'static str, Scheduler); 3] {
-    [
-        ("the reserve is ignored", |view, request, random| {
-            let policy = Policy {
-                reserve: Resources::default(),
-                ..view.policy.clone()
-            };
-            let nodes = view.entries.iter().map(|entry| entry.node.clone());
-            cluster(nodes, policy).decide(request, Pick::AnyCandidate, random)
-        }),
-        ("only the first reason is reported", |view, request, random| {
-            let mut result = real_scheduler(view, request, random);
-            if let Err(error) = &mut result {
-                for (_, reasons) in &mut error.rejected {
-                    reasons.truncate(1);
-                }
-            }
-            result
-        }),
-        ("a busy cluster is reported as full", |view, request, random| {
-            if view.entries.iter().any(|entry| entry.node.claimed.vcpus > 4) {
-                return Err(view.placement_error(request));
-            }
-            real_scheduler(view, request, random)
-        }),
-    ]
+fn mutant_without_reserve(view: &Cluster, request: &Placement, random: u64) -> DecisionResult {
+    let policy = Policy {
+        reserve: Resources::default(),
+        ..view.policy.clone()
+    };
+    let nodes = view.entries.iter().map(|entry| entry.node.clone());
+    real_scheduler(&cluster(nodes, policy), request, random)
+}
+
+fn mutant_reporting_one_reason(view: &Cluster, request: &Placement, random: u64) -> DecisionResult {
+    let mut result = real_scheduler(view, request, random);
+    if let Err(error) = &mut result {
+        for (_, reasons) in &mut error.rejected {
+            reasons.truncate(1);
+        }
+    }
+    result
+}
+
+fn mutant_refusing_when_busy(view: &Cluster, request: &Placement, random: u64) -> DecisionResult {
+    if view.entries.iter().any(|entry| entry.node.claimed.vcpus > 4) {
+        return Err(view.placement_error(request));
+    }
+    real_scheduler(view, request, random)
 }
 
 proptest! {

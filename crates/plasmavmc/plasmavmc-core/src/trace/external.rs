@@ -32,13 +32,13 @@ pub struct Forward {
 }
 
 impl External {
-    pub(super) fn forwards_to(&self, port: &Port) -> impl Iterator<Item = &Forward> {
+    pub(super) fn forwards_to(&self, nic: &Port) -> impl Iterator<Item = &Forward> {
         let all = self.forwards.iter().flatten();
-        all.filter(move |forward| forward.target == port.name)
+        all.filter(move |forward| forward.target == nic.name)
     }
 
-    fn is_attached_to(&self, port: &Port) -> bool {
-        self.forwards_to(port)
+    fn is_attached_to(&self, nic: &Port) -> bool {
+        self.forwards_to(nic)
             .any(|forward| forward.traffic == Traffic::Any)
     }
 }
@@ -48,7 +48,7 @@ impl Flow<'_> {
     /// and then re-enters from outside.
     pub(super) fn steps_via_external(&self, external: &External) -> Vec<Step> {
         let mut steps = Vec::new();
-        if let Some(sender) = self.from.port {
+        if let Some(sender) = self.from.nic {
             steps.push(self.security_group_step(sender, Direction::Egress, self.to));
         }
         steps.extend(self.steps_from_nat(external));
@@ -80,18 +80,7 @@ impl Flow<'_> {
             return vec![step(Stage::Route, Verdict::Dropped, detail)];
         };
 
-        // Translate the destination port, keeping its offset in the forwarded range.
-        let traffic = match (forward.traffic, self.destination_port) {
-            (Traffic::Tcp(first, _), Some(port)) => {
-                let port = forward.target_port.saturating_add(port - first);
-                Traffic::Tcp(port, port)
-            }
-            (Traffic::Udp(first, _), Some(port)) => {
-                let port = forward.target_port.saturating_add(port - first);
-                Traffic::Udp(port, port)
-            }
-            _ => self.traffic,
-        };
+        let traffic = self.translated_traffic(forward);
         let translated = Flow {
             traffic,
             destination_port: traffic.ports().map(|(port, _)| port),
@@ -113,35 +102,55 @@ impl Flow<'_> {
         steps
     }
 
+    /// Returns the packet's traffic after `forward` has translated its destination port. The port keeps its
+    /// offset in the forwarded range.
+    fn translated_traffic(&self, forward: &Forward) -> Traffic {
+        match (forward.traffic, self.destination_port) {
+            (Traffic::Tcp(first, _), Some(port)) => {
+                let port = forward.target_port.saturating_add(port - first);
+                Traffic::Tcp(port, port)
+            }
+            (Traffic::Udp(first, _), Some(port)) => {
+                let port = forward.target_port.saturating_add(port - first);
+                Traffic::Udp(port, port)
+            }
+            // An attached floating IP translates no ports.
+            _ => self.traffic,
+        }
+    }
+
     /// Evaluates the receiver's security groups against the source address that it sees. For a guest, that is
     /// the guest's attached floating IP if it has one, and otherwise an address of its node.
     fn ingress_after_nat(&self, receiver: &Port) -> Step {
-        let ingress_from = |address| {
-            self.security_group_step(
-                receiver,
-                Direction::Ingress,
-                ResolvedEndpoint { port: None, address },
-            )
-        };
-        let Some(sender) = self.from.port else {
+        let Some(sender) = self.from.nic else {
             // The packet comes from outside the project, and keeps its source address.
-            return ingress_from(self.from.address);
+            return self.ingress_from(self.from.address, receiver);
         };
-        let ipv6 = self.from.address.is_ipv6();
+        let is_ipv6 = self.from.address.is_ipv6();
         for external in &self.topology.external {
-            if external.address.is_ipv6() == ipv6 && external.is_attached_to(sender) {
-                return ingress_from(external.address);
+            if external.address.is_ipv6() == is_ipv6 && external.is_attached_to(sender) {
+                return self.ingress_from(external.address, receiver);
             }
         }
+        self.ingress_from_sender_node(receiver)
+    }
 
-        // Without an attached floating IP, the source becomes an address of the sender's node, which the
-        // topology does not know. Most rules treat all outside addresses alike, so a placeholder stands in.
-        let placeholder: IpAddr = if ipv6 {
+    /// Evaluates the receiver's security groups for a source `address` that belongs to no NIC.
+    fn ingress_from(&self, address: IpAddr, receiver: &Port) -> Step {
+        let source = ResolvedEndpoint { nic: None, address };
+        self.security_group_step(receiver, Direction::Ingress, source)
+    }
+
+    /// Evaluates the receiver's security groups for a packet from an address of the sender's node. The
+    /// topology does not contain that address, so the verdict may be unknown.
+    fn ingress_from_sender_node(&self, receiver: &Port) -> Step {
+        // Most rules treat all outside addresses alike, so a placeholder stands in for the node's address.
+        let placeholder: IpAddr = if self.from.address.is_ipv6() {
             Ipv6Addr::UNSPECIFIED.into()
         } else {
             Ipv4Addr::UNSPECIFIED.into()
         };
-        let placeholder_step = ingress_from(placeholder);
+        let placeholder_step = self.ingress_from(placeholder, receiver);
         if placeholder_step.verdict == Verdict::Allowed {
             return placeholder_step;
         }

@@ -3,9 +3,8 @@
 //! The module models the agent's nftables rules, and the agent's tests compare it with real packets. A
 //! [`Topology`] contains only one project, so a trace cannot reveal anything about another.
 //!
-//! A [`Port`] is a VM's NIC, not a TCP or UDP port. Its *neighbors* are the addresses in its network, and its
-//! *allowed addresses* are those that it may use besides its own. Its network, a [`Segment`], is either the
-//! one that all projects share or a private one. An [`External`] is a floating IP or a load balancer.
+//! A [`Port`] is a VM's NIC, not a TCP or UDP port. A NIC's *neighbors* are the addresses in its network.
+//! That network, a [`Segment`], is either the one that all projects share or a private one.
 
 mod external;
 #[cfg(test)]
@@ -190,26 +189,22 @@ fn step(stage: Stage, verdict: Verdict, detail: impl Into<String>) -> Step {
 
 /// Returns a step that drops the packet if the NIC has no address of its family or the VM is not running.
 /// Returns `None` if the NIC is usable, or if this end of the packet is not a NIC.
-fn check_nic_state(stage: Stage, port: Option<&Port>, ipv6: bool) -> Option<Step> {
-    let port = port?;
-    let problem = if port.address_of(ipv6).is_none() {
+fn check_nic_state(stage: Stage, nic: Option<&Port>, ipv6: bool) -> Option<Step> {
+    let nic = nic?;
+    let problem = if nic.address_of(ipv6).is_none() {
         "has no IPv6 address"
-    } else if !port.running {
+    } else if !nic.running {
         "is not running"
     } else {
         return None;
     };
-    Some(step(
-        stage,
-        Verdict::Dropped,
-        format!("`{}` {problem}", port.name),
-    ))
+    Some(step(stage, Verdict::Dropped, format!("`{}` {problem}", nic.name)))
 }
 
 /// An endpoint's address, and its NIC if that belongs to the project.
 #[derive(Clone, Copy)]
 struct ResolvedEndpoint<'a> {
-    port: Option<&'a Port>,
+    nic: Option<&'a Port>,
     address: IpAddr,
 }
 
@@ -244,8 +239,8 @@ pub fn choose_endpoints<'a>(
 fn are_in_same_network(from: Endpoint<'_>, to: Endpoint<'_>) -> bool {
     match (from, to) {
         (Endpoint::Port(from), Endpoint::Port(to)) => from.segment == to.segment,
-        (Endpoint::Port(port), Endpoint::Address(address)) => port.is_neighbor(address),
-        (Endpoint::Address(address), Endpoint::Port(port)) => port.is_neighbor(address),
+        (Endpoint::Port(nic), Endpoint::Address(address)) => nic.is_neighbor(address),
+        (Endpoint::Address(address), Endpoint::Port(nic)) => nic.is_neighbor(address),
         (Endpoint::Address(_), Endpoint::Address(_)) => false,
     }
 }
@@ -279,16 +274,22 @@ pub fn trace<'a>(topology: &'a Topology, packet: &Packet<'a>) -> Result<Trace, T
     let protocol = traffic.protocol().ok_or(TraceError::NotOnePacket(traffic))?;
     let ipv6 = is_ipv6_packet(packet, protocol)?;
 
-    // Find the NIC and the address of each end.
-    let resolve = |end: Endpoint<'a>, other_nic: Option<&Port>| match end {
-        Endpoint::Port(port) => (Some(port), port.address_of(ipv6)),
-        Endpoint::Address(address) => (topology.owner(address, other_nic), Some(address)),
+    // An address that a NIC may use besides its own resolves to that NIC only if the NIC at the other end is
+    // in the same network. Each end therefore depends on the other, so the receiver is looked up twice.
+    let nic_at = |end: Endpoint<'a>, other_nic: Option<&Port>| match end {
+        Endpoint::Port(nic) => Some(nic),
+        Endpoint::Address(address) => topology.owner(address, other_nic),
     };
-    // An allowed address resolves to its NIC only if the NIC at the other end is in the same network. Each
-    // end therefore depends on the other. The receiver is first resolved without the sender, and then again.
-    let (provisional_receiver, _) = resolve(packet.to, None);
-    let (sender, source) = resolve(packet.from, provisional_receiver);
-    let (receiver, destination) = resolve(packet.to, sender);
+    let provisional_receiver = nic_at(packet.to, None);
+    let sender = nic_at(packet.from, provisional_receiver);
+    let receiver = nic_at(packet.to, sender);
+
+    let address_at = |end: Endpoint<'a>| match end {
+        Endpoint::Port(nic) => nic.address_of(ipv6),
+        Endpoint::Address(address) => Some(address),
+    };
+    let source = address_at(packet.from);
+    let destination = address_at(packet.to);
 
     let is_to_external = destination.is_some_and(|address| topology.external_at(address).is_some());
     if sender.is_none() && receiver.is_none() && !is_to_external {
@@ -307,11 +308,11 @@ pub fn trace<'a>(topology: &'a Topology, packet: &Packet<'a>) -> Result<Trace, T
         let flow = Flow {
             topology,
             from: ResolvedEndpoint {
-                port: sender,
+                nic: sender,
                 address: source,
             },
             to: ResolvedEndpoint {
-                port: receiver,
+                nic: receiver,
                 address: destination,
             },
             traffic,
@@ -330,23 +331,23 @@ pub fn trace<'a>(topology: &'a Topology, packet: &Packet<'a>) -> Result<Trace, T
 
 impl Flow<'_> {
     fn steps(&self) -> Vec<Step> {
-        if let Some(sender) = self.from.port
+        if let Some(sender) = self.from.nic
             && let Some(local) = self.node_local_step(sender)
         {
             return vec![local];
         }
-        if let Some(external) = self.topology.external_at(self.to.address) {
-            return self.steps_via_external(external);
+        if let Some(floating_ip_or_balancer) = self.topology.external_at(self.to.address) {
+            return self.steps_via_external(floating_ip_or_balancer);
         }
         let route = self.route();
         if route.verdict == Verdict::Dropped {
             return vec![route];
         }
         let mut steps = vec![route];
-        if let Some(sender) = self.from.port {
+        if let Some(sender) = self.from.nic {
             steps.push(self.security_group_step(sender, Direction::Egress, self.to));
         }
-        if let Some(receiver) = self.to.port {
+        if let Some(receiver) = self.to.nic {
             steps.push(self.security_group_step(receiver, Direction::Ingress, self.from));
         }
         steps
@@ -393,14 +394,16 @@ impl Flow<'_> {
     }
 
     fn route(&self) -> Step {
-        let (verdict, detail) = match (self.from.port, self.to.port) {
-            (Some(sender), _) if self.goes_to_reserved_port(sender) => (
-                Verdict::Dropped,
-                format!(
-                    "{} is reserved for the cluster, and cannot leave the sender's subnet",
-                    self.traffic
-                ),
-            ),
+        if let Some(sender) = self.from.nic
+            && self.goes_to_reserved_port(sender)
+        {
+            let detail = format!(
+                "{} is reserved for the cluster, and cannot leave the sender's subnet",
+                self.traffic
+            );
+            return step(Stage::Route, Verdict::Dropped, detail);
+        }
+        let (verdict, detail) = match (self.from.nic, self.to.nic) {
             (Some(sender), Some(receiver)) if sender.segment == receiver.segment => {
                 (Verdict::Allowed, format!("both are in {}", sender.segment))
             }
@@ -448,19 +451,14 @@ impl Flow<'_> {
                 format!("no route from {segment} to {}", Segment::Shared),
             )
         } else {
-            // Only a global IPv6 address is routed as it is.
-            let has_global_ipv6 = sender
-                .ipv6
-                .is_some_and(|address| !Subnet6::of(address).is_unique_local());
-            let with_or_without = if to.is_ipv6() && has_global_ipv6 {
-                "without"
+            let is_global = |address: Ipv6Addr| !Subnet6::of(address).is_unique_local();
+            let keeps_source_address = to.is_ipv6() && sender.ipv6.is_some_and(is_global);
+            let detail = if keeps_source_address {
+                "leaves through the sender's node, without NAT"
             } else {
-                "with"
+                "leaves through the sender's node, with NAT"
             };
-            (
-                Verdict::Allowed,
-                format!("leaves through the sender's node, {with_or_without} NAT"),
-            )
+            (Verdict::Allowed, detail.to_owned())
         }
     }
 
@@ -476,10 +474,8 @@ impl Flow<'_> {
         } else if *segment != Segment::Shared {
             // Only a floating IP leads into a private network.
             let mut detail = format!("no route from {from} into {segment}");
-            let mut externals = self.topology.external.iter();
-            if let Some(external) = externals.find(|external| external.forwards_to(receiver).next().is_some())
-            {
-                detail += &format!("; trace to its floating IP {} instead", external.address);
+            if let Some(floating_ip) = self.floating_ip_forwarding_to(receiver) {
+                detail += &format!("; trace to its floating IP {} instead", floating_ip.address);
             }
             (Verdict::Dropped, detail)
         } else if receiver.is_gateway(from) {
@@ -494,23 +490,28 @@ impl Flow<'_> {
         }
     }
 
-    /// Evaluates the security groups of `port` for a connection with `peer`.
-    fn security_group_step(&self, port: &Port, direction: Direction, peer: ResolvedEndpoint<'_>) -> Step {
+    fn floating_ip_forwarding_to(&self, nic: &Port) -> Option<&External> {
+        let mut externals = self.topology.external.iter();
+        externals.find(|external| external.forwards_to(nic).next().is_some())
+    }
+
+    /// Evaluates the security groups of `nic` for a connection with `peer`.
+    fn security_group_step(&self, nic: &Port, direction: Direction, peer: ResolvedEndpoint<'_>) -> Step {
         let (stage, preposition) = match direction {
             Direction::Ingress => (Stage::Ingress, "from"),
             Direction::Egress => (Stage::Egress, "to"),
         };
-        for group in &port.groups {
+        for group in &nic.groups {
             let mut rules = self.topology.groups.get(group).into_iter().flatten();
             let allows = |rule: &&SecurityRule| {
                 rule.direction == direction
                     && self.matches_traffic(rule.traffic)
-                    && self.matches_peer(&rule.peer, port, peer)
+                    && self.matches_peer(&rule.peer, nic, peer)
             };
             if let Some(rule) = rules.find(allows) {
                 let detail = format!(
                     "security group `{group}` of `{}` allows {} {preposition} {}",
-                    port.name, rule.traffic, rule.peer
+                    nic.name, rule.traffic, rule.peer
                 );
                 return Step {
                     rule: Some((group.clone(), rule.clone())),
@@ -518,10 +519,10 @@ impl Flow<'_> {
                 };
             }
         }
-        let groups: Vec<&str> = port.groups.iter().map(Name::as_str).collect();
+        let groups: Vec<&str> = nic.groups.iter().map(Name::as_str).collect();
         let detail = format!(
             "no rule in the security groups of `{}` ({}) allows {} {preposition} {}",
-            port.name,
+            nic.name,
             groups.join(", "),
             self.traffic,
             peer.address
@@ -542,8 +543,8 @@ impl Flow<'_> {
         protocol_matches && port_matches
     }
 
-    /// Returns whether `peer`, the other end of a connection with `port`, is covered by `rule_peer`.
-    fn matches_peer(&self, rule_peer: &Peer, port: &Port, peer: ResolvedEndpoint<'_>) -> bool {
+    /// Returns whether `peer`, the other end of a connection with `nic`, is covered by `rule_peer`.
+    fn matches_peer(&self, rule_peer: &Peer, nic: &Port, peer: ResolvedEndpoint<'_>) -> bool {
         let within = |network: IpAddr, length| {
             IpNet::new(network, length).is_ok_and(|network| network.contains(&peer.address))
         };
@@ -554,7 +555,8 @@ impl Flow<'_> {
             Peer::Group(group) => self.topology.is_member(group, peer.address),
             // "Outside" is anything but a VM. That includes the gateway, which is the node.
             Peer::Outside => {
-                port.is_gateway(peer.address) || (peer.port.is_none() && !port.is_neighbor(peer.address))
+                let may_be_vm = peer.nic.is_some() || nic.is_neighbor(peer.address);
+                nic.is_gateway(peer.address) || !may_be_vm
             }
         }
     }

@@ -21,6 +21,11 @@ fn vm(number: u8) -> VmId {
         .unwrap()
 }
 
+/// Reverses [`vm`], which puts the number into the last hexadecimal digit of the ID.
+fn number_of(vm: VmId) -> u8 {
+    u8::try_from(vm.as_uuid().as_u128() & 0xf).unwrap()
+}
+
 /// Returns a volume of 1 GiB whose file node `a` has created. It has no holder.
 fn provisioned_volume(class: StorageClass) -> Volume {
     let ready = ReconcilerReport {
@@ -46,6 +51,8 @@ fn describe(result: Result<Volume, VolumeRequestError>) -> String {
 
 #[test]
 fn requests_match_the_table_in_each_state() {
+    // In the table, "free" is a volume without a holder, "held" is attached to VM 1, "leaving" is being
+    // detached from it, and "dying" is being deleted. "Here" is node `a`, which stores the volume.
     let free = provisioned_volume(StorageClass::Local);
     let attached = free.attach(vm(1), "a").unwrap();
     let detaching = attached.detach().unwrap();
@@ -125,7 +132,7 @@ fn a_detach_completes_only_on_a_complete_and_current_report() {
         .detach()
         .unwrap();
     let entry = ReportedAttachment {
-        epoch: 2,
+        epoch: detaching.epoch,
         plugged: true,
         detach_refused: false,
         size_bytes: GIB,
@@ -225,35 +232,47 @@ enum Message {
 
 #[derive(Clone, Debug)]
 enum Action {
-    /// Attaches the volume to a VM on a node, both given by number.
-    Attach(u8, u8),
+    Attach {
+        vm_number: u8,
+        node: u8,
+    },
     Detach,
-    /// Resizes the volume to this many GiB.
-    Resize(u64),
+    Resize {
+        gib: u64,
+    },
     Delete,
-    AssignReconciler(u8),
-    /// The VM's node is fenced, which closes the file there, and the VM moves to the given node.
-    Fence(u8),
-    /// Delivers the in-flight message at this index. If the flag is set, the message stays in flight as a
-    /// duplicate.
-    Deliver(usize, bool),
+    AssignReconciler {
+        node: u8,
+    },
+    /// The VM's node is fenced, which closes the file there, and the VM moves to `new_node`.
+    FailOver {
+        new_node: u8,
+    },
+    /// Delivers one of the messages in flight. A `duplicate` also stays in flight.
+    Deliver {
+        index: usize,
+        duplicate: bool,
+    },
     /// The attached VM is removed from its node.
-    Gone,
+    RemoveVm,
 }
 
 fn any_action() -> impl Strategy<Value = Action> {
+    let any_delivery = || {
+        (any::<usize>(), any::<bool>()).prop_map(|(index, duplicate)| Action::Deliver { index, duplicate })
+    };
     prop_oneof![
-        (0_u8..3, 0_u8..3).prop_map(|(vm, node)| Action::Attach(vm, node)),
+        (0_u8..3, 0_u8..3).prop_map(|(vm_number, node)| Action::Attach { vm_number, node }),
         Just(Action::Detach),
-        (1_u64..5).prop_map(Action::Resize),
+        (1_u64..5).prop_map(|gib| Action::Resize { gib }),
         Just(Action::Delete),
-        (0_u8..3).prop_map(Action::AssignReconciler),
-        (0_u8..3).prop_map(Action::Fence),
+        (0_u8..3).prop_map(|node| Action::AssignReconciler { node }),
+        (0_u8..3).prop_map(|new_node| Action::FailOver { new_node }),
         // Deliveries are listed three times to make them more likely.
-        (any::<usize>(), any::<bool>()).prop_map(|(index, duplicate)| Action::Deliver(index, duplicate)),
-        (any::<usize>(), any::<bool>()).prop_map(|(index, duplicate)| Action::Deliver(index, duplicate)),
-        (any::<usize>(), any::<bool>()).prop_map(|(index, duplicate)| Action::Deliver(index, duplicate)),
-        Just(Action::Gone),
+        any_delivery(),
+        any_delivery(),
+        any_delivery(),
+        Just(Action::RemoveVm),
     ]
 }
 
@@ -262,11 +281,12 @@ fn any_action() -> impl Strategy<Value = Action> {
 struct Model {
     /// The control plane's record. `None` once the volume has been deleted.
     volume: Option<Volume>,
+    /// The node and epoch that last opened the file. A real node records them beside the file.
     last_owner: Option<Owner>,
     /// The nodes that have the file open, each with its epoch.
-    open: BTreeMap<u8, u64>,
+    openers: BTreeMap<u8, u64>,
     in_flight: Vec<Message>,
-    used: Usage,
+    quota_usage: Usage,
 }
 
 impl Model {
@@ -275,7 +295,7 @@ impl Model {
         Self {
             volume: Some(Volume::new(StorageClass::Shared, "0", GIB)),
             last_owner: None,
-            open: BTreeMap::new(),
+            openers: BTreeMap::new(),
             in_flight: vec![Message::Reconcile {
                 node: 0,
                 epoch: 1,
@@ -283,7 +303,7 @@ impl Model {
                 delete: false,
                 size: GIB,
             }],
-            used: quota.admit_volume(Usage::default(), 1, GIB).unwrap(),
+            quota_usage: quota.admit_volume(Usage::default(), 1, GIB).unwrap(),
         }
     }
 
@@ -294,7 +314,7 @@ impl Model {
             node: node.to_string(),
         };
         // The file's lock is free only while no node has the file open.
-        let has_lock = self.open.is_empty();
+        let has_lock = self.openers.is_empty();
         let is_allowed = may_open(self.last_owner.as_ref(), &opener, has_lock).is_ok();
         if is_allowed {
             self.last_owner = Some(opener);
@@ -322,8 +342,7 @@ impl Model {
             ..
         } = &volume.holder
         {
-            // The last digit of the ID is the number that was passed to `vm`.
-            let vm = u8::try_from(vm.as_uuid().as_u128() & 0xf).unwrap();
+            let vm = number_of(*vm);
             let node = node.parse().unwrap();
             self.in_flight.push(if *detaching {
                 Message::Close { vm, node }
@@ -348,42 +367,42 @@ impl Model {
     /// action is refused, does not apply, or only delivers a message.
     fn perform(&mut self, action: &Action, before: &Volume) -> Option<Volume> {
         match *action {
-            Action::Attach(vm_number, node) => before.attach(vm(vm_number), &node.to_string()).ok(),
+            Action::Attach { vm_number, node } => before.attach(vm(vm_number), &node.to_string()).ok(),
             Action::Detach => before.detach().ok(),
             // In this model, node 1 performs deletions and node 2 performs resizes.
             Action::Delete => {
                 let deleting = before.delete().ok()?;
                 Some(deleting.assign_reconciler("1"))
             }
-            Action::Resize(gib) => {
+            Action::Resize { gib } => {
                 let larger = before.resize(gib * GIB).ok()?;
                 if larger.needs_reconciler() {
                     return Some(larger.assign_reconciler("2"));
                 }
                 Some(larger)
             }
-            Action::AssignReconciler(node) => {
+            Action::AssignReconciler { node } => {
                 if before.vm().is_some() {
                     return None;
                 }
                 Some(before.assign_reconciler(&node.to_string()))
             }
-            Action::Fence(to) => {
+            Action::FailOver { new_node } => {
                 let fenced_node = vm_node(before)?;
-                self.open.remove(&fenced_node);
-                before.moved(&to.to_string())
+                self.openers.remove(&fenced_node);
+                before.moved(&new_node.to_string())
             }
-            Action::Gone => {
+            Action::RemoveVm => {
                 // The node has reported the VM as gone, and processes no older messages after that.
                 let node = vm_node(before)?;
-                self.open.remove(&node);
+                self.openers.remove(&node);
                 self.in_flight.retain(|message| match message {
                     Message::Open { node: receiver, .. } => *receiver != node,
                     Message::Close { .. } | Message::Reconcile { .. } => true,
                 });
                 Some(before.freed())
             }
-            Action::Deliver(index, duplicate) => {
+            Action::Deliver { index, duplicate } => {
                 self.deliver(index, duplicate);
                 None
             }
@@ -394,8 +413,8 @@ impl Model {
     fn commit(&mut self, before: &Volume, next: Volume) {
         let grown = next.size_bytes - before.size_bytes;
         let added_volumes = 0;
-        self.used = Quota::default()
-            .admit_volume(self.used, added_volumes, grown)
+        self.quota_usage = Quota::default()
+            .admit_volume(self.quota_usage, added_volumes, grown)
             .unwrap();
         self.notify_reconciler(&next);
         self.notify_vm_node(&next);
@@ -444,7 +463,7 @@ impl Model {
             VolumeTransition::Unchanged => {}
             VolumeTransition::Changed(next) => self.volume = Some(next),
             VolumeTransition::Released => {
-                self.used = self.used.without_volume(volume.size_bytes);
+                self.quota_usage = self.quota_usage.without_volume(volume.size_bytes);
                 self.volume = None;
             }
         }
@@ -453,21 +472,21 @@ impl Model {
     fn handle_open(&mut self, volume: &Volume, vm_number: u8, node: u8, epoch: u64) -> VolumeTransition {
         let is_stale = volume.vm() != Some(vm(vm_number)) || volume.epoch != epoch;
         // A node that has the file open has already received a newer message, so it rejects a stale one.
-        if is_stale && self.open.contains_key(&node) {
+        if is_stale && self.openers.contains_key(&node) {
             return VolumeTransition::Unchanged;
         }
-        if self.try_take_ownership(node, epoch) {
-            self.open.insert(node, epoch);
-        }
+        let has_opened = self.try_take_ownership(node, epoch);
         if is_stale {
-            // A real node closes the file when it learns that the message was stale, and its lock keeps
-            // others out until then. The model closes the file at once, so only the owner record can have
-            // changed.
-            self.open.remove(&node);
+            // A real node would hold the file's lock until it learns that the message was stale. The model
+            // closes the file at once, so only `last_owner` can have changed.
             return VolumeTransition::Unchanged;
+        }
+        if has_opened {
+            self.openers.insert(node, epoch);
         }
 
-        let entry = self.open.get(&node).map(|epoch| ReportedAttachment {
+        // The node's report lists the volume only if the node has the file open.
+        let entry = self.openers.get(&node).map(|epoch| ReportedAttachment {
             epoch: *epoch,
             plugged: true,
             detach_refused: false,
@@ -484,7 +503,7 @@ impl Model {
     }
 
     fn handle_close(&mut self, volume: &Volume, vm_number: u8, node: u8) -> VolumeTransition {
-        self.open.remove(&node);
+        self.openers.remove(&node);
         // After the close, the node ignores any `Open` for this VM that is still in flight.
         self.in_flight.retain(|message| match message {
             Message::Open {
@@ -536,11 +555,11 @@ proptest! {
         let mut holders: BTreeMap<u64, Holder> = BTreeMap::new();
         for action in &actions {
             model.apply(action);
-            prop_assert!(model.open.len() <= 1, "{action:?}: {:?}", model.open);
+            prop_assert!(model.openers.len() <= 1, "{action:?}: {:?}", model.openers);
 
             let bytes = model.volume.as_ref().map_or(0, |volume| volume.size_bytes);
-            prop_assert_eq!(model.used.volume_bytes, bytes);
-            prop_assert_eq!(model.used.volumes, u32::from(model.volume.is_some()));
+            prop_assert_eq!(model.quota_usage.volume_bytes, bytes);
+            prop_assert_eq!(model.quota_usage.volumes, u32::from(model.volume.is_some()));
 
             let Some(volume) = &model.volume else { continue };
 
@@ -554,7 +573,7 @@ proptest! {
             );
 
             // Only the node of the attached VM has the file open.
-            if let Some((node, epoch)) = model.open.first_key_value() {
+            if let Some((node, epoch)) = model.openers.first_key_value() {
                 prop_assert!(*epoch <= volume.epoch);
                 let is_holder = vm_node(volume) == Some(*node);
                 prop_assert!(is_holder, "{node} has it open, the holder is {:?}", volume.holder);
