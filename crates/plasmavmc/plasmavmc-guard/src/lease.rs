@@ -29,6 +29,10 @@ use crate::shared::Shared;
 const RENEW_TIMEOUT: Duration = Duration::from_millis(2_500);
 const ACQUIRE_TIMEOUT: Duration = Duration::from_secs(5);
 const RETRY_INTERVAL: Duration = Duration::from_millis(300);
+/// The revision that Chainfire gives a key that does not exist.
+const NO_RECORD_REVISION: i64 = 0;
+/// The number of live HA guests to assume if they cannot be counted.
+const ASSUMED_LIVE_GUESTS: usize = 1;
 
 /// The lease that the guard believes it holds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -36,9 +40,10 @@ enum Lease {
     /// This guard has written its record and attached the lease key to the lease with this id.
     Recorded(i64),
     /// This guard has resumed its predecessor's lease, but could not write the record because Chainfire is
-    /// out of space. A delayed write by the predecessor could still attach the lease key to another lease.
-    /// The id is therefore not kept: the guard renews by repeating the acquisition, which looks the id up
-    /// each time.
+    /// out of space.
+    ///
+    /// The lease's id is not kept, because a delayed write by the predecessor could still attach the lease
+    /// key to another lease. The guard renews by repeating the acquisition, which looks the id up each time.
     Unrecorded,
 }
 
@@ -67,7 +72,7 @@ pub(crate) struct LeaseHolder {
     /// The record that this guard writes. It never contains a fence.
     record: GuardRecord,
     lease: Option<Lease>,
-    /// The last known revision of this node's record, or 0 if there is no record.
+    /// The last known revision of this node's record.
     record_revision: i64,
     /// Whether the record contained a fence when it was last read.
     fenced: bool,
@@ -90,7 +95,7 @@ impl LeaseHolder {
             agent_data_dir: config.agent_data_dir.clone(),
             record,
             lease: None,
-            record_revision: 0,
+            record_revision: NO_RECORD_REVISION,
             fenced: false,
         }
     }
@@ -106,21 +111,25 @@ impl LeaseHolder {
         }
     }
 
-    /// Returns a client whose requests time out after `base_timeout` plus a share of the grace period.
-    ///
-    /// The grace period is the extra time for slow responses that a fence timeout above the default allows.
-    /// One attempt gets only a third of what remains of that period, which leaves time to try the other
-    /// members.
-    fn client_with_timeout(&self, base_timeout: Duration) -> Client {
-        let grace_used_ms = if self.shared.has_guests() {
-            // Without a lease, no grace is left.
-            self.shared.without_renewal_ms().unwrap_or(u64::MAX)
-        } else {
+    /// Returns what remains of the *grace period*: the extra time before guests are paused, if the operator
+    /// has configured a fence timeout above the default.
+    fn grace_left_ms(&self) -> u64 {
+        let grace_ms = self.shared.timings.grace_ms;
+        if !self.shared.has_guests() {
             // No guest would be paused, so the whole grace period is always available.
-            0
+            return grace_ms;
+        }
+        let Some(without_renewal_ms) = self.shared.without_renewal_ms() else {
+            // Without a lease, no grace is left.
+            return 0;
         };
-        let grace_left_ms = self.shared.timings.grace_ms.saturating_sub(grace_used_ms);
-        let grace_share = Duration::from_millis(grace_left_ms / 3);
+        grace_ms.saturating_sub(without_renewal_ms)
+    }
+
+    /// Returns a client whose requests time out after `base_timeout` plus a share of the grace period.
+    fn client_with_timeout(&self, base_timeout: Duration) -> Client {
+        // One attempt gets only a third, which leaves time to try the other members of Chainfire.
+        let grace_share = Duration::from_millis(self.grace_left_ms() / 3);
         // The client turns to the next member only if an attempt ends before the overall deadline. Adding
         // `RETRY_INTERVAL` makes sure that the deadline is the later of the two.
         self.chainfire
@@ -136,9 +145,8 @@ impl LeaseHolder {
             Ok(_) => {
                 self.shared.handle_input(GuardInput::Held { sent_ms });
                 let next_renewal_ms = sent_ms + DEFAULT_TIMINGS.renew_ms;
-                // The member list is refreshed on the wall clock's ticks of the same period. Renewing at such
-                // a tick lets both tasks wake together. A renewal may be early for that purpose, but never
-                // late.
+                // Another task of the guard wakes whenever the wall clock reaches a multiple of the renewal
+                // period. Renewing at the same moment saves a wake-up, so renew early if it comes first.
                 let until_next_tick =
                     until_tick(since_epoch(), Duration::from_millis(DEFAULT_TIMINGS.renew_ms));
                 let until_due = Duration::from_millis(next_renewal_ms.saturating_sub(now_ms()));
@@ -165,10 +173,9 @@ impl LeaseHolder {
     /// overwrite a fence that it has not seen. It clears a known fence only when no HA guest is alive.
     async fn acquire(&mut self) -> Duration {
         let agent_data_dir = self.agent_data_dir.clone();
-        // If the count fails, assume that a guest is alive.
         let live_guests = tokio::task::spawn_blocking(move || count_live_movable_guests(&agent_data_dir))
             .await
-            .unwrap_or(1);
+            .unwrap_or(ASSUMED_LIVE_GUESTS);
         if !self.shared.may_acquire(self.fenced, live_guests) {
             return RETRY_INTERVAL;
         }
@@ -206,26 +213,23 @@ impl LeaseHolder {
 
     /// Renews the lease that is attached to this node's lease key, and returns its id.
     ///
-    /// Returns `None` if there is no such lease, if the key holds a fence, or if the TTL is not `ttl_s`. The
-    /// lease that this guard held so far, if any, then counts as lost.
+    /// Returns `None` if there is no such lease, if the key holds a fence, or if the TTL is not `ttl_s`.
     async fn resume(&mut self, client: &Client, ttl_s: i64) -> Result<Option<i64>, Error> {
-        let lease_entry = client.get(guard::lease_key(&self.node)).await?;
-        if let Some(lease_entry) = lease_entry
-            && !is_fence(&lease_entry.value)
-        {
-            match client.lease_keep_alive_once(lease_entry.lease).await {
-                Ok(renewed_ttl_s) if renewed_ttl_s == ttl_s => {
-                    // The record and the lease key are written in one transaction, so they share this
-                    // revision.
-                    self.record_revision = self.record_revision.max(lease_entry.mod_revision);
-                    return Ok(Some(lease_entry.lease));
-                }
-                Ok(_) | Err(Error::LeaseNotFound) => {}
-                Err(error) => return Err(error),
-            }
+        let Some(lease_entry) = client.get(guard::lease_key(&self.node)).await? else {
+            return Ok(None);
+        };
+        if is_fence(&lease_entry.value) {
+            return Ok(None);
         }
-        self.lose_lease();
-        Ok(None)
+        match client.lease_keep_alive_once(lease_entry.lease).await {
+            Ok(renewed_ttl_s) if renewed_ttl_s == ttl_s => {
+                // The record and the lease key are written in one transaction, so they share this revision.
+                self.record_revision = self.record_revision.max(lease_entry.mod_revision);
+                Ok(Some(lease_entry.lease))
+            }
+            Ok(_) | Err(Error::LeaseNotFound) => Ok(None),
+            Err(error) => Err(error),
+        }
     }
 
     /// Resumes or requests a lease, then writes the record and the lease key in one transaction.
@@ -235,9 +239,14 @@ impl LeaseHolder {
         let client = self.client_with_timeout(ACQUIRE_TIMEOUT);
         let ttl_s = i64::try_from(self.shared.timings.lease_ms / 1000).unwrap_or(i64::MAX);
         let resumed_id = self.resume(&client, ttl_s).await?;
+        let is_resumed = resumed_id.is_some();
         let lease_id = match resumed_id {
             Some(lease_id) => lease_id,
-            None => client.lease_grant(ttl_s).await?.id(),
+            None => {
+                // The lease that this guard held so far, if any, is no longer usable.
+                self.lose_lease();
+                client.lease_grant(ttl_s).await?.id()
+            }
         };
 
         let value = serde_json::to_vec(&self.record).unwrap_or_default();
@@ -252,7 +261,7 @@ impl LeaseHolder {
             .otherwise([Op::get(&record_key)]);
         let outcome = match client.txn(txn).await {
             // Chainfire is out of space. The resumed lease is enough; see the module's header.
-            Err(error) if resumed_id.is_some() && error.kind() == ErrorKind::ResourceExhausted => {
+            Err(error) if is_resumed && error.kind() == ErrorKind::ResourceExhausted => {
                 return Ok(AcquireOutcome::Acquired(Lease::Unrecorded));
             }
             outcome => outcome?,
@@ -262,11 +271,12 @@ impl LeaseHolder {
             return Ok(AcquireOutcome::Acquired(Lease::Recorded(lease_id)));
         }
 
-        // The record has changed, possibly because the node was fenced.
+        // The record has changed, possibly because the node was fenced. The transaction's `otherwise` branch
+        // has read it.
         let current_record = outcome.get(0);
-        self.record_revision = current_record.map_or(0, |kv| kv.mod_revision);
+        self.record_revision = current_record.map_or(NO_RECORD_REVISION, |kv| kv.mod_revision);
         self.fenced = current_record.is_some_and(|kv| is_fence(&kv.value));
-        if resumed_id.is_none() {
+        if !is_resumed {
             // No key is attached to the new lease. If the revocation fails, the lease simply expires.
             let _ = client.lease_revoke(lease_id).await;
         }

@@ -36,6 +36,13 @@ struct Inner {
     changed: watch::Sender<()>,
 }
 
+/// Whether a node is being emptied of its workloads.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum DrainState {
+    Active,
+    Draining,
+}
+
 /// The values of one node's keys, each with the revision at which it was last seen.
 #[derive(Debug, Default)]
 struct CachedNode {
@@ -340,18 +347,23 @@ impl NodeCache {
         nodes
     }
 
-    /// Returns the nodes whose agent has `feature`. A node's value is `true` if the node is being drained.
-    pub(crate) fn with_feature(&self, feature: &str) -> BTreeMap<Name, bool> {
+    /// Returns the nodes whose agent has `feature`.
+    pub(crate) fn with_feature(&self, feature: &str) -> BTreeMap<Name, DrainState> {
         let inner = self.lock();
-        let mut is_draining_by_node = BTreeMap::new();
+        let mut nodes = BTreeMap::new();
         for (name, entry) in &inner.entries {
             if let Some(info) = &entry.info
                 && info.value.features.contains(feature)
             {
-                is_draining_by_node.insert(name.clone(), info.value.draining);
+                let state = if info.value.draining {
+                    DrainState::Draining
+                } else {
+                    DrainState::Active
+                };
+                nodes.insert(name.clone(), state);
             }
         }
-        is_draining_by_node
+        nodes
     }
 
     /// Returns the nodes that are being drained.

@@ -119,6 +119,28 @@ enum SyncMode {
     Incremental,
 }
 
+/// The entries to add to or replace in one of the agent's lists, and the IDs of the entries to remove.
+struct ListChanges<T> {
+    upserts: Vec<T>,
+    removed_ids: Vec<String>,
+}
+
+impl<T> ListChanges<T> {
+    fn upserting(upserts: Vec<T>) -> Self {
+        Self {
+            upserts,
+            removed_ids: Vec::new(),
+        }
+    }
+
+    fn removing(id: String) -> Self {
+        Self {
+            upserts: Vec::new(),
+            removed_ids: vec![id],
+        }
+    }
+}
+
 struct Session {
     hub: Hub,
     node: Name,
@@ -127,7 +149,7 @@ struct Session {
     incarnation: String,
     hello: Hello,
     /// The highest assignment revision sent to the agent.
-    revision: i64,
+    assignment_revision: i64,
     /// The revision of the initial list of volume tasks. The watch on these tasks starts after it.
     volume_work_revision: i64,
     /// The security groups of each VM sent to the agent, by VM ID.
@@ -195,7 +217,7 @@ async fn handshake_and_serve(
         to_agent: to_agent.clone(),
         incarnation: hello.incarnation.clone(),
         hello,
-        revision: 0,
+        assignment_revision: 0,
         volume_work_revision: 0,
         groups_by_vm: BTreeMap::new(),
         sent_groups: GroupVersions::new(),
@@ -259,11 +281,11 @@ impl Session {
             ));
         }
 
-        // An agent that reports no network status cannot encrypt, and would send guest traffic in the clear.
-        if status.network.is_none()
-            && status.network_mode == "routed"
-            && self.store().overlay().await?.value.encrypted
-        {
+        // An agent that reports no network status is too old to encrypt. If it routes guest traffic to other
+        // nodes, it would send that traffic in the clear.
+        let can_encrypt = status.network.is_some();
+        let uses_overlay = status.network_mode == "routed";
+        if !can_encrypt && uses_overlay && self.store().overlay().await?.value.encrypted {
             return Err(SessionEnd::Refused(
                 "the overlay is encrypted, and this agent cannot encrypt; upgrade it".to_owned(),
             ));
@@ -313,10 +335,10 @@ impl Session {
 
     /// Sends the node's storage tasks, security groups and assignments, in that order.
     async fn send_all_assignments(&mut self) -> Result<(), SessionEnd> {
-        let assignments = self.store().assignments(&self.node).await?;
-        self.revision = assignments.revision;
+        let assigned = self.store().assignments(&self.node).await?;
+        self.assignment_revision = assigned.revision;
         self.send_storage_plan().await?;
-        let mut all_assignments: Vec<_> = assignments
+        let mut all_assignments: Vec<_> = assigned
             .vms
             .iter()
             .map(|vm| convert::assignment(vm, &self.node, &self.hub.inner.config))
@@ -333,18 +355,18 @@ impl Session {
             // Groups from an empty cache would block the VMs' traffic.
             self.wait_for_firewall_cache().await;
         }
-        self.track_groups(&all_assignments, &[]);
+        self.track_groups(&all_assignments);
         self.send_groups(SyncMode::Full).await?;
 
         // The first part replaces the agent's list, and the other parts add to it.
         let mut parts = convert::split_assignments(all_assignments, MAX_SYNC_BYTES).into_iter();
         let sync = FullSync {
-            revision: wire_revision(self.revision),
+            revision: wire_revision(self.assignment_revision),
             assignments: parts.next().unwrap_or_default(),
         };
         self.send_message(hub_message::Kind::FullSync(sync)).await?;
         for upserts in parts {
-            self.send_delta(upserts, Vec::new()).await?;
+            self.send_delta(ListChanges::upserting(upserts)).await?;
         }
         Ok(())
     }
@@ -362,9 +384,10 @@ impl Session {
 
         let mut parts = work.chunks(MAX_VOLUME_TASKS_PER_MESSAGE);
         let first = parts.next().unwrap_or_default();
-        self.send_volume_work(first, Vec::new(), SyncMode::Full).await?;
+        self.send_volume_work(ListChanges::upserting(first.to_vec()), SyncMode::Full)
+            .await?;
         for part in parts {
-            self.send_volume_work(part, Vec::new(), SyncMode::Incremental)
+            self.send_volume_work(ListChanges::upserting(part.to_vec()), SyncMode::Incremental)
                 .await?;
         }
         Ok(())
@@ -408,18 +431,17 @@ impl Session {
             .any(|feature| feature == SECURITY_GROUPS)
     }
 
-    /// Updates the record of which security groups this node's VMs use.
-    fn track_groups(&mut self, upserts: &[agent::Assignment], removed_vm_ids: &[String]) {
-        for vm in removed_vm_ids {
-            self.groups_by_vm.remove(vm);
-        }
-        for vm in upserts {
-            let groups = vm.spec.iter().flat_map(|spec| {
-                let secondary = spec.secondary_nics.iter().flat_map(|nic| &nic.security_groups);
-                spec.security_groups.iter().chain(secondary)
-            });
-            self.groups_by_vm
-                .insert(vm.vm_id.clone(), groups.cloned().collect());
+    /// Records which security groups the VMs of these assignments use.
+    fn track_groups(&mut self, assignments: &[agent::Assignment]) {
+        for assignment in assignments {
+            let mut groups: Vec<GroupId> = Vec::new();
+            if let Some(spec) = &assignment.spec {
+                groups.extend_from_slice(&spec.security_groups);
+                for nic in &spec.secondary_nics {
+                    groups.extend_from_slice(&nic.security_groups);
+                }
+            }
+            self.groups_by_vm.insert(assignment.vm_id.clone(), groups);
         }
     }
 
@@ -465,13 +487,12 @@ impl Session {
     /// Sends tasks on detached volumes.
     async fn send_volume_work(
         &self,
-        work: &[VolumeRecord],
-        removed_volume_ids: Vec<String>,
+        changes: ListChanges<VolumeRecord>,
         mode: SyncMode,
     ) -> Result<(), SessionEnd> {
         let work = VolumeWork {
-            tasks: work.iter().map(convert::volume_task).collect(),
-            removed_volume_ids,
+            tasks: changes.upserts.iter().map(convert::volume_task).collect(),
+            removed_volume_ids: changes.removed_ids,
             full: mode == SyncMode::Full,
         };
         self.send_message(hub_message::Kind::VolumeWork(work)).await
@@ -479,28 +500,29 @@ impl Session {
 
     /// Sends the volume tasks that were assigned to this node, changed or withdrawn.
     async fn handle_volume_work_events(&self, events: &[WatchEvent]) -> Result<(), SessionEnd> {
-        let mut work: Vec<VolumeRecord> = Vec::new();
-        let mut removed = Vec::new();
+        let mut upserts: Vec<VolumeRecord> = Vec::new();
+        let mut removed_ids = Vec::new();
         // If a batch has several events for one volume, each discards the task that the earlier ones queued.
         for event in events {
             match event {
                 WatchEvent::Put { kv, .. } => {
                     if let Some(record) = self.store().volume_of_work_entry(kv, &self.node).await? {
-                        work.retain(|queued| queued.id != record.id);
-                        work.push(record);
+                        upserts.retain(|queued| queued.id != record.id);
+                        upserts.push(record);
                     }
                 }
                 WatchEvent::Delete { key, .. } => {
                     if let Some(id) = keys::parse_last_segment::<VolumeId>(key) {
-                        work.retain(|queued| queued.id != id);
-                        removed.push(id.to_string());
+                        upserts.retain(|queued| queued.id != id);
+                        removed_ids.push(id.to_string());
                     }
                 }
             }
         }
         // A fail point lets tests stop the server at this step. Otherwise it does nothing.
         self.store().fail_points().reach("volume.telling").await;
-        self.send_volume_work(&work, removed, SyncMode::Incremental).await
+        self.send_volume_work(ListChanges { upserts, removed_ids }, SyncMode::Incremental)
+            .await
     }
 
     async fn handle_volume_result(&self, result: &VolumeWorkResult) -> Result<(), SessionEnd> {
@@ -518,22 +540,18 @@ impl Session {
             .await?;
         // Withdraw a task that is no longer this node's.
         if !is_assigned {
-            self.send_volume_work(&[], vec![volume.to_string()], SyncMode::Incremental)
+            self.send_volume_work(ListChanges::removing(volume.to_string()), SyncMode::Incremental)
                 .await?;
         }
         Ok(())
     }
 
-    /// Sends the assignment changes up to `self.revision`.
-    async fn send_delta(
-        &self,
-        upserts: Vec<agent::Assignment>,
-        removed_vm_ids: Vec<String>,
-    ) -> Result<(), SessionEnd> {
+    /// Sends the assignment changes up to `self.assignment_revision`.
+    async fn send_delta(&self, changes: ListChanges<agent::Assignment>) -> Result<(), SessionEnd> {
         let delta = Delta {
-            revision: wire_revision(self.revision),
-            upserts,
-            removed_vm_ids,
+            revision: wire_revision(self.assignment_revision),
+            upserts: changes.upserts,
+            removed_vm_ids: changes.removed_ids,
         };
         self.send_message(hub_message::Kind::Delta(delta)).await
     }
@@ -542,12 +560,13 @@ impl Session {
     /// start just after the revisions of the initial sync, so no change is missed.
     async fn serve(mut self, inbound: &mut Streaming<AgentMessage>) -> Result<Infallible, SessionEnd> {
         let chainfire = self.store().client();
-        let mut assignments = chainfire.watch(keys::assigned_to(&self.node), self.revision + 1);
+        let first_unsent_revision = self.assignment_revision + 1;
+        let mut assignments = chainfire.watch(keys::assigned_to(&self.node), first_unsent_revision);
         let mut volume_work =
             chainfire.watch(keys::volume_work_of(&self.node), self.volume_work_revision + 1);
         // This key is written to make all nodes sync their trash, which holds deleted disks for a while.
-        let mut trash_signal = chainfire.watch(keys::TRASH_SYNC_SIGNAL, self.revision + 1);
-        let mut storage_tasks = chainfire.watch(tasks_of(self.node.as_str()), self.revision + 1);
+        let mut trash_signal = chainfire.watch(keys::TRASH_SYNC_SIGNAL, first_unsent_revision);
+        let mut storage_tasks = chainfire.watch(tasks_of(self.node.as_str()), first_unsent_revision);
 
         // Pick up firewall changes made between the initial sync and this subscription.
         let mut firewall = self.hub.inner.firewall.subscribe();
@@ -718,21 +737,51 @@ impl Session {
             if !is_gone && is_evicted_instance {
                 tracing::warn!(%vm, node = %self.node, epoch = observation.epoch, "the VM runs on another node; removing its leftovers");
                 let removal = convert::removal_assignment(vm, observation.epoch, &evicted);
-                return self.send_delta(vec![removal], Vec::new()).await;
+                return self.send_delta(ListChanges::upserting(vec![removal])).await;
             }
             // The evicted instance is gone, or a newer one has replaced it.
             store.delete_eviction_record(&self.node, vm).await?;
         }
-        self.send_delta(Vec::new(), vec![vm.to_string()]).await
+        self.send_delta(ListChanges::removing(vm.to_string())).await
     }
 
+    /// Sends the assignment changes of a batch of watch events that ends at `revision`.
     async fn handle_assignment_events(
         &mut self,
         revision: i64,
         events: &[WatchEvent],
     ) -> Result<(), SessionEnd> {
+        let ListChanges { upserts, removed_ids } = self.assignment_changes(events).await?;
+        self.assignment_revision = revision;
+        self.store().fail_points().reach("assign.telling").await;
+
+        // Send the security groups before the assignments that refer to them.
+        for vm_id in &removed_ids {
+            self.groups_by_vm.remove(vm_id);
+        }
+        self.track_groups(&upserts);
+        self.send_groups(SyncMode::Incremental).await?;
+
+        // The first delta carries all removals.
+        let mut parts = convert::split_assignments(upserts, MAX_SYNC_BYTES).into_iter();
+        let first = ListChanges {
+            upserts: parts.next().unwrap_or_default(),
+            removed_ids,
+        };
+        self.send_delta(first).await?;
+        for upserts in parts {
+            self.send_delta(ListChanges::upserting(upserts)).await?;
+        }
+        Ok(())
+    }
+
+    /// Turns a batch of watch events into changes to the agent's assignments.
+    async fn assignment_changes(
+        &self,
+        events: &[WatchEvent],
+    ) -> Result<ListChanges<agent::Assignment>, SessionEnd> {
         let mut upserts: Vec<agent::Assignment> = Vec::new();
-        let mut removed = Vec::new();
+        let mut removed_ids = Vec::new();
         for event in events {
             match event {
                 WatchEvent::Put { kv, .. } => {
@@ -754,24 +803,13 @@ impl Session {
                             Some(evicted) => {
                                 upserts.push(convert::removal_assignment(id, evicted.epoch, &evicted))
                             }
-                            None => removed.push(vm_id),
+                            None => removed_ids.push(vm_id),
                         }
                     }
                 }
             }
         }
-        self.revision = revision;
-        self.store().fail_points().reach("assign.telling").await;
-
-        // Send the security groups before the assignments that refer to them.
-        self.track_groups(&upserts, &removed);
-        self.send_groups(SyncMode::Incremental).await?;
-        let mut parts = convert::split_assignments(upserts, MAX_SYNC_BYTES).into_iter();
-        self.send_delta(parts.next().unwrap_or_default(), removed).await?;
-        for upserts in parts {
-            self.send_delta(upserts, Vec::new()).await?;
-        }
-        Ok(())
+        Ok(ListChanges { upserts, removed_ids })
     }
 
     /// Builds the assignment for a key that assigns a VM to this node. Returns `None` if the key is

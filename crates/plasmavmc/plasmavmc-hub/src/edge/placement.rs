@@ -18,7 +18,7 @@ use plasmavmc_store::network::edge::{EdgeRecord, LoadBalancer, Relay, project_wr
 
 use super::cache::EdgeCache;
 use super::state::EdgeState;
-use crate::node_cache::NodeCache;
+use crate::node_cache::{DrainState, NodeCache};
 
 /// The range that relay ports are allocated from. It lies above Linux's ephemeral ports.
 const RELAY_PORTS: RangeInclusive<u16> = 61_000..=65_535;
@@ -28,11 +28,13 @@ const MAX_BACKENDS: usize = 100;
 /// failed write.
 const PLACEMENT_INTERVAL: Duration = Duration::from_secs(2);
 
-/// The live nodes that can run load balancers. A node's value is `true` if the node is being drained.
-pub(super) type Candidates = BTreeMap<Name, bool>;
+/// The live nodes that can run load balancers.
+pub(super) type Candidates = BTreeMap<Name, DrainState>;
 
 pub fn task(store: &Store, cache: &EdgeCache, nodes: &NodeCache, term: &Term) -> BackgroundTask {
-    let state = (store.clone(), cache.clone(), nodes.clone(), term.guard.clone());
+    // `term` is this server's time as the leader. Its guard is a condition that holds during that time.
+    let still_leader = term.guard.clone();
+    let state = (store.clone(), cache.clone(), nodes.clone(), still_leader);
     BackgroundTask::new(
         "load balancer placement",
         state,
@@ -80,10 +82,23 @@ struct PlacementPass<'a> {
     candidates: &'a Candidates,
     /// Number of load balancers on each node.
     load: BTreeMap<Name, usize>,
-    /// The ports of all stored relays. A port that this pass frees is not reused in the same pass.
+    /// The ports that the stored relays had before this pass. New relays avoid them, so a port that this pass
+    /// frees is not reused in the same pass.
     stored_ports: BTreeSet<u16>,
     /// The ports that this pass has given to relays, both kept and new.
     assigned_ports: BTreeSet<u16>,
+}
+
+/// What speaks against running a load balancer on a node. The fields are compared in order, so the most
+/// serious comes first. The node with the smallest value is the best.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Drawbacks {
+    /// The node has no working network link for the load balancer's address.
+    lacks_link: bool,
+    is_draining: bool,
+    /// This ranks above the load, because a move resets the load balancer's connections.
+    needs_move: bool,
+    load: usize,
 }
 
 impl EdgeState {
@@ -142,10 +157,11 @@ impl EdgeState {
             .listener_services()
             .chain(settings.check_service())
             .collect();
-        let vms = self.vms.get(&project).into_iter().flatten();
-        // A backend receives traffic on NIC 0. `nics` lists only the NICs that the node routes.
-        let backends = vms.filter(|(_, vm)| {
-            vm.running && vm.nics.contains_key(&0) && vm.labels.matches(&settings.selector)
+        let project_vms = self.vms.get(&project).into_iter().flatten();
+        let backends = project_vms.filter(|(_, vm)| {
+            // A backend receives traffic on its first NIC. `nics` lists only the NICs that the node routes.
+            let is_first_nic_routed = vm.nics.contains_key(&0);
+            vm.running && is_first_nic_routed && vm.labels.matches(&settings.selector)
         });
 
         // A backend on the load balancer's own node is relayed through the load balancer's address, so a
@@ -176,18 +192,18 @@ impl EdgeState {
 }
 
 impl PlacementPass<'_> {
-    /// Chooses the node for a load balancer. In order of priority, it prefers a node that has a working
-    /// network link for the load balancer's address, is not being drained, is the current node, and has the
-    /// lowest load.
-    ///
-    /// The current node ranks above load because a move resets the load balancer's connections.
+    /// Chooses the candidate with the least [`Drawbacks`] for a load balancer, and counts a move in that
+    /// node's load.
     fn choose_node(&mut self, current: Option<&Name>, lacks_link: impl Fn(&Name) -> bool) -> Option<Name> {
-        // The key lists a node's drawbacks, the most serious first. `false` sorts before `true`.
-        let best = self.candidates.iter().min_by_key(|&(node, &is_draining)| {
-            let needs_move = Some(node) != current;
-            let load = self.load.get(node).copied().unwrap_or(0);
-            (lacks_link(node), is_draining, needs_move, load)
-        });
+        let best = self
+            .candidates
+            .iter()
+            .min_by_key(|&(node, &drain_state)| Drawbacks {
+                lacks_link: lacks_link(node),
+                is_draining: drain_state == DrainState::Draining,
+                needs_move: Some(node) != current,
+                load: self.load.get(node).copied().unwrap_or(0),
+            });
         let Some((node, _)) = best else {
             // Without any candidate, the load balancer stays where it is.
             return current.cloned();

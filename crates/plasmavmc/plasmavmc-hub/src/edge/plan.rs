@@ -20,6 +20,8 @@ use super::state::{EdgeState, VmSummary};
 
 /// The agent protocol's value for a relay port that is not set.
 const NO_RELAY_PORT: u32 = 0;
+/// The agent protocol's value for a peer that is the node itself.
+const THIS_NODE: String = String::new();
 
 fn edge_nic(target: Target) -> EdgeNic {
     EdgeNic {
@@ -45,7 +47,7 @@ impl EdgeState {
     pub(super) fn plan(&self, node: &Name) -> EdgePlan {
         let mut plan = EdgePlan::default();
         for (project, record) in &self.projects {
-            let with_name = |name: &Name, entry| EdgeAddress {
+            let with_qualified_name = |name: &Name, entry| EdgeAddress {
                 name: format!("{}/{name}", record.value.project),
                 ..entry
             };
@@ -58,13 +60,13 @@ impl EdgeState {
                     .attached_ip_entry(node, *project, ip)
                     .or_else(|| self.forwarding_ip_entry(node, *project, ip));
                 if let Some(entry) = entry {
-                    plan.addresses.push(with_name(name, entry));
+                    plan.addresses.push(with_qualified_name(name, entry));
                 }
             }
             for (name, balancer) in &record.value.load_balancers {
                 if balancer.node.as_ref() == Some(node) {
                     let entry = self.balancer_entry(node, *project, balancer);
-                    plan.addresses.push(with_name(name, entry));
+                    plan.addresses.push(with_qualified_name(name, entry));
                 } else {
                     // Another node serves this address now, but it may move here.
                     plan.standby.push(self.base_entry(&balancer.allocation));
@@ -72,12 +74,11 @@ impl EdgeState {
                 plan.relays.extend(self.relays(node, *project, balancer));
             }
         }
-        plan.node_addresses = self
-            .pools
-            .pools
-            .iter()
-            .filter_map(|(pool_name, pool)| self.node_address_entry(node, pool_name, pool))
-            .collect();
+        for (pool_name, pool) in &self.pools.pools {
+            if let Some(entry) = self.node_address_entry(node, pool_name, pool) {
+                plan.node_addresses.push(entry);
+            }
+        }
         plan
     }
 
@@ -123,20 +124,21 @@ impl EdgeState {
             last_port: forward.last_port.into(),
             target_port: forward.target_port.into(),
             nic: Some(edge_nic(forward.target)),
-            peer: self.peer_address(node, &vm.node).unwrap_or_default(),
+            peer: self.peer_address(node, &vm.node).unwrap_or(THIS_NODE),
         }
     }
 
     /// Returns the address at which `node` reaches `other`, or `None` until `other` has reported its status.
-    ///
-    /// In the agent protocol, an empty address means "this machine". It is returned if both are the same
-    /// node, or if `other` has reported no address of its own.
     fn peer_address(&self, node: &Name, other: &Name) -> Option<String> {
         if node == other {
-            return Some(String::new());
+            return Some(THIS_NODE);
         }
-        let address = self.statuses.get(other)?.node_address;
-        Some(address.map(|address| address.to_string()).unwrap_or_default())
+        let status = self.statuses.get(other)?;
+        match status.node_address {
+            Some(address) => Some(address.to_string()),
+            // A node that has no address of its own is taken to be on the same machine.
+            None => Some(THIS_NODE),
+        }
     }
 
     /// Returns an entry with only the address and its interface, for the caller to complete.
@@ -172,10 +174,10 @@ impl EdgeState {
                 forwards_with_vm.push((forward, vm));
             }
         }
-        if !forwards_with_vm
+        let hosts_a_target = forwards_with_vm
             .iter()
-            .any(|(_, vm)| vm.is_on_or_migrating_to(node))
-        {
+            .any(|(_, vm)| vm.is_on_or_migrating_to(node));
+        if !hosts_a_target {
             return None;
         }
 
@@ -183,9 +185,11 @@ impl EdgeState {
             .iter()
             .filter(|(_, vm)| vm.running && self.live_nodes.contains(&vm.node))
             .map(|(_, vm)| &vm.node);
-        // `false` sorts before `true`, so nodes with a link come first.
-        let announcer = serving_nodes
-            .min_by_key(|candidate| (self.lacks_link_for(candidate, ip.allocation.address), *candidate));
+        let announcer = serving_nodes.min_by_key(|&node_name| {
+            // `false` sorts before `true`, so nodes with a link come first.
+            let lacks_link = self.lacks_link_for(node_name, ip.allocation.address);
+            (lacks_link, node_name)
+        });
         let forwards = forwards_with_vm
             .iter()
             .map(|(forward, vm)| self.edge_forward(node, forward, vm));
@@ -273,7 +277,7 @@ impl EdgeState {
                 let (protocol, target_port) = relay.service;
                 EdgeRelay {
                     balancer: balancer.allocation.address.to_string(),
-                    peer: balancer_peer.clone().unwrap_or_default(),
+                    peer: balancer_peer.clone().unwrap_or(THIS_NODE),
                     udp: protocol == TransportProtocol::Udp,
                     port: relay.port.into(),
                     vm_id: relay.vm.to_string(),
@@ -307,12 +311,17 @@ fn address_status(status: &EdgeAddressStatus) -> Option<(std::net::IpAddr, Addre
     let address = status.address.parse().ok()?;
     let backends = status.backends.iter().filter_map(|backend| {
         let vm_id = backend.vm_id.parse().ok()?;
-        let unhealthy_reason = (!backend.healthy).then(|| backend.reason.clone());
+        let unhealthy_reason = if backend.healthy {
+            None
+        } else {
+            Some(backend.reason.clone())
+        };
         Some((vm_id, unhealthy_reason))
     });
+    let has_problem = !status.problem.is_empty();
     let record = AddressStatus {
         announced: status.announced,
-        problem: Some(status.problem.clone()).filter(|problem| !problem.is_empty()),
+        problem: has_problem.then(|| status.problem.clone()),
         backends: backends.collect(),
     };
     Some((address, record))

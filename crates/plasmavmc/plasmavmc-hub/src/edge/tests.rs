@@ -15,14 +15,11 @@ use uuid::Uuid;
 
 use super::placement::Candidates;
 use super::state::{EdgeState, RoutedNic, VmSummary};
+use crate::node_cache::DrainState::{self, Active, Draining};
 
 const PROJECT: ProjectId = ProjectId::from_uuid(Uuid::from_u128(1));
 const VM_ON_A: u128 = 1;
 const VM_ON_B: u128 = 2;
-
-// The states of a candidate node.
-const ACTIVE: bool = false;
-const DRAINING: bool = true;
 
 fn name(text: &str) -> Name {
     text.parse().unwrap()
@@ -127,6 +124,25 @@ fn lose_link(state: &mut EdgeState, node: &str) {
     status.unreachable.insert(allocation().address);
 }
 
+/// Runs a placement and stores its changes. Returns the node and relay ports of the load balancer `lb`, as
+/// `NODE [PORTS]`.
+fn place(state: &mut EdgeState, nodes: &[(&str, DrainState)]) -> String {
+    let candidates: Candidates = nodes
+        .iter()
+        .map(|(node, drain_state)| (name(node), *drain_state))
+        .collect();
+    for (project, value) in state.placement_changes(&candidates) {
+        state.projects.insert(project, Stored { value, revision: 2 });
+    }
+    assert!(
+        state.placement_changes(&candidates).is_empty(),
+        "a second pass changes something"
+    );
+    let balancer = &state.projects[&PROJECT].value.load_balancers[&name("lb")];
+    let ports: Vec<u16> = balancer.relays.iter().map(|relay| relay.port).collect();
+    format!("{} {ports:?}", balancer.node.as_ref().unwrap())
+}
+
 /// Returns how many addresses the plans of nodes a, b and c have.
 fn address_counts(state: &EdgeState) -> [usize; 3] {
     ["a", "b", "c"].map(|node| state.plan(&name(node)).addresses.len())
@@ -184,41 +200,23 @@ fn a_load_balancer_moves_only_when_it_must_and_backends_keep_their_ports() {
         record.load_balancers.insert(name("lb"), balancer);
     });
 
-    // Runs a placement on `(node, is_draining)` candidates, and returns `NODE [RELAY PORTS]`.
-    let place = |state: &mut EdgeState, nodes: &[(&str, bool)]| {
-        let candidates: Candidates = nodes
-            .iter()
-            .map(|(node, draining)| (name(node), *draining))
-            .collect();
-        for (project, value) in state.placement_changes(&candidates) {
-            state.projects.insert(project, Stored { value, revision: 2 });
-        }
-        assert!(
-            state.placement_changes(&candidates).is_empty(),
-            "a second pass changes something"
-        );
-        let balancer = &state.projects[&PROJECT].value.load_balancers[&name("lb")];
-        let ports: Vec<u16> = balancer.relays.iter().map(|relay| relay.port).collect();
-        format!("{} {ports:?}", balancer.node.as_ref().unwrap())
-    };
-
     // The first placement chooses node a and a port for each VM. The relay on node b expects traffic from a.
     assert_eq!(
-        place(&mut state, &[("a", ACTIVE), ("b", ACTIVE)]),
+        place(&mut state, &[("a", Active), ("b", Active)]),
         "a [61001, 61002]"
     );
     assert_eq!(state.plan(&name("b")).relays[0].peer, "10.0.0.1");
 
     // The load balancer moves when node a fails, and does not move back when it returns.
-    assert_eq!(place(&mut state, &[("b", ACTIVE)]), "b [61001, 61002]");
+    assert_eq!(place(&mut state, &[("b", Active)]), "b [61001, 61002]");
     assert_eq!(
-        place(&mut state, &[("a", ACTIVE), ("b", ACTIVE)]),
+        place(&mut state, &[("a", Active), ("b", Active)]),
         "b [61001, 61002]"
     );
 
     // A stopped backend loses its relay, and a draining node loses the load balancer.
     vm_mut(&mut state, VM_ON_A).running = false;
-    assert_eq!(place(&mut state, &[("a", ACTIVE), ("b", DRAINING)]), "a [61002]");
+    assert_eq!(place(&mut state, &[("a", Active), ("b", Draining)]), "a [61002]");
     // Without candidates, the load balancer stays.
     assert_eq!(place(&mut state, &[]), "a [61002]");
 
@@ -227,10 +225,10 @@ fn a_load_balancer_moves_only_when_it_must_and_backends_keep_their_ports() {
 
     // The load balancer leaves a node without a link for its address, even for a node that is being drained.
     lose_link(&mut state, "a");
-    assert_eq!(place(&mut state, &[("a", ACTIVE), ("b", DRAINING)]), "b [61002]");
+    assert_eq!(place(&mut state, &[("a", Active), ("b", Draining)]), "b [61002]");
     // It stays where it is if no node has a link.
     lose_link(&mut state, "b");
-    assert_eq!(place(&mut state, &[("a", ACTIVE), ("b", ACTIVE)]), "b [61002]");
+    assert_eq!(place(&mut state, &[("a", Active), ("b", Active)]), "b [61002]");
 }
 
 #[test]
@@ -252,16 +250,18 @@ fn node_address_forwards_only_granted_ports_on_the_owner_and_target_nodes() {
     };
     state.pools.pools.insert(name("public"), pool);
 
-    // For each node: whether it announces the address, and how many forwards it gets.
-    let entries = ["a", "b", "c"].map(|node| {
-        state
-            .plan(&name(node))
-            .node_addresses
-            .pop()
-            .map(|entry| (entry.announce_forwards, entry.forwards.len()))
-    });
-    // Node a hosts the target of port 80, node b only that of port 81, and node c announces.
-    assert_eq!(entries, [Some((false, 1)), None, Some((true, 1))]);
+    let [on_a, on_b, on_c] = ["a", "b", "c"].map(|node| state.plan(&name(node)).node_addresses.pop());
+    // Node a hosts the target of port 80.
+    let on_a = on_a.unwrap();
+    assert!(!on_a.announce_forwards);
+    assert_eq!(on_a.forwards.len(), 1);
+    // Node b hosts only the target of port 81, which is not granted.
+    assert_eq!(on_b, None);
+    // Node c announces its own address.
+    let on_c = on_c.unwrap();
+    assert!(on_c.announce_forwards);
+    assert_eq!(on_c.forwards.len(), 1);
+
     // A node's own address is not listed among the ordinary addresses.
     assert_eq!(address_counts(&state), [0, 0, 0]);
 }

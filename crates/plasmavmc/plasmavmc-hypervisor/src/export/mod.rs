@@ -23,7 +23,7 @@ use nbd::Descriptor;
 /// The default chunk size. An incremental export uses the granularity of its change tracking instead.
 pub const CHUNK_BYTES: u32 = 4 << 20;
 const CHUNK_BYTES_U64: u64 = CHUNK_BYTES as u64;
-/// How much of the disk one block status request covers.
+/// The size of a *window*: the part of the disk that one block status request covers.
 const STATUS_WINDOW_BYTES: u32 = 1 << 30;
 /// The timeout for opening the disk or reading one extent, in case the storage hangs.
 const IO_TIMEOUT: Duration = Duration::from_secs(300);
@@ -82,6 +82,13 @@ enum ChunkState {
     Data,
     Zero,
     Unchanged,
+}
+
+/// The server's reply to a block status request for one window.
+struct WindowStatus {
+    allocation: Vec<Descriptor>,
+    /// Empty unless the export is incremental.
+    dirty_bitmap: Vec<Descriptor>,
 }
 
 /// Reads a point-in-time view of a disk.
@@ -150,14 +157,29 @@ impl DiskReader {
             .map_err(read_error)
     }
 
+    async fn query_window_status(&mut self, window_bytes: u32) -> io::Result<WindowStatus> {
+        // The lists are in the order in which `connect` has requested the contexts.
+        let mut by_context = self
+            .nbd
+            .block_status(self.offset, window_bytes)
+            .await?
+            .into_iter();
+        let allocation = by_context.next().unwrap_or_default();
+        let dirty_bitmap = by_context.next().unwrap_or_default();
+        Ok(WindowStatus {
+            allocation,
+            dirty_bitmap,
+        })
+    }
+
     /// Returns the states of the chunks in the next `window_bytes` of the disk.
     async fn query_chunk_states(&mut self, window_bytes: u32) -> io::Result<VecDeque<ChunkState>> {
         // QEMU keeps the point-in-time view by saving old data to a copy-before-write file. To answer a
         // request, it checks that file first and the disk second. If the guest zeroes a range between the two
         // checks, the range is wrongly reported as zero. The old data is saved by then, so this happens at
         // most once for each range, and one of two replies is right.
-        let first = self.nbd.block_status(self.offset, window_bytes).await?;
-        let second = self.nbd.block_status(self.offset, window_bytes).await?;
+        let first = self.query_window_status(window_bytes).await?;
+        let second = self.query_window_status(window_bytes).await?;
         Ok(classify(
             &first,
             &second,
@@ -211,59 +233,52 @@ fn is_zero(data: &[u8]) -> bool {
         .all(|page| ZERO_PAGE.starts_with(page))
 }
 
-/// Returns, for each chunk of a window, whether it is fully covered by descriptors whose flags pass `test`.
-/// Without descriptors, no chunk is covered.
-fn fully_covered_chunks(
-    descriptors: Option<&Vec<Descriptor>>,
+/// Returns, for each chunk of a window, whether all of the chunk is described by descriptors whose flags
+/// match `predicate`. Without descriptors, no chunk matches.
+fn matching_chunks(
+    descriptors: &[Descriptor],
     window_bytes: u64,
     chunk_bytes: u64,
-    test: fn(u32) -> bool,
+    predicate: fn(u32) -> bool,
 ) -> Vec<bool> {
-    let mut descriptors = descriptors.into_iter().flatten();
+    let mut descriptors = descriptors.iter();
     // Both offsets carry over from chunk to chunk, because a descriptor can span several chunks.
     let mut described_end = 0;
-    let mut last_failure_end = 0;
+    let mut last_mismatch_end = 0;
 
-    let mut covered = Vec::new();
+    let mut chunk_matches = Vec::new();
     for index in 0..window_bytes.div_ceil(chunk_bytes) {
         let chunk_start = index * chunk_bytes;
         let chunk_end = window_bytes.min(chunk_start + chunk_bytes);
         while described_end < chunk_end {
-            let Some((length, flags)) = descriptors.next() else {
+            let Some(descriptor) = descriptors.next() else {
                 break;
             };
-            described_end += u64::from(*length);
-            if !test(*flags) {
-                last_failure_end = described_end;
+            described_end += u64::from(descriptor.length);
+            if !predicate(descriptor.flags) {
+                last_mismatch_end = described_end;
             }
         }
-        covered.push(described_end >= chunk_end && last_failure_end <= chunk_start);
+        let is_fully_described = described_end >= chunk_end;
+        let overlaps_mismatch = last_mismatch_end > chunk_start;
+        chunk_matches.push(is_fully_described && !overlaps_mismatch);
     }
-    covered
+    chunk_matches
 }
 
 /// Classifies the chunks of a window from two block status replies. A chunk is zero only if both replies say
 /// so. Chunks that the replies do not describe are treated as data.
-///
-/// A reply has one list of descriptors for each context: first the allocation, then the dirty bitmap, if any.
 fn classify(
-    first: &[Vec<Descriptor>],
-    second: &[Vec<Descriptor>],
+    first: &WindowStatus,
+    second: &WindowStatus,
     window_bytes: u64,
     chunk_bytes: u64,
 ) -> VecDeque<ChunkState> {
-    let zero_chunks = |reply: &[Vec<Descriptor>]| {
-        let allocation = reply.first();
-        fully_covered_chunks(allocation, window_bytes, chunk_bytes, |flags| {
-            flags & STATE_ZERO != 0
-        })
-    };
-    let dirty_bitmap = first.get(1);
-    let clean = fully_covered_chunks(dirty_bitmap, window_bytes, chunk_bytes, |flags| {
-        flags & STATE_DIRTY == 0
-    });
-    let zero_in_first = zero_chunks(first);
-    let zero_in_second = zero_chunks(second);
+    let has_zero_flag = |flags: u32| flags & STATE_ZERO != 0;
+    let lacks_dirty_flag = |flags: u32| flags & STATE_DIRTY == 0;
+    let clean = matching_chunks(&first.dirty_bitmap, window_bytes, chunk_bytes, lacks_dirty_flag);
+    let zero_in_first = matching_chunks(&first.allocation, window_bytes, chunk_bytes, has_zero_flag);
+    let zero_in_second = matching_chunks(&second.allocation, window_bytes, chunk_bytes, has_zero_flag);
     let is_fine_grained = chunk_bytes < CHUNK_BYTES_U64;
 
     let mut states = VecDeque::with_capacity(clean.len());
@@ -290,31 +305,58 @@ mod tests {
     use super::ChunkState::{Data, Unchanged, Zero};
     use super::*;
 
+    const SECTOR_BYTES: u32 = 512;
+    /// The flag of the `base:allocation` context for an unallocated range. The reader ignores it.
+    const STATE_HOLE: u32 = 1;
+    const NO_FLAGS: u32 = 0;
+
+    fn range(length: u32, flags: u32) -> Descriptor {
+        Descriptor { length, flags }
+    }
+
     #[test]
     fn a_chunk_is_skipped_only_if_all_of_it_is_known_to_be_zero_or_clean() {
-        const C: u32 = CHUNK_BYTES;
-        let window = 4 * CHUNK_BYTES_U64 + 512;
-        // Descriptors are (length, flags). Chunk 1 is zero except for one sector; chunks 3 and 4 hold data.
-        let hole = 1;
+        // The window has the whole chunks 0 to 3, and a chunk 4 of one sector.
+        let window = 4 * CHUNK_BYTES_U64 + u64::from(SECTOR_BYTES);
         let allocation = vec![
-            (C + 512, hole | STATE_ZERO),
-            (512, 0),
-            (2 * C - 1024, STATE_ZERO),
-            (C + 512, 0),
+            // Chunk 0 and the first sector of chunk 1 are zero.
+            range(CHUNK_BYTES + SECTOR_BYTES, STATE_HOLE | STATE_ZERO),
+            // The second sector of chunk 1 holds data.
+            range(SECTOR_BYTES, NO_FLAGS),
+            // The rest of chunk 1 and all of chunk 2 are zero.
+            range(2 * CHUNK_BYTES - 2 * SECTOR_BYTES, STATE_ZERO),
+            // Chunks 3 and 4 hold data.
+            range(CHUNK_BYTES + SECTOR_BYTES, NO_FLAGS),
         ];
-        let full = [allocation.clone()];
+        let full = WindowStatus {
+            allocation: allocation.clone(),
+            dirty_bitmap: Vec::new(),
+        };
         assert_eq!(
             classify(&full, &full, window, CHUNK_BYTES_U64),
             [Zero, Data, Zero, Data, Data]
         );
+
         // Only chunk 3 has changed.
-        let incremental = [allocation, vec![(3 * C, 0), (C, STATE_DIRTY), (512, 0)]];
+        let dirty_bitmap = vec![
+            range(3 * CHUNK_BYTES, NO_FLAGS),
+            range(CHUNK_BYTES, STATE_DIRTY),
+            range(SECTOR_BYTES, NO_FLAGS),
+        ];
+        let incremental = WindowStatus {
+            allocation,
+            dirty_bitmap,
+        };
         assert_eq!(
             classify(&incremental, &incremental, window, CHUNK_BYTES_U64),
             [Zero, Unchanged, Zero, Data, Unchanged]
         );
+
         // The second reply ends within chunk 1, so chunk 2 is not known to be zero.
-        let short = [vec![(C + 512, hole | STATE_ZERO)]];
+        let short = WindowStatus {
+            allocation: vec![range(CHUNK_BYTES + SECTOR_BYTES, STATE_HOLE | STATE_ZERO)],
+            dirty_bitmap: Vec::new(),
+        };
         assert_eq!(
             classify(&full, &short, window, CHUNK_BYTES_U64),
             [Zero, Data, Data, Data, Data]

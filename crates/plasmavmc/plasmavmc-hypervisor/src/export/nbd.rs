@@ -38,8 +38,13 @@ const MAX_OPTION_REPLIES: usize = 16;
 /// The largest accepted payload, enough for a million status descriptors.
 const MAX_PAYLOAD_BYTES: u32 = 9 << 20;
 
-/// The length of a range and its flags in one metadata context.
-pub(super) type Descriptor = (u32, u32);
+/// One range of a block status reply. It starts where the previous range ends.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Descriptor {
+    pub(super) length: u32,
+    /// The meaning of the flags depends on the metadata context.
+    pub(super) flags: u32,
+}
 
 #[derive(Debug)]
 pub(super) struct Client {
@@ -267,7 +272,7 @@ impl Client {
                 while !payload.is_empty() {
                     let length = u32::from_be_bytes(take(&mut payload)?);
                     let flags = u32::from_be_bytes(take(&mut payload)?);
-                    by_context[index].push((length, flags));
+                    by_context[index].push(Descriptor { length, flags });
                 }
             }
             if done {

@@ -13,13 +13,21 @@ const STATUS_TIMEOUT: Duration = Duration::from_secs(120);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Kills process `$1` and its descendants, since the guest agent has no command for that.
-///
-/// `tree` stops a process so that it cannot fork, recurses into its children, and then kills it. The last
-/// line guards against a reused pid: on Linux, it does nothing unless the parent of `$1` is the guest agent,
-/// which is also the script's parent, `$PPID`. A guest without `/proc/self/status` skips that check.
 const KILL_SCRIPT: &str = r#"
-tree() { kill -STOP "$1"; for child in $(cat /proc/"$1"/task/*/children); do tree "$child"; done; kill -KILL "$1"; }
-[ -e /proc/self/status ] && ! grep -q "^PPid:.$PPID\$" "/proc/$1/status" || tree "$1"
+kill_tree() {
+    # Stop the process first, so that it cannot fork.
+    kill -STOP "$1"
+    for child in $(cat /proc/"$1"/task/*/children); do
+        kill_tree "$child"
+    done
+    kill -KILL "$1"
+}
+# The pid may have been reused. The process is ours only if its parent is the guest agent, which is also
+# the parent of this script. A guest without Linux's /proc cannot check that.
+if [ -e /proc/self/status ] && ! grep -q "^PPid:.$PPID\$" "/proc/$1/status"; then
+    exit 0
+fi
+kill_tree "$1"
 "#;
 
 /// A command to run in the guest.

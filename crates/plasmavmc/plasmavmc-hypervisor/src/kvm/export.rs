@@ -11,10 +11,12 @@
 //! so no failure can lose a change, and it lasts until the QEMU process exits. Checkpoints are grouped into
 //! *series*, so that independent chains of backups do not disturb each other.
 //!
-//! An export with a checkpoint creates two bitmaps of the same name. The bitmap on the disk is the new
-//! checkpoint. The bitmap on the scratch node is a frozen copy of the earlier checkpoint, and tells the
-//! reader which ranges have changed. After a failure, its name also shows which checkpoint must be removed
-//! again.
+//! An export with a checkpoint creates two bitmaps of the same name:
+//! * The bitmap on the disk is the new checkpoint.
+//! * The bitmap on the scratch node is a frozen copy of the earlier checkpoint. It tells the reader which
+//!   ranges have changed.
+//!
+//! After a failure, the cleanup finds the new checkpoint by the name of the scratch node's bitmap.
 
 use futures::future::BoxFuture;
 use serde_json::{Value, json};
@@ -29,8 +31,9 @@ use crate::{DiskId, HypervisorError, serial};
 const SCRATCH_PREFIX: &str = "export-";
 /// The name of the scratch file, which is unlinked once QEMU has opened it.
 const SCRATCH_FILE: &str = "export.qcow2";
-/// The names of the job, node and file of a backup that an older agent may have left in a running guest.
-const LEGACY_BACKUP: &str = "backup";
+// An older agent may have left a backup job in a running guest, with a target node and a file.
+const LEGACY_BACKUP_JOB: &str = "backup";
+const LEGACY_BACKUP_NODE: &str = "backup";
 pub(super) const LEGACY_BACKUP_FILE: &str = "backup.qcow2";
 const SOCKET: &str = "export.sock";
 /// The prefix of a checkpoint's bitmap name.
@@ -41,9 +44,32 @@ const MAX_OTHER_CHECKPOINTS: usize = 32;
 /// The NBD export of one disk.
 struct DiskExport {
     /// The name of the scratch node, and of the export.
-    scratch: String,
+    scratch_name: String,
     /// The name of the bitmap of changed ranges. `None` if the disk is exported in full.
     changes_bitmap: Option<String>,
+}
+
+/// How the new checkpoint of one disk is created.
+struct CheckpointPlan {
+    /// The actions to run in the transaction that starts the export.
+    actions: Vec<Value>,
+    /// The name of the bitmap of changed ranges. `None` if the disk must be exported in full.
+    changes_bitmap: Option<String>,
+}
+
+/// Returns the transaction action that starts copy-before-write from a disk to its scratch node.
+fn copy_before_write_action(disk_name: &str, scratch_name: &str) -> Value {
+    // A backup job with `"sync": "none"` copies only the data that the guest is about to overwrite.
+    json!({
+        "type": "blockdev-backup",
+        "data": {
+            "job-id": scratch_name,
+            "device": disk_name,
+            "target": scratch_name,
+            "sync": "none",
+            "auto-dismiss": false,
+        },
+    })
 }
 
 /// Returns the names of a block node's checkpoints. Like the next two functions, this takes an entry of the
@@ -67,10 +93,14 @@ impl Checkpoint {
         format!("{CHECKPOINT_PREFIX}{}:", self.series)
     }
 
-    /// Returns the bitmap name for a checkpoint. It includes the disk's size, so that a resized disk is
-    /// exported in full.
-    fn bitmap_name(&self, name: &str, disk: &Value) -> String {
-        format!("{}{name}:{}", self.series_prefix(), node_size(disk))
+    /// Returns the bitmap name for the checkpoint `checkpoint_name` of this series. It includes the disk's
+    /// size, so that a resized disk is exported in full.
+    fn bitmap_name(&self, checkpoint_name: &str, disk_node: &Value) -> String {
+        format!(
+            "{}{checkpoint_name}:{}",
+            self.series_prefix(),
+            node_size(disk_node)
+        )
     }
 
     fn validate(&self) -> Result<(), HypervisorError> {
@@ -78,8 +108,8 @@ impl Checkpoint {
             (1..=64).contains(&name.len()) && name.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'-')
         };
         let mut names = [&self.series, &self.name].into_iter().chain(&self.since);
-        let is_since_itself = self.since.as_ref() == Some(&self.name);
-        if names.all(is_valid) && !is_since_itself {
+        let reuses_earlier_name = self.since.as_ref() == Some(&self.name);
+        if names.all(is_valid) && !reuses_earlier_name {
             return Ok(());
         }
         let rule = "checkpoint names must be distinct and have 1 to 64 letters, digits and hyphens";
@@ -117,7 +147,7 @@ impl KvmMachine {
         // Discard whatever an interrupted export has left.
         let complete = false;
         self.clear_export(complete).await?;
-        // Merges of snapshot layers give way to an export, and start again later. Other jobs do not.
+        // Merges of snapshot layers are cancelled, and start again later. Any other job blocks the export.
         self.cancel_merges().await?;
         let reply = self.qmp_command("query-jobs", json!({})).await?;
         let mut jobs = reply.as_array().into_iter().flatten();
@@ -126,16 +156,20 @@ impl KvmMachine {
             return Err(HypervisorError::Busy("a disk of the VM is being copied"));
         }
 
+        // Bring QEMU's cgroup limits up to date with the guest's size and disks.
         self.refresh_limits().await?;
         let path = self.dir().join(SCRATCH_FILE);
         for (index, disk) in disks.iter().enumerate() {
-            let disk = self.disk_node(disk.as_ref()).await?;
-            volume_file::create_empty(&path, node_size(&disk)).await?;
-            let scratch = json!({
-                "driver": "qcow2", "node-name": format!("{SCRATCH_PREFIX}{index}"), "backing": node_name(&disk),
+            let disk_node = self.disk_node(disk.as_ref()).await?;
+            volume_file::create_empty(&path, node_size(&disk_node)).await?;
+            let scratch_node = json!({
+                "driver": "qcow2",
+                "node-name": format!("{SCRATCH_PREFIX}{index}"),
+                "backing": node_name(&disk_node),
                 "file": { "driver": "file", "filename": path },
             });
-            self.qmp_command("blockdev-add", scratch).await?;
+            self.qmp_command("blockdev-add", scratch_node).await?;
+            // QEMU keeps the file open, so the next disk can use the same path.
             remove_file(&path)?;
         }
         Ok(())
@@ -152,21 +186,21 @@ impl KvmMachine {
         let mut bitmap_actions = Vec::new();
         let mut exports = Vec::new();
         for (index, disk) in disks.iter().enumerate() {
-            let disk = self.disk_node(disk.as_ref()).await?;
-            let scratch = format!("{SCRATCH_PREFIX}{index}");
-            // A backup job with `"sync": "none"` copies only the data that the guest is about to overwrite.
-            job_actions.push(json!({ "type": "blockdev-backup", "data": {
-                "job-id": scratch, "device": node_name(&disk), "target": scratch, "sync": "none", "auto-dismiss": false,
-            }}));
+            let disk_node = self.disk_node(disk.as_ref()).await?;
+            let scratch_name = format!("{SCRATCH_PREFIX}{index}");
+            job_actions.push(copy_before_write_action(node_name(&disk_node), &scratch_name));
             let changes_bitmap = match checkpoint {
                 Some(checkpoint) => {
-                    self.prepare_checkpoint(&disk, &scratch, checkpoint, &mut bitmap_actions)
-                        .await?
+                    let plan = self
+                        .prepare_checkpoint(&disk_node, &scratch_name, checkpoint)
+                        .await?;
+                    bitmap_actions.extend(plan.actions);
+                    plan.changes_bitmap
                 }
                 None => None,
             };
             exports.push(DiskExport {
-                scratch,
+                scratch_name,
                 changes_bitmap,
             });
         }
@@ -187,11 +221,11 @@ impl KvmMachine {
         self.start_nbd_server(SOCKET).await?;
         let mut readers = Vec::new();
         for DiskExport {
-            scratch,
+            scratch_name,
             changes_bitmap,
         } in exports
         {
-            let mut export = json!({ "type": "nbd", "id": scratch, "node-name": scratch });
+            let mut export = json!({ "type": "nbd", "id": scratch_name, "node-name": scratch_name });
             if let Some(name) = &changes_bitmap {
                 export["bitmaps"] = json!([name]);
             }
@@ -199,69 +233,94 @@ impl KvmMachine {
             let stream = serial::connect(self.dir(), SOCKET).await;
             let stream = stream.map_err(HypervisorError::io("connect to", SOCKET))?;
             let granularity_bytes = checkpoint.map(|checkpoint| checkpoint.granularity_bytes);
-            let bitmap = changes_bitmap.as_deref().zip(granularity_bytes);
-            readers.push(DiskReader::connect(stream, &scratch, bitmap).await?);
+            let bitmap_and_granularity = changes_bitmap.as_deref().zip(granularity_bytes);
+            readers.push(DiskReader::connect(stream, &scratch_name, bitmap_and_granularity).await?);
         }
         Ok(readers)
     }
 
-    /// Removes a disk's outdated checkpoints, and appends the actions that create the new checkpoint. Returns
-    /// the name of the scratch node's bitmap of changes, or `None` if the disk must be exported in full.
+    /// Removes a disk's outdated checkpoints, and plans the creation of the new checkpoint.
     async fn prepare_checkpoint(
         &mut self,
-        disk: &Value,
-        scratch: &str,
+        disk_node: &Value,
+        scratch_name: &str,
         checkpoint: &Checkpoint,
-        actions: &mut Vec<Value>,
-    ) -> Result<Option<String>, HypervisorError> {
+    ) -> Result<CheckpointPlan, HypervisorError> {
         checkpoint.validate()?;
-        let disk_name = node_name(disk);
-        let new_bitmap = checkpoint.bitmap_name(&checkpoint.name, disk);
+        let disk_name = node_name(disk_node);
+        let new_bitmap = checkpoint.bitmap_name(&checkpoint.name, disk_node);
         // The disk no longer has the earlier checkpoint if QEMU has restarted or the disk was resized.
         let earlier_bitmap = checkpoint
             .since
             .as_ref()
-            .map(|since| checkpoint.bitmap_name(since, disk))
-            .filter(|bitmap| checkpoint_bitmaps(disk).any(|name| name == bitmap));
+            .map(|since| checkpoint.bitmap_name(since, disk_node))
+            .filter(|bitmap| checkpoint_bitmaps(disk_node).any(|name| name == bitmap));
 
-        self.remove_outdated_checkpoints(disk, checkpoint, earlier_bitmap.as_deref())
+        self.remove_outdated_checkpoints(disk_node, checkpoint, earlier_bitmap.as_deref())
             .await?;
 
         // The disk's bitmap records writes from now on. The scratch node's bitmap stays frozen.
-        for (node, disabled) in [(disk_name, false), (scratch, true)] {
-            actions.push(json!({ "type": "block-dirty-bitmap-add", "data": {
-                "node": node, "name": new_bitmap, "granularity": checkpoint.granularity_bytes, "disabled": disabled,
-            }}));
+        let mut actions = Vec::new();
+        for node in [disk_name, scratch_name] {
+            let is_frozen = node == scratch_name;
+            actions.push(json!({
+                "type": "block-dirty-bitmap-add",
+                "data": {
+                    "node": node,
+                    "name": new_bitmap,
+                    "granularity": checkpoint.granularity_bytes,
+                    "disabled": is_frozen,
+                },
+            }));
         }
         let Some(earlier_bitmap) = earlier_bitmap else {
-            return Ok(None);
+            return Ok(CheckpointPlan {
+                actions,
+                changes_bitmap: None,
+            });
         };
+
         // Copy the changes since the earlier checkpoint into the frozen bitmap.
-        actions.push(json!({ "type": "block-dirty-bitmap-merge", "data": {
-            "node": scratch, "target": new_bitmap, "bitmaps": [{ "node": disk_name, "name": earlier_bitmap }],
-        }}));
-        Ok(Some(new_bitmap))
+        actions.push(json!({
+            "type": "block-dirty-bitmap-merge",
+            "data": {
+                "node": scratch_name,
+                "target": new_bitmap,
+                "bitmaps": [{ "node": disk_name, "name": earlier_bitmap }],
+            },
+        }));
+        Ok(CheckpointPlan {
+            actions,
+            changes_bitmap: Some(new_bitmap),
+        })
     }
 
     async fn remove_outdated_checkpoints(
         &mut self,
-        disk: &Value,
+        disk_node: &Value,
         checkpoint: &Checkpoint,
         earlier_bitmap: Option<&str>,
     ) -> Result<(), HypervisorError> {
-        let node = node_name(disk);
         let prefix = checkpoint.series_prefix();
         let (same_series, other_series): (Vec<_>, Vec<_>) =
-            checkpoint_bitmaps(disk).partition(|name| name.starts_with(&prefix));
-        // Of this series, keep only `earlier_bitmap`. Of other series, keep the newest checkpoints, which
-        // QEMU lists first.
-        let oldest_of_others = other_series.into_iter().skip(MAX_OTHER_CHECKPOINTS);
-        for name in same_series.into_iter().chain(oldest_of_others) {
+            checkpoint_bitmaps(disk_node).partition(|name| name.starts_with(&prefix));
+
+        // Of this series, keep only `earlier_bitmap`.
+        for name in same_series {
             if Some(name) != earlier_bitmap {
-                self.qmp_command("block-dirty-bitmap-remove", json!({ "node": node, "name": name }))
-                    .await?;
+                self.remove_bitmap(disk_node, name).await?;
             }
         }
+        // Of other series, keep the newest checkpoints, which QEMU lists first.
+        for name in other_series.into_iter().skip(MAX_OTHER_CHECKPOINTS) {
+            self.remove_bitmap(disk_node, name).await?;
+        }
+        Ok(())
+    }
+
+    async fn remove_bitmap(&mut self, node: &Value, name: &str) -> Result<(), HypervisorError> {
+        let bitmap = json!({ "node": node_name(node), "name": name });
+        self.qmp_command("block-dirty-bitmap-remove", bitmap).await?;
         Ok(())
     }
 
@@ -273,47 +332,63 @@ impl KvmMachine {
             .qmp_command("query-named-block-nodes", json!({ "flat": true }))
             .await?;
         let nodes = nodes.as_array().into_iter().flatten();
-        let (scratches, other_nodes): (Vec<_>, Vec<_>) =
+        let (scratch_nodes, other_nodes): (Vec<_>, Vec<_>) =
             nodes.partition(|node| node_name(node).starts_with(SCRATCH_PREFIX));
-        if other_nodes.iter().any(|node| node_name(node) == LEGACY_BACKUP) {
-            self.clear_job(LEGACY_BACKUP, LEGACY_BACKUP).await?;
+
+        if other_nodes
+            .iter()
+            .any(|node| node_name(node) == LEGACY_BACKUP_NODE)
+        {
+            self.clear_job(LEGACY_BACKUP_JOB, LEGACY_BACKUP_NODE).await?;
             remove_file(&self.dir().join(LEGACY_BACKUP_FILE))?;
         }
-        if scratches.is_empty() {
+        if scratch_nodes.is_empty() {
             // There is no export. Any running NBD server belongs to an incoming migration, and must not be
             // stopped.
             return Ok(());
         }
+
         // This fails if the export never started the server. If it fails for another reason, closing the
         // nodes below fails too.
         let _ = self.qmp_command("nbd-server-stop", json!({})).await;
-
-        // An incomplete export must not leave its checkpoints, which are named like the scratch nodes'
-        // bitmaps.
         if !complete {
-            let new_checkpoints: Vec<&str> = scratches
-                .iter()
-                .flat_map(|node| checkpoint_bitmaps(node))
-                .collect();
-            for node in other_nodes {
-                for name in checkpoint_bitmaps(node).filter(|name| new_checkpoints.contains(name)) {
-                    let bitmap = json!({ "node": node_name(node), "name": name });
-                    self.qmp_command("block-dirty-bitmap-remove", bitmap).await?;
-                }
-            }
+            self.remove_new_checkpoints(&scratch_nodes, &other_nodes).await?;
         }
 
-        // A job that is no longer running may have let the guest overwrite data before it was exported.
-        let mut all_jobs_running = true;
-        for name in scratches.iter().map(|node| node_name(node)) {
-            let job = self.query_job(name).await?;
-            all_jobs_running &= job.is_some_and(|job| job["status"] == "running");
+        // End each disk's job and close its scratch node. A job that had already stopped may have let the
+        // guest overwrite data before it was exported.
+        let mut were_all_jobs_running = true;
+        for scratch_node in scratch_nodes {
             // The job and its target node have the same name.
+            let name = node_name(scratch_node);
+            let job = self.query_job(name).await?;
+            were_all_jobs_running &= job.is_some_and(|job| job["status"] == "running");
             self.clear_job(name, name).await?;
         }
-        if complete && !all_jobs_running {
+        if complete && !were_all_jobs_running {
             let message = "copy-before-write ended early, so the export is inconsistent";
             return Err(HypervisorError::Monitor(message.to_owned()));
+        }
+        Ok(())
+    }
+
+    /// Removes the checkpoints that this export has created on the disks among `other_nodes`. They have
+    /// the same names as the bitmaps of the scratch nodes.
+    async fn remove_new_checkpoints(
+        &mut self,
+        scratch_nodes: &[&Value],
+        other_nodes: &[&Value],
+    ) -> Result<(), HypervisorError> {
+        let mut new_checkpoints: Vec<&str> = Vec::new();
+        for &node in scratch_nodes {
+            new_checkpoints.extend(checkpoint_bitmaps(node));
+        }
+        for &node in other_nodes {
+            for name in checkpoint_bitmaps(node) {
+                if new_checkpoints.contains(&name) {
+                    self.remove_bitmap(node, name).await?;
+                }
+            }
         }
         Ok(())
     }

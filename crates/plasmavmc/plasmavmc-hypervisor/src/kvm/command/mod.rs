@@ -28,6 +28,7 @@ use builder::{RNG_PORT, escape};
 
 pub(super) use builder::{Board, Launch};
 
+/// The length of a UUID in text form.
 const UUID_CHARS: usize = 36;
 
 impl<'a> Launch<'a> {
@@ -72,11 +73,11 @@ impl<'a> Launch<'a> {
         let spec = self.spec;
         self.add(&["-name", &format!("guest={},debug-threads=on", escape(&spec.name))]);
         let uuid = spec.uuid.as_deref().unwrap_or_else(|| spec.id.as_str());
-        // The fallback, the machine's ID, need not be a UUID. The guest then gets none.
+        // The machine's ID serves as the default UUID. If that ID is not a UUID, the guest gets no UUID.
         if uuid.len() == UUID_CHARS {
             self.add(&["-uuid", uuid]);
         }
-        // cloud-init reads the URL of its settings, the seed, from the SMBIOS serial number.
+        // The *seed* is the guest's cloud-init data. cloud-init reads its URL from the SMBIOS serial number.
         if let Some(source) = spec.seed_source() {
             self.add(&["-smbios", &format!("type=1,serial={}", escape(&source))]);
         }
@@ -110,14 +111,50 @@ mod tests {
     use super::*;
     use crate::{DirectBoot, DiskSpec, Forward, ImageFormat, MachineId, NetBackend, NicSpec};
 
+    /// A q35 board for a normal start, without an incoming migration.
+    const Q35: Board<'static> = Board::Q35(None);
+
+    /// The number of drives of each kind that hold the seed file.
+    #[derive(Debug, PartialEq, Eq)]
+    struct SeedDrives {
+        cdroms: usize,
+        virtio_disks: usize,
+    }
+
+    const NO_DRIVE: SeedDrives = SeedDrives {
+        cdroms: 0,
+        virtio_disks: 0,
+    };
+    const ONE_CDROM: SeedDrives = SeedDrives {
+        cdroms: 1,
+        virtio_disks: 0,
+    };
+    const ONE_VIRTIO_DISK: SeedDrives = SeedDrives {
+        cdroms: 0,
+        virtio_disks: 1,
+    };
+
     fn arguments(spec: &MachineSpec, accelerator: AcceleratorKind, board: Board<'_>) -> Vec<String> {
         let launch = Launch::build(spec, accelerator, Path::new("/v/a"), board, Profile::default());
         launch.unwrap().args
     }
 
-    #[test]
-    fn escapes_commas_and_selects_the_seed_device() {
-        let spec = MachineSpec {
+    fn seed_drives(spec: &MachineSpec, board: Board<'_>) -> SeedDrives {
+        let args = arguments(spec, AcceleratorKind::Kvm, board);
+        let count = |driver: &str| {
+            args.iter()
+                .filter(|arg| arg.contains(driver) && arg.contains("seed"))
+                .count()
+        };
+        SeedDrives {
+            cdroms: count("scsi-cd"),
+            virtio_disks: count("virtio-blk-pci"),
+        }
+    }
+
+    /// Returns a machine with a comma in its name and in its seed URL. It has no seed file.
+    fn spec_with_commas() -> MachineSpec {
+        MachineSpec {
             id: MachineId::try_from("a".to_owned()).unwrap(),
             epoch: 1,
             generation: 1,
@@ -150,39 +187,39 @@ mod tests {
             hardware: Default::default(),
             uuid: None,
             root_serial: None,
-        };
-        let args = arguments(&spec, AcceleratorKind::Tcg, Board::Q35(None));
+        }
+    }
+
+    #[test]
+    fn escapes_commas_and_selects_the_seed_device() {
+        let mut spec = spec_with_commas();
+        let args = arguments(&spec, AcceleratorKind::Tcg, Q35);
+
+        // A comma is escaped by doubling it, so neither the name nor the URL can add an option.
         assert!(args.contains(&"guest=x,,debug-threads=off,debug-threads=on".to_owned()));
-        assert!(args.contains(&"user,id=net0,restrict=on,hostfwd=tcp:127.77.0.5:22-:22".to_owned()));
         assert!(args.contains(&"type=1,serial=ds=nocloud;dsmode=net;s=http://192.0.2.1/a,,b/".to_owned()));
+
+        // The NIC, the accelerator and the board's 16 PCIe root ports are on the command line.
+        assert!(args.contains(&"user,id=net0,restrict=on,hostfwd=tcp:127.77.0.5:22-:22".to_owned()));
         assert!(args.iter().any(|arg| arg == "tcg,tb-size=128,thread=single"));
         let root_ports = args.iter().filter(|arg| arg.starts_with("pcie-root-port"));
         assert_eq!(root_ports.count(), 16);
 
-        // Counts the seed drives that are CD-ROMs, and those that are virtio disks.
-        let seed_devices = |spec: &MachineSpec, board| {
-            let args = arguments(spec, AcceleratorKind::Kvm, board);
-            let count = |driver| {
-                args.iter()
-                    .filter(|arg| arg.contains(driver) && arg.contains("seed"))
-                    .count()
-            };
-            (count("scsi-cd"), count("virtio-blk-pci"))
-        };
+        // Without a seed file there is no drive.
+        assert_eq!(seed_drives(&spec, Q35), NO_DRIVE);
+
+        // With both a seed file and a seed URL, q35 gets a CD-ROM. A microvm always gets a virtio disk.
+        spec.seed = Some("/seed.iso".into());
         let boot = DirectBoot {
             kernel: "/k".into(),
             initrd: None,
             args: String::new(),
         };
-        // Without a seed file there is no drive.
-        assert_eq!(seed_devices(&spec, Board::Q35(None)), (0, 0));
-        // With both a seed file and a seed URL, q35 gets a CD-ROM. A microvm always gets a virtio disk.
-        let mut spec = spec;
-        spec.seed = Some("/seed.iso".into());
-        assert_eq!(seed_devices(&spec, Board::Q35(None)), (1, 0));
-        assert_eq!(seed_devices(&spec, Board::Microvm(&boot)), (0, 1));
+        assert_eq!(seed_drives(&spec, Q35), ONE_CDROM);
+        assert_eq!(seed_drives(&spec, Board::Microvm(&boot)), ONE_VIRTIO_DISK);
+
         // Without the URL, q35 gets a virtio disk too.
         spec.seed_url = None;
-        assert_eq!(seed_devices(&spec, Board::Q35(None)), (0, 1));
+        assert_eq!(seed_drives(&spec, Q35), ONE_VIRTIO_DISK);
     }
 }
