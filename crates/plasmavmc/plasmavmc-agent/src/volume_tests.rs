@@ -16,6 +16,10 @@ use crate::vm_tests::{AgentFixture, id, start_node, vm_assignment};
 use crate::volume_reconciler::VolumeReconciler;
 
 const MIB: u64 = 1 << 20;
+/// The epoch in which most tests attach the volume to the VM.
+const ATTACH_EPOCH: u64 = 2;
+/// The epoch of a rival claim, which is later than that of any assignment.
+const RIVAL_EPOCH: u64 = 9;
 
 /// Describes the only volume of these tests.
 fn volume_in_epoch(epoch: u64, size_bytes: u64) -> Volume {
@@ -28,11 +32,17 @@ fn volume_in_epoch(epoch: u64, size_bytes: u64) -> Volume {
     }
 }
 
+/// The volume as the VM holds it.
+fn attached_volume(size_bytes: u64) -> Volume {
+    volume_in_epoch(ATTACH_EPOCH, size_bytes)
+}
+
 fn disk() -> DiskId {
     DiskId::try_from(volume_in_epoch(1, MIB).volume_id).unwrap()
 }
 
-/// `power_generation`, the generation of the last change of power, stays at 1.
+/// `power_generation` is the generation in which the power last changed. It is fixed at 1, so a new
+/// generation does not count as a new request to start the guest.
 fn assignment_with_volumes(generation: u64, power: Power, volumes: Vec<Volume>) -> Assignment {
     let base = vm_assignment(power);
     Assignment {
@@ -56,6 +66,20 @@ async fn record_owner_in_epoch(fixture: &AgentFixture, epoch: u64, size_bytes: u
 fn assign_running(fixture: &AgentFixture, generation: u64, volumes: Vec<Volume>) {
     let assignment = assignment_with_volumes(generation, Power::On, volumes);
     fixture.assign(assignment).unwrap();
+}
+
+/// Assigns the VM, powered off, with exactly these volumes.
+fn assign_stopped(fixture: &AgentFixture, generation: u64, volumes: Vec<Volume>) {
+    let assignment = assignment_with_volumes(generation, Power::OffForced, volumes);
+    fixture.assign(assignment).unwrap();
+}
+
+fn has_plugged_volume(report: &Observed) -> bool {
+    report.volumes.iter().any(|volume| volume.plugged)
+}
+
+fn has_no_volumes(report: &Observed) -> bool {
+    report.volumes.is_empty()
 }
 
 /// Waits until the VM is reported as running at `generation`, with a volume list that satisfies `predicate`.
@@ -91,19 +115,19 @@ async fn a_volume_is_attached_grown_and_detached_while_the_guest_runs() {
         return;
     };
     assign_running(&fixture, 1, Vec::new());
-    wait_for_report(&fixture, 1, |report| report.volumes.is_empty()).await;
+    wait_for_report(&fixture, 1, has_no_volumes).await;
 
     // Attach the volume.
-    assign_running(&fixture, 2, vec![volume_in_epoch(2, MIB)]);
+    assign_running(&fixture, 2, vec![attached_volume(MIB)]);
     let report = wait_for_report(&fixture, 2, |report| {
         report.volumes.iter().any(|v| v.plugged && v.size_bytes == MIB)
     })
     .await;
     assert_eq!(report.volumes.len(), 1);
-    assert_eq!(report.volumes[0].epoch, 2);
+    assert_eq!(report.volumes[0].epoch, ATTACH_EPOCH);
 
     // Grow it.
-    assign_running(&fixture, 3, vec![volume_in_epoch(2, 3 * MIB)]);
+    assign_running(&fixture, 3, vec![attached_volume(3 * MIB)]);
     wait_for_report(&fixture, 3, |report| {
         report.volumes.iter().any(|v| v.size_bytes == 3 * MIB)
     })
@@ -118,7 +142,7 @@ async fn a_volume_is_attached_grown_and_detached_while_the_guest_runs() {
 /// the volume. Expects a guest that runs in generation 3 with the volume attached.
 async fn check_detach_after_restart(fixture: &mut AgentFixture) {
     fixture.restart().await;
-    wait_for_report(fixture, 3, |report| report.volumes.iter().any(|v| v.plugged)).await;
+    wait_for_report(fixture, 3, has_plugged_volume).await;
 
     // The guest ignores the request to release the volume.
     fixture.host.set_ignore_unplug(true);
@@ -129,12 +153,12 @@ async fn check_detach_after_restart(fixture: &mut AgentFixture) {
         "{report:?}"
     );
     assert_eq!(
-        report.volumes[0].epoch, 2,
+        report.volumes[0].epoch, ATTACH_EPOCH,
         "the epoch comes from the volume's owner record"
     );
 
     // Attaching the volume again withdraws that request.
-    assign_running(fixture, 5, vec![volume_in_epoch(2, 3 * MIB)]);
+    assign_running(fixture, 5, vec![attached_volume(3 * MIB)]);
     wait_for_report(fixture, 5, |report| {
         report.volumes.iter().all(|v| v.plugged && !v.kept)
     })
@@ -143,7 +167,7 @@ async fn check_detach_after_restart(fixture: &mut AgentFixture) {
     // The guest obeys the next request. It has not been restarted at any point.
     fixture.host.set_ignore_unplug(false);
     assign_running(fixture, 6, Vec::new());
-    wait_for_report(fixture, 6, |report| report.volumes.is_empty()).await;
+    wait_for_report(fixture, 6, has_no_volumes).await;
     assert_eq!(fixture.host.disks(&id()), []);
     assert_eq!(fixture.host.starts(), 1);
 }
@@ -151,13 +175,9 @@ async fn check_detach_after_restart(fixture: &mut AgentFixture) {
 /// A volume that is attached to a stopped VM is plugged in at the next start. Expects a guest that runs in
 /// generation 6 without volumes.
 async fn check_attach_while_stopped(fixture: &AgentFixture) {
-    fixture
-        .assign(assignment_with_volumes(
-            7,
-            Power::OffForced,
-            vec![volume_in_epoch(4, 3 * MIB)],
-        ))
-        .unwrap();
+    // The volume was detached in between, so it is attached again in a later epoch.
+    let reattached = volume_in_epoch(ATTACH_EPOCH + 2, 3 * MIB);
+    assign_stopped(fixture, 7, vec![reattached.clone()]);
     fixture
         .wait_for_state_with(VmState::Stopped, |report| {
             report.observed_generation == 7
@@ -167,10 +187,10 @@ async fn check_attach_while_stopped(fixture: &AgentFixture) {
         .await;
     let power_on = Assignment {
         power_generation: 8,
-        ..assignment_with_volumes(8, Power::On, vec![volume_in_epoch(4, 3 * MIB)])
+        ..assignment_with_volumes(8, Power::On, vec![reattached])
     };
     fixture.assign(power_on).unwrap();
-    wait_for_report(fixture, 8, |report| report.volumes.iter().any(|v| v.plugged)).await;
+    wait_for_report(fixture, 8, has_plugged_volume).await;
     assert_eq!(fixture.host.disks(&id()), [disk()]);
 }
 
@@ -183,7 +203,7 @@ async fn a_paused_guest_is_not_asked_to_release_a_volume() {
         paused: true,
         ..assignment_with_volumes(generation, Power::On, volumes)
     };
-    fixture.assign(paused(1, vec![volume_in_epoch(2, MIB)])).unwrap();
+    fixture.assign(paused(1, vec![attached_volume(MIB)])).unwrap();
     wait_for_report(&fixture, 1, |report| report.paused).await;
     fixture.assign(paused(2, Vec::new())).unwrap();
     wait_for_report(&fixture, 2, |report| report.volumes.iter().all(|v| v.kept)).await;
@@ -196,19 +216,19 @@ async fn the_volume_of_a_stopped_vm_grows() {
     let Some(mut fixture) = start_fixture().await else {
         return;
     };
-    let volume = volume_in_epoch(1, MIB);
+    let detached = volume_in_epoch(1, MIB);
     let disk_path = fixture
         .node
         .volumes
-        .prepare(&volume, None)
+        .prepare(&detached, None)
         .await
         .unwrap()
         .disk
         .path;
-    let wait_for_volume = async |fixture: &AgentFixture, generation: u64, mib: u64| {
+    let wait_for_volume = async |fixture: &AgentFixture, generation: u64, size_bytes: u64| {
         let has_expected_size = |report: &Observed| {
             report.observed_generation == generation
-                && report.volumes.iter().any(|v| v.size_bytes == mib * MIB)
+                && report.volumes.iter().any(|v| v.size_bytes == size_bytes)
         };
         fixture
             .wait_for_state_with(VmState::Stopped, has_expected_size)
@@ -218,35 +238,23 @@ async fn the_volume_of_a_stopped_vm_grows() {
     };
 
     // Generation 1 attaches the volume at 1 MiB, and generation 2 grows it to 3 MiB.
-    for (generation, mib) in [(1, 1), (2, 3)] {
-        fixture
-            .assign(assignment_with_volumes(
-                generation,
-                Power::OffForced,
-                vec![volume_in_epoch(2, mib * MIB)],
-            ))
-            .unwrap();
-        let report = wait_for_volume(&fixture, generation, mib).await;
+    for (generation, size_bytes) in [(1, MIB), (2, 3 * MIB)] {
+        assign_stopped(&fixture, generation, vec![attached_volume(size_bytes)]);
+        let report = wait_for_volume(&fixture, generation, size_bytes).await;
         assert!(report.plugged, "{report:?}");
-        assert!(report.epoch == 2, "{report:?}");
+        assert!(report.epoch == ATTACH_EPOCH, "{report:?}");
         assert!(report.trouble.is_empty(), "{report:?}");
     }
 
     // If the agent dies after growing the volume, its successor still reports the new size.
     fixture.restart().await;
-    wait_for_volume(&fixture, 2, 3).await;
+    wait_for_volume(&fixture, 2, 3 * MIB).await;
 
-    // After a claim in epoch 9, an assignment in epoch 2 cannot grow the volume. It is reported with size 0,
-    // which means unknown.
-    record_owner_in_epoch(&fixture, 9, 3 * MIB).await;
-    fixture
-        .assign(assignment_with_volumes(
-            3,
-            Power::OffForced,
-            vec![volume_in_epoch(2, 5 * MIB)],
-        ))
-        .unwrap();
-    let stale_report = wait_for_volume(&fixture, 3, 0).await;
+    // After a rival's claim, the VM's epoch is stale, so its assignment cannot grow the volume.
+    record_owner_in_epoch(&fixture, RIVAL_EPOCH, 3 * MIB).await;
+    assign_stopped(&fixture, 3, vec![attached_volume(5 * MIB)]);
+    let unknown_size = 0;
+    let stale_report = wait_for_volume(&fixture, 3, unknown_size).await;
     assert!(
         stale_report.trouble.contains("epoch 9, which is later than 2"),
         "{stale_report:?}"
@@ -254,9 +262,7 @@ async fn the_volume_of_a_stopped_vm_grows() {
     assert_eq!(volume_file::size(&disk_path).await.unwrap(), Some(3 * MIB));
 
     // A detached volume disappears from the report, which tells the control plane that it is released.
-    fixture
-        .assign(assignment_with_volumes(4, Power::OffForced, Vec::new()))
-        .unwrap();
+    assign_stopped(&fixture, 4, Vec::new());
     let is_released = |report: &Observed| {
         report.observed_generation == 4 && report.volumes_known && report.volumes.is_empty()
     };
@@ -270,10 +276,10 @@ async fn a_volume_claimed_in_a_later_epoch_is_not_plugged_and_the_guest_keeps_ru
     let Some(fixture) = start_fixture().await else {
         return;
     };
-    record_owner_in_epoch(&fixture, 9, MIB).await;
+    record_owner_in_epoch(&fixture, RIVAL_EPOCH, MIB).await;
     assign_running(&fixture, 1, Vec::new());
     wait_for_report(&fixture, 1, |_| true).await;
-    assign_running(&fixture, 2, vec![volume_in_epoch(8, MIB)]);
+    assign_running(&fixture, 2, vec![volume_in_epoch(RIVAL_EPOCH - 1, MIB)]);
     let report = wait_for_report(&fixture, 2, |report| !report.volumes.is_empty()).await;
     assert!(!report.volumes[0].plugged);
     assert!(
@@ -320,11 +326,13 @@ async fn killing_the_agent_at_any_fail_point_leaves_the_volume_plugged_at_most_o
             assign_running(&fixture, 1, Vec::new());
         }
         wait_for_report(&fixture, 1, |_| true).await;
-        // This fail point is reached by detaching the volume, and all others by attaching it.
+
+        // The fail point `unplugging` is reached by detaching the volume, so attach it first. All others are
+        // reached by attaching it.
         let interrupts_detach = point.ends_with("unplugging");
         if interrupts_detach {
-            assign_running(&fixture, 2, vec![volume_in_epoch(2, MIB)]);
-            wait_for_report(&fixture, 2, |report| report.volumes.iter().any(|v| v.plugged)).await;
+            assign_running(&fixture, 2, vec![attached_volume(MIB)]);
+            wait_for_report(&fixture, 2, has_plugged_volume).await;
         }
 
         // The VM's task hangs at the armed fail point. Shutting down the runtime then kills the agent.
@@ -332,7 +340,7 @@ async fn killing_the_agent_at_any_fail_point_leaves_the_volume_plugged_at_most_o
         let next_volumes = if interrupts_detach {
             Vec::new()
         } else {
-            vec![volume_in_epoch(2, MIB)]
+            vec![attached_volume(MIB)]
         };
         assign_running(&fixture, 3, next_volumes);
         let reached = tokio::time::timeout(std::time::Duration::from_secs(20), reached).await;
@@ -341,11 +349,11 @@ async fn killing_the_agent_at_any_fail_point_leaves_the_volume_plugged_at_most_o
 
         // The next agent must be able to attach and to detach the volume, without restarting the guest.
         let second_runtime = start_agent_on_own_runtime(&mut fixture).await;
-        assign_running(&fixture, 4, vec![volume_in_epoch(2, MIB)]);
-        wait_for_report(&fixture, 4, |report| report.volumes.iter().any(|v| v.plugged)).await;
+        assign_running(&fixture, 4, vec![attached_volume(MIB)]);
+        wait_for_report(&fixture, 4, has_plugged_volume).await;
         assert_eq!(fixture.host.disks(&id()), [disk()], "{point}");
         assign_running(&fixture, 5, Vec::new());
-        wait_for_report(&fixture, 5, |report| report.volumes.is_empty()).await;
+        wait_for_report(&fixture, 5, has_no_volumes).await;
         assert_eq!(fixture.host.disks(&id()), Vec::new(), "{point}");
         assert_eq!(fixture.host.starts(), 1, "{point}");
         fixture.stop_agent().await;

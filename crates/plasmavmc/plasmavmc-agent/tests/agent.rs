@@ -30,6 +30,7 @@ use tokio::time::timeout;
 const BOOT_TIMEOUT: Duration = Duration::from_secs(100);
 const EPOCH: u64 = 2;
 const ECHO_PORT: u16 = 7;
+const SHA256_HEX_DIGITS: usize = 64;
 const VM_ID: &str = "0190a1b2-0000-7000-8000-00000000000a";
 
 struct Fixture {
@@ -77,7 +78,7 @@ impl Fixture {
             "chainfire_client": {"endpoints": ["127.0.0.1:9"]},
             // The first hub is unreachable too, so the agent must try the second.
             "agent": {"node": "node01", "hubs": ["127.0.0.1:9", self.hub_address], "network": self.network,
-                      "accelerator": "tcg", "resolver": self.resolver, "forward_ports": [22, 7]},
+        "accelerator": "tcg", "resolver": self.resolver, "forward_ports": [22, ECHO_PORT]},
         });
         serde_json::from_value(json).unwrap()
     }
@@ -128,8 +129,8 @@ async fn stop_agent(tasks: Tasks) {
 
 fn assignment(image: &Path, nic: Nic) -> Assignment {
     let size_bytes = std::fs::metadata(image).unwrap().len();
-    let sum = Command::new("sha256sum").arg(image).output().unwrap();
-    let sha256 = String::from_utf8(sum.stdout).unwrap()[..64].to_owned();
+    let sha256sum_output = Command::new("sha256sum").arg(image).output().unwrap();
+    let sha256 = String::from_utf8(sha256sum_output.stdout).unwrap()[..SHA256_HEX_DIGITS].to_owned();
     Assignment {
         vm_id: VM_ID.to_owned(),
         epoch: EPOCH,
@@ -178,17 +179,17 @@ impl Viewer {
             .await
             .unwrap()
             .unwrap();
-        let first = timeout(Duration::from_secs(20), output.message())
+        let first_chunk = timeout(Duration::from_secs(20), output.message())
             .await
             .unwrap()
             .unwrap()
             .unwrap();
-        assert_eq!(first.console_id.as_str(), id);
-        assert_eq!(first.error.as_str(), "");
+        assert_eq!(first_chunk.console_id.as_str(), id);
+        assert_eq!(first_chunk.error.as_str(), "");
         Self {
             output,
             input,
-            buffer: String::from_utf8_lossy(&first.data).into_owned(),
+            buffer: String::from_utf8_lossy(&first_chunk.data).into_owned(),
         }
     }
 
@@ -208,6 +209,12 @@ impl Viewer {
                 .unwrap_or_else(|| panic!("closed before `{marker}`: {}", self.buffer));
             self.buffer.push_str(&String::from_utf8_lossy(&chunk.data));
         }
+    }
+
+    /// Waits until this viewer has seen the login prompt, and then the shell prompt.
+    async fn wait_for_other_viewers_login(&mut self) {
+        self.read_until("web login: ").await;
+        self.read_until("# ").await;
     }
 
     async fn type_text(&self, text: &str) {
@@ -261,6 +268,7 @@ async fn control_request(data_dir: &Path, request: &str) -> String {
     response
 }
 
+/// Looks for an open file instead of the process, so that a zombie counts as dead.
 fn is_alive(pid: u32) -> bool {
     Path::new(&format!("/proc/{pid}/fd/0")).exists()
 }
@@ -275,18 +283,23 @@ fn leftover_files(fixture: &Fixture) -> Vec<String> {
     paths
 }
 
+/// What differs between the network modes in [`run_lifecycle`].
+enum Mode {
+    /// The guest finds its settings on a seed drive.
+    User,
+    /// The guest gets its settings from the metadata service, and its isolation is checked too. `resolver`
+    /// receives its DNS queries.
+    Routed { resolver: UdpSocket },
+}
+
 /// Takes a VM through its lifecycle: boot, consoles, an agent restart, stop, start, reset and deletion.
-///
-/// `settings_source` is where the guest must find its settings: `seed` (a drive) or `metadata` (the service).
-/// `resolver` is the socket that receives the guest's DNS queries. Only routed mode passes one, and the
-/// guest's isolation is then checked too.
-async fn run_lifecycle(
-    fixture: &mut Fixture,
-    mut desired: Assignment,
-    address: Ipv4Addr,
-    settings_source: &str,
-    resolver: Option<UdpSocket>,
-) {
+async fn run_lifecycle(fixture: &mut Fixture, mut desired: Assignment, address: Ipv4Addr, mode: Mode) {
+    let settings_source = match mode {
+        Mode::User => "seed",
+        Mode::Routed { .. } => "metadata",
+    };
+
+    // The agent connects, starts the assigned VM, and reports each state on the way.
     let agent = fixture.start_agent();
     fixture.hub.wait_for_inventory(0).await;
     check_node_status(fixture).await;
@@ -304,8 +317,8 @@ async fn run_lifecycle(
     fixture.hub.wait_for_ack().await;
 
     // The guest boots, finds its settings and is reachable.
-    let mut first = Viewer::open(fixture, "c1").await;
-    let boot = first.read_until("web login: ").await;
+    let mut first_viewer = Viewer::open(fixture, "c1").await;
+    let boot = first_viewer.read_until("web login: ").await;
     println!("login after {:.2} s", started.elapsed().as_secs_f64());
     assert!(
         boot.contains(&format!("settings from {settings_source}")),
@@ -315,10 +328,10 @@ async fn run_lifecycle(
     println!("echo after {:.2} s", started.elapsed().as_secs_f64());
 
     // With two viewers, both see what either types, and the later one also gets the earlier output.
-    let mut second = Viewer::open(fixture, "c2").await;
-    check_viewers_share_the_console(&mut first, &mut second).await;
-    if let Some(resolver) = resolver {
-        check_guest_isolation(&mut first, resolver).await;
+    let mut second_viewer = Viewer::open(fixture, "c2").await;
+    check_viewers_share_the_console(&mut first_viewer, &mut second_viewer).await;
+    if let Mode::Routed { resolver } = mode {
+        check_guest_isolation(&mut first_viewer, resolver).await;
     }
 
     // Restart the agent. The guest keeps its process, and the new inventory reports it.
@@ -337,19 +350,19 @@ async fn run_lifecycle(
     powered_on.power = Power::On.into();
     fixture.hub.assign(&powered_on);
     let restarted = fixture.hub.wait_for_state(VM_ID, VmState::Running).await;
-    assert_eq!(fixture.hub.fetches(), 1);
+    assert_eq!(fixture.hub.fetches(), 1, "the image must be downloaded only once");
     assert_ne!(restarted.pid, running.pid);
-    let mut third = Viewer::open(fixture, "c3").await;
+    let mut third_viewer = Viewer::open(fixture, "c3").await;
     assert!(
-        third.buffer.contains("powering off"),
+        third_viewer.buffer.contains("powering off"),
         "the history must include output from before the stop: {}",
-        third.buffer
+        third_viewer.buffer
     );
 
     // A reset takes a full boot and does not involve the network, so it is checked in routed mode only under
     // `./test --full`.
     if fixture.network == "user" || test_env::is_full() {
-        check_repeated_and_stale_resets(fixture, &mut third).await;
+        check_repeated_and_stale_resets(fixture, &mut third_viewer).await;
     }
     stop_guests_restart_and_delete(fixture, restarted.pid, agent).await;
 }
@@ -366,7 +379,7 @@ async fn check_node_status(fixture: &Fixture) {
 async fn check_viewers_share_the_console(first: &mut Viewer, second: &mut Viewer) {
     first.type_text("root\n").await;
     first.read_until("# ").await;
-    second.wait_for_login().await;
+    second.wait_for_other_viewers_login().await;
     // Wait until the user data has written `/run/ud`. Then print the SSH key, that file and the hostname.
     second
         .type_text(
@@ -381,7 +394,8 @@ async fn check_viewers_share_the_console(first: &mut Viewer, second: &mut Viewer
 
 /// Checks that the restarted agent reports the guest with its old `pid`.
 async fn check_second_inventory(fixture: &Fixture, pid: u32) {
-    let inventory = fixture.hub.wait_for_inventory(1).await;
+    let second_session = 1;
+    let inventory = fixture.hub.wait_for_inventory(second_session).await;
     assert_eq!(
         inventory
             .vms
@@ -393,6 +407,7 @@ async fn check_second_inventory(fixture: &Fixture, pid: u32) {
     assert_eq!(inventory.orphans, Vec::<String>::new());
 }
 
+/// Assigns `desired`, which must power the VM off in generation 2, and checks that the process `pid` ends.
 async fn check_graceful_stop(fixture: &Fixture, desired: &Assignment, pid: u32) {
     let stop_requested_at = Instant::now();
     fixture.hub.assign(desired);
@@ -440,11 +455,13 @@ async fn check_repeated_and_stale_resets(fixture: &mut Fixture, viewer: &mut Vie
     viewer.buffer.clear();
 
     // The same action is delivered twice, and both deliveries report success.
+    let first_delivery = 0;
+    let second_delivery = 1;
     fixture.hub.send(hub_message::Kind::Action(reset.clone()));
-    let result = fixture.hub.wait_for_result("act-1", 0).await;
+    let result = fixture.hub.wait_for_result("act-1", first_delivery).await;
     assert!(result.ok, "{}", result.error);
     fixture.hub.send(hub_message::Kind::Action(reset));
-    assert!(fixture.hub.wait_for_result("act-1", 1).await.ok);
+    assert!(fixture.hub.wait_for_result("act-1", second_delivery).await.ok);
     viewer.read_until("hearth-tiny: kernel is up").await;
 
     let stale = Action {
@@ -455,17 +472,9 @@ async fn check_repeated_and_stale_resets(fixture: &mut Fixture, viewer: &mut Vie
     };
     fixture.hub.send(hub_message::Kind::Action(stale));
     assert!(
-        !fixture.hub.wait_for_result("act-2", 0).await.ok,
+        !fixture.hub.wait_for_result("act-2", first_delivery).await.ok,
         "an action with a stale epoch was executed"
     );
-}
-
-impl Viewer {
-    /// Waits until this viewer has seen another viewer's login.
-    async fn wait_for_login(&mut self) {
-        self.read_until("web login: ").await;
-        self.read_until("# ").await;
-    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -477,9 +486,10 @@ async fn user_mode() {
     if Command::new("genisoimage").arg("--version").output().is_err() {
         return println!("SKIPPED: `genisoimage` is not installed (package genisoimage)");
     }
-    // The address is derived from the pid, so that concurrent test runs are unlikely to share it.
-    let pid_bytes = std::process::id().to_be_bytes();
-    let address = Ipv4Addr::new(127, 77, pid_bytes[2], pid_bytes[3] | 1);
+    // The address ends in the pid's two low bytes, so that concurrent test runs are unlikely to share it. The
+    // `| 1` keeps the last byte from being 0.
+    let [_, _, pid_high, pid_low] = std::process::id().to_be_bytes();
+    let address = Ipv4Addr::new(127, 77, pid_high, pid_low | 1);
     if std::net::TcpListener::bind((address, ECHO_PORT)).is_err() {
         return test_env::unsupported(format_args!(
             "port 7 of {address} cannot be bound (not root, or taken)"
@@ -492,7 +502,7 @@ async fn user_mode() {
         prefix_length: 16,
         ..Default::default()
     };
-    run_lifecycle(&mut fixture, assignment(&image, nic), address, "seed", None).await;
+    run_lifecycle(&mut fixture, assignment(&image, nic), address, Mode::User).await;
     fixture.hub_tasks.stop("test");
 }
 
@@ -508,7 +518,7 @@ fn routed_mode() {
     if !probe.is_ok_and(|result| result.status.success()) || !Path::new("/dev/net/tun").exists() {
         return test_env::unsupported("no privilege for network namespaces, no nft, or no /dev/net/tun");
     }
-    // `$0` is this test binary.
+    // Bring up the namespace's loopback device, then run the inner test. `$0` is this test binary.
     let script = "ip link set lo up && exec \"$0\" --exact routed_mode_inside --ignored --nocapture";
     let output = Command::new("unshare")
         .args(["--net", "sh", "-c", script])
@@ -544,8 +554,7 @@ async fn routed_mode_inside() {
         &mut fixture,
         assignment(&image, nic),
         address,
-        "metadata",
-        Some(resolver),
+        Mode::Routed { resolver },
     )
     .await;
 
@@ -580,28 +589,32 @@ async fn check_guest_isolation(viewer: &mut Viewer, resolver: UdpSocket) {
     viewer.type_text("\x03").await;
     viewer.read_until("# ").await;
 
-    // The guest cannot reach other services on the host.
+    // The guest cannot reach other services on the host, which is its gateway: `nc` fails with exit code 1.
     viewer
         .type_text(&format!("nc -w 2 10.77.0.1 {port} </dev/null; echo code $?\n"))
         .await;
     let output = viewer.read_until("code 1\r\n").await;
     assert!(!output.contains("code 0"), "{output}");
 
-    // The guest cannot spoof its source address.
+    // The guest cannot spoof its source address. It adds an address that is not its own, and pings from it.
     viewer
         .type_text("ip addr add 10.77.0.99/32 dev eth0; ping -c 2 -W 1 -I 10.77.0.99 10.77.0.1\n")
         .await;
     wait::until_async(
         "a packet with a foreign address is dropped",
         Duration::from_secs(20),
-        async || {
-            let counters = Command::new("nft").args(["list", "counters"]).output().unwrap();
-            let counters = String::from_utf8_lossy(&counters.stdout).into_owned();
-            // The counter `TAP_source` counts these drops. Its value is on the line after its name.
-            let mut lines = counters.lines().skip_while(|line| !line.contains("_source {"));
-            let value_line = lines.nth(1);
-            value_line.is_some_and(|line| !line.contains("packets 0 "))
-        },
+        async || has_dropped_spoofed_packets(),
     )
     .await;
+}
+
+/// Reads the nftables counter `<tap name>_source`, which counts the packets that were dropped because of
+/// their source address.
+fn has_dropped_spoofed_packets() -> bool {
+    let output = Command::new("nft").args(["list", "counters"]).output().unwrap();
+    let counters = String::from_utf8_lossy(&output.stdout);
+    // The counter's value is on the line after its name.
+    let mut lines = counters.lines().skip_while(|line| !line.contains("_source {"));
+    let value_line = lines.nth(1);
+    value_line.is_some_and(|line| !line.contains("packets 0 "))
 }

@@ -12,8 +12,9 @@
 //! disk's files) in the handshake, the target sends an extra response, and the source then sends the files.
 //! For a stopped VM, only the final response follows.
 //!
-//! A running guest keeps writing to the active layer of each local disk, so QEMU mirrors that layer. The
-//! source opens one more connection for each mirror, with the same handshake, after the "ready" response.
+//! A running guest keeps writing to the top qcow2 file (the *active layer*) of each local disk, so QEMU
+//! mirrors that file. After the "ready" response, the source opens one more connection for each mirror, with
+//! the same handshake.
 //!
 //! The end of the stream is explicit, so a truncated transfer is never mistaken for a complete one. The
 //! target listens only while it expects a guest.
@@ -28,6 +29,7 @@ use plasmavmc_hypervisor::kvm::layers::LayeredDisk;
 use plasmavmc_hypervisor::{ConsoleStream, DiskId, Machine, MigrationProgress, MigrationSpec};
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufWriter, copy_bidirectional, split};
+use tokio::net::UnixListener;
 use tokio::time::{sleep, timeout};
 
 use crate::copy::files::Manifest;
@@ -99,9 +101,10 @@ impl Handshake {
 
 /// The local disks that a migration copies.
 pub(crate) struct LocalDisks {
-    /// The root disk's location in the VM's directory, which is set even if the VM boots from a volume.
+    /// Where the hypervisor keeps the root disk. It is set even for a VM that boots from a volume and has no
+    /// root disk, because the VM's state files are in the same directory.
     pub(crate) root: Option<LayeredDisk>,
-    /// Whether a root disk exists at `root`, which is so unless the VM boots from a volume.
+    /// False if the VM boots from a volume.
     pub(crate) has_root_disk: bool,
     /// The local volumes, in the same order as in the handshake.
     pub(crate) volumes: Vec<LayeredDisk>,
@@ -113,11 +116,11 @@ struct Response {
     /// The reason why the target refuses the step; `None` if it succeeded.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     refused: Option<String>,
-    /// Whether the target recreates a guest's NoCloud CD-ROM. Older agents omit this field, and their QEMU
-    /// would reject the guest's state only after all of its memory had been sent.
+    /// Whether the target recreates a guest's NoCloud CD-ROM. Older agents omit this field. The source checks
+    /// it up front, because the target's QEMU would reject the guest only after all memory had been sent.
     #[serde(default)]
     seed_cdrom: bool,
-    /// Whether the target recreates the guest agent channel. It is checked early for the same reason.
+    /// Whether the target recreates the guest agent channel. The source checks this up front too.
     #[serde(default)]
     guest_agent: bool,
     /// Whether the target accepts the files listed in the handshake. Older agents ignore them.
@@ -125,6 +128,7 @@ struct Response {
     files: bool,
 }
 
+/// Reads the target's next response, and turns a refusal into an error.
 async fn read_response(reader: &mut (impl AsyncRead + Unpin)) -> Result<Response, MigrationError> {
     let mut response: Response = read_message(reader).await?;
     match response.refused.take() {
@@ -180,24 +184,9 @@ pub(crate) async fn send(
         handshake.files = Some(Manifest::for_stopped_vm(root)?);
     }
 
-    // Send the handshake, and then each manifest's files from the disk that they belong to.
     let connect = || copy::dial(node, &target.node, &target.address, &handshake);
     let mut stream = connect().await?;
-    let mut sent_bytes = 0;
-    let volume_manifests = handshake
-        .volumes
-        .iter()
-        .map(|(_, files)| files)
-        .zip(&disks.volumes);
-    let root_manifest = handshake.files.iter().zip(root);
-    let manifests: Vec<_> = root_manifest.chain(volume_manifests).collect();
-    for (files, disk) in manifests {
-        sent_bytes += send_files(files, disk, &mut stream, &|sent, left| {
-            report_progress(sent_bytes + sent, left)
-        })
-        .await?;
-        node.fail_points.reach("agent.migrate.files").await;
-    }
+    let mut sent_bytes = send_all_files(node, &handshake, disks, &mut stream, &report_progress).await?;
     let response = with_timeout(
         MACHINE_TIMEOUT,
         "starting the target machine",
@@ -213,30 +202,25 @@ pub(crate) async fn send(
     };
     response.check_devices(migration_spec)?;
 
-    // Mirror the active layers of the local disks, then send the guest's memory.
-    let mirrored = handshake.mirrored_disks(disks.has_root_disk);
-    let mirrors = match machine.mirrors() {
-        Some(mirrors) if !mirrored.is_empty() => mirrors,
-        _ => return send_guest_state(node, machine, stream, &report_progress).await,
-    };
-    // The local socket to which QEMU's mirror jobs connect. Each connection is relayed to the target.
-    let outlet = mirrors.listen_for_outgoing()?;
-    let mut connections = Vec::new();
-    for _ in &mirrored {
-        connections.push(connect().await?);
+    let mirrored_disks = handshake.mirrored_disks(disks.has_root_disk);
+    let uses_mirrors = machine.mirrors().is_some() && !mirrored_disks.is_empty();
+    if !uses_mirrors {
+        return send_guest_state(node, machine, stream, &report_progress).await;
     }
-    // QEMU's request names the export, so any connection can serve any disk.
+
+    // QEMU's mirror jobs connect to a local socket. Open one connection to the target for each of them.
+    let mirrors = machine.mirrors().ok_or(MigrationError::Lost)?;
+    let mirror_socket = mirrors.listen_for_outgoing()?;
     let relays = FuturesUnordered::new();
-    for mut connection in connections {
-        let outlet = &outlet;
-        relays.push(async move {
-            let (mut from_qemu, _) = outlet.accept().await?;
-            copy_bidirectional(&mut from_qemu, &mut connection).await
-        });
+    for _ in &mirrored_disks {
+        let to_target = connect().await?;
+        relays.push(relay_mirror(&mirror_socket, to_target));
     }
-    let work = async {
+
+    // Let the mirrors catch up, then send the guest's memory while they keep running.
+    let send_disks_and_guest = async {
         let mirrors = machine.mirrors().ok_or(MigrationError::Lost)?;
-        mirrors.start(&mirrored).await?;
+        mirrors.start(&mirrored_disks).await?;
         sent_bytes +=
             copy::wait_for_mirrors(mirrors, &|sent, left| report_progress(sent_bytes + sent, left)).await?;
         send_guest_state(node, machine, stream, &|sent, left| {
@@ -244,9 +228,46 @@ pub(crate) async fn send(
         })
         .await
     };
-    run_with_relays(relays, work).await
+    run_with_relays(relays, send_disks_and_guest).await
 }
 
+/// Relays the next connection from one of QEMU's mirror jobs to the target. It does not matter which job that
+/// is, because the job names its disk inside the relayed NBD stream.
+async fn relay_mirror(mirror_socket: &UnixListener, mut to_target: PeerStream) -> io::Result<()> {
+    let (mut from_qemu, _) = mirror_socket.accept().await?;
+    copy_bidirectional(&mut from_qemu, &mut to_target).await?;
+    Ok(())
+}
+
+/// Sends the files of every manifest in the handshake: first the VM's own, then those of each volume. Returns
+/// the number of bytes sent.
+async fn send_all_files(
+    node: &Node,
+    handshake: &Handshake,
+    disks: &LocalDisks,
+    stream: &mut PeerStream,
+    report_progress: ProgressCallback<'_>,
+) -> Result<u64, MigrationError> {
+    let mut manifests = Vec::new();
+    if let (Some(files), Some(root)) = (&handshake.files, &disks.root) {
+        manifests.push((files, root));
+    }
+    for ((_, files), disk) in handshake.volumes.iter().zip(&disks.volumes) {
+        manifests.push((files, disk));
+    }
+
+    let mut sent_bytes = 0;
+    for (files, disk) in manifests {
+        sent_bytes += send_files(files, disk, stream, &|sent, left| {
+            report_progress(sent_bytes + sent, left)
+        })
+        .await?;
+        node.fail_points.reach("agent.migrate.files").await;
+    }
+    Ok(sent_bytes)
+}
+
+/// Waits until the target asks for the files of one manifest, and sends them. Returns the number of bytes.
 async fn send_files(
     files: &Manifest,
     disk: &LayeredDisk,
@@ -296,49 +317,48 @@ async fn send_guest_state(
     report_progress: ProgressCallback<'_>,
 ) -> Result<TransferStats, MigrationError> {
     let (mut reader, mut writer) = split(stream);
-    let mut guest = machine.start_migration().await?;
+    let mut guest_state = machine.start_migration().await?;
     node.fail_points.reach("agent.migrate.sending").await;
-    let send_chunks = async {
-        let result = write_chunks(&mut guest, &mut writer).await;
-        Ok::<_, MigrationError>(result?)
-    };
-
-    // This future ends only with an error.
-    let monitor_progress = async {
-        let mut monitor = ProgressMonitor::new(report_progress);
-        let mut last_sent_bytes = 0;
-        let mut last_remaining_bytes = 0;
-        loop {
-            sleep(PROGRESS_INTERVAL).await;
-            match machine.migration_progress().await {
-                Ok(MigrationProgress::InProgress {
-                    sent_bytes,
-                    remaining_bytes,
-                }) => {
-                    last_sent_bytes = sent_bytes;
-                    last_remaining_bytes = remaining_bytes;
-                }
-                Ok(MigrationProgress::Failed(reason)) => return MigrationError::Aborted(reason),
-                // Otherwise the previous figures are sampled again.
-                _ => {}
-            }
-            if let Err(error) = monitor.sample(last_sent_bytes, last_remaining_bytes) {
-                return error;
-            }
-        }
-    };
 
     let response = read_response(&mut reader);
     tokio::pin!(response);
     tokio::select! {
-        result = send_chunks => result?,
-        // A response before the end of the transfer can only be an error.
-        early_response = &mut response => return Err(early_response.err().unwrap_or(MigrationError::Lost)),
-        error = monitor_progress => return Err(error),
+    result = write_chunks(&mut guest_state, &mut writer) => result?,
+    // A response before the end of the transfer can only be an error.
+    early_response = &mut response => return Err(early_response.err().unwrap_or(MigrationError::Lost)),
+    error = report_progress_until_failure(machine, report_progress) => return Err(error),
     }
     with_timeout(MACHINE_TIMEOUT, "waiting for the target's confirmation", response).await?;
     let complete = poll_until_complete(machine);
     with_timeout(HANDSHAKE_TIMEOUT, "completing the transfer", complete).await
+}
+
+/// Reports the progress of the migration periodically. Returns only if the migration fails.
+async fn report_progress_until_failure(
+    machine: &mut dyn Machine,
+    report_progress: ProgressCallback<'_>,
+) -> MigrationError {
+    let mut monitor = ProgressMonitor::new(report_progress);
+    let mut last_sent_bytes = 0;
+    let mut last_remaining_bytes = 0;
+    loop {
+        sleep(PROGRESS_INTERVAL).await;
+        match machine.migration_progress().await {
+            Ok(MigrationProgress::InProgress {
+                sent_bytes,
+                remaining_bytes,
+            }) => {
+                last_sent_bytes = sent_bytes;
+                last_remaining_bytes = remaining_bytes;
+            }
+            Ok(MigrationProgress::Failed(reason)) => return MigrationError::Aborted(reason),
+            // There are no new figures, so the previous ones are reported again.
+            _ => {}
+        }
+        if let Err(error) = monitor.sample(last_sent_bytes, last_remaining_bytes) {
+            return error;
+        }
+    }
 }
 
 /// Polls the local hypervisor until it reports the end of the migration.
@@ -405,19 +425,21 @@ impl SourceConnection {
         disk: &LayeredDisk,
         image: Option<&plasmavmc_hypervisor::DiskSpec>,
     ) -> Result<(), MigrationError> {
-        self.respond(None).await?;
+        let refusal = None;
+        self.respond(refusal).await?;
         files.receive(disk, image, &mut self.0).await
     }
 
-    /// Like [`Self::receive_memory`], but also relays the disk mirror connections to the machine.
+    /// Like [`Self::receive_memory`], but also relays the disk mirrors. Each of `mirrors` pairs a connection
+    /// from the source with a connection to the receiving machine.
     pub(crate) async fn receive_guest(
         &mut self,
         machine: &mut (impl AsyncWrite + Unpin),
         mirrors: Vec<(PeerStream, Box<dyn ConsoleStream>)>,
     ) -> Result<(), MigrationError> {
         let relays = FuturesUnordered::new();
-        for (mut connection, mut inlet) in mirrors {
-            relays.push(async move { copy_bidirectional(&mut connection, &mut inlet).await });
+        for (mut from_source, mut to_machine) in mirrors {
+            relays.push(async move { copy_bidirectional(&mut from_source, &mut to_machine).await });
         }
         run_with_relays(relays, self.receive_memory(machine)).await
     }
@@ -489,8 +511,9 @@ mod tests {
         older.check_devices(&without_cdrom).unwrap();
         let with_agent: MigrationSpec = serde_json::from_str(r#"{"guest_agent": true}"#).unwrap();
         older.check_devices(&with_agent).unwrap_err();
-        Response::new(None).check_devices(&with_agent).unwrap();
-        Response::new(None).check_devices(&with_cdrom).unwrap();
+        let current = Response::new(None);
+        current.check_devices(&with_agent).unwrap();
+        current.check_devices(&with_cdrom).unwrap();
     }
 
     #[tokio::test]

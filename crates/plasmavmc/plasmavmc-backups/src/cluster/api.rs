@@ -84,8 +84,8 @@ async fn locate(app: &Backups, id: &str) -> Result<BackupLocation, ApiError> {
 
 /// Whether the active run, a VM's restore job or an unfinished cluster restore needs the backup `id`.
 async fn is_backup_in_use(store: &Store, id: &str) -> Result<bool, ApiError> {
-    let mut state = state::load(store).await?.value;
-    if state.active_run_mut().is_some_and(|run| run.backup_id() == id) {
+    let state = state::load(store).await?.value;
+    if state.active_run().is_some_and(|run| run.backup_id() == id) {
         return Ok(true);
     }
     if store.backup_jobs(None).await?.iter().any(|job| job.backup == id) {
@@ -282,9 +282,9 @@ pub async fn delete_schedule(app: &Backups, ctx: &OpContext) -> Result<(), ApiEr
 
 /// Fails if the schedule, a run or an unfinished restore needs `target`.
 pub(crate) async fn check_unused(store: &Store, target: &Name) -> Result<(), ApiError> {
-    let mut state = super::load(store).await?.value;
+    let state = super::load(store).await?.value;
     let targets_in_use = [
-        state.active_run_mut().map(|run| run.target.clone()),
+        state.active_run().map(|run| run.target.clone()),
         state.schedule.map(|schedule| schedule.target),
         restore::needed_backup(store).await?.map(|(target, _)| target),
     ];

@@ -3,8 +3,8 @@
 //! A *run* is the entry of one backup or verification in the state record. The job that executes a run has
 //! the run's id.
 //!
-//! Older servers start, cancel and execute runs without a job. The run is therefore authoritative, and the
-//! job's outcome is copied from it.
+//! Servers of older releases start, cancel and execute runs without creating a job. Only the run is therefore
+//! sure to be up to date, and the job's result is always copied from it.
 
 use chainfire_client::Compare;
 use hearth_backup::{BackupError, Manifest, Repository};
@@ -31,25 +31,29 @@ pub fn task(app: &Backups, term: &Term) -> BackgroundTask {
     BackgroundTask::new(
         "cluster backups",
         (app.clone(), term.guard.clone()),
-        |(app, leader_guard)| Box::pin(advance(app, leader_guard)),
+        |(app, leader_guard)| Box::pin(start_due_run_and_stop_jobs(app, leader_guard)),
     )
     .on_keys(&[state::KEY])
     .every(scheduler::CHECK_INTERVAL)
 }
 
-async fn advance(app: &Backups, leader_guard: &Compare) -> PassResult {
+async fn start_due_run_and_stop_jobs(app: &Backups, leader_guard: &Compare) -> PassResult {
     let store = app.store();
     // A drill, a cluster that was restored as a test, must not start scheduled backups.
     let is_drill = app.repositories.is_drill();
     let state = state::update(store, Some(leader_guard), &|state| {
-        if is_drill { Ok(()) } else { state.advance(now_ms()) }
+        if is_drill {
+            Ok(())
+        } else {
+            state.start_due_run(now_ms())
+        }
     })
     .await?;
 
     // Stop each unfinished job whose run has ended, for example because the run was cancelled.
     for job in store.jobs(Some(CLUSTER)).await?.all {
         if job.value.outcome.is_none()
-            && let Some(outcome) = state.outcome_of(job.value.id)
+            && let Some(outcome) = state.job_result_of(job.value.id)
         {
             let stop = stop_job_writes(&job, outcome)?;
             let committed = store.commit("stopping a job", stop).await?;
@@ -67,7 +71,7 @@ async fn advance(app: &Backups, leader_guard: &Compare) -> PassResult {
 pub async fn run(app: &Backups, job: &Job) -> Result<String, ApiError> {
     let mut state = state::load(app.store()).await?.value;
     let id = job.record.id;
-    if let Some(run) = state.active_run_mut().filter(|run| run.id == id).cloned() {
+    if let Some(run) = state.active_run().filter(|run| run.id == id).cloned() {
         let attempt = Attempt { app, job, run };
         let outcome = match attempt.execute().await {
             Ok(omitted) if omitted.is_empty() => Outcome::Succeeded,
@@ -81,16 +85,16 @@ pub async fn run(app: &Backups, job: &Job) -> Result<String, ApiError> {
             }
             Err(error) => return Err(error),
         };
-        state = finish(job, outcome).await?;
+        state = finish_run(job, outcome).await?;
     }
-    match state.outcome_of(id) {
+    match state.job_result_of(id) {
         Some(outcome) => outcome.map_err(precondition),
         // The state record keeps only the most recent runs.
         None => Err(precondition("its result has expired".to_owned())),
     }
 }
 
-async fn finish(job: &Job, outcome: Outcome) -> Result<StateRecord, ApiError> {
+async fn finish_run(job: &Job, outcome: Outcome) -> Result<StateRecord, ApiError> {
     state::update(job.store(), Some(&job.leader), &|state| {
         state.finish(job.record.id, outcome.clone());
         Ok(())
@@ -110,8 +114,8 @@ pub async fn clean_up(
         Ok(_) => Outcome::Succeeded,
         Err(reason) => Outcome::Failed(hearth_text::format::truncate(reason, MAX_MESSAGE_CHARS)),
     };
-    let state = finish(job, run_outcome).await?;
-    if let Some(recorded) = state.outcome_of(job.record.id) {
+    let state = finish_run(job, run_outcome).await?;
+    if let Some(recorded) = state.job_result_of(job.record.id) {
         *outcome = recorded;
     }
 
@@ -159,10 +163,29 @@ impl Attempt<'_> {
         let namespace = repositories.cluster_namespace().await?;
         let id = self.run.backup_id();
 
-        // The backup already exists if this run only verifies it, or if an earlier attempt has stored it.
-        let existing = repository.manifest(&namespace, &id).await;
+        let backup = self.find_or_write_backup(&repository, &namespace, &id).await?;
+
+        self.verify(&repository, &backup).await?;
+        if self.run.is_scheduled() {
+            self.prune(&repository, &namespace).await?;
+        }
+        Ok(match self.run.task {
+            Task::Backup { .. } => parse_metadata(&backup)?.omitted,
+            Task::Verify { .. } => Vec::new(),
+        })
+    }
+
+    /// Returns the backup `id`. It already exists if this run only verifies it, or if an earlier attempt has
+    /// stored it. Otherwise it is written now.
+    async fn find_or_write_backup(
+        &self,
+        repository: &Repository,
+        namespace: &str,
+        id: &str,
+    ) -> Result<Manifest, ApiError> {
+        let existing = repository.manifest(namespace, id).await;
         let is_missing = matches!(existing, Err(BackupError::NotFound(_)));
-        let backup = if is_missing
+        if is_missing
             && let Task::Backup {
                 disks,
                 description,
@@ -173,20 +196,10 @@ impl Attempt<'_> {
             metadata.disks = *disks;
             metadata.scheduled = *scheduled;
             metadata.description.clone_from(description);
-            let writer = repository.begin(&namespace, &id).await.map_err(api_error)?;
-            take::write(self, writer, metadata).await?
-        } else {
-            existing.map_err(api_error)?
-        };
-
-        self.verify(&repository, &backup).await?;
-        if self.run.is_scheduled() {
-            self.prune(&repository, &namespace).await?;
+            let writer = repository.begin(namespace, id).await.map_err(api_error)?;
+            return take::write(self, writer, metadata).await;
         }
-        Ok(match self.run.task {
-            Task::Backup { .. } => parse_metadata(&backup)?.omitted,
-            Task::Verify { .. } => Vec::new(),
-        })
+        existing.map_err(api_error)
     }
 
     /// Reads back the whole backup, and records the result in its metadata if the repository is writable.
@@ -225,35 +238,35 @@ impl Attempt<'_> {
             return Ok(());
         };
         let listing = repository.list(namespace).await.map_err(api_error)?;
-        // `backups` and `candidates` have the same order, because `expired` returns indexes into
-        // `candidates`.
-        let mut backups = Vec::new();
+        let mut scheduled_backups = Vec::new();
         let mut candidates = Vec::new();
         for backup in &listing.backups {
             if let Ok(metadata) = parse_metadata(backup)
                 && metadata.scheduled
                 && !metadata.is_corrupt()
             {
-                backups.push((backup.id.as_str(), metadata.created_at_ms));
+                scheduled_backups.push((backup.id.as_str(), metadata.created_at_ms));
                 candidates.push(Candidate::from_cluster_backup(file_names(backup), &metadata));
             }
         }
 
-        // Select the expired backups that nothing needs.
+        // Select the expired backups that nothing needs. An index into `candidates` is also an index into
+        // `scheduled_backups`.
         let needed_by_restore = restore::needed_backup(store).await?.map(|(_, id)| id);
         let hold = RestoreHold::load(store, schedule.confirmed_restore_ms).await?;
-        let mut expired_ids: Vec<&str> = expired(&candidates, schedule.retention, now_ms())
-            .into_iter()
-            .filter_map(|index| backups.get(index))
-            .filter(|(_, created_at_ms)| !hold.protects(*created_at_ms))
-            .map(|(id, _)| *id)
-            .collect();
+        let expired_indexes = expired(&candidates, schedule.retention, now_ms());
         let jobs = store.backup_jobs(None).await?;
-        expired_ids.retain(|id| {
-            let is_being_restored = needed_by_restore.as_deref() == Some(*id);
-            let is_used_by_job = jobs.iter().any(|job| job.backup == *id);
-            !is_being_restored && !is_used_by_job
-        });
+        let mut expired_ids = Vec::new();
+        for index in expired_indexes {
+            let Some(&(id, created_at_ms)) = scheduled_backups.get(index) else {
+                continue;
+            };
+            let is_being_restored = needed_by_restore.as_deref() == Some(id);
+            let is_used_by_job = jobs.iter().any(|job| job.backup == id);
+            if !hold.protects(created_at_ms) && !is_being_restored && !is_used_by_job {
+                expired_ids.push(id);
+            }
+        }
 
         for id in &expired_ids {
             repository.delete(namespace, id).await.map_err(api_error)?;

@@ -23,7 +23,7 @@ use crate::retention::RestoreHold;
 use crate::schedule_settings;
 
 pub(super) const KEY: &str = "/plasmavmc/v1/backups/cluster";
-// The next two values of `Run::step` are stored codes that `outcome_of` reads, so they must not be reworded.
+// The next two values of `Run::step` are stored and read back by `job_result_of`. Do not reword them.
 /// The step of a run once its backup has been stored.
 pub(super) const VERIFYING: &str = "verifying";
 /// The step that marks the run whose backup this cluster was restored from.
@@ -41,8 +41,8 @@ pub struct StateRecord {
     /// The most recent runs, newest first. Only the first can be active.
     pub(super) runs: Vec<Run>,
     pub last_success_at_ms: Option<i64>,
-    /// The start of the last backup that satisfied the schedule. A manual backup may not; see
-    /// [`Self::finish`]. `None` means that the last successful backup did, so `last_success_at_ms` applies.
+    /// The start of the last backup that satisfied the schedule. It is set only while the last successful
+    /// backup is a manual one that did not. Read it through [`Self::schedule_last_met_ms`].
     pub(super) schedule_met_at_ms: Option<i64>,
 }
 
@@ -50,10 +50,11 @@ pub struct StateRecord {
 pub struct Schedule {
     pub target: Name,
     pub(super) cron: String,
+    /// Whether the backups include the disks of VMs and volumes.
     pub(super) disks: bool,
     pub(super) retention: Retention,
-    /// The time of the cluster's last restore, as of when the retention was last set. After any later
-    /// restore, a [`RestoreHold`] suspends the retention of older backups.
+    /// The last cluster restore that the user knew of when setting the retention. If the cluster is restored
+    /// again, a [`RestoreHold`] keeps the older backups until the retention is set anew.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) confirmed_restore_ms: Option<i64>,
     pub(super) created_at_ms: i64,
@@ -92,7 +93,7 @@ pub(super) enum Task {
 #[serde(rename_all = "snake_case")]
 pub(super) enum Outcome {
     Succeeded,
-    // The backup is stored and intact, but omits the parts that the message lists.
+    /// The backup is stored and intact, but omits the parts that the message lists.
     Partial(String),
     Failed(String),
 }
@@ -171,12 +172,16 @@ impl Run {
 }
 
 impl StateRecord {
+    pub(super) fn active_run(&self) -> Option<&Run> {
+        self.runs.first().filter(|run| run.outcome.is_none())
+    }
+
     pub(super) fn active_run_mut(&mut self) -> Option<&mut Run> {
         self.runs.first_mut().filter(|run| run.outcome.is_none())
     }
 
     pub(super) fn start(&mut self, run: Run) -> Result<(), ApiError> {
-        if self.active_run_mut().is_some() {
+        if self.active_run().is_some() {
             return Err(
                 precondition("a cluster backup or verification is already running").hint(
                     "see `hearth cluster backup status`, or stop it with `hearth cluster backup cancel`",
@@ -185,25 +190,29 @@ impl StateRecord {
         }
         self.runs.insert(0, run);
         if self.runs.len() > MAX_RUNS {
-            // Drop the oldest run. If that is the last finished scheduled run, whose result the health checks
-            // need, drop the second oldest instead.
-            let last_scheduled_index = self
-                .runs
-                .iter()
-                .position(|run| run.is_scheduled() && run.outcome.is_some());
-            let oldest_index = MAX_RUNS;
-            if last_scheduled_index == Some(oldest_index) {
-                self.runs.remove(oldest_index - 1);
-            } else {
-                self.runs.remove(oldest_index);
-            }
+            self.forget_one_run();
         }
         Ok(())
     }
 
+    /// Drops the oldest run. The health checks need the result of the last finished scheduled run, so if that
+    /// is the oldest, the second oldest is dropped instead.
+    fn forget_one_run(&mut self) {
+        let last_scheduled_index = self
+            .runs
+            .iter()
+            .position(|run| run.is_scheduled() && run.outcome.is_some());
+        let oldest_index = MAX_RUNS;
+        if last_scheduled_index == Some(oldest_index) {
+            self.runs.remove(oldest_index - 1);
+        } else {
+            self.runs.remove(oldest_index);
+        }
+    }
+
     /// Returns the result message that the job of the run `id` reports. Returns `None` if the run is still
     /// active or no longer recorded.
-    pub(super) fn outcome_of(&self, id: Uuid) -> Option<jobs::Outcome> {
+    pub(super) fn job_result_of(&self, id: Uuid) -> Option<jobs::Outcome> {
         let run = self.runs.iter().find(|run| run.id == id)?;
         let outcome = run.outcome.clone()?;
         let has_stored_backup = run.step == VERIFYING && matches!(run.task, Task::Backup { .. });
@@ -223,12 +232,12 @@ impl StateRecord {
         })
     }
 
-    fn schedule_met_at_ms(&self) -> i64 {
+    /// Returns the start of the last backup that satisfied the schedule, or 0 if there was none.
+    fn schedule_last_met_ms(&self) -> i64 {
         self.schedule_met_at_ms.or(self.last_success_at_ms).unwrap_or(0)
     }
 
-    /// Ends the run `id` if it is active. A manual backup satisfies the schedule only if it has the same
-    /// target, and includes disks when the schedule does.
+    /// Ends the run `id` if it is active.
     pub(super) fn finish(&mut self, id: Uuid, outcome: Outcome) {
         let Some(run) = self.active_run_mut().filter(|run| run.id == id) else {
             return;
@@ -236,13 +245,16 @@ impl StateRecord {
         run.outcome = Some(outcome);
         let run = run.clone();
 
-        // Only a successful backup advances the timestamps.
-        let Task::Backup { disks: has_disks, .. } = run.task else {
-            return;
-        };
-        if run.outcome != Some(Outcome::Succeeded) {
-            return;
+        if let Task::Backup { disks, .. } = run.task
+            && run.outcome == Some(Outcome::Succeeded)
+        {
+            self.record_successful_backup(&run, disks);
         }
+    }
+
+    /// Advances the times of the last backup. A manual backup satisfies the schedule only if it has the same
+    /// target, and includes disks when the schedule does.
+    fn record_successful_backup(&mut self, run: &Run, has_disks: bool) {
         let is_equivalent =
             |schedule: &Schedule| schedule.target == run.target && (has_disks || !schedule.disks);
         let meets_schedule = run.is_scheduled() || self.schedule.as_ref().is_none_or(is_equivalent);
@@ -251,14 +263,14 @@ impl StateRecord {
             None
         } else {
             // Preserve the earlier time before `last_success_at_ms` advances.
-            Some(self.schedule_met_at_ms())
+            Some(self.schedule_last_met_ms())
         };
         self.last_success_at_ms = Some(run.started_at_ms);
     }
 
     /// Starts the scheduled run if it is due and nothing else is running.
-    pub(super) fn advance(&mut self, now_ms: i64) -> Result<(), ApiError> {
-        if self.active_run_mut().is_some() {
+    pub(super) fn start_due_run(&mut self, now_ms: i64) -> Result<(), ApiError> {
+        if self.active_run().is_some() {
             return Ok(());
         }
         let Some(schedule) = &mut self.schedule else {
@@ -286,7 +298,7 @@ impl StateRecord {
     /// Returns `None` if there is no schedule.
     fn outstanding_backup(&self) -> Option<OutstandingBackup<'_>> {
         let schedule = self.schedule.as_ref()?;
-        let since = self.schedule_met_at_ms().max(schedule.created_at_ms);
+        let since = self.schedule_last_met_ms().max(schedule.created_at_ms);
         let due_ms = schedule
             .cron
             .parse::<Cron>()
@@ -352,7 +364,7 @@ pub(super) async fn update(
         if after != before.value {
             write_set.writes.push(encode(KEY, &after)?);
         }
-        if let Some(run) = after.active_run_mut()
+        if let Some(run) = after.active_run()
             && store.get::<JobRecord>(&run.job().key()).await?.is_none()
         {
             write_set = write_set.and(run.job().queue(&run.target)?);
@@ -398,9 +410,9 @@ mod tests {
     use super::*;
 
     const DAY_MS: i64 = 24 * 3_600_000;
+    const CREATED_AT_MS: i64 = 1;
 
-    /// Returns a state without runs, whose schedule was created at 1 ms and is due at each multiple of
-    /// `DAY_MS`.
+    /// Returns a state without runs, whose schedule is due at each multiple of `DAY_MS`.
     fn state_with_daily_schedule(handled_at_ms: i64) -> StateRecord {
         let schedule = Schedule {
             target: "nas".parse().unwrap(),
@@ -408,7 +420,7 @@ mod tests {
             disks: false,
             retention: Retention::default(),
             confirmed_restore_ms: None,
-            created_at_ms: 1,
+            created_at_ms: CREATED_AT_MS,
             handled_at_ms,
         };
         StateRecord {
@@ -419,26 +431,26 @@ mod tests {
 
     #[test]
     fn missed_runs_trigger_one_run_and_failed_run_is_overdue() {
-        let mut state = state_with_daily_schedule(1);
-        state.advance(DAY_MS - 1).unwrap();
+        let mut state = state_with_daily_schedule(CREATED_AT_MS);
+        state.start_due_run(DAY_MS - 1).unwrap();
         assert!(state.runs.is_empty());
         assert!(!state.is_overdue(DAY_MS + OVERDUE_GRACE_MS));
         assert!(state.is_overdue(DAY_MS + OVERDUE_GRACE_MS + 1));
 
         // The schedule is next checked on day 5, and that run fails. A failure counts as overdue at any time.
-        state.advance(5 * DAY_MS).unwrap();
+        state.start_due_run(5 * DAY_MS).unwrap();
         state.active_run_mut().unwrap().outcome = Some(Outcome::Failed("no space".to_owned()));
-        state.advance(5 * DAY_MS + 1).unwrap();
+        state.start_due_run(5 * DAY_MS + 1).unwrap();
         assert_eq!(state.runs.len(), 1, "five missed days cause one run");
-        let before_any_due_time_ms = 2;
+        let before_any_due_time_ms = CREATED_AT_MS + 1;
         assert!(state.is_overdue(before_any_due_time_ms));
     }
 
     #[test]
     fn only_an_equivalent_backup_clears_a_failed_schedule() {
-        let mut state = state_with_daily_schedule(1);
+        let mut state = state_with_daily_schedule(CREATED_AT_MS);
         state.schedule.as_mut().unwrap().disks = true;
-        state.advance(DAY_MS).unwrap();
+        state.start_due_run(DAY_MS).unwrap();
         state.finish(state.runs[0].id, Outcome::Failed("no space".to_owned()));
 
         // Takes a successful manual backup, and returns whether the schedule still reports the failure.
@@ -454,12 +466,20 @@ mod tests {
             state.finish(state.runs[0].id, Outcome::Succeeded);
             state.health().unwrap()["error"] == "no space"
         };
+        let with_disks = true;
+        let without_disks = false;
         // The failure is remembered even when newer runs fill the history.
         for _ in 0..MAX_RUNS {
-            assert!(is_failed_after("nas", false), "the backup lacks the disks");
-            assert!(is_failed_after("other", true), "the backup is on another target");
+            assert!(
+                is_failed_after("nas", without_disks),
+                "the backup lacks the disks"
+            );
+            assert!(
+                is_failed_after("other", with_disks),
+                "the backup is on another target"
+            );
         }
-        assert!(!is_failed_after("nas", true));
+        assert!(!is_failed_after("nas", with_disks));
     }
 
     #[test]
@@ -471,35 +491,35 @@ mod tests {
             (VERIFYING, Outcome::Succeeded, "is intact"),
             (RESTORED, Outcome::Succeeded, "was restored from"),
         ] {
-            let mut state = state_with_daily_schedule(1);
-            state.advance(DAY_MS).unwrap();
+            let mut state = state_with_daily_schedule(CREATED_AT_MS);
+            state.start_due_run(DAY_MS).unwrap();
             let id = state.runs[0].id;
             state.runs[0].step = step.to_owned();
             state.finish(id, outcome);
-            let result = format!("{:?}", state.outcome_of(id).unwrap());
+            let result = format!("{:?}", state.job_result_of(id).unwrap());
             assert!(result.contains(expected), "{result}");
         }
     }
 
     #[test]
     fn one_run_is_active_at_a_time_and_only_its_own_job_ends_it() {
-        let mut state = state_with_daily_schedule(1);
-        state.advance(DAY_MS).unwrap();
+        let mut state = state_with_daily_schedule(CREATED_AT_MS);
+        state.start_due_run(DAY_MS).unwrap();
         let run = state.runs[0].clone();
 
         // While the run is active, a second start, a due schedule and another job's result all change
         // nothing.
         state.start(run.clone()).unwrap_err();
-        state.advance(2 * DAY_MS).unwrap();
+        state.start_due_run(2 * DAY_MS).unwrap();
         state.finish(Uuid::nil(), Outcome::Succeeded);
         assert_eq!(state.runs, std::slice::from_ref(&run));
 
         // The first outcome is final, and a partial backup is no success. The postponed run can now start.
         state.finish(run.id, Outcome::Partial("a disk is missing".to_owned()));
         state.finish(run.id, Outcome::Succeeded);
-        assert!(state.outcome_of(run.id).unwrap().is_err());
+        assert!(state.job_result_of(run.id).unwrap().is_err());
         assert_eq!(state.last_success_at_ms, None);
-        state.advance(2 * DAY_MS).unwrap();
+        state.start_due_run(2 * DAY_MS).unwrap();
         assert_eq!(state.runs.len(), 2);
     }
 
@@ -507,8 +527,8 @@ mod tests {
     fn future_timestamp_does_not_block_schedule() {
         // The schedule was last handled while the clock was 700 days ahead.
         let mut state = state_with_daily_schedule(700 * DAY_MS);
-        state.advance(DAY_MS + 1).unwrap();
-        state.advance(2 * DAY_MS).unwrap();
+        state.start_due_run(DAY_MS + 1).unwrap();
+        state.start_due_run(2 * DAY_MS).unwrap();
         assert_eq!(state.runs.len(), 1);
     }
 }

@@ -14,7 +14,7 @@ use plasmavmc_client::nics::NicCreate;
 use plasmavmc_client::settings::VmConfig;
 use plasmavmc_core::nic::MacAddress;
 use plasmavmc_core::{DEFAULT_GROUP, StorageClass};
-use plasmavmc_store::jobs::backup::Purpose;
+use plasmavmc_store::jobs::backup::{Purpose, RestoredVolume};
 use plasmavmc_store::node::volume_feature;
 use plasmavmc_store::records::VmRecord;
 use plasmavmc_vms::app::idempotency::{IdempotencyKey, IdempotentRequest};
@@ -25,6 +25,7 @@ use plasmavmc_vms::vm::create::{self, CreationExtension};
 use super::{DISK_SIZE_UNIT_BYTES, LostAddress, RestorePlan, RestoreRequest, volumes};
 
 impl RestoreRequest<'_> {
+    /// Plans the restore, creates the empty VM `name`, and queues the job that imports its disks.
     pub(super) async fn new_vm(&self, name: &Name, options: &BackupRestore) -> Result<BackupJob, ApiError> {
         let mut warnings = Vec::new();
         let class = volumes::requested_class(options)?;
@@ -45,20 +46,7 @@ impl RestoreRequest<'_> {
         self.choose_network(&mut config, options).await?;
         self.choose_security_groups(&mut config, options, &mut warnings)
             .await?;
-        for nic in &mut config.nics {
-            // MAC addresses that the cluster generates are in a reserved range, and cannot be requested. They
-            // are restored as part of the guest's identity instead.
-            let has_generated_mac = nic
-                .mac
-                .as_ref()
-                .is_some_and(|mac| mac.parse().is_ok_and(MacAddress::is_reserved));
-            if options.new_identity {
-                nic.mac = None;
-                nic.address = None;
-            } else if has_generated_mac {
-                nic.mac = None;
-            }
-        }
+        clear_unrequestable_addresses(&mut config.nics, options);
         let requested_nics = config.nics.clone();
         copy::adapt_restored(self.app, self.scope, &mut config, &mut warnings).await?;
         let reported_losses = dropped_addresses(&requested_nics, &config.nics);
@@ -79,14 +67,7 @@ impl RestoreRequest<'_> {
             &mut warnings,
         )
         .await?;
-        // Only a root disk on shared storage has a volume class.
-        let has_local_root = config.volume_class.is_none();
-        let has_local_disk =
-            has_local_root || volumes.iter().any(|volume| volume.class == StorageClass::Local);
-        if config.ha && has_local_disk {
-            config.ha = false;
-            warnings.push("high availability is turned off, because another node could not recreate the VM's local disks".to_owned());
-        }
+        turn_off_ha_for_local_disks(&mut config, &volumes, &mut warnings);
 
         let overwritten_vm = None;
         let identity = self
@@ -113,8 +94,8 @@ impl RestoreRequest<'_> {
     ) -> Result<VmConfig, ApiError> {
         let mut config = self.config.clone();
 
-        // If the VM booted from a volume, the new root disk gets that volume's storage: its pool if it is
-        // local, or else its class.
+        // By default the root disk is local, in the default pool. If the VM booted from a local volume, the
+        // root disk goes to that volume's pool. If it booted from a shared one, it gets that volume's class.
         config.volume_class = None;
         config.pool = None;
         if let Some(boot_volume) = self.metadata.volumes.iter().find(|volume| volume.boot) {
@@ -265,16 +246,16 @@ impl RestoreRequest<'_> {
             .filter(|volume| volume.class == StorageClass::Local);
 
         // The job can be built only once the VM's record exists. So `create::place` calls `queue_job` with
-        // the new record, and commits the returned writes with it. The closure leaves its response in
-        // `response`.
-        let response = Mutex::new(None);
+        // the new record, and commits the returned writes with it. The closure can return only those writes,
+        // so it leaves the response for the client in `response_slot`.
+        let response_slot = Mutex::new(None);
         let queue_job = |vm: &mut VmRecord| {
-            let (job, hold, change) = self.queue(plan, vm)?;
+            let (response, hold, change) = self.queue(plan, vm)?;
             if let Some(identity) = &plan.identity {
                 vm.inherit(identity);
             }
             vm.hold = Some(hold);
-            *response.lock().unwrap_or_else(PoisonError::into_inner) = Some(job);
+            *response_slot.lock().unwrap_or_else(PoisonError::into_inner) = Some(response);
             Ok(change)
         };
         let extension = CreationExtension {
@@ -304,14 +285,48 @@ impl RestoreRequest<'_> {
             &extension,
         )
         .await;
-        match placed {
-            Ok(_) => response
-                .into_inner()
-                .unwrap_or_else(PoisonError::into_inner)
-                .ok_or_else(contended),
-            // A concurrent retry of this request may have created the VM first.
-            Err(error) => self.idempotent.stored_response().await?.ok_or(error),
+        if let Err(error) = placed {
+            // A concurrent retry of this request may have created the VM first. Its response then applies.
+            let concurrent_response = self.idempotent.stored_response().await?;
+            return concurrent_response.ok_or(error);
         }
+        let response = response_slot.into_inner().unwrap_or_else(PoisonError::into_inner);
+        response.ok_or_else(contended)
+    }
+}
+
+/// Clears the saved addresses that the new VM must not request. With a new identity, that is all of them.
+fn clear_unrequestable_addresses(nics: &mut [NicCreate], options: &BackupRestore) {
+    for nic in nics {
+        // MAC addresses that the cluster generates are in a reserved range, and cannot be requested. They are
+        // restored as part of the guest's identity instead.
+        let has_generated_mac = nic
+            .mac
+            .as_ref()
+            .is_some_and(|mac| mac.parse().is_ok_and(MacAddress::is_reserved));
+        if options.new_identity {
+            nic.mac = None;
+            nic.address = None;
+        } else if has_generated_mac {
+            nic.mac = None;
+        }
+    }
+}
+
+fn turn_off_ha_for_local_disks(
+    config: &mut VmConfig,
+    volumes: &[RestoredVolume],
+    warnings: &mut Vec<String>,
+) {
+    // `volume_class` is set only for a root disk on shared storage.
+    let has_local_root = config.volume_class.is_none();
+    let has_local_volume = volumes.iter().any(|volume| volume.class == StorageClass::Local);
+    if config.ha && (has_local_root || has_local_volume) {
+        config.ha = false;
+        warnings.push(
+            "high availability is turned off, because another node could not recreate the VM's local disks"
+                .to_owned(),
+        );
     }
 }
 
@@ -324,7 +339,7 @@ fn dropped_addresses(requested: &[NicCreate], adapted: &[NicCreate]) -> Vec<Lost
             continue;
         };
 
-        // As in `adapt_restored`, a NIC without an index is the first secondary NIC.
+        // NIC 0 is the primary NIC. `adapt_restored` treats a NIC without an index as NIC 1.
         let index = after.index.unwrap_or(1);
         if after.address != before.address {
             dropped.push(LostAddress::Ip(index));

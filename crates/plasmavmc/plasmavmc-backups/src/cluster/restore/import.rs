@@ -12,10 +12,10 @@ use hearth_service::error::{ApiError, ErrorKind};
 use hearth_service::tasks::chain;
 use hearth_types::{ProjectId, VmId, VolumeId};
 use plasmavmc_core::Desired;
-use plasmavmc_hub::transfer::{Import, Item};
+use plasmavmc_hub::transfer::{Import, Item as TransferItem};
 use plasmavmc_store::background::{BackgroundTask, Next, PassResult};
 use plasmavmc_store::jobs::{CLUSTER, JobRecord, Task};
-use plasmavmc_store::records::{VmRecord, VolumeRecord};
+use plasmavmc_store::records::{ImageRecord, VmRecord, VolumeRecord};
 use plasmavmc_store::vm::VmView;
 use plasmavmc_store::vm::power::DesiredState;
 use plasmavmc_store::{Store, Stored, WriteSet, encode, keys, unchanged};
@@ -76,16 +76,17 @@ pub async fn run(app: &Backups, job: &Job, id: Uuid) -> Result<String, ApiError>
     loop {
         let item = store.get::<ItemRecord>(&item_key(id)).await?;
         let restore = store.get::<RestoreRecord>(RESTORE_KEY).await?;
-        let Some((Stored { value: item, .. }, restore)) = item.zip(restore) else {
+        let (Some(stored_item), Some(restore)) = (item, restore) else {
             return Err(ApiError::new(
                 ErrorKind::DataLoss,
                 "a later cluster restore has replaced this one",
             ));
         };
+        let item = stored_item.value;
         let Some(pending) = item.pending.clone() else {
             return job_result(item);
         };
-        // Records up to this revision were brought back by the latest restore of Chainfire.
+        // A record at or below this revision came out of a Chainfire snapshot, so it may be out of date.
         let last_restore_revision = store.cluster_record().await?.restored_revision;
         let mut importer = Importer {
             app,
@@ -110,7 +111,7 @@ pub async fn run(app: &Backups, job: &Job, id: Uuid) -> Result<String, ApiError>
             } => Box::pin(importer.restore_volume(project, volume, read_only)).await,
         };
         if let Err(error) = result {
-            importer.record_error(Some(describe_error(&error))).await?;
+            importer.store_error(Some(describe_error(&error))).await?;
             // `Unavailable` makes the job runner try again.
             return Err(ApiError::new(ErrorKind::Unavailable, error.message));
         }
@@ -131,6 +132,22 @@ fn job_result(item: ItemRecord) -> Result<String, ApiError> {
     Ok(clauses.join("; except "))
 }
 
+/// How an import ended, if it is not to be retried.
+enum ImportOutcome {
+    Restored,
+    /// The data was given up, for the reason in this message.
+    NotRestored(String),
+}
+
+impl ImportOutcome {
+    fn failure_message(&self) -> Option<String> {
+        match self {
+            Self::Restored => None,
+            Self::NotRestored(message) => Some(message.clone()),
+        }
+    }
+}
+
 /// One attempt to import an item from the backup.
 struct Importer<'a> {
     app: &'a Backups,
@@ -145,7 +162,7 @@ struct Importer<'a> {
 
 impl Importer<'_> {
     /// Returns the write that stores `item`, guarded by the leader's term.
-    fn put_item(&self, item: &ItemRecord) -> Result<WriteSet, ApiError> {
+    fn item_write(&self, item: &ItemRecord) -> Result<WriteSet, ApiError> {
         Ok(WriteSet {
             guards: vec![self.job.leader.clone()],
             writes: vec![encode(&item_key(item.id), item)?],
@@ -161,22 +178,26 @@ impl Importer<'_> {
         if committed { Ok(()) } else { Err(contended()) }
     }
 
-    /// Stores why the last attempt failed. `None` clears the error of an earlier attempt.
-    async fn record_error(&mut self, error: Option<String>) -> Result<(), ApiError> {
+    /// Stores why the last attempt failed.
+    async fn store_error(&mut self, error: Option<String>) -> Result<(), ApiError> {
         if self.item.error == error {
             return Ok(());
         }
         self.item.error = error;
-        self.commit(self.put_item(&self.item)?).await
+        self.commit(self.item_write(&self.item)?).await
+    }
+
+    async fn clear_error(&mut self) -> Result<(), ApiError> {
+        self.store_error(None).await
     }
 
     async fn finish_as_deleted(&self) -> Result<(), ApiError> {
-        let item = self.finished_item(Some(format!("{} was deleted", self.item.name)));
-        self.commit(self.put_item(&item)?).await
+        let item = self.item_as_finished(Some(format!("{} was deleted", self.item.name)));
+        self.commit(self.item_write(&item)?).await
     }
 
     /// Returns the item, marked as finished with `error`.
-    fn finished_item(&self, error: Option<String>) -> ItemRecord {
+    fn item_as_finished(&self, error: Option<String>) -> ItemRecord {
         ItemRecord {
             pending: None,
             error,
@@ -185,14 +206,13 @@ impl Importer<'_> {
         }
     }
 
-    /// Returns the write that finishes the item of a VM or volume. `not_restored` is the reason why its data
-    /// was not imported, if it was not.
-    fn finish_disks(&self, not_restored: Option<String>) -> Result<WriteSet, ApiError> {
-        let mut item = self.finished_item(not_restored.clone());
-        if let Some(message) = not_restored {
+    /// Returns the write that finishes the item of a VM or volume.
+    fn finished_disks_write(&self, outcome: ImportOutcome) -> Result<WriteSet, ApiError> {
+        let mut item = self.item_as_finished(outcome.failure_message());
+        if let ImportOutcome::NotRestored(message) = outcome {
             item.report_missing_data(message);
         }
-        self.put_item(&item)
+        self.item_write(&item)
     }
 
     async fn open_backup(&self) -> Result<(Repository, Manifest), ApiError> {
@@ -209,7 +229,7 @@ impl Importer<'_> {
 
     async fn restore_images(&mut self) -> Result<(), ApiError> {
         let (repository, backup) = self.open_backup().await?;
-        self.record_error(None).await?;
+        self.clear_error().await?;
         let image_files = self.app.images();
         let mut not_restored = Vec::new();
         for stored in self.app.store().images().await? {
@@ -228,54 +248,74 @@ impl Importer<'_> {
             self.job
                 .step("restoring", Some(format!("image {}", image.name)))
                 .await?;
-
-            // If the backup is damaged, the image is given up. Any other failure makes the job retry.
-            // `receive` hides the type of a read error, so each error is classified as it passes through.
-            let mut is_damaged = false;
-            let received = match repository.read_all(&backup, &file).await {
-                Ok(contents) => {
-                    let contents = contents.inspect(|chunk| {
-                        if chunk.as_ref().is_err_and(|error| !error.is_transient()) {
-                            is_damaged = true;
-                        }
-                    });
-                    image_files
-                        .receive(contents, &image.sha256)
-                        .await
-                        .map_err(|error| chain(&error))
-                }
-                Err(error) => {
-                    is_damaged = !error.is_transient();
-                    Err(error.to_string())
-                }
-            };
-            match received {
-                Ok(received) => image_files
-                    .commit(received)
-                    .await
-                    .map_err(|error| precondition(error.to_string()))?,
-                Err(reason) if is_damaged => not_restored.push(format!("image {}: {reason}", image.name)),
-                Err(reason) => return Err(precondition(format!("image {}: {reason}", image.name))),
+            if let ImportOutcome::NotRestored(message) =
+                self.import_image(&repository, &backup, &image).await?
+            {
+                not_restored.push(message);
             }
         }
 
-        // Unlike `finish_disks`, this does not set `data_missing`, which covers only VMs, volumes and
-        // databases.
-        let mut item = self.finished_item(not_restored.first().cloned());
+        // A lost image does not set the item's `data_missing`, which covers only VMs, volumes and databases.
+        let mut item = self.item_as_finished(not_restored.first().cloned());
         item.not_restored.extend(not_restored);
-        self.commit(self.put_item(&item)?).await
+        self.commit(self.item_write(&item)?).await
     }
 
-    /// Streams `files` into `import` and commits it. Returns `None` on success. If the backup is damaged, a
-    /// retry cannot help, so this returns the message for the item's `not_restored` instead of an error.
+    /// Copies one image out of the backup. If the backup is damaged, the image is given up. Any other failure
+    /// is an error, which makes the job retry.
+    async fn import_image(
+        &self,
+        repository: &Repository,
+        backup: &Manifest,
+        image: &ImageRecord,
+    ) -> Result<ImportOutcome, ApiError> {
+        let image_files = self.app.images();
+        let file = image_file(&image.sha256);
+        let mut is_damaged = false;
+        let received = match repository.read_all(backup, &file).await {
+            Ok(contents) => {
+                // `receive` turns a read error into text, so look for damage before the chunks reach it.
+                let contents = contents.inspect(|chunk| {
+                    if chunk.as_ref().is_err_and(|error| !error.is_transient()) {
+                        is_damaged = true;
+                    }
+                });
+                image_files
+                    .receive(contents, &image.sha256)
+                    .await
+                    .map_err(|error| chain(&error))
+            }
+            Err(error) => {
+                is_damaged = !error.is_transient();
+                Err(error.to_string())
+            }
+        };
+        match received {
+            Ok(upload) => {
+                image_files
+                    .commit(upload)
+                    .await
+                    .map_err(|error| precondition(error.to_string()))?;
+                Ok(ImportOutcome::Restored)
+            }
+            Err(reason) if is_damaged => Ok(ImportOutcome::NotRestored(format!(
+                "image {}: {reason}",
+                image.name
+            ))),
+            Err(reason) => Err(precondition(format!("image {}: {reason}", image.name))),
+        }
+    }
+
+    /// Streams `files` into `import` and commits it. If the backup is damaged, a retry cannot help, so the
+    /// data is given up.
     async fn send_files(
         &mut self,
         mut import: Import,
         repository: &Repository,
         backup: &Manifest,
         files: &[String],
-    ) -> Result<Option<String>, ApiError> {
-        self.record_error(None).await?;
+    ) -> Result<ImportOutcome, ApiError> {
+        self.clear_error().await?;
         let transfer = async {
             for (index, file) in files.iter().enumerate() {
                 let size_bytes = backup.file(file).map_or(0, |file| file.size_bytes);
@@ -289,9 +329,10 @@ impl Importer<'_> {
             import.commit().await
         };
         match transfer.await {
-            Ok(()) => Ok(None),
+            Ok(()) => Ok(ImportOutcome::Restored),
             Err(error) if error.kind == ErrorKind::DataLoss => {
-                Ok(Some(format!("the data of {}: {}", self.item.name, error.message)))
+                let message = format!("the data of {}: {}", self.item.name, error.message);
+                Ok(ImportOutcome::NotRestored(message))
             }
             Err(error) => Err(error),
         }
@@ -304,31 +345,29 @@ impl Importer<'_> {
         )
     }
 
-    /// Imports the VM's disks. Returns a message if they were not restored.
-    async fn import_vm(&mut self, view: &VmView, files: &[String]) -> Result<Option<String>, ApiError> {
+    async fn import_vm_disks(&mut self, view: &VmView, files: &[String]) -> Result<ImportOutcome, ApiError> {
         if self.may_have_been_imported {
-            return Ok(Some(self.skipped_message()));
+            return Ok(ImportOutcome::NotRestored(self.skipped_message()));
         }
         let vm = &view.record.value;
         if !view.node_alive {
             return Err(precondition(format!("waiting for node {}", vm.placement.node)));
         }
         let (repository, backup) = self.open_backup().await?;
-        let mut items_with_sizes = Vec::new();
+        let mut disks_with_sizes = Vec::new();
         for file in files {
-            let (Some(item), Some(stored_file)) = (item_for_file(vm, file), backup.file(file)) else {
+            let (Some(disk), Some(stored_file)) = (destination_of(vm, file), backup.file(file)) else {
                 return Err(precondition("the VM's volumes have changed"));
             };
-            items_with_sizes.push((item, stored_file.size_bytes));
+            disks_with_sizes.push((disk, stored_file.size_bytes));
         }
-        let import = self.app.hub().import_vm(vm, &items_with_sizes).await?;
+        let import = self.app.hub().import_vm(vm, &disks_with_sizes).await?;
         self.send_files(import, &repository, &backup, files).await
     }
 
-    /// Imports a detached volume. Returns a message if its data was not restored.
-    async fn import_volume(&mut self, record: &VolumeRecord) -> Result<Option<String>, ApiError> {
+    async fn import_volume_data(&mut self, record: &VolumeRecord) -> Result<ImportOutcome, ApiError> {
         if self.may_have_been_imported {
-            return Ok(Some(self.skipped_message()));
+            return Ok(ImportOutcome::NotRestored(self.skipped_message()));
         }
         if let Some(node) = &record.volume.node {
             let nodes = self.app.store().nodes().await?;
@@ -362,7 +401,7 @@ impl Importer<'_> {
         let Some(view) = view.filter(|view| view.record.value.desired != Desired::Deleted) else {
             return self.finish_as_deleted().await;
         };
-        let not_restored = self.import_vm(&view, files).await?;
+        let outcome = self.import_vm_disks(&view, files).await?;
 
         // Read the record again, because it may have changed during the import.
         let current = store
@@ -370,22 +409,23 @@ impl Importer<'_> {
             .await?
             .ok_or_else(contended)?;
         let should_start = start
-            && not_restored.is_none()
+            && matches!(outcome, ImportOutcome::Restored)
             && current.value.desired == Desired::Stopped
             && !current.value.is_start_cancelled();
         let mut released = if should_start {
             let forced = false;
             DesiredState::power_change(&current.value, Desired::Running, forced).apply_to(&current.value)
         } else if self.may_have_been_imported {
-            // The node may have a newer generation of the VM than this restored record. The other branches
-            // raise the generation; this one keeps it, so that the record can still catch up with the node.
+            // The node may know a newer generation (version) of the VM than this restored record. Leave the
+            // generation as it is, so that the record can still catch up with the node.
             current.value.clone()
         } else {
+            // Keep the power state, and only raise the generation.
             DesiredState::current(&current.value).apply_to(&current.value)
         };
         released.hold = None;
         let committed = store
-            .change_desired(&current, &released, self.finish_disks(not_restored)?)
+            .change_desired(&current, &released, self.finished_disks_write(outcome)?)
             .await?;
         if committed { Ok(()) } else { Err(contended()) }
     }
@@ -402,27 +442,28 @@ impl Importer<'_> {
         let Some(stored) = stored.filter(|stored| !stored.value.volume.deleting) else {
             return self.finish_as_deleted().await;
         };
-        let not_restored = self.import_volume(&stored.value).await?;
+        let outcome = self.import_volume_data(&stored.value).await?;
 
         // Read the record again, because it may have changed during the import.
         let mut current = store.volume(project, id).await?.ok_or_else(contended)?;
         current.value.volume.frozen = read_only;
-        current.value.volume.last_error = not_restored.clone();
+        current.value.volume.last_error = outcome.failure_message();
         let key = keys::volume(project, id);
-        let mut change = self.finish_disks(not_restored)?;
+        let mut change = self.finished_disks_write(outcome)?;
         change.guards.push(unchanged(&key, current.revision));
         change.writes.push(encode(&key, &current.value)?);
         self.commit(change).await
     }
 }
 
-/// The inverse of [`item_file`].
-fn item_for_file(vm: &VmRecord, file: &str) -> Option<Item> {
+/// Returns the disk or state file of the VM that a file of the backup is restored to. This is the inverse of
+/// [`item_file`].
+fn destination_of(vm: &VmRecord, file: &str) -> Option<Item> {
     if let Some(name) = file.strip_prefix(&state_prefix(vm.id)) {
-        return Some(Item::State(name.to_owned()));
+        return Some(TransferItem::State(name.to_owned()));
     }
-    let volumes = vm.volumes.iter().map(|volume| Item::Volume(volume.id));
-    std::iter::once(Item::Root)
+    let volumes = vm.volumes.iter().map(|volume| TransferItem::Volume(volume.id));
+    std::iter::once(TransferItem::Root)
         .chain(volumes)
         .find(|item| item_file(vm, item) == file)
 }

@@ -100,6 +100,28 @@ fn new_item(id: Uuid, name: String) -> ItemRecord {
     }
 }
 
+/// Keeps the settings of the VM's replication, but forgets what belongs to the original cluster: the replica's
+/// address, the last run, and the last failover to a replica (`promotion`).
+fn reset_replication_state(vm: &mut VmRecord) {
+    if let Some(replication) = &mut vm.disks.replication {
+        **replication = Replication {
+            id: replication.id.clone(),
+            ..Replication::new(replication.node.clone(), replication.interval_s)
+        };
+    }
+    vm.disks.promotion = None;
+}
+
+/// Removes the VM's snapshots from its record, and reports each of them in `item` as not restored.
+fn drop_snapshots(vm: &mut VmRecord, item: &mut ItemRecord) {
+    for entry in std::mem::take(&mut vm.snapshots).entries {
+        item.not_restored.push(format!(
+            "snapshot {} of {}: backups hold only the current disks",
+            entry.name, item.name
+        ));
+    }
+}
+
 impl Preparation<'_> {
     async fn write(&self, writes: Vec<Op>) -> Result<(), ApiError> {
         self.store
@@ -120,7 +142,8 @@ impl Preparation<'_> {
         self.record_restore(repositories).await?;
 
         let prepared_ids: BTreeSet<Uuid> = load_items(store).await?.iter().map(|item| item.id).collect();
-        // The images' item is written after the jobs are ended, so it also marks that step as done.
+        // Ending the jobs leaves no record of its own. The images' item, which is written right afterwards,
+        // shows that it was done.
         if !prepared_ids.contains(&IMAGES_ITEM_ID) {
             self.end_jobs().await?;
             let images = ItemRecord {
@@ -151,8 +174,8 @@ impl Preparation<'_> {
             return Ok(());
         }
 
-        // The first read of the cluster record after a restore of Chainfire stores the current revision. All
-        // records up to that revision count as coming from the backup, so `record` must be written later.
+        // Create the cluster record first. It notes the current revision, and all records up to that revision
+        // count as coming from the backup. The restore record must not be among them.
         store.cluster_record().await?;
         let target = targets::relocate(store, repositories, HANDOVER_FILE, &self.handover.target).await?;
         let record = RestoreRecord {
@@ -217,8 +240,8 @@ impl Preparation<'_> {
                 run.outcome = Some(Outcome::Succeeded);
                 state::RESTORED.clone_into(&mut run.step);
             }
-            // The restored backup is the last successful one. `None` says that it also satisfies the
-            // schedule.
+            // The restored backup is the last successful one. Clearing `schedule_met_at_ms` makes it count as
+            // the last one that satisfied the schedule too.
             state.schedule_met_at_ms = None;
             state.last_success_at_ms = Some(self.handover.created_at_ms);
             Ok(())
@@ -236,14 +259,16 @@ impl Preparation<'_> {
     /// its record and the copy of its data.
     fn required_size(&self, file: &str, size_bytes: u64) -> u64 {
         let file_bytes = self.handover.files.get(file).copied().unwrap_or(0);
-        let rounded_down_bytes = file_bytes / MIB * MIB;
-        size_bytes.max(rounded_down_bytes)
+        // Volume sizes are whole MiB.
+        let whole_mib_bytes = file_bytes - file_bytes % MIB;
+        size_bytes.max(whole_mib_bytes)
     }
 
     /// Adapts the volume's node, pool and class to the new cluster.
     fn adapt_volume_location(&self, record: &mut VolumeRecord) {
         let volume = &mut record.volume;
         if let Some(takeover_node) = &self.takeover_node {
+            // Both the node that stores the volume and the node that has it open become the takeover node.
             if let Some(node) = &mut volume.node {
                 *node = takeover_node.to_string();
             }
@@ -345,10 +370,10 @@ impl Preparation<'_> {
         let before = &stored.value;
         let mut item = new_item(*before.id.as_uuid(), vm_label(before));
         let VmFiles { files, lacks_disks } = self.files_to_restore(before);
-        let exists = before.desired != Desired::Deleted;
+        let is_deleted = before.desired == Desired::Deleted;
         let is_drill = self.handover.drill_node.is_some();
-        let needs_import = exists && !files.is_empty();
-        let must_stop = exists && (needs_import || is_drill || lacks_disks);
+        let needs_import = !is_deleted && !files.is_empty();
+        let must_stop = !is_deleted && (needs_import || is_drill || lacks_disks);
         let desired = if must_stop {
             let forced = true;
             DesiredState::power_change(before, Desired::Stopped, forced)
@@ -359,30 +384,18 @@ impl Preparation<'_> {
 
         // Adapt the VM to the new nodes, and report what it loses.
         let mut write_set = self.adapt_placement(before, &mut vm).await?;
+        self.adapt_volumes_of(&mut vm);
         let has_lost_replication = before.disks.replication.is_some() && vm.disks.replication.is_none();
         if is_drill {
             vm.ha = false;
-            for volume in &mut vm.volumes {
-                volume.class = StorageClass::Local;
-            }
-        } else if exists && has_lost_replication {
+        } else if !is_deleted && has_lost_replication {
             item.not_restored.push(format!(
-                "the replication of {}: there is no second node, so HA is off too; join one and run `hearth vm replication set`",
-                item.name
-            ));
+"the replication of {}: there is no second node, so HA is off too; join one and run `hearth vm replication set`",
+item.name
+));
         }
-        for volume in &mut vm.volumes {
-            if !self.has_surviving_data(volume.class) {
-                volume.size_bytes = self.required_size(&volume_file(volume.id), volume.size_bytes);
-            }
-        }
-        for entry in std::mem::take(&mut vm.snapshots).entries {
-            item.not_restored.push(format!(
-                "snapshot {} of {}: backups hold only the current disks",
-                entry.name, item.name
-            ));
-        }
-        if exists && lacks_disks {
+        drop_snapshots(&mut vm, &mut item);
+        if !is_deleted && lacks_disks {
             item.report_missing_data(format!(
                 "the disks of {}: they are not all in the backup, so the VM is stopped; restore them with `hearth vm restore BACKUP --overwrite`",
                 item.name
@@ -420,6 +433,20 @@ impl Preparation<'_> {
         if committed { Ok(()) } else { Err(contended()) }
     }
 
+    /// Adapts the class and size of each volume in the VM's record, as [`Self::prepare_volume`] does in the
+    /// volume's own record.
+    fn adapt_volumes_of(&self, vm: &mut VmRecord) {
+        let is_drill = self.handover.drill_node.is_some();
+        for volume in &mut vm.volumes {
+            if is_drill {
+                volume.class = StorageClass::Local;
+            }
+            if !self.has_surviving_data(volume.class) {
+                volume.size_bytes = self.required_size(&volume_file(volume.id), volume.size_bytes);
+            }
+        }
+    }
+
     /// Whether the restore runs on other hardware, which lacks the original nodes' storage pools and
     /// replicas.
     const fn is_on_other_hardware(&self) -> bool {
@@ -439,15 +466,7 @@ impl Preparation<'_> {
             }
         }
 
-        // Keep the replication's settings, but reset the replica's address and last run, which belong to the
-        // original cluster.
-        if let Some(replication) = &mut vm.disks.replication {
-            **replication = Replication {
-                id: replication.id.clone(),
-                ..Replication::new(replication.node.clone(), replication.interval_s)
-            };
-        }
-        vm.disks.promotion = None;
+        reset_replication_state(vm);
         if let Some(migration) = vm.migration.take() {
             // Each placement of a VM has a new epoch number. The abandoned migration's must not be reused.
             vm.aborted_epoch = vm.aborted_epoch.max(migration.state.epoch);
@@ -459,14 +478,7 @@ impl Preparation<'_> {
         {
             vm.placement.node = takeover_node.clone();
             vm.placement.epoch = vm.next_epoch();
-            let placement_inputs = self.store.placement_inputs(vm.project_id, &vm.groups).await?;
-            let claim = vm.claim();
-            let membership = group_membership_writes(before, &placement_inputs, takeover_node)?;
-            let node_claims = self
-                .store
-                .update_claims_writes(takeover_node, |alloc| alloc.restore(before.id, claim))
-                .await?;
-            write_set = write_set.and(membership).and(node_claims);
+            write_set = write_set.and(self.takeover_writes(before, vm, takeover_node).await?);
         }
 
         // Withdraw the VM's assignment from the nodes that it no longer belongs to.
@@ -477,6 +489,24 @@ impl Preparation<'_> {
                 .map(|node| Op::delete(keys::assign(node, vm.id))),
         );
         Ok(write_set)
+    }
+
+    /// Returns the writes that record the VM as running on `takeover_node`: its membership in its placement
+    /// groups, and its claim on that node's capacity.
+    async fn takeover_writes(
+        &self,
+        before: &VmRecord,
+        vm: &VmRecord,
+        takeover_node: &Name,
+    ) -> Result<WriteSet, ApiError> {
+        let placement_inputs = self.store.placement_inputs(vm.project_id, &vm.groups).await?;
+        let claim = vm.claim();
+        let membership = group_membership_writes(before, &placement_inputs, takeover_node)?;
+        let node_claims = self
+            .store
+            .update_claims_writes(takeover_node, |alloc| alloc.restore(before.id, claim))
+            .await?;
+        Ok(membership.and(node_claims))
     }
 
     /// Disables the project's backup schedules. Their next run would back up an empty disk, and retention
