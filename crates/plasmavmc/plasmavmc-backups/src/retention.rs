@@ -16,9 +16,11 @@ use plasmavmc_store::{Store, StoreError};
 
 use crate::metadata::{Metadata, STATE_PREFIX, VOLUME_PREFIX};
 
-/// Keeps the backups that predate a restore of the cluster's database (Chainfire), until the schedule's
-/// retention is set again. The restore brings back old settings of the schedule. They cannot be trusted,
-/// because the schedule may later have been deleted, disabled or given a longer retention.
+/// Suspends retention for the backups that predate a restore of the cluster.
+///
+/// A restore brings back a schedule's old settings. These cannot be trusted, because the schedule may later
+/// have been deleted, disabled or given a longer retention. A user ends the hold by setting the schedule's
+/// retention again, which *confirms* the restore.
 #[derive(Clone, Copy)]
 pub(super) struct RestoreHold {
     /// Backups created before this time are kept. `None` if there is no hold.
@@ -26,8 +28,8 @@ pub(super) struct RestoreHold {
 }
 
 impl RestoreHold {
-    /// `restored_at_ms` is the time of the cluster's last restore, if any. `confirmed_restore_ms` is the
-    /// value that it had when the schedule's retention was last set.
+    /// `restored_at_ms` is the time of the cluster's last restore, if any. `confirmed_restore_ms` is the time
+    /// of the restore that was last confirmed for the schedule, if any.
     pub(super) fn new(restored_at_ms: Option<i64>, confirmed_restore_ms: Option<i64>) -> Self {
         let is_confirmed = restored_at_ms == confirmed_restore_ms;
         Self {
@@ -64,12 +66,12 @@ const CONTROL_PLANE_PREFIXES: &[&str] = &["chainfire", "node/", "database/", "im
 /// The empty prefix matches every item, including the markers.
 const ALL_PREFIXES: &[&str] = &[""];
 
-// Markers describe a backup as a whole. They are treated like file names, so the last backup with each marker
-// is kept.
-const COMPLETE: &str = "complete";
-const COMPLETE_WITH_DISKS: &str = "complete with disks";
-const BOOT_TESTED: &str = "boot-tested";
-const BOOT_TEST_PASSED: &str = "boots";
+// Markers are the items that describe a backup as a whole. They are treated like file names, so the last
+// backup with each marker is kept.
+const COMPLETE_MARKER: &str = "complete";
+const COMPLETE_WITH_DISKS_MARKER: &str = "complete with disks";
+const BOOT_TESTED_MARKER: &str = "boot-tested";
+const BOOT_TEST_PASSED_MARKER: &str = "boots";
 
 pub(super) fn file_names(backup: &Manifest) -> Vec<&str> {
     backup.files.iter().map(|file| file.name.as_str()).collect()
@@ -95,10 +97,10 @@ impl<'a> Candidate<'a> {
             // A missing file may still exist in the cluster, so this backup counts only for its own files.
             candidate.items = files;
         } else if metadata.disks {
-            candidate.items = vec![COMPLETE_WITH_DISKS];
+            candidate.items = vec![COMPLETE_WITH_DISKS_MARKER];
             candidate.covered_prefixes = ALL_PREFIXES;
         } else {
-            candidate.items = vec![COMPLETE];
+            candidate.items = vec![COMPLETE_MARKER];
             candidate.covered_prefixes = CONTROL_PLANE_PREFIXES;
         }
         candidate
@@ -120,9 +122,9 @@ impl<'a> Candidate<'a> {
             items.retain(|name| name.starts_with(VOLUME_PREFIX) || name.starts_with(STATE_PREFIX));
             if any_boot_test_failed && let Some(has_passed) = boot_test_result(metadata) {
                 // Also keep the last tested backup, as evidence of the result.
-                items.push(BOOT_TESTED);
+                items.push(BOOT_TESTED_MARKER);
                 if has_passed {
-                    items.push(BOOT_TEST_PASSED);
+                    items.push(BOOT_TEST_PASSED_MARKER);
                 }
             }
             Self {
@@ -175,76 +177,136 @@ pub(super) fn expired(backups: &[Candidate<'_>], retention: Retention, now_ms: i
 mod tests {
     use super::*;
 
-    /// Applies `--keep-last 1` to cluster backups and returns the indexes of the deleted ones, newest first.
-    ///
-    /// The backups are given oldest first, each as a string of words. The empty string is a verified,
-    /// complete backup without disks. The words `disks`, `partial`, `unverified`, `corrupt` and `future`
-    /// change that, and a word with a slash is a file in the backup.
-    fn deleted_indexes(backups: &[&str]) -> Vec<usize> {
+    /// Describes a cluster backup for [`deleted_indexes`].
+    #[derive(Clone, Copy, Debug)]
+    struct TestBackup {
+        has_disks: bool,
+        /// The files that a partial backup holds. `None` for a complete backup.
+        partial_files: Option<&'static [&'static str]>,
+        is_verified: bool,
+        is_intact: bool,
+        is_dated_in_future: bool,
+    }
+
+    /// A complete, verified and intact backup of only the control plane.
+    const WITHOUT_DISKS: TestBackup = TestBackup {
+        has_disks: false,
+        partial_files: None,
+        is_verified: true,
+        is_intact: true,
+        is_dated_in_future: false,
+    };
+    const WITH_DISKS: TestBackup = TestBackup {
+        has_disks: true,
+        ..WITHOUT_DISKS
+    };
+
+    impl TestBackup {
+        fn partial(mut self, files: &'static [&'static str]) -> Self {
+            self.partial_files = Some(files);
+            self
+        }
+
+        fn unverified(mut self) -> Self {
+            self.is_verified = false;
+            self
+        }
+
+        fn corrupt(mut self) -> Self {
+            self.is_intact = false;
+            self
+        }
+
+        fn dated_in_future(mut self) -> Self {
+            self.is_dated_in_future = true;
+            self
+        }
+    }
+
+    /// Applies `--keep-last 1` to the backups and returns the indexes of the deleted ones, newest first.
+    fn deleted_indexes(oldest_first: &[TestBackup]) -> Vec<usize> {
         let now_ms = 10;
         let future_ms = 99;
-        let candidates = backups.iter().zip(0..).map(|(words, at_ms)| {
+        let verified_at_ms = 0;
+        let mut candidates = Vec::new();
+        for (backup, at_ms) in oldest_first.iter().zip(0..) {
             let mut metadata = ClusterMetadata::default();
-            metadata.created_at_ms = if words.contains("future") {
+            metadata.created_at_ms = if backup.is_dated_in_future {
                 future_ms
             } else {
                 at_ms
             };
-            metadata.disks = words.contains("disks");
-            if words.contains("partial") {
+            metadata.disks = backup.has_disks;
+            if backup.partial_files.is_some() {
                 metadata.omitted.push(String::new());
             }
-            if !words.contains("unverified") {
-                metadata.verification = Some((0, !words.contains("corrupt")));
+            if backup.is_verified {
+                metadata.verification = Some((verified_at_ms, backup.is_intact));
             }
-            let files = words.split(' ').filter(|word| word.contains('/')).collect();
-            Candidate::from_cluster_backup(files, &metadata)
-        });
+            let files = backup.partial_files.unwrap_or_default().to_vec();
+            candidates.push(Candidate::from_cluster_backup(files, &metadata));
+        }
         let keep_one = Retention {
             last: 1,
             ..Retention::default()
         };
-        expired(&Vec::from_iter(candidates), keep_one, now_ms)
+        expired(&candidates, keep_one, now_ms)
     }
 
     #[test]
     fn last_good_cluster_backup_of_each_item_is_kept() {
         // The last complete backup stays, and one from the future does not count.
-        assert_eq!(deleted_indexes(&["", "", "partial", "partial", "future"]), [2, 0]);
-        // The last verified and complete backup with disks stays.
-        assert_eq!(deleted_indexes(&["disks", "disks", "", ""]), [2, 0]);
+        let partial = WITHOUT_DISKS.partial(&[]);
+        let future = WITHOUT_DISKS.dated_in_future();
         assert_eq!(
-            deleted_indexes(&["disks", "disks unverified", "disks partial"]),
+            deleted_indexes(&[WITHOUT_DISKS, WITHOUT_DISKS, partial, partial, future]),
+            [2, 0]
+        );
+
+        // The last verified and complete backup with disks stays.
+        assert_eq!(
+            deleted_indexes(&[WITH_DISKS, WITH_DISKS, WITHOUT_DISKS, WITHOUT_DISKS]),
+            [2, 0]
+        );
+        assert_eq!(
+            deleted_indexes(&[WITH_DISKS, WITH_DISKS.unverified(), WITH_DISKS.partial(&[])]),
             [1]
         );
+
         // Among partial backups, the last copy of each file stays.
-        assert_eq!(
-            deleted_indexes(&["disks partial vm/a", "disks partial vm/a", "disks partial vm/b"]),
-            [0]
-        );
+        let only_vm_a = WITH_DISKS.partial(&["vm/a"]);
+        let only_vm_b = WITH_DISKS.partial(&["vm/b"]);
+        assert_eq!(deleted_indexes(&[only_vm_a, only_vm_a, only_vm_b]), [0]);
+
         // A later complete backup shows that the VM or image no longer exists.
+        let only_deleted_vm = WITH_DISKS.partial(&["vm/deleted"]);
         assert_eq!(
-            deleted_indexes(&["", "disks partial vm/deleted", "disks"]),
+            deleted_indexes(&[WITHOUT_DISKS, only_deleted_vm, WITH_DISKS]),
             [1, 0]
         );
-        assert_eq!(deleted_indexes(&["partial image/deleted", ""]), [0]);
+        let only_deleted_image = WITHOUT_DISKS.partial(&["image/deleted"]);
+        assert_eq!(deleted_indexes(&[only_deleted_image, WITHOUT_DISKS]), [0]);
     }
 
     #[test]
     fn cluster_backup_supersedes_only_items_that_it_contains_intact() {
         // In each pair, the newer backup does not replace the older one, so both are kept.
+        let only_vm_a = WITH_DISKS.partial(&["vm/a"]);
         for oldest_first in [
-            ["disks", "disks corrupt"],
-            ["disks", "disks unverified"],
-            ["disks", ""],
-            ["disks partial vm/a", ""],
-            ["disks partial vm/a", "disks partial corrupt vm/a"],
-            ["partial image/a", "partial image/b"],
+            [WITH_DISKS, WITH_DISKS.corrupt()],
+            [WITH_DISKS, WITH_DISKS.unverified()],
+            [WITH_DISKS, WITHOUT_DISKS],
+            [only_vm_a, WITHOUT_DISKS],
+            [only_vm_a, only_vm_a.corrupt()],
+            [
+                WITHOUT_DISKS.partial(&["image/a"]),
+                WITHOUT_DISKS.partial(&["image/b"]),
+            ],
         ] {
             assert!(deleted_indexes(&oldest_first).is_empty(), "{oldest_first:?}");
         }
         // A corrupt backup is never the last good copy of anything.
-        assert_eq!(deleted_indexes(&["disks corrupt", "disks"]), [0]);
+        assert_eq!(deleted_indexes(&[WITH_DISKS.corrupt(), WITH_DISKS]), [0]);
     }
 }
 

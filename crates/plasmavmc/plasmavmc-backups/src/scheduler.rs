@@ -1,7 +1,5 @@
 //! Advances schedules: starts a run that is due, and queues the run's backups or snapshots one after the other.
 //!
-//! A schedule without a target takes snapshots instead of backups.
-//!
 //! Each step is one transaction on the schedule's record, guarded by the leader's term and the record's
 //! revision. After a crash, the next leader therefore continues a run from its last committed step.
 
@@ -39,8 +37,14 @@ pub(super) fn resolve_selected_vm<'a>(vms: &'a [VmRecord], id: VmId, name: &Name
 /// Interval between checks for due schedules, which have a resolution of one minute.
 pub(crate) const CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
-/// How long after the start of a run an unreachable FlareDB is retried, before the run fails.
+/// How long after the start of a run an unreachable FlareDB (the database service) is retried, before the run
+/// fails.
 const FLAREDB_GRACE_MS: i64 = 60_000;
+
+/// A schedule without a backup target takes snapshots instead of backups.
+fn takes_snapshots(schedule: &ScheduleRecord) -> bool {
+    schedule.target.is_none()
+}
 
 pub fn task(app: &Backups, term: &Term) -> BackgroundTask {
     BackgroundTask::new(
@@ -59,20 +63,23 @@ async fn advance_all(app: &Backups, leader_guard: &Compare) -> PassResult {
         app.repositories.apply_limits(&target.value);
     }
 
-    let schedules = app.store().backup_schedules(None).await?;
+    let all_projects = None;
+    let schedules = app.store().backup_schedules(all_projects).await?;
     let is_taking_snapshots = schedules
         .iter()
-        .any(|schedule| schedule.value.target.is_none() && schedule.value.is_running());
-    let mut result = if is_taking_snapshots {
+        .any(|schedule| takes_snapshots(&schedule.value) && schedule.value.is_running());
+    let next_pass = if is_taking_snapshots {
         // A snapshot operation is ended by a node's report, which does not touch the schedule. So the next
-        // pass must also run when any VM changes after the store's current revision.
-        let current_revision = app.store().jobs(None).await?.revision;
-        Ok(Next::OnChange(keys::CHANGES, current_revision))
+        // pass must also run when any VM changes. The jobs are listed only for the store's current revision.
+        let current_revision = app.store().jobs(all_projects).await?.revision;
+        Next::OnChange(keys::CHANGES, current_revision)
     } else {
-        Ok(Next::Idle)
+        Next::Idle
     };
+
+    // A failing schedule must not hold up the others. The last error is returned.
+    let mut result = Ok(next_pass);
     for schedule in schedules {
-        // A failing schedule must not hold up the others.
         if let Err(error) = advance(app, leader_guard, &schedule).await {
             result = Err(error);
         }
@@ -97,47 +104,60 @@ async fn advance(
         return Ok(());
     };
 
-    let takes_backups = schedule.target.is_some();
     let active_run = schedule.run.clone().filter(|run| !run.finished);
     if let Some(mut run) = active_run {
         let scope = Scope { store, project };
-        let step_writes = if let Some(job_id) = run.job {
-            if takes_backups {
-                // A backup job updates the run itself when it ends.
-                return Ok(());
-            }
-            let Some(writes) = snapshots::finish_snapshot(&scope, &schedule, &mut run, job_id).await? else {
-                // The snapshot is still being taken.
-                return Ok(());
-            };
-            writes
-        } else {
-            queue_next(app, &scope, &schedule, &mut run).await?
+        let Some(step_writes) = advance_run(app, &scope, &schedule, &mut run).await? else {
+            return Ok(());
         };
         change = change.and(step_writes);
         schedule.run = Some(run);
     } else if schedule_settings::is_far_in_future(schedule.handled_at_ms, now_ms()) {
         // Recover from a clock that was once set too far ahead.
         schedule.handled_at_ms = now_ms();
-    } else if schedule.enabled {
-        // Start a run if one is due.
-        let now = now_ms();
-        let cron = schedule.cron.parse::<Cron>().ok();
-        let Some(due) = cron.and_then(|cron| cron.due(schedule.handled_at_ms, now)) else {
-            return Ok(());
-        };
-        schedule.handled_at_ms = now;
-        schedule.run = Some(ScheduleRun {
-            started_at_ms: now,
-            missed: due.missed,
-            ..ScheduleRun::default()
-        });
+    } else if let Some(run) = new_run_if_due(&schedule) {
+        schedule.handled_at_ms = run.started_at_ms;
+        schedule.run = Some(run);
     } else {
         return Ok(());
     }
     change.writes.push(encode(&schedule.key(), &schedule)?);
     store.commit("advancing a backup schedule", change).await?;
     Ok(())
+}
+
+fn new_run_if_due(schedule: &ScheduleRecord) -> Option<ScheduleRun> {
+    if !schedule.enabled {
+        return None;
+    }
+    let now = now_ms();
+    let cron = schedule.cron.parse::<Cron>().ok()?;
+    let due = cron.due(schedule.handled_at_ms, now)?;
+    Some(ScheduleRun {
+        started_at_ms: now,
+        missed: due.missed,
+        ..ScheduleRun::default()
+    })
+}
+
+/// Updates `run` for its next step, and returns the other writes of that step. Returns `None` while the run
+/// waits for its current job.
+async fn advance_run(
+    app: &Backups,
+    scope: &Scope<'_>,
+    schedule: &ScheduleRecord,
+    run: &mut ScheduleRun,
+) -> Result<Option<WriteSet>, ApiError> {
+    let Some(current_job) = run.job else {
+        let writes = queue_next(app, scope, schedule, run).await?;
+        return Ok(Some(writes));
+    };
+    if takes_snapshots(schedule) {
+        snapshots::finish_snapshot(scope, schedule, run, current_job).await
+    } else {
+        // A backup job updates the run itself when it ends.
+        Ok(None)
+    }
 }
 
 /// Returns the writes that queue a job for the run's next VM or database. Marks the run as finished if none
@@ -149,32 +169,18 @@ async fn queue_next(
     run: &mut ScheduleRun,
 ) -> Result<WriteSet, ApiError> {
     let (_quota_revision, mut vms) = scope.store.vms_of(scope.project.id).await?;
-    let jobs = scope.store.backup_jobs(Some(scope.project.id)).await?;
-    vms.retain(|vm| vm.desired != Desired::Deleted && !jobs.iter().any(|job| is_creating_vm(job, vm.id)));
+    let backup_jobs = scope.store.backup_jobs(Some(scope.project.id)).await?;
+    let is_being_created = |vm: &VmRecord| backup_jobs.iter().any(|job| is_creating_vm(job, vm.id));
+    vms.retain(|vm| vm.desired != Desired::Deleted && !is_being_created(vm));
 
     let mut selected: Vec<&VmRecord> = match &schedule.selection {
         Selection::Databases(names) => return queue_database(app, scope, schedule, run, names).await,
         Selection::All => vms.iter().collect(),
         Selection::Labels(labels) => vms.iter().filter(|vm| vm.labels.matches(labels)).collect(),
-        Selection::Vms(selected_vms) => {
-            let is_first_step = run.cursor.is_none();
-            let mut existing_vms = Vec::new();
-            for (id, name) in selected_vms {
-                if let Some(vm) = resolve_selected_vm(&vms, *id, name) {
-                    existing_vms.push(vm);
-                } else if is_first_step {
-                    // Every step resolves the names again, but a missing VM is reported only once.
-                    run.record_failure(&format!(
-                        "{name}: the VM no longer exists; remove it from the schedule"
-                    ));
-                }
-            }
-            existing_vms
-        }
+        Selection::Vms(named_vms) => resolve_named_vms(&vms, named_vms, run),
     };
-    let takes_snapshots = schedule.target.is_none();
     let selects_by_name = matches!(schedule.selection, Selection::Vms(_));
-    if takes_snapshots && !selects_by_name {
+    if takes_snapshots(schedule) && !selects_by_name {
         // Skip the VMs that are unsuitable for snapshots, unless the user has named them.
         selected.retain(|vm| snapshots::is_eligible(vm));
     }
@@ -187,7 +193,7 @@ async fn queue_next(
         return Ok(WriteSet::default());
     };
 
-    let job = if takes_snapshots {
+    let job = if takes_snapshots(schedule) {
         snapshots::new_snapshot_job(scope, schedule, vm).await?
     } else {
         let Some(target) = find_target_or_fail_run(scope, schedule, run).await? else {
@@ -200,6 +206,27 @@ async fn queue_next(
     run.cursor = Some(vm.id);
     run.job = Some(job.id);
     jobs::queue(&job, &schedule.actor(), &vm.name)
+}
+
+/// Returns those of the `named_vms` that still exist, and records the others as failures of the run.
+fn resolve_named_vms<'a>(
+    vms: &'a [VmRecord],
+    named_vms: &[(VmId, Name)],
+    run: &mut ScheduleRun,
+) -> Vec<&'a VmRecord> {
+    let is_first_step = run.cursor.is_none();
+    let mut existing_vms = Vec::new();
+    for (id, name) in named_vms {
+        if let Some(vm) = resolve_selected_vm(vms, *id, name) {
+            existing_vms.push(vm);
+        } else if is_first_step {
+            // Every step resolves the names again, but a missing VM is reported only once.
+            run.record_failure(&format!(
+                "{name}: the VM no longer exists; remove it from the schedule"
+            ));
+        }
+    }
+    existing_vms
 }
 
 fn backup_task(schedule: &ScheduleRecord) -> BackupTask {
@@ -217,14 +244,20 @@ async fn find_target_or_fail_run(
     schedule: &ScheduleRecord,
     run: &mut ScheduleRun,
 ) -> Result<Option<TargetRecord>, ApiError> {
-    match target_lookup::choose(scope, schedule.target.as_ref().map(Name::as_str)).await {
+    let target_name = schedule.target.as_ref().map(Name::as_str);
+    match target_lookup::choose(scope, target_name).await {
+        Ok(target) => Ok(Some(target.value)),
         Err(error) if error.kind == ErrorKind::NotFound => {
-            run.record_failure(&describe_error(&error));
-            run.finished = true;
+            fail_run(run, &error);
             Ok(None)
         }
-        target => Ok(Some(target?.value)),
+        Err(error) => Err(error),
     }
+}
+
+fn fail_run(run: &mut ScheduleRun, error: &ApiError) {
+    run.record_failure(&describe_error(error));
+    run.finished = true;
 }
 
 /// Does the work of [`queue_next`] for databases, which are handled in the order of their names.
@@ -252,12 +285,11 @@ async fn queue_database(
 
     let databases = match Databases::load(app, scope.project.id).await {
         Ok(databases) => databases,
-        // FlareDB, the database service, may be starting, as when a run was missed during a reboot. After an
-        // error this step is not committed, so it is tried again.
+        // FlareDB may still be starting, as when a run was missed during a reboot. After an error this step
+        // is not committed, so it is tried again.
         Err(error) if now_ms() - run.started_at_ms < FLAREDB_GRACE_MS => return Err(error),
         Err(error) => {
-            run.record_failure(&describe_error(&error));
-            run.finished = true;
+            fail_run(run, &error);
             return Ok(WriteSet::default());
         }
     };
@@ -277,7 +309,7 @@ async fn queue_database(
     jobs::queue(&job, &schedule.actor(), &subject)
 }
 
-/// Whether `job` is creating the VM, by restoring a backup as a new VM or for a boot test.
+/// Whether `job` is creating the VM from a backup: as a new VM, or as a temporary VM that tests the backup.
 fn is_creating_vm(job: &JobRecord, vm: VmId) -> bool {
     let Task::Restore(task) = &job.task else {
         return false;

@@ -1,4 +1,8 @@
-//! Scheduled snapshots. A run queues the same create and delete jobs as a user's requests would.
+//! Scheduled snapshots. A *run* of a schedule takes a snapshot of each selected VM in turn. It queues the
+//! same create and delete jobs as a user's requests would.
+//!
+//! After a restore of the cluster, a [`RestoreHold`] keeps all older snapshots until a user sets the
+//! schedule's retention again.
 
 use hearth_service::error::ApiError;
 use plasmavmc_client::snapshots::{VmSnapshotCreate, VmSnapshotState};
@@ -7,7 +11,7 @@ use plasmavmc_core::{Hypervisor, OperationState};
 use plasmavmc_store::WriteSet;
 use plasmavmc_store::backups::{ScheduleRecord, ScheduleRun, Selection};
 use plasmavmc_store::jobs::{JobRecord, stop_job_writes};
-use plasmavmc_store::records::VmRecord;
+use plasmavmc_store::records::{OperationRecord, VmRecord};
 use plasmavmc_store::time::{created_at_ms, now_ms, rfc3339};
 use plasmavmc_vms::Scope;
 use plasmavmc_vms::change::Change;
@@ -19,7 +23,12 @@ use uuid::Uuid;
 use crate::retention::RestoreHold;
 
 /// How long a run waits for the snapshot of one VM.
-const SNAPSHOT_TIMEOUT_MS: i64 = 600_000;
+const SNAPSHOT_TIMEOUT_MS: i64 = 10 * 60 * 1000;
+/// Length of `YYYYMMDD-HHMMSS`, the time in a snapshot's name.
+const NAME_TIME_CHARS: usize = 15;
+/// The schedule's name is cut to this length, so that the time and milliseconds fit into a name's 63
+/// characters.
+const NAME_SCHEDULE_CHARS: usize = 42;
 const RESTORE_HOLD_NOTE: &str =
     "; the schedule keeps all snapshots from before the cluster's restore until its retention is set again";
 
@@ -73,19 +82,8 @@ pub(crate) async fn new_snapshot_job(
     schedule: &ScheduleRecord,
     vm: &VmRecord,
 ) -> Result<JobRecord, ApiError> {
-    // The name is `SCHEDULE-YYYYMMDD-HHMMSS`; the time is cut to those 15 characters. The schedule's name is
-    // cut to 42, so that a suffix of milliseconds still fits into a name's 63 characters.
-    let time = rfc3339(now_ms()).replace(['-', ':'], "").replace('T', "-");
     let mut request = VmSnapshotCreate::default();
-    request.name = format!("{:.42}-{time:.15}", schedule.name.as_str());
-    let is_name_taken = vm
-        .snapshots
-        .entries
-        .iter()
-        .any(|entry| entry.name.as_str() == request.name);
-    if is_name_taken {
-        request.name += &format!("-{:03}", now_ms() % 1000);
-    }
+    request.name = new_snapshot_name(schedule, vm);
     request.description = format!("Schedule {}", schedule.name);
     system_job(
         scope,
@@ -98,6 +96,23 @@ pub(crate) async fn new_snapshot_job(
     .await
 }
 
+/// Returns `SCHEDULE-YYYYMMDD-HHMMSS`. Appends the milliseconds if the VM has a snapshot of that name.
+fn new_snapshot_name(schedule: &ScheduleRecord, vm: &VmRecord) -> String {
+    let schedule_name = schedule.name.as_str();
+    let time = rfc3339(now_ms()).replace(['-', ':'], "").replace('T', "-");
+    let name = format!("{schedule_name:.NAME_SCHEDULE_CHARS$}-{time:.NAME_TIME_CHARS$}");
+    let is_name_taken = vm
+        .snapshots
+        .entries
+        .iter()
+        .any(|entry| entry.name.as_str() == name);
+    if is_name_taken {
+        format!("{name}-{:03}", now_ms() % 1000)
+    } else {
+        name
+    }
+}
+
 /// Records the result of a snapshot in its run, and returns the writes that queue the deletion of expired
 /// snapshots. Returns `None` while the snapshot is still being taken.
 pub(crate) async fn finish_snapshot(
@@ -108,7 +123,6 @@ pub(crate) async fn finish_snapshot(
 ) -> Result<Option<WriteSet>, ApiError> {
     let stored = scope.store.operation(scope.project.id, operation_id).await?;
     let operation = stored.map(|stored| stored.value);
-    // After a restore of the cluster, this keeps older snapshots until the schedule's retention is set again.
     let hold = RestoreHold::load(scope.store, schedule.confirmed_restore_ms).await?;
 
     if let Some(operation) = &operation
@@ -117,48 +131,61 @@ pub(crate) async fn finish_snapshot(
         if now_ms() - operation.created_at_ms < SNAPSHOT_TIMEOUT_MS {
             return Ok(None);
         }
-        // The snapshot has timed out. Record the failure, and stop its job if that still exists.
-        let reason = format!(
-            "no snapshot after 10 minutes, {}",
-            operation.detail.as_deref().unwrap_or("waiting for the node")
-        );
-        run.record_failure(&format!("{}: {reason}", operation.vm_name));
-        run.job = None;
-        let stop = match scope.store.job_of(operation).await? {
-            Some(job) => stop_job_writes(&job, Err(reason))?,
-            None => WriteSet::default(),
-        };
-        return Ok(Some(stop));
+        let stop_writes = fail_timed_out_snapshot(scope, run, operation).await?;
+        return Ok(Some(stop_writes));
     }
 
-    match operation {
-        Some(operation) if operation.state == OperationState::Done => run.succeeded += 1,
-        Some(operation) => {
-            // The snapshot may have failed because the hold keeps too many old ones.
-            let note = if hold.cutoff().is_some() {
-                RESTORE_HOLD_NOTE
-            } else {
-                ""
-            };
-            run.record_failure(&format!(
-                "{}: {}{note}",
-                operation.vm_name,
-                operation.error.unwrap_or_default()
-            ));
-        }
-        None => run.record_failure("the result of a snapshot has expired"),
-    }
+    record_result(run, operation, hold);
     run.job = None;
     run.pending = run.pending.saturating_sub(1);
 
     // Prune after a failure too, so that shortening the retention unblocks a VM that has reached a snapshot
-    // limit. The run's cursor is the VM of this snapshot.
-    if let Some(vm_id) = run.cursor
+    // limit.
+    let vm_of_snapshot = run.cursor;
+    if let Some(vm_id) = vm_of_snapshot
         && let Some(view) = scope.store.vm(scope.project.id, vm_id).await?
     {
-        return prune(scope, schedule, hold, &view.record.value).await.map(Some);
+        let deletions = prune(scope, schedule, hold, &view.record.value).await?;
+        return Ok(Some(deletions));
     }
     Ok(Some(WriteSet::default()))
+}
+
+/// Records the timeout in the run. Returns the writes that stop the snapshot's job, if the job still exists.
+async fn fail_timed_out_snapshot(
+    scope: &Scope<'_>,
+    run: &mut ScheduleRun,
+    operation: &OperationRecord,
+) -> Result<WriteSet, ApiError> {
+    let reason = format!(
+        "no snapshot after 10 minutes, {}",
+        operation.detail.as_deref().unwrap_or("waiting for the node")
+    );
+    run.record_failure(&format!("{}: {reason}", operation.vm_name));
+    run.job = None;
+    let Some(job) = scope.store.job_of(operation).await? else {
+        return Ok(WriteSet::default());
+    };
+    Ok(stop_job_writes(&job, Err(reason))?)
+}
+
+/// Counts an ended snapshot operation as a success or a failure of the run.
+fn record_result(run: &mut ScheduleRun, operation: Option<OperationRecord>, hold: RestoreHold) {
+    let Some(operation) = operation else {
+        run.record_failure("the result of a snapshot has expired");
+        return;
+    };
+    if operation.state == OperationState::Done {
+        run.succeeded += 1;
+        return;
+    }
+    let mut message = format!("{}: {}", operation.vm_name, operation.error.unwrap_or_default());
+    // The snapshot may have failed because the hold keeps too many old ones.
+    let is_hold_active = hold.cutoff().is_some();
+    if is_hold_active {
+        message.push_str(RESTORE_HOLD_NOTE);
+    }
+    run.record_failure(&message);
 }
 
 /// Returns the writes that queue the deletion of the VM's expired snapshots. Only snapshots that this

@@ -1,5 +1,6 @@
 //! API handlers for backup targets: the directories and S3 buckets that hold repositories. Cluster
-//! administrators manage them; a project sees only the names of those that are offered to it.
+//! administrators manage them; a project sees only the names of those that are offered to it. A repository is
+//! divided into namespaces, each with its own backups and its own garbage collection.
 //!
 //! A target's secrets are stored sealed, that is, encrypted with the cluster's seal key. The handlers that
 //! write run inside `IdempotentRequest::run`. An attempt returns `Ok(None)` if its transaction lost a race,
@@ -62,20 +63,18 @@ fn project_view(target: &TargetRecord) -> BackupTarget {
 async fn admin_view(app: &Backups, store: &Store, target: &TargetRecord) -> Result<BackupTarget, ApiError> {
     let mut view = project_view(target);
     view.location = Some(location::display_location(&target.location));
-    view.upload_limit = Some(target.upload_limit).filter(|limit| *limit != NO_BANDWIDTH_LIMIT);
-    view.download_limit = Some(target.download_limit).filter(|limit| *limit != NO_BANDWIDTH_LIMIT);
-    let projects = target
-        .projects
-        .iter()
-        .flatten()
-        .filter_map(|id| app.authorizer().project_by_id(*id));
-    view.projects = projects.map(|project| project.name.to_string()).collect();
+    view.upload_limit = limit_view(target.upload_limit);
+    view.download_limit = limit_view(target.download_limit);
+    if let Some(ids) = &target.projects {
+        let existing_projects = ids.iter().filter_map(|id| app.authorizer().project_by_id(*id));
+        view.projects = existing_projects
+            .map(|project| project.name.to_string())
+            .collect();
+    }
 
-    // Each namespace of the repository that awaits garbage collection has a key below this prefix.
-    let marks_prefix = garbage_key(&target.name, "");
     let garbage_marks = store
         .client()
-        .list(marks_prefix)
+        .list(garbage_marks_prefix(&target.name))
         .await
         .map_err(while_doing("reading a backup target"))?;
     view.gc_pending = !garbage_marks.kvs.is_empty();
@@ -90,6 +89,20 @@ async fn admin_view(app: &Backups, store: &Store, target: &TargetRecord) -> Resu
         gc
     });
     Ok(view)
+}
+
+fn limit_view(bytes_per_s: u64) -> Option<u64> {
+    if bytes_per_s == NO_BANDWIDTH_LIMIT {
+        None
+    } else {
+        Some(bytes_per_s)
+    }
+}
+
+/// Each namespace of the target's repository that awaits garbage collection has a key below this prefix.
+fn garbage_marks_prefix(target: &Name) -> String {
+    let any_namespace = "";
+    garbage_key(target, any_namespace)
 }
 
 fn project_ids(app: &Backups, names: &[String]) -> Result<BTreeSet<ProjectId>, ApiError> {
@@ -157,7 +170,8 @@ fn requested_location(request: &BackupTargetCreate) -> Result<TargetLocation, Ap
             ));
         }
     };
-    if !serde_json::to_vec(&location).is_ok_and(|json| json.len() <= MAX_LOCATION_BYTES) {
+    let is_within_limit = serde_json::to_vec(&location).is_ok_and(|json| json.len() <= MAX_LOCATION_BYTES);
+    if !is_within_limit {
         return Err(invalid(
             "the location of a backup target, with its CA certificate, is limited to 64 KiB",
         ));
@@ -183,6 +197,22 @@ async fn test_repository(
         TargetLocation::Directory(directory) => probe::check_shared(store, directory).await,
         TargetLocation::S3(_) => Ok(Vec::new()),
     }
+}
+
+/// Fails if the name of a new target is taken, or if the cluster has reached its limit of targets.
+fn check_can_add(name: &Name, existing_targets: &[Stored<TargetRecord>]) -> Result<(), ApiError> {
+    if existing_targets.iter().any(|other| other.value.name == *name) {
+        return Err(ApiError::new(
+            ErrorKind::AlreadyExists,
+            format!("backup target `{name}` already exists"),
+        )
+        .hint("choose another name, or change it with `hearth backup target update`"));
+    }
+    if existing_targets.len() >= MAX_TARGETS {
+        let message = format!("the cluster has reached its limit of {MAX_TARGETS} backup targets");
+        return Err(ApiError::new(ErrorKind::ResourceExhausted, message).hint("delete unused targets"));
+    }
+    Ok(())
 }
 
 #[hearth_service::boxed]
@@ -221,19 +251,7 @@ pub async fn create(
     idempotent
         .run(|| async {
             let existing_targets = store.backup_targets().await?;
-            if existing_targets.iter().any(|other| other.value.name == name) {
-                return Err(ApiError::new(
-                    ErrorKind::AlreadyExists,
-                    format!("backup target `{name}` already exists"),
-                )
-                .hint("choose another name, or change it with `hearth backup target update`"));
-            }
-            if existing_targets.len() >= MAX_TARGETS {
-                let message = format!("the cluster has reached its limit of {MAX_TARGETS} backup targets");
-                return Err(
-                    ApiError::new(ErrorKind::ResourceExhausted, message).hint("delete unused targets")
-                );
-            }
+            check_can_add(&name, &existing_targets)?;
 
             // Open and test the repository before anything is stored.
             let (repository, location, warnings) = with_target_timeout(&name, async {
@@ -279,15 +297,15 @@ pub async fn create(
 }
 
 /// Updates a target after a restore of the cluster, with the location and secrets that the administrator gave
-/// to that restore. `sealed` holds them as the JSON of a `BackupTargetCreate`. `context` is the label with
-/// which it was sealed; it cannot be opened with another.
+/// to that restore. `sealed_request` holds them as the JSON of a `BackupTargetCreate`. It can be opened only
+/// with the `seal_label` with which it was sealed.
 pub(super) async fn relocate(
     store: &Store,
     repositories: &crate::Repositories,
-    context: &str,
-    sealed: &str,
+    seal_label: &str,
+    sealed_request: &str,
 ) -> Result<Name, ApiError> {
-    let plaintext = Sealer::new(repositories.seal_key().await?).open(context, sealed);
+    let plaintext = Sealer::new(repositories.seal_key().await?).open(seal_label, sealed_request);
     let request: BackupTargetCreate = plaintext
         .and_then(|json| serde_json::from_slice(&json).ok())
         .ok_or_else(|| precondition("the restore was sealed with another seal key"))?;
@@ -369,19 +387,7 @@ pub async fn update(
                 revision,
             } = find(store, name).await?;
 
-            // In the record, `None` offers the target to all projects.
-            if update.all_projects == Some(true) {
-                if update.projects.is_some() {
-                    return Err(invalid("give either `all_projects` or `projects`"));
-                }
-                target.projects = None;
-            } else if let Some(projects) = &update.projects {
-                target.projects = Some(project_ids(app, projects)?);
-            } else if update.all_projects == Some(false) && target.projects.is_none() {
-                // The offer to all projects is withdrawn, and no project is named instead.
-                target.projects = Some(BTreeSet::new());
-            }
-
+            update_offered_projects(app, &mut target, update)?;
             target.upload_limit = validate_bandwidth_limit(update.upload_limit, target.upload_limit)?;
             target.download_limit = validate_bandwidth_limit(update.download_limit, target.download_limit)?;
             if let Some(directory) = &update.directory {
@@ -401,6 +407,27 @@ pub async fn update(
             Ok(if committed { Some(response) } else { None })
         })
         .await
+}
+
+/// Applies `all_projects` and `projects`. In the record, `None` offers the target to all projects.
+fn update_offered_projects(
+    app: &Backups,
+    target: &mut TargetRecord,
+    update: &BackupTargetUpdate,
+) -> Result<(), ApiError> {
+    let was_offered_to_all = target.projects.is_none();
+    if update.all_projects == Some(true) {
+        if update.projects.is_some() {
+            return Err(invalid("give either `all_projects` or `projects`"));
+        }
+        target.projects = None;
+    } else if let Some(projects) = &update.projects {
+        target.projects = Some(project_ids(app, projects)?);
+    } else if update.all_projects == Some(false) && was_offered_to_all {
+        // The offer to all projects is withdrawn, and no project is named instead.
+        target.projects = Some(BTreeSet::new());
+    }
+    Ok(())
 }
 
 /// Points a directory target at another directory. Fails if that directory is volatile (temporary storage),
@@ -436,19 +463,20 @@ async fn update_secrets(
         passphrase: passphrase.clone(),
         s3: update.s3_credentials.clone().or_else(|| old_secrets.s3.clone()),
     };
-    let secrets = secrets_with(update.passphrase.as_ref().unwrap_or(&old_secrets.passphrase));
-    check_secrets(&target.location, &secrets)?;
+    let new_passphrase = update.passphrase.as_ref().unwrap_or(&old_secrets.passphrase);
+    let new_secrets = secrets_with(new_passphrase);
+    check_secrets(&target.location, &new_secrets)?;
 
     // The repository may already have the new passphrase, if another cluster changed it or an earlier attempt
     // was interrupted.
-    match repositories.open_with_secrets(target, &secrets).await {
+    match repositories.open_with_secrets(target, &new_secrets).await {
         // A wrong passphrase is reported as `InvalidArgument`. The repository still has the old one.
         Err(error) if error.kind == ErrorKind::InvalidArgument && update.passphrase.is_some() => {
             let repository = repositories
                 .open_with_secrets(target, &secrets_with(&old_secrets.passphrase))
                 .await?;
             repository
-                .change_passphrase(secrets.passphrase.expose())
+                .change_passphrase(new_secrets.passphrase.expose())
                 .await
                 .map_err(api_error)?;
         }
@@ -457,7 +485,7 @@ async fn update_secrets(
             test_repository(store, &repository, &target.location).await?;
         }
     }
-    repositories.seal(&target.name, &secrets).await
+    repositories.seal(&target.name, &new_secrets).await
 }
 
 #[hearth_service::boxed]
@@ -507,34 +535,34 @@ pub async fn delete(
     let idempotent = IdempotentRequest::new(store, NO_PROJECT, key, "delete_backup_target", &name)?;
     idempotent
         .run(|| async {
-            // The listing is needed only for the store's revision before the checks.
+            // The listing is needed only for the store's current revision.
             let listing = store.client().list(backups::TARGETS).await;
-            let revision = listing.map_err(while_doing("reading backup targets"))?.revision;
+            let revision_before_checks = listing.map_err(while_doing("reading backup targets"))?.revision;
 
-            let record = find(store, name).await?.value;
-            let target = record.name.clone();
-            check_unused(app, store, &target).await?;
+            let target = find(store, name).await?.value;
+            check_unused_by_projects(app, store, &target.name).await?;
             // The schedule and jobs of the cluster's own backups can use the target too.
-            crate::cluster::api::check_unused(store, &target).await?;
-            let mut change = idempotent.write_set(&())?;
+            crate::cluster::api::check_unused(store, &target.name).await?;
 
-            // The checks above are valid only if no target or schedule was written, and no job was created,
-            // since `revision`. Targets and schedules are all below `BACKUPS_PREFIX`.
-            change.guards.push(
-                Compare::mod_revision(backups::BACKUPS_PREFIX)
-                    .with_prefix()
-                    .less(revision + 1),
-            );
-            change.guards.push(
-                Compare::create_revision(plasmavmc_store::jobs::JOBS)
-                    .with_prefix()
-                    .less(revision + 1),
-            );
+            // The checks hold only if no target or schedule was written, and no job was created, since they
+            // began. Targets and schedules are all below `BACKUPS_PREFIX`.
+            let first_newer_revision = revision_before_checks + 1;
+            let no_target_or_schedule_written = Compare::mod_revision(backups::BACKUPS_PREFIX)
+                .with_prefix()
+                .less(first_newer_revision);
+            let no_job_created = Compare::create_revision(plasmavmc_store::jobs::JOBS)
+                .with_prefix()
+                .less(first_newer_revision);
+
+            let mut change = idempotent.write_set(&())?;
+            change
+                .guards
+                .extend([no_target_or_schedule_written, no_job_created]);
             change.writes.extend([
-                Op::delete(target_key(&target)),
-                location::record_former_target(&record),
-                Op::delete(collection_key(&target)),
-                Op::delete_prefix(garbage_key(&target, "")),
+                Op::delete(target_key(&target.name)),
+                location::record_former_target(&target),
+                Op::delete(collection_key(&target.name)),
+                Op::delete_prefix(garbage_marks_prefix(&target.name)),
             ]);
             let committed = store.commit("deleting a backup target", change).await?;
             Ok(if committed { Some(()) } else { None })
@@ -543,7 +571,7 @@ pub async fn delete(
 }
 
 /// Fails if a schedule of an existing project, or a running job, uses the target.
-async fn check_unused(app: &Backups, store: &Store, target: &Name) -> Result<(), ApiError> {
+async fn check_unused_by_projects(app: &Backups, store: &Store, target: &Name) -> Result<(), ApiError> {
     for Stored { value: schedule, .. } in store.backup_schedules(None).await? {
         if let Some(project) = app.authorizer().project_by_id(schedule.project_id)
             && schedule.target.as_ref() == Some(target)

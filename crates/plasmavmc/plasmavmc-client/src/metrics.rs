@@ -66,24 +66,22 @@ pub const METRICS: [Metric; 12] = [
 /// Returns the values of `counters` in the order of [`METRICS`]. A value that was not measured is `None`.
 #[must_use]
 pub fn values(counters: &UsageCounters) -> [Option<f64>; METRICS.len()] {
-    let mut values = [
-        counters.cpu_ms,
-        counters.cpus,
-        counters.memory_used_bytes,
-        counters.memory_total_bytes,
-        counters.disk_read_bytes,
-        counters.disk_written_bytes,
-        counters.disk_reads,
-        counters.disk_writes,
-        counters.network_received_bytes,
-        counters.network_sent_bytes,
-        counters.storage_used_bytes,
-        counters.storage_total_bytes,
+    let as_float = |value: Option<u64>| value.map(|value| value as f64);
+    let cpu_seconds = as_float(counters.cpu_ms).map(|cpu_ms| cpu_ms / 1000.0);
+    [
+        cpu_seconds,
+        as_float(counters.cpus),
+        as_float(counters.memory_used_bytes),
+        as_float(counters.memory_total_bytes),
+        as_float(counters.disk_read_bytes),
+        as_float(counters.disk_written_bytes),
+        as_float(counters.disk_reads),
+        as_float(counters.disk_writes),
+        as_float(counters.network_received_bytes),
+        as_float(counters.network_sent_bytes),
+        as_float(counters.storage_used_bytes),
+        as_float(counters.storage_total_bytes),
     ]
-    .map(|value| value.map(|value| value as f64));
-    // The first metric is the CPU time, which is reported in milliseconds but exposed in seconds.
-    values[0] = values[0].map(|cpu_ms| cpu_ms / 1000.0);
-    values
 }
 
 /// Encodes the counters of nodes and VMs as `hearth_node_*` and `hearth_vm_*`.
@@ -100,14 +98,31 @@ impl Exposition {
     }
 }
 
+/// What a set of counters describes.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Subject {
+    Node,
+    Vm,
+}
+
+impl Subject {
+    fn of(usage: &UsageCounters) -> Self {
+        if usage.vm_id.is_empty() {
+            Self::Node
+        } else {
+            Self::Vm
+        }
+    }
+}
+
 impl Collector for Exposition {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> std::fmt::Result {
-        for (prefix, is_node_metric) in [("hearth_node", true), ("hearth_vm", false)] {
+        for (prefix, subject) in [("hearth_node", Subject::Node), ("hearth_vm", Subject::Vm)] {
             for (index, metric) in METRICS.iter().enumerate() {
                 // A metric has one sample for each node or VM that has measured it.
                 let mut samples = Vec::new();
                 for (node, usage) in &self.0 {
-                    if is_node_usage(usage) == is_node_metric
+                    if Subject::of(usage) == subject
                         && let Some(value) = values(usage)[index]
                     {
                         samples.push((node, usage, value));
@@ -139,14 +154,9 @@ impl Collector for Exposition {
     }
 }
 
-/// Returns whether the counters describe the node itself instead of one of its VMs.
-fn is_node_usage(usage: &UsageCounters) -> bool {
-    usage.vm_id.is_empty()
-}
-
 fn labels(node: &str, usage: &UsageCounters) -> Vec<(&'static str, String)> {
     let mut labels = vec![("node", sanitize_label(node))];
-    if !is_node_usage(usage) {
+    if Subject::of(usage) == Subject::Vm {
         labels.push(("project", sanitize_label(&usage.project)));
         labels.push(("name", sanitize_label(&usage.name)));
         labels.push(("vm", sanitize_label(&usage.vm_id)));

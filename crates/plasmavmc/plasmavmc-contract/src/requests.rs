@@ -80,10 +80,38 @@ fn put(machine: &mut Machine, path: &str, body: &[u8]) -> Result<ApiResponse, St
         Some((resource, id)) => (resource, Some(id)),
         None => (path.trim_start_matches('/'), None),
     };
-    // Like Firecracker, parse the body before checking the machine's state. The arms that return early handle
-    // requests that are also allowed after the boot. The other arms yield a change to apply below.
-    let apply: ConfigChange = match (resource, id) {
+    // Actions and the contents of the metadata service (MMDS) are also accepted after the boot.
+    match (resource, id) {
         ("actions", None) => return run_action(machine, parse_body::<Action>(body)?.action_type),
+        ("mmds", None) => return validate_mmds_contents(body),
+        _ => {}
+    }
+
+    // Everything else configures the machine. Like Firecracker, parse the body before checking the state.
+    let apply_change = parse_config_change(path, resource, id, body)?;
+    if machine.state != State::NotStarted {
+        return Err(POST_BOOT_ERROR.to_owned());
+    }
+    apply_change(machine)?;
+    Ok(ApiResponse::no_content())
+}
+
+fn validate_mmds_contents(body: &[u8]) -> Result<ApiResponse, String> {
+    let contents = parse_body::<Value>(body)?;
+    if !contents.is_object() {
+        return Err("The MMDS data store must be a JSON object.".to_owned());
+    }
+    Ok(ApiResponse::no_content())
+}
+
+/// Parses a PUT request to `path`, which is `/RESOURCE` or `/RESOURCE/ID`.
+fn parse_config_change(
+    path: &str,
+    resource: &str,
+    id: Option<&str>,
+    body: &[u8],
+) -> Result<ConfigChange, String> {
+    let change = match (resource, id) {
         ("machine-config", None) => deferred(parse_body::<MachineConfig>(body)?, Machine::set_machine_config),
         ("boot-source", None) => deferred(parse_body::<BootSource>(body)?, Machine::set_boot),
         ("logger", None) => deferred(parse_body::<Logger>(body)?, Machine::set_logger),
@@ -110,20 +138,9 @@ fn put(machine: &mut Machine, path: &str, body: &[u8]) -> Result<ApiResponse, St
             deferred(nic, Machine::set_nic)
         }
         ("mmds", Some("config")) => deferred(parse_body::<MmdsConfig>(body)?, Machine::set_mmds),
-        ("mmds", None) => {
-            let contents = parse_body::<Value>(body)?;
-            if !contents.is_object() {
-                return Err("The MMDS data store must be a JSON object.".to_owned());
-            }
-            return Ok(ApiResponse::no_content());
-        }
         _ => return Err(invalid_route_error(&Method::PUT, path)),
     };
-    if machine.state != State::NotStarted {
-        return Err(POST_BOOT_ERROR.to_owned());
-    }
-    apply(machine)?;
-    Ok(ApiResponse::no_content())
+    Ok(change)
 }
 
 /// Binds `value` to its setter, so that the change can be applied after the state check.

@@ -1,8 +1,5 @@
 //! Runs the contract suite against every hypervisor backend: QEMU, the Firecracker mock, the real Firecracker
 //! if `HEARTH_FIRECRACKER` is set, and the in-memory fake.
-//!
-//! "Imitation" occurs in two names: `firecracker-imitation` is the binary of the Firecracker mock, and
-//! `imitation` is the backend name of the in-memory fake.
 
 use std::collections::BTreeMap;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
@@ -22,7 +19,12 @@ use serde_json::json;
 use crate::suite::{self, BackendFixture, kill_process};
 use crate::{boot_sector, tiny, toy};
 
-fn spec(name: &str, image: &Path, format: ImageFormat) -> MachineSpec {
+/// The binary of the Firecracker mock.
+const MOCK_FIRECRACKER: &str = env!("CARGO_BIN_EXE_firecracker-imitation");
+/// The backend name of the in-memory fake.
+const IN_MEMORY_BACKEND: &str = "imitation";
+
+fn machine_spec(name: &str, image: &Path, format: ImageFormat) -> MachineSpec {
     MachineSpec {
         id: MachineId::try_from(format!("{name}-{}", std::process::id())).unwrap(),
         // Arbitrary values. The suite checks that the backend returns them unchanged.
@@ -58,6 +60,7 @@ fn long_root(dir: &Path) -> PathBuf {
     root.canonicalize().unwrap()
 }
 
+/// Writes 1 MiB of arbitrary bytes, for guests that never read their disk.
 fn raw_image(dir: &Path) -> PathBuf {
     let image = dir.join("image.raw");
     std::fs::write(&image, vec![0x5a; 1 << 20]).unwrap();
@@ -90,7 +93,7 @@ async fn run_qemu_suite_with_boot_sector() {
     let backend_root = root.clone();
     let fixture = BackendFixture {
         open: Box::new(move || Arc::new(KvmBackend::new(&backend_root, tcg_accelerator()).unwrap())),
-        spec: spec("contract-qemu", &image, ImageFormat::Raw),
+        spec: machine_spec("contract-qemu", &image, ImageFormat::Raw),
         root: Some(root),
         boot_marker: boot_sector::BOOT_MARKER,
         ready_marker: boot_sector::BOOT_MARKER,
@@ -127,10 +130,11 @@ enum Boot {
 
 /// Copies the kernel and initrd out of `image` into `dir`.
 fn extract_kernel(image: &Path, dir: &Path) -> DirectBoot {
-    // Convert the image (`$0`) to the file `raw`, then copy from its FAT partition, which starts at 1 MiB.
-    let unpack = "qemu-img convert \"$0\" raw && mcopy -i raw@@1M ::kernel ::initrd .";
+    // `IMAGE@@1M` tells mcopy that the FAT partition starts at 1 MiB, and `::NAME` is a file in it.
+    let unpack_script = "qemu-img convert \"$0\" raw && mcopy -i raw@@1M ::kernel ::initrd .";
+    // The shell receives `image` as `$0`.
     let unpack_status = Command::new("sh")
-        .args(["-c", unpack])
+        .args(["-c", unpack_script])
         .arg(image)
         .current_dir(dir)
         .status();
@@ -164,7 +168,7 @@ async fn run_qemu_suite(name: &str, boot: Boot) {
                 None => KvmBackend::new(&backend_root, tcg_accelerator()).unwrap(),
             })
         }),
-        spec: spec(name, &image, ImageFormat::Qcow2),
+        spec: machine_spec(name, &image, ImageFormat::Qcow2),
         root: Some(root),
         boot_marker: "hearth-tiny: kernel is up",
         ready_marker: "tiny login: ",
@@ -181,21 +185,22 @@ async fn in_memory_backend_satisfies_contract() {
     let dir = tempfile::tempdir().unwrap();
     let image = raw_image(dir.path());
     let host = FakeHost::new();
-    let spec = spec("contract-memory", &image, ImageFormat::Raw);
-    let backend_host = host.clone();
-    let shutdown_host = host.clone();
-    let crash_host = host;
+    let spec = machine_spec("contract-memory", &image, ImageFormat::Raw);
+    // Each of the fixture's three closures needs its own handle to the same host.
+    let host_for_open = host.clone();
+    let host_for_power_button = host.clone();
+    let host_for_crash = host;
     let id = spec.id.clone();
     let fixture = BackendFixture {
-        open: Box::new(move || Arc::new(FakeHypervisor::named("imitation", backend_host.clone()))),
+        open: Box::new(move || Arc::new(FakeHypervisor::named(IN_MEMORY_BACKEND, host_for_open.clone()))),
         spec,
         root: None,
         boot_marker: "imitated console",
         ready_marker: "imitated console",
         console_exchange: None,
         tick_marker: None,
-        disable_power_button: Box::new(move || shutdown_host.set_ignore_power_button(true)),
-        crash: Box::new(move |_| crash_host.crash(&id)),
+        disable_power_button: Box::new(move || host_for_power_button.set_ignore_power_button(true)),
+        crash: Box::new(move |_pid| host_for_crash.crash(&id)),
     };
     suite::run(&fixture).await;
 }
@@ -227,7 +232,7 @@ async fn run_mock_firecracker_suite(name: &str, jailer: Option<PathBuf>) {
     let seed = dir.path().join("seed.iso");
     std::fs::write(&kernel, "kernel").unwrap();
     std::fs::write(&seed, "seed").unwrap();
-    let mut spec = spec(name, &raw_image(dir.path()), ImageFormat::Raw);
+    let mut spec = machine_spec(name, &raw_image(dir.path()), ImageFormat::Raw);
     spec.disk.size_bytes = 8 << 20;
     spec.seed = Some(seed);
     // The mock does not open the TAP device, so it validates this NIC but does not require the device to
@@ -239,7 +244,7 @@ async fn run_mock_firecracker_suite(name: &str, jailer: Option<PathBuf>) {
         },
     });
     let settings = Settings {
-        program: env!("CARGO_BIN_EXE_firecracker-imitation").into(),
+        program: MOCK_FIRECRACKER.into(),
         jailer,
         kernel,
         initrd: None,
@@ -255,17 +260,21 @@ async fn run_mock_firecracker_suite(name: &str, jailer: Option<PathBuf>) {
         ready_marker: "imitation: kernel is up",
         console_exchange: Some(("hello\n", "heard: hello")),
         tick_marker: Some("tick "),
-        disable_power_button: Box::new(|| {}), // the mock's shutdown takes longer than the grace period
+        // The suite stops this guest with a grace period of zero, which the mock's shutdown always exceeds.
+        disable_power_button: Box::new(|| {}),
         crash: Box::new(move |pid| {
-            // The suite passes the PID only to this hook, so the check of the jail is here too: the process
-            // runs as another user exactly if it is jailed.
-            let uid = std::fs::metadata(format!("/proc/{pid}")).unwrap().uid();
-            let runs_as_other_user = uid != nix::unistd::geteuid().as_raw();
-            assert_eq!(runs_as_other_user, jailed);
+            // Only this hook receives the PID, so the jail is checked here: only a jailed process runs as
+            // another user.
+            assert_eq!(runs_as_other_user(pid), jailed);
             kill_process(pid);
         }),
     };
     suite::run(&fixture).await;
+}
+
+fn runs_as_other_user(pid: u32) -> bool {
+    let uid = std::fs::metadata(format!("/proc/{pid}")).unwrap().uid();
+    uid != nix::unistd::geteuid().as_raw()
 }
 
 /// Uses a toy kernel of a few instructions that prints ticks and resets on Ctrl+Alt+Del, because ordinary
@@ -289,7 +298,8 @@ async fn real_firecracker_satisfies_contract() {
         initrd: None,
         boot_args: "console=ttyS0 reboot=k panic=1".to_owned(),
     };
-    let mut spec = spec("contract-real", &raw_image(dir.path()), ImageFormat::Raw);
+    let mut spec = machine_spec("contract-real", &raw_image(dir.path()), ImageFormat::Raw);
+    // The guest ignores its cloud-init seed drive, so any file will do.
     spec.seed = Some(raw_image(dir.path()));
     let root = long_root(dir.path());
     let backend_root = root.clone();
@@ -318,14 +328,15 @@ async fn registry_selects_additional_backend_by_name() {
         probe_image: None,
         probe_cache_dir: dir.path().to_owned(),
     };
-    let settings = BTreeMap::from([("imitation".to_owned(), json!({}))]);
+    let settings = BTreeMap::from([(IN_MEMORY_BACKEND.to_owned(), json!({}))]);
     let registry = HypervisorRegistry::open(&host, &settings).await.unwrap();
     // The default backend, `kvm`, is registered even if the configuration does not name it.
     let names: Vec<_> = registry.iter().map(|backend| backend.name()).collect();
-    assert_eq!(names, ["imitation", "kvm"]);
+    assert_eq!(names, [IN_MEMORY_BACKEND, "kvm"]);
 
-    let backend = registry.get("imitation").unwrap().clone();
-    let mut spec = spec("third", &raw_image(dir.path()), ImageFormat::Raw);
+    // The selected backend takes a machine through its lifecycle.
+    let backend = registry.get(IN_MEMORY_BACKEND).unwrap().clone();
+    let mut spec = machine_spec("third", &raw_image(dir.path()), ImageFormat::Raw);
     spec.seed = None;
     let hypervisor: Arc<dyn Hypervisor> = backend.clone();
     let mut machine = hypervisor.start(&spec).await.unwrap();
@@ -341,7 +352,7 @@ async fn firecracker_reports_and_enforces_its_capabilities() {
     let kernel = dir.path().join("kernel");
     std::fs::write(&kernel, "kernel").unwrap();
     let settings = Settings {
-        program: env!("CARGO_BIN_EXE_firecracker-imitation").into(),
+        program: MOCK_FIRECRACKER.into(),
         jailer: None,
         kernel,
         initrd: None,
@@ -360,7 +371,7 @@ async fn firecracker_reports_and_enforces_its_capabilities() {
     assert_eq!(backend.capabilities(), expected);
 
     // A machine that needs a missing capability is rejected, and leaves nothing behind.
-    let mut spec = spec("user-network", &raw_image(dir.path()), ImageFormat::Raw);
+    let mut spec = machine_spec("user-network", &raw_image(dir.path()), ImageFormat::Raw);
     spec.nic = Some(NicSpec {
         mac: "02:00:00:00:00:0b".to_owned(),
         backend: NetBackend::User {

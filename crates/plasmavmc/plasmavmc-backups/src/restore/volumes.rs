@@ -1,5 +1,8 @@
 //! Plans, creates and removes the data volumes of a restore. Only a volume that is attached to the restored
 //! VM is ever overwritten.
+//!
+//! The disk that a VM boots from is its root disk. On shared storage or in a named pool, the root disk is a
+//! volume too (the boot volume), and has the VM's name. All other volumes are data volumes.
 
 use std::collections::BTreeSet;
 
@@ -51,14 +54,63 @@ pub(super) fn restored_class(
     })
 }
 
+/// A disk that the restore creates on a node's local storage.
+struct NewLocalDisk<'a> {
+    size_bytes: u64,
+    /// The `pool` field of the planned volume, or of the new VM's configuration. `None` is the default pool.
+    pool: &'a mut Option<String>,
+}
+
+/// Lists the local volumes that the job creates, and the root disk of `vm_with_local_root`.
+fn new_local_disks<'a>(
+    volumes: &'a mut [RestoredVolume],
+    vm_with_local_root: Option<&'a mut VmConfig>,
+) -> Vec<NewLocalDisk<'a>> {
+    let mut disks = Vec::new();
+    for volume in volumes {
+        if volume.created_by_job && volume.class == StorageClass::Local {
+            disks.push(NewLocalDisk {
+                size_bytes: volume.size_bytes,
+                pool: &mut volume.pool,
+            });
+        }
+    }
+    if let Some(config) = vm_with_local_root {
+        disks.push(NewLocalDisk {
+            size_bytes: config.disk_bytes,
+            pool: &mut config.pool,
+        });
+    }
+    disks
+}
+
+/// Only a root disk on shared storage has its class in the VM's configuration.
+fn has_local_root_disk(config: &VmConfig) -> bool {
+    config.volume_class.is_none()
+}
+
+/// Plans to overwrite an `attached` volume with the backup's `file`.
+fn plan_overwrite(attached: &VmVolume, file: String) -> RestoredVolume {
+    RestoredVolume {
+        file,
+        id: attached.id,
+        name: attached.name.clone(),
+        class: attached.class,
+        size_bytes: attached.size_bytes,
+        created_by_job: false,
+        pool: None,
+        delete_with_vm: false,
+    }
+}
+
 impl RestoreRequest<'_> {
     /// Plans where each data volume is restored: into the matching volume among those `attached` to the VM,
-    /// or else into a new volume. `class` overrides the storage class of the new volumes.
+    /// or else into a new volume. `requested_class` overrides the storage class of the new volumes.
     pub(super) async fn plan_volumes(
         &self,
         vm: &Name,
         attached: &[VmVolume],
-        class: Option<StorageClass>,
+        requested_class: Option<StorageClass>,
         warnings: &mut Vec<String>,
     ) -> Result<Vec<RestoredVolume>, ApiError> {
         let mut unmatched: Vec<&VmVolume> = attached
@@ -75,24 +127,7 @@ impl RestoreRequest<'_> {
                 continue;
             };
             let volume = if let Some(index) = self.find_counterpart(saved, size_bytes, &unmatched) {
-                // Overwrite an attached volume.
-                let VmVolume {
-                    id,
-                    name,
-                    class,
-                    size_bytes,
-                    ..
-                } = unmatched.remove(index).clone();
-                RestoredVolume {
-                    file,
-                    id,
-                    name,
-                    class,
-                    size_bytes,
-                    created_by_job: false,
-                    pool: None,
-                    delete_with_vm: false,
-                }
+                plan_overwrite(unmatched.remove(index), file)
             } else {
                 // Create a new volume.
                 let name = self.unused_volume_name(vm, &saved.name, &planned).await?;
@@ -102,7 +137,7 @@ impl RestoreRequest<'_> {
                         saved.name
                     ));
                 }
-                let class = restored_class(saved, class)?;
+                let class = restored_class(saved, requested_class)?;
                 let size_bytes = size_bytes.next_multiple_of(DISK_SIZE_UNIT_BYTES);
                 RestoredVolume {
                     file,
@@ -164,85 +199,84 @@ impl RestoreRequest<'_> {
             .position(|volume| volume.name == saved.name && is_large_enough(volume))
     }
 
-    /// Chooses storage pools for the new local disks: the `requested` pool, or else their original pools if
-    /// one node has capacity in all of them, or else the default pool. The choice is written to the `pool`
-    /// fields of `volumes` and `new_vm_config`, where `None` means the default pool.
+    /// Chooses storage pools for the new local disks: the `requested_pool`, or else their original pools if
+    /// one node has room in all of them, or else the default pool. The choice is written to the `pool`
+    /// fields of `volumes` and `new_vm_config`.
     ///
     /// For an existing VM, pass its node as `fixed_node`. For a new VM, pass `new_vm_config`, because its
     /// root disk needs a pool too.
     pub(super) async fn choose_pools(
         &self,
-        requested: Option<&str>,
+        requested_pool: Option<&str>,
         fixed_node: Option<&Name>,
         new_vm_config: Option<&mut VmConfig>,
         volumes: &mut [RestoredVolume],
         warnings: &mut Vec<String>,
     ) -> Result<(), ApiError> {
-        // A VM without a volume class has a local root disk.
-        let mut local_root_config = new_vm_config.filter(|config| config.volume_class.is_none());
-        if let Some(config) = &mut local_root_config
-            && requested.is_none()
+        let user_chose_pool = requested_pool.is_some();
+        let mut vm_with_local_root = new_vm_config.filter(|config| has_local_root_disk(config));
+        if let Some(config) = &mut vm_with_local_root
+            && !user_chose_pool
             && config.pool.is_some()
         {
             self.clear_root_pool_if_name_is_taken(config, warnings).await?;
         }
 
-        // Collect the size of each new local disk, and a reference to its pool setting.
-        let mut disks: Vec<(u64, &mut Option<String>)> = Vec::new();
-        for volume in volumes {
-            if volume.created_by_job && volume.class == StorageClass::Local {
-                disks.push((volume.size_bytes, &mut volume.pool));
-            }
-        }
-        if let Some(config) = local_root_config {
-            disks.push((config.disk_bytes, &mut config.pool));
-        }
-        if requested.is_some() {
-            let requested_pool = pools::parse(requested, StorageClass::Local)?;
-            for (_, pool) in &mut disks {
-                pool.clone_from(&requested_pool);
+        // Each disk starts with its original pool, which the user's choice replaces.
+        let mut disks = new_local_disks(volumes, vm_with_local_root);
+        if user_chose_pool {
+            let pool = pools::parse(requested_pool, StorageClass::Local)?;
+            for disk in &mut disks {
+                disk.pool.clone_from(&pool);
             }
         }
 
-        // Only the disks in named pools are checked for capacity here.
-        disks.retain(|(_, pool)| pool.is_some());
-        if disks.is_empty() {
-            return Ok(());
-        }
-        let nodes = self.scope.store.nodes().await?;
-        let policy = self.app.config().policy();
-        let has_capacity = nodes.iter().any(|candidate| {
-            // Try the claims on a copy of the node's allocations. Nothing is reserved yet.
-            let mut alloc = candidate.alloc.value.alloc.clone();
-            let is_usable = match fixed_node {
-                Some(node) => candidate.name == *node,
-                None => candidate.alive && candidate.info.value.schedulable,
-            };
-            is_usable
-                && disks.iter().all(|(bytes, pool)| {
-                    candidate.claim_disk(&policy, &mut alloc, pool.as_deref(), new_volume_id(), *bytes)
-                })
-        });
-        if has_capacity {
+        // Only the disks in named pools are checked for room here.
+        disks.retain(|disk| disk.pool.is_some());
+        if disks.is_empty() || self.any_node_has_room(&disks, fixed_node).await? {
             return Ok(());
         }
 
-        // No node has the capacity. Fall back to the default pool, unless the caller chose the pool.
-        let names = BTreeSet::from_iter(disks.iter().filter_map(|(_, pool)| pool.as_deref()));
+        // Fall back to the default pool, unless the user chose the pool.
+        let pool_names = BTreeSet::from_iter(disks.iter().filter_map(|disk| disk.pool.as_deref()));
         let message = format!(
             "no usable node has room in a storage pool `{}`",
-            Vec::from_iter(names).join("` and `")
+            Vec::from_iter(pool_names).join("` and `")
         );
-        if requested.is_some() {
+        if user_chose_pool {
             return Err(precondition(message).hint("`hearth node pools` lists the pools"));
         }
         warnings.push(format!(
             "{message}, so the disks are restored to the default pool"
         ));
-        for (_, pool) in disks {
-            *pool = None;
+        for disk in disks {
+            *disk.pool = None;
         }
         Ok(())
+    }
+
+    /// Whether all `disks` fit on one node. If there is a `fixed_node`, no other node is considered.
+    async fn any_node_has_room(
+        &self,
+        disks: &[NewLocalDisk<'_>],
+        fixed_node: Option<&Name>,
+    ) -> Result<bool, ApiError> {
+        let nodes = self.scope.store.nodes().await?;
+        let policy = self.app.config().policy();
+        let has_room = nodes.iter().any(|node| {
+            let is_usable = match fixed_node {
+                Some(name) => node.name == *name,
+                None => node.alive && node.info.value.schedulable,
+            };
+            // Try the claims on a copy of the node's allocations. Nothing is reserved yet.
+            let mut trial_alloc = node.alloc.value.alloc.clone();
+            is_usable
+                && disks.iter().all(|disk| {
+                    let pool = disk.pool.as_deref();
+                    node.claim_disk(&policy, &mut trial_alloc, pool, new_volume_id(), disk.size_bytes)
+                })
+        });
+        Ok(has_room)
     }
 
     /// Moves the root disk to the default pool if a volume already has the VM's name. In a named pool, the
@@ -282,7 +316,8 @@ impl RestoreRequest<'_> {
         }
 
         let mut candidates = Vec::new();
-        // A boot test must not use the original name, which a real restore may need while the test runs.
+        // A boot test restores a backup into a temporary VM. It must not use the original name, which a real
+        // restore may need while the test runs.
         if !super::boot_test::is_test_name(vm) {
             candidates.push(original_name.to_string());
         }
@@ -310,7 +345,7 @@ impl RestoreRequest<'_> {
         )
     }
 
-    /// Checks the permissions and the quota for the volumes that the job will create. The job charges the quota.
+    /// Checks that the caller's permissions and the project's quota allow the job's new volumes.
     pub(super) async fn check_new_volumes(&self, volumes: &[RestoredVolume]) -> Result<(), ApiError> {
         let mut count = 0;
         let mut bytes = 0;
@@ -358,13 +393,21 @@ async fn try_create(
     if is_attached {
         return Ok(Some(()));
     }
-    // A volume that the job does not create was attached when the restore was planned, and a volume that it
-    // creates had a free name. Another request has changed that.
-    if !planned.created_by_job || scope.store.volume_by_name(vm.project_id, name).await?.is_some() {
-        return Err(precondition(format!(
+
+    // Fail if another request has changed the volumes since the restore was planned.
+    let conflict_error = || {
+        precondition(format!(
             "volume `{name}` was detached or created by another request"
         ))
-        .hint("restore again"));
+        .hint("restore again")
+    };
+    if !planned.created_by_job {
+        // The plan was to overwrite an attached volume, but that volume is no longer attached.
+        return Err(conflict_error());
+    }
+    let is_name_taken = scope.store.volume_by_name(vm.project_id, name).await?.is_some();
+    if is_name_taken {
+        return Err(conflict_error());
     }
 
     let node = vm.placement.node.as_str();
@@ -395,7 +438,7 @@ async fn try_create(
     check_attachable(&scope, &vm_without_hold, &record).await?;
 
     // One transaction creates the volume, attaches it, charges the quota, and claims local disk space.
-    let (quota, used) = charge_quota(&scope, 1, planned.size_bytes).await?;
+    let (stored_quota, new_usage) = charge_quota(&scope, 1, planned.size_bytes).await?;
     let node_claim = if planned.class == StorageClass::Local {
         Some(claim_on_named_node(&job.app, &scope, node, &record).await?)
     } else {
@@ -403,19 +446,21 @@ async fn try_create(
     };
     let updated_vm = next_vm_generation(vm, |vm| {
         vm.volumes.push(VmVolume {
-            // Despite its name, this flag marks every disk that is deleted with its VM, including data disks.
+            // This flag marks every disk that is deleted with its VM, including data disks.
             is_root_disk: planned.delete_with_vm,
             ..record.new_attachment(vm.generation)
         })
+    });
+    let alloc_change = node_claim.as_ref().map(|(node, alloc_after)| {
+        let alloc_before = &node.alloc;
+        (&node.name, alloc_before, alloc_after)
     });
     let change = VolumeChange {
         before: None,
         after: Some(&record),
         vm: Some((&view.record, &updated_vm)),
-        quota: Some((&quota, used)),
-        alloc: node_claim
-            .as_ref()
-            .map(|(node, new_alloc)| (&node.name, &node.alloc, new_alloc)),
+        quota: Some((&stored_quota, new_usage)),
+        alloc: alloc_change,
         write_set: WriteSet {
             guards: job.guards().await?,
             writes: Vec::new(),
@@ -460,13 +505,11 @@ pub(super) async fn remove(job: &Job, planned: &RestoredVolume) -> Result<bool, 
         None if after.volume.protected => return Ok(true),
         // Its deletion was already requested. Wait until the record is gone.
         None if after.volume.deleting => return Ok(false),
+        // Request the deletion. A detached volume needs a node, its reconciler, to carry that out.
         None => {
-            let owning_node = choose_owning_node(&scope, &after).await?;
-            after.volume = after
-                .volume
-                .delete()
-                .map_err(|reason| volume_error(&reason))?
-                .assign_reconciler(&owning_node);
+            let reconciler = choose_owning_node(&scope, &after).await?;
+            let deleting = after.volume.delete().map_err(|reason| volume_error(&reason))?;
+            after.volume = deleting.assign_reconciler(&reconciler);
         }
     }
     if after != before.value {
