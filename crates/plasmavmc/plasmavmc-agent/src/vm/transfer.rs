@@ -323,10 +323,10 @@ async fn send_guest_state(
     let response = read_response(&mut reader);
     tokio::pin!(response);
     tokio::select! {
-    result = write_chunks(&mut guest_state, &mut writer) => result?,
-    // A response before the end of the transfer can only be an error.
-    early_response = &mut response => return Err(early_response.err().unwrap_or(MigrationError::Lost)),
-    error = report_progress_until_failure(machine, report_progress) => return Err(error),
+        result = write_chunks(&mut guest_state, &mut writer) => result?,
+        // A response before the end of the transfer can only be an error.
+        early_response = &mut response => return Err(early_response.err().unwrap_or(MigrationError::Lost)),
+        error = report_progress_until_failure(machine, report_progress) => return Err(error),
     }
     with_timeout(MACHINE_TIMEOUT, "waiting for the target's confirmation", response).await?;
     let complete = poll_until_complete(machine);

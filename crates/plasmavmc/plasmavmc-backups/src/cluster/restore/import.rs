@@ -18,7 +18,7 @@ use plasmavmc_store::jobs::{CLUSTER, JobRecord, Task};
 use plasmavmc_store::records::{ImageRecord, VmRecord, VolumeRecord};
 use plasmavmc_store::vm::VmView;
 use plasmavmc_store::vm::power::DesiredState;
-use plasmavmc_store::{Store, Stored, WriteSet, encode, keys, unchanged};
+use plasmavmc_store::{Store, WriteSet, encode, keys, unchanged};
 use plasmavmc_vms::error::{contended, describe_error, precondition};
 use plasmavmc_vms::jobs::{Job, cluster_project, new_job};
 use plasmavmc_vms::volume::contents::Opener;
@@ -458,7 +458,7 @@ impl Importer<'_> {
 
 /// Returns the disk or state file of the VM that a file of the backup is restored to. This is the inverse of
 /// [`item_file`].
-fn destination_of(vm: &VmRecord, file: &str) -> Option<Item> {
+fn destination_of(vm: &VmRecord, file: &str) -> Option<TransferItem> {
     if let Some(name) = file.strip_prefix(&state_prefix(vm.id)) {
         return Some(TransferItem::State(name.to_owned()));
     }

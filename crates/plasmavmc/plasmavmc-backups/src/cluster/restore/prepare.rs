@@ -100,8 +100,8 @@ fn new_item(id: Uuid, name: String) -> ItemRecord {
     }
 }
 
-/// Keeps the settings of the VM's replication, but forgets what belongs to the original cluster: the replica's
-/// address, the last run, and the last failover to a replica (`promotion`).
+/// Keeps the settings of the VM's replication, but forgets what belongs to the original cluster: the
+/// replica's address, the last run, and the last failover to a replica (`promotion`).
 fn reset_replication_state(vm: &mut VmRecord) {
     if let Some(replication) = &mut vm.disks.replication {
         **replication = Replication {
@@ -390,9 +390,9 @@ impl Preparation<'_> {
             vm.ha = false;
         } else if !is_deleted && has_lost_replication {
             item.not_restored.push(format!(
-"the replication of {}: there is no second node, so HA is off too; join one and run `hearth vm replication set`",
-item.name
-));
+                "the replication of {}: there is no second node, so HA is off too; join one and run `hearth vm replication set`",
+                item.name
+            ));
         }
         drop_snapshots(&mut vm, &mut item);
         if !is_deleted && lacks_disks {
