@@ -25,12 +25,30 @@ const MAX_PARTIAL_LINE_CHARS: usize = 80;
 /// If the firmware logs nothing conclusive for this long, its messages are assumed to be unrecognized, and
 /// the progress becomes unknown.
 const FIRMWARE_TIMEOUT: Duration = Duration::from_secs(180);
-/// Markers for boot failures, with their reasons. Reading the BIOS log empties it, so a restarted node agent
-/// would not learn of a failure. The failure is therefore written back into the log as a marker.
-const FAILURE_MARKERS: [(&str, &str); 2] = [
-    ("[no device]\n", boot_log::NO_BIOS_DEVICE),
-    ("[UEFI only]\n", boot_log::UEFI_ONLY_DISK),
+
+/// A line that records a boot failure in the BIOS log. Reading that log empties it, so a restarted node agent
+/// would not learn of a failure. The marker is therefore written back into the log after each read.
+struct FailureMarker {
+    line: &'static str,
+    reason: &'static str,
+}
+
+const FAILURE_MARKERS: [FailureMarker; 2] = [
+    FailureMarker {
+        line: "[no device]\n",
+        reason: boot_log::NO_BIOS_DEVICE,
+    },
+    FailureMarker {
+        line: "[UEFI only]\n",
+        reason: boot_log::UEFI_ONLY_DISK,
+    },
 ];
+
+/// Returns the failure whose marker is in `log`, if any.
+fn find_marked_failure(log: &str) -> Option<BootProgress> {
+    let marker = FAILURE_MARKERS.iter().find(|marker| log.contains(marker.line))?;
+    Some(BootProgress::Failed(marker.reason))
+}
 
 /// The state that is kept between two probes of a guest.
 #[derive(Debug, Default)]
@@ -41,7 +59,7 @@ pub(super) struct ProbeState {
     /// When the boot progress became `Firmware`.
     booting_since: Option<Instant>,
     /// Set once SeaBIOS has logged. The console is then no longer searched for UEFI messages.
-    is_bios: bool,
+    has_bios_logged: bool,
     /// The incomplete last line of the BIOS log.
     partial_line: String,
     /// The length of the console log when this boot began.
@@ -51,7 +69,7 @@ pub(super) struct ProbeState {
     /// Each device's counters at the last probe.
     counters_by_device: BTreeMap<String, DiskCounters>,
     /// The increases of all devices' counters, added up.
-    total: DiskCounters,
+    disk_totals: DiskCounters,
 }
 
 impl ProbeState {
@@ -63,9 +81,20 @@ impl ProbeState {
         self.console_length_at_read = console_length;
     }
 
+    /// Adds `output` to the BIOS log, and returns the lines that are now complete. The rest is kept for the
+    /// next call.
+    fn take_complete_lines(&mut self, output: &str) -> String {
+        let mut lines = std::mem::take(&mut self.partial_line);
+        lines.push_str(output);
+        let last_line_start = lines.rfind('\n').map_or(0, |newline| newline + 1);
+        let partial_line = lines.split_off(last_line_start);
+        self.partial_line = hearth_text::format::truncate(&partial_line, MAX_PARTIAL_LINE_CHARS);
+        lines
+    }
+
     /// Returns the disk totals, given the reply to `query-blockstats`. Only increases are accumulated, so
     /// that the totals do not fall when a disk is detached.
-    fn count_disks(&mut self, devices: &Value) -> DiskCounters {
+    fn update_disk_totals(&mut self, devices: &Value) -> DiskCounters {
         let previous_counters = std::mem::take(&mut self.counters_by_device);
         for device in devices.as_array().into_iter().flatten() {
             let Some(name) = device["qdev"].as_str() else {
@@ -79,13 +108,13 @@ impl ProbeState {
                 writes: stat("wr_operations"),
             };
             let previous = previous_counters.get(name).copied().unwrap_or_default();
-            self.total.read_bytes += increase(previous.read_bytes, current.read_bytes);
-            self.total.written_bytes += increase(previous.written_bytes, current.written_bytes);
-            self.total.reads += increase(previous.reads, current.reads);
-            self.total.writes += increase(previous.writes, current.writes);
+            self.disk_totals.read_bytes += increase(previous.read_bytes, current.read_bytes);
+            self.disk_totals.written_bytes += increase(previous.written_bytes, current.written_bytes);
+            self.disk_totals.reads += increase(previous.reads, current.reads);
+            self.disk_totals.writes += increase(previous.writes, current.writes);
             self.counters_by_device.insert(name.to_owned(), current);
         }
-        self.total
+        self.disk_totals
     }
 }
 
@@ -103,7 +132,8 @@ impl crate::MigrationSpec {
     /// Whether the guest has a guest agent channel, which the target must recreate.
     #[must_use]
     pub fn has_agent_channel(&self) -> bool {
-        self.0["guest_agent"] == true
+        let source_hardware = &self.0;
+        source_hardware["guest_agent"] == true
     }
 }
 
@@ -126,8 +156,8 @@ impl KvmMachine {
         // The BIOS log device exists under UEFI too. A microvm, which has no firmware, lacks it.
         let has_firmware = find_chardev(&chardevs, BIOS_CHARDEV).is_some();
         if has_firmware {
-            self.read_bios_log().await?;
-            self.read_uefi_log();
+            self.update_from_bios_log().await?;
+            self.update_from_uefi_log();
         }
         self.expire_firmware_phase(&status, has_firmware).await?;
         // A running guest agent proves that the guest has booted, whatever the logs say.
@@ -139,7 +169,7 @@ impl KvmMachine {
             resumes: self.probe_state.resumes,
             channel,
             boot: self.probe_state.boot,
-            disks: Some(self.probe_state.count_disks(&disks)),
+            disks: Some(self.probe_state.update_disk_totals(&disks)),
         })
     }
 
@@ -158,10 +188,11 @@ impl KvmMachine {
         let booting_since = state.booting_since.get_or_insert_with(Instant::now);
         let is_overdue = booting_since.elapsed() > FIRMWARE_TIMEOUT;
         let console_has_grown = state.console_length_at_read != state.console_length_at_boot;
-        let firmware_is_silent = !state.is_bios && !console_has_grown;
-        // A guest that migrated to this host booted elsewhere, so no firmware messages will appear.
-        let booted_elsewhere =
-            firmware_is_silent && (status["status"] == "inmigrate" || self.has_migration_status().await?);
+        let firmware_is_silent = !state.has_bios_logged && !console_has_grown;
+        // A guest that migrated to this host booted elsewhere, so no firmware messages will appear. Its
+        // firmware is silent, and the migration is either still arriving or on record in QEMU.
+        let is_arriving = status["status"] == "inmigrate";
+        let booted_elsewhere = firmware_is_silent && (is_arriving || self.has_migration_status().await?);
         if is_overdue || booted_elsewhere || !has_firmware {
             self.probe_state.boot = BootProgress::Unknown;
         }
@@ -169,29 +200,26 @@ impl KvmMachine {
     }
 
     /// Drains SeaBIOS's log, and updates the boot progress from it.
-    async fn read_bios_log(&mut self) -> Result<(), HypervisorError> {
-        let read = json!({ "device": BIOS_CHARDEV, "size": FIRMWARE_LOG_BYTES });
-        let output = self.qmp_command("ringbuf-read", read).await?;
-        // Only complete lines are parsed. The rest is kept for the next read.
-        let mut log = std::mem::take(&mut self.probe_state.partial_line);
-        log.push_str(output.as_str().unwrap_or_default());
-        let last_line_start = log.rfind('\n').map_or(0, |newline| newline + 1);
-        let partial_line = log.split_off(last_line_start);
-        self.probe_state.partial_line = hearth_text::format::truncate(&partial_line, MAX_PARTIAL_LINE_CHARS);
+    async fn update_from_bios_log(&mut self) -> Result<(), HypervisorError> {
+        let arguments = json!({ "device": BIOS_CHARDEV, "size": FIRMWARE_LOG_BYTES });
+        let output = self.qmp_command("ringbuf-read", arguments).await?;
+        let log = self
+            .probe_state
+            .take_complete_lines(output.as_str().unwrap_or_default());
 
         let mut progress = boot_log::parse_seabios(&log);
         if progress.is_none() && self.probe_state.boot == BootProgress::Unknown {
             // An earlier node agent may have left a marker.
-            let failure = FAILURE_MARKERS.iter().find(|(marker, _)| log.contains(marker));
-            progress = failure.map(|(_, reason)| BootProgress::Failed(reason));
+            progress = find_marked_failure(&log);
         }
-        // SeaBIOS also jumps into the empty boot sector of a disk that is made for UEFI, and hangs there.
+        // SeaBIOS reports a start even if the boot sector is the empty one of a disk that is made for UEFI.
+        // The guest then hangs, so that start is really a failure.
         if progress == Some(BootProgress::Started) && self.boot_sector_is_uefi_only().await {
             progress = Some(BootProgress::Failed(boot_log::UEFI_ONLY_DISK));
         }
         if let Some(progress) = progress {
             self.probe_state.boot = progress;
-            self.probe_state.is_bios = true;
+            self.probe_state.has_bios_logged = true;
         }
 
         self.write_failure_marker().await
@@ -200,12 +228,12 @@ impl KvmMachine {
     /// Writes a boot failure back into the BIOS log, which reading has emptied.
     async fn write_failure_marker(&mut self) -> Result<(), HypervisorError> {
         let boot = self.probe_state.boot;
-        let failure = FAILURE_MARKERS
+        let marker = FAILURE_MARKERS
             .iter()
-            .find(|(_, reason)| boot == BootProgress::Failed(reason));
-        if let Some((marker, _)) = failure {
-            self.qmp_command("ringbuf-write", json!({ "device": BIOS_CHARDEV, "data": marker }))
-                .await?;
+            .find(|marker| boot == BootProgress::Failed(marker.reason));
+        if let Some(marker) = marker {
+            let arguments = json!({ "device": BIOS_CHARDEV, "data": marker.line });
+            self.qmp_command("ringbuf-write", arguments).await?;
         }
         Ok(())
     }
@@ -221,11 +249,11 @@ impl KvmMachine {
     }
 
     /// Updates the boot progress from the serial console's log, where OVMF writes its messages.
-    fn read_uefi_log(&mut self) {
+    fn update_from_uefi_log(&mut self) {
         let path = self.dir().join(CONSOLE_LOG);
         let state = &mut self.probe_state;
         let length = std::fs::metadata(&path).map_or(0, |file| file.len());
-        if state.is_bios || length == state.console_length_at_read {
+        if state.has_bios_logged || length == state.console_length_at_read {
             return;
         }
         if length < state.console_length_at_read {
@@ -236,7 +264,7 @@ impl KvmMachine {
         let bytes_since_boot = usize::try_from(length - state.console_length_at_boot).unwrap_or(usize::MAX);
         let log = serial::tail(&path, bytes_since_boot.min(CONSOLE_SEARCH_BYTES)).unwrap_or_default();
         let log = String::from_utf8_lossy(&log);
-        let complete_lines = log.rsplit_once('\n').map_or("", |(lines, _)| lines);
+        let (complete_lines, _partial_line) = log.rsplit_once('\n').unwrap_or_default();
         if let Some(progress) = boot_log::parse_ovmf(complete_lines) {
             state.boot = progress;
         }
@@ -251,7 +279,7 @@ mod tests {
     fn disk_totals_survive_a_detached_disk() {
         let disk = |name: &str, bytes: u64| json!({ "qdev": name, "stats": { "rd_bytes": bytes } });
         let mut state = ProbeState::default();
-        let mut read = |disks: Value| state.count_disks(&disks).read_bytes;
+        let mut read = |disks: Value| state.update_disk_totals(&disks).read_bytes;
         assert_eq!(read(json!([disk("root", 10), disk("data", 100)])), 110);
         // `data` is detached, and its 100 bytes stay in the total.
         assert_eq!(read(json!([disk("root", 15)])), 115);

@@ -46,13 +46,31 @@ struct CacheKey {
     accelerator: AcceleratorKind,
 }
 
+/// The result of a probe, and what it is valid for.
+#[derive(Debug, Clone)]
+struct CachedProbe {
+    key: CacheKey,
+    info: Arc<HostInfo>,
+}
+
+/// Whether a feature is present. The error says why it is missing.
+type FeatureCheck = Result<(), String>;
+
+/// The outcome of running QEMU to query its capabilities.
+struct QemuQuery {
+    /// The error says why QEMU does not run at all.
+    capabilities: Result<QemuCapabilities, String>,
+    /// Whether QEMU ran in the sandbox.
+    confinement_check: Result<(), ProbeError>,
+}
+
 /// Probes the host and caches the result.
 #[derive(Debug)]
 pub(super) struct HostProbe {
     pub(super) settings: Settings,
     /// The directory of the VMs.
     root: PathBuf,
-    cache: Mutex<Option<(CacheKey, Arc<HostInfo>)>>,
+    cache: Mutex<Option<CachedProbe>>,
 }
 
 impl HostProbe {
@@ -73,10 +91,10 @@ impl HostProbe {
 
     /// The result of the last probe.
     pub(super) fn last(&self) -> Option<Arc<HostInfo>> {
-        self.cached().map(|(_, info)| info)
+        self.cached().map(|cached| cached.info)
     }
 
-    fn cached(&self) -> Option<(CacheKey, Arc<HostInfo>)> {
+    fn cached(&self) -> Option<CachedProbe> {
         self.cache.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
@@ -95,24 +113,24 @@ impl HostProbe {
             accelerator: accelerator.kind,
         };
         let previous = self.cached();
-        if let Some((cached_key, info)) = &previous
-            && *cached_key == key
-            && is_conclusive(info)
+        if let Some(cached) = &previous
+            && cached.key == key
+            && is_conclusive(&cached.info)
         {
-            return info.clone();
+            return cached.info.clone();
         }
 
         let info = Arc::new(self.probe(accelerator).await);
         // Warn only when the result changes, because an inconclusive probe is repeated.
-        let has_changed = previous.is_none_or(|(_, previous_info)| previous_info != info);
+        let has_changed = previous.is_none_or(|previous| previous.info != info);
         if has_changed {
-            for HostFeature { name, missing } in &info.features {
-                if let Some(reason) = missing {
-                    tracing::warn!(feature = name, reason, "guests run without a host feature");
-                }
-            }
+            warn_of_missing_features(&info);
         }
-        *self.cache.lock().unwrap_or_else(PoisonError::into_inner) = Some((key, info.clone()));
+        let cached = CachedProbe {
+            key,
+            info: info.clone(),
+        };
+        *self.cache.lock().unwrap_or_else(PoisonError::into_inner) = Some(cached);
         info
     }
 
@@ -140,27 +158,57 @@ impl HostProbe {
         }
     }
 
-    /// Checks every feature. Each check is a `Result<(), String>`, whose error says why the feature is
-    /// missing.
     async fn probe(&self, accelerator: &Accelerator) -> HostInfo {
-        let kind = accelerator.kind;
-        let mut confinement_check = Ok(());
-        let query_result = match self.query_confined(kind).await {
-            Ok(capabilities) => Ok(capabilities),
-            // QEMU does not run in the sandbox, so query it without one.
-            Err(error) => {
-                confinement_check = Err(error);
-                query::run(Command::new(&self.settings.program), kind).await
-            }
-        };
-        let inconclusive = matches!(confinement_check, Err(ProbeError::Inconclusive(_)));
-        let qemu_check = match &query_result {
+        let QemuQuery {
+            capabilities,
+            confinement_check,
+        } = self.query_qemu(accelerator.kind).await;
+        let qemu_check = match &capabilities {
             Ok(_) => Ok(()),
             Err(reason) => Err(format!("cannot run `{}`: {reason}", self.settings.program)),
         };
         // If QEMU does not run at all, it has no capabilities.
-        let QemuCapabilities { mut info, devices } = query_result.unwrap_or_default();
+        let QemuCapabilities { mut info, devices } = capabilities.unwrap_or_default();
 
+        info.inconclusive = matches!(confinement_check, Err(ProbeError::Inconclusive(_)));
+        let confinement_check = confinement_check.map_err(|error| error.to_string());
+        info.features = self.check_features(
+            accelerator,
+            &info.qemu_version,
+            &devices,
+            qemu_check,
+            confinement_check,
+        );
+        match accelerator.kind {
+            AcceleratorKind::Kvm => self.probe_vcpu(&mut info).await,
+            AcceleratorKind::Tcg => info.address_bits = Some(TCG_ADDRESS_BITS),
+        }
+        info
+    }
+
+    /// Queries QEMU in the sandbox or, if it does not run there, without a sandbox.
+    async fn query_qemu(&self, accelerator: AcceleratorKind) -> QemuQuery {
+        match self.query_confined(accelerator).await {
+            Ok(capabilities) => QemuQuery {
+                capabilities: Ok(capabilities),
+                confinement_check: Ok(()),
+            },
+            Err(confinement_error) => QemuQuery {
+                capabilities: query::run(Command::new(&self.settings.program), accelerator).await,
+                confinement_check: Err(confinement_error),
+            },
+        }
+    }
+
+    /// Lists the features that need no vCPU to be checked. `devices` are the optional devices that QEMU has.
+    fn check_features(
+        &self,
+        accelerator: &Accelerator,
+        qemu_version: &str,
+        devices: &[String],
+        qemu_check: FeatureCheck,
+        confinement_check: FeatureCheck,
+    ) -> Vec<HostFeature> {
         let check_device = |name: &str| {
             if devices.iter().any(|device_name| device_name == name) {
                 Ok(())
@@ -168,7 +216,7 @@ impl HostProbe {
                 Err(format!("this QEMU has no device `{name}`"))
             }
         };
-        let require_kvm = |reason: &str| match kind {
+        let require_kvm = |reason: &str| match accelerator.kind {
             AcceleratorKind::Kvm => Ok(()),
             AcceleratorKind::Tcg => Err(reason.to_owned()),
         };
@@ -176,10 +224,7 @@ impl HostProbe {
         let checks = [
             (QEMU, qemu_check.clone()),
             (KVM, require_kvm(&accelerator.reason)),
-            (
-                CONFINEMENT,
-                confinement_check.map_err(|reason| reason.to_string()),
-            ),
+            (CONFINEMENT, confinement_check),
             (CGROUP, self.enable_cgroups()),
             (
                 VHOST_NET,
@@ -188,7 +233,7 @@ impl HostProbe {
             (MULTIQUEUE, check_can_open("/dev/net/tun")),
             (
                 IOTHREAD,
-                qemu_check.and_then(|()| check_iothread_export(&info.qemu_version)),
+                qemu_check.and_then(|()| check_iothread_export(qemu_version)),
             ),
             (DIRECT_IO, self.check_direct_io()),
             (BALLOON, check_device("virtio-balloon-pci")),
@@ -196,26 +241,26 @@ impl HostProbe {
             (PVPANIC, check_device("pvpanic")),
         ];
 
-        // A feature that the operator has disabled is missing for that reason, whatever its check says.
-        let features = checks.map(|(name, check)| HostFeature {
-            name,
-            missing: self.check_enabled(name).and(check).err(),
-        });
-        info.features = features.into();
-        info.inconclusive = inconclusive;
-        match kind {
-            AcceleratorKind::Kvm => self.probe_vcpu(&mut info).await,
-            AcceleratorKind::Tcg => info.address_bits = Some(TCG_ADDRESS_BITS),
+        let mut host_features = Vec::new();
+        for (name, check) in checks {
+            // A feature that the operator has disabled is missing for that reason, whatever its check says.
+            let missing = match self.check_enabled(name) {
+                Ok(()) => check.err(),
+                Err(disabled) => Some(disabled),
+            };
+            host_features.push(HostFeature { name, missing });
         }
-        info
+        host_features
     }
 
     /// Adds the capabilities that can only be probed by creating a KVM vCPU: address bits and Hyper-V
     /// enlightenments.
     async fn probe_vcpu(&self, info: &mut HostInfo) {
         let program = &self.settings.program;
-        match query::host_vcpu(program, Vec::new()).await {
+        let no_extra_arguments = Vec::new();
+        match query::host_vcpu(program, no_extra_arguments).await {
             Ok(bits) => info.address_bits = Some(bits),
+            // A result without address bits is inconclusive, so the next call of `current` probes again.
             Err(reason) => tracing::warn!(reason, "cannot probe the CPU's address bits; retrying"),
         }
         let hyper_v_check = match self.check_enabled(HYPER_V) {
@@ -231,13 +276,13 @@ impl HostProbe {
 
     /// Sets up cgroups for guests. Unlike the other checks, this changes the host, so it must not even run if
     /// the feature is disabled.
-    fn enable_cgroups(&self) -> Result<(), String> {
+    fn enable_cgroups(&self) -> FeatureCheck {
         self.check_enabled(CGROUP)?;
         Cgroups::new(&self.settings).enable(&self.root)
     }
 
     /// Fails if the operator has disabled the feature.
-    fn check_enabled(&self, name: &str) -> Result<(), String> {
+    fn check_enabled(&self, name: &str) -> FeatureCheck {
         if self.settings.disable.iter().any(|disabled| disabled == name) {
             return Err("disabled in the agent's configuration".to_owned());
         }
@@ -259,7 +304,7 @@ impl HostProbe {
         })
     }
 
-    fn check_direct_io(&self) -> Result<(), String> {
+    fn check_direct_io(&self) -> FeatureCheck {
         let flags = nix::libc::O_DIRECT | nix::libc::O_TMPFILE;
         let open_result = File::options().write(true).custom_flags(flags).open(&self.root);
         match open_result {
@@ -273,11 +318,19 @@ impl HostProbe {
     }
 }
 
+fn warn_of_missing_features(info: &HostInfo) {
+    for HostFeature { name, missing } in &info.features {
+        if let Some(reason) = missing {
+            tracing::warn!(feature = name, reason, "guests run without a host feature");
+        }
+    }
+}
+
 /// Checks that this QEMU can export a disk that uses an iothread.
 ///
 /// Before 9.0, QEMU closes an NBD client in the disk's iothread. With the fix for CVE-2024-7409, doing so
 /// fails an assertion. Backups read disks over NBD, so every backup of a running guest would crash the guest.
-fn check_iothread_export(qemu_version: &str) -> Result<(), String> {
+fn check_iothread_export(qemu_version: &str) -> FeatureCheck {
     if is_qemu_9_or_later(qemu_version) {
         return Ok(());
     }
@@ -290,7 +343,7 @@ fn is_conclusive(info: &HostInfo) -> bool {
     info.has_feature(QEMU) && info.address_bits.is_some() && !info.inconclusive
 }
 
-fn check_can_open(device: &str) -> Result<(), String> {
+fn check_can_open(device: &str) -> FeatureCheck {
     let open_result = File::options().read(true).write(true).open(device);
     open_result
         .map(drop)

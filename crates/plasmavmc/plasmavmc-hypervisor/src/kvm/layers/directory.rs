@@ -78,7 +78,7 @@ impl LayeredDisk {
                 pinned.insert(pin.layer);
             }
         }
-        tree.head = read_parent(&self.active)?;
+        tree.active_parent = read_parent(&self.active)?;
         for name in layers {
             let path = self.path(&name);
             // Read the header before the link count, because opening the file makes NFS refresh its cached
@@ -166,13 +166,13 @@ impl LayeredDisk {
         self.flush().await?;
         let layer = self.next_layer(MAX_DEPTH)?;
         let size_bytes = Header::read(&self.active)?.size_bytes;
-        self.rotate(&layer, size_bytes).await?;
+        self.freeze_as(&layer, size_bytes).await?;
         Ok(layer)
     }
 
     /// Flushes the active layer's cached data to storage.
     pub async fn flush(&self) -> Result<(), HypervisorError> {
-        flush(&self.active).await
+        flush_file(&self.active).await
     }
 
     /// Fails if another process has the disk open for writing. The size is queried only to run `qemu-img`,
@@ -185,7 +185,7 @@ impl LayeredDisk {
     ///
     /// The rename is a hard link followed by an atomic replacement, so the disk has an active layer even
     /// after a crash.
-    pub(super) async fn rotate(&self, layer: &LayerName, size_bytes: u64) -> Result<(), HypervisorError> {
+    pub(super) async fn freeze_as(&self, layer: &LayerName, size_bytes: u64) -> Result<(), HypervisorError> {
         let frozen = self.path(layer);
         durable::hard_link(&self.active, &frozen).map_err(HypervisorError::io("link", &frozen))?;
         alias::ensure(&frozen)?;
@@ -194,18 +194,18 @@ impl LayeredDisk {
 
     /// Atomically replaces the active layer with an empty layer that is backed by `parent`.
     pub async fn create_active(&self, parent: &LayerName, size_bytes: u64) -> Result<(), HypervisorError> {
-        let part = self.active.with_extension("part");
+        let partial_file = self.active.with_extension("part");
         let size = size_bytes.to_string();
-        remove_file(&part)?;
+        remove_file(&partial_file)?;
         // With `-u`, `qemu-img` does not open the parent, which a running QEMU may have locked.
         let mut args = ["create", "-q", "-u", "-f", "qcow2"].map(OsStr::new).to_vec();
         args.extend(["-F", "qcow2", "-b", parent.as_str()].map(OsStr::new));
-        args.extend([part.as_os_str(), OsStr::new(&size)]);
+        args.extend([partial_file.as_os_str(), OsStr::new(&size)]);
         let result = qemu_img(&args, HEADER_TIMEOUT).await;
-        let result = result.and_then(|_| rename_into_place(&part, &self.active));
+        let result = result.and_then(|_| rename_into_place(&partial_file, &self.active));
         if result.is_err() {
             // Ignore a cleanup failure so that the original error is reported.
-            let _ = fs::remove_file(&part);
+            let _ = fs::remove_file(&partial_file);
         }
         result
     }
@@ -217,15 +217,17 @@ impl LayeredDisk {
     pub async fn roll_back(&self, layer: &LayerName) -> Result<(), HypervisorError> {
         let snapshot_bytes = Chain::read(&self.path(layer))?.size_bytes;
         // A damaged active layer must not prevent a rollback, because it may be the reason for the rollback.
-        // An unreadable size therefore counts as 0, and only a lock makes the check below fail.
-        let current_bytes = Header::read(&self.active).map_or(0, |header| header.size_bytes);
+        let size_bytes = match Header::read(&self.active) {
+            Ok(active_header) => snapshot_bytes.max(active_header.size_bytes),
+            Err(_) => snapshot_bytes,
+        };
+        // For the same reason, only a lock counts as a failure here.
         if let Err(error) = self.check_not_in_use().await
             && matches!(error, HypervisorError::ImageLocked { .. })
         {
             return Err(error);
         }
-        self.create_active(layer, snapshot_bytes.max(current_bytes))
-            .await?;
+        self.create_active(layer, size_bytes).await?;
         self.repair_aliases()
     }
 
@@ -273,28 +275,21 @@ impl LayeredDisk {
         }
         let plan = self.plan(step, MergeMode::Offline).await?;
         let child = self.path_or_active(plan.child.as_ref());
-        // Stop the merge if the file system runs low on space or the caller cancels it.
-        let interrupt = async {
+        // Completes with the error that aborts `qemu-img`: the space runs low, or the caller cancels.
+        let abort = async {
             tokio::select! {
-                error = plan.reserve.wait_until_exhausted() => error,
-                () = cancelled => HypervisorError::Busy("the merge was cancelled"),
+            error = plan.reserve.wait_until_exhausted() => error,
+            () = cancelled => HypervisorError::Busy("the merge was cancelled"),
             }
         };
         match &plan.direction {
-            Direction::Stream(onto) => {
-                // A stream copies the parent's data up into the child. `qemu-img` then rewrites the header
-                // without flushing that data first, so the cache mode must be `writethrough`.
-                let args = rebase_args(&child, onto, &["-t", "writethrough"]);
-                qemu_img_until(&args, MERGE_TIMEOUT, interrupt).await.map(drop)
+            Direction::Stream(new_backing) => {
+                let args = stream_args(&child, new_backing);
+                qemu_img_until(&args, MERGE_TIMEOUT, abort).await.map(drop)
             }
             Direction::Commit(parent) => {
-                // A commit copies the child's data down into the parent. `-d` leaves the child intact, so the
-                // child hides a partly written parent. `writeback` is needed because the default cache mode
-                // never syncs.
-                let options = ["commit", "-q", "-d", "-t", "writeback", "-f", "qcow2", "--"];
-                let mut args = options.map(OsStr::new).to_vec();
-                args.push(child.as_os_str());
-                qemu_img_until(&args, MERGE_TIMEOUT, interrupt).await?;
+                qemu_img_until(&commit_args(&child), MERGE_TIMEOUT, abort).await?;
+                // The parent now holds the merged data, and replaces the child.
                 rename_into_place(&self.path(parent), &child)?;
                 self.repair_aliases()
             }
@@ -305,7 +300,7 @@ impl LayeredDisk {
         // Flush the other layers first. Otherwise a power loss could bring back a header that names the
         // removed layer.
         for other in self.layers()?.iter().filter(|other| *other != layer) {
-            flush(&self.path(other)).await?;
+            flush_file(&self.path(other)).await?;
         }
         self.flush().await?;
         let path = self.path(layer);
@@ -313,11 +308,14 @@ impl LayeredDisk {
         Ok(())
     }
 
-    /// Returns the backing file of the lowest layer in the active chain.
-    pub(super) fn base(&self) -> Result<Backing, HypervisorError> {
-        let lowest = Chain::read(&self.active)?.frozen.pop();
-        let lowest = self.path_or_active(lowest.as_ref());
-        Ok(Header::read(&lowest)?.backing)
+    /// Returns the backing file of the lowest layer in the active chain: the base image, or none.
+    pub(super) fn base_backing(&self) -> Result<Backing, HypervisorError> {
+        let chain = Chain::read(&self.active)?;
+        let lowest_path = match chain.frozen.last() {
+            Some(lowest_frozen) => self.path(lowest_frozen),
+            None => self.active.clone(),
+        };
+        Ok(Header::read(&lowest_path)?.backing)
     }
 
     /// Returns the frozen layers and the snapshots' files, relative to [`Self::dir`]. To move the disk to
@@ -347,7 +345,7 @@ impl LayeredDisk {
             if matches!(Header::read(&path)?.backing, Backing::Image { .. }) {
                 let args = rebase_args(&path, &Backing::None, &["-t", "writeback"]);
                 qemu_img(&args, MERGE_TIMEOUT).await?;
-                flush(&path).await?;
+                flush_file(&path).await?;
             }
         }
         Ok(())
@@ -386,13 +384,30 @@ fn read_parent(path: &Path) -> Result<Option<LayerName>, HypervisorError> {
     }
 }
 
-async fn flush(path: &Path) -> Result<(), HypervisorError> {
+async fn flush_file(path: &Path) -> Result<(), HypervisorError> {
     let file = path.to_owned();
-    let result = tokio::task::spawn_blocking(move || durable::sync_path(&file)).await;
-    result
-        .map_err(io::Error::other)
-        .flatten()
-        .map_err(HypervisorError::io("sync", path))
+    let synced = match tokio::task::spawn_blocking(move || durable::sync_path(&file)).await {
+        Ok(synced) => synced,
+        Err(join_error) => Err(io::Error::other(join_error)),
+    };
+    synced.map_err(HypervisorError::io("sync", path))
+}
+
+/// Returns the arguments for `qemu-img` that *stream*: copy the data above `new_backing` up into `child`.
+fn stream_args<'a>(child: &'a Path, new_backing: &'a Backing) -> Vec<&'a OsStr> {
+    // `qemu-img` rewrites the header without flushing the copied data first, so the cache mode must be
+    // `writethrough`.
+    rebase_args(child, new_backing, &["-t", "writethrough"])
+}
+
+/// Returns the arguments for `qemu-img` that *commit*: copy the data of `child` down into its parent.
+fn commit_args(child: &Path) -> Vec<&OsStr> {
+    // `-d` leaves the child intact, so the child hides a partly written parent. `writeback` is needed because
+    // the default cache mode never syncs.
+    let options = ["commit", "-q", "-d", "-t", "writeback", "-f", "qcow2", "--"];
+    let mut args = options.map(OsStr::new).to_vec();
+    args.push(child.as_os_str());
+    args
 }
 
 /// Returns the arguments for `qemu-img` that make `onto` the backing file of `layer`.
@@ -416,9 +431,14 @@ fn rebase_args<'a>(layer: &'a Path, onto: &'a Backing, flags: &[&'static str]) -
 
 /// Lists the file names in a directory. A missing directory counts as empty.
 pub(super) fn list_names(dir: &Path) -> Result<Vec<String>, HypervisorError> {
-    let name = |entry: io::Result<fs::DirEntry>| Ok(entry?.file_name().to_string_lossy().into_owned());
-    match fs::read_dir(dir).and_then(|entries| entries.map(name).collect()) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
-        result => result.map_err(HypervisorError::io("list", dir)),
-    }
+    let listing: io::Result<Vec<fs::DirEntry>> = fs::read_dir(dir).and_then(|entries| entries.collect());
+    let entries = match listing {
+        Ok(entries) => entries,
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
+        Err(error) => return Err(HypervisorError::io("list", dir)(error)),
+    };
+    let names = entries
+        .iter()
+        .map(|entry| entry.file_name().to_string_lossy().into_owned());
+    Ok(names.collect())
 }

@@ -52,6 +52,7 @@ impl LiveLayers for KvmMachine {
         Box::pin(self.poll_merge_job())
     }
 
+    /// Finishes or undoes any snapshot or merge that was left in progress.
     fn reconcile_layers(&mut self) -> BoxFuture<'_, Result<(), HypervisorError>> {
         Box::pin(async {
             self.resolve_pending_freezes().await?;
@@ -71,12 +72,12 @@ struct PendingFreeze {
 }
 
 /// Returns the name of a disk's first block node; `None` selects the root disk. Each snapshot adds a node
-/// with this name plus a counter.
+/// with this name plus a counter. The node with the highest counter is the active one.
 pub(in crate::kvm) fn disk_name(volume: Option<&DiskId>) -> String {
     volume.map_or_else(|| ROOT.to_owned(), node_name)
 }
 
-fn name_of(node: &Value) -> &str {
+fn node_name_of(node: &Value) -> &str {
     node["node-name"].as_str().unwrap_or_default()
 }
 
@@ -86,16 +87,16 @@ impl KvmMachine {
         &mut self,
         volume: Option<&DiskId>,
     ) -> Result<Vec<Value>, HypervisorError> {
-        let disk = disk_name(volume);
+        let first_name = disk_name(volume);
         let all_nodes = self
             .qmp_command("query-named-block-nodes", json!({ "flat": true }))
             .await?;
         let all_nodes = all_nodes.as_array().into_iter().flatten();
         let mut nodes: Vec<Value> = all_nodes
-            .filter(|node| graph::is_node_of(name_of(node), &disk))
+            .filter(|node| graph::is_node_of(node_name_of(node), &first_name))
             .cloned()
             .collect();
-        nodes.sort_by_key(|node| std::cmp::Reverse(graph::counter(name_of(node), &disk)));
+        nodes.sort_by_key(|node| std::cmp::Reverse(graph::counter(node_name_of(node), &first_name)));
         Ok(nodes)
     }
 
@@ -114,7 +115,7 @@ impl KvmMachine {
         volume: Option<&DiskId>,
     ) -> Result<String, HypervisorError> {
         let node = self.active_node(volume).await?.ok_or_else(no_such_disk)?;
-        Ok(name_of(&node).to_owned())
+        Ok(node_name_of(&node).to_owned())
     }
 
     /// Freezes the active layers. Fails if a disk already has `max_depth` frozen layers.
@@ -123,13 +124,13 @@ impl KvmMachine {
         disks: &[LayeredDisk],
         max_depth: usize,
     ) -> Result<Vec<LayerName>, HypervisorError> {
-        let result = self.freeze_layers(disks, max_depth).await;
-        // This runs after a failure too, to undo the renames.
+        let result = self.rename_and_switch_layers(disks, max_depth).await;
+        // After a success this makes the frozen layers read-only. After a failure it undoes the renames.
         self.resolve_pending_freezes().await?;
         result
     }
 
-    async fn freeze_layers(
+    async fn rename_and_switch_layers(
         &mut self,
         disks: &[LayeredDisk],
         max_depth: usize,
@@ -144,7 +145,7 @@ impl KvmMachine {
             freezes.push(PendingFreeze {
                 disk: disk.clone(),
                 layer: disk.next_layer(max_depth)?,
-                node: graph::next_name(name_of(&node), &disk_name(volume))?,
+                node: graph::next_name(node_name_of(&node), &disk_name(volume))?,
             });
             old_nodes.push(node);
         }
@@ -157,15 +158,16 @@ impl KvmMachine {
             let size_bytes = old_node["image"]["virtual-size"]
                 .as_u64()
                 .ok_or_else(no_such_disk)?;
-            freeze.disk.rotate(&freeze.layer, size_bytes).await?;
+            freeze.disk.freeze_as(&freeze.layer, size_bytes).await?;
 
             // The new node is opened without a backing node. The transaction puts the old node below it.
             let no_backing = Value::Null;
+            // An alias is a symbolic link that follows the file through renames.
             let active_alias = alias::ensure(&freeze.disk.active)?;
-            let overlay = graph::active_node(&freeze.node, &active_alias, no_backing)?;
-            self.qmp_command("blockdev-add", overlay).await?;
+            let new_node_options = graph::active_node(&freeze.node, &active_alias, no_backing)?;
+            self.qmp_command("blockdev-add", new_node_options).await?;
 
-            let snapshot = json!({ "node": name_of(old_node), "overlay": freeze.node });
+            let snapshot = json!({ "node": node_name_of(old_node), "overlay": freeze.node });
             actions.push(json!({ "type": "blockdev-snapshot", "data": snapshot }));
             bitmap_actions.extend(bitmap_copy_actions(old_node, &freeze.node));
         }
@@ -182,22 +184,23 @@ impl KvmMachine {
     /// and undoes the others.
     async fn resolve_pending_freezes(&mut self) -> Result<(), HypervisorError> {
         let freezes: Vec<PendingFreeze> = self.read_record(RECORD_FILE)?.unwrap_or_default();
-        for PendingFreeze { disk, layer, node } in freezes {
-            let overlay = self.query_node(&node).await?;
+        for freeze in freezes {
+            let new_node = self.query_node(&freeze.node).await?;
             // Only the transaction gives the new node a backing file.
-            let has_switched = overlay
+            let has_switched = new_node
                 .as_ref()
-                .is_some_and(|overlay| overlay["backing_file"].is_string());
+                .is_some_and(|node| node["backing_file"].is_string());
             if has_switched {
-                // The old layer is frozen now, so QEMU only needs to read it.
-                self.freeze_parent(&node).await?;
-                self.grant(&disk.path(&layer), Access::Read)?;
+                // The old layer is frozen now, so QEMU only needs to read it. `freeze_parent` reopens it
+                // read-only.
+                self.freeze_parent(&freeze.node).await?;
+                self.grant(&freeze.disk.path(&freeze.layer), Access::Read)?;
             } else {
-                if overlay.is_some() {
-                    self.qmp_command("blockdev-del", json!({ "node-name": node }))
+                if new_node.is_some() {
+                    self.qmp_command("blockdev-del", json!({ "node-name": freeze.node }))
                         .await?;
                 }
-                restore_active_name(&disk, &layer)?;
+                undo_freeze(&freeze.disk, &freeze.layer)?;
             }
         }
         remove_file(&self.dir().join(RECORD_FILE))
@@ -232,8 +235,8 @@ impl KvmMachine {
     }
 }
 
-/// Undoes the rename of the active layer to `layer`, for a disk where QEMU still writes to that file.
-fn restore_active_name(disk: &LayeredDisk, layer: &LayerName) -> Result<(), HypervisorError> {
+/// Renames `layer` back to the active layer's name, for a disk where QEMU still writes to that file.
+fn undo_freeze(disk: &LayeredDisk, layer: &LayerName) -> Result<(), HypervisorError> {
     let is_renamed = Chain::read(&disk.active)?.frozen.first() == Some(layer);
     if is_renamed {
         // The file is not synced: the guest flushes it itself, and a sync could be slow or fail. The rename
@@ -243,7 +246,7 @@ fn restore_active_name(disk: &LayeredDisk, layer: &LayerName) -> Result<(), Hype
         disk.sync()?;
     }
     disk.repair_aliases()?;
-    // A freeze that was interrupted early leaves this name as a second link to the active layer.
+    // The rename to `layer` begins with a hard link. If it got no further, that link is still there.
     remove_file(&disk.path(layer))
 }
 
@@ -267,20 +270,22 @@ pub(super) fn expect_alias(node: &Value) -> Result<(), HypervisorError> {
 /// Returns the transaction actions that copy a node's dirty bitmaps to its successor, so that the next backup
 /// stays incremental.
 pub(super) fn bitmap_copy_actions(node: &Value, successor: &str) -> Vec<Value> {
-    let bitmaps = node["dirty-bitmaps"].as_array().into_iter().flatten();
-    let usable = bitmaps.filter(|bitmap| bitmap["name"].is_string() && bitmap["inconsistent"] != true);
-    let copy_actions = |bitmap: &Value| {
+    let mut actions = Vec::new();
+    for bitmap in node["dirty-bitmaps"].as_array().into_iter().flatten() {
         let name = &bitmap["name"];
+        let is_usable = name.is_string() && bitmap["inconsistent"] != true;
+        if !is_usable {
+            continue;
+        }
+        // Add an empty bitmap with the same settings, and merge the original into it.
         let add = json!({
             "node": successor, "name": name, "granularity": bitmap["granularity"],
             "persistent": bitmap["persistent"], "disabled": bitmap["recording"] == false,
         });
-        let source = json!({ "node": name_of(node), "name": name });
+        actions.push(json!({ "type": "block-dirty-bitmap-add", "data": add }));
+        let source = json!({ "node": node_name_of(node), "name": name });
         let merge = json!({ "node": successor, "target": name, "bitmaps": [source] });
-        [
-            json!({ "type": "block-dirty-bitmap-add", "data": add }),
-            json!({ "type": "block-dirty-bitmap-merge", "data": merge }),
-        ]
-    };
-    usable.flat_map(copy_actions).collect()
+        actions.push(json!({ "type": "block-dirty-bitmap-merge", "data": merge }));
+    }
+    actions
 }

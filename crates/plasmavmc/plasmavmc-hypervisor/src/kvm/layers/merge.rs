@@ -4,9 +4,11 @@
 //! *frozen*. QEMU has a block *node* for each layer, and opens the file through an *alias*, a symbolic link
 //! that follows the file through renames.
 //!
-//! A *commit* copies a layer down into its parent, and a *stream* copies the parent up into the layer.
-//! Neither changes what the guest reads. `merge.json` is written before the job starts, and removed only when
-//! the files match QEMU's backing chain again, so an agent that restarts in between can clean up.
+//! A *commit* copies a layer down into its parent, and a *stream* copies the parent up into the layer. A
+//! *flatten* streams all frozen layers into the active one. None of them changes what the guest reads.
+//!
+//! `merge.json` is written before the job starts, and removed only when the files match QEMU's backing chain
+//! again, so an agent that restarts in between can clean up.
 
 use std::time::Duration;
 
@@ -17,6 +19,7 @@ use tokio::time::timeout;
 use super::active_commit::ActiveCommit;
 use super::header::{Backing, Header};
 use super::live::expect_alias;
+use super::nodes::BlockNode;
 use super::plan::{Direction, MergeMode, Plan};
 use super::{Chain, LayerName, LayeredDisk, MAX_DEPTH, Step};
 use crate::HypervisorError;
@@ -29,8 +32,7 @@ pub(super) const JOB: &str = "merge";
 const RECORD_FILE: &str = "merge.json";
 const CANCEL_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// A merge in progress. It is written to `merge.json` before the job starts, so that a restarted agent can
-/// finish or cancel it.
+/// A merge in progress, as stored in `merge.json`. Exactly one of the three optional fields is set.
 #[derive(Debug, Serialize, Deserialize)]
 struct MergeRecord {
     disk: LayeredDisk,
@@ -50,6 +52,138 @@ enum MergeProgress {
     Ended {
         job: Value,
     },
+}
+
+/// QEMU's nodes for the files of one disk.
+struct ChainNodes {
+    /// The frozen layers, from top to bottom.
+    frozen_layers: Vec<LayerName>,
+    /// The node of the active layer, then those of the frozen layers, then that of the base image, if any.
+    nodes: Vec<BlockNode>,
+}
+
+impl ChainNodes {
+    fn active(&self) -> &BlockNode {
+        &self.nodes[0]
+    }
+
+    fn frozen(&self, layer: &LayerName) -> Result<&BlockNode, HypervisorError> {
+        Ok(&self.nodes[1 + self.position(layer)?])
+    }
+
+    fn base_image(&self) -> Option<&BlockNode> {
+        self.nodes.get(1 + self.frozen_layers.len())
+    }
+
+    /// Returns the frozen layer directly above `layer`, or `None` if only the active layer is above it.
+    fn frozen_layer_above(&self, layer: &LayerName) -> Result<Option<&LayerName>, HypervisorError> {
+        let layers_above = &self.frozen_layers[..self.position(layer)?];
+        Ok(layers_above.last())
+    }
+
+    fn position(&self, layer: &LayerName) -> Result<usize, HypervisorError> {
+        let position = self.frozen_layers.iter().position(|name| name == layer);
+        position.ok_or_else(chain_mismatch)
+    }
+}
+
+/// A block job that has not been started yet.
+struct MergeJob {
+    /// The QMP command that starts the job.
+    command: &'static str,
+    arguments: Value,
+    record: MergeRecord,
+    /// The frozen layers that the job will write.
+    written_layers: Vec<LayerName>,
+}
+
+impl MergeJob {
+    /// Returns a job with the arguments that all kinds of merge share.
+    fn new(command: &'static str, disk: &LayeredDisk, nodes: &ChainNodes) -> Self {
+        let device = &nodes.active().name;
+        // The job must not finalize itself: QEMU 7.2 aborts if a commit does so while the guest is being
+        // paused.
+        let arguments =
+            json!({ "job-id": JOB, "device": device, "auto-finalize": false, "auto-dismiss": false });
+        Self {
+            command,
+            arguments,
+            record: MergeRecord {
+                disk: disk.clone(),
+                commit: None,
+                active_commit: None,
+                stream_node: None,
+                depth: nodes.frozen_layers.len(),
+            },
+            written_layers: Vec::new(),
+        }
+    }
+
+    /// Streams into `frozen_child`, or into the active layer if that is `None`.
+    fn stream(
+        disk: &LayeredDisk,
+        nodes: &ChainNodes,
+        frozen_child: Option<&LayerName>,
+        new_backing: &Backing,
+    ) -> Result<Self, HypervisorError> {
+        let child_node = match frozen_child {
+            Some(layer) => nodes.frozen(layer)?,
+            None => nodes.active(),
+        };
+        let base_node = match new_backing {
+            Backing::Layer(layer) => Some(nodes.frozen(layer)?),
+            Backing::None | Backing::Image { .. } => nodes.base_image(),
+        };
+
+        let mut job = Self::new("block-stream", disk, nodes);
+        if let Some(base_node) = base_node
+            && let Some((file, _format)) = new_backing.file_and_format()
+        {
+            job.arguments["base-node"] = base_node.name.as_str().into();
+            job.arguments["backing-file"] = utf8(file)?.into();
+        }
+        job.arguments["device"] = child_node.name.as_str().into();
+        // QEMU 7.2 crashes on `query-named-block-nodes` while a concluded stream job exists.
+        job.arguments["auto-dismiss"] = true.into();
+        job.record.stream_node = Some(child_node.name.clone());
+        if let Some(layer) = frozen_child {
+            job.written_layers.push(layer.clone());
+        }
+        Ok(job)
+    }
+
+    fn commit_frozen(
+        disk: &LayeredDisk,
+        nodes: &ChainNodes,
+        parent: &LayerName,
+        child: &LayerName,
+    ) -> Result<Self, HypervisorError> {
+        let mut job = Self::new("block-commit", disk, nodes);
+        job.arguments["top-node"] = nodes.frozen(child)?.name.as_str().into();
+        job.arguments["base-node"] = nodes.frozen(parent)?.name.as_str().into();
+        // The merged parent will be renamed to the child's name.
+        job.arguments["backing-file"] = child.as_str().into();
+        job.record.commit = Some((parent.clone(), child.clone()));
+        job.written_layers.push(parent.clone());
+        // QEMU also rewrites the header of the layer above the child, to store `backing-file` in it.
+        if let Some(grandchild) = nodes.frozen_layer_above(child)? {
+            job.written_layers.push(grandchild.clone());
+        }
+        Ok(job)
+    }
+
+    fn commit_active(
+        disk: &LayeredDisk,
+        nodes: &ChainNodes,
+        parent: &LayerName,
+        commit: ActiveCommit,
+    ) -> Self {
+        let mut job = Self::new("block-commit", disk, nodes);
+        job.arguments["base-node"] = commit.base_node.as_str().into();
+        job.record.active_commit = Some(commit);
+        job.written_layers.push(parent.clone());
+        job
+    }
 }
 
 fn chain_mismatch() -> HypervisorError {
@@ -73,109 +207,60 @@ impl KvmMachine {
 
         self.ensure_full_size_parent(disk, step).await?;
 
-        // Match the layers with QEMU's nodes, and choose the direction.
+        let nodes = self.match_layers_with_nodes(disk).await?;
+        let Plan {
+            child: frozen_child,
+            direction,
+            reserve,
+        } = disk.plan(step, MergeMode::Live).await?;
+        let job = match (&direction, frozen_child.as_ref()) {
+            (Direction::Stream(new_backing), child) => MergeJob::stream(disk, &nodes, child, new_backing)?,
+            (Direction::Commit(parent), Some(child)) => MergeJob::commit_frozen(disk, &nodes, parent, child)?,
+            (Direction::Commit(parent), None) => {
+                let parent_node = nodes.frozen(parent)?;
+                let prepared = self
+                    .prepare_active_commit(disk, parent, nodes.active(), parent_node)
+                    .await?;
+                let Some(commit) = prepared else {
+                    // Node names end in a counter, and the parent's node needs a lower counter than the
+                    // active node. That is impossible if the active node has counter zero. Freezing adds
+                    // an active node with a higher counter, so that later steps can merge.
+                    self.freeze_for_merge(disk).await?;
+                    return Ok(true);
+                };
+                MergeJob::commit_active(disk, &nodes, parent, commit)
+            }
+        };
+
+        self.write_record(RECORD_FILE, &job.record)?;
+        for layer in &job.written_layers {
+            self.grant(&disk.path(layer), Access::Write)?;
+        }
+        // While the job runs, `check_reserve` uses this entry to watch the free disk space.
+        self.reserves.insert(JOB.to_owned(), reserve);
+        self.qmp_command(job.command, job.arguments).await?;
+        Ok(true)
+    }
+
+    async fn match_layers_with_nodes(&mut self, disk: &LayeredDisk) -> Result<ChainNodes, HypervisorError> {
         let active_name = self.active_name(disk.volume.as_ref()).await?;
         let chain = Chain::read(&disk.active)?;
         let nodes = self.chain_nodes(&active_name).await?;
         if nodes.len() != chain.file_count() {
             return Err(chain_mismatch());
         }
-        // `nodes` has the active layer at index 0, then the frozen layers, then the image.
-        let node_index = |layer: &LayerName| {
-            let position = chain.frozen.iter().position(|name| name == layer);
-            position
-                .map(|frozen_index| frozen_index + 1)
-                .ok_or_else(chain_mismatch)
-        };
-        let Plan {
-            child,
-            direction,
-            reserve,
-        } = disk.plan(step, MergeMode::Live).await?;
-        let child_index = match &child {
-            Some(layer) => node_index(layer)?,
-            // The child is the active layer.
-            None => 0,
-        };
+        Ok(ChainNodes {
+            frozen_layers: chain.frozen,
+            nodes,
+        })
+    }
 
-        // The job must not finalize itself: QEMU 7.2 aborts if a commit does so while the guest is being
-        // paused.
-        let mut job =
-            json!({ "job-id": JOB, "device": active_name, "auto-finalize": false, "auto-dismiss": false });
-        let mut merge = MergeRecord {
-            disk: disk.clone(),
-            commit: None,
-            active_commit: None,
-            stream_node: None,
-            depth: chain.frozen.len(),
-        };
-
-        // Complete the job's arguments, and collect the frozen layers that it will write.
-        let mut written_layers: Vec<&LayerName> = Vec::new();
-        let command = match (&direction, &child) {
-            (Direction::Stream(new_backing), _) => {
-                let base_index = match new_backing {
-                    Backing::Layer(layer) => node_index(layer)?,
-                    // The index of the image. Without an image it is out of range, and the job gets no base.
-                    Backing::None | Backing::Image { .. } => chain.frozen.len() + 1,
-                };
-                if let (Some(node), Some((file, _))) = (nodes.get(base_index), new_backing.file_and_format())
-                {
-                    job["base-node"] = node.name.as_str().into();
-                    job["backing-file"] = utf8(file)?.into();
-                }
-                job["device"] = nodes[child_index].name.as_str().into();
-                // QEMU 7.2 crashes on `query-named-block-nodes` while a concluded stream job exists.
-                job["auto-dismiss"] = true.into();
-                merge.stream_node = Some(nodes[child_index].name.clone());
-                if let Some(frozen_child) = &child {
-                    written_layers.push(frozen_child);
-                }
-                "block-stream"
-            }
-            // A commit between two frozen layers.
-            (Direction::Commit(parent), Some(child)) => {
-                job["top-node"] = nodes[child_index].name.as_str().into();
-                job["base-node"] = nodes[node_index(parent)?].name.as_str().into();
-                // The merged parent will be renamed to the child's name.
-                job["backing-file"] = child.as_str().into();
-                merge.commit = Some((parent.clone(), child.clone()));
-                written_layers.push(parent);
-                // QEMU also rewrites the header of the layer above the child, to store `backing-file` in it.
-                let frozen_above_child = &chain.frozen[..child_index - 1];
-                if let Some(grandchild) = frozen_above_child.last() {
-                    written_layers.push(grandchild);
-                }
-                "block-commit"
-            }
-            // A commit of the active layer.
-            (Direction::Commit(parent), None) => {
-                let active = &nodes[0];
-                let base = &nodes[node_index(parent)?];
-                let Some(commit) = self.prepare_active_commit(disk, parent, active, base).await? else {
-                    // A disk's active node is found by a counter in its name. The parent's node would need a
-                    // lower counter than the active node, but that counter is already zero. So freeze the
-                    // active layer instead of starting a job. The next step merges the newly frozen layer,
-                    // which frees the name with counter zero.
-                    self.freeze_with_depth_limit(std::slice::from_ref(disk), MAX_DEPTH + 1)
-                        .await?;
-                    return Ok(true);
-                };
-                job["base-node"] = commit.base_node.as_str().into();
-                merge.active_commit = Some(commit);
-                written_layers.push(parent);
-                "block-commit"
-            }
-        };
-
-        self.write_record(RECORD_FILE, &merge)?;
-        for layer in written_layers {
-            self.grant(&disk.path(layer), Access::Write)?;
-        }
-        // While the job runs, `check_reserve` uses this entry to watch the free disk space.
-        self.reserves.insert(JOB.to_owned(), reserve);
-        self.qmp_command(command, job).await?;
-        Ok(true)
+    /// Freezes the active layer to make a merge possible. This may exceed the depth limit by one, because a
+    /// chain at the limit could otherwise never be shortened.
+    async fn freeze_for_merge(&mut self, disk: &LayeredDisk) -> Result<(), HypervisorError> {
+        self.freeze_with_depth_limit(std::slice::from_ref(disk), MAX_DEPTH + 1)
+            .await?;
+        Ok(())
     }
 
     /// Before a flatten, gives the active layer a parent of the disk's full size. The parent is shorter if
@@ -190,10 +275,8 @@ impl KvmMachine {
             && Header::read(&disk.path(parent))?.size_bytes < chain.size_bytes
         {
             // A live stream from a shorter parent makes the guest read garbage. Freezing the active layer
-            // turns it into a parent of full size. This may exceed the depth limit by one, because a chain at
-            // the limit could otherwise never be flattened.
-            self.freeze_with_depth_limit(std::slice::from_ref(disk), MAX_DEPTH + 1)
-                .await?;
+            // turns it into a parent of full size.
+            self.freeze_for_merge(disk).await?;
         }
         Ok(())
     }
@@ -208,7 +291,7 @@ impl KvmMachine {
             Ok(MergeProgress::Ended { job }) => Ok(job),
             Err(error) => Err(error),
         };
-        // Clean up even after an error, because the job may be blocking the guest's I/O.
+        // End the job and clean up, whether it succeeded or not, because it may be blocking the guest's I/O.
         self.cancel_merges().await?;
         let job = outcome?;
         // A stream job dismisses itself, so only a shorter chain shows that the merge succeeded.
@@ -222,22 +305,21 @@ impl KvmMachine {
     /// Advances the job by one step.
     async fn advance_merge(&mut self, merge: &MergeRecord) -> Result<MergeProgress, HypervisorError> {
         let job = self.query_job(JOB).await?.unwrap_or_default();
-        match (job["status"].as_str(), &merge.stream_node, &merge.active_commit) {
-            (None | Some("concluded"), ..) => return Ok(MergeProgress::Ended { job }),
+        match (job["status"].as_str(), &merge.active_commit) {
+            (None | Some("concluded"), _) => return Ok(MergeProgress::Ended { job }),
             // An active commit has caught up with the guest.
-            (Some("ready"), _, Some(commit)) => {
+            (Some("ready"), Some(commit)) => {
                 self.complete_active_commit(&merge.disk, commit).await?;
                 let job = self.query_job(JOB).await?.unwrap_or_default();
                 return Ok(MergeProgress::Ended { job });
             }
-            (Some("pending"), Some(node), _) => {
-                // A stream has copied everything. Finalizing drops the parent from the header, but leaves the
-                // streamed clusters' mappings in QEMU's cache. A crash would lose them, so flush first.
-                self.flush_merged_node(node).await?;
-                self.qmp_command("job-finalize", json!({ "id": JOB })).await?;
-            }
-            // A commit between frozen layers has copied everything.
-            (Some("pending"), None, None) => {
+            // A stream, or a commit between frozen layers, has copied everything.
+            (Some("pending"), None) => {
+                if let Some(node) = &merge.stream_node {
+                    // Finalizing a stream drops the parent from the header, but leaves the streamed clusters'
+                    // mappings in QEMU's cache. A crash would lose them, so flush first.
+                    self.flush_merged_node(node).await?;
+                }
                 self.qmp_command("job-finalize", json!({ "id": JOB })).await?;
             }
             // The job is still copying. Give up if the host runs low on disk space.
@@ -265,15 +347,16 @@ impl KvmMachine {
             return Ok(());
         }
         if let Some(merge) = self.read_record::<MergeRecord>(RECORD_FILE)? {
-            let result = timeout(CANCEL_TIMEOUT, self.end_merge_job(&merge)).await;
+            let result = timeout(CANCEL_TIMEOUT, self.cancel_or_pivot_job(&merge)).await;
             result.map_err(|_| timed_out("cancelling a merge", CANCEL_TIMEOUT))??;
-            self.finish_merge(merge).await?;
+            self.clean_up_after_job(merge).await?;
         }
         remove_file(&self.dir().join(RECORD_FILE))
     }
 
-    /// Cancels the job, or finishes it if it is an active commit that has already replaced the active file.
-    async fn end_merge_job(&mut self, merge: &MergeRecord) -> Result<(), HypervisorError> {
+    /// Cancels the job. An active commit that has already replaced the active file cannot be cancelled, so
+    /// the guest is switched (*pivoted*) to the merged layer instead.
+    async fn cancel_or_pivot_job(&mut self, merge: &MergeRecord) -> Result<(), HypervisorError> {
         if let Some(commit) = &merge.active_commit
             && commit.is_renamed(&merge.disk)?
         {
@@ -295,19 +378,21 @@ impl KvmMachine {
     }
 
     /// Updates the files, aliases and permissions to match QEMU's backing chain after the job has ended.
-    async fn finish_merge(&mut self, merge: MergeRecord) -> Result<(), HypervisorError> {
+    async fn clean_up_after_job(&mut self, merge: MergeRecord) -> Result<(), HypervisorError> {
         let disk = &merge.disk;
         self.close_unused_nodes(disk).await?;
         let chain = Chain::read(&disk.active)?;
         let active_node = self.active_node(disk.volume.as_ref()).await?.unwrap_or_default();
         let active_name = active_node["node-name"].as_str().unwrap_or_default();
-        // After a successful commit, QEMU's chain is one shorter than the chain of files. The parent then
-        // holds the merged data, and takes the child's name.
-        if let Some((parent, child)) = &merge.commit
-            && self.chain_nodes(active_name).await?.len() + 1 == chain.file_count()
-            && chain.frozen.contains(parent)
-        {
-            rename_into_place(&disk.path(parent), &disk.path(child))?;
+        if let Some((parent, child)) = &merge.commit {
+            // After a successful commit, QEMU's chain is one shorter than the chain of files. The parent then
+            // holds the merged data, and takes the child's name.
+            let node_count = self.chain_nodes(active_name).await?.len();
+            let has_committed = node_count + 1 == chain.file_count();
+            let is_renamed = !chain.frozen.contains(parent);
+            if has_committed && !is_renamed {
+                rename_into_place(&disk.path(parent), &disk.path(child))?;
+            }
         }
         disk.repair_aliases()?;
         if merge.active_commit.is_some() {

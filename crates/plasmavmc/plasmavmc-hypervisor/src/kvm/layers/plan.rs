@@ -62,21 +62,7 @@ impl LayeredDisk {
                     "removing a layer is not a merge".to_owned(),
                 ));
             }
-            Step::Flatten => {
-                let chain = Chain::read(&self.active)?;
-                let sizes = chain
-                    .frozen
-                    .iter()
-                    .map(|layer| allocated_bytes(&self.path(layer)));
-                let frozen_bytes = sizes.sum::<Result<u64, _>>()?;
-                // All frozen layers are copied into the active one, which holds at most the disk's size.
-                reserve.check(frozen_bytes.min(chain.size_bytes))?;
-                return Ok(Plan {
-                    child: None,
-                    direction: Direction::Stream(self.base()?),
-                    reserve,
-                });
-            }
+            Step::Flatten => return self.plan_flatten(reserve),
             Step::Commit { parent, child } => (parent, Some(child.clone())),
             Step::MergeActive(parent) => (parent, None),
         };
@@ -88,22 +74,23 @@ impl LayeredDisk {
             backing,
             size_bytes: parent_size_bytes,
         } = Header::read(&parent_path)?;
-        let stream_bytes = allocated_bytes(&parent_path)?;
-        let commit_bytes = allocated_bytes(&child_path)?;
-        let stream_cost = match (mode, &backing) {
-            (MergeMode::Live, _) => stream_bytes,
-            (MergeMode::Offline, Backing::None) => {
-                stream_bytes * REBASE_SLOWDOWN + parent_size_bytes / HOLE_SPEEDUP
-            }
-            (MergeMode::Offline, _) => stream_bytes * REBASE_SLOWDOWN,
+        let bytes_to_stream = allocated_bytes(&parent_path)?;
+        let bytes_to_commit = allocated_bytes(&child_path)?;
+        let stream_cost = match mode {
+            MergeMode::Live => bytes_to_stream,
+            MergeMode::Offline => rebase_cost(bytes_to_stream, parent_size_bytes, &backing),
         };
         // While QEMU streams, a read beyond the end of a shorter parent succeeds without filling the guest's
         // buffer. The guest would read garbage, so such a parent is streamed only offline.
         let can_stream =
             mode == MergeMode::Offline || parent_size_bytes >= Header::read(&child_path)?.size_bytes;
-        let mut use_stream = can_stream && stream_cost < commit_bytes;
+        let mut use_stream = can_stream && stream_cost < bytes_to_commit;
 
-        let estimated_bytes = if use_stream { stream_bytes } else { commit_bytes };
+        let estimated_bytes = if use_stream {
+            bytes_to_stream
+        } else {
+            bytes_to_commit
+        };
         if reserve.check(estimated_bytes).is_err() {
             // The estimate does not fit, but it is too high if the layers overlap: a cluster that both have
             // needs no new space. Such merges free the most, so compute the exact growth before giving up.
@@ -130,6 +117,32 @@ impl LayeredDisk {
             direction,
             reserve,
         })
+    }
+
+    /// Plans a stream of all frozen layers into the active one.
+    fn plan_flatten(&self, reserve: Reserve) -> Result<Plan, HypervisorError> {
+        let chain = Chain::read(&self.active)?;
+        let mut frozen_bytes: u64 = 0;
+        for layer in &chain.frozen {
+            frozen_bytes += allocated_bytes(&self.path(layer))?;
+        }
+        // The active layer holds at most the disk's size, however much the frozen layers hold.
+        reserve.check(frozen_bytes.min(chain.size_bytes))?;
+        Ok(Plan {
+            child: None,
+            direction: Direction::Stream(self.base_backing()?),
+            reserve,
+        })
+    }
+}
+
+/// Returns the cost of a rebase, as the number of bytes that a commit copies in the same time.
+fn rebase_cost(bytes_to_stream: u64, parent_size_bytes: u64, parent_backing: &Backing) -> u64 {
+    let copy_cost = bytes_to_stream * REBASE_SLOWDOWN;
+    if *parent_backing == Backing::None {
+        copy_cost + parent_size_bytes / HOLE_SPEEDUP
+    } else {
+        copy_cost
     }
 }
 

@@ -67,8 +67,8 @@ pub(super) struct FrozenLayer {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Tree {
     pub(super) frozen: BTreeMap<LayerName, FrozenLayer>,
-    /// The parent of the active layer.
-    pub(super) head: Option<LayerName>,
+    /// The frozen layer directly below the active layer, if any.
+    pub(super) active_parent: Option<LayerName>,
 }
 
 /// A change that frees space or shortens the chain. No step changes the contents of a snapshot or of the
@@ -95,9 +95,11 @@ impl Tree {
     #[must_use]
     pub fn chain(&self) -> Vec<&LayerName> {
         // The limit ends the walk if damaged headers form a cycle.
-        std::iter::successors(self.head.as_ref(), |name| self.frozen.get(*name)?.parent.as_ref())
-            .take(self.frozen.len())
-            .collect()
+        std::iter::successors(self.active_parent.as_ref(), |name| {
+            self.frozen.get(*name)?.parent.as_ref()
+        })
+        .take(self.frozen.len())
+        .collect()
     }
 
     /// Returns the next step, or `None` if nothing more can be freed.
@@ -105,41 +107,69 @@ impl Tree {
     /// Only unpinned layers are removed or merged away, and no step writes to a shared layer.
     #[must_use]
     pub fn next_step(&self) -> Option<Step> {
-        // A removal copies nothing, so it is returned at once. A merge is used only if no removal is found.
-        let mut merge = None;
-        for (name, layer) in self.frozen.iter().filter(|(_, layer)| !layer.pinned) {
-            let children: Vec<_> = self.children(name).collect();
-            let backs_active_layer = self.head.as_ref() == Some(name);
-            if children.is_empty() && !backs_active_layer {
-                return Some(Step::Remove(name.clone()));
-            }
-            if layer.shared {
-                continue;
-            }
-            if backs_active_layer {
-                // Merging the active layer is the most expensive step while the guest runs. So it never
-                // replaces another merge, and any commit that is found later replaces it.
-                if children.is_empty() && merge.is_none() {
-                    merge = Some(Step::MergeActive(name.clone()));
-                }
-            } else if let [(child, child_layer)] = children[..] {
-                // QEMU also rewrites the header of the layer above the child, so that layer must not be
-                // shared either.
-                let has_shared_grandchild = self.children(child).any(|(_, grandchild)| grandchild.shared);
-                if !child_layer.shared && !has_shared_grandchild {
-                    merge = Some(Step::Commit {
-                        parent: name.clone(),
-                        child: child.clone(),
-                    });
-                }
-            }
+        // A removal copies nothing, so it comes first.
+        if let Some(name) = self.unpinned().find(|name| self.is_unused(name)) {
+            return Some(Step::Remove(name.clone()));
         }
-        if merge.is_none() && self.chain().len() > FLATTEN_DEPTH {
+        if let Some(commit) = self.unpinned().rev().find_map(|name| self.commit_into(name)) {
+            return Some(commit);
+        }
+        // Merging the active layer is the most expensive merge while the guest runs, so it comes last.
+        if let Some(parent) = self.unpinned().find(|name| self.can_merge_with_active(name)) {
+            return Some(Step::MergeActive(parent.clone()));
+        }
+        if self.chain().len() > FLATTEN_DEPTH {
             return Some(Step::Flatten);
         }
-        merge
+        None
     }
 
+    fn unpinned(&self) -> impl DoubleEndedIterator<Item = &LayerName> {
+        self.frozen
+            .iter()
+            .filter(|(_, layer)| !layer.pinned)
+            .map(|(name, _)| name)
+    }
+
+    fn backs_active_layer(&self, name: &LayerName) -> bool {
+        self.active_parent.as_ref() == Some(name)
+    }
+
+    fn backs_frozen_layer(&self, name: &LayerName) -> bool {
+        self.children(name).next().is_some()
+    }
+
+    fn is_unused(&self, name: &LayerName) -> bool {
+        !self.backs_active_layer(name) && !self.backs_frozen_layer(name)
+    }
+
+    fn can_merge_with_active(&self, name: &LayerName) -> bool {
+        self.backs_active_layer(name) && !self.backs_frozen_layer(name) && !self.frozen[name].shared
+    }
+
+    /// Returns the step that merges `parent` with its only child, if that child is frozen and the merge
+    /// touches no shared layer.
+    fn commit_into(&self, parent: &LayerName) -> Option<Step> {
+        if self.frozen[parent].shared || self.backs_active_layer(parent) {
+            return None;
+        }
+        let children: Vec<_> = self.children(parent).collect();
+        let [(child, child_layer)] = children[..] else {
+            return None;
+        };
+        // QEMU also rewrites the header of the layer above the child, so that layer must not be shared
+        // either.
+        let has_shared_grandchild = self.children(child).any(|(_, grandchild)| grandchild.shared);
+        if child_layer.shared || has_shared_grandchild {
+            return None;
+        }
+        Some(Step::Commit {
+            parent: parent.clone(),
+            child: child.clone(),
+        })
+    }
+
+    /// The frozen layers that are backed directly by `name`.
     fn children<'a>(&'a self, name: &'a LayerName) -> impl Iterator<Item = (&'a LayerName, &'a FrozenLayer)> {
         let layers = self.frozen.iter();
         layers.filter(move |(_, layer)| layer.parent.as_ref() == Some(name))

@@ -12,6 +12,8 @@ use super::*;
 const BLOCKS: usize = 8;
 const MAX_SNAPSHOTS: usize = 32;
 const MAX_DISKS: usize = 5;
+const ROUNDS: std::ops::Range<u64> = 1..250;
+const SEEDS: std::ops::Range<u64> = 0..16;
 
 /// How `Disk::apply` ends.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -25,25 +27,30 @@ type Contents = [u64; BLOCKS];
 
 /// An inode. `Rc` counts its hard links.
 #[derive(Default)]
-struct File {
+struct LayerFile {
     parent: Option<LayerName>,
     /// The blocks that were written to this layer, by index. All others are read from the parent.
     blocks: BTreeMap<usize, u64>,
 }
 
+#[derive(Clone)]
+struct Snapshot {
+    layer: LayerName,
+    expected: Contents,
+}
+
 #[derive(Default)]
 struct Disk {
-    active: File,
-    layers: BTreeMap<LayerName, Rc<RefCell<File>>>,
-    /// Each snapshot's layer and expected contents.
-    snapshots: Vec<(LayerName, Contents)>,
+    active: LayerFile,
+    layers: BTreeMap<LayerName, Rc<RefCell<LayerFile>>>,
+    snapshots: Vec<Snapshot>,
     /// The contents that the guest must read.
     expected: Contents,
 }
 
 impl Disk {
     /// Returns the disk's contents as seen through `file` and its parents.
-    fn read(&self, file: &File) -> Contents {
+    fn read(&self, file: &LayerFile) -> Contents {
         let parent = file.parent.as_ref();
         let mut contents = parent.map_or([0; BLOCKS], |name| self.read(&self.layers[name].borrow()));
         for (block, value) in &file.blocks {
@@ -56,14 +63,14 @@ impl Disk {
         let frozen = self.layers.iter().map(|(name, file)| {
             let layer = FrozenLayer {
                 parent: file.borrow().parent.clone(),
-                pinned: self.snapshots.iter().any(|(pinned, _)| pinned == name),
+                pinned: self.snapshots.iter().any(|snapshot| snapshot.layer == *name),
                 shared: Rc::strong_count(file) > 1,
             };
             (name.clone(), layer)
         });
         Tree {
             frozen: frozen.collect(),
-            head: self.active.parent.clone(),
+            active_parent: self.active.parent.clone(),
         }
     }
 
@@ -109,11 +116,13 @@ impl Disk {
                     .blocks
                     .extend(&self.active.blocks);
                 if ending == Ending::Completed {
-                    self.active = self.layers.remove(&parent).unwrap().take();
+                    let merged = self.layers.remove(&parent).unwrap();
+                    self.active = RefCell::take(&merged);
                 }
             }
             Step::Flatten => {
-                self.active.blocks = self.read(&self.active).into_iter().enumerate().collect();
+                let contents = self.read(&self.active);
+                self.active.blocks = contents.into_iter().enumerate().collect();
                 if ending == Ending::Completed {
                     self.active.parent = None;
                 }
@@ -123,14 +132,15 @@ impl Disk {
 
     fn assert_contents(&self, seed: u64) {
         assert_eq!(self.read(&self.active), self.expected, "seed {seed}");
-        for (name, expected) in &self.snapshots {
-            assert_eq!(self.read(&self.layers[name].borrow()), *expected, "seed {seed}");
+        for Snapshot { layer, expected } in &self.snapshots {
+            assert_eq!(self.read(&self.layers[layer].borrow()), *expected, "seed {seed}");
         }
     }
 
     /// Applies steps until none is left, and returns the number of flatten steps.
     fn collect_garbage(&mut self) -> usize {
         let mut flatten_count = 0;
+        // A generous bound, which only catches an endless sequence of steps.
         let max_steps = 2 * self.layers.len();
         for _ in 0..=max_steps {
             let Some(step) = self.tree().next_step() else {
@@ -146,93 +156,168 @@ impl Disk {
     }
 }
 
-/// Runs one random history, and returns how often a disk was flattened.
-fn run_random_history(seed: u64) -> usize {
-    // An xorshift generator: `random(bound)` returns a number below `bound`.
-    let mut state = seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1;
-    let mut random = move |bound: usize| {
-        state ^= state << 13;
-        state ^= state >> 7;
-        state ^= state << 17;
-        usize::try_from(state >> 33).unwrap() % bound
-    };
-    // In every fourth run, the first disk is a template: it gets all operations and is never rolled back. Its
-    // clones share its layers, which then cannot be merged, so its chain grows until it must be flattened.
-    let is_template = seed.is_multiple_of(4);
-    let mut disks = vec![Disk::default()];
-    let mut flatten_count = 0;
-    for round in 1..250 {
-        // Write a value that is unique to this round.
-        let disk_index = if is_template { 0 } else { random(disks.len()) };
-        let disk = &mut disks[disk_index];
-        let block = random(BLOCKS);
-        disk.active.blocks.insert(block, round);
-        disk.expected[block] = round;
+/// An xorshift generator.
+struct Random(u64);
 
-        // Pick a snapshot, if there is any, and one of nine operations. Some of them do nothing.
-        let snapshot_index = (!disk.snapshots.is_empty()).then(|| random(disk.snapshots.len()));
-        let operation = random(9);
+impl Random {
+    fn new(seed: u64) -> Self {
+        // Spread the bits of a small seed. The state must not be zero.
+        Self(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1)
+    }
+
+    fn below(&mut self, bound: usize) -> usize {
+        self.0 ^= self.0 << 13;
+        self.0 ^= self.0 >> 7;
+        self.0 ^= self.0 << 17;
+        usize::try_from(self.0 >> 33).unwrap() % bound
+    }
+}
+
+#[derive(Clone, Copy)]
+enum Operation {
+    TakeSnapshot,
+    RollBack,
+    DeleteSnapshot,
+    CloneSnapshot,
+    CloneCurrent,
+    Nothing,
+}
+
+/// The operations to draw from. Repeating an entry makes it more likely.
+const OPERATIONS: [Operation; 9] = [
+    Operation::TakeSnapshot,
+    Operation::TakeSnapshot,
+    Operation::TakeSnapshot,
+    Operation::RollBack,
+    Operation::DeleteSnapshot,
+    Operation::DeleteSnapshot,
+    Operation::CloneSnapshot,
+    Operation::CloneCurrent,
+    Operation::Nothing,
+];
+
+/// The state of one random history.
+struct History {
+    random: Random,
+    disks: Vec<Disk>,
+    /// Whether the first disk is a template: it gets all operations, and is never rolled back or deleted. Its
+    /// clones share its layers, which then cannot be merged, so its chain grows until it must be flattened.
+    has_template: bool,
+    flatten_count: usize,
+}
+
+impl History {
+    fn pick_disk(&mut self) -> usize {
+        if self.has_template {
+            0
+        } else {
+            self.random.below(self.disks.len())
+        }
+    }
+
+    fn write_random_block(&mut self, disk_index: usize, value: u64) {
+        let disk = &mut self.disks[disk_index];
+        let block = self.random.below(BLOCKS);
+        disk.active.blocks.insert(block, value);
+        disk.expected[block] = value;
+    }
+
+    /// A layer that the operation freezes is named after `round`.
+    fn apply_random_operation(&mut self, disk_index: usize, round: u64) {
+        let disk = &mut self.disks[disk_index];
+        let snapshot_index = if disk.snapshots.is_empty() {
+            None
+        } else {
+            Some(self.random.below(disk.snapshots.len()))
+        };
+        let operation = OPERATIONS[self.random.below(OPERATIONS.len())];
         match (operation, snapshot_index) {
-            // Take a snapshot.
-            (0..=2, _) if disk.snapshots.len() < MAX_SNAPSHOTS => {
-                let name = disk.freeze(round);
-                disk.snapshots.push((name, disk.expected));
+            (Operation::TakeSnapshot, _) if disk.snapshots.len() < MAX_SNAPSHOTS => {
+                let layer = disk.freeze(round);
+                let expected = disk.expected;
+                disk.snapshots.push(Snapshot { layer, expected });
             }
-            // Roll back to a snapshot.
-            (3, Some(snapshot)) if !is_template => {
-                let (name, contents) = disk.snapshots[snapshot].clone();
-                disk.active = File {
-                    parent: Some(name),
-                    ..File::default()
+            (Operation::RollBack, Some(index)) if !self.has_template => {
+                let snapshot = disk.snapshots[index].clone();
+                disk.active = LayerFile {
+                    parent: Some(snapshot.layer),
+                    ..LayerFile::default()
                 };
-                disk.expected = contents;
+                disk.expected = snapshot.expected;
             }
-            // Delete a snapshot.
-            (4 | 5, Some(snapshot)) => drop(disk.snapshots.remove(snapshot)),
-            // Clone a snapshot.
-            (6, Some(snapshot)) => {
-                let (layer, contents) = &disk.snapshots[snapshot];
-                let clone = disk.linked_clone(layer, *contents);
-                disks.push(clone);
+            (Operation::DeleteSnapshot, Some(index)) => {
+                disk.snapshots.remove(index);
             }
-            // Clone the current contents.
-            (7, _) => {
-                let name = disk.freeze(round);
-                let clone = disk.linked_clone(&name, disk.expected);
-                disks.push(clone);
+            (Operation::CloneSnapshot, Some(index)) => {
+                let snapshot = &disk.snapshots[index];
+                let clone = disk.linked_clone(&snapshot.layer, snapshot.expected);
+                self.disks.push(clone);
             }
+            (Operation::CloneCurrent, _) => {
+                let layer = disk.freeze(round);
+                let clone = disk.linked_clone(&layer, disk.expected);
+                self.disks.push(clone);
+            }
+            // `Nothing`, or an operation that this disk does not allow now.
             _ => {}
         }
-        if disks.len() > MAX_DISKS {
-            // Delete a disk, but never the template at index 0.
-            let victim = random(MAX_DISKS - 1);
-            disks.remove(if is_template { victim + 1 } else { victim });
-        }
+    }
 
-        // Collect garbage, or in one case of three, crash during the first step. The deletion above may have
-        // left the index out of range.
-        let disk_index = disk_index.min(disks.len() - 1);
-        let disk = &mut disks[disk_index];
-        let crashes = random(3) == 0;
-        match disk.tree().next_step() {
-            Some(step) if crashes => disk.apply(step, Ending::Interrupted),
-            _ => flatten_count += disk.collect_garbage(),
+    fn delete_excess_disk(&mut self) {
+        if self.disks.len() > MAX_DISKS {
+            let first_deletable = usize::from(self.has_template);
+            let victim = first_deletable + self.random.below(MAX_DISKS - 1);
+            self.disks.remove(victim);
         }
-        for disk in &disks {
+    }
+
+    /// Collects garbage or, in one case of three, crashes during the first step.
+    fn collect_garbage_or_crash(&mut self, disk_index: usize) {
+        let disk = &mut self.disks[disk_index];
+        let crashes = self.random.below(3) == 0;
+        if crashes && let Some(step) = disk.tree().next_step() {
+            disk.apply(step, Ending::Interrupted);
+        } else {
+            self.flatten_count += disk.collect_garbage();
+        }
+    }
+}
+
+/// Runs one random history, and returns how often a disk was flattened.
+fn run_random_history(seed: u64) -> usize {
+    let mut history = History {
+        random: Random::new(seed),
+        disks: vec![Disk::default()],
+        has_template: seed.is_multiple_of(4),
+        flatten_count: 0,
+    };
+    for round in ROUNDS {
+        let disk_index = history.pick_disk();
+        // Each round writes a different value, so that a lost write is noticed.
+        history.write_random_block(disk_index, round);
+        history.apply_random_operation(disk_index, round);
+        history.delete_excess_disk();
+
+        // The deletion may have left the index out of range.
+        let last_index = history.disks.len() - 1;
+        history.collect_garbage_or_crash(disk_index.min(last_index));
+        for disk in &history.disks {
             disk.assert_contents(seed);
         }
     }
+
     // Without snapshots and clones, a single file remains.
-    disks.truncate(1);
-    disks[0].snapshots.clear();
-    disks[0].collect_garbage();
-    disks[0].assert_contents(seed);
-    assert!(disks[0].layers.is_empty(), "seed {seed}");
-    flatten_count
+    history.disks.truncate(1);
+    let disk = &mut history.disks[0];
+    disk.snapshots.clear();
+    disk.collect_garbage();
+    disk.assert_contents(seed);
+    assert!(disk.layers.is_empty(), "seed {seed}");
+    history.flatten_count
 }
 
 #[test]
 fn every_snapshot_and_clone_keeps_its_contents_and_nothing_leaks() {
-    let flatten_count: usize = (0..16).map(run_random_history).sum();
+    let flatten_count: usize = SEEDS.map(run_random_history).sum();
     assert!(flatten_count > 0, "no run reached the depth limit");
 }

@@ -130,7 +130,7 @@ impl Sandbox {
         let mut command = Command::new(&executable);
         command.arg0(program).args(args).current_dir(&self.vm_dir);
         if let Some(user) = self.user {
-            let paths = permissions::apply(&self.vm_dir, user, grants).map_err(grant_error)?;
+            let paths = permissions::apply(&self.vm_dir, user, grants)?;
             let working_dir = self.vm_dir.join(SOCKETS_DIR);
             let mut confined = confine(&executable, paths, grants, &working_dir, user, self.accelerator)
                 .map_err(HypervisorError::io("create the sandbox of", &self.vm_dir))?;
@@ -289,7 +289,7 @@ pub(super) fn grant_running(
     if !profile.confined || grants.is_empty() {
         return Ok(());
     }
-    let mut paths = permissions::apply(vm_dir, machine_user_id(vm_dir), grants).map_err(grant_error)?;
+    let mut paths = permissions::apply(vm_dir, machine_user_id(vm_dir), grants)?;
     let inode = |path: &Path| {
         fs::metadata(path)
             .ok()
@@ -305,11 +305,6 @@ pub(super) fn grant_running(
     }
     let result = namespace::of_process(pid).and_then(|namespace| namespace::extend(&namespace, &paths));
     result.map_err(HypervisorError::io("extend the sandbox of", vm_dir))
-}
-
-fn grant_error(failure: (PathBuf, io::Error)) -> HypervisorError {
-    let (path, error) = failure;
-    HypervisorError::io("give QEMU access to", path)(error)
 }
 
 /// Creates the granted files and directories that need not exist beforehand.

@@ -10,8 +10,8 @@ use std::os::unix::fs::{MetadataExt, PermissionsExt, chown, lchown};
 use std::path::{Path, PathBuf};
 
 use super::grant::{Access, Grant};
-use crate::DiskId;
 use crate::machine_user::FIRST_MACHINE_UID;
+use crate::{DiskId, HypervisorError};
 
 /// The supplementary group of all confined processes.
 pub(super) const READERS_GID: u32 = FIRST_MACHINE_UID - 1;
@@ -21,38 +21,39 @@ const OTHERS_SEARCH: u32 = 0o001;
 const READ: u32 = 0o4;
 const READ_SEARCH: u32 = 0o5;
 const READ_WRITE: u32 = 0o6;
+const OWNER_MASK: u32 = 0o700;
+const GROUP_AND_OTHERS_MASK: u32 = 0o077;
 
 /// Sets the permissions for `grants` and returns the paths to mount into the sandbox, directories first.
-/// `user` is the VM's uid, which is also its gid. An error comes with the path that caused it.
-pub(super) fn apply(
-    vm_dir: &Path,
-    user: u32,
-    grants: &[Grant],
-) -> Result<Vec<PathBuf>, (PathBuf, io::Error)> {
+/// `user` is the VM's uid, which is also its gid.
+pub(super) fn apply(vm_dir: &Path, user: u32, grants: &[Grant]) -> Result<Vec<PathBuf>, HypervisorError> {
     // The VM's directory and the directories of writable volumes are mounted whole.
-    let mut directories = vec![vm_dir.to_owned()];
+    let mut mounted_dirs = vec![vm_dir.to_owned()];
     let writable = grants.iter().filter(|grant| grant.access != Access::Read);
-    directories.extend(writable.filter_map(|grant| volume_directory(&grant.path, vm_dir)));
-    for directory in &directories {
-        grant_to_group(directory, user, READ_SEARCH).map_err(|error| (directory.clone(), error))?;
+    mounted_dirs.extend(writable.filter_map(|grant| volume_directory(&grant.path, vm_dir)));
+    for directory in &mounted_dirs {
+        grant_to_group(directory, user, READ_SEARCH).map_err(|error| access_error(directory, error))?;
     }
 
-    let mut files = Vec::new();
+    let mut mounted_files = Vec::new();
     for grant in grants.iter().filter(|grant| grant.access != Access::Device) {
-        let with_path = |error| (grant.path.clone(), error);
-        allow(grant, user).map_err(with_path)?;
+        let with_path = |error| access_error(&grant.path, error);
+        set_access(grant, user).map_err(with_path)?;
 
         // A file inside a mounted directory only has to be reachable. Any other is mounted by itself.
-        let mounted_dir = directories
+        let mounted_dir = mounted_dirs
             .iter()
             .find(|directory| grant.path.starts_with(directory));
         match mounted_dir {
             Some(mounted_dir) => make_reachable(&grant.path, mounted_dir, user).map_err(with_path)?,
-            None => files.push(grant.path.clone()),
+            None => mounted_files.push(grant.path.clone()),
         }
     }
-    directories.extend(files);
-    Ok(directories)
+    Ok([mounted_dirs, mounted_files].concat())
+}
+
+fn access_error(path: &Path, error: io::Error) -> HypervisorError {
+    HypervisorError::io("give QEMU access to", path)(error)
 }
 
 /// Lets `group` pass through the directories between `mounted_dir` and `file`.
@@ -76,10 +77,11 @@ fn volume_directory(file: &Path, vm_dir: &Path) -> Option<PathBuf> {
     Some(directory.to_owned())
 }
 
-fn allow(grant: &Grant, user: u32) -> io::Result<()> {
+fn set_access(grant: &Grant, user: u32) -> io::Result<()> {
     let path = &grant.path;
     match grant.access {
         Access::Write | Access::Create => grant_to_group(path, user, READ_WRITE),
+        // The sandbox gets its own node for a device, so the host's node stays unchanged.
         Access::Device => Ok(()),
         Access::Directory => chown_directory(path, user),
         Access::Read => {
@@ -99,26 +101,27 @@ fn allow(grant: &Grant, user: u32) -> io::Result<()> {
     }
 }
 
-/// Gives `group` the permissions `bits`, and other users none.
+/// Gives `group` the permissions `bits`, and other users none. If the group cannot be changed, but a private
+/// directory keeps other users away from `path`, gives the permissions to "others" instead.
 fn grant_to_group(path: &Path, group: u32, bits: u32) -> io::Result<()> {
     let metadata = fs::metadata(path)?;
     let group_bits = bits << 3;
-    let current_non_owner_bits = metadata.mode() & 0o77;
+    let others_bits = bits;
+    let current_non_owner_bits = metadata.mode() & GROUP_AND_OTHERS_MASK;
     if metadata.gid() == group && current_non_owner_bits == group_bits {
         return Ok(());
     }
     let non_owner_bits = match chown(path, None, Some(group)) {
         Ok(()) => group_bits,
-        // On NFS with `root_squash`, `chown` fails. Grant the bits to all users instead; unshifted, they are
-        // those of "others". A private ancestor directory still keeps other users out.
+        // On NFS with `root_squash`, `chown` fails.
         Err(error)
             if error.kind() == io::ErrorKind::PermissionDenied && is_behind_private_directory(path) =>
         {
-            bits
+            others_bits
         }
         Err(error) => return Err(error),
     };
-    let owner_bits = metadata.mode() & 0o700;
+    let owner_bits = metadata.mode() & OWNER_MASK;
     fs::set_permissions(path, Permissions::from_mode(owner_bits | non_owner_bits))
 }
 
@@ -153,6 +156,8 @@ mod tests {
 
     #[test]
     fn a_process_gets_only_its_grants_and_the_directories_of_volumes_that_it_writes() {
+        // The test's files are in the VM's own group, so even a file that is only read stays private.
+        // Columns: the file's directory, the access, the expected mode, and whether the directory is mounted.
         for (parent, access, file_mode, is_mounted_whole) in [
             (VOLUME, Access::Write, 0o660, true),
             (VOLUME, Access::Read, 0o640, false),
@@ -184,7 +189,7 @@ mod tests {
         let firmware = dir.path().join("firmware");
         fs::write(&firmware, "").unwrap();
         fs::set_permissions(&firmware, Permissions::from_mode(0o644)).unwrap();
-        allow(&Grant::new(&firmware, Access::Read), FIRST_MACHINE_UID).unwrap();
+        set_access(&Grant::new(&firmware, Access::Read), FIRST_MACHINE_UID).unwrap();
         assert_eq!(mode(&firmware), 0o644);
     }
 }
