@@ -50,46 +50,57 @@ ethernet0.generatedAddress = "00:0c:29:0c:0d:0e"
 ethernet0.networkName = "VM Network"
 "#;
 
-/// Formats a VM as `NAME VCPUS MIB UUID`, then `NAME BUS SERIAL` for each disk, `MODEL MAC NETWORK` for each
-/// NIC, and the warnings.
-fn summary(vm: &Description) -> String {
-    let mut lines = vec![format!(
-        "{} {} {} {}",
-        vm.name,
-        vm.vcpus.unwrap(),
-        vm.memory_bytes.unwrap() >> 20,
-        vm.uuid.as_ref().unwrap()
-    )];
-    lines.extend(vm.disks.iter().map(|disk| {
-        format!(
-            "{} {:?} {}",
-            disk.name,
-            disk.bus,
-            disk.serial.as_deref().unwrap_or("-")
-        )
-    }));
-    lines.extend(
-        vm.nics
-            .iter()
-            .map(|nic| format!("{:?} {} {}", nic.model, nic.mac.as_ref().unwrap(), nic.network)),
-    );
-    [lines, vm.warnings.clone()].concat().join("; ")
+/// Describes a VM in lines: its own settings, then each disk, then each NIC.
+fn summary(vm: &Description) -> Vec<String> {
+    let mut lines = vec![
+        format!("name: {}", vm.name),
+        format!("vcpus: {}", vm.vcpus.unwrap()),
+        format!("memory: {} MiB", vm.memory_bytes.unwrap() >> 20),
+        format!("uuid: {}", vm.uuid.as_ref().unwrap()),
+    ];
+    for disk in &vm.disks {
+        let serial = disk.serial.as_deref().unwrap_or("-");
+        lines.push(format!(
+            "disk {}: bus {:?}, serial '{serial}'",
+            disk.name, disk.bus
+        ));
+    }
+    for nic in &vm.nics {
+        let mac = nic.mac.as_ref().unwrap();
+        lines.push(format!(
+            "nic {mac}: model {:?}, network '{}'",
+            nic.model, nic.network
+        ));
+    }
+    lines
+}
+
+/// Starts swtpm, which loads or creates the TPM state at `state_location`. swtpm then exits, because it reads
+/// its commands from an empty pipe, which the shell passes as descriptor 3.
+fn run_swtpm_once(fixture: &Fixture, state_location: &str) {
+    fixture.sh(&format!(
+        ": | swtpm chardev --tpm2 --tpmstate {state_location} --fd 3 --flags not-need-init,startup-clear 3<&0"
+    ));
+}
+
+/// Creates the four volumes that `PROXMOX` names.
+fn create_proxmox_volumes(fixture: &Fixture) {
+    // `scsi1` is a qcow2 overlay on `disk.raw`.
+    fixture.sh("qemu-img create -f qcow2 -F raw -b disk.raw vm-100-disk-0.qcow2");
+    // `sata0` is a raw disk that starts with a qcow2 header, as if the guest had written one. It must still
+    // be read as raw.
+    fixture.sh("cp vm-100-disk-0.qcow2 vm-100-disk-1");
+    // `efidisk0` has UEFI variables in OVMF's older 2 MB layout.
+    fixture.sh("cp /usr/share/OVMF/OVMF_VARS.fd vm-100-disk-2");
+    // The raw volumes get their configured size. This also creates `tpmstate0`, which swtpm then fills.
+    fixture.sh("truncate -s 4M vm-100-disk-1 vm-100-disk-2 vm-100-disk-3");
+    run_swtpm_once(fixture, "backend-uri=file://$PWD/vm-100-disk-3");
 }
 
 #[test]
 fn a_proxmox_vm_keeps_its_disks_uefi_variables_and_tpm() {
     let fixture = Fixture::new();
-    // Create the four volumes that `PROXMOX` names:
-    // - `disk-0` is a qcow2 overlay on `disk.raw`.
-    // - `disk-1` is a raw disk that starts with a qcow2 header, as if the guest had written one. It must
-    //   still be read as raw.
-    // - `disk-2` has UEFI variables in OVMF's older 2 MB layout.
-    // - `disk-3` has a TPM state. swtpm writes it at startup, and then exits because its input (fd 3) is
-    //   empty.
-    fixture.sh("qemu-img create -f qcow2 -F raw -b disk.raw vm-100-disk-0.qcow2
-        cp vm-100-disk-0.qcow2 vm-100-disk-1; cp /usr/share/OVMF/OVMF_VARS.fd vm-100-disk-2
-        truncate -s 4M vm-100-disk-1 vm-100-disk-2 vm-100-disk-3
-        : | swtpm chardev --tpm2 --tpmstate backend-uri=file://$PWD/vm-100-disk-3 --fd 3 --flags not-need-init,startup-clear 3<&0");
+    create_proxmox_volumes(&fixture);
     // The configuration has a byte order mark and CRLF line endings.
     let config = format!("\u{feff}{}", PROXMOX.replace('\n', "\r\n"));
     fs::write(fixture.path("100.conf"), config).unwrap();
@@ -97,10 +108,24 @@ fn a_proxmox_vm_keeps_its_disks_uefi_variables_and_tpm() {
     let (vm, parts) = fixture.load_vm("100.conf");
     assert_eq!(
         summary(&vm),
-        "web.example.com 4 1024 7b10d7af-b932-4c66-b2c3-3996152ec465; scsi1 Scsi drive-scsi1; sata0 Sata a b; \
-         Vmxnet3 bc:24:11:00:00:01 vmbr0.10; not kept: the snapshot `before`; not kept: `bootSize: 256M`; \
-         not kept: `hostpci0: 0000:01:00`; \
-         not kept: `firewall=1` of net0"
+        [
+            "name: web.example.com",
+            "vcpus: 4",
+            "memory: 1024 MiB",
+            "uuid: 7b10d7af-b932-4c66-b2c3-3996152ec465",
+            "disk scsi1: bus Scsi, serial 'drive-scsi1'",
+            "disk sata0: bus Sata, serial 'a b'",
+            "nic bc:24:11:00:00:01: model Vmxnet3, network 'vmbr0.10'",
+        ]
+    );
+    assert_eq!(
+        vm.warnings,
+        [
+            "not kept: the snapshot `before`",
+            "not kept: `bootSize: 256M`",
+            "not kept: `hostpci0: 0000:01:00`",
+            "not kept: `firewall=1` of net0",
+        ]
     );
     assert!(vm.uefi && vm.tpm && !vm.secure_boot);
     // The parts are the two disks, the UEFI variables (converted to the 4 MB layout), and the TPM state.
@@ -112,7 +137,7 @@ fn a_proxmox_vm_keeps_its_disks_uefi_variables_and_tpm() {
     let tpm_state = &parts[3];
     assert!(tpm_state.len() > 500);
     fs::write(fixture.path("tpm2-00.permall"), tpm_state).unwrap();
-    fixture.sh(": | swtpm chardev --tpm2 --tpmstate dir=. --fd 3 --flags not-need-init,startup-clear 3<&0");
+    run_swtpm_once(&fixture, "dir=.");
 
     // Secure Boot is detected from the keys in the variable store.
     fixture.sh("cp /usr/share/OVMF/OVMF_VARS_4M.ms.fd vm-100-disk-2");
@@ -123,8 +148,8 @@ fn a_proxmox_vm_keeps_its_disks_uefi_variables_and_tpm() {
     let server_error = fixture.read_vm("100.conf", None).map(drop).unwrap_err();
     assert!(server_error.to_string().contains("has no disks in it"));
 
-    // The CLI refuses damaged or missing files. The damage adds up, so each script breaks something that is
-    // checked earlier than what the previous one broke.
+    // The CLI refuses damaged or missing files. No damage is repaired, and an import reports only the first
+    // problem that it finds. The cases therefore run from the import's last check to its first.
     for (damage_script, expected_message) in [
         ("truncate -s 500K vm-100-disk-2", "UEFI variables are truncated"),
         (
@@ -140,31 +165,56 @@ fn a_proxmox_vm_keeps_its_disks_uefi_variables_and_tpm() {
     }
 }
 
+/// Creates `vm/top.vmdk`, a snapshot of `vm/base.vmdk`. The base has the contents of `disk.raw`, split over
+/// two extent files. The snapshot fills the sector at 1 MiB with sevens.
+fn create_split_vmdk_with_snapshot(fixture: &Fixture) {
+    // Each half of `disk.raw` becomes a disk with the descriptor `N.vmdk` and the extent `N-s001.vmdk`.
+    for half in [0, 1] {
+        fixture.sh(&format!("dd if=disk.raw of=vm/half bs=2M count=1 skip={half}"));
+        fixture.sh(&format!(
+            "cd vm; qemu-img convert -f raw -O vmdk -o subformat=twoGbMaxExtentSparse half {half}.vmdk"
+        ));
+    }
+    // The base's descriptor is that of the first half, with its extent line repeated for the second half.
+    let add_second_extent = "/^RW/{p;s/0-s/1-s/}";
+    fixture.sh(&format!("cd vm; sed '{add_second_extent}' 0.vmdk > base.vmdk"));
+
+    fixture.sh("cd vm; qemu-img create -f vmdk -F vmdk -b base.vmdk top.vmdk");
+    fixture.sh("cd vm; qemu-io -c 'write -P 7 1M 512' top.vmdk");
+}
+
+/// Creates a flat copy of `disk.raw`: the descriptor `vm/esx.vmdk` and the data file `vm/esx-flat.vmdk`. The
+/// descriptor ends in leftover bytes, which the import must tolerate.
+fn create_flat_vmdk(fixture: &Fixture) {
+    fixture.sh("cd vm; qemu-img convert -O vmdk -o subformat=monolithicFlat ../disk.raw esx.vmdk");
+    // Pad the descriptor's content ID (CID), and write to the disk again. QEMU then stores a shorter CID
+    // without shortening the file, which leaves the old end in place.
+    fixture.sh("cd vm; sed -i 's/^CID=/CID=000/' esx.vmdk");
+    fixture.sh("cd vm; qemu-img convert -n -f raw ../disk.raw -O vmdk esx.vmdk");
+}
+
 #[test]
 fn a_vmware_vm_is_read_through_its_snapshots_and_extents() {
     let fixture = Fixture::new();
-    // The script builds the two disks that `VMX` names:
-    // - `top.vmdk` is a snapshot of `base.vmdk`, with the sector at 1 MiB filled with sevens. `base.vmdk` has
-    //   the halves of `disk.raw` in the extent files `0-s001.vmdk` and `1-s001.vmdk`. `sed` makes its
-    //   descriptor from that of the first half, by repeating the extent line (`RW ...`) for the second half.
-    // - `esx.vmdk` is a flat copy of `disk.raw`, with its data in `esx-flat.vmdk`. The last line lengthens
-    //   the descriptor's content ID (CID) and has QEMU rewrite it, which leaves stale bytes at the
-    //   descriptor's end.
-    fixture.sh(r#"mkdir vm; cd vm
-        for half in 0 1; do dd if=../disk.raw of=half bs=2M count=1 skip=$half; qemu-img convert -f raw -O vmdk -o subformat=twoGbMaxExtentSparse half $half.vmdk; done
-        sed '/^RW/{p;s/0-s/1-s/}' 0.vmdk > base.vmdk
-        qemu-img create -f vmdk -F vmdk -b base.vmdk top.vmdk; qemu-io -c 'write -P 7 1M 512' top.vmdk
-        qemu-img convert -O vmdk -o subformat=monolithicFlat ../disk.raw esx.vmdk
-        # QEMU's next CID is shorter than this one.
-        sed -i 's/^CID=/CID=000/' esx.vmdk; qemu-img convert -n -f raw ../disk.raw -O vmdk esx.vmdk"#);
+    fixture.sh("mkdir vm");
+    create_split_vmdk_with_snapshot(&fixture);
+    create_flat_vmdk(&fixture);
     fs::write(fixture.path("vm/dc.vmx"), VMX).unwrap();
+
     let (vm, parts) = fixture.load_vm("vm/dc.vmx");
     assert_eq!(
         summary(&vm),
-        "The \"DC\" 1 2048 02014d56-0403-0605-0708-090a0b0c0d0e; scsi0:0 Pvscsi -; nvme0:0 Sata -; \
-         E1000e 00:0c:29:0c:0d:0e VM Network; disk nvme0:0 moves from nvme to sata"
+        [
+            "name: The \"DC\"",
+            "vcpus: 1",
+            "memory: 2048 MiB",
+            "uuid: 02014d56-0403-0605-0708-090a0b0c0d0e",
+            "disk scsi0:0: bus Pvscsi, serial '-'",
+            "disk nvme0:0: bus Sata, serial '-'",
+            "nic 00:0c:29:0c:0d:0e: model E1000e, network 'VM Network'",
+        ]
     );
-
+    assert_eq!(vm.warnings, ["disk nvme0:0 moves from nvme to sata"]);
     assert!(vm.windows);
 
     // The second disk equals `disk.raw`. The first also has the write to its snapshot.
@@ -180,6 +230,7 @@ fn a_vmware_vm_is_read_through_its_snapshots_and_extents() {
 /// ones.
 fn check_damaged_vmdks_are_rejected(fixture: &Fixture) {
     for (damage_script, expected_message) in [
+        // An extent stores its data in grains of 64 KiB. Cut into the last grain, then remove the rest of it.
         (
             "truncate -s -4K 1-s001.vmdk",
             "1-s001.vmdk`: the vmdk file is truncated",
@@ -228,7 +279,9 @@ fn a_libvirt_disk_is_read_in_every_format_unless_truncated_or_in_use() {
         // Some writers pad their files with zeros. Losing the padding is harmless, so measure up to the last
         // non-zero byte.
         let size = fixture.read("out").iter().rposition(|byte| *byte != 0).unwrap();
-        for length in [size - 1100, size / 2] {
+        let near_the_end = size - 1100;
+        let middle = size / 2;
+        for length in [near_the_end, middle] {
             println!("{script}, cut to {length} of {size} bytes");
             fixture.sh(&format!("truncate -s {length} out"));
             // The reason differs between formats, but the error always names the file.
@@ -241,6 +294,7 @@ fn a_libvirt_disk_is_read_in_every_format_unless_truncated_or_in_use() {
         files: [("vda".to_owned(), fixture.path("disk.raw"))].into(),
         ..Lookup::default()
     };
+    // Without the other process, the disk is readable. `qemu-nbd` then opens it for writing.
     fixture.read_vm("a.xml", Some(&lookup)).unwrap();
     fixture.sh("qemu-nbd --fork --pid-file pid -f raw -k $PWD/socket disk.raw >/dev/null 2>&1");
     let in_use_result = fixture.read_vm("a.xml", Some(&lookup)).map(drop);
@@ -252,12 +306,15 @@ fn a_libvirt_disk_is_read_in_every_format_unless_truncated_or_in_use() {
 #[test]
 fn an_ambiguous_file_or_format_is_rejected_until_the_user_chooses() {
     let fixture = Fixture::new();
-    // The domain `copy/a.xml` has the raw disk `vda` at `disk.raw`, and the encrypted disk `vdb`. A modified
-    // copy of `disk.raw` lies next to the configuration.
-    fixture.sh(r#"mkdir copy; cp disk.raw copy; echo copy | dd of=copy/disk.raw bs=1M seek=1 conv=notrunc
-        qemu-img convert -O qcow2 disk.raw converted.img
-        echo "<domain><os/><devices><disk><driver type='raw'/><source file='$PWD/disk.raw'/><target dev='vda'/></disk>
-            <disk><encryption/><target dev='vdb'/></disk></devices></domain>" > copy/a.xml"#);
+    // A modified copy of `disk.raw` lies next to the configuration `copy/a.xml`.
+    fixture.sh("mkdir copy; cp disk.raw copy");
+    fixture.sh("echo copy | dd of=copy/disk.raw bs=1M seek=1 conv=notrunc");
+    fixture.sh("qemu-img convert -O qcow2 disk.raw converted.img");
+    // The domain has the raw disk `vda` at the original `disk.raw`, and the encrypted disk `vdb`.
+    fixture.sh(r#"echo "<domain><os/><devices>
+        <disk><driver type='raw'/><source file='$PWD/disk.raw'/><target dev='vda'/></disk>
+        <disk><encryption/><target dev='vdb'/></disk>
+        </devices></domain>" > copy/a.xml"#);
     let mut lookup = Lookup::default();
     let assert_rejected = |lookup: &Lookup, expected_message: &str| {
         let error = fixture

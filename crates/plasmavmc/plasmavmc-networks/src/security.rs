@@ -3,6 +3,8 @@
 //! A group that is still in use can be *marked* for deferred deletion. It stays in effect, and is deleted
 //! once nothing uses it. The marker is a separate record that names the group and its creation time.
 //!
+//! Every project has a built-in default group, which exists even before a record is stored for it.
+//!
 //! The closure of `IdempotentRequest::run` returns `None` after a conflicting write, and is then called again
 //! on fresh state.
 
@@ -24,7 +26,7 @@ use plasmavmc_core::{
 use plasmavmc_store::Stored;
 use plasmavmc_store::db::codec::VERSION;
 use plasmavmc_store::db::deferred;
-use plasmavmc_store::network::security::SECURITY_GROUPS;
+use plasmavmc_store::network::security::SECURITY_GROUPS as SECURITY_GROUPS_FEATURE;
 use plasmavmc_store::records::{SecurityGroupRecord, VmRecord};
 use plasmavmc_store::time::now_ms;
 use plasmavmc_store::vm::power::DesiredState;
@@ -35,6 +37,11 @@ use plasmavmc_vms::network::lookup::{check_groups, group_names, security_group_n
 use plasmavmc_vms::{App, Scope, wire};
 
 use crate::security_deferred::{delete_unused, deletion_marker};
+
+/// A write that expects this revision succeeds only if the record does not exist.
+const ABSENT_REVISION: i64 = 0;
+/// For responses that do not list the group's VMs.
+const NO_MEMBER_NAMES: Vec<String> = Vec::new();
 
 /// A security group, with a flag that shows whether it is marked for deferred deletion.
 #[derive(serde::Serialize)]
@@ -110,7 +117,8 @@ async fn check_peer_groups_exist(
 /// Fails if a group called `name` would be new and exceed the project's quota.
 async fn check_group_quota(scope: &Scope<'_>, name: &Name) -> Result<(), ApiError> {
     let groups = scope.store.security_groups(scope.project.id).await?;
-    if groups.iter().all(|group| group.name != *name) {
+    let is_new = groups.iter().all(|group| group.name != *name);
+    if is_new {
         // The default group does not count against the quota.
         let used = groups.len().saturating_sub(1);
         let limits = scope.store.limits(scope.project.id).await?;
@@ -127,6 +135,37 @@ fn check_rule_count(rules: &BTreeSet<SecurityRule>) -> Result<(), ApiError> {
     Err(invalid(message).hint(format!("use at most {MAX_RULES}, or split them over two groups")))
 }
 
+/// Returns the validated rules of a new group. Unless the request closes egress or has egress rules of its
+/// own, all egress is allowed.
+async fn initial_rules(
+    scope: &Scope<'_>,
+    name: &Name,
+    request: &SecurityGroupCreate,
+) -> Result<BTreeSet<SecurityRule>, ApiError> {
+    let mut rules = parse_rules(&request.rules)?;
+    check_peer_groups_exist(scope, name, &rules).await?;
+    let has_no_egress_rule = rules.iter().all(|rule| rule.direction == Direction::Ingress);
+    if has_no_egress_rule && !request.closed_egress {
+        rules.insert(allow_all_egress());
+    }
+    check_rule_count(&rules)?;
+    Ok(rules)
+}
+
+/// Returns the group of this name if it exists and is marked for deferred deletion.
+async fn find_marked(
+    scope: &Scope<'_>,
+    name: &Name,
+) -> Result<Option<Stored<SecurityGroupRecord>>, ApiError> {
+    if let Some(group) = scope.store.security_group(scope.project.id, name).await?
+        && is_deletion_deferred(scope, &group.value).await?
+    {
+        return Ok(Some(group));
+    }
+    Ok(None)
+}
+
+/// Creates a group, or replaces one of the same name that is marked for deferred deletion.
 #[hearth_service::boxed]
 pub async fn create(
     app: &App,
@@ -151,43 +190,33 @@ pub async fn create(
         return Ok(stored_response);
     }
 
-    let mut rules = parse_rules(&request.rules)?;
-    check_peer_groups_exist(&scope, &name, &rules).await?;
-    let has_no_egress_rule = rules.iter().all(|rule| rule.direction == Direction::Ingress);
-    if has_no_egress_rule && !request.closed_egress {
-        rules.insert(allow_all_egress());
-    }
-    check_rule_count(&rules)?;
+    let rules = initial_rules(&scope, &name, request).await?;
 
     // The lock is held until the group is written, so that concurrent requests count each other's groups.
     let _quota_lock = scope.store.lock_counts(scope.project.id).await?;
     check_group_quota(&scope, &name).await?;
 
-    // At revision 0, the write succeeds only if the group does not exist.
-    let mut expected_revision = 0;
-    let mut created_at_ms = now_ms();
-    if let Some(old) = scope.store.security_group(scope.project.id, &name).await?
-        && is_deletion_deferred(&scope, &old.value).await?
-    {
-        // The new group replaces one that is marked for deletion. The old group's VMs then get the new rules,
-        // so the caller also needs the update permission.
-        app.authorize_in_project(ctx, "vmc.securitygroup.update", project)?;
-        expected_revision = old.revision;
-        // The marker names the old creation time. A later one keeps the marker from matching the new group.
-        created_at_ms = created_at_ms.max(old.value.created_at_ms + 1);
-    }
-    let group = Stored {
+    let mut group = Stored {
         value: SecurityGroupRecord {
             version: VERSION,
             name: name.clone(),
             rules,
-            created_at_ms,
+            created_at_ms: now_ms(),
         },
-        revision: expected_revision,
+        revision: ABSENT_REVISION,
     };
-    let response = wire::security_group(&group.value, Vec::new());
+    let replaced = find_marked(&scope, &name).await?;
+    if let Some(old) = &replaced {
+        // The old group's VMs get the new rules, so the caller also needs the update permission.
+        app.authorize_in_project(ctx, "vmc.securitygroup.update", project)?;
+        group.revision = old.revision;
+        // The marker names the old creation time. Without a later time, the new group would be marked too.
+        group.value.created_at_ms = group.value.created_at_ms.max(old.value.created_at_ms + 1);
+    }
+
+    let response = wire::security_group(&group.value, NO_MEMBER_NAMES);
     let write_set = idempotent_request.write_set(&response)?;
-    // The default group always exists, even if it has no record, so it is never created.
+    // The default group always exists, so its name counts as taken.
     if name.as_str() != DEFAULT_GROUP {
         let committed = scope
             .store
@@ -203,8 +232,7 @@ pub async fn create(
     if let Some(stored_response) = idempotent_request.stored_response().await? {
         return Ok(stored_response);
     }
-    let was_replacing = expected_revision != 0;
-    if was_replacing {
+    if replaced.is_some() {
         return Err(ApiError::new(
             ErrorKind::Unavailable,
             format!("security group `{name}` has just changed"),
@@ -223,7 +251,7 @@ async fn accept_identical_group(
     let name = &requested.name;
     let existing = find(scope, name.as_str()).await?;
     if existing.value.rules == requested.rules {
-        let response = wire::security_group(&existing.value, Vec::new());
+        let response = wire::security_group(&existing.value, NO_MEMBER_NAMES);
         let committed = idempotent_request.store_response(&response, Vec::new()).await?;
         if committed {
             return Ok(response);
@@ -246,7 +274,7 @@ pub async fn list(app: &App, ctx: &OpContext, project: &str) -> Result<SecurityG
     let groups = scope.store.security_groups(scope.project.id).await?;
     let items = groups
         .iter()
-        .map(|group| wire::security_group(group, Vec::new()))
+        .map(|group| wire::security_group(group, NO_MEMBER_NAMES))
         .collect();
     Ok(SecurityGroupList { items })
 }
@@ -311,7 +339,7 @@ pub async fn change_rules(
             if stored.value.created_at_ms == 0 {
                 stored.value.created_at_ms = now_ms();
             }
-            let group_view = wire::security_group(&stored.value, Vec::new());
+            let group_view = wire::security_group(&stored.value, NO_MEMBER_NAMES);
             let write_set = idempotent_request.write_set(&group_view)?;
             let committed = scope
                 .store
@@ -346,23 +374,24 @@ pub async fn delete(
                 return Err(precondition("the default security group cannot be deleted")
                     .hint("remove its rules with `hearth security-group revoke default`"));
             }
+            // Adding a VM to a group rewrites the project's quota record. The deletion guards that record's
+            // revision, so it fails if the group gains a member after this read.
             let (quota_revision, vms) = store.vms_of(project).await?;
-            let mut change = idempotent_request.write_set(&())?;
+            let mut write_set = idempotent_request.write_set(&())?;
             let groups = store.security_groups(project).await?;
-            let committed = match in_use_error(&stored.value.name, &vms, &groups) {
-                None => {
-                    store
-                        .delete_security_group(project, &stored, quota_revision, change)
-                        .await?
+            let committed = if let Err(in_use) = check_unused(&stored.value.name, &vms, &groups) {
+                if !when_unused {
+                    return Err(in_use);
                 }
-                Some(_) if when_unused => {
-                    // The unchanged group is written with the marker, so that the commit fails if the group
-                    // has changed since it was read.
-                    let marker = deletion_marker(project, &stored.value);
-                    change.writes.push(marker.write(deferred::SECURITY_GROUPS)?);
-                    store.write_security_group(project, &stored, change).await?
-                }
-                Some(error) => return Err(error),
+                // The unchanged group is written with the marker, so that the commit fails if the group has
+                // changed since it was read.
+                let marker = deletion_marker(project, &stored.value);
+                write_set.writes.push(marker.write(deferred::SECURITY_GROUPS)?);
+                store.write_security_group(project, &stored, write_set).await?
+            } else {
+                store
+                    .delete_security_group(project, &stored, quota_revision, write_set)
+                    .await?
             };
             Ok(committed.then_some(()))
         })
@@ -371,27 +400,28 @@ pub async fn delete(
     Ok(())
 }
 
-/// Returns an error if a VM or another group's rule prevents the group's deletion.
-fn in_use_error(group: &Name, vms: &[VmRecord], groups: &[SecurityGroupRecord]) -> Option<ApiError> {
+/// Fails if a VM is in the group, or another group's rule refers to it.
+fn check_unused(group: &Name, vms: &[VmRecord], groups: &[SecurityGroupRecord]) -> Result<(), ApiError> {
     let member_count = vms.iter().filter(|vm| is_member(vm, group)).count();
     if member_count > 0 {
         let hint = format!(
             "list them with `hearth security-group show {group}` and move them to other groups with `hearth vm secure`"
         );
-        return Some(
+        return Err(
             precondition(format!("security group `{group}` still has {member_count} VMs")).hint(hint),
         );
     }
     let peer = Peer::Group(group.clone());
-    let referring_group = groups
-        .iter()
-        .find(|other| other.name != *group && other.rules.iter().any(|rule| rule.peer == peer))?;
-    let other = &referring_group.name;
-    Some(
-        precondition(format!("a rule of security group `{other}` refers to `{group}`")).hint(format!(
-            "remove that rule first with `hearth security-group revoke {other}`"
-        )),
-    )
+    for other_group in groups {
+        let other = &other_group.name;
+        if other != group && other_group.rules.iter().any(|rule| rule.peer == peer) {
+            let hint = format!("remove that rule first with `hearth security-group revoke {other}`");
+            return Err(
+                precondition(format!("a rule of security group `{other}` refers to `{group}`")).hint(hint),
+            );
+        }
+    }
+    Ok(())
 }
 
 /// Replaces the security groups of a VM. The VM may be running.
@@ -418,7 +448,7 @@ pub async fn set_groups(
             check_groups(&scope, &groups).await?;
             let node = scope.store.node(&record.placement.node).await?;
             let node_supports_groups =
-                node.is_some_and(|node| node.info.value.features.contains(SECURITY_GROUPS));
+                node.is_some_and(|node| node.info.value.features.contains(SECURITY_GROUPS_FEATURE));
             if !groups.is_empty() && !node_supports_groups {
                 let message = format!(
                     "node {} of VM `{vm}` does not support security groups",

@@ -2,7 +2,8 @@
 //! rules and addresses of the caller's project.
 //!
 //! This module builds a [`Topology`] from the stored records, and `plasmavmc_core::trace` evaluates the
-//! packet in it. A `Port` is a VM's NIC, and a [`VmView`] is a VM's record with what its node last observed.
+//! packet in it. "Port" means a VM's NIC, except in `target_port` and other TCP or UDP ports. A [`VmView`] is
+//! a VM's record with what its node last observed.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -27,6 +28,8 @@ const MAX_FIELD_BYTES: usize = 100;
 /// Documentation addresses (RFC 5737, RFC 3849) that represent the endpoint `outside`.
 const OUTSIDE_IPV4: IpAddr = IpAddr::V4(Ipv4Addr::new(203, 0, 113, 254));
 const OUTSIDE_IPV6: IpAddr = IpAddr::V6(Ipv6Addr::new(0x2001, 0xdb8, 0xffff, 0xffff, 0, 0, 0, 0xfe));
+/// The target port of an attached floating IP, which forwards all traffic without changing its port.
+const NO_TARGET_PORT: u16 = 0;
 
 /// Returns the name of a NIC in a trace: `VM` for NIC 0, and `VM/INDEX` for the others.
 fn port_name(view: &VmView, index: u8) -> String {
@@ -47,19 +50,27 @@ fn is_routed(view: &VmView, port: &Port) -> bool {
 }
 
 fn to_trace_port(view: &VmView, port: &Port, config: &PlasmaConfig) -> trace::Port {
-    // A routed NIC without a private network is in the cluster's shared network.
-    let private = port.network.as_ref();
     let mut groups = Vec::from_iter(port.security_groups.iter().cloned());
-    if groups.is_empty() {
-        groups.extend(DEFAULT_GROUP.parse::<hearth_types::Name>());
+    // A NIC without explicit groups is in the default group.
+    if groups.is_empty()
+        && let Ok(default_group) = DEFAULT_GROUP.parse::<hearth_types::Name>()
+    {
+        groups.push(default_group);
     }
+    let (segment, subnet, secondary_ranges) = match &port.network {
+        Some(private) => (
+            Segment::Private(private.name.clone()),
+            private.subnet,
+            private.options.secondary_ranges.clone(),
+        ),
+        // A routed NIC without a private network is in the cluster's shared network.
+        None => (Segment::Shared, config.routed_network, Vec::new()),
+    };
     trace::Port {
         name: port_name(view, port.index),
-        segment: private.map_or(Segment::Shared, |network| Segment::Private(network.name.clone())),
-        subnet: private.map_or(config.routed_network, |network| network.subnet),
-        secondary_ranges: private
-            .map(|network| network.options.secondary_ranges.clone())
-            .unwrap_or_default(),
+        segment,
+        subnet,
+        secondary_ranges,
         address: port.address,
         ipv6: port.options.ipv6,
         allowed: port
@@ -102,16 +113,19 @@ fn external_addresses(record: &EdgeRecord, views: &[VmView], from_guest: bool) -
             continue;
         }
         let mut forwards: Vec<Forward> = Vec::new();
-        if let Some(target) = ip.attached {
-            // An attached address forwards all traffic, so it has no target port.
-            forwards.extend(forward_to(views, target, Traffic::Any, 0));
+        if let Some(target) = ip.attached
+            && let Some(forward) = forward_to(views, target, Traffic::Any, NO_TARGET_PORT)
+        {
+            forwards.push(forward);
         }
-        for forward in &ip.forwards {
-            let traffic = match forward.protocol {
-                TransportProtocol::Tcp => Traffic::Tcp(forward.port, forward.last_port),
-                TransportProtocol::Udp => Traffic::Udp(forward.port, forward.last_port),
+        for stored in &ip.forwards {
+            let traffic = match stored.protocol {
+                TransportProtocol::Tcp => Traffic::Tcp(stored.port, stored.last_port),
+                TransportProtocol::Udp => Traffic::Udp(stored.port, stored.last_port),
             };
-            forwards.extend(forward_to(views, forward.target, traffic, forward.target_port));
+            if let Some(forward) = forward_to(views, stored.target, traffic, stored.target_port) {
+                forwards.push(forward);
+            }
         }
         addresses.push(External {
             name: name.clone(),
@@ -146,20 +160,24 @@ async fn build_topology(
                 .map(|nic| to_trace_port(view, nic, config)),
         );
     }
+    // The sender is a guest if `from` names the VM of a routed NIC, or is such a NIC's IPv4 address.
     let from_guest = ports
         .iter()
         .any(|port| vm_name(&port.name) == vm_name(from) || port.address.to_string() == from);
+
+    // The edge is where external traffic enters the cluster. Only this project's edge record is read.
     let edge = scope.store.edge(Some(scope.project.id)).await?;
+    let mut external = Vec::new();
+    for record in edge.projects.values() {
+        external.extend(external_addresses(&record.value, views, from_guest));
+    }
+
     let groups = scope.store.security_groups(scope.project.id).await?.into_iter();
     Ok(Topology {
         shared: config.routed_network,
         shared6: config.routed_network6,
         ports,
-        external: edge
-            .projects
-            .values()
-            .flat_map(|project| external_addresses(&project.value, views, from_guest))
-            .collect(),
+        external,
         groups: groups
             .map(|group| (group.name, Vec::from_iter(group.rules)))
             .collect(),
@@ -167,7 +185,8 @@ async fn build_topology(
     })
 }
 
-/// Resolves `text` to its candidate endpoints: one address, one NIC, or every routed NIC of a VM.
+/// Resolves `text` to its candidate endpoints: one address, one NIC, or every routed NIC of a VM. `text` is
+/// an IP address, `VM`, `VM/INDEX`, or the keyword `outside` for a host outside the cluster.
 fn endpoint_candidates<'a>(
     text: &str,
     topology: &'a Topology,
@@ -257,15 +276,18 @@ async fn uncertain_node_steps(
 
     let mut steps = Vec::new();
     for name in node_names {
-        let live_node = scope.store.node(name).await?.filter(|node| node.alive);
-        let detail = if let Some(node) = live_node {
-            let network = node.info.value.network.unwrap_or_default();
-            if !network.has_drifted && network.overlay_error.is_none() {
-                continue;
+        let detail = match scope.store.node(name).await? {
+            Some(node) if node.alive => {
+                let network = node.info.value.network.unwrap_or_default();
+                let matches_configuration = !network.has_drifted && network.overlay_error.is_none();
+                if matches_configuration {
+                    continue;
+                }
+                format!("the kernel of node {name} differs from this configuration; `hearth status` says how")
             }
-            format!("the kernel of node {name} differs from this configuration; `hearth status` says how")
-        } else {
-            format!("the agent of node {name} is down, so its kernel may differ from this configuration")
+            _ => {
+                format!("the agent of node {name} is down, so its kernel may differ from this configuration")
+            }
         };
         steps.push(TraceStep {
             stage: "node".to_owned(),
@@ -278,7 +300,8 @@ async fn uncertain_node_steps(
     Ok(steps)
 }
 
-fn wire_step(step: Step) -> TraceStep {
+fn to_api_step(step: Step) -> TraceStep {
+    // A step that allows the packet may name the security group and its rule that do so.
     let (group, rule) = step.rule.unzip();
     TraceStep {
         stage: step.stage.as_str().to_owned(),
@@ -291,6 +314,15 @@ fn wire_step(step: Step) -> TraceStep {
             peer: rule.peer.to_string(),
         }),
     }
+}
+
+/// Returns the project's VMs, with what their nodes last observed.
+async fn project_vms(scope: &Scope<'_>) -> Result<Vec<VmView>, ApiError> {
+    let (_, records) = scope.store.vms_of(scope.project.id).await?;
+    // A trace writes nothing, so the revisions do not matter.
+    let stored = records.into_iter().map(|value| Stored { value, revision: 0 });
+    let views = scope.store.with_observations(stored.collect()).await?;
+    Ok(views)
 }
 
 #[hearth_service::boxed]
@@ -315,10 +347,7 @@ pub async fn trace(
         .map_err(|error| validation_error(&error))?;
 
     // Build the project's topology, and find both endpoints in it.
-    let (_, vms) = scope.store.vms_of(scope.project.id).await?;
-    // A trace writes nothing, so the revisions do not matter.
-    let vms = vms.into_iter().map(|value| Stored { value, revision: 0 });
-    let views = scope.store.with_observations(vms.collect()).await?;
+    let views = project_vms(&scope).await?;
     let topology = build_topology(&scope, &views, app.config(), &request.from).await?;
     let is_ipv6_address = |text: &str| text.parse::<IpAddr>().is_ok_and(|address| address.is_ipv6());
     let ipv6 = request.ipv6
@@ -327,6 +356,7 @@ pub async fn trace(
         || is_ipv6_address(&request.to);
     let senders = endpoint_candidates(&request.from, &topology, &views, ipv6)?;
     let receivers = endpoint_candidates(&request.to, &topology, &views, ipv6)?;
+    // A VM with several NICs has several candidates, of which the trace follows one pair.
     let (from, to) =
         trace::choose_endpoints(&senders, &receivers).ok_or_else(|| invalid("the trace has no ends"))?;
 
@@ -354,7 +384,7 @@ pub async fn trace(
         steps: outcome
             .steps
             .into_iter()
-            .map(wire_step)
+            .map(to_api_step)
             .chain(uncertain_steps)
             .collect(),
     })

@@ -1,5 +1,7 @@
 //! The health report that the server gives the monitor. Monitors of other releases read it too, so the JSON
 //! field names must not change.
+//!
+//! [`Backups`] is the server's whole shared state, of which the backup repositories are one part.
 
 use axum::extract::State;
 use axum::routing::get;
@@ -46,24 +48,31 @@ async fn report(ctx: OpContext, State(app): State<Backups>) -> Result<Json<Value
     let orphans = store.orphan_vms().await?.len()
         + store.orphan_volumes().await?.len()
         + plasmavmc_vms::trash::orphaned(&app, store).await?.len();
-    let (failed_vms, missing_disks) = failed_vms(store).await?;
+    let vm_problems = vm_problems(store).await?;
     let volumes = store.list_all::<VolumeRecord>(keys::VOLUMES).await?;
-    let (failed_jobs, ha_restarts) = incidents(store).await?;
+    let incidents = recent_incidents(store).await?;
+    let missing_images = missing_images(&app, store).await?;
+    let waiting_vms = waiting_vms(store, &nodes).await?;
+    let lagging_replicas = lagging_replicas(store).await?;
+    let superseded_disks = superseded_disks(&app, store).await?;
+    let backup_schedules = schedule_statuses(&app, store).await?;
+    let unprotected_ms = unprotected_ms(store, &volumes).await?;
+    let backup_targets = plasmavmc_backups::health::targets(&app).await?;
     Ok(Json(json!({
         "disconnected_nodes": disconnected,
-        "missing_images": missing_images(&app, store).await?,
+        "missing_images": missing_images,
         "volumes": volume_entries(&volumes, |class| class != StorageClass::Rbd),
         "rbd_volumes": volume_entries(&volumes, |class| class == StorageClass::Rbd),
-        "failed_vms": failed_vms,
-        "missing_disks": missing_disks,
-        "waiting_vms": waiting_vms(store, &nodes).await?,
-        "lagging_replicas": lagging_replicas(store).await?,
-        "superseded_disks": superseded_disks(&app, store).await?,
-        "backups": schedule_statuses(&app, store).await?,
-        "unprotected_ms": unprotected_ms(store, &volumes).await?,
-        "failed_jobs": failed_jobs,
-        "ha_restarts": ha_restarts,
-        "backup_targets": plasmavmc_backups::health::targets(&app).await?,
+        "failed_vms": vm_problems.failed_vms,
+        "missing_disks": vm_problems.missing_disks,
+        "waiting_vms": waiting_vms,
+        "lagging_replicas": lagging_replicas,
+        "superseded_disks": superseded_disks,
+        "backups": backup_schedules,
+        "unprotected_ms": unprotected_ms,
+        "failed_jobs": incidents.failed_jobs,
+        "ha_restarts": incidents.ha_restarts,
+        "backup_targets": backup_targets,
         "orphans": orphans,
     })))
 }
@@ -87,10 +96,15 @@ async fn unprotected_ms(store: &Store, volumes: &[Stored<VolumeRecord>]) -> Resu
     Ok(Some((now_ms() - unprotected_since_ms).max(0)))
 }
 
-/// Returns the recently failed jobs and the recent HA restarts.
-async fn incidents(store: &Store) -> Result<(Vec<Value>, Vec<Value>), ApiError> {
-    let mut jobs = Vec::new();
-    let mut restarts = Vec::new();
+struct Incidents {
+    failed_jobs: Vec<Value>,
+    /// Restarts of high-availability (HA) VMs on another node.
+    ha_restarts: Vec<Value>,
+}
+
+async fn recent_incidents(store: &Store) -> Result<Incidents, ApiError> {
+    let mut failed_jobs = Vec::new();
+    let mut ha_restarts = Vec::new();
     for Stored { value: record, .. } in store.list_all::<IncidentRecord>(INCIDENTS).await? {
         let at_ms = record.at_ms;
         let project = record.project.map(String::from).unwrap_or_default();
@@ -103,7 +117,7 @@ async fn incidents(store: &Store) -> Result<(Vec<Value>, Vec<Value>), ApiError> 
                 operation,
                 subject,
                 error,
-            } => jobs.push(json!({
+            } => failed_jobs.push(json!({
                 "at_ms": at_ms, "project": project, "kind": kind, "operation": operation,
                 "subject": subject, "error": error,
             })),
@@ -114,15 +128,17 @@ async fn incidents(store: &Store) -> Result<(Vec<Value>, Vec<Value>), ApiError> 
                 to,
                 replica_age_s,
             } => {
-                let wanted_vm = store
-                    .vm(record.project_id, vm)
-                    .await?
-                    .filter(|view| view.record.value.desired == Desired::Running);
                 // `stopped` means that the VM is gone or is no longer meant to run. A VM that is meant to run
                 // but has not come up is neither `stopped` nor `running`.
-                let stopped = wanted_vm.is_none();
-                let running = wanted_vm.is_some_and(|view| view.phase() == Phase::Running);
-                restarts.push(json!({
+                let mut stopped = true;
+                let mut running = false;
+                if let Some(view) = store.vm(record.project_id, vm).await?
+                    && view.record.value.desired == Desired::Running
+                {
+                    stopped = false;
+                    running = view.phase() == Phase::Running;
+                }
+                ha_restarts.push(json!({
                     "at_ms": at_ms, "project": project, "vm": name, "from": from, "to": to,
                     "running": running, "stopped": stopped,
                     "replica_age_s": replica_age_s,
@@ -130,7 +146,10 @@ async fn incidents(store: &Store) -> Result<(Vec<Value>, Vec<Value>), ApiError> 
             }
         }
     }
-    Ok((jobs, restarts))
+    Ok(Incidents {
+        failed_jobs,
+        ha_restarts,
+    })
 }
 
 /// Returns the names of the images whose file is missing on this server.
@@ -171,20 +190,28 @@ fn vm_entry(vm: &VmRecord, reason: &str) -> Value {
     json!({ "name": format!("{}/{}", vm.project, vm.name), "node": vm.placement.node, "reason": reason })
 }
 
-/// Returns the VMs that should be running but have failed, and the missing disks of all VMs.
-async fn failed_vms(store: &Store) -> Result<(Vec<Value>, Vec<Value>), ApiError> {
-    // Fast path: check the observations alone first. They are much smaller than VM records, and usually all
-    // are healthy.
+#[derive(Default)]
+struct VmProblems {
+    /// The VMs that should be running but have failed.
+    failed_vms: Vec<Value>,
+    /// The missing disks of all VMs.
+    missing_disks: Vec<Value>,
+}
+
+/// Returns whether the nodes report neither a failed VM nor a missing disk.
+async fn all_observations_healthy(store: &Store) -> Result<bool, ApiError> {
     let is_healthy = |observed: &ObservedRecord| {
         observed.phase != Phase::Failed && observed.disks.iter().all(|disks| disks.missing.is_empty())
     };
-    let mut failed = Vec::new();
-    let mut missing = Vec::new();
     let observations = store.list_all::<ObservedRecord>(keys::OBSERVED).await?;
-    let all_healthy = observations.iter().all(|observed| is_healthy(&observed.value));
-    drop(observations);
-    if all_healthy {
-        return Ok((failed, missing));
+    Ok(observations.iter().all(|observed| is_healthy(&observed.value)))
+}
+
+async fn vm_problems(store: &Store) -> Result<VmProblems, ApiError> {
+    let mut problems = VmProblems::default();
+    // Fast path: observations are much smaller than VM records, and usually all are healthy.
+    if all_observations_healthy(store).await? {
+        return Ok(problems);
     }
 
     let vms = store.list_all::<VmRecord>(keys::VMS).await?;
@@ -192,15 +219,17 @@ async fn failed_vms(store: &Store) -> Result<(Vec<Value>, Vec<Value>), ApiError>
         let vm = &view.record.value;
         let missing_disks = view.missing_disk_messages();
         if vm.desired != Desired::Deleted {
-            missing.extend(missing_disks.iter().map(|reason| vm_entry(vm, reason)));
+            problems
+                .missing_disks
+                .extend(missing_disks.iter().map(|reason| vm_entry(vm, reason)));
         }
         // A VM with missing disks is already reported above.
         if view.phase() == Phase::Failed && vm.desired == Desired::Running && missing_disks.is_empty() {
             let reason = view.current_observation().map_or("", |observed| &observed.reason);
-            failed.push(vm_entry(vm, reason));
+            problems.failed_vms.push(vm_entry(vm, reason));
         }
     }
-    Ok((failed, missing))
+    Ok(problems)
 }
 
 /// Returns the HA VMs that should be running, but must wait for their node to come back because a restart on
@@ -209,6 +238,7 @@ async fn waiting_vms(store: &Store, nodes: &[NodeSnapshot]) -> Result<Vec<Value>
     let mut entries = Vec::new();
     for node in nodes.iter().filter(|node| !node.alive) {
         let planned_shutdown = store.is_shut_down(&node.name).await?;
+        // "Movable" VMs are those that may be restarted on another node.
         for view in store.movable_on(&node.name).await? {
             let vm = &view.record.value;
             if vm.desired == Desired::Running
@@ -246,12 +276,16 @@ async fn lagging_replicas(store: &Store) -> Result<Vec<Value>, ApiError> {
 /// Returns the disks that went to the trash because their VM was restarted on another node.
 async fn superseded_disks(app: &Backups, store: &Store) -> Result<Vec<Value>, ApiError> {
     let items = plasmavmc_vms::trash::superseded(store).await?;
-    let entries = items.iter().filter_map(|Stored { value: item, .. }| {
-        let project = app.authorizer().project_by_id(item.project_id)?;
-        let vm = item.vm.as_ref()?;
-        Some(json!({ "id": item.id, "name": format!("{}/{}", project.name, vm.name), "node": item.node() }))
-    });
-    Ok(entries.collect())
+    let mut entries = Vec::new();
+    for Stored { value: item, .. } in &items {
+        if let Some(project) = app.authorizer().project_by_id(item.project_id)
+            && let Some(vm) = &item.vm
+        {
+            let name = format!("{}/{}", project.name, vm.name);
+            entries.push(json!({ "id": item.id, "name": name, "node": item.node() }));
+        }
+    }
+    Ok(entries)
 }
 
 /// Returns the status of the cluster backup schedule and of each enabled VM backup schedule.
@@ -270,8 +304,11 @@ async fn schedule_statuses(app: &Backups, store: &Store) -> Result<Vec<Value>, A
             // Every run that was due by `handled_at_ms` has been started or skipped.
             let next_run_ms = cron.next_after(schedule.handled_at_ms);
             let active_run = schedule.run.as_ref().filter(|run| !run.finished);
-            // The monitor needs the time of the oldest run that has not finished.
-            let due_ms = active_run.map(|run| run.started_at_ms).or(next_run_ms);
+            // `due_ms` is the time of the oldest run that has not finished: the active one, or else the next.
+            let due_ms = match active_run {
+                Some(run) => Some(run.started_at_ms),
+                None => next_run_ms,
+            };
             vm_schedules.push(json!({
                 "name": format!("{}/{}", project.name, schedule.name),
                 "due_ms": due_ms,

@@ -3,9 +3,11 @@
 //! The hub is the server's endpoint for agents. It sends assignments, each the desired state of one VM. An
 //! assignment's generation counts the VM's changes, and its epoch counts the VM's placements on a node.
 //!
-//! The agent answers with `Observed` reports. In the protocol, a `Passage` is the progress of a migration,
-//! and a field named `trouble` holds an error message. A migration's source hands a guest over by sending
-//! all of its state; the guest then stays paused there until the server has decided the outcome.
+//! The agent answers with `Observed` reports. In the protocol, a field named `trouble` holds an error
+//! message.
+//!
+//! A migration's source hands a guest over by sending all of its state. The guest then stays paused on the
+//! source until the server has decided the outcome.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -18,9 +20,9 @@ use hearth_service::tls::Identity;
 use plasmavmc_client::agent::agent_hub_client::AgentHubClient;
 use plasmavmc_client::agent::{
     ActionResult, AgentMessage, Assignment, ConsoleChunk, FetchImageRequest, Hello, HostNetworkStatus,
-    HostNetworks, HubMessage, Inventory, Meter, NodeStatus, Observed, OpenConsole, Passage, Power,
-    RunningConfig, SecurityGroup, VmState, Volume, VolumeSeen, VolumeTask, VolumeWorkResult, agent_message,
-    hub_message,
+    HostNetworks, HubMessage, Inventory, Meter, NodeStatus, Observed, OpenConsole,
+    Passage as MigrationProgress, Power, RunningConfig, SecurityGroup, VmState, Volume, VolumeSeen,
+    VolumeTask, VolumeWorkResult, agent_message, hub_message,
 };
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
@@ -93,10 +95,17 @@ pub(crate) struct SimAgentState {
     pub(crate) host_networks: Option<HostNetworks>,
     /// Another node that tries to respond to the hub's requests before this node does.
     pub(crate) impostor: Option<crate::node_access::Impostor>,
-    /// The current session's status and stream.
-    session: Option<(NodeStatus, mpsc::Sender<AgentMessage>)>,
+    session: Option<Session>,
     /// The stream on which the results of deferred volume tasks are sent.
     deferred_result_sender: Option<mpsc::Sender<AgentMessage>>,
+}
+
+/// The agent's current session with a hub.
+#[derive(Clone, Debug)]
+struct Session {
+    /// The status with which the node registered.
+    status: NodeStatus,
+    to_hub: mpsc::Sender<AgentMessage>,
 }
 
 /// How a node responds to incoming and outgoing migrations.
@@ -338,7 +347,7 @@ impl SimAgent {
         let (status, to_hub) = {
             let mut agent_state = self.state.lock().unwrap();
             change(agent_state.network.as_mut().unwrap());
-            let (mut status, to_hub) = agent_state.session.clone().unwrap();
+            let Session { mut status, to_hub } = agent_state.session.clone().unwrap();
             status.network.clone_from(&agent_state.network);
             (status, to_hub)
         };
@@ -378,7 +387,10 @@ impl HubConnection {
             network: self.state.lock().unwrap().network.clone(),
             ..NodeStatus::default()
         };
-        self.state.lock().unwrap().session = Some((status.clone(), self.to_hub.clone()));
+        self.state.lock().unwrap().session = Some(Session {
+            status: status.clone(),
+            to_hub: self.to_hub.clone(),
+        });
 
         // Queue the first two messages. The incarnation identifies one run of the agent process, so every
         // session looks like a restarted agent.
@@ -469,21 +481,11 @@ impl HubConnection {
             impostor.respond(&kind).await;
         }
 
-        self.state.lock().unwrap().received_messages.push(match &kind {
-            hub_message::Kind::Welcome(_) => "welcome",
-            hub_message::Kind::FullSync(_) => "full sync",
-            hub_message::Kind::Delta(_) => "delta",
-            hub_message::Kind::Action(_) => "action",
-            hub_message::Kind::OpenTransfer(_) => "open transfer",
-            hub_message::Kind::OpenConsole(_) => "open console",
-            hub_message::Kind::VolumeWork(_) => "volume work",
-            hub_message::Kind::GuestCall(_) => "guest call",
-            hub_message::Kind::Firewall(_) => "firewall",
-            hub_message::Kind::HostNetworks(_) => "host networks",
-            hub_message::Kind::EdgePlan(_) => "edge plan",
-            hub_message::Kind::SyncTrash(_) => "sync trash",
-            hub_message::Kind::StoragePlan(_) => "storage plan",
-        });
+        self.state
+            .lock()
+            .unwrap()
+            .received_messages
+            .push(message_name(&kind));
 
         match kind {
             hub_message::Kind::Welcome(_) | hub_message::Kind::SyncTrash(_) => {}
@@ -506,16 +508,8 @@ impl HubConnection {
                 }
             }
             hub_message::Kind::Action(action) => {
-                let guest_exists = {
-                    let mut agent_state = self.state.lock().unwrap();
-                    // Every action is treated as a reset.
-                    if let Some(guest) = agent_state.guests.get_mut(&action.vm_id) {
-                        guest.resets += 1;
-                        true
-                    } else {
-                        false
-                    }
-                };
+                // Every action is treated as a reset.
+                let guest_exists = self.reset_guest(&action.vm_id);
                 let result = ActionResult {
                     action_id: action.action_id,
                     ok: guest_exists,
@@ -549,19 +543,34 @@ impl HubConnection {
             }
             hub_message::Kind::VolumeWork(work) => {
                 for task in work.tasks {
-                    let result = {
-                        let mut agent_state = self.state.lock().unwrap();
-                        if agent_state.defers_volume_tasks {
-                            agent_state.deferred_tasks.push(task);
-                            agent_state.deferred_result_sender = Some(self.to_hub.clone());
-                            continue;
-                        }
-                        run_volume_task(&mut agent_state, &task)
-                    };
-                    self.send(agent_message::Kind::VolumeResult(result)).await;
+                    self.run_or_defer(task).await;
                 }
             }
         }
+    }
+
+    /// Counts a reset of the guest. Returns whether the guest exists.
+    fn reset_guest(&self, vm_id: &str) -> bool {
+        let mut agent_state = self.state.lock().unwrap();
+        let Some(guest) = agent_state.guests.get_mut(vm_id) else {
+            return false;
+        };
+        guest.resets += 1;
+        true
+    }
+
+    /// Runs a volume task and reports its result, unless the test has asked to defer such tasks.
+    async fn run_or_defer(&self, task: VolumeTask) {
+        let result = {
+            let mut agent_state = self.state.lock().unwrap();
+            if agent_state.defers_volume_tasks {
+                agent_state.deferred_tasks.push(task);
+                agent_state.deferred_result_sender = Some(self.to_hub.clone());
+                return;
+            }
+            run_volume_task(&mut agent_state, &task)
+        };
+        self.send(agent_message::Kind::VolumeResult(result)).await;
     }
 
     /// Stores an assignment in its guest, creating the guest if needed. Returns the state from which the
@@ -606,27 +615,12 @@ impl HubConnection {
         }
         guest.paused = assignment.paused;
 
-        // The assignment requests a reboot of a guest that booted before its `boot_generation`.
-        if guest.state == VmState::Running && guest.boot_generation < assignment.boot_generation {
+        // An assignment requests a reboot by naming a generation that the guest must have booted with.
+        let must_reboot = guest.boot_generation < assignment.boot_generation;
+        if guest.state == VmState::Running && must_reboot {
             guest.state = VmState::Stopping;
         }
-
-        // A guest that is not running boots with the whole new configuration. A running guest takes only the
-        // changes that need no restart, and never loses vCPUs.
-        let spec = assignment.spec.clone().unwrap_or_default();
-        if guest.state != VmState::Running {
-            guest.boot_generation = assignment.generation;
-            guest.running_config = RunningConfig {
-                memory_bytes: spec.memory_bytes,
-                settings_json: spec.settings_json,
-                name: spec.name,
-                guest_data_revision: spec.guest_data_revision,
-                ..RunningConfig::default()
-            };
-        }
-        guest.running_config.vcpus = guest.running_config.vcpus.max(spec.vcpus);
-        guest.running_config.disk_bytes = spec.disk_bytes;
-        guest.running_config.movable = spec.movable;
+        update_running_config(guest, assignment);
         guest.state
     }
 
@@ -638,7 +632,7 @@ impl HubConnection {
         let hung_state = self.state.lock().unwrap().hung_shutdown;
         let was_running = previous_state == VmState::Running;
         let shutdown_hangs = hung_state.is_some() && power != Power::OffForced;
-        let steps: &[VmState] = if assignment.delete {
+        let states_to_pass: &[VmState] = if assignment.delete {
             &[VmState::Stopping, VmState::Gone]
         } else if assignment.migrate_in.is_some() {
             &[VmState::Preparing]
@@ -654,7 +648,7 @@ impl HubConnection {
             &[VmState::Stopped]
         };
 
-        for state in steps {
+        for state in states_to_pass {
             let report = {
                 let mut agent_state = self.state.lock().unwrap();
                 let Some(guest) = agent_state.guests.get_mut(&vm) else {
@@ -709,6 +703,44 @@ impl HubConnection {
     }
 }
 
+/// Returns the name under which a message is recorded in [`SimAgentState::received_messages`].
+fn message_name(kind: &hub_message::Kind) -> &'static str {
+    match kind {
+        hub_message::Kind::Welcome(_) => "welcome",
+        hub_message::Kind::FullSync(_) => "full sync",
+        hub_message::Kind::Delta(_) => "delta",
+        hub_message::Kind::Action(_) => "action",
+        hub_message::Kind::OpenTransfer(_) => "open transfer",
+        hub_message::Kind::OpenConsole(_) => "open console",
+        hub_message::Kind::VolumeWork(_) => "volume work",
+        hub_message::Kind::GuestCall(_) => "guest call",
+        hub_message::Kind::Firewall(_) => "firewall",
+        hub_message::Kind::HostNetworks(_) => "host networks",
+        hub_message::Kind::EdgePlan(_) => "edge plan",
+        hub_message::Kind::SyncTrash(_) => "sync trash",
+        hub_message::Kind::StoragePlan(_) => "storage plan",
+    }
+}
+
+/// Gives the guest the assignment's configuration. A guest that is not running boots with all of it. A
+/// running guest takes only the changes that need no restart, and never loses vCPUs.
+fn update_running_config(guest: &mut Guest, assignment: &Assignment) {
+    let spec = assignment.spec.clone().unwrap_or_default();
+    if guest.state != VmState::Running {
+        guest.boot_generation = assignment.generation;
+        guest.running_config = RunningConfig {
+            memory_bytes: spec.memory_bytes,
+            settings_json: spec.settings_json,
+            name: spec.name,
+            guest_data_revision: spec.guest_data_revision,
+            ..RunningConfig::default()
+        };
+    }
+    guest.running_config.vcpus = guest.running_config.vcpus.max(spec.vcpus);
+    guest.running_config.disk_bytes = spec.disk_bytes;
+    guest.running_config.movable = spec.movable;
+}
+
 /// Returns the volumes that an assignment attaches to its VM, without the boot volume.
 fn data_volumes(assignment: &Assignment) -> Vec<Volume> {
     match &assignment.spec {
@@ -727,13 +759,14 @@ fn next_migration_state(
         return GuestMigrationState::Local;
     }
 
-    // A guest that was handed over stays paused until the assignment reaches the migration's epoch, or the
-    // migration is aborted. `spent_epoch` is the epoch of the last aborted migration.
-    if let GuestMigrationState::HandedOver(epoch) = guest.migration_state
-        && assignment.epoch < epoch
-        && assignment.spent_epoch < epoch
-    {
-        return GuestMigrationState::HandedOver(epoch);
+    // A guest that was handed over stays paused until its migration is completed or aborted.
+    if let GuestMigrationState::HandedOver(migration_epoch) = guest.migration_state {
+        let last_aborted_epoch = assignment.spent_epoch;
+        let is_completed = assignment.epoch >= migration_epoch;
+        let is_aborted = last_aborted_epoch >= migration_epoch;
+        if !is_completed && !is_aborted {
+            return GuestMigrationState::HandedOver(migration_epoch);
+        }
     }
     if assignment.migrate_in.is_some() {
         return GuestMigrationState::Incoming(assignment.epoch);
@@ -753,7 +786,7 @@ fn next_migration_state(
 }
 
 /// Builds the migration progress report for `guest`, if there is anything to report.
-fn migration_progress(guest: &Guest) -> Option<Passage> {
+fn migration_progress(guest: &Guest) -> Option<MigrationProgress> {
     let assignment = &guest.assignment;
     // In the protocol, an empty string means that there is no error, or no address.
     let error = if guest.migration_behavior == MigrationBehavior::Fail {
@@ -768,26 +801,26 @@ fn migration_progress(guest: &Guest) -> Option<Passage> {
         "192.0.2.7:4000"
     };
     match guest.migration_state {
-        GuestMigrationState::Incoming(epoch) => Some(Passage {
+        GuestMigrationState::Incoming(epoch) => Some(MigrationProgress {
             epoch,
             arriving: true,
             address: listen_address.to_owned(),
             trouble: error.to_owned(),
-            ..Passage::default()
+            ..MigrationProgress::default()
         }),
-        GuestMigrationState::HandedOver(epoch) => Some(Passage {
+        GuestMigrationState::HandedOver(epoch) => Some(MigrationProgress {
             epoch,
             handed_over: true,
             // How long the guest has been paused.
             stood_ms: 90,
-            ..Passage::default()
+            ..MigrationProgress::default()
         }),
         // Before the handover, a source reports only a failure.
         GuestMigrationState::Local if guest.migration_behavior != MigrationBehavior::Fail => None,
-        GuestMigrationState::Local => assignment.migrate_out.as_ref().map(|out| Passage {
+        GuestMigrationState::Local => assignment.migrate_out.as_ref().map(|out| MigrationProgress {
             epoch: out.epoch,
             trouble: error.to_owned(),
-            ..Passage::default()
+            ..MigrationProgress::default()
         }),
     }
 }

@@ -29,10 +29,12 @@ async fn neither_another_vms_backup_nor_a_corrupt_one_displaces_a_good_one() {
         .await
         .unwrap();
 
-    // Fills the disk of `web` with a new byte, so that its next backup has chunks of its own. Then runs the
-    // schedule, and returns the ids of the remaining backups of `web`, oldest first.
-    let web_backups_after_run = async |fill| {
-        fixture.fill_disk(&format!("{}/root", web.id), fill);
+    // Runs the schedule, and returns the ids of the remaining backups of `web`, oldest first. Each run first
+    // fills the disk with a byte that is not yet used, so that its backup has chunks of its own.
+    let mut last_fill = OTHER_FILL;
+    let mut web_backups_after_run = async || {
+        last_fill += 1;
+        fixture.fill_disk(&format!("{}/root", web.id), last_fill);
         client
             .run_backup_schedule(&fixture.project, &name("nightly"))
             .await
@@ -47,9 +49,9 @@ async fn neither_another_vms_backup_nor_a_corrupt_one_displaces_a_good_one() {
     };
 
     // Corrupt the second backup, and let a verification record the damage.
-    let first_id = web_backups_after_run(3).await.remove(0);
+    let first_id = web_backups_after_run().await.remove(0);
     let first_chunks = fixture.chunks();
-    let second_id = web_backups_after_run(4).await.remove(1);
+    let second_id = web_backups_after_run().await.remove(1);
     fixture.corrupt_chunks_except(&first_chunks);
     let verification = client
         .verify_backup(&fixture.project, &second_id, &default_locator(), &body(json!({})))
@@ -60,8 +62,10 @@ async fn neither_another_vms_backup_nor_a_corrupt_one_displaces_a_good_one() {
 
     // Neither the corrupt backup nor those of `db` count towards `keep_last`. The first backup is therefore
     // pruned only when `web` has two newer good ones.
-    assert!(web_backups_after_run(5).await.contains(&first_id));
-    assert!(!web_backups_after_run(6).await.contains(&first_id));
+    let after_third_run = web_backups_after_run().await;
+    assert!(after_third_run.contains(&first_id));
+    let after_fourth_run = web_backups_after_run().await;
+    assert!(!after_fourth_run.contains(&first_id));
 
     check_schedules_prune_separately(&fixture).await;
 }
@@ -147,7 +151,8 @@ impl Fixture {
             .run_backup_schedule(&self.project, &name("nightly"))
             .await
             .unwrap();
-        assert_eq!(finished_run(self).await.errors, [""; 0]);
+        let errors = finished_run(self).await.errors;
+        assert!(errors.is_empty(), "{errors:?}");
     }
 
     async fn wait_for_all_operations(&self) {
@@ -219,6 +224,39 @@ async fn retention_spares_a_users_own_snapshots() {
     assert_eq!(remaining[0].name.as_str(), "manual");
 }
 
+/// Checks that every request that would discard the replica of `web` is refused. `web` must have the volume
+/// `data` and a completed replica, and its node must be down.
+async fn check_replica_cannot_be_discarded(fixture: &Fixture, backup_id: &str) {
+    let client = &fixture.client;
+    let project = &fixture.project;
+    let web = name("web");
+    let data = name("data");
+    let only_copy_error = "may be the only copy";
+
+    // Requests that overwrite or detach a replicated disk.
+    let file = fixture.cluster.data_dir_of("contents");
+    std::fs::write(&file, [3; 512]).unwrap();
+    let raw = true;
+    let no_progress = |_, _| ();
+    let upload = client
+        .upload_volume(project, &data, &file, raw, no_progress)
+        .await;
+    assert_refused(upload, only_copy_error);
+    assert_refused(client.detach_volume(project, &data).await, only_copy_error);
+    let restore = fixture
+        .restore(backup_id, json!({"name": "web", "overwrite": true}))
+        .await;
+    assert_refused(restore, only_copy_error);
+
+    // Requests that delete the replica.
+    let change_of_node = client
+        .set_replication(project, &web, &body(json!({"node": "node03"})))
+        .await;
+    assert_refused(change_of_node, only_copy_error);
+    assert_refused(client.delete_replication(project, &web).await, only_copy_error);
+    assert_refused(client.delete_vm(project, &web).await, only_copy_error);
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_replica_is_not_started_while_its_vm_may_run_nor_discarded_while_it_may_be_the_only_copy() {
     let fixture = Fixture::start().await;
@@ -234,15 +272,17 @@ async fn a_replica_is_not_started_while_its_vm_may_run_nor_discarded_while_it_ma
     let volume_id = client.get_volume(project, &data).await.unwrap().id.to_string();
     let backup = fixture.back_up("web").await;
 
-    // Give the VM a replica on `node02` by editing its record. `last` describes a completed run: it maps each
-    // disk to its storage pool, and the empty name is the default pool.
+    // Give the VM a replica on `node02`, a node that does not exist, by editing the VM's record.
     let key = plasmavmc_store::keys::vm(vm.project_id, vm.id);
     let stored = store.get(&key).await.unwrap().unwrap().value;
     let mut record: serde_json::Value = serde_json::from_slice(&stored).unwrap();
     let interval_s = 60;
     let mut replication = json!(Replication::new(name("node02"), interval_s));
+    // Record a completed run, which has copied both disks into the default storage pool.
+    let default_pool = "";
     replication["last"] = json!({
-        "taken_at_ms": 1, "generation": record["generation"], "request": 0, "disks": {"root": "", volume_id: ""},
+        "disks": {"root": default_pool, volume_id: default_pool},
+        "taken_at_ms": 1, "generation": record["generation"], "request": 0,
         "state_files": [], "sent_bytes": 0, "duration_ms": 0,
     });
     record["disks"]["replication"] = replication;
@@ -262,27 +302,7 @@ async fn a_replica_is_not_started_while_its_vm_may_run_nor_discarded_while_it_ma
     // The safety checks now pass, and the failover fails only because the replica's node does not exist.
     assert_refused(client.fail_over(project, web).await, "node02");
 
-    // With the node down, every request that would discard the replica is refused.
-    let only_copy_error = "may be the only copy";
-    let file = fixture.cluster.data_dir_of("contents");
-    std::fs::write(&file, [3; 512]).unwrap();
-    let raw = true;
-    let no_progress = |_, _| ();
-    let result = client
-        .upload_volume(project, &data, &file, raw, no_progress)
-        .await;
-    assert_refused(result, only_copy_error);
-    assert_refused(client.detach_volume(project, &data).await, only_copy_error);
-    let result = fixture
-        .restore(&backup, json!({"name": "web", "overwrite": true}))
-        .await;
-    assert_refused(result, only_copy_error);
-    let result = client
-        .set_replication(project, web, &body(json!({"node": "node03"})))
-        .await;
-    assert_refused(result, only_copy_error);
-    assert_refused(client.delete_replication(project, web).await, only_copy_error);
-    assert_refused(client.delete_vm(project, web).await, only_copy_error);
+    check_replica_cannot_be_discarded(&fixture, &backup).await;
 
     // A replication that has never completed a run holds no data, so it can be deleted.
     record["disks"]["replication"]["last"] = serde_json::Value::Null;

@@ -10,7 +10,7 @@ use hearth_types::{ErrorKind, Name};
 use iam_client::{Node, Role};
 use plasmavmc_client::PlasmaClient;
 use plasmavmc_client::types::{Operation, OperationState, VolumeState};
-use reqwest::Method;
+use reqwest::{Method, RequestBuilder, StatusCode};
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 use tokio::task::JoinSet;
@@ -27,6 +27,11 @@ const VOLUME_FILL: u8 = 2;
 const IMPORTED_FILL: u8 = 5;
 const UPLOADED_FILL: u8 = 9;
 
+/// The key prefix of both public and project images.
+const IMAGE_KEYS: &str = "images";
+/// The key prefix of both `jobs/` and `jobowners/`.
+const JOB_KEYS: &str = "job";
+
 /// Test fixture with the VM `web`, a web server that serves an image, and two detached volumes: `in` for
 /// uploads and `out` for downloads. The requests that start jobs are sent as the user `olga`.
 pub(super) struct JobFixture {
@@ -34,7 +39,7 @@ pub(super) struct JobFixture {
     token: String,
     image_url: String,
     /// Requests in flight. Each task returns the status and body of its response.
-    requests: JoinSet<reqwest::Result<(u16, String)>>,
+    requests: JoinSet<reqwest::Result<(StatusCode, String)>>,
     _web_server: JoinSet<std::io::Result<()>>,
 }
 
@@ -66,10 +71,11 @@ impl JobFixture {
     pub(super) async fn start() -> Self {
         let fixture = Fixture::start().await;
         fixture.create_filled_vm(json!({"name": "web"}), ROOT_FILL).await;
+        let size_mib = 1;
         for volume in ["in", "out"] {
             fixture
                 .client
-                .create_volume(&fixture.project, &volume_request(volume, "local", 1))
+                .create_volume(&fixture.project, &volume_request(volume, "local", size_mib))
                 .await
                 .unwrap();
             let created =
@@ -94,18 +100,32 @@ impl JobFixture {
         }
     }
 
-    /// Sends the request that starts a job of this `kind`, without waiting for the response. The kind is also
-    /// the idempotency key of a JSON request, so the server treats a second such request as a repetition.
-    fn send_request(&mut self, kind: &str) {
-        let http = self.base.cluster.http_client();
-        let build_request = |method, path| {
-            http.request(
-                method,
-                format!("https://{}/v1/projects/default/{path}", self.base.server.address),
-            )
-        };
-        let post = |path, body: Value| {
-            build_request(Method::POST, path)
+    /// Begins a request to `path` below the project.
+    fn project_request(&self, method: Method, path: &str) -> RequestBuilder {
+        let url = format!("https://{}/v1/projects/default/{path}", self.base.server.address);
+        self.base.cluster.http_client().request(method, url)
+    }
+
+    /// Builds the request that imports a VM from `stream`.
+    fn vm_import_request(&self, stream: Vec<u8>) -> RequestBuilder {
+        self.project_request(Method::POST, "vm-imports?sparse=true")
+            .body(stream)
+    }
+
+    /// Sends a request without waiting for the response, which [`Self::next_status`] collects.
+    fn send_in_background(&mut self, request: RequestBuilder) {
+        let response = request.bearer_auth(&self.token).send();
+        self.requests.spawn(async {
+            let response = response.await?;
+            Ok((response.status(), response.text().await?))
+        });
+    }
+
+    /// Sends the request that starts a job of this `kind`, without waiting for the response.
+    fn request_job(&mut self, kind: &str) {
+        // All JSON requests of one kind have the same idempotency key, so the second is a repetition.
+        let post = |path: &str, body: Value| {
+            self.project_request(Method::POST, path)
                 .header("Idempotency-Key", kind)
                 .json(&body)
         };
@@ -117,26 +137,31 @@ impl JobFixture {
                 "image-downloads",
                 json!({"name": "downloaded", "url": self.image_url, "checksum": checksum}),
             ),
-            "upload_image" => build_request(Method::PUT, "images/uploaded").body(image_bytes()),
-            "upload_volume" => {
-                build_request(Method::PUT, "volumes/in/contents?raw=true").body(vec![UPLOADED_FILL; MIB])
-            }
-            "download_volume" => build_request(Method::GET, "volumes/out/contents"),
-            "import_vm" => build_request(Method::POST, "vm-imports?sparse=true").body(vm_stream()),
-            "a truncated import" => {
-                build_request(Method::POST, "vm-imports?sparse=true").body(vm_stream()[..MIB / 2].to_vec())
-            }
+            "upload_image" => self
+                .project_request(Method::PUT, "images/uploaded")
+                .body(image_bytes()),
+            "upload_volume" => self
+                .project_request(Method::PUT, "volumes/in/contents?raw=true")
+                .body(vec![UPLOADED_FILL; MIB]),
+            "download_volume" => self.project_request(Method::GET, "volumes/out/contents"),
+            "import_vm" => self.vm_import_request(vm_stream()),
             _ => panic!("{kind}"),
         };
-        let response = request.bearer_auth(&self.token).send();
-        self.requests.spawn(async {
-            let response = response.await?;
-            Ok((response.status().as_u16(), response.text().await?))
-        });
+        self.send_in_background(request);
+    }
+
+    /// Kills the server, and starts a successor at the same address.
+    async fn with_replaced_server(mut self) -> Self {
+        self.base.server = self
+            .base
+            .cluster
+            .replace_server(self.base.server, "vmc-1", self.base.config.clone())
+            .await;
+        self
     }
 
     /// Waits for the next response. Fails if the connection broke off.
-    async fn next_status(&mut self) -> reqwest::Result<u16> {
+    async fn next_status(&mut self) -> reqwest::Result<StatusCode> {
         let response = timeout(WAIT_TIMEOUT, self.requests.join_next())
             .await
             .unwrap()
@@ -148,7 +173,7 @@ impl JobFixture {
     /// Starts a job of this `kind`, waits until it blocks at the fail point, and returns its operation.
     pub(super) async fn start_and_block(&mut self, kind: &str, fail_point: &str) -> Operation {
         let reached = self.base.server.fail_points.arm(fail_point);
-        self.send_request(kind);
+        self.request_job(kind);
         timeout(WAIT_TIMEOUT, reached).await.expect(kind).unwrap();
         self.wait_for_operation(kind, |_| true).await
     }
@@ -180,8 +205,7 @@ impl JobFixture {
         final_operation.error.unwrap_or_default()
     }
 
-    /// Counts the server's keys with this prefix. `images` covers public and project images, and `job` covers
-    /// both `jobs/` and `jobowners/`.
+    /// Counts the keys in the server's part of the store that start with `prefix`.
     async fn count_keys(&self, prefix: &str) -> usize {
         self.base
             .cluster
@@ -212,16 +236,19 @@ async fn cancelling_a_job_requires_permission_and_leaves_data_unchanged() {
     let viewer = client_of("vera", Role::Viewer, &project);
     let other_admin = client_of("sam", Role::Admin, &other_project);
 
-    // Cancel each kind of job after it has copied its data. `status` is the response to the request that
-    // started the job. A backup has already responded with 202. The volume download has no status, because
-    // its connection breaks off. The other requests wait for their job, and fail with 412.
+    // How the request that started a job ends once the job is cancelled.
+    let already_accepted = Some(StatusCode::ACCEPTED);
+    let request_fails = Some(StatusCode::PRECONDITION_FAILED);
+    let connection_breaks = None;
+
+    // Cancel each kind of job after it has copied its data.
     for (kind, status, detail) in [
-        ("backup", Some(202), "no backup was stored"),
-        ("create_image", Some(412), "no image was stored"),
-        ("download_image", Some(412), "no image was stored"),
-        ("upload_image", Some(412), "no image was stored"),
-        ("upload_volume", Some(412), "the volume is unchanged"),
-        ("download_volume", None, "the download is incomplete"),
+        ("backup", already_accepted, "no backup was stored"),
+        ("create_image", request_fails, "no image was stored"),
+        ("download_image", request_fails, "no image was stored"),
+        ("upload_image", request_fails, "no image was stored"),
+        ("upload_volume", request_fails, "the volume is unchanged"),
+        ("download_volume", connection_breaks, "the download is incomplete"),
     ] {
         let Operation { id, who, state, .. } = jobs.start_and_block(kind, "job.copied").await;
         assert_eq!(who.as_str(), "olga", "{kind}");
@@ -253,8 +280,8 @@ async fn cancelling_a_job_requires_permission_and_leaves_data_unchanged() {
 
     // The cancelled jobs have left nothing behind.
     assert!(jobs.base.backups().await.is_empty());
-    assert_eq!(jobs.count_keys("images").await, 0);
-    assert_eq!(jobs.count_keys("job").await, 0);
+    assert_eq!(jobs.count_keys(IMAGE_KEYS).await, 0);
+    assert_eq!(jobs.count_keys(JOB_KEYS).await, 0);
     assert_eq!(jobs.base.volume_fill_byte("in").await, VOLUME_FILL);
 
     check_queued_upload(&mut jobs, &client, &project).await;
@@ -264,7 +291,7 @@ async fn cancelling_a_job_requires_permission_and_leaves_data_unchanged() {
 /// A second upload waits for the first, and runs once the first is cancelled.
 async fn check_queued_upload(jobs: &mut JobFixture, client: &PlasmaClient, project: &Name) {
     let first = jobs.start_and_block("upload_volume", "job.copied").await;
-    jobs.send_request("upload_volume");
+    jobs.request_job("upload_volume");
     let second = jobs
         .wait_for_operation("upload_volume", |operation| {
             operation.state == OperationState::Pending && operation.detail.is_some()
@@ -281,7 +308,7 @@ async fn check_queued_upload(jobs: &mut JobFixture, client: &PlasmaClient, proje
 async fn check_signed_url_is_hidden(jobs: &mut JobFixture) {
     // The download fails with 404, so that the operation has an error message that could repeat the URL.
     jobs.image_url += "-missing?secret";
-    jobs.send_request("download_image");
+    jobs.request_job("download_image");
     let failed = jobs
         .wait_for_operation("download_image", |operation| {
             operation
@@ -316,11 +343,7 @@ async fn server_crash_resumes_image_jobs_and_fails_transfers() {
     assert_refused(result, "already storing its result");
 
     // Kill the server. Its successor finishes the jobs that need no client.
-    jobs.base.server = jobs
-        .base
-        .cluster
-        .replace_server(jobs.base.server, "vmc-1", jobs.base.config.clone())
-        .await;
+    jobs = jobs.with_replaced_server().await;
     jobs.requests.shutdown().await;
     jobs.assert_ended(
         "download_image",
@@ -330,10 +353,10 @@ async fn server_crash_resumes_image_jobs_and_fails_transfers() {
     .await;
     jobs.assert_ended("create_image", OperationState::Done, "stored image `created`")
         .await;
-    jobs.send_request("create_image");
+    jobs.request_job("create_image");
     assert_eq!(
         jobs.next_status().await.unwrap(),
-        201,
+        StatusCode::CREATED,
         "the repeated request gets the image"
     );
 
@@ -347,8 +370,8 @@ async fn server_crash_resumes_image_jobs_and_fails_transfers() {
     }
 
     // Only the images `created` and `downloaded` exist.
-    assert_eq!(jobs.count_keys("images").await, 2);
-    assert_eq!(jobs.count_keys("job").await, 0);
+    assert_eq!(jobs.count_keys(IMAGE_KEYS).await, 2);
+    assert_eq!(jobs.count_keys(JOB_KEYS).await, 0);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -360,11 +383,7 @@ async fn job_stored_by_an_older_release_is_run() {
     // pending until its record has been rewritten.
     let leadership_key = "/plasmavmc/v1/leadership";
     store.put(leadership_key, "another").await.unwrap();
-    jobs.base.server = jobs
-        .base
-        .cluster
-        .replace_server(jobs.base.server, "vmc-1", jobs.base.config.clone())
-        .await;
+    jobs = jobs.with_replaced_server().await;
     let create = async || {
         jobs.base
             .client
@@ -398,49 +417,50 @@ async fn job_stored_by_an_older_release_is_run() {
     jobs.base.wait_for_job_success(&backup).await;
 }
 
+/// Asserts that the newest import fails with `expected_error`, and waits until its records are gone.
+async fn assert_import_fails_cleanly(jobs: &JobFixture, expected_error: &str) {
+    let error = jobs
+        .assert_ended("import_vm", OperationState::Failed, "no VM was imported")
+        .await;
+    assert!(error.contains(expected_error), "{error}");
+    wait_until("the import's records are removed", async || {
+        // Only the fixture's VM and its two volumes remain.
+        let vms = jobs.count_keys("vms/").await;
+        let volumes = jobs.count_keys("volumes/").await;
+        let trash_items = jobs.count_keys("trash/").await;
+        (vms == 1 && volumes == 2 && trash_items == 0).then_some(())
+    })
+    .await;
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn unfinished_vm_import_leaves_no_records() {
     let mut jobs = JobFixture::start().await;
     let client = jobs.base.client.clone();
     let project = jobs.base.project.clone();
 
-    // Make an import fail in three ways. Each name is also a word that the operation's error must contain.
-    for failure in ["truncated", "cancelled", "interrupted"] {
-        if failure == "truncated" {
-            jobs.send_request("a truncated import");
-            assert_eq!(jobs.next_status().await.unwrap(), 400);
-        } else if failure == "cancelled" {
-            let import = jobs.start_and_block("import_vm", "job.copied").await;
-            let result = client.start_vm(&project, &"new".parse().unwrap()).await;
-            assert_refused(result, "being imported");
-            client.cancel_operation(Some(&project), &import.id).await.unwrap();
-            assert_eq!(jobs.next_status().await.unwrap(), 412);
-        } else {
-            // The import is interrupted by a crash of its server.
-            jobs.start_and_block("import_vm", "job.copied").await;
-            jobs.base.server = jobs
-                .base
-                .cluster
-                .replace_server(jobs.base.server, "vmc-1", jobs.base.config.clone())
-                .await;
-            jobs.requests.shutdown().await;
-        }
-        let error = jobs
-            .assert_ended("import_vm", OperationState::Failed, "no VM was imported")
-            .await;
-        assert!(error.contains(failure), "{error}");
-        wait_until("the import's records are removed", async || {
-            // Only the fixture's VM and its two volumes remain.
-            let vms = jobs.count_keys("vms/").await;
-            let volumes = jobs.count_keys("volumes/").await;
-            let trash_items = jobs.count_keys("trash/").await;
-            (vms == 1 && volumes == 2 && trash_items == 0).then_some(())
-        })
-        .await;
-    }
+    // The request's body ends early.
+    let truncated_import = jobs.vm_import_request(vm_stream()[..MIB / 2].to_vec());
+    jobs.send_in_background(truncated_import);
+    assert_eq!(jobs.next_status().await.unwrap(), StatusCode::BAD_REQUEST);
+    assert_import_fails_cleanly(&jobs, "truncated").await;
+
+    // The import is cancelled. Until then, its VM cannot be started.
+    let import = jobs.start_and_block("import_vm", "job.copied").await;
+    let result = client.start_vm(&project, &"new".parse().unwrap()).await;
+    assert_refused(result, "being imported");
+    client.cancel_operation(Some(&project), &import.id).await.unwrap();
+    assert_eq!(jobs.next_status().await.unwrap(), StatusCode::PRECONDITION_FAILED);
+    assert_import_fails_cleanly(&jobs, "cancelled").await;
+
+    // The import's server crashes.
+    jobs.start_and_block("import_vm", "job.copied").await;
+    jobs = jobs.with_replaced_server().await;
+    jobs.requests.shutdown().await;
+    assert_import_fails_cleanly(&jobs, "interrupted").await;
 
     // The name `new` is still free, so a complete import succeeds. Its second disk becomes a volume.
-    jobs.send_request("import_vm");
-    assert_eq!(jobs.next_status().await.unwrap(), 200);
+    jobs.request_job("import_vm");
+    assert_eq!(jobs.next_status().await.unwrap(), StatusCode::OK);
     assert_eq!(jobs.base.volume_fill_byte("new-disk2").await, IMPORTED_FILL);
 }
