@@ -86,7 +86,7 @@ fn a_truncated_file_of_any_format_is_rejected() {
         let in_header = 600;
         let in_data = size * 4 / 10;
         let near_the_end = size - 1100;
-        // A quick test run makes only the first three cuts. A thorough one also cuts the data in other places.
+        // A quick test run makes only the first three cuts. A thorough one also cuts elsewhere in the data.
         let lengths = [in_header, in_data, near_the_end, size / 10, size * 9 / 10];
         let cut_count = test_env::size(3, lengths.len());
         for length in lengths.into_iter().take(cut_count) {
