@@ -10,7 +10,9 @@ use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
-use plasmavmc_hypervisor::{AdoptOutcome, DiskId, DiskSpec, Hypervisor, Machine, MigrationProgress};
+use plasmavmc_hypervisor::{
+    AdoptOutcome, DiskId, DiskSpec, Hypervisor, Machine, MachineSpec, MigrationProgress,
+};
 use serde_json::json;
 use tokio::io::{copy, copy_bidirectional};
 use tokio::time::{sleep, timeout};
@@ -27,6 +29,7 @@ const STRIDE: u64 = 256 << 10;
 /// How long the connection stays stalled once the switch-over is requested.
 const STALL: Duration = Duration::from_secs(1);
 const POLL: Duration = Duration::from_millis(20);
+/// How mirrors identify the root disk. Other disks are identified by their volume ID.
 const ROOT_DISK: Option<DiskId> = None;
 
 /// Returns `qemu-io` commands that `write` a distinct byte pattern at each offset, or `read` and verify it.
@@ -34,16 +37,28 @@ fn requests(verb: &str) -> impl Iterator<Item = String> {
     (0..WRITES).map(move |n| format!("{verb} -q -P {} {} 4096", n + 1, n * STRIDE))
 }
 
-/// Runs `work` while polling `network`, which forwards the data between the two machines.
+/// Runs `work` to its end, and polls `network` meanwhile. `network` may finish first.
 async fn with_network(network: impl Future, work: impl Future) {
-    // Never finish, so that only `work` or its timeout ends the `select!`.
-    let forwarding = async {
+    let forward_then_idle = async {
         network.await;
         std::future::pending::<()>().await;
     };
     tokio::select! {
-        () = forwarding => {}
-        result = timeout(GUEST_TIMEOUT, work) => assert!(result.is_ok(), "the migration hangs"),
+    () = forward_then_idle => {}
+    result = timeout(GUEST_TIMEOUT, work) => assert!(result.is_ok(), "the migration hangs"),
+    }
+}
+
+/// Returns the spec of a machine without a guest OS. Its only drive is an empty root disk.
+fn empty_machine_spec(dir: &Path) -> MachineSpec {
+    let epoch = 1;
+    MachineSpec {
+        memory_mib: 64,
+        seed: None,
+        seed_url: None,
+        boot_volume: None,
+        disk: DiskSpec::empty(WRITES * STRIDE),
+        ..spec(dir, epoch, &[])
     }
 }
 
@@ -81,26 +96,21 @@ async fn writes_not_yet_mirrored_at_the_switch_over_reach_the_target() {
     }
     let dir = tempfile::tempdir().unwrap();
     let _cleanup = ProcessCleanup(dir.path().to_owned());
-    let epoch = 1;
-    let mut spec = spec(dir.path(), epoch, &[]);
-    spec.memory_mib = 64;
-    spec.seed = None;
-    spec.seed_url = None;
-    spec.boot_volume = None;
-    spec.disk = DiskSpec::empty(WRITES * STRIDE);
-    let [source_host, target_host] = ["a", "b"].map(|name| Host::new(dir.path(), name).backend);
-    let [source_disk, target_disk] =
-        [&source_host, &target_host].map(|host| host.root_disk(&spec.id).unwrap());
+    let spec = empty_machine_spec(dir.path());
+    let source_host = Host::new(dir.path(), "a").backend;
+    let target_host = Host::new(dir.path(), "b").backend;
+    let source_disk = source_host.root_disk(&spec.id).unwrap();
+    let target_disk = target_host.root_disk(&spec.id).unwrap();
 
-    // Start the guest, and open both ends of the memory stream and of the disk mirror's connection. Only the
-    // source's end of the memory stream is missing, until the migration starts.
+    // Start both machines. A migration uses two connections, one for the memory and one for the disk. The
+    // test carries the data of each from the source's end (`_out`) to the target's end (`_in`).
     let mut source = source_host.start(&spec).await.unwrap();
     let migration_spec = source.migration_spec().await.unwrap();
     let (mut target, mut memory_in) = target_host
         .receive_migration(&spec, &migration_spec)
         .await
         .unwrap();
-    let disk_out = source.mirrors().unwrap().listen_for_outgoing().unwrap();
+    let disk_listener = source.mirrors().unwrap().listen_for_outgoing().unwrap();
     let mut disk_streams = target
         .mirrors()
         .unwrap()
@@ -108,6 +118,7 @@ async fn writes_not_yet_mirrored_at_the_switch_over_reach_the_target() {
         .await
         .unwrap();
     let mut disk_in = disk_streams.remove(0);
+    // `memory_out` exists only once the migration has started, so a channel delivers it to `forward_memory`.
     let (memory_out_tx, memory_out_rx) = tokio::sync::oneshot::channel();
 
     // Run the migration until QEMU pauses before the switch-over.
@@ -124,8 +135,8 @@ async fn writes_not_yet_mirrored_at_the_switch_over_reach_the_target() {
         wait_for_switch_over(source_disk.dir()).await;
     };
     let forward_disk = async move {
-        let (mut connection, _) = disk_out.accept().await?;
-        copy_bidirectional(&mut connection, &mut disk_in).await
+        let (mut disk_out, _) = disk_listener.accept().await?;
+        copy_bidirectional(&mut disk_out, &mut disk_in).await
     };
     let forward_memory = async move {
         let mut memory_out = memory_out_rx.await.unwrap();
@@ -138,7 +149,8 @@ async fn writes_not_yet_mirrored_at_the_switch_over_reach_the_target() {
     // Nothing polls `network` now, so these writes pile up in the mirror.
     disk_io(source_disk.dir(), requests("write"));
     let job = &qmp(source_disk.dir(), "query-block-jobs", json!({}))[0];
-    assert_eq!(job["offset"], 0, "the mirror was not stalled: {job}");
+    let mirrored_bytes = &job["offset"];
+    assert_eq!(*mirrored_bytes, 0, "the mirror was not stalled: {job}");
 
     // Polling the source's progress makes the backend request the switch-over. Let the data flow only after
     // a delay, so that the backlog still exists at that moment.
@@ -163,6 +175,7 @@ async fn writes_not_yet_mirrored_at_the_switch_over_reach_the_target() {
 /// Reads the target's file directly, because the data must be flushed before the source is discarded.
 fn assert_has_all_writes(target_file: &Path) {
     let read = Command::new("qemu-io")
+        // Read-only, and despite the lock that the target's QEMU holds.
         .args(["-r", "-U"])
         .args(requests("read").flat_map(|request| ["-c".to_owned(), request]))
         .arg(target_file)

@@ -1,9 +1,9 @@
 //! Tests merges in both directions with a real QEMU, interrupts them at every stage, and compares the disk
 //! with a model of its contents.
 //!
-//! A snapshot *freezes* the disk's top (*active*) qcow2 layer and *pins* it. Removing the pin deletes the
-//! snapshot, after which the layer can be merged with its child. A merge copies the smaller of the two
-//! layers: either the child down into the parent (a *commit*), or the parent up into the child.
+//! A snapshot *freezes* the disk's top (*active*) qcow2 layer and *pins* it. Its deletion removes the
+//! pin, after which the layer can be merged with its child. A merge copies the smaller of the two layers:
+//! either the child down into the parent (a *commit*), or the parent up into the child.
 //!
 //! No guest OS runs. The tests write to the disk's device through the monitor.
 
@@ -69,6 +69,35 @@ enum Stage {
     Finalized,
 }
 
+/// What a fresh disk contains.
+#[derive(Clone, Copy)]
+enum DiskBase {
+    /// The disk is backed by an image full of [`IMAGE_FILL`].
+    Image,
+    Empty,
+}
+
+/// Which process merges the layers.
+#[derive(Clone, Copy)]
+enum MergeMode {
+    /// The QEMU that took the snapshots.
+    Live,
+    /// A new QEMU, after the first was killed.
+    Restarted,
+    /// `qemu-img`, while no QEMU runs.
+    Offline,
+}
+
+impl MergeMode {
+    fn name(self) -> &'static str {
+        match self {
+            Self::Live => "live",
+            Self::Restarted => "restarted",
+            Self::Offline => "offline",
+        }
+    }
+}
+
 /// A VM, with a model of its disk that has one byte for each block.
 struct Fixture {
     backend: KvmBackend,
@@ -104,32 +133,30 @@ impl Fixture {
         }
     }
 
-    /// Starts a machine. If `on_image` is set, its disk is backed by an image full of [`IMAGE_FILL`].
-    /// Otherwise the disk is empty.
-    async fn start(on_image: bool) -> Self {
+    async fn start(base: DiskBase) -> Self {
         let mut fixture = Self::new();
-        fixture.replace_machine(on_image).await;
+        fixture.replace_machine(base).await;
         fixture
     }
 
     /// Starts a machine with a fresh disk. The backend is reused, because a new one would run QEMU to probe
     /// the host.
-    async fn replace_machine(&mut self, on_image: bool) {
+    async fn replace_machine(&mut self, base: DiskBase) {
         self.backend.delete(&self.spec.id).await.unwrap();
-        self.spec.disk = if on_image {
-            DiskSpec {
-                image: self.dir.path().join("image"),
-                format: ImageFormat::Raw,
-                size_bytes: 0,
+        match base {
+            DiskBase::Image => {
+                self.spec.disk = DiskSpec {
+                    image: self.dir.path().join("image"),
+                    format: ImageFormat::Raw,
+                    size_bytes: 0,
+                };
+                self.expected = [IMAGE_FILL; BLOCKS];
             }
-        } else {
-            DiskSpec::empty((BLOCKS * BLOCK_BYTES) as u64)
-        };
-        self.expected = if on_image {
-            [IMAGE_FILL; BLOCKS]
-        } else {
-            [0; BLOCKS]
-        };
+            DiskBase::Empty => {
+                self.spec.disk = DiskSpec::empty((BLOCKS * BLOCK_BYTES) as u64);
+                self.expected = [0; BLOCKS];
+            }
+        }
         self.snapshots.clear();
         self.boot().await;
     }
@@ -189,16 +216,16 @@ impl Fixture {
         });
     }
 
-    fn unpin(&mut self, index: usize) {
+    fn delete_snapshot(&mut self, index: usize) {
         self.disk.unpin(&self.snapshots.remove(index).id).unwrap();
     }
 
-    fn unpin_oldest(&mut self) {
-        self.unpin(0);
+    fn delete_oldest_snapshot(&mut self) {
+        self.delete_snapshot(0);
     }
 
-    /// Starts the next merge and abandons it.
-    async fn begin_merge(&self) {
+    /// Starts the next merge, and drops the machine's handle while QEMU's job still runs.
+    async fn begin_and_abandon_merge(&self) {
         let mut machine = self.adopt().await;
         let layers = machine.layers().unwrap();
         layers.reconcile_layers().await.unwrap();
@@ -221,6 +248,23 @@ impl Fixture {
         .await;
     }
 
+    /// Continues a commit whose job is ready up to `stage`, with the steps that the backend would perform.
+    /// `parent` is the file of the layer that is committed into.
+    async fn advance_commit_to(&self, stage: Stage, parent: &Path) {
+        if stage >= Stage::Pending {
+            self.qmp("job-complete", json!({ "id": "merge" }));
+            self.wait_for_job_status("pending").await;
+        }
+        if stage >= Stage::Renamed {
+            fs::rename(parent, &self.disk.active).unwrap();
+        }
+        if stage >= Stage::Finalized {
+            // QEMU opens layers through symbolic links (aliases), which must follow the rename.
+            self.disk.repair_aliases().unwrap();
+            self.qmp("job-finalize", json!({ "id": "merge" }));
+        }
+    }
+
     async fn kill(&self) {
         let mut machine = self.adopt().await;
         kill(Pid::from_raw(machine.info().pid.cast_signed()), Signal::SIGKILL).unwrap();
@@ -228,7 +272,7 @@ impl Fixture {
     }
 
     /// Compares every snapshot and the active layer with the model, reading the files as the next QEMU would.
-    fn check(&self) {
+    fn assert_matches_model(&self) {
         let mut layers = Vec::new();
         for snapshot in &self.snapshots {
             layers.push((self.disk.dir().join(snapshot.layer.as_str()), &snapshot.contents));
@@ -275,89 +319,105 @@ async fn merge_offline(disk: &LayeredDisk) {
 #[tokio::test]
 async fn the_larger_layer_is_never_copied() {
     let mut vm = Fixture::new();
-    for (large_parent, frozen_child) in [(true, false), (true, true), (false, false), (false, true)] {
-        // The mode says who merges: the QEMU that took the snapshots (live), a new QEMU after the first was
-        // killed (restarted), or `qemu-img` while no QEMU runs (offline).
-        for mode in ["live", "restarted", "offline"] {
-            println!("{mode}, large parent: {large_parent}, frozen child: {frozen_child}");
-            // Half of the cases also get a base image.
-            let on_image = frozen_child;
-            vm.replace_machine(on_image).await;
-
-            // One layer gets 60 blocks and the other 2. They overlap in block 1.
-            vm.write(if large_parent { 0..60 } else { 0..2 }, PARENT_FILL);
-            let parent_inode = inode(&vm.disk.active);
-            vm.snapshot(1).await;
-            vm.write(if large_parent { 1..3 } else { 1..61 }, CHILD_FILL);
-            let child_inode = inode(&vm.disk.active);
-            // The merged layer will have the child's file name.
-            let mut merged = vm.disk.active.clone();
-            if frozen_child {
-                vm.snapshot(2).await;
-                merged.set_file_name(vm.snapshots[1].layer.as_str());
+    for large_parent in [true, false] {
+        for frozen_child in [false, true] {
+            for mode in [MergeMode::Live, MergeMode::Restarted, MergeMode::Offline] {
+                println!(
+                    "{}, large parent: {large_parent}, frozen child: {frozen_child}",
+                    mode.name()
+                );
+                // Half of the cases also get a base image.
+                let base = if frozen_child {
+                    DiskBase::Image
+                } else {
+                    DiskBase::Empty
+                };
+                vm.replace_machine(base).await;
+                check_larger_layer_remains(&mut vm, mode, large_parent, frozen_child).await;
             }
-            vm.unpin_oldest();
-
-            // Merge the two layers. The file that remains must be the larger one.
-            if mode != "live" {
-                vm.kill().await;
-                if mode == "offline" {
-                    merge_offline(&vm.disk).await;
-                }
-                vm.boot().await;
-            }
-            vm.merge().await;
-            assert_eq!(
-                inode(&merged),
-                if large_parent { parent_inode } else { child_inode }
-            );
-            assert_eq!(
-                Chain::read(&vm.disk.active).unwrap().frozen.len(),
-                vm.snapshots.len()
-            );
-
-            // The merged disk still takes writes, and no layer has lost any.
-            vm.write(62..63, AFTER_MERGE_FILL);
-            vm.kill().await;
-            vm.check();
         }
     }
 }
 
+/// Builds a parent and a child layer on a fresh disk, and merges them. If `frozen_child` is set, the child is
+/// a snapshot too. Otherwise it is the active layer.
+async fn check_larger_layer_remains(
+    vm: &mut Fixture,
+    mode: MergeMode,
+    large_parent: bool,
+    frozen_child: bool,
+) {
+    // One layer gets 60 blocks and the other 2. They overlap from block 1.
+    let (parent_blocks, child_blocks) = if large_parent {
+        (0..60, 1..3)
+    } else {
+        (0..2, 1..61)
+    };
+    vm.write(parent_blocks, PARENT_FILL);
+    let parent_inode = inode(&vm.disk.active);
+    vm.snapshot(1).await;
+    vm.write(child_blocks, CHILD_FILL);
+    let child_inode = inode(&vm.disk.active);
+    let mut child_path = vm.disk.active.clone();
+    if frozen_child {
+        vm.snapshot(2).await;
+        child_path.set_file_name(vm.snapshots[1].layer.as_str());
+    }
+    vm.delete_oldest_snapshot();
+
+    match mode {
+        MergeMode::Live => {}
+        MergeMode::Restarted => {
+            vm.kill().await;
+            vm.boot().await;
+        }
+        MergeMode::Offline => {
+            vm.kill().await;
+            merge_offline(&vm.disk).await;
+            vm.boot().await;
+        }
+    }
+    // After an offline merge, QEMU finds nothing left to do here.
+    vm.merge().await;
+
+    // The merged layer always has the child's name. Its inode shows which of the two files was kept.
+    let larger_inode = if large_parent { parent_inode } else { child_inode };
+    assert_eq!(inode(&child_path), larger_inode);
+    assert_eq!(
+        Chain::read(&vm.disk.active).unwrap().frozen.len(),
+        vm.snapshots.len()
+    );
+
+    // The merged disk still takes writes, and no layer has lost any.
+    vm.write(62..63, AFTER_MERGE_FILL);
+    vm.kill().await;
+    vm.assert_matches_model();
+}
+
 #[tokio::test]
 async fn a_crash_at_any_stage_of_an_active_commit_loses_no_write() {
-    let on_image = true;
-    let mut vm = Fixture::start(on_image).await;
+    const PARENT_BLOCKS: usize = 40;
+    let mut vm = Fixture::start(DiskBase::Image).await;
     // A large parent makes every merge a commit, because the smaller layer is the one that is copied.
-    vm.write(0..40, PARENT_FILL);
-    let mut byte = PARENT_FILL;
+    vm.write(0..PARENT_BLOCKS, PARENT_FILL);
+    let mut round_fill = PARENT_FILL;
     for stage in [Stage::Ready, Stage::Pending, Stage::Renamed, Stage::Finalized] {
         for qemu_dies in [false, true] {
             println!("{stage:?}, QEMU dies: {qemu_dies}");
-            // Each round writes a byte of its own. Take and delete a snapshot, which starts a commit.
-            byte += 1;
+            round_fill += 1;
+
+            // Take and delete a snapshot, and start the commit that follows from it.
             vm.snapshot(1).await;
             let parent = vm.disk.dir().join(vm.snapshots[0].layer.as_str());
-            vm.write(1..2, byte);
-            vm.unpin_oldest();
-            vm.begin_merge().await;
+            vm.write(1..2, round_fill);
+            vm.delete_oldest_snapshot();
+            vm.begin_and_abandon_merge().await;
             vm.wait_for_job_status("ready").await;
-            // While the job is mirroring, write a block above the 40 that the parent was filled with.
-            let new_block = 40 + usize::from(byte);
-            vm.write(new_block..new_block + 1, byte);
-            // Perform the backend's remaining steps by hand, up to the stage.
-            if stage >= Stage::Pending {
-                vm.qmp("job-complete", json!({ "id": "merge" }));
-                vm.wait_for_job_status("pending").await;
-            }
-            if stage >= Stage::Renamed {
-                fs::rename(parent, &vm.disk.active).unwrap();
-            }
-            if stage >= Stage::Finalized {
-                // QEMU opens layers through symbolic links (aliases), which must follow the rename.
-                vm.disk.repair_aliases().unwrap();
-                vm.qmp("job-finalize", json!({ "id": "merge" }));
-            }
+
+            // While the job is mirroring, write a block that no earlier round has written.
+            let new_block = PARENT_BLOCKS + usize::from(round_fill);
+            vm.write(new_block..new_block + 1, round_fill);
+            vm.advance_commit_to(stage, &parent).await;
 
             // Recover as a restarted agent does. The disk must be intact both before and after the merge
             // ends.
@@ -369,18 +429,17 @@ async fn a_crash_at_any_stage_of_an_active_commit_loses_no_write() {
             let mut machine = vm.adopt().await;
             machine.layers().unwrap().reconcile_layers().await.unwrap();
             drop(machine);
-            vm.write(2..3, byte);
-            vm.check();
+            vm.write(2..3, round_fill);
+            vm.assert_matches_model();
             vm.merge().await;
-            vm.check();
+            vm.assert_matches_model();
         }
     }
 }
 
 #[tokio::test]
 async fn a_guest_can_be_paused_while_a_commit_ends() {
-    let on_image = true;
-    let mut vm = Fixture::start(on_image).await;
+    let mut vm = Fixture::start(DiskBase::Image).await;
     // A large parent makes every merge a commit, because the smaller layer is the one that is copied.
     vm.write(0..60, PARENT_FILL);
     vm.snapshot(0).await;
@@ -388,7 +447,7 @@ async fn a_guest_can_be_paused_while_a_commit_ends() {
         // Replace the snapshot with a newer one, and pause the guest repeatedly while the two are merged.
         vm.write(1..21, PARENT_FILL + round);
         vm.snapshot(round.into()).await;
-        vm.unpin_oldest();
+        vm.delete_oldest_snapshot();
         let mut machine = vm.adopt().await;
         let step = vm.disk.tree().unwrap().next_step().unwrap();
         let has_begun = machine
@@ -405,8 +464,28 @@ async fn a_guest_can_be_paused_while_a_commit_ends() {
         drop(machine);
         vm.merge().await;
     }
-    vm.check();
+    vm.assert_matches_model();
 }
+
+/// What the random test does after each write.
+enum Action {
+    Snapshot,
+    DeleteAndAbandonMerge,
+    DeleteAndMerge,
+    CrashQemu,
+}
+
+/// An action is repeated to make it more likely.
+const WEIGHTED_ACTIONS: &[Action] = &[
+    Action::Snapshot,
+    Action::Snapshot,
+    Action::Snapshot,
+    Action::DeleteAndAbandonMerge,
+    Action::DeleteAndAbandonMerge,
+    Action::DeleteAndMerge,
+    Action::DeleteAndMerge,
+    Action::CrashQemu,
+];
 
 #[tokio::test]
 async fn random_merges_keep_every_byte() {
@@ -417,55 +496,55 @@ async fn random_merges_keep_every_byte() {
             state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
             usize::try_from(state >> 33).unwrap() % bound
         };
-        let on_image = seed % 2 == 0;
-        let mut vm = Fixture::start(on_image).await;
+        let base = if seed % 2 == 0 {
+            DiskBase::Image
+        } else {
+            DiskBase::Empty
+        };
+        let mut vm = Fixture::start(base).await;
         // Each step writes and then takes a random action. The step's number is also the byte that it writes,
         // so it starts above `IMAGE_FILL`. By step 36, the first two seeds have taken every kind of action.
         for step in 2..=test_env::size(36_u8, 49) {
             // Most writes are small, but some are large enough to reverse the direction of a merge.
             let block_count = [1, 1, 4, 40][random(4)];
-            let action = random(8);
-            println!("seed {seed}, step {step}, action {action}");
+            let action_index = random(WEIGHTED_ACTIONS.len());
+            println!("seed {seed}, step {step}, action {action_index}");
             let first_block = random(BLOCKS - block_count);
             let is_trim = random(4) == 0;
-            vm.write(
-                first_block..first_block + block_count,
-                if is_trim { TRIM } else { step },
-            );
-            match action {
-                0..=2 => vm.snapshot(step.into()).await,
-                // Delete a snapshot, and either abandon or complete the merge.
-                3..=6 if !vm.snapshots.is_empty() => {
-                    vm.unpin(random(vm.snapshots.len()));
-                    let abandons_merge = action < 5;
-                    if abandons_merge {
-                        vm.begin_merge().await;
-                    } else {
-                        vm.merge().await;
-                        vm.check();
-                    }
+            let fill = if is_trim { TRIM } else { step };
+            vm.write(first_block..first_block + block_count, fill);
+
+            match WEIGHTED_ACTIONS[action_index] {
+                Action::Snapshot => vm.snapshot(step.into()).await,
+                Action::DeleteAndAbandonMerge | Action::DeleteAndMerge if vm.snapshots.is_empty() => {}
+                Action::DeleteAndAbandonMerge => {
+                    vm.delete_snapshot(random(vm.snapshots.len()));
+                    vm.begin_and_abandon_merge().await;
                 }
-                // Crash and restart QEMU. Half of the time, merge offline in between.
-                7 => {
+                Action::DeleteAndMerge => {
+                    vm.delete_snapshot(random(vm.snapshots.len()));
+                    vm.merge().await;
+                    vm.assert_matches_model();
+                }
+                Action::CrashQemu => {
                     vm.kill().await;
-                    if random(2) == 0 {
+                    let merges_offline = random(2) == 0;
+                    if merges_offline {
                         merge_offline(&vm.disk).await;
                     }
-                    vm.check();
+                    vm.assert_matches_model();
                     vm.boot().await;
                 }
-                // There is no snapshot to delete.
-                _ => {}
             }
         }
 
         // Without snapshots, no frozen layer remains.
         while !vm.snapshots.is_empty() {
-            vm.unpin_oldest();
+            vm.delete_oldest_snapshot();
         }
         vm.merge().await;
         vm.kill().await;
-        vm.check();
+        vm.assert_matches_model();
         assert_eq!(vm.disk.frozen_files().unwrap().len(), 0);
     }
 }
@@ -486,7 +565,7 @@ async fn cancelling_an_offline_merge_waits_for_qemu_img_to_exit() {
             sleep(Duration::from_millis(5)).await;
         }
     };
-    // The step is cancelled as soon as the future completes. No child process may remain afterwards.
+    // `apply_until` cancels the step as soon as `qemu-img` has started. No child process may remain then.
     let error = disk
         .apply_until(&Step::Flatten, qemu_img_has_started)
         .await

@@ -22,11 +22,10 @@ use crate::{sweep, tiny};
 const MIB: u64 = 1 << 20;
 /// The epoch counts a VM's placements on a host, so each migration raises it.
 const FIRST_EPOCH: u64 = 1;
-/// A guest command that waits for `/data` to be mounted, and then counts upwards in the background. It stores
-/// each number first on disk (`/data/count`) and then in memory (`/tmp/count`). Both files are replaced by a
-/// rename, so that a reader never finds them empty.
-const WRITER: &str = "until grep -q ' /data ' /proc/mounts; do sleep 0.1; done; { (i=0; while :; do i=$((i+1)); \
-    echo $i >/data/n; mv /data/n /data/count; sync; echo $i >/tmp/n; mv /tmp/n /tmp/count; done) & }";
+/// The path of the counter in the guest's memory.
+const COUNTER_IN_MEMORY: &str = "/tmp/count";
+/// The path of the counter on the guest's disk.
+const COUNTER_ON_DISK: &str = "/data/count";
 
 /// A simulated host: a backend that keeps its machines in a directory of its own.
 pub(crate) struct Host {
@@ -149,21 +148,45 @@ async fn migrate_until_paused(
     (target, progress)
 }
 
-async fn read_counter(shell: &mut Shell) -> u64 {
-    shell.run("cat /tmp/count").await.parse().unwrap()
+/// Makes the guest count upwards in the background. It stores each number first on disk and then in memory.
+async fn start_counter(shell: &mut Shell) {
+    let wait_for_mount = "until grep -q ' /data ' /proc/mounts; do sleep 0.1; done";
+    // Both files are replaced by a rename, so that a reader never finds them empty.
+    let store_on_disk = format!("echo $i >/data/n; mv /data/n {COUNTER_ON_DISK}; sync");
+    let store_in_memory = format!("echo $i >/tmp/n; mv /tmp/n {COUNTER_IN_MEMORY}");
+    let count_forever = format!("i=0; while :; do i=$((i+1)); {store_on_disk}; {store_in_memory}; done");
+    shell
+        .run(&format!("{wait_for_mount}; {{ ({count_forever}) & }}"))
+        .await;
+    shell
+        .run(&format!("until [ -e {COUNTER_IN_MEMORY} ]; do sleep 0.1; done"))
+        .await;
 }
 
-/// Asserts that the counter rises above `before`, both in memory and on disk.
-async fn assert_counter_advances(shell: &mut Shell, before: u64) {
+async fn read_counter(shell: &mut Shell) -> u64 {
+    shell
+        .run(&format!("cat {COUNTER_IN_MEMORY}"))
+        .await
+        .parse()
+        .unwrap()
+}
+
+/// Asserts that the counter rises above `count_before`, both in memory and on disk.
+async fn assert_counter_advances(shell: &mut Shell, count_before: u64) {
     wait::until_async("the counter advances", GUEST_TIMEOUT, async || {
-        read_counter(shell).await > before
+        read_counter(shell).await > count_before
     })
     .await;
     // Drop the guest's page cache, so that the value really comes from the disk.
     let on_disk = shell
-        .run("echo 3 >/proc/sys/vm/drop_caches; cat /data/count")
+        .run(&format!(
+            "echo 3 >/proc/sys/vm/drop_caches; cat {COUNTER_ON_DISK}"
+        ))
         .await;
-    assert!(on_disk.parse::<u64>().unwrap() > before, "{on_disk}, {before}");
+    assert!(
+        on_disk.parse::<u64>().unwrap() > count_before,
+        "{on_disk}, {count_before}"
+    );
 }
 
 fn tiny_image_or_skip(dir: &Path) -> Option<PathBuf> {
@@ -193,8 +216,9 @@ async fn a_writing_guest_survives_completed_cancelled_and_failed_migrations() {
         serial: None,
     };
     let first_spec = spec(dir.path(), FIRST_EPOCH, &[]);
-    let boot = Some((image.as_path(), ImageFormat::Qcow2));
-    volume_file::create(&first_spec.disk.image, 512 * MIB, boot)
+    let boot_disk = &first_spec.disk.image;
+    let base_image = Some((image.as_path(), ImageFormat::Qcow2));
+    volume_file::create(boot_disk, 512 * MIB, base_image)
         .await
         .unwrap();
     volume_file::create(&extra_volume.path, 16 * MIB, None)
@@ -206,20 +230,19 @@ async fn a_writing_guest_survives_completed_cancelled_and_failed_migrations() {
     let mut shell = Shell::open(host_a.backend.start(&first_spec).await.unwrap()).await;
     // A hot-plugged volume must migrate too, and keep its port.
     shell.machine.plug(&extra_volume).await.unwrap();
-    shell.run(WRITER).await;
-    shell.run("until [ -e /tmp/count ]; do sleep 0.1; done").await;
+    start_counter(&mut shell).await;
     // This shell variable exists only in the guest's memory.
     shell.run("x=carried").await;
     assert_counter_advances(&mut shell, 0).await;
-    assert_eq!(writer_count(&first_spec.disk.image), 1);
+    assert_eq!(writer_count(boot_disk), 1);
 
     // A migration from A to B that completes.
     let second_spec = spec(dir.path(), FIRST_EPOCH + 1, std::slice::from_ref(&extra_volume));
-    let mut before = read_counter(&mut shell).await;
+    let count_before = read_counter(&mut shell).await;
     let (mut target, progress) = migrate_until_paused(&mut *shell.machine, host_b, &second_spec).await;
     println!("to host b: {progress:?}");
     target.resume().await.unwrap();
-    assert_eq!(writer_count(&first_spec.disk.image), 1);
+    assert_eq!(writer_count(boot_disk), 1);
     // The source cannot resume, because the target now holds the image lock.
     let error = shell.machine.resume().await.unwrap_err().to_string();
     assert!(error.contains("lock"), "{error}");
@@ -228,29 +251,33 @@ async fn a_writing_guest_survives_completed_cancelled_and_failed_migrations() {
 
     let console = target.console().await.unwrap();
     let mut shell = Shell::attach(target, console);
-    assert_guest_is_intact(&mut shell, &extra_volume, before).await;
+    assert_guest_is_intact(&mut shell, &extra_volume, count_before).await;
 
-    // Cancel a migration back to A after everything has been sent. The guest resumes on B, and the image lock
-    // keeps it from resuming on A too.
-    before = read_counter(&mut shell).await;
+    // The guest stays on B through three attempts to migrate it back to A.
     let third_spec = spec(dir.path(), FIRST_EPOCH + 2, std::slice::from_ref(&extra_volume));
-    let (mut target, progress) = migrate_until_paused(&mut *shell.machine, host_a, &third_spec).await;
-    println!("to host a: {progress:?}");
-    shell.machine.cancel_migration().await.unwrap();
-    shell.machine.resume().await.unwrap();
-    let error = target.resume().await.unwrap_err().to_string();
-    assert!(error.contains("lock"), "{error}");
-    host_a.backend.delete(&third_spec.id).await.unwrap();
-    assert_counter_advances(&mut shell, before).await;
-
+    check_cancelled_migration(&mut shell, host_a, &third_spec).await;
     check_older_guest_gets_no_agent_channel(&mut shell, host_a, &third_spec).await;
     check_broken_connection(&mut shell, host_a, &third_spec).await;
 
     // After all of this, no process writes to the disk, and its qcow2 metadata is intact.
     host_a.backend.delete(&third_spec.id).await.unwrap();
     host_b.backend.delete(&third_spec.id).await.unwrap();
-    assert_eq!(writer_count(&first_spec.disk.image), 0);
-    assert_image_is_consistent(&first_spec.disk.image).await;
+    assert_eq!(writer_count(boot_disk), 0);
+    assert_image_is_consistent(boot_disk).await;
+}
+
+/// A migration is cancelled after everything has been sent. The guest resumes on the source, and the image
+/// lock keeps it from resuming on the target too.
+async fn check_cancelled_migration(shell: &mut Shell, target_host: &Host, spec: &MachineSpec) {
+    let count_before = read_counter(shell).await;
+    let (mut target, progress) = migrate_until_paused(&mut *shell.machine, target_host, spec).await;
+    println!("to host a: {progress:?}");
+    shell.machine.cancel_migration().await.unwrap();
+    shell.machine.resume().await.unwrap();
+    let error = target.resume().await.unwrap_err().to_string();
+    assert!(error.contains("lock"), "{error}");
+    target_host.backend.delete(&spec.id).await.unwrap();
+    assert_counter_advances(shell, count_before).await;
 }
 
 /// A guest that an older release started has no channel to a guest agent, and must not get one on the target.
@@ -273,12 +300,12 @@ async fn check_older_guest_gets_no_agent_channel(shell: &mut Shell, target_host:
 }
 
 /// Checks that a migrated guest has kept its shell variable, its drives and its running counter.
-async fn assert_guest_is_intact(shell: &mut Shell, extra_volume: &VolumeDisk, before: u64) {
+async fn assert_guest_is_intact(shell: &mut Shell, extra_volume: &VolumeDisk, count_before: u64) {
     assert_eq!(shell.run("echo $x").await, "carried");
     // The seed drive (`sr0`) has migrated too, and it does not shift the volume's device name.
     assert_eq!(shell.run("head -c 4 /dev/sr0").await, "seed");
     assert_eq!(shell.run("echo /dev/vd?").await, "/dev/vda /dev/vdb");
-    assert_counter_advances(shell, before).await;
+    assert_counter_advances(shell, count_before).await;
     let disks = shell.machine.disks().await.unwrap();
     assert!(
         disks
@@ -306,8 +333,8 @@ async fn check_broken_connection(shell: &mut Shell, target_host: &Host, spec: &M
     })
     .await;
     shell.machine.cancel_migration().await.unwrap();
-    let before = read_counter(shell).await;
-    assert_counter_advances(shell, before).await;
+    let count_before = read_counter(shell).await;
+    assert_counter_advances(shell, count_before).await;
 }
 
 async fn assert_image_is_consistent(image: &Path) {

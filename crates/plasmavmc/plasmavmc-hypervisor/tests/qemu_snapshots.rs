@@ -31,49 +31,49 @@ const ROOT: usize = 0;
 /// The index of the volume (`vdb`) in `disks`.
 const VOLUME: usize = 1;
 
-// Snapshots are identified by numbers.
-/// The number and the marker of each of the first snapshots.
-const MARKED_SNAPSHOTS: [(usize, char); 4] = [(1, 'a'), (2, 'b'), (3, 'c'), (4, 'd')];
-/// The only one of the first snapshots that is never deleted.
-const KEPT_SNAPSHOT: usize = 3;
-const SNAPSHOT_AFTER_TRIM: usize = 5;
-const SNAPSHOT_WITH_BULK_DATA: usize = 6;
+/// A snapshot is identified by a number, from which [`disk_id`] derives its ID.
+type SnapshotNumber = usize;
+/// The first four snapshots, each with the marker that the guest writes before it.
+const MARKED_SNAPSHOTS: [(SnapshotNumber, char); 4] = [(1, 'a'), (2, 'b'), (3, 'c'), (4, 'd')];
+/// The only one of [`MARKED_SNAPSHOTS`] that is never deleted.
+const KEPT_SNAPSHOT: SnapshotNumber = 3;
+const SNAPSHOT_AFTER_TRIM: SnapshotNumber = 5;
+const SNAPSHOT_WITH_BULK_DATA: SnapshotNumber = 6;
 /// The latest snapshot that is kept. It has [`LIVE_MARKER`].
-const LATEST_SNAPSHOT: usize = 7;
+const LATEST_SNAPSHOT: SnapshotNumber = 7;
 // These two are deleted as soon as they are taken, to cause a merge.
-const TEMPORARY_ROOT_SNAPSHOT: usize = 8;
-const TEMPORARY_VOLUME_SNAPSHOT: usize = 9;
+const TEMPORARY_ROOT_SNAPSHOT: SnapshotNumber = 8;
+const TEMPORARY_VOLUME_SNAPSHOT: SnapshotNumber = 9;
 
 /// The marker that the guest writes after the first snapshots.
 const LIVE_MARKER: char = 'e';
 /// The marker that the guest writes last, before it is killed.
 const FINAL_MARKER: char = 'f';
 
-fn id(number: usize) -> DiskId {
+fn disk_id(number: usize) -> DiskId {
     DiskId::try_from(format!("0199c2f2-7d3c-7a53-9b7e-{number:012}")).unwrap()
 }
 
 fn volume_id() -> DiskId {
-    id(0)
+    disk_id(0)
 }
 
 /// Returns the marker with which one of [`MARKED_SNAPSHOTS`] was taken.
-fn expected_marker(snapshot: usize) -> char {
-    let (_, marker) = MARKED_SNAPSHOTS[snapshot - 1];
+fn expected_marker(snapshot: SnapshotNumber) -> char {
+    let (_, marker) = MARKED_SNAPSHOTS
+        .into_iter()
+        .find(|(number, _)| *number == snapshot)
+        .unwrap();
     marker
 }
 
 /// Reads the marker with `qemu-io`, which follows the backing files named in the headers.
 fn read_marker(layer: &Path) -> char {
     let output = Command::new("qemu-io")
-        .args([
-            "-r",
-            "-U",
-            "-f",
-            "qcow2",
-            "-c",
-            &format!("read -v {MARKER_OFFSET_MIB}M 1"),
-        ])
+        // Read-only, and despite the lock of a running QEMU.
+        .args(["-r", "-U"])
+        .args(["-f", "qcow2"])
+        .args(["-c", &format!("read -v {MARKER_OFFSET_MIB}M 1")])
         .arg(layer)
         .output()
         .unwrap();
@@ -86,11 +86,11 @@ fn read_marker(layer: &Path) -> char {
     char::from(u8::from_str_radix(byte, 16).unwrap())
 }
 
-fn pinned_layer(disk: &LayeredDisk, snapshot: usize) -> LayerName {
-    disk.read_pin(&id(snapshot)).unwrap().unwrap().layer
+fn pinned_layer(disk: &LayeredDisk, snapshot: SnapshotNumber) -> LayerName {
+    disk.read_pin(&disk_id(snapshot)).unwrap().unwrap().layer
 }
 
-fn snapshot_marker(disk: &LayeredDisk, snapshot: usize) -> char {
+fn snapshot_marker(disk: &LayeredDisk, snapshot: SnapshotNumber) -> char {
     read_marker(&disk.dir().join(pinned_layer(disk, snapshot).as_str()))
 }
 
@@ -134,17 +134,18 @@ impl Shell {
         assert_eq!(markers, format!("{marker}{marker}"));
     }
 
-    async fn snapshot(&mut self, disks: &[LayeredDisk], snapshot: usize) {
+    async fn snapshot(&mut self, disks: &[LayeredDisk], snapshot: SnapshotNumber) {
         let vm = self.machine.info().id.clone();
         let layers = self.machine.layers().unwrap().freeze(disks).await.unwrap();
         for (disk, layer) in disks.iter().zip(layers) {
-            disk.pin(&id(snapshot), &Pin::new(layer, vm.clone())).unwrap();
+            disk.pin(&disk_id(snapshot), &Pin::new(layer, vm.clone()))
+                .unwrap();
         }
     }
 
-    async fn delete_snapshot(&mut self, disks: &[LayeredDisk], snapshot: usize) {
+    async fn delete_snapshot(&mut self, disks: &[LayeredDisk], snapshot: SnapshotNumber) {
         for disk in disks {
-            disk.unpin(&id(snapshot)).unwrap();
+            disk.unpin(&disk_id(snapshot)).unwrap();
             merge_all(&mut *self.machine, disk).await;
         }
     }
@@ -194,13 +195,14 @@ async fn check_failed_snapshot_is_undone(guest: &mut Shell, disks: &[LayeredDisk
 
 /// Deletes three of [`MARKED_SNAPSHOTS`]: from the middle, the bottom and the top of the chain.
 async fn check_deletion_keeps_other_snapshots(guest: &mut Shell, disks: &[LayeredDisk]) {
-    let deletions: [(usize, &[usize]); 3] = [(2, &[1, 3, 4]), (1, &[3, 4]), (4, &[KEPT_SNAPSHOT])];
-    for (deleted, remaining) in deletions {
+    let mut remaining = Vec::from(MARKED_SNAPSHOTS);
+    for deleted in [2, 1, 4] {
         guest.delete_snapshot(disks, deleted).await;
+        remaining.retain(|(snapshot, _)| *snapshot != deleted);
         for disk in disks {
             assert_eq!(Chain::read(&disk.active).unwrap().frozen.len(), remaining.len());
-            for snapshot in remaining {
-                assert_eq!(snapshot_marker(disk, *snapshot), expected_marker(*snapshot));
+            for &(snapshot, marker) in &remaining {
+                assert_eq!(snapshot_marker(disk, snapshot), marker);
             }
         }
         guest.assert_markers(LIVE_MARKER).await;
@@ -216,47 +218,71 @@ async fn check_commits_keep_concurrent_writes(guest: &mut Shell, disks: &[Layere
         .run("dd if=/dev/urandom of=/dev/vdb bs=1M count=8 conv=fsync 2>/dev/null")
         .await;
 
-    // The shell function `w` writes the number `$i`, padded to a line of 4 KiB, to block `$i`.
-    let define_writer = "w() { printf '%4095d\\n' $i | dd of=/dev/vdb bs=4k seek=$i iflag=fullblock oflag=direct 2>/dev/null; }";
-    // Calls `w` for blocks 0, 1, 2 and so on until `/tmp/stop` exists, and then stores the number of blocks
-    // in `/tmp/count`. The outer subshell keeps the shell's messages about background jobs off the console.
-    let start_writer = "( (i=0; until [ -e /tmp/stop ]; do w; i=$((i+1)); done; echo $i >/tmp/count) & )";
-    let stop_writer = "touch /tmp/stop; until [ -s /tmp/count ]; do sleep 0.1; done";
-    guest.run(define_writer).await;
-    guest.run(start_writer).await;
+    start_block_writer(guest).await;
     let volume = slice::from_ref(&disks[VOLUME]);
     for _ in 0..test_env::size(4, 10) {
         guest.snapshot(volume, TEMPORARY_VOLUME_SNAPSHOT).await;
         guest.delete_snapshot(volume, TEMPORARY_VOLUME_SNAPSHOT).await;
     }
-    guest.run(stop_writer).await;
+    stop_block_writer(guest).await;
+    assert_blocks_hold_their_numbers(guest).await;
+}
 
-    // Each block is one line, and line `NR` must hold the number `NR - 1`. The awk program prints 1 if it has
-    // read any block, followed by the number of wrong blocks.
+/// Makes the guest write the 4 KiB blocks 0, 1, 2 and so on of the volume, until `/tmp/stop` exists. Each
+/// block is one line with its own number. At the end, the guest stores the number of blocks in `/tmp/count`.
+async fn start_block_writer(guest: &mut Shell) {
+    let print_padded_number = r"printf '%4095d\n' $i";
+    let write_block = "dd of=/dev/vdb bs=4k seek=$i iflag=fullblock oflag=direct 2>/dev/null";
+    guest
+        .run(&format!("w() {{ {print_padded_number} | {write_block}; }}"))
+        .await;
+
+    let write_until_stopped = "i=0; until [ -e /tmp/stop ]; do w; i=$((i+1)); done";
+    let store_count = "echo $i >/tmp/count";
+    // The outer subshell keeps the shell's messages about background jobs off the console.
+    guest
+        .run(&format!("( ({write_until_stopped}; {store_count}) & )"))
+        .await;
+}
+
+async fn stop_block_writer(guest: &mut Shell) {
+    guest
+        .run("touch /tmp/stop; until [ -s /tmp/count ]; do sleep 0.1; done")
+        .await;
+}
+
+async fn assert_blocks_hold_their_numbers(guest: &mut Shell) {
     let read_blocks = "dd if=/dev/vdb bs=4k count=$(cat /tmp/count) iflag=direct 2>/dev/null";
-    let count_wrong_blocks = "awk '$1 != NR - 1 { n++ } END { print (NR > 0), n + 0 }'";
-    let summary = guest.run(&format!("{read_blocks} | {count_wrong_blocks}")).await;
+    // awk counts lines from 1, so line `NR` is block `NR - 1`.
+    let count_wrong_blocks = "$1 != NR - 1 { n++ }";
+    // Prints 1 if any block was read, and then the number of wrong blocks.
+    let print_summary = "END { print (NR > 0), n + 0 }";
+    let summary = guest
+        .run(&format!(
+            "{read_blocks} | awk '{count_wrong_blocks} {print_summary}'"
+        ))
+        .await;
     let some_read_and_none_wrong = "1 0";
     assert_eq!(summary, some_read_and_none_wrong);
 }
 
-/// TRIM frees the active layer at once, and a frozen one when it is merged. Leaves [`LATEST_SNAPSHOT`]
-/// behind.
+/// Data that the guest trims frees its space at once if it is in the active layer. Data in a frozen layer
+/// frees its space when that layer is merged. Leaves [`LATEST_SNAPSHOT`] behind.
 async fn check_trim_frees_space(guest: &mut Shell, disks: &[LayeredDisk]) {
     let root = &disks[ROOT];
     let fill = "dd if=/dev/urandom of=/data/bulk bs=1M count=8 conv=fsync 2>/dev/null";
     let trim = "rm /data/bulk; sync; fstrim /data";
     // The bulk file has 8 MiB. The bounds leave a margin for other changes in the disk's size.
     let initial_bytes = allocated_bytes(root);
-    let min_filled_bytes = initial_bytes + 6 * MIB;
-    let max_freed_bytes = initial_bytes + 4 * MIB;
+    let min_bytes_with_bulk = initial_bytes + 6 * MIB;
+    let max_bytes_without_bulk = initial_bytes + 4 * MIB;
 
     // The data is in the active layer, so the trim frees it.
     guest.run(fill).await;
-    assert!(allocated_bytes(root) >= min_filled_bytes);
+    assert!(allocated_bytes(root) >= min_bytes_with_bulk);
     assert_eq!(guest.run(trim).await, "");
     guest.snapshot(disks, SNAPSHOT_AFTER_TRIM).await;
-    assert!(allocated_bytes(root) < max_freed_bytes);
+    assert!(allocated_bytes(root) < max_bytes_without_bulk);
 
     // This time a snapshot holds the data, so the space is freed only when that snapshot is deleted.
     guest.run(fill).await;
@@ -265,9 +291,9 @@ async fn check_trim_frees_space(guest: &mut Shell, disks: &[LayeredDisk]) {
     // The marker is in the file system's free space, so it was trimmed too. Write it again.
     guest.write_markers(LIVE_MARKER).await;
     guest.snapshot(disks, LATEST_SNAPSHOT).await;
-    assert!(allocated_bytes(root) >= min_filled_bytes);
+    assert!(allocated_bytes(root) >= min_bytes_with_bulk);
     guest.delete_snapshot(disks, SNAPSHOT_WITH_BULK_DATA).await;
-    assert!(allocated_bytes(root) < max_freed_bytes);
+    assert!(allocated_bytes(root) < max_bytes_without_bulk);
 }
 
 #[tokio::test]
@@ -309,6 +335,7 @@ async fn snapshots_and_clones_keep_their_bytes_and_deletion_frees_space() {
         guest.snapshot(&disks, snapshot).await;
     }
     guest.write_markers(LIVE_MARKER).await;
+    // An offline freeze, which bypasses QEMU, must be refused.
     assert!(root.freeze().await.is_err(), "the guest has the disk open");
 
     check_failed_snapshot_is_undone(&mut guest, &disks).await;

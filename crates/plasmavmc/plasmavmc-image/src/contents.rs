@@ -11,13 +11,35 @@ pub(crate) const HEAD_BYTES: u64 = 128 << 10;
 
 /// The part of the MBR that holds boot code (UEFI specification, section 5.2.1).
 const BOOT_CODE_BYTES: usize = 440;
+// Constants that end in `_AT` are the byte offsets of fields within their structure.
 const MBR_ENTRIES_OFFSET: usize = 446;
+const MBR_ENTRY_FIRST_SECTOR_AT: usize = 8;
+const MBR_ENTRY_SECTOR_COUNT_AT: usize = 12;
+// The status byte of an MBR entry.
+const MBR_INACTIVE: u8 = 0;
+const MBR_BOOTABLE: u8 = 0x80;
+// The partition type of an MBR entry.
+const MBR_UNUSED: u8 = 0;
 const MBR_PROTECTIVE: u8 = 0xee;
 const MBR_EFI_SYSTEM: u8 = 0xef;
+
+const GPT_HEADER_OFFSET: usize = 512;
+const GPT_TABLE_SECTOR_AT: usize = 72;
+const GPT_ENTRY_COUNT_AT: usize = 80;
+const GPT_ENTRY_SIZE_AT: usize = 84;
+const GPT_MIN_ENTRY_BYTES: u64 = 128;
+const GPT_ENTRY_LAST_SECTOR_AT: usize = 40;
 /// The GUID C12A7328-F81F-11D2-BA4B-00A0C93EC93B in on-disk byte order.
 const GPT_EFI_SYSTEM: &[u8] = b"\x28\x73\x2a\xc1\x1f\xf8\xd2\x11\xba\x4b\x00\xa0\xc9\x3e\xc9\x3b";
+
 const ISO_DESCRIPTOR_OFFSET: usize = 0x8000;
+const ISO_BLOCK_COUNT_AT: usize = 80;
+const ISO_BLOCK_SIZE_AT: usize = 128;
+
 const EXT_SUPERBLOCK_OFFSET: usize = 1024;
+const EXT_BLOCK_COUNT_AT: usize = 4;
+const EXT_BLOCK_SHIFT_AT: usize = 0x18;
+const EXT_MAGIC_AT: usize = 0x38;
 
 struct Partition {
     end_bytes: u64,
@@ -50,7 +72,7 @@ fn is_iso(head: &[u8]) -> bool {
 /// Detects a file system or volume that occupies the whole disk. Returns its description, and its size if
 /// that is easy to read.
 pub(crate) fn file_system(head: &[u8]) -> Option<(&'static str, Option<u64>)> {
-    if has_magic(head, EXT_SUPERBLOCK_OFFSET + 0x38, b"\x53\xef") {
+    if has_magic(head, EXT_SUPERBLOCK_OFFSET + EXT_MAGIC_AT, b"\x53\xef") {
         return Some(("ext2/3/4 file system", ext_size(head)));
     }
     if has_magic(head, 0, b"XFSB") {
@@ -78,15 +100,15 @@ pub(crate) fn file_system(head: &[u8]) -> Option<(&'static str, Option<u64>)> {
 }
 
 fn ext_size(head: &[u8]) -> Option<u64> {
-    let blocks = le32(head, EXT_SUPERBLOCK_OFFSET + 4)?;
+    let blocks = le32(head, EXT_SUPERBLOCK_OFFSET + EXT_BLOCK_COUNT_AT)?;
     // The block size is 1 KiB shifted left by this field, and at most 64 KiB.
-    let shift = le32(head, EXT_SUPERBLOCK_OFFSET + 0x18).filter(|shift| *shift <= 6)?;
+    let shift = le32(head, EXT_SUPERBLOCK_OFFSET + EXT_BLOCK_SHIFT_AT).filter(|shift| *shift <= 6)?;
     Some(blocks * (1024 << shift))
 }
 
 fn iso_size(head: &[u8]) -> Option<u64> {
-    let block_bytes = array(head, ISO_DESCRIPTOR_OFFSET + 128).map(u16::from_le_bytes)?;
-    let blocks = le32(head, ISO_DESCRIPTOR_OFFSET + 80)?;
+    let block_bytes = array(head, ISO_DESCRIPTOR_OFFSET + ISO_BLOCK_SIZE_AT).map(u16::from_le_bytes)?;
+    let blocks = le32(head, ISO_DESCRIPTOR_OFFSET + ISO_BLOCK_COUNT_AT)?;
     Some(blocks * u64::from(block_bytes))
 }
 
@@ -96,14 +118,13 @@ fn mbr_partitions(head: &[u8]) -> Option<Vec<Partition>> {
     for index in 0..4 {
         let entry: [u8; 16] = array(head, MBR_ENTRIES_OFFSET + 16 * index)?;
         let [status, _, _, _, kind, ..] = entry;
-        // A partition is inactive (0) or bootable (0x80). Any other value means that this is the boot sector of
-        // a file system, which has code or text here.
-        if !matches!(status, 0 | 0x80) {
+        // Any other status means that this is the boot sector of a file system, which has code or text here.
+        if !matches!(status, MBR_INACTIVE | MBR_BOOTABLE) {
             return None;
         }
-        if kind != 0 && kind != MBR_PROTECTIVE {
-            let first_sector = le32(&entry, 8)?;
-            let sectors = le32(&entry, 12)?;
+        if kind != MBR_UNUSED && kind != MBR_PROTECTIVE {
+            let first_sector = le32(&entry, MBR_ENTRY_FIRST_SECTOR_AT)?;
+            let sectors = le32(&entry, MBR_ENTRY_SECTOR_COUNT_AT)?;
             partitions.push(Partition {
                 end_bytes: (first_sector + sectors) * SECTOR,
                 is_efi_system: kind == MBR_EFI_SYSTEM,
@@ -115,10 +136,12 @@ fn mbr_partitions(head: &[u8]) -> Option<Vec<Partition>> {
 
 /// Parses a GPT (UEFI specification, section 5.3). Returns `None` if the disk has no valid GPT header.
 fn gpt_partitions(head: &[u8]) -> Option<Vec<Partition>> {
-    let header = head.get(512..).filter(|header| header.starts_with(b"EFI PART"))?;
-    let table_offset = le64(header, 72)?.checked_mul(SECTOR)?;
-    let count = le32(header, 80)?;
-    let entry_bytes = le32(header, 84).filter(|size| *size >= 128)?;
+    let header = head
+        .get(GPT_HEADER_OFFSET..)
+        .filter(|header| header.starts_with(b"EFI PART"))?;
+    let table_offset = le64(header, GPT_TABLE_SECTOR_AT)?.checked_mul(SECTOR)?;
+    let count = le32(header, GPT_ENTRY_COUNT_AT)?;
+    let entry_bytes = le32(header, GPT_ENTRY_SIZE_AT).filter(|size| *size >= GPT_MIN_ENTRY_BYTES)?;
 
     // Only the entries that lie within `head` are read.
     let table_start = usize::try_from(table_offset).ok()?;
@@ -128,7 +151,7 @@ fn gpt_partitions(head: &[u8]) -> Option<Vec<Partition>> {
     for entry in entries.take(usize::try_from(count).ok()?) {
         // An entry starts with its type GUID, which is zero if the entry is unused.
         let is_used = !has_magic(entry, 0, &[0; 16]);
-        if is_used && let Some(last_sector) = le64(entry, 40) {
+        if is_used && let Some(last_sector) = le64(entry, GPT_ENTRY_LAST_SECTOR_AT) {
             partitions.push(Partition {
                 end_bytes: last_sector.saturating_add(1).saturating_mul(SECTOR),
                 is_efi_system: entry.starts_with(GPT_EFI_SYSTEM),

@@ -28,18 +28,21 @@ const MAX_LAYERS: usize = 256;
 /// The server's default limit on the size of an upload, which includes holes.
 const LARGE_FILE_BYTES: u64 = 64 << 30;
 
-/// The directories that must contain a disk's files, or `None` for no restriction. Without a restriction, a
-/// downloaded disk could refer to any of the user's files.
-pub(crate) type AllowedDirs<'a> = Option<&'a [PathBuf]>;
-const ANY_DIR: AllowedDirs<'static> = None;
+/// Where a disk's files may be.
+#[derive(Clone, Copy)]
+pub(crate) enum AllowedDirs<'a> {
+    /// Not for a downloaded disk, which could then refer to any of the user's files.
+    Any,
+    Only(&'a [PathBuf]),
+}
 
 /// A disk whose files have been checked.
 #[derive(Debug)]
 pub(crate) struct LocalDisk {
     pub(crate) format: DiskFormat,
     pub(crate) size_bytes: u64,
-    /// The disk's own file, then its backing files, each with its length.
-    pub(crate) layers: Vec<(Arc<Path>, u64)>,
+    /// The disk's own file, then its backing files.
+    pub(crate) layers: Vec<Layer>,
     /// Where the disk's data is, if the disk is raw or has only flat extents. Otherwise `qemu-img` must be
     /// asked.
     flat_extents: Option<Vec<Extent>>,
@@ -48,11 +51,51 @@ pub(crate) struct LocalDisk {
     is_mappable: bool,
 }
 
+#[derive(Debug)]
+pub(crate) struct Layer {
+    pub(crate) path: Arc<Path>,
+    file_bytes: u64,
+}
+
 /// A layer that has yet to be opened.
 struct LayerReference {
     path: PathBuf,
     /// The format that the caller or the layer above declares. `None` means that it is detected.
     format: Option<DiskFormat>,
+}
+
+/// What is known about a raw disk or a vmdk descriptor without asking `qemu-img`.
+struct Layout {
+    size_bytes: u64,
+    /// `None` if any extent is sparse.
+    flat_extents: Option<Vec<Extent>>,
+}
+
+/// What `qemu-img info` reports about a layer.
+#[derive(Default)]
+struct LayerInfo {
+    size_bytes: Option<u64>,
+    backing: Option<LayerReference>,
+    /// `None` for any format but vmdk.
+    vmdk_extents: Option<Vec<Value>>,
+}
+
+impl LayerInfo {
+    fn query(path: &Path, format: DiskFormat) -> Result<Self, ImportError> {
+        let info: Value = qemu_img_json(&["info"], format, path)?;
+        let backing_name = info["full-backing-filename"]
+            .as_str()
+            .or(info["backing-filename"].as_str());
+        let backing_format = info["backing-filename-format"].as_str();
+        Ok(Self {
+            size_bytes: info["virtual-size"].as_u64(),
+            backing: backing_name.map(|name| LayerReference {
+                path: PathBuf::from(name),
+                format: backing_format.and_then(DiskFormat::from_name),
+            }),
+            vmdk_extents: info["format-specific"]["data"]["extents"].as_array().cloned(),
+        })
+    }
 }
 
 /// An entry of `qemu-img map`. `depth` is the index of the layer that has the data.
@@ -107,7 +150,7 @@ pub fn flatten(path: &Path, target: &Path) -> Result<(), ImportError> {
     let path = path.canonicalize()?;
     let allowed_dirs = Vec::from_iter(path.parent().map(Path::to_owned));
     let declared_format = None;
-    let disk = LocalDisk::open(&path, declared_format, Some(&allowed_dirs))?;
+    let disk = LocalDisk::open(&path, declared_format, AllowedDirs::Only(&allowed_dirs))?;
     disk.convert("qcow2", target)
 }
 
@@ -159,46 +202,37 @@ impl LocalDisk {
             return Err(damaged("its backing files form a loop"));
         }
 
-        // Run the checks that do not need `qemu-img`. For a raw disk and a vmdk descriptor, they also yield
-        // the disk's size and possibly its extents.
-        let mut known_size = None;
-        let mut flat_extents = None;
-        match format {
-            DiskFormat::Raw => {
-                // The caller may know the size of a disk that it declares raw, and then checks for truncation
-                // itself.
-                let is_checked_by_caller = is_top_layer && declared.is_some();
-                if !is_checked_by_caller {
-                    check_raw(path)?;
-                }
-                known_size = Some(length);
-                flat_extents = Some(vec![Extent::whole(path, length)]);
+        // Run the checks that do not need `qemu-img`.
+        let is_vmdk_descriptor = format == DiskFormat::Vmdk && content == VMDK_DESCRIPTOR;
+        let layout = if format == DiskFormat::Raw {
+            // A caller that declares the disk raw may know its size, and checks for truncation itself.
+            let is_checked_by_caller = is_top_layer && declared.is_some();
+            if !is_checked_by_caller {
+                check_raw(path)?;
             }
-            DiskFormat::Vmdk if content == VMDK_DESCRIPTOR => {
-                let layout = parse_vmdk_descriptor(path, allowed_dirs)?;
-                known_size = Some(layout.size_bytes);
-                flat_extents = layout.flat_extents;
-                self.is_mappable = false;
-            }
-            DiskFormat::Qcow2 if path.is_file() => qcow2::check_layer(&file)?,
-            // A qcow2 block device and a sparse vmdk are left to `qemu-img` below.
-            DiskFormat::Qcow2 | DiskFormat::Vmdk => {}
-            _ => foreign::check(&file, format)?,
-        }
-
-        // Ask `qemu-img` for the backing file and, for a vmdk, its extent files. A flat layer needs no such
-        // question, and every lookup in `Value::Null` finds nothing.
-        let info: Value = if flat_extents.is_some() {
-            Value::Null
+            Some(Layout {
+                size_bytes: length,
+                flat_extents: Some(vec![Extent::whole(path, length)]),
+            })
+        } else if is_vmdk_descriptor {
+            self.is_mappable = false;
+            Some(parse_vmdk_descriptor(path, allowed_dirs)?)
         } else {
-            qemu_img_json(&["info"], format, path)?
+            check_image_structure(path, &file, format)?;
+            None
         };
-        let backing = info["full-backing-filename"]
-            .as_str()
-            .or(info["backing-filename"].as_str());
-        if let Some(vmdk_extents) = info["format-specific"]["data"]["extents"].as_array() {
+        let known_size = layout.as_ref().map(|layout| layout.size_bytes);
+        let flat_extents = layout.and_then(|layout| layout.flat_extents);
+
+        // Ask `qemu-img` about the layer, unless the location of all its data is already known.
+        let info = if flat_extents.is_some() {
+            LayerInfo::default()
+        } else {
+            LayerInfo::query(path, format)?
+        };
+        if let Some(vmdk_extents) = &info.vmdk_extents {
             // QEMU skips the extents that it does not understand, and then reports a smaller disk.
-            if known_size.is_some_and(|size| info["virtual-size"] != size) {
+            if known_size.is_some() && info.size_bytes != known_size {
                 return Err(damaged("it has extents of an unsupported kind"));
             }
             for extent in vmdk_extents {
@@ -207,7 +241,7 @@ impl LocalDisk {
             let is_single_file = vmdk_extents
                 .iter()
                 .all(|extent| extent["filename"].as_str() == path.to_str());
-            if backing.is_some() || !is_single_file {
+            if info.backing.is_some() || !is_single_file {
                 self.is_mappable = false;
             }
             check_vmdk_tables(path)?;
@@ -215,7 +249,7 @@ impl LocalDisk {
 
         // The top layer determines the disk's size and format.
         if is_top_layer {
-            let size = known_size.or(info["virtual-size"].as_u64()).unwrap_or(0);
+            let size = known_size.or(info.size_bytes).unwrap_or(0);
             if size == 0 {
                 return Err(damaged("it is empty"));
             }
@@ -223,28 +257,26 @@ impl LocalDisk {
             self.format = format;
             self.flat_extents = flat_extents;
         }
-        self.layers.push((path.into(), length));
+        self.layers.push(Layer {
+            path: path.into(),
+            file_bytes: length,
+        });
 
-        let Some(backing) = backing.map(PathBuf::from) else {
-            return Ok(None);
-        };
         // QEMU reports the full path of a local backing file. Anything else is a URL or a `json:` name.
-        if !backing.is_absolute() {
+        if let Some(backing) = &info.backing
+            && !backing.path.is_absolute()
+        {
             return Err(ImportError::NotSelfContained {
                 format: format.name(),
                 reference: "has a backing file that is not a local file",
             });
         }
-        let format_name = info["backing-filename-format"].as_str();
-        Ok(Some(LayerReference {
-            path: backing,
-            format: format_name.and_then(DiskFormat::from_name),
-        }))
+        Ok(info.backing)
     }
 
     /// Returns the path of the top layer.
     fn path(&self) -> &Path {
-        self.layers.first().map_or(Path::new(""), |(path, _)| path)
+        self.layers.first().map_or(Path::new(""), |layer| &*layer.path)
     }
 
     /// Returns where the disk's data is, after converting the disk if it cannot be read in place.
@@ -281,19 +313,17 @@ impl LocalDisk {
             let Some(offset) = entry.offset else {
                 return Ok(None);
             };
-            let Some((file, file_bytes)) = self.layers.get(entry.depth) else {
+            let Some(layer) = self.layers.get(entry.depth) else {
                 return Ok(None);
             };
-            if offset + entry.length > file_bytes.next_multiple_of(SECTOR) {
-                return Err(
-                    ImportError::damaged(self.format.name(), "it refers to data past its end")
-                        .in_file(&file.display()),
-                );
+            if offset + entry.length > layer.file_bytes.next_multiple_of(SECTOR) {
+                let error = ImportError::damaged(self.format.name(), "it refers to data past its end");
+                return Err(error.in_file(&layer.path.display()));
             }
             extents.push(Extent {
                 start: entry.start,
-                length: entry.length.min(file_bytes.saturating_sub(offset)),
-                file: file.clone(),
+                length: entry.length.min(layer.file_bytes.saturating_sub(offset)),
+                file: layer.path.clone(),
                 offset,
             });
         }
@@ -331,11 +361,21 @@ fn layer_format(
     }
 }
 
+/// Checks a layer that is neither raw nor a vmdk descriptor, as far as that is possible without `qemu-img`.
+fn check_image_structure(path: &Path, file: &File, format: DiskFormat) -> Result<(), ImportError> {
+    match format {
+        DiskFormat::Qcow2 if path.is_file() => qcow2::check_layer(file),
+        // A qcow2 block device and a sparse vmdk are left to `qemu-img`.
+        DiskFormat::Qcow2 | DiskFormat::Vmdk => Ok(()),
+        _ => foreign::check(file, format),
+    }
+}
+
 /// Rejects a raw file that is shorter than its partitions. Block devices are not checked, because they cannot
 /// be truncated.
 pub(crate) fn check_raw(path: &Path) -> Result<(), ImportError> {
     if path.is_file() {
-        let (file, length) = open_file(path, ANY_DIR)?;
+        let (file, length) = open_file(path, AllowedDirs::Any)?;
         contents::check_raw(&read_at(&file, 0, contents::HEAD_BYTES)?, length)?;
     }
     Ok(())
@@ -358,8 +398,8 @@ pub(crate) fn open_file(path: &Path, allowed_dirs: AllowedDirs<'_>) -> Result<(F
     };
     let canonical = path.canonicalize().map_err(unreadable)?;
     let contains_file = |dir: &PathBuf| dir.canonicalize().is_ok_and(|dir| canonical.starts_with(dir));
-    if let Some(allowed_dirs) = allowed_dirs
-        && !allowed_dirs.iter().any(contains_file)
+    if let AllowedDirs::Only(dirs) = allowed_dirs
+        && !dirs.iter().any(contains_file)
     {
         return Err(read_error(
             &"it is outside the source's directory",
@@ -405,13 +445,6 @@ fn is_being_written(file: &File) -> bool {
     fcntl(file, FcntlArg::F_OFD_GETLK(&mut lock)).is_ok() && lock.l_type != F_UNLCK as i16
 }
 
-/// What a vmdk descriptor says about its disk.
-struct VmdkLayout {
-    size_bytes: u64,
-    /// `None` if any extent is sparse.
-    flat_extents: Option<Vec<Extent>>,
-}
-
 /// Reads a descriptor's text. QEMU rewrites that text in place. If its random content ID gets shorter, a few
 /// old bytes remain after the terminating NUL, and are dropped here.
 fn read_descriptor_text(descriptor: &Path) -> Result<String, ImportError> {
@@ -436,10 +469,7 @@ fn parse_sectors_as_bytes(sectors: &str) -> Option<u64> {
 }
 
 /// Extent lines have the form `ACCESS SECTORS TYPE "FILE" OFFSET` (see "Virtual Disk Format 5.0").
-fn parse_vmdk_descriptor(
-    descriptor: &Path,
-    allowed_dirs: AllowedDirs<'_>,
-) -> Result<VmdkLayout, ImportError> {
+fn parse_vmdk_descriptor(descriptor: &Path, allowed_dirs: AllowedDirs<'_>) -> Result<Layout, ImportError> {
     let text = read_descriptor_text(descriptor)?;
 
     let mut size_bytes = 0_u64;
@@ -490,7 +520,7 @@ fn parse_vmdk_descriptor(
         }
         size_bytes = size_bytes.checked_add(length).ok_or_else(invalid)?;
     }
-    Ok(VmdkLayout {
+    Ok(Layout {
         size_bytes,
         flat_extents: if has_sparse_extent {
             None
@@ -503,24 +533,26 @@ fn parse_vmdk_descriptor(
 /// Rejects a sparse extent file that ends inside a grain. QEMU would read zeros past the end, and its own
 /// check only looks at where a grain begins.
 fn check_vmdk_extent(extent: &Value, allowed_dirs: AllowedDirs<'_>) -> Result<(), ImportError> {
+    // The byte offsets of fields in the header of a sparse extent. Each field is a number of sectors.
+    const CAPACITY_AT: usize = 12;
+    const GRAIN_SIZE_AT: usize = 20;
+    const METADATA_SIZE_AT: usize = 64;
     let path = Path::new(extent["filename"].as_str().unwrap_or_default());
     let (file, length) = open_file(path, allowed_dirs)?;
     let head = read_at(&file, 0, SECTOR)?;
-    // The header of a sparse extent gives its sizes in sectors.
-    let field = |offset| {
+    let size_in_bytes = |offset| {
         crate::bytes::le64(&head, offset)
             .unwrap_or(0)
             .saturating_mul(SECTOR)
     };
-    let capacity_bytes = field(12);
-    let grain_bytes = field(20);
-    let metadata_bytes = field(64);
-    // The length can be judged only if all grains have the same size: the extent is sparse (it has a cluster
-    // size and the `KDMV` magic number), is not compressed, and does not end in a partial grain.
-    let has_whole_grains = extent["cluster-size"].is_u64()
-        && head.starts_with(b"KDMV")
-        && extent["compressed"] != true
-        && capacity_bytes.is_multiple_of(grain_bytes);
+    let capacity_bytes = size_in_bytes(CAPACITY_AT);
+    let grain_bytes = size_in_bytes(GRAIN_SIZE_AT);
+    let metadata_bytes = size_in_bytes(METADATA_SIZE_AT);
+
+    // The file's length can be judged only if all grains have the same size.
+    let is_sparse = extent["cluster-size"].is_u64() && head.starts_with(b"KDMV");
+    let is_compressed = extent["compressed"] == true;
+    let has_whole_grains = is_sparse && !is_compressed && capacity_bytes.is_multiple_of(grain_bytes);
     // Grains are aligned either to the start of the file or to the end of its metadata.
     let ends_at_grain_boundary = length.is_multiple_of(grain_bytes)
         || length.saturating_sub(metadata_bytes).is_multiple_of(grain_bytes);

@@ -147,7 +147,7 @@ impl Lookup {
             let is_manifest = path == descriptor.with_extension("mf");
             if path == descriptor || is_manifest || is_referenced {
                 // This fails if the file, perhaps through a link, is outside the search directories.
-                local::open_file(&path, Some(&roots))?;
+                local::open_file(&path, local::AllowedDirs::Only(&roots))?;
                 members.entry(name).or_insert(path);
             }
         }

@@ -19,13 +19,13 @@ const DROPPED_DRIVE_OPTIONS: [&str; 5] = ["mbps", "iops", "bps", "wwn", "ro"];
 const IGNORED_KEYS: &str = "agent balloon boot bootdisk cores digest hotplug meta numa onboot ostype parent rng0 scsihw serial0 smp sockets vcpus vmgenid";
 
 pub(super) fn is_configuration(text: &str) -> bool {
+    const COMMON_KEYS: [&str; 5] = ["memory", "cores", "ostype", "smbios1", "bootdisk"];
+    let is_drive =
+        |key: &str| text::split_device_key(key).is_some_and(|(kind, _)| DRIVE_KINDS.contains(&kind));
     let mut keys = text::lines(text)
         .filter_map(|(_, line)| line.split_once(':'))
         .map(|(key, _)| key.trim());
-    keys.any(|key| {
-        ["memory", "cores", "ostype", "smbios1", "bootdisk"].contains(&key)
-            || text::split_device_key(key).is_some_and(|(kind, _)| DRIVE_KINDS.contains(&kind))
-    })
+    keys.any(|key| COMMON_KEYS.contains(&key) || is_drive(key))
 }
 
 /// Parses a property string of the form `VALUE,KEY=VALUE`. A value without a key is stored under
@@ -56,19 +56,19 @@ fn parse_settings<'a>(
                 _ => definition.warn_dropped(format!("the snapshot `{section}`")),
             }
         } else if in_current_config {
-            let is_key = |key: &str| {
-                key.trim()
-                    .bytes()
-                    .all(|byte| byte.is_ascii_alphanumeric() || b"_-.".contains(&byte))
-            };
             let (key, value) = line
                 .split_once(':')
-                .filter(|(key, _)| is_key(key))
+                .filter(|(key, _)| is_valid_key(key.trim()))
                 .ok_or_else(|| format!("line {number} is not `key: value`"))?;
             settings.insert(key.trim(), value.trim());
         }
     }
     Ok(settings)
+}
+
+fn is_valid_key(key: &str) -> bool {
+    key.bytes()
+        .all(|byte| byte.is_ascii_alphanumeric() || b"_-.".contains(&byte))
 }
 
 pub(super) fn parse(text: &str) -> Result<Definition, String> {
@@ -108,12 +108,33 @@ pub(super) fn parse(text: &str) -> Result<Definition, String> {
     Ok(definition)
 }
 
-/// Returns the sort key of a setting. `None` sorts before `Some`, so the general settings come first, then
-/// the numbered devices that are not drives, and last the drives in the order of `DRIVE_KINDS`.
-fn setting_order(key: &str) -> Option<(Option<usize>, &str, u32)> {
-    let (kind, number) = text::split_device_key(key)?;
-    let boot_rank = DRIVE_KINDS.iter().position(|drive| *drive == kind);
-    Some((boot_rank, kind, number))
+/// The order in which settings are applied: by variant, and then by the variant's fields.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+enum SettingOrder<'a> {
+    General,
+    OtherDevice { kind: &'a str, number: u32 },
+    Drive { boot_rank: usize, number: u32 },
+}
+
+fn setting_order(key: &str) -> SettingOrder<'_> {
+    let Some((kind, number)) = text::split_device_key(key) else {
+        return SettingOrder::General;
+    };
+    match DRIVE_KINDS.iter().position(|drive| *drive == kind) {
+        Some(boot_rank) => SettingOrder::Drive { boot_rank, number },
+        None => SettingOrder::OtherDevice { kind, number },
+    }
+}
+
+/// Parses a number of MiB, given plainly or in a property string such as `current=2048`.
+fn parse_memory_bytes(value: &str) -> Result<u64, String> {
+    let properties = parse_properties(value, "current");
+    let is_property_string = value.contains('=');
+    let mib = match properties.get("current") {
+        Some(current) if is_property_string => *current,
+        _ => value,
+    };
+    Ok(u64::from(text::parse_count(mib, "a size in MiB")?) << 20)
 }
 
 /// Applies one setting to the definition, or warns that the setting is dropped.
@@ -127,18 +148,7 @@ fn apply_setting(
     let (device_kind, _) = text::split_device_key(key).unwrap_or_default();
     match key {
         "name" => definition.vm.name = value.to_owned(),
-        "memory" => {
-            // The value is a plain number, or a property string such as `current=2048`.
-            let mib = if value.contains('=') {
-                parse_properties(value, "current")
-                    .get("current")
-                    .copied()
-                    .unwrap_or(value)
-            } else {
-                value
-            };
-            definition.vm.memory_bytes = Some(u64::from(text::parse_count(mib, "a size in MiB")?) << 20);
-        }
+        "memory" => definition.vm.memory_bytes = Some(parse_memory_bytes(value)?),
         "bios" => match value {
             "ovmf" => definition.vm.uefi = true,
             "seabios" => definition.vm.uefi = false,
@@ -154,14 +164,14 @@ fn apply_setting(
             }
         }
         "efidisk0" => {
-            let drive = add_volume(definition, UEFI_VARIABLES, value)?;
+            let drive = record_volume_file(definition, UEFI_VARIABLES, value)?;
             definition.vm.secure_boot = match drive.get("pre-enrolled-keys") {
                 Some(flag) => text::parse_bool(flag)?,
                 None => false,
             };
         }
         "tpmstate0" if value.contains("version=v2.0") => {
-            add_volume(definition, TPM_STATE, value)?;
+            record_volume_file(definition, TPM_STATE, value)?;
             definition.vm.tpm = true;
         }
         // Hearth's defaults are also the host's CPU and a q35 machine without options. Any other value gets
@@ -169,8 +179,14 @@ fn apply_setting(
         "cpu" if value == "host" => {}
         "machine" if value.contains("q35") && !value.contains(',') => {}
         _ if device_kind == "net" => add_nic(definition, key, value)?,
-        _ if device_kind == "scsi" => add_drive(definition, key, value, scsi_controller)?,
-        _ if DRIVE_KINDS.contains(&device_kind) => add_drive(definition, key, value, device_kind)?,
+        _ if DRIVE_KINDS.contains(&device_kind) => {
+            let controller = if device_kind == "scsi" {
+                scsi_controller
+            } else {
+                device_kind
+            };
+            add_drive(definition, key, value, controller)?;
+        }
         _ if IGNORED_KEYS.split(' ').any(|ignored| ignored == key) => {}
         // These values may contain secrets, so the warning names only the key.
         "cipassword" | "sshkeys" | "args" | "description" => definition.warn_dropped(format!("`{key}`")),
@@ -180,7 +196,7 @@ fn apply_setting(
 }
 
 /// Records the volume in a drive's property string as the file for `name`, and returns the parsed properties.
-fn add_volume<'a>(
+fn record_volume_file<'a>(
     definition: &mut Definition,
     name: &str,
     value: &'a str,
@@ -199,7 +215,8 @@ fn add_volume<'a>(
             .and_then(|(_, extension)| DiskFormat::from_name(extension)),
     };
     // Always declare a format, so that it is never probed from data that the guest controls.
-    definition.add_file(name, volume, format.or(Some(DiskFormat::Raw)));
+    let format = format.unwrap_or(DiskFormat::Raw);
+    definition.add_file(name, volume, Some(format));
     Ok(drive)
 }
 
@@ -216,7 +233,7 @@ fn add_drive(definition: &mut Definition, key: &str, value: &str, controller: &s
         return Ok(());
     }
 
-    add_volume(definition, key, value)?;
+    record_volume_file(definition, key, value)?;
     for option in drive.keys() {
         if DROPPED_DRIVE_OPTIONS
             .iter()
@@ -268,7 +285,9 @@ fn add_nic(definition: &mut Definition, key: &str, value: &str) -> Result<(), St
         .remove("model")
         .or(shorthand_model)
         .ok_or("it names no model")?;
-    let mac = nic.remove(model).or(nic.remove("macaddr"));
+    let shorthand_mac = nic.remove(model);
+    let explicit_mac = nic.remove("macaddr");
+    let mac = shorthand_mac.or(explicit_mac);
     // Without a bridge, Proxmox gives the NIC QEMU's user-mode network.
     let bridge = nic.remove("bridge").unwrap_or("user");
     let network = match nic.remove("tag") {

@@ -22,7 +22,7 @@ use super::{
 use crate::bytes::printable;
 use crate::detect::{Content, DiskFormat, Packing, detect};
 use crate::job::Job;
-use crate::local::{self, LocalDisk};
+use crate::local::{self, AllowedDirs, LocalDisk};
 use crate::unpack::{self, UnpackedFile};
 use crate::{ImportError, Options, appliance, foreign, qcow2, volume};
 
@@ -36,13 +36,28 @@ enum DiskStorage {
     Package(Vec<(String, UnpackedFile)>),
     /// Next to a VMX file. VMX files come with downloaded appliances and are untrusted, so their disks must
     /// be in that directory or a search directory.
-    Directory,
+    BesideVmx,
     /// Anywhere on this host, for a libvirt or Proxmox configuration.
     Host,
 }
 
-/// How the data of one disk or firmware file is read.
-enum DiskInput {
+/// A disk or firmware file that has been located.
+struct Input {
+    data: DiskData,
+    size_bytes: u64,
+}
+
+impl Input {
+    fn local(disk: LocalDisk) -> Self {
+        Self {
+            size_bytes: disk.size_bytes,
+            data: DiskData::Local(disk),
+        }
+    }
+}
+
+/// Where the data of an [`Input`] is.
+enum DiskData {
     /// A device of the VMA archive, by id.
     VmaDevice(u8),
     Local(LocalDisk),
@@ -57,8 +72,8 @@ pub struct Source<'a> {
     /// `None` on a server.
     lookup: Option<&'a Lookup>,
     definition: Definition,
-    /// The input and size in bytes of each disk or firmware file, keyed by disk name.
-    inputs: BTreeMap<String, (DiskInput, u64)>,
+    /// The disks and firmware files, keyed by disk name.
+    inputs: BTreeMap<String, Input>,
 }
 
 impl std::fmt::Debug for Source<'_> {
@@ -90,7 +105,7 @@ impl<'a> Source<'a> {
         lookup: Option<&'a Lookup>,
     ) -> Result<Self, ImportError> {
         // Fail early, with a message that names the file, if it cannot be read.
-        local::open_file(path, None)?;
+        local::open_file(path, AllowedDirs::Any)?;
         let path = if lookup.is_some() {
             path.canonicalize()?
         } else {
@@ -110,7 +125,7 @@ impl<'a> Source<'a> {
             source.definition.vm.secure_boot = false;
             source.definition.files.remove(UEFI_VARIABLES);
         }
-        source.apply_lookup()?;
+        source.apply_user_choices()?;
 
         for (name, reference) in source.definition.files.clone() {
             match source.find_input(&mut storage, &name, &reference)? {
@@ -120,7 +135,7 @@ impl<'a> Source<'a> {
                 None => source.handle_missing(&storage, &name, &reference)?,
             }
         }
-        source.finalize()?;
+        source.check_disks_and_warn()?;
         Ok(source)
     }
 
@@ -135,9 +150,9 @@ impl<'a> Source<'a> {
     #[must_use]
     pub fn files(&self) -> Vec<(&str, &Path)> {
         let mut files = Vec::new();
-        for (name, (input, _)) in &self.inputs {
-            if let DiskInput::Local(disk) = input {
-                files.extend(disk.layers.iter().map(|(path, _)| (name.as_str(), &**path)));
+        for (name, input) in &self.inputs {
+            if let DiskData::Local(disk) = &input.data {
+                files.extend(disk.layers.iter().map(|layer| (name.as_str(), &*layer.path)));
             }
         }
         files.retain(|(_, path)| !path.starts_with(self.job.options.work_dir));
@@ -193,12 +208,20 @@ impl<'a> Source<'a> {
         path: &Path,
         content: Content,
     ) -> Result<(Definition, DiskStorage), ImportError> {
-        // A disk image or an oversized file is not a configuration. Empty text matches none of the formats
-        // below, so such a file gets the error at the end.
-        let text = match text::read(path)? {
-            Some(text) if !matches!(content, Content::Disk(_)) => text,
-            _ => String::new(),
+        let not_a_vm = || {
+            ImportError::unusable(
+                format!("the file is {}, not a VM", content.description()),
+                SUPPORTED_FORMATS_HINT,
+            )
         };
+        let Some(text) = text::read(path)? else {
+            // The file is too large to be a configuration.
+            return Err(not_a_vm());
+        };
+        if matches!(content, Content::Disk(_)) {
+            return Err(not_a_vm());
+        }
+
         if ovf::is_descriptor(&text) {
             let definition = ovf::parse(&text).map_err(parse_error("OVF descriptor"))?;
             let members = self.require_lookup()?.package_members(&self.path, &text)?;
@@ -212,16 +235,13 @@ impl<'a> Source<'a> {
         } else if vmx::is_configuration(&text) {
             self.require_lookup()?;
             let definition = vmx::parse(&text).map_err(parse_error("VMX file"))?;
-            Ok((definition, DiskStorage::Directory))
+            Ok((definition, DiskStorage::BesideVmx))
         } else if proxmox::is_configuration(&text) {
             self.require_lookup()?;
             let definition = proxmox::parse(&text).map_err(parse_error("Proxmox configuration"))?;
             Ok((definition, DiskStorage::Host))
         } else {
-            Err(ImportError::unusable(
-                format!("the file is {}, not a VM", content.description()),
-                SUPPORTED_FORMATS_HINT,
-            ))
+            Err(not_a_vm())
         }
     }
 
@@ -237,7 +257,7 @@ impl<'a> Source<'a> {
 
     /// Applies the user's replacement files and skipped disks to the definition. Fails if a disk that cannot
     /// be read is neither replaced nor skipped.
-    fn apply_lookup(&mut self) -> Result<(), ImportError> {
+    fn apply_user_choices(&mut self) -> Result<(), ImportError> {
         let definition = &mut self.definition;
         let Some(lookup) = self.lookup else { return Ok(()) };
 
@@ -267,14 +287,14 @@ impl<'a> Source<'a> {
         Ok(())
     }
 
-    /// Locates the data of the disk `name` and returns it with its size, or `None` if it is missing.
+    /// Locates the data of the disk `name`. Returns `None` if it is missing.
     fn find_input(
         &self,
         storage: &mut DiskStorage,
         name: &str,
         reference: &FileReference,
-    ) -> Result<Option<(DiskInput, u64)>, ImportError> {
-        let mut search_dirs = self
+    ) -> Result<Option<Input>, ImportError> {
+        let search_dirs = self
             .lookup
             .map(|lookup| lookup.roots(&self.path))
             .unwrap_or_default();
@@ -282,21 +302,12 @@ impl<'a> Source<'a> {
         if let Some(replacement) = self.lookup.and_then(|lookup| lookup.files.get(name)) {
             let format = replacement_format(replacement, reference.format)?;
             // The user chose this file, so it may refer to files in any directory.
-            let allowed_dirs = None;
-            let disk = LocalDisk::open(replacement, format, allowed_dirs)?;
-            return Ok(Some(local_input(disk)));
+            let disk = LocalDisk::open(replacement, format, AllowedDirs::Any)?;
+            return Ok(Some(Input::local(disk)));
         }
 
         match storage {
-            DiskStorage::Vma(header) => {
-                let device_name = match name {
-                    UEFI_VARIABLES => "efidisk0",
-                    TPM_STATE => "tpmstate0-backup",
-                    disk => disk,
-                };
-                let device = header.devices.get(&format!("drive-{device_name}"));
-                Ok(device.map(|(id, size)| (DiskInput::VmaDevice(*id), *size)))
-            }
+            DiskStorage::Vma(header) => Ok(find_vma_device(header, name)),
             DiskStorage::Package(files) => {
                 let Some(index) = files
                     .iter()
@@ -310,42 +321,52 @@ impl<'a> Source<'a> {
                     .map_err(|error| error.in_file(&member))?;
                 Ok(Some(input))
             }
-            DiskStorage::Directory | DiskStorage::Host => {
-                let Some(lookup) = self.lookup else {
-                    return Ok(None);
-                };
-                let Some(path) = lookup.find(&self.path, &reference.location) else {
-                    return Ok(None);
-                };
-                let is_from_host = matches!(storage, DiskStorage::Host);
-                if is_from_host {
-                    lookup.check_unambiguous(&reference.location, &path)?;
-                    // The disk's own file is allowed wherever it is.
-                    search_dirs.push(path.clone());
-                }
-
-                // A disk may refer to other files, such as a backing file. Those may be outside `search_dirs`
-                // only if the source host's configuration declares the format. A probed format could have
-                // been forged by the guest.
-                let is_trusted = is_from_host && reference.format.is_some();
-                let allowed_dirs = if is_trusted {
-                    None
-                } else {
-                    Some(search_dirs.as_slice())
-                };
-                let disk = LocalDisk::open(&path, reference.format, allowed_dirs)?;
-                Ok(Some(local_input(disk)))
+            DiskStorage::BesideVmx | DiskStorage::Host => {
+                self.find_local_file(storage, reference, search_dirs)
             }
         }
     }
 
-    /// Validates a member of an OVF package and returns it as an input, with its size.
+    /// Searches the user's computer for a disk of a VMX, libvirt or Proxmox configuration.
+    fn find_local_file(
+        &self,
+        storage: &DiskStorage,
+        reference: &FileReference,
+        mut search_dirs: Vec<PathBuf>,
+    ) -> Result<Option<Input>, ImportError> {
+        let Some(lookup) = self.lookup else {
+            return Ok(None);
+        };
+        let Some(path) = lookup.find(&self.path, &reference.location) else {
+            return Ok(None);
+        };
+        let is_from_host = matches!(storage, DiskStorage::Host);
+        if is_from_host {
+            lookup.check_unambiguous(&reference.location, &path)?;
+            // The disk's own file is allowed wherever it is.
+            search_dirs.push(path.clone());
+        }
+
+        // A disk may refer to other files, such as a backing file. Those may be outside `search_dirs` only if
+        // the source host's configuration declares the format. A probed format could have been forged by the
+        // guest.
+        let is_trusted = is_from_host && reference.format.is_some();
+        let allowed_dirs = if is_trusted {
+            AllowedDirs::Any
+        } else {
+            AllowedDirs::Only(&search_dirs)
+        };
+        let disk = LocalDisk::open(&path, reference.format, allowed_dirs)?;
+        Ok(Some(Input::local(disk)))
+    }
+
+    /// Validates a member of an OVF package and returns it as an input.
     fn open_member(
         &self,
         name: &str,
         file: UnpackedFile,
         search_dirs: &[PathBuf],
-    ) -> Result<(DiskInput, u64), ImportError> {
+    ) -> Result<Input, ImportError> {
         // Unrecognised data with a name such as `disk.vmdk` is a damaged image, not a raw disk.
         if matches!(file.content, Content::Data(_))
             && let Some(format) = local::format_from_extension(Path::new(name))
@@ -366,14 +387,20 @@ impl<'a> Source<'a> {
                 file: Arc::clone(&disk_file),
                 offset: part.offset,
             });
-            return Ok((DiskInput::Mapped(extents.collect()), disk.size_bytes));
+            return Ok(Input {
+                data: DiskData::Mapped(extents.collect()),
+                size_bytes: disk.size_bytes,
+            });
         }
+
+        // An OVF descriptor does not declare the format, so it is detected.
+        let declared_format = None;
 
         // A member outside the work directory is the user's own file, which is read in place. It may refer to
         // other files in the search directories.
         if !file.path.starts_with(work_dir) {
-            let disk = LocalDisk::open(&file.path, None, Some(search_dirs))?;
-            return Ok(local_input(disk));
+            let disk = LocalDisk::open(&file.path, declared_format, AllowedDirs::Only(search_dirs))?;
+            return Ok(Input::local(disk));
         }
 
         // An unpacked file must be self-contained.
@@ -384,10 +411,10 @@ impl<'a> Source<'a> {
             Content::Disk(format) => foreign::check(&File::open(&file.path)?, format)?,
             _ => {}
         }
-        let only_itself = std::slice::from_ref(&file.path);
-        let disk = LocalDisk::open(&file.path, None, Some(only_itself))
+        let only_itself = AllowedDirs::Only(std::slice::from_ref(&file.path));
+        let disk = LocalDisk::open(&file.path, declared_format, only_itself)
             .map_err(|error| with_member_name(error, &file.path, name))?;
-        Ok(local_input(disk))
+        Ok(Input::local(disk))
     }
 
     /// Handles a disk whose data was not found. A VMA may exclude disks other than the root disk; any other
@@ -415,7 +442,7 @@ impl<'a> Source<'a> {
     }
 
     /// Validates the located disks, records their real sizes, and adds the remaining warnings.
-    fn finalize(&mut self) -> Result<(), ImportError> {
+    fn check_disks_and_warn(&mut self) -> Result<(), ImportError> {
         let definition = &mut self.definition;
         let mut disk_files = BTreeSet::new();
         if definition.vm.disks.is_empty() {
@@ -426,12 +453,13 @@ impl<'a> Source<'a> {
         }
         for disk in &mut definition.vm.disks {
             // A blank disk has no input, and keeps its configured size.
-            if let Some((input, actual_bytes)) = self.inputs.get(&disk.name) {
-                if let DiskInput::Local(local) = input
-                    && let Some((path, _)) = local.layers.first()
+            if let Some(input) = self.inputs.get(&disk.name) {
+                if let DiskData::Local(local) = &input.data
+                    && let Some(top_layer) = local.layers.first()
                 {
+                    let path = &top_layer.path;
                     if local.format == DiskFormat::Raw {
-                        check_raw_size(path, *actual_bytes, disk.size_bytes)?;
+                        check_raw_size(path, input.size_bytes, disk.size_bytes)?;
                     }
                     let is_first_use = disk_files.insert(path.canonicalize()?);
                     if !is_first_use {
@@ -441,16 +469,13 @@ impl<'a> Source<'a> {
                         ));
                     }
                 }
-                disk.size_bytes = *actual_bytes;
+                disk.size_bytes = input.size_bytes;
             }
             self.job.check_disk_size(disk.size_bytes)?;
         }
 
-        if disk_files
-            .iter()
-            .chain([&self.path])
-            .any(|path| has_vmware_lock(path))
-        {
+        let is_locked = disk_files.iter().any(|path| has_vmware_lock(path)) || has_vmware_lock(&self.path);
+        if is_locked {
             definition
                 .warn("VMware has locked the VM; if it is running, the copy of its disks is inconsistent");
         }
@@ -467,8 +492,8 @@ impl<'a> Source<'a> {
     /// Extracts all inputs that are VMA devices in one pass, and returns their scratch files by device id.
     fn extract_vma_devices(&self) -> Result<BTreeMap<u8, PathBuf>, ImportError> {
         let mut devices = Vec::new();
-        for (input, _) in self.inputs.values() {
-            if let DiskInput::VmaDevice(id) = input {
+        for input in self.inputs.values() {
+            if let DiskData::VmaDevice(id) = &input.data {
                 devices.push(*id);
             }
         }
@@ -481,26 +506,26 @@ impl<'a> Source<'a> {
     /// Returns the extents of the disk or firmware file `name`. `vma_files` is the result of
     /// [`Self::extract_vma_devices`].
     fn extents(&self, name: &str, vma_files: &BTreeMap<u8, PathBuf>) -> Result<Vec<Extent>, ImportError> {
-        let Some((input, size)) = self.inputs.get(name) else {
+        let Some(input) = self.inputs.get(name) else {
             // A blank disk, or firmware state that the VM lacks.
             return Ok(Vec::new());
         };
-        match input {
-            DiskInput::VmaDevice(id) => {
-                let whole_file = vma_files.get(id).map(|path| Extent::whole(path, *size));
-                Ok(Vec::from_iter(whole_file))
-            }
-            DiskInput::Local(disk) => disk.extents(&self.job).map_err(|error| {
+        match &input.data {
+            DiskData::VmaDevice(id) => match vma_files.get(id) {
+                Some(path) => Ok(vec![Extent::whole(path, input.size_bytes)]),
+                None => Ok(Vec::new()),
+            },
+            DiskData::Local(disk) => disk.extents(&self.job).map_err(|error| {
                 // The path of a scratch file means nothing to the user, so name the archive member instead.
-                if let Some((path, _)) = disk.layers.first()
+                if let Some(top_layer) = disk.layers.first()
                     && let Some(reference) = self.definition.files.get(name)
-                    && path.starts_with(self.job.options.work_dir)
+                    && top_layer.path.starts_with(self.job.options.work_dir)
                 {
-                    return with_member_name(error, path, &printable(&reference.location));
+                    return with_member_name(error, &top_layer.path, &printable(&reference.location));
                 }
                 error
             }),
-            DiskInput::Mapped(extents) => Ok(extents.clone()),
+            DiskData::Mapped(extents) => Ok(extents.clone()),
         }
     }
 
@@ -517,9 +542,9 @@ impl<'a> Source<'a> {
 
         let vma_files = self.extract_vma_devices()?;
 
-        // Convert the firmware state, and complete the description with it.
+        // Convert the firmware state, and complete the description with it. Missing state is empty.
         let load_state = |name: &str| {
-            let size = self.inputs.get(name).map_or(0, |(_, size)| *size);
+            let size = self.inputs.get(name).map_or(0, |input| input.size_bytes);
             read_state(self.extents(name, &vma_files)?, size)
         };
         let variables = firmware::uefi_variables(&load_state(UEFI_VARIABLES)?)?;
@@ -549,10 +574,18 @@ impl<'a> Source<'a> {
     }
 }
 
-/// Returns a local disk as an input, with its size in bytes.
-fn local_input(disk: LocalDisk) -> (DiskInput, u64) {
-    let size_bytes = disk.size_bytes;
-    (DiskInput::Local(disk), size_bytes)
+/// Returns the device of a Proxmox backup that holds the disk or firmware file `name`.
+fn find_vma_device(header: &vma::Header, name: &str) -> Option<Input> {
+    let device_name = match name {
+        UEFI_VARIABLES => "efidisk0",
+        TPM_STATE => "tpmstate0-backup",
+        disk => disk,
+    };
+    let device = header.devices.get(&format!("drive-{device_name}"))?;
+    Some(Input {
+        data: DiskData::VmaDevice(device.id),
+        size_bytes: device.size,
+    })
 }
 
 /// Fails if a raw disk file is truncated, judging by its configured size or its partition table.
@@ -628,7 +661,7 @@ fn replacement_format(path: &Path, declared: Option<DiskFormat>) -> Result<Optio
 
     // If a disk that was raw starts with an image header, then either the user converted the disk, or the
     // guest wrote that header. Only the user can say which.
-    let (file, _) = local::open_file(path, None)?;
+    let (file, _) = local::open_file(path, AllowedDirs::Any)?;
     match detect(&file)? {
         Content::Disk(format) if format != DiskFormat::Raw => Err(ImportError::unusable(
             format!(

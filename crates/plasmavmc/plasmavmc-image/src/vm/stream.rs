@@ -16,6 +16,7 @@ use std::time::SystemTime;
 
 use super::{Description, firmware};
 use crate::ImportError;
+use crate::local::{self, AllowedDirs};
 
 const MAGIC: &[u8] = b"HEARTHVM";
 const ALIGNMENT: u64 = 1 << 20;
@@ -190,7 +191,7 @@ impl Stream {
     fn check_sources_unchanged(&self) -> io::Result<()> {
         for (path, initial_mtime) in &self.watched {
             // This fails if a running VM now has the file open for writing.
-            crate::local::open_file(path, None).map_err(io::Error::other)?;
+            local::open_file(path, AllowedDirs::Any).map_err(io::Error::other)?;
             if modification_time(path) != *initial_mtime {
                 return Err(io::Error::other(format!(
                     "`{}` changed while it was read; shut its VM down first",

@@ -16,7 +16,7 @@ use md5::{Digest, Md5};
 
 use super::text;
 use crate::bytes::{array, be32, be64, has_magic};
-use crate::detect::{Content, detect};
+use crate::detect::{Content, Packing, detect};
 use crate::job::{Job, SparseOutput};
 use crate::{ImportError, unpack};
 
@@ -28,7 +28,7 @@ const VERSION_OFFSET: usize = 4;
 const UUID_OFFSET: usize = 8;
 const CHECKSUM_OFFSET: usize = 32;
 /// Where the header has the offset of its blob buffer, which holds names and configuration files.
-const BLOB_POINTER_OFFSET: usize = 48;
+const BLOB_BUFFER_POINTER_OFFSET: usize = 48;
 const HEADER_SIZE_OFFSET: usize = 56;
 const CONFIG_NAMES_OFFSET: usize = 2044;
 const CONFIG_DATA_OFFSET: usize = 3068;
@@ -47,8 +47,38 @@ pub(super) struct Header {
     uuid: [u8; 16],
     /// The text of `qemu-server.conf` and `qemu-server.fw`.
     pub(super) configs: BTreeMap<String, String>,
-    /// The id and size of each device, keyed by a name such as `drive-scsi0`.
-    pub(super) devices: BTreeMap<String, (u8, u64)>,
+    /// Keyed by a name such as `drive-scsi0`.
+    pub(super) devices: BTreeMap<String, Device>,
+}
+
+/// A disk or firmware volume in the archive.
+pub(super) struct Device {
+    pub(super) id: u8,
+    pub(super) size: u64,
+}
+
+/// The entry for one cluster in the header of an extent.
+struct ClusterEntry {
+    /// One bit for each block. A block whose bit is clear is all zeros, and is not stored.
+    stored_blocks: u16,
+    device_id: u8,
+    cluster_number: u32,
+}
+
+impl ClusterEntry {
+    /// Returns `None` for an unused entry.
+    fn parse(bytes: [u8; 8]) -> Option<Self> {
+        const NO_DEVICE: u8 = 0;
+        let [blocks_high, blocks_low, _reserved, device_id, cluster_number @ ..] = bytes;
+        if device_id == NO_DEVICE {
+            return None;
+        }
+        Some(Self {
+            stored_blocks: u16::from_be_bytes([blocks_high, blocks_low]),
+            device_id,
+            cluster_number: u32::from_be_bytes(cluster_number),
+        })
+    }
 }
 
 /// A device that is being extracted.
@@ -101,7 +131,7 @@ fn damaged(detail: impl ToString) -> ImportError {
 
 /// Reads the header of a plain or compressed VMA. Returns `None` if the file is not a VMA.
 pub(super) fn header(path: &Path) -> Result<Option<Header>, ImportError> {
-    with_contents(path, read_header)
+    with_decompressed(path, read_header)
 }
 
 /// Extracts the devices with the given ids into scratch files, and returns the path of each.
@@ -110,17 +140,18 @@ pub(super) fn extract(
     path: &Path,
     device_ids: &[u8],
 ) -> Result<BTreeMap<u8, PathBuf>, ImportError> {
-    with_contents(path, |source| {
+    with_decompressed(path, |source| {
         let header = read_header(source)?.ok_or_else(|| damaged("it has changed"))?;
         let mut targets = BTreeMap::new();
-        for (name, &(id, size)) in &header.devices {
+        for (name, &Device { id, size }) in &header.devices {
             if !device_ids.contains(&id) {
                 continue;
             }
             job.check_disk_size(size)?;
             let nesting_depth = 0;
             let mut output = job.output("vma", nesting_depth)?;
-            let seen_clusters = vec![0; size.div_ceil(8 * CLUSTER_BYTES) as usize];
+            let cluster_count = size.div_ceil(CLUSTER_BYTES);
+            let seen_clusters = vec![0; cluster_count.div_ceil(8) as usize];
             // Give the file its full size, as one hole.
             output.skip_to(size)?;
             targets.insert(
@@ -134,19 +165,27 @@ pub(super) fn extract(
             );
         }
 
-        while read_extent(source, &header, &mut targets)? {
+        loop {
+            let extent_header = read_up_to(source, EXTENT_HEADER_BYTES)?;
+            let is_end_of_archive = extent_header.is_empty();
+            if is_end_of_archive {
+                break;
+            }
+            extract_extent(source, extent_header, &header.uuid, &mut targets)?;
             job.check_running()?;
         }
-        targets
-            .into_iter()
-            .map(|(id, target)| Ok((id, target.finish()?)))
-            .collect()
+
+        let mut paths = BTreeMap::new();
+        for (id, target) in targets {
+            paths.insert(id, target.finish()?);
+        }
+        Ok(paths)
     })
 }
 
 /// Calls `work` with a reader of the decompressed archive. Decompression runs on a second thread and feeds a
 /// pipe, so the decompressed archive is never stored.
-fn with_contents<T>(
+fn with_decompressed<T>(
     path: &Path,
     work: impl FnOnce(&mut dyn Read) -> Result<T, ImportError>,
 ) -> Result<T, ImportError> {
@@ -156,26 +195,35 @@ fn with_contents<T>(
     };
     let (mut reader, mut writer) = io::pipe()?;
     std::thread::scope(|scope| {
-        let decoder = scope.spawn(move || {
-            let mut write_to_pipe = |data: &mut dyn Read| match io::copy(data, &mut writer) {
-                Ok(_) => Ok(()),
-                Err(error) if error.kind() == io::ErrorKind::BrokenPipe => Err(ImportError::Cancelled),
-                Err(error) => Err(ImportError::damaged(packing.name(), error)),
-            };
-            unpack::decompress(packing, source, &mut write_to_pipe)
-        });
+        let decoder = scope.spawn(move || decompress_into_pipe(packing, source, &mut writer));
         let result = work(&mut reader);
         // Closing the pipe stops the decoder if `work` returned before the end of the archive.
         drop(reader);
         let decoder_result = decoder
             .join()
             .map_err(|_| io::Error::other("the decoder failed"))?;
-        match decoder_result {
-            // Here, `Cancelled` only means that the pipe was closed.
-            Ok(()) | Err(ImportError::Cancelled) => result,
-            Err(error) => Err(error),
-        }
+        // A damaged compressed stream is the cause of whatever `work` reports, so its error comes first.
+        decoder_result?;
+        result
     })
+}
+
+/// It is not an error if the reader closes the pipe early.
+fn decompress_into_pipe(
+    packing: Packing,
+    source: BufReader<File>,
+    pipe: &mut io::PipeWriter,
+) -> Result<(), ImportError> {
+    // The callback can stop the decompression only with an error, so a closed pipe becomes `Cancelled`.
+    let mut write_to_pipe = |data: &mut dyn Read| match io::copy(data, &mut *pipe) {
+        Ok(_) => Ok(()),
+        Err(error) if error.kind() == io::ErrorKind::BrokenPipe => Err(ImportError::Cancelled),
+        Err(error) => Err(ImportError::damaged(packing.name(), error)),
+    };
+    match unpack::decompress(packing, source, &mut write_to_pipe) {
+        Ok(()) | Err(ImportError::Cancelled) => Ok(()),
+        Err(error) => Err(error),
+    }
 }
 
 fn read_up_to(source: &mut dyn Read, length: u64) -> io::Result<Vec<u8>> {
@@ -222,7 +270,7 @@ fn read_header(source: &mut dyn Read) -> Result<Option<Header>, ImportError> {
         let start = DEVICES_OFFSET + DEVICE_ENTRY_BYTES * usize::from(id);
         let name = read_blob(&head, start)?;
         let size = be64(&head, start + 8)?;
-        Some((name, (id, size)))
+        Some((name, Device { id, size }))
     };
     Ok(Some(Header {
         uuid: array(&head, UUID_OFFSET).unwrap_or_default(),
@@ -234,7 +282,7 @@ fn read_header(source: &mut dyn Read) -> Result<Option<Header>, ImportError> {
 /// Follows the pointer at `pointer_offset` into the header's blob buffer, and returns that blob as text. A
 /// blob is a 16-bit length followed by the data. Returns `None` if the pointer is unused (0) or out of range.
 fn read_blob(head: &[u8], pointer_offset: usize) -> Option<String> {
-    let buffer_start = be32(head, BLOB_POINTER_OFFSET)?;
+    let buffer_start = be32(head, BLOB_BUFFER_POINTER_OFFSET)?;
     let offset = be32(head, pointer_offset).filter(|offset| *offset > 0)?;
     let start = (buffer_start + offset) as usize;
     // The specification says that all numbers are big-endian, but Proxmox writes the blob length as
@@ -244,51 +292,41 @@ fn read_blob(head: &[u8], pointer_offset: usize) -> Option<String> {
     Some(text::decode(data))
 }
 
-/// Reads one extent and writes its clusters to the matching targets. Returns `false` at the end of the
-/// archive.
-fn read_extent(
+/// Reads the clusters that follow `extent_header` in `source`, and writes them to the matching targets.
+fn extract_extent(
     source: &mut dyn Read,
-    header: &Header,
+    mut extent_header: Vec<u8>,
+    archive_uuid: &[u8],
     targets: &mut BTreeMap<u8, ExtractedDevice<'_>>,
-) -> Result<bool, ImportError> {
-    let mut head = read_up_to(source, EXTENT_HEADER_BYTES)?;
-    if head.is_empty() {
-        return Ok(false);
-    }
-    if !has_magic(&head, 0, b"VMAE")
-        || !has_magic(&head, UUID_OFFSET, &header.uuid)
-        || !verify_checksum(&mut head, EXTENT_CHECKSUM_OFFSET)
+) -> Result<(), ImportError> {
+    if !has_magic(&extent_header, 0, b"VMAE")
+        || !has_magic(&extent_header, UUID_OFFSET, archive_uuid)
+        || !verify_checksum(&mut extent_header, EXTENT_CHECKSUM_OFFSET)
     {
         return Err(damaged(
             "the header of an extent is incomplete or does not match its checksum",
         ));
     }
     let mut cluster = vec![0; CLUSTER_BYTES as usize];
-    // Each 8-byte entry describes one cluster: a 16-bit mask of the blocks that are stored, a reserved byte,
-    // the device id (0 for an unused entry), and the 32-bit cluster number.
-    let (entries, _) = head[EXTENT_ENTRIES_OFFSET..].as_chunks::<8>();
-    for &[mask_high, mask_low, _, id, ref number @ ..] in entries {
-        if id == 0 {
-            continue;
-        }
-        let mask = u16::from_be_bytes([mask_high, mask_low]);
-        let cluster_number = u32::from_be_bytes(*number);
-        if mask != 0 {
-            read_cluster(source, mask, &mut cluster)?;
+    let (entries, _) = extent_header[EXTENT_ENTRIES_OFFSET..].as_chunks::<8>();
+    for entry in entries.iter().copied().filter_map(ClusterEntry::parse) {
+        let has_data = entry.stored_blocks != 0;
+        if has_data {
+            read_cluster(source, entry.stored_blocks, &mut cluster)?;
         }
         // The data of a device that is not extracted was read only to skip it.
-        let Some(target) = targets.get_mut(&id) else {
+        let Some(target) = targets.get_mut(&entry.device_id) else {
             continue;
         };
-        target.mark_seen(cluster_number)?;
-        if mask != 0 {
-            let offset = u64::from(cluster_number) * CLUSTER_BYTES;
+        target.mark_seen(entry.cluster_number)?;
+        if has_data {
+            let offset = u64::from(entry.cluster_number) * CLUSTER_BYTES;
             // The last cluster may reach past the end of the device.
             let length = CLUSTER_BYTES.min(target.size - offset) as usize;
             target.output.write_at(offset, &cluster[..length])?;
         }
     }
-    Ok(true)
+    Ok(())
 }
 
 /// Reads the blocks that `mask` marks as stored, and fills the others with zeros.
