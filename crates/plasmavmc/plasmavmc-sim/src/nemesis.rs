@@ -4,8 +4,6 @@
 //! the *guard* fences guests and the *agent* starts them. A guest is *movable* if its disk is shared.
 //!
 //! To *stop* a process is to suspend it for a while. A *killed* process restarts without its memory.
-//!
-//! The argument of `chance` is in parts per thousand.
 
 use testkit::sim::SimRng;
 
@@ -24,6 +22,23 @@ const FIRST_QUORUM_LOSS_MS: u64 = 20_000;
 const BETWEEN_QUORUM_LOSSES_MS: u64 = 25_000;
 /// Time before the first fault, in which all guests start.
 const WARM_UP_MS: u64 = 8_000;
+/// Extra time by which these faults outlast the duration that was drawn for them.
+const FREEZE_EXTRA_MS: u64 = 15_000;
+const MINORITY_PARTITION_EXTRA_MS: u64 = 10_000;
+const FLAP_EXTRA_MS: u64 = 60_000;
+/// Consecutive seeds form cycles of this length, each of which covers all scenario kinds.
+const SEEDS_PER_CYCLE: u64 = 6;
+
+/// Inclusive bounds of a random duration.
+#[derive(Clone, Copy, Debug)]
+struct DurationRange {
+    min_ms: u64,
+    max_ms: u64,
+}
+
+fn percent_chance(rng: &mut SimRng, percent: u64) -> bool {
+    rng.chance(percent * 10)
+}
 
 /// The class of faults that a run injects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -56,16 +71,15 @@ pub(crate) struct Scenario {
 /// A repair that ends a fault, by restoring links or restarting a member.
 #[derive(Clone, Copy, Debug)]
 enum Repair {
-    /// Reconnects this node to the members, and schedules [`Repair::NodeControls`].
-    Links(usize),
+    /// Reconnects this node to the members, and schedules [`Repair::NodeToControls`].
+    NodeToMembers(usize),
     /// Reconnects this node to the control planes.
-    NodeControls(usize),
+    NodeToControls(usize),
     /// Reconnects the members to each other.
-    MemberLinks,
-    /// Restarts this member.
-    Member(usize),
+    BetweenMembers,
+    RestartMember(usize),
     /// Reconnects this control plane to the members.
-    ControlLinks(usize),
+    ControlToMembers(usize),
 }
 
 /// A fault in which the members repeatedly lose contact with each other. One node can reach them only while
@@ -76,21 +90,30 @@ struct Flap {
     until_ms: u64,
     next_toggle_ms: u64,
     is_partitioned: bool,
-    /// The minimum and maximum duration of each partition.
-    partition_range_ms: (u64, u64),
+    partition_duration: DurationRange,
 }
 
 /// A partition that is too short for the leader to step down, or for the control plane to notice a gap.
-const SHORT_FLAP_MS: (u64, u64) = (1_100, 1_250);
+const SHORT_FLAP: DurationRange = DurationRange {
+    min_ms: 1_100,
+    max_ms: 1_250,
+};
 /// A partition that is long enough for the members to report that they have no leader.
-const LONG_FLAP_MS: (u64, u64) = (3_600, 5_000);
+const LONG_FLAP: DurationRange = DurationRange {
+    min_ms: 3_600,
+    max_ms: 5_000,
+};
 
 /// How long the members stay connected between two partitions.
-const BETWEEN_FLAPS_MS: (u64, u64) = (2_000, 4_000);
+const BETWEEN_FLAPS: DurationRange = DurationRange {
+    min_ms: 2_000,
+    max_ms: 4_000,
+};
 
 impl Scenario {
     pub(crate) fn from_seed(seed: u64, rng: &mut SimRng) -> Self {
-        let kind = match seed % 6 {
+        let cycle = seed / SEEDS_PER_CYCLE;
+        let kind = match seed % SEEDS_PER_CYCLE {
             0 | 1 => ScenarioKind::Chaos,
             2 | 3 => ScenarioKind::NoLocks,
             4 => ScenarioKind::Partition,
@@ -98,8 +121,8 @@ impl Scenario {
         };
         Self {
             kind,
-            // Every third group of six seeds, so that each kind gets both variants.
-            varies_timeouts: seed / 6 % 3 == 2,
+            // Timeouts vary in every third cycle, so each kind runs with both fixed and varying timeouts.
+            varies_timeouts: cycle % 3 == 2,
             victim: random_index(rng, NODES),
             next_fault_ms: match kind {
                 ScenarioKind::Partition => PARTITION_START_MS,
@@ -109,6 +132,10 @@ impl Scenario {
             repairs: Vec::new(),
             flap: None,
         }
+    }
+
+    fn schedule_repair(&mut self, due_ms: u64, repair: Repair) {
+        self.repairs.push((due_ms, repair));
     }
 
     pub(crate) const fn end_ms(&self) -> u64 {
@@ -164,7 +191,7 @@ fn isolate(world: &mut World, node: usize, duration_ms: u64) {
     world.nodes[node].links = [false; MEMBERS];
     world.nodes[node].control_links = [false; CONTROLS];
     let until = world.now + duration_ms;
-    world.scenario.repairs.push((until, Repair::Links(node)));
+    world.scenario.schedule_repair(until, Repair::NodeToMembers(node));
 }
 
 fn lose_quorum(world: &mut World, duration_ms: u64) {
@@ -174,14 +201,16 @@ fn lose_quorum(world: &mut World, duration_ms: u64) {
     if is_partition {
         // Cut all links between the members.
         world.store.links = [[false; MEMBERS]; MEMBERS];
-        world.scenario.repairs.push((until, Repair::MemberLinks));
+        world.scenario.schedule_repair(until, Repair::BetweenMembers);
     } else {
         // Kill all members but one.
         let survivor = random_index(&mut world.rng, MEMBERS);
         for member in (0..MEMBERS).filter(|member| *member != survivor) {
             world.store.kill(member);
             let restart_at = until + world.rng.below(3_000);
-            world.scenario.repairs.push((restart_at, Repair::Member(member)));
+            world
+                .scenario
+                .schedule_repair(restart_at, Repair::RestartMember(member));
         }
     }
 }
@@ -246,24 +275,25 @@ fn inject_random_fault(world: &mut World) {
         Fault::IsolateNode => isolate(world, node, duration_ms),
         Fault::CutSomeNodeLinks => {
             world.record_event("NodeHalfIsolated");
-            for link in 0..MEMBERS {
-                world.nodes[node].links[link] = world.rng.chance(400);
+            for link_is_up in &mut world.nodes[node].links {
+                *link_is_up = percent_chance(&mut world.rng, 40);
             }
             world
                 .scenario
-                .repairs
-                .push((now + duration_ms, Repair::Links(node)));
+                .schedule_repair(now + duration_ms, Repair::NodeToMembers(node));
         }
         Fault::KillMember => {
             world.record_event("MemberKilled");
             world.store.kill(member);
             let restart_at = now + world.rng.between(1_000, 8_000);
-            world.scenario.repairs.push((restart_at, Repair::Member(member)));
+            world
+                .scenario
+                .schedule_repair(restart_at, Repair::RestartMember(member));
         }
         Fault::StopMember => {
             world.record_event("MemberStopped");
-            // Half of the time, stop the leader.
-            let member = if world.rng.chance(500) {
+            let targets_leader = percent_chance(&mut world.rng, 50);
+            let member = if targets_leader {
                 world.store.leader().unwrap_or(member)
             } else {
                 member
@@ -286,8 +316,7 @@ fn inject_random_fault(world: &mut World) {
             world.controls[control].links[member] = false;
             world
                 .scenario
-                .repairs
-                .push((now + duration_ms, Repair::ControlLinks(control)));
+                .schedule_repair(now + duration_ms, Repair::ControlToMembers(control));
         }
         Fault::SlowMessages => {
             world.record_event("SlowMessages");
@@ -310,26 +339,32 @@ fn inject_random_fault(world: &mut World) {
             world.nodes[node].kill_guard(restart_at);
         }
         Fault::StopGuardOrAgent if may_disturb_guards_and_agents => {
-            if world.rng.chance(500) {
-                world.record_event("GuardStopped");
-                world.nodes[node].stop_guard(now + duration_ms);
-            } else {
-                world.record_event("AgentStopped");
-                world.nodes[node].agent_stopped_until = now + duration_ms;
-            }
-            if world.rng.chance(500) {
-                isolate(world, node, duration_ms);
-            }
+            stop_guard_or_agent(world, node, duration_ms);
         }
         Fault::StopAgentDuringStart if may_disturb_guards_and_agents => {
             schedule_stop_during_start(world, node);
         }
         Fault::FreezeNode if may_disturb_guards_and_agents => {
             world.record_event("NodeFrozen");
-            world.nodes[node].frozen_until = now + duration_ms + 15_000;
+            world.nodes[node].frozen_until = now + duration_ms + FREEZE_EXTRA_MS;
         }
         // The scenario excludes this fault, or there is no guest to crash.
         _ => {}
+    }
+}
+
+/// Stops either the guard or the agent of a node, and sometimes isolates the node as well.
+fn stop_guard_or_agent(world: &mut World, node: usize, duration_ms: u64) {
+    let until = world.now + duration_ms;
+    if percent_chance(&mut world.rng, 50) {
+        world.record_event("GuardStopped");
+        world.nodes[node].stop_guard(until);
+    } else {
+        world.record_event("AgentStopped");
+        world.nodes[node].agent_stopped_until = until;
+    }
+    if percent_chance(&mut world.rng, 50) {
+        isolate(world, node, duration_ms);
     }
 }
 
@@ -348,9 +383,9 @@ fn partition_with_minority(world: &mut World, node: usize, member: usize, durati
         world.store.links[member][other] = false;
         world.store.links[other][member] = false;
     }
-    let until = world.now + duration_ms + 10_000;
-    world.scenario.repairs.push((until, Repair::Links(node)));
-    world.scenario.repairs.push((until, Repair::MemberLinks));
+    let until = world.now + duration_ms + MINORITY_PARTITION_EXTRA_MS;
+    world.scenario.schedule_repair(until, Repair::NodeToMembers(node));
+    world.scenario.schedule_repair(until, Repair::BetweenMembers);
 }
 
 /// Crashes the node's movable guests, and arranges for the agent to be stopped during the restart, between
@@ -376,19 +411,19 @@ pub(crate) fn stop_agent_during_start(world: &mut World, node: usize) {
 
 /// Begins a [`Flap`], unless one is in progress.
 fn begin_flap(world: &mut World, node: usize, duration_ms: u64) {
-    let partition_range_ms = if world.rng.chance(500) {
-        SHORT_FLAP_MS
+    let partition_duration = if percent_chance(&mut world.rng, 50) {
+        SHORT_FLAP
     } else {
-        LONG_FLAP_MS
+        LONG_FLAP
     };
     if world.scenario.flap.is_none() {
         world.record_event("QuorumLost");
         world.scenario.flap = Some(Flap {
             node,
-            until_ms: world.now + duration_ms + 60_000,
+            until_ms: world.now + duration_ms + FLAP_EXTRA_MS,
             next_toggle_ms: world.now,
             is_partitioned: false,
-            partition_range_ms,
+            partition_duration,
         });
     }
 }
@@ -408,17 +443,19 @@ fn advance_flap(world: &mut World) {
     }
     if now >= flap.next_toggle_ms {
         flap.is_partitioned = !flap.is_partitioned;
-        let (min_ms, max_ms) = if flap.is_partitioned {
-            flap.partition_range_ms
+        let phase = if flap.is_partitioned {
+            flap.partition_duration
         } else {
-            BETWEEN_FLAPS_MS
+            BETWEEN_FLAPS
         };
-        flap.next_toggle_ms = now + world.rng.between(min_ms, max_ms);
-        world.store.links = [[!flap.is_partitioned; MEMBERS]; MEMBERS];
+        flap.next_toggle_ms = now + world.rng.between(phase.min_ms, phase.max_ms);
+        let members_are_linked = !flap.is_partitioned;
+        world.store.links = [[members_are_linked; MEMBERS]; MEMBERS];
         world.scenario.flap = Some(flap);
     }
 
-    // The node reaches the members only while they cannot commit.
+    // The node reaches the members only while they cannot commit. Its lease requests are dropped throughout,
+    // because a member would otherwise hold them and execute them once it can commit again.
     let reaches_members = !world.store.can_commit();
     world.nodes[flap.node].links = [reaches_members; MEMBERS];
     world.nodes[flap.node].drops_lease_requests = true;
@@ -432,24 +469,23 @@ fn apply_due_repairs(world: &mut World) {
     world.scenario.repairs = later;
     for (_, repair) in due {
         match repair {
-            Repair::Links(node) => {
+            Repair::NodeToMembers(node) => {
                 world.nodes[node].links = [true; MEMBERS];
                 // Sometimes restore the links to the control planes later, so that the guard reconnects long
                 // before the agent.
-                let delay_ms = if world.rng.chance(400) {
+                let delay_ms = if percent_chance(&mut world.rng, 40) {
                     world.rng.between(2_000, 15_000)
                 } else {
                     0
                 };
                 world
                     .scenario
-                    .repairs
-                    .push((now + delay_ms, Repair::NodeControls(node)));
+                    .schedule_repair(now + delay_ms, Repair::NodeToControls(node));
             }
-            Repair::NodeControls(node) => world.nodes[node].control_links = [true; CONTROLS],
-            Repair::MemberLinks => world.store.links = [[true; MEMBERS]; MEMBERS],
-            Repair::Member(member) => world.store.start(member, now),
-            Repair::ControlLinks(control) => world.controls[control].links = [true; MEMBERS],
+            Repair::NodeToControls(node) => world.nodes[node].control_links = [true; CONTROLS],
+            Repair::BetweenMembers => world.store.links = [[true; MEMBERS]; MEMBERS],
+            Repair::RestartMember(member) => world.store.start(member, now),
+            Repair::ControlToMembers(control) => world.controls[control].links = [true; MEMBERS],
         }
     }
 }

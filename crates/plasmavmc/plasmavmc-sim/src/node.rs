@@ -5,8 +5,9 @@
 //! recent *proof* that they cannot have been moved. A proof is a lease renewal, or a *round* of polls which
 //! shows that Chainfire has no quorum. The *agent* starts the guests that are assigned to the node.
 //!
-//! `now` is true time, and `clock` is the time on the node's drifting clock. `index` is the node's number. A
-//! *stopped* process is suspended, whereas a *killed* one restarts without its memory.
+//! `now` and the names that end in `_at` are true time. `clock` and the names that end in `_clock` are times
+//! on the node's drifting clock. A *stopped* process is suspended, whereas a *killed* one restarts without
+//! its memory. A [`Bug`] is a deliberate defect that a run injects, to show that the checks detect it.
 
 use std::collections::BTreeMap;
 
@@ -25,21 +26,32 @@ const REQUEST_TIMEOUT_MS: u64 = 2_000;
 /// Time without a proof after which the guard polls the members for their leaders.
 const POLL_AFTER_MS: u64 = 2_500;
 const ROUND_TIMEOUT_MS: u64 = 500;
-const RETRY_INTERVAL_MS: u64 = 300;
+/// How long the guard waits before it repeats a refused request for a new lease.
+const ACQUIRE_RETRY_MS: u64 = 300;
 /// How often the agent fetches its assignments.
 const SYNC_INTERVAL_MS: u64 = 1_000;
-/// Maximum time from the beginning of a start until the disk is opened.
+/// Bounds of the time from the beginning of a start until the disk is opened.
+const MIN_START_MS: u64 = 100;
 const MAX_START_MS: u64 = 2_500;
+/// Time in which the agent stops a guest whose assignment is outdated.
+const OUTDATED_GUEST_STOP_MS: u64 = 100;
 /// Maximum time from killing a guest until its process exits.
 const MAX_KILL_MS: u64 = 900;
 /// Minimum time between two attempts to start the same VM.
 const RESTART_DELAY_MS: u64 = 1_500;
+/// The fence timeouts, in seconds, from which a guard picks in a scenario that varies them.
+const FENCE_TIMEOUTS_S: [u64; 4] = [20, 25, 35, 50];
+/// How far in the future the fake renewal of [`Bug::StopsCounting`] is dated.
+const FAKE_RENEWAL_LEAD_MS: u64 = 600_000;
+/// Bounds of a clock's speed, in thousandths of true time.
+const SLOWEST_CLOCK_PERMILLE: u64 = 950;
+const FASTEST_CLOCK_PERMILLE: u64 = 1_050;
 
 /// One round of polling all members for their leaders.
 #[derive(Debug)]
-struct Round {
+struct PollRound {
     /// When the round began, on the guard's clock.
-    began_ms: u64,
+    began_clock: u64,
     /// When the poll reaches each member, in true time.
     arrives_at: [u64; MEMBERS],
     responses: [MemberResponse; MEMBERS],
@@ -61,7 +73,7 @@ struct GuardStateFile {
 #[derive(Debug)]
 pub(crate) struct Node {
     /// The time from which the node is up. It is in the future during a reboot.
-    pub(crate) up_at: Option<u64>,
+    up_at: u64,
     /// All processes of the node are suspended until this time.
     pub(crate) frozen_until: u64,
     /// The guard's lease requests are lost, but its leader polls still arrive.
@@ -70,10 +82,11 @@ pub(crate) struct Node {
     pub(crate) links: [bool; MEMBERS],
     /// Whether the node can reach each control plane.
     pub(crate) control_links: [bool; CONTROLS],
-    /// A number from 0 to 100. The clock runs at `(950 + drift) / 1000` of true time.
-    drift: u64,
+    /// The speed of the node's clock, in thousandths of true time.
+    clock_permille: u64,
     booted_at: u64,
 
+    // The guard.
     state_file: GuardStateFile,
     /// The guard's state machine, or `None` while the guard's process is dead.
     guard: Option<Guard>,
@@ -90,29 +103,31 @@ pub(crate) struct Node {
     record_revision: Option<i64>,
     has_lease: bool,
     /// When the request for the current lease was sent.
-    lease_requested_at: u64,
+    lease_requested_clock: u64,
     /// Whether the guard has learned that a control plane has fenced the node.
     fence_seen: bool,
     /// When the outstanding lease request was sent.
-    request_sent_at: Option<u64>,
-    next_lease_request_at: u64,
-    round: Option<Round>,
+    pending_request_clock: Option<u64>,
+    next_request_clock: u64,
+    round: Option<PollRound>,
     /// Whether the guard is polling the members. Once begun, polling continues until a renewal succeeds.
     is_polling: bool,
 
+    // The agent.
     pub(crate) agent_up: bool,
     pub(crate) agent_restart_at: u64,
     pub(crate) agent_stopped_until: u64,
     /// If set, fault injection stops the agent during its next start of a movable guest.
     pub(crate) stop_during_start: bool,
     next_sync: u64,
-    /// The VMs assigned to this node, each with its epoch. This is on disk and survives a reboot.
+    /// The VMs assigned to this node, each with its epoch, which rises whenever the VM moves. This map is on
+    /// disk and survives a reboot.
     assigned_epochs: BTreeMap<usize, u64>,
     /// When a control plane last confirmed each VM's assignment, on the node's clock.
-    assigned_at: BTreeMap<usize, u64>,
-    starting: BTreeMap<usize, PendingStart>,
+    confirmed_clock: BTreeMap<usize, u64>,
+    pending_starts: BTreeMap<usize, PendingStart>,
     /// When the agent last tried to start each VM.
-    tried_at: BTreeMap<usize, u64>,
+    start_tried_at: BTreeMap<usize, u64>,
 }
 
 /// A guest start that is in progress.
@@ -128,12 +143,12 @@ pub(crate) struct PendingStart {
 impl Node {
     pub(crate) fn new(rng: &mut SimRng) -> Self {
         Self {
-            up_at: Some(0),
+            up_at: 0,
             frozen_until: 0,
             drops_lease_requests: false,
             links: [true; MEMBERS],
             control_links: [true; CONTROLS],
-            drift: rng.below(101),
+            clock_permille: rng.between(SLOWEST_CLOCK_PERMILLE, FASTEST_CLOCK_PERMILLE),
             booted_at: 0,
             state_file: GuardStateFile::default(),
             guard: None,
@@ -145,10 +160,10 @@ impl Node {
             incarnation: 0,
             record_revision: None,
             has_lease: false,
-            lease_requested_at: 0,
+            lease_requested_clock: 0,
             fence_seen: false,
-            request_sent_at: None,
-            next_lease_request_at: 0,
+            pending_request_clock: None,
+            next_request_clock: 0,
             round: None,
             is_polling: false,
             agent_up: true,
@@ -157,14 +172,14 @@ impl Node {
             stop_during_start: false,
             next_sync: 0,
             assigned_epochs: BTreeMap::new(),
-            assigned_at: BTreeMap::new(),
-            starting: BTreeMap::new(),
-            tried_at: BTreeMap::new(),
+            confirmed_clock: BTreeMap::new(),
+            pending_starts: BTreeMap::new(),
+            start_tried_at: BTreeMap::new(),
         }
     }
 
     pub(crate) const fn is_up(&self, now: u64) -> bool {
-        matches!(self.up_at, Some(at) if now >= at)
+        now >= self.up_at
     }
 
     /// Returns whether the node is up and not frozen.
@@ -174,7 +189,7 @@ impl Node {
 
     /// Returns the time since boot on the node's clock, which is between 5 % slow and 5 % fast.
     pub(crate) const fn clock(&self, now: u64) -> u64 {
-        now.saturating_sub(self.booted_at) * (950 + self.drift) / 1000
+        now.saturating_sub(self.booted_at) * self.clock_permille / 1000
     }
 
     pub(crate) fn is_guard_running(&self, now: u64) -> bool {
@@ -198,7 +213,7 @@ impl Node {
         self.record_revision = None;
         self.has_lease = false;
         self.fence_seen = false;
-        self.request_sent_at = None;
+        self.pending_request_clock = None;
         self.round = None;
     }
 
@@ -210,8 +225,8 @@ impl Node {
         self.agent_up = false;
         self.agent_restart_at = restart_at;
         self.agent_stopped_until = 0;
-        self.starting.clear();
-        self.assigned_at.clear();
+        self.pending_starts.clear();
+        self.confirmed_clock.clear();
     }
 
     /// Powers the node off, and on again at `up_at`. Assignments survive, but the guard's state file
@@ -219,12 +234,12 @@ impl Node {
     pub(crate) fn reboot(&mut self, up_at: u64) {
         self.kill_guard(up_at);
         self.kill_agent(up_at);
-        self.up_at = Some(up_at);
+        self.up_at = up_at;
         self.booted_at = up_at;
         self.frozen_until = 0;
         self.state_file = GuardStateFile::default();
         self.clock_lag_ms = 0;
-        self.tried_at.clear();
+        self.start_tried_at.clear();
     }
 
     /// Ends all faults on this node.
@@ -236,14 +251,23 @@ impl Node {
         self.drops_lease_requests = false;
         self.guard_restart_at = self.guard_restart_at.min(now);
         self.agent_restart_at = self.agent_restart_at.min(now);
-        if self.up_at.is_some_and(|at| at > now) {
-            self.up_at = Some(now);
+        if self.up_at > now {
+            self.up_at = now;
             self.booted_at = now;
         }
     }
 
+    fn write_guard_state_file(&mut self) {
+        let guard = self.guard.as_ref();
+        self.state_file = GuardStateFile {
+            last_proof: guard.and_then(Guard::last_proof_ms),
+            start_until: guard.and_then(Guard::may_start_until_ms),
+            held_since: guard.and_then(Guard::held_since_ms),
+        };
+    }
+
     /// Returns whether the guard wants the movable guests to run, be paused or be killed.
-    fn level(&self, clock: u64) -> Level {
+    fn fencing_level(&self, clock: u64) -> Level {
         self.guard
             .as_ref()
             .map_or(Level::Kill, |guard| guard.level(clock))
@@ -251,75 +275,71 @@ impl Node {
 }
 
 /// Runs one simulation step of a node's guard and agent.
-pub(crate) fn step(world: &mut World, index: usize) -> Result<(), String> {
+pub(crate) fn step(world: &mut World, node_index: usize) -> Result<(), String> {
+    start_guard_if_due(world, node_index);
+    step_guard(world, node_index)?;
+    step_agent(world, node_index)
+}
+
+fn step_guard(world: &mut World, node_index: usize) -> Result<(), String> {
     let now = world.now;
-    let has_clock_bug = world.has_bug(Bug::ClockStands);
-
-    start_guard_if_due(world, index);
-
-    let node = &mut world.nodes[index];
-    let guard_is_running = node.is_guard_running(now);
-    if guard_is_running {
-        node.guard_running_since.get_or_insert(now);
-    } else {
+    let clock_stops_with_guard = world.has_bug(Bug::ClockStands);
+    let node = &mut world.nodes[node_index];
+    if !node.is_guard_running(now) {
         node.guard_running_since = None;
-        if has_clock_bug && node.guard.is_some() {
+        let is_suspended = node.guard.is_some();
+        if is_suspended && clock_stops_with_guard {
             node.clock_lag_ms += STEP_MS;
         }
+        return Ok(());
     }
+    node.guard_running_since.get_or_insert(now);
 
-    if guard_is_running {
-        enforce(world, index)?;
-        poll_members(world, index);
-        send_lease_request(world, index);
-
-        // The guard writes its state file.
-        let node = &mut world.nodes[index];
-        node.state_file.last_proof = node.guard.as_ref().and_then(Guard::last_proof_ms);
-        node.state_file.start_until = node.guard.as_ref().and_then(Guard::may_start_until_ms);
-        node.state_file.held_since = node.guard.as_ref().and_then(Guard::held_since_ms);
-    }
-    step_agent(world, index)
+    enforce_fencing_level(world, node_index)?;
+    poll_members(world, node_index);
+    send_lease_request(world, node_index);
+    world.nodes[node_index].write_guard_state_file();
+    Ok(())
 }
 
 /// Starts a new guard process, which resumes from the state file.
-fn start_guard_if_due(world: &mut World, index: usize) {
+fn start_guard_if_due(world: &mut World, node_index: usize) {
     let now = world.now;
-    let node = &mut world.nodes[index];
-    if node.is_up(now) && node.guard.is_none() && now >= node.guard_restart_at && node.is_unfrozen(now) {
+    let node = &mut world.nodes[node_index];
+    if node.is_unfrozen(now) && node.guard.is_none() && now >= node.guard_restart_at {
         let last_proof = if world.bug == Some(Bug::ForgetsAtRestart) {
             Some(node.clock(now))
         } else {
             node.state_file.last_proof
         };
         if world.scenario.varies_timeouts {
-            let timeout_s = world.rng.pick(&[20, 25, 35, 50]).copied();
+            let timeout_s = world.rng.pick(&FENCE_TIMEOUTS_S).copied();
             node.timings = timeout_s
                 .and_then(FenceTimings::with_timeout)
                 .unwrap_or(DEFAULT_TIMINGS);
         }
         node.guard = Some(Guard::new(node.timings, last_proof, node.state_file.held_since));
-        node.next_lease_request_at = 0;
+        node.next_request_clock = 0;
     }
 }
 
 /// Returns the guard's time, which differs from the node's clock only under [`Bug::ClockStands`].
-fn guard_clock(world: &World, index: usize) -> u64 {
-    let node = &world.nodes[index];
+fn guard_clock(world: &World, node_index: usize) -> u64 {
+    let node = &world.nodes[node_index];
     node.clock(world.now).saturating_sub(node.clock_lag_ms)
 }
 
 /// Pauses, resumes or kills the node's movable guests to match the fencing level.
-fn enforce(world: &mut World, index: usize) -> Result<(), String> {
-    let clock = guard_clock(world, index);
-    let mut level = world.nodes[index].level(clock);
+fn enforce_fencing_level(world: &mut World, node_index: usize) -> Result<(), String> {
+    let clock = guard_clock(world, node_index);
+    let mut level = world.nodes[node_index].fencing_level(clock);
     if level == Level::Kill && world.has_bug(Bug::NeverKills) {
         level = Level::Pause;
     }
     for guest_index in 0..world.guests.len() {
         let guest = &world.guests[guest_index];
         let movable = world.store.vms[guest.vm].shared || world.has_bug(Bug::KillsLocal);
-        if guest.node != index || !movable {
+        if guest.node != node_index || !movable {
             continue;
         }
         let is_paused = guest.paused;
@@ -348,37 +368,37 @@ fn enforce(world: &mut World, index: usize) -> Result<(), String> {
 }
 
 /// Advances the current round of leader polls, or begins a new one if that is due.
-fn poll_members(world: &mut World, index: usize) {
+fn poll_members(world: &mut World, node_index: usize) {
     let now = world.now;
-    let clock = guard_clock(world, index);
+    let clock = guard_clock(world, node_index);
     if world.has_bug(Bug::StopsCounting) && !world.store.can_commit() {
-        // Simulate the bug with a renewal far in the future.
-        let sent_ms = clock + 600_000;
-        deliver_to_guard(world, index, GuardInput::Held { sent_ms });
+        // The bug stops the guard's countdown. A renewal that is dated far in the future has that effect.
+        let sent_ms = clock + FAKE_RENEWAL_LEAD_MS;
+        deliver_to_guard(world, node_index, GuardInput::Held { sent_ms });
     }
-    let Some(mut round) = world.nodes[index].round.take() else {
-        begin_round_if_due(world, index);
+    let Some(mut round) = world.nodes[node_index].round.take() else {
+        begin_round_if_due(world, node_index);
         return;
     };
     for member in 0..MEMBERS {
         // A member responds immediately, in the step in which the poll arrives.
         let arrives_at = round.arrives_at[member];
         let arrives_in_this_step = arrives_at <= now && arrives_at + STEP_MS > now;
-        if arrives_in_this_step && world.nodes[index].links[member] {
+        if arrives_in_this_step && world.nodes[node_index].links[member] {
             round.responses[member] = member_response(world, member);
         }
     }
     let awaits_responses = round.responses.contains(&MemberResponse::Nothing);
     if now < round.ends_at && awaits_responses {
-        world.nodes[index].round = Some(round);
+        world.nodes[node_index].round = Some(round);
         return;
     }
-    finish_round(world, index, round);
+    finish_round(world, node_index, round);
 }
 
 /// Passes the responses of a complete round to the guard, falsified if a bug is injected.
-fn finish_round(world: &mut World, index: usize, mut round: Round) {
-    let clock = guard_clock(world, index);
+fn finish_round(world: &mut World, node_index: usize, mut round: PollRound) {
+    let clock = guard_clock(world, node_index);
     let leaderless_count = round
         .responses
         .iter()
@@ -403,26 +423,26 @@ fn finish_round(world: &mut World, index: usize, mut round: Round) {
             *response = MemberResponse::Refused;
         }
     }
-    if let Some(guard) = &mut world.nodes[index].guard {
-        guard.record_round(round.began_ms, clock, &round.responses);
+    if let Some(guard) = &mut world.nodes[node_index].guard {
+        guard.record_round(round.began_clock, clock, &round.responses);
     }
 }
 
 /// Begins a round of leader polls if the guard has been without a renewal for too long.
-fn begin_round_if_due(world: &mut World, index: usize) {
+fn begin_round_if_due(world: &mut World, node_index: usize) {
     let now = world.now;
-    let clock = guard_clock(world, index);
-    let guard = world.nodes[index].guard.as_ref();
+    let clock = guard_clock(world, node_index);
+    let guard = world.nodes[node_index].guard.as_ref();
     let without_proof_ms = guard.and_then(|guard| guard.without_proof_ms(clock));
     let is_proof_overdue = without_proof_ms.is_some_and(|ms| ms > POLL_AFTER_MS);
     let has_renewed_recently = guard
         .and_then(Guard::renewed_ms)
         .is_some_and(|renewed_ms| clock < renewed_ms + POLL_AFTER_MS);
-    // Only a renewal ends the polling. A proof from a round does not, because refused connections only count
-    // over several rounds.
-    let was_polling = world.nodes[index].is_polling;
-    world.nodes[index].is_polling = (is_proof_overdue || was_polling) && !has_renewed_recently;
-    if !world.nodes[index].is_polling || world.has_bug(Bug::QuorumLossIsPartition) {
+    // Polling continues until the lease is renewed, even after a round has yielded a proof. The guard counts
+    // a member as down only once it has refused connections in several consecutive rounds.
+    let was_polling = world.nodes[node_index].is_polling;
+    world.nodes[node_index].is_polling = (is_proof_overdue || was_polling) && !has_renewed_recently;
+    if !world.nodes[node_index].is_polling || world.has_bug(Bug::QuorumLossIsPartition) {
         return;
     }
 
@@ -430,8 +450,8 @@ fn begin_round_if_due(world: &mut World, index: usize) {
     for arrival in &mut arrives_at {
         *arrival = now + world.random_delay();
     }
-    world.nodes[index].round = Some(Round {
-        began_ms: clock,
+    world.nodes[node_index].round = Some(PollRound {
+        began_clock: clock,
         arrives_at,
         responses: [MemberResponse::Nothing; MEMBERS],
         ends_at: now + ROUND_TIMEOUT_MS,
@@ -452,32 +472,32 @@ fn member_response(world: &World, member: usize) -> MemberResponse {
     }
 }
 
-fn deliver_to_guard(world: &mut World, index: usize, input: GuardInput) {
-    let mut clock = guard_clock(world, index);
+fn deliver_to_guard(world: &mut World, node_index: usize, input: GuardInput) {
+    let mut clock = guard_clock(world, node_index);
     if let GuardInput::Held { sent_ms } = input
         && world.has_bug(Bug::StopsCounting)
     {
         // The bug's renewal is dated in the future, so advance the guard's clock to match.
         clock = clock.max(sent_ms);
     }
-    if let Some(guard) = &mut world.nodes[index].guard {
+    if let Some(guard) = &mut world.nodes[node_index].guard {
         guard.handle_input(input, clock);
     }
 }
 
 /// Sends a request to renew the lease or to acquire a new one, if one is due.
-fn send_lease_request(world: &mut World, index: usize) {
-    let clock = guard_clock(world, index);
-    let live_movable_guests = count_live_movable_guests(world, index);
-    let node = &mut world.nodes[index];
+fn send_lease_request(world: &mut World, node_index: usize) {
+    let clock = guard_clock(world, node_index);
+    let live_movable_guests = count_live_movable_guests(world, node_index);
+    let node = &mut world.nodes[node_index];
     let request_has_timed_out = node
-        .request_sent_at
-        .is_some_and(|sent_at| clock >= sent_at + REQUEST_TIMEOUT_MS);
+        .pending_request_clock
+        .is_some_and(|sent_clock| clock >= sent_clock + REQUEST_TIMEOUT_MS);
     if request_has_timed_out {
-        node.request_sent_at = None;
-        node.next_lease_request_at = clock;
+        node.pending_request_clock = None;
+        node.next_request_clock = clock;
     }
-    if node.request_sent_at.is_some() || clock < node.next_lease_request_at {
+    if node.pending_request_clock.is_some() || clock < node.next_request_clock {
         return;
     }
 
@@ -502,62 +522,64 @@ fn send_lease_request(world: &mut World, index: usize) {
         return;
     };
 
-    node.request_sent_at = Some(clock);
-    node.next_lease_request_at = clock + DEFAULT_TIMINGS.renew_ms;
+    node.pending_request_clock = Some(clock);
+    node.next_request_clock = clock + DEFAULT_TIMINGS.renew_ms;
     let requester = Requester::Guard {
-        node: index,
+        node: node_index,
         incarnation: node.incarnation,
     };
     let member = world.random_member();
     world.send(requester, member, clock, body);
 }
 
-fn count_live_movable_guests(world: &World, index: usize) -> usize {
-    let guests_on_node = world.guests.iter().filter(|guest| guest.node == index);
+fn count_live_movable_guests(world: &World, node_index: usize) -> usize {
+    let guests_on_node = world.guests.iter().filter(|guest| guest.node == node_index);
     guests_on_node
         .filter(|guest| world.store.vms[guest.vm].shared)
         .count()
 }
 
-/// Handles a response from Chainfire to the guard. `incarnation` and `sent_at` are those of the request.
+/// Handles a response from Chainfire to the guard. `incarnation` and `sent_clock` are those of the request.
 pub(crate) fn handle_response(
     world: &mut World,
-    index: usize,
+    node_index: usize,
     incarnation: u64,
-    sent_at: u64,
+    sent_clock: u64,
     body: &MessageBody,
 ) {
-    let clock = guard_clock(world, index);
+    let clock = guard_clock(world, node_index);
     // The guard must count its deadlines from the request, because the lease may have been renewed that
     // early.
     let counted_from = if world.has_bug(Bug::CountsFromAnswer) {
         clock
     } else {
-        sent_at
+        sent_clock
     };
-    let node = &mut world.nodes[index];
+    let node = &mut world.nodes[node_index];
     if node.incarnation != incarnation || node.guard.is_none() {
         return;
     }
-    if node.request_sent_at == Some(sent_at) {
-        node.request_sent_at = None;
+    if node.pending_request_clock == Some(sent_clock) {
+        node.pending_request_clock = None;
     }
     let input = match body {
-        MessageBody::Renewed(true) => Some(GuardInput::Held {
+        MessageBody::Renewed(lease_exists) if *lease_exists => Some(GuardInput::Held {
             sent_ms: counted_from,
         }),
-        // `false` means that Chainfire has no such lease. Ignore a late response about a lease that has since
-        // been lost or replaced.
-        MessageBody::Renewed(false) if !node.has_lease || sent_at <= node.lease_requested_at => None,
-        MessageBody::Renewed(false) => {
+        // Chainfire has no such lease.
+        MessageBody::Renewed(_) => {
+            let is_about_current_lease = node.has_lease && sent_clock > node.lease_requested_clock;
+            if !is_about_current_lease {
+                return;
+            }
             node.has_lease = false;
-            node.next_lease_request_at = clock;
+            node.next_request_clock = clock;
             Some(GuardInput::Gone)
         }
         MessageBody::Acquired(Ok(revision)) => {
             node.record_revision = Some(*revision);
             node.has_lease = true;
-            node.lease_requested_at = sent_at;
+            node.lease_requested_clock = sent_clock;
             node.fence_seen = false;
             Some(GuardInput::Held {
                 sent_ms: counted_from,
@@ -567,86 +589,97 @@ pub(crate) fn handle_response(
         MessageBody::Acquired(Err(record)) if !node.has_lease => {
             node.record_revision = record.map(|record| record.revision);
             node.fence_seen = record.is_some_and(|record| record.fenced);
-            node.next_lease_request_at = clock + RETRY_INTERVAL_MS;
+            node.next_request_clock = clock + ACQUIRE_RETRY_MS;
             node.fence_seen.then_some(GuardInput::Fenced)
         }
         _ => None,
     };
     if let Some(input) = input {
-        deliver_to_guard(world, index, input);
+        deliver_to_guard(world, node_index, input);
     }
 }
 
 /// Runs one simulation step of the agent: fetches assignments, begins starts, and finishes those that are
 /// due.
-fn step_agent(world: &mut World, index: usize) -> Result<(), String> {
+fn step_agent(world: &mut World, node_index: usize) -> Result<(), String> {
     let now = world.now;
-    let node = &mut world.nodes[index];
+    let node = &mut world.nodes[node_index];
     if !node.agent_up && now >= node.agent_restart_at && node.is_up(now) {
         node.agent_up = true;
     }
     if !node.is_agent_running(now) {
-        for start in node.starting.values_mut() {
+        for start in node.pending_starts.values_mut() {
             start.interrupted = true;
         }
         return Ok(());
     }
     if now >= node.next_sync {
         node.next_sync = now + SYNC_INTERVAL_MS;
-        sync_assignments(world, index);
+        sync_assignments(world, node_index);
     }
-    begin_starts(world, index);
-    let starting = std::mem::take(&mut world.nodes[index].starting);
-    let (due, later): (BTreeMap<_, _>, BTreeMap<_, _>) =
-        starting.into_iter().partition(|(_, start)| start.opens_at <= now);
-    world.nodes[index].starting = later;
+    begin_starts(world, node_index);
+    finish_due_starts(world, node_index)
+}
+
+fn finish_due_starts(world: &mut World, node_index: usize) -> Result<(), String> {
+    let now = world.now;
+    let pending_starts = std::mem::take(&mut world.nodes[node_index].pending_starts);
+    let (due, later): (BTreeMap<_, _>, BTreeMap<_, _>) = pending_starts
+        .into_iter()
+        .partition(|(_, start)| start.opens_at <= now);
+    world.nodes[node_index].pending_starts = later;
     for (vm, start) in due {
-        finish_start(world, index, vm, start)?;
+        finish_start(world, node_index, vm, start)?;
     }
     Ok(())
 }
 
-/// Fetches the node's VM assignments, if the node can reach a control plane that can reach Chainfire.
-fn sync_assignments(world: &mut World, index: usize) {
+/// Returns whether the node can reach a running control plane that can reach Chainfire.
+fn can_fetch_assignments(world: &World, node_index: usize) -> bool {
     let now = world.now;
-    let is_reachable = (0..CONTROLS).any(|control| {
+    (0..CONTROLS).any(|control| {
         let control_plane = &world.controls[control];
         let reaches_store = (0..MEMBERS).any(|member| {
             control_plane.links[member]
                 && world.store.members[member].is_running(now)
                 && world.store.can_serve_through(member, now)
         });
-        world.nodes[index].control_links[control] && control_plane.is_running(now) && reaches_store
-    });
-    if !is_reachable {
+        world.nodes[node_index].control_links[control] && control_plane.is_running(now) && reaches_store
+    })
+}
+
+/// Fetches the node's VM assignments if possible, and stops the guests whose assignment is outdated.
+fn sync_assignments(world: &mut World, node_index: usize) {
+    let now = world.now;
+    if !can_fetch_assignments(world, node_index) {
         return;
     }
 
     for vm in 0..world.store.vms.len() {
         let assigned_node = world.store.vms[vm].node;
         let epoch = world.store.vms[vm].epoch;
-        let node = &mut world.nodes[index];
-        if assigned_node == index {
+        let node = &mut world.nodes[node_index];
+        if assigned_node == node_index {
             let stored_epoch = node.assigned_epochs.entry(vm).or_insert(epoch);
             *stored_epoch = epoch.max(*stored_epoch);
             let clock = node.clock(now);
-            node.assigned_at.insert(vm, clock);
+            node.confirmed_clock.insert(vm, clock);
         } else if node.assigned_epochs.remove(&vm).is_some() {
-            node.starting.remove(&vm);
+            node.pending_starts.remove(&vm);
         }
-        // Stop a guest on this node if its VM has moved away or has a newer epoch.
         for guest in &mut world.guests {
-            if guest.vm == vm && guest.node == index && (assigned_node != index || guest.epoch < epoch) {
-                guest.dies_at.get_or_insert(now + 100);
+            let is_outdated = assigned_node != node_index || guest.epoch < epoch;
+            if guest.vm == vm && guest.node == node_index && is_outdated {
+                guest.dies_at.get_or_insert(now + OUTDATED_GUEST_STOP_MS);
             }
         }
     }
 }
 
 /// Begins to start each assigned VM that has no guest on this node.
-fn begin_starts(world: &mut World, index: usize) {
+fn begin_starts(world: &mut World, node_index: usize) {
     let now = world.now;
-    let assignments: Vec<(usize, u64)> = world.nodes[index]
+    let assignments: Vec<(usize, u64)> = world.nodes[node_index]
         .assigned_epochs
         .iter()
         .map(|(vm, epoch)| (*vm, *epoch))
@@ -655,40 +688,40 @@ fn begin_starts(world: &mut World, index: usize) {
         let has_guest = world
             .guests
             .iter()
-            .any(|guest| guest.vm == vm && guest.node == index);
-        let node = &world.nodes[index];
+            .any(|guest| guest.vm == vm && guest.node == node_index);
+        let node = &world.nodes[node_index];
         let is_backing_off = node
-            .tried_at
+            .start_tried_at
             .get(&vm)
             .is_some_and(|at| now < at + RESTART_DELAY_MS);
-        if has_guest || is_backing_off || node.starting.contains_key(&vm) {
+        if has_guest || is_backing_off || node.pending_starts.contains_key(&vm) {
             continue;
         }
-        world.nodes[index].tried_at.insert(vm, now);
-        if world.store.vms[vm].shared && !may_start(world, index, vm) {
+        world.nodes[node_index].start_tried_at.insert(vm, now);
+        if world.store.vms[vm].shared && !may_start(world, node_index, vm) {
             world.record_event("StartRefusedByGate");
             continue;
         }
         let start = PendingStart {
             epoch,
-            opens_at: now + world.rng.between(100, MAX_START_MS),
+            opens_at: now + world.rng.between(MIN_START_MS, MAX_START_MS),
             interrupted: false,
         };
-        world.nodes[index].starting.insert(vm, start);
-        if world.store.vms[vm].shared && world.nodes[index].stop_during_start {
-            nemesis::stop_agent_during_start(world, index);
+        world.nodes[node_index].pending_starts.insert(vm, start);
+        if world.store.vms[vm].shared && world.nodes[node_index].stop_during_start {
+            nemesis::stop_agent_during_start(world, node_index);
         }
     }
 }
 
 /// Returns whether the guard's state file allows a movable guest to start. The lease must be fresh, and the
 /// assignment must be newer than the last loss of the lease.
-fn may_start(world: &World, index: usize, vm: usize) -> bool {
-    let node = &world.nodes[index];
+fn may_start(world: &World, node_index: usize, vm: usize) -> bool {
+    let node = &world.nodes[node_index];
     let clock = node.clock(world.now);
     let lease_is_fresh = node.state_file.start_until.is_some_and(|until| clock < until);
-    let assignment_is_current = match (node.assigned_at.get(&vm), node.state_file.held_since) {
-        (Some(&assigned_at), Some(lease_held_since)) => assigned_at >= lease_held_since,
+    let assignment_is_current = match (node.confirmed_clock.get(&vm), node.state_file.held_since) {
+        (Some(&confirmed_clock), Some(lease_held_since)) => confirmed_clock >= lease_held_since,
         _ => false,
     };
     (lease_is_fresh || world.has_bug(Bug::StartsWithoutLease))
@@ -697,12 +730,12 @@ fn may_start(world: &World, index: usize, vm: usize) -> bool {
 
 /// Finishes a start. A shared disk opens only if its lock is free and its owner record, which names the last
 /// node and epoch that opened it, allows that.
-fn finish_start(world: &mut World, index: usize, vm: usize, start: PendingStart) -> Result<(), String> {
+fn finish_start(world: &mut World, node_index: usize, vm: usize, start: PendingStart) -> Result<(), String> {
     let shared = world.store.vms[vm].shared;
     if shared {
         let opener = Owner {
             epoch: start.epoch,
-            node: index.to_string(),
+            node: node_index.to_string(),
         };
         // On storage without locks, taking the lock always appears to succeed.
         let has_lock = !world.is_disk_open(vm) || !world.has_locks();
@@ -721,5 +754,5 @@ fn finish_start(world: &mut World, index: usize, vm: usize, start: PendingStart)
         world.disk_owners[vm] = Some(opener);
     }
     world.record_event("GuestStarted");
-    check::check_and_record_start(world, index, vm, start)
+    check::check_and_record_start(world, node_index, vm, start)
 }

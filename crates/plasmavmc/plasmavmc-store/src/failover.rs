@@ -10,8 +10,10 @@
 //! lease nor an agent session. A decision based on stale state, such as one made before the node came back,
 //! therefore has no effect.
 //!
-//! A VM's *epoch* rises whenever the VM is placed on another node. The disks that the VM leaves on the lost
-//! node are *superseded*: they become an item in the trash, from which the user can restore them.
+//! Only *highly available* (HA) VMs fail over automatically. A VM's *epoch* rises whenever the VM is placed
+//! on another node. The disks that the VM leaves on the lost node are *superseded*: they become an item in
+//! the trash, from which the user can restore them. A *replica* is a copy of a VM's local disks on another
+//! node.
 //!
 //! A `WriteSet` also has a field `guards`. It holds the transaction's conditions, not fencing agents.
 
@@ -154,24 +156,25 @@ impl VmRecord {
 /// Returns the properties of a VM that the failover decision depends on.
 pub fn failover_candidate(vm: &VmRecord) -> Candidate {
     let has_only_shared_volumes = vm.volumes.iter().all(|volume| volume.class.is_shared());
+    let restart = if vm.is_movable() {
+        Restart::Elsewhere
+    } else {
+        Restart::Never
+    };
+    let storage = if vm.complete_replica().is_some() {
+        Storage::Replicated
+    } else if !vm.is_movable() || !has_only_shared_volumes {
+        Storage::Local
+    } else if let Some(boot_volume) = vm.boot_volume() {
+        Storage::Shared(boot_volume.name.to_string())
+    } else {
+        // The root disk is local, and is recreated from its image.
+        Storage::Scratch
+    };
     Candidate {
         desired: vm.desired,
-        restart: if vm.is_movable() {
-            Restart::Elsewhere
-        } else {
-            Restart::Never
-        },
-        storage: if vm.complete_replica().is_some() {
-            Storage::Replicated
-        } else if vm.is_movable() && has_only_shared_volumes {
-            match vm.boot_volume() {
-                Some(volume) => Storage::Shared(volume.name.to_string()),
-                // The root disk is local, and is recreated from its image.
-                None => Storage::Scratch,
-            }
-        } else {
-            Storage::Local
-        },
+        restart,
+        storage,
     }
 }
 
@@ -182,28 +185,28 @@ impl Store {
         let outcome = self.txn("reading guards", Txn::new().then(reads)).await?;
         let [records, leases, sessions] = listings(&outcome);
 
-        let mut guards: BTreeMap<Name, GuardView> = BTreeMap::new();
+        let mut guard_views: BTreeMap<Name, GuardView> = BTreeMap::new();
         for kv in records {
             let Some(node) = keys::parse_last_segment(&kv.key) else {
                 continue;
             };
-            guards.entry(node).or_default().record = parse_guard_record(&kv.value, kv.mod_revision);
+            guard_views.entry(node).or_default().record = parse_guard_record(&kv.value, kv.mod_revision);
         }
         for kv in leases {
             let Some(node) = keys::parse_last_segment(&kv.key) else {
                 continue;
             };
-            guards.entry(node).or_default().has_lease = true;
+            guard_views.entry(node).or_default().has_lease = true;
         }
         for kv in sessions {
             let Some(node) = keys::parse_last_segment::<Name>(&kv.key) else {
                 continue;
             };
-            if let Some(guard) = guards.get_mut(&node) {
+            if let Some(guard) = guard_views.get_mut(&node) {
                 guard.has_session = true;
             }
         }
-        Ok(guards)
+        Ok(guard_views)
     }
 
     /// Marks the node's guard record as fenced. Returns false if the record is no longer at `revision`, the
@@ -274,20 +277,16 @@ impl Store {
     /// Moves a VM that is not migrating from its fenced node to another node, in a higher epoch. Returns
     /// false if the move is not possible yet or any of its inputs has changed.
     pub async fn move_vm(&self, failover: &FailoverMove<'_>) -> Result<bool, StoreError> {
-        let operation = None;
-        let Some((_, mut change)) = self
-            .prepare_failover(failover.vm, failover.to, failover.alloc, operation)
-            .await?
-        else {
+        let new_operation = None;
+        let prepared = self
+            .prepare_failover(failover.vm, failover.to, failover.alloc, new_operation)
+            .await?;
+        let Some((_moved_record, mut change)) = prepared else {
             return Ok(false);
         };
-        change.guards.extend([
-            failover.leader.clone(),
-            unchanged(
-                &guard::record_key(failover.vm.value.placement.node.as_str()),
-                failover.fence_revision,
-            ),
-        ]);
+        let lost_node = &failover.vm.value.placement.node;
+        let is_still_fenced = unchanged(&guard::record_key(lost_node.as_str()), failover.fence_revision);
+        change.guards.extend([failover.leader.clone(), is_still_fenced]);
         change.guards.extend(failover.devices.guards.clone());
         change.writes.extend(failover.devices.writes.clone());
         self.commit("moving a VM to another node", change).await
@@ -308,21 +307,23 @@ impl Store {
         operation: Option<OperationRef>,
     ) -> Result<Option<(VmRecord, WriteSet)>, StoreError> {
         let before = &vm.value;
-        let from = &before.placement.node;
-        let to = &target.name;
-        if self.has_superseded_copy(to, before.id).await? {
+        let lost_node = &before.placement.node;
+        let target_node = &target.name;
+        if self.has_superseded_copy(target_node, before.id).await? {
             return Ok(None);
         }
 
         let mut after = before.clone();
-        after.placement.node = to.clone();
+        after.placement.node = target_node.clone();
         after.placement.epoch = before.next_epoch();
         // The VM has no files on the target yet.
         after.disks = DiskState::new();
         after.operation = operation.or(before.operation);
 
         // If the target has the VM's replica, the replica is promoted: its disks become the VM's local disks.
-        let replica = before.bootable_replica().filter(|replica| replica.node == *to);
+        let replica = before
+            .bootable_replica()
+            .filter(|replica| replica.node == *target_node);
         let (replicated_volumes, mut promotion_writes) = match replica {
             Some(replica) => self.split_local_volumes(before, &mut after, replica).await?,
             None => (Vec::new(), WriteSet::default()),
@@ -333,8 +334,8 @@ impl Store {
         let superseded = TrashRecord::for_superseded_vm(before, &volumes);
         let trash_item = superseded.as_ref().map(|item| item.id);
 
-        let source_alloc_key = keys::node_alloc(from);
-        let source_alloc = self.get::<AllocRecord>(&source_alloc_key).await?;
+        let lost_alloc_key = keys::node_alloc(lost_node);
+        let lost_alloc = self.get::<AllocRecord>(&lost_alloc_key).await?;
         let placement_inputs = self.placement_inputs(before.project_id, &before.groups).await?;
 
         // The volumes change node in the same transaction that raises the VM's epoch.
@@ -345,59 +346,42 @@ impl Store {
             return Ok(None);
         };
         if let Some(replica) = replica {
-            promotion_writes.writes.extend(after.promote(replica, from)?);
+            promotion_writes.writes.extend(after.promote(replica, lost_node)?);
         }
 
         let vm_key = keys::vm(before.project_id, before.id);
-        let target_alloc_key = keys::node_alloc(to);
-        // The source must still be unreachable. The target must have an agent session and, for an HA VM, a
+        let target_alloc_key = keys::node_alloc(target_node);
+        // The lost node must still be unreachable. The target must have an agent session and, for an HA VM, a
         // guard lease.
-        let mut conditions = node_absent_conditions(from);
+        let mut conditions = node_absent_conditions(lost_node);
         if before.ha {
-            conditions.push(Compare::exists(guard::lease_key(to.as_str())));
+            conditions.push(Compare::exists(guard::lease_key(target_node.as_str())));
         }
         conditions.extend([
             unchanged(&vm_key, vm.revision),
-            unchanged(&source_alloc_key, revision_of(source_alloc.as_ref())),
-            Compare::exists(keys::session(to)),
-            unchanged(&keys::node_info(to), target.info.revision),
+            unchanged(&lost_alloc_key, revision_of(lost_alloc.as_ref())),
+            Compare::exists(keys::session(target_node)),
+            unchanged(&keys::node_info(target_node), target.info.revision),
             unchanged(&target_alloc_key, target.alloc.revision),
         ]);
 
-        // The eviction record tells the lost node to remove its copy of the VM when it returns.
-        let evicted = EvictedRecord {
-            version: VERSION,
-            epoch: before.placement.epoch,
-            hypervisor: before.hypervisor.clone(),
-            migrated: false,
-            trash_item,
-        };
-        let mut writes = vec![
-            encode(&vm_key, &after)?,
-            encode(&target_alloc_key, target_alloc)?,
-            Op::delete(keys::assign(from, before.id)),
-            encode(&keys::assign(to, before.id), &assignment_of(&after))?,
-            encode(&keys::evicted(from, before.id), &evicted)?,
-            incidents::ha_restart(before, to)?,
-            Op::delete(keys::evicted(to, before.id)),
-            // The DNS name is published again when the target reports the guest as running.
-            Op::delete(plasmavmc_client::names::key(&before.project, &before.name)),
-        ];
+        let mut writes = vec![encode(&vm_key, &after)?, encode(&target_alloc_key, target_alloc)?];
+        writes.extend(reassignment_writes(before, &after, trash_item)?);
         if let Some(item) = &superseded {
             writes.push(item.put()?);
         }
 
         // The lost node gets back the resources of the VM and of the volumes that the replica replaces.
-        if let Some(stored) = source_alloc {
+        if let Some(stored) = lost_alloc {
             let mut record = stored.value;
             record.alloc.release(before.id);
             for id in replicated_volumes {
                 record.alloc.release_volume(id);
             }
-            writes.push(alloc_op(&source_alloc_key, &record)?);
+            writes.push(alloc_op(&lost_alloc_key, &record)?);
         }
 
-        let group_writes = group_membership_writes(before, &placement_inputs, to)?;
+        let group_writes = group_membership_writes(before, &placement_inputs, target_node)?;
         let write_set = WriteSet {
             guards: conditions,
             writes,
@@ -423,10 +407,11 @@ impl Store {
             if replica.contains_volume(volume) {
                 replicated.push(volume.id);
             } else if let Some(stored) = self.volume(before.project_id, volume.id).await? {
-                let mut freed = stored.value.clone();
-                freed.volume = freed.volume.freed();
+                let mut detached = stored.value.clone();
+                detached.volume = detached.volume.freed();
                 after.volumes.retain(|attached| attached.id != volume.id);
-                write_set = write_set.and(self.replace_volume_writes(&stored, &freed, now_ms()).await?);
+                let detach_writes = self.replace_volume_writes(&stored, &detached, now_ms()).await?;
+                write_set = write_set.and(detach_writes);
             }
         }
         Ok((replicated, write_set))
@@ -467,12 +452,43 @@ impl Store {
     }
 }
 
+/// Returns the writes that take a VM from its lost node and assign it to the node in `after`. `trash_item` is
+/// the item to which the lost node must move the VM's superseded disks.
+fn reassignment_writes(
+    before: &VmRecord,
+    after: &VmRecord,
+    trash_item: Option<uuid::Uuid>,
+) -> Result<[Op; 6], StoreError> {
+    let lost_node = &before.placement.node;
+    let target_node = &after.placement.node;
+    // The eviction record tells the lost node to remove its copy of the VM when it returns.
+    let eviction = EvictedRecord {
+        version: VERSION,
+        epoch: before.placement.epoch,
+        hypervisor: before.hypervisor.clone(),
+        migrated: false,
+        trash_item,
+    };
+    Ok([
+        Op::delete(keys::assign(lost_node, before.id)),
+        encode(&keys::assign(target_node, before.id), &assignment_of(after))?,
+        encode(&keys::evicted(lost_node, before.id), &eviction)?,
+        incidents::ha_restart(before, target_node)?,
+        // The VM may have been evicted from the target earlier. That order no longer applies.
+        Op::delete(keys::evicted(target_node, before.id)),
+        // The DNS name is published again when the target reports the guest as running.
+        Op::delete(plasmavmc_client::names::key(&before.project, &before.name)),
+    ])
+}
+
 /// Parses a guard's record, or returns `None` if it is damaged or in a newer format.
 ///
 /// Such a record may contain a fence. Callers treat it as absent, so it is neither overwritten nor used to
 /// justify a move.
 fn parse_guard_record(json: &[u8], revision: i64) -> Option<ObservedGuardRecord> {
-    GUARD_FORMAT.check_json("", "version", json).ok()?;
+    // The key appears only in the error, which is discarded.
+    let key = "";
+    GUARD_FORMAT.check_json(key, "version", json).ok()?;
     let record: GuardRecord = serde_json::from_slice(json).ok()?;
     Some(ObservedGuardRecord {
         revision,

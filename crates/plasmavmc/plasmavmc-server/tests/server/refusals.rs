@@ -1,5 +1,8 @@
 //! Tests of calls and reports that fail exactly one check. Each is paired with an otherwise identical one
-//! that passes. The hub is the server's gRPC endpoint for node agents. An epoch counts a VM's placements.
+//! that passes.
+//!
+//! The *hub* is the server's gRPC endpoint for node agents. An *assignment* tells a node to run a VM. A VM's
+//! *epoch* rises whenever it moves, and an *eviction record* tells the old node to delete its copy.
 
 use std::collections::BTreeMap;
 
@@ -31,9 +34,15 @@ use tonic::{Code, Status};
 use uuid::Uuid;
 
 use crate::agent::{NodeProfile, SMALL, SimAgent};
-use crate::harness::{Cluster, WAIT_TIMEOUT, body, name};
+use crate::harness::{Cluster, Server, WAIT_TIMEOUT, body, name};
 use crate::lifecycle::wait_until_settled;
 use crate::migration::wait_for_nodes;
+
+/// Connects to the hub with the certificate of `caller`, which has the form `KIND/NAME`.
+fn connect_as(cluster: &Cluster, server: &Server, caller: &str) -> Channel {
+    let identity = cluster.identity(caller);
+    channel(&server.endpoint(), Some(&identity), &ChannelOptions::default()).unwrap()
+}
 
 /// Invokes every hub RPC with an empty request. Returns those that did not fail with `PermissionDenied`.
 async fn admitted_calls(hub: Channel) -> Vec<&'static str> {
@@ -77,23 +86,24 @@ async fn admitted_calls(hub: Channel) -> Vec<&'static str> {
 async fn each_hub_rpc_admits_only_nodes_or_servers() {
     let cluster = Cluster::start().await;
     let server = cluster.start_server("vmc-1").await;
-    // A certificate's name is `KIND/NAME`. A node or operator that is named `plasmavmc` is not a server.
+    // The servers' certificate is `service/plasmavmc`. A node or operator with that name is not a server.
     let node_calls = "session console token image trash shutdown dns holdings reply attach";
+    let server_calls = "image forward relay";
+    let no_calls = "";
     for (caller, expected) in [
         ("node/node01", node_calls),
         ("node/plasmavmc", node_calls),
-        ("service/plasmavmc", "image forward relay"),
-        ("service/flashdns", ""),
-        ("operator/plasmavmc", ""),
+        ("service/plasmavmc", server_calls),
+        ("service/flashdns", no_calls),
+        ("operator/plasmavmc", no_calls),
     ] {
-        let identity = cluster.identity(caller);
-        let hub = channel(&server.endpoint(), Some(&identity), &ChannelOptions::default()).unwrap();
+        let hub = connect_as(&cluster, &server, caller);
         assert_eq!(admitted_calls(hub).await.join(" "), expected, "{caller}");
     }
 
-    let identity = cluster.identity("node/node01");
-    let hub = channel(&server.endpoint(), Some(&identity), &ChannelOptions::default()).unwrap();
-    // With an encrypted overlay, the hub refuses a routed node that reports no network status.
+    // An admitted node's messages are checked too: first its registration, and then its reports on VMs.
+    let hub = connect_as(&cluster, &server, "node/node01");
+    // One invalid registration needs the overlay, the network between the nodes, to be encrypted.
     let overlay = OverlayRecord {
         encrypted: true,
         ..OverlayRecord::default()
@@ -102,8 +112,7 @@ async fn each_hub_rpc_admits_only_nodes_or_servers() {
     cluster.store.put(OVERLAY, overlay).await.unwrap();
     check_registrations(hub).await;
 
-    let identity = cluster.identity("node/node02");
-    let hub = channel(&server.endpoint(), Some(&identity), &ChannelOptions::default()).unwrap();
+    let hub = connect_as(&cluster, &server, "node/node02");
     timeout(WAIT_TIMEOUT, check_unassigned_vms(&cluster, hub))
         .await
         .unwrap();
@@ -125,14 +134,14 @@ fn registration(node: &str) -> Hello {
     }
 }
 
-/// Reports VMs that are not assigned to `node02`, and checks that the hub orders the deletion of only those
-/// that were evicted from it in the reported epoch or later.
+/// Reports, as `node02`, VMs that are not assigned to that node. The hub must order a VM's deletion only if
+/// the VM was evicted from `node02` in the reported epoch or a later one.
 async fn check_unassigned_vms(cluster: &Cluster, hub: Channel) {
     struct Case {
         /// The epoch in the VM's eviction record, if it has one.
         evicted_epoch: Option<u64>,
         reported_state: VmState,
-        is_deleted: bool,
+        expects_deletion: bool,
     }
 
     let mut reports = vec![agent_message::Kind::Hello(registration("node02"))];
@@ -142,30 +151,30 @@ async fn check_unassigned_vms(cluster: &Cluster, hub: Channel) {
         Case {
             evicted_epoch: Some(reported_epoch + 1),
             reported_state: VmState::Stopped,
-            is_deleted: true,
+            expects_deletion: true,
         },
         Case {
             evicted_epoch: Some(reported_epoch),
             reported_state: VmState::Stopped,
-            is_deleted: true,
+            expects_deletion: true,
         },
         // The node's copy is newer than the eviction.
         Case {
             evicted_epoch: Some(reported_epoch - 1),
             reported_state: VmState::Stopped,
-            is_deleted: false,
+            expects_deletion: false,
         },
         // Nothing is left to delete.
         Case {
             evicted_epoch: Some(reported_epoch),
             reported_state: VmState::Gone,
-            is_deleted: false,
+            expects_deletion: false,
         },
         // The VM was never evicted.
         Case {
             evicted_epoch: None,
             reported_state: VmState::Stopped,
-            is_deleted: false,
+            expects_deletion: false,
         },
     ];
     for case in cases {
@@ -182,7 +191,7 @@ async fn check_unassigned_vms(cluster: &Cluster, hub: Channel) {
             ..Observed::default()
         };
         reports.push(agent_message::Kind::Observed(report));
-        expected.insert(vm.to_string(), case.is_deleted);
+        expected.insert(vm.to_string(), case.expects_deletion);
     }
 
     // Send the reports. `pending` keeps the stream, and thus the session, open.
@@ -200,8 +209,12 @@ async fn check_unassigned_vms(cluster: &Cluster, hub: Channel) {
     while deletion_ordered_by_vm.len() < expected.len() {
         let response = responses.message().await.unwrap().unwrap();
         if let Some(hub_message::Kind::Delta(delta)) = response.kind {
-            deletion_ordered_by_vm.extend(delta.upserts.into_iter().map(|vm| (vm.vm_id, vm.delete)));
-            deletion_ordered_by_vm.extend(delta.removed_vm_ids.into_iter().map(|vm| (vm, false)));
+            for assignment in delta.upserts {
+                deletion_ordered_by_vm.insert(assignment.vm_id, assignment.delete);
+            }
+            for vm_id in delta.removed_vm_ids {
+                deletion_ordered_by_vm.insert(vm_id, false);
+            }
         }
     }
     assert_eq!(deletion_ordered_by_vm, expected);
@@ -228,12 +241,15 @@ async fn check_image_bytes_are_kept(cluster: &Cluster, store: &Store) {
 /// Opens sessions as `node01`, and checks that the hub accepts only the one with a valid registration.
 async fn check_registrations(hub: Channel) {
     type Change = fn(&mut Hello);
-    // Each change to the valid registration, with a part of the expected response. The hub speaks protocol 1.
+    // Each change to the valid registration, with a part of the expected response.
     let changes: [(Change, &str); 6] = [
         (|hello| hello.incarnation.clear(), "has no incarnation"),
+        // The hub speaks only protocol 1.
         (|hello| hello.protocol_min = 2, "speaks protocol"),
         (|hello| hello.protocol_max = 0, "speaks protocol"),
+        // The hub recognises a supported release by its features.
         (|hello| hello.features.clear(), "is older than release"),
+        // With an encrypted overlay, a routed node must report a network status, which this one does not.
         (
             |hello| hello.status.as_mut().unwrap().network_mode = "routed".to_owned(),
             "overlay is encrypted",
@@ -275,8 +291,8 @@ async fn only_an_operator_certificate_can_read_the_restore_status_without_a_perm
     }
 }
 
-/// The target of a migration also has an assignment for the VM, so checking the assignment alone is not
-/// enough.
+/// During a migration, both the VM's own node and the target have an assignment for the VM. The server must
+/// therefore not accept an assignment as proof that a node owns the VM.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn only_a_vms_own_node_reports_on_its_snapshots_and_storage_and_gets_its_token() {
     let cluster = Cluster::start().await;
@@ -296,7 +312,9 @@ async fn only_a_vms_own_node_reports_on_its_snapshots_and_storage_and_gets_its_t
         FailPoints::in_process(),
         cluster.tasks.clone(),
     );
+    // This check is independent of the rest of the test. It only shares the direct access to the store.
     check_image_bytes_are_kept(&cluster, &store).await;
+
     let project_id = cluster.iam.authorizer().project(&project).unwrap().id;
     let key = keys::vm(project_id, vm);
     let read_record = async || store.get::<VmRecord>(&key).await.unwrap().unwrap().value;
@@ -304,13 +322,8 @@ async fn only_a_vms_own_node_reports_on_its_snapshots_and_storage_and_gets_its_t
     let target = name("node02");
 
     // Give the second node an assignment, as the target of a migration has.
-    let assignment = cluster
-        .store
-        .list(&keys::assign(&owner, vm))
-        .await
-        .unwrap()
-        .kvs
-        .remove(0);
+    let owner_assignments = cluster.store.list(&keys::assign(&owner, vm)).await;
+    let assignment = owner_assignments.unwrap().kvs.remove(0);
     cluster
         .store
         .put(keys::assign(&target, vm), assignment.value)
@@ -385,8 +398,7 @@ async fn check_token_requests(cluster: &Cluster, vm: VmId) {
         ("node/node01", "other", Code::NotFound),
         ("node/node01", "default", Code::Unavailable),
     ] {
-        let identity = cluster.identity(caller);
-        let hub = channel(&server.endpoint(), Some(&identity), &ChannelOptions::default()).unwrap();
+        let hub = connect_as(cluster, &server, caller);
         let request = VmTokenRequest {
             vm_id: vm.to_string(),
             project: project.to_owned(),
@@ -413,9 +425,16 @@ async fn a_project_cannot_forward_more_node_ports_after_losing_access_to_the_poo
         .await
         .unwrap();
 
-    // The pool `host` grants the project ports 80 and 81 on the node's own address.
+    // The IP pool `host` grants the project ports 80 and 81 on the node's own address. The project takes that
+    // address as a floating IP, which is named `host` too.
     let host = name("host");
-    let pool = json!({"name": host, "ranges": ["192.0.2.1"], "projects": [project], "node": "node01", "ports": ["80-81"]});
+    let pool = json!({
+        "name": host,
+        "ranges": ["192.0.2.1"],
+        "projects": [project],
+        "node": "node01",
+        "ports": ["80-81"],
+    });
     client.create_ip_pool(&body(pool)).await.unwrap();
     client
         .create_floating_ip(&project, &body(json!({"name": host})))

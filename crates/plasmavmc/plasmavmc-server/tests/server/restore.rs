@@ -42,6 +42,8 @@ const NODE_PROFILE: NodeProfile = NodeProfile {
     ..crate::agent::SMALL
 };
 const CLUSTER_KEY: &str = "/plasmavmc/v1/cluster/info";
+const VOLUME_MIB: u64 = 8;
+const VOLUME_BYTES: u64 = VOLUME_MIB << 20;
 
 /// Makes the records look as if they had been written by another cluster of Chainfire, the key-value store.
 /// The server detects a restore by such a change of the cluster id.
@@ -116,7 +118,8 @@ impl Fixture {
         for kv in cluster.store.list("/plasmavmc/").await.unwrap().kvs {
             cluster.store.delete(&kv.key).await.unwrap();
         }
-        // Keeping the cluster record would hide the restore, because the test reuses the same store.
+        // The test restores into the same Chainfire cluster. The backup's cluster record has that cluster's
+        // id and would hide the restore, so it is left out.
         for kv in backup.iter().filter(|kv| kv.key != CLUSTER_KEY.as_bytes()) {
             cluster.store.put(&kv.key, kv.value.clone()).await.unwrap();
         }
@@ -187,7 +190,8 @@ impl Fixture {
         Some(serde_json::from_slice(&record.value).unwrap())
     }
 
-    /// Returns the name of the trash entry to which a node must move its superseded copy of a VM.
+    /// Returns the name of the trash entry to which a node must move its superseded copy of a VM. A trash
+    /// *item* is the server's record of deleted data, and an *entry* is that data on a node.
     async fn superseded_entry(&self, node: &str, vm: &Vm) -> String {
         let eviction = self
             .eviction(node, vm)
@@ -206,7 +210,12 @@ impl Fixture {
         .await
     }
 
-    async fn create_vm(&self, project: &Name, vm: &str, network: Option<&str>) -> Vm {
+    async fn create_vm(&self, project: &Name, vm: &str) -> Vm {
+        self.create_vm_in_network(project, vm, None).await
+    }
+
+    /// Creates a VM in a private network, or in the default network for `None`, and waits until it settles.
+    async fn create_vm_in_network(&self, project: &Name, vm: &str, network: Option<&str>) -> Vm {
         let request = VmCreate {
             network: network.map(str::to_owned),
             ..VmCreate::new(vm, "tiny")
@@ -225,14 +234,14 @@ impl Fixture {
 
     /// Creates a local volume and returns it as `n1` would report it.
     async fn create_volume(&self, volume: &str) -> HeldVolume {
-        let request = volume_request(volume, "local", 8);
+        let request = volume_request(volume, "local", VOLUME_MIB);
         self.client.create_volume(&self.project, &request).await.unwrap();
         let created =
             wait_for_volume_state(&self.client, &self.project, volume, VolumeState::Available).await;
         HeldVolume {
             volume_id: created.id.to_string(),
             class: "local".to_owned(),
-            size_bytes: 8 << 20,
+            size_bytes: VOLUME_BYTES,
             epoch: 1,
             opened_by: "n1".to_owned(),
             pool: String::new(),
@@ -284,8 +293,8 @@ async fn newer_vms_and_volumes_hold_their_claims_until_they_are_adopted_or_delet
     // Back up the empty cluster, and then create VMs and volumes.
     let backup = fixture.backup().await;
     let project = fixture.project.clone();
-    let vm_to_adopt = fixture.create_vm(&project, "web", None).await;
-    let vm_to_delete = fixture.create_vm(&project, "junk", None).await;
+    let vm_to_adopt = fixture.create_vm(&project, "web").await;
+    let vm_to_delete = fixture.create_vm(&project, "junk").await;
     let mut volumes = [
         fixture.create_volume("data").await,
         fixture.create_volume("loose").await,
@@ -324,8 +333,8 @@ async fn newer_vms_and_volumes_hold_their_claims_until_they_are_adopted_or_delet
     assert_eq!(client.all_vms(&project, 10).await.unwrap(), []);
 
     check_tenant_cannot_list_orphans(&fixture, &project).await;
-    let [attached, loose, junk] = &volumes;
-    check_invalid_adoptions(&fixture, &vm_to_adopt, attached, loose).await;
+    let [attached, detached, junk] = &volumes;
+    check_invalid_adoptions(&fixture, &vm_to_adopt, attached, detached).await;
     check_vm_adoption(client, &project, &agent, &vm_to_adopt, &node_vms).await;
 
     // Adopt one volume and delete the remaining orphans, which frees their claims.
@@ -333,19 +342,21 @@ async fn newer_vms_and_volumes_hold_their_claims_until_they_are_adopted_or_delet
         name: Some("found".to_owned()),
         ..adopt_into("default")
     };
-    client.adopt_orphan(&loose.volume_id, &adoption).await.unwrap();
+    client.adopt_orphan(&detached.volume_id, &adoption).await.unwrap();
     assert_eq!(
         wait_for_volume_state(client, &project, "found", VolumeState::Available)
             .await
             .size_bytes,
-        8 << 20
+        VOLUME_BYTES
     );
     client.delete_orphan(&vm_to_delete.id.to_string()).await.unwrap();
     client.delete_orphan(&junk.volume_id).await.unwrap();
-    // The node keeps the new `web` and the adopted `old-web`, and has one volume of 8 MiB less than before.
+    // The node keeps two VMs: the adopted `old-web`, and the `web` that `check_invalid_adoptions` created.
+    // These claim as much disk space as the two original VMs did, so only the deleted volume's is freed.
+    let expected_disk_bytes = node_before.disk_bytes_claimed - VOLUME_BYTES;
     wait_until("the node has removed both", async || {
         let node = client.get_node(&name("n1")).await.unwrap();
-        (node.vms == 2 && node.disk_bytes_claimed == node_before.disk_bytes_claimed - (8 << 20)).then_some(())
+        (node.vms == 2 && node.disk_bytes_claimed == expected_disk_bytes).then_some(())
     })
     .await;
     assert_eq!(client.list_orphans().await.unwrap().items, []);
@@ -372,13 +383,15 @@ async fn check_invalid_adoptions(
     fixture: &Fixture,
     vm_to_adopt: &Vm,
     attached: &HeldVolume,
-    loose: &HeldVolume,
+    detached: &HeldVolume,
 ) {
     let Fixture { client, project, .. } = fixture;
-    fixture.create_vm(project, "web", None).await;
+    fixture.create_vm(project, "web").await;
     let id = vm_to_adopt.id.to_string();
     for (orphan, request, kind) in [
+        // The VM's former name is taken.
         (&id, adopt_unchanged(), ErrorKind::AlreadyExists),
+        // The project does not exist.
         (&id, adopt_into("ghost"), ErrorKind::NotFound),
         // `data` is attached to an orphaned VM.
         (
@@ -387,7 +400,7 @@ async fn check_invalid_adoptions(
             ErrorKind::FailedPrecondition,
         ),
         // A detached volume needs a project.
-        (&loose.volume_id, adopt_unchanged(), ErrorKind::InvalidArgument),
+        (&detached.volume_id, adopt_unchanged(), ErrorKind::InvalidArgument),
     ] {
         let error = client.adopt_orphan(orphan, &request).await.unwrap_err();
         assert_eq!(error.kind(), Some(kind), "{error}");
@@ -433,19 +446,22 @@ async fn check_vm_adoption(
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn no_address_or_network_number_is_allocated_until_every_node_has_reported() {
     for format in [BackupFormat::Legacy, BackupFormat::Current] {
-        // A private network and its VM are created after the backup, so the VM becomes an orphan.
+        // A private network and its VM are created after the backup, so the VM becomes an orphan. Each private
+        // network has a cluster-wide number, and this first one gets the number 1.
         let (fixture, agent) = Fixture::start().await;
         let backup = fixture.backup().await;
-        let blue = fixture.project.clone();
-        fixture.create_network(&blue, "back").await;
-        let orphan = fixture.create_vm(&blue, "db", Some("back")).await;
+        let project = fixture.project.clone();
+        fixture.create_network(&project, "back").await;
+        let orphan = fixture.create_vm_in_network(&project, "db", Some("back")).await;
         let node_vms = power_off(agent).await;
 
         // Until `n1` has reported, no new VM is created.
         let fixture = fixture.restore(&backup, format).await;
         let client = &fixture.client;
         assert_eq!(client.list_orphans().await.unwrap().awaited_nodes, [name("n1")]);
-        let result = client.create_vm(&blue, &VmCreate::new("new", "tiny"), None).await;
+        let result = client
+            .create_vm(&project, &VmCreate::new("new", "tiny"), None)
+            .await;
         assert!(
             result
                 .unwrap_err()
@@ -458,7 +474,9 @@ async fn no_address_or_network_number_is_allocated_until_every_node_has_reported
         let agent = fixture.start_agent("n1").await;
         fixture.cluster.iam.project("red").unwrap();
         fixture.create_network(&name("red"), "back").await;
-        fixture.create_vm(&name("red"), "spy", Some("back")).await;
+        fixture
+            .create_vm_in_network(&name("red"), "spy", Some("back"))
+            .await;
 
         // The adoption creates the lost network again, and names it after its number.
         let adopted = client
@@ -467,7 +485,7 @@ async fn no_address_or_network_number_is_allocated_until_every_node_has_reported
             .unwrap();
         assert_eq!(adopted.notes, ["created the network `network-1` (10.0.0.0/29)"]);
         assert_eq!(
-            wait_until_settled(client, &blue, "db").await.address,
+            wait_until_settled(client, &project, "db").await.address,
             orphan.address
         );
         let nics = agent
@@ -486,11 +504,11 @@ async fn an_orphan_whose_address_was_reassigned_is_stopped_and_gets_a_new_one() 
     let (fixture, agent) = Fixture::start().await;
     let backup = fixture.backup().await;
     let project = fixture.project.clone();
-    let orphan_id = fixture.create_vm(&project, "late", None).await.id.to_string();
+    let orphan_id = fixture.create_vm(&project, "late").await.id.to_string();
     let mut node_vms = power_off(agent).await;
 
-    // Cordoning `n1` stops the wait for its report, so a new VM can get an address on `n2`. Then make that
-    // address the orphan's too.
+    // The server does not wait for the report of a cordoned node. With `n1` cordoned, a new VM can therefore
+    // get an address on `n2`.
     let fixture = fixture.restore(&backup, BackupFormat::Current).await;
     let cordon = NodeUpdate {
         schedulable: Some(false),
@@ -498,7 +516,9 @@ async fn an_orphan_whose_address_was_reassigned_is_stopped_and_gets_a_new_one() 
     };
     fixture.client.update_node(&name("n1"), &cordon).await.unwrap();
     let _other = fixture.start_agent("n2").await;
-    let address = fixture.create_vm(&project, "new", None).await.address.unwrap();
+    let address = fixture.create_vm(&project, "new").await.address.unwrap();
+
+    // Edit the report that `n1` will send, so that the orphan has the same address.
     let spec = node_vms[0].spec.as_mut().unwrap();
     spec.nic.as_mut().unwrap().address = address.to_string();
 
@@ -536,12 +556,13 @@ async fn an_orphan_whose_address_was_reassigned_is_stopped_and_gets_a_new_one() 
 async fn records_catch_up_with_the_epochs_that_nodes_have_seen() {
     let (fixture, agent) = Fixture::start().await;
     let project = fixture.project.clone();
-    fixture.create_vm(&project, "moved", None).await;
+    fixture.create_vm(&project, "moved").await;
     let mut volume = fixture.create_volume("data").await;
     let backup = fixture.backup().await;
     let mut node_vms = power_off(agent).await;
 
-    // After the backup, the VM moved to n2 and the volume grew.
+    // Pretend that after the backup, the VM moved to n2 and the volume grew. The counters are arbitrary, but
+    // higher than those in the backup.
     node_vms[0].epoch = 4;
     node_vms[0].generation = 9;
     node_vms[0].resets = 2;
@@ -560,9 +581,9 @@ async fn records_catch_up_with_the_epochs_that_nodes_have_seen() {
     // `n2` keeps the VM with its reported counters. Catching up is itself a change, so it adds one
     // generation. `n1` may only be told to delete its copy.
     let assignment = &new_owner.guests()[0].assignment;
-    assert_eq!(assignment.epoch, 4);
-    assert_eq!(assignment.generation, 10);
-    assert_eq!(assignment.resets, 2);
+    assert_eq!(assignment.epoch, node_vms[0].epoch);
+    assert_eq!(assignment.generation, node_vms[0].generation + 1);
+    assert_eq!(assignment.resets, node_vms[0].resets);
     assert!(
         previous_owner
             .guests()
@@ -597,7 +618,7 @@ async fn records_catch_up_with_the_epochs_that_nodes_have_seen() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_copy_reported_late_in_a_reused_epoch_is_moved_to_the_trash() {
     let (fixture, agent) = Fixture::start().await;
-    let vm = fixture.create_vm(&fixture.project, "web", None).await;
+    let vm = fixture.create_vm(&fixture.project, "web").await;
     let backup = fixture.backup().await;
     let mut node_vms = power_off(agent).await;
     // The reported copies are in epoch 2, whereas the backup has the VM on n1 in epoch 1.
@@ -605,12 +626,14 @@ async fn a_copy_reported_late_in_a_reused_epoch_is_moved_to_the_trash() {
 
     let fixture = fixture.restore(&backup, BackupFormat::Current).await;
 
-    // The first report moves the record to n3, as a failover would, and evicts n1 in epoch 1. Then n2 and n1
-    // report copies in the same epoch 2. Both copies are superseded, and must go to the trash.
-    // The repeated report of n3 must not evict the VM's current node.
-    for node in ["n3", "n2", "n1", "n3"] {
-        fixture.report_holdings(node, &node_vms, &[]).await;
-    }
+    // The first report moves the record to n3, as a failover would, and evicts n1 in epoch 1.
+    fixture.report_holdings("n3", &node_vms, &[]).await;
+    // n2 and n1 then report copies in the same epoch 2. Both are superseded, and must go to the trash.
+    fixture.report_holdings("n2", &node_vms, &[]).await;
+    fixture.report_holdings("n1", &node_vms, &[]).await;
+    // A repeated report must not evict the VM's current node.
+    fixture.report_holdings("n3", &node_vms, &[]).await;
+
     for node in ["n1", "n2"] {
         let eviction = fixture
             .eviction(node, &vm)
@@ -631,9 +654,10 @@ async fn a_late_copy_is_not_added_to_a_purged_trash_item_or_to_another_nodes_ite
     let (fixture, agent) = Fixture::start().await;
     let client = fixture.client.clone();
     let project = fixture.project.clone();
-    let vm = fixture.create_vm(&project, "web", None).await;
+    let vm = fixture.create_vm(&project, "web").await;
 
-    // Register n2, because a purged item is kept pending only for registered nodes.
+    // Register n2, which will be ordered to purge its copy. The server keeps such an order only for a
+    // registered node.
     power_off(fixture.start_agent("n2").await).await;
     let backup = fixture.backup().await;
     let old_node_vms = power_off(agent).await;
@@ -673,7 +697,7 @@ async fn a_pending_deletion_spares_what_was_restored_from_the_trash() {
     let project = fixture.project.clone();
     let mut deletions = Vec::new();
     for vm in ["restored", "deleted"] {
-        fixture.create_vm(&project, vm, None).await;
+        fixture.create_vm(&project, vm).await;
     }
     let mut volumes = [
         fixture.create_volume("restored").await,
@@ -693,8 +717,8 @@ async fn a_pending_deletion_spares_what_was_restored_from_the_trash() {
     }
     let backup = fixture.backup().await;
 
-    // After the backup, the VM and the volume named `restored` were deleted and then restored from the trash.
-    // The node therefore reports higher counters for them than the backup has.
+    // Pretend that after the backup, the VM and the volume named `restored` were deleted and then restored
+    // from the trash. The node therefore reports higher counters for them than the backup has.
     node_vms[0].generation += 3;
     node_vms[0].epoch += 1;
     volumes[0].epoch += 3;
@@ -706,8 +730,13 @@ async fn a_pending_deletion_spares_what_was_restored_from_the_trash() {
     for deletion in deletions {
         states.push(fixture.wait_for_operation(deletion).await.state);
     }
-    // For the volumes and then the VMs: deleting `restored` fails, and deleting `deleted` succeeds.
-    assert_eq!(states, [OperationState::Failed, OperationState::Done].repeat(2));
+    let expected_states = [
+        OperationState::Failed, // the volume `restored`
+        OperationState::Done,   // the volume `deleted`
+        OperationState::Failed, // the VM `restored`
+        OperationState::Done,   // the VM `deleted`
+    ];
+    assert_eq!(states, expected_states);
     assert_eq!(
         wait_until_settled(&client, &project, "restored").await.state,
         VmState::Running
@@ -723,7 +752,7 @@ async fn purging_an_old_trash_item_keeps_the_snapshots_of_its_restored_vm() {
 
     // The backup has `web`, with its snapshot, in the trash. The node will report the VM as running, as if it
     // had been restored from the trash after the backup.
-    let web = fixture.create_vm(&project, "web", None).await.name;
+    let web = fixture.create_vm(&project, "web").await.name;
     let snapshot = client
         .create_vm_snapshot(&project, &web, &VmSnapshotCreate::new("s"))
         .await;
@@ -737,12 +766,15 @@ async fn purging_an_old_trash_item_keeps_the_snapshots_of_its_restored_vm() {
 
     let fixture = fixture.restore(&backup, BackupFormat::Current).await;
 
-    // The purge waits for the node's report, and then spares the orphan's snapshot.
+    // The user purges the trash item. No purge is ordered until the node has reported its holdings.
     client.purge_trash_item(&project, &item.id).await.unwrap();
     assert_eq!(fixture.purge_orders().await, []);
+
+    // The report makes `web` an orphan, so the purge order spares its snapshot.
+    let snapshots_to_purge = async || fixture.purge_orders().await[0].snapshot_ids.len();
     fixture.report_holdings("n1", &[restored_assignment], &[]).await;
     let _agent = fixture.start_agent("n1").await;
-    assert_eq!(fixture.purge_orders().await[0].snapshot_ids.len(), 0);
+    assert_eq!(snapshots_to_purge().await, 0);
     let records = fixture.cluster.store.list("/plasmavmc/v1/snapshots/").await;
     assert_eq!(records.unwrap().kvs.len(), 1);
 
@@ -752,8 +784,8 @@ async fn purging_an_old_trash_item_keeps_the_snapshots_of_its_restored_vm() {
         .adopt_orphan(&item.resource_id, &adopt_into("other"))
         .await
         .unwrap();
-    assert_eq!(fixture.purge_orders().await[0].snapshot_ids.len(), 0);
+    assert_eq!(snapshots_to_purge().await, 0);
     client.purge_vm(&name("other"), &web).await.unwrap();
     wait_until_deleted(&client, &name("other"), "web").await;
-    assert_eq!(fixture.purge_orders().await[0].snapshot_ids.len(), 1);
+    assert_eq!(snapshots_to_purge().await, 1);
 }

@@ -60,7 +60,9 @@ impl Store {
                 .map_err(while_doing("reading changed records"))?;
 
             // Keep the revision of the first page, so that the next call sees changes made during this one.
-            first_page_revision = first_page_revision.or_else(|| page.header.map(|header| header.revision));
+            if first_page_revision.is_none() {
+                first_page_revision = page.header.map(|header| header.revision);
+            }
             for kv in page.kvs {
                 let kv = KeyValue::from(kv);
                 // Appending a zero byte gives the smallest key after this one.
@@ -75,26 +77,29 @@ impl Store {
         }
     }
 
-    /// Deletes the records whose retention has expired and returns their number. Stops if the `leader` guard
-    /// fails.
+    /// Deletes the records that `retention` does not keep, and returns their number. `is_leader` is the
+    /// condition that this server still leads the cluster; the deletion stops once it fails.
     pub async fn trim(
         &self,
         times: &mut EndTimes,
         retention: Retention,
         now_ms: i64,
-        leader: &Compare,
+        is_leader: &Compare,
     ) -> Result<u64, StoreError> {
         let mut ended = Vec::new();
         for (key, ended_at_ms) in &times.by_key {
-            if let Some(ended_at_ms) = ended_at_ms {
-                ended.push((*ended_at_ms, key.clone()));
+            if let Some(ended_at_ms) = *ended_at_ms {
+                ended.push(EndedRecord {
+                    ended_at_ms,
+                    key: key.clone(),
+                });
             }
         }
-        let expired = keys_to_delete(ended, retention, now_ms);
+        let keys = keys_to_delete(ended, retention, now_ms);
         let mut trimmed = 0;
-        for batch in expired.chunks(DELETE_BATCH_SIZE) {
+        for batch in keys.chunks(DELETE_BATCH_SIZE) {
             let txn = Txn::new()
-                .when([leader.clone()])
+                .when([is_leader.clone()])
                 .then(batch.iter().map(Op::delete));
             if !self.txn("trimming old records", txn).await?.succeeded {
                 break;
@@ -109,39 +114,59 @@ impl Store {
     }
 }
 
-/// Chooses which of the `ended` records, each an end time and a key, to delete.
+/// The derived order puts the oldest record first.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct EndedRecord {
+    ended_at_ms: i64,
+    key: Vec<u8>,
+}
+
+impl EndedRecord {
+    fn age_ms(&self, now_ms: i64) -> i64 {
+        now_ms - self.ended_at_ms
+    }
+
+    /// Returns the project from the key, which ends in `PROJECT/ID`.
+    fn project(&self) -> &[u8] {
+        self.key.rsplit(|byte| *byte == b'/').nth(1).unwrap_or_default()
+    }
+}
+
+/// Chooses which of the `ended` records to delete.
 ///
 /// All records past the maximum age are deleted. While too many remain, the project that has the most loses
 /// its oldest one, so that a busy project cannot displace the records of other projects.
-fn keys_to_delete(mut ended: Vec<(i64, Vec<u8>)>, retention: Retention, now_ms: i64) -> Vec<Vec<u8>> {
+fn keys_to_delete(mut ended: Vec<EndedRecord>, retention: Retention, now_ms: i64) -> Vec<Vec<u8>> {
     ended.sort_unstable();
-    let expired_count =
-        ended.partition_point(|(ended_at_ms, _)| now_ms - ended_at_ms >= retention.max_age_ms);
+    let expired_count = ended.partition_point(|record| record.age_ms(now_ms) >= retention.max_age_ms);
     let (expired, unexpired) = ended.split_at(expired_count);
-
-    // Rank each record by the number of newer ones in its project. A key ends in `PROJECT/ID`.
-    let mut count_by_project: BTreeMap<&[u8], usize> = BTreeMap::new();
-    let mut ranked = Vec::new();
-    for (ended_at_ms, key) in unexpired.iter().rev() {
-        let project = key.rsplit(|byte| *byte == b'/').nth(1).unwrap_or_default();
-        let newer_count = count_by_project.entry(project).or_default();
-        ranked.push(RankedRecord {
-            newer_in_project: *newer_count,
-            age_ms: now_ms - ended_at_ms,
-            key,
-        });
-        *newer_count += 1;
-    }
-    ranked.sort_unstable();
+    let mut keys: Vec<Vec<u8>> = expired.iter().map(|record| record.key.clone()).collect();
 
     // The first `max_count` ranked records are kept. The rest are deleted, unless they are too young.
-    let mut keys: Vec<Vec<u8>> = expired.iter().map(|(_, key)| key.clone()).collect();
+    let ranked = rank_by_worth(unexpired, now_ms);
     for surplus in ranked.into_iter().skip(retention.max_count).rev() {
         if surplus.age_ms >= retention.min_age_ms {
             keys.push(surplus.key.to_vec());
         }
     }
     keys
+}
+
+/// Returns the records with those that are most worth keeping first.
+fn rank_by_worth(oldest_first: &[EndedRecord], now_ms: i64) -> Vec<RankedRecord<'_>> {
+    let mut count_by_project: BTreeMap<&[u8], usize> = BTreeMap::new();
+    let mut ranked = Vec::new();
+    for record in oldest_first.iter().rev() {
+        let newer_count = count_by_project.entry(record.project()).or_default();
+        ranked.push(RankedRecord {
+            newer_in_project: *newer_count,
+            age_ms: record.age_ms(now_ms),
+            key: &record.key,
+        });
+        *newer_count += 1;
+    }
+    ranked.sort_unstable();
+    ranked
 }
 
 /// The derived order puts the records that are most worth keeping first: the newest of each project, then the
@@ -157,40 +182,48 @@ struct RankedRecord<'a> {
 mod tests {
     use super::*;
 
+    const NOW_MS: i64 = 1000;
+    const RETENTION: Retention = Retention {
+        max_age_ms: 100,
+        max_count: 2,
+        min_age_ms: 10,
+    };
+
+    fn record(key: &[u8], age_ms: u8) -> EndedRecord {
+        EndedRecord {
+            ended_at_ms: NOW_MS - i64::from(age_ms),
+            key: key.to_vec(),
+        }
+    }
+
+    /// Given records of one project with these ages, returns the ages of those that are deleted.
+    fn deleted_ages(ages_ms: &[u8]) -> Vec<u8> {
+        // Each record's key is one byte, its age.
+        let records = ages_ms.iter().map(|&age_ms| record(&[age_ms], age_ms)).collect();
+        keys_to_delete(records, RETENTION, NOW_MS).concat()
+    }
+
     #[test]
     fn trimming_deletes_expired_and_surplus_records_but_not_recent_ones() {
-        // The time is 1000, and each record's key is its age.
-        let ended = |ages: &[i64]| ages.iter().map(|age| (1000 - age, vec![*age as u8])).collect();
-        let retention = Retention {
-            max_age_ms: 100,
-            max_count: 2,
-            min_age_ms: 10,
-        };
-        let check = |ages: &[i64], deleted: &[u8]| {
-            let deleted: Vec<_> = deleted.iter().map(|age| vec![*age]).collect();
-            assert_eq!(keys_to_delete(ended(ages), retention, 1000), deleted, "{ages:?}");
-        };
-        check(&[], &[]);
+        let nothing: [u8; 0] = [];
+        assert_eq!(deleted_ages(&[]), nothing);
         // A record expires at the age of 100.
-        check(&[5, 99], &[]);
-        check(&[5, 100], &[100]);
+        assert_eq!(deleted_ages(&[5, 99]), nothing);
+        assert_eq!(deleted_ages(&[5, 100]), [100]);
         // Only the two newest are kept.
-        check(&[20, 30, 40, 50], &[50, 40]);
+        assert_eq!(deleted_ages(&[20, 30, 40, 50]), [50, 40]);
         // Records younger than 10 stay even above that count.
-        check(&[1, 2, 3, 4], &[]);
-        check(&[1, 2, 3, 11], &[11]);
-        check(&[120, 110, 1], &[120, 110]);
+        assert_eq!(deleted_ages(&[1, 2, 3, 4]), nothing);
+        assert_eq!(deleted_ages(&[1, 2, 3, 11]), [11]);
+        assert_eq!(deleted_ages(&[120, 110, 1]), [120, 110]);
 
         // The busy project loses its record, although the quiet project has an older one.
-        let flooded = [
-            (910, "/quiet/a"),
-            (950, "/busy/a"),
-            (998, "/busy/b"),
-            (999, "/busy/c"),
+        let two_projects = vec![
+            record(b"/quiet/a", 90),
+            record(b"/busy/a", 50),
+            record(b"/busy/b", 2),
+            record(b"/busy/c", 1),
         ];
-        assert_eq!(
-            keys_to_delete(flooded.map(|(at, key)| (at, key.into())).into(), retention, 1000),
-            [b"/busy/a"]
-        );
+        assert_eq!(keys_to_delete(two_projects, RETENTION, NOW_MS), [b"/busy/a"]);
     }
 }

@@ -35,6 +35,9 @@ pub const OWNERS: &str = "/plasmavmc/v1/jobowners/";
 /// Placeholder project ID for cluster-wide jobs and operations.
 pub const CLUSTER: ProjectId = ProjectId::from_uuid(Uuid::nil());
 
+/// A generation counts the changes to a VM. No VM ever reaches this one.
+const UNREACHABLE_GENERATION: u64 = u64::MAX;
+
 /// A job's result or error as human-readable text.
 pub type Outcome = Result<String, String>;
 
@@ -52,9 +55,11 @@ pub struct JobRecord {
     pub vm: Option<VmId>,
     #[serde(default)]
     pub volumes: Vec<VolumeId>,
-    /// `target`, `namespace` and `backup` identify the VM backup that the job creates or reads, if any.
+    /// The backup target, a registered repository, if the job creates or reads a VM backup.
     pub target: Option<Name>,
+    /// The part of the target's repository that holds that backup.
     pub namespace: String,
+    /// Identifies that backup within `namespace`.
     pub backup: String,
     pub task: Task,
     /// How often the job has been started; 0 while it is queued.
@@ -118,10 +123,16 @@ pub enum TransferKind {
     ExportVm,
 }
 
+impl RestoreTask {
+    /// Whether this restore overwrites an existing VM and has finished importing the backup's data.
+    fn replaces_disks_now(&self) -> bool {
+        matches!(self.purpose, Purpose::InPlace { .. }) && self.stage != Stage::Importing
+    }
+}
+
 impl Task {
-    /// Returns the operation kind of a task that is stored under [`BACKUP_JOBS`], and `None` for all other
-    /// tasks.
-    pub const fn backup_kind(&self) -> Option<OperationKind> {
+    /// Returns the task's operation kind if older servers can run the task too, and `None` otherwise.
+    pub const fn legacy_operation_kind(&self) -> Option<OperationKind> {
         // Older servers know neither database backups nor restores from a cluster backup (`from_vm`).
         match self {
             Self::Backup(BackupTask { database: None, .. }) => Some(OperationKind::Backup),
@@ -136,18 +147,29 @@ impl Task {
             },
             _ => None,
         }
+
+        fn key_prefix(&self) -> &'static str {
+            let older_servers_can_run_it = self.legacy_operation_kind().is_some();
+            if older_servers_can_run_it {
+                BACKUP_JOBS
+            } else {
+                JOBS
+            }
+        }
     }
+}
+
+/// The state of a failed job's data, which depends on whether the job had begun to commit.
+struct FailureMessages {
+    before_commit: &'static str,
+    during_commit: &'static str,
 }
 
 impl Record for JobRecord {}
 
 impl JobRecord {
     pub fn key(&self) -> String {
-        let prefix = if self.task.backup_kind().is_some() {
-            BACKUP_JOBS
-        } else {
-            JOBS
-        };
+        let prefix = self.task.key_prefix();
         format!("{prefix}{}/{}", self.project_id, self.id)
     }
 
@@ -193,9 +215,7 @@ impl JobRecord {
     pub fn cancel_blocker(&self) -> Option<(&'static str, &'static str)> {
         let wait = "wait for it to finish";
         match &self.task {
-            Task::Restore(task)
-                if matches!(task.purpose, Purpose::InPlace { .. }) && task.stage != Stage::Importing =>
-            {
+            Task::Restore(task) if task.replaces_disks_now() => {
                 Some(("the restore is already replacing the VM's disks", wait))
             }
             Task::ClusterRestore { .. } => Some((
@@ -211,26 +231,30 @@ impl JobRecord {
 
     /// Returns a message that tells the user what state the data is in if the job fails now.
     pub fn data_after_failure(&self) -> Option<&'static str> {
-        let (before_commit, during_commit) = match &self.task {
-            Task::Backup(_) => (
-                "no backup was stored",
-                "the backup may have been stored; see `hearth backup list`",
-            ),
+        let messages = match &self.task {
+            Task::Backup(_) => FailureMessages {
+                before_commit: "no backup was stored",
+                during_commit: "the backup may have been stored; see `hearth backup list`",
+            },
             Task::CreateImage { .. }
             | Task::DownloadImage { .. }
-            | Task::Transfer(TransferKind::UploadImage) => (
-                "no image was stored",
-                "the image may have been stored; see `hearth image list`",
-            ),
-            Task::Transfer(TransferKind::UploadVolume) => (
-                "the volume is unchanged",
-                "the volume has either its old contents or the whole upload",
-            ),
-            Task::Transfer(TransferKind::ImportVm) => (
-                "no VM was imported",
-                "the VM was imported whole or not at all; see `hearth vm list`",
-            ),
-            Task::Transfer(_) => return Some("the download is incomplete; the disk is unchanged"),
+            | Task::Transfer(TransferKind::UploadImage) => FailureMessages {
+                before_commit: "no image was stored",
+                during_commit: "the image may have been stored; see `hearth image list`",
+            },
+            Task::Transfer(TransferKind::UploadVolume) => FailureMessages {
+                before_commit: "the volume is unchanged",
+                during_commit: "the volume has either its old contents or the whole upload",
+            },
+            Task::Transfer(TransferKind::ImportVm) => FailureMessages {
+                before_commit: "no VM was imported",
+                during_commit: "the VM was imported whole or not at all; see `hearth vm list`",
+            },
+            Task::Transfer(
+                TransferKind::DownloadVolume | TransferKind::DownloadDisk | TransferKind::ExportVm,
+            ) => {
+                return Some("the download is incomplete; the disk is unchanged");
+            }
             Task::Request { .. } => return Some("nothing was changed"),
             Task::Drain { .. } => {
                 return Some("migrations that have begun continue; the other VMs stay on the node");
@@ -238,9 +262,9 @@ impl JobRecord {
             _ => return None,
         };
         Some(if self.committing {
-            during_commit
+            messages.during_commit
         } else {
-            before_commit
+            messages.before_commit
         })
     }
 
@@ -250,7 +274,7 @@ impl JobRecord {
         let (kind_name, _) = self.kind_and_permission();
         // An older server cannot parse an operation kind that it does not know. Such a job is therefore
         // stored with the kind `Create`, and `display_kind` holds the kind that users see.
-        let (kind, display_kind) = match self.task.backup_kind() {
+        let (kind, display_kind) = match self.task.legacy_operation_kind() {
             Some(kind) => (kind, None),
             None => (OperationKind::Create, Some(kind_name.to_owned())),
         };
@@ -264,13 +288,13 @@ impl JobRecord {
             vm: self.vm.unwrap_or_else(|| VmId::from_uuid(Uuid::nil())),
             vm_name: subject.clone(),
             requested_by: self.requested_by.clone(),
-            // An older server ends an operation once its VM reaches the goal. No VM reaches this generation,
-            // so only the job ends the operation.
+            // An older server ends an operation once its VM reaches the goal. This goal is unreachable, so only
+            // the job ends the operation.
             goal: Goal {
                 desired: Desired::Stopped,
                 paused: false,
                 resets: 0,
-                generation: u64::MAX,
+                generation: UNREACHABLE_GENERATION,
             },
             volume: None,
             migration: None,
@@ -318,7 +342,7 @@ pub fn stop_job_writes(job: &Stored<JobRecord>, outcome: Outcome) -> Result<Writ
 pub struct Jobs {
     /// The jobs in the order in which they were accepted.
     pub all: Vec<Stored<JobRecord>>,
-    /// Guards that fail if a job has been added since `revision`.
+    /// Transaction conditions that fail if a job has been added since `revision`.
     pub guards: Vec<Compare>,
     /// The IDs of the transfers whose HTTP requests are still running.
     pub live_transfers: BTreeSet<Uuid>,
@@ -351,16 +375,17 @@ impl Store {
     /// Returns the jobs of `project`, or of all projects for `None`.
     pub async fn jobs(&self, project: Option<ProjectId>) -> Result<Jobs, StoreError> {
         let project_suffix = project.map(|project| format!("{project}/")).unwrap_or_default();
-        let prefixes = [BACKUP_JOBS, JOBS, OWNERS].map(|prefix| format!("{prefix}{project_suffix}"));
-        let txn = Txn::new().then(prefixes.iter().map(Op::list));
+        let backup_prefix = format!("{BACKUP_JOBS}{project_suffix}");
+        let other_prefix = format!("{JOBS}{project_suffix}");
+        let owners_prefix = format!("{OWNERS}{project_suffix}");
+        let txn = Txn::new().then([&backup_prefix, &other_prefix, &owners_prefix].map(Op::list));
         let outcome = self.txn("listing jobs", txn).await?;
         let [backup_jobs, other_jobs, owners] = listings(&outcome);
-        let [backup_prefix, other_prefix, _] = &prefixes;
 
         let mut records: Vec<_> = backup_jobs.iter().chain(other_jobs).collect();
         records.sort_by_key(|kv| kv.create_revision);
         // This guard holds while every key under the prefix was created no later than this read.
-        let none_added = |prefix| {
+        let none_added = |prefix: &String| {
             Compare::create_revision(prefix)
                 .with_prefix()
                 .less(outcome.revision + 1)
@@ -368,7 +393,7 @@ impl Store {
         Ok(Jobs {
             accepted_revisions: records.iter().map(|kv| kv.create_revision).collect(),
             all: records.into_iter().map(decode).collect::<Result<_, _>>()?,
-            guards: vec![none_added(backup_prefix), none_added(other_prefix)],
+            guards: vec![none_added(&backup_prefix), none_added(&other_prefix)],
             live_transfers: owners
                 .iter()
                 .filter_map(|kv| keys::parse_last_segment(&kv.key))

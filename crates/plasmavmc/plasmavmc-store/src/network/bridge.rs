@@ -1,6 +1,6 @@
 //! Records of bridged networks, which connect VMs directly to a LAN of the nodes. A *port* is one NIC of a
 //! VM. All networks are stored in one record, and a transaction that adds a port is guarded on that record's
-//! revision.
+//! revision. A *guard* is a condition that must hold for a transaction to commit.
 //!
 //! Like a private network, a bridged network has a number. Every port reserves its MAC address with a key
 //! under that number, called a *claim*. The MAC claims therefore also serve as the list of the network's
@@ -28,6 +28,10 @@ pub const BRIDGES: &str = "/plasmavmc/v1/hostnetworks/bridges";
 
 /// Maximum number of bridged networks in a cluster.
 pub const MAX_NETWORKS: usize = 64;
+
+// The results of `Store::record_dhcp_lease`.
+const LEASE_SETTLED: bool = true;
+const REPORT_LEASE_AGAIN: bool = false;
 
 /// The cluster's bridged networks.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -97,14 +101,14 @@ impl BridgeRecord {
     }
 }
 
-fn mac_claims_prefix(number: u16) -> String {
-    format!("{}{number}/", keys::MACS)
+fn mac_claims_prefix(network_number: u16) -> String {
+    format!("{}{network_number}/", keys::MACS)
 }
 
 /// Returns a guard that the network has no ports.
-pub fn has_no_ports(number: u16) -> Compare {
+pub fn has_no_ports(network_number: u16) -> Compare {
     // Only an absent key has the creation revision 0.
-    Compare::create_revision(mac_claims_prefix(number))
+    Compare::create_revision(mac_claims_prefix(network_number))
         .with_prefix()
         .equal(0)
 }
@@ -118,10 +122,14 @@ impl Store {
     }
 
     /// Returns the MAC claims of a bridged network, one for each port.
-    pub async fn bridged_ports(&self, number: u16) -> Result<Vec<ClaimRecord>, StoreError> {
-        let claims = self.client().list(mac_claims_prefix(number)).await;
+    pub async fn bridged_ports(&self, network_number: u16) -> Result<Vec<ClaimRecord>, StoreError> {
+        let claims = self.client().list(mac_claims_prefix(network_number)).await;
         let claims = claims.map_err(while_doing("reading a bridged network's ports"))?;
-        claims.kvs.iter().map(|kv| Ok(decode(kv)?.value)).collect()
+        let mut ports = Vec::new();
+        for kv in &claims.kvs {
+            ports.push(decode::<ClaimRecord>(kv)?.value);
+        }
+        Ok(ports)
     }
 
     /// Records the address that the LAN's DHCP server leased to a port, together with its address claim and
@@ -133,34 +141,37 @@ impl Store {
     pub async fn record_dhcp_lease(
         &self,
         node: &Name,
-        number: u16,
+        network_number: u16,
         mac: MacAddress,
         address: Ipv4Addr,
     ) -> Result<bool, StoreError> {
-        let Some(owner) = self.get::<ClaimRecord>(&keys::mac(Some(number), mac)).await? else {
-            return Ok(false);
+        // Find the VM that has the MAC address.
+        let mac_key = keys::mac(Some(network_number), mac);
+        let Some(mac_claim) = self.get::<ClaimRecord>(&mac_key).await? else {
+            return Ok(REPORT_LEASE_AGAIN);
         };
-        let key = keys::vm(owner.value.project_id, owner.value.vm);
-        let Some(vm) = self.get::<VmRecord>(&key).await? else {
-            return Ok(false);
+        let vm_key = keys::vm(mac_claim.value.project_id, mac_claim.value.vm);
+        let Some(vm) = self.get::<VmRecord>(&vm_key).await? else {
+            return Ok(REPORT_LEASE_AGAIN);
         };
         if vm.value.placement.node != *node {
-            return Ok(false);
+            return Ok(REPORT_LEASE_AGAIN);
         }
 
+        // Find the port that gets its address from this lease.
         let before = &vm.value;
-        let port = before
-            .ports()
-            .into_iter()
-            .find(|port| port.network_number() == Some(number) && port.mac() == mac && port.uses_lan_dhcp());
-        // No port takes this lease, so reporting it again would change nothing.
+        let port = before.ports().into_iter().find(|port| {
+            port.network_number() == Some(network_number) && port.mac() == mac && port.uses_lan_dhcp()
+        });
         let Some(mut port) = port else {
-            return Ok(true);
+            return Ok(LEASE_SETTLED);
         };
-        if port.address == address || port.options.bridged.static_ipv4 {
-            return Ok(true);
+        let is_already_recorded = port.address == address;
+        if is_already_recorded || port.options.bridged.static_ipv4 {
+            return Ok(LEASE_SETTLED);
         }
 
+        // Give the port the new address, and claim that address.
         let mut after = before.clone();
         port.address = address;
         after.set_port(port);
@@ -173,7 +184,7 @@ impl Store {
                 %address,
                 "the LAN's DHCP server has leased an address that another VM still has"
             );
-            return Ok(false);
+            return Ok(REPORT_LEASE_AGAIN);
         };
 
         // Only a running VM has a DNS record. The transaction is guarded on the node's last report, so it
@@ -181,16 +192,20 @@ impl Store {
         let observed_key = keys::observed(before.id);
         let observed = self.get::<ObservedRecord>(&observed_key).await?;
         let is_running = observed.as_ref().is_some_and(|report| {
+            // A report from an earlier epoch describes the VM before it last moved to another node.
             report.value.phase == Phase::Running && report.value.epoch == before.placement.epoch
         });
         if is_running && before.desired != Desired::Deleted {
             change.writes.push(dns::publish(&after)?);
         }
-        change.writes.push(encode(&key, &after)?);
+        change.writes.push(encode(&vm_key, &after)?);
         change.guards.extend([
-            unchanged(&key, vm.revision),
+            unchanged(&vm_key, vm.revision),
             unchanged(&observed_key, revision_of(observed.as_ref())),
         ]);
-        self.commit("recording a DHCP lease", change).await
+        if !self.commit("recording a DHCP lease", change).await? {
+            return Ok(REPORT_LEASE_AGAIN);
+        }
+        Ok(LEASE_SETTLED)
     }
 }
