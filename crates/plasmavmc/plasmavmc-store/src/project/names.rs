@@ -2,15 +2,12 @@
 //! current name of the owning project.
 //!
 //! A project's name changes when the project is deleted, which replaces the name with a placeholder, and when
-//! it is restored. A record is *stale* if it still stores the former name. `current_name` returns the name
-//! and guards that fail if it changes again.
+//! it is restored. A record is *stale* if it still stores the former name. `current_name` returns a project's
+//! name together with transaction guards that fail if the name changes again.
 //!
 //! A new project may take the name of a deleted one, and is then its *successor*. Older releases let both
 //! publish the same DNS name, so either may have overwritten the other's DNS record. A DNS record is
 //! therefore withdrawn only by the resource that it points to, and the successor's record is published again.
-//!
-//! `sync_vm`, `sync_volumes` and `sync_addresses` each make one attempt for [`retry`]. They return `None` if
-//! a transaction lost a conflict and the attempt must be repeated.
 
 use std::collections::BTreeMap;
 
@@ -32,6 +29,11 @@ use crate::{Store, StoreError, WriteSet, encode, retry, revision_of, unchanged, 
 const MAX_BATCH_WRITES: usize = 64;
 const ACTION: &str = "updating project names";
 
+/// The result of an attempt that leaves [`retry`] nothing more to do.
+const DONE: Option<()> = Some(());
+/// The result of an attempt that lost a conflict, and that [`retry`] must repeat.
+const START_OVER: Option<()> = None;
+
 /// Returns an operation that deletes `key` only if it still has `value`.
 fn delete_if_equal(key: &str, value: Vec<u8>) -> Op {
     Op::txn(
@@ -50,10 +52,11 @@ impl Store {
             .into_iter()
             .map(|vm| vm.value)
             .collect();
+        // A VM that belongs to no project has no project name to follow.
         vms.retain(|vm| vm.project_id != NO_PROJECT);
 
         let (stale, up_to_date): (Vec<_>, Vec<_>) = vms.iter().partition(|vm| {
-            let (project, _) = current_name(authorizer, vm.project_id);
+            let (project, _guards) = current_name(authorizer, vm.project_id);
             vm.project != project
         });
         let up_to_date_by_name: BTreeMap<(&Name, &Name), &VmRecord> = up_to_date
@@ -61,8 +64,9 @@ impl Store {
             .map(|vm| ((&vm.project, &vm.name), vm))
             .collect();
         for vm in stale {
-            // A VM in the successor project may have the same DNS name. That VM is published first, because
-            // nothing would publish it after an interruption once the stale VM is up to date.
+            // A VM in the successor project may have the same DNS name. Only the stale VM leads this loop to
+            // that successor. So the successor is published first: if the sync were interrupted after the
+            // stale VM had been updated, no later run would publish it.
             if let Some(successor) = up_to_date_by_name.get(&(&vm.project, &vm.name)) {
                 retry(ACTION, || self.sync_vm(authorizer, successor)).await?;
             }
@@ -76,7 +80,7 @@ impl Store {
     /// Stores the current project name in the VM's record, and publishes the VM under that name if it runs.
     async fn sync_vm(&self, authorizer: &Authorizer, vm: &VmRecord) -> Result<Option<()>, StoreError> {
         let Some(view) = self.vm(vm.project_id, vm.id).await? else {
-            return Ok(Some(()));
+            return Ok(DONE);
         };
         let old = &view.record.value;
         let (project, guards) = current_name(authorizer, vm.project_id);
@@ -110,7 +114,7 @@ impl Store {
             change.writes.push(dns::publish(&new)?);
         }
         let committed = self.commit(ACTION, change).await?;
-        Ok(committed.then_some(()))
+        Ok(if committed { DONE } else { START_OVER })
     }
 
     async fn sync_volumes(&self, authorizer: &Authorizer) -> Result<Option<()>, StoreError> {
@@ -128,18 +132,18 @@ impl Store {
                 }
             }
         }
-        Ok(all_committed.then_some(()))
+        Ok(if all_committed { DONE } else { START_OVER })
     }
 
     /// Updates the project names of floating IPs, load balancers and IP pools.
     async fn sync_addresses(&self, authorizer: &Authorizer) -> Result<Option<()>, StoreError> {
         let all_projects = None;
-        let mut snapshot = self.edge(all_projects).await?;
+        let mut edge_records = self.edge(all_projects).await?;
 
         // Each project has one record with its floating IPs and load balancers.
         let mut successor_changes = Vec::new();
         let mut stale_changes = Vec::new();
-        for (id, old) in &snapshot.projects {
+        for (id, old) in &edge_records.projects {
             let key = edge::project_key(*id);
             let (project, mut guards) = current_name(authorizer, *id);
             guards.push(unchanged(&key, old.revision));
@@ -148,17 +152,15 @@ impl Store {
 
             let is_stale = new.project != old.value.project;
             let is_deleted = is_placeholder(&new.project);
-            let is_name_shared = || {
-                snapshot
-                    .projects
-                    .iter()
-                    .any(|(other, record)| other != id && record.value.project == new.project)
-            };
+            let is_name_shared = edge_records
+                .projects
+                .iter()
+                .any(|(other, record)| other != id && record.value.project == new.project);
 
             let mut writes = Vec::new();
             // Publish under the current name if it is new, or if another project may have overwritten its
             // records.
-            if !is_deleted && (is_stale || is_name_shared()) {
+            if !is_deleted && (is_stale || is_name_shared) {
                 for (name, allocation) in new.allocations() {
                     writes.push(Op::put(name.key(), published_value(allocation.address)));
                 }
@@ -167,7 +169,8 @@ impl Store {
                 for (name, allocation) in old.value.allocations() {
                     writes.push(delete_if_equal(&name.key(), published_value(allocation.address)));
                 }
-                // The record is written last, because its new name marks the project as synchronized.
+                // The writes may take several transactions. The project's record comes last, because the
+                // project is no longer stale once that has the new name.
                 writes.push(encode(&key, &new)?);
             }
 
@@ -188,22 +191,23 @@ impl Store {
         // Successors publish their records before stale projects withdraw theirs.
         for change in successor_changes.into_iter().chain(stale_changes) {
             if !self.commit(ACTION, change).await? {
-                return Ok(None);
+                return Ok(START_OVER);
             }
         }
 
         // An IP pool also stores the names of the projects that may use it.
-        let old_pools = snapshot.pools.value.clone();
-        for pool in snapshot.pools.value.pools.values_mut() {
+        let pools = &mut edge_records.pools;
+        let old_pools = pools.value.clone();
+        for pool in pools.value.pools.values_mut() {
             for (id, name) in &mut pool.projects {
-                let (current, _) = current_name(authorizer, *id);
+                let (current, _guards) = current_name(authorizer, *id);
                 *name = current;
             }
         }
-        if snapshot.pools.value == old_pools {
-            return Ok(Some(()));
+        if pools.value == old_pools {
+            return Ok(DONE);
         }
-        let committed = self.commit(ACTION, edge::pools_write(&snapshot.pools)?).await?;
-        Ok(committed.then_some(()))
+        let committed = self.commit(ACTION, edge::pools_write(pools)?).await?;
+        Ok(if committed { DONE } else { START_OVER })
     }
 }

@@ -10,17 +10,18 @@
 //! moved since the backup stays on its new node. A pending deletion is cancelled if the VM or volume has
 //! since been restored from the trash.
 //!
-//! A `retry` closure returns `Ok(Some(()))` when it is done, and `Ok(None)` to start over with fresh records.
+//! A volume's *holder* may open its file: a VM, or a node that works on the detached volume (its *keeper* or
+//! *reconciler*). A *claim* is capacity that is reserved on a node.
 
 use chainfire_client::Op;
 use hearth_types::{Name, ProjectId, VolumeId};
-use plasmavmc_client::agent::{Assignment, HeldVolume, Power};
+use plasmavmc_client::agent::{Assignment, HeldVolume, Power, VmSpec};
 use plasmavmc_client::trash::ROOT_FILE;
 use plasmavmc_core::storage::Location;
 use plasmavmc_core::{Desired, Holder, Resources, StorageClass, Volume};
 
 use super::spec::{aborted_epoch, power_generation};
-use crate::records::{EvictedRecord, OperationRef, VmRecord, VolumeRecord};
+use crate::records::{EvictedRecord, InheritedIdentity, OperationRef, VmRecord, VolumeRecord};
 use crate::time::now_ms;
 use crate::vm::migration::{group_membership_writes, migration_eviction_record};
 use crate::volume::VolumeChange;
@@ -29,6 +30,11 @@ use crate::{Store, StoreError, WriteSet, encode, keys, retry, unchanged};
 const ACTION: &str = "bringing a record up to date with its node";
 const MIB: u64 = 1 << 20;
 const INTERRUPTED: &str = "interrupted by a restore of Chainfire";
+
+/// The result of an attempt that leaves [`retry`] nothing more to do.
+const DONE: Option<()> = Some(());
+/// The result of an attempt that [`retry`] must repeat with fresh records.
+const START_OVER: Option<()> = None;
 
 /// Returns the updated record of a VM if `node`'s last assignment is newer than the record.
 fn updated_vm_record(record: &VmRecord, node: &Name, reported: &Assignment) -> Option<VmRecord> {
@@ -74,24 +80,34 @@ fn updated_vm_record(record: &VmRecord, node: &Name, reported: &Assignment) -> O
     catch_up_power(&mut after, record, reported);
 
     if let Some(spec) = &reported.spec {
-        // A disk cannot shrink.
-        after.resources.disk_bytes = record.resources.disk_bytes.max(spec.disk_bytes);
-        // These two make up cloud-init's instance ID. A different ID would make cloud-init run again.
-        after.updates.guest_data_revision = spec.guest_data_revision;
-        after.inherited = spec.into();
-        // The record wants HA, but the node does not run the VM as an HA guest.
-        if record.ha && !spec.movable {
-            after.updates.ha_unconfirmed = true;
-        }
-        // The guest may have grown since the backup, and is charged for what it uses.
-        let in_use = Resources {
-            vcpus: spec.vcpus,
-            memory_bytes: spec.memory_bytes,
-            disk_bytes: 0,
-        };
-        after.keep_charged(record.claim().each_max(in_use));
+        catch_up_guest(&mut after, record, spec);
     }
     Some(after)
+}
+
+/// Takes over the size and identity of the guest that the node runs.
+fn catch_up_guest(after: &mut VmRecord, record: &VmRecord, spec: &VmSpec) {
+    // A disk cannot shrink.
+    after.resources.disk_bytes = record.resources.disk_bytes.max(spec.disk_bytes);
+
+    // The revision and the inherited UUID make up cloud-init's instance ID. A different ID would make
+    // cloud-init run again.
+    after.updates.guest_data_revision = spec.guest_data_revision;
+    after.inherited = InheritedIdentity::from(spec);
+
+    let runs_as_ha_guest = spec.movable;
+    if record.ha && !runs_as_ha_guest {
+        after.updates.ha_unconfirmed = true;
+    }
+
+    // The guest may have grown since the backup, and is charged for what it uses.
+    let in_use = Resources {
+        vcpus: spec.vcpus,
+        memory_bytes: spec.memory_bytes,
+        disk_bytes: 0,
+    };
+    let charged_in_backup = record.claim();
+    after.keep_charged(charged_in_backup.each_max(in_use));
 }
 
 /// Makes the node start, stop or reboot the guest only if the desired state in the backup differs from the
@@ -100,16 +116,18 @@ fn updated_vm_record(record: &VmRecord, node: &Name, reported: &Assignment) -> O
 /// A new `power_generation` is a new power request to the node, and a new `boot_generation` is a request to
 /// reboot. Where the states agree, the record takes over the node's value, so that nothing happens.
 fn catch_up_power(after: &mut VmRecord, record: &VmRecord, reported: &Assignment) {
-    let same_power = (after.desired == Desired::Running) == (reported.power() == Power::On);
-    after.power_generation = if same_power {
+    let record_wants_power_on = after.desired == Desired::Running;
+    let node_wants_power_on = reported.power() == Power::On;
+    after.power_generation = if record_wants_power_on == node_wants_power_on {
         power_generation(reported)
     } else {
         after.generation
     };
 
-    let rescue = reported.spec.as_ref().and_then(|spec| spec.rescue.as_ref());
-    let same_boot = rescue.map(|image| &image.sha256) == record.rescue.as_ref().map(|image| &image.sha256);
-    after.boot_generation = if same_boot {
+    let node_rescue = reported.spec.as_ref().and_then(|spec| spec.rescue.as_ref());
+    let node_rescue_sha256 = node_rescue.map(|image| &image.sha256);
+    let record_rescue_sha256 = record.rescue.as_ref().map(|image| &image.sha256);
+    after.boot_generation = if node_rescue_sha256 == record_rescue_sha256 {
         reported.boot_generation
     } else {
         after.generation
@@ -121,7 +139,8 @@ fn catch_up_disks(after: &mut VmRecord, record: &VmRecord, reported: &Assignment
     after.snapshots = record.snapshots.recover_from_plan(reported.snapshots.as_ref());
     if let Some(plan) = &reported.disks {
         after.disks.files = Some(plan.files.iter().cloned().collect());
-        after.disks.last_move_id = (!plan.moved.is_empty()).then(|| plan.moved.clone());
+        let has_moved_a_disk = !plan.moved.is_empty();
+        after.disks.last_move_id = has_moved_a_disk.then(|| plan.moved.clone());
     }
 
     // The root disk has been moved into a volume since the backup. Listing its file as already created keeps
@@ -163,8 +182,9 @@ fn updated_volume(volume: &Volume, node: &Name, reported: &HeldVolume) -> Option
         return volume_after_move(volume, node, reported, reported_location);
     }
 
-    // The backup shows an unfinished copy that is being deleted. If the file was opened in a later epoch than
-    // the copy's, a VM's root disk has become this volume after the backup, and the volume must stay.
+    // When a VM's root disk is copied into a new volume and that move is aborted, the unfinished volume is
+    // deleted. A file that was opened in a later epoch than the copy's proves that the move was in fact
+    // committed. The VM then boots from this volume, so it must stay.
     let is_unfinished_copy = volume.deleting && !volume.provisioned;
     let was_opened_after_copy = volume.copy_epoch.is_some_and(|epoch| reported.epoch > epoch);
     if is_unfinished_copy && was_opened_after_copy {
@@ -173,12 +193,18 @@ fn updated_volume(volume: &Volume, node: &Name, reported: &HeldVolume) -> Option
             epoch: reported.epoch,
             ..volume.freed()
         };
-        let (relocated, _) = retained.relocated(reported_location, node.as_str());
+        let (relocated, _discard_epoch) = retained.relocated(reported_location, node.as_str());
         return Some(relocated);
     }
 
-    // The volume is where the record says, so only its epoch and size can be behind. Two nodes must never
-    // open a file in the same epoch. If another node opened it last, the record's holder needs the next one.
+    volume_with_reported_epoch_and_size(volume, reported)
+}
+
+/// Raises the epoch and size of a volume that is still where its record says. Returns `None` if neither is
+/// behind the reported file.
+fn volume_with_reported_epoch_and_size(volume: &Volume, reported: &HeldVolume) -> Option<Volume> {
+    // Two nodes must never open a file in the same epoch. So if another node opened the file last, the holder
+    // in the record needs the next epoch.
     let was_opened_elsewhere = match &volume.holder {
         Holder::Nobody => false,
         Holder::Keeper { node } | Holder::Vm { node, .. } => *node != reported.opened_by,
@@ -222,11 +248,11 @@ fn volume_after_move(
     };
     updated.epoch = reported.epoch;
     updated.size_bytes = volume.size_bytes.max(requested_size(reported));
-    let holder = match volume.holder_node() {
+    let holder_node = match volume.holder_node() {
         Some(vm_node) if stays_attached => vm_node,
         _ => node.as_str(),
     };
-    let (relocated, _) = updated.relocated(location, holder);
+    let (relocated, _discard_epoch) = updated.relocated(location, holder_node);
     Some(relocated)
 }
 
@@ -246,7 +272,7 @@ fn local_volume_after_vm_move(
         epoch: reported_volume.epoch.max(volume.epoch),
         ..volume.clone()
     };
-    let (relocated, _) = caught_up.relocated(location, node.as_str());
+    let (relocated, _discard_epoch) = caught_up.relocated(location, node.as_str());
     Some(relocated)
 }
 
@@ -266,41 +292,46 @@ impl Store {
         if updated_vm_record(record, node, reported).is_none() {
             return Ok(());
         }
-        retry(ACTION, || async {
-            let Some(stored) = self
-                .get::<VmRecord>(&keys::vm(record.project_id, record.id))
-                .await?
-            else {
-                return Ok(Some(()));
-            };
-            if stored.value.disks.current_move.is_some() {
-                self.abort_move_of(&stored.value, INTERRUPTED).await?;
-                return Ok(None);
-            }
-            let Some(mut after) = updated_vm_record(&stored.value, node, reported) else {
-                return Ok(Some(()));
-            };
-            let is_deletion_cancelled =
-                stored.value.desired == Desired::Deleted && after.desired != Desired::Deleted;
-            if is_deletion_cancelled && !self.fail_deletion(record.project_id, after.operation).await? {
-                return Ok(None);
-            }
+        retry(ACTION, || self.try_catch_up_vm(node, record, reported)).await
+    }
 
-            let write_set = if stored.value.placement.node == *node {
-                let claim = after.claim();
-                self.update_claims_writes(node, |alloc| alloc.resize(record.id, claim))
-                    .await?
-            } else {
-                self.relocate_vm_writes(&stored.value, &mut after, reported)
-                    .await?
-            };
-            if self.change_desired(&stored, &after, write_set).await? {
-                tracing::warn!(vm = %record.id, %node, epoch = reported.epoch, "VM record was outdated");
-                return Ok(Some(()));
-            }
-            Ok(None)
-        })
-        .await
+    /// Makes one attempt of [`Self::catch_up_vm`]. `listed` may be outdated, and only identifies the VM.
+    async fn try_catch_up_vm(
+        &self,
+        node: &Name,
+        listed: &VmRecord,
+        reported: &Assignment,
+    ) -> Result<Option<()>, StoreError> {
+        let key = keys::vm(listed.project_id, listed.id);
+        let Some(stored) = self.get::<VmRecord>(&key).await? else {
+            return Ok(DONE);
+        };
+        let before = &stored.value;
+        if before.disks.current_move.is_some() {
+            self.abort_move_of(before, INTERRUPTED).await?;
+            return Ok(START_OVER);
+        }
+        let Some(mut after) = updated_vm_record(before, node, reported) else {
+            return Ok(DONE);
+        };
+        let is_deletion_cancelled = before.desired == Desired::Deleted && after.desired != Desired::Deleted;
+        if is_deletion_cancelled && !self.fail_deletion(listed.project_id, after.operation).await? {
+            return Ok(START_OVER);
+        }
+
+        let write_set = if before.placement.node == *node {
+            let claim = after.claim();
+            self.update_claims_writes(node, |alloc| alloc.resize(listed.id, claim))
+                .await?
+        } else {
+            self.relocate_vm_writes(before, &mut after, reported).await?
+        };
+        let committed = self.change_desired(&stored, &after, write_set).await?;
+        if !committed {
+            return Ok(START_OVER);
+        }
+        tracing::warn!(vm = %listed.id, %node, epoch = reported.epoch, "VM record was outdated");
+        Ok(DONE)
     }
 
     /// Fails the operation of a cancelled deletion. Returns false if the operation changed concurrently.
@@ -384,62 +415,78 @@ impl Store {
         if updated_volume(&record.volume, node, reported).is_none() {
             return Ok(());
         }
-        retry(ACTION, || async {
-            let Some(stored) = self.volume(record.project_id, record.id).await? else {
-                return Ok(Some(()));
-            };
-            let Some(volume) = updated_volume(&stored.value.volume, node, reported) else {
-                return Ok(Some(()));
-            };
-            if stored.value.volume.moving.is_some() {
-                // The backup shows a move in progress that has been committed since. Abort it, then catch up
-                // in the next attempt. The abort discards only a copy up to the move's epoch, and the file's
-                // epoch is higher, so no data is lost.
-                self.abort_move(&stored, INTERRUPTED).await?;
-                return Ok(None);
-            }
-            let after = VolumeRecord {
-                volume,
-                ..stored.value.clone()
-            };
-            // The trash item changes only when a deletion is cancelled.
-            let is_deletion_cancelled = after.volume.trash_item != stored.value.volume.trash_item;
-            if is_deletion_cancelled && !self.fail_deletion(record.project_id, after.operation).await? {
-                return Ok(None);
-            }
-
-            // Update the volume's entry in its VM's record in the same transaction.
-            let vm = match stored.value.volume.vm() {
-                Some(vm) => self.get::<VmRecord>(&keys::vm(record.project_id, vm)).await?,
-                None => None,
-            };
-            let vm_after = vm.as_ref().map(|vm| {
-                let mut vm = vm.value.clone();
-                vm.generation += 1;
-                vm.refresh_volume(&after);
-                // A detached volume leaves the VM's list, unless the VM boots from it.
-                if after.volume.vm().is_none() {
-                    vm.volumes
-                        .retain(|attachment| attachment.id != after.id || attachment.boot);
-                }
-                vm
-            });
-            let change = VolumeChange {
-                before: Some(&stored),
-                after: Some(&after),
-                vm: vm.as_ref().zip(vm_after.as_ref()),
-                quota: None,
-                alloc: None,
-                write_set: WriteSet::default(),
-            };
-            if self.change_volume(change).await? {
-                tracing::warn!(volume = %record.id, epoch = reported.epoch, "volume record was outdated");
-                return Ok(Some(()));
-            }
-            Ok(None)
-        })
-        .await
+        retry(ACTION, || self.try_catch_up_volume(node, record, reported)).await
     }
+
+    /// Makes one attempt of [`Self::catch_up_volume`]. `listed` may be outdated, and only identifies the
+    /// volume.
+    async fn try_catch_up_volume(
+        &self,
+        node: &Name,
+        listed: &VolumeRecord,
+        reported: &HeldVolume,
+    ) -> Result<Option<()>, StoreError> {
+        let Some(stored) = self.volume(listed.project_id, listed.id).await? else {
+            return Ok(DONE);
+        };
+        let before = &stored.value;
+        let Some(volume) = updated_volume(&before.volume, node, reported) else {
+            return Ok(DONE);
+        };
+        if before.volume.moving.is_some() {
+            // The backup shows a move in progress that has been committed since. Abort it, then catch up in
+            // the next attempt. The abort discards only a copy up to the move's epoch, and the file's epoch
+            // is higher, so no data is lost.
+            self.abort_move(&stored, INTERRUPTED).await?;
+            return Ok(START_OVER);
+        }
+        let after = VolumeRecord {
+            volume,
+            ..before.clone()
+        };
+        let is_deletion_cancelled = before.volume.trash_item.is_some() && after.volume.trash_item.is_none();
+        if is_deletion_cancelled && !self.fail_deletion(listed.project_id, after.operation).await? {
+            return Ok(START_OVER);
+        }
+
+        // Update the volume's entry in its VM's record in the same transaction.
+        let vm_before = match before.volume.vm() {
+            Some(id) => self.get::<VmRecord>(&keys::vm(listed.project_id, id)).await?,
+            None => None,
+        };
+        let vm_after = vm_before
+            .as_ref()
+            .map(|vm| vm_with_updated_volume(&vm.value, &after));
+        let change = VolumeChange {
+            before: Some(&stored),
+            after: Some(&after),
+            vm: vm_before.as_ref().zip(vm_after.as_ref()),
+            quota: None,
+            alloc: None,
+            write_set: WriteSet::default(),
+        };
+        let committed = self.change_volume(change).await?;
+        if !committed {
+            return Ok(START_OVER);
+        }
+        tracing::warn!(volume = %listed.id, epoch = reported.epoch, "volume record was outdated");
+        Ok(DONE)
+    }
+}
+
+/// Returns the next generation of `vm`, whose entry for the volume agrees with `record`.
+fn vm_with_updated_volume(vm: &VmRecord, record: &VolumeRecord) -> VmRecord {
+    let mut after = vm.clone();
+    after.generation += 1;
+    after.refresh_volume(record);
+    // A detached volume leaves the VM's list, unless the VM boots from it.
+    let is_detached = record.volume.vm().is_none();
+    if is_detached {
+        after
+            .volumes
+            .retain(|attachment| attachment.id != record.id || attachment.boot);
+    }
+    after
 }
 
 #[cfg(test)]
@@ -474,6 +521,7 @@ mod tests {
     #[test]
     fn a_copy_elsewhere_becomes_the_volume_only_if_it_is_newer_than_every_known_copy() {
         for (copy_epoch, file_epoch, expected_node) in [
+            // The record has epoch 5, so only a file in a later epoch is newer.
             (None, 5, "own"),
             (None, 6, "other"),
             // Epoch 6 was reserved for a copy, so a file in that epoch may be incomplete.
@@ -495,30 +543,30 @@ mod tests {
 
     #[test]
     fn deletion_is_cancelled_only_if_the_data_was_used_after_the_backup() {
-        let purged = Volume {
+        let deleted_without_trash = Volume {
             deleting: true,
             ..volume()
         };
         let trashed = Volume {
             trash_item: Some("item".to_owned()),
-            ..purged.clone()
+            ..deleted_without_trash.clone()
         };
         let unfinished_copy = Volume {
             provisioned: false,
             copy_epoch: Some(5),
-            ..purged.clone()
+            ..deleted_without_trash.clone()
         };
-        for (before, epoch, is_deleting) in [
-            // The record has epoch 5, so a file in epoch 6 was used after the backup. A purge is never
-            // cancelled.
-            (&purged, 6, true),
+        for (before, file_epoch, stays_deleting) in [
+            // The record has epoch 5, so a file in epoch 6 was used after the backup.
+            // A deletion that bypasses the trash is never cancelled.
+            (&deleted_without_trash, 6, true),
             (&trashed, 5, true),
             (&trashed, 6, false),
             (&unfinished_copy, 5, true),
             (&unfinished_copy, 6, false),
         ] {
-            let updated = catch_up(before, "own", &file(epoch));
-            assert_eq!(updated.deleting, is_deleting, "{before:?}, {epoch}");
+            let updated = catch_up(before, "own", &file(file_epoch));
+            assert_eq!(updated.deleting, stays_deleting, "{before:?}, {file_epoch}");
         }
     }
 

@@ -129,11 +129,18 @@ impl OrphanVolume {
     }
 }
 
+/// The writes that record an orphaned VM with its claims.
+pub(crate) struct OrphanVmWrites {
+    pub(crate) change: WriteSet,
+    /// The value of [`OrphanVm::conflict`] that is written.
+    pub(crate) conflict: bool,
+}
+
 /// An orphan of any kind.
 pub enum OrphanEntry {
     Vm(Box<Stored<OrphanVm>>),
     Volume(Stored<OrphanVolume>),
-    /// A trash item of a deleted project, with the disk that a failover left on the VM's old node.
+    /// A trash item of a deleted project. It holds the disks that a failover left on a VM's old node.
     Superseded(Stored<TrashRecord>),
 }
 
@@ -154,29 +161,32 @@ impl Store {
         Ok(volume.map(OrphanEntry::Volume))
     }
 
-    /// Returns the writes that record an orphaned VM with its claims, and whether it conflicts with another
-    /// owner. `revision` is that of its existing orphan record, or 0.
+    /// Returns the writes that record an orphaned VM. `revision` is that of its existing orphan record, or 0
+    /// if it has none.
     pub(crate) async fn record_orphan_vm_writes(
         &self,
         vm: &VmRecord,
         revision: i64,
-    ) -> Result<(WriteSet, bool), StoreError> {
-        // The VM's address may have been given to another VM since.
+    ) -> Result<OrphanVmWrites, StoreError> {
+        // The address of NIC 0 may have been given to another VM since.
         let address_key = keys::address(vm.network_number(), vm.placement.address);
         let holder = self.get::<ClaimRecord>(&address_key).await?;
         let holder_vm = holder.as_ref().map(|holder| holder.value.vm);
-        let mut conflict = holder_vm.is_some_and(|id| id != vm.id);
+        let is_primary_address_taken = holder_vm.is_some_and(|id| id != vm.id);
+
+        // The VM uses its node's capacity even if it has a conflict.
         let mut change = self
             .update_claims_writes(&vm.placement.node, |alloc| alloc.restore(vm.id, vm.resources))
             .await?;
 
         // The number of one of its networks may have been given to another project since.
+        let mut is_network_number_taken = false;
         for port in vm.ports() {
             let Some(number) = port.network_number() else {
                 continue;
             };
-            // A bridged network belongs to the cluster.
-            let project = if port.bridge().is_some() {
+            // A bridged network belongs to the cluster, not to a project.
+            let expected_owner = if port.bridge().is_some() {
                 NO_PROJECT
             } else {
                 vm.project_id
@@ -185,21 +195,22 @@ impl Store {
             let owner = self.get::<NetworkNumberRecord>(&key).await?;
             if owner
                 .as_ref()
-                .is_some_and(|owner| owner.value.project_id != project)
+                .is_some_and(|owner| owner.value.project_id != expected_owner)
             {
-                conflict = true;
+                is_network_number_taken = true;
             }
             change.guards.push(unchanged(&key, revision_of(owner.as_ref())));
         }
 
-        // Claim the VM's other addresses. After any conflict, none of them is claimed.
-        let other_claims = self
-            .claim_changes(vm.id, &Claims::new(), &vm.additional_claims())
+        // The VM's other addresses may be taken too. They are claimed only if nothing conflicts.
+        let held_before = Claims::new();
+        let other_address_writes = self
+            .claim_changes(vm.id, &held_before, &vm.additional_claims())
             .await?;
-        match other_claims {
-            Ok(claim_writes) if !conflict => change = change.and(claim_writes),
-            Ok(_) => {}
-            Err(_) => conflict = true,
+        let is_other_address_taken = other_address_writes.is_err();
+        let conflict = is_primary_address_taken || is_network_number_taken || is_other_address_taken;
+        if !conflict && let Ok(claim_writes) = other_address_writes {
+            change = change.and(claim_writes);
         }
 
         // An orphan with a conflict is recorded too, but without the claim on its address.
@@ -219,7 +230,7 @@ impl Store {
             // The orphan took this claim before the conflict arose.
             change.writes.push(Op::delete(&address_key));
         }
-        Ok((change, conflict))
+        Ok(OrphanVmWrites { change, conflict })
     }
 
     /// Returns the writes that record an orphaned volume and, for a local one, its claim.
@@ -229,16 +240,17 @@ impl Store {
         revision: i64,
     ) -> Result<WriteSet, StoreError> {
         let key = volume_key(volume.id);
-        let record = WriteSet {
+        let record_write = WriteSet {
             guards: vec![unchanged(&key, revision)],
             writes: vec![encode(&key, volume)?],
         };
         if volume.class.is_shared() {
-            return Ok(record);
+            return Ok(record_write);
         }
-        let claim =
+        let claim_space =
             |alloc: &mut Alloc| alloc.set_volume(volume.pool.as_deref(), volume.id, volume.size_bytes);
-        Ok(record.and(self.update_claims_writes(&volume.node, claim).await?))
+        let claim_write = self.update_claims_writes(&volume.node, claim_space).await?;
+        Ok(record_write.and(claim_write))
     }
 
     /// Deletes the records of a node's orphans that it no longer reports. A periodic cleanup later releases

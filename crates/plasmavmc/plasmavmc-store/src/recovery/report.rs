@@ -4,7 +4,7 @@
 //! VM by its *assignment*, the desired state that the node last received. A VM's *epoch* rises whenever the
 //! VM is placed on another node, and the copy that it leaves behind is then *superseded*.
 //!
-//! In the `retry` closures, `Ok(None)` means that the commit conflicted and is tried again.
+//! In the `retry` closures, `Ok(None)` means that a guard of the commit failed and the attempt is repeated.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,7 +13,7 @@ use hearth_types::{Name, VmId, VolumeId};
 use plasmavmc_client::agent::{Assignment, HeldVolume, Holdings, HoldingsReply};
 use plasmavmc_client::trash::TrashReason;
 
-use super::orphan::{OrphanVm, OrphanVolume, vm_key, volume_key};
+use super::orphan::{OrphanVm, OrphanVmWrites, OrphanVolume, vm_key, volume_key};
 use super::spec::vm_record;
 use crate::db::codec::VERSION;
 use crate::records::{EvictedRecord, VmRecord, VolumeRecord};
@@ -83,9 +83,9 @@ impl Store {
         for (id, assignment) in reported {
             if let Some(record) = records.get(&id) {
                 self.catch_up_vm(node, record, assignment).await?;
-                // The VM is neither placed on this node nor migrating to it.
-                if record.side_of(node).is_none() {
-                    self.supersede(node, record, assignment.epoch).await?;
+                let belongs_on_node = record.side_of(node).is_some();
+                if !belongs_on_node {
+                    self.evict_superseded_copy(node, record, assignment.epoch).await?;
                 }
                 continue;
             }
@@ -130,7 +130,12 @@ impl Store {
 
     /// Tells a node to move its outdated copy of a VM to the trash. Such a copy remains if its directory was
     /// not mounted when the VM was evicted, or if a restore lost the record of the copy.
-    async fn supersede(&self, node: &Name, listed: &VmRecord, epoch: u64) -> Result<(), StoreError> {
+    async fn evict_superseded_copy(
+        &self,
+        node: &Name,
+        listed: &VmRecord,
+        epoch: u64,
+    ) -> Result<(), StoreError> {
         // The record may have changed since it was listed, by a failover or by catching up with this node.
         let current = self
             .get::<VmRecord>(&keys::vm(listed.project_id, listed.id))
@@ -138,7 +143,8 @@ impl Store {
         let Some(vm) = current.as_ref().map(|vm| &vm.value) else {
             return Ok(());
         };
-        if vm.side_of(node).is_some() || !self.is_superseded(vm, epoch).await? {
+        let belongs_on_node = vm.side_of(node).is_some();
+        if belongs_on_node || !self.is_superseded(vm, epoch).await? {
             return Ok(());
         }
         let key = keys::evicted(node, vm.id);
@@ -162,7 +168,8 @@ impl Store {
             ],
             writes: vec![encode(&key, &eviction)?],
         };
-        self.commit(ACTION, change).await.map(drop)
+        self.commit(ACTION, change).await?;
+        Ok(())
     }
 
     /// Returns the ID of the trash item that already stands for the VM's copy on `node` in `epoch`.
@@ -190,18 +197,18 @@ impl Store {
     }
 
     /// Records an orphaned VM. Returns true if its address or network conflicts with another owner's.
-    /// `revision` is that of its orphan record when the caller listed the orphans, or `ABSENT_REVISION`.
-    async fn record_orphan_vm(&self, vm: &VmRecord, revision: i64) -> Result<bool, StoreError> {
+    /// `listed_revision` is that of its orphan record in the caller's listing, or `ABSENT_REVISION`.
+    async fn record_orphan_vm(&self, vm: &VmRecord, listed_revision: i64) -> Result<bool, StoreError> {
         retry(ACTION, || async {
             let stored = self.get::<OrphanVm>(&vm_key(vm.id)).await?;
-            let was_adopted_or_deleted = revision_of(stored.as_ref()) != revision;
+            let was_adopted_or_deleted = revision_of(stored.as_ref()) != listed_revision;
             let has_newer_copy_elsewhere =
                 stored.is_some_and(|stored| stored.value.vm.placement.epoch > vm.placement.epoch);
             if was_adopted_or_deleted || has_newer_copy_elsewhere {
-                let conflict = false;
-                return Ok(Some(conflict));
+                let has_conflict = false;
+                return Ok(Some(has_conflict));
             }
-            let (change, conflict) = self.record_orphan_vm_writes(vm, revision).await?;
+            let OrphanVmWrites { change, conflict } = self.record_orphan_vm_writes(vm, revision).await?;
             if self.commit(ACTION, change).await? {
                 tracing::warn!(
                     vm = %vm.id,
@@ -246,7 +253,7 @@ impl Store {
         Ok(())
     }
 
-    /// Records an orphaned volume. `revision` is as for [`Self::record_orphan_vm`].
+    /// Records an orphaned volume. `revision` is like `listed_revision` in [`Self::record_orphan_vm`].
     async fn record_orphan_volume(
         &self,
         node: &Name,

@@ -1,9 +1,9 @@
 //! The background sweep, which finds and repairs inconsistencies between records.
 //!
-//! To find leftover keys safely, the sweep reads them first and the VMs afterwards. A VM's records are
-//! created in one transaction and its ID is never reused, so a key whose VM is missing from the later read
-//! will never have one. Each deletion is guarded by the revision that was read and by the sweeping server's
-//! leadership.
+//! A *leftover* is a key whose VM no longer exists. The sweep reads the keys first and the VMs afterwards.
+//! A VM's records are created in one transaction and its ID is never reused, so a key whose VM is missing
+//! from the later read will never have one. Each deletion is guarded by the revision that was read and by
+//! the sweeping server's leadership.
 //!
 //! An *assignment* tells a node to run a VM. The sweep *nudges* a node that is slow to act: it rewrites the
 //! VM's assignment, so that the node receives it again.
@@ -18,10 +18,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use chainfire_client::{Compare, KeyValue, Op, Txn};
-use hearth_types::{Backoff, Name, ProjectId, VmId, VolumeId};
+use hearth_types::{Backoff, Name, ProjectId, VmId};
 use plasmavmc_core::{Desired, Phase, Step, Usage, next_step};
 
-use self::volumes::VolumeSnapshot;
+use self::volumes::{ClaimCorrection, VolumeClaim, VolumeSnapshot};
 use crate::node::{self, alloc_op};
 use crate::records::{
     AllocRecord, AssignRecord, ClaimRecord, GroupRecord, ObservedRecord, QuotaRecord, VmRecord,
@@ -60,7 +60,7 @@ pub struct SweepSnapshot {
 /// Counts of the repairs that a sweep made.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct SweepStats {
-    /// VMs released.
+    /// Deleted VMs whose records and claims were removed.
     pub released: u64,
     /// Leftover records and claims deleted.
     pub leftovers: u64,
@@ -70,6 +70,13 @@ pub struct SweepStats {
     pub recounted: u64,
     /// Migrations and volume moves aborted because they could not finish.
     pub aborted: u64,
+}
+
+/// Whether to send an existing assignment to its node again.
+#[derive(Clone, Copy)]
+enum Nudge {
+    NotDue,
+    Due { now_ms: i64 },
 }
 
 /// Returns the key and alloc record of each node in a listing of all nodes' keys.
@@ -104,13 +111,13 @@ impl Store {
                 // The node does not exist, so it has no claims to correct.
                 return Ok(Some(()));
             };
-            let incoming = snapshot.incoming_claims(&key);
+            let copy_claims = snapshot.migration_and_replica_claims(&key);
             let leader_guard = None;
-            let rewritten = self
-                .trim_volume_claims(&key, alloc, &snapshot.volumes, incoming, leader_guard)
+            let correction = self
+                .correct_volume_claims(&key, alloc, &snapshot.volumes, copy_claims, leader_guard)
                 .await?;
-            if rewritten.is_none() {
-                // The snapshot was outdated. `None` makes `retry` try again with a new snapshot.
+            if correction == ClaimCorrection::SnapshotOutdated {
+                // `None` makes `retry` try again with a new snapshot.
                 return Ok(None);
             }
             Ok(Some(()))
@@ -210,18 +217,20 @@ impl Store {
     /// Runs one sweep. This is idempotent and safe to interrupt at any point.
     ///
     /// `leader` is the guard that holds while this server is the leader. A node is first nudged after
-    /// `stuck_ms` without a report.
+    /// `first_nudge_after_ms` without a report.
     pub async fn sweep(
         &self,
         leader: &Compare,
         now_ms: i64,
-        stuck_ms: i64,
+        first_nudge_after_ms: i64,
     ) -> Result<SweepStats, StoreError> {
-        // Reading the cluster record detects that the database (Chainfire) has been restored from a backup.
-        // This must happen first, while the nodes' session keys from the backup still exist.
+        // If the database (Chainfire) has been restored from a backup, this call detects and records it. It
+        // must come first, while the nodes' session keys from the backup still exist.
         self.cluster_record().await?;
         let snapshot = self.sweep_snapshot().await?;
-        let mut stats = self.advance_vms(&snapshot, leader, now_ms, stuck_ms).await?;
+        let mut stats = self
+            .advance_vms(&snapshot, leader, now_ms, first_nudge_after_ms)
+            .await?;
 
         // Remove the keys, claims and group memberships of VMs that are gone or have moved.
         let all_vms = snapshot
@@ -231,29 +240,37 @@ impl Store {
         let vms_by_id: BTreeMap<VmId, &VmRecord> = all_vms.map(|vm| (vm.id, vm)).collect();
         stats.leftovers += self.delete_leftover_keys(&snapshot, &vms_by_id, leader).await?;
         for (key, alloc) in &snapshot.allocs {
-            let removed_claims = self.trim_alloc(key, alloc, &vms_by_id, leader).await?;
-            stats.leftovers += removed_claims;
-            // If `trim_alloc` has rewritten the record, the snapshot of it is outdated. The node's volume
-            // claims are then left to the next sweep.
-            if removed_claims == 0 {
-                let incoming = snapshot.incoming_claims(key);
-                let corrected = self
-                    .trim_volume_claims(key, alloc, &snapshot.volumes, incoming, Some(leader))
-                    .await?;
-                stats.leftovers += corrected.unwrap_or(0);
+            let removed_claims = self
+                .release_stale_vm_claims(key, alloc, &vms_by_id, leader)
+                .await?;
+            if removed_claims > 0 {
+                stats.leftovers += removed_claims;
+                // The record was just rewritten, so the snapshot of it is outdated. The node's volume claims
+                // are left to the next sweep.
+                continue;
+            }
+            let copy_claims = snapshot.migration_and_replica_claims(key);
+            let correction = self
+                .correct_volume_claims(key, alloc, &snapshot.volumes, copy_claims, Some(leader))
+                .await?;
+            if correction == ClaimCorrection::Written {
+                stats.leftovers += 1;
             }
         }
         self.update_idle_claims(&snapshot).await?;
         for (key, group) in &snapshot.groups {
-            stats.leftovers += self.trim_group(key, group, &vms_by_id, leader).await?;
+            stats.leftovers += self
+                .remove_deleted_members(key, group, &vms_by_id, leader)
+                .await?;
         }
 
         // Repair disk moves, storage tasks and volumes.
         stats.aborted += self.abort_moves_on_lost_nodes(&snapshot).await?;
         self.sweep_storage_tasks(leader).await?;
-        let (leftovers, reassigned) = self.sweep_volumes(&snapshot.volumes, leader).await?;
-        stats.leftovers += leftovers;
-        stats.assigned += reassigned;
+        stats.leftovers += self
+            .delete_leftover_volume_keys(&snapshot.volumes, leader)
+            .await?;
+        stats.assigned += self.ensure_reconcilers(&snapshot.volumes, leader).await?;
 
         for project in snapshot.miscounted_projects() {
             if self.recount_quota(project, leader).await? {
@@ -269,7 +286,7 @@ impl Store {
         snapshot: &SweepSnapshot,
         leader: &Compare,
         now_ms: i64,
-        stuck_ms: i64,
+        first_nudge_after_ms: i64,
     ) -> Result<SweepStats, StoreError> {
         let mut stats = SweepStats::default();
         for vm in &snapshot.vms {
@@ -282,24 +299,32 @@ impl Store {
                 }
                 continue;
             }
-            let needs_node_action = match next_step(vm.value.desired, snapshot.phase_of(&vm.value)) {
-                Step::Release => {
-                    let last_meter_reading = None;
-                    let is_released = self
-                        .release_vm(vm, Some(leader.clone()), last_meter_reading, now_ms)
-                        .await?;
-                    if is_released {
-                        stats.released += 1;
-                    }
-                    continue;
+            let step = next_step(vm.value.desired, snapshot.phase_of(&vm.value));
+            if matches!(step, Step::Release) {
+                let last_meter_reading = None;
+                let is_released = self
+                    .release_vm(vm, Some(leader.clone()), last_meter_reading, now_ms)
+                    .await?;
+                if is_released {
+                    stats.released += 1;
                 }
+                continue;
+            }
+
+            let needs_node_action = match step {
                 Step::AwaitNode => true,
-                Step::Settled => snapshot.is_behind(&vm.value),
-                Step::Lost => false,
+                // The VM is in its desired phase, but a later change may still be unconfirmed.
+                Step::Settled => snapshot.has_unconfirmed_change(&vm.value),
+                Step::Release | Step::Lost => false,
             };
-            let is_overdue = needs_node_action && snapshot.is_report_overdue(&vm.value, now_ms, stuck_ms);
-            let nudge_at_ms = is_overdue.then_some(now_ms);
-            if self.repair_assignment(snapshot, vm, leader, nudge_at_ms).await? {
+            let is_overdue =
+                needs_node_action && snapshot.is_report_overdue(&vm.value, now_ms, first_nudge_after_ms);
+            let nudge = if is_overdue {
+                Nudge::Due { now_ms }
+            } else {
+                Nudge::NotDue
+            };
+            if self.repair_assignment(snapshot, vm, leader, nudge).await? {
                 stats.assigned += 1;
             }
         }
@@ -359,22 +384,22 @@ impl Store {
         Ok(aborted)
     }
 
-    /// Recreates a missing assignment. If `nudge_at_ms` is set, also rewrites an existing one, so that the
-    /// node's session sends it again. Returns true if it wrote anything.
+    /// Recreates a missing assignment. If a nudge is due, also rewrites an existing one, so that the node
+    /// receives it again. Returns true if it wrote anything.
     async fn repair_assignment(
         &self,
         snapshot: &SweepSnapshot,
         vm: &Stored<VmRecord>,
         leader: &Compare,
-        nudge_at_ms: Option<i64>,
+        nudge: Nudge,
     ) -> Result<bool, StoreError> {
         let record = &vm.value;
         let key = keys::assign(&record.placement.node, record.id);
         let existing = snapshot.assignments.get(&key);
-        let assign = match (existing, nudge_at_ms) {
+        let assign = match (existing, nudge) {
             (None, _) => assignment_of(record),
-            (Some(_), None) => return Ok(false),
-            (Some(existing), Some(now_ms)) => AssignRecord {
+            (Some(_), Nudge::NotDue) => return Ok(false),
+            (Some(existing), Nudge::Due { now_ms }) => AssignRecord {
                 nudges: existing.value.nudges + 1,
                 nudged_at_ms: now_ms,
                 ..assignment_of(record)
@@ -392,20 +417,21 @@ impl Store {
     /// Brings the VMs' claims in line with the setting `release_stopped_vms`, which may have changed. With
     /// that setting, a stopped VM is *idle*: it claims only disk space.
     async fn update_idle_claims(&self, snapshot: &SweepSnapshot) -> Result<(), StoreError> {
-        let mut allocs = BTreeMap::from_iter(snapshot.allocs.iter().cloned());
+        // This copy only serves to find out which claims would change. It is never written.
+        let mut scratch_allocs = BTreeMap::from_iter(snapshot.allocs.iter().cloned());
         for vm in &snapshot.vms {
             let observed = snapshot
                 .observed
                 .get(&vm.value.id)
                 .map(|observed| &observed.value);
             let Some(idle) = self.should_idle(&vm.value, observed) else {
+                // The VM's stop is unconfirmed, or a job may start it again, so its claim stays as it is.
                 continue;
             };
-            let Some(claims) = allocs.get_mut(&keys::node_alloc(&vm.value.placement.node)) else {
+            let Some(scratch) = scratch_allocs.get_mut(&keys::node_alloc(&vm.value.placement.node)) else {
                 continue;
             };
-            // `claims` is a copy from the snapshot. It only serves to find out whether a write is needed.
-            let must_change = claims.value.alloc.set_idle(vm.value.id, idle);
+            let must_change = scratch.value.alloc.set_idle(vm.value.id, idle);
             if must_change {
                 let writes = self.idle_claim_writes(vm, observed).await?;
                 self.commit("updating a VM's claim", writes).await?;
@@ -416,7 +442,7 @@ impl Store {
 
     /// Removes a node's claims for VMs that no longer exist or are no longer on that node. Returns the number
     /// removed.
-    async fn trim_alloc(
+    async fn release_stale_vm_claims(
         &self,
         key: &str,
         alloc: &Stored<AllocRecord>,
@@ -446,7 +472,7 @@ impl Store {
     }
 
     /// Removes the members that no longer exist from a placement group. Returns the number removed.
-    async fn trim_group(
+    async fn remove_deleted_members(
         &self,
         key: &str,
         group: &Stored<GroupRecord>,
@@ -476,10 +502,13 @@ impl SweepSnapshot {
             return Some(format!("node {node} became unreachable"));
         }
         // A live migration needs a running guest. Until it is aborted, it reserves capacity on the target.
-        if !migration.offline && matches!(self.phase_of(vm), Phase::Stopped | Phase::Failed | Phase::Gone) {
+        let phase = self.phase_of(vm);
+        let has_failed = matches!(phase, Phase::Failed | Phase::Gone);
+        let is_live_migration = !migration.offline;
+        if is_live_migration && (phase == Phase::Stopped || has_failed) {
             return Some("the guest is no longer running".to_owned());
         }
-        if matches!(self.phase_of(vm), Phase::Failed | Phase::Gone) {
+        if has_failed {
             return Some("the VM has failed on its node".to_owned());
         }
         let last_progress_ms = migration.progress_at_ms.unwrap_or(migration.state.begun_at_ms);
@@ -496,11 +525,11 @@ impl SweepSnapshot {
         self.session_keys.contains(&format!("{}{node}", keys::SESSIONS))
     }
 
-    /// Returns the pool, ID and size of each disk copy that a migration or a replica keeps on a node.
+    /// Returns the claims of the disk copies that migrations and replicas keep on the node of `alloc_key`.
     ///
     /// A claim blocks the removal of its node. A replica on an unreachable node therefore keeps its claim
     /// only if the VM's node is unreachable too, because the replica may then be the last copy.
-    fn incoming_claims(&self, alloc_key: &str) -> Vec<(Option<&str>, VolumeId, u64)> {
+    fn migration_and_replica_claims(&self, alloc_key: &str) -> Vec<VolumeClaim<'_>> {
         let mut claims = Vec::new();
         for vm in self.vms.iter().map(|vm| &vm.value) {
             if let Some(migration) = &vm.migration
@@ -554,16 +583,16 @@ impl SweepSnapshot {
 
     /// Whether a live node has not reported on a VM for too long. Each nudge doubles the wait, because some
     /// VMs never reach their desired state: a guest that has powered itself off stays off.
-    fn is_report_overdue(&self, vm: &VmRecord, now_ms: i64, stuck_ms: i64) -> bool {
+    fn is_report_overdue(&self, vm: &VmRecord, now_ms: i64, first_nudge_after_ms: i64) -> bool {
         let last_report_ms = self
             .observed
             .get(&vm.id)
             .map_or(vm.created_at_ms, |observed| observed.value.accepted_at_ms);
-        let (nudges, nudged_at_ms) = self
-            .assignments
-            .get(&keys::assign(&vm.placement.node, vm.id))
-            .map_or((0, 0), |assign| (assign.value.nudges, assign.value.nudged_at_ms));
-        let initial_wait = Duration::from_millis(stuck_ms.unsigned_abs());
+        let assignment = self.assignments.get(&keys::assign(&vm.placement.node, vm.id));
+        let nudges = assignment.map_or(0, |stored| stored.value.nudges);
+        let nudged_at_ms = assignment.map_or(0, |stored| stored.value.nudged_at_ms);
+
+        let initial_wait = Duration::from_millis(first_nudge_after_ms.unsigned_abs());
         let backoff = Backoff::new(initial_wait, initial_wait * MAX_WAIT_FACTOR);
         let wait = backoff.delay(u32::try_from(nudges).unwrap_or(u32::MAX));
         let silent_ms = now_ms - last_report_ms.max(nudged_at_ms);
@@ -572,7 +601,7 @@ impl SweepSnapshot {
     }
 
     /// Whether the node has not yet confirmed the VM's latest generation, pause state or resets.
-    fn is_behind(&self, vm: &VmRecord) -> bool {
+    fn has_unconfirmed_change(&self, vm: &VmRecord) -> bool {
         self.observed.get(&vm.id).is_none_or(|observed| {
             let observed = &observed.value;
             let should_run = vm.desired == Desired::Running;

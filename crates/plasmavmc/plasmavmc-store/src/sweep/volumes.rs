@@ -1,9 +1,9 @@
 //! The volume part of the background sweep. It assigns a reconciler (the node that works on a detached
 //! volume) where one is missing or unreachable, and deletes keys that belong to no volume.
 //!
-//! A shared volume's reconciler may be replaced without proof that it is powered off. The old reconciler then
-//! has a lower epoch, and the epoch recorded next to the volume's file locks it out. If it still holds the
-//! file's lock, the new reconciler waits.
+//! A shared volume's reconciler may be replaced without proof that it is powered off. Each new reconciler
+//! gets a higher *epoch*, which is recorded next to the volume's file and locks the old reconciler out. If
+//! the old one still holds the file's lock, the new one waits.
 //!
 //! A *work entry* is the key that tells a reconciler about its volume. A *name claim* is the key that
 //! reserves a volume's name. A node's *alloc* record lists the space that volumes have claimed on it.
@@ -24,6 +24,18 @@ use crate::{Store, StoreError, Stored, WriteSet, decode, encode, keys, unchanged
 /// Maximum number of volume guards in one transaction (etcd allows 128 comparisons).
 const MAX_COMPARES: usize = 100;
 
+/// Space that is claimed on a node: the pool (`None` for the default pool), the volume and its size in bytes.
+pub(super) type VolumeClaim<'a> = (Option<&'a str>, VolumeId, u64);
+
+/// The result of correcting a node's volume claims.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum ClaimCorrection {
+    NotNeeded,
+    Written,
+    /// A guard failed, so nothing was written.
+    SnapshotOutdated,
+}
+
 /// The volume records that a sweep examines. Name claims and work entries are read before the volumes.
 #[derive(Debug, Default)]
 pub struct VolumeSnapshot {
@@ -42,12 +54,37 @@ impl VolumeSnapshot {
     fn pending_copy_node(&self, record: &VolumeRecord) -> Option<&str> {
         let source = record.source.as_ref()?;
         let volume = &record.volume;
-        // Only a local volume has a `node`.
-        if volume.provisioned || volume.deleting || volume.node.is_some() {
+        let is_local = volume.node.is_some();
+        if volume.provisioned || volume.deleting || is_local {
             return None;
         }
         let stored_source = self.volumes.iter().find(|other| other.value.id == source.id)?;
         stored_source.value.volume.holder_node()
+    }
+
+    /// Returns the claims of the volumes and orphans that are stored on the node of `alloc_key`.
+    fn claims_on_node(&self, alloc_key: &str) -> Vec<VolumeClaim<'_>> {
+        let node_name = node::node_name_from_key(alloc_key.as_bytes(), "/alloc").map(String::from);
+        let mut claims = Vec::new();
+        for stored in &self.orphans {
+            let orphan = &stored.value;
+            if orphan.class == StorageClass::Local && keys::node_alloc(&orphan.node) == alloc_key {
+                claims.push((orphan.pool.as_deref(), orphan.id, orphan.size_bytes));
+            }
+        }
+        for stored in &self.volumes {
+            let VolumeRecord { id, volume, .. } = &stored.value;
+            // A volume that is being moved claims space at both locations.
+            if let Some(moving) = &volume.moving
+                && moving.to.node == node_name
+            {
+                claims.push((moving.to.pool.as_deref(), *id, volume.size_bytes));
+            }
+            if volume.node == node_name {
+                claims.push((volume.pool.as_deref(), *id, volume.size_bytes));
+            }
+        }
+        claims
     }
 }
 
@@ -78,20 +115,8 @@ impl Store {
         Ok(snapshot)
     }
 
-    /// Repairs volume records. Returns the number of leftover keys deleted and the number of work assignments
-    /// written.
-    pub(crate) async fn sweep_volumes(
-        &self,
-        snapshot: &VolumeSnapshot,
-        leader: &Compare,
-    ) -> Result<(u64, u64), StoreError> {
-        let leftovers = self.delete_leftover_volume_keys(snapshot, leader).await?;
-        let assigned = self.ensure_reconcilers(snapshot, leader).await?;
-        Ok((leftovers, assigned))
-    }
-
     /// Deletes outdated name claims and work entries. Returns the number deleted.
-    async fn delete_leftover_volume_keys(
+    pub(super) async fn delete_leftover_volume_keys(
         &self,
         snapshot: &VolumeSnapshot,
         leader: &Compare,
@@ -122,25 +147,26 @@ impl Store {
     }
 
     /// Gives each volume with pending work a reconciler. Returns the number of work entries written.
-    async fn ensure_reconcilers(
+    pub(super) async fn ensure_reconcilers(
         &self,
         snapshot: &VolumeSnapshot,
         leader: &Compare,
     ) -> Result<u64, StoreError> {
+        let with_pending_work: Vec<&Stored<VolumeRecord>> = snapshot
+            .volumes
+            .iter()
+            .filter(|stored| {
+                stored.value.volume.needs_reconciler() || stored.value.volume.reconciler().is_some()
+            })
+            .collect();
+        if with_pending_work.is_empty() {
+            return Ok(0);
+        }
+
+        let nodes = self.nodes().await?;
         let mut assigned = 0;
-        // The nodes are read only if a volume has pending work.
-        let mut cached_nodes = None;
-        for stored in &snapshot.volumes {
-            let volume = &stored.value.volume;
-            let has_pending_work = volume.needs_reconciler() || volume.reconciler().is_some();
-            if !has_pending_work {
-                continue;
-            }
-            let nodes = match &mut cached_nodes {
-                Some(nodes) => nodes,
-                empty_cache => empty_cache.insert(self.nodes().await?),
-            };
-            if self.ensure_reconciler(stored, snapshot, nodes, leader).await? {
+        for stored in with_pending_work {
+            if self.ensure_reconciler(stored, snapshot, &nodes, leader).await? {
                 assigned += 1;
             }
         }
@@ -218,44 +244,23 @@ impl Store {
         Ok(self.txn("giving out work on a volume", txn).await?.succeeded)
     }
 
-    /// Corrects the volume claims in a node's alloc record. Returns the number of records rewritten, which is
-    /// 0 or 1. Returns `None` if the write failed because the snapshot is outdated.
-    ///
-    /// `incoming` has the pool, ID and size of each copy that a migration or replica keeps on the node.
-    pub(crate) async fn trim_volume_claims(
+    /// Corrects the volume claims in a node's alloc record. `copy_claims` are those of the disk copies that
+    /// migrations and replicas keep on the node.
+    pub(super) async fn correct_volume_claims(
         &self,
         alloc_key: &str,
         alloc: &Stored<AllocRecord>,
         snapshot: &VolumeSnapshot,
-        incoming: Vec<(Option<&str>, VolumeId, u64)>,
+        copy_claims: Vec<VolumeClaim<'_>>,
         leader: Option<&Compare>,
-    ) -> Result<Option<u64>, StoreError> {
-        // Work out which claims the node should have.
-        let volumes = &snapshot.volumes;
-        let node_name = node::node_name_from_key(alloc_key.as_bytes(), "/alloc").map(String::from);
-        let mut expected = BTreeSet::from_iter(incoming);
-        for stored in &snapshot.orphans {
-            let orphan = &stored.value;
-            if orphan.class == StorageClass::Local && keys::node_alloc(&orphan.node) == alloc_key {
-                expected.insert((orphan.pool.as_deref(), orphan.id, orphan.size_bytes));
-            }
-        }
-        for VolumeRecord { id, volume, .. } in volumes.iter().map(|stored| &stored.value) {
-            // A volume that is being moved claims space at both locations.
-            if let Some(moving) = &volume.moving
-                && moving.to.node == node_name
-            {
-                expected.insert((moving.to.pool.as_deref(), *id, volume.size_bytes));
-            }
-            if volume.node == node_name {
-                expected.insert((volume.pool.as_deref(), *id, volume.size_bytes));
-            }
-        }
+    ) -> Result<ClaimCorrection, StoreError> {
+        let mut expected = BTreeSet::from_iter(copy_claims);
+        expected.extend(snapshot.claims_on_node(alloc_key));
 
         // Remove the surplus claims and set the expected ones.
         let actual: BTreeSet<_> = alloc.value.alloc.volumes().collect();
         if expected == actual {
-            return Ok(Some(0));
+            return Ok(ClaimCorrection::NotNeeded);
         }
         let mut corrected = alloc.value.clone();
         for (_, id, _) in actual.difference(&expected) {
@@ -268,7 +273,8 @@ impl Store {
         // A volume's claim and record change in one transaction, which may have committed after the sweep
         // read them. Guard on the volume records as well as on the claims.
         let volume_ids = expected.iter().map(|(_, id, _)| *id).collect::<BTreeSet<_>>();
-        let mut compares: Vec<Compare> = volumes
+        let mut compares: Vec<Compare> = snapshot
+            .volumes
             .iter()
             .filter(|stored| volume_ids.contains(&stored.value.id))
             .map(|stored| {
@@ -281,6 +287,10 @@ impl Store {
         compares.extend(leader.cloned());
         let txn = Txn::new().when(compares).then([alloc_op(alloc_key, &corrected)?]);
         let committed = self.txn("correcting volume claims", txn).await?.succeeded;
-        Ok(committed.then_some(1))
+        if committed {
+            Ok(ClaimCorrection::Written)
+        } else {
+            Ok(ClaimCorrection::SnapshotOutdated)
+        }
     }
 }

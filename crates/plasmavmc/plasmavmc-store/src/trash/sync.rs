@@ -4,14 +4,14 @@
 //! explicitly which entries it has purged.
 //!
 //! An *item* is the record that users see. It has one *part* for each VM or volume, whose data a node keeps
-//! as one *entry*. The data of a VM or volume is called its *disk* here.
+//! as one *entry*. The data of a VM or volume is called its *disk* here, and has the ID of that VM or volume.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use hearth_types::Name;
 use plasmavmc_client::agent::{Purge, TrashReport};
 use plasmavmc_client::trash::{EntryName, TrashReason};
-use plasmavmc_core::{StorageClass, TrashSource};
+use plasmavmc_core::StorageClass;
 use uuid::Uuid;
 
 use super::{TrashItemState, TrashPart, TrashRecord};
@@ -28,11 +28,32 @@ const RESTORE_TIMEOUT_MS: i64 = 3_600_000;
 struct Listing<'a> {
     node: &'a Name,
     class: StorageClass,
-    /// The entries, keyed by item ID and disk ID.
-    entries: BTreeMap<(Uuid, Uuid), ListedEntry>,
+    entries: BTreeMap<EntryKey, ListedEntry>,
     /// The names of the entries that the node has purged.
     purged: &'a [String],
     retention_ms: i64,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct EntryKey {
+    item: Uuid,
+    disk: Uuid,
+}
+
+/// The VMs and volumes that an entry may belong to. Those that exist come before those in the trash.
+struct PossibleOwners {
+    vms: Vec<VmRecord>,
+    volumes: Vec<VolumeRecord>,
+}
+
+impl PossibleOwners {
+    /// Whether a VM or volume is being restored from the entry, or has been.
+    fn is_restore_source(&self, entry_name: &str) -> bool {
+        let vm_sources = self.vms.iter().map(|vm| &vm.disks.restore);
+        let volume_sources = self.volumes.iter().map(|record| &record.volume.restore);
+        let mut sources = vm_sources.chain(volume_sources).flatten();
+        sources.any(|source| source.entry == entry_name)
+    }
 }
 
 struct ListedEntry {
@@ -54,31 +75,44 @@ impl Listing<'_> {
         part.class == self.class && part.node.as_ref().is_none_or(|node| node == self.node)
     }
 
-    /// Returns `item` as updated by this report.
+    /// Returns the entry that the report lists for a part of `item`.
+    fn entry_of(&self, item: &TrashRecord, part: &TrashPart) -> Option<&ListedEntry> {
+        self.entries.get(&EntryKey {
+            item: item.id,
+            disk: part.disk,
+        })
+    }
+
+    /// Returns `item` as updated by this report. A part is dropped once its entry has been purged or
+    /// restored.
     fn apply_to(&self, item: &TrashRecord) -> TrashRecord {
         let mut after = item.clone();
-        // The closure returns whether the part is kept. A part is dropped once its entry has been purged or
-        // restored.
-        after.parts.retain_mut(|part| {
-            if !self.covers(part) {
-                return true;
+        for mut part in std::mem::take(&mut after.parts) {
+            if !self.covers(&part) {
+                after.parts.push(part);
+                continue;
             }
-            let entry = self.entries.get(&(item.id, part.disk));
+            let entry = self.entry_of(item, &part);
             match item.state {
                 TrashItemState::Purging => {
                     let is_purged = self.purged.contains(&item.entry(&part.disk));
-                    !is_purged
+                    if is_purged {
+                        continue;
+                    }
                 }
                 TrashItemState::Restoring { at_ms } => {
                     let is_still_in_trash = entry.is_some_and(|entry| !entry.is_purged());
-                    if is_still_in_trash && now_ms() - at_ms > RESTORE_TIMEOUT_MS {
+                    if !is_still_in_trash {
+                        continue;
+                    }
+                    if now_ms() - at_ms > RESTORE_TIMEOUT_MS {
                         after.state = TrashItemState::Retained;
                         // The retention period starts again.
                         after.created_at_ms = now_ms();
                     }
-                    is_still_in_trash
                 }
                 TrashItemState::Retained => {
+                    let was_ever_listed = part.listed.is_some();
                     if let Some(entry) = entry {
                         part.used_bytes = entry.used_bytes;
                         part.listed = Some(true);
@@ -86,14 +120,13 @@ impl Listing<'_> {
                         if entry.is_purged() {
                             after.state = TrashItemState::Purging;
                         }
-                    } else if part.listed.is_some() {
-                        // An earlier report listed the entry, but this report does not.
+                    } else if was_ever_listed {
                         part.listed = Some(false);
                     }
-                    true
                 }
             }
-        });
+            after.parts.push(part);
+        }
         if after.has_expired(self.retention_ms) {
             after.state = TrashItemState::Purging;
         }
@@ -123,7 +156,13 @@ impl Store {
                 reason: name.reason,
                 used_bytes: entry.used_bytes,
             };
-            entries.insert((name.item, disk_id), listed);
+            entries.insert(
+                EntryKey {
+                    item: name.item,
+                    disk: disk_id,
+                },
+                listed,
+            );
         }
         let listing = Listing {
             node,
@@ -179,7 +218,7 @@ impl Store {
         }
         for part in item.parts.iter().filter(|part| listing.covers(part)) {
             // An entry that is not listed may still be on its way to the trash. Its purge must then wait.
-            let is_listed = listing.entries.contains_key(&(item.id, part.disk));
+            let is_listed = listing.entry_of(item, part).is_some();
             if !is_listed && !self.is_in_trash(item).await? {
                 continue;
             }
@@ -216,11 +255,10 @@ impl Store {
         Ok(purges)
     }
 
-    /// Returns all VMs and volumes: first those that exist, then those that are in the trash themselves.
     async fn possible_entry_owners(
         &self,
         items: &BTreeMap<Uuid, TrashRecord>,
-    ) -> Result<(Vec<VmRecord>, Vec<VolumeRecord>), StoreError> {
+    ) -> Result<PossibleOwners, StoreError> {
         let stored_vms = self.list_all::<VmRecord>(keys::VMS).await?;
         let mut vms: Vec<_> = stored_vms.into_iter().map(|vm| vm.value).collect();
         vms.extend(items.values().filter_map(|item| item.vm.as_deref().cloned()));
@@ -228,7 +266,7 @@ impl Store {
         let stored_volumes = self.list_all::<VolumeRecord>(keys::VOLUMES).await?;
         let mut volumes: Vec<_> = stored_volumes.into_iter().map(|volume| volume.value).collect();
         volumes.extend(items.values().flat_map(|item| item.volumes.clone()));
-        Ok((vms, volumes))
+        Ok(PossibleOwners { vms, volumes })
     }
 
     /// Adds entries that have no record to `items`, in the project that owns their VM or volume. Such an
@@ -241,43 +279,45 @@ impl Store {
         listing: &Listing<'_>,
         items: &mut BTreeMap<Uuid, TrashRecord>,
     ) -> Result<Vec<Purge>, StoreError> {
-        let recorded: BTreeSet<_> = items
-            .values()
-            .flat_map(|item| item.parts.iter().map(|part| (item.id, part.disk)))
-            .collect();
+        let mut recorded = BTreeSet::new();
+        for item in items.values() {
+            for part in &item.parts {
+                recorded.insert(EntryKey {
+                    item: item.id,
+                    disk: part.disk,
+                });
+            }
+        }
         let unknown: Vec<_> = listing
             .entries
             .iter()
-            .filter(|(key, _)| !recorded.contains(key))
+            .filter(|&(key, _)| !recorded.contains(key))
             .collect();
         let mut purges = Vec::new();
         if unknown.is_empty() {
             return Ok(purges);
         }
 
-        let (vms, volumes) = self.possible_entry_owners(items).await?;
-        // The entries that a VM or volume is being restored from, or has been. They get no new item.
-        let vm_sources = vms.iter().map(|vm| &vm.disks.restore);
-        let volume_sources = volumes.iter().map(|record| &record.volume.restore);
-        let restore_sources: Vec<&TrashSource> = vm_sources
-            .chain(volume_sources)
-            .filter_map(Option::as_deref)
-            .collect();
-
-        for (&(item_id, disk_id), listed) in unknown {
+        let owners = self.possible_entry_owners(items).await?;
+        for (key, listed) in unknown {
+            let item_id = key.item;
+            let disk_id = key.disk;
             let entry = EntryName {
                 item: item_id,
                 disk: disk_id.to_string(),
                 reason: listed.reason,
             }
             .to_string();
-            let vm = vms.iter().find(|vm| *vm.id.as_uuid() == disk_id);
-            let volume = volumes.iter().find(|record| *record.id.as_uuid() == disk_id);
-            // A deletion in progress creates the item itself when it finishes.
+            let vm = owners.vms.iter().find(|vm| *vm.id.as_uuid() == disk_id);
+            let volume = owners
+                .volumes
+                .iter()
+                .find(|record| *record.id.as_uuid() == disk_id);
+            // A deletion in progress creates the item itself when it finishes. An entry that is being
+            // restored is about to leave the trash. Neither needs a new item.
             let is_deleting = vm.is_some_and(|vm| vm.disks.trash_item == Some(item_id))
                 || volume.is_some_and(|record| record.volume.trash_item == Some(item_id.to_string()));
-            let is_restore_source = restore_sources.iter().any(|source| source.entry == entry);
-            if is_deleting || is_restore_source {
+            if is_deleting || owners.is_restore_source(&entry) {
                 continue;
             }
 

@@ -2,6 +2,9 @@
 //!
 //! The list is sent to the VM's node. If a listed file is absent there, the node reports it as missing
 //! instead of creating a new one.
+//!
+//! Older releases did not record the list, so it is inferred for their VMs. One source is the *journal*, in
+//! which a node's agent keeps the VMs that it has been told to run.
 
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::Name;
@@ -12,6 +15,38 @@ use plasmavmc_core::{Desired, Phase};
 use super::{VmView, snapshot};
 use crate::records::{Disk, ObservedRecord, VmRecord, vm_rewrite};
 use crate::{Store, StoreError, Stored, retry};
+
+/// A VM's generation until its record is first changed.
+const INITIAL_GENERATION: u64 = 1;
+/// A VM's epoch until it is first placed on another node.
+const INITIAL_EPOCH: u64 = 1;
+
+/// Whether a VM looks like a finished clone or restore, which creates the disks without starting the VM.
+fn looks_cloned_or_restored(vm: &VmRecord, observed: &ObservedRecord, is_journaled: bool) -> bool {
+    // A clone or restore leaves a stopped VM whose record has changed, and that no job is filling any more.
+    let is_being_filled = vm.hold.is_some();
+    let was_changed_while_stopped =
+        !is_being_filled && vm.generation > INITIAL_GENERATION && observed.phase == Phase::Stopped;
+    if !was_changed_while_stopped {
+        return false;
+    }
+
+    // Other changes leave the same state, so one of three further signs is needed.
+    let was_snapshotted_or_cloned = vm
+        .node_requirements
+        .features
+        .contains(snapshot::SNAPSHOTS_FEATURE);
+    let has_no_other_boot_source = vm.image.is_none() && vm.cdroms.is_empty();
+    was_snapshotted_or_cloned || has_no_other_boot_source || !is_journaled
+}
+
+/// Whether an HA restart has placed the VM on its node, which may not have recreated the root disk from its
+/// image yet.
+fn is_restarting_from_image(vm: &VmRecord, observed: &ObservedRecord, is_journaled: bool) -> bool {
+    let was_placed_again = vm.placement.epoch > INITIAL_EPOCH;
+    let has_not_started = matches!(observed.phase, Phase::Preparing | Phase::Starting | Phase::Failed);
+    vm.ha && was_placed_again && has_not_started && is_journaled
+}
 
 impl VmView {
     /// Returns the disks that the VM's node last reported as missing.
@@ -132,37 +167,15 @@ impl Store {
             return Ok(disks.files.contains(ROOT_FILE));
         }
 
-        // Otherwise look for evidence. First, usage counters exist only if a guest has run on this node.
-        if observed.meter.is_some() {
+        // Otherwise look for evidence. Usage counters exist only if a guest has run on this node.
+        let has_usage_counters = observed.meter.is_some();
+        let has_snapshots = !vm.snapshots.entries.is_empty();
+        if has_usage_counters || has_snapshots || looks_cloned_or_restored(vm, observed, is_journaled) {
             return Ok(true);
         }
-
-        // Second, snapshots, clones and restores create the disk without starting the VM.
-        if !vm.snapshots.entries.is_empty() {
-            return Ok(true);
+        if is_restarting_from_image(vm, observed, is_journaled) {
+            return Ok(false);
         }
-        // A finished clone or restore leaves a stopped VM whose record has changed since its creation (its
-        // generation is above 1) and that no job holds any more. Other changes leave the same state, so one
-        // more sign is needed: the node feature that snapshots and clones add to the VM's requirements, no
-        // journal entry, or nothing else to boot from.
-        let was_changed_while_stopped =
-            vm.hold.is_none() && vm.generation > 1 && observed.phase == Phase::Stopped;
-        let needs_snapshots_feature = vm
-            .node_requirements
-            .features
-            .contains(snapshot::SNAPSHOTS_FEATURE);
-        let has_no_boot_source = vm.image.is_none() && vm.cdroms.is_empty();
-        if was_changed_while_stopped && (needs_snapshots_feature || !is_journaled || has_no_boot_source) {
-            return Ok(true);
-        }
-
-        // Third, a VM that has run has a disk. The exception is an HA restart onto this node, which may not
-        // have recreated the disk from its image yet.
-        let was_placed_again = vm.placement.epoch > 1;
-        let is_reimaging = vm.ha
-            && matches!(observed.phase, Phase::Preparing | Phase::Starting | Phase::Failed)
-            && is_journaled
-            && was_placed_again;
-        Ok(!is_reimaging && self.has_run(vm).await?)
+        self.has_run(vm).await
     }
 }

@@ -33,6 +33,11 @@ use uuid::Uuid;
 
 use super::{AdoptionPlan, precondition_error, quota_exceeded_error, replacement_address};
 
+/// How far a restore advances a volume's epoch. A node refuses to open a volume in an epoch below one that it
+/// has seen. A VM's volume was deleted in the epoch after the one that its item records, so the restore must
+/// skip that epoch too.
+const RESTORE_EPOCH_STEP: u64 = 2;
+
 /// Returns the reference to a disk's trash entry. `replaced` is the id of the trash item that receives any
 /// disk that the restore replaces.
 pub(crate) fn trash_source(item: &TrashRecord, disk: &Uuid, replaced: Uuid) -> Box<TrashSource> {
@@ -66,33 +71,27 @@ impl AdoptionPlan<'_> {
     pub async fn restore(
         &mut self,
         item: &TrashRecord,
-        mut name: Option<Name>,
+        mut requested_name: Option<Name>,
         config: &PlasmaConfig,
     ) -> Result<(Uuid, Name), ApiError> {
         let mut vm = match &item.vm {
-            Some(old) => Some(self.restored_vm(item, old, name.take()).await?),
+            Some(old) => Some(self.restored_vm(item, old, requested_name.take()).await?),
             None => None,
         };
 
-        // Restore the volumes. `volumes` is keyed by their former ids.
-        let mut volumes = BTreeMap::new();
+        // Restore the volumes.
+        let mut volumes_by_former_id = BTreeMap::new();
         let mut main_resource = vm.as_ref().map(|vm| (*vm.id.as_uuid(), vm.name.clone()));
         for old in &item.volumes {
             let mut record = self.restored_volume(item, old).await?;
             if main_resource.is_none() {
                 // Without a VM, the first volume is the main resource and gets the requested name.
-                if let Some(name) = name.take() {
+                if let Some(name) = requested_name.take() {
                     record.name = name;
                 }
                 main_resource = Some((*record.id.as_uuid(), record.name.clone()));
             } else {
-                // Any other volume gets a generated name if its former name is taken.
-                let namesake = self.store.volume_by_name(self.project_id, &record.name).await?;
-                if namesake.is_some() {
-                    record.name = default_name("volume", record.id.as_uuid());
-                    self.notes
-                        .push(format!("restored the volume `{}` as `{}`", old.name, record.name));
-                }
+                self.rename_if_name_is_taken(&mut record).await?;
             }
             if let Some(vm) = &vm
                 && vm.volumes.iter().any(|attachment| attachment.id == old.id)
@@ -107,12 +106,12 @@ impl AdoptionPlan<'_> {
                 self.assign_to_node(&mut record).await?;
             }
             self.add_volume(&record).await?;
-            volumes.insert(old.id, record);
+            volumes_by_former_id.insert(old.id, record);
         }
 
         // Connect the VM to its volumes, networks, placement groups and images again.
         if let Some(vm) = &mut vm {
-            self.reattach(vm, &volumes, item.id).await?;
+            self.reattach(vm, &volumes_by_former_id, item.id).await?;
             let is_same_guest = item
                 .vm
                 .as_ref()
@@ -127,9 +126,22 @@ impl AdoptionPlan<'_> {
             self.add_vm(vm)?;
         }
         if let Some(node) = item.node() {
-            self.claim_capacity(node, vm.as_deref(), &volumes, config).await?;
+            self.claim_capacity(node, vm.as_deref(), &volumes_by_former_id, config)
+                .await?;
         }
         main_resource.ok_or_else(empty_item_error)
+    }
+
+    /// Gives a restored volume a generated name if another volume has its former name.
+    async fn rename_if_name_is_taken(&mut self, record: &mut VolumeRecord) -> Result<(), ApiError> {
+        let namesake = self.store.volume_by_name(self.project_id, &record.name).await?;
+        if namesake.is_some() {
+            let new_name = default_name("volume", record.id.as_uuid());
+            self.notes
+                .push(format!("restored the volume `{}` as `{new_name}`", record.name));
+            record.name = new_name;
+        }
+        Ok(())
     }
 
     /// Builds the record of the restored VM, which is stopped, and charges it to the quota. The VM gets a new
@@ -141,18 +153,18 @@ impl AdoptionPlan<'_> {
         name: Option<Name>,
     ) -> Result<Box<VmRecord>, ApiError> {
         let forced = false;
-        let mut vm = Box::new(DesiredState::power_change(old, Desired::Stopped, forced).apply_to(old));
+        let stop = DesiredState::power_change(old, Desired::Stopped, forced);
+        let mut vm = Box::new(stop.apply_to(old));
         let still_exists = self.store.vm(old.project_id, old.id).await?.is_some();
         if still_exists && name.is_none() && old.project_id == self.project_id {
             let message = format!("VM `{}` still exists", old.name);
             return Err(ApiError::new(ErrorKind::AlreadyExists, message)
                 .hint("put the disks back into it with `--overwrite`, or restore a copy with `--name`"));
         }
-        // The old id cannot be used here, so the VM becomes a copy.
-        if still_exists
+        let needs_new_id = still_exists
             || old.project_id != self.project_id
-            || self.store.orphan(*old.id.as_uuid()).await?.is_some()
-        {
+            || self.store.orphan(*old.id.as_uuid()).await?.is_some();
+        if needs_new_id {
             vm.id = VmId::from_uuid(Uuid::now_v7());
             vm.inherited.uuid = None;
             vm.created_at_ms = now_ms();
@@ -172,7 +184,8 @@ impl AdoptionPlan<'_> {
         vm.project_id = self.project_id;
         vm.project = self.project.clone();
         vm.name = name.unwrap_or_else(|| old.name.clone());
-        vm.disks.restore = Some(trash_source(item, old.id.as_uuid(), Uuid::now_v7()));
+        let replaced_item_id = Uuid::now_v7();
+        vm.disks.restore = Some(trash_source(item, old.id.as_uuid(), replaced_item_id));
         self.reset_runtime_state(&mut vm);
 
         self.admit_vm(&vm).await?;
@@ -245,10 +258,9 @@ impl AdoptionPlan<'_> {
         volume.deleting = false;
         volume.trash_item = None;
         volume.moving = None;
-        volume.restore = Some(trash_source(item, old.id.as_uuid(), Uuid::now_v7()));
-        // A node refuses to open a volume in an epoch below one that it has seen. A volume that a VM owned
-        // was deleted in a later epoch than the item records, so the new epoch skips past that one too.
-        volume.epoch += 2;
+        let replaced_item_id = Uuid::now_v7();
+        volume.restore = Some(trash_source(item, old.id.as_uuid(), replaced_item_id));
+        volume.epoch += RESTORE_EPOCH_STEP;
         volume.generation += 1;
 
         let is_id_taken = self.store.volume(old.project_id, old.id).await?.is_some()
@@ -293,13 +305,11 @@ impl AdoptionPlan<'_> {
         let mut snapshot_volume_ids = BTreeMap::new();
         for attachment in std::mem::take(&mut vm.volumes) {
             let existing = self.store.volume(self.project_id, attachment.id).await?;
-            // When a VM attaches a file-backed volume, it deletes the snapshots that it finds there. So a
-            // volume that has had an operation since the item was created may have lost this VM's snapshots.
-            // The ids of operations and items are time-ordered, which makes them comparable.
-            let last_operation = existing.as_ref().and_then(|existing| existing.value.operation);
-            let may_have_lost_snapshots = !restored.contains_key(&attachment.id)
-                && attachment.class != StorageClass::Rbd
-                && last_operation.is_some_and(|operation| operation.id > item_id);
+            let is_restored = restored.contains_key(&attachment.id);
+            let may_have_lost_snapshots = !is_restored
+                && existing.as_ref().is_some_and(|existing| {
+                    was_file_volume_used_since(&attachment, &existing.value, item_id)
+                });
             let is_free =
                 existing.is_some_and(|existing| is_attachable_on(&existing.value, &vm.placement.node));
 
@@ -366,9 +376,9 @@ impl AdoptionPlan<'_> {
     ) -> Result<(), ApiError> {
         let former_ports = vm.ports();
         self.store.check_all_reported().await?;
-        // A VM in the trash has no claim on its former address. `join_network` calls that a conflict.
-        let conflict = true;
-        self.join_network(vm, conflict).await?;
+        // A VM in the trash no longer holds its former address.
+        let has_lost_address = true;
+        self.join_network(vm, has_lost_address).await?;
         self.join_security_groups(vm).await?;
         self.claim_address(vm, config).await?;
 
@@ -476,24 +486,13 @@ impl AdoptionPlan<'_> {
     /// remaining images against concurrent deletion.
     async fn check_images(&mut self, vm: &mut VmRecord) -> Result<(), ApiError> {
         let images = self.store.images().await?;
-        // The key and revision of each image that the VM keeps using.
-        let mut used_images = BTreeSet::new();
-        // Adds an image to `used_images` if it still exists, and returns whether it does.
-        let mut use_if_exists = |image: &ImageReference| {
-            let stored = images
+        let find_image = |image: &ImageReference| {
+            images
                 .iter()
-                .find(|candidate| candidate.value.id == image.id && !candidate.value.deleting);
-            let Some(stored) = stored else {
-                return false;
-            };
-            used_images.insert((stored.value.key(), stored.revision));
-            true
+                .find(|stored| stored.value.id == image.id && !stored.value.deleting)
         };
-        vm.cdroms.retain(|_, image| use_if_exists(image));
-        let is_image_deleted = match &vm.image {
-            Some(image) => !use_if_exists(image),
-            None => false,
-        };
+        vm.cdroms.retain(|_, image| find_image(image).is_some());
+        let is_image_deleted = vm.image.as_ref().is_some_and(|image| find_image(image).is_none());
         if is_image_deleted && vm.boot_volume().is_none() {
             vm.ha = false;
             self.notes.push(format!(
@@ -501,6 +500,14 @@ impl AdoptionPlan<'_> {
                  imported again",
                 vm.image_name()
             ));
+        }
+
+        // The key and revision of each image that the VM keeps using.
+        let mut used_images = BTreeSet::new();
+        for image in vm.cdroms.values().chain(&vm.image) {
+            if let Some(stored) = find_image(image) {
+                used_images.insert((stored.value.key(), stored.revision));
+            }
         }
         self.change.guards.extend(
             used_images
@@ -547,6 +554,17 @@ impl AdoptionPlan<'_> {
         self.add(claim_writes);
         Ok(())
     }
+}
+
+/// Whether a file-backed volume has had an operation since the trash item was created.
+///
+/// When another VM attaches a file-backed volume, it deletes the snapshots that it finds there. Any operation
+/// on the volume may have been such an attachment, so the snapshots may be lost.
+fn was_file_volume_used_since(attachment: &VmVolume, record: &VolumeRecord, item_id: Uuid) -> bool {
+    let is_file_backed = attachment.class != StorageClass::Rbd;
+    // The ids of operations and items are time-ordered.
+    let has_later_operation = record.operation.is_some_and(|operation| operation.id > item_id);
+    is_file_backed && has_later_operation
 }
 
 /// Whether the volume is unused and `node` can reach it.
