@@ -68,6 +68,12 @@ pub(crate) async fn send_until_fail_point<T>(
     assert!(matches!(outcome, Ok(Ok(()))), "`{point}` was not reached");
 }
 
+#[derive(Clone, Copy, Debug)]
+enum InterruptedRequest {
+    Create,
+    Delete,
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn create_and_delete_happen_exactly_once_after_a_crash_at_any_fail_point() {
     let cluster = Cluster::start().await;
@@ -81,71 +87,75 @@ async fn create_and_delete_happen_exactly_once_after_a_crash_at_any_fail_point()
     let survivor_client = cluster.client(&survivor, &token);
     cluster.import_image(&survivor_client, "tiny").await;
 
-    // Each fail point gets a server, a node and a VM of its own.
-    let create_points = CREATE_FAIL_POINTS.map(|point| ("create", point));
-    let delete_points = DELETE_FAIL_POINTS.map(|point| ("delete", point));
-    for (number, (interrupted_request, point)) in create_points.into_iter().chain(delete_points).enumerate() {
-        let victim = cluster.start_server(&format!("vmc-{number}")).await;
-        let agent = connect_agent(&cluster, number, &victim, &survivor).await;
-        let client = cluster.client(&victim, &token);
-        let vm = format!("vm-{number}");
-        // A simulated node's `rack` label is the node's name, so this selects the new node.
-        let create = VmCreate {
-            node_selector: serde_json::from_value(serde_json::json!({"rack": format!("node{number}")}))
-                .unwrap(),
-            ..VmCreate::new(&vm, "tiny")
-        };
-        let create_key = format!("create-{number}");
+    // Each fail point gets a round with a server, a node and a VM of its own.
+    let create_rounds = CREATE_FAIL_POINTS.map(|point| (InterruptedRequest::Create, point));
+    let delete_rounds = DELETE_FAIL_POINTS.map(|point| (InterruptedRequest::Delete, point));
+    let rounds = create_rounds.into_iter().chain(delete_rounds);
+    for (round, (interrupted_request, point)) in rounds.enumerate() {
+        let victim = cluster.start_server(&format!("vmc-{round}")).await;
+        let agent = connect_agent(&cluster, round, &victim, &survivor).await;
+        let victim_client = cluster.client(&victim, &token);
+        let vm = format!("vm-{round}");
+        let request = vm_on_node(&vm, &agent.node);
+        let create_key = format!("create-{round}");
+        let delete_key = format!("delete-{round}");
 
-        // Send the request, and kill the server when it reaches the fail point.
-        let created: Vm;
-        if interrupted_request == "create" {
-            let reached = victim.fail_points.arm(point);
-            let send = client.create_vm(&project, &create, Some(&create_key));
-            send_until_fail_point(point, reached, send).await;
-            victim.kill();
-            let send = async || {
-                survivor_client
-                    .create_vm(&project, &create, Some(&create_key))
+        let created = match interrupted_request {
+            // Kill the server during the creation, and retry the creation on the survivor.
+            InterruptedRequest::Create => {
+                let reached = victim.fail_points.arm(point);
+                let first_attempt = victim_client.create_vm(&project, &request, Some(&create_key));
+                send_until_fail_point(point, reached, first_attempt).await;
+                victim.kill();
+                let retry = async || {
+                    survivor_client
+                        .create_vm(&project, &request, Some(&create_key))
+                        .await
+                };
+                let created = retry_while_unavailable(point, retry).await;
+                assert_created_once(&survivor_client, &agent, &created).await;
+                created
+            }
+            // Create the VM undisturbed, and kill the server during the deletion.
+            InterruptedRequest::Delete => {
+                let created = victim_client
+                    .create_vm(&project, &request, Some(&create_key))
                     .await
-            };
-            created = retry_while_unavailable(point, send).await;
-        } else {
-            created = client
-                .create_vm(&project, &create, Some(&create_key))
-                .await
-                .unwrap();
-            wait_until_settled(&client, &project, &vm).await;
-            let delete_client = client.with_idempotency_key(&delete_key(number));
-            let reached = victim.fail_points.arm(point);
-            send_until_fail_point(point, reached, delete_client.delete_vm(&project, &name(&vm))).await;
-            victim.kill();
-        }
+                    .unwrap();
+                wait_until_settled(&victim_client, &project, &vm).await;
+                let delete_client = victim_client.with_idempotency_key(&delete_key);
+                let reached = victim.fail_points.arm(point);
+                send_until_fail_point(point, reached, delete_client.delete_vm(&project, &name(&vm))).await;
+                victim.kill();
+                created
+            }
+        };
 
-        // The survivor completes the work, and nothing of the VM remains.
-        if interrupted_request == "create" {
-            assert_created_once(&survivor_client, &agent, &created).await;
-        }
-        finish_deletion(&survivor_client, &created, &delete_key(number)).await;
+        // The survivor deletes the VM, and nothing of it remains.
+        finish_deletion(&survivor_client, &created, &delete_key).await;
         wait_until("all keys of the VM are deleted", async || {
             cluster.vm_keys().await.is_empty().then_some(())
         })
         .await;
-        assert!(agent.guests().is_empty(), "{interrupted_request} {point}");
+        assert!(agent.guests().is_empty(), "{interrupted_request:?} {point}");
         agent.kill().await;
     }
 }
 
-/// Returns the idempotency key for deleting the VM of round `number`.
-fn delete_key(number: usize) -> String {
-    format!("delete-{number}")
+/// Returns a request for a VM that must be placed on `node`. A simulated node's `rack` label is its name.
+fn vm_on_node(vm: &str, node: &str) -> VmCreate {
+    VmCreate {
+        node_selector: serde_json::from_value(serde_json::json!({"rack": node})).unwrap(),
+        ..VmCreate::new(vm, "tiny")
+    }
 }
 
-/// Starts an agent that connects to `victim` and can fall back to `survivor`.
-async fn connect_agent(cluster: &Cluster, number: usize, victim: &Server, survivor: &Server) -> SimAgent {
+/// Starts an agent that connects to `victim` and can fall back to `survivor`. Waits for the "full sync", the
+/// message in which a server sends a newly registered node its VMs.
+async fn connect_agent(cluster: &Cluster, round: usize, victim: &Server, survivor: &Server) -> SimAgent {
     let agent = SimAgent::start(
         cluster,
-        &format!("node{number}"),
+        &format!("node{round}"),
         vec![victim.endpoint(), survivor.endpoint()],
         SMALL,
     )

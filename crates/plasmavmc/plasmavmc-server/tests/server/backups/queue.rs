@@ -35,7 +35,7 @@ async fn fixture_with_blocked_backup() -> (Fixture, String) {
         .create_vm_snapshot(&fixture.project, &name("web"), &VmSnapshotCreate::new("s"))
         .await
         .unwrap();
-    let ended = wait_until_ended(&fixture, &snapshot.operation).await;
+    let ended = wait_until_ended(&fixture, &snapshot.operation.unwrap()).await;
     assert_eq!(ended.state, Done);
     let backup = start_blocked_backup(&fixture).await;
     (fixture, backup.operation)
@@ -65,18 +65,14 @@ async fn fixture_with_blocked_second_backup() -> (Fixture, String, BackupJob) {
     (fixture, first, second)
 }
 
-/// Reads an operation. `id` must be `Some`; it is an `Option` because the `operation` field of a VM is one.
-async fn read_operation(fixture: &Fixture, id: &Option<String>) -> Operation {
+async fn read_operation(fixture: &Fixture, id: &str) -> Operation {
     retry_while_unavailable("reading", async || {
-        fixture
-            .client
-            .get_operation(&fixture.project, id.as_ref().unwrap())
-            .await
+        fixture.client.get_operation(&fixture.project, id).await
     })
     .await
 }
 
-async fn wait_until_ended(fixture: &Fixture, id: &Option<String>) -> Operation {
+async fn wait_until_ended(fixture: &Fixture, id: &str) -> Operation {
     wait_until("the operation ends", async || {
         let operation = read_operation(fixture, id).await;
         operation.ended_at.is_some().then_some(operation)
@@ -84,9 +80,18 @@ async fn wait_until_ended(fixture: &Fixture, id: &Option<String>) -> Operation {
     .await
 }
 
+/// Kills the server and starts another, which takes over the blocked job and finishes it.
+async fn replace_server(mut fixture: Fixture, new_server: &str) -> Fixture {
+    fixture.server = fixture
+        .cluster
+        .replace_server(fixture.server, new_server, fixture.config.clone())
+        .await;
+    fixture
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn queued_requests_survive_a_server_crash_and_run_in_order() {
-    let (mut fixture, backup_operation) = fixture_with_blocked_backup().await;
+    let (fixture, backup_operation) = fixture_with_blocked_backup().await;
     let web = name("web");
 
     // Queue a resize, a rollback and a deletion. Each request is checked against those ahead of it.
@@ -120,7 +125,7 @@ async fn queued_requests_survive_a_server_crash_and_run_in_order() {
     assert_refused(result, "has a queued `delete`");
 
     // Nothing has happened to the VM yet.
-    let waiting = read_operation(&fixture, &deleted.operation).await;
+    let waiting = read_operation(&fixture, deleted.operation.as_ref().unwrap()).await;
     assert!(
         waiting.state == Pending && waiting.detail.as_ref().unwrap().contains(&backup_operation),
         "{waiting:?}"
@@ -130,15 +135,12 @@ async fn queued_requests_survive_a_server_crash_and_run_in_order() {
     assert_eq!(vm.disk_bytes, MIB as u64);
 
     // The next server finishes the backup and then the queue.
-    fixture.server = fixture
-        .cluster
-        .replace_server(fixture.server, "vmc-1", fixture.config.clone())
-        .await;
+    let fixture = replace_server(fixture, "vmc-1").await;
     for id in [
-        &Some(backup_operation),
-        &grown.operation,
-        &rolled_back.operation,
-        &deleted.operation,
+        &backup_operation,
+        grown.operation.as_ref().unwrap(),
+        rolled_back.operation.as_ref().unwrap(),
+        deleted.operation.as_ref().unwrap(),
     ] {
         let ended = wait_until_ended(&fixture, id).await;
         assert_eq!(ended.state, Done, "{ended:?}");
@@ -172,7 +174,7 @@ async fn no_data_is_discarded_after_a_failed_backup() {
         .await
         .unwrap();
     for id in [&rolled_back.operation, &purged.operation] {
-        let ended = wait_until_ended(&fixture, id).await;
+        let ended = wait_until_ended(&fixture, id.as_ref().unwrap()).await;
         assert_eq!(ended.state, Failed);
         assert_eq!(ended.detail.as_deref(), Some("nothing was changed"));
         assert!(ended.error.unwrap().contains(&backup_operation));
@@ -192,7 +194,8 @@ async fn stop_bypasses_the_queue_and_cancelling_a_queued_request_requires_permis
         .stop_vm(&fixture.project, &web, &VmStop::default())
         .await
         .unwrap();
-    assert_eq!(wait_until_ended(&fixture, &stopped.operation).await.state, Done);
+    let stop_operation = stopped.operation.as_ref().unwrap();
+    assert_eq!(wait_until_ended(&fixture, stop_operation).await.state, Done);
 
     // A viewer cannot cancel the queued deletion. The administrator can, and the VM remains.
     let id = deleted.operation.as_ref().unwrap();
@@ -210,7 +213,7 @@ async fn stop_bypasses_the_queue_and_cancelling_a_queued_request_requires_permis
         .cancel_operation(Some(&fixture.project), id)
         .await
         .unwrap();
-    let cancelled = wait_until_ended(&fixture, &deleted.operation).await;
+    let cancelled = wait_until_ended(&fixture, id).await;
     assert_eq!(cancelled.error.unwrap(), "cancelled by root");
     let vm = fixture.client.get_vm(&fixture.project, &web).await.unwrap();
     assert_eq!(vm.state, VmState::Stopped);
@@ -239,12 +242,13 @@ async fn restore_waits_for_a_volume_copy_interrupted_by_stopping_the_vm() {
         .unwrap();
 
     // The node reports the copy as interrupted. The restore keeps waiting until the copy has been retried.
+    // `fail_deferred_task` returns `None` as long as the node has not received the copy task.
     wait_until("the copy begins", async || {
         fixture.agent.fail_deferred_task("the guest stopped").await
     })
     .await;
     wait_until("the restore waits for the next attempt", async || {
-        let operation = read_operation(&fixture, &Some(restore.operation.clone())).await;
+        let operation = read_operation(&fixture, &restore.operation).await;
         assert_eq!(operation.state, Pending, "{operation:?}");
         operation
             .detail
@@ -257,7 +261,7 @@ async fn restore_waits_for_a_volume_copy_interrupted_by_stopping_the_vm() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_restore_stops_its_vm_only_after_an_export() {
-    let (mut fixture, old_backup, blocked_backup) = fixture_with_blocked_second_backup().await;
+    let (fixture, old_backup, blocked_backup) = fixture_with_blocked_second_backup().await;
     let web = name("web");
 
     // Requests a restore, and checks that the VM keeps running while the restore waits.
@@ -267,9 +271,7 @@ async fn a_restore_stops_its_vm_only_after_an_export() {
             .await
             .unwrap();
         wait_until("the restore waits for the export", async || {
-            let detail = read_operation(&fixture, &Some(restore.operation.clone()))
-                .await
-                .detail;
+            let detail = read_operation(&fixture, &restore.operation).await.detail;
             detail.filter(|detail| detail.contains(&blocked_backup.operation))
         })
         .await;
@@ -290,10 +292,7 @@ async fn a_restore_stops_its_vm_only_after_an_export() {
 
     // Replacing the server unblocks the second backup. The restore then stops the VM, and starts it again.
     let restore = queue_restore().await;
-    fixture.server = fixture
-        .cluster
-        .replace_server(fixture.server, "vmc-1", fixture.config.clone())
-        .await;
+    let fixture = replace_server(fixture, "vmc-1").await;
     fixture.wait_for_job_success(&blocked_backup).await;
     fixture.wait_for_job_success(&restore).await;
     let state = wait_until_settled(&fixture.client, &fixture.project, "web")
@@ -366,8 +365,8 @@ async fn a_queued_export_reads_the_disks_before_a_later_restore() {
 async fn forced_stop_unblocks_a_restore_and_leaves_the_vm_stopped() {
     let fixture = Fixture::start().await;
 
-    // The restore shuts the guest down, and the guest hangs in `reported_state`. `GuestState::Running` covers
-    // the case where the node has not reported the shutdown yet.
+    // A restore first shuts the guest down. Here the guest hangs, and its node keeps reporting
+    // `reported_state`. `Running` is the case in which the node has not yet reported that the shutdown began.
     for (vm, reported_state) in [("web", GuestState::Stopping), ("db", GuestState::Running)] {
         let id = fixture
             .create_filled_vm(json!({"name": vm}), ORIGINAL_FILL)
@@ -381,13 +380,12 @@ async fn forced_stop_unblocks_a_restore_and_leaves_the_vm_stopped() {
             .await
             .unwrap();
         wait_until("the restore waits for the shutdown", async || {
-            let steps = read_operation(&fixture, &Some(restore.operation.clone()))
-                .await
-                .steps;
+            let steps = read_operation(&fixture, &restore.operation).await.steps;
             format!("{steps:?}").contains("waiting for the VM").then_some(())
         })
         .await;
 
+        // The forced stop ends the hanging shutdown, so that the restore can write the disk.
         let force = body(json!({"force": true}));
         let stop = fixture
             .client
@@ -395,7 +393,8 @@ async fn forced_stop_unblocks_a_restore_and_leaves_the_vm_stopped() {
             .await
             .unwrap();
         fixture.wait_for_job_success(&restore).await;
-        assert_eq!(wait_until_ended(&fixture, &stop.operation).await.state, Done);
+        let stop_operation = stop.operation.as_ref().unwrap();
+        assert_eq!(wait_until_ended(&fixture, stop_operation).await.state, Done);
         let state = wait_until_settled(&fixture.client, &fixture.project, vm)
             .await
             .state;
@@ -416,24 +415,27 @@ async fn a_restore_does_not_start_a_vm_that_was_stopped_during_the_import() {
     fixture.create_filled_vm(json!({"name": "db"}), OTHER_FILL).await;
     let backup = fixture.back_up("web").await;
 
-    // Each case restores the backup into `vm` with `start`, and requests a stop while the restore writes the
-    // disks. The restore creates a VM (`new`), overwrites its own (`web`), or is cancelled (`db`).
+    // Each case restores the backup into `vm`, and asks for the VM to be started afterwards. A stop is
+    // requested while the restore writes the disks, so the VM must end up stopped.
     struct Case {
         vm: &'static str,
         is_cancelled: bool,
         expected_fill: u8,
     }
     let cases = [
+        // The restore creates a VM.
         Case {
             vm: "new",
             is_cancelled: false,
             expected_fill: ORIGINAL_FILL,
         },
+        // The restore overwrites the VM that was backed up.
         Case {
             vm: "web",
             is_cancelled: false,
             expected_fill: ORIGINAL_FILL,
         },
+        // The restore would overwrite another VM, but is cancelled.
         Case {
             vm: "db",
             is_cancelled: true,
@@ -460,13 +462,11 @@ async fn a_restore_does_not_start_a_vm_that_was_stopped_during_the_import() {
             assert_eq!(fixture.wait_for_job_end(&restore).await.state, Failed);
         } else {
             // A job stays blocked at its fail point until another server takes it over.
-            fixture.server = fixture
-                .cluster
-                .replace_server(fixture.server, &format!("vmc-{vm}"), fixture.config.clone())
-                .await;
+            fixture = replace_server(fixture, &format!("vmc-{vm}")).await;
             fixture.wait_for_job_success(&restore).await;
         }
-        assert_eq!(wait_until_ended(&fixture, &stop.operation).await.state, Done);
+        let stop_operation = stop.operation.as_ref().unwrap();
+        assert_eq!(wait_until_ended(&fixture, stop_operation).await.state, Done);
         let state = wait_until_settled(&fixture.client, &fixture.project, vm)
             .await
             .state;
@@ -482,7 +482,7 @@ async fn a_restore_does_not_start_a_vm_that_was_stopped_during_the_import() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_forced_stop_waits_for_the_export_before_a_restore() {
-    let (mut fixture, old_backup, blocked_backup) = fixture_with_blocked_second_backup().await;
+    let (fixture, old_backup, blocked_backup) = fixture_with_blocked_second_backup().await;
     let web = name("web");
 
     // Queue a restore behind the blocked backup. A forced stop must then wait for the restore.
@@ -497,15 +497,14 @@ async fn a_forced_stop_waits_for_the_export_before_a_restore() {
         .stop_vm(&fixture.project, &web, &force)
         .await
         .unwrap();
-    let detail = read_operation(&fixture, &stop.operation).await.detail;
+    let detail = read_operation(&fixture, stop.operation.as_ref().unwrap())
+        .await
+        .detail;
     assert!(detail.unwrap().contains(&restore.operation));
 
     // Replacing the server unblocks the backup. The guest hangs in its shutdown, so the restore can finish
     // only through the forced stop. The VM is not started again.
-    fixture.server = fixture
-        .cluster
-        .replace_server(fixture.server, "vmc-1", fixture.config.clone())
-        .await;
+    let fixture = replace_server(fixture, "vmc-1").await;
     fixture.wait_for_job_success(&blocked_backup).await;
     fixture.wait_for_job_success(&restore).await;
     let state = wait_until_settled(&fixture.client, &fixture.project, "web")

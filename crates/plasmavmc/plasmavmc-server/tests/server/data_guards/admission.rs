@@ -1,5 +1,7 @@
 //! Tests that admission, the check of a request against what its VM or volume is doing, refuses requests
 //! on disks that unfinished work still needs.
+//!
+//! `vm` and `vm_report` build a default record. The fields of their JSON argument replace the defaults.
 
 use hearth_types::VolumeId;
 use plasmavmc_core::StorageClass;
@@ -13,8 +15,8 @@ use plasmavmc_vms::vm::snapshot;
 use serde_json::json;
 use uuid::Uuid;
 
-use super::compares::migration;
-use super::copies::{observed, with_snapshot};
+use super::compares::migration_to_healthy_node;
+use super::copies::{snapshot_fields, vm_report};
 use super::{PROJECT, StoreFixture, VM, VOLUME, attached_volume, lost_node, vm, volume};
 use crate::harness::name;
 
@@ -31,7 +33,7 @@ impl StoreFixture {
 #[test]
 fn only_a_ready_snapshot_is_rolled_back_to_or_cloned() {
     for state in ["creating", "ready", "lost", "deleting"] {
-        let vm = vm(&with_snapshot(state));
+        let vm = vm(&snapshot_fields(state));
         assert_eq!(
             snapshot::find_ready(&vm, "s").is_ok(),
             state == "ready",
@@ -57,25 +59,29 @@ async fn check_source_of_unfinished_copy_is_kept(fixture: &StoreFixture) {
         volume: Some(fixture.volume().await),
     };
 
-    for (case, is_refused) in [
-        ("unfinished", true),
-        ("failing", true),
-        ("made", false),
-        ("deleting", false),
+    // A second volume that is a copy of the source, in four states.
+    let mut unfinished = volume(StorageClass::Local);
+    unfinished.id = VolumeId::from_uuid(Uuid::max());
+    unfinished.source = Some(SourceVolumeRef {
+        id: VOLUME,
+        name: name("data"),
+        class: StorageClass::Local,
+        pool: None,
+    });
+    unfinished.volume.provisioned = false;
+    let mut failing = unfinished.clone();
+    failing.volume.last_error = Some("the disk is full".to_owned());
+    let mut finished = unfinished.clone();
+    finished.volume.provisioned = true;
+    let mut deleting = unfinished.clone();
+    deleting.volume.deleting = true;
+
+    for (case, copy, is_refused) in [
+        ("unfinished", unfinished, true),
+        ("failing", failing, true),
+        ("made", finished, false),
+        ("deleting", deleting, false),
     ] {
-        let mut copy = volume(StorageClass::Local);
-        copy.id = VolumeId::from_uuid(Uuid::max());
-        copy.source = Some(SourceVolumeRef {
-            id: VOLUME,
-            name: name("data"),
-            class: StorageClass::Local,
-            pool: None,
-        });
-        copy.volume.provisioned = case == "made";
-        copy.volume.deleting = case == "deleting";
-        if case == "failing" {
-            copy.volume.last_error = Some("the disk is full".to_owned());
-        }
         fixture.put(&keys::volume(PROJECT, copy.id), &copy).await;
         assert_eq!(
             fixture.is_refused(&source, Activity::DeleteVolume).await,
@@ -88,16 +94,19 @@ async fn check_source_of_unfinished_copy_is_kept(fixture: &StoreFixture) {
 /// Each state of a VM blocks a request that an idle VM admits.
 async fn check_busy_vm_refuses_requests(fixture: &StoreFixture) {
     let store = &fixture.store;
-    let on_hold = json!({"hold": {"id": Uuid::max(), "reason": "being restored"}});
-    let being_cloned = json!({"snapshots": {"entries": [], "clones": [Uuid::max()]}});
-    let clone_source = json!({"vm": Uuid::max(), "volumes": {}});
+    let other_id = Uuid::max();
+    let on_hold = json!({"hold": {"id": other_id, "reason": "being restored"}});
+    let being_cloned = json!({"snapshots": {"entries": [], "clones": [other_id]}});
+    let clone_source = json!({"vm": other_id, "volumes": {}});
     let unfinished_clone = json!({"snapshots": {"entries": [], "clones": [], "clone_source": clone_source}});
+    let migrating = json!({"migration": migration_to_healthy_node()});
+    let being_deleted = json!({"desired": "deleted"});
     for (changes, requested) in [
         (&on_hold, Activity::Start),
         (&being_cloned, Activity::Delete),
         (&unfinished_clone, Activity::Snapshot),
-        (&json!({"migration": migration()}), Activity::Rollback),
-        (&json!({"desired": "deleted"}), Activity::Restore),
+        (&migrating, Activity::Rollback),
+        (&being_deleted, Activity::Restore),
     ] {
         let busy_vm = vm(changes);
         let idle_vm = vm(&json!({}));
@@ -113,14 +122,17 @@ async fn check_busy_vm_refuses_requests(fixture: &StoreFixture) {
         }
     }
 
-    // The disks of a VM that is on hold do not have their data yet, so they cannot be transferred either.
+    // A VM is on hold while a job such as a restore fills its disks. Meanwhile they cannot be uploaded
+    // or downloaded either.
     assert!(check_transferable(store, &vm(&on_hold)).await.is_err());
     check_transferable(store, &vm(&json!({}))).await.unwrap();
 }
 
 /// A volume that is being detached becomes free only when the VM's node confirms that it has closed the
-/// volume. The node confirms this with a report that omits the volume. The report must be about the
-/// generation (the VM's change count) of the detachment, and its list of volumes must be complete.
+/// volume. The node confirms this with a report that omits the volume.
+///
+/// A generation counts a VM's changes. The report must be about the generation that requested the detachment,
+/// and its list of volumes must be complete.
 async fn check_detachment_needs_confirmation(fixture: &StoreFixture) {
     let store = &fixture.store;
     let detach_generation = 5;
@@ -155,12 +167,12 @@ async fn check_detachment_needs_confirmation(fixture: &StoreFixture) {
         fixture.reset().await;
         let mut detaching = attached_volume(StorageClass::Shared);
         detaching.volume = detaching.volume.detach().unwrap();
-        let mut holder = vm(&json!({}));
+        let mut attached_vm = vm(&json!({}));
         let is_detaching = true;
-        holder
+        attached_vm
             .volumes
             .push(detaching.to_vm_volume(detach_generation, is_detaching));
-        fixture.put_vm(&holder).await;
+        fixture.put_vm(&attached_vm).await;
         fixture.put_volume(&detaching).await;
 
         // The node reports no open volumes.
@@ -168,7 +180,7 @@ async fn check_detachment_needs_confirmation(fixture: &StoreFixture) {
             is_complete,
             ..ReportedVolumes::default()
         };
-        let report = observed(&json!({"generation": generation}));
+        let report = vm_report(&json!({"generation": generation}));
         store.observe(&lost_node(), VM, &report, &volumes).await.unwrap();
         let after = fixture.volume().await.value.volume;
         assert_eq!(

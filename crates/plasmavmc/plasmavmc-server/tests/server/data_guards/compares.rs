@@ -1,8 +1,10 @@
 //! Tests of transaction guards: a change must fail to commit if a record that it was based on has changed
 //! since it was read.
 //!
+//! Each check is a race: it reads records, writes one key as another server would, and then tries to commit.
+//!
 //! The test VM is on the *lost node*, which has neither a session nor a fencing lease. The *healthy node* has
-//! both. In `record` and `vm`, the last argument overrides fields of the record, so `{}` keeps the defaults.
+//! both. The module `guard` is unrelated to transaction guards: it has the keys of a node's fencing agent.
 
 use chainfire_client::Op;
 use hearth_types::ProjectId;
@@ -10,7 +12,10 @@ use plasmavmc_client::guard;
 use plasmavmc_core::{StorageClass, Usage};
 use plasmavmc_store::db::write_set::{create_record_writes, delete_record_writes};
 use plasmavmc_store::failover::FailoverMove;
-use plasmavmc_store::records::{ImageRecord, MigrationRecord, QuotaRecord, SecurityGroupRecord, vm_rewrite};
+use plasmavmc_store::node::NodeSnapshot;
+use plasmavmc_store::records::{
+    ImageRecord, MigrationRecord, QuotaRecord, SecurityGroupRecord, VmRecord, VmVolume, vm_rewrite,
+};
 use plasmavmc_store::trash::TrashItemState;
 use plasmavmc_store::vm::migration::MigrationStart;
 use plasmavmc_store::volume::{VolumeChange, VolumeWrite};
@@ -19,14 +24,15 @@ use plasmavmc_vms::volume::protection;
 use serde_json::json;
 
 use super::{
-    IMAGE, LEADER, PROJECT, StoreFixture, VM, VOLUME, healthy_node, leader_guard, lost_node, record,
-    trash_item,
+    IMAGE, LEADER, PROJECT, StoreFixture, VM, VOLUME, healthy_node, leader_guard, lost_node, trash_item,
 };
 use crate::harness::name;
 
 const NOW_MS: i64 = 0;
 /// In place of a project, selects the images that all projects share.
 const PUBLIC: Option<ProjectId> = None;
+/// The revision that a read returns for a key that does not exist.
+const ABSENT_REVISION: i64 = 0;
 
 /// A write by another server between the read and the commit.
 #[derive(Debug)]
@@ -36,19 +42,19 @@ enum Race {
     Delete(String),
 }
 
-fn vm_changes() -> Race {
+fn vm_is_rewritten() -> Race {
     Race::Write(keys::vm(PROJECT, VM))
 }
 
-fn volume_changes() -> Race {
+fn volume_is_rewritten() -> Race {
     Race::Write(keys::volume(PROJECT, VOLUME))
 }
 
-fn leader_changes() -> Race {
+fn leader_is_deposed() -> Race {
     Race::Delete(LEADER.to_owned())
 }
 
-fn lost_node_returns() -> Vec<Race> {
+fn lost_node_return_races() -> Vec<Race> {
     vec![
         Race::Write(keys::session(&lost_node())),
         Race::Write(guard::lease_key(lost_node().as_str())),
@@ -56,7 +62,7 @@ fn lost_node_returns() -> Vec<Race> {
 }
 
 /// The node that is to receive the VM goes down, or its settings or allocations change.
-fn target_changes() -> Vec<Race> {
+fn target_node_races() -> Vec<Race> {
     vec![
         Race::Delete(keys::session(&healthy_node())),
         Race::Delete(guard::lease_key(healthy_node().as_str())),
@@ -66,25 +72,27 @@ fn target_changes() -> Vec<Race> {
 }
 
 fn image(image_name: &str) -> ImageRecord {
-    let base = json!({
-        "version": 1, "id": IMAGE, "format": "raw", "sha256": "00", "size_bytes": 1, "virtual_size_bytes": 1, "created_at_ms": 0,
+    let fields = json!({
+        "version": 1, "id": IMAGE, "name": image_name, "format": "raw", "sha256": "00", "size_bytes": 1,
+        "virtual_size_bytes": 1, "created_at_ms": 0,
     });
-    record(base, &json!({"name": image_name}))
+    serde_json::from_value(fields).unwrap()
 }
 
-/// Returns a migration in progress to the healthy node.
-pub(super) fn migration() -> MigrationRecord {
-    let base = json!({
+/// Returns the record of a migration in progress. Its state is stored under the name `way`.
+pub(super) fn migration_to_healthy_node() -> MigrationRecord {
+    let fields = json!({
         "to": healthy_node(), "operation": uuid::Uuid::nil(),
         "way": {"to": healthy_node(), "epoch": 4, "address": "192.0.2.7:4000", "begun_at_ms": 0},
     });
-    record(base, &json!({}))
+    serde_json::from_value(fields).unwrap()
 }
 
 impl StoreFixture {
-    /// Calls `read`, applies one race and passes the result of `read` to `commit`, which must return false.
-    /// Repeats this for each race, and finally without a race, when `commit` must return true. Before each
-    /// `read`, the store is reset to one VM with a shared volume.
+    /// Checks that each of `races` makes the commit fail, and that the commit succeeds without a race.
+    ///
+    /// Every round starts with one VM that has a shared volume. It calls `read`, applies the race, and passes
+    /// what was read to `commit`, which returns whether its transaction was committed.
     async fn check_races<T>(
         &self,
         case: &str,
@@ -92,25 +100,35 @@ impl StoreFixture {
         read: impl AsyncFn() -> T,
         commit: impl AsyncFn(T) -> bool,
     ) {
-        let rounds = races.iter().map(Some).chain([None]);
-        for race in rounds {
-            self.reset().await;
-            self.put_vm_with_volume(StorageClass::Shared, &json!({})).await;
+        for race in races {
+            self.reset_to_vm_with_volume().await;
             let read_result = read().await;
-            match race {
-                Some(Race::Write(key)) => {
-                    let current = self.store.client().get(key).await.unwrap();
-                    let value = current.map_or_else(|| b"{}".to_vec(), |current| current.value.to_vec());
-                    self.write(vec![Op::put(key, value)]).await;
-                }
-                Some(Race::Delete(key)) => self.write(vec![Op::delete(key)]).await,
-                None => {}
+            self.apply_race(race).await;
+            assert!(!commit(read_result).await, "{case}, after {race:?}");
+        }
+
+        self.reset_to_vm_with_volume().await;
+        let read_result = read().await;
+        assert!(commit(read_result).await, "{case}, without a race");
+    }
+
+    async fn reset_to_vm_with_volume(&self) {
+        self.reset().await;
+        let default_fields = json!({});
+        self.put_vm_with_volume(StorageClass::Shared, &default_fields)
+            .await;
+    }
+
+    async fn apply_race(&self, race: &Race) {
+        match race {
+            Race::Write(key) => {
+                let value = match self.store.client().get(key).await.unwrap() {
+                    Some(current) => current.value.to_vec(),
+                    None => b"{}".to_vec(),
+                };
+                self.write(vec![Op::put(key, value)]).await;
             }
-            assert_eq!(
-                commit(read_result).await,
-                race.is_none(),
-                "{case}, after {race:?}"
-            );
+            Race::Delete(key) => self.write(vec![Op::delete(key)]).await,
         }
     }
 
@@ -120,16 +138,16 @@ impl StoreFixture {
             .await;
     }
 
-    /// Returns the revision of the record of the lost node's fencing agent, which is also called its guard.
-    async fn guard_revision(&self) -> i64 {
+    /// Returns the revision of the record of the lost node's fencing agent.
+    async fn fencing_record_revision(&self) -> i64 {
         self.store.guards().await.unwrap()[&lost_node()]
             .record
             .unwrap()
             .revision
     }
 
-    /// Creates the image `tiny` and reads it back.
-    async fn stored_image(&self) -> Stored<ImageRecord> {
+    /// Creates the public image `tiny`.
+    async fn create_and_read_image(&self) -> Stored<ImageRecord> {
         assert!(
             self.store
                 .create_image(&image("tiny"), WriteSet::default())
@@ -154,10 +172,10 @@ async fn check_fencing_and_ha_restart(fixture: &StoreFixture) {
     let store = &fixture.store;
 
     // Fencing, which declares a node dead, fails if the node returns or the leader changes.
-    let mut races = lost_node_returns();
+    let mut races = lost_node_return_races();
     races.extend([
         Race::Write(guard::record_key(lost_node().as_str())),
-        leader_changes(),
+        leader_is_deposed(),
     ]);
     let fence = async |revision| {
         store
@@ -165,39 +183,40 @@ async fn check_fencing_and_ha_restart(fixture: &StoreFixture) {
             .await
             .unwrap()
     };
-    fixture
-        .check_races("fencing", &races, async || fixture.guard_revision().await, fence)
-        .await;
+    let read_revision = async || fixture.fencing_record_revision().await;
+    fixture.check_races("fencing", &races, read_revision, fence).await;
 
-    // An HA restart also depends on the VM and on its new node.
-    races.extend(target_changes());
-    races.push(vm_changes());
+    // A restart for high availability (HA) fails in the same races. It also fails if the VM or its new node
+    // changes.
+    races.extend(target_node_races());
+    races.push(vm_is_rewritten());
     let read = async || {
         (
             fixture.vm().await,
             fixture.node(&healthy_node()).await,
-            fixture.guard_revision().await,
+            fixture.fencing_record_revision().await,
         )
     };
+    let restart_on_healthy_node = async |(vm, to, fence_revision): (Stored<VmRecord>, NodeSnapshot, i64)| {
+        let failover = FailoverMove {
+            vm: &vm,
+            fence_revision,
+            to: &to,
+            alloc: &to.alloc.value,
+            devices: WriteSet::default(),
+            leader: &leader_guard(),
+        };
+        store.move_vm(&failover).await.unwrap()
+    };
     fixture
-        .check_races("an HA restart", &races, read, async |(vm, to, fence_revision)| {
-            let failover = FailoverMove {
-                vm: &vm,
-                fence_revision,
-                to: &to,
-                alloc: &to.alloc.value,
-                devices: WriteSet::default(),
-                leader: &leader_guard(),
-            };
-            store.move_vm(&failover).await.unwrap()
-        })
+        .check_races("an HA restart", &races, read, restart_on_healthy_node)
         .await;
 }
 
 /// A failover depends on the VM's volume and on the allocations of the node that the VM leaves.
 async fn check_failover(fixture: &StoreFixture) {
     let store = &fixture.store;
-    let races = [volume_changes(), Race::Write(keys::node_alloc(&lost_node()))];
+    let races = [volume_is_rewritten(), Race::Write(keys::node_alloc(&lost_node()))];
     fixture
         .check_write_set("a failover", &races, async || {
             let to = fixture.node(&healthy_node()).await;
@@ -205,7 +224,7 @@ async fn check_failover(fixture: &StoreFixture) {
             let planned = store
                 .prepare_failover(&fixture.vm().await, &to, &to.alloc.value, operation)
                 .await;
-            let (_, write_set) = planned.unwrap().unwrap();
+            let (_moved_vm, write_set) = planned.unwrap().unwrap();
             write_set
         })
         .await;
@@ -213,13 +232,17 @@ async fn check_failover(fixture: &StoreFixture) {
 
 async fn check_migration_start_and_abort(fixture: &StoreFixture) {
     let store = &fixture.store;
-    let mut races = target_changes();
-    races.push(vm_changes());
+    let mut races = target_node_races();
+    races.push(vm_is_rewritten());
     fixture
         .check_write_set("a migration", &races, async || {
             let vm = fixture.vm().await;
             let to = fixture.node(&healthy_node()).await;
-            let basis = store.placement_inputs(PROJECT, []).await.unwrap();
+            let no_placement_groups = [];
+            let basis = store
+                .placement_inputs(PROJECT, no_placement_groups)
+                .await
+                .unwrap();
             let start = MigrationStart {
                 vm: &vm,
                 after: &vm.value,
@@ -227,14 +250,13 @@ async fn check_migration_start_and_abort(fixture: &StoreFixture) {
                 alloc: &to.alloc.value,
                 basis: &basis,
             };
-            start.write_set(&migration()).unwrap()
+            start.write_set(&migration_to_healthy_node()).unwrap()
         })
         .await;
 
     let read = async || {
-        fixture
-            .put_vm(&super::vm(&json!({"migration": migration()})))
-            .await;
+        let migrating_vm = super::vm(&json!({"migration": migration_to_healthy_node()}));
+        fixture.put_vm(&migrating_vm).await;
         fixture.vm().await
     };
     let abort_migration = async |vm| {
@@ -246,7 +268,7 @@ async fn check_migration_start_and_abort(fixture: &StoreFixture) {
     fixture
         .check_races(
             "aborting a migration",
-            &[vm_changes(), leader_changes()],
+            &[vm_is_rewritten(), leader_is_deposed()],
             read,
             abort_migration,
         )
@@ -280,24 +302,26 @@ async fn disk_changes_do_not_overwrite_concurrent_changes() {
     check_volume_changes(&fixture).await;
     check_volume_creation(&fixture).await;
     check_protection_guard(&fixture).await;
-    check_purge_and_single_record_writes(&fixture).await;
+    check_purge(&fixture).await;
+    check_single_record_writes(&fixture).await;
 }
 
 async fn check_vm_change(fixture: &StoreFixture) {
     fixture
-        .check_write_set("changing a VM", &[vm_changes()], async || {
+        .check_write_set("changing a VM", &[vm_is_rewritten()], async || {
             let vm = fixture.vm().await;
             vm_rewrite(&vm, &vm.value).unwrap()
         })
         .await;
 }
 
-/// The changes here write back the values that they read, because only their guards matter.
+/// The changes here write back the values that they read, because only their guards matter. Each tuple in the
+/// `VolumeChange` ends with a record as it was read and its new value.
 async fn check_volume_changes(fixture: &StoreFixture) {
     let store = &fixture.store;
     let races = [
-        vm_changes(),
-        volume_changes(),
+        vm_is_rewritten(),
+        volume_is_rewritten(),
         Race::Write(keys::quota(PROJECT)),
         Race::Write(keys::node_alloc(&lost_node())),
     ];
@@ -306,7 +330,12 @@ async fn check_volume_changes(fixture: &StoreFixture) {
             let vm = fixture.vm().await;
             let volume = fixture.volume().await;
             let node = fixture.node(&lost_node()).await;
-            let quota = store.placement_inputs(PROJECT, []).await.unwrap().quota;
+            let no_placement_groups = [];
+            let quota = store
+                .placement_inputs(PROJECT, no_placement_groups)
+                .await
+                .unwrap()
+                .quota;
             let change = VolumeChange {
                 before: Some(&volume),
                 after: Some(&volume.value),
@@ -320,7 +349,7 @@ async fn check_volume_changes(fixture: &StoreFixture) {
         .await;
 
     fixture
-        .check_write_set("rewriting a volume", &[volume_changes()], async || {
+        .check_write_set("rewriting a volume", &[volume_is_rewritten()], async || {
             let volume = fixture.volume().await;
             VolumeWrite {
                 before: Some(&volume),
@@ -336,7 +365,7 @@ async fn check_volume_changes(fixture: &StoreFixture) {
 /// together with a VM, and otherwise as a `VolumeChange`.
 async fn check_volume_creation(fixture: &StoreFixture) {
     let races = [
-        volume_changes(),
+        volume_is_rewritten(),
         Race::Write(format!("/plasmavmc/v1/volumenames/{PROJECT}/data")),
     ];
     for is_created_with_vm in [true, false] {
@@ -371,11 +400,11 @@ async fn check_protection_guard(fixture: &StoreFixture) {
     fixture
         .check_write_set(
             "relying on a volume's lack of protection",
-            &[volume_changes()],
+            &[volume_is_rewritten()],
             async || {
                 let vm = fixture.vm().await.value;
-                let every_volume_is_affected = true;
-                protection::check_volumes_of(store, &vm, |_| every_volume_is_affected)
+                let is_affected = |_: &VmVolume| true;
+                protection::check_volumes_of(store, &vm, is_affected)
                     .await
                     .unwrap()
             },
@@ -383,15 +412,14 @@ async fn check_protection_guard(fixture: &StoreFixture) {
         .await;
 }
 
-async fn check_purge_and_single_record_writes(fixture: &StoreFixture) {
+/// Purging a deleted VM from the trash also deletes the records of its snapshots. That must fail if the trash
+/// item changes or if the VM's record reappears.
+async fn check_purge(fixture: &StoreFixture) {
     let store = &fixture.store;
     let item = trash_item(&json!({}));
-
-    // Purging a deleted VM from the trash also deletes the records of its snapshots. That must fail if the
-    // trash item changes or if the VM's record reappears.
     let races = [
         Race::Write(format!("/plasmavmc/v1/trash/{PROJECT}/{}", item.id)),
-        vm_changes(),
+        vm_is_rewritten(),
     ];
     fixture
         .check_write_set("purging a VM with its snapshots' records", &races, async || {
@@ -405,16 +433,19 @@ async fn check_purge_and_single_record_writes(fixture: &StoreFixture) {
                 .unwrap()
         })
         .await;
+}
 
+async fn check_single_record_writes(fixture: &StoreFixture) {
     fixture
-        .check_write_set("deleting a record", &[vm_changes()], async || {
+        .check_write_set("deleting a record", &[vm_is_rewritten()], async || {
             delete_record_writes(&keys::vm(PROJECT, VM), fixture.vm().await.revision)
         })
         .await;
     let key = "/plasmavmc/new";
+    let any_record = trash_item(&json!({}));
     fixture
         .check_write_set("creating a record", &[Race::Write(key.to_owned())], async || {
-            create_record_writes(key, &item).unwrap()
+            create_record_writes(key, &any_record).unwrap()
         })
         .await;
 }
@@ -423,10 +454,12 @@ async fn check_purge_and_single_record_writes(fixture: &StoreFixture) {
 async fn image_changes_do_not_overwrite_concurrent_changes() {
     let fixture = StoreFixture::start().await;
     let store = &fixture.store;
-    let image_changes = || Race::Write(image("tiny").key());
+    let image_is_rewritten = || Race::Write(image("tiny").key());
     let name_is_taken = |project, image_name| Race::Write(keys::image_name(project, &name(image_name)));
-    let read = async || fixture.stored_image().await;
+    let read = async || fixture.create_and_read_image().await;
 
+    // A creation is not based on an earlier read.
+    let read_nothing = async || ();
     let create = async |()| {
         store
             .create_image(&image("tiny"), WriteSet::default())
@@ -436,20 +469,24 @@ async fn image_changes_do_not_overwrite_concurrent_changes() {
     fixture
         .check_races(
             "creating",
-            &[image_changes(), name_is_taken(PUBLIC, "tiny")],
-            async || (),
+            &[image_is_rewritten(), name_is_taken(PUBLIC, "tiny")],
+            read_nothing,
             create,
         )
         .await;
 
-    let mark_as_deleting = async |stored| store.set_image_deleting(&stored, true).await.unwrap().is_some();
+    let mark_as_deleting = async |stored| {
+        let is_deleting = true;
+        let marked = store.set_image_deleting(&stored, is_deleting).await.unwrap();
+        marked.is_some()
+    };
     fixture
-        .check_races("marking", &[image_changes()], read, mark_as_deleting)
+        .check_races("marking", &[image_is_rewritten()], read, mark_as_deleting)
         .await;
 
     let remove = async |stored| store.remove_image(&stored, WriteSet::default()).await.unwrap();
     fixture
-        .check_races("removing", &[image_changes()], read, remove)
+        .check_races("removing", &[image_is_rewritten()], read, remove)
         .await;
 
     let rename = async |stored| {
@@ -461,7 +498,7 @@ async fn image_changes_do_not_overwrite_concurrent_changes() {
     fixture
         .check_races(
             "renaming",
-            &[image_changes(), name_is_taken(PUBLIC, "new")],
+            &[image_is_rewritten(), name_is_taken(PUBLIC, "new")],
             read,
             rename,
         )
@@ -480,7 +517,7 @@ async fn image_changes_do_not_overwrite_concurrent_changes() {
     fixture
         .check_races(
             "unpublishing",
-            &[image_changes(), name_is_taken(Some(PROJECT), "tiny")],
+            &[image_is_rewritten(), name_is_taken(Some(PROJECT), "tiny")],
             read,
             unpublish,
         )
@@ -494,18 +531,17 @@ async fn a_security_group_is_not_deleted_while_a_vm_joins_it() {
     let web = name("web");
     let key = keys::security_group(PROJECT, &web);
     let group: SecurityGroupRecord =
-        record(json!({"name": web, "rules": [], "created_at_ms": 0}), &json!({}));
+        serde_json::from_value(json!({"name": web, "rules": [], "created_at_ms": 0})).unwrap();
 
-    // A deletion fails if the group changes. It also fails if the project's quota record changes, because
-    // that is how it notices that a VM has joined.
+    // A VM that joins a group rewrites the project's quota record. A deletion therefore fails not only if the
+    // group changes, but also if the quota record does.
     let read = async || {
         fixture.put(&key, &group).await;
         store.security_group(PROJECT, &web).await.unwrap().unwrap()
     };
     let delete = async |stored| {
-        let absent_quota_revision = 0;
         store
-            .delete_security_group(PROJECT, &stored, absent_quota_revision, WriteSet::default())
+            .delete_security_group(PROJECT, &stored, ABSENT_REVISION, WriteSet::default())
             .await
             .unwrap()
     };
@@ -519,7 +555,8 @@ async fn a_security_group_is_not_deleted_while_a_vm_joins_it() {
         vms: 1,
         ..Usage::default()
     };
-    let quota: QuotaRecord = record(json!({"version": 1, "limits": {}, "used": usage}), &json!({}));
+    let quota: QuotaRecord =
+        serde_json::from_value(json!({"version": 1, "limits": {}, "used": usage})).unwrap();
     let read = async || {
         fixture.put(&key, &group).await;
         fixture.put(&quota_key, &quota).await;
@@ -531,7 +568,7 @@ async fn a_security_group_is_not_deleted_while_a_vm_joins_it() {
             .await
             .unwrap()
     };
-    let races = [Race::Delete(key.clone()), vm_changes()];
+    let races = [Race::Delete(key.clone()), vm_is_rewritten()];
     fixture.check_races("joining", &races, read, join).await;
 
     // The last round committed. Equal revisions mean that it wrote both records in one transaction.

@@ -2,7 +2,7 @@
 //!
 //! A generation counts a VM's changes, and an epoch its placements on a node. The test VM is in generation 5
 //! and epoch 3. It is on the *lost node*, which has neither a session nor a fencing lease; the *healthy node*
-//! has both. The JSON that is passed to `vm` or `observed` overrides fields of the default record.
+//! has both. `vm` and `vm_report` build a default record, whose fields their JSON argument replaces.
 
 use chainfire_client::Op;
 use hearth_types::Name;
@@ -20,7 +20,7 @@ use plasmavmc_vms::volume::replica::check_replica_not_last_copy;
 use serde_json::{Value, json};
 use uuid::Uuid;
 
-use super::compares::migration;
+use super::compares::migration_to_healthy_node;
 use super::{IMAGE, StoreFixture, VM, VOLUME, attached_volume, healthy_node, lost_node, record, vm, volume};
 
 // The two values of the argument of `failover_blocker`.
@@ -29,14 +29,19 @@ const AFTER_SHUTDOWN: bool = true;
 
 const NOW_MS: i64 = 0;
 const NO_ERROR: &str = "";
+/// The name of a node's default storage pool.
+const DEFAULT_POOL: &str = "";
+/// The generation in which a VM is created.
+const FIRST_GENERATION: u64 = 1;
 const VM_EPOCH: u64 = 3;
 const MIGRATION_EPOCH: u64 = 4;
 const REPLICATED_GENERATION: u64 = 5;
 const REPLICATION_INTERVAL_S: u32 = 60;
+const SNAPSHOT_ID: Uuid = Uuid::nil();
 
 /// Returns the record fields of a VM that was replicated to the healthy node in generation 5. `disks` maps
-/// each copied disk, which is `root` or a volume's id, to its storage pool. `""` is the default pool.
-pub(super) fn replicated(disks: &Value) -> Value {
+/// each copied disk, which is `root` or a volume's id, to its storage pool.
+pub(super) fn replica_fields(disks: &Value) -> Value {
     let mut replication = json!(Replication::new(healthy_node(), REPLICATION_INTERVAL_S));
     replication["last"] = json!({
         "taken_at_ms": 1, "generation": REPLICATED_GENERATION, "request": 0, "disks": disks,
@@ -45,7 +50,7 @@ pub(super) fn replicated(disks: &Value) -> Value {
     json!({"disks": {"replication": replication}})
 }
 
-fn with_local_volume(changes: &Value, attached_in_generation: u64) -> VmRecord {
+fn vm_with_local_volume(changes: &Value, attached_in_generation: u64) -> VmRecord {
     let mut vm = vm(changes);
     vm.volumes
         .push(attached_volume(StorageClass::Local).new_attachment(attached_in_generation));
@@ -53,15 +58,17 @@ fn with_local_volume(changes: &Value, attached_in_generation: u64) -> VmRecord {
 }
 
 /// Returns the record fields of a VM with one snapshot, named `s`, that includes the test volume.
-pub(super) fn with_snapshot(state: &str) -> Value {
-    let entry = json!({"id": Uuid::nil(), "name": "s", "state": state, "consistent": true, "volumes": [VOLUME], "size_bytes": 0});
+pub(super) fn snapshot_fields(state: &str) -> Value {
+    let entry = json!({
+        "id": SNAPSHOT_ID, "name": "s", "state": state, "consistent": true, "volumes": [VOLUME], "size_bytes": 0,
+    });
     json!({"snapshots": {"entries": [entry], "clones": []}})
 }
 
 /// Returns a node's report that the VM is stopped in its current epoch and generation, modified by `changes`.
-pub(super) fn observed(changes: &Value) -> ObservedRecord {
+pub(super) fn vm_report(changes: &Value) -> ObservedRecord {
     let base = json!({
-        "version": 1, "epoch": 3, "generation": 5, "phase": "stopped", "reason": "", "reporter": "agent", "seq": 1, "pid": 0,
+        "version": 1, "epoch": VM_EPOCH, "generation": 5, "phase": "stopped", "reason": "", "reporter": "agent", "seq": 1, "pid": 0,
         "started_at_ms": 0, "accelerator": "tcg", "accepted_at_ms": 0,
     });
     record(base, changes)
@@ -70,21 +77,25 @@ pub(super) fn observed(changes: &Value) -> ObservedRecord {
 #[test]
 fn ha_does_not_restart_a_vm_elsewhere_if_data_would_be_left_behind() {
     let volume = VOLUME.to_string();
-    let complete = replicated(&json!({"root": "", &volume: ""}));
+    let complete = replica_fields(&json!({"root": DEFAULT_POOL, &volume: DEFAULT_POOL}));
+    let without_root = replica_fields(&json!({&volume: DEFAULT_POOL}));
+    let without_volume = replica_fields(&json!({"root": DEFAULT_POOL}));
+    let in_another_pool = replica_fields(&json!({"root": DEFAULT_POOL, &volume: "ssd"}));
 
     // After a crash, some of these VMs restart elsewhere. After a planned shutdown, all wait for their node.
+    // A scratch disk is a root disk that the new node may create again from the VM's image.
     let waits = true;
     let restarts = false;
     for (case, vm, waits_after_crash) in [
         ("a scratch disk", vm(&json!({})), restarts),
         (
             "a complete replica",
-            with_local_volume(&complete, REPLICATED_GENERATION),
+            vm_with_local_volume(&complete, REPLICATED_GENERATION),
             restarts,
         ),
         (
             "a local volume",
-            with_local_volume(&json!({}), REPLICATED_GENERATION),
+            vm_with_local_volume(&json!({}), REPLICATED_GENERATION),
             waits,
         ),
         (
@@ -92,31 +103,28 @@ fn ha_does_not_restart_a_vm_elsewhere_if_data_would_be_left_behind() {
             vm(&json!({"settings": {"deletion_protection": true}})),
             waits,
         ),
-        ("a snapshot", vm(&with_snapshot("ready")), waits),
-        ("an unfinished snapshot", vm(&with_snapshot("creating")), waits),
-        ("a deleted snapshot", vm(&with_snapshot("deleting")), restarts),
+        ("a snapshot", vm(&snapshot_fields("ready")), waits),
+        ("an unfinished snapshot", vm(&snapshot_fields("creating")), waits),
+        ("a deleted snapshot", vm(&snapshot_fields("deleting")), restarts),
         ("no image", vm(&json!({"image": null})), waits),
         (
             "a replica without the root disk",
-            with_local_volume(&replicated(&json!({&volume: ""})), REPLICATED_GENERATION),
+            vm_with_local_volume(&without_root, REPLICATED_GENERATION),
             waits,
         ),
         (
             "a replica without the volume",
-            with_local_volume(&replicated(&json!({"root": ""})), REPLICATED_GENERATION),
+            vm_with_local_volume(&without_volume, REPLICATED_GENERATION),
             waits,
         ),
         (
             "a replica from before the attachment",
-            with_local_volume(&complete, REPLICATED_GENERATION + 1),
+            vm_with_local_volume(&complete, REPLICATED_GENERATION + 1),
             waits,
         ),
         (
             "a replica in another pool",
-            with_local_volume(
-                &replicated(&json!({"root": "", &volume: "ssd"})),
-                REPLICATED_GENERATION,
-            ),
+            vm_with_local_volume(&in_another_pool, REPLICATED_GENERATION),
             waits,
         ),
     ] {
@@ -133,14 +141,19 @@ fn ha_does_not_restart_a_vm_elsewhere_if_data_would_be_left_behind() {
 fn vm_boots_only_from_a_replica_of_its_current_boot_disk() {
     let volume = VOLUME.to_string();
     for (disks, attached_in_generation, is_bootable) in [
-        (json!({&volume: ""}), REPLICATED_GENERATION, true),
-        // The volume was attached after the replication, or was not copied.
-        (json!({&volume: ""}), REPLICATED_GENERATION + 1, false),
+        (json!({&volume: DEFAULT_POOL}), REPLICATED_GENERATION, true),
+        // The volume was attached after the replication.
+        (json!({&volume: DEFAULT_POOL}), REPLICATED_GENERATION + 1, false),
+        // The volume was not copied.
         (json!({}), REPLICATED_GENERATION, false),
         // The root disk was converted to the volume after this replication.
-        (json!({"root": "", &volume: ""}), REPLICATED_GENERATION, false),
+        (
+            json!({"root": DEFAULT_POOL, &volume: DEFAULT_POOL}),
+            REPLICATED_GENERATION,
+            false,
+        ),
     ] {
-        let mut vm = with_local_volume(&replicated(&disks), attached_in_generation);
+        let mut vm = vm_with_local_volume(&replica_fields(&disks), attached_in_generation);
         vm.volumes[0].boot = true;
         assert_eq!(
             vm.bootable_replica().is_some(),
@@ -155,7 +168,7 @@ fn a_vm_on_shared_storage_waits_for_its_tpm_state_after_a_planned_shutdown() {
     for has_tpm in [false, true] {
         let mut vm = vm(&json!({"settings": {"tpm": has_tpm}}));
         vm.volumes
-            .push(attached_volume(StorageClass::Shared).new_attachment(1));
+            .push(attached_volume(StorageClass::Shared).new_attachment(FIRST_GENERATION));
         vm.volumes[0].boot = true;
         assert_eq!(vm.failover_blocker(AFTER_CRASH), None);
         assert_eq!(vm.failover_blocker(AFTER_SHUTDOWN).is_some(), has_tpm);
@@ -164,8 +177,8 @@ fn a_vm_on_shared_storage_waits_for_its_tpm_state_after_a_planned_shutdown() {
 
 #[test]
 fn a_replica_that_may_be_the_last_copy_is_kept() {
-    let root_only = replicated(&json!({"root": ""}));
-    let complete = replicated(&json!({"root": "", VOLUME.to_string(): ""}));
+    let root_only = replica_fields(&json!({"root": DEFAULT_POOL}));
+    let complete = replica_fields(&json!({"root": DEFAULT_POOL, VOLUME.to_string(): DEFAULT_POOL}));
     struct Case<'a> {
         /// The VM's record fields, which say what the replica contains.
         replica: &'a Value,
@@ -222,10 +235,10 @@ fn a_replica_that_may_be_the_last_copy_is_kept() {
         is_dispensable,
     } in cases
     {
-        let report = observed(&json!({"disks": {"files": [], "missing": [], "missing_disks": missing}}));
+        let report = vm_report(&json!({"disks": {"files": [], "missing": [], "missing_disks": missing}}));
         let view = VmView {
             record: Stored {
-                value: with_local_volume(replica, 1),
+                value: vm_with_local_volume(replica, FIRST_GENERATION),
                 revision: 1,
             },
             observed: Some(Stored {
@@ -246,15 +259,16 @@ impl StoreFixture {
     /// Tries to fail the VM over to the healthy node. Returns whether that succeeded.
     async fn fail_over(&self) -> bool {
         let to = self.node(&healthy_node()).await;
-        match self
+        let vm = self.vm().await;
+        let operation = None;
+        let planned = self
             .store
-            .prepare_failover(&self.vm().await, &to, &to.alloc.value, None)
-            .await
-            .unwrap()
-        {
-            Some((_, change)) => self.commit(change).await,
-            None => false,
-        }
+            .prepare_failover(&vm, &to, &to.alloc.value, operation)
+            .await;
+        let Some((_moved_vm, write_set)) = planned.unwrap() else {
+            return false;
+        };
+        self.commit(write_set).await
     }
 
     pub(super) async fn tasks(&self, node: &Name) -> Vec<TaskRecord> {
@@ -279,9 +293,9 @@ async fn check_failover(fixture: &StoreFixture) {
     fixture.put_vm_with_volume(StorageClass::Local, &json!({})).await;
     assert!(!fixture.fail_over().await, "the volume has no replica");
 
-    // The VM now has a complete replica. However, an eviction record says that the target still has a
-    // superseded copy of the VM from an earlier epoch.
-    let complete = replicated(&json!({"root": "", VOLUME.to_string(): ""}));
+    // The VM now has a complete replica. However, the target has an outdated copy of the VM: an eviction
+    // record, which tells a node to give up its copy, is waiting for it.
+    let complete = replica_fields(&json!({"root": DEFAULT_POOL, VOLUME.to_string(): DEFAULT_POOL}));
     fixture.put_vm_with_volume(StorageClass::Local, &complete).await;
     let earlier_epoch = 1;
     let mut eviction =
@@ -301,7 +315,8 @@ async fn check_failover(fixture: &StoreFixture) {
         .unwrap();
     assert!(fixture.fail_over().await);
     assert_eq!(fixture.vm().await.value.placement.epoch, VM_EPOCH + 1);
-    let item = fixture.store.trash(None).await.unwrap().remove(0).value;
+    let all_projects = None;
+    let item = fixture.store.trash(all_projects).await.unwrap().remove(0).value;
     assert_eq!(item.reason, TrashReason::Superseded);
     assert_eq!(item.volumes.len(), 1);
     let lost_node_eviction = fixture.store.evicted(&lost_node(), VM).await.unwrap().unwrap();
@@ -313,8 +328,8 @@ async fn check_failover(fixture: &StoreFixture) {
     assert!(fixture.tasks(&lost_node()).await.iter().any(is_trashed));
 }
 
-/// A migration completes only if the target is alive and can reach the volume. The source reports that it has
-/// handed the guest over. A target is dead if its session key or its lease key is missing.
+/// The source reports that it has handed the guest over. The migration then completes only if the target is
+/// alive and can reach the volume. A target is dead if its session key or its lease key is missing.
 async fn check_migration(fixture: &StoreFixture) {
     let report = MigrationReport {
         epoch: MIGRATION_EPOCH,
@@ -326,23 +341,19 @@ async fn check_migration(fixture: &StoreFixture) {
         copied_volumes: 0,
         error: String::new(),
     };
-    for (class, missing_liveness_key, is_moved) in [
-        (StorageClass::Shared, None, true),
-        (StorageClass::Local, None, false),
-        (StorageClass::Shared, Some(keys::session(&healthy_node())), false),
-        (
-            StorageClass::Shared,
-            Some(guard::lease_key(healthy_node().as_str())),
-            false,
-        ),
+    let session_key = keys::session(&healthy_node());
+    let lease_key = guard::lease_key(healthy_node().as_str());
+    for (class, deleted_keys, is_moved) in [
+        (StorageClass::Shared, vec![], true),
+        (StorageClass::Local, vec![], false),
+        (StorageClass::Shared, vec![session_key], false),
+        (StorageClass::Shared, vec![lease_key], false),
     ] {
         fixture.reset().await;
         fixture
-            .put_vm_with_volume(class, &json!({"migration": migration()}))
+            .put_vm_with_volume(class, &json!({"migration": migration_to_healthy_node()}))
             .await;
-        fixture
-            .write(missing_liveness_key.iter().map(Op::delete).collect())
-            .await;
+        fixture.write(deleted_keys.iter().map(Op::delete).collect()).await;
         let volume_epoch = fixture.volume().await.value.volume.epoch;
         fixture
             .store
@@ -353,7 +364,7 @@ async fn check_migration(fixture: &StoreFixture) {
         assert_eq!(
             after.placement.node == healthy_node(),
             is_moved,
-            "{class:?}, {missing_liveness_key:?}"
+            "{class:?}, {deleted_keys:?}"
         );
         assert_eq!(
             after.next_epoch(),
@@ -396,7 +407,8 @@ async fn check_move_confirmation(fixture: &StoreFixture) {
     moving.volume.moving = Some(Box::new(current.clone()));
     fixture.put_volume(&moving).await;
 
-    let peer_address = "";
+    // Each row reports a move as done. Only the last has the right node, the right move and no error.
+    let unknown_peer_address = "";
     for (node, disk_move, error, is_moved) in [
         (lost_node(), &current, NO_ERROR, false),
         (healthy_node(), &aborted, NO_ERROR, false),
@@ -406,7 +418,9 @@ async fn check_move_confirmation(fixture: &StoreFixture) {
         fixture.put_volume(&moving).await;
         fixture
             .write(vec![
-                moving.move_task(disk_move, node.as_str(), peer_address).unwrap(),
+                moving
+                    .move_task(disk_move, node.as_str(), unknown_peer_address)
+                    .unwrap(),
             ])
             .await;
         let report = StorageReport {
@@ -460,7 +474,7 @@ async fn check_replica_confirmation(fixture: &StoreFixture) {
             vm_id,
             error: error.to_owned(),
             replica: Some(ReplicaState {
-                disks: [("root".to_owned(), String::new())].into(),
+                disks: [("root".to_owned(), DEFAULT_POOL.to_owned())].into(),
                 ..ReplicaState::default()
             }),
             ..StorageReport::default()
@@ -484,33 +498,33 @@ async fn node_report_removes_only_what_was_marked_for_deletion() {
     check_image_users(&fixture).await;
 }
 
-/// A deleted VM takes only its own, unprotected root volume with it.
+/// A deleted VM takes a volume with it only if the volume is its root disk and is not protected.
 async fn check_volumes_of_deleted_vm(fixture: &StoreFixture) {
     let store = &fixture.store;
     struct Case {
-        is_owned_by_vm: bool,
+        is_root_disk: bool,
         is_protected: bool,
         is_deleted: bool,
     }
     let cases = [
         Case {
-            is_owned_by_vm: true,
+            is_root_disk: true,
             is_protected: false,
             is_deleted: true,
         },
         Case {
-            is_owned_by_vm: true,
+            is_root_disk: true,
             is_protected: true,
             is_deleted: false,
         },
         Case {
-            is_owned_by_vm: false,
+            is_root_disk: false,
             is_protected: false,
             is_deleted: false,
         },
     ];
     for Case {
-        is_owned_by_vm,
+        is_root_disk,
         is_protected,
         is_deleted,
     } in cases
@@ -518,12 +532,13 @@ async fn check_volumes_of_deleted_vm(fixture: &StoreFixture) {
         fixture.reset().await;
         let mut volume = attached_volume(StorageClass::Shared);
         volume.volume.protected = is_protected;
-        let mut vm = vm(&json!({"desired": "deleted", "disks": {"trash_item": Uuid::max()}}));
-        vm.volumes.push(volume.new_attachment(1));
-        vm.volumes[0].is_root_disk = is_owned_by_vm;
+        let trash_item_id = Uuid::max();
+        let mut vm = vm(&json!({"desired": "deleted", "disks": {"trash_item": trash_item_id}}));
+        vm.volumes.push(volume.new_attachment(FIRST_GENERATION));
+        vm.volumes[0].is_root_disk = is_root_disk;
         fixture.put_vm(&vm).await;
         fixture.put_volume(&volume).await;
-        let gone_report = observed(&json!({"phase": "gone"}));
+        let gone_report = vm_report(&json!({"phase": "gone"}));
         store
             .observe(&lost_node(), VM, &gone_report, &ReportedVolumes::default())
             .await
@@ -532,10 +547,10 @@ async fn check_volumes_of_deleted_vm(fixture: &StoreFixture) {
         assert_eq!(after.vm(), None);
         assert_eq!(
             after.deleting, is_deleted,
-            "own: {is_owned_by_vm}, protected: {is_protected}"
+            "own: {is_root_disk}, protected: {is_protected}"
         );
         // A deleted volume joins the VM's trash item.
-        assert_eq!(after.trash_item, is_deleted.then(|| Uuid::max().to_string()));
+        assert_eq!(after.trash_item, is_deleted.then(|| trash_item_id.to_string()));
     }
 }
 
@@ -543,7 +558,7 @@ async fn check_volumes_of_deleted_vm(fixture: &StoreFixture) {
 async fn check_omitted_file(fixture: &StoreFixture) {
     let store = &fixture.store;
     fixture.put_vm(&vm(&json!({"disks": {"files": ["root"]}}))).await;
-    let without_root = observed(&json!({"disks": {"files": ["efivars.fd"], "missing": []}}));
+    let without_root = vm_report(&json!({"disks": {"files": ["efivars.fd"], "missing": []}}));
     store
         .observe(&lost_node(), VM, &without_root, &ReportedVolumes::default())
         .await
@@ -558,7 +573,7 @@ async fn check_omitted_file(fixture: &StoreFixture) {
 async fn check_snapshot_removal(fixture: &StoreFixture) {
     let store = &fixture.store;
     let deleted = SnapshotSeen {
-        id: Uuid::nil().to_string(),
+        id: SNAPSHOT_ID.to_string(),
         status: SnapshotStatus::Deleted.into(),
         ..SnapshotSeen::default()
     };
@@ -571,7 +586,7 @@ async fn check_snapshot_removal(fixture: &StoreFixture) {
         ("deleting", VM_EPOCH - 1, true),
         ("deleting", VM_EPOCH, false),
     ] {
-        fixture.put_vm(&vm(&with_snapshot(state))).await;
+        fixture.put_vm(&vm(&snapshot_fields(state))).await;
         store
             .apply_snapshot_report(&lost_node(), VM, epoch, &report, NOW_MS)
             .await
@@ -590,6 +605,7 @@ async fn check_snapshot_removal(fixture: &StoreFixture) {
 /// An image is in use as a root disk, rescue disk or CD, and by a volume that is being created from it.
 async fn check_image_users(fixture: &StoreFixture) {
     let store = &fixture.store;
+    // By default, the VM's root disk is made from `IMAGE`.
     let image = json!(vm(&json!({})).image);
     for (changes, is_used) in [
         (json!({"image": null}), false),

@@ -2,16 +2,17 @@
 //! reported one. An *orphan* is a VM or volume that a node has, but that belongs to no project.
 //!
 //! The protocol calls an inventory `Holdings`. An *epoch* counts a VM's placements on a node, and a
-//! *generation* counts its changes. The test VM is placed on `lost_node()`.
+//! *generation* counts its changes. The test VM is placed on `lost_node()`. `vm` and `vm_report` build a
+//! default record, whose fields their JSON argument replaces.
 
 use hearth_types::Name;
 use plasmavmc_client::agent::{Assignment, HeldVolume, Holdings, HoldingsReply, MigrateIn};
 use plasmavmc_core::StorageClass;
 use plasmavmc_store::keys;
 use plasmavmc_store::recovery::orphan::{vm_key, volume_key};
-use serde_json::json;
+use serde_json::{Value, json};
 
-use super::copies::{observed, with_snapshot};
+use super::copies::{snapshot_fields, vm_report};
 use super::{MIB, StoreFixture, VM, VOLUME, healthy_node, lost_node, vm};
 
 /// The epoch in the test VM's record.
@@ -58,7 +59,8 @@ async fn orphan_is_recorded_and_removed_only_on_a_report_from_its_node() {
     assert!(fixture.has_key(&volume_key(VOLUME)).await);
     vm_and_volume.confirmed.clear();
 
-    // An orphan's record is removed only when the orphan's own node reports an inventory without it.
+    // An orphan's record is removed only when the orphan's own node reports an inventory without it. The
+    // volume is still an orphan from above, and the VM now becomes one too.
     fixture.put_orphan_vm(vm(&json!({}))).await;
     for (node, inventory, is_kept) in [
         (healthy_node(), &empty, true),
@@ -169,69 +171,81 @@ async fn the_root_disk_of_an_older_vm_is_recorded_if_it_has_ever_existed() {
     let never_ran = json!({});
     let has_run = json!({"pinned_machine_type": "q35"});
     let has_run_without_ha = json!({"pinned_machine_type": "q35", "ha": false});
-    let failed_over = json!({"pinned_machine_type": "q35", "disks": {"files": []}});
+    let has_empty_file_list = json!({"pinned_machine_type": "q35", "disks": {"files": []}});
     let just_created = json!({"generation": 1});
-    let on_hold = json!({"hold": {"id": VM, "reason": "being restored"}});
+    let being_restored = json!({"hold": {"id": VM, "reason": "being restored"}});
     let without_image = json!({"image": null});
-    // This requirement marks a VM whose disks may have snapshot layers.
-    let layered = json!({"wishes": {"features": ["snapshots"]}});
-    let snapshotted = with_snapshot("ready");
+    // `wishes` is the stored name of the VM's requirements on its node.
+    let needs_snapshot_feature = json!({"wishes": {"features": ["snapshots"]}});
+    let snapshotted = snapshot_fields("ready");
 
-    // Variants of the last stored report.
+    // Variants of the node's last report about the VM.
+    let no_report = None;
     let stopped = Some(json!({"phase": "stopped"}));
     let starting = Some(json!({"phase": "starting"}));
     let running = Some(json!({"phase": "running"}));
     let with_root = Some(json!({"disks": {"files": ["root"], "missing": []}}));
     let without_root = Some(json!({"disks": {"files": [], "missing": []}}));
 
-    // Whether the node's inventory lists the VM.
-    let listed = true;
-    let unlisted = false;
+    // Variants of the node's inventory.
+    let listed = inventory_with_vm(VM_EPOCH);
+    let unlisted = Holdings::default();
 
-    // The expected result.
     let root_exists = true;
     let no_root = false;
-    for (changes, report, is_in_inventory, has_root) in [
+    for (changes, report, inventory, has_root) in [
         // Without a report, the disk exists if the VM has run and its record has no list of files.
-        (&never_ran, &None, listed, no_root),
-        (&has_run, &None, listed, root_exists),
-        (&failed_over, &None, listed, no_root),
+        (&never_ran, &no_report, &listed, no_root),
+        (&has_run, &no_report, &listed, root_exists),
+        (&has_empty_file_list, &no_report, &listed, no_root),
         // A report that lists the files decides.
-        (&never_ran, &with_root, listed, root_exists),
-        (&has_run, &without_root, listed, no_root),
-        // A VM that has run has its disk, unless an HA restart on this node is still recreating it.
-        (&has_run, &running, listed, root_exists),
-        (&has_run, &starting, listed, no_root),
-        (&has_run, &starting, unlisted, root_exists),
-        (&has_run_without_ha, &starting, listed, root_exists),
-        // A VM that never ran has a disk only if there are signs of a restore, clone or snapshot.
-        (&never_ran, &stopped, listed, no_root),
-        (&never_ran, &stopped, unlisted, root_exists),
-        (&never_ran, &starting, unlisted, no_root),
-        (&just_created, &stopped, unlisted, no_root),
-        (&on_hold, &stopped, unlisted, no_root),
-        (&without_image, &stopped, listed, root_exists),
-        (&layered, &stopped, listed, root_exists),
-        (&snapshotted, &stopped, listed, root_exists),
+        (&never_ran, &with_root, &listed, root_exists),
+        (&has_run, &without_root, &listed, no_root),
+        // A VM that has run has its disk. The exception is a highly available VM that is listed and still
+        // starting: it may have been restarted on this node, which has yet to create the disk.
+        (&has_run, &running, &listed, root_exists),
+        (&has_run, &starting, &listed, no_root),
+        (&has_run, &starting, &unlisted, root_exists),
+        (&has_run_without_ha, &starting, &listed, root_exists),
+        // A VM that never ran has a disk only if a restore, clone or snapshot has made one. One sign of a
+        // restore or clone is that the inventory does not list the VM.
+        (&never_ran, &stopped, &listed, no_root),
+        (&never_ran, &stopped, &unlisted, root_exists),
+        // That sign does not count unless the VM is stopped, has changed since its creation, and is no longer
+        // being restored.
+        (&never_ran, &starting, &unlisted, no_root),
+        (&just_created, &stopped, &unlisted, no_root),
+        (&being_restored, &stopped, &unlisted, no_root),
+        // Other signs: the VM has nothing to boot from, needs the snapshot feature, or has a snapshot.
+        (&without_image, &stopped, &listed, root_exists),
+        (&needs_snapshot_feature, &stopped, &listed, root_exists),
+        (&snapshotted, &stopped, &listed, root_exists),
     ] {
-        fixture.reset().await;
-        fixture.put_vm(&vm(changes)).await;
-        if let Some(report) = report {
-            fixture.put(&keys::observed(VM), &observed(report)).await;
-        }
-        let inventory = if is_in_inventory {
-            inventory_with_vm(VM_EPOCH)
-        } else {
-            Holdings::default()
-        };
-        fixture.report_inventory(&lost_node(), &inventory).await;
-        let files = fixture.vm().await.value.disks.files.unwrap_or_default();
+        let is_in_inventory = !inventory.vms.is_empty();
         assert_eq!(
-            files.contains("root"),
+            is_root_disk_inferred(&fixture, changes, report.as_ref(), inventory).await,
             has_root,
             "{changes}, {report:?}, in inventory: {is_in_inventory}"
         );
     }
+}
+
+/// Stores the VM and its last report, and has its node send `inventory`. Returns whether the VM's record then
+/// lists a root disk.
+async fn is_root_disk_inferred(
+    fixture: &StoreFixture,
+    vm_changes: &Value,
+    report_changes: Option<&Value>,
+    inventory: &Holdings,
+) -> bool {
+    fixture.reset().await;
+    fixture.put_vm(&vm(vm_changes)).await;
+    if let Some(report_changes) = report_changes {
+        fixture.put(&keys::observed(VM), &vm_report(report_changes)).await;
+    }
+    fixture.report_inventory(&lost_node(), inventory).await;
+    let files = fixture.vm().await.value.disks.files.unwrap_or_default();
+    files.contains("root")
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -240,7 +254,7 @@ async fn restore_and_shutdown_markers_remain_until_the_node_reports_again() {
     let store = &fixture.store;
     fixture.reset().await;
 
-    // After a restore of the store, the cluster waits for a report from every node.
+    // At first no report is awaited. After the store is restored from a backup, every node must report.
     store.check_all_reported().await.unwrap();
     fixture.restore_cluster().await;
     store.mark_node_reported(&healthy_node()).await.unwrap();
@@ -249,8 +263,8 @@ async fn restore_and_shutdown_markers_remain_until_the_node_reports_again() {
     store.mark_node_reported(&lost_node()).await.unwrap();
     store.check_all_reported().await.unwrap();
 
-    // The agent process `first` announces a planned shutdown. If the whole machine shuts down, and not only
-    // the agent or its guests, the other live nodes are marked as shut down too.
+    // The agent process `first` announces a planned shutdown. If its whole machine stops, the cluster may
+    // lose its quorum, so the other live nodes are marked as shut down too.
     let announced_at_ms = 0;
     for is_whole_node in [false, true] {
         store
@@ -260,13 +274,14 @@ async fn restore_and_shutdown_markers_remain_until_the_node_reports_again() {
         assert_eq!(store.is_shut_down(&healthy_node()).await.unwrap(), is_whole_node);
     }
 
-    // The other nodes keep that mark for 30 seconds. The announcing node keeps its mark until a different
-    // agent process reports.
+    // Each row is a node's report, which may clear its mark. The healthy node keeps its mark for 30 seconds.
+    // The announcing node keeps its mark for any length of time, until a different agent process reports.
+    let mark_lifetime_ms = 30_000;
     for (node, agent_process, now_ms, is_marked) in [
-        (healthy_node(), "any", 30_000, true),
-        (healthy_node(), "any", 30_001, false),
-        (lost_node(), "first", 60_000, true),
-        (lost_node(), "second", 60_000, false),
+        (healthy_node(), "any", mark_lifetime_ms, true),
+        (healthy_node(), "any", mark_lifetime_ms + 1, false),
+        (lost_node(), "first", 2 * mark_lifetime_ms, true),
+        (lost_node(), "second", 2 * mark_lifetime_ms, false),
     ] {
         store
             .clear_shutdown_mark(&node, agent_process, now_ms)

@@ -14,7 +14,7 @@ use plasmavmc_store::vm::snapshot;
 use serde_json::json;
 use uuid::Uuid;
 
-use super::copies::with_snapshot;
+use super::copies::snapshot_fields;
 use super::trash::{RETENTION_MS, id_at};
 use super::{
     OTHER_PROJECT, PROJECT, StoreFixture, VM, VOLUME, healthy_node, leader_guard, lost_node, trash_item, vm,
@@ -193,7 +193,7 @@ enum VmOutcome {
 async fn a_purge_spares_the_snapshots_of_a_vm_that_may_still_exist() {
     let fixture = StoreFixture::start().await;
     let store = &fixture.store;
-    let vm = vm(&with_snapshot("ready"));
+    let vm = vm(&snapshot_fields("ready"));
     let snapshot_key = snapshot::key(&vm, Uuid::nil());
     for outcome in [
         VmOutcome::Deleted,
