@@ -42,14 +42,43 @@ fn volume_file(platform: &Platform, name: &str) -> Result<PathBuf> {
     Ok(output.stdout.trim().into())
 }
 
-/// Runs one `qemu-io` command per line of `commands`. `write -P N OFFSET LENGTH` fills a range with the byte
-/// N, and `read -P N OFFSET LENGTH` fails unless the range holds only that byte. The flag `-r` is read-only.
-fn qemu_io(file: &Path, flags: &str, commands: &str) -> Result<()> {
-    let mut qemu_io = Cmd::new("qemu-io").words(flags);
-    for line in commands.lines() {
-        qemu_io = qemu_io.arg("-c").arg(line);
+/// Runs `qemu-io` commands on `file`. `write -P N OFFSET LENGTH` fills a range with the byte N.
+fn qemu_io(file: &Path, options: &str, commands: &[impl AsRef<str>]) -> Result<()> {
+    let mut qemu_io = Cmd::new("qemu-io").words(options);
+    for command in commands {
+        let command: &str = command.as_ref();
+        qemu_io = qemu_io.arg("-c").arg(command);
     }
     qemu_io.arg(file).ok().map(drop)
+}
+
+/// A range of a disk that is filled with one byte.
+struct Fill {
+    byte: u8,
+    start_mib: u64,
+    length_mib: u64,
+}
+
+fn write_fill(file: &Path, fill: &Fill) -> Result<()> {
+    let command = format!("write -P {} {}M {}M", fill.byte, fill.start_mib, fill.length_mib);
+    qemu_io(file, "", &[command])
+}
+
+/// Fails unless each range of `file` holds only its byte.
+fn expect_fills(file: &Path, fills: &[Fill]) -> Result<()> {
+    let reads: Vec<String> = fills
+        .iter()
+        .map(|fill| format!("read -P {} {}M {}M", fill.byte, fill.start_mib, fill.length_mib))
+        .collect();
+    qemu_io(file, "--read-only", &reads)
+}
+
+/// Returns the resident anonymous memory of a process.
+fn anonymous_memory_mib(pid: u32) -> Result<u64> {
+    let status = fs::read_to_string(format!("/proc/{pid}/status"))?;
+    let mut words = status.split_whitespace().skip_while(|word| *word != "RssAnon:");
+    let kib: u64 = words.nth(1).context("no RssAnon")?.parse()?;
+    Ok(kib / 1024)
 }
 
 /// Counts the frozen layers beside a volume's current `file`.
@@ -95,10 +124,10 @@ fn a_restored_disk_keeps_its_zeros_in_a_live_migration(platform: &Platform) -> R
         ],
     )?;
 
-    // Migrate the disk without a snapshot (`vm show` changes nothing), with a snapshot, and after the
-    // snapshot is deleted.
+    // Migrate the disk without a snapshot, with a snapshot, and after the snapshot is deleted.
+    let no_change = "vm show z";
     let changes = [
-        "vm show z",
+        no_change,
         "vm snapshot create z s --wait",
         "vm snapshot delete z s --wait",
     ];
@@ -110,7 +139,12 @@ fn a_restored_disk_keeps_its_zeros_in_a_live_migration(platform: &Platform) -> R
             .dir(dir)
             .ok()?;
         let copy = dir.join(output.stdout.trim());
-        qemu_io(&copy, "-r", "read -P 0 0 4M").context(change)?;
+        let zeros = Fill {
+            byte: 0,
+            start_mib: 0,
+            length_mib: 4,
+        };
+        expect_fills(&copy, &[zeros]).context(change)?;
     }
     run(
         platform,
@@ -132,18 +166,18 @@ fn a_paused_guest_survives_migrations_and_changes_of_its_disks(platform: &Platfo
             ],
         )?;
         let vm_id = resource_id(platform, &format!("vm show {vm}"))?;
+        let no_change = format!("vm show {vm}");
         for change in [
-            // `VM` stands for the VM's name. The first round changes nothing, so it tests the migration alone.
-            "vm show VM",
-            "vm update VM --disk 1GiB --wait",
-            "vm snapshot create VM s --wait",
-            "vm snapshot delete VM s --wait",
-            "backup create VM --wait",
+            no_change,
+            format!("vm update {vm} --disk 1GiB --wait"),
+            format!("vm snapshot create {vm} s --wait"),
+            format!("vm snapshot delete {vm} s --wait"),
+            format!("backup create {vm} --wait"),
         ] {
             run(platform, &[&format!("vm migrate {vm} --wait")])?;
             // `guest_pid` fails while both the source's and the destination's QEMU exist.
             let pid = wait::until("the source's exit", 60, || Ok(platform.guest_pid(&vm_id).ok()))?;
-            run(platform, &[&change.replace("VM", vm)])?;
+            run(platform, &[&change])?;
             platform.wait_until_settled(vm, "running", 60)?;
             ensure!(platform.vm(vm)?["paused"] == true, "`{change}` resumed the guest");
             ensure!(
@@ -187,21 +221,36 @@ fn merges_use_minimal_space_and_respect_the_reserve() -> Result<()> {
         let file = volume_file(platform, "data")?;
 
         // A second copy of these 320 MiB would not fit, so the merge must not copy the frozen layer.
-        qemu_io(&file, "", "write -P 1 0 320M")?;
+        let original = Fill {
+            byte: 1,
+            start_mib: 0,
+            length_mib: 320,
+        };
+        write_fill(&file, &original)?;
         run(platform, &[start, snapshot, delete_snapshot, stop])?;
         ensure!(count_layers(&file)? == 0, "the empty layer was not merged");
 
         // Another 100 MiB in a new layer take the free space below the reserve. The merge is still allowed,
         // because it only overwrites existing data and then frees space.
         run(platform, &[snapshot])?;
-        qemu_io(&file, "", "write -P 2 0 100M")?;
+        let overwritten = Fill {
+            byte: 2,
+            start_mib: 0,
+            length_mib: 100,
+        };
+        write_fill(&file, &overwritten)?;
         run(platform, &[start, delete_snapshot, stop])?;
         ensure!(count_layers(&file)? == 0, "the overwritten data was not merged");
 
         // These 100 MiB go to a new range, so the merge needs space. It would fit only by using the reserve,
         // and must be postponed.
         run(platform, &[snapshot])?;
-        qemu_io(&file, "", "write -P 3 320M 100M")?;
+        let appended = Fill {
+            byte: 3,
+            start_mib: 320,
+            length_mib: 100,
+        };
+        write_fill(&file, &appended)?;
         run(platform, &[start, delete_snapshot])?;
         ensure!(count_layers(&file)? == 1, "the merge took from the reserve");
         let is_reported = || -> Result<bool> {
@@ -223,11 +272,12 @@ fn merges_use_minimal_space_and_respect_the_reserve() -> Result<()> {
         wait::until_true("the merge", 90, || {
             Ok(count_layers(&file)? == 0 && !is_reported()?)
         })?;
-        qemu_io(
-            &file,
-            "-r",
-            "read -P 2 0 100M\nread -P 1 100M 220M\nread -P 3 320M 100M",
-        )
+        let rest_of_original = Fill {
+            byte: original.byte,
+            start_mib: 100,
+            length_mib: 220,
+        };
+        expect_fills(&file, &[overwritten, rest_of_original, appended])
     })
 }
 
@@ -258,7 +308,7 @@ fn a_backup_of_many_layers_takes_little_memory(platform: &Platform) -> Result<()
                 format!("write -q -z {offset} 64k")
             })
             .collect();
-        qemu_io(&file, "-t unsafe", &writes.join("\n"))?;
+        qemu_io(&file, "-t unsafe", &writes)?;
         if layer == LAYERS {
             // The last layer is frozen while QEMU has it open.
             run(platform, &["vm start m --wait-for running"])?;
@@ -267,16 +317,10 @@ fn a_backup_of_many_layers_takes_little_memory(platform: &Platform) -> Result<()
     }
 
     let pid = platform.guest_pid(&resource_id(platform, "vm show m")?)?;
-    let resident_mib = || -> Result<u64> {
-        let status = fs::read_to_string(format!("/proc/{pid}/status"))?;
-        let mut words = status.split_whitespace().skip_while(|word| *word != "RssAnon:");
-        let kib: u64 = words.nth(1).context("no RssAnon")?.parse()?;
-        Ok(kib / 1024)
-    };
     run(platform, &["vm pause m --wait"])?;
-    let before = resident_mib()?;
+    let before = anonymous_memory_mib(pid)?;
     run(platform, &["backup create m --wait"])?;
-    let after = resident_mib()?;
+    let after = anonymous_memory_mib(pid)?;
     println!("QEMU grew from {before} to {after} MiB");
     ensure!(after < before + 30, "QEMU grew by a whole layer's tables or more");
     Ok(())

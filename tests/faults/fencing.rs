@@ -135,7 +135,7 @@ fn install_proxy(platform: &Platform, node: &str) -> Result<PartitionProxy> {
 }
 
 /// Watches the host's process table to detect a VM that runs twice.
-struct Observer<'a> {
+struct DuplicateDetector<'a> {
     platform: &'a Platform,
     vm_id: String,
     /// The files of the VM's root disk and data volume.
@@ -145,12 +145,12 @@ struct Observer<'a> {
     sample_count: u64,
 }
 
-impl Observer<'_> {
-    /// Sleeps between samples, because each sample reads the whole process table.
-    fn pause() {
-        thread::sleep(Duration::from_millis(size(200, 20)));
-    }
+/// Each sample reads the whole process table, so samples must not follow each other at once.
+fn sleep_between_samples() {
+    thread::sleep(Duration::from_millis(size(200, 20)));
+}
 
+impl DuplicateDetector<'_> {
     /// Takes one sample and returns the pids of the VM's QEMU processes.
     fn sample(&mut self) -> Vec<u32> {
         let guests = self.platform.guests();
@@ -270,7 +270,7 @@ fn check_partition(platform: &Platform, proxy: &PartitionProxy, run: u32) -> Res
     // The root disk is a volume with the VM's name.
     let files = volume_files(platform, &["web", &data_volume])?;
     let old_pid = platform.guest_pid(&vm_id)?;
-    let mut observer = Observer {
+    let mut detector = DuplicateDetector {
         platform,
         vm_id,
         files,
@@ -278,27 +278,9 @@ fn check_partition(platform: &Platform, proxy: &PartitionProxy, run: u32) -> Res
         sample_count: 0,
     };
 
-    // Cut the node off, and watch until another node runs the guest.
     let cut_at = Instant::now();
     proxy.cut();
-    let mut stopped_after = None;
-    let mut restarted_after = None;
-    while restarted_after.is_none() {
-        let pids = observer.sample();
-        if stopped_after.is_none() && !pids.contains(&old_pid) {
-            stopped_after = Some(cut_at.elapsed());
-        }
-        if pids.iter().any(|pid| *pid != old_pid) {
-            restarted_after = Some(cut_at.elapsed());
-        }
-        ensure!(observer.max_concurrent <= 1, "the guest runs twice: {pids:?}");
-        let limit = size(HANG_TIMEOUT, FAILOVER_DEADLINE);
-        ensure!(
-            cut_at.elapsed() < limit,
-            "the guest has not restarted after {limit:?}; stopped after {stopped_after:?}, {pids:?}"
-        );
-        Observer::pause();
-    }
+    let failover = watch_failover(&mut detector, old_pid, cut_at)?;
 
     // A VM's epoch counts its assignments to a node, so it is 2 after one failover.
     let vm_json = platform.vm("web")?;
@@ -308,31 +290,72 @@ fn check_partition(platform: &Platform, proxy: &PartitionProxy, run: u32) -> Res
     );
     platform.wait_until_settled("web", "running", 60)?;
     // Data that was written before the partition must be on both the root disk and the volume.
-    verify_marks(platform, run, &mut observer).context("after the failover")?;
+    verify_marks(platform, run, &mut detector).context("after the failover")?;
 
-    heal_partition(platform, proxy, &mut observer)?;
+    heal_partition(platform, proxy, &mut detector)?;
     println!(
         "run {run}: ended {:.1} s after the cut, elsewhere after {:.1} s; {} samples, at most {} at once",
-        stopped_after.unwrap_or_default().as_secs_f64(),
-        restarted_after.unwrap_or_default().as_secs_f64(),
-        observer.sample_count,
-        observer.max_concurrent
+        failover.stopped_after.as_secs_f64(),
+        failover.restarted_after.as_secs_f64(),
+        detector.sample_count,
+        detector.max_concurrent
     );
     ensure!(
-        observer.max_concurrent == 1,
+        detector.max_concurrent == 1,
         "{} processes had the disk open at once",
-        observer.max_concurrent
+        detector.max_concurrent
     );
 
     delete_vm_and_volume(platform, &data_volume)
 }
 
-/// Heals the partition, and keeps sampling for a while so that `observer` would see the old node start the
+/// The times of a failover, measured from the start of the partition.
+struct FailoverTimes {
+    stopped_after: Duration,
+    restarted_after: Duration,
+}
+
+/// Samples until a new QEMU runs the guest in place of `old_pid`. Fails if the guest runs twice, or if the
+/// restart is late.
+fn watch_failover(
+    detector: &mut DuplicateDetector<'_>,
+    old_pid: u32,
+    cut_at: Instant,
+) -> Result<FailoverTimes> {
+    let mut stopped_after = None;
+    let mut restarted_after = None;
+    while restarted_after.is_none() {
+        let pids = detector.sample();
+        if stopped_after.is_none() && !pids.contains(&old_pid) {
+            stopped_after = Some(cut_at.elapsed());
+        }
+        if pids.iter().any(|pid| *pid != old_pid) {
+            restarted_after = Some(cut_at.elapsed());
+        }
+        ensure!(detector.max_concurrent <= 1, "the guest runs twice: {pids:?}");
+        let limit = size(HANG_TIMEOUT, FAILOVER_DEADLINE);
+        ensure!(
+            cut_at.elapsed() < limit,
+            "the guest has not restarted after {limit:?}; stopped after {stopped_after:?}, {pids:?}"
+        );
+        sleep_between_samples();
+    }
+    Ok(FailoverTimes {
+        stopped_after: stopped_after.unwrap_or_default(),
+        restarted_after: restarted_after.unwrap_or_default(),
+    })
+}
+
+/// Heals the partition, and keeps sampling for a while so that `detector` would see the old node start the
 /// guest again.
-fn heal_partition(platform: &Platform, proxy: &PartitionProxy, observer: &mut Observer<'_>) -> Result<()> {
+fn heal_partition(
+    platform: &Platform,
+    proxy: &PartitionProxy,
+    detector: &mut DuplicateDetector<'_>,
+) -> Result<()> {
     proxy.heal();
     wait::until_ok("the node is healthy again", 60, || {
-        observer.sample();
+        detector.sample();
         let status = platform.hearth("status --local").ok()?;
         status.expect_text(&["guard-node01"])?;
         ensure!(!status.stdout.contains("fenced"), "{status}");
@@ -340,8 +363,8 @@ fn heal_partition(platform: &Platform, proxy: &PartitionProxy, observer: &mut Ob
     })?;
     let healed_at = Instant::now();
     while healed_at.elapsed() < Duration::from_secs(5) {
-        observer.sample();
-        Observer::pause();
+        detector.sample();
+        sleep_between_samples();
     }
     Ok(())
 }
@@ -356,20 +379,21 @@ fn delete_vm_and_volume(platform: &Platform, data_volume: &str) -> Result<()> {
         Ok(())
     })?;
     platform
-        .hearth(&format!("volume delete {data} --wait"))
+        .hearth(&format!("volume delete {data_volume} --wait"))
         .ok()
         .map(drop)
 }
 
 /// Returns the canonical paths of the disk files of the named shared volumes.
 fn volume_files(platform: &Platform, names: &[&str]) -> Result<Vec<PathBuf>> {
-    let file = |name: &&str| {
+    let mut files = Vec::new();
+    for name in names {
         let volume = platform.json(&format!("volume show {name}"))?;
-        let id = volume["id"].as_str().context("no id")?.to_owned();
+        let id = volume["id"].as_str().context("no id")?;
         let file = platform.data().join("shared/volumes").join(id).join("disk.qcow2");
-        Ok(file.canonicalize()?)
-    };
-    names.iter().map(file).collect()
+        files.push(file.canonicalize()?);
+    }
+    Ok(files)
 }
 
 /// Shell expression for the data volume's device in the guest, such as `/dev/vdb`. It finds the device by its
@@ -395,12 +419,12 @@ fn write_marks(platform: &Platform, run: u32) -> Result<()> {
     Ok(())
 }
 
-/// Checks that the guest reads both marks of [`write_marks`]. `observer` samples between the slow steps.
-fn verify_marks(platform: &Platform, run: u32, observer: &mut Observer<'_>) -> Result<()> {
+/// Checks that the guest reads both marks of [`write_marks`]. `detector` samples between the slow steps.
+fn verify_marks(platform: &Platform, run: u32, detector: &mut DuplicateDetector<'_>) -> Result<()> {
     let mut console = Console::open(platform.hearth("vm console web"))?;
-    observer.sample();
+    detector.sample();
     console.log_in("web")?;
-    observer.sample();
+    detector.sample();
     let read_from_volume = format!("dd if={DATA_DEVICE} bs=512 skip=3 count=1 2>/dev/null | head -n 1");
     let output = console.run(&format!("{WAIT_FOR_MOUNT}; cat /data/mark; {read_from_volume}"))?;
     let lines: Vec<&str> = output.lines().map(str::trim).collect();

@@ -6,7 +6,7 @@
 //! exists.
 //!
 //! `./test` runs the first two migrations of [`SHARED_DISK_ROUND`] and of [`LOCAL_DISK_ROUND`];
-//! `./test --full` runs all of them four times.
+//! `./test --full` runs all of them four times. `size(a, b)` is `b` under `--full`, and otherwise `a`.
 //!
 //! Covers: plasmavmc-agent::copy, plasmavmc-agent::vm, plasmavmc-hypervisor::kvm, plasmavmc-vms::migrate,
 //! plasmavmc-store::migration, plasmavmc-core::migration
@@ -30,8 +30,15 @@ const SERVER: &str = "plasmavmc";
 /// Guest script that counts upwards in the background. Each step appends the number to `/data/all` on the
 /// disk, syncs, and only then publishes the number in `/tmp/count`. Files are replaced with `mv`, so that a
 /// reader never sees an empty file. `$pause` runs between steps.
-const COUNTER_SCRIPT: &str = "{ (i=0; : >/data/all; while :; do i=$((i+1)); echo $i >>/data/all; echo $i >/data/n; \
-    mv /data/n /data/count; sync; echo $i >/tmp/n; mv /tmp/n /tmp/count; $pause; done) & }";
+const COUNTER_SCRIPT: &str = concat!(
+    "{ (i=0; : >/data/all; ",
+    "while :; do i=$((i+1)); ",
+    // Write the number to the disk.
+    "echo $i >>/data/all; echo $i >/data/n; mv /data/n /data/count; sync; ",
+    // Publish the number.
+    "echo $i >/tmp/n; mv /tmp/n /tmp/count; ",
+    "$pause; done) & }",
+);
 
 /// The process that crashes during a migration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -45,38 +52,45 @@ enum Victim {
     Guest,
 }
 
-/// For each migration of a round, the processes that crash and their fail points.
-const SHARED_DISK_ROUND: [&[(Victim, &str)]; 7] = [
-    // No fault.
-    &[],
-    &[
-        (Victim::Source, "agent.migrate.handed"),
-        (Victim::Server, "migrate.moved"),
-    ],
-    &[(Victim::Target, "agent.migrate.arrived")],
-    &[
-        (Victim::Target, "agent.migrate.claimed"),
-        (Victim::Server, "migrate.handed"),
-    ],
-    &[(Victim::Source, "agent.migrate.sending")],
-    &[
-        (Victim::Target, "agent.migrate.resumed"),
-        (Victim::Server, "migrate.begun"),
-    ],
-    // QEMU has no fail points; the test kills it.
-    &[(Victim::Guest, "")],
+/// The processes that crash during one migration, each with its fail point.
+type Crashes = &'static [(Victim, &'static str)];
+
+const NO_CRASH: Crashes = &[];
+const SOURCE_WHILE_SENDING: Crashes = &[(Victim::Source, "agent.migrate.sending")];
+/// The source crashes after it has handed the guest over to the target.
+const SOURCE_AFTER_HANDOVER_AND_SERVER: Crashes = &[
+    (Victim::Source, "agent.migrate.handed"),
+    (Victim::Server, "migrate.moved"),
+];
+const TARGET_ON_ARRIVAL: Crashes = &[(Victim::Target, "agent.migrate.arrived")];
+const TARGET_AFTER_CLAIM_AND_SERVER: Crashes = &[
+    (Victim::Target, "agent.migrate.claimed"),
+    (Victim::Server, "migrate.handed"),
+];
+const TARGET_AFTER_RESUME_AND_SERVER: Crashes = &[
+    (Victim::Target, "agent.migrate.resumed"),
+    (Victim::Server, "migrate.begun"),
+];
+/// QEMU has no fail points, so the test kills it.
+const QEMU_KILLED: Crashes = &[(Victim::Guest, "")];
+
+/// The migrations of a guest whose disk is on shared storage.
+const SHARED_DISK_ROUND: [Crashes; 7] = [
+    NO_CRASH,
+    SOURCE_AFTER_HANDOVER_AND_SERVER,
+    TARGET_ON_ARRIVAL,
+    TARGET_AFTER_CLAIM_AND_SERVER,
+    SOURCE_WHILE_SENDING,
+    TARGET_AFTER_RESUME_AND_SERVER,
+    QEMU_KILLED,
 ];
 
-/// The subset of [`SHARED_DISK_ROUND`] for a guest whose local disk is migrated with it.
-const LOCAL_DISK_ROUND: [&[(Victim, &str)]; 4] = [
-    // No fault.
-    SHARED_DISK_ROUND[0],
-    // The source crashes while it sends.
-    SHARED_DISK_ROUND[4],
-    // The source crashes after it has handed the guest over to the target, and the server crashes too.
-    SHARED_DISK_ROUND[1],
-    // The target crashes after it has claimed the guest, and the server crashes too.
-    SHARED_DISK_ROUND[3],
+/// The migrations of a guest whose local disk moves with it.
+const LOCAL_DISK_ROUND: [Crashes; 4] = [
+    NO_CRASH,
+    SOURCE_WHILE_SENDING,
+    SOURCE_AFTER_HANDOVER_AND_SERVER,
+    TARGET_AFTER_CLAIM_AND_SERVER,
 ];
 
 #[test]
@@ -89,45 +103,47 @@ fn a_migrating_guest_ends_up_on_one_node_despite_crashes() -> Result<()> {
         platform.up("--no-first-vm --nodes 2")?;
         let baseline = leaks::VmResources::capture(platform)?;
 
-        // First a guest on shared storage, whose disk file both nodes can open.
-        platform
-            .hearth("vm create web --image tiny --cpus 1 --memory 96MiB --volume-class shared --wait")
-            .ok()?;
-        let id = platform.vm("web")?["id"].as_str().context("no id")?.to_owned();
-        let volume_id = platform.json("volume show web")?["id"]
-            .as_str()
-            .context("no id")?
-            .to_owned();
-        let disk = platform
-            .data()
-            .join("shared/volumes")
-            .join(volume_id)
-            .join("disk.qcow2")
-            .canonicalize()?;
-        let max_writers =
-            max_concurrent_writers(platform, &disk, || run_rounds(platform, &id, &SHARED_DISK_ROUND))?;
-        ensure!(
-            max_writers == 1,
-            "the disk was open for writing {max_writers} times at once"
-        );
-        platform
-            .hearth("vm migrate web --to ghost")
-            .expect_failure()?
-            .expect_text(&["node `ghost` not found"])?;
-        platform.hearth("vm delete web --wait").ok()?;
-
-        let local_id = check_local_disk_migration(platform).context("a guest with a local disk")?;
+        let shared_vm_id = check_shared_disk_migration(platform)?;
+        let local_vm_id = check_local_disk_migration(platform).context("a guest with a local disk")?;
         baseline.wait_until_restored(platform, 60)?;
-        leaks::assert_no_vm_files(platform, &[id, local_id])
+        leaks::assert_no_vm_files(platform, &[shared_vm_id, local_vm_id])
     })
 }
 
-/// Starts the counter in the VM `web`, whose id is `id`, and migrates the VM once for each entry of `round`.
-fn run_rounds(platform: &Platform, id: &str, round: &[&[(Victim, &str)]]) -> Result<()> {
+/// Runs [`SHARED_DISK_ROUND`] on a new VM, whose disk file both nodes can open. Deletes the VM and returns
+/// its id.
+fn check_shared_disk_migration(platform: &Platform) -> Result<String> {
+    platform
+        .hearth("vm create web --image tiny --cpus 1 --memory 96MiB --volume-class shared --wait")
+        .ok()?;
+    let id = platform.vm("web")?["id"].as_str().context("no id")?.to_owned();
+    // The root disk is a volume with the VM's name.
+    let root_volume = platform.json("volume show web")?;
+    let volume_id = root_volume["id"].as_str().context("no id")?;
+    let volume_dir = platform.data().join("shared/volumes").join(volume_id);
+    let disk = volume_dir.join("disk.qcow2").canonicalize()?;
+
+    let migrations = || run_rounds(platform, &id, &SHARED_DISK_ROUND);
+    let max_writers = max_concurrent_writers(platform, &disk, migrations)?;
+    ensure!(
+        max_writers == 1,
+        "the disk was open for writing {max_writers} times at once"
+    );
+
+    platform
+        .hearth("vm migrate web --to ghost")
+        .expect_failure()?
+        .expect_text(&["node `ghost` not found"])?;
+    platform.hearth("vm delete web --wait").ok()?;
+    Ok(id)
+}
+
+/// Starts the counter in the VM `web`, whose id is `id`, and migrates the VM with the crashes of `round`.
+fn run_rounds(platform: &Platform, id: &str, round: &[Crashes]) -> Result<()> {
     start_counter(&mut log_in(platform)?)?;
     let migrations = size(round[..2].to_vec(), round.repeat(4));
-    for (number, points) in migrations.iter().enumerate() {
-        migrate(platform, id, number, points).with_context(|| format!("{number}: {points:?}"))?;
+    for (number, crashes) in migrations.into_iter().enumerate() {
+        migrate(platform, id, number, crashes).with_context(|| format!("{number}: {crashes:?}"))?;
     }
     Ok(())
 }
@@ -177,9 +193,9 @@ fn try_read_counters(platform: &Platform) -> Result<Counters> {
     })
 }
 
-/// Migrates `web` to the other node with crashes at `points`, and checks the outcome. `number` makes the
+/// Migrates `web` to the other node while `crashes` happen, and checks the outcome. `number` makes the
 /// idempotency key unique.
-fn migrate(platform: &Platform, id: &str, number: usize, points: &[(Victim, &str)]) -> Result<()> {
+fn migrate(platform: &Platform, id: &str, number: usize, crashes: Crashes) -> Result<()> {
     let before = read_counters(platform)?;
     let source = platform.vm("web")?["node"]
         .as_str()
@@ -187,8 +203,8 @@ fn migrate(platform: &Platform, id: &str, number: usize, points: &[(Victim, &str
         .to_owned();
     let target = if source == "node01" { "node02" } else { "node01" };
 
-    let armed = arm_fail_points(platform, points, &source, target)?;
-    let kills_qemu = points.iter().any(|(victim, _)| *victim == Victim::Guest);
+    let armed = arm_fail_points(platform, crashes, &source, target)?;
+    let kills_qemu = crashes.iter().any(|(victim, _)| *victim == Victim::Guest);
     let command = format!("--idempotency-key go-{id}-{number} vm migrate web --to {target}");
     if kills_qemu {
         let old_pid = platform.guest_pid(id)?;
@@ -199,13 +215,12 @@ fn migrate(platform: &Platform, id: &str, number: usize, points: &[(Victim, &str
         })?;
         send_signal(old_pid, Signal::SIGKILL);
     } else {
-        // The idempotency key makes a retry succeed, so no failure has to be accepted as a success.
-        let is_already_applied = false;
-        retry_transient(|| platform.hearth(&command), |_| is_already_applied)?;
+        // The idempotency key makes a retry succeed, so no failure counts as an earlier attempt's success.
+        retry_transient(|| platform.hearth(&command), |_failure| false)?;
     }
     let operation = wait_until_migration_ends(platform)?;
     println!(
-        "{number}: {source} to {target}, {points:?}: {} {}{}",
+        "{number}: {source} to {target}, {crashes:?}: {} {}{}",
         operation["state"], operation["detail"], operation["error"]
     );
     for file in &armed {
@@ -220,22 +235,23 @@ fn migrate(platform: &Platform, id: &str, number: usize, points: &[(Victim, &str
         "the VM is on {node}: {operation}"
     );
     ensure!(
-        has_moved || !points.is_empty(),
+        has_moved || !crashes.is_empty(),
         "the migration failed without a fault: {operation}"
     );
 
     check_guest_survived(platform, &before, kills_qemu)
 }
 
-/// Returns the files that arm `points`. A service deletes its file when it reaches the fail point.
+/// Creates and returns the files that arm the fail points. A service deletes its file when it reaches the
+/// fail point.
 fn arm_fail_points(
     platform: &Platform,
-    points: &[(Victim, &str)],
+    crashes: Crashes,
     source: &str,
     target: &str,
 ) -> Result<Vec<PathBuf>> {
     let mut armed = Vec::new();
-    for (victim, point) in points {
+    for (victim, point) in crashes {
         let service = match victim {
             Victim::Source => format!("agent-{source}"),
             Victim::Target => format!("agent-{target}"),
@@ -257,9 +273,12 @@ fn wait_until_migration_ends(platform: &Platform) -> Result<serde_json::Value> {
         let Ok(operations) = platform.json("op list --vm web") else {
             return Ok(None);
         };
-        let operations = operations.as_array().context("no list")?.clone();
-        let last = operations.into_iter().rfind(|entry| entry["kind"] == "migrate");
-        Ok(last.filter(|entry| entry["state"] == "done" || entry["state"] == "failed"))
+        let operations = operations.as_array().context("no list")?;
+        let Some(latest) = operations.iter().rfind(|entry| entry["kind"] == "migrate") else {
+            return Ok(None);
+        };
+        let has_ended = latest["state"] == "done" || latest["state"] == "failed";
+        Ok(if has_ended { Some(latest.clone()) } else { None })
     })
 }
 
@@ -276,7 +295,7 @@ fn wait_for_node_of_only_copy(platform: &Platform) -> Result<String> {
             .iter()
             .any(|(_, command_line)| command_line.contains(&format!("agent-{node}/")));
         let is_settled = vm["state"] == "running" && is_only_copy && is_on_node;
-        Ok(is_settled.then_some(node))
+        Ok(if is_settled { Some(node) } else { None })
     })
 }
 
@@ -314,9 +333,10 @@ fn check_guest_survived(platform: &Platform, before: &Counters, was_killed: bool
 /// Returns a command that prints `whole` if the disk holds every number up to `count`. It drops the guest's
 /// cache first.
 fn verify_disk_command(count: u64) -> String {
-    format!(
-        "echo 3 >/proc/sys/vm/drop_caches; seq {count} >/tmp/all; head -n {count} /data/all | cmp - /tmp/all && echo whole"
-    )
+    let drop_cache = "echo 3 >/proc/sys/vm/drop_caches";
+    let write_expected = format!("seq {count} >/tmp/all");
+    let compare = format!("head -n {count} /data/all | cmp - /tmp/all");
+    format!("{drop_cache}; {write_expected}; {compare} && echo whole")
 }
 
 /// Runs [`LOCAL_DISK_ROUND`] and a drain on a new VM. Deletes the VM and returns its id.
@@ -326,6 +346,8 @@ fn check_local_disk_migration(platform: &Platform) -> Result<String> {
         .ok()?;
     let id = platform.vm("web")?["id"].as_str().context("no id")?.to_owned();
     run_rounds(platform, &id, &LOCAL_DISK_ROUND)?;
+
+    // These checks of the migrated guest's screen and backups share this test's two-node cluster.
     crate::functional::tunnels::check_vnc_screen(platform).context("the screen")?;
     crate::functional::tunnels::check_incremental_backups(platform, &id).context("backups")?;
 
@@ -358,7 +380,7 @@ fn max_concurrent_writers(
     work: impl FnOnce() -> Result<()>,
 ) -> Result<usize> {
     let max_writers = AtomicUsize::new(0);
-    let observe = |_: usize| -> Result<()> {
+    let sample = |_iteration: usize| -> Result<()> {
         let processes = platform.sandbox().processes();
         let writers = processes
             .iter()
@@ -368,7 +390,8 @@ fn max_concurrent_writers(
         thread::sleep(Duration::from_millis(size(250, 15)));
         Ok(())
     };
-    Workload::run_during([&observe], |_| work())?;
+    // Another thread repeats `sample` until `work` returns.
+    Workload::run_during([&sample], |_workload| work())?;
     Ok(max_writers.load(Ordering::Relaxed))
 }
 
@@ -386,15 +409,16 @@ fn has_open_for_writing(pid: u32, file: &Path) -> bool {
 
 /// Returns whether `descriptor`, an entry of `/proc/PID/fd`, was opened for writing.
 fn is_writable(pid: u32, descriptor: &fs::DirEntry) -> bool {
+    const ACCESS_MODE_MASK: u32 = 0b11;
+    const READ_ONLY: u32 = 0;
+
     let info_path = Path::new("/proc")
         .join(pid.to_string())
         .join("fdinfo")
         .join(descriptor.file_name());
     let info = fs::read_to_string(info_path).unwrap_or_default();
 
-    // The two lowest bits of the octal flags are the access mode, and 0 is read-only.
-    let flags = info.lines().find_map(|line| line.strip_prefix("flags:"));
-    flags
-        .and_then(|flags| u32::from_str_radix(flags.trim(), 8).ok())
-        .is_some_and(|flags| flags & 3 != 0)
+    let octal_flags = info.lines().find_map(|line| line.strip_prefix("flags:"));
+    let flags = octal_flags.and_then(|text| u32::from_str_radix(text.trim(), 8).ok());
+    flags.is_some_and(|flags| flags & ACCESS_MODE_MASK != READ_ONLY)
 }

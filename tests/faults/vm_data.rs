@@ -83,21 +83,21 @@ fn twenty_kills_lose_nothing_and_leak_nothing() -> Result<()> {
         let repository = backup_target::directory(platform, "vault")?;
         let baseline = leaks::VmResources::capture(platform)?;
         let allocations_before = platform.allocations()?;
-        let mut history = History::begin(platform)?;
+        let mut scenario = Scenario::begin(platform)?;
         for (round, (step, victim, kill)) in KILLS.into_iter().enumerate() {
             println!("{round}: {step:?}, {victim} killed {kill:?}");
-            let result = history.run_round(round, step, victim, kill);
+            let result = scenario.run_round(round, step, victim, kill);
             result.with_context(|| format!("round {round}: {step:?}, {victim} killed {kill:?}"))?;
         }
-        history.check_everything()?;
-        history.delete_everything()?;
+        scenario.check_everything()?;
+        scenario.delete_everything()?;
 
         baseline.wait_until_restored(platform, 60)?;
         ensure!(
             platform.allocations()? == allocations_before,
             "quota is still in use"
         );
-        let ids: Vec<String> = history.ids.into_iter().collect();
+        let ids: Vec<String> = scenario.resource_ids.into_iter().collect();
         leaks::assert_no_vm_files(platform, &ids)?;
         let files = Cmd::new("find").words(". -type f").dir(&repository).ok()?.stdout;
         ensure!(files == "./repository.json\n", "the repository holds {files}");
@@ -108,15 +108,22 @@ fn twenty_kills_lose_nothing_and_leak_nothing() -> Result<()> {
     })
 }
 
-/// The acknowledged snapshots and backups, each with the contents that it must hold.
-struct History<'a> {
+/// An acknowledged snapshot or backup.
+#[derive(Clone)]
+struct Saved {
+    /// A snapshot's name, or a backup's id.
+    name: String,
+    /// The output of [`READ_CONTENTS`] when the snapshot or backup was taken.
+    contents: String,
+}
+
+/// Runs the rounds, and records what must exist at the end.
+struct Scenario<'a> {
     platform: &'a Platform,
-    /// Each snapshot's name, and the output of [`READ_CONTENTS`] when it was taken.
-    snapshots: Vec<(String, String)>,
-    /// The same for backups, by id.
-    backups: Vec<(String, String)>,
+    snapshots: Vec<Saved>,
+    backups: Vec<Saved>,
     /// The ids of all VMs and volumes that have existed.
-    ids: BTreeSet<String>,
+    resource_ids: BTreeSet<String>,
 }
 
 /// Returns one string field of each object in a JSON array.
@@ -126,19 +133,19 @@ fn column(list: &Value, field: &str) -> Vec<String> {
         .collect()
 }
 
-impl<'a> History<'a> {
+impl<'a> Scenario<'a> {
     fn begin(platform: &'a Platform) -> Result<Self> {
-        let history = Self {
+        let scenario = Self {
             platform,
             snapshots: Vec::new(),
             backups: Vec::new(),
-            ids: BTreeSet::new(),
+            resource_ids: BTreeSet::new(),
         };
-        history.run("vm create web --image tiny --memory 192MiB --wait-for guest")?;
-        history.run("volume create data --size 64MiB")?;
-        history.run("volume attach data web")?;
+        scenario.run("vm create web --image tiny --memory 192MiB --wait-for guest")?;
+        scenario.run("volume create data --size 64MiB")?;
+        scenario.run("volume attach data web")?;
         exec::eventually(platform, "web", "ls /dev/vdb", "/dev/vdb", STEP_TIMEOUT_S)?;
-        Ok(history)
+        Ok(scenario)
     }
 
     fn command(&self, args: &str) -> Cmd {
@@ -185,67 +192,80 @@ impl<'a> History<'a> {
         exec::eventually(self.platform, vm, READ_CONTENTS, contents, 120)
     }
 
-    /// Runs `restore`, which must create the VM `copy`. Checks that VM's contents and deletes it.
-    fn check_copy(&mut self, contents: &str, restore: impl FnOnce(&Self) -> Result<()>) -> Result<()> {
-        restore(self)?;
+    /// Checks the contents of the restored VM `copy`, and deletes that VM.
+    fn check_and_delete_copy(&mut self, contents: &str) -> Result<()> {
         self.expect_contents("copy", contents)?;
         self.delete_vm("copy")
+    }
+
+    fn newest_backup(&self) -> Result<Saved> {
+        self.backups.last().cloned().context("no backup yet")
     }
 
     /// Deletes `web` or `copy`, and its volume. First records all ids for the leak check.
     fn delete_vm(&mut self, vm: &str) -> Result<()> {
         for kind in ["vm", "volume"] {
             let list = self.platform.json(&format!("{kind} list"))?;
-            self.ids.extend(column(&list, "id"));
+            self.resource_ids.extend(column(&list, "id"));
         }
         self.run(&format!("vm delete {vm}"))?;
         let volume = if vm == "web" { "data" } else { "copy-data" };
         retry_transient(|| self.command(&format!("volume delete {volume}")), |_| false).map(drop)
     }
 
+    /// Writes 2 MiB of random data to the root disk and to the volume, and returns the output of
+    /// [`READ_CONTENTS`]. The write also shows that no earlier kill has left the guest frozen.
+    fn write_new_contents(&self, round: usize) -> Result<String> {
+        // An offset of at most 6 MiB keeps the data within the 8 MiB that `READ_CONTENTS` reads.
+        let offset_mib = round % 7;
+        let write_root_disk = format!("echo {round} >/data/text; head -c 2097152 /dev/urandom >/data/noise");
+        let write_volume = format!("dd if=/data/noise of=/dev/vdb bs=1M seek={offset_mib} conv=fsync");
+        let script = format!("{write_root_disk}; {write_volume}; sync; {READ_CONTENTS}");
+        exec::shell(self.platform, "web", &script)
+    }
+
     /// Writes new contents, runs `step` while `victim` is killed, and checks what the guest reads afterwards.
     fn run_round(&mut self, round: usize, step: Step, victim: &str, kill: Kill) -> Result<()> {
-        // Write 2 MiB of random data to the root disk, and to the volume at an offset of 0 to 6 MiB. That
-        // stays within the 8 MiB that `READ_CONTENTS` reads. The write also shows that no earlier kill has
-        // left the guest frozen.
-        let write = format!(
-            "echo {round} >/data/text; head -c 2097152 /dev/urandom >/data/noise; \
-             dd if=/data/noise of=/dev/vdb bs=1M seek={} conv=fsync; sync; {READ_CONTENTS}",
-            round % 7
-        );
-        let mut contents = exec::shell(self.platform, "web", &write)?;
-        let run_with_kill = |history: &Self, args: String| history.run_killed(round, &args, victim, kill);
-        // The error is raised only by the steps that need a backup.
-        let newest_backup = self.backups.last().cloned().context("no backup yet");
+        let mut contents = self.write_new_contents(round)?;
         match step {
             Snapshot => {
-                run_with_kill(self, format!("vm snapshot create web s{round}"))?;
-                self.snapshots.push((format!("s{round}"), contents.clone()));
+                let name = format!("s{round}");
+                self.run_killed(round, &format!("vm snapshot create web {name}"), victim, kill)?;
+                self.snapshots.push(Saved {
+                    name,
+                    contents: contents.clone(),
+                });
             }
             Rollback => {
-                let (name, saved) = self.snapshots[round % self.snapshots.len()].clone();
-                run_with_kill(self, format!("vm snapshot rollback web {name}"))?;
-                contents = saved;
+                let snapshot = self.snapshots[round % self.snapshots.len()].clone();
+                let rollback = format!("vm snapshot rollback web {}", snapshot.name);
+                self.run_killed(round, &rollback, victim, kill)?;
+                contents = snapshot.contents;
             }
             DeleteSnapshot => {
-                let (name, _) = self.snapshots.remove(0);
-                run_with_kill(self, format!("vm snapshot delete web {name}"))?;
+                let oldest = self.snapshots.remove(0);
+                let delete = format!("vm snapshot delete web {}", oldest.name);
+                self.run_killed(round, &delete, victim, kill)?;
             }
             Backup => {
-                let backup = run_with_kill(self, "backup create web".to_owned())?;
+                let backup = self.run_killed(round, "backup create web", victim, kill)?;
                 let id = backup["id"].as_str().context("no id")?;
-                self.backups.push((id.to_owned(), contents.clone()));
+                self.backups.push(Saved {
+                    name: id.to_owned(),
+                    contents: contents.clone(),
+                });
             }
             Restore => {
-                let (id, saved) = newest_backup?;
-                self.check_copy(&saved, |history| {
-                    run_with_kill(history, format!("vm restore {id} --name copy --start")).map(drop)
-                })?;
+                let backup = self.newest_backup()?;
+                let restore = format!("vm restore {} --name copy --start", backup.name);
+                self.run_killed(round, &restore, victim, kill)?;
+                self.check_and_delete_copy(&backup.contents)?;
             }
             Overwrite => {
-                let (id, saved) = newest_backup?;
-                run_with_kill(self, format!("vm restore {id} --overwrite"))?;
-                contents = saved;
+                let backup = self.newest_backup()?;
+                let restore = format!("vm restore {} --overwrite", backup.name);
+                self.run_killed(round, &restore, victim, kill)?;
+                contents = backup.contents;
             }
         }
         self.expect_contents("web", &contents)
@@ -258,28 +278,31 @@ impl<'a> History<'a> {
             ("backup list", "id", &self.backups),
         ] {
             let mut listed = column(&self.platform.json(list)?, field);
-            let mut expected: Vec<String> = expected.iter().map(|(name, _)| name.clone()).collect();
+            let mut expected: Vec<String> = expected.iter().map(|saved| saved.name.clone()).collect();
             listed.sort();
             expected.sort();
             ensure!(listed == expected, "`{list}` shows {listed:?}, not {expected:?}");
         }
-        for (name, contents) in &self.snapshots {
+        for Saved { name, contents } in &self.snapshots {
             self.run(&format!("vm snapshot rollback web {name}"))?;
             self.expect_contents("web", contents)
                 .with_context(|| format!("snapshot {name}"))?;
         }
-        for (id, contents) in self.backups.clone() {
-            let restore = |history: &Self| history.run(&format!("vm restore {id} --name copy --start"));
-            self.check_copy(&contents, restore)
-                .with_context(|| format!("backup {id}"))?;
+        for Saved { name, contents } in self.backups.clone() {
+            let context = || format!("backup {name}");
+            self.run(&format!("vm restore {name} --name copy --start"))
+                .with_context(context)?;
+            self.check_and_delete_copy(&contents).with_context(context)?;
         }
         Ok(())
     }
 
     fn delete_everything(&mut self) -> Result<()> {
         self.delete_vm("web")?;
-        for (id, _) in &self.backups {
-            self.platform.hearth(&format!("backup delete {id}")).ok()?;
+        for backup in &self.backups {
+            self.platform
+                .hearth(&format!("backup delete {}", backup.name))
+                .ok()?;
         }
         self.run("backup target gc vault")
     }

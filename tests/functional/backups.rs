@@ -127,23 +127,32 @@ fn check_schedule_retention(platform: &Platform) -> Result<()> {
 }
 
 /// Returns the identity of the guest `app`: its address, the UUID, MAC address and disk serials that QEMU
-/// gives it, and the instance id on its seed drive.
+/// gives it, and the instance id on its cloud-init seed drive.
 fn identity(platform: &Platform) -> Result<Vec<String>> {
+    // The text that precedes each value in QEMU's command line or in the seed drive.
+    const UUID_PREFIX: &str = "-uuid ";
+    const MAC_PREFIX: &str = "52:54:";
+    const SERIAL_PREFIX: &str = r#""serial":""#;
+    const INSTANCE_ID_PREFIX: &str = r#""instance-id": ""#;
+
     let mut processes = platform.sandbox().processes().into_iter();
-    let (_, qemu) = processes
+    let (_, command_line) = processes
         .find(|(_, line)| line.contains("guest=app"))
         .context("no guest runs")?;
     let vm = platform.json("vm show app")?;
     let seed_path = format!("agent-node01/seeds/{}.iso", text(&vm["id"])?);
     let seed = fs::read(platform.data().join(seed_path))?;
-    let command_line_and_seed = format!("{qemu} {}", String::from_utf8_lossy(&seed));
+    let command_line_and_seed = format!("{command_line} {}", String::from_utf8_lossy(&seed));
+
     let mut values = vec![
         vm["address"].to_string(),
         platform.json("volume show state")?["serial"].to_string(),
     ];
-    // `52:54:` begins a MAC address.
-    for prefix in ["-uuid ", "52:54:", "\"serial\":\"", "\"instance-id\": \""] {
-        ensure!(command_line_and_seed.contains(prefix), "no {prefix} in {qemu}");
+    for prefix in [UUID_PREFIX, MAC_PREFIX, SERIAL_PREFIX, INSTANCE_ID_PREFIX] {
+        ensure!(
+            command_line_and_seed.contains(prefix),
+            "no {prefix} in {command_line}"
+        );
         values.extend(words_after(prefix, &command_line_and_seed));
     }
     Ok(values)
@@ -159,12 +168,16 @@ fn words_after(prefix: &str, haystack: &str) -> Vec<String> {
         .collect()
 }
 
-/// Called by the test in `backup_options.rs`. Requires a cluster with one backup target, and adds a second.
+/// Checks that the VM `app` keeps its [`identity`] through a rollback and two restores. Then adds a second
+/// backup target for [`check_backup_stops_at_reserve`].
+///
+/// The test in `backup_options.rs` calls this on a cluster that has one backup target.
 pub(super) fn check_identity_survives_rollback_and_restore(platform: &Platform) -> Result<()> {
-    let run = |commands: &[&str]| {
-        commands
-            .iter()
-            .try_for_each(|args| platform.hearth(args).arg("--wait").ok().map(drop))
+    let run_and_wait = |commands: &[&str]| -> Result<()> {
+        for args in commands {
+            platform.hearth(args).arg("--wait").ok()?;
+        }
+        Ok(())
     };
     let create_stopped = [
         "vm create app --image tiny --memory 96MiB --volume-class shared",
@@ -173,8 +186,8 @@ pub(super) fn check_identity_survives_rollback_and_restore(platform: &Platform) 
         "volume attach state app",
     ];
     let delete = ["vm delete app", "volume delete state"];
-    run(&create_stopped)?;
-    run(&["vm start app"])?;
+    run_and_wait(&create_stopped)?;
+    run_and_wait(&["vm start app"])?;
     let original = identity(platform)?;
     let backup = back_up(platform, "app")?;
     let expect_original_identity = |after: &str| {
@@ -189,7 +202,7 @@ pub(super) fn check_identity_survives_rollback_and_restore(platform: &Platform) 
     // New user data would change the instance id. The rollback must bring the original back.
     let user_data = platform.sandbox().path().join("user-data");
     fs::write(&user_data, "#!/bin/sh\n")?;
-    run(&[
+    run_and_wait(&[
         "vm snapshot create app before",
         &format!("vm update app --user-data {}", user_data.display()),
         "vm snapshot rollback app before",
@@ -198,42 +211,51 @@ pub(super) fn check_identity_survives_rollback_and_restore(platform: &Platform) 
 
     // Restore the deleted VM, to another storage class.
     let restore = format!("vm restore {}", text(&backup["id"])?);
-    run(&delete)?;
-    run(&[&format!("{restore} --volume-class local"), "vm start app"])?;
+    run_and_wait(&delete)?;
+    run_and_wait(&[&format!("{restore} --volume-class local"), "vm start app"])?;
     expect_original_identity("a restore")?;
 
     // Restore over a new VM that has the same name but its own identity.
-    run(&delete)?;
-    run(&create_stopped)?;
-    run(&[&format!("{restore} --overwrite"), "vm start app"])?;
+    run_and_wait(&delete)?;
+    run_and_wait(&create_stopped)?;
+    run_and_wait(&[&format!("{restore} --overwrite"), "vm start app"])?;
     expect_original_identity("a restore into another VM")?;
     check_backup_stops_at_reserve(platform)
 }
 
 /// A backup fails rather than use the reserve, the space that is kept free on the target's file system.
 fn check_backup_stops_at_reserve(platform: &Platform) -> Result<()> {
-    let shell = |script: &str| {
-        Cmd::new("sh")
-            .arg("-ec")
-            .arg(script)
-            .dir(platform.sandbox().path())
-    };
-    // The target is a 16 MiB file system, of which another file takes 11 MiB.
-    let mount =
-        "truncate -s 16M small.img; mkfs.ext4 -q -m 0 small.img; mkdir small; mount -o loop small.img small";
-    if shell(mount).run()?.code != Some(0) {
+    // The target is a 16 MiB file system on a loop device.
+    let create_and_mount = [
+        "truncate -s 16M small.img",
+        "mkfs.ext4 -q -m 0 small.img",
+        "mkdir small",
+        "mount -o loop small.img small",
+    ];
+    if sandbox_shell(platform, &create_and_mount.join("; ")).run()?.code != Some(0) {
         test_env::unsupported("cannot mount a loop device");
         return Ok(());
     }
     // The file system is unmounted even if the check fails.
-    let result = backup_target::directory(platform, "small").and_then(|_| {
-        shell("fallocate -l 11M small/other").ok()?;
-        platform
-            .hearth("backup create app --target small --wait")
-            .expect_failure()?
-            .expect_text(&["no space left for backups"])
-            .map(drop)
-    });
-    shell("umount --lazy small").ok()?;
+    let result = expect_backup_to_full_target_fails(platform);
+    sandbox_shell(platform, "umount --lazy small").ok()?;
     result
+}
+
+/// Makes the mounted directory `small` a backup target, fills 11 MiB of it, and tries to back up `app`.
+fn expect_backup_to_full_target_fails(platform: &Platform) -> Result<()> {
+    backup_target::directory(platform, "small")?;
+    sandbox_shell(platform, "fallocate -l 11M small/other").ok()?;
+    platform
+        .hearth("backup create app --target small --wait")
+        .expect_failure()?
+        .expect_text(&["no space left for backups"])
+        .map(drop)
+}
+
+fn sandbox_shell(platform: &Platform, script: &str) -> Cmd {
+    Cmd::new("sh")
+        .arg("-ec")
+        .arg(script)
+        .dir(platform.sandbox().path())
 }

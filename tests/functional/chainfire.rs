@@ -85,7 +85,7 @@ fn names(list: &Value) -> Result<Vec<&str>> {
 }
 
 /// Returns the leader's name, and fails unless there is exactly one leader.
-fn leader(status: &Value) -> Result<String> {
+fn only_leader(status: &Value) -> Result<String> {
     let entries = status.as_array().context("no list")?;
     let leaders: Vec<&Value> = entries.iter().filter(|entry| entry["role"] == "leader").collect();
     match leaders.as_slice() {
@@ -97,7 +97,8 @@ fn leader(status: &Value) -> Result<String> {
 fn check_read_only_commands(platform: &Platform) -> Result<()> {
     let status = chainfire_json(platform, "status")?;
     ensure!(names(&status)? == MEMBERS, "{status}");
-    leader(&status)?;
+    // This fails unless there is exactly one leader.
+    only_leader(&status)?;
     for entry in status.as_array().context("no list")? {
         ensure!(entry["revision"].as_i64() > Some(1), "{entry}");
         ensure!(entry["fsync"]["p99_ms"].is_number(), "no fsync times: {entry}");
@@ -124,11 +125,11 @@ fn check_read_only_commands(platform: &Platform) -> Result<()> {
 }
 
 fn check_maintenance_commands(platform: &Platform) -> Result<()> {
-    let first = leader(&chainfire_json(platform, "status")?)?;
+    let first = only_leader(&chainfire_json(platform, "status")?)?;
     let next = MEMBERS.iter().find(|name| **name != first).context("no other")?;
     chainfire(platform, &format!("move-leader {next}"))?.expect_text(&[next, "is now the leader"])?;
     wait::until_ok("the leadership has moved", 20, || {
-        let current = leader(&chainfire_json(platform, "status")?)?;
+        let current = only_leader(&chainfire_json(platform, "status")?)?;
         ensure!(current == *next, "the leader is {current}");
         Ok(())
     })?;
@@ -174,8 +175,8 @@ fn start_fourth(platform: &Platform) -> Result<KillOnDrop> {
     let (settings, members) = first
         .split_once("\n[[chainfire.members]]")
         .context("no members in the file")?;
-    // Reuse the first member's certificate: every member presents the same identity, `service/chainfire`. The
-    // first replacement also changes the certificate's path, so the second changes that path back.
+    // The fourth member reuses the first member's certificate, because every member presents the identity
+    // `service/chainfire`. Renaming the member also renames the certificate's path, so that path is put back.
     let pki = platform.data().join("pki/chainfire-1");
     let pki = pki.to_str().context("the path is not UTF-8")?;
     let renamed_pki = pki.replace("chainfire-1", "chainfire-4");
@@ -403,77 +404,80 @@ fn guide_commands(chapter: &str) -> Result<Vec<String>> {
         .collect())
 }
 
-/// Runs a chapter's commands verbatim and returns their outputs. `FILE` and `DATA` are replaced by
-/// `backup_file` and the data directory. `after_down` runs after the first command, which must be
-/// `hearth down`.
+/// Runs one command of the guide. `FILE` stands for `backup_file`, and `DATA` for the data directory.
+fn run_guide_command(platform: &Platform, line: &str, backup_file: &str) -> Result<Output> {
+    let data = platform.data().to_str().context("the path is not UTF-8")?;
+    let line = line.replace("FILE", backup_file).replace("DATA", data);
+    let command = match line.strip_prefix("hearth ") {
+        // The test has no terminal for the confirmation prompt.
+        Some("chainfire recover") => platform.hearth("chainfire recover --yes"),
+        Some(args) => platform.hearth(args),
+        None => Cmd::new("sh").arg("-c").arg(&line),
+    };
+    command.ok()
+}
+
+/// Runs a chapter's commands and returns their outputs. `after_down` runs after the first command, which
+/// must be `hearth down`.
 fn run_guide_chapter(
     platform: &Platform,
     chapter: &str,
     backup_file: &str,
     after_down: impl FnOnce() -> Result<()>,
 ) -> Result<Vec<Output>> {
-    // This is `Some` only until the first command has run.
-    let mut after_down = Some(after_down);
-    let mut outputs = vec![];
-    let data = platform
-        .data()
-        .to_str()
-        .context("the path is not UTF-8")?
-        .to_owned();
-    for line in guide_commands(chapter)? {
-        let line = line.replace("FILE", backup_file).replace("DATA", &data);
-        let command = match line.strip_prefix("hearth ") {
-            // The test has no terminal for the confirmation prompt.
-            Some("chainfire recover") => platform.hearth("chainfire recover --yes"),
-            Some(args) => platform.hearth(args),
-            None => Cmd::new("sh").arg("-c").arg(&line),
-        };
-        outputs.push(command.ok()?);
-        if let Some(after_down) = after_down.take() {
-            ensure!(
-                line == "hearth down",
-                "{chapter} does not begin with `hearth down`: {line}"
-            );
-            after_down()?;
-        }
+    let commands = guide_commands(chapter)?;
+    let (first, rest) = commands.split_first().context("no block of commands")?;
+    let mut outputs = vec![run_guide_command(platform, first, backup_file)?];
+    ensure!(
+        first == "hearth down",
+        "{chapter} does not begin with `hearth down`: {first}"
+    );
+    after_down()?;
+    for line in rest {
+        outputs.push(run_guide_command(platform, line, backup_file)?);
     }
     Ok(outputs)
 }
 
+/// Deletes the data of two members of the stopped cluster. Checks what the commands report before and after
+/// the loss.
+fn lose_two_disks(platform: &Platform) -> Result<()> {
+    expect_refused(
+        platform,
+        "status",
+        exit_code::UNAVAILABLE,
+        &["3 members are not responding"],
+    )?;
+    // All members' data is still intact, so recovery is refused.
+    expect_refused(
+        platform,
+        "recover --yes",
+        exit_code::FAILED_PRECONDITION,
+        &["majority"],
+    )?;
+
+    // Lose two disks. Only `chainfire-2` is left with sound data.
+    for lost in ["chainfire-1", "chainfire-3"] {
+        fs::remove_dir_all(platform.data().join(lost))?;
+    }
+    expect_refused(platform, "recover", exit_code::INVALID_ARGUMENT, &["--yes"])?;
+    let inspection = chainfire_json(platform, "inspect")?;
+    let members = inspection.as_array().context("no list")?;
+    let sound: Vec<&Value> = members
+        .iter()
+        .filter(|entry| entry["condition"] == "sound")
+        .collect();
+    ensure!(sound.len() == 1, "{inspection}");
+    ensure!(sound[0]["member"] == "chainfire-2", "{inspection}");
+    Ok(())
+}
+
 fn check_loss_of_two_disks(platform: &Platform) -> Result<()> {
     let before = chainfire_json(platform, "status")?;
-    let old_ids: BTreeSet<String> = ids(&before);
+    let old_ids: BTreeSet<String> = member_ids(&before);
     let no_backup_file = "";
     let outputs = run_guide_chapter(platform, "Two of three disks are lost", no_backup_file, || {
-        expect_refused(
-            platform,
-            "status",
-            exit_code::UNAVAILABLE,
-            &["3 members are not responding"],
-        )?;
-        // All members' data is still intact, so recovery is refused.
-        expect_refused(
-            platform,
-            "recover --yes",
-            exit_code::FAILED_PRECONDITION,
-            &["majority"],
-        )?;
-
-        // Lose two disks. Only `chainfire-2` is left with sound data.
-        for lost in ["chainfire-1", "chainfire-3"] {
-            fs::remove_dir_all(platform.data().join(lost))?;
-        }
-        expect_refused(platform, "recover", exit_code::INVALID_ARGUMENT, &["--yes"])?;
-        let inspection = chainfire_json(platform, "inspect")?;
-        let sound: Vec<&Value> = inspection
-            .as_array()
-            .context("no list")?
-            .iter()
-            .filter(|entry| entry["condition"] == "sound")
-            .collect();
-        ensure!(sound.len() == 1, "{inspection}");
-        ensure!(sound[0]["member"] == "chainfire-2", "{inspection}");
-        Ok(())
+        lose_two_disks(platform)
     })?;
     // The chapter's second command is the recovery. It names the surviving member, the new members, and where
     // the old data is kept.
@@ -485,7 +489,10 @@ fn check_loss_of_two_disks(platform: &Platform) -> Result<()> {
 
     // The members have new ids, and the revisions have jumped ahead.
     let after = chainfire_json(platform, "status")?;
-    ensure!(ids(&after).is_disjoint(&old_ids), "old ids: {before} and {after}");
+    ensure!(
+        member_ids(&after).is_disjoint(&old_ids),
+        "old ids: {before} and {after}"
+    );
     let old = newest_revision(&before);
     let new = newest_revision(&after);
     ensure!(new >= old + REVISION_JUMP, "revision {new} after {old}");
@@ -513,7 +520,7 @@ fn restore_backup(platform: &Platform, backup: &std::path::Path) -> Result<()> {
     Ok(())
 }
 
-fn ids(status: &Value) -> BTreeSet<String> {
+fn member_ids(status: &Value) -> BTreeSet<String> {
     let entries = status.as_array().into_iter().flatten();
     entries.map(|entry| entry["id"].to_string()).collect()
 }

@@ -21,6 +21,11 @@ const MIB: u64 = 1 << 20;
 const BLOCK_BYTES: u64 = 16 << 10;
 const ALL_DISKS_BYTES: u64 = 17 * MIB;
 
+/// Each volume has two chunks. A run compares chunks when it does not know which blocks have changed.
+const CHUNK_BYTES: u64 = 4 * MIB;
+const BLOCKS_PER_CHUNK: usize = 256;
+const VOLUME_COUNT: u64 = 2;
+
 // Arbitrary values that tell successive writes apart.
 const FIRST_FILL: u32 = 8;
 const SECOND_FILL: u32 = 9;
@@ -54,6 +59,15 @@ impl TwoNodeCluster<'_> {
         send_signal(supervisor, Signal::SIGCONT);
         result
     }
+
+    /// Cuts node01's power, and requests a failover. The request is refused until node01's leases expire.
+    fn fail_over_manually(&self) -> Result<()> {
+        self.with_power_cut("node01", || {
+            wait::until_ok("the node's leases have expired", 120, || {
+                self.run(&["vm replication failover vm"])
+            })
+        })
+    }
 }
 
 fn show_replication(platform: &Platform) -> Result<serde_json::Value> {
@@ -74,27 +88,27 @@ fn trashed_bytes(platform: &Platform) -> Result<Option<u64>> {
 #[test]
 fn a_power_cut_loses_only_the_writes_since_the_last_replication() -> Result<()> {
     Platform::light_scenario(&[], |platform| {
-        let (nodes, mut writer) = TwoNodeCluster::start(platform)?;
-        nodes.expect_refused("vm replication set vm --every 59s", "1 minute to 7 days")?;
-        nodes.expect_refused("vm replication set vm --to node01", "another node")?;
-        nodes.expect_refused("vm replication run vm", "not replicated")?;
+        let (cluster, mut writer) = TwoNodeCluster::start(platform)?;
+        cluster.expect_refused("vm replication set vm --every 59s", "1 minute to 7 days")?;
+        cluster.expect_refused("vm replication set vm --to node01", "another node")?;
+        cluster.expect_refused("vm replication run vm", "not replicated")?;
 
-        check_transferred_bytes(platform, &nodes, &mut writer)?;
+        check_transferred_bytes(platform, &cluster, &mut writer)?;
 
         // Replicate and take a snapshot while the guest writes. A last run brings the replica up to date.
         writer.write_during(|| {
-            nodes.run(&["vm replication run vm", "vm snapshot create vm first --wait"])?;
-            nodes.replicate().map(drop)
+            cluster.run(&["vm replication run vm", "vm snapshot create vm first --wait"])?;
+            cluster.replicate().map(drop)
         })?;
-        nodes.replicate()?;
+        cluster.replicate()?;
         let replicated_contents = writer.expected.clone();
 
         // The guest writes again, but the next run fails and the power is cut, so these writes are lost.
         writer.write()?;
-        writer.fill(0..256, UNREPLICATED_FILL)?;
-        // The guest must read the replica's contents after the failover.
-        let latest_contents = std::mem::replace(&mut writer.expected, replicated_contents);
-        fail_a_run_and_cut_power(platform, &nodes)?;
+        writer.fill(0..BLOCKS_PER_CHUNK, UNREPLICATED_FILL)?;
+        let latest_contents = writer.expected.clone();
+        fail_a_run_and_cut_power(platform, &cluster)?;
+        writer.expected = replicated_contents;
         writer.check()?;
 
         // Replication now runs from node02 to node01. The failover had to wait for node01's 15 s lease to
@@ -106,25 +120,26 @@ fn a_power_cut_loses_only_the_writes_since_the_last_replication() -> Result<()> 
             "{after}"
         );
 
-        check_replica_on_returned_node(platform, &nodes)?;
-        restore_superseded_disks(platform, &nodes)?;
+        check_replica_on_returned_node(platform, &cluster)?;
+        restore_superseded_disks(platform, &cluster)?;
         writer.expected = latest_contents;
         writer.check()?;
 
-        // The restore has swapped the disks: the original disks are back with their snapshot, and the
-        // replica's disks are in the trash. Those never had the snapshot, so a second swap is refused.
+        // The restore has swapped the disks. The original disks are back with their snapshot, and the former
+        // replica's disks are in the trash. The replica never had the snapshot, so swapping the disks again
+        // would lose it.
         wait::until_true("the snapshot is back, and the swap is reported", 60, || {
             let is_snapshot_back = platform.json("vm snapshot list vm")?[0]["state"] == "ready";
             Ok(is_snapshot_back && trashed_bytes(platform)? > Some(8 * MIB))
         })?;
-        nodes.run(&["vm stop vm --force --wait"])?;
-        nodes.expect_refused("trash restore vm --overwrite", "would lose its snapshot `first`")
+        cluster.run(&["vm stop vm --force --wait"])?;
+        cluster.expect_refused("trash restore vm --overwrite", "would lose its snapshot `first`")
     })
 }
 
 fn check_transferred_bytes(
     platform: &Platform,
-    nodes: &TwoNodeCluster<'_>,
+    cluster: &TwoNodeCluster<'_>,
     writer: &mut Writer,
 ) -> Result<()> {
     // The first run copies all three disks. Later runs copy only the changed 16 KiB blocks of both
@@ -135,29 +150,29 @@ fn check_transferred_bytes(
         first["last_run"]["transferred_bytes"] == ALL_DISKS_BYTES,
         "{first}"
     );
-    nodes.expect_refused("vm replication failover vm", "is up")?;
-    ensure!(nodes.replicate()? == 0);
+    cluster.expect_refused("vm replication failover vm", "is up")?;
+    ensure!(cluster.replicate()? == 0);
     for blocks in [4, 64] {
         writer.fill(0..blocks, FIRST_FILL)?;
-        ensure!(nodes.replicate()? == 2 * blocks as u64 * BLOCK_BYTES);
+        ensure!(cluster.replicate()? == VOLUME_COUNT * blocks as u64 * BLOCK_BYTES);
     }
 
-    // The restart drops the dirty bitmaps, so the next run compares 4 MiB chunks. In each volume, the first
-    // chunk has changed and is transferred. The second chunk is now all zeros, and needs no transfer.
+    // The restart drops the dirty bitmaps, so the next run compares chunks. In each volume, the first chunk
+    // has changed and is transferred. The second chunk is now all zeros, and needs no transfer.
     writer.fill(0..1, SECOND_FILL)?;
-    writer.fill(256..512, 0)?;
-    nodes.restart_and_verify(writer)?;
-    ensure!(nodes.replicate()? == 8 * MIB);
+    writer.fill(BLOCKS_PER_CHUNK..2 * BLOCKS_PER_CHUNK, 0)?;
+    cluster.restart_and_verify(writer)?;
+    ensure!(cluster.replicate()? == VOLUME_COUNT * CHUNK_BYTES);
     Ok(())
 }
 
 /// Fills the pool `fast` on node02, so that a run transfers the root disk and `data` but fails on `log`. The
 /// replica must not include any part of that run. Then cuts node01's power, and waits for the HA failover.
-fn fail_a_run_and_cut_power(platform: &Platform, nodes: &TwoNodeCluster<'_>) -> Result<()> {
-    nodes.with_full_pool("node02", || {
-        nodes.expect_refused("vm replication run vm --wait", "space")?;
-        nodes.run(&["vm update vm --ha true --wait"])?;
-        nodes.with_power_cut("node01", || {
+fn fail_a_run_and_cut_power(platform: &Platform, cluster: &TwoNodeCluster<'_>) -> Result<()> {
+    cluster.with_full_pool("node02", || {
+        cluster.expect_refused("vm replication run vm --wait", "space")?;
+        cluster.run(&["vm update vm --ha true --wait"])?;
+        cluster.with_power_cut("node01", || {
             wait::until_ok("the failover", 120, || {
                 ensure!(platform.vm("vm")?["node"] == "node02");
                 Ok(())
@@ -168,7 +183,7 @@ fn fail_a_run_and_cut_power(platform: &Platform, nodes: &TwoNodeCluster<'_>) -> 
     Ok(())
 }
 
-fn check_replica_on_returned_node(platform: &Platform, nodes: &TwoNodeCluster<'_>) -> Result<()> {
+fn check_replica_on_returned_node(platform: &Platform, cluster: &TwoNodeCluster<'_>) -> Result<()> {
     // When the old node returns, it receives the new replica and keeps the superseded disks.
     wait::until_true("the new replica", 120, || {
         Ok(show_replication(platform)?["ready"] == true)
@@ -186,7 +201,7 @@ fn check_replica_on_returned_node(platform: &Platform, nodes: &TwoNodeCluster<'_
         .expect_text(&["HA is off"])?;
     let claimed_bytes = cordon_and_read_claimed_bytes(platform)?;
     ensure!(claimed_bytes == Some(0), "the deleted replica still claims space");
-    nodes.run(&["node uncordon node01"])?;
+    cluster.run(&["node uncordon node01"])?;
     Ok(())
 }
 
@@ -198,9 +213,9 @@ fn cordon_and_read_claimed_bytes(platform: &Platform) -> Result<Option<u64>> {
 
 /// Moves the VM back to node01 and restores the superseded disks, which hold the writes that the failover
 /// lost.
-fn restore_superseded_disks(platform: &Platform, nodes: &TwoNodeCluster<'_>) -> Result<()> {
-    nodes.run(&["vm stop vm --force --wait", "vm migrate vm --wait"])?;
-    nodes.wait_for_disk_dirs(&[
+fn restore_superseded_disks(platform: &Platform, cluster: &TwoNodeCluster<'_>) -> Result<()> {
+    cluster.run(&["vm stop vm --force --wait", "vm migrate vm --wait"])?;
+    cluster.wait_for_disk_dirs(&[
         "agent-node01/vms",
         "agent-node01/vms/.trash",
         "agent-node01/volumes",
@@ -212,93 +227,102 @@ fn restore_superseded_disks(platform: &Platform, nodes: &TwoNodeCluster<'_>) -> 
         ensure!(trashed_bytes(platform)? > Some(16 * MIB));
         Ok(())
     })?;
-    nodes.run(&["trash restore vm --overwrite", "vm start vm --wait-for running"])?;
+    cluster.run(&["trash restore vm --overwrite", "vm start vm --wait-for running"])?;
     Ok(())
 }
 
 #[test]
 fn no_request_destroys_the_replica_of_a_lost_volume() -> Result<()> {
     Platform::light_scenario(&[], |platform| {
-        let (nodes, mut writer) = TwoNodeCluster::start(platform)?;
+        let (cluster, mut writer) = TwoNodeCluster::start(platform)?;
 
         // Restore a backup over the VM. This leaves an item in the trash for `trash restore` below.
         backup_target::directory(platform, "backups")?;
-        nodes.run(&["backup create vm --wait"])?;
+        cluster.run(&["backup create vm --wait"])?;
         let backup = platform.json("backup list")?[0]["id"].take();
         let restore = format!(
             "vm restore {} --overwrite --wait",
             backup.as_str().context("no ID")?
         );
-        nodes.run(&[
+        cluster.run(&[
             "vm update vm --shutdown-timeout 1s --wait",
             &restore,
             "vm start vm --wait-for running",
         ])?;
         writer.check()?;
         writer.fill(0..64, FIRST_FILL)?;
-        nodes.run(&["vm replication set vm --every 1d --wait"])?;
+        cluster.run(&["vm replication set vm --every 1d --wait"])?;
 
-        // The volume's directory disappears while the guest runs, and later reappears.
         let log_id = platform.json("volume show log")?["id"].take();
-        let log_dir = nodes
+        let log_dir = cluster
             .fast_pool_dir()
             .join("node01/fast")
             .join(log_id.as_str().context("no ID")?);
-        let hidden_dir = nodes.fast_pool_dir().join("node01/away");
-        let status = || platform.hearth("-o json status").run();
-        std::fs::rename(&log_dir, &hidden_dir)?;
-        wait::until_ok("the missing disk is reported", 60, || {
-            status()?
-                .expect_text(&["disk-missing", "default/vm lacks"])
-                .map(drop)
-        })?;
-        // The replica is now the only copy of `log`, and each of these requests would destroy it.
-        for request in [
-            &restore,
-            "volume detach log",
-            "vm delete vm",
-            "vm replication delete vm",
-        ] {
-            nodes.expect_refused(request, "only copy")?;
-        }
-        // The guest still has the file open, so its latest writes can be replicated and backed up.
-        writer.fill(0..32, SECOND_FILL)?;
-        nodes.run(&["vm replication run vm --wait", "backup create vm --wait"])?;
-        std::fs::rename(&hidden_dir, &log_dir)?;
-        wait::until_ok("the finding is gone", 60, || {
-            ensure!(!status()?.stdout.contains("disk-missing"));
-            Ok(())
-        })?;
+        check_temporary_loss(&cluster, &mut writer, &log_dir, &restore)?;
 
         // Now the directory is lost for good. The restore request arrives before the node has reported the
         // loss, so the restore job itself must refuse it.
         std::fs::remove_dir_all(&log_dir)?;
-        nodes.expect_refused(&restore, "only copy")?;
-        nodes.run(&["vm stop vm --force --wait"])?;
+        cluster.expect_refused(&restore, "only copy")?;
+        cluster.run(&["vm stop vm --force --wait"])?;
         for request in [
             "trash restore vm --overwrite",
             "volume detach log",
             "vm delete vm",
         ] {
-            nodes.expect_refused(request, "only copy")?;
+            cluster.expect_refused(request, "only copy")?;
         }
 
         // A failover to the replica brings the volume back.
-        nodes.with_power_cut("node01", || {
-            wait::until_ok("the node's leases have expired", 120, || {
-                nodes.run(&["vm replication failover vm"])
-            })
-        })?;
-        nodes.run(&["vm start vm --wait-for running"])?;
+        cluster.fail_over_manually()?;
+        cluster.run(&["vm start vm --wait-for running"])?;
         writer.check()
+    })
+}
+
+/// `log_dir`, the directory of the volume `log`, disappears while the guest runs, and later reappears.
+/// `restore` is a command that restores a backup over the VM.
+fn check_temporary_loss(
+    cluster: &TwoNodeCluster<'_>,
+    writer: &mut Writer,
+    log_dir: &std::path::Path,
+    restore: &str,
+) -> Result<()> {
+    let hidden_dir = cluster.fast_pool_dir().join("node01/away");
+    let status = || cluster.platform.hearth("-o json status").run();
+    std::fs::rename(log_dir, &hidden_dir)?;
+    wait::until_ok("the missing disk is reported", 60, || {
+        status()?
+            .expect_text(&["disk-missing", "default/vm lacks"])
+            .map(drop)
+    })?;
+
+    // The replica is now the only copy of `log`, and each of these requests would destroy it.
+    for request in [
+        restore,
+        "volume detach log",
+        "vm delete vm",
+        "vm replication delete vm",
+    ] {
+        cluster.expect_refused(request, "only copy")?;
+    }
+
+    // The guest still has the file open, so its latest writes can be replicated and backed up.
+    writer.fill(0..32, SECOND_FILL)?;
+    cluster.run(&["vm replication run vm --wait", "backup create vm --wait"])?;
+
+    std::fs::rename(&hidden_dir, log_dir)?;
+    wait::until_ok("the finding is gone", 60, || {
+        ensure!(!status()?.stdout.contains("disk-missing"));
+        Ok(())
     })
 }
 
 #[test]
 fn a_replica_keeps_the_uefi_variables_that_a_running_guest_has_lost() -> Result<()> {
     Platform::light_scenario(&[], |platform| {
-        let nodes = TwoNodeCluster::start_without_volumes(platform)?;
-        nodes.run(&[
+        let cluster = TwoNodeCluster::start_without_volumes(platform)?;
+        cluster.run(&[
             "vm stop vm --force --wait",
             "vm update vm --firmware uefi --memory 128MiB",
             "vm start vm --wait-for running",
@@ -312,13 +336,9 @@ fn a_replica_keeps_the_uefi_variables_that_a_running_guest_has_lost() -> Result<
         // A run after the loss must fail, so that the replica keeps its copy of the file.
         let before = std::fs::read(variables("agent-node01"))?;
         std::fs::remove_file(variables("agent-node01"))?;
-        nodes.expect_refused("vm replication run vm --wait", "efivars.fd` is missing")?;
-        nodes.run(&["vm stop vm --force --wait"])?;
-        nodes.with_power_cut("node01", || {
-            wait::until_ok("the node's leases have expired", 120, || {
-                nodes.run(&["vm replication failover vm"])
-            })
-        })?;
+        cluster.expect_refused("vm replication run vm --wait", "efivars.fd` is missing")?;
+        cluster.run(&["vm stop vm --force --wait"])?;
+        cluster.fail_over_manually()?;
         let after = wait::until("the promoted replica", 60, || {
             Ok(std::fs::read(variables("agent-node02")).ok())
         })?;
@@ -333,24 +353,24 @@ fn replication_survives_crashes_and_follows_its_schedule() -> Result<()> {
         return Ok(());
     }
     Platform::light_scenario(&[], |platform| {
-        let (nodes, mut writer) = TwoNodeCluster::start(platform)?;
-        nodes.run(&["vm replication set vm --every 1m --wait"])?;
+        let (cluster, mut writer) = TwoNodeCluster::start(platform)?;
+        cluster.run(&["vm replication set vm --every 1m --wait"])?;
 
-        check_crashes_during_runs(platform, &nodes, &mut writer)?;
-        check_damaged_replica(platform, &nodes)?;
+        check_crashes_during_runs(platform, &cluster, &mut writer)?;
+        check_damaged_replica(platform, &cluster)?;
         check_scheduled_run(platform)?;
-        check_crash_during_failover(platform, &nodes, &mut writer)?;
+        check_crash_during_failover(platform, &cluster, &mut writer)?;
 
         // A migration to the replica's node reverses the direction.
-        writer.write_during(|| nodes.run(&["vm migrate vm --wait"]))?;
+        writer.write_during(|| cluster.run(&["vm migrate vm --wait"]))?;
         wait_until_caught_up(platform)?;
         ensure!(show_replication(platform)?["node"] == "node02");
 
-        check_claim_while_nodes_are_down(platform, &nodes)?;
+        check_claim_while_nodes_are_down(platform, &cluster)?;
 
         // Only the volumes remain, and the disks that the failover superseded.
-        nodes.run(&["vm delete vm --purge --wait"])?;
-        nodes.wait_for_disk_dirs(&[
+        cluster.run(&["vm delete vm --purge --wait"])?;
+        cluster.wait_for_disk_dirs(&[
             "agent-node01/vms/.trash",
             "agent-node01/volumes",
             "agent-node01/volumes/.trash",
@@ -362,7 +382,7 @@ fn replication_survives_crashes_and_follows_its_schedule() -> Result<()> {
 
 fn check_crashes_during_runs(
     platform: &Platform,
-    nodes: &TwoNodeCluster<'_>,
+    cluster: &TwoNodeCluster<'_>,
     writer: &mut Writer,
 ) -> Result<()> {
     // Crash the sender or the receiver at each step of a run.
@@ -373,25 +393,27 @@ fn check_crashes_during_runs(
         ("agent-node02", "agent.replica.applying"),
     ] {
         writer.write()?;
-        nodes.with_crash(service, point, || nodes.run(&["vm replication run vm"]))?;
+        cluster.with_crash(service, point, || cluster.run(&["vm replication run vm"]))?;
         wait_until_caught_up(platform)?;
     }
+
+    // A run also succeeds after a resize, and while the VM is stopped.
     writer.write()?;
-    nodes.run(&["volume resize data 9MiB --wait", "vm stop vm --force --wait"])?;
-    nodes.replicate()?;
+    cluster.run(&["volume resize data 9MiB --wait", "vm stop vm --force --wait"])?;
+    cluster.replicate()?;
     Ok(())
 }
 
 /// A damaged replica is replaced by the next run, so the run after that has nothing to transfer.
-fn check_damaged_replica(platform: &Platform, nodes: &TwoNodeCluster<'_>) -> Result<()> {
+fn check_damaged_replica(platform: &Platform, cluster: &TwoNodeCluster<'_>) -> Result<()> {
     let replica = std::fs::read_dir(platform.data().join("agent-node02/vms/.replicas"))?
         .flatten()
         .find(|entry| entry.path().join("replica.json").exists())
         .context("no replica")?;
-    ensure!(nodes.replicate()? == 0);
+    ensure!(cluster.replicate()? == 0);
     std::fs::write(replica.path().join("disk.qcow2"), "damaged")?;
-    nodes.replicate()?;
-    ensure!(nodes.replicate()? == 0);
+    cluster.replicate()?;
+    ensure!(cluster.replicate()? == 0);
     Ok(())
 }
 
@@ -408,14 +430,14 @@ fn check_scheduled_run(platform: &Platform) -> Result<()> {
 /// node02's agent crashes while it promotes the replica in a manual failover. The VM must lose no data.
 fn check_crash_during_failover(
     platform: &Platform,
-    nodes: &TwoNodeCluster<'_>,
+    cluster: &TwoNodeCluster<'_>,
     writer: &mut Writer,
 ) -> Result<()> {
-    nodes.with_crash("agent-node02", "agent.replica.promoting", || {
+    cluster.with_crash("agent-node02", "agent.replica.promoting", || {
         // Stopping the agent leaves this detach unfinished when the failover starts.
         send_signal(platform.pid("agent-node01")?, Signal::SIGSTOP);
-        nodes.run(&["volume detach log"])?;
-        nodes.with_power_cut("node01", || {
+        cluster.run(&["volume detach log"])?;
+        cluster.with_power_cut("node01", || {
             wait::until_ok("the replication lag is reported", 300, || {
                 platform
                     .hearth("-o json status")
@@ -423,20 +445,20 @@ fn check_crash_during_failover(
                     .expect_text(&["replication-lag", "default/vm"])
                     .map(drop)
             })?;
-            nodes.expect_refused("vm replication delete vm", "only copy")?;
-            nodes.run(&["vm replication failover vm"])
+            cluster.expect_refused("vm replication delete vm", "only copy")?;
+            cluster.run(&["vm replication failover vm"])
         })
     })?;
-    nodes.run(&["volume attach log vm --wait", "vm start vm --wait-for running"])?;
+    cluster.run(&["volume attach log vm --wait", "vm start vm --wait-for running"])?;
     writer.check()?;
     wait_until_caught_up(platform)?;
     Ok(())
 }
 
-/// While both nodes are down, the replica still claims its space.
-fn check_claim_while_nodes_are_down(platform: &Platform, nodes: &TwoNodeCluster<'_>) -> Result<()> {
+/// While both nodes are down, the replica still claims its space. That claim prevents the removal of node02.
+fn check_claim_while_nodes_are_down(platform: &Platform, cluster: &TwoNodeCluster<'_>) -> Result<()> {
     let receiver = platform.pid("agent-node02")?;
-    nodes.with_power_cut("node01", || {
+    cluster.with_power_cut("node01", || {
         send_signal(receiver, Signal::SIGKILL);
         wait::until_true("both nodes are down", 120, || {
             let node_list = platform.json("node list")?;

@@ -16,6 +16,7 @@ use super::{join, scenario, with_light_image};
 
 /// TLS ports of the services on a control-plane node.
 const SERVICE_PORTS: [u16; 10] = [2379, 2380, 2389, 8081, 8443, 8444, 8445, 8448, 8450, 20160];
+const GUEST_TAP_PREFIX: &str = "hv";
 
 /// Gives the original cluster things that a drill could disturb: shared storage, a DNS secondary to notify,
 /// and a backup target.
@@ -96,15 +97,15 @@ fn a_drill_changes_nothing_outside_its_machines() -> Result<()> {
         let live = machines.get(1)?;
         let spare = machines.get(2)?;
 
-        // The first backup has the disks. A second, newer one has none.
+        // The setup script makes a backup with the disks. The second, newer backup has no disks.
         with_light_image(live.shell(LIVE_SETUP_SCRIPT))?.ok()?;
         let backups = live.hearth_ok("-o json cluster backup list")?.json()?;
         let backup = backups[0]["id"].as_str().context("no id")?;
         live.hearth_ok("cluster backup create --wait")?;
         let storage_before = live.shell(LIST_STORAGE_SCRIPT).ok()?.stdout;
 
-        // A restore of the newest backup is refused, and the error names the earlier one. The drill uses
-        // that.
+        // A restore picks the newest backup by default. It is refused because that backup has no disks, and
+        // the error names the earlier backup. The drill then restores the earlier backup.
         spare.shell(COUNT_PACKETS_SCRIPT).ok()?;
         spare
             .shell(RESTORE_SCRIPT)
@@ -176,12 +177,14 @@ fn check_drill_has_no_side_effects(
         live.shell(LIST_STORAGE_SCRIPT).ok()?.stdout == storage_before,
         "the drill has changed the original's storage"
     );
-    // There must be no tap device of a guest (`hv...`), and proxy ARP, the last line, must be off.
+    // The drill has created no tap device for a guest, and has not turned proxy ARP on.
     let links = spare
         .shell("ip -brief link; cat /proc/sys/net/ipv4/conf/eth0/proxy_arp")
         .ok()?;
-    ensure!(!links.stdout.contains("hv"), "{links}");
-    ensure!(links.stdout.ends_with("\n0\n"), "{links}");
+    let has_guest_tap = links.stdout.contains(GUEST_TAP_PREFIX);
+    let is_proxy_arp_off = links.stdout.ends_with("\n0\n");
+    ensure!(!has_guest_tap, "{links}");
+    ensure!(is_proxy_arp_off, "{links}");
     check_no_packets_sent(spare)?;
     Ok(())
 }
@@ -196,20 +199,14 @@ fn a_restored_cluster_never_contacts_its_original() -> Result<()> {
         with_light_image(live.shell(&setup))?.ok()?;
         spare.shell(COUNT_PACKETS_SCRIPT).ok()?;
         spare.shell(RESTORE_SCRIPT).ok()?;
+        // Whatever `status` reports, it must send no packet either.
         spare.hearth_output("status")?;
         check_no_packets_sent(spare)?;
         check_clusters_are_isolated(live, spare)?;
         check_delete_and_cancel_during_backup(live)?;
 
-        // Files left on a machine by an earlier restore must not affect the cluster that it joins. Reset the
-        // machine, and plant both forms of the marker that a restore leaves in the data directory `d`: the
-        // file `restored`, and a file named after the incarnation, which is the restore's unique id.
-        spare
-            .shell(
-                "cd $HEARTH_DATA_DIR; old=$(cat pki/incarnation); cd; hearth reset --yes; \
-                 mkdir -p d/kindling; touch d/kindling/{restored,$old}",
-            )
-            .ok()?;
+        // Files left on a machine by an earlier restore must not affect the cluster that it joins.
+        reset_and_plant_restore_markers(spare)?;
         // The reset has removed the cached result of the slow KVM probe.
         machines.share_kvm_verdict()?;
         join(spare, live, "")?;
@@ -217,6 +214,17 @@ fn a_restored_cluster_never_contacts_its_original() -> Result<()> {
             .expect_text(&[&live.address, &spare.address])
             .map(drop)
     })
+}
+
+/// Resets a restored machine, and creates both forms of the marker that a restore leaves behind. One is the
+/// file `restored`. The other is a file named after the incarnation, which is the restore's unique id.
+fn reset_and_plant_restore_markers(machine: &Machine) -> Result<()> {
+    let read_incarnation = "cd $HEARTH_DATA_DIR; old=$(cat pki/incarnation)";
+    let reset_from_home_dir = "cd; hearth reset --yes";
+    // `d` in the home directory is the machine's data directory.
+    let plant_markers = "mkdir -p d/kindling; touch d/kindling/{restored,$old}";
+    let script = format!("{read_incarnation}; {reset_from_home_dir}; {plant_markers}");
+    machine.shell(&script).ok().map(drop)
 }
 
 #[test]
@@ -261,21 +269,24 @@ fn check_delete_and_cancel_during_backup(machine: &Machine) -> Result<()> {
         anyhow::Ok(status["runs"][0].take())
     };
 
+    let start_stalled_backup = || {
+        let script = format!("kill -STOP {agent}; hearth cluster backup create --disks");
+        machine.shell(&script).ok()
+    };
+    let resume_agent = format!("kill -CONT {agent}");
+
     // The backup succeeds although `second` is deleted before its turn.
-    machine
-        .shell(&format!(
-            "kill -STOP {agent}; hearth cluster backup create --disks"
-        ))
-        .ok()?;
+    start_stalled_backup()?;
     wait::until_true("the backup reaches the first volume", 60, || {
         Ok(last_run()?["step"] == "copying volume default/first")
     })?;
     machine
-        .shell(&format!("hearth volume delete second; kill -CONT {agent}"))
+        .shell(&format!("hearth volume delete second; {resume_agent}"))
         .ok()?;
     let run = wait::until("the backup ends", 120, || {
         let run = last_run()?;
-        Ok((run["state"] != "running").then_some(run))
+        let has_ended = run["state"] != "running";
+        Ok(if has_ended { Some(run) } else { None })
     })?;
     ensure!(run["state"] == "succeeded", "{run}");
     machine
@@ -283,15 +294,9 @@ fn check_delete_and_cancel_during_backup(machine: &Machine) -> Result<()> {
         .expect_text(&["cluster_backup", "is intact"])?;
 
     // A cancelled backup counts as failed.
-    machine
-        .shell(&format!(
-            "kill -STOP {agent}; hearth cluster backup create --disks"
-        ))
-        .ok()?;
-    let cancel = format!(
-        "hearth op cancel {} --wait; kill -CONT {agent}",
-        last_run()?["id"]
-    );
+    start_stalled_backup()?;
+    let stalled_run = last_run()?;
+    let cancel = format!("hearth op cancel {} --wait; {resume_agent}", stalled_run["id"]);
     machine.shell(&cancel).ok()?.expect_text(&["cancelled by"])?;
     ensure!(last_run()?["state"] == "failed");
     machine
