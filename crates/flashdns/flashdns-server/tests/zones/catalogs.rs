@@ -5,9 +5,9 @@
 //! the zones whose `member_of` names this catalog. Whoever may transfer a catalog may also transfer its
 //! members.
 //!
-//! The fixture has the projects `p` and `q`, and the user `root` administers the cluster. A number at the end
-//! of a request is the expected HTTP status. In these tests, catalogs end in `.invalid` and members in
-//! `.test`.
+//! The fixture has the projects `p` and `q`, administered by the users `p-admin` and `q-admin`. The user
+//! `root` administers the cluster. A number at the end of a request is the expected HTTP status. In these
+//! tests, catalogs end in `.invalid` and members in `.test`.
 
 use std::time::Duration;
 
@@ -48,15 +48,20 @@ async fn patch_zone(fixture: &ZoneFixture, user: &str, zone: &str, body: Value, 
         .await;
 }
 
+/// Returns whether 127.0.0.1 gets `zone` by AXFR without a key.
 fn is_transferable(fixture: &ZoneFixture, zone: &str) -> bool {
     !records(fixture.server.dns, zone, &[]).is_empty()
 }
 
-/// Makes a zone unreadable by corrupting its head, the Chainfire entry with its settings. Returns the
-/// transaction that repairs it.
+/// Returns the Chainfire prefix of all heads. A *head* is the entry with a zone's settings.
+fn heads_prefix() -> String {
+    primary::head_key("")
+}
+
+/// Makes a zone unreadable by corrupting its head. Returns the transaction that repairs it.
 async fn corrupt_head(fixture: &ZoneFixture, zone: &str) -> Txn {
     let store = &fixture.env.store;
-    let heads = store.list(primary::head_key("")).await.unwrap().kvs;
+    let heads = store.list(heads_prefix()).await.unwrap().kvs;
     let head = heads
         .iter()
         .find(|kv| primary::Head::parse(&kv.value).unwrap().name.to_string() == zone)
@@ -114,11 +119,13 @@ async fn check_catalog_scopes(fixture: &ZoneFixture) {
 /// Continues with the zones of `check_catalog_scopes`: `all.invalid` lists `a.test` and `b.test`, and
 /// `some.invalid` is empty.
 async fn check_member_assignment(fixture: &ZoneFixture) {
-    // Foreign and private zones cannot join, a zone cannot become a catalog, and members cannot be forged.
-    let assign = || json!({"member_of": "some.invalid"});
-    patch_zone(fixture, "q-admin", "q.test", assign(), 400).await;
-    patch_zone(fixture, "p-admin", "private.test", assign(), 400).await;
+    // Neither another project's zone nor a private zone can join the catalog.
+    let join_some_catalog = || json!({"member_of": "some.invalid"});
+    patch_zone(fixture, "q-admin", "q.test", join_some_catalog(), 400).await;
+    patch_zone(fixture, "p-admin", "private.test", join_some_catalog(), 400).await;
+    // An existing zone cannot become a catalog.
     patch_zone(fixture, "p-admin", "a.test", json!({"producer": "project"}), 400).await;
+    // A member cannot be added by writing its PTR record.
     fixture
         .set_records(
             "p-admin",
@@ -129,7 +136,7 @@ async fn check_member_assignment(fixture: &ZoneFixture) {
         .await;
 
     // An assigned zone is listed only in its own catalog.
-    patch_zone(fixture, "p-admin", "b.test", assign(), 200).await;
+    patch_zone(fixture, "p-admin", "b.test", join_some_catalog(), 200).await;
     wait_for_members(fixture, "all.invalid", &["a"]);
     wait_for_members(fixture, "some.invalid", &["b"]);
 
@@ -211,7 +218,8 @@ async fn the_cluster_catalog_includes_approved_zones() {
     let Some(mut fixture) = ZoneFixture::new().await else {
         return;
     };
-    // Only a zone that a cluster administrator creates is approved from the start.
+    // The cluster's catalog lists only zones that a cluster administrator has approved. `a.test` is approved
+    // from the start, because `root` creates it. `q.test` is not.
     fixture
         .create_zone("root", json!({"name": "a.test", "project": "p"}))
         .await;
@@ -235,10 +243,14 @@ async fn the_cluster_catalog_includes_approved_zones() {
 
     // Wait for the NOTIFY for `a.test`. Every NOTIFY must come from the configured source address.
     let a_test_on_the_wire = b"\x01a\x04test\0";
-    let mut message = [0; 512];
-    while !message[wire::HEADER_BYTES..].starts_with(a_test_on_the_wire) {
-        let (_, sender) = secondary.recv_from(&mut message).unwrap();
+    let mut notify = [0; 512];
+    loop {
+        let (_, sender) = secondary.recv_from(&mut notify).unwrap();
         assert_eq!(sender.ip().to_string(), "127.0.0.7");
+        let question = &notify[wire::HEADER_BYTES..];
+        if question.starts_with(a_test_on_the_wire) {
+            break;
+        }
     }
 
     // The catalog follows an approval and a deletion.
@@ -265,17 +277,18 @@ async fn the_cluster_catalog_includes_approved_zones() {
 /// A zone is stored under a random ID, as a head with its settings and as runs, which are batches of records.
 async fn copy_zone(fixture: &ZoneFixture, original: &str, names: &[String]) {
     let store = &fixture.env.store;
-    let heads = store.list(primary::head_key("")).await.unwrap().kvs;
-    let mut heads = heads
+    let head_entries = store.list(heads_prefix()).await.unwrap().kvs;
+    let original_name = format!("{original}.");
+    let (original_key, mut head) = head_entries
         .iter()
-        .map(|kv| (kv.key_text(), primary::Head::parse(&kv.value).unwrap()));
-    let (key, mut head) = heads
-        .find(|(_, head)| head.name.to_string() == format!("{original}."))
+        .map(|kv| (kv.key_text(), primary::Head::parse(&kv.value).unwrap()))
+        .find(|(_, head)| head.name.to_string() == original_name)
         .unwrap();
-    let original_id = key.rsplit('/').next().unwrap();
+    // A head's key ends with the zone's ID.
+    let original_id = original_key.rsplit('/').next().unwrap();
     let runs = store.list(primary::runs_prefix(original_id)).await.unwrap().kvs;
     for batch in names.chunks(50) {
-        // The server writes the registry key with each new zone, to detect concurrent claims of a name.
+        // As the server does for a new zone, write the key that signals a change of the set of zones.
         let mut puts = vec![Op::put(primary::REGISTRY_KEY, "")];
         for name in batch {
             let id = primary::new_id().unwrap();
@@ -326,25 +339,24 @@ async fn knot_replicates_a_project_with_many_zones() {
             .unwrap();
         assert_eq!(response.status().as_u16(), 201, "{:?}", response.text().await);
     };
+    let create_zone = async |body: Value| post("", body).await;
+
+    // Create the catalog, which Knot's key may transfer, and the first zone.
     let key = fixture.create_key("root", json!({"name": "knot"})).await;
     let catalog_options = json!({"producer": "project", "transfer_keys": ["knot"]});
-    post(
-        "",
-        json!({"name": "catalog.invalid", "project": "p", "options": catalog_options}),
-    )
-    .await;
+    create_zone(json!({"name": "catalog.invalid", "project": "p", "options": catalog_options})).await;
     // The first size is for a normal run, and the second for `./test --full`.
-    let count = test_env::size(100, 10_000);
-    let changes = test_env::size(5, 100_u32);
-    let zones: Vec<String> = (0..count).map(|n| format!("z{n}.test")).collect();
-    post("", json!({"name": zones[0], "project": "p"})).await;
+    let zone_count = test_env::size(100, 10_000);
+    let measured_changes = test_env::size(5, 100_u32);
+    let zones: Vec<String> = (0..zone_count).map(|n| format!("z{n}.test")).collect();
+    create_zone(json!({"name": zones[0], "project": "p"})).await;
 
     // Grow the project to a tenth of the zones, then to all, and print the cost of a change at each size.
-    for (previous_size, size) in [(1, count / 10), (count / 10, count)] {
+    for (previous_size, size) in [(1, zone_count / 10), (zone_count / 10, zone_count)] {
         // Copying is faster than the API, so only the last zone is created through the API.
         let last_zone = &zones[size - 1];
         copy_zone(&fixture, &zones[0], &zones[previous_size..size - 1]).await;
-        post("", json!({"name": last_zone, "project": "p"})).await;
+        create_zone(json!({"name": last_zone, "project": "p"})).await;
 
         // Wait until the catalog has the PTR record that lists the last zone.
         let (ptr_name, _) =
@@ -355,7 +367,7 @@ async fn knot_replicates_a_project_with_many_zones() {
         .await;
 
         let before = cpu_time();
-        for n in 0..changes {
+        for n in 0..measured_changes {
             post(
                 &format!("/{last_zone}/records"),
                 json!({"name": format!("h{n}.{last_zone}"), "type": "A", "data": "192.0.2.1"}),
@@ -364,11 +376,11 @@ async fn knot_replicates_a_project_with_many_zones() {
         }
         println!(
             "CPU time of a change beside {size} zones: {:?}",
-            (cpu_time() - before) / changes
+            (cpu_time() - before) / measured_changes
         );
     }
 
-    // Knot knows only the catalog, and must load all zones and follow their changes.
+    // Knot is configured with only the catalog, and must find the zones through it.
     let primary = secondaries::PrimaryConfig {
         address: fixture.server.dns,
         key: "knot",
@@ -379,6 +391,8 @@ async fn knot_replicates_a_project_with_many_zones() {
     let dir = tempfile::tempdir().unwrap();
     let knot = PeerServer::start(ServerKind::Knot, knot_address, dir.path(), &primary);
     knot.wait_for_serial("z0.test", "1");
+
+    // Once the catalog notifies Knot, Knot must have all zones and follow a change of a member.
     fixture
         .call(
             "root",
