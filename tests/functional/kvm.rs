@@ -18,8 +18,11 @@ use super::suspend::create_sleeper_and_wait_for_wakeup;
 
 /// Timeout of each step. A guest under emulated KVM takes a minute or two to boot.
 const STEP_TIMEOUT_S: u64 = 600;
-/// The interval is long because each request takes the node's only CPU away from the booting guest.
+/// The pause after a failed request to a booting guest. It is long, because each request takes the node's
+/// only CPU away from that guest.
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
+/// Confined QEMU processes get user ids from a reserved range, which starts here.
+const FIRST_CONFINED_UID: u32 = 0x7000_0000;
 
 #[test]
 fn a_node_runs_guests_under_kvm_with_vhost_net_and_cgroups() -> Result<()> {
@@ -31,11 +34,11 @@ fn a_node_runs_guests_under_kvm_with_vhost_net_and_cgroups() -> Result<()> {
     Machines::scenario(1, &[], |machines| {
         let extra_hardware = "";
         let mut node = Node::boot(machines, kernel.path(), extra_hardware)?;
-        scenario(machines, &mut node).inspect_err(|_| node.show_logs())
+        run_checks(machines, &mut node).inspect_err(|_| node.show_logs())
     })
 }
 
-fn scenario(machines: &Machines, node: &mut Node) -> Result<()> {
+fn run_checks(machines: &Machines, node: &mut Node) -> Result<()> {
     let control = machines.get(1)?;
     join_cluster(control, node).context("joining")?;
     check_windows_preset(machines, node).context("the Windows preset")?;
@@ -44,12 +47,18 @@ fn scenario(machines: &Machines, node: &mut Node) -> Result<()> {
     check_confinement(node).context("the QEMU process")?;
     check_hot_plug(control, node).context("hot-plug")?;
 
-    // A snapshot of the running guest is consistent.
+    check_snapshot_is_consistent(control)?;
+    check_deletion_removes_cgroup(control, node)
+}
+
+fn check_snapshot_is_consistent(control: &Machine) -> Result<()> {
     control.hearth("vm snapshot create web one --wait").ok()?;
     let snapshot = control.hearth("-o json vm snapshot show web one").ok()?.json()?;
     ensure!(snapshot["consistent"] == true, "{snapshot}");
+    Ok(())
+}
 
-    // Deleting the VM removes its cgroup.
+fn check_deletion_removes_cgroup(control: &Machine, node: &mut Node) -> Result<()> {
     control.hearth("vm delete web --wait").ok()?;
     let cgroups = node.run("find /sys/fs/cgroup/hearth -mindepth 1 -type d")?;
     ensure!(cgroups.is_empty(), "cgroups are left: {cgroups}");
@@ -64,8 +73,8 @@ fn join_cluster(control: &Machine, node: &mut Node) -> Result<()> {
         .ok()?;
     let token = create_join_token(control, "--name nested --roles compute")?;
     node.run(&format!("hearth join {} --token {token}", control.address))?;
-    // An agent normally chooses KVM after booting a probe image. This node has no such image, and its KVM
-    // would be too slow to pass, so force the choice.
+    // An agent normally chooses KVM only if a test guest boots quickly with it. This node has no image for
+    // that guest, and its emulated KVM would be too slow anyway. So force the choice.
     node.run("hearth config set agent.accelerator kvm --restart")?;
     wait::until_ok("the node reports its features", STEP_TIMEOUT_S, || {
         let node_json = control.hearth("-o json node show nested").ok()?.json()?;
@@ -84,11 +93,15 @@ fn join_cluster(control: &Machine, node: &mut Node) -> Result<()> {
 /// hot-plug does not fit into the node's 36 address bits, so `maxmem` must be reduced.
 fn check_windows_preset(machines: &Machines, node: &mut Node) -> Result<()> {
     let control = machines.get(1)?;
-    // Override the preset's UEFI, because the outer QEMU 7.2 can abort while a nested guest runs OVMF.
+    // The preset uses UEFI, with Secure Boot and a TPM. Turn all three off, because QEMU 7.2, which emulates
+    // the node, can abort while a guest of that node runs the UEFI firmware.
     let options =
         "--os windows --cpus 1 --cpu-model baseline --firmware bios --secure-boot=false --tpm=false";
-    // `sleeper` is a VM whose boot sector only suspends the guest and reports the wake-up.
+    // Create the VM `sleeper`. It needs no operating system: its boot sector only suspends the guest and
+    // reports the wake-up.
     create_sleeper_and_wait_for_wakeup(&|words| control.hearth(words), machines.path(), options)?;
+
+    // `cmdline` separates the arguments with NUL bytes.
     let arguments = in_qemu_process(node, r"tr '\0' ' ' <cmdline")?;
     for expected in [
         "-accel kvm",
@@ -143,15 +156,16 @@ fn check_confinement(node: &mut Node) -> Result<()> {
     ensure!(files.contains("/dev/vhost-net"), "{files}");
     ensure!(files.contains("kvm-vcpu:0"), "{files}");
 
-    // Confined QEMU processes get user ids from a reserved high range.
     let user: u32 = in_qemu_process(node, "grep ^Uid status | cut -f 2")?.parse()?;
-    ensure!(user >= 0x7000_0000, "QEMU runs as user {user}");
+    ensure!(user >= FIRST_CONFINED_UID, "QEMU runs as user {user}");
+
     let vcpus = 1;
     let memory_mib = 256;
     check_cgroup_limits(node, vcpus, memory_mib)
 }
 
 fn check_hot_plug(control: &Machine, node: &mut Node) -> Result<()> {
+    // Add a vCPU and memory.
     control
         .hearth("vm update web --cpus 2 --memory 384MiB --wait")
         .ok()?;
@@ -166,7 +180,7 @@ fn check_hot_plug(control: &Machine, node: &mut Node) -> Result<()> {
     let memory_mib = 384;
     check_cgroup_limits(node, vcpus, memory_mib)?;
 
-    // Add a NIC.
+    // Add a NIC. The guest must see it and get its address by DHCP.
     control.hearth("network create back --subnet 10.20.0.0/24").ok()?;
     control
         .hearth("vm nic add web --network back --address 10.20.0.6 --wait")
@@ -214,13 +228,14 @@ fn in_qemu_process(node: &mut Node, script: &str) -> Result<String> {
 /// A failing command is not repeated.
 fn wait_for_guest_output(control: &Machine, script: &str, expected: &str) -> Result<()> {
     let description = format!("`{script}` in the guest");
-    let command_result = wait::until(&description, STEP_TIMEOUT_S, || {
-        let result = control.hearth("vm exec web -- sh -ec").arg(script).ok();
-        if let Ok(output) = &result {
-            ensure!(output.stdout.contains(expected), "no `{expected}`: {output}");
+    // An error from the closure causes a retry. So a command's failure is kept here, and ends the wait.
+    let mut command_result = Ok(());
+    wait::until_ok(&description, STEP_TIMEOUT_S, || {
+        match control.hearth("vm exec web -- sh -ec").arg(script).ok() {
+            Ok(output) => ensure!(output.stdout.contains(expected), "no `{expected}`: {output}"),
+            Err(error) => command_result = Err(error),
         }
-        // `Some` ends the wait, also if the command has failed.
-        Ok(Some(result))
+        Ok(())
     })?;
-    command_result.map(drop)
+    command_result
 }

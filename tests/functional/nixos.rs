@@ -216,8 +216,8 @@ fn a_spec_from_nix_gives_the_same_node_as_the_cli() -> Result<()> {
     // The spec of the inventory's first node, as the only machine of its cluster.
     let spec = eval_nix(
         "let cluster = import ./cluster.nix;
-             alone = cluster // { nodes = { ${cluster.first} = cluster.nodes.${cluster.first}; }; };
-         in import ./lib/spec.nix alone cluster.first",
+             firstNodeOnly = { ${cluster.first} = cluster.nodes.${cluster.first}; };
+         in import ./lib/spec.nix (cluster // { nodes = firstNodeOnly; }) cluster.first",
     )?;
     let name = text(&spec, "name")?;
     let address = text(&spec, "address")?;
@@ -227,30 +227,8 @@ fn a_spec_from_nix_gives_the_same_node_as_the_cli() -> Result<()> {
     let data = sandbox.path().join("d");
     let nix_spec_file = sandbox.path().join("linked.toml");
 
-    // Initializes the cluster as packaging/first-boot does, and returns all settings of all processes.
-    let init_and_read_settings = || -> Result<String> {
-        let hearth = |args: &str| -> Result<Output> {
-            Cmd::new(program("hearth")?)
-                .words(args)
-                .arg("--data-dir")
-                .arg(&data)
-                .env("HOME", sandbox.path())
-                .ok()
-        };
-        hearth(&format!("cluster init --name {name} --address {address}"))?;
-        let processes = Cmd::new(program("hearthd")?)
-            .words("validate --node")
-            .arg(data.join("conf/node.toml"))
-            .ok()?
-            .stdout;
-        let mut settings = processes.clone();
-        for process in processes.lines().filter_map(|line| line.split(' ').next()) {
-            settings += &hearth(&format!("config show {process}"))?.stdout;
-        }
-        Ok(settings)
-    };
-
-    let by_cli = init_and_read_settings()?;
+    // Without a spec, `cluster init` writes the CLI's own. It has the agent and the default guest range.
+    let by_cli = init_and_read_settings(&sandbox, &data, name, address)?;
     ensure!(by_cli.contains(&format!("agent-{name} agent")), "{by_cli}");
     ensure!(by_cli.contains("10.77.0.0/16"), "{by_cli}");
 
@@ -259,10 +237,34 @@ fn a_spec_from_nix_gives_the_same_node_as_the_cli() -> Result<()> {
     fs::create_dir_all(data.join("conf"))?;
     fs::write(&nix_spec_file, toml::to_string(&spec)?)?;
     std::os::unix::fs::symlink(&nix_spec_file, data.join("conf/node.toml"))?;
-    let by_nix = init_and_read_settings()?;
+    let by_nix = init_and_read_settings(&sandbox, &data, name, address)?;
     ensure!(by_nix == by_cli, "CLI:\n{by_cli}\nNix:\n{by_nix}");
     ensure!(data.join("conf/node.toml").is_symlink(), "the link was replaced");
     Ok(())
+}
+
+/// Initializes a cluster in `data` as packaging/first-boot does. Returns the list of the node's processes,
+/// followed by the settings of each.
+fn init_and_read_settings(sandbox: &Sandbox, data: &Path, name: &str, address: &str) -> Result<String> {
+    let hearth = |args: &str| -> Result<Output> {
+        Cmd::new(program("hearth")?)
+            .words(args)
+            .arg("--data-dir")
+            .arg(data)
+            .env("HOME", sandbox.path())
+            .ok()
+    };
+    hearth(&format!("cluster init --name {name} --address {address}"))?;
+    let processes = Cmd::new(program("hearthd")?)
+        .words("validate --node")
+        .arg(data.join("conf/node.toml"))
+        .ok()?
+        .stdout;
+    let mut settings = processes.clone();
+    for process in processes.lines().filter_map(|line| line.split(' ').next()) {
+        settings += &hearth(&format!("config show {process}"))?.stdout;
+    }
+    Ok(settings)
 }
 
 #[test]
@@ -273,10 +275,15 @@ fn hearthd_accepts_every_kind_of_inventory() -> Result<()> {
     let directory = tempfile::tempdir()?;
     // Add two machines: `old` lists its roles by their former names, and `gpu` is compute-only.
     let specs = eval_nix(&format!(
-        r#"let base = import ./cluster.nix; cluster = base // {{ nodes = base.nodes // {{
-            old = {{ address = "10.90.0.20"; roles = [ "chainfire" "aegis" "flaredb" "flashdns" "kindling" "metrics" "plasmavmc-server" "plasmavmc-agent" ]; }};
-            gpu = {{ address = "10.90.0.21"; roles = [ "compute" ]; }};
-        }}; }}; in {ALL_SPECS}"#
+        r#"let base = import ./cluster.nix;
+               old = {{
+                 address = "10.90.0.20";
+                 roles = [ "chainfire" "aegis" "flaredb" "flashdns" "kindling" "metrics"
+                           "plasmavmc-server" "plasmavmc-agent" ];
+               }};
+               gpu = {{ address = "10.90.0.21"; roles = [ "compute" ]; }};
+               cluster = base // {{ nodes = base.nodes // {{ inherit old gpu; }}; }};
+           in {ALL_SPECS}"#
     ))?;
     let roles = |node: &str| -> Result<Vec<String>> {
         let output = validate(directory.path(), &specs[node])?.ok()?.stdout;
@@ -330,9 +337,10 @@ fn the_options_of_the_first_release_become_overrides() -> Result<()> {
         return Ok(());
     }
     let directory = tempfile::tempdir()?;
-    // Returns the spec of node02 with overrides. `settings_of` is a Nix function from an entry of that list
-    // to its settings.
-    let spec = |settings_of: &str| {
+    // Returns the spec of node02 with overrides. `settings_of` is a Nix function that is called with each
+    // service's entry in `lib/services.nix`, and returns that service's `settings`. An entry has the
+    // service's `role`, and the name of its own `table` in the configuration file.
+    let spec_with_settings = |settings_of: &str| {
         eval_nix(&format!(
             r#"let services = import ./lib/services.nix;
                    settingsOf = {settings_of};
@@ -345,25 +353,28 @@ fn the_options_of_the_first_release_become_overrides() -> Result<()> {
         ))
     };
 
-    // Every service gets a log level. Two roles get further settings, in the form `ROLE.TABLE.KEY`. A setting
-    // that is `null` is left out.
-    let good = spec(
-        r#"entry: { service.log_level = "debug"; } // {
-             chainfire.chainfire.quota_bytes = 17179869184;
-             agent.agent = { labels.rack = "b"; shared_dir = null; };
-           }.${entry.role} or { }"#,
+    // Every service gets a log level, and the roles `chainfire` and `agent` get further settings. A setting
+    // that is `null` must be left out.
+    let valid_spec = spec_with_settings(
+        r#"entry:
+           let common = { service.log_level = "debug"; };
+               byRole = {
+                 chainfire = { chainfire.quota_bytes = 17179869184; };
+                 agent = { agent = { labels.rack = "b"; shared_dir = null; }; };
+               };
+           in common // (byRole.${entry.role} or { })"#,
     )?;
     let expected = json!({ "labels": { "rack": "b" }, "service": { "log_level": "debug" } });
-    ensure!(good["overrides"]["agent"] == expected, "{good}");
-    validate(directory.path(), &good)?.ok()?;
+    ensure!(valid_spec["overrides"]["agent"] == expected, "{valid_spec}");
+    validate(directory.path(), &valid_spec)?.ok()?;
 
     // `hearthd` refuses an unknown key, and Nix an unknown table.
-    let misspelt = spec("entry: { ${entry.table}.no_such_key = 1; }")?;
+    let misspelt = spec_with_settings("entry: { ${entry.table}.no_such_key = 1; }")?;
     validate(directory.path(), &misspelt)?
         .expect_failure()?
         .expect_text(&["no_such_key"])?;
     ensure!(
-        spec("_: { no_such_table.key = 1; }").is_err(),
+        spec_with_settings("_: { no_such_table.key = 1; }").is_err(),
         "an unknown table is accepted"
     );
     Ok(())
@@ -375,18 +386,44 @@ fn the_options_of_the_first_release_become_overrides() -> Result<()> {
 /// - `wipefs --no-act` reports a partition table if `$HOME/used` exists.
 /// - `wipefs --all` fails if the kernel command line contains `write-protected`.
 /// - `lsblk` lists the disk `right`.
-const STUB_SCRIPT: &str = "#!/bin/sh\n\
-    case \"$(basename \"$0\") $1\" in\n\
-    'hearth-kindling greet') echo alone ;;\n\
-    'wipefs --no-act') [ ! -e \"$HOME/used\" ] || echo dos ;;\n\
-    'wipefs --all') ! grep -q write-protected \"$HOME/command-line\" || { echo 'cannot wipe'; exit 1; } ;;\n\
-    'lsblk --noheadings') echo \"$HOME/disks/right\" ;;\n\
-    *) echo \"$(basename \"$0\") $*\" >>\"$HOME/calls\" ;;\n\
-    esac\n";
+const STUB_SCRIPT: &str = r#"#!/bin/sh
+program=$(basename "$0")
+case "$program $1" in
+'hearth-kindling greet')
+    echo alone ;;
+'wipefs --no-act')
+    if [ -e "$HOME/used" ]; then echo dos; fi ;;
+'wipefs --all')
+    if grep -q write-protected "$HOME/command-line"; then
+        echo 'cannot wipe'
+        exit 1
+    fi ;;
+'lsblk --noheadings')
+    echo "$HOME/disks/right" ;;
+*)
+    echo "$program $*" >>"$HOME/calls" ;;
+esac
+"#;
 
-/// Runs `nix/netboot/install.sh` on a fake machine with the given MAC address, disk and kernel command line.
-/// The inventory has one machine, node02, whose disk is `right`. Returns the output and the logged calls.
-fn run_installer(dir: &Path, mac: &str, disk: &str, command_line: &str) -> Result<(Output, String)> {
+/// What the installer finds on the machine that it runs on.
+#[derive(Clone, Copy)]
+struct FakeMachine {
+    mac: &'static str,
+    /// The serial number of the only disk, which always holds data.
+    disk_serial: &'static str,
+    kernel_command_line: &'static str,
+}
+
+/// The only machine in the installer's inventory, booted without permission to wipe its disk.
+const NODE02: FakeMachine = FakeMachine {
+    mac: "52:54:00:90:00:02",
+    disk_serial: "right",
+    kernel_command_line: "",
+};
+
+/// Runs `nix/netboot/install.sh` on `machine`, whose files are created in `dir`. Returns the output and the
+/// logged calls.
+fn run_installer(dir: &Path, machine: FakeMachine) -> Result<(Output, String)> {
     let _ = fs::remove_dir_all(dir);
     for subdir in ["bin", "net/eth0", "disks"] {
         fs::create_dir_all(dir.join(subdir))?;
@@ -407,19 +444,20 @@ fn run_installer(dir: &Path, mac: &str, disk: &str, command_line: &str) -> Resul
     ] {
         write_stub(dir.join("bin").join(program))?;
     }
-    // The inventory points to `dir`, where the installer finds the machine's partitioning script.
+    // The machine's partitioning script.
     write_stub(dir.join("partition"))?;
     fs::write(dir.join("calls"), "")?;
 
     // This file makes the `wipefs` stub report a partition table.
     fs::write(dir.join("used"), "")?;
-    fs::write(dir.join("net/eth0/address"), format!("{mac}\n"))?;
-    fs::write(dir.join("command-line"), command_line)?;
-    let machines = format!("52:54:00:90:00:02 node02 right {}\n", dir.display());
-    fs::write(dir.join("machines"), machines)?;
+    fs::write(dir.join("net/eth0/address"), format!("{}\n", machine.mac))?;
+    fs::write(dir.join("command-line"), machine.kernel_command_line)?;
+    // The last field is the directory of the partitioning script.
+    let inventory = format!("{} node02 {} {}\n", NODE02.mac, NODE02.disk_serial, dir.display());
+    fs::write(dir.join("machines"), inventory)?;
     // No driver has this device number, so the file looks like a disk but cannot be written to.
     Cmd::new("mknod")
-        .arg(dir.join("disks").join(disk))
+        .arg(dir.join("disks").join(machine.disk_serial))
         .words("b 250 250")
         .ok()?;
 
@@ -448,27 +486,34 @@ fn the_installer_writes_to_no_disk_but_the_right_one() -> Result<()> {
     }
     let dir = tempfile::tempdir()?;
     let dir = dir.path().join("machine");
-    let known_mac = "52:54:00:90:00:02";
+    let node02_booted_with = |kernel_command_line| FakeMachine {
+        kernel_command_line,
+        ..NODE02
+    };
+    let unknown_machine = FakeMachine {
+        mac: "52:54:00:90:00:99",
+        ..NODE02
+    };
+    let with_another_disk = FakeMachine {
+        disk_serial: "other",
+        ..NODE02
+    };
     // How the stub logs a call of the partitioning script, which takes no arguments.
     let partition_call = "partition \n";
-    for (mac, disk, command_line, message) in [
-        // An unknown machine.
-        ("52:54:00:90:00:99", "right", "", "in the inventory"),
-        // The disk that the inventory names is absent.
-        (known_mac, "other", "", "available disks: other"),
+    for (machine, message) in [
+        (unknown_machine, "in the inventory"),
+        (with_another_disk, "available disks: other"),
         // The disk holds data, and no wipe is allowed.
-        (known_mac, "right", "quiet", "is not empty"),
+        (node02_booted_with("quiet"), "is not empty"),
         // The wipe is allowed for another node.
-        (known_mac, "right", "hearth.wipe=node01", "is not empty"),
+        (node02_booted_with("hearth.wipe=node01"), "is not empty"),
         // The wipe is allowed, but fails.
         (
-            known_mac,
-            "right",
-            "hearth.wipe=node02 write-protected",
+            node02_booted_with("hearth.wipe=node02 write-protected"),
             "cannot wipe",
         ),
     ] {
-        let (output, calls) = run_installer(&dir, mac, disk, command_line)?;
+        let (output, calls) = run_installer(&dir, machine)?;
         output.expect_text(&[message])?;
         ensure!(
             output.code != Some(0) && !calls.contains(partition_call),
@@ -477,7 +522,7 @@ fn the_installer_writes_to_no_disk_but_the_right_one() -> Result<()> {
     }
 
     // With the right disk and permission to wipe it, every step runs in order.
-    let (output, calls) = run_installer(&dir, known_mac, "right", "quiet hearth.wipe=node02")?;
+    let (output, calls) = run_installer(&dir, node02_booted_with("quiet hearth.wipe=node02"))?;
     let order = [
         partition_call,
         "nixos-install",
@@ -517,10 +562,10 @@ fn the_modules_evaluate() -> Result<()> {
     }
 
     // Options can disable a role. A service's `settings` are merged with `spec.overrides`.
-    let changed = modules(
+    let with_options = modules(
         r#"{ metrics.enable = false; plasmavmc-agent.settings.agent.labels.rack = "b"; spec.overrides.agent.vcpus = 2; }"#,
     )?;
-    let machine = &changed["node02"];
+    let machine = &with_options["node02"];
     ensure!(machine["disabledRoles"] == json!(["metrics"]), "{machine:#}");
     ensure!(
         machine["spec"]["overrides"] == json!({ "agent": { "labels": { "rack": "b" }, "vcpus": 2 } }),

@@ -59,7 +59,7 @@ fn data_of_9542c81_opens_intact_and_newer_formats_are_refused() -> Result<()> {
     let Some(fixture) = Fixture::unpack("9542c81")? else {
         return Ok(());
     };
-    newer_files_are_refused(&fixture).context("files with a newer format version")?;
+    check_newer_files_are_refused(&fixture).context("files with a newer format version")?;
     fixture.print_logs_on_error(check_old_data(&fixture, &[]))
 }
 
@@ -81,13 +81,13 @@ fn data_of_42771329_opens_intact() -> Result<()> {
 
 /// `overrides` lists the settings that the fixture made with `hearth config set`, as `KEY VALUE SOURCE`.
 fn check_old_data(fixture: &Fixture, overrides: &[&str]) -> Result<()> {
-    // Initialize a new node for comparison now, before the old node takes the ports.
+    // Initialize a new node for `compare_with_new_node`. Do it now, before the old node takes the ports.
     fixture
         .shell(&format!(
             "hearth --data-dir {ROOT}/new cluster init --address 10.90.0.1"
         ))
         .ok()?;
-    // This step starts the old node with the current build.
+    // The old node first starts in this step, with the current build. It runs for all later steps.
     check_upgrade_without_disks(fixture).context("an upgrade while the disks are not mounted")?;
     compare_with_new_node(fixture, overrides).context("processes and settings")?;
 
@@ -100,8 +100,8 @@ fn check_old_data(fixture: &Fixture, overrides: &[&str]) -> Result<()> {
     }
 
     check_finalize(fixture).context("finalizing the upgrade")?;
-    downloaded_backup_boots(fixture).context("the release's `vm backup`")?;
-    newer_placement_state_is_refused(fixture)?;
+    check_downloaded_backup_boots(fixture).context("the release's `vm backup`")?;
+    check_newer_placement_state_is_refused(fixture)?;
 
     // The fixture's etcd user `reader` can still read `/app/config`, whose value is `second`. This comes
     // last, because etcd's tools need a password once authentication is enabled.
@@ -150,10 +150,11 @@ fn check_finalize(fixture: &Fixture) -> Result<()> {
     })
 }
 
-/// Imports and boots the oldest backup file. The old release wrote it during the guest's first boot, so this
-/// boot is the second.
-fn downloaded_backup_boots(fixture: &Fixture) -> Result<()> {
-    let restore = r#"files=(vm-backup/*.qcow2); qemu-img convert -O qcow2 "${files[0]}" merged.qcow2
+/// Imports and boots the oldest file that `vm backup` has left in the fixture. The old release wrote that
+/// file during the guest's first boot, so this boot is the second.
+fn check_downloaded_backup_boots(fixture: &Fixture) -> Result<()> {
+    let restore = r#"files=(vm-backup/*.qcow2)
+        qemu-img convert -O qcow2 "${files[0]}" merged.qcow2
         hearth image import merged.qcow2 --name merged
         hearth vm create merged --image merged --memory 64MiB --wait"#;
     fixture.shell(restore).ok()?;
@@ -169,9 +170,12 @@ fn downloaded_backup_boots(fixture: &Fixture) -> Result<()> {
 /// Upgrades while the root disks are missing. The old release's records do not say which disks exist, but the
 /// disks must be reported as missing and must not be recreated.
 fn check_upgrade_without_disks(fixture: &Fixture) -> Result<()> {
-    // Move the VMs' directories to `away`, start the node, and print the IDs of the VMs that have a disk.
-    let hide_disks = "mv ../data/agent-node01/vms away; hearth up >&2; ls away/*/disk.qcow2 | cut -d/ -f2";
-    let hidden = fixture.shell(hide_disks).ok()?.stdout;
+    // Move the VMs' directories to `away`, and start the node. Each directory is named after its VM's ID, so
+    // the last line prints the IDs of the VMs that have a disk.
+    let hide_disks_and_start = "mv ../data/agent-node01/vms away
+        hearth up >&2
+        ls away/*/disk.qcow2 | cut -d/ -f2";
+    let hidden = fixture.shell(hide_disks_and_start).ok()?.stdout;
     let ids: Vec<&str> = hidden.lines().collect();
     ensure!(!ids.is_empty(), "the fixture has no root disks");
     wait::until_ok("the missing disks are reported", 60, || {
@@ -182,9 +186,14 @@ fn check_upgrade_without_disks(fixture: &Fixture) -> Result<()> {
             .map(drop)
     })?;
 
-    // Move the directories and the trash back. That fails if the agent has recreated a VM's directory.
-    let restore_disks = "for disk in away/*/disk.qcow2; do mv ${disk%/*} ../data/agent-node01/vms/; done
-        [ ! -d away/.trash ] || mv -T away/.trash ../data/agent-node01/vms/.trash";
+    // Move each disk's directory back, and also the agent's trash if there is one. `mv` fails if the agent
+    // has recreated a VM's directory.
+    let restore_disks = "for disk in away/*/disk.qcow2; do
+            mv ${disk%/*} ../data/agent-node01/vms/
+        done
+        if [ -d away/.trash ]; then
+            mv -T away/.trash ../data/agent-node01/vms/.trash
+        fi";
     fixture.shell(restore_disks).ok()?;
     wait::until_ok("the disks are found", 60, || {
         let status = fixture.shell("hearth status").run()?;
@@ -200,25 +209,30 @@ fn compare_with_new_node(fixture: &Fixture, overrides: &[&str]) -> Result<()> {
         let output = fixture.shell(script).ok()?;
         Ok(output.stdout.lines().map(str::to_owned).collect())
     };
-    let processes = lines(&format!(
+    // `hearthd validate` prints one line per process, starting with its name.
+    let new_node_processes = lines(&format!(
         "hearthd validate --node {ROOT}/new/conf/node.toml | cut -d' ' -f1 | sort"
     ))?;
     let running = lines("json status | jq -r '.[] | select(.ready) | .name' | sort")?;
     ensure!(
-        running == processes,
-        "{running:?} run, but a new node has {processes:?}"
+        running == new_node_processes,
+        "{running:?} run, but a new node has {new_node_processes:?}"
     );
 
     // Lists the settings in a data directory as `KEY VALUE SOURCE`. The directory's own path is replaced with
     // `DATA`, so that two directories can be compared.
-    let settings = |data: &str| {
-        lines(&format!(
-            r#"json --data-dir {ROOT}/{data} config show all | jq -r '.[] | "\(.key) \(.value) \(.source)"' | sed 's|{ROOT}/{data}|DATA|g'"#
-        ))
+    let settings = |directory: &str| {
+        let show_all = format!("json --data-dir {ROOT}/{directory} config show all");
+        let one_line_each = r#"jq -r '.[] | "\(.key) \(.value) \(.source)"'"#;
+        let hide_directory = format!("sed 's|{ROOT}/{directory}|DATA|g'");
+        lines(&format!("{show_all} | {one_line_each} | {hide_directory}"))
     };
-    let upgraded = settings("data")?;
-    let new = settings("new")?;
-    let different: Vec<_> = upgraded.iter().filter(|setting| !new.contains(setting)).collect();
+    let upgraded_settings = settings("data")?;
+    let new_settings = settings("new")?;
+    let differing_settings: Vec<_> = upgraded_settings
+        .iter()
+        .filter(|setting| !new_settings.contains(setting))
+        .collect();
     // Every fixture has these three edits in a configuration file.
     let mut expected_differences = vec![
         "agent-node01.accelerator tcg file-edit",
@@ -227,9 +241,15 @@ fn compare_with_new_node(fixture: &Fixture, overrides: &[&str]) -> Result<()> {
     ];
     expected_differences.extend(overrides);
     expected_differences.sort_unstable();
-    ensure!(different == expected_differences, "{different:#?}");
+    ensure!(
+        differing_settings == expected_differences,
+        "{differing_settings:#?}"
+    );
     // Only overrides add settings, and none is lost.
-    ensure!(upgraded.len() == new.len() + overrides.len(), "{different:#?}");
+    ensure!(
+        upgraded_settings.len() == new_settings.len() + overrides.len(),
+        "{differing_settings:#?}"
+    );
 
     // The edits also reach the agent.
     fixture
@@ -253,11 +273,29 @@ fn includes(actual: &Value, expected: &Value) -> bool {
     }
 }
 
+/// Gives a TOML file the future version 99, and a key that this release does not know.
+fn newer_toml(original: Vec<u8>) -> Vec<u8> {
+    [b"version = 99\nadded = true\n".to_vec(), original].concat()
+}
+
+/// A data directory's `FORMAT` file holds only the version.
+fn newer_format_file(_original: Vec<u8>) -> Vec<u8> {
+    b"99\n".to_vec()
+}
+
+/// Chainfire and database backups both store their version after 16 bytes of magic.
+fn newer_backup(mut backup: Vec<u8>) -> Vec<u8> {
+    backup[16..20].copy_from_slice(&99_u32.to_le_bytes());
+    backup
+}
+
+/// An audit export names its version in its first line.
+fn newer_audit_export(_original: Vec<u8>) -> Vec<u8> {
+    b"{\"hearth_audit\":99}\n".to_vec()
+}
+
 /// Marks each versioned file in turn with the future format version 99.
-fn newer_files_are_refused(fixture: &Fixture) -> Result<()> {
-    // Each of these turns a file's contents into those of version 99.
-    let newer_toml = |text| [b"version = 99\nadded = true\n".to_vec(), text].concat();
-    let newer_format_file = |_: Vec<u8>| b"99\n".to_vec();
+fn check_newer_files_are_refused(fixture: &Fixture) -> Result<()> {
     let data = Path::new(ROOT).join("data");
     let client = Path::new(ROOT).join("client");
 
@@ -301,8 +339,7 @@ fn newer_files_are_refused(fixture: &Fixture) -> Result<()> {
     )?;
     expect_refused(fixture, &client.join("admin.toml"), &newer_toml, "hearth whoami")?;
 
-    // Both kinds of backup store their version after 16 bytes of magic.
-    let newer_backup = |bytes: Vec<u8>| [&bytes[..16], &99_u32.to_le_bytes(), &bytes[20..]].concat();
+    // The backups and the audit export.
     expect_refused(
         fixture,
         &client.join("chainfire.backup"),
@@ -316,26 +353,20 @@ fn newer_files_are_refused(fixture: &Fixture) -> Result<()> {
         "hearth db backup-status orders.backup",
     )?;
 
-    // An audit export names its version in its first line.
     let verify = r#"hearth audit verify audit.export --key "$(cat audit-key)""#;
-    expect_refused(
-        fixture,
-        &client.join("audit.export"),
-        &|_| b"{\"hearth_audit\":99}\n".to_vec(),
-        verify,
-    )
+    expect_refused(fixture, &client.join("audit.export"), &newer_audit_export, verify)
 }
 
-/// Applies `change` to a file, checks that the command refuses the file and writes nothing, and then restores
-/// the file. A missing file is treated as empty, and removed again.
+/// Rewrites `file` with `make_newer`, checks that `command` refuses the file and writes nothing, and then
+/// restores the file. A missing file is treated as empty, and removed again.
 fn expect_refused(
     fixture: &Fixture,
     file: &Path,
-    change: &dyn Fn(Vec<u8>) -> Vec<u8>,
+    make_newer: &dyn Fn(Vec<u8>) -> Vec<u8>,
     command: &str,
 ) -> Result<()> {
     let original = fs::read(file).ok();
-    fs::write(file, change(original.clone().unwrap_or_default()))?;
+    fs::write(file, make_newer(original.clone().unwrap_or_default()))?;
     let before = file_listing()?;
     fixture
         .shell(command)
@@ -361,7 +392,8 @@ fn file_listing() -> Result<String> {
 
 /// Sets the format version of FlareDB's placement driver to 99 in Chainfire, and kills the driver. The
 /// restarted driver must refuse its state.
-fn newer_placement_state_is_refused(fixture: &Fixture) -> Result<()> {
+fn check_newer_placement_state_is_refused(fixture: &Fixture) -> Result<()> {
+    // etcd's JSON API takes the key and the value in Base64. The pid is the first word of the pid file.
     let script = r#"https --cert ../data/pki/root.crt --key ../data/pki/root.key https://127.0.0.1:2379/v3/kv/put \
             -d "$(jq -n '{key: ("/flaredb/v1/format" | @base64), value: ("99" | @base64)}')"
         kill "$(cut -d' ' -f1 ../data/run/flaredb-pd.pid)""#;
@@ -402,9 +434,14 @@ impl Fixture {
         // and recreates the fixture's network. `$0` is the directory of the programs. They are bind-mounted
         // before `/run` is covered, because the checkout may be below `/run`.
         let setup = format!(
-            r#"mkdir programs hearth; tar -xJ -C hearth
-            for name in hearth hearthd; do touch programs/$name; mount --bind -o ro "$0/$name" programs/$name; done
-            mount --rbind . /run; {}"#,
+            r#"mkdir programs hearth
+            tar -xJ -C hearth
+            for name in hearth hearthd; do
+                touch programs/$name
+                mount --bind -o ro "$0/$name" programs/$name
+            done
+            mount --rbind . /run
+            {}"#,
             expected["network"].as_str().context("no network")?
         );
         Cmd::new("bash")

@@ -24,14 +24,15 @@ pub(super) const ADDRESS: &str = "10.90.0.77";
 const SECOND_MAC: &str = "52:54:00:00:01:07";
 /// Serial numbers of the disks that start with data on them.
 const USED_DISKS: [&str; 4] = ["OLDER", "SAS", "DATA1", "DATA2"];
-const ALL_DISKS: [&str; 5] = ["OLDER", "DATA1", "DATA2", "SAS", "NVME"];
+/// Every disk except `SPARE`. `MetalMachine::power_on` boots from the last disk of its list.
+const INITIAL_DISKS: [&str; 5] = ["OLDER", "DATA1", "DATA2", "SAS", "NVME"];
 pub(super) const NEEDS: [Requirement; 3] = [
     metal::NEEDS_DNSMASQ,
     Requirement::Program("ssh", "openssh-client"),
     Requirement::Program("python3", "python3"),
 ];
 
-fn script(name: &str) -> PathBuf {
+fn script_path(name: &str) -> PathBuf {
     root().join("tests/functional/server_hardware").join(name)
 }
 
@@ -72,11 +73,12 @@ impl Switch {
         ] {
             Cmd::new("ip").words(args).ok()?;
         }
-        let mut python = Cmd::new("python3").arg(script("switch.py")).into_command();
+        let mut python = Cmd::new("python3").arg(script_path("switch.py")).into_command();
         Ok(Self(python.stdin(Stdio::null()).spawn()?))
     }
 
-    /// Returns QEMU's arguments for a network card that is connected to `port` of the switch.
+    /// Returns QEMU's arguments, with a leading space, for a network card on `port` (1 or 2) of the switch.
+    /// The switch listens on UDP port 7000, and sends to 7001 and 7002.
     fn nic_args(port: u8, mac: &str) -> String {
         format!(
             " -netdev socket,id=port{port},udp=127.0.0.1:7000,localaddr=127.0.0.1:700{port} \
@@ -104,9 +106,10 @@ fn create_used_disks(directory: &Path) -> Result<()> {
             file.display()
         ));
     }
+    // The script runs in a helper guest, which sees the four disks as vdb to vde.
     let guest = Cmd::new(root().join("images/run-in-guest.sh"))
         .env("HEARTH_GUEST_DEVICES", devices.join(" "))
-        .arg(script("used-disks.sh"))
+        .arg(script_path("used-disks.sh"))
         .words("/dev/vdb /dev/vdc /dev/vdd /dev/vde");
     guest
         .timeout_s(900)
@@ -129,9 +132,9 @@ fn holds_a_private_key(disk: &Path) -> Result<bool> {
     Ok(search.timeout_s(600).run()?.code == Some(0))
 }
 
-/// Covers all cases on one machine, because each emulated installation takes minutes. In this emulation UEFI
-/// cannot boot from the MegaRAID controller and a BIOS cannot boot from 4 KiB sectors, so the two halves of
-/// the mirror are booted with different firmware.
+/// Covers all cases on one machine, because each emulated installation takes minutes. The two halves of the
+/// mirror are booted with different firmware. `SAS` needs a BIOS, because the emulated UEFI cannot boot from
+/// its MegaRAID controller. `NVME` needs UEFI, because a BIOS cannot boot from its 4 KiB sectors.
 #[test]
 fn a_mirror_of_4kn_nvme_and_megaraid_with_data_disks_on_a_bonded_vlan() -> Result<()> {
     if test_env::requires_full("an installation with the full kernel") {
@@ -168,8 +171,15 @@ fn a_mirror_of_4kn_nvme_and_megaraid_with_data_disks_on_a_bonded_vlan() -> Resul
             from: first,
             key: &key,
         };
-        install(first, &mut metal)?;
+        let mac = metal.mac.clone();
+        discover_and_approve(first, &mut metal, &mac)?;
+        install(first, &mut metal, &mac)?;
         check_installed_layout(&ssh, &mut metal)?;
+        check_link_and_data_disk_failures(&ssh)?;
+
+        // Leave a file for `check_degraded_boots` to find on each half of the system mirror.
+        ssh.retry("hearth down && echo mirrored >/marker && sync")?;
+        metal.cut_power();
         check_degraded_boots(&ssh, &mut metal)?;
 
         check_wipe(first, &mut metal, original_disks)
@@ -183,7 +193,7 @@ fn check_wipe(first: &Machine, metal: &mut MetalMachine, original_disks: &Path) 
     first.hearth_ok(&format!("metal wipe {}", metal.mac))?;
     metal.netboot = true;
     metal.devices = String::new();
-    metal.power_on(&ALL_DISKS)?;
+    metal.power_on(&INITIAL_DISKS)?;
     metal.wait_for_console_text("erase done")?;
     metal.cut_power();
     for name in ["NVME", "SAS", "DATA1", "DATA2"] {
@@ -192,39 +202,50 @@ fn check_wipe(first: &Machine, metal: &mut MetalMachine, original_disks: &Path) 
     ensure_identical(&metal.disk("OLDER")?, &original_disks.join("OLDER"))
 }
 
-fn install(first: &Machine, metal: &mut MetalMachine) -> Result<()> {
-    let mac = metal.mac.clone();
-
-    // The first boot only reports the machine's hardware.
+/// Boots the machine from the network once, so that it reports its hardware, and approves its installation.
+fn discover_and_approve(first: &Machine, metal: &mut MetalMachine, mac: &str) -> Result<()> {
     metal.devices = Switch::nic_args(2, SECOND_MAC);
-    metal.power_on(&ALL_DISKS)?;
+    metal.power_on(&INITIAL_DISKS)?;
     metal.wait_for_console_text("booting from the local disk")?;
     metal.cut_power();
-    let machine = metal.inventory_record(first)?;
+    let inventory_record = metal.inventory_record(first)?;
 
     // Looks up an identifier, such as the WWID, of the disk that the kernel calls `name`.
     let disk_identifier = |name: &str, kind: &str| {
-        let mut disks = machine["devices"]["disks"].as_array().into_iter().flatten();
+        let mut disks = inventory_record["devices"]["disks"]
+            .as_array()
+            .into_iter()
+            .flatten();
         let matching = disks.find(|disk| disk["name"] == name);
         matching.and_then(|disk| disk[kind].as_str()).unwrap_or("none")
     };
     // Name the two system disks by WWID and by path, instead of by serial number.
-    let approve = format!(
-        "metal approve {mac} --as node07 --roles compute --disk {} --mirror {} --data-disk DATA1 --data-disk DATA2 \
-         --bond {SECOND_MAC} --bond-mode active-backup --vlan 7 --address {ADDRESS}/24 --ntp 10.90.0.254 --console ttyS1,115200",
+    let system_disks = format!(
+        "--disk {} --mirror {}",
         disk_identifier("nvme0n1", "wwid"),
         disk_identifier("sda", "path")
     );
+    let data_disks = "--data-disk DATA1 --data-disk DATA2";
+    let network = format!("--bond {SECOND_MAC} --bond-mode active-backup --vlan 7 --address {ADDRESS}/24");
+    let approve = format!(
+        "metal approve {mac} --as node07 --roles compute {system_disks} {data_disks} {network} \
+         --ntp 10.90.0.254 --console ttyS1,115200"
+    );
+
+    // The disks hold data, so the approval needs `--wipe`.
     first
         .hearth(&approve)
         .expect_failure()?
         .expect_text(&["is not empty", "--wipe"])?;
     let approved = first.hearth_ok(&format!("{approve} --wipe"))?;
     approved.expect_text(&["mirror", "DATA1, DATA2 (raid1)", "active-backup"])?;
+    Ok(())
+}
 
-    // The second boot installs the system.
+/// Boots the approved machine from the network, which installs the system.
+fn install(first: &Machine, metal: &mut MetalMachine, mac: &str) -> Result<()> {
     metal.firmware = Firmware::UefiWithNvram;
-    metal.power_on(&ALL_DISKS)?;
+    metal.power_on(&INITIAL_DISKS)?;
     metal.wait_until("the installation ends", || {
         let console = metal.console();
         Ok(console.contains("Restarting system") || console.contains("FAILED"))
@@ -240,8 +261,8 @@ fn install(first: &Machine, metal: &mut MetalMachine) -> Result<()> {
     Ok(())
 }
 
-/// Boots the installed system and checks its layout. Both cards are now on trunk ports, the console is the
-/// second serial port, and the clock is years behind.
+/// Boots the installed system, checks its layout, and leaves it running. Both cards are now on trunk ports,
+/// the console is the second serial port, and the clock is years behind.
 fn check_installed_layout(ssh: &Ssh<'_>, metal: &mut MetalMachine) -> Result<()> {
     metal.netboot = false;
     // `-serial null` takes the first serial port.
@@ -250,7 +271,7 @@ fn check_installed_layout(ssh: &Ssh<'_>, metal: &mut MetalMachine) -> Result<()>
         Switch::nic_args(1, &metal.mac),
         Switch::nic_args(2, SECOND_MAC)
     );
-    metal.power_on(&ALL_DISKS)?;
+    metal.power_on(&INITIAL_DISKS)?;
     metal.wait_for_console_text("hearth: node07 runs")?;
     let state = ssh.retry("cat /proc/mdstat /proc/mounts; ip address; chronyc -n sources")?;
     state.expect_text(&[
@@ -260,19 +281,19 @@ fn check_installed_layout(ssh: &Ssh<'_>, metal: &mut MetalMachine) -> Result<()>
         // chrony marks the server that it follows with `^*`.
         "^* 10.90.0.254",
     ])?;
-    // `[UU]` in mdstat means that both halves of a mirror are up.
+    // There are exactly two mirrors, system and data. `[UU]` in mdstat means that both halves are up.
     ensure!(state.stdout.matches("[UU]").count() == 2, "{state}");
     ensure!(state.stdout.matches(" : active").count() == 2, "{state}");
+    Ok(())
+}
 
-    // Fail the bond's active link and the data disk `DATA2`.
+/// Fails the bond's active link and the data disk `DATA2`, which the kernel calls vdc. The machine must stay
+/// reachable, and report the failed disk.
+fn check_link_and_data_disk_failures(ssh: &Ssh<'_>) -> Result<()> {
     ssh.command("ip link set $(cat /sys/class/net/bond0/bonding/active_slave) down")
         .ok()?;
     ssh.retry("sync && mdadm /dev/md1 --fail /dev/vdc1")?;
     ssh.retry("hearth doctor 2>&1 | grep '/dev/md1 lacks 1 of its disks'")?;
-
-    // Leave a file for `check_degraded_boots` to find on each half of the mirror.
-    ssh.retry("hearth down && echo mirrored >/marker && sync")?;
-    metal.cut_power();
     Ok(())
 }
 
@@ -294,12 +315,16 @@ fn check_degraded_boots(ssh: &Ssh<'_>, metal: &mut MetalMachine) -> Result<()> {
     metal.firmware = Firmware::Bios;
     metal.devices = format!("-serial null{}", Switch::nic_args(2, SECOND_MAC));
     boot_degraded(metal, &["SPARE", "OLDER", "SAS"])?;
-    // The kernel calls `SAS` sda, `SPARE` vda, and `OLDER` vdb.
-    for (disk, message) in [("sda", "in use"), ("vdb", "not empty")] {
-        let replace = ssh.command(&format!("hearth-replace-disk /dev/{disk}"));
+
+    // Only the blank disk is accepted as a replacement.
+    let sas_device = "/dev/sda";
+    let spare_device = "/dev/vda";
+    let older_device = "/dev/vdb";
+    for (device, message) in [(sas_device, "in use"), (older_device, "not empty")] {
+        let replace = ssh.command(&format!("hearth-replace-disk {device}"));
         replace.expect_failure()?.expect_text(&[message])?;
     }
-    ssh.command("hearth-replace-disk /dev/vda").ok()?;
+    ssh.command(&format!("hearth-replace-disk {spare_device}")).ok()?;
     let rebuilt = ssh.command("mdadm --wait /dev/md0; sync; cat /proc/mdstat");
     rebuilt.timeout_s(1800).ok()?.expect_text(&["[UU]"])?;
     boot_degraded(metal, &["SPARE"])?;
@@ -327,7 +352,8 @@ fn the_iso_installs_a_first_node_that_serves_the_installer() -> Result<()> {
         metal.power_on(&[])?;
         metal.wait_for_console_text("hearth-iso#")?;
 
-        // Install from the ISO's shell. A disk that does not exist is refused.
+        // Install from the ISO's shell. A disk that does not exist is refused. Without `netboot` the machine
+        // has no network card, so add one that has no boot ROM.
         let card = format!(
             "-netdev tap,id=lan,ifname=metal7,script=no,downscript=no -device virtio-net-pci,netdev=lan,mac={},romfile=",
             metal.mac

@@ -24,11 +24,16 @@ const SETUP_SCRIPT: &str = r#"
 cd "$HOME/.."
 echo a-long-passphrase > passphrase
 hearth up --no-first-vm --nodes 1
-until etcdctl get --keys-only --prefix /aegis/v1/secret/holders/local/service/aegis | grep holders; do sleep 1; done
+until etcdctl get --keys-only --prefix /aegis/v1/secret/holders/local/service/aegis | grep holders; do
+    sleep 1
+done
 hearth up --no-first-vm --address 10.90.0.1
 hearth backup target create nas --directory "$PWD/nas" --passphrase-file passphrase
 "#;
-const RESTORE_SCRIPT: &str = r#"cd "$HOME/.."; hearth cluster restore --directory nas --passphrase-file passphrase --address 10.90.0.3 --drill"#;
+/// Restores a backup on the third machine. The caller appends the backup's id.
+const RESTORE_SCRIPT: &str = r#"
+cd "$HOME/.."
+hearth cluster restore --directory nas --passphrase-file passphrase --address 10.90.0.3 --drill"#;
 const ROTATION_HINT: &str = "hearth cluster rotate-keys";
 
 fn json_field(machine: &Machine, command: &str, pointer: &str) -> Result<String> {
@@ -42,8 +47,8 @@ fn json_field(machine: &Machine, command: &str, pointer: &str) -> Result<String>
 /// A TSIG key, and a cluster backup that contains it.
 struct BackedUpKey {
     /// The key in the format of `dig -y`.
-    key: String,
-    backup: String,
+    tsig_key: String,
+    backup_id: String,
 }
 
 /// Creates a TSIG key and then a cluster backup. `previous_backup_id` is the only earlier backup, if there is
@@ -67,8 +72,8 @@ fn create_key_and_backup(
         .filter_map(|backup| backup["id"].as_str())
         .find(|id| Some(*id) != previous_backup_id);
     Ok(BackedUpKey {
-        key: format!("hmac-sha256:{name}:{secret}"),
-        backup: new_id.context("no new backup")?.to_owned(),
+        tsig_key: format!("hmac-sha256:{name}:{secret}"),
+        backup_id: new_id.context("no new backup")?.to_owned(),
     })
 }
 
@@ -119,11 +124,11 @@ fn keyrings(machine: &Machine) -> Result<[Keyring; 2]> {
     Ok([load("seal.key")?, load("dns-seal.key")?])
 }
 
-/// Starts a rotation while one Aegis server is suspended, kills both servers mid-rotation, and waits until
-/// the rotation resumes.
+/// Starts a rotation while the Aegis server of `second` is suspended, kills both servers mid-rotation, and
+/// waits until the rotation resumes.
 fn interrupt_rotation(first: &Machine, second: &Machine, api_key: &str) -> Result<()> {
     // A plain request returns the rotation's status. With a JSON body, it starts a rotation.
-    let rotation = |machine| {
+    let rotation_request = |machine| {
         aegis_request(machine, "/v1/key-rotation")
             .arg("--oauth2-bearer")
             .arg(api_key)
@@ -131,14 +136,15 @@ fn interrupt_rotation(first: &Machine, second: &Machine, api_key: &str) -> Resul
     let first_aegis = first.pid("aegis")?;
     let second_aegis = second.pid("aegis")?;
 
-    // The rotation waits for the suspended server to receive the new key.
+    // The rotation must stay in its phase `distributing_seal_key` until the suspended server, node02, has the
+    // new key. Until then, the new key must not be used.
     send_signal(second_aegis, Signal::SIGSTOP);
-    rotation(first).words("--json {}").ok()?;
+    rotation_request(first).words("--json {}").ok()?;
     wait::until_true("the first node has the new key", 60, || {
         let [aegis_keyring, _] = keyrings(first)?;
         Ok(aegis_keyring.keys().count() == 2)
     })?;
-    rotation(first)
+    rotation_request(first)
         .ok()?
         .expect_text(&["distributing_seal_key", "node02"])?;
     let still_uses_original_keys = keyrings(first)?
@@ -146,13 +152,16 @@ fn interrupt_rotation(first: &Machine, second: &Machine, api_key: &str) -> Resul
         .all(|keyring| keyring.current() == keyring.first());
     ensure!(still_uses_original_keys, "a key that one node lacks is in use");
 
-    // The restarted servers continue with the next phase.
+    // The killed servers are restarted, and continue with the next phase, `replacing_ca`.
     for server in [first_aegis, second_aegis] {
         send_signal(server, Signal::SIGKILL);
     }
     for machine in [first, second] {
         wait::until_ok("the rotation has resumed", 120, || {
-            rotation(machine).ok()?.expect_text(&["replacing_ca"]).map(drop)
+            rotation_request(machine)
+                .ok()?
+                .expect_text(&["replacing_ca"])
+                .map(drop)
         })?;
     }
     Ok(())
@@ -165,11 +174,11 @@ fn a_removed_machines_keys_are_replaced_despite_a_crash() -> Result<()> {
         let second = machines.get(2)?;
         let third = machines.get(3)?;
         with_light_image(first.shell(SETUP_SCRIPT))?.ok()?;
-        let before = create_key_and_backup(first, "before", None)?;
+        let before_rotation = create_key_and_backup(first, "before", None)?;
         join(second, first, "--roles control-plane")?;
         join(third, first, "--roles control-plane")?;
 
-        // The third machine leaves with a copy of the keys.
+        // The third machine leaves with a copy of the keys, so the cluster advises a rotation.
         first
             .hearth_ok("node remove node03")?
             .expect_text(&[ROTATION_HINT])?;
@@ -186,6 +195,8 @@ fn a_removed_machines_keys_are_replaced_despite_a_crash() -> Result<()> {
         })?;
 
         rotate_and_check_old_credentials(machines, first, second, &old_sealer)?;
+
+        // Both remaining machines now have the same new seal keys.
         ensure!(keyrings(first)? == keyrings(second)?);
         for (new, old) in keyrings(first)?.iter().zip(&old_keyrings) {
             ensure!(new.current() != old.current(), "a seal key was not replaced");
@@ -198,24 +209,28 @@ fn a_removed_machines_keys_are_replaced_despite_a_crash() -> Result<()> {
             ensure!(!status.to_string().contains("rotat"), "{status}");
             Ok(())
         })?;
+
+        // Signing in and taking backups still work.
         sign_in(second, &first.password()?)?;
-        let after = create_key_and_backup(second, "after", Some(&before.backup))?;
+        let after_rotation = create_key_and_backup(second, "after", Some(&before_rotation.backup_id))?;
 
         // Backups from both before and after the rotation can be restored. The third machine does so in a
         // drill, a trial restore beside the running cluster. The TSIG key is a sealed secret, so a zone
         // transfer proves that a machine can decrypt it.
-        for BackedUpKey { key, backup } in [&before, &after] {
-            third.shell(&format!("{RESTORE_SCRIPT} {backup}")).ok()?;
+        for BackedUpKey { tsig_key, backup_id } in [&before_rotation, &after_rotation] {
+            third.shell(&format!("{RESTORE_SCRIPT} {backup_id}")).ok()?;
             for machine in [first, second, third] {
-                check_zone_transfer(machine, key)?;
+                check_zone_transfer(machine, tsig_key)?;
             }
-            third.hearth_ok(&format!("cluster backup verify {backup}"))?;
+            third.hearth_ok(&format!("cluster backup verify {backup_id}"))?;
             destroy(third, machines)?;
         }
         Ok(())
     })
 }
 
+/// Rotates the keys, with a crash in between. An operator certificate, an access token and `old_sealer` must
+/// work before the rotation, and must be useless after it.
 fn rotate_and_check_old_credentials(
     machines: &Machines,
     first: &Machine,
@@ -242,11 +257,14 @@ fn rotate_and_check_old_credentials(
     }
     ensure!(count_decryptable_records(old_sealer, first)? > 0);
 
-    // After the rotation, they no longer do.
+    // Start the rotation, and complete it with the commands under a heading of
+    // `docs/runbooks/lost-machine.md`.
     interrupt_rotation(first, second, &api_key)?;
     Runbook::open("lost-machine")?
         .run("Rotate the keys", first, &[])?
         .expect_text(&["TSIG"])?;
+
+    // The old credentials no longer work.
     for request in old_credentials() {
         request.expect_failure()?;
     }

@@ -21,12 +21,15 @@ const NEEDS: &[Requirement] = &[
 const HOST_ADDRESS: &str = "192.0.2.10";
 /// The address at which FlashDNS serves the public. Its transfers and NOTIFY messages must come from there.
 const SERVICE_ADDRESS: &str = "192.0.2.53";
-const KNOT: &str = "192.0.2.1";
-const BIND: &str = "192.0.2.2";
+const KNOT_ADDRESS: &str = "192.0.2.1";
+const BIND_ADDRESS: &str = "192.0.2.2";
 
-/// Configures Knot as a secondary of FlashDNS's catalog zone `catalog.invalid`, and as the primary of the
-/// catalog zone `knot.invalid`, whose members are `corp.test` and `lab.corp.test`. `legacy.test` is in no
-/// catalog. It can be transferred only to [`HOST_ADDRESS`], and the other zones only to [`SERVICE_ADDRESS`].
+/// Knot's configuration, in which the remote `flash` is FlashDNS:
+///
+/// - Template `copy`: Knot is a secondary of FlashDNS's catalog zone `catalog.invalid` and of its members.
+/// - Template `own`: Knot is the primary of the signed zones `corp.test` and `lab.corp.test`. They are the
+///   members of its catalog zone `knot.invalid`. All three can be transferred only to [`SERVICE_ADDRESS`].
+/// - `legacy.test` is in no catalog, and can be transferred only to [`HOST_ADDRESS`].
 const KNOT_CONF: &str = "
 server:
   listen: 192.0.2.1@53
@@ -142,7 +145,7 @@ fn add_address(address: &str) -> Result<()> {
 
 /// Adds the four addresses, and starts a DNS-only node with the FlashDNS `settings`, each as `KEY VALUE`.
 fn start_dns_node(platform: &Platform, settings: &[&str]) -> Result<()> {
-    for address in [HOST_ADDRESS, SERVICE_ADDRESS, KNOT, BIND] {
+    for address in [HOST_ADDRESS, SERVICE_ADDRESS, KNOT_ADDRESS, BIND_ADDRESS] {
         add_address(address)?;
     }
     platform.up_command("--only dns").ok()?;
@@ -176,28 +179,34 @@ fn knot_and_bind_follow_a_catalog_from_the_service_address() -> Result<()> {
         )?;
         let hearth_dns = |words: &str| platform.hearth(&format!("dns {words}")).ok();
 
-        // FlashDNS is a secondary of Knot's catalog, and of one zone outside it.
+        // FlashDNS becomes a secondary of Knot's catalog, and of `legacy.test`, which is in no catalog.
         let _knot = Peer::start(platform, "knotd", "-c", KNOT_CONF)?;
         // Wait until Knot has started. `-b` sets dig's source address.
-        wait_for_answer(KNOT, "knot.invalid SOA +tcp -b 192.0.2.53", "NOERROR")?;
-        hearth_dns("zone create knot.invalid --primaries 192.0.2.1 --catalog")?;
-        hearth_dns("zone create legacy.test --primaries 192.0.2.1")?;
+        let query = format!("knot.invalid SOA +tcp -b {SERVICE_ADDRESS}");
+        wait_for_answer(KNOT_ADDRESS, &query, "NOERROR")?;
+        hearth_dns(&format!(
+            "zone create knot.invalid --primaries {KNOT_ADDRESS} --catalog"
+        ))?;
+        hearth_dns(&format!("zone create legacy.test --primaries {KNOT_ADDRESS}"))?;
         for zone in ["corp.test", "lab.corp.test", "legacy.test"] {
             wait_for_answer(SERVICE_ADDRESS, &format!("www.{zone}"), "192.0.2.80")?;
         }
 
-        // FlashDNS also produces a catalog, which Knot and BIND follow. `early.test` exists before that
-        // catalog does. BIND may also transfer the zones that come from Knot.
-        hearth_dns("zone update knot.invalid --allow-transfer 192.0.2.2 --notify 192.0.2.2")?;
+        // Let BIND transfer the zones that FlashDNS gets from Knot.
+        hearth_dns(&format!(
+            "zone update knot.invalid --allow-transfer {BIND_ADDRESS} --notify {BIND_ADDRESS}"
+        ))?;
+
+        // FlashDNS produces its own catalog, which Knot and BIND follow. The catalog must also list
+        // `early.test`, which is created first.
         hearth_dns("zone create early.test")?;
-        hearth_dns(
-            "zone create catalog.invalid --producer --allow-transfer 192.0.2.0/30 --notify 192.0.2.1,192.0.2.2",
-        )?;
+        let both_peers = format!("--allow-transfer 192.0.2.0/30 --notify {KNOT_ADDRESS},{BIND_ADDRESS}");
+        hearth_dns(&format!("zone create catalog.invalid --producer {both_peers}"))?;
         let _bind = Peer::start(platform, "named", "-g -4 -n 1 -c", BIND_CONF)?;
 
         // The refresh interval is an hour, so each change arrives in time only through a NOTIFY.
         let wait_on_secondaries = |query: &str, expected: &str| {
-            [KNOT, BIND]
+            [KNOT_ADDRESS, BIND_ADDRESS]
                 .iter()
                 .try_for_each(|peer| wait_for_answer(peer, query, expected))
         };
@@ -210,6 +219,7 @@ fn knot_and_bind_follow_a_catalog_from_the_service_address() -> Result<()> {
         hearth_dns("zone delete early.test")?;
         wait_on_secondaries("early.test SOA", "REFUSED")?;
 
+        // A record that is added at Knot reaches BIND, and FlashDNS's CLI shows the zones from Knot.
         check_signed_changes_propagate().context("from Knot through FlashDNS to BIND")?;
         hearth_dns("record list corp.test --type A")?.expect_text(&["new.corp.test.", "198.51.100.2"])?;
         hearth_dns("export lab.corp.test")?.expect_text(&["SOA", "192.0.2.80"])?;
@@ -219,16 +229,16 @@ fn knot_and_bind_follow_a_catalog_from_the_service_address() -> Result<()> {
 
 /// Adds a record to the signed zone `corp.test` at Knot. The change must reach BIND by way of FlashDNS.
 fn check_signed_changes_propagate() -> Result<()> {
-    wait_for_answer(BIND, "www.corp.test", "192.0.2.80")?;
-    let soa = dig(BIND, "corp.test SOA +short")?;
+    wait_for_answer(BIND_ADDRESS, "www.corp.test", "192.0.2.80")?;
+    let soa = dig(BIND_ADDRESS, "corp.test SOA +short")?;
     // The serial is the third field of the SOA record.
     let serial = soa.split(' ').nth(2).context("no serial")?;
     Cmd::new("nsupdate")
         .stdin(format!(
-            "server {KNOT}\nzone corp.test\nadd new.corp.test 77 A 198.51.100.2\nsend\n"
+            "server {KNOT_ADDRESS}\nzone corp.test\nadd new.corp.test 77 A 198.51.100.2\nsend\n"
         ))
         .ok()?;
-    wait_for_answer(BIND, "new.corp.test", "198.51.100.2")?;
+    wait_for_answer(BIND_ADDRESS, "new.corp.test", "198.51.100.2")?;
 
     // Incremental and full transfers yield the same records as at Knot.
     let transfer = |server: &str, client: &str, kind: &str| -> Result<BTreeSet<String>> {
@@ -236,19 +246,23 @@ fn check_signed_changes_propagate() -> Result<()> {
         Ok(records.lines().map(str::to_owned).collect())
     };
     let ixfr = format!("IXFR={serial}");
-    let original = transfer(KNOT, SERVICE_ADDRESS, &ixfr)?;
-    let forwarded = transfer(SERVICE_ADDRESS, BIND, &ixfr)?;
-    // The difference has more than the new record and the SOA records, because it includes signatures.
+    let ixfr_from_knot = transfer(KNOT_ADDRESS, SERVICE_ADDRESS, &ixfr)?;
+    let ixfr_from_flashdns = transfer(SERVICE_ADDRESS, BIND_ADDRESS, &ixfr)?;
+    // An unsigned change would give at most four distinct lines: the new record and the SOA records. This
+    // change has more, because it includes signatures.
     ensure!(
-        original.len() > 4 && forwarded == original,
-        "{forwarded:#?} {original:#?}"
+        ixfr_from_knot.len() > 4 && ixfr_from_flashdns == ixfr_from_knot,
+        "{ixfr_from_flashdns:#?} {ixfr_from_knot:#?}"
     );
-    ensure!(transfer(BIND, HOST_ADDRESS, "AXFR")? == transfer(KNOT, SERVICE_ADDRESS, "AXFR")?);
+    let axfr_from_bind = transfer(BIND_ADDRESS, HOST_ADDRESS, "AXFR")?;
+    let axfr_from_knot = transfer(KNOT_ADDRESS, SERVICE_ADDRESS, "AXFR")?;
+    ensure!(axfr_from_bind == axfr_from_knot);
     Ok(())
 }
 
-/// Checks that `--notify-nameservers` notifies each name server of a zone except its primary, which is the
-/// first. The address of the third comes from another zone. Expects the zone `shop.test`.
+/// Checks that `--notify-nameservers` notifies each name server of a zone except its primary. The zone
+/// `ns.test` has the primary `a.ns.test`, and the secondaries `b.ns.test` and `c.shop.test`. The address of
+/// `c.shop.test` must be looked up in the zone `shop.test`, which the caller has created.
 fn check_name_servers_are_notified(platform: &Platform) -> Result<()> {
     let listen = |address: &str| -> Result<UdpSocket> {
         add_address(address)?;
@@ -268,12 +282,13 @@ fn check_name_servers_are_notified(platform: &Platform) -> Result<()> {
         platform.hearth(&format!("dns {words}")).ok()?;
     }
 
-    // The zone's name follows the 12-byte header of the NOTIFY.
+    let header_len = 12;
+    let zone_in_wire_format = b"\x02ns\x04test\0";
     let mut message = [0; 512];
     for socket in secondaries {
         let (_, source) = socket.recv_from(&mut message)?;
         ensure!(source.ip().to_string() == SERVICE_ADDRESS);
-        ensure!(message[12..].starts_with(b"\x02ns\x04test\0"));
+        ensure!(message[header_len..].starts_with(zone_in_wire_format));
     }
     primary.set_nonblocking(true)?;
     ensure!(
@@ -326,8 +341,8 @@ fn wildcard_and_absent_addresses_are_served() -> Result<()> {
         }
         wait_for_answer(SERVICE_ADDRESS, "-p 444 +https www.shop.test", "198.51.100.1")?;
 
-        // FlashDNS sends its own answers in batches, but the response to a forwarded query on its own. That
-        // response, too, must come from the queried address.
+        // FlashDNS sends responses in two ways, and both must use the queried address as the source. The
+        // response to a forwarded query is sent alone. Answers from its own zones are sent in batches.
         ensure!(dig(SERVICE_ADDRESS, "-p 5300 +time=30 +tries=1 foreign.test")?.contains("SERVFAIL"));
         check_batched_response_sources()?;
 
@@ -354,24 +369,46 @@ fn check_late_addresses_are_served() -> Result<()> {
 /// Sends a burst of queries to several addresses, and checks that each response comes from the address that
 /// was queried.
 fn check_batched_response_sources() -> Result<()> {
-    // No peers run in this test, so `KNOT` and `BIND` are just further addresses of the host. The repeated
-    // addresses make neighbouring responses in a batch have both equal and different sources.
-    let socket = UdpSocket::bind((KNOT, 0))?;
-    let servers = [HOST_ADDRESS, HOST_ADDRESS, SERVICE_ADDRESS, SERVICE_ADDRESS, BIND];
+    // No peers run in this test, so Knot's and BIND's addresses are just further addresses of the host.
+    let socket = UdpSocket::bind((KNOT_ADDRESS, 0))?;
+    // Repeat addresses, so that neighbouring responses in a batch have both equal and different sources.
+    let servers = [
+        HOST_ADDRESS,
+        HOST_ADDRESS,
+        SERVICE_ADDRESS,
+        SERVICE_ADDRESS,
+        BIND_ADDRESS,
+    ];
     socket.set_read_timeout(Some(Duration::from_secs(60)))?;
     let server_for_id = |id: u8| servers[usize::from(id) % servers.len()];
-    for id in 0..50 {
-        // An SOA query for `shop.test`. Its id tells which server it was sent to.
-        let flags_and_counts = b"\0\0\0\x01\0\0\0\0\0\0";
-        let question = b"\x04shop\x04test\0\0\x06\0\x01";
-        let query = [&[0, id][..], flags_and_counts, question].concat();
-        socket.send_to(&query, (server_for_id(id), 5300))?;
+
+    let query_count = 50;
+    for id in 0..query_count {
+        socket.send_to(&shop_soa_query(id), (server_for_id(id), 5300))?;
     }
-    for _ in 0..50 {
+    for _ in 0..query_count {
         let mut response = [0; 512];
         let (_, source) = socket.recv_from(&mut response)?;
+        // A response starts with its query's 16-bit id, of which only the low byte is used here.
         let id = response[1];
         ensure!(source.ip().to_string() == server_for_id(id), "{source}");
     }
     Ok(())
+}
+
+/// Encodes a DNS query for the SOA record of `shop.test`.
+fn shop_soa_query(id: u8) -> Vec<u8> {
+    let id_bytes = u16::from(id).to_be_bytes();
+    let no_flags = b"\0\0";
+    let one_question_and_no_records = b"\0\x01\0\0\0\0\0\0";
+    let name = b"\x04shop\x04test\0";
+    let type_soa_and_class_in = b"\0\x06\0\x01";
+    [
+        &id_bytes[..],
+        no_flags,
+        one_question_and_no_records,
+        name,
+        type_soa_and_class_in,
+    ]
+    .concat()
 }

@@ -14,6 +14,8 @@ const TSIG_SECRET: &str = "MDEyMzQ1Njc4OWFiY2RlZg==";
 /// The contents of every zone. Its serial is 7.
 const ZONE_FILE: &str =
     "$TTL 60\n@ SOA ns h 7 7200 900 1209600 300\n@ NS ns\nns A 127.0.0.1\nwww TXT \"a; b\"\n";
+/// Each zone is one case of the BIND import. The TSIG key `xfr` may transfer every zone, and the key `dhcp`
+/// may update `dynamic.test`. [`ImportFixture::write_config_files`] writes the files that are named here.
 const NAMED_CONF: &str = r#"include "keys";
 acl peers { key xfr; 192.0.2/24; };
 options {
@@ -32,6 +34,7 @@ zone "copy.test" { type slave; masters port 5455 { 127.0.0.1 key xfr; }; };
 const PDNS_CONF: &str = "launch=gsqlite3 gsqlite3-dnssec=yes gsqlite3-database=pdns.db gsqlite3-pragma-synchronous=0 \
     local-address=127.0.0.1 local-port=5455 api=yes api-key=key webserver-port=5456 security-poll-suffix= \
     disable-syslog=yes socket-dir=. dnsupdate=yes";
+
 const FLASHDNS_PORT: u16 = 5300;
 const BIND_PORT: u16 = 5454;
 const POWERDNS_PORT: u16 = 5455;
@@ -39,12 +42,14 @@ const POWERDNS_PORT: u16 = 5455;
 const RAISED_SERIAL: u32 = 5000;
 
 /// A server process that is killed on drop.
-struct Daemon(Child);
+struct Daemon {
+    process: Child,
+}
 
 impl Drop for Daemon {
     fn drop(&mut self) {
-        let _ = self.0.kill();
-        let _ = self.0.wait();
+        let _ = self.process.kill();
+        let _ = self.process.wait();
     }
 }
 
@@ -60,17 +65,38 @@ impl ImportFixture<'_> {
     }
 
     fn start(&self, program: &str, words: &str) -> Result<Daemon> {
-        Ok(Daemon(
-            self.command(program, words)
-                .into_command()
-                .stdout(Stdio::null())
-                .stderr(Stdio::null())
-                .spawn()?,
-        ))
+        let process = self
+            .command(program, words)
+            .into_command()
+            .stdout(Stdio::null())
+            .stderr(Stdio::null())
+            .spawn()?;
+        Ok(Daemon { process })
     }
 
-    /// Runs the import and returns a summary of one word per zone, such as `copy.created shop.failed`. Each
-    /// word is the zone's name without `.test`, followed by its result.
+    /// Creates the directory, with the configuration and zone files of both servers.
+    fn write_config_files(&self) -> Result<()> {
+        let keys = ["xfr", "dhcp"]
+            .map(|name| format!("key {name} {{ algorithm hmac-sha256; secret \"{TSIG_SECRET}\"; }};\n"));
+        fs::create_dir(&self.directory)?;
+        for (file_name, text) in [
+            // BIND writes to `dynamic` and next to `signed`, so those two zones have their own files.
+            ("zone", ZONE_FILE),
+            ("dynamic", ZONE_FILE),
+            ("signed", ZONE_FILE),
+            ("keys", &keys.concat()),
+            ("named.conf", NAMED_CONF),
+            ("pdns.conf", &PDNS_CONF.replace(' ', "\n")),
+            // The `api-key` of `PDNS_CONF`. The import must ignore the line ending.
+            ("api-key", "key\r\n"),
+        ] {
+            fs::write(self.directory.join(file_name), text)?;
+        }
+        Ok(())
+    }
+
+    /// Runs the import and returns a summary of one `ZONE.RESULT` word per zone, with `.test` left out. For
+    /// example, `copy.created shop.failed` means that `copy.test` was created and that `shop.test` failed.
     fn import(&self, words: &str) -> Result<String> {
         let output = self
             .platform
@@ -80,10 +106,13 @@ impl ImportFixture<'_> {
             .run()?;
         println!("{output}");
         let report = output.json()?;
-        let zones = report.as_array().context("no list")?.iter();
-        // Zone names end in a dot, and JSON strings are displayed in quotes: `"copy.test.""created"`.
-        let results = Vec::from_iter(zones.map(|zone| format!("{}{}", zone["zone"], zone["result"])));
-        Ok(results.join(" ").replace('"', "").replace(".test", ""))
+        let mut summaries = Vec::new();
+        for zone in report.as_array().context("no list")? {
+            let name_with_final_dot = zone["zone"].as_str().context("no zone name")?;
+            let result = zone["result"].as_str().context("no result")?;
+            summaries.push(format!("{name_with_final_dot}{result}").replace(".test", ""));
+        }
+        Ok(summaries.join(" "))
     }
 }
 
@@ -106,7 +135,8 @@ fn wait_for_answer(port: u16, query: &str) -> Result<String> {
     })
 }
 
-fn nsupdate_add(port: u16, key: &str, zone: &str, name: &str) -> Cmd {
+/// Builds a dynamic update, signed with the TSIG key `key`, that gives `name.zone` the address 192.0.2.9.
+fn add_address_record(port: u16, key: &str, zone: &str, name: &str) -> Cmd {
     let script = format!("server 127.0.0.1 {port}\nzone {zone}\nadd {name}.{zone} 60 A 192.0.2.9\nsend\n");
     Cmd::new("nsupdate")
         .words(&format!("-v -y hmac-sha256:{key}:{TSIG_SECRET}"))
@@ -114,7 +144,7 @@ fn nsupdate_add(port: u16, key: &str, zone: &str, name: &str) -> Cmd {
 }
 
 /// Whether FlashDNS transfers `zone` with this TSIG key, judged by the TXT record that every zone has.
-fn can_transfer(key: &str, zone: &str) -> Result<bool> {
+fn flashdns_allows_transfer(key: &str, zone: &str) -> Result<bool> {
     let transfer = dig(
         FLASHDNS_PORT,
         &format!("-y hmac-sha256:{key}:{TSIG_SECRET} {zone} AXFR"),
@@ -161,20 +191,7 @@ fn bind_and_powerdns_are_imported_with_keys_and_access_rules() -> Result<()> {
             platform,
             directory: platform.data().with_file_name("old"),
         };
-        let keys = ["xfr", "dhcp"]
-            .map(|name| format!("key {name} {{ algorithm hmac-sha256; secret \"{TSIG_SECRET}\"; }};\n"));
-        fs::create_dir(&fixture.directory)?;
-        for (name, text) in [
-            ("zone", ZONE_FILE),
-            ("dynamic", ZONE_FILE),
-            ("signed", ZONE_FILE),
-            ("keys", &keys.concat()),
-            ("named.conf", NAMED_CONF),
-            ("pdns.conf", &PDNS_CONF.replace(' ', "\n")),
-            ("api-key", "key\r\n"),
-        ] {
-            fs::write(fixture.directory.join(name), text)?;
-        }
+        fixture.write_config_files()?;
         let _powerdns = import_from_powerdns(&fixture).context("PowerDNS")?;
         import_from_bind(&fixture).context("BIND")
     })
@@ -185,7 +202,7 @@ fn import_from_powerdns(fixture: &ImportFixture<'_>) -> Result<Daemon> {
     create_powerdns_database(fixture)?;
     let daemon = fixture.start("/usr/sbin/pdns_server", "--config-dir=.")?;
     let dnskey = wait_for_answer(POWERDNS_PORT, "shop.test DNSKEY")?;
-    let old_serial = serial(POWERDNS_PORT, "shop.test")?;
+    let powerdns_serial = serial(POWERDNS_PORT, "shop.test")?;
     let import = |words| {
         fixture.import(&format!(
             "--powerdns http://127.0.0.1:5456 --api-key-file api-key {words}"
@@ -200,19 +217,21 @@ fn import_from_powerdns(fixture: &ImportFixture<'_>) -> Result<Daemon> {
         .expect_failure()?;
     fixture.platform.hearth("dns key show xfr").expect_failure()?;
 
-    // The import keeps the DNSSEC key. SOA-EDIT makes PowerDNS serve a serial far above the stored 7, and the
-    // imported serial must exceed the served one.
+    // The import keeps the DNSSEC key, and a second import changes nothing.
     ensure!(import("--zones shop.test")? == "shop.created");
     ensure!(import("--zones shop.test")? == "shop.unchanged");
     check_dnssec_validates(fixture, "shop.test", &dnskey)?;
-    ensure!(old_serial > 1000);
-    ensure!(serial(FLASHDNS_PORT, "shop.test")? > old_serial);
+
+    // The zone's SOA-EDIT setting makes PowerDNS serve a serial far above the stored 7. The imported serial
+    // must exceed the served one.
+    ensure!(powerdns_serial > 1000);
+    ensure!(serial(FLASHDNS_PORT, "shop.test")? > powerdns_serial);
 
     // Each TSIG key keeps its permission: `xfr` may only transfer, and `acme` may only update.
-    ensure!(can_transfer("xfr", "shop.test")?);
-    ensure!(!can_transfer("acme", "shop.test")?);
-    nsupdate_add(FLASHDNS_PORT, "xfr", "shop.test", "new").expect_failure()?;
-    nsupdate_add(FLASHDNS_PORT, "acme", "shop.test", "new").ok()?;
+    ensure!(flashdns_allows_transfer("xfr", "shop.test")?);
+    ensure!(!flashdns_allows_transfer("acme", "shop.test")?);
+    add_address_record(FLASHDNS_PORT, "xfr", "shop.test", "new").expect_failure()?;
+    add_address_record(FLASHDNS_PORT, "acme", "shop.test", "new").ok()?;
 
     // The update has made the zone differ from PowerDNS's. It is overwritten only with `--replace`.
     ensure!(import("--zones shop.test")? == "shop.failed");
@@ -222,6 +241,8 @@ fn import_from_powerdns(fixture: &ImportFixture<'_>) -> Result<Daemon> {
     Ok(daemon)
 }
 
+/// Gives PowerDNS the plain zone `copy.test` and the signed zone `shop.test`. The TSIG key `xfr` may transfer
+/// both, and the key `acme` may update `shop.test`.
 fn create_powerdns_database(fixture: &ImportFixture<'_>) -> Result<()> {
     let schema = fs::read("/usr/share/pdns-backend-sqlite3/schema/schema.sqlite3.sql")?;
     fixture.command("sqlite3", "pdns.db").stdin(schema).ok()?;
@@ -246,17 +267,29 @@ fn create_powerdns_database(fixture: &ImportFixture<'_>) -> Result<()> {
 
 fn import_from_bind(fixture: &ImportFixture<'_>) -> Result<()> {
     let mut named = fixture.start("/usr/sbin/named", "-g -n 1 -c named.conf")?;
+    check_import_while_bind_runs(fixture)?;
+
+    // BIND writes its zone files when it stops, but leaves the journals in place.
+    Cmd::new("kill").arg(named.process.id().to_string()).ok()?;
+    named.process.wait()?;
+    // Remove the journal of the signed copy of `signed.test`, as `rndc sync -clean` would.
+    fs::remove_file(fixture.directory.join("signed.signed.jnl"))?;
+
+    raise_serial_of_signed_copy(fixture)?;
+    check_import_after_bind_has_stopped(fixture)
+}
+
+fn check_import_while_bind_runs(fixture: &ImportFixture<'_>) -> Result<()> {
     let dnskey = wait_for_answer(BIND_PORT, "signed.test DNSKEY")?;
     wait_for_answer(BIND_PORT, "dynamic.test SOA")?;
-    nsupdate_add(BIND_PORT, "dhcp", "dynamic.test", "laptop").ok()?;
-    let old_serial = serial(BIND_PORT, "signed.test")?;
+    add_address_record(BIND_PORT, "dhcp", "dynamic.test", "laptop").ok()?;
+    let bind_serial = serial(BIND_PORT, "signed.test")?;
 
     // `localhost` is skipped, because it is one of BIND's standard local zones. `dynamic.test` fails because
     // the update above is still only in its journal, and `office.test` because it restricts queries.
-    let import = |words| fixture.import(&format!("--named-conf named.conf {words}"));
+    let summary = fixture.import("--named-conf named.conf")?;
     ensure!(
-        import("")?
-            == "localhost.skipped copy.created dynamic.failed office.failed plain.created signed.created"
+        summary == "localhost.skipped copy.created dynamic.failed office.failed plain.created signed.created"
     );
 
     // Importing the zone file by itself also notices the journal, and says how to flush it.
@@ -271,18 +304,16 @@ fn import_from_bind(fixture: &ImportFixture<'_>) -> Result<()> {
     // The created zones keep their DNSSEC key and transfer rules. The secondary zone `copy.test` is fetched
     // from PowerDNS.
     check_dnssec_validates(fixture, "signed.test", &dnskey)?;
-    ensure!(serial(FLASHDNS_PORT, "signed.test")? > old_serial);
+    ensure!(serial(FLASHDNS_PORT, "signed.test")? > bind_serial);
     wait_for_answer(FLASHDNS_PORT, "www.copy.test TXT")?;
-    ensure!(can_transfer("xfr", "plain.test")?);
-    ensure!(can_transfer("xfr", "copy.test")?);
+    ensure!(flashdns_allows_transfer("xfr", "plain.test")?);
+    ensure!(flashdns_allows_transfer("xfr", "copy.test")?);
+    Ok(())
+}
 
-    // BIND writes its zone files when it stops, but leaves the journals in place.
-    Cmd::new("kill").arg(named.0.id().to_string()).ok()?;
-    named.0.wait()?;
-    // Remove the journal, as `rndc sync -clean` would.
-    fs::remove_file(fixture.directory.join("signed.signed.jnl"))?;
-
-    raise_serial_of_signed_copy(fixture)?;
+/// Imports the two zones that failed in [`check_import_while_bind_runs`], `dynamic.test` and `office.test`.
+fn check_import_after_bind_has_stopped(fixture: &ImportFixture<'_>) -> Result<()> {
+    let import = |words| fixture.import(&format!("--named-conf named.conf {words}"));
 
     // `dynamic.test` needs the TSIG key `dhcp`, so it fails while FlashDNS has another key of that name.
     fixture
@@ -292,7 +323,8 @@ fn import_from_bind(fixture: &ImportFixture<'_>) -> Result<()> {
     ensure!(import("--zones dynamic.test")? == "dynamic.failed");
     fixture.platform.hearth("dns key delete dhcp").ok()?;
 
-    // Now the two failed zones are imported. `signed.test` keeps its records, but gets a higher serial.
+    // Now both zones are imported: `--publish-restricted` accepts that `office.test` becomes public.
+    // `signed.test` keeps its records and so counts as unchanged, but gets a higher serial.
     let expected =
         "localhost.skipped copy.unchanged dynamic.created office.created plain.unchanged signed.unchanged";
     ensure!(import("--publish-restricted")? == expected);
@@ -301,9 +333,9 @@ fn import_from_bind(fixture: &ImportFixture<'_>) -> Result<()> {
     // `dynamic.test` has the record from the journal. The key `dhcp` may update only that zone, and may not
     // transfer it.
     ensure!(dig(FLASHDNS_PORT, "laptop.dynamic.test")? == "192.0.2.9\n");
-    nsupdate_add(FLASHDNS_PORT, "dhcp", "dynamic.test", "phone").ok()?;
-    nsupdate_add(FLASHDNS_PORT, "dhcp", "plain.test", "phone").expect_failure()?;
-    ensure!(!can_transfer("dhcp", "dynamic.test")?);
+    add_address_record(FLASHDNS_PORT, "dhcp", "dynamic.test", "phone").ok()?;
+    add_address_record(FLASHDNS_PORT, "dhcp", "plain.test", "phone").expect_failure()?;
+    ensure!(!flashdns_allows_transfer("dhcp", "dynamic.test")?);
     Ok(())
 }
 
@@ -320,10 +352,8 @@ fn raise_serial_of_signed_copy(fixture: &ImportFixture<'_>) -> Result<()> {
         .skip_while(|word| *word != "SOA")
         .nth(3)
         .context("no SOA")?;
-    fs::write(
-        fixture.directory.join("ahead"),
-        dump.replacen(&format!(" {current_serial} "), &format!(" {RAISED_SERIAL} "), 1),
-    )?;
+    let raised_dump = dump.replacen(&format!(" {current_serial} "), &format!(" {RAISED_SERIAL} "), 1);
+    fs::write(fixture.directory.join("ahead"), raised_dump)?;
     fixture
         .command(
             "named-compilezone",

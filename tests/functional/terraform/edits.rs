@@ -1,4 +1,7 @@
 //! Generates a configuration in Terraform's JSON syntax, and random edits that a user might make to it.
+//!
+//! Throughout this file, `#` in a value is a placeholder for a number that grows with each use. For example,
+//! `vm#` becomes a new name, and `#MiB` a size that is larger than any before.
 
 use std::collections::BTreeMap;
 
@@ -11,61 +14,74 @@ use serde_json::{Value, json};
 /// as `vm.n7`.
 pub(super) type Resources = BTreeMap<String, Value>;
 
+/// The size of a new volume.
+const INITIAL_VOLUME_MIB: u32 = 4;
+
 /// A configuration, and the seeded random generator that decides how it is edited.
 pub(super) struct Editor {
     pub(super) resources: Resources,
     pub(super) rng: ChaCha8Rng,
-    /// Incremented on each use, to produce unique names and growing sizes.
+    /// The number that replaced the last `#`.
     counter: u32,
 }
 
 /// An edit's description and the function that applies it.
 pub(super) type Edit = (&'static str, fn(&mut Editor));
 
-/// Edits that the plan must accept. A `#` in a value is replaced with a number that grows with each use.
+/// Edits that the plan must accept.
 pub(super) const VALID_EDITS: &[Edit] = &[
     ("add a VM", Editor::add_vm),
     ("add a volume", Editor::add_volume),
     ("add a record", Editor::add_record),
-    ("attach a volume elsewhere", Editor::attach),
+    ("attach a volume elsewhere", Editor::attach_random_volume),
     ("swap a VM for a new one", |editor| {
-        editor.remove("vm");
+        editor.remove_random("vm");
         editor.add_vm();
     }),
     ("swap a volume for a new one", |editor| {
-        editor.remove("volume");
+        editor.remove_random("volume");
         editor.add_volume();
     }),
     ("swap a network for a new one", |editor| {
-        editor.remove("network");
+        editor.remove_random("network");
         editor.add_network();
     }),
     ("swap a group for a new one", |editor| {
-        editor.remove("security_group");
-        editor.add_group();
+        editor.remove_random("security_group");
+        editor.add_security_group();
     }),
     ("swap a record for a new one", |editor| {
-        editor.remove("dns_record");
+        editor.remove_random("dns_record");
         editor.add_record();
     }),
-    ("detach a volume", |editor| editor.remove("volume_attachment")),
-    ("rename a VM", |editor| editor.set("vm", "name", "vm#")),
-    ("rename a network", |editor| editor.set("network", "name", "net#")),
+    ("detach a volume", |editor| {
+        editor.remove_random("volume_attachment")
+    }),
+    ("rename a VM", |editor| editor.set_random("vm", "name", "vm#")),
+    ("rename a network", |editor| {
+        editor.set_random("network", "name", "net#")
+    }),
     ("rename a group", |editor| {
-        editor.set("security_group", "name", "group#")
+        editor.set_random("security_group", "name", "group#")
     }),
     ("rename a record", |editor| {
-        editor.set("dns_record", "name", "record#")
+        editor.set_random("dns_record", "name", "record#")
     }),
     ("grow a root disk", |editor| {
-        editor.set("vm", "disk_size", "${512 + #}MiB")
+        editor.set_random("vm", "disk_size", "${512 + #}MiB")
     }),
-    ("grow a volume", |editor| editor.set("volume", "size", "#MiB")),
-    ("share a volume", |editor| editor.set("volume", "class", "shared")),
+    ("grow a volume", |editor| {
+        editor.set_random("volume", "size", "#MiB")
+    }),
+    ("share a volume", |editor| {
+        editor.set_random("volume", "class", "shared")
+    }),
     ("change a subnet", |editor| editor.change_subnet(Reference::ById)),
-    ("change a TTL", |editor| editor.set("dns_record", "ttl", "#")),
+    ("change a TTL", |editor| {
+        editor.set_random("dns_record", "ttl", "#")
+    }),
     ("change the rules", |editor| {
-        editor.random_resource("security_group")["rules"] = editor.rules("tcp:#")
+        editor.random_resource("security_group")["rules"] = editor.ingress_rules("tcp:#")
     }),
     ("change a VM's groups", |editor| {
         editor.random_resource("vm")["security_groups"] = json!([editor.random_reference("security_group")])
@@ -73,6 +89,7 @@ pub(super) const VALID_EDITS: &[Edit] = &[
     ("move a VM to a network", |editor| {
         editor.random_resource("vm")["network"] = editor.random_reference("network").into()
     }),
+    // The test gives its three nodes the labels `rack=1` to `rack=3`.
     ("pin a VM to a node", |editor| {
         editor.random_resource("vm")["node_selector"] = json!({"rack": editor.rng.random_range(1..=3)})
     }),
@@ -84,9 +101,11 @@ pub(super) const VALID_EDITS: &[Edit] = &[
 
 /// Edits that the cluster would reject, some only after a resource had already been deleted.
 pub(super) const INVALID_EDITS: &[Edit] = &[
-    ("mistype an image", |editor| editor.set("vm", "image", "tinyy")),
+    ("mistype an image", |editor| {
+        editor.set_random("vm", "image", "tinyy")
+    }),
     ("mistype a network", |editor| {
-        editor.set("vm", "network", "nowhere")
+        editor.set_random("vm", "network", "nowhere")
     }),
     ("mistype a group", |editor| {
         editor.random_resource("vm")["security_groups"] = json!(["nobody"])
@@ -95,26 +114,28 @@ pub(super) const INVALID_EDITS: &[Edit] = &[
         editor.random_resource("vm")["node_selector"] = json!({"rack": "9"})
     }),
     ("take a foreign address", |editor| {
-        editor.set("vm", "address", "192.0.2.1")
+        editor.set_random("vm", "address", "192.0.2.1")
     }),
     ("shrink a root disk", |editor| {
-        editor.set("vm", "disk_size", "1MiB")
+        editor.set_random("vm", "disk_size", "1MiB")
     }),
-    ("shrink a volume", |editor| editor.set("volume", "size", "1MiB")),
+    ("shrink a volume", |editor| {
+        editor.set_random("volume", "size", "1MiB")
+    }),
     ("give a volume a bad name", |editor| {
-        editor.set("volume", "name", "My data")
+        editor.set_random("volume", "name", "My data")
     }),
     ("copy a missing volume", |editor| {
-        editor.set("volume", "source", "nothing")
+        editor.set_random("volume", "source", "nothing")
     }),
     ("make a subnet too small", |editor| {
-        editor.set("network", "subnet", "10.60.#.0/31")
+        editor.set_random("network", "subnet", "10.60.#.0/31")
     }),
     ("mistype a port", |editor| {
-        editor.random_resource("security_group")["rules"] = editor.rules("tcp:70000")
+        editor.random_resource("security_group")["rules"] = editor.ingress_rules("tcp:70000")
     }),
     ("give a record the wrong type", |editor| {
-        editor.set("dns_record", "type", "MX")
+        editor.set_random("dns_record", "type", "MX")
     }),
     ("use a VM's name twice", |editor| {
         let copy = editor.random_resource("vm").clone();
@@ -136,13 +157,13 @@ impl Editor {
         let mut editor = Self {
             resources,
             rng: ChaCha8Rng::seed_from_u64(seed),
-            // New volumes have 4 MiB, so every later value is a larger size.
-            counter: 4,
+            // Start here, so that `#MiB` always grows a volume.
+            counter: INITIAL_VOLUME_MIB,
         };
         for _ in 0..2 {
             for add in [
                 Self::add_network,
-                Self::add_group,
+                Self::add_security_group,
                 Self::add_vm,
                 Self::add_volume,
                 Self::add_record,
@@ -169,7 +190,8 @@ impl Editor {
         text.replace('#', &self.counter.to_string())
     }
 
-    /// Picks a resource of this kind. If there is none, returns an address that matches nothing.
+    /// Returns the Terraform address of a random resource of this kind. If there is none, returns an address
+    /// that matches nothing.
     fn random_address(&mut self, kind: &str) -> String {
         let candidates = self
             .resources
@@ -181,19 +203,21 @@ impl Editor {
             .unwrap_or_else(|| format!("{kind}.none"))
     }
 
+    /// Returns the body of a random resource of this kind. If there is none, adds an empty one.
     fn random_resource(&mut self, kind: &str) -> &mut Value {
         let address = self.random_address(kind);
         self.resources.entry(address).or_default()
     }
 
-    /// Sets `attribute` of a random resource of this kind. A `#` in `text` is replaced with the next number.
-    fn set(&mut self, kind: &str, attribute: &str, text: &str) {
+    /// Sets `attribute` of a random resource of this kind.
+    fn set_random(&mut self, kind: &str, attribute: &str, text: &str) {
         self.random_resource(kind)[attribute] = self.with_next_number(text).into();
     }
 
     /// Returns an expression that refers to a resource by its ID or its name, chosen at random.
     fn reference_to(&mut self, address: &str) -> String {
-        let attribute = if self.rng.random() { "id" } else { "name" };
+        let refers_by_id: bool = self.rng.random();
+        let attribute = if refers_by_id { "id" } else { "name" };
         format!("${{hearth_{address}.{attribute}}}")
     }
 
@@ -202,10 +226,11 @@ impl Editor {
         self.reference_to(&address)
     }
 
-    fn rules(&mut self, traffic: &str) -> Value {
+    fn ingress_rules(&mut self, traffic: &str) -> Value {
         json!([{"direction": "ingress", "traffic": self.with_next_number(traffic), "peer": "outside"}])
     }
 
+    /// Adds a resource with a new name, such as `n7`, which is also its Terraform label.
     fn add(&mut self, kind: &str, mut resource: Value) {
         let name = self.with_next_number("n#");
         resource["name"] = name.as_str().into();
@@ -217,8 +242,8 @@ impl Editor {
         self.add("network", json!({"subnet": subnet}));
     }
 
-    fn add_group(&mut self) {
-        let rules = self.rules("#/udp");
+    fn add_security_group(&mut self) {
+        let rules = self.ingress_rules("#/udp");
         self.add("security_group", json!({"rules": rules}));
     }
 
@@ -226,15 +251,22 @@ impl Editor {
     fn add_vm(&mut self) {
         let has_running_vm = self.resources.values().any(|other| other["running"] == true);
         let running = test_env::is_full() && !has_running_vm;
+        let network = self.random_reference("network");
+        let security_group = self.random_reference("security_group");
         let vm = json!({
-            "image": "tiny", "memory": "128MiB", "disk_size": "512MiB", "running": running, "wait_for": "guest",
-            "network": self.random_reference("network"), "security_groups": [self.random_reference("security_group")],
+                    "image": "tiny",
+                    "memory": "128MiB",
+                    "disk_size": "512MiB",
+                    "running": running,
+                    "wait_for": "guest",
+                    "network": network,
+                    "security_groups": [security_group],
         });
         self.add("vm", vm);
     }
 
     fn add_volume(&mut self) {
-        self.add("volume", json!({"size": "4MiB"}));
+        self.add("volume", json!({"size": format!("{INITIAL_VOLUME_MIB}MiB")}));
     }
 
     /// Adds an A record that refers to a VM, copies a VM's address, or has a fixed address.
@@ -251,20 +283,21 @@ impl Editor {
         self.add("dns_record", record);
     }
 
-    fn attach(&mut self) {
+    fn attach_random_volume(&mut self) {
         let volume = self.random_address("volume");
         self.attach_volume(&volume);
     }
 
+    /// Attaches the volume with this Terraform address to a random VM.
     pub(super) fn attach_volume(&mut self, volume: &str) {
         let attachment = json!({"volume": self.reference_to(volume), "vm": self.random_reference("vm")});
-        // `volume.n5` gets the address `volume_attachment.n5`, which replaces any earlier attachment.
-        self.resources
-            .insert(volume.replace('.', "_attachment."), attachment);
+        // The attachment has its volume's label, so it replaces any earlier attachment of that volume.
+        let attachment_address = volume.replace("volume.", "volume_attachment.");
+        self.resources.insert(attachment_address, attachment);
     }
 
-    /// Removes a resource and the references to it.
-    fn remove(&mut self, kind: &str) {
+    /// Removes a random resource of this kind, and the references to it.
+    fn remove_random(&mut self, kind: &str) {
         let removed = self.random_address(kind);
         let refers_to_removed = |value: &Value| value.to_string().contains(&format!("hearth_{removed}."));
 
@@ -294,7 +327,7 @@ impl Editor {
                 Reference::ById => "10.60.#.0/24",
                 Reference::ByName => "none",
             };
-            self.set("network", "subnet", subnet);
+            self.set_random("network", "subnet", subnet);
             return;
         };
         let subnet = self.with_next_number("10.60.#.0/24");
@@ -314,12 +347,12 @@ impl Editor {
     /// Turns every reference by ID into a reference by name, and vice versa.
     fn swap_names_and_ids(&mut self) {
         for resource in self.resources.values_mut() {
-            // `#` is a temporary name, which keeps the second replacement from undoing the first.
+            // Park the IDs under a temporary name, so that the second replacement does not undo the first.
             let swapped = resource
                 .to_string()
-                .replace(".id}", ".#}")
+                .replace(".id}", ".was_id}")
                 .replace(".name}", ".id}")
-                .replace(".#}", ".name}");
+                .replace(".was_id}", ".name}");
             *resource = serde_json::from_str(&swapped).unwrap_or_default();
         }
     }
