@@ -3,13 +3,15 @@
 //! An orphan is a VM or volume that exists on a node but has no record, because the database (Chainfire) was
 //! restored from an older backup.
 //!
-//! An orphan keeps its ID, epoch and claims, so its node sees an ordinary update and does not restart a
-//! running guest. To delete an orphan, it is adopted into a placeholder project and marked for deletion. It
-//! then follows the normal deletion path, even if its node is down.
+//! An orphan keeps its ID, its epoch (a counter that rises whenever another node may use it) and its claims
+//! (the records that reserve its address and capacity). Its node therefore sees an ordinary update, and does
+//! not restart a running guest.
 //!
-//! The *epoch* rises whenever another node may use the VM or volume. A *claim* reserves a name, an address or
-//! capacity. Each network has a cluster-wide *number*, under which its addresses are claimed. An orphan has a
-//! *conflict* if its address or network number now has another owner.
+//! To delete an orphan, it is adopted into a placeholder project and marked for deletion. It then follows the
+//! normal deletion path, even if its node is down.
+//!
+//! Addresses are claimed under the cluster-wide *number* of their network. An orphan has a *conflict* if its
+//! address or network number now has another owner.
 
 pub(crate) mod from_trash;
 pub(crate) mod overwrite;
@@ -195,9 +197,8 @@ impl<'a> AdoptionPlan<'a> {
         self.admit_vm(&vm).await?;
         // The node was told to stop this guest because of the conflict. Keep it stopped.
         if orphan.value.conflict {
-            vm.desired = Desired::Stopped;
             vm.forced = true;
-            vm.power_generation = vm.generation;
+            request_power_state(&mut vm, Desired::Stopped);
         }
 
         self.recover_image(&mut vm, files).await?;
@@ -209,9 +210,11 @@ impl<'a> AdoptionPlan<'a> {
             .adopt_ports(&orphan.value.vm, &mut vm, &mut self.notes)
             .await?;
         self.add(port_writes);
-        for reported in std::mem::take(&mut vm.volumes) {
-            let attached = self.attach(&vm, &reported).await?;
-            vm.volumes.extend(attached);
+        let reported_volumes = std::mem::take(&mut vm.volumes);
+        for reported in reported_volumes {
+            if let Some(attached) = self.attach(&vm, &reported).await? {
+                vm.volumes.push(attached);
+            }
         }
         self.replace_orphan_vm(orphan, &vm).await?;
         Ok(vm.name)
@@ -238,9 +241,8 @@ impl<'a> AdoptionPlan<'a> {
     /// Marks an orphaned VM for deletion. As with any deleted VM, its volumes are kept.
     pub async fn delete_vm(&mut self, orphan: &Stored<OrphanVm>) -> Result<(), ApiError> {
         let mut vm = self.vm_record(&orphan.value);
-        vm.desired = Desired::Deleted;
+        request_power_state(&mut vm, Desired::Deleted);
         vm.ha = false;
-        vm.power_generation = vm.generation;
         vm.volumes.clear();
         vm.security_groups.clear();
         if orphan.value.conflict {
@@ -292,12 +294,16 @@ impl<'a> AdoptionPlan<'a> {
         }
         let project = Some(self.project_id);
         let name_is_free = self.store.image_by_name(project, &image.name).await?.is_none();
-        // A VM with a boot volume does not need the image, because the volume is a full copy. Registering
-        // also needs a free name and the image's file on this server. Without those, the VM still runs: its
-        // node caches the file for as long as the VM is there.
-        if vm.boot_volume().is_some() || !name_is_free || !files.path(&image.sha256).exists() {
+        // A boot volume is a full copy of the image, so its VM does not need the image any more.
+        if vm.boot_volume().is_some() {
             return Ok(());
         }
+        // If the image cannot be registered, the VM still runs, because its node caches the file.
+        let can_register = name_is_free && files.path(&image.sha256).exists();
+        if !can_register {
+            return Ok(());
+        }
+
         let record = ImageRecord {
             version: VERSION,
             id: image.id,
@@ -328,77 +334,25 @@ impl<'a> AdoptionPlan<'a> {
         Ok(())
     }
 
-    /// Finds the VM's private network in the project, or creates it there. With `conflict`, the VM has no
-    /// claim on its former address, and a new network does not reuse the former number.
-    pub(crate) async fn join_network(&mut self, vm: &mut VmRecord, conflict: bool) -> Result<(), ApiError> {
+    /// Puts the VM into the project's counterpart of its former network. A VM in the cluster's shared network
+    /// has no `network`, and stays there.
+    pub(crate) async fn join_network(
+        &mut self,
+        vm: &mut VmRecord,
+        has_conflict: bool,
+    ) -> Result<(), ApiError> {
         let Some(former) = vm.network.clone() else {
             return Ok(());
         };
         if former.options.bridge.is_some() {
             return self.join_bridge(vm, &former).await;
         }
+        vm.network = Some(self.find_or_recreate_network(vm, &former, has_conflict).await?);
 
-        let networks_key = keys::networks(self.project_id);
-        let mut networks = self.store.networks(self.project_id).await?;
-        self.change
-            .guards
-            .push(unchanged(&networks_key, networks.revision));
-        let project_networks = &mut networks.value.networks;
-        if let Some((name, network)) = project_networks
-            .iter()
-            .find(|(_, network)| network.subnet.overlaps(former.subnet))
-        {
-            // The project has a network in this address range. The VM joins it if the subnets are equal.
-            if network.subnet != former.subnet {
-                let message = format!(
-                    "its network {} overlaps network `{name}` of project `{}`",
-                    former.subnet, self.project
-                );
-                return Err(precondition_error(
-                    message,
-                    "delete that network, or adopt it into another project",
-                ));
-            }
-            vm.network = Some(network.to_vm_network(name));
-        } else {
-            // Recreate the network, and claim its number.
-            let number = self.choose_network_number(vm, former.number, conflict).await?;
-            let record = NetworkRecord {
-                number,
-                subnet: former.subnet,
-                created_at_ms: now_ms(),
-                options: former.options.clone(),
-            };
-            let replaced = project_networks.insert(former.name.clone(), record);
-            if replaced.is_some() {
-                let message = format!(
-                    "project `{}` has a different network named `{}`",
-                    self.project, former.name
-                );
-                return Err(precondition_error(
-                    message,
-                    "delete that network, or adopt it into another project",
-                ));
-            }
-            let claim = NetworkNumberRecord {
-                version: VERSION,
-                project_id: self.project_id,
-            };
-            self.add(create_record_writes(&keys::network_number(number), &claim)?);
-            self.change.writes.push(encode(&networks_key, &networks.value)?);
-            self.notes.push(format!(
-                "created the network `{}` ({})",
-                former.name, former.subnet
-            ));
-            vm.network = Some(VmNetwork {
-                number,
-                ..former.clone()
-            });
-        }
-
-        // Addresses are claimed per network number, so release the claim under the old number.
-        if vm.network_number() != Some(former.number) {
-            if !conflict {
+        let has_new_number = vm.network_number() != Some(former.number);
+        if has_new_number {
+            // Release the address under the old number. After a conflict, the VM has no such claim.
+            if !has_conflict {
                 let old_claim_key = keys::address(Some(former.number), vm.placement.address);
                 self.change.writes.push(Op::delete(old_claim_key));
             }
@@ -407,18 +361,80 @@ impl<'a> AdoptionPlan<'a> {
         Ok(())
     }
 
+    /// Returns the project's private network with the subnet of `former`, and creates it if there is none.
+    async fn find_or_recreate_network(
+        &mut self,
+        vm: &VmRecord,
+        former: &VmNetwork,
+        has_conflict: bool,
+    ) -> Result<VmNetwork, ApiError> {
+        let clash_error = |message: String| {
+            precondition_error(message, "delete that network, or adopt it into another project")
+        };
+        let networks_key = keys::networks(self.project_id);
+        let mut stored = self.store.networks(self.project_id).await?;
+        self.change.guards.push(unchanged(&networks_key, stored.revision));
+        let project_networks = &mut stored.value.networks;
+
+        let overlapping = project_networks
+            .iter()
+            .find(|(_, network)| network.subnet.overlaps(former.subnet));
+        if let Some((name, network)) = overlapping {
+            if network.subnet != former.subnet {
+                return Err(clash_error(format!(
+                    "its network {} overlaps network `{name}` of project `{}`",
+                    former.subnet, self.project
+                )));
+            }
+            return Ok(network.to_vm_network(name));
+        }
+
+        // Recreate the network, and claim its number.
+        let number = self
+            .choose_network_number(vm, former.number, has_conflict)
+            .await?;
+        let record = NetworkRecord {
+            number,
+            subnet: former.subnet,
+            created_at_ms: now_ms(),
+            options: former.options.clone(),
+        };
+        let namesake = project_networks.insert(former.name.clone(), record);
+        if namesake.is_some() {
+            return Err(clash_error(format!(
+                "project `{}` has a different network named `{}`",
+                self.project, former.name
+            )));
+        }
+        let claim = NetworkNumberRecord {
+            version: VERSION,
+            project_id: self.project_id,
+        };
+        self.add(create_record_writes(&keys::network_number(number), &claim)?);
+        self.change.writes.push(encode(&networks_key, &stored.value)?);
+        self.notes.push(format!(
+            "created the network `{}` ({})",
+            former.name, former.subnet
+        ));
+        Ok(VmNetwork {
+            number,
+            ..former.clone()
+        })
+    }
+
     /// Returns the number for a recreated network. That is `former` if no other project can be using that
     /// number, and otherwise a free number.
     async fn choose_network_number(
         &self,
         vm: &VmRecord,
         former: u16,
-        conflict: bool,
+        has_conflict: bool,
     ) -> Result<u16, ApiError> {
         let is_in_use = self.store.network_numbers().await?.contains(&former);
-        if !is_in_use && !conflict && !self.shares_network_with_other_projects(vm).await? {
+        if !is_in_use && !has_conflict && !self.shares_network_with_other_projects(vm).await? {
             return Ok(former);
         }
+        // A number that looks free may be in use on a node that has not reported its VMs yet.
         self.store.check_all_reported().await?;
         let free_number = self.store.free_network_number().await?;
         free_number
@@ -468,9 +484,9 @@ impl<'a> AdoptionPlan<'a> {
 
     /// Schedules a restart of the VM, because NICs are configured only when the guest starts.
     fn schedule_restart(&mut self, vm: &mut VmRecord, reason: &str) {
-        // Setting `boot_generation` to the current generation requests the restart. If it is set already, the
-        // user has been told.
-        if vm.desired == Desired::Running && vm.boot_generation != vm.generation {
+        // The node restarts a guest whose `boot_generation` is raised to the VM's current generation.
+        let is_already_scheduled = vm.boot_generation == vm.generation;
+        if vm.desired == Desired::Running && !is_already_scheduled {
             self.notes.push(format!("it is restarted because {reason}"));
         }
         vm.boot_generation = vm.generation;
@@ -511,6 +527,7 @@ impl<'a> AdoptionPlan<'a> {
             .await?;
         let mut claim_revision = revision_of(holder.as_ref());
         if holder.is_some_and(|holder| holder.value.vm != vm.id) {
+            // An address that looks free may be in use on a node that has not reported its VMs yet.
             self.store.check_all_reported().await?;
             let subnet = subnet_of(vm, config);
             let taken = self.store.taken_addresses(number).await?;
@@ -531,7 +548,8 @@ impl<'a> AdoptionPlan<'a> {
 
         // The IPv6 address follows from the IPv4 address, which may have changed.
         let mut port = vm.primary_port();
-        port.derive_ipv6(port.options.ipv6.map(plasmavmc_core::Subnet6::of));
+        let ipv6_subnet = port.options.ipv6.map(plasmavmc_core::Subnet6::of);
+        port.derive_ipv6(ipv6_subnet);
         vm.set_port(port);
         let key = keys::address(number, vm.placement.address);
         self.change.guards.push(unchanged(&key, claim_revision));
@@ -547,11 +565,12 @@ impl<'a> AdoptionPlan<'a> {
         let stored = self.store.volume(self.project_id, reported.id).await?;
         let detached = stored
             .filter(|stored| stored.value.volume.holder == Holder::Nobody && !stored.value.volume.deleting);
-        let record = if let Some(orphan) = self
+        let orphan = self
             .store
             .get::<OrphanVolume>(&orphan_volume_key(reported.id))
-            .await?
-        {
+            .await?;
+
+        let record = if let Some(orphan) = orphan {
             let record = attached_record(self.volume_record(&orphan.value), vm, reported);
             self.replace_orphan_volume(&orphan, &record).await?;
             self.notes
@@ -588,13 +607,19 @@ impl<'a> AdoptionPlan<'a> {
     }
 }
 
+/// Sets the VM's desired state, as a new request that was made in its current generation.
+fn request_power_state(vm: &mut VmRecord, desired: Desired) {
+    vm.desired = desired;
+    vm.power_generation = vm.generation;
+}
+
 /// Returns `record` with `vm` as its holder, as the node has `reported` it.
 fn attached_record(mut record: VolumeRecord, vm: &VmRecord, reported: &VmVolume) -> VolumeRecord {
-    // Keep the epoch in which the node has the volume open. If the record's epoch is later, go one
-    // higher, above any epoch that another node can have used.
     if record.volume.epoch > reported.epoch {
+        // Another node may have used the volume since. Move on to an epoch that no node has used.
         record.volume.epoch += 1;
     } else {
+        // Keep the epoch in which the VM's node has the volume open.
         record.volume.epoch = reported.epoch;
     }
     record.volume.holder = Holder::Vm {
@@ -609,14 +634,14 @@ fn attached_record(mut record: VolumeRecord, vm: &VmRecord, reported: &VmVolume)
     record
 }
 
-/// Chooses another address for a port, or returns `None` if no address is free. The address is unspecified if
-/// the LAN's DHCP server assigns it.
+/// Chooses another address for a port, or returns `None` if no address is free.
 fn replacement_address(port: &Port, subnet: Network, taken: &BTreeSet<Ipv4Addr>) -> Option<Ipv4Addr> {
     let Some(bridge) = port.bridge() else {
         return subnet.choose(taken, rand::random());
     };
     match &bridge.addresses {
         Some(range) => range.choose(taken, rand::random()),
+        // The LAN's DHCP server assigns the address.
         None => Some(Ipv4Addr::UNSPECIFIED),
     }
 }

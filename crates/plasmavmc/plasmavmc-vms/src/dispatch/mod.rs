@@ -21,6 +21,7 @@ use hearth_types::Name;
 use iam_client::OpContext;
 use plasmavmc_client::settings::VmDetails;
 use plasmavmc_core::admission::Verdict;
+use plasmavmc_store::WriteSet;
 use plasmavmc_store::node::unsupported_agent_message;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
@@ -29,7 +30,7 @@ use uuid::Uuid;
 use crate::app::idempotency::{IdempotencyKey, IdempotentRequest};
 use crate::change::admission::Admission;
 use crate::change::apply::apply;
-use crate::change::{Change, Context, PowerAction, Subject};
+use crate::change::{Change, Context, PlannedChange, PowerAction, Subject};
 use crate::{App, Scope};
 
 /// Submits a change of the VM or volume `name`. The response shows the resource as it will be after the
@@ -59,85 +60,110 @@ async fn submit(
     change: &Change,
     idempotent: &IdempotentRequest<'_>,
 ) -> Result<Value, ApiError> {
-    let store = scope.store;
-    let project = scope.project.id;
-
-    // A clone creates a VM. The lock only reduces its conflicts with the project's other creations.
+    // A clone creates a VM. The lock only reduces its conflicts with the project's other creations, so the
+    // clone goes ahead even if it cannot get the lock.
     let _lock = match change {
-        Change::Clone(_) => app.project_locks().acquire(project).await.ok(),
+        Change::Clone(_) => app.project_locks().acquire(scope.project.id).await.ok(),
         _ => None,
     };
-    // An attempt returns `Ok(None)` after a conflict, and is then repeated.
     idempotent
-        .run(|| async {
-            let cx = Context {
-                app,
-                scope,
-                actor: ctx.actor().name(),
-                caller: Some(ctx),
-                id: Uuid::now_v7(),
-            };
-
-            // Read the jobs before the records. If a job leaves the queue in between, its change is then
-            // visible in the records instead of being missed.
-            let jobs = store.jobs(Some(project)).await?;
-            let earlier_jobs: Vec<_> = jobs.records().collect();
-            let (ids, current) = change.find_subject(scope, name).await?;
-            let projected = queue::projected_subject(&cx, ids, &current, &earlier_jobs).await?;
-            let subject = projected.as_ref().unwrap_or(&current);
-            let mut planned = change.plan(&cx, subject).await?;
-            // A plan without an operation changes nothing, so only its response has to be stored.
-            let Some(operation) = &planned.operation else {
-                let is_stored = idempotent
-                    .store_response(&planned.response, current.guards())
-                    .await?;
-                return Ok(is_stored.then_some(planned.response));
-            };
-
-            // Decide whether the request is refused, is queued or runs now.
-            refuse_unsupported_agent(scope, &current).await?;
-            let mut admission = Admission::decide(store, &current, &earlier_jobs, planned.activity).await?;
-            admission.wait_for_move(&current);
-            admission.check(Verdict::Refuse, ErrorKind::FailedPrecondition)?;
-            // Jobs do not run in a dry run, so the request is applied immediately instead of being queued.
-            let blocker = if store.is_dry_run() {
-                None
-            } else {
-                admission.first_with_verdict(Verdict::Queue)
-            };
-            let is_queued = blocker.is_some();
-            let mut write_set = match blocker {
-                Some(blocker) => {
-                    queue::enqueue(&cx, change, ids, subject, &earlier_jobs, &mut planned, blocker).await?
-                }
-                None => admission.cancel_superseded(&jobs, operation)?,
-            };
-
-            // The plan assumed that the queued requests run first. If this request runs now, ahead of them,
-            // plan it again against the current state.
-            if !is_queued && projected.is_some() {
-                let replanned = change.plan(&cx, &current).await;
-                if replanned.is_err() && store.is_dry_run() {
-                    return Err(ApiError::new(
-                        ErrorKind::Unimplemented,
-                        "a request that depends on queued ones has no dry run",
-                    ));
-                }
-                planned = replanned?;
-            }
-
-            // Commit. The guards of `jobs` fail if another job was queued after the admission decision.
-            write_set.guards.extend(jobs.guards.iter().cloned());
-            let write_set = write_set.and(idempotent.write_set(&planned.response)?);
-            let response = planned.response.take();
-            let committed = if is_queued {
-                store.commit("queueing a request", write_set).await?
-            } else {
-                apply(app, &current, planned, admission, write_set).await?
-            };
-            Ok(committed.then_some(response))
-        })
+        .run(|| try_submit(app, ctx, scope, name, change, idempotent))
         .await
+}
+
+/// Makes one attempt at [`submit`]. Returns the response, or `None` if a record changed concurrently and the
+/// attempt must be repeated.
+async fn try_submit(
+    app: &App,
+    ctx: &OpContext,
+    scope: &Scope<'_>,
+    name: &str,
+    change: &Change,
+    idempotent: &IdempotentRequest<'_>,
+) -> Result<Option<Value>, ApiError> {
+    let store = scope.store;
+    let cx = Context {
+        app,
+        scope,
+        actor: ctx.actor().name(),
+        caller: Some(ctx),
+        id: Uuid::now_v7(),
+    };
+
+    // Read the jobs before the records. If a job leaves the queue in between, its change is then visible in
+    // the records instead of being missed.
+    let jobs = store.jobs(Some(scope.project.id)).await?;
+    let earlier_jobs: Vec<_> = jobs.records().collect();
+    let (ids, current) = change.find_subject(scope, name).await?;
+    let projected = queue::projected_subject(&cx, ids, &current, &earlier_jobs).await?;
+    let has_queued_requests = projected.is_some();
+    let after_queue = projected.as_ref().unwrap_or(&current);
+    let mut planned = change.plan(&cx, after_queue).await?;
+    // A plan without an operation changes nothing, so only its response has to be stored.
+    let Some(operation) = &planned.operation else {
+        let is_stored = idempotent
+            .store_response(&planned.response, current.guards())
+            .await?;
+        return Ok(is_stored.then_some(planned.response));
+    };
+
+    // Fail if the request is refused.
+    refuse_unsupported_agent(scope, &current).await?;
+    let mut admission = Admission::decide(store, &current, &earlier_jobs, planned.activity).await?;
+    admission.wait_for_move(&current);
+    admission.check(Verdict::Refuse, ErrorKind::FailedPrecondition)?;
+
+    // Either transaction below stores the response for retries. It also has the guards of `jobs`, which fail
+    // if another job was queued after the admission decision.
+    let complete_transaction = |mut write_set: WriteSet, response: &Value| -> Result<WriteSet, ApiError> {
+        write_set.guards.extend(jobs.guards.iter().cloned());
+        Ok(write_set.and(idempotent.write_set(response)?))
+    };
+
+    // Queue the request if it has to wait. Jobs do not run in a dry run, so a dry run never queues.
+    if !store.is_dry_run()
+        && let Some(blocker) = admission.first_with_verdict(Verdict::Queue)
+    {
+        let job_writes = queue::enqueue(
+            &cx,
+            change,
+            ids,
+            after_queue,
+            &earlier_jobs,
+            &mut planned,
+            blocker,
+        )
+        .await?;
+        let write_set = complete_transaction(job_writes, &planned.response)?;
+        let committed = store.commit("queueing a request", write_set).await?;
+        return Ok(committed.then_some(planned.response));
+    }
+
+    // Otherwise apply it now.
+    let cancellations = admission.cancel_superseded(&jobs, operation)?;
+    if has_queued_requests {
+        planned = plan_ahead_of_queue(&cx, change, &current).await?;
+    }
+    let write_set = complete_transaction(cancellations, &planned.response)?;
+    let response = planned.response.take();
+    let committed = apply(app, &current, planned, admission, write_set).await?;
+    Ok(committed.then_some(response))
+}
+
+/// Plans a change again, against the current state. Its first plan assumed that the queued requests run
+/// first, but the change overtakes them.
+async fn plan_ahead_of_queue(
+    cx: &Context<'_>,
+    change: &Change,
+    current: &Subject,
+) -> Result<PlannedChange, ApiError> {
+    match change.plan(cx, current).await {
+        Err(_) if cx.scope.store.is_dry_run() => Err(ApiError::new(
+            ErrorKind::Unimplemented,
+            "a request that depends on queued ones has no dry run",
+        )),
+        result => result,
+    }
 }
 
 /// Returns the node of the subject's VM or, without a VM, the node that holds its volume.
@@ -159,8 +185,8 @@ async fn refuse_unsupported_agent(scope: &Scope<'_>, subject: &Subject) -> Resul
         return Ok(());
     };
     let node = scope.store.node(&name).await?;
-    // A live node takes no work only if its agent is unsupported.
-    if node.is_some_and(|node| node.alive && !node.takes_work()) {
+    let has_unsupported_agent = node.is_some_and(|node| node.alive && !node.takes_work());
+    if has_unsupported_agent {
         return Err(ApiError::new(
             ErrorKind::FailedPrecondition,
             unsupported_agent_message(&name),

@@ -30,6 +30,9 @@ use self::contents::appliance_conflict;
 use crate::app::idempotency::{IdempotencyKey, IdempotentRequest};
 use crate::{App, Scope, wire};
 
+/// An image's owner is a project, or `None` if the image is public.
+const PUBLIC: Option<ProjectId> = None;
+
 fn image_not_found(name: &str) -> ApiError {
     ApiError::new(ErrorKind::NotFound, format!("image `{name}` not found"))
         .hint("list images with `hearth image list`")
@@ -53,8 +56,8 @@ pub(crate) fn project_image(record: &ImageRecord) -> ProjectImage {
     }
 }
 
-/// Returns the project's scope if the caller has `action` on the project or `cluster_action` on the root. The
-/// second check supports custom roles that manage images with cluster-wide permissions only.
+/// Returns the project's scope if the caller may perform `action` in the project, or `cluster_action` in the
+/// whole cluster. The second check supports custom roles that have only cluster-wide permissions for images.
 pub(crate) fn project_scope<'a>(
     app: &'a App,
     ctx: &OpContext,
@@ -76,7 +79,7 @@ pub(crate) fn project_scope<'a>(
     }
 }
 
-/// Looks up an image by name in `project`, or among the public images if `project` is `None`.
+/// Looks up an image by name in `project`, which may be [`PUBLIC`].
 async fn find(
     store: &Store,
     project: Option<ProjectId>,
@@ -93,7 +96,7 @@ async fn find(
 pub async fn resolve(scope: &Scope<'_>, name: &str) -> Result<Option<Stored<ImageRecord>>, ApiError> {
     match find(scope.store, Some(scope.project.id), name).await? {
         Some(own) => Ok(Some(own)),
-        None => find(scope.store, None, name).await,
+        None => find(scope.store, PUBLIC, name).await,
     }
 }
 
@@ -116,7 +119,7 @@ async fn visible_images<T>(
 
 pub async fn list(app: &App, ctx: &OpContext) -> Result<ImageList, ApiError> {
     let store = app.authorize_in_cluster(ctx, "vmc.image.list")?;
-    let items = visible_images(store, None, wire::image).await?;
+    let items = visible_images(store, PUBLIC, wire::image).await?;
     Ok(ImageList { items })
 }
 
@@ -132,7 +135,7 @@ pub async fn list_in_project(
 
 pub async fn get(app: &App, ctx: &OpContext, name: &str) -> Result<Image, ApiError> {
     let store = app.authorize_in_cluster(ctx, "vmc.image.list")?;
-    let image = find(store, None, name)
+    let image = find(store, PUBLIC, name)
         .await?
         .ok_or_else(|| image_not_found(name))?;
     Ok(wire::image(&image.value))
@@ -164,22 +167,21 @@ pub async fn set_public(
     let scope = app.authorize_in_project(ctx, "vmc.projectimage.list", project)?;
     let project_id = Some(scope.project.id);
     let store = app.authorize_in_cluster(ctx, "vmc.image.publish")?;
-    // The owner of a public image is `None`.
     let (old_owner, new_owner, call) = if public {
-        (project_id, None, "publish_image")
+        (project_id, PUBLIC, "publish_image")
     } else {
-        (None, project_id, "unpublish_image")
+        (PUBLIC, project_id, "unpublish_image")
     };
     let idempotent = IdempotentRequest::new(store, project_id, key, call, &name)?;
     idempotent
         .run(|| async {
-            let source = find(store, old_owner, name)
+            let at_old_owner = find(store, old_owner, name)
                 .await?
                 .filter(|image| !image.value.deleting);
-            let destination = find(store, new_owner, name).await?;
-            let Some(image) = source else {
+            let at_new_owner = find(store, new_owner, name).await?;
+            let Some(image) = at_old_owner else {
                 // Either the image does not exist, or it already has the requested visibility.
-                let existing = destination.ok_or_else(|| image_not_found(name))?;
+                let existing = at_new_owner.ok_or_else(|| image_not_found(name))?;
                 let response = project_image(&existing.value);
                 let guard = unchanged(&existing.value.key(), existing.revision);
                 if !idempotent.store_response(&response, vec![guard]).await? {
@@ -187,7 +189,7 @@ pub async fn set_public(
                 }
                 return Ok(Some(response));
             };
-            if let Some(other) = destination {
+            if let Some(other) = at_new_owner {
                 if other.value.id == image.value.id {
                     // The image moved between the two reads.
                     return Ok(None);
@@ -197,8 +199,8 @@ pub async fn set_public(
                 return Err(ApiError::new(ErrorKind::AlreadyExists, message)
                     .hint("delete one of them, or import the file under another name"));
             }
-            // Servers of releases without private images delete their copy of the file when the public record
-            // is removed, so this server must have its own copy first.
+            // A server of an older release knows no private images, and deletes its copy of the file when an
+            // image is unpublished. This server must therefore have its own copy first.
             if !public && !app.images().path(&image.value.sha256).exists() {
                 let message = format!("this server has no copy of image `{name}` yet");
                 return Err(ApiError::new(ErrorKind::Unavailable, message).hint("try again in a moment"));
@@ -227,8 +229,8 @@ pub async fn delete(
     key: &IdempotencyKey,
 ) -> Result<(), ApiError> {
     let store = app.authorize_in_cluster(ctx, "vmc.image.delete")?;
-    delete_from(app, store, None, name, when_unused, key).await?;
-    try_delete_retired(app, None).await;
+    delete_from(app, store, PUBLIC, name, when_unused, key).await?;
+    try_delete_retired(app, PUBLIC).await;
     Ok(())
 }
 
@@ -266,17 +268,22 @@ async fn delete_from(
             let image = find(store, project, name)
                 .await?
                 .ok_or_else(|| image_not_found(name))?;
-            let Some(marked) = store.set_image_deleting(&image, true).await? else {
+            let deleting = true;
+            let Some(marked) = store.set_image_deleting(&image, deleting).await? else {
                 return Ok(None);
             };
             if let Some(in_use_error) = find_usage_conflict(store, &marked.value, name).await? {
                 // A data disk of an appliance cannot be retired, because the appliance refers to it by name.
-                if when_unused && appliance_conflict(store, &marked.value).await?.is_none() {
-                    let is_retired = retire(store, &marked, &idempotent).await?;
-                    return Ok(is_retired.then_some(()));
+                let may_retire = when_unused && appliance_conflict(store, &marked.value).await?.is_none();
+                if !may_retire {
+                    let deleting = false;
+                    store.set_image_deleting(&marked, deleting).await?;
+                    return Err(in_use_error);
                 }
-                store.set_image_deleting(&marked, false).await?;
-                return Err(in_use_error);
+                if !retire(store, &marked, &idempotent).await? {
+                    return Ok(None);
+                }
+                return Ok(Some(()));
             }
 
             // Hold the lock until the file is removed, so that a concurrent import of the same file cannot
@@ -298,7 +305,7 @@ async fn retire(
     image: &Stored<ImageRecord>,
     idempotent: &IdempotentRequest<'_>,
 ) -> Result<bool, ApiError> {
-    // Shorten the name, so that it has at most 63 characters with the suffix.
+    // A name has at most 63 characters, and the suffix takes 17 of them.
     let name = format!(
         "{:.46}-retired-{:08x}",
         image.value.name.as_str(),
@@ -339,23 +346,26 @@ pub async fn delete_retired(app: &App, prefix: &str) -> Result<(), ApiError> {
     for marker in markers {
         let project = marker.value.project;
         let name = marker.value.name.as_str();
-        let stored = find(store, project, name).await?;
-        // Another creation time means that a later image has taken the name.
-        if let Some(image) = stored
-            && image.value.created_at_ms == marker.value.created_at_ms
-        {
+        // An image with another creation time is a later one that has taken the name.
+        let retired = find(store, project, name)
+            .await?
+            .filter(|image| image.value.created_at_ms == marker.value.created_at_ms);
+        if let Some(image) = retired {
             if used.contains(&image.value.id) {
                 continue;
             }
             let when_unused = false;
-            match delete_from(app, store, project, name, when_unused, &IdempotencyKey(None)).await {
+            let no_key = IdempotencyKey(None);
+            match delete_from(app, store, project, name, when_unused, &no_key).await {
+                Ok(()) => {}
                 // The image is in use after all, or was just deleted. Keep the marker for the next call.
                 Err(error) if matches!(error.kind, ErrorKind::FailedPrecondition | ErrorKind::NotFound) => {
                     continue;
                 }
-                result => result?,
+                Err(error) => return Err(error),
             }
         }
+        // The retired image is gone, so its marker is no longer needed.
         store.remove_deferred(deferred::IMAGES, &marker).await?;
     }
     Ok(())

@@ -32,10 +32,12 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 const ERROR_BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(30));
 /// Number of transient errors after which a job fails. The delays between them add up to about three minutes.
 const MAX_ERRORS: u32 = 10;
-/// Lower limit for cluster backups, because each attempt copies everything again.
+/// Cluster backups get fewer attempts, because each attempt copies everything again.
 const MAX_CLUSTER_BACKUP_ERRORS: u32 = 6;
-/// Lower limit for image jobs, because a request is waiting. The delays add up to half a minute.
+/// Image jobs get fewer attempts, because a request is waiting. The delays add up to half a minute.
 const MAX_IMAGE_ERRORS: u32 = 6;
+/// A job's record counts its starts in `attempts`. This is the count during its first attempt.
+const FIRST_START: u32 = 1;
 /// Maximum number of starts of a job that copies everything again each time. Such a job may itself be what
 /// crashes the server.
 const MAX_STARTS: u32 = 6;
@@ -84,10 +86,19 @@ struct Shared {
 
 struct Worker {
     is_clean_up: bool,
-    /// Dropping this guard cancels the worker. `None` once that has been done.
-    stop: Option<DropGuard>,
-    /// This token is cancelled when the worker's task has ended.
-    ended: CancellationToken,
+    cancel_on_drop: Option<DropGuard>,
+    /// Signals, by being cancelled, that the worker's task has ended.
+    end_signal: CancellationToken,
+}
+
+impl Worker {
+    fn cancel(&mut self) {
+        self.cancel_on_drop = None;
+    }
+
+    fn has_ended(&self) -> bool {
+        self.end_signal.is_cancelled()
+    }
 }
 
 pub fn task(app: &App, term: &Term, executor: Box<dyn Executor>) -> BackgroundTask {
@@ -114,8 +125,9 @@ impl Runner {
     async fn pass(&mut self) -> PassResult {
         // Remove finished workers before reading the records, so that the records include everything those
         // workers wrote.
-        self.running.retain(|_, worker| !worker.ended.is_cancelled());
-        let jobs = self.app.store().jobs(None).await?;
+        self.running.retain(|_, worker| !worker.has_ended());
+        let any_project = None;
+        let jobs = self.app.store().jobs(any_project).await?;
         let restored_revision = self.app.store().cluster_record().await?.restored_revision;
 
         // An error in one job must not hold up the others, so it is returned only at the end.
@@ -145,7 +157,7 @@ impl Runner {
         if let Some(worker) = self.running.get_mut(&record.id) {
             if record.outcome.is_some() && !worker.is_clean_up {
                 // The job was cancelled or has finished. Stop its worker, so that the clean-up can start.
-                worker.stop = None;
+                worker.cancel();
             }
             return Ok(JobStatus::Handled);
         }
@@ -162,11 +174,10 @@ impl Runner {
             stale::abandon(&job).await?;
             return Ok(JobStatus::Handled);
         }
-        // This transfer has lost its HTTP request, so only the clean-up remains.
-        if matches!(record.task, Task::Transfer(_)) {
-            job.record
-                .outcome
-                .get_or_insert_with(|| Err(transfer::INTERRUPTED.to_owned()));
+        // A transfer that gets here has lost its HTTP request. Give it an outcome, so that its worker only
+        // cleans up.
+        if matches!(record.task, Task::Transfer(_)) && record.outcome.is_none() {
+            job.record.outcome = Some(Err(transfer::INTERRUPTED.to_owned()));
         }
         let is_queued = job.record.outcome.is_none() && !record.has_started();
         if is_queued && let Some(reason) = wait_reason(job.store(), record, &jobs.before(record)).await? {
@@ -183,18 +194,18 @@ impl Runner {
 
     fn spawn(&mut self, job: Job) {
         let stop = CancellationToken::new();
-        let ended = CancellationToken::new();
+        let end_signal = CancellationToken::new();
         let shared = self.shared.clone();
         let worker = Worker {
             is_clean_up: job.record.outcome.is_some(),
-            stop: Some(stop.clone().drop_guard()),
-            ended: ended.clone(),
+            cancel_on_drop: Some(stop.clone().drop_guard()),
+            end_signal: end_signal.clone(),
         };
         self.running.insert(job.record.id, worker);
         self.app.tasks().spawn("job", Kind::Background, async move {
             // The guard marks the worker as ended even after a panic. It is dropped before the runner is
             // woken, so that the next pass sees the mark.
-            let ended_guard = ended.drop_guard();
+            let ended_guard = end_signal.drop_guard();
             stop.run_until_cancelled(shared.work(job)).await;
             drop(ended_guard);
             shared.worker_ended.send_replace(());
@@ -227,9 +238,9 @@ impl Shared {
     /// Runs the job until it has an outcome.
     async fn run(&self, job: &mut Job) -> Result<(), ApiError> {
         let mut error_count = 0;
-        let mut attempts = job.record.attempts + 1;
+        let mut start_count = job.record.attempts + 1;
         loop {
-            let Err(error) = self.attempt(job, attempts).await else {
+            let Err(error) = self.attempt(job, start_count).await else {
                 return Ok(());
             };
             let Some(delay) = retry_after(&job.record, error.kind, &mut error_count) else {
@@ -237,19 +248,21 @@ impl Shared {
             };
             job.step("retrying", Some(error.message)).await?;
             sleep(delay).await;
-            // `attempts` counts the starts by a new worker, which `MAX_STARTS` limits. A retry by the same
-            // worker only raises it to 2, which records that the first attempt is over.
-            attempts = attempts.max(2);
+            // The record must show that the first attempt is over, so the first retry counts as a start.
+            // Later retries do not, because `MAX_STARTS` is meant to limit only the starts of new workers.
+            if start_count == FIRST_START {
+                start_count += 1;
+            }
         }
     }
 
-    /// Stores `attempts` in the job's record and executes the job once. A success is stored as its outcome.
-    async fn attempt(&self, job: &mut Job, attempts: u32) -> Result<(), ApiError> {
-        let starts_over = matches!(
+    /// Stores `start_count` in the job's record and executes the job once. Stores a success as its outcome.
+    async fn attempt(&self, job: &mut Job, start_count: u32) -> Result<(), ApiError> {
+        let copies_everything_again = matches!(
             job.record.task,
             Task::CreateImage { .. } | Task::DownloadImage { .. } | Task::ClusterBackup { .. }
         );
-        if starts_over && attempts > MAX_STARTS {
+        if copies_everything_again && start_count > MAX_STARTS {
             return Err(precondition("the job was interrupted too often").hint("see PlasmaVMC's log"));
         }
 
@@ -264,7 +277,7 @@ impl Shared {
         };
 
         job.record = job
-            .update(WriteSet::default(), &|record, _| record.attempts = attempts)
+            .update(WriteSet::default(), &|record, _| record.attempts = start_count)
             .await?;
         if let Some((result, extra)) = self.executor.attempt(job).await? {
             job.update(extra, &|record, _| record.outcome = Some(Ok(result.clone())))
@@ -287,26 +300,42 @@ async fn record_failure(job: &Job, error: &ApiError) -> Result<(), ApiError> {
     Ok(())
 }
 
-/// Counts an error and returns the delay before the next attempt, or `None` if the job should fail.
-fn retry_after(job: &JobRecord, error: ErrorKind, error_count: &mut u32) -> Option<Duration> {
-    let max_errors = match job.task {
-        // A cluster restore is retried without a limit, unless the data is lost.
-        Task::ClusterRestore { .. } if error == ErrorKind::DataLoss => return None,
-        Task::ClusterRestore { .. } => return Some(RETRY_INTERVAL),
-        // A drain is retried without a limit, unless it was stopped.
-        Task::Drain { .. } if error == ErrorKind::FailedPrecondition => return None,
-        Task::Drain { .. } => return Some(RETRY_INTERVAL),
-        // `Conflict` means that the backup repository is locked. That wait is not counted as an error.
+/// How often a failed job is tried again.
+enum RetryLimit {
+    Never,
+    /// The error is not counted, and the job is tried again after `RETRY_INTERVAL`.
+    Unlimited,
+    /// Only transient errors are retried, until this many have occurred.
+    MaxErrors(u32),
+}
+
+fn retry_limit(job: &JobRecord, error: ErrorKind) -> RetryLimit {
+    let is_data_lost = error == ErrorKind::DataLoss;
+    let is_drain_stopped = error == ErrorKind::FailedPrecondition;
+    let is_repository_locked = error == ErrorKind::Conflict;
+    match job.task {
+        Task::ClusterRestore { .. } if is_data_lost => RetryLimit::Never,
+        Task::Drain { .. } if is_drain_stopped => RetryLimit::Never,
+        Task::ClusterRestore { .. } | Task::Drain { .. } => RetryLimit::Unlimited,
         Task::Backup(_) | Task::Verify | Task::Restore(_) | Task::ClusterBackup { .. }
-            if error == ErrorKind::Conflict =>
+            if is_repository_locked =>
         {
-            return Some(RETRY_INTERVAL);
+            RetryLimit::Unlimited
         }
         // A download's first attempt is not retried, because its request is still waiting for the response.
-        Task::DownloadImage { .. } if job.attempts == 1 => return None,
-        Task::CreateImage { .. } => MAX_IMAGE_ERRORS,
-        Task::ClusterBackup { .. } => MAX_CLUSTER_BACKUP_ERRORS,
-        _ => MAX_ERRORS,
+        Task::DownloadImage { .. } if job.attempts == FIRST_START => RetryLimit::Never,
+        Task::CreateImage { .. } => RetryLimit::MaxErrors(MAX_IMAGE_ERRORS),
+        Task::ClusterBackup { .. } => RetryLimit::MaxErrors(MAX_CLUSTER_BACKUP_ERRORS),
+        _ => RetryLimit::MaxErrors(MAX_ERRORS),
+    }
+}
+
+/// Counts an error and returns the delay before the next attempt, or `None` if the job should fail.
+fn retry_after(job: &JobRecord, error: ErrorKind, error_count: &mut u32) -> Option<Duration> {
+    let max_errors = match retry_limit(job, error) {
+        RetryLimit::Never => return None,
+        RetryLimit::Unlimited => return Some(RETRY_INTERVAL),
+        RetryLimit::MaxErrors(max_errors) => max_errors,
     };
     let delay = ERROR_BACKOFF.delay(*error_count);
     *error_count += 1;

@@ -54,22 +54,28 @@ pub fn task(app: &App, term: &Term) -> BackgroundTask {
     .at_most_every(POLL_INTERVAL)
 }
 
+/// Queues a job for each draining node that has VMs but no job. This happens if an older server started the
+/// drain, or a VM arrived after the node was emptied.
+async fn queue_missing_drains(app: &App) -> Result<(), ApiError> {
+    let store = app.store();
+    for node in app.nodes().draining() {
+        let mut job_writes = begin(store, &node.name, ACTOR).await?;
+        let already_has_job = job_writes.writes.is_empty();
+        if already_has_job || store.vms_on(&node.name).await?.is_empty() {
+            continue;
+        }
+        let still_draining = unchanged(&keys::node_info(&node.name), node.info.revision);
+        job_writes.guards.push(still_draining);
+        store.commit("queueing a drain", job_writes).await?;
+    }
+    Ok(())
+}
+
 /// Queues missing drain jobs, and returns VMs to nodes whose maintenance is over. `leader` is a transaction
 /// condition that holds only while this server is the leader.
 async fn pass(app: &App, leader: &Compare) -> PassResult {
     let store = app.store();
-    // Queue a job for a draining node that has VMs but no job. This happens if an older server started the
-    // drain, or a VM arrived after the node was emptied.
-    for node in app.nodes().draining() {
-        let mut change = begin(store, &node.name, ACTOR).await?;
-        let lacks_job = !change.writes.is_empty();
-        if lacks_job && !store.vms_on(&node.name).await?.is_empty() {
-            change
-                .guards
-                .push(unchanged(&keys::node_info(&node.name), node.info.revision));
-            store.commit("queueing a drain", change).await?;
-        }
-    }
+    queue_missing_drains(app).await?;
 
     let maintenances = store.maintenances().await?;
     // Keep polling for as long as any node has a maintenance record.
@@ -81,7 +87,7 @@ async fn pass(app: &App, leader: &Compare) -> PassResult {
     // An error on one node must not delay the others, so the first error is returned at the end.
     let mut first_error = None;
     for (node, record) in maintenances {
-        if let Err(error) = end_maintenance(&drain_migrator(app), &node, &record, leader).await {
+        if let Err(error) = advance_return(&drain_migrator(app), &node, &record, leader).await {
             first_error.get_or_insert(error);
         }
     }
@@ -144,26 +150,17 @@ pub async fn run(job: &Job, name: &Name) -> Result<String, ApiError> {
             {
                 continue;
             }
-            let requested_node = None;
-            let started = match migrator.blocking_reason(view, &node).await? {
-                Some(reason) => Err(precondition(reason)),
-                None => {
-                    let guards = job.guards().await?;
-                    migrator.begin(view, &node, requested_node, guards).await
-                }
-            };
-            match started {
-                Ok(true) => in_progress += 1,
-                // The VM is busy or has just changed. The next round tries again.
-                Ok(false) => {}
-                Err(reason) => {
+            match try_migrate_away(&migrator, job, view, &node).await? {
+                DrainStep::Started => in_progress += 1,
+                DrainStep::Busy => {}
+                DrainStep::CannotMove(reason) => {
                     let vm = &view.record.value;
                     detail = format!(
                         "VMs left: {}; {}/{} cannot move: {}",
                         vms.len(),
                         vm.project,
                         vm.name,
-                        reason.message
+                        reason
                     );
                 }
             }
@@ -173,54 +170,90 @@ pub async fn run(job: &Job, name: &Name) -> Result<String, ApiError> {
     }
 }
 
-/// Migrates VMs back to a node whose maintenance is over. VMs that have returned or cannot return are removed
-/// from the maintenance record.
-async fn end_maintenance(
+/// The result of trying to move one VM off a draining node.
+enum DrainStep {
+    Started,
+    /// The VM is busy or has just changed. The next round tries again.
+    Busy,
+    /// Holds the reason, for the user.
+    CannotMove(String),
+}
+
+async fn try_migrate_away(
+    migrator: &Migrator<'_>,
+    job: &Job,
+    view: &VmView,
+    source: &NodeSnapshot,
+) -> Result<DrainStep, ApiError> {
+    if let Some(reason) = migrator.blocking_reason(view, source).await? {
+        return Ok(DrainStep::CannotMove(reason));
+    }
+    let guards = job.guards().await?;
+    let requested_node = None;
+    Ok(match migrator.begin(view, source, requested_node, guards).await {
+        Ok(true) => DrainStep::Started,
+        Ok(false) => DrainStep::Busy,
+        Err(error) => DrainStep::CannotMove(error.message),
+    })
+}
+
+/// Migrates VMs back to a node if its maintenance is over. VMs that have returned or cannot return are
+/// removed from the maintenance record.
+async fn advance_return(
     migrator: &Migrator<'_>,
     name: &Name,
     record: &Stored<MaintenanceRecord>,
     leader: &Compare,
 ) -> Result<(), ApiError> {
     let store = migrator.store;
-    let mut remaining = record.value.clone();
-    // The node should be cordoned during the maintenance, and schedulable during the return. If an
-    // administrator has changed that, or has deleted the node, the return is cancelled.
-    let expected_schedulable = remaining.returning;
-    match store.node(name).await? {
-        Some(node) if node.info.value.schedulable == expected_schedulable => {
-            if !remaining.returning || !node.alive {
-                // The maintenance is still on, or the node is not back yet.
-                return Ok(());
-            }
-            let mut free_slots = MAX_CONCURRENT_MIGRATIONS;
-            for (vm, project) in &record.value.vms {
-                if free_slots == 0 {
-                    break;
-                }
-                let status = match store.vm(*project, *vm).await? {
-                    Some(view) => migrate_back(migrator, &view, name, leader).await?,
-                    None => ReturnStatus::Over,
-                };
-                if status == ReturnStatus::Pending {
-                    free_slots -= 1;
-                } else {
-                    remaining.vms.remove(vm);
-                }
-            }
-        }
-        _ => remaining.vms.clear(),
+    let is_maintenance_over = record.value.returning;
+    // The node should be cordoned during the maintenance, and schedulable afterwards. If an administrator
+    // has changed that, or has deleted the node, the return is cancelled.
+    let node = store.node(name).await?;
+    let node_as_expected = node.filter(|node| node.info.value.schedulable == is_maintenance_over);
+    let Some(node) = node_as_expected else {
+        return delete_maintenance(store, name, record, leader).await;
+    };
+    if !is_maintenance_over || !node.alive {
+        return Ok(());
     }
 
-    if remaining != record.value || remaining.vms.is_empty() {
-        // The record is deleted once no VM is left to return.
-        let next_record = if remaining.vms.is_empty() {
-            None
-        } else {
-            Some(&remaining)
+    let mut remaining = record.value.clone();
+    let mut free_slots = MAX_CONCURRENT_MIGRATIONS;
+    for (vm, project) in &record.value.vms {
+        if free_slots == 0 {
+            break;
+        }
+        let status = match store.vm(*project, *vm).await? {
+            Some(view) => migrate_back(migrator, &view, name, leader).await?,
+            None => ReturnStatus::Over,
         };
-        let change = maintenance_write(name, record.revision, next_record)?;
+        if status == ReturnStatus::Pending {
+            free_slots -= 1;
+        } else {
+            remaining.vms.remove(vm);
+        }
+    }
+
+    if remaining.vms.is_empty() {
+        return delete_maintenance(store, name, record, leader).await;
+    }
+    if remaining != record.value {
+        let change = maintenance_write(name, record.revision, Some(&remaining))?;
         store.advance_maintenance(change, leader.clone()).await?;
     }
+    Ok(())
+}
+
+async fn delete_maintenance(
+    store: &Store,
+    node: &Name,
+    record: &Stored<MaintenanceRecord>,
+    leader: &Compare,
+) -> Result<(), ApiError> {
+    let no_record = None;
+    let change = maintenance_write(node, record.revision, no_record)?;
+    store.advance_maintenance(change, leader.clone()).await?;
     Ok(())
 }
 

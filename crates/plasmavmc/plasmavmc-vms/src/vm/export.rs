@@ -12,7 +12,7 @@ use bytes::Bytes;
 use futures::StreamExt;
 use hearth_service::error::ApiError;
 use iam_client::OpContext;
-use plasmavmc_client::hardware::GuestOs;
+use plasmavmc_client::hardware::{DiskBus, GuestOs, NicModel};
 use plasmavmc_client::sparse::Encoder;
 use plasmavmc_hub::images::{StagedUpload, run_blocking};
 use plasmavmc_hub::transfer::{Export, ExportOptions, Extent, Item};
@@ -116,11 +116,12 @@ impl VmExport {
         let record = &view.record.value;
         check_transferable(job.store(), record).await?;
         view.check_disks_present()?;
-        // The permission to back up a VM covers only its root disk: a boot volume that was created with it.
-        let has_other_volumes = record
-            .volumes
-            .iter()
-            .any(|volume| !volume.boot || !volume.is_root_disk);
+        // The permission to back up a VM covers only a boot volume that was created with the VM. The flag
+        // `is_root_disk` marks every volume that was created with the VM, including its data disks.
+        let has_other_volumes = record.volumes.iter().any(|volume| {
+            let is_own_boot_volume = volume.boot && volume.is_root_disk;
+            !is_own_boot_volume
+        });
         if has_other_volumes {
             job.app
                 .authorize_in_project(ctx, "vmc.volume.download", record.project.as_str())?;
@@ -129,21 +130,16 @@ impl VmExport {
         let export = job.app.hub().export_vm(record, ExportOptions::default()).await?;
         let description = describe(record, &export);
 
-        // All disks are included. Of the state files, only the UEFI variables are.
-        let variables = uefi_variables(description.secure_boot);
-        let is_included = |item: &Item| match item {
-            Item::State(_) => description.uefi && *item == variables,
-            _ => true,
-        };
         let mut parts = description.parts().into_iter();
         let mut item_offsets = Vec::new();
         for info in &export.items {
-            let part = if is_included(&info.item) {
-                parts.next()
+            // All disks are included. Of the state files, only the UEFI variables are.
+            let is_disk = !matches!(info.item, Item::State(_));
+            if is_disk || is_uefi_variables(&info.item, &description) {
+                item_offsets.push(parts.next().map(|part| part.start));
             } else {
-                None
-            };
-            item_offsets.push(part.map(|part| part.start));
+                item_offsets.push(None);
+            }
         }
         Ok(Self {
             job: job.clone(),
@@ -155,13 +151,17 @@ impl VmExport {
 
     /// Returns the next chunk of data and its offset in the stream. Holes are skipped.
     async fn next(&mut self) -> Result<Option<(u64, Bytes)>, ApiError> {
-        while let Some((index, offset, extent)) = self.export.next().await? {
-            let item_offset = self.item_offsets.get(index).copied().flatten();
-            if let (Some(start), Extent::Data(data)) = (item_offset, extent) {
+        while let Some((item_index, offset_in_item, extent)) = self.export.next().await? {
+            let Some(item_start) = self.item_offsets.get(item_index).copied().flatten() else {
+                // The item is left out.
+                continue;
+            };
+            if let Extent::Data(data) = extent {
+                let stream_offset = item_start + offset_in_item;
                 self.job
-                    .progress("exporting", start + offset, self.description.stream_bytes())
+                    .progress("exporting", stream_offset, self.description.stream_bytes())
                     .await;
-                return Ok(Some((start + offset, data)));
+                return Ok(Some((stream_offset, data)));
             }
         }
         Ok(None)
@@ -206,14 +206,31 @@ impl VmExport {
     }
 }
 
+/// Whether `item` is the file of UEFI variables that the described VM uses.
+fn is_uefi_variables(item: &Item, description: &Description) -> bool {
+    description.uefi && *item == uefi_variables(description.secure_boot)
+}
+
+/// Translates a VM's NIC model setting for its description. The default is virtio.
+fn described_model(nic_model: Option<NicModel>) -> Model {
+    MODELS
+        .iter()
+        .find(|(_, setting)| Some(*setting) == nic_model)
+        .map_or(Model::Virtio, |(model, _)| *model)
+}
+
+/// Translates a VM's disk bus setting for its description. The default is virtio.
+fn described_bus(disk_bus: Option<DiskBus>) -> Bus {
+    BUSES
+        .iter()
+        .find(|(_, setting)| Some(*setting) == disk_bus)
+        .map_or(Bus::Virtio, |(bus, _)| *bus)
+}
+
 /// Describes the VM's hardware and exported disks for the importing side.
 fn describe(record: &VmRecord, export: &Export) -> Description {
     let settings = &record.settings;
-    // `MODELS` and `BUSES` pair each value of a description with the VM setting that it stands for.
-    let model = MODELS
-        .iter()
-        .find(|(_, setting)| Some(*setting) == settings.nic_model)
-        .map_or(Model::Virtio, |(model, _)| *model);
+    let model = described_model(settings.nic_model);
     let nics = record.ports().into_iter().map(|port| Nic {
         name: format!("nic{}", port.index + 1),
         model,
@@ -245,20 +262,16 @@ fn describe(record: &VmRecord, export: &Export) -> Description {
                 let volume = record.volumes.iter().find(|volume| volume.id == *id);
                 (bus_setting, volume.map(|volume| volume.guest_serial()))
             }
-            state_file => {
-                if description.uefi && *state_file == uefi_variables(description.secure_boot) {
+            Item::State(_) => {
+                if is_uefi_variables(&info.item, &description) {
                     description.uefi_variables_bytes = info.size_bytes;
                 }
                 continue;
             }
         };
-        let bus = BUSES
-            .iter()
-            .find(|(_, setting)| Some(*setting) == bus_setting)
-            .map_or(Bus::Virtio, |(bus, _)| *bus);
         description.disks.push(Disk {
             name: format!("disk{}", description.disks.len() + 1),
-            bus,
+            bus: described_bus(bus_setting),
             serial,
             size_bytes: info.size_bytes,
         });
@@ -268,6 +281,7 @@ fn describe(record: &VmRecord, export: &Export) -> Description {
         let warning = "the contents of the TPM are not exported; an encrypted disk needs its recovery key";
         description.warnings.push(warning.to_owned());
     }
+    // `frozen` tells whether the guest agent had frozen the file systems for the export.
     if export.running && !export.frozen {
         let warning = "the VM was running without a guest agent, so its disks are as after a power cut";
         description.warnings.push(warning.to_owned());

@@ -28,7 +28,8 @@ use plasmavmc_store::{Store, StoreError, Stored};
 use super::replication;
 use crate::placement::{devices, placement_of};
 
-/// If two reads are too far apart, the fencing countdown restarts. This must be well below that limit.
+/// How often the leases are read. The countdown to fencing restarts after a long gap between two reads, so
+/// this must be well below the longest gap that `FencingTracker` accepts.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// How often the guests of a node without a lease are checked.
 const GUEST_SCAN_INTERVAL: Duration = Duration::from_secs(2);
@@ -42,7 +43,7 @@ pub fn task(store: &Store, nodes: &NodeCache, term: &Term) -> BackgroundTask {
     let monitor = FailoverMonitor {
         store: store.clone(),
         nodes: nodes.clone(),
-        leader: term.guard.clone(),
+        leader_condition: term.guard.clone(),
         started_at: Instant::now(),
         fencing_trackers: BTreeMap::new(),
         last_guest_scan: BTreeMap::new(),
@@ -60,7 +61,8 @@ pub fn task(store: &Store, nodes: &NodeCache, term: &Term) -> BackgroundTask {
 struct FailoverMonitor {
     store: Store,
     nodes: NodeCache,
-    leader: Compare,
+    /// A transaction condition that holds only while this server is the leader.
+    leader_condition: Compare,
     started_at: Instant,
     fencing_trackers: BTreeMap<Name, FencingTracker>,
     /// When each node's guests were last checked.
@@ -70,10 +72,10 @@ struct FailoverMonitor {
 
 /// Detects that a node's guard has taken a new lease.
 struct TrackedLease {
-    /// The revision of the guard's record.
+    /// The revision of the guard's record. A new revision means a new lease.
     revision: i64,
-    /// When a new revision was first seen. Set only while the node's VMs wait to be reassigned.
-    changed_at: Option<Instant>,
+    /// When the new lease was first seen. Cleared once the node's HA guests have been reassigned to it.
+    reassignment_pending_since: Option<Instant>,
 }
 
 impl FailoverMonitor {
@@ -109,7 +111,7 @@ impl FailoverMonitor {
             let observation = LeaseObservation {
                 sent_at_ms,
                 received_at_ms,
-                // A node whose agent has a session is not lost, even if its guard has no lease.
+                // A node whose agent has a session is not lost, so the session counts like a lease.
                 lease_exists: guard.has_lease || guard.has_session,
                 record: guard.record,
             };
@@ -117,10 +119,9 @@ impl FailoverMonitor {
                 .fencing_trackers
                 .entry(node.clone())
                 .or_insert_with(|| FencingTracker::new(DEFAULT_TIMINGS));
-            match tracker.observe(&observation) {
-                state @ (FencingState::MayFence { .. } | FencingState::Fenced { .. }) => {
-                    lost_nodes.push((node, state))
-                }
+            let state = tracker.observe(&observation);
+            match state {
+                FencingState::MayFence { .. } | FencingState::Fenced { .. } => lost_nodes.push((node, state)),
                 FencingState::Held | FencingState::Gone { .. } | FencingState::Unguarded => {
                     self.last_guest_scan.remove(&node);
                 }
@@ -140,7 +141,10 @@ impl FailoverMonitor {
         self.reassign_to_recovered_nodes(&guards).await?;
 
         let all_have_leases = guards.values().all(|guard| guard.has_lease);
-        let is_reassignment_pending = self.leases.values().any(|lease| lease.changed_at.is_some());
+        let is_reassignment_pending = self
+            .leases
+            .values()
+            .any(|lease| lease.reassignment_pending_since.is_some());
         Ok(all_have_leases && !is_reassignment_pending)
     }
 
@@ -154,14 +158,14 @@ impl FailoverMonitor {
             let Some(record) = guard.record else { continue };
             let lease = self.leases.entry(node.clone()).or_insert(TrackedLease {
                 revision: record.revision,
-                changed_at: None,
+                reassignment_pending_since: None,
             });
             if lease.revision != record.revision {
                 lease.revision = record.revision;
-                lease.changed_at = Some(Instant::now());
+                lease.reassignment_pending_since = Some(Instant::now());
             }
             let has_settled = lease
-                .changed_at
+                .reassignment_pending_since
                 .is_some_and(|at| at.elapsed() >= LEASE_SETTLE_TIME);
             if guard.has_lease && !record.fenced && has_settled {
                 for VmView { record: vm, .. } in self.store.movable_on(node).await? {
@@ -171,7 +175,7 @@ impl FailoverMonitor {
                         .await?;
                 }
                 // Clear this last, so that a store error leads to another attempt.
-                lease.changed_at = None;
+                lease.reassignment_pending_since = None;
             }
         }
         Ok(())
@@ -185,7 +189,7 @@ impl FailoverMonitor {
         if guests.is_empty() {
             return Ok(());
         }
-        let leader = self.leader.clone();
+        let leader = self.leader_condition.clone();
         if let FencingState::MayFence { revision } = state {
             if self.store.fence(node, revision, now_ms(), &leader).await? {
                 tracing::warn!(
@@ -194,7 +198,7 @@ impl FailoverMonitor {
                     "node lost and fenced; restarting its highly available VMs elsewhere"
                 );
             }
-            // The next poll sees the fence and restarts the guests.
+            // Make a scan due at once, so that the next poll sees the fence and restarts the guests.
             self.last_guest_scan.remove(node);
             return Ok(());
         }
@@ -218,7 +222,7 @@ impl FailoverMonitor {
             // The source node is fenced, so the migration cannot finish. Abort it; the next scan restarts the
             // VM.
             let reason = format!("node {} is lost", record.placement.node);
-            let leader = Some(self.leader.clone());
+            let leader = Some(self.leader_condition.clone());
             self.store.abort_migration(vm, &reason, leader, now_ms()).await?;
             return Ok(());
         }
@@ -246,9 +250,9 @@ impl FailoverMonitor {
         let inventory = self.store.device_inventory_for(&record.settings.devices).await?;
         let mut vm_with_devices = vm.clone();
         let target = replication::failover_target(&self.nodes, record, replica);
-        let device_writes = devices::claim(&inventory, &mut vm_with_devices.value, &replica.node);
-        let ((to, alloc), device_writes) = match (target, device_writes) {
-            (Ok(target), Ok(device_writes)) => (target, device_writes),
+        let devices = devices::claim(&inventory, &mut vm_with_devices.value, &replica.node);
+        let (to, alloc, device_writes) = match (target, devices) {
+            (Ok((to, alloc)), Ok(device_writes)) => (to, alloc, device_writes),
             (Err(error), _) | (_, Err(error)) => {
                 tracing::warn!(vm = %record.id, %error, "the replica's node cannot take the VM");
                 return Ok(());
@@ -260,7 +264,7 @@ impl FailoverMonitor {
             fence_revision,
             to: &to,
             alloc: &alloc,
-            leader: &self.leader,
+            leader: &self.leader_condition,
         };
         if self.store.move_vm(&vm_move).await? {
             tracing::warn!(
@@ -298,11 +302,12 @@ impl FailoverMonitor {
 
             // Claim capacity and devices on that node. If either fails, choose a node again.
             let mut alloc_record = to.alloc.value.clone();
-            if alloc_record
+            let resources = record.claim();
+            let fits = alloc_record
                 .alloc
-                .claim(record.id, record.claim(), decision.limits)
-                .is_err()
-            {
+                .claim(record.id, resources, decision.limits)
+                .is_ok();
+            if !fits {
                 continue;
             }
             let mut vm_with_devices = vm.clone();
@@ -316,13 +321,14 @@ impl FailoverMonitor {
                 fence_revision,
                 to: &to,
                 alloc: &alloc_record,
-                leader: &self.leader,
+                leader: &self.leader_condition,
             };
             if self.store.move_vm(&vm_move).await? {
                 tracing::warn!(vm = %record.id, from = %record.placement.node, to = %to.name,
                     epoch = record.next_epoch(), "restarted elsewhere");
                 return Ok(());
             }
+            // A record changed concurrently. Choose again, from current data.
             self.nodes.refresh(&self.store).await?;
         }
         Ok(())

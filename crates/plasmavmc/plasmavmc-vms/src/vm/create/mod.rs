@@ -113,7 +113,7 @@ pub async fn place(
     // An address that looks free may be in use on a node that has not reported its VMs yet.
     scope.store.check_all_reported().await?;
 
-    let attempt = async {
+    let create_alone_or_in_batch = async {
         let creation = PendingCreation {
             app,
             scope,
@@ -126,10 +126,10 @@ pub async fn place(
         };
         // Without contention, create the VM directly.
         if let Some(_lock) = app.project_locks().try_acquire(scope.project.id) {
-            return creation.run(root).await;
+            return creation.create_alone(root).await;
         }
         // Otherwise join a batch: one transaction for several of the VMs that wait for the lock.
-        if let Some(prepared) = creation.prepare(&root).await
+        if let Some(prepared) = creation.prepare_for_batch(&root).await
             && let Some(created) = batch::create(app, scope.store, prepared).await?
         {
             return Ok(created);
@@ -137,10 +137,10 @@ pub async fn place(
         // The VM cannot be batched, or the batch has returned it. Wait for the lock.
         let lock = app.project_locks().acquire(scope.project.id).await;
         let _lock = lock.map_err(|error| ApiError::internal("placing a VM", error))?;
-        creation.run(root).await
+        creation.create_alone(root).await
     };
 
-    let error = match with_deadline(ctx, attempt).await {
+    let error = match with_deadline(ctx, create_alone_or_in_batch).await {
         Ok(created) => return Ok(created),
         Err(error) => error,
     };
@@ -168,10 +168,21 @@ struct PendingCreation<'a> {
     id: VmId,
 }
 
+/// How one attempt to place and commit a VM has ended.
+enum AttemptOutcome {
+    Created(Box<VmDetails>),
+    /// The VM or its data disks do not fit on the chosen node after all.
+    NodeFull,
+    /// A concurrent request took the chosen address or the idempotency key.
+    KeyTaken,
+    /// A record that the attempt relied on has changed.
+    RecordChanged,
+}
+
 impl PendingCreation<'_> {
     /// Prepares the VM for a batch. Returns `None` if it needs more than a node and an address, or on any
-    /// error. The caller then uses [`Self::run`], which reports the error.
-    async fn prepare(&self, root: &RootDisk) -> Option<PreparedVm> {
+    /// error. The caller then uses [`Self::create_alone`], which reports the error.
+    async fn prepare_for_batch(&self, root: &RootDisk) -> Option<PreparedVm> {
         let app = self.app;
         let scope = self.scope;
         let request = self.request;
@@ -191,7 +202,7 @@ impl PendingCreation<'_> {
             .ok()?;
         placement.network_mode = Some(decision.network_mode);
 
-        let mut vm = self.record(root.image.as_ref(), &node.name, decision.network_mode);
+        let mut vm = self.first_record(root.image.as_ref(), &node.name, decision.network_mode);
         let nic_writes = nics.attach_to(app, scope, &mut vm).await.ok()?;
         let root_writes = root.attach_to(&mut vm, self.valid.resources.disk_bytes).ok()?;
         let new_operation =
@@ -220,131 +231,144 @@ impl PendingCreation<'_> {
             && request.nics.is_empty()
     }
 
-    /// Chooses a node and commits the creation, retrying when a concurrent change causes a conflict.
-    async fn run(&self, mut root: RootDisk) -> Result<VmDetails, ApiError> {
-        let app = self.app;
-        let scope = self.scope;
+    /// Creates the VM in a transaction of its own, retrying when a concurrent change causes a conflict.
+    async fn create_alone(&self, mut root: RootDisk) -> Result<VmDetails, ApiError> {
         let mut retry = Retry::new();
-        for attempt in 0_u32.. {
-            if retry.attempt().await.is_err() {
-                break;
-            }
-
-            // Check the disks, the quota and the NICs against the current records.
-            let inputs = scope
-                .store
-                .placement_inputs(scope.project.id, &self.valid.groups)
-                .await?;
-            let root_disk_bytes = self.valid.resources.disk_bytes;
-            // If the root disk is a volume, it is charged separately and not counted in `resources`.
-            let resources = root.resources(self.valid.resources);
-            root.validate(scope, self.valid).await?;
-            let media = Media::from_request(app, scope, self.request, self.valid).await?;
-            let used = self.admit_quota(&inputs, &root, &media)?;
-            let nics = self.draft_nics().await?;
-
-            // Choose a node.
-            let mut placement = self.placement(&inputs, &root, &media, &nics)?;
-            let previous_devices = &[];
-            let inventory = devices::admit(scope, previous_devices, &self.request.settings.devices).await?;
-            placement.excluded = inventory.excluded_nodes(&self.request.settings.devices);
-            // After a conflict, choose among more nodes, so that competing requests are less likely to
-            // collide again.
-            let pick = if attempt == 0 {
-                Pick::NearBest
-            } else {
-                Pick::AnyCandidate
-            };
-            let (decision, node) = self.decide(&placement, pick).await?;
-
-            // Build the VM's record, and claim its addresses, disks and devices.
-            let mut vm = self.record(root.image.as_ref(), &node.name, decision.network_mode);
-            vm.resources = resources;
-            let nic_writes = nics.attach_to(app, scope, &mut vm).await?;
-            let root_writes = root.attach_to(&mut vm, root_disk_bytes)?;
-            let hook_writes = match self.extension.hook {
-                Some(hook) => hook(&mut vm)?,
-                None => WriteSet::default(),
-            };
-            let new_operation =
-                operation::begin(self.ctx.actor().name(), OperationKind::Create, &mut vm, now_ms());
-
-            // If the VM or its data disks do not fit after all, choose a node again.
-            let mut alloc_record = node.alloc.value.clone();
-            let node_claims = &mut alloc_record.alloc;
-            if node_claims.claim(self.id, resources, decision.limits).is_err() {
-                continue;
-            }
-            let node_capacity = decision.limits.node;
-            let Some(media_writes) = media.attach_to(&mut vm, node_claims, node_capacity)? else {
-                continue;
-            };
-            let further_volumes = 0;
-            check_devices(&vm, further_volumes)?;
-            let device_writes = devices::claim_on_current_node(scope, &inventory, &mut vm).await?;
-
-            // Commit all of that, together with the response for retries. The response shows a VM that is not
-            // stored yet and that no node has reported.
-            let view = VmView::unobserved(Stored::absent(vm));
-            let response = wire::vm(&view, &app.config().domain);
-            let vm = &view.record.value;
-            let mut write_set = self
-                .idempotent
-                .write_set(&response)?
-                .and(create_operation_writes(&new_operation)?)
-                .and(root_writes)
-                .and(media_writes)
-                .and(nic_writes)
-                .and(device_writes);
-            write_set.writes.extend(PendingRecord::writes(&audit_record()));
-            let write_set = write_set.and(hook_writes);
-            let creation = VmCreation {
-                vm,
-                node: &node,
-                alloc: &alloc_record,
-                placement_inputs: &inputs,
-                used,
-                request_key: self.idempotent.record_key(),
-                write_set: &write_set,
-            };
-            match scope.store.create_vm(&creation).await? {
-                CreateVmOutcome::Done(revision) => {
-                    let stored_alloc = Stored {
-                        value: alloc_record,
-                        revision,
-                    };
-                    app.nodes().observe_claims(&node.name, stored_alloc);
-                    report_vm_created(app, vm);
-                    return Ok(response);
+        let mut pick = Pick::NearBest;
+        while retry.attempt().await.is_ok() {
+            match self.attempt(&root, pick).await? {
+                AttemptOutcome::Created(response) => return Ok(*response),
+                AttemptOutcome::NodeFull => {}
+                AttemptOutcome::KeyTaken => {
+                    self.app.metrics().placements_retried.inc();
                 }
-                CreateVmOutcome::NameTaken(holder) => {
-                    return Err(vm_name_taken(&self.valid.name, &scope.project.name, holder));
-                }
-                // A concurrent duplicate of this request has used the idempotency key.
-                CreateVmOutcome::Replay => {
-                    if let Some(replayed) = self.idempotent.stored_response().await? {
-                        return Ok(replayed);
-                    }
-                }
-                // The next attempt picks another address.
-                CreateVmOutcome::AddressTaken => {}
-                // A record changed concurrently. Update the cache with the node's current keys.
-                CreateVmOutcome::Changed {
-                    node: present,
-                    absent,
-                    revision,
-                } => {
-                    app.nodes().observe(&present);
-                    for key in &absent {
-                        app.nodes().observe_absent(key, revision);
-                    }
+                AttemptOutcome::RecordChanged => {
                     // The image or the boot volume may be what changed.
-                    root = RootDisk::from_request(scope, self.request).await?;
+                    root = RootDisk::from_request(self.scope, self.request).await?;
+                    self.app.metrics().placements_retried.inc();
                 }
             }
-            app.metrics().placements_retried.inc();
+            // Choose among more nodes now, so that competing requests are less likely to collide again.
+            pick = Pick::AnyCandidate;
         }
         Err(ApiError::new(ErrorKind::Unavailable, "too many VMs are being placed at once").hint("try again"))
+    }
+
+    /// Chooses a node, claims everything that the VM needs, and tries once to commit that.
+    async fn attempt(&self, root: &RootDisk, pick: Pick) -> Result<AttemptOutcome, ApiError> {
+        let app = self.app;
+        let scope = self.scope;
+
+        // Check the disks, the quota and the NICs against the current records.
+        let inputs = scope
+            .store
+            .placement_inputs(scope.project.id, &self.valid.groups)
+            .await?;
+        let root_disk_bytes = self.valid.resources.disk_bytes;
+        // If the root disk is a volume, it is charged separately and not counted in `resources`.
+        let resources = root.resources(self.valid.resources);
+        root.validate(scope, self.valid).await?;
+        let media = Media::from_request(app, scope, self.request, self.valid).await?;
+        let used = self.admit_quota(&inputs, root, &media)?;
+        let nics = self.draft_nics().await?;
+
+        // Choose a node.
+        let mut placement = self.placement(&inputs, root, &media, &nics)?;
+        let previous_devices = &[];
+        let inventory = devices::admit(scope, previous_devices, &self.request.settings.devices).await?;
+        placement.excluded = inventory.excluded_nodes(&self.request.settings.devices);
+        let (decision, node) = self.choose_node(&placement, pick).await?;
+
+        // Build the VM's record, with its addresses and its root disk.
+        let mut vm = self.first_record(root.image.as_ref(), &node.name, decision.network_mode);
+        vm.resources = resources;
+        let nic_writes = nics.attach_to(app, scope, &mut vm).await?;
+        let root_writes = root.attach_to(&mut vm, root_disk_bytes)?;
+        let hook_writes = match self.extension.hook {
+            Some(hook) => hook(&mut vm)?,
+            None => WriteSet::default(),
+        };
+        let new_operation =
+            operation::begin(self.ctx.actor().name(), OperationKind::Create, &mut vm, now_ms());
+
+        // Claim capacity and devices on the node.
+        let mut alloc_record = node.alloc.value.clone();
+        let node_claims = &mut alloc_record.alloc;
+        if node_claims.claim(self.id, resources, decision.limits).is_err() {
+            return Ok(AttemptOutcome::NodeFull);
+        }
+        let node_capacity = decision.limits.node;
+        let Some(media_writes) = media.attach_to(&mut vm, node_claims, node_capacity)? else {
+            return Ok(AttemptOutcome::NodeFull);
+        };
+        let further_volumes = 0;
+        check_devices(&vm, further_volumes)?;
+        let device_writes = devices::claim_on_current_node(scope, &inventory, &mut vm).await?;
+
+        // Commit all of that, together with the response for retries. The response shows a VM that is not
+        // stored yet and that no node has reported.
+        let view = VmView::unobserved(Stored::absent(vm));
+        let response = wire::vm(&view, &app.config().domain);
+        let mut write_set = self
+            .idempotent
+            .write_set(&response)?
+            .and(create_operation_writes(&new_operation)?)
+            .and(root_writes)
+            .and(media_writes)
+            .and(nic_writes)
+            .and(device_writes);
+        write_set.writes.extend(PendingRecord::writes(&audit_record()));
+        let write_set = write_set.and(hook_writes);
+        let creation = VmCreation {
+            vm: &view.record.value,
+            node: &node,
+            alloc: &alloc_record,
+            placement_inputs: &inputs,
+            used,
+            request_key: self.idempotent.record_key(),
+            write_set: &write_set,
+        };
+        self.commit(&creation, response).await
+    }
+
+    /// Commits the creation, and updates the node cache with what the transaction found.
+    async fn commit(
+        &self,
+        creation: &VmCreation<'_>,
+        response: VmDetails,
+    ) -> Result<AttemptOutcome, ApiError> {
+        let node_cache = self.app.nodes();
+        match self.scope.store.create_vm(creation).await? {
+            CreateVmOutcome::Done(revision) => {
+                let stored_alloc = Stored {
+                    value: creation.alloc.clone(),
+                    revision,
+                };
+                node_cache.observe_claims(&creation.node.name, stored_alloc);
+                report_vm_created(self.app, creation.vm);
+                Ok(AttemptOutcome::Created(Box::new(response)))
+            }
+            CreateVmOutcome::NameTaken(holder) => {
+                Err(vm_name_taken(&self.valid.name, &self.scope.project.name, holder))
+            }
+            // A concurrent duplicate of this request has used the idempotency key.
+            CreateVmOutcome::Replay => match self.idempotent.stored_response::<VmDetails>().await? {
+                Some(replayed) => Ok(AttemptOutcome::Created(Box::new(replayed))),
+                None => Ok(AttemptOutcome::KeyTaken),
+            },
+            CreateVmOutcome::AddressTaken => Ok(AttemptOutcome::KeyTaken),
+            CreateVmOutcome::Changed {
+                node: present_node_keys,
+                absent: absent_node_keys,
+                revision,
+            } => {
+                node_cache.observe(&present_node_keys);
+                for key in &absent_node_keys {
+                    node_cache.observe_absent(key, revision);
+                }
+                Ok(AttemptOutcome::RecordChanged)
+            }
+        }
     }
 
     /// Returns the project's usage with the VM and its new volumes. Fails if that exceeds the quota.
@@ -402,7 +426,11 @@ impl PendingCreation<'_> {
 
     /// Chooses a node. The node cache is refreshed before a request is rejected, so that stale data cannot
     /// cause a rejection.
-    async fn decide(&self, placement: &Placement, pick: Pick) -> Result<(Decision, NodeSnapshot), ApiError> {
+    async fn choose_node(
+        &self,
+        placement: &Placement,
+        pick: Pick,
+    ) -> Result<(Decision, NodeSnapshot), ApiError> {
         let nodes = self.app.nodes();
         if let Ok(choice) = nodes.decide(placement, pick, rand::random()) {
             return Ok(choice);
@@ -418,7 +446,7 @@ impl PendingCreation<'_> {
             let mut error = ApiError::new(ErrorKind::ResourceExhausted, failure.to_string());
             let remedy = if has_nodes && exceeds_every_node {
                 error.reason = Some(hearth_types::ErrorReason::ExceedsEveryNode);
-                // An older Terraform provider (commit 42771329) matches on the end of this text.
+                // An older release of the Terraform provider matches on the end of this text.
                 "change the VM or add a node, because no deletion would help"
             } else {
                 "request less, delete unused resources or add a node"
@@ -431,7 +459,12 @@ impl PendingCreation<'_> {
     }
 
     /// Builds the VM's first record. It gets its address when the NICs are attached.
-    fn record(&self, image: Option<&ImageReference>, node: &Name, network_mode: NetworkMode) -> VmRecord {
+    fn first_record(
+        &self,
+        image: Option<&ImageReference>,
+        node: &Name,
+        network_mode: NetworkMode,
+    ) -> VmRecord {
         let placement = VmPlacement {
             node: node.clone(),
             epoch: 1,

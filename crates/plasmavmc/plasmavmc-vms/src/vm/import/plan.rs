@@ -13,7 +13,7 @@ use plasmavmc_client::settings::VmConfig;
 use plasmavmc_client::types::VmCreate;
 use plasmavmc_client::vm_transfer::{ImportedDisk, ImportedNic, VmImport, VmImportQuery};
 use plasmavmc_core::nic::MacAddress;
-use plasmavmc_image::vm::{Bus, Description, Model, Nic};
+use plasmavmc_image::vm::{Bus, Description, Disk, Model, Nic};
 use plasmavmc_store::records::VmRecord;
 use plasmavmc_store::vm::identity::{Identity, SavedNic, is_in_use};
 
@@ -62,18 +62,16 @@ pub(super) struct ImportPlan {
 
 /// Converts arbitrary text into a valid name, such as `Windows Server 2022` into `windows-server-2022`.
 fn derived_name(text: &str) -> String {
-    let words = text
+    let words: Vec<&str> = text
         .split(|c: char| !c.is_ascii_alphanumeric())
-        .filter(|word| !word.is_empty());
-    let name = Vec::from_iter(words).join("-").to_ascii_lowercase();
-    let prefix = if name.starts_with(|c: char| c.is_ascii_lowercase()) {
-        ""
-    } else {
-        "vm-"
-    };
-    format!("{prefix}{name:.MAX_DERIVED_NAME$}")
-        .trim_end_matches('-')
-        .to_owned()
+        .filter(|word| !word.is_empty())
+        .collect();
+    let mut name = words.join("-").to_ascii_lowercase();
+    name.truncate(MAX_DERIVED_NAME);
+    if !name.starts_with(|c: char| c.is_ascii_lowercase()) {
+        name.insert_str(0, "vm-");
+    }
+    name.trim_end_matches('-').to_owned()
 }
 
 fn is_valid_serial(serial: &str) -> bool {
@@ -100,7 +98,11 @@ impl ImportPlan {
         plan.report.warnings.clone_from(&source.warnings);
         plan.set_machine(source, query)?;
         plan.add_disks(source, query)?;
-        let keeps_identity = !query.new_identity && plan.keep_uuid(scope, source).await?;
+        let keeps_identity = if query.new_identity {
+            false
+        } else {
+            plan.try_keep_identity(scope, source).await?
+        };
         plan.add_nics(scope, source, query, keeps_identity).await?;
 
         let report = &mut plan.report;
@@ -158,20 +160,14 @@ impl ImportPlan {
                 .find(|(bus, _)| *bus == disk.bus)
                 .map(|(_, setting)| *setting);
             let mut bus = query.disk_bus.or(source_bus);
-            let serial = disk.serial.clone().filter(|serial| is_valid_serial(serial));
-            if serial != disk.serial {
-                self.warn(format!(
-                    "not kept: the serial number of disk {}, \
-                     which is not 1 to {MAX_SERIAL_BYTES} ASCII characters",
-                    disk.name
-                ));
-            }
+            let serial = self.keep_serial(disk);
+            let size_bytes = disk.size_bytes.next_multiple_of(MIB);
 
             let mut imported_disk = ImportedDisk::default();
             imported_disk.source = disk.name.clone();
-            imported_disk.size_bytes = disk.size_bytes.next_multiple_of(MIB);
-            // The first disk becomes the root disk, and the others become volumes.
-            if index == 0 {
+            imported_disk.size_bytes = size_bytes;
+            let is_root_disk = index == 0;
+            if is_root_disk {
                 if source.uefi && disk.bus == Bus::Pvscsi && query.disk_bus.is_none() {
                     self.warn(format!(
                         "disk {} moves from pvscsi to sata, because most builds of OVMF cannot boot from it",
@@ -179,21 +175,12 @@ impl ImportPlan {
                     ));
                     bus = Some(DiskBus::Sata);
                 }
-                self.config.disk_bytes = imported_disk.size_bytes;
+                self.config.disk_bytes = size_bytes;
                 self.config.settings.disk_bus = bus;
                 self.identity.root_serial = serial;
             } else {
                 let volume_name = data_disk_name(self.name.as_str(), index - 1);
-                let data_disks = self.config.data_disks.get_or_insert_default();
-                data_disks.push(DataDisk::new(None, imported_disk.size_bytes));
-                if let Some(bus) = bus {
-                    self.config.settings.volume_buses.push(bus);
-                }
-                if let Ok(name) = volume_name.parse()
-                    && let Some(serial) = serial
-                {
-                    self.identity.serials.insert(name, serial);
-                }
+                self.add_data_disk(&volume_name, size_bytes, bus, serial);
                 imported_disk.volume = Some(volume_name);
             }
             self.report.disks.push(imported_disk);
@@ -201,9 +188,45 @@ impl ImportPlan {
         Ok(())
     }
 
-    /// Keeps the source's UUID, if it has one. Returns whether the VM may keep the source's identity, which
-    /// includes its MAC addresses. The VM may not if another VM in the cluster already has the UUID.
-    async fn keep_uuid(&mut self, scope: &Scope<'_>, source: &Description) -> Result<bool, ApiError> {
+    /// Returns the disk's serial number. An invalid one is dropped with a warning.
+    fn keep_serial(&mut self, disk: &Disk) -> Option<String> {
+        let serial = disk.serial.as_ref()?;
+        if !is_valid_serial(serial) {
+            self.warn(format!(
+                "not kept: the serial number of disk {}, \
+                 which is not 1 to {MAX_SERIAL_BYTES} ASCII characters",
+                disk.name
+            ));
+            return None;
+        }
+        Some(serial.clone())
+    }
+
+    /// Adds an empty data disk, which the upload fills later.
+    fn add_data_disk(
+        &mut self,
+        volume_name: &str,
+        size_bytes: u64,
+        bus: Option<DiskBus>,
+        serial: Option<String>,
+    ) {
+        let image = None;
+        let data_disks = self.config.data_disks.get_or_insert_default();
+        data_disks.push(DataDisk::new(image, size_bytes));
+        if let Some(bus) = bus {
+            self.config.settings.volume_buses.push(bus);
+        }
+        // An invalid volume name is reported later, by the VM's creation.
+        if let Ok(name) = volume_name.parse()
+            && let Some(serial) = serial
+        {
+            self.identity.serials.insert(name, serial);
+        }
+    }
+
+    /// Keeps the source's UUID, if it has one, and returns `true`. Returns `false` if another VM in the
+    /// cluster has that UUID. The new VM must then not keep the source's MAC addresses either.
+    async fn try_keep_identity(&mut self, scope: &Scope<'_>, source: &Description) -> Result<bool, ApiError> {
         let Some(text) = &source.uuid else { return Ok(true) };
         let uuid = VmId::from_uuid(
             text.parse()
@@ -237,11 +260,12 @@ impl ImportPlan {
         self.config.settings.nic_model = query.nic_model;
         for nic in &source.nics {
             // The most specific entry wins: the NIC's name, then its network, then the default.
-            let target = [nic.name.as_str(), &nic.network, ANY_NIC]
-                .into_iter()
-                .find_map(|key| map.get(key))
+            let requested_network = map
+                .get(nic.name.as_str())
+                .or(map.get(nic.network.as_str()))
+                .or(map.get(ANY_NIC))
                 .copied();
-            if target == Some(NO_NETWORK) {
+            if requested_network == Some(NO_NETWORK) {
                 self.warn(format!("not kept: NIC {}, as requested", nic.name));
                 continue;
             }
@@ -249,7 +273,9 @@ impl ImportPlan {
             let index = self.config.nics.len() as u8;
             request.index = Some(index);
             let is_only_nic = source.nics.len() == 1;
-            request.network = self.choose_network(scope, nic, target, is_only_nic).await?;
+            request.network = self
+                .choose_network(scope, nic, requested_network, is_only_nic)
+                .await?;
 
             let mac = if keeps_identity {
                 self.keep_mac(nic, index, has_routed_node, &mut request)
@@ -279,8 +305,8 @@ impl ImportPlan {
         Ok(())
     }
 
-    /// Passes the source NIC's MAC address on to the new NIC at `index`, and returns the address. Returns
-    /// `None` if the source has no address or the address cannot be kept.
+    /// Passes the source NIC's MAC address on to the new NIC at `index`, either in `request` or in the VM's
+    /// identity. Returns the address, or `None` if the source has none or it cannot be kept.
     fn keep_mac(
         &mut self,
         nic: &Nic,
@@ -336,16 +362,19 @@ impl ImportPlan {
         }
     }
 
-    /// Chooses a NIC's network; `None` is the shared network. Without an explicit `target`, uses the network
-    /// named like the source's, or else the shared network if this is the VM's only NIC.
+    /// Chooses a NIC's network; `None` is the shared network. The candidates are, in this order:
+    ///
+    /// 1. the network that the user requested;
+    /// 2. the project's network that is named like the source's;
+    /// 3. the shared network, if this is the VM's only NIC.
     async fn choose_network(
         &mut self,
         scope: &Scope<'_>,
         nic: &Nic,
-        target: Option<&str>,
+        requested_network: Option<&str>,
         is_only_nic: bool,
     ) -> Result<Option<String>, ApiError> {
-        let name = target.map_or_else(|| derived_name(&nic.network), str::to_owned);
+        let name = requested_network.map_or_else(|| derived_name(&nic.network), str::to_owned);
         let not_found = match lookup::network(scope, Some(&name)).await {
             Ok(_) => return Ok(Some(name)),
             Err(error) if error.kind == ErrorKind::NotFound => error,
@@ -356,7 +385,7 @@ impl ImportPlan {
         if name == SHARED_NETWORK {
             return Ok(None);
         }
-        if target.is_some() {
+        if requested_network.is_some() {
             return Err(not_found);
         }
         if is_only_nic {
