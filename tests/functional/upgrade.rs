@@ -19,11 +19,12 @@ use super::disasters::with_light_image;
 const LEASE_TTL_MS: u64 = 15_000;
 const PLASMAVMC_PORT: u16 = 8444;
 const CHAINFIRE_PORT: u16 = 2379;
-const CREATE_HA: &str = "vm create ha --image idle --memory 64MiB --ha --wait";
+const CREATE_HA_VM: &str = "vm create ha --image idle --memory 64MiB --ha --wait";
 
-/// Creates a fake build: a script that runs the shell line `prelude`, and then the real `hearthd` with
-/// `BUILD=name` in its environment. When it starts a service, `$1` is the role and `$3` the configuration
-/// file.
+/// Creates a fake build: a script that runs the shell code `prelude`, and then the real `hearthd` with
+/// `BUILD=name` in its environment.
+///
+/// For a service, the prelude sees the arguments `ROLE FLAG CONFIG_FILE --own-session` as `$1` to `$4`.
 fn fake_build(machines: &Machines, name: &str, prelude: &str) -> Result<PathBuf> {
     let path = machines.path().join(name);
     let real = program("hearthd")?;
@@ -58,9 +59,13 @@ fn check_rollback_of_disconnected_role(role: &str, port: u16) -> Result<()> {
         return Ok(());
     }
     on_one_machine(|machines, first| {
-        // For `role` only: copy the configuration with `port` changed to 1, and pass the copy instead.
+        // For `role` only: copy the configuration with `port` changed to 1, and replace the arguments so
+        // that they name the copy.
         let wrong_port = format!(
-            r#"[ $1 != {role} ] || {{ sed 's/:{port}"/:1"/g' "$3" >"$3.lost"; set -- $1 $2 "$3.lost" $4; }}"#
+            r#"if [ $1 = {role} ]; then
+                sed 's/:{port}"/:1"/g' "$3" >"$3.lost"
+                set -- $1 $2 "$3.lost" $4
+            fi"#
         );
         let build = fake_build(machines, "lost", &wrong_port)?;
         upgrade_to(first, build).expect_failure()?.expect_text(&[
@@ -72,7 +77,7 @@ fn check_rollback_of_disconnected_role(role: &str, port: u16) -> Result<()> {
             "the other build still runs"
         );
         // An HA VM needs both the agent and the guard, so it shows that the role works again.
-        first.hearth_ok(CREATE_HA).map(drop)
+        first.hearth_ok(CREATE_HA_VM).map(drop)
     })
 }
 
@@ -91,21 +96,15 @@ fn a_rollback_restarts_nothing_while_chainfire_is_full() -> Result<()> {
     on_one_machine(|machines, first| {
         // Give Chainfire a quota of 16 MiB, upgrade to a working build, and start an HA guest.
         first.hearth_ok("config set chainfire.quota_bytes 16777216 --restart")?;
-        first
-            .hearth("cluster upgrade")
-            .arg(fake_build(machines, "next", "")?)
-            .ok()?;
-        first.hearth_ok(CREATE_HA)?;
+        let no_prelude = "";
+        let working_build = fake_build(machines, "next", no_prelude)?;
+        first.hearth("cluster upgrade").arg(working_build).ok()?;
+        first.hearth_ok(CREATE_HA_VM)?;
         let (guest_pid, _) = find_guest(machines).context("no guest")?;
         let guard_pid = first.pid("guard-node01")?;
-        let upgraded_count = count_processes_of_build(machines, "next");
+        let upgraded_process_count = count_processes_of_build(machines, "next");
 
-        // Fill Chainfire with up to 17 values of 1 MiB.
-        let fill = "for key in $(seq 17); do head -c 1M /dev/zero | etcdctl put /fill/$key || break; done";
-        first
-            .shell(&format!("{fill}; etcdctl alarm list"))
-            .ok()?
-            .expect_text(&["NOSPACE"])?;
+        fill_chainfire(first)?;
 
         // The rollback is now refused, and no process is restarted.
         first
@@ -113,21 +112,14 @@ fn a_rollback_restarts_nothing_while_chainfire_is_full() -> Result<()> {
             .expect_failure()?
             .expect_text(&["was not restarted", "free some space"])?;
         ensure!(first.pid("guard-node01")? == guard_pid);
-        ensure!(count_processes_of_build(machines, "next") == upgraded_count);
+        ensure!(count_processes_of_build(machines, "next") == upgraded_process_count);
 
         // Even if the guard restarts, it keeps its lease, so the guest keeps running.
         kill_guard_and_wait_for_renewal(first)?;
         ensure!(is_running(guest_pid), "the HA guest was stopped");
 
         // Once space is free, the rollback succeeds.
-        first
-            .shell("etcdctl del --prefix /fill/; hearth chainfire compact")
-            .ok()?;
-        wait::until_ok("the alarm is cleared", 60, || {
-            let alarms = first.run("etcdctl").words("alarm list").ok()?;
-            ensure!(alarms.stdout.trim().is_empty(), "{alarms}");
-            Ok(())
-        })?;
+        free_chainfire_space(first)?;
         first.hearth_ok("cluster rollback")?;
         ensure!(
             count_processes_of_build(machines, "next") == 0,
@@ -138,7 +130,30 @@ fn a_rollback_restarts_nothing_while_chainfire_is_full() -> Result<()> {
     })
 }
 
-/// Kills the guard, and waits until its successor has renewed the lease after it would have expired.
+/// Writes values of 1 MiB below `/fill/` until Chainfire's quota of 16 MiB is exceeded and raises an alarm.
+fn fill_chainfire(machine: &Machine) -> Result<()> {
+    let fill = "for key in $(seq 17); do head -c 1M /dev/zero | etcdctl put /fill/$key || break; done";
+    machine
+        .shell(&format!("{fill}; etcdctl alarm list"))
+        .ok()?
+        .expect_text(&["NOSPACE"])?;
+    Ok(())
+}
+
+/// Deletes the values of `fill_chainfire`, and waits until the alarm is cleared.
+fn free_chainfire_space(machine: &Machine) -> Result<()> {
+    machine
+        .shell("etcdctl del --prefix /fill/; hearth chainfire compact")
+        .ok()?;
+    wait::until_ok("the alarm is cleared", 60, || {
+        let alarms = machine.run("etcdctl").words("alarm list").ok()?;
+        ensure!(alarms.stdout.trim().is_empty(), "{alarms}");
+        Ok(())
+    })
+}
+
+/// Kills the guard, and waits until the restarted guard has kept the lease alive beyond the time at which it
+/// would otherwise have expired.
 fn kill_guard_and_wait_for_renewal(machine: &Machine) -> Result<()> {
     let last_renewal_ms = || {
         let state: serde_json::Value =
@@ -178,7 +193,7 @@ fn count_processes_of_build(machines: &Machines, name: &str) -> usize {
 
 /// Checks that node01 forwards a query about another machine's releases, which the web console relies on.
 /// Expects that node02 has been upgraded and node03 has not.
-fn check_forwarding(first: &Machine) -> Result<()> {
+fn check_release_query_is_forwarded(first: &Machine) -> Result<()> {
     let key = first.hearth_ok("-o json iam key create releases")?.json()?;
     let key = key["secret"].as_str().context("no API key")?;
     for (node, expects_original_build) in [("node02", false), ("node03", true)] {
@@ -207,9 +222,9 @@ pub(crate) fn check_failed_upgrades(machines: &Machines, first: &Machine, second
     check_failure_on_first_machine(machines, first, second)?;
     check_failure_on_last_machine(machines, first)?;
     println!("{}", first.hearth_ok("cluster releases")?.stdout);
-    check_forwarding(first)?;
+    check_release_query_is_forwarded(first)?;
 
-    // node01 and node02 still run the build `fussy`. Roll them back.
+    // `check_failure_on_last_machine` has left the build `fussy` on node01 and node02. Roll them back.
     first
         .hearth("cluster rollback")
         .timeout_s(900)
@@ -230,7 +245,7 @@ pub(crate) fn check_failed_upgrades(machines: &Machines, first: &Machine, second
 /// touch the others.
 fn check_failure_on_first_machine(machines: &Machines, first: &Machine, second: &Machine) -> Result<()> {
     let chainfire_pid = second.pid("chainfire-node02")?;
-    let broken = fake_build(machines, "broken", "[ $1 != flashdns ] || exit 1")?;
+    let broken = fake_build(machines, "broken", "if [ $1 = flashdns ]; then exit 1; fi")?;
     upgrade_to(first, broken)
         .expect_failure()?
         .expect_text(&["node01 rolled back to installed", "`flashdns`"])?;
@@ -250,18 +265,20 @@ fn check_failure_on_first_machine(machines: &Machines, first: &Machine, second: 
 
 /// Upgrades to the build `fussy`, which fails only on node03. The first two machines keep the new build.
 fn check_failure_on_last_machine(machines: &Machines, first: &Machine) -> Result<()> {
-    let partly_broken = fake_build(machines, "fussy", "case $3 in *node03*) exit 1 ;; esac")?;
-    upgrade_to(first, partly_broken)
+    let exit_on_node03 = "case $3 in *node03*) exit 1 ;; esac";
+    let fussy = fake_build(machines, "fussy", exit_on_node03)?;
+    upgrade_to(first, fussy)
         .expect_failure()?
         .expect_text(&["node02 runs", "node03 rolled back"])?;
 
+    // `hearth status` lists the services of one machine, and every machine runs the same number.
     let upgraded_machines = 2;
     let services = first.hearth_ok("-o json status")?.json()?;
     let services_per_machine = services.as_array().context("no list")?.len();
+    let upgraded_process_count = count_processes_of_build(machines, "fussy");
     ensure!(
-        count_processes_of_build(machines, "fussy") == upgraded_machines * services_per_machine,
-        "{} processes run the new build",
-        count_processes_of_build(machines, "fussy")
+        upgraded_process_count == upgraded_machines * services_per_machine,
+        "{upgraded_process_count} processes run the new build"
     );
     Ok(())
 }

@@ -23,6 +23,7 @@ use std::fmt::Write as _;
 use std::fs;
 use std::io::{BufRead, BufReader, Write as _};
 use std::net::TcpListener;
+use std::path::PathBuf;
 
 use anyhow::{Context, Result, ensure};
 use hearth_tests::leaks::VmResources;
@@ -69,6 +70,9 @@ const RESOURCES: &[(&str, &str)] = &[
 /// Path segments of the Chainfire keys that record history, and therefore outlive their resources.
 const HISTORY_KEY_SEGMENTS: [&str; 5] = ["/changes/", "/operations/", "/requests/", "/serials/", "/usage/"];
 
+/// The line that marks a saved session as expired.
+const EXPIRED_LINE: &str = "expires_at = 0";
+
 /// Runs the Go tests of the SDK and of the provider. They also check that the generated client matches the
 /// OpenAPI documents.
 #[test]
@@ -95,7 +99,7 @@ fn opentofu_applies_changes_repairs_imports_and_destroys() -> Result<()> {
     Platform::light_scenario(&[store::NEEDS_ETCDCTL], |platform| {
         platform.up("--nodes 1 --no-first-vm")?;
         platform.hearth("iam user create ada --no-password").ok()?;
-        let before = VmResources::capture(platform)?;
+        let baseline = VmResources::capture(platform)?;
         let main = read_configuration("main.tf")?;
         let variables = image_variables(platform)?;
         let files = [
@@ -109,8 +113,9 @@ fn opentofu_applies_changes_repairs_imports_and_destroys() -> Result<()> {
         let tested_configurations =
             read_configuration("lan/main.tf")? + &read_configuration("storage/main.tf")? + &main;
         check_documented(&schemas, &tested_configurations).context("documentation")?;
-        let facts = api_baseline::terraform::describe(&schemas);
-        api_baseline::assert_compatible(&api_baseline::breaks("terraform", &facts)?);
+        let schema_facts = api_baseline::terraform::describe(&schemas);
+        let breaking_changes = api_baseline::breaks("terraform", &schema_facts)?;
+        api_baseline::assert_compatible(&breaking_changes);
 
         // Each step starts from the resources that the previous step has left.
         create(platform, &first).context("creating")?;
@@ -123,7 +128,7 @@ fn opentofu_applies_changes_repairs_imports_and_destroys() -> Result<()> {
         let second = Tofu::init(platform, &mirror, "second", &files)?;
         import(platform, &second).context("importing")?;
         destroy(platform, &second).context("destroying")?;
-        before.wait_until_restored(platform, 60)
+        baseline.wait_until_restored(platform, 60)
     })
 }
 
@@ -133,8 +138,8 @@ fn read_configuration(file: &str) -> Result<String> {
     )?)
 }
 
-/// Returns the Terraform variables for two images: `tiny` as a file, and an empty disk on an HTTP server that
-/// serves one request.
+/// Returns the Terraform variables for two images: the test's guest image as a file, and an empty disk that
+/// can be downloaded once.
 fn image_variables(platform: &Platform) -> Result<String> {
     let disk = platform.sandbox().path().join("blank.qcow2");
     Cmd::new("qemu-img")
@@ -142,10 +147,16 @@ fn image_variables(platform: &Platform) -> Result<String> {
         .arg(&disk)
         .arg("8M")
         .ok()?;
-    let sum = Cmd::new("sha256sum").arg(&disk).ok()?.stdout;
+    let checksum_line = Cmd::new("sha256sum").arg(&disk).ok()?.stdout;
+    let sha256 = checksum_line.split(' ').next();
+    let url = serve_once("blank.qcow2", fs::read(&disk)?)?;
+    Ok(json!({"image_file": platform.image(), "image_url": url, "image_url_sha256": sha256}).to_string())
+}
+
+/// Starts an HTTP server that answers one request with `content`, and returns the URL to request.
+fn serve_once(file_name: &str, content: Vec<u8>) -> Result<String> {
     let listener = TcpListener::bind("127.0.0.1:0")?;
-    let content = fs::read(&disk)?;
-    let url = format!("http://{}/blank.qcow2", listener.local_addr()?);
+    let url = format!("http://{}/{file_name}", listener.local_addr()?);
     std::thread::spawn(move || -> std::io::Result<()> {
         let (mut stream, _) = listener.accept()?;
         // Skip the request, which ends with an empty line.
@@ -161,8 +172,7 @@ fn image_variables(platform: &Platform) -> Result<String> {
         )?;
         stream.write_all(&content)
     });
-    let sha256 = sum.split(' ').next();
-    Ok(json!({"image_file": platform.image(), "image_url": url, "image_url_sha256": sha256}).to_string())
+    Ok(url)
 }
 
 /// Checks that a test configuration uses every resource type, and that the guide has a section for each that
@@ -179,6 +189,7 @@ fn check_documented(schemas: &Value, configurations: &str) -> Result<()> {
         let (_, rest) = guide
             .split_once(&format!("### {name}\n"))
             .with_context(|| format!("no {name}"))?;
+        // The section ends at the next heading.
         let section = rest.split("\n##").next().unwrap_or_default();
         let attributes = schema["block"]["attributes"]
             .as_object()
@@ -215,6 +226,7 @@ fn check_cli_values(platform: &Platform, checks: &[(&str, &str, Value)]) -> Resu
     check_cli_values_in(platform, "shop", checks)
 }
 
+/// Like [`check_cli_values`], but in `project`.
 fn check_cli_values_in(platform: &Platform, project: &str, checks: &[(&str, &str, Value)]) -> Result<()> {
     // Each distinct command runs only once.
     let mut outputs = BTreeMap::new();
@@ -257,12 +269,14 @@ fn create(platform: &Platform, tofu: &Tofu<'_>) -> Result<()> {
 /// Sets `changed`, which must update resources in place and replace none.
 fn change(platform: &Platform, tofu: &Tofu<'_>) -> Result<()> {
     tofu.write("changed.auto.tfvars", "changed = true")?;
-    let updated = "database.orders dns_record.mail dns_record.text dns_zone.shop image.blank quota.shop \
-        security_group.web vm.spare vm.web volume.data floating_ip.web ip_pool.public load_balancer.web network.backend \
-        vm_nic.shared device_mapping.gpu user.grace group.staff security_group.db";
+    let updated = "database.orders device_mapping.gpu dns_record.mail dns_record.text dns_zone.shop \
+                   floating_ip.web group.staff image.blank ip_pool.public load_balancer.web network.backend \
+                   quota.shop security_group.db security_group.web user.grace vm.spare vm.web vm_nic.shared \
+                   volume.data";
     check_actions(&tofu.converge()?, &[("update", updated)])?;
 
-    // The zone is now signed. A change of its DNSSEC algorithm must be refused in the plan.
+    // The change has signed the zone. Its new keys are not all active yet, so the plan must refuse a
+    // different DNSSEC algorithm.
     tofu::expect_failure(tofu.command("plan -var algorithm=ed25519 -target=hearth_dns_zone.shop"))?
         .expect_text(&["while all keys are active"])?;
     check_changes_applied(platform)
@@ -345,13 +359,7 @@ fn repair(platform: &Platform, tofu: &Tofu<'_>) -> Result<()> {
     }
 
     // Expire the saved session. The provider must refresh it and save one that the CLI can use.
-    let context = platform.sandbox().path().join("root.toml");
-    let text = fs::read_to_string(&context)?;
-    let expiry = text
-        .lines()
-        .find(|line| line.starts_with("expires_at"))
-        .context("no session")?;
-    fs::write(&context, text.replace(expiry, "expires_at = 0"))?;
+    expire_saved_session(platform)?;
     check_actions(
         &tofu.converge()?,
         &[
@@ -359,15 +367,33 @@ fn repair(platform: &Platform, tofu: &Tofu<'_>) -> Result<()> {
             ("create", "volume_attachment.data dns_record.text database.orders"),
         ],
     )?;
-    let text = fs::read_to_string(&context)?;
-    let expiry = text
-        .lines()
-        .find(|line| line.starts_with("expires_at"))
-        .context("no session")?;
-    ensure!(expiry != "expires_at = 0", "the session was not refreshed");
+    let session = fs::read_to_string(session_file(platform))?;
+    ensure!(
+        expiry_line(&session)? != EXPIRED_LINE,
+        "the session was not refreshed"
+    );
+
     // Expire the session again, so that the CLI has to use the refresh token that the provider saved.
-    fs::write(&context, text.replace(expiry, "expires_at = 0"))?;
+    expire_saved_session(platform)?;
     check_changes_applied(platform)
+}
+
+/// Returns the file with the administrator's session, which the CLI and the provider share.
+fn session_file(platform: &Platform) -> PathBuf {
+    platform.sandbox().path().join("root.toml")
+}
+
+fn expiry_line(session: &str) -> Result<&str> {
+    let line = session.lines().find(|line| line.starts_with("expires_at"));
+    line.context("no session")
+}
+
+fn expire_saved_session(platform: &Platform) -> Result<()> {
+    let file = session_file(platform);
+    let session = fs::read_to_string(&file)?;
+    let expiry = expiry_line(&session)?;
+    fs::write(&file, session.replace(expiry, EXPIRED_LINE))?;
+    Ok(())
 }
 
 fn import_blocks(resources: &[(&str, &str)]) -> Result<String> {
@@ -402,13 +428,10 @@ fn destroy(platform: &Platform, tofu: &Tofu<'_>) -> Result<()> {
     // Find the project's keys in Chainfire before the destroy, to prove that the search works.
     let vm = platform.json("vm show web --project shop")?;
     let project_id = vm["project_id"].as_str().context("no project")?;
-    let keys_of_project = || -> Result<Vec<String>> {
-        let mut keys = [store::keys("/plasmavmc/")?, store::keys("/flashdns/")?].concat();
-        keys.retain(|key| key.contains(project_id) || key.contains("shop"));
-        keys.retain(|key| !HISTORY_KEY_SEGMENTS.iter().any(|kind| key.contains(kind)));
-        Ok(keys)
-    };
-    ensure!(keys_of_project()?.len() > 10, "the project's keys are not found");
+    ensure!(
+        project_keys(project_id)?.len() > 10,
+        "the project's keys are not found"
+    );
 
     // Put the zone's own NS records under Terraform. They are destroyed before the zone, which must work
     // although they are its last NS records.
@@ -427,13 +450,22 @@ fn destroy(platform: &Platform, tofu: &Tofu<'_>) -> Result<()> {
 
     wait_until_resources_are_unlisted(platform)?;
     wait::until_ok("only the trash of its VMs and volumes is left", 30, || {
-        let remaining = keys_of_project()?;
+        let remaining = project_keys(project_id)?;
         let is_trash = |key: &String| key.starts_with("/plasmavmc/v1/trash/");
+        // Each of these resources leaves one key in the trash.
         let trashed = ["vm.web", "vm.spare", "volume.data"];
         ensure!(remaining.len() == trashed.len(), "{remaining:#?}");
         ensure!(remaining.iter().all(is_trash), "{remaining:#?}");
         Ok(())
     })
+}
+
+/// Returns the Chainfire keys that mention the project `shop` by ID or name, except those of its history.
+fn project_keys(project_id: &str) -> Result<Vec<String>> {
+    let mut keys = [store::keys("/plasmavmc/")?, store::keys("/flashdns/")?].concat();
+    keys.retain(|key| key.contains(project_id) || key.contains("shop"));
+    keys.retain(|key| !HISTORY_KEY_SEGMENTS.iter().any(|segment| key.contains(segment)));
+    Ok(keys)
 }
 
 /// Waits until no listing shows the project, zone, image or IP range that main.tf has created.

@@ -2,11 +2,15 @@
 //! data or Terraform state.
 //!
 //! The configuration, safety/main.tf, has the VM `shop` in the network `back`, with the volume `data`
-//! attached. A second VM, `pet`, was created from the image `golden`. The checks run in order on these
-//! resources.
+//! attached. A second VM, `pet`, was created from the image `golden`. The zone `shop.example` has a CNAME
+//! record `www`. The checks run in order on these resources.
+//!
+//! While planning, the provider runs the plan as a dry run on the cluster. If that plan check finds an error,
+//! it reports that a resource "would fail".
 //!
 //! Covers: sdk/, terraform/, plasmavmc-store::dry_run, plasmavmc-vms::protection
 
+use std::collections::BTreeMap;
 use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
@@ -34,14 +38,7 @@ fn no_mistake_loses_data_or_state() -> Result<()> {
             "safety",
             &[("main.tf", &read_configuration("safety/main.tf")?)],
         )?;
-        // The variable `build` selects one of these files as the source of `golden`. There is no build 3.
-        for image in ["1.qcow2 8M", "2.qcow2 9M"] {
-            Cmd::new("qemu-img")
-                .words("create -f qcow2")
-                .words(image)
-                .dir(&tofu.directory)
-                .ok()?;
-        }
+        create_golden_image_files(&tofu)?;
         tofu.converge()?;
         // The relative CNAME target `shop` is completed with the zone's name.
         check_cli_values_in(
@@ -58,7 +55,8 @@ fn no_mistake_loses_data_or_state() -> Result<()> {
         expect_failure(tofu.command("destroy -auto-approve"))?
             .expect_text(&["hearth_vm shop has deletion protection"])?;
         check_vm_is_replaced_with_its_network(&tofu).context("a reference by name")?;
-        check_references_converge(platform, &tofu).context("references")?;
+        change_references_and_replace_image(platform, &tofu).context("references")?;
+        check_snapshot_blocks_vm_replacement(platform, &tofu).context("references")?;
         check_mistakes_change_nothing(&tofu).context("mistakes")?;
 
         platform.hearth("project create other").ok()?;
@@ -68,6 +66,20 @@ fn no_mistake_loses_data_or_state() -> Result<()> {
         check_imports_replace_nothing(platform, &tofu).context("imports")?;
         check_sdk_example(platform, &sdk_example, key).context("the SDK")
     })
+}
+
+/// Creates the sources of the image `golden`. The variable `build` selects the file `BUILD.qcow2`. There is
+/// deliberately no build 3.
+fn create_golden_image_files(tofu: &Tofu<'_>) -> Result<()> {
+    for (file, size) in [("1.qcow2", "8M"), ("2.qcow2", "9M")] {
+        Cmd::new("qemu-img")
+            .words("create -f qcow2")
+            .arg(file)
+            .arg(size)
+            .dir(&tofu.directory)
+            .ok()?;
+    }
+    Ok(())
 }
 
 /// A key that cannot see the resources must not make the provider drop them from the state.
@@ -92,38 +104,53 @@ fn check_vm_is_replaced_with_its_network(tofu: &Tofu<'_>) -> Result<()> {
     expect_failure(tofu.command("plan -replace=hearth_network.back"))?
         .expect_text(&["hearth_vm shop has deletion protection"])?;
 
-    // A new subnet replaces the network `front`. `triggers` is the VM's `replace_triggered_by`, if not empty.
-    let apply_front = |subnet: &str, triggers: &[&str]| {
-        let mut vm = json!({
-            "name": "front", "image": "tiny", "running": false, "network": "${hearth_network.front.name}",
-        });
-        if !triggers.is_empty() {
-            vm["lifecycle"] = json!({"replace_triggered_by": triggers});
-        }
-        let resources = json!({
-            "hearth_network": {"front": {"name": "front", "subnet": subnet}},
-            "hearth_vm": {"front": vm},
-        });
-        tofu.write("front.tf.json", &json!({"resource": resources}).to_string())?;
-        tofu.converge()
-    };
-    apply_front("10.61.0.0/24", &[])?;
-    let replaced = [("replace", "network.front vm.front")];
-    check_actions(&apply_front("10.62.0.0/24", &[])?, &replaced)?;
+    let no_triggers = &[];
+    converge_front(tofu, "10.61.0.0/24", no_triggers)?;
+
+    // A new subnet replaces the network, and with it the VM.
+    let both_replaced = [("replace", "network.front vm.front")];
+    let actions = converge_front(tofu, "10.62.0.0/24", no_triggers)?;
+    check_actions(&actions, &both_replaced)?;
+
     // An earlier release's guide recommends this explicit trigger, so it must keep working.
-    check_actions(
-        &apply_front("10.63.0.0/24", &["hearth_network.front"])?,
-        &replaced,
-    )?;
-    // Remove the trigger again. While the configuration has any trigger, a shrinking disk is only a warning,
-    // and `check_mistakes_change_nothing` expects an error.
-    check_actions(&apply_front("10.63.0.0/24", &[])?, &[])
+    let actions = converge_front(tofu, "10.63.0.0/24", &["hearth_network.front"])?;
+    check_actions(&actions, &both_replaced)?;
+
+    // Remove the trigger again, which plans no action. While the configuration has any trigger, a shrinking
+    // disk is only a warning, and `check_mistakes_change_nothing` expects an error.
+    let actions = converge_front(tofu, "10.63.0.0/24", no_triggers)?;
+    check_actions(&actions, &[])
 }
 
-fn check_references_converge(platform: &Platform, tofu: &Tofu<'_>) -> Result<()> {
-    // In one apply: move the deletion protection from the VM to the volume, refer to resources by ID instead
-    // of by name, drop the security group `debug`, and replace `golden` with a new build.
-    let variables = json!({"protect": "volume", "reference": "id", "groups": "web", "build": "2"});
+/// Applies a network `front` with a VM `front` that refers to it by name, and returns the plan's actions.
+/// Any `triggers` become the VM's `replace_triggered_by`.
+fn converge_front(tofu: &Tofu<'_>, subnet: &str, triggers: &[&str]) -> Result<BTreeMap<String, String>> {
+    let mut vm = json!({
+        "name": "front", "image": "tiny", "running": false, "network": "${hearth_network.front.name}",
+    });
+    if !triggers.is_empty() {
+        vm["lifecycle"] = json!({"replace_triggered_by": triggers});
+    }
+    let resources = json!({
+        "hearth_network": {"front": {"name": "front", "subnet": subnet}},
+        "hearth_vm": {"front": vm},
+    });
+    tofu.write("front.tf.json", &json!({"resource": resources}).to_string())?;
+    tofu.converge()
+}
+
+/// Changes several things that the VMs refer to in one apply, which must replace no VM.
+fn change_references_and_replace_image(platform: &Platform, tofu: &Tofu<'_>) -> Result<()> {
+    let variables = json!({
+        // Move the deletion protection from the VM to the volume.
+        "protect": "volume",
+        // Refer to resources by ID instead of by name.
+        "reference": "id",
+        // Drop the security group `debug`.
+        "groups": "web",
+        // Replace `golden` with a new build.
+        "build": "2",
+    });
     tofu.write("terraform.tfvars.json", &variables.to_string())?;
     let actions = [
         ("update", "vm.shop volume.data"),
@@ -136,8 +163,11 @@ fn check_references_converge(platform: &Platform, tofu: &Tofu<'_>) -> Result<()>
     // `pet` still starts, although the image that it was created from has been replaced.
     platform.hearth("vm start pet --wait").ok()?;
     platform.hearth("vm stop pet --force --wait").ok()?;
+    Ok(())
+}
 
-    // A snapshot prevents detaching the volume, so plans that need a detach must fail.
+/// A snapshot of `shop` prevents detaching its volume, so plans that need a detach must fail.
+fn check_snapshot_blocks_vm_replacement(platform: &Platform, tofu: &Tofu<'_>) -> Result<()> {
     platform.hearth("vm snapshot create shop before --wait").ok()?;
     for plan in [
         "plan -replace=hearth_vm.shop",
@@ -145,6 +175,8 @@ fn check_references_converge(platform: &Platform, tofu: &Tofu<'_>) -> Result<()>
     ] {
         expect_failure(tofu.command(plan))?.expect_text(&["would fail", "is part of snapshots"])?;
     }
+
+    // Without the snapshot, the VM can be replaced.
     platform.hearth("vm snapshot delete shop before --wait").ok()?;
     tofu.command("taint hearth_vm.shop").ok()?;
     check_actions(
@@ -154,23 +186,26 @@ fn check_references_converge(platform: &Platform, tofu: &Tofu<'_>) -> Result<()>
 }
 
 fn check_mistakes_change_nothing(tofu: &Tofu<'_>) -> Result<()> {
-    // The mistakes are: a missing image, a smaller disk, a subnet that is too small, a replacement with an
-    // oversized disk, a missing image file, and the replacement of a protected volume.
-    for (words, reason) in [
+    for (options, reason) in [
+        // The image does not exist.
         ("-var image=tinyy", "hearth_vm shop would fail"),
+        // The disk would shrink from 2 GiB.
         ("-var disk=1GiB", "hearth_vm shop would fail"),
+        // The subnet is too small.
         ("-var subnet=10.60.0.0/31", "hearth_network back would fail"),
+        // The VM would be replaced by one with an oversized disk.
         (
             "-var build=1 -var image=golden -var disk=60TiB",
             "hearth_vm shop would fail",
         ),
+        // The image's source file does not exist.
         ("-var build=3", "hearth_image golden would fail"),
         (
             "-replace=hearth_volume.data",
             "hearth_volume data has deletion protection",
         ),
     ] {
-        expect_failure(tofu.command("apply -auto-approve").words(words))?.expect_text(&[reason])?;
+        expect_failure(tofu.command("apply -auto-approve").words(options))?.expect_text(&[reason])?;
     }
 
     // On request, a failed plan check is only a warning.
@@ -181,15 +216,21 @@ fn check_mistakes_change_nothing(tofu: &Tofu<'_>) -> Result<()> {
     Ok(())
 }
 
-fn check_imports_replace_nothing(platform: &Platform, tofu: &Tofu<'_>) -> Result<()> {
-    // Create a backup target.
+fn create_backup_target(platform: &Platform, tofu: &Tofu<'_>) -> Result<()> {
     tofu.write("passphrase", "correct horse battery staple")?;
     let repository = platform.sandbox().path().join("backups");
     std::fs::create_dir(&repository)?;
-    let target = platform
+    platform
         .hearth("backup target create nas --passphrase-file")
-        .arg(tofu.directory.join("passphrase"));
-    target.arg("--directory").arg(repository).ok()?;
+        .arg(tofu.directory.join("passphrase"))
+        .arg("--directory")
+        .arg(repository)
+        .ok()?;
+    Ok(())
+}
+
+fn check_imports_replace_nothing(platform: &Platform, tofu: &Tofu<'_>) -> Result<()> {
+    create_backup_target(platform, tofu)?;
 
     // Outside Terraform, create one VM that was renamed and one that was restored from a backup.
     for command in [
@@ -208,7 +249,7 @@ fn check_imports_replace_nothing(platform: &Platform, tofu: &Tofu<'_>) -> Result
 
     check_restored_volume_is_protected(platform)?;
 
-    // Importing the two VMs must not plan to replace either.
+    // Importing the two VMs must not plan to replace either. An update in place is harmless.
     let vms = json!({"resource": {"hearth_vm": {
         "renamed": {"name": "renamed", "image": "golden", "running": false, "volume_class": "shared"},
         "restored": {"name": "restored", "image": "tiny", "running": false, "network": "back"},
@@ -250,10 +291,13 @@ fn check_sdk_example(platform: &Platform, example: &Path, key: &str) -> Result<(
             .env("HEARTH_API_KEY", key)
             .env("HEARTH_CA_FILE", platform.data().join("pki/ca.crt"))
     };
+    // With a mistyped image, the program does not even create the volume.
     example_command("-image tinyy")
         .expect_failure()?
         .expect_text(&["nothing was created", "tinyy"])?;
     ensure!(platform.json("volume list --project other")? == json!([]));
+
+    // With its default options, it prints the VM's name, state and volumes.
     example_command("")
         .ok()?
         .expect_text(&["example running [example-data]"])

@@ -51,11 +51,14 @@ impl ImportFixture<'_> {
     /// Writes libvirt's domain XML for the VM `web` to `web.xml`. `options` are passed to `virt-install`.
     /// libvirt's test driver needs no daemon, and completes the XML with defaults as a real host would.
     fn write_domain_xml(&self, options: &str) -> Result<()> {
+        // virt-install only prints the XML. It runs with the system's Python, which has libvirt's bindings.
         self.sh(&format!(
-            "/usr/bin/python3 $(command -v virt-install) --connect test:///default --name web --uuid {UUID} --vcpus 1 --import --osinfo debian11 \
-               --network bridge=br0,mac={MAC},model=virtio {options} --print-xml >new.xml
-             virsh -q -c test:///default 'define new.xml; dumpxml web' >web.xml"
-        ))
+            "/usr/bin/python3 $(command -v virt-install) --connect test:///default \
+                --name web --uuid {UUID} --vcpus 1 --import --osinfo debian11 \
+                --network bridge=br0,mac={MAC},model=virtio {options} --print-xml >new.xml"
+        ))?;
+        // The test driver forgets a domain when `virsh` exits, so one command both defines and dumps it.
+        self.sh("virsh -q -c test:///default 'define new.xml; dumpxml web' >web.xml")
     }
 
     fn wait_for_guest_output(&self, script: &str, expected: &[&str]) -> Result<()> {
@@ -92,20 +95,13 @@ fn a_vm_is_imported_boots_migrates_and_is_exported() -> Result<()> {
     Platform::scenario(NEEDS, |platform| {
         platform.up("--no-first-vm --nodes 2")?;
         let fixture = ImportFixture { platform };
-        // Create the files:
-        // - `root.qcow2`, the root disk, on top of the test image
-        // - `scsi.qcow2` and `sata.raw`, data disks whose first line is `on-scsi` or `on-sata`
-        // - `cut.qcow2`, a copy of `scsi.qcow2` that lacks its last 512 bytes
-        // - `config.ign`, an Ignition configuration padded to 40034 bytes
-        fixture.sh(&format!(
-            r#"qemu-img create -f qcow2 -F qcow2 -b {} root.qcow2
-            for disk in scsi sata; do echo on-$disk >$disk.raw; truncate -s 2M $disk.raw; done
-            qemu-img convert -O qcow2 scsi.raw scsi.qcow2; head -c -512 scsi.qcow2 >cut.qcow2
-            printf '{{"ignition": {{"version": "3.4.0"}}}}%40000s' '' >config.ign"#,
-            image.display()
-        ))?;
-        fixture.write_domain_xml("--memory 128 --sound ich9 --controller scsi,model=virtio-scsi --disk $PWD/root.qcow2,bus=virtio,driver.type=qcow2 \
-            --disk $PWD/scsi.qcow2,bus=scsi,serial=data1,driver.type=qcow2 --disk $PWD/sata.raw,bus=sata,driver.type=raw")?;
+        create_source_files(&fixture, &image)?;
+        fixture.write_domain_xml(
+            "--memory 128 --sound ich9 --controller scsi,model=virtio-scsi \
+             --disk $PWD/root.qcow2,bus=virtio,driver.type=qcow2 \
+             --disk $PWD/scsi.qcow2,bus=scsi,serial=data1,driver.type=qcow2 \
+             --disk $PWD/sata.raw,bus=sata,driver.type=raw",
+        )?;
 
         check_dry_run_and_failed_imports(&fixture)?;
 
@@ -118,19 +114,44 @@ fn a_vm_is_imported_boots_migrates_and_is_exported() -> Result<()> {
             .ok()?;
         fixture.check_boots_with_identity()?;
 
-        // The guest sees its Ignition configuration, and the SCSI disk with its serial number.
-        fixture.wait_for_guest_output(
-            "modprobe qemu_fw_cfg; wc -c /sys/firmware/qemu_fw_cfg/by_name/opt/*/config/raw",
-            // The file is offered under two names, so the total is twice 40034 bytes.
-            &["80068 total"],
-        )?;
-        fixture.wait_for_guest_output(
-            "modprobe sd_mod; head -n 1 /dev/sda; strings /sys/block/sda/device/vpd_pg80",
-            &["on-scsi", "data1"],
-        )?;
+        check_guest_sees_ignition_and_scsi_disk(&fixture)?;
         check_hot_plug_and_migration(&fixture).context("SCSI hot-plug and migration")?;
         check_export(&fixture).context("the export")
     })
+}
+
+/// Creates the VM's three disks, a damaged disk and an Ignition configuration.
+fn create_source_files(fixture: &ImportFixture<'_>, image: &Path) -> Result<()> {
+    // The root disk is an overlay on the test image.
+    fixture.sh(&format!(
+        "qemu-img create -f qcow2 -F qcow2 -b {} root.qcow2",
+        image.display()
+    ))?;
+
+    // The first line of each data disk names its bus.
+    for bus in ["scsi", "sata"] {
+        fixture.sh(&format!("echo on-{bus} >{bus}.raw; truncate -s 2M {bus}.raw"))?;
+    }
+    fixture.sh("qemu-img convert -O qcow2 scsi.raw scsi.qcow2")?;
+
+    // The damaged disk lacks its last 512 bytes.
+    fixture.sh("head -c -512 scsi.qcow2 >cut.qcow2")?;
+
+    // The configuration is 34 bytes of JSON, followed by 40000 spaces.
+    fixture.sh(r#"printf '{"ignition": {"version": "3.4.0"}}%40000s' '' >config.ign"#)
+}
+
+fn check_guest_sees_ignition_and_scsi_disk(fixture: &ImportFixture<'_>) -> Result<()> {
+    // QEMU offers `config.ign` under two names, so `wc` counts its 40034 bytes twice.
+    fixture.wait_for_guest_output(
+        "modprobe qemu_fw_cfg; wc -c /sys/firmware/qemu_fw_cfg/by_name/opt/*/config/raw",
+        &["80068 total"],
+    )?;
+    // Print the SCSI disk's first line and its serial number, which is in the VPD page 0x80.
+    fixture.wait_for_guest_output(
+        "modprobe sd_mod; head -n 1 /dev/sda; strings /sys/block/sda/device/vpd_pg80",
+        &["on-scsi", "data1"],
+    )
 }
 
 /// Neither a dry run nor a failed import leaves anything behind.
@@ -153,19 +174,22 @@ fn check_dry_run_and_failed_imports(fixture: &ImportFixture<'_>) -> Result<()> {
     Ok(())
 }
 
-/// Attaches a second SCSI disk, and uses both after a migration. Leaves the line `written` at the start of
-/// the first.
+/// Attaches a second SCSI disk, and uses both SCSI disks after a migration. Leaves the line `written` at the
+/// start of the imported SCSI disk.
 fn check_hot_plug_and_migration(fixture: &ImportFixture<'_>) -> Result<()> {
     fixture
         .hearth("volume create extra --size 1MiB --class shared --wait")
         .ok()?;
     fixture.hearth("volume attach extra web --wait").ok()?;
-    // The size is in sectors of 512 bytes.
+    // The guest reports the new disk's 1 MiB in sectors of 512 bytes.
     fixture.wait_for_guest_output("cat /sys/block/sdb/size", &["2048"])?;
+
     fixture.hearth("vm migrate web --wait").ok()?;
+    // Write to the imported disk and read the new one. The commands only have to succeed.
+    let any_output = &[];
     fixture.wait_for_guest_output(
         "echo written | dd of=/dev/sda conv=fsync; dd if=/dev/sdb of=/dev/null iflag=direct bs=64k",
-        &[],
+        any_output,
     )?;
     fixture.hearth("volume detach extra --wait").ok().map(drop)
 }
@@ -176,6 +200,7 @@ fn check_export(fixture: &ImportFixture<'_>) -> Result<()> {
     // The manifest's checksums must be right, and the third disk must still equal the imported SATA disk.
     fixture.sh("tar -xf web.ova; sha256sum -c web.mf; qemu-img compare sata.raw web-disk3.vmdk")?;
 
+    // The copy cannot keep the UUID, because `web` still has it. The import warns of that.
     fixture
         .hearth("vm import web.ova --name copy --nic-model vmxnet3 --disk-bus pvscsi")
         .ok()?
@@ -185,7 +210,11 @@ fn check_export(fixture: &ImportFixture<'_>) -> Result<()> {
     fixture.hearth("volume download copy-disk2 copy.raw").ok()?;
     fixture.sh("[ $(head -n 1 copy.raw) = written ]")?;
 
-    // Detaching one volume does not change the bus of the other.
+    check_detach_keeps_other_volumes_bus(fixture)
+}
+
+/// The VM `copy` has two volumes. After the first is detached, the second must still be on its own bus.
+fn check_detach_keeps_other_volumes_bus(fixture: &ImportFixture<'_>) -> Result<()> {
     fixture.hearth("vm stop copy --force --wait").ok()?;
     fixture
         .hearth("vm update copy --volume-bus pvscsi,sata --wait")
@@ -198,10 +227,11 @@ fn check_export(fixture: &ImportFixture<'_>) -> Result<()> {
 
 pub(super) fn check_split_and_preallocated_disk_import(platform: &Platform) -> Result<()> {
     let fixture = ImportFixture { platform };
-    // Create a VMDK that is split into 2 GiB files, with data across the first boundary, and a qcow2 file
-    // with preallocated metadata.
-    fixture.sh("qemu-img create -f vmdk -o subformat=twoGbMaxExtentSparse split.vmdk 3G; qemu-io -c 'write 2047M 2M' split.vmdk
-        qemu-img create -f qcow2 -o preallocation=metadata,cluster_size=2M large.qcow2 100G")?;
+    // Create a VMDK that is split into 2 GiB files, and write data across the first boundary.
+    fixture.sh("qemu-img create -f vmdk -o subformat=twoGbMaxExtentSparse split.vmdk 3G")?;
+    fixture.sh("qemu-io -c 'write 2047M 2M' split.vmdk")?;
+    fixture.sh("qemu-img create -f qcow2 -o preallocation=metadata,cluster_size=2M large.qcow2 100G")?;
+
     fixture.hearth("image import split.vmdk").ok()?;
     fixture
         .hearth("image import large.qcow2")
@@ -223,16 +253,20 @@ fn a_uefi_debian_boots_with_its_mac_address_and_mounts() -> Result<()> {
     let image = cloud_image("bookworm")?;
     Platform::scenario(NEEDS, |platform| {
         let fixture = ImportFixture { platform };
-        // The script makes the cloud image look like an installed system. It then boots only through an
-        // entry in `vars.fd`, finds `data.raw` by its serial number, and configures its NIC by MAC address.
+        // The script makes the cloud image look like an installed system. That system boots only through an
+        // entry in the UEFI variables (`vars.fd`), finds `data.raw` by its serial number, and configures its
+        // NIC by MAC address.
         fixture.sh(&format!(
             "{} {} {MAC}",
             root().join("tests/functional/vm_import/debian.sh").display(),
             image.display()
         ))?;
-        fixture.write_domain_xml("--memory 512 --controller scsi,model=virtio-scsi --disk $PWD/root.qcow2,bus=scsi,driver.type=qcow2 \
-            --disk $PWD/data.raw,bus=virtio,serial=data1,driver.type=raw \
-            --boot loader=/usr/share/OVMF/OVMF_CODE_4M.fd,loader.readonly=yes,loader.type=pflash,nvram=$PWD/vars.fd")?;
+        fixture.write_domain_xml(
+            "--memory 512 --controller scsi,model=virtio-scsi \
+             --disk $PWD/root.qcow2,bus=scsi,driver.type=qcow2 \
+             --disk $PWD/data.raw,bus=virtio,serial=data1,driver.type=raw \
+             --boot loader=/usr/share/OVMF/OVMF_CODE_4M.fd,loader.readonly=yes,loader.type=pflash,nvram=$PWD/vars.fd",
+)?;
 
         platform.up("--no-first-vm --nodes 1")?;
         fixture.hearth("vm import web.xml").ok()?;

@@ -17,12 +17,23 @@ use super::{Dns, NEEDS, Tenant, start, text, wait_for_dns};
 /// The DNS names, in the project's zone, of its first record, VM, floating IP and load balancer.
 const DNS_NAMES: [&str; 4] = ["www1", "vm1", "ip1.ip", "lb1.lb"];
 const DATABASE_GATEWAY: &str = "127.0.0.1:8448";
+/// Parts of the Chainfire keys that outlive a purge. The audit log and the record of a deleted database are
+/// retained, and stored responses expire later.
+const HISTORY_KEY_PARTS: [&str; 5] = [
+    "/trail/",
+    "/audit",
+    "/flaredb/v1/databases/",
+    "/requests/",
+    "/plasmavmc/v1/api/",
+];
 
 /// Follows one project, administered by `ada`, through three names: `shop`, `mart` and `last`.
 #[test]
 fn a_reused_name_inherits_nothing_and_a_purge_leaves_nothing() -> Result<()> {
     Platform::light_scenario(NEEDS, |platform| {
         start(platform)?;
+
+        // Give the project a resource of every kind, and limits of its own.
         let original = Tenant::new(platform, "shop", "ada")?;
         let id = project_id(platform, "shop")?;
         for kind in KINDS {
@@ -34,12 +45,16 @@ fn a_reused_name_inherits_nothing_and_a_purge_leaves_nothing() -> Result<()> {
             .hearth("quota set --vms 7 --images 7 --floating-ips 7")
             .ok()?;
         wait_for_project_dns("shop", Dns::Resolves)?;
-        check_deletion_is_refused(original, &id).context("a project in use")?;
+        check_deletion_is_refused(original).context("a project in use")?;
+        check_closed_project_refuses_creation(original, &id).context("a project in use")?;
+        remove_blockers_of_forced_deletion(original).context("a project in use")?;
 
+        // The deletion protection and the quotas must survive the deletion and the restore.
         original
             .hearth("volume update vol1 --deletion-protection true")
             .ok()?;
         let before = original.quotas()?;
+
         // Force the deletion as `project delete --force` of release 2da93797 does: with a plain DELETE.
         let status = send_as_older_cli(platform, "DELETE /v1/projects/shop")?;
         ensure!(status == "204", "a plain DELETE gets {status}");
@@ -70,8 +85,8 @@ fn a_reused_name_inherits_nothing_and_a_purge_leaves_nothing() -> Result<()> {
         check_protection_and_dns_are_restored(restored)?;
         check_inherits_nothing(successor).context("beside the restored project")?;
 
-        // This step deletes `mart`, and restores it as `last`.
-        check_repair_of_old_deletion(platform, &id).context("an upgrade")?;
+        check_services_catch_up_on_deletion(platform, &id).context("an upgrade")?;
+        // That check has deleted `mart`, and restored it as `last`.
         let restored_again = Tenant {
             project: "last",
             ..original
@@ -131,8 +146,9 @@ fn a_single_service_cluster_queries_only_its_own_services() -> Result<()> {
         platform.hearth("project delete shop").ok()?;
 
         // If a service that the cluster does run is unreachable, Aegis can neither delete a project nor reuse
-        // a name. The gateway's port serves as a dead address, because this cluster has no gateway.
-        redirect_services(platform, &["flashdns"], DATABASE_GATEWAY)?;
+        // a name.
+        let dead_address = DATABASE_GATEWAY; // This cluster has no gateway.
+        redirect_services(platform, &["flashdns"], dead_address)?;
         platform.hearth("project create lab").ok()?;
         for request in ["project delete lab", "project create shop"] {
             platform
@@ -160,7 +176,8 @@ fn a_restore_gives_no_records_to_the_next_owner_of_a_name() -> Result<()> {
         let backup = platform.data().join("early.backup");
         platform.hearth("chainfire backup").arg(&backup).ok()?;
 
-        // After the backup, the projects are deleted, purged or renamed, and new ones take their names.
+        // After the backup, each project meets the fate that it is named after. `renamed` is deleted and
+        // restored as `mart`. New projects then take all three names.
         let deleted_id = project_id(platform, "deleted")?;
         let purged_id = project_id(platform, "purged")?;
         hearth_ok("dns record delete purged.hearth.internal www A")?;
@@ -182,12 +199,14 @@ fn a_restore_gives_no_records_to_the_next_owner_of_a_name() -> Result<()> {
         platform.hearth("chainfire restore").arg(&backup).ok()?;
         platform.up_command("--only dns").ok()?;
 
-        // The new projects still exist, and have none of the old records.
+        // The renamed project has its record. The new projects still exist, and have none of the old records.
         wait_for_dns("www.mart", Dns::Resolves)?;
         for name in PROJECTS {
-            project_id(platform, name)?;
+            let _existing_id = project_id(platform, name)?;
             wait_for_dns(&format!("www.{name}"), Dns::Absent)?;
         }
+
+        // The deleted project gets its record back when it is restored.
         hearth_ok(&format!("project undelete {deleted_id} --name back"))?;
         wait_for_dns("www.back", Dns::Resolves)
     })
@@ -250,16 +269,16 @@ fn send_as_older_cli(platform: &Platform, request: &str) -> Result<String> {
     Ok(curl.ok()?.stdout)
 }
 
-/// Checks that the project `shop` cannot be deleted while it has resources, and that none can be added during
-/// a deletion.
-fn check_deletion_is_refused(tenant: Tenant<'_>, id: &str) -> Result<()> {
+/// Checks that the project `shop` cannot be deleted without force while it has resources.
+fn check_deletion_is_refused(tenant: Tenant<'_>) -> Result<()> {
     let platform = tenant.platform;
     let quotas = tenant.quotas()?;
     let refusal = platform.hearth("project delete shop").expect_failure()?;
     refusal.expect_text(&["pass --force"])?;
 
-    // Imitate two concurrent `project delete` commands of release 42771329. That CLI reads the default quotas
-    // first. Aegis tells by this read that the plain DELETE which follows is not meant to be forced.
+    // Aegis takes an older CLI's plain DELETE as forced, unless that CLI has just read the default quotas.
+    // `project delete` of release 42771329 makes that read first. Imitate two such commands that overlap:
+    // both must be refused.
     for _ in 0..2 {
         send_as_older_cli(platform, "GET /v1/default-quotas")?;
     }
@@ -272,9 +291,14 @@ fn check_deletion_is_refused(tenant: Tenant<'_>, id: &str) -> Result<()> {
     for resource in quotas.values().filter(|quota| quota["blocks_deletion"] == true) {
         refusal.expect_text(&[&text(&resource["description"])?])?;
     }
+    Ok(())
+}
 
-    // A deletion closes the project with a marker before it counts the resources. Write that marker by hand,
-    // without a timestamp so that it does not expire. No blocking resource may then be created.
+/// A deletion closes the project with a marker before it counts the resources. Checks that no resource that
+/// would block the deletion can be created while that marker exists.
+fn check_closed_project_refuses_creation(tenant: Tenant<'_>, id: &str) -> Result<()> {
+    let platform = tenant.platform;
+    // Write the marker by hand, without a timestamp so that it does not expire.
     let marker = format!("/aegis/v1/public/closed-projects/{id}");
     etcdctl(platform, &format!("put {marker} {{}}")).ok()?;
     // Skip databases, because `hearth db create` calls the placement driver directly as the operator.
@@ -289,8 +313,11 @@ fn check_deletion_is_refused(tenant: Tenant<'_>, id: &str) -> Result<()> {
             .expect_text(&["is being deleted"])?;
     }
     etcdctl(platform, &format!("del {marker}")).ok()?;
+    Ok(())
+}
 
-    // Service accounts and deny policies would block even the forced deletion that follows.
+/// Deletes the project's service account and deny policy, which would block even a forced deletion.
+fn remove_blockers_of_forced_deletion(tenant: Tenant<'_>) -> Result<()> {
     tenant.hearth("iam serviceaccount delete sa1").ok()?;
     let deny = text(&tenant.json("iam deny list")?[0]["id"])?;
     tenant.hearth(&format!("iam deny delete {deny}")).ok().map(drop)
@@ -322,7 +349,7 @@ fn check_inherits_nothing(tenant: Tenant<'_>) -> Result<()> {
 /// the notifications are redirected to the database gateway, which has no DNS names to move.
 ///
 /// Deletes the project `mart`, whose ID is `id`, and restores it as `last`.
-fn check_repair_of_old_deletion(platform: &Platform, id: &str) -> Result<()> {
+fn check_services_catch_up_on_deletion(platform: &Platform, id: &str) -> Result<()> {
     const ROLES: [&str; 2] = ["flashdns", "plasmavmc"];
     redirect_services(platform, &ROLES, DATABASE_GATEWAY)?;
     // An older FlashDNS did not record which project a zone's records belong to.
@@ -357,7 +384,8 @@ fn check_repair_of_old_deletion(platform: &Platform, id: &str) -> Result<()> {
         wait_for_dns(&format!("{name}.mart"), expected)?;
     }
 
-    // The deleted project still has its resources. Once restored, it lacks only `www1`, which is added again.
+    // The deleted project still has its resources. Once restored, it lacks only `www1`, which has stayed with
+    // the successor, so the test adds that record again.
     platform.hearth("project list --deleted").ok()?.expect_text(&[
         id,
         "VMs (1)",
@@ -393,28 +421,9 @@ fn check_purge_leaves_nothing(tenant: Tenant<'_>, id: &str) -> Result<()> {
         .expect_failure()?;
     wait_for_project_dns("last", Dns::Absent)?;
 
-    // The audit log and the record of a deleted database are retained, and stored responses expire later.
-    let is_history = |key: &str| {
-        [
-            "/trail/",
-            "/audit",
-            "/flaredb/v1/databases/",
-            "/requests/",
-            "/plasmavmc/v1/api/",
-        ]
-        .iter()
-        .any(|part| key.contains(part))
-    };
     wait::until_ok("nothing of the project is left", 60, || {
-        let dump = etcdctl(platform, "get --prefix / --write-out fields")
-            .ok()?
-            .stdout;
-        // Each entry of the dump starts with its key, on a line of its own. The match may also be in the
-        // value.
-        let entries = dump
-            .split("\"Key\" : ")
-            .filter(|entry| entry.contains(id) || entry.contains("last.hearth"));
-        let remaining_keys: Vec<_> = entries.filter_map(|entry| entry.lines().next()).collect();
+        let remaining_keys = keys_mentioning_purged_project(platform, id)?;
+        let is_history = |key: &str| HISTORY_KEY_PARTS.iter().any(|part| key.contains(part));
         // The history must be found, or the search itself is broken.
         ensure!(!remaining_keys.is_empty(), "{remaining_keys:#?}");
         ensure!(
@@ -431,4 +440,18 @@ fn check_purge_leaves_nothing(tenant: Tenant<'_>, id: &str) -> Result<()> {
         ensure!(!files.contains(id), "{files}");
         Ok(())
     })
+}
+
+/// Returns the Chainfire keys whose name or value contains the ID or the zone of the project `last`.
+fn keys_mentioning_purged_project(platform: &Platform, id: &str) -> Result<Vec<String>> {
+    let dump = etcdctl(platform, "get --prefix / --write-out fields")
+        .ok()?
+        .stdout;
+    // Each entry of the dump starts with its key, on a line of its own.
+    let entries = dump.split("\"Key\" : ");
+    Ok(entries
+        .filter(|entry| entry.contains(id) || entry.contains("last.hearth"))
+        .filter_map(|entry| entry.lines().next())
+        .map(str::to_owned)
+        .collect())
 }

@@ -77,7 +77,7 @@ impl Listing {
         }
 
         // The model treats a boot volume as a part of its VM, so boot volumes get no line of their own.
-        let may_have_boot_volumes = model.storage == Storage::Shared || model.has_moved;
+        let may_have_boot_volumes = model.storage == Storage::Shared || model.may_have_moved_disk;
         for volume in &self.volumes {
             let [name, state, vm] = ["name", "state", "vm"].map(|field| text(&volume[field]));
             let is_boot_volume = self.vms.iter().any(|vm| vm["boot_volume"] == name);

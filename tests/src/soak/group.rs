@@ -4,18 +4,19 @@
 //! Accepted requests take effect in order. One may fail only if an earlier request has made it impossible or
 //! a later request may abort it.
 //!
-//! The model is the state that the test expects, and the listing is the state that the API reports.
+//! The model is the state that the test expects, and the listing is the state that the API reports. A group
+//! may include a crash, which cuts the power of the VM's node and boots that node again.
 
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use serde_json::json;
+use serde_json::{Value, json};
 
 use super::action::Action;
 use super::api::text;
 use super::check::{Listing, download};
 use super::disk::Disk;
-use super::model::{ExpectedRestart, Model, Request};
+use super::model::{ExpectedRestart, Model, Request, Vm};
 use super::polling::{TIMEOUT_S, poll};
 use super::project::Project;
 use super::requests::{Outcome, Pending};
@@ -36,6 +37,11 @@ fn check_response_body(model: &Model, request: &Request, body: &[u8]) -> Result<
     }
 }
 
+/// Applies `request` to each candidate, and drops the candidates in which it cannot have succeeded.
+fn apply_and_drop_impossible(candidates: &mut Vec<Model>, request: &Request) {
+    candidates.retain_mut(|model| model.apply(request).is_some());
+}
+
 /// Makes the next check accept the guest whether or not it has restarted.
 fn allow_restart(candidates: &mut [Model]) {
     for model in candidates {
@@ -46,9 +52,9 @@ fn allow_restart(candidates: &mut [Model]) {
 impl Project<'_> {
     pub(super) fn run_group(&mut self, items: &[Item]) -> Result<()> {
         let node = text(&self.listing.vm(&self.model.vm.name)["node"]).to_owned();
-        let crashes = items.contains(&Item::Crash);
+        let has_crash = items.contains(&Item::Crash);
         let submitted = self.submit_all(items, &node)?;
-        let guest_may_write = !crashes
+        let guest_may_write = !has_crash
             && submitted
                 .iter()
                 .all(|(request, _)| request.action.allows_writes());
@@ -64,7 +70,7 @@ impl Project<'_> {
             results.push((request, outcome));
         }
 
-        self.check_outcomes(&results, &node, crashes)
+        self.check_outcomes(&results, &node, has_crash)
             .map_err(|error| anyhow::anyhow!("{error:#}: [{}]", describe_outcomes(&results)))
     }
 
@@ -72,23 +78,14 @@ impl Project<'_> {
     fn submit_all(&mut self, items: &[Item], node: &str) -> Result<Vec<(Request, Pending)>> {
         // A later request may refer to what an earlier one will create. So each request is built from a model
         // that assumes the success of the requests accepted before it.
-        let mut expected = self.model.clone();
+        let mut optimistic_model = self.model.clone();
         let mut submitted: Vec<(Request, Pending)> = vec![];
         for item in items {
             match *item {
                 Item::SleepMs(ms) => std::thread::sleep(Duration::from_millis(ms.into())),
-                Item::Crash => {
-                    // A VM in the trash has no node. Crash the first member then.
-                    let number = self.cluster.number_of(node).unwrap_or(self.cluster.members()[0]);
-                    self.cluster
-                        .machines
-                        .get(number)?
-                        .cut_power(self.cluster.machines)?;
-                    self.cluster.boot(number)?;
-                    self.reconnect()?;
-                }
+                Item::Crash => self.crash_and_boot(node)?,
                 Item::Request(action, choice) => {
-                    let request = expected.request(action, choice, self.next_sequence());
+                    let request = optimistic_model.request(action, choice, self.next_sequence());
                     let previous = submitted.last().map(|(_, pending)| pending);
                     let pending = self.submit(&request, previous)?;
                     // This statistic shows how often two requests really overlapped.
@@ -99,7 +96,7 @@ impl Project<'_> {
                     }
                     let is_refused = matches!(pending, Pending::Ended(Outcome::Refused(_)));
                     if !is_refused {
-                        expected.apply(&request);
+                        optimistic_model.apply(&request);
                     }
                     submitted.push((request, pending));
                 }
@@ -108,12 +105,25 @@ impl Project<'_> {
         Ok(submitted)
     }
 
+    /// Cuts the power of `node`, and boots it again.
+    fn crash_and_boot(&mut self, node: &str) -> Result<()> {
+        // A VM in the trash has no node, so `node` may be empty. The first member crashes in that case.
+        let first_member = self.cluster.members()[0];
+        let number = self.cluster.number_of(node).unwrap_or(first_member);
+        let machine = self.cluster.machines.get(number)?;
+        machine.cut_power(self.cluster.machines)?;
+        self.cluster.boot(number)?;
+        self.reconnect()?;
+        Ok(())
+    }
+
     /// Checks the outcomes against the model, and advances the model. `node` is the VM's node before the
     /// requests.
     ///
     /// A failed request can leave one of several valid states. So this function tracks a candidate model for
     /// each, and finally adopts the first candidate that the API confirms.
-    fn check_outcomes(&mut self, results: &[(Request, Outcome)], node: &str, crashed: bool) -> Result<()> {
+    fn check_outcomes(&mut self, results: &[(Request, Outcome)], node: &str, has_crash: bool) -> Result<()> {
+        // The expected root disk after each request, which an image created by that request must equal.
         let mut root_disks = vec![];
         let mut candidates = vec![self.model.clone()];
         for (index, (request, outcome)) in results.iter().enumerate() {
@@ -122,7 +132,7 @@ impl Project<'_> {
                 && self.cluster.members().len() <= 1;
             let is_allowed = candidates.iter().all(|model| model.allows(request));
             let may_be_aborted = may_be_aborted_by(request, &results[index + 1..]);
-            let must_succeed = is_allowed && !crashed && !lacks_second_node && !may_be_aborted;
+            let must_succeed = is_allowed && !has_crash && !lacks_second_node && !may_be_aborted;
             match outcome {
                 Outcome::Refused(_) => {
                     // Only the first request must be accepted. A later request may conflict with a running
@@ -139,8 +149,7 @@ impl Project<'_> {
                     }
                 }
                 Outcome::Done(body) => {
-                    // Apply the request to each candidate, and drop those in which it was impossible.
-                    candidates.retain_mut(|model| model.apply(request).is_some());
+                    apply_and_drop_impossible(&mut candidates, request);
                     let model = candidates.first().with_context(|| {
                         format!("`{action_name}` is reported as done, but was impossible")
                     })?;
@@ -149,10 +158,10 @@ impl Project<'_> {
             }
             root_disks.push(candidates[0].vm.root.clone());
         }
-        if crashed {
+        if has_crash {
             allow_restart(&mut candidates);
         }
-        self.wait_for_matching_model(&candidates, results, crashed)?;
+        self.wait_for_matching_model(&candidates, results, has_crash)?;
 
         self.check_node(results, node)?;
         self.check_contents()?;
@@ -165,11 +174,11 @@ impl Project<'_> {
         &mut self,
         candidates: &[Model],
         results: &[(Request, Outcome)],
-        crashed: bool,
+        has_crash: bool,
     ) -> Result<()> {
         // A restore completes as soon as the data is back, before the node reports the VM's state. The
         // listing can also lag behind after a crash, or while a guest releases a volume late.
-        let listing_may_lag = crashed || has_restore(results) || self.may_drop_volume;
+        let listing_may_lag = has_crash || has_restore(results) || self.may_drop_volume;
         // A timeout of 0 allows a single attempt.
         let timeout_s = if listing_may_lag { TIMEOUT_S } else { 0 };
         poll(timeout_s, || self.adopt_matching_model(candidates))
@@ -186,31 +195,35 @@ impl Project<'_> {
 
     /// Checks that the VM has changed its node if, and only if, a migration succeeded.
     fn check_node(&self, results: &[(Request, Outcome)], previous_node: &str) -> Result<()> {
-        let is_move = |(request, outcome): &&(Request, Outcome)| {
-            request.action == Action::Migrate && matches!(outcome, Outcome::Done(_))
-        };
-        let moves = results.iter().filter(is_move).count();
+        let migration_count = results
+            .iter()
+            .filter(|(request, outcome)| {
+                request.action == Action::Migrate && matches!(outcome, Outcome::Done(_))
+            })
+            .count();
         let current_node = text(&self.listing.vm(&self.model.vm.name)["node"]);
         // A VM in the trash has no node, and several migrations may end where they began.
-        let is_unknown = previous_node.is_empty() || current_node.is_empty() || moves > 1;
+        if previous_node.is_empty() || current_node.is_empty() || migration_count > 1 {
+            return Ok(());
+        }
         let has_moved = current_node != previous_node;
-        let should_have_moved = moves == 1;
+        let should_have_moved = migration_count == 1;
         ensure!(
-            is_unknown || has_moved == should_have_moved,
-            "wrong node: {current_node}, after {moves} migrations from {previous_node}"
+            has_moved == should_have_moved,
+            "wrong node: {current_node}, after {migration_count} migrations from {previous_node}"
         );
         Ok(())
     }
 
-    /// Checks the exports and images that the requests created. `roots` holds the expected root disk after
-    /// each request.
-    fn check_images_and_exports(&self, results: &[(Request, Outcome)], roots: &[Disk]) -> Result<()> {
-        for ((request, outcome), root) in results.iter().zip(roots) {
+    /// Imports each successful export again, and checks the contents of each image that was created.
+    /// `root_disks` holds the expected root disk after each request.
+    fn check_images_and_exports(&self, results: &[(Request, Outcome)], root_disks: &[Disk]) -> Result<()> {
+        for ((request, outcome), root_disk) in results.iter().zip(root_disks) {
             if let (Action::Export, Outcome::Done(body)) = (request.action, outcome) {
                 self.check_import(&request.new_name, body)?;
             }
             if request.action == Action::Image && matches!(outcome, Outcome::Done(_)) {
-                self.check_and_delete_image(&request.new_name, root)?;
+                self.check_and_delete_image(&request.new_name, root_disk)?;
             }
         }
         Ok(())
@@ -237,20 +250,7 @@ impl Project<'_> {
         }
         let listed = self.api.list(&format!("vms/{}/snapshots", vm.name))?;
 
-        // If a volume changed while the VM was in the trash, the VM's snapshots may no longer include that
-        // volume. Both results are valid, so the model adopts what the API lists.
-        for volume in std::mem::take(&mut vm.changed_in_trash) {
-            for saved in &mut vm.snapshots {
-                let is_included = listed
-                    .iter()
-                    .find(|snapshot| snapshot["name"] == saved.name)
-                    .and_then(|snapshot| snapshot["volumes"].as_array())
-                    .is_some_and(|volumes| volumes.contains(&json!(volume)));
-                if !is_included {
-                    saved.volumes.retain(|old| old.name != volume);
-                }
-            }
-        }
+        adopt_listed_snapshot_volumes(vm, &listed);
 
         let is_ready = |name: &String| {
             listed
@@ -295,6 +295,23 @@ impl Project<'_> {
     }
 }
 
+/// If a volume changed while the VM was in the trash, the VM's snapshots may or may not still include that
+/// volume. Both results are valid, so the model adopts what the API lists.
+fn adopt_listed_snapshot_volumes(vm: &mut Vm, listed_snapshots: &[Value]) {
+    for changed_volume in std::mem::take(&mut vm.changed_in_trash) {
+        for snapshot in &mut vm.snapshots {
+            let listed_volumes = listed_snapshots
+                .iter()
+                .find(|listed| listed["name"] == snapshot.name)
+                .and_then(|listed| listed["volumes"].as_array());
+            let is_included = listed_volumes.is_some_and(|volumes| volumes.contains(&json!(changed_volume)));
+            if !is_included {
+                snapshot.volumes.retain(|volume| volume.name != changed_volume);
+            }
+        }
+    }
+}
+
 fn describe_outcomes(results: &[(Request, Outcome)]) -> String {
     let outcomes = results.iter().map(|(request, outcome)| match outcome {
         Outcome::Done(_) => format!("{}: done", name(&request.action)),
@@ -317,7 +334,7 @@ fn add_candidates_after_failure(candidates: &mut Vec<Model>, request: &Request) 
     if request.action.is_power() {
         // A superseded power request may have been carried out in part.
         let mut carried_out = candidates.clone();
-        carried_out.retain_mut(|model| model.apply(request).is_some());
+        apply_and_drop_impossible(&mut carried_out, request);
         candidates.extend(carried_out);
         allow_restart(candidates);
     } else if request.action == Action::Overwrite {

@@ -54,6 +54,9 @@ pub use self::upgrade::{Scenario, run_from};
 use crate::machines::Machines;
 use crate::{Cmd, Requirement, store};
 
+/// The lanes of a `pairs` run are dealt into this many groups, which start one after the other.
+const LANE_START_GROUPS: usize = 7;
+
 /// The soak's command line.
 #[derive(Debug, Parser)]
 pub struct Args {
@@ -102,24 +105,24 @@ pub fn run_with<'a>(arguments: impl IntoIterator<Item = &'a str>) -> Result<()> 
 /// were any failures.
 pub fn run(args: &Args) -> Result<()> {
     interrupt::listen()?;
-    let output = output_directory()?;
+    let output_dir = output_directory()?;
     let failures = match &args.mode {
-        Mode::Pairs(selection) => args.execute(&pairs_script(selection)?, Some(&output))?,
+        Mode::Pairs(selection) => args.run_script(&pairs_script(selection)?, Some(&output_dir))?,
         Mode::Random {
             seed,
             minutes,
             no_events,
         } => {
             let has_events = !no_events;
-            args.run_random(*seed, *minutes, has_events, &output)?
+            args.run_random(*seed, *minutes, has_events, &output_dir)?
         }
         Mode::Replay { script } => {
             let text =
                 fs::read_to_string(script).with_context(|| format!("cannot read {}", script.display()))?;
-            args.execute(&script::parse(&text)?, Some(&output))?
+            args.run_script(&script::parse(&text)?, Some(&output_dir))?
         }
     };
-    args.report(&failures, &output)
+    args.report(&failures, &output_dir)
 }
 
 /// Returns a script with one lane for each batch of the selected pairs.
@@ -136,9 +139,10 @@ fn pairs_script(selection: &pairs::Selection) -> Result<Vec<Line>> {
     );
     println!("{} pairs", batches.concat().len());
     for (index, batch) in batches.into_iter().enumerate() {
-        // Lanes start in the order of their names, and neighbouring batches have similar actions. The prefix
-        // interleaves the batches, so that different actions run at the same time.
-        let lane = format!("{}-{index}", index % 7);
+        // Lanes start in the order of their names, and neighbouring batches have similar actions. Naming a
+        // lane after its start group separates the neighbours, so that different actions run at once.
+        let start_group = index % LANE_START_GROUPS;
+        let lane = format!("{start_group}-{index}");
         script.push(Line::Lane(lane.clone(), Step::Create(selection.storage)));
         for pair in batch {
             script.push(Line::Lane(lane.clone(), Step::Pair(pair)));
@@ -159,7 +163,7 @@ impl Args {
         first_seed: Option<u64>,
         minutes: u64,
         has_events: bool,
-        output: &Path,
+        output_dir: &Path,
     ) -> Result<Vec<Failure>> {
         let deadline = Instant::now() + Duration::from_secs(60 * minutes);
         let first_seed = first_seed.unwrap_or_else(|| rand::random::<u32>().into());
@@ -167,8 +171,8 @@ impl Args {
         for seed in first_seed.. {
             println!("seed {seed}");
             let script = random::script(seed, has_events);
-            let logs = output.join(seed.to_string());
-            for mut failure in self.execute(&script, Some(&logs))? {
+            let log_dir = output_dir.join(seed.to_string());
+            for mut failure in self.run_script(&script, Some(&log_dir))? {
                 failure.step = format!("seed {seed}, {}", failure.step);
                 failures.push(failure);
             }
@@ -179,10 +183,12 @@ impl Args {
         Ok(failures)
     }
 
-    /// Runs `body` on a new cluster. It runs on a separate thread, because that thread enters new namespaces.
+    /// Runs `body` on a new cluster. A separate thread does the work, so that the calling thread does not
+    /// enter the cluster's namespaces.
     fn with_cluster(&self, body: impl FnOnce(&mut Runner<'_>) -> Result<()> + Send) -> Result<()> {
         let scenario = |machines: &Machines| {
-            // With `--from`, all machines except the last, spare one start with an earlier release.
+            // The spare machine is the last one, and never joins the cluster. With `--from`, all the other
+            // machines start with an earlier release.
             if let Some(programs) = &self.from {
                 let hearth = std::path::absolute(programs.join("hearth"))?;
                 for number in 1..SPARE_MACHINE {
@@ -201,6 +207,7 @@ impl Args {
             Requirement::Program("mkfs.ext4", "e2fsprogs"),
             Requirement::Program("gcc", "build-essential"),
         ];
+        // Machines are numbered from 1, and the spare one is the last.
         let machine_count = SPARE_MACHINE;
         let outcome = std::thread::scope(|scope| {
             scope
@@ -211,34 +218,36 @@ impl Args {
     }
 
     /// Runs a script on a new cluster, and returns its failures.
-    fn execute(&self, script: &[Line], logs: Option<&Path>) -> Result<Vec<Failure>> {
-        self.collect_failures(logs, |runner| {
+    fn run_script(&self, script: &[Line], log_dir: Option<&Path>) -> Result<Vec<Failure>> {
+        self.collect_failures(log_dir, |runner| {
             runner.run(script)?;
             runner.check_end()
         })
     }
 
-    /// Runs `body` on a new cluster. After a failure, the machines' logs are copied to `logs`.
+    /// Runs `body` on a new cluster, and returns the failures. If there are any, the machines' logs are
+    /// copied to `log_dir`.
     fn collect_failures(
         &self,
-        logs: Option<&Path>,
+        log_dir: Option<&Path>,
         body: impl FnOnce(&mut Runner<'_>) -> Result<()> + Send,
     ) -> Result<Vec<Failure>> {
         let mut failures = vec![];
         self.with_cluster(|runner| {
             let cluster = runner.cluster;
             if let Err(error) = body(runner) {
-                cluster.journal.fail(None, "the cluster", &error);
+                let project = None;
+                cluster.journal.fail(project, "the cluster", &error);
             }
             failures = cluster.journal.take_failures();
             cluster.journal.print_counts();
-            if let Some(logs) = logs
+            if let Some(log_dir) = log_dir
                 && !failures.is_empty()
             {
-                fs::create_dir_all(logs)?;
+                fs::create_dir_all(log_dir)?;
                 // Copy each machine's `m<N>/d/log` under the same relative path. `$0` is the destination.
                 let copy = Cmd::new("sh").arg("-c").arg(r#"cp -r --parents m*/d/log "$0""#);
-                copy.arg(logs).dir(cluster.machines.path()).ok()?;
+                copy.arg(log_dir).dir(cluster.machines.path()).ok()?;
             }
             Ok(())
         })?;
@@ -246,7 +255,7 @@ impl Args {
     }
 
     /// Shortens, saves and prints the script of each failure. Returns an error if there is any failure.
-    fn report(&self, failures: &[Failure], output: &Path) -> Result<()> {
+    fn report(&self, failures: &[Failure], output_dir: &Path) -> Result<()> {
         let deadline = Instant::now() + Duration::from_secs(self.shorten);
         let from_flag = self
             .from
@@ -255,8 +264,8 @@ impl Args {
             .unwrap_or_default();
         let mut report = String::new();
         for (index, failure) in failures.iter().enumerate() {
-            let script = script::print(&self.shrink_script(failure, deadline)?);
-            let file = output.join(format!("{}.soak", index + 1));
+            let script = script::print(&self.shorten_script(failure, deadline)?);
+            let file = output_dir.join(format!("{}.soak", index + 1));
             fs::write(&file, format!("# {}\n{script}", failure.step))?;
             report += &format!(
                 "\n{}: {}\n{script}cargo xtask soak replay {}{from_flag}\n",
@@ -271,15 +280,15 @@ impl Args {
             bail!(
                 "{} failures; their scripts and the logs are in {}. The first: {step}: {message}",
                 failures.len(),
-                output.display()
+                output_dir.display()
             );
         }
         ensure!(!interrupt::is_requested(), "interrupted");
         Ok(())
     }
 
-    /// Shrinks a failure's script to a shorter one that fails in the same way, giving up at the deadline.
-    fn shrink_script(&self, failure: &Failure, deadline: Instant) -> Result<Vec<Line>> {
+    /// Reduces a failure's script to a shorter one that fails in the same way, giving up at the deadline.
+    fn shorten_script(&self, failure: &Failure, deadline: Instant) -> Result<Vec<Line>> {
         if should_stop(deadline) {
             return Ok(failure.script.clone());
         }
@@ -291,16 +300,17 @@ impl Args {
             .take_while(|line| matches!(line, Line::Event(event, _) if event.is_join()))
             .count();
         let (joins, lines) = failure.script.split_at(join_count);
-        let shortened = match self.shrink_on_one_cluster(failure, joins, lines, deadline)? {
+        let shortened = match self.shorten_on_one_cluster(failure, joins, lines, deadline)? {
             Some(shortened) => shortened,
-            None => self.shrink_on_new_clusters(failure, joins, lines, deadline),
+            None => self.shorten_on_new_clusters(failure, joins, lines, deadline),
         };
         Ok([joins, shortened.as_slice()].concat())
     }
 
-    /// Shrinks `lines` without their events and crashes. Plain requests leave the cluster unchanged, so all
-    /// attempts can share one cluster. Returns `None` if the failure cannot be reproduced this way.
-    fn shrink_on_one_cluster(
+    /// Shortens `lines` after leaving out their events and crashes. Plain requests leave the cluster
+    /// unchanged, so all attempts can share one cluster. Returns `None` if the failure cannot be reproduced
+    /// this way.
+    fn shorten_on_one_cluster(
         &self,
         failure: &Failure,
         joins: &[Line],
@@ -309,10 +319,10 @@ impl Args {
     ) -> Result<Option<Vec<Line>>> {
         let mut requests = lines.to_vec();
         requests.retain(|line| matches!(line, Line::Lane(_, step) if !step.crashes()));
-        // The last line is the one that failed.
-        let has_failing_line = requests.last() == lines.last();
+        // The last line is the one that failed, so it must not have been left out.
+        let keeps_failing_line = requests.last() == lines.last();
         let is_upgrade_run = self.from.is_some();
-        if is_upgrade_run || !has_failing_line {
+        if is_upgrade_run || !keeps_failing_line {
             return Ok(None);
         }
 
@@ -321,22 +331,24 @@ impl Args {
         self.with_cluster(|runner| {
             runner.run(joins)?;
             // Returns whether the failure recurs, or `None` to end the search.
-            let mut fails = |attempt: &[Line]| {
+            let mut failure_recurs = |attempt: &[Line]| {
                 if should_stop(deadline) || runner.run(attempt).is_err() {
                     return None;
                 }
                 Some(failure.recurs_in(&runner.cluster.journal.take_failures()))
             };
-            if has_only_requests || fails(&requests) == Some(true) {
-                shortened = Some(shorten::shorten(requests, fails));
+            // If no line was left out, the original run has already shown that these lines fail.
+            let fails_with_requests_alone = has_only_requests || failure_recurs(&requests) == Some(true);
+            if fails_with_requests_alone {
+                shortened = Some(shorten::shorten(requests, failure_recurs));
             }
             Ok(())
         })?;
         Ok(shortened)
     }
 
-    /// Shrinks `lines` with a new cluster for each attempt.
-    fn shrink_on_new_clusters(
+    /// Shortens `lines` with a new cluster for each attempt.
+    fn shorten_on_new_clusters(
         &self,
         failure: &Failure,
         joins: &[Line],
@@ -344,14 +356,14 @@ impl Args {
         deadline: Instant,
     ) -> Vec<Line> {
         // Returns whether the failure recurs, or `None` to end the search.
-        let fails = |attempt: &[Line]| {
+        let failure_recurs = |attempt: &[Line]| {
             if should_stop(deadline) {
                 return None;
             }
-            let logs = None;
-            let outcome = self.execute(&[joins, attempt].concat(), logs);
+            let log_dir = None;
+            let outcome = self.run_script(&[joins, attempt].concat(), log_dir);
             Some(outcome.is_ok_and(|failures| failure.recurs_in(&failures)))
         };
-        shorten::shorten(lines.to_vec(), fails)
+        shorten::shorten(lines.to_vec(), failure_recurs)
     }
 }

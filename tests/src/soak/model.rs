@@ -1,5 +1,9 @@
-//! A model of what a project must contain after each action. It is derived from the user guides and does no
-//! I/O.
+//! A model of what a project must contain after each action of the soak test. It is derived from the user
+//! guides and does no I/O.
+//!
+//! A test script gives each action a number, its `choice`. The number selects one of the VM's snapshots,
+//! backups or volumes, counting back from the newest. For an action that sets a disk's size, it also selects
+//! how much the disk grows.
 
 use clap::ValueEnum;
 use rand::SeedableRng;
@@ -10,9 +14,11 @@ use super::disk::{Disk, MIB};
 
 /// The `choice` that makes a request use the newest snapshot, backup or volume.
 pub(super) const NEWEST: u32 = 0;
-/// The `choice` that enlarges a disk by a whole backup chunk instead of 1 MiB.
+/// With this `choice`, a disk grows by a whole backup chunk. With any other, it grows by 1 MiB.
 const LARGE_GROWTH_CHOICE: u32 = 3;
 const BACKUP_CHUNK_BYTES: usize = 4 * MIB;
+/// The name that a request uses if there is no snapshot, backup or volume to choose. No resource has it.
+const NONEXISTENT_NAME: &str = "none";
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
 pub(super) enum Power {
@@ -74,8 +80,7 @@ pub(super) struct Vm {
     pub(super) root: Disk,
     /// All of the VM's volumes, including detached ones.
     pub(super) volumes: Vec<Volume>,
-    /// The volumes that were attached when the VM was deleted.
-    former_volumes: Vec<String>,
+    volumes_attached_at_deletion: Vec<String>,
     /// The volumes that were changed while the VM was in the trash. The VM's snapshots may no longer include
     /// them.
     pub(super) changed_in_trash: Vec<String>,
@@ -94,7 +99,7 @@ pub(super) struct Model {
     pub(super) copies: Vec<Vm>,
     pub(super) volume_copies: Vec<Volume>,
     /// Whether a disk may have been moved away from the storage class that `storage` implies.
-    pub(super) has_moved: bool,
+    pub(super) may_have_moved_disk: bool,
 }
 
 /// An action with its arguments.
@@ -153,9 +158,21 @@ impl Vm {
         }
     }
 
+    /// Returns a snapshot's contents as a clone gets them: each disk is grown to its current size. Returns
+    /// `None` if the snapshot or one of its volumes no longer exists.
+    fn snapshot_at_current_sizes(&self, name: &str) -> Option<RestorePoint> {
+        let mut snapshot = find_restore_point(&self.snapshots, name)?;
+        snapshot.root.grow_to(self.root.size());
+        for saved_volume in &mut snapshot.volumes {
+            let current_volume = self.volume(&saved_volume.name)?;
+            saved_volume.disk.grow_to(current_volume.disk.size());
+        }
+        Some(snapshot)
+    }
+
     fn power_off(&mut self) {
         self.power = Power::Stopped;
-        // The guest can be checked again only after it has booted.
+        // The next check of the guest happens only after it has booted again, so it must find a restart.
         self.expected_restart = ExpectedRestart::Yes;
     }
 
@@ -164,7 +181,7 @@ impl Vm {
         self.is_deleted = true;
         self.is_rescue = false;
         self.is_replicated = false;
-        self.former_volumes = self.attached().map(|volume| volume.name.clone()).collect();
+        self.volumes_attached_at_deletion = self.attached().map(|volume| volume.name.clone()).collect();
         for volume in &mut self.volumes {
             volume.is_attached = false;
         }
@@ -186,6 +203,28 @@ fn find_restore_point(points: &[RestorePoint], name: &str) -> Option<RestorePoin
     points.iter().find(|saved| saved.name == name).cloned()
 }
 
+/// Returns the item that is `choice` places before the last one, wrapping around.
+fn choose<T>(items: &[T], choice: u32) -> Option<&T> {
+    if items.is_empty() {
+        return None;
+    }
+    items.iter().rev().nth(choice as usize % items.len())
+}
+
+fn name_or_nonexistent(name: Option<&String>) -> String {
+    name.map_or(NONEXISTENT_NAME, String::as_str).to_owned()
+}
+
+/// Returns the contents for an upload: half a MiB with random writes.
+fn random_upload(seed: u32) -> Disk {
+    let mut upload = Disk::default();
+    upload.grow_to(MIB / 2);
+    for write in upload.random_writes(&mut ChaCha8Rng::seed_from_u64(seed.into())) {
+        upload.apply(&write);
+    }
+    upload
+}
+
 impl Model {
     /// Returns the model of a project with one VM that was just created from `image`.
     pub(super) fn new(storage: Storage, image: &Disk) -> Model {
@@ -202,7 +241,8 @@ impl Model {
         }
     }
 
-    /// Returns the state of a new project, for planning steps without running them.
+    /// Returns the state of a new project, whose VM has one attached volume. It serves to plan steps without
+    /// running them.
     pub(super) fn for_planning(storage: Storage) -> Model {
         let mut model = Model::new(storage, &Disk::zeros(MIB));
         let sequence = 0;
@@ -230,27 +270,21 @@ impl Model {
             .chain(&self.volume_copies)
     }
 
-    /// Builds the request for an action. `choice` selects a snapshot, backup or volume, counting back from
-    /// the newest. `sequence` numbers the request: it names a new resource and seeds the contents of an
-    /// upload.
+    /// Builds the request for an action. `sequence` numbers the request: it names a new resource and seeds
+    /// the contents of an upload.
     pub(super) fn request(&self, action: Action, choice: u32, sequence: u32) -> Request {
-        /// Counts back from the last item, and wraps around.
-        fn choose<T>(items: &[T], choice: u32) -> Option<&T> {
-            if items.is_empty() {
-                return None;
-            }
-            items.iter().rev().nth(choice as usize % items.len())
-        }
         let vm = &self.vm;
-        // With nothing to choose from, the request names `none`, which does not exist.
-        let name_or_none = |name: Option<&String>| name.map_or("none", String::as_str).to_owned();
+        let snapshot = choose(&vm.snapshots, choice);
+        let backup = choose(&vm.backups, choice);
         let volume = match action {
             Action::UndeleteVolume => vm.deleted_volume.as_ref(),
             _ => choose(&vm.volumes, choice),
         };
+
         let current_size = match action {
             Action::Grow => vm.root.size(),
             Action::Resize => volume.map_or(0, |volume| volume.disk.size()),
+            // A new volume grows from nothing. The other actions ignore the size.
             _ => 0,
         };
         let growth = if choice == LARGE_GROWTH_CHOICE {
@@ -258,20 +292,19 @@ impl Model {
         } else {
             MIB
         };
-        let mut upload = Disk::default();
-        if action == Action::Upload {
-            upload.grow_to(MIB / 2);
-            for write in upload.random_writes(&mut ChaCha8Rng::seed_from_u64(sequence.into())) {
-                upload.apply(&write);
-            }
-        }
+
+        let upload = if action == Action::Upload {
+            random_upload(sequence)
+        } else {
+            Disk::default()
+        };
         Request {
             action,
             vm: vm.name.clone(),
             is_vm_deleted: vm.is_deleted,
-            volume: name_or_none(volume.map(|volume| &volume.name)),
-            snapshot: name_or_none(choose(&vm.snapshots, choice).map(|saved| &saved.name)),
-            backup: name_or_none(choose(&vm.backups, choice).map(|saved| &saved.name)),
+            volume: name_or_nonexistent(volume.map(|volume| &volume.name)),
+            snapshot: name_or_nonexistent(snapshot.map(|snapshot| &snapshot.name)),
+            backup: name_or_nonexistent(backup.map(|backup| &backup.name)),
             new_name: format!("n{sequence}"),
             size: current_size + growth,
             opens_port: !vm.is_port_open,
@@ -288,7 +321,7 @@ impl Model {
         let is_detached = volume.is_some_and(|volume| !volume.is_attached);
         let has_backup = vm.backups.iter().any(|saved| saved.name == request.backup);
         match request.action {
-            // The operation may finish before the cancellation arrives.
+            // A cancellation is never sure to succeed, because the operation may finish before it arrives.
             Cancel => false,
             // These actions are possible even while the VM is in the trash.
             CreateVolume => true,
@@ -340,17 +373,16 @@ impl Model {
     }
 
     /// Applies a request that was reported as done. Returns `None` if the request cannot have succeeded in
-    /// this state.
+    /// this state, such as when it names a volume, snapshot or backup that does not exist.
     pub(super) fn apply(&mut self, request: &Request) -> Option<()> {
         use Action::*;
-        self.has_moved |= matches!(request.action, MoveVolume | MoveRoot);
+        self.may_have_moved_disk |= matches!(request.action, MoveVolume | MoveRoot);
         let vm = &mut self.vm;
-        let name = &request.new_name;
-        // `volume_index?` below rejects a request for a volume that does not exist.
+        let new_name = &request.new_name;
         let volume_index = vm.volumes.iter().position(|volume| volume.name == request.volume);
         let new_volume = |disk| Volume {
-            name: name.clone(),
-            origin: name.clone(),
+            name: new_name.clone(),
+            origin: new_name.clone(),
             disk,
             is_attached: false,
         };
@@ -372,14 +404,18 @@ impl Model {
             }
             Detach => {
                 vm.volumes[volume_index?].is_attached = false;
-                vm.former_volumes.retain(|name| *name != request.volume);
+                vm.volumes_attached_at_deletion
+                    .retain(|name| *name != request.volume);
             }
             Resize => vm.volumes[volume_index?].disk.grow_to(request.size),
             Upload => vm.volumes[volume_index?].disk.replace(&request.upload),
             DeleteVolume => vm.deleted_volume = Some(vm.volumes.remove(volume_index?)),
             UndeleteVolume => vm.volumes.push(vm.deleted_volume.take()?),
             DeleteBackup => vm.backups.retain(|saved| saved.name != request.backup),
-            Restore => self.add_copy(name, find_restore_point(&self.vm.backups, &request.backup)?),
+            Restore => {
+                let backup = find_restore_point(&vm.backups, &request.backup)?;
+                self.add_copy(new_name, backup);
+            }
             // A VM in the trash is already in the state that these ask for.
             Delete | Stop | ForceStop | Unrescue if vm.is_deleted => {}
             // Resuming does not start a stopped VM.
@@ -387,7 +423,7 @@ impl Model {
             Undelete => {
                 vm.is_deleted = false;
                 for volume in &mut vm.volumes {
-                    volume.is_attached = vm.former_volumes.contains(&volume.name);
+                    volume.is_attached = vm.volumes_attached_at_deletion.contains(&volume.name);
                 }
             }
 
@@ -409,23 +445,24 @@ impl Model {
             }
             Migrate | MoveRoot | RunReplication => {}
             Replicate | Unreplicate => vm.is_replicated = request.action == Replicate,
-            Snapshot => vm.snapshots.push(vm.restore_point(name)),
-            Backup => vm.backups.push(vm.restore_point(name)),
+            Snapshot => vm.snapshots.push(vm.restore_point(new_name)),
+            Backup => vm.backups.push(vm.restore_point(new_name)),
             DeleteSnapshot => vm.snapshots.retain(|saved| saved.name != request.snapshot),
-            Rollback => self.revert(find_restore_point(&self.vm.snapshots, &request.snapshot)?),
-            Overwrite => self.revert(find_restore_point(&self.vm.backups, &request.backup)?),
-            Clone => self.add_copy(name, self.vm.restore_point(name)),
+            Rollback => {
+                let snapshot = find_restore_point(&vm.snapshots, &request.snapshot)?;
+                self.revert(snapshot);
+            }
+            Overwrite => {
+                let backup = find_restore_point(&vm.backups, &request.backup)?;
+                self.revert(backup);
+            }
+            Clone => self.add_copy(new_name, self.vm.restore_point(new_name)),
             CloneSnapshot => {
-                // As in a rollback, the disks keep their current sizes.
-                let mut saved = find_restore_point(&vm.snapshots, &request.snapshot)?;
-                saved.root.grow_to(vm.root.size());
-                for volume in &mut saved.volumes {
-                    volume.disk.grow_to(vm.volume(&volume.name)?.disk.size());
-                }
-                self.add_copy(name, saved);
+                let snapshot = vm.snapshot_at_current_sizes(&request.snapshot)?;
+                self.add_copy(new_name, snapshot);
             }
             Grow => vm.root.grow_to(request.size),
-            Rename => vm.name.clone_from(name),
+            Rename => vm.name.clone_from(new_name),
             AddNic | RemoveNic => vm.has_second_nic = request.action == AddNic,
             Secure => vm.is_port_open = request.opens_port,
             Attach => vm.volumes[volume_index?].is_attached = true,
@@ -448,7 +485,10 @@ impl Model {
                 .position(|current| current.is_attached && current.origin == saved_volume.origin);
             match by_name.or(by_origin) {
                 Some(index) => self.vm.volumes[index].disk.replace(&saved_volume.disk),
-                None => self.vm.volumes.push(self.recreated(&self.vm.name, saved_volume)),
+                None => self
+                    .vm
+                    .volumes
+                    .push(self.with_unused_name(&self.vm.name, saved_volume)),
             }
         }
     }
@@ -460,17 +500,17 @@ impl Model {
             volumes: saved
                 .volumes
                 .into_iter()
-                .map(|volume| self.recreated(name, volume))
+                .map(|volume| self.with_unused_name(name, volume))
                 .collect(),
             expected_restart: ExpectedRestart::Yes,
             ..Vm::default()
         });
     }
 
-    /// Returns the volume as it is recreated for a VM. If its name is taken, the VM's name is prepended.
-    fn recreated(&self, vm: &str, mut volume: Volume) -> Volume {
+    /// Names a volume that is recreated for a VM. If the volume's name is taken, the VM's name is prepended.
+    fn with_unused_name(&self, vm_name: &str, mut volume: Volume) -> Volume {
         if self.volumes().any(|other| other.name == volume.name) {
-            volume.name = format!("{vm}-{}", volume.name);
+            volume.name = format!("{vm_name}-{}", volume.name);
         }
         volume
     }
