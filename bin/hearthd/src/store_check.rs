@@ -23,7 +23,7 @@ pub(crate) fn wait_for_store(role: &Role, source: &Source, service: &ServiceConf
         Source::Node(node) => {
             // A member that can get its data from the cluster by joining again need not wait.
             let missing = node.layout.missing_store(&node.process);
-            missing.filter(|missing| !missing.may_join)
+            missing.filter(|missing| !missing.may_start_empty)
         }
         Source::File(_) => MissingNodeData::in_directory(role.name, &service.name, &service.data_dir),
     };

@@ -145,7 +145,7 @@ impl Project<'_> {
                     add_candidates_after_failure(&mut candidates, request);
                     // The guest may still release the volume after the detach has failed.
                     if request.action == Action::Detach && may_be_aborted {
-                        self.may_drop_volume = true;
+                        self.may_release_volume_late = true;
                     }
                 }
                 Outcome::Done(body) => {
@@ -178,7 +178,7 @@ impl Project<'_> {
     ) -> Result<()> {
         // A restore completes as soon as the data is back, before the node reports the VM's state. The
         // listing can also lag behind after a crash, or while a guest releases a volume late.
-        let listing_may_lag = has_crash || has_restore(results) || self.may_drop_volume;
+        let listing_may_lag = has_crash || has_restore(results) || self.may_release_volume_late;
         // A timeout of 0 allows a single attempt.
         let timeout_s = if listing_may_lag { TIMEOUT_S } else { 0 };
         poll(timeout_s, || self.adopt_matching_model(candidates))

@@ -33,7 +33,7 @@ pub(super) struct Project<'a> {
     pub(super) backup_ids: BTreeMap<String, String>,
     /// Set when a detach failed while the guest was paused. The guest may still release the volume later, and
     /// the node agent then attaches it again.
-    pub(super) may_drop_volume: bool,
+    pub(super) may_release_volume_late: bool,
     /// The name of the script's lane, which is the sequence of steps that this project runs.
     lane: String,
     /// A counter for the names of new resources and the seeds of writes.
@@ -62,7 +62,7 @@ impl<'a> Project<'a> {
             backup_ids: BTreeMap::new(),
             lane: lane.to_owned(),
             sequence: 0,
-            may_drop_volume: false,
+            may_release_volume_late: false,
         })
     }
 

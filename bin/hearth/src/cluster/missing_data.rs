@@ -153,7 +153,7 @@ pub(super) fn abort_if_store_is_missing(layout: &Layout) -> Result<()> {
         print_finding(layout, store);
     }
     // A Chainfire member that may join an existing cluster gets its data from there, so it blocks nothing.
-    missing.retain(|store| !store.may_join);
+    missing.retain(|store| !store.may_start_empty);
     if missing.is_empty() {
         return Ok(());
     }

@@ -34,7 +34,7 @@ pub struct Process {
     /// directory.
     pub name: String,
     /// The name in logs and metrics. Unlike `name`, no two machines share it.
-    pub cluster_name: String,
+    pub cluster_wide_name: String,
     /// The process's entry in the role table.
     pub role: &'static Role,
     /// The name of the node that the process belongs to.
@@ -110,7 +110,7 @@ impl Layout {
 
         // Names such as `aegis` and `flaredb-1` repeat on every machine, so the node's name is appended.
         let is_multi_machine = self.spec.address.is_some();
-        let cluster_name = match role.scale {
+        let cluster_wide_name = match role.scale {
             Scale::One | Scale::Stores if is_multi_machine => format!("{name}-{node}"),
             _ => name.clone(),
         };
@@ -124,7 +124,7 @@ impl Layout {
 
         Process {
             name,
-            cluster_name,
+            cluster_wide_name,
             role,
             identity: role.identity_on(&node),
             node,

@@ -170,7 +170,7 @@ pub fn renew_lapsed(layout: &Layout) -> Result<(), NodeError> {
 
 /// Issues the operator certificate with the machine name `machine`. On a cluster's first node, certificates
 /// that are issued later get the same name, because [`machine_name`] reads it from this certificate.
-pub fn name_machine(layout: &Layout, machine: &str) -> Result<(), NodeError> {
+pub fn issue_operator_certificate(layout: &Layout, machine: &str) -> Result<(), NodeError> {
     let public_name = None;
     issue(
         layout,
@@ -205,7 +205,7 @@ pub fn ensure_operator(layout: &Layout) -> Result<(), NodeError> {
     if is_valid(layout, OPERATOR_CERTIFICATE) {
         return Ok(());
     }
-    name_machine(layout, &machine_name(layout))
+    issue_operator_certificate(layout, &machine_name(layout))
 }
 
 /// Issues a certificate for `identity`, and writes it to `pki/CERTIFICATE.crt` and `pki/CERTIFICATE.key`.

@@ -661,7 +661,7 @@ fn kindling_settings(layout: &Layout, process: &Process) -> Value {
 fn flaredb_pd_settings(layout: &Layout, process: &Process) -> Value {
     let multi_machine = is_multi_machine(&layout.spec);
     json!({
-        "name": process.cluster_name,
+        "name": process.cluster_wide_name,
         "listen": process.main_address(),
         "v1_txn_port": layout.port(FLAREDB_V1_TXN),
         "v1_raw_port": layout.port(FLAREDB_V1_RAW),
@@ -675,7 +675,7 @@ fn flaredb_pd_settings(layout: &Layout, process: &Process) -> Value {
 
 fn flaredb_server_settings(layout: &Layout, process: &Process) -> Value {
     json!({
-        "store": process.cluster_name,
+        "store": process.cluster_wide_name,
         "listen": process.main_address(),
         "pd": layout.placement_drivers(),
         "plaintext_loopback": true,
@@ -698,7 +698,7 @@ fn metrics_settings(layout: &Layout, process: &Process) -> Value {
         if other.name != process.name
             && let Some(address) = other.main_address()
         {
-            scrape_targets.push(json!({ "process": other.cluster_name, "address": address }));
+            scrape_targets.push(json!({ "process": other.cluster_wide_name, "address": address }));
         }
     }
     json!({

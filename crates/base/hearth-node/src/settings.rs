@@ -116,7 +116,7 @@ impl Layout {
         // `None` becomes `null`, and `from_json` omits keys whose value is `null`.
         let config = json!({
             "service": {
-                "name": process.cluster_name,
+                "name": process.cluster_wide_name,
                 "data_dir": self.state_dir(&process.name),
                 "log_level": "info",
                 "shutdown_grace_s": 10,

@@ -107,7 +107,7 @@ impl StoreKind {
 
     /// Returns the missing part of a store whose remaining files prove that it was once complete.
     #[must_use]
-    pub fn missing_part(self, dir: &Path) -> Option<PathBuf> {
+    pub fn proven_missing_part(self, dir: &Path) -> Option<PathBuf> {
         if self.was_once_complete(dir) {
             self.absent_part(dir)
         } else {
@@ -143,7 +143,7 @@ pub struct MissingNodeData {
     /// Whether the process may start despite the missing data. Only a Chainfire member that joined an
     /// existing cluster may. That is safe, because it creates a new store only if the cluster has added it
     /// again.
-    pub may_join: bool,
+    pub may_start_empty: bool,
 }
 
 impl MissingNodeData {
@@ -164,7 +164,7 @@ impl MissingNodeData {
                 "mount its file system or move it back, and {process} starts by itself; if it is lost, {if_lost} \
                  (docs/runbooks/missing-data.md)"
             ),
-            may_join: false,
+            may_start_empty: false,
         }
     }
 
@@ -172,7 +172,7 @@ impl MissingNodeData {
     #[must_use]
     pub fn in_directory(role: &str, process: &str, dir: &Path) -> Option<Self> {
         let kind = StoreKind::of(role)?;
-        let missing_path = kind.missing_part(dir)?;
+        let missing_path = kind.proven_missing_part(dir)?;
         Some(Self::for_store(kind, process, &missing_path))
     }
 }
@@ -226,7 +226,7 @@ impl Layout {
     #[must_use]
     pub fn missing_store(&self, process: &Process) -> Option<MissingNodeData> {
         let (kind, dir) = self.store_location(process)?;
-        let proven_missing = kind.missing_part(&dir);
+        let proven_missing = kind.proven_missing_part(&dir);
         let initial_state = self.text_setting(process, "chainfire", "initial_cluster_state");
         let is_joined_member = initial_state.as_deref() == Some("existing");
 
@@ -242,7 +242,7 @@ impl Layout {
         }
         Some(MissingNodeData {
             // A joined Chainfire member without leftover files can get its data from the cluster.
-            may_join: is_joined_member,
+            may_start_empty: is_joined_member,
             ..MissingNodeData::for_store(kind, &process.name, &absent_part)
         })
     }
@@ -280,7 +280,7 @@ impl Layout {
             cause: format!("{} no longer has {}", self.data.join("pki").display(), missing.join(", ")),
             fix: "mount its file system, or copy the files from another control-plane node, then run `hearth up`; if they \
                   are lost, restore a cluster backup (docs/runbooks/missing-data.md)".to_owned(),
-            may_join: false,
+            may_start_empty: false,
         })
     }
 

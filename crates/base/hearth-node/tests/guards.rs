@@ -134,7 +134,7 @@ fn any_sign_of_an_earlier_release_run_makes_an_absent_store_count_as_missing() {
 
 #[test]
 fn only_a_joined_member_without_leftover_files_may_start_empty() {
-    for (fixture, may_join) in [
+    for (fixture, may_start_empty) in [
         (crate::SINGLE_MACHINE_CONF, false),
         (crate::JOINED_NODE_CONF, true),
     ] {
@@ -143,10 +143,13 @@ fn only_a_joined_member_without_leftover_files_may_start_empty() {
         let member = layout.processes_of("chainfire").remove(0);
         // This file shows that the node has run, so its absent store counts as missing.
         create_file(&data.path().join("run/started"));
-        assert_eq!(layout.missing_store(&member).unwrap().may_join, may_join);
+        assert_eq!(
+            layout.missing_store(&member).unwrap().may_start_empty,
+            may_start_empty
+        );
         // A leftover Raft log shows that only a part of the store is lost.
         create_file(&layout.state_dir(&member.name).join("raft/1.raftlog"));
-        assert!(!layout.missing_store(&member).unwrap().may_join);
+        assert!(!layout.missing_store(&member).unwrap().may_start_empty);
     }
 }
 
@@ -171,7 +174,7 @@ fn a_renewed_certificate_keeps_its_machine_name() {
     fs::create_dir_all(data.path().join("pki")).unwrap();
     fs::write(layout.pki("ca.crt"), authority.cert_pem()).unwrap();
     fs::write(layout.pki("ca.key"), authority.key_pem()).unwrap();
-    pki::name_machine(&layout, "removed-1").unwrap();
+    pki::issue_operator_certificate(&layout, "removed-1").unwrap();
     let operator_identity = |layout: &Layout| Identity::load(&layout.tls("root")).unwrap();
     let assert_lapsed_and_renew = |layout: &Layout| {
         assert!(pki::is_lapsed(layout, &operator_identity(layout)));

@@ -349,7 +349,7 @@ fn local_nodes_and_processes_are_named_after_the_node() {
     );
     let dns = layout_of_spec("name = 'dns'\naddress = '10.0.0.1'");
     // A process's cluster-wide name ends in the name of its node.
-    assert_eq!(dns.process("flashdns").unwrap().cluster_name, "flashdns-dns");
+    assert_eq!(dns.process("flashdns").unwrap().cluster_wide_name, "flashdns-dns");
 }
 
 #[test]

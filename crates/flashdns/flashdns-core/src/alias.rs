@@ -149,7 +149,7 @@ impl<'a> Responder<'_, 'a> {
     /// zones. Otherwise any tenant could capture the target by creating a zone of that name.
     fn switch_to_target_tree(&mut self, target: &[u8], alias_tree: &'a Snapshot, guest: Option<&'a Guest>) {
         let is_ds_query = false;
-        let visible_zone = self.main.primary_for(target, is_ds_query, self.viewer);
+        let visible_zone = self.main.own_tree_zone_for(target, is_ds_query, self.viewer);
         let is_in_own_zone = visible_zone.is_some_and(|zone| std::ptr::eq(&zone.tree, alias_tree));
         let primary_zone = if is_in_own_zone {
             visible_zone
@@ -158,7 +158,7 @@ impl<'a> Responder<'_, 'a> {
             // hides the zones that are not approved.
             let mut approved_only = self.viewer;
             approved_only.audience = approved_only.audience.max(Audience::Recursive);
-            self.main.primary_for(target, is_ds_query, approved_only)
+            self.main.own_tree_zone_for(target, is_ds_query, approved_only)
         };
 
         if let Some(zone) = primary_zone {

@@ -147,7 +147,7 @@ pub fn answer_with_context(
     let is_recursive = context.may_recurse && flags.has(Flags::RD);
     let viewer = Viewer::new(context.guest, is_recursive);
     let is_ds_query = question.rtype == Rtype::DS;
-    let primary = snapshot.primary_for(question.name, is_ds_query, viewer);
+    let primary = snapshot.own_tree_zone_for(question.name, is_ds_query, viewer);
     let tree = primary.map_or(snapshot, |zone| &zone.tree);
 
     // Only a DNSSEC query needs the tree's precomputed signatures.
@@ -247,7 +247,7 @@ pub(crate) struct ChainStep<'a> {
     pub(crate) apex: usize,
     /// True for a DS query at a zone apex whose parent zone is also served here. The parent zone then
     /// answers.
-    pub(crate) parent_side: bool,
+    pub(crate) is_answered_by_parent_zone: bool,
 }
 
 impl<'a> ChainStep<'a> {
@@ -354,7 +354,7 @@ impl<'a> Responder<'_, 'a> {
     /// Whether the target of a CNAME is answered from another tree, such as that of a primary zone below this zone.
     fn leaves_tree(&self, name: &[u8]) -> bool {
         let is_ds_query = false;
-        let primary = self.main.primary_for(name, is_ds_query, self.viewer);
+        let primary = self.main.own_tree_zone_for(name, is_ds_query, self.viewer);
         !std::ptr::eq(primary.map_or(self.main, |zone| &zone.tree), self.snapshot)
     }
 
@@ -391,7 +391,7 @@ impl<'a> Responder<'_, 'a> {
         // The DS of an apex belongs to the parent zone, which answers if it is served here too.
         let is_ds_query_at_apex = self.question.rtype == Rtype::DS && apex == 0;
         let parent_zone = if is_ds_query_at_apex { walk.parent } else { None };
-        let parent_side = parent_zone.is_some();
+        let is_answered_by_parent_zone = parent_zone.is_some();
         let (zone, apex) = parent_zone.unwrap_or((zone, apex));
         Some(ChainStep {
             name,
@@ -399,7 +399,7 @@ impl<'a> Responder<'_, 'a> {
             walk,
             zone,
             apex,
-            parent_side,
+            is_answered_by_parent_zone,
         })
     }
 
@@ -415,7 +415,7 @@ impl<'a> Responder<'_, 'a> {
         }
         self.writer.set_flag(Flags::AA);
         if let Some((owner, start)) = step.walk.dname
-            && !step.parent_side
+            && !step.is_answered_by_parent_zone
         {
             return self.answer_dname(step, owner, start);
         }

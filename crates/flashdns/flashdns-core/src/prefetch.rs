@@ -49,7 +49,7 @@ impl Snapshot {
 
             // A primary or secondary zone has a tree of its own. All other names are in this tree.
             let zone = self
-                .primaries
+                .own_tree_zones
                 .as_ref()
                 .and_then(|zones| zones.closest(name, viewer));
             let tree = zone.map_or(self, |zone| &zone.tree);

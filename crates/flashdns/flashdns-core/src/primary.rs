@@ -31,7 +31,7 @@ pub enum Audience {
 
 /// A primary or secondary zone, with the tree of its records.
 #[derive(Debug)]
-pub struct Primary {
+pub struct OwnTreeZone {
     pub apex: DnsName,
     /// The tenant that owns the zone, identified by the name that its guests have in [`Guest::zone`]. No
     /// tenant owns a secondary zone, which has the root name here.
@@ -43,21 +43,21 @@ pub struct Primary {
 /// Maps an apex in wire form to all zones of that name.
 type ByApex = imbl::GenericHashMap<
     Arc<[u8]>,
-    Arc<[Arc<Primary>]>,
+    Arc<[Arc<OwnTreeZone>]>,
     ahash::RandomState,
     imbl::shared_ptr::DefaultSharedPtr,
 >;
 
 /// Zones indexed by apex. Clones share unchanged entries.
 #[derive(Clone, Debug)]
-pub struct Primaries {
+pub struct OwnTreeZones {
     by_apex: ByApex,
     /// The length of every apex that was ever added. A lookup skips suffixes of other lengths without hashing
     /// them.
     apex_lengths: NameLengthSet,
 }
 
-impl Default for Primaries {
+impl Default for OwnTreeZones {
     fn default() -> Self {
         Self {
             by_apex: ByApex::with_hasher(keyed_hasher()),
@@ -87,7 +87,7 @@ impl<'a> Viewer<'a> {
         Self { guest, audience }
     }
 
-    fn can_see(self, zone: &Primary) -> bool {
+    fn can_see(self, zone: &OwnTreeZone) -> bool {
         let is_in_audience = zone.audience >= self.audience;
         is_in_audience || self.guest.is_some_and(|guest| guest.zone == zone.owner)
     }
@@ -97,9 +97,9 @@ fn suffixes(name: &[u8]) -> impl Iterator<Item = &[u8]> {
     std::iter::successors(Some(name), |name| parent(name))
 }
 
-impl Primaries {
+impl OwnTreeZones {
     /// Replaces the zones with this apex. A client is answered from the first one that it may see.
-    pub fn set(&mut self, apex: &DnsName, zones: Vec<Arc<Primary>>) {
+    pub fn set(&mut self, apex: &DnsName, zones: Vec<Arc<OwnTreeZone>>) {
         if zones.is_empty() {
             self.by_apex.remove(apex.wire());
         } else {
@@ -109,7 +109,7 @@ impl Primaries {
     }
 
     /// Returns the closest visible zone at or above a lower-case name.
-    pub(crate) fn closest(&self, name: &[u8], viewer: Viewer<'_>) -> Option<&Primary> {
+    pub(crate) fn closest(&self, name: &[u8], viewer: Viewer<'_>) -> Option<&OwnTreeZone> {
         suffixes(name)
             .filter(|suffix| self.apex_lengths.may_contain(suffix))
             .filter_map(|suffix| self.by_apex.get(suffix))
@@ -122,8 +122,8 @@ impl Primaries {
 impl Snapshot {
     /// Attaches the index of the zones that have their own tree. An empty index is not kept.
     #[must_use]
-    pub fn with_primaries(mut self, zones: Arc<Primaries>) -> Self {
-        self.primaries = if zones.by_apex.is_empty() {
+    pub fn with_own_tree_zones(mut self, zones: Arc<OwnTreeZones>) -> Self {
+        self.own_tree_zones = if zones.by_apex.is_empty() {
             None
         } else {
             Some(zones)
@@ -132,22 +132,27 @@ impl Snapshot {
     }
 
     #[must_use]
-    pub fn has_primaries(&self) -> bool {
-        self.primaries.is_some()
+    pub fn has_own_tree_zones(&self) -> bool {
+        self.own_tree_zones.is_some()
     }
 
     /// Whether a client that uses this server as its resolver gets `name` from a zone with its own tree.
     #[must_use]
-    pub fn resolves_in_primary(&self, name: &DnsName, guest: Option<&Guest>) -> bool {
+    pub fn resolves_in_own_tree_zone(&self, name: &DnsName, guest: Option<&Guest>) -> bool {
         let is_ds_query = false;
         let is_recursive = true;
-        self.primary_for(name.wire(), is_ds_query, Viewer::new(guest, is_recursive))
+        self.own_tree_zone_for(name.wire(), is_ds_query, Viewer::new(guest, is_recursive))
             .is_some()
     }
 
     /// Returns the zone whose own tree answers for a name, or `None` if the main tree does.
-    pub(crate) fn primary_for(&self, name: &[u8], is_ds_query: bool, viewer: Viewer<'_>) -> Option<&Primary> {
-        let zones = self.primaries.as_deref()?;
+    pub(crate) fn own_tree_zone_for(
+        &self,
+        name: &[u8],
+        is_ds_query: bool,
+        viewer: Viewer<'_>,
+    ) -> Option<&OwnTreeZone> {
+        let zones = self.own_tree_zones.as_deref()?;
         let mut buffer = [0; MAX_NAME];
         let lower_name = buffer.get_mut(..name.len())?;
         lower_name.copy_from_slice(name);
@@ -183,7 +188,7 @@ impl Snapshot {
     ///
     /// The zone with the longer apex is closer to the name, and wins. With the same apex, the built-in zone
     /// wins unless `zone` is private to its owner.
-    fn built_in_zone_overrides(&self, zone: &Primary, name: &[u8]) -> bool {
+    fn built_in_zone_overrides(&self, zone: &OwnTreeZone, name: &[u8]) -> bool {
         let apex_len = zone.apex.wire().len();
         let is_private = zone.audience == Audience::Owner;
         let min_winning_apex_len = if is_private { apex_len + 1 } else { apex_len };

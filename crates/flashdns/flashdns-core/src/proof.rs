@@ -57,7 +57,7 @@ pub(crate) enum ZonePosition {
 
 /// Like [`nsec_types`], with the position of the name in the zone that answers the step.
 fn nsec_types_for_step(step: &ChainStep<'_>, node: Node<'_>, denied_type: Rtype) -> Vec<u16> {
-    let position = if step.parent_side || step.walk.cut.is_some() {
+    let position = if step.is_answered_by_parent_zone || step.walk.cut.is_some() {
         ZonePosition::Cut
     } else if node.ptr_eq(step.zone) {
         ZonePosition::Apex

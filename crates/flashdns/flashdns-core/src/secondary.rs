@@ -11,7 +11,7 @@ use crate::{
     name::DnsName,
     node::{self, Node},
     packed::ZoneRows,
-    primary::{Audience, Primary},
+    primary::{Audience, OwnTreeZone},
     rr::{RRSIG_ORIGINAL_TTL_OFFSET, RrSet, Rtype},
     serial,
     tree::Snapshot,
@@ -38,7 +38,7 @@ struct HistoryEntry {
 #[derive(Clone, Debug)]
 pub struct SecondaryTree {
     /// The zone as queries see it.
-    served: Arc<Primary>,
+    served: Arc<OwnTreeZone>,
     soa: Option<RrSet>,
     /// The most recent transfers, oldest first.
     history: VecDeque<HistoryEntry>,
@@ -78,7 +78,7 @@ impl SecondaryTree {
         let chain_entry = chain.map(|chain| (apex.wire().into(), Arc::new(chain)));
         tree.presigned = Arc::new(chain_entry.into_iter().collect());
         let no_tenant = DnsName::root();
-        let served = Primary {
+        let served = OwnTreeZone {
             apex: apex.clone(),
             owner: no_tenant,
             audience: Audience::Everyone,
@@ -179,7 +179,7 @@ impl SecondaryTree {
 
     /// Returns the zone in the form that queries use.
     #[must_use]
-    pub fn served(&self) -> &Arc<Primary> {
+    pub fn served(&self) -> &Arc<OwnTreeZone> {
         &self.served
     }
 

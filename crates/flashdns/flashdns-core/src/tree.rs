@@ -19,7 +19,7 @@ use crate::{
     limits::MAX_LABELS,
     name::{DnsName, parent},
     node::{self, Node},
-    primary::Primaries,
+    primary::OwnTreeZones,
     render::{RenderCache, RenderInputs},
     rr::{RrSet, Rtype},
     shard::{Shard, StoreOutcome},
@@ -61,7 +61,7 @@ pub struct Snapshot {
     /// value counts the shared names at or below its key.
     pub(crate) shared_names: Arc<HashMap<Box<[u8]>, u32>>,
     /// The zones that are kept in trees of their own instead of this tree, if there are any.
-    pub(crate) primaries: Option<Arc<Primaries>>,
+    pub(crate) own_tree_zones: Option<Arc<OwnTreeZones>>,
     /// The rows of each private network, by network ID.
     private_rows: Arc<HashMap<u16, Arc<PrivateRows>>>,
     name_count: usize,
@@ -133,7 +133,7 @@ impl Snapshot {
             serial_offsets: Arc::default(),
             presigned: Arc::default(),
             shared_names: Arc::default(),
-            primaries: None,
+            own_tree_zones: None,
             private_rows: Arc::default(),
             name_count: 0,
             apex_lengths: NameLengthSet::default(),

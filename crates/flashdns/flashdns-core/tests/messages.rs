@@ -18,7 +18,7 @@ use flashdns_core::{
     forward::{Cache, ForwardQuery, UpstreamResponse, UpstreamResponseError},
     incoming::{self, InboundTransfer, IncomingError, Query, ZoneDelta},
     journal::{Journal, JournalStep},
-    primary::Primaries,
+    primary::OwnTreeZones,
     secondary::SecondaryTree,
     transfer::{self, Transfer, TransferKind, TransferRequest},
     tsig::{self, Algorithm, Key, Refusal, ReplyError, ReplyVerifier, Signer},
@@ -998,13 +998,13 @@ fn secondary_zone_is_served_with_its_own_serial_and_without_vm_records() {
     catalog.set_host(&name("db.d"), host("10.0.0.8"));
 
     let lookup = |copy: &SecondaryTree, text: &str, rtype| {
-        // A secondary zone is served from a tree of its own. Despite its name, `Primaries` is the index of
+        // A secondary zone is served from a tree of its own. Despite its name, `OwnTreeZones` is the index of
         // all such trees.
-        let mut zones = Primaries::default();
+        let mut zones = OwnTreeZones::default();
         zones.set(&name(zone), vec![copy.served().clone()]);
         let mut reply = Vec::new();
         answer(
-            &catalog.snapshot(77).with_primaries(zones.into()),
+            &catalog.snapshot(77).with_own_tree_zones(zones.into()),
             &query(text, rtype, None),
             Transport::Udp,
             &mut reply,

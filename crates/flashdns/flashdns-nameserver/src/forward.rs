@@ -335,7 +335,7 @@ impl Forwarder {
     /// Returns whether `name` is resolved locally for this client rather than upstream. A primary zone is one
     /// that a project has created, and whether it is visible depends on the client.
     fn resolves_locally(&self, name: &DnsName, guest: Option<&Guest>) -> bool {
-        self.is_in_local_zone(name) || self.snapshot.load().resolves_in_primary(name, guest)
+        self.is_in_local_zone(name) || self.snapshot.load().resolves_in_own_tree_zone(name, guest)
     }
 
     /// Answers a UDP query from the cache and returns `true`. If the cache has no complete answer, queues the

@@ -64,7 +64,7 @@ fn is_selected(query: &LogQuery, process: &Process) -> bool {
     let names = [
         process.name.as_str(),
         process.role.name,
-        process.cluster_name.as_str(),
+        process.cluster_wide_name.as_str(),
     ];
     query
         .process

@@ -65,13 +65,13 @@ async fn replace_missing_stores(layout: &Layout, pd: &Pd, selected: &[String]) -
         return Ok(());
     }
     let old_stores = pd.status().await?.stores;
-    // `cluster_name` is the name by which the cluster knows the process.
+    // `cluster_wide_name` is the name by which the cluster knows the process.
     missing.retain(|process| {
         let is_selected_by_id = old_stores
             .iter()
-            .filter(|store| store.name == process.cluster_name)
+            .filter(|store| store.name == process.cluster_wide_name)
             .any(|store| selected.contains(&store.store.to_string()));
-        let is_selected_by_name = selected.contains(&process.cluster_name);
+        let is_selected_by_name = selected.contains(&process.cluster_wide_name);
         selected.is_empty() || is_selected_by_name || is_selected_by_id
     });
     // The supervisor starts each process, with an empty store, once its loss is accepted.

@@ -473,9 +473,9 @@ pub(super) async fn recover_administrator(env: &Env, name: &str, password_stdin:
     // Only the first node stores an operator certificate, and that node may be lost. On a joined node that
     // has the CA key, issue a temporary certificate.
     let _temporary_credentials = if layout.spec.joined && pki::has_ca_key(&layout) {
-        // `name_machine` issues the operator certificate and writes it to `files`. The guards delete the
+        // `issue_operator_certificate` issues the operator certificate and writes it to `files`. The guards delete the
         // certificate and its key when this function returns.
-        pki::name_machine(&layout, &pki::machine_name(&layout))?;
+        pki::issue_operator_certificate(&layout, &pki::machine_name(&layout))?;
         Some([
             TempPath::try_from_path(&files.key)?,
             TempPath::try_from_path(&files.cert)?,

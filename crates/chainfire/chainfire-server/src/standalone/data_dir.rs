@@ -77,10 +77,12 @@ pub(super) fn member_config(settings: &Settings, format: Format) -> Result<Confi
     let has_own_data = has_chainfire_data(&config)?;
     let etcd = etcd_data::inspect(settings, has_own_data)?;
     let will_import_restore = etcd == EtcdData::FreshRestore;
-    let will_migrate_from_etcd = etcd == EtcdData::Used;
+    let will_migrate_from_etcd = etcd == EtcdData::AwaitingMigration;
 
     // A fresh restore replaces Chainfire's data, so it may proceed even if part of that data is lost.
-    if !will_import_restore && let Some(path) = StoreKind::Chainfire.missing_part(&config.service.data_dir) {
+    if !will_import_restore
+        && let Some(path) = StoreKind::Chainfire.proven_missing_part(&config.service.data_dir)
+    {
         return Err(StandaloneError::Missing(path));
     }
     // Only etcd's data is left, although Chainfire has run here. Importing it would lose the later writes.
@@ -130,7 +132,7 @@ pub(super) async fn prepare(
 
     match etcd_data::inspect(settings, has_chainfire_data(config)?)? {
         EtcdData::FreshRestore => etcd_data::import_restore(settings, config)?,
-        EtcdData::Used => etcd_data::migrate(settings, config, dialer).await?,
+        EtcdData::AwaitingMigration => etcd_data::migrate(settings, config, dialer).await?,
         EtcdData::Superseded => {
             let path = settings.data_dir.join(ETCD_MEMBER_DIR);
             tracing::warn!(path = %path.display(), "etcd's old data is not used or updated; remove it once you will not roll back");

@@ -53,7 +53,7 @@ pub(super) enum EtcdData {
     /// A fresh restore, which will be imported.
     FreshRestore,
     /// etcd has run on the directory and Chainfire has no data yet. It will be imported if it is complete.
-    Used,
+    AwaitingMigration,
 }
 
 /// Returns the WAL's directory. One inside `directory` takes precedence over `--wal-dir`.
@@ -144,7 +144,7 @@ pub(super) fn inspect(settings: &Settings, has_chainfire_data: bool) -> Result<E
         if was_migrated {
             return Err(StandaloneError::Missing(chainfire_dir.clone()));
         }
-        return Ok(EtcdData::Used);
+        return Ok(EtcdData::AwaitingMigration);
     }
 
     // Both have data, so find out whose is newer.

@@ -39,7 +39,7 @@ fn etcd_data_is_imported_once_and_the_import_markers_survive_a_power_cut() {
     scenario.assume_durable();
     assert_eq!(
         etcd_data::inspect(&settings, NO_CHAINFIRE_DATA).unwrap(),
-        EtcdData::Used
+        EtcdData::AwaitingMigration
     );
     etcd_data::record_fingerprint(&settings).unwrap();
     scenario.acknowledge("remember the import");

@@ -126,7 +126,7 @@ impl Keys {
     /// Returns the next step of the algorithm rollover and the time at which it is due. Returns `None` if
     /// there is no rollover, or if it is waiting for the DS to be confirmed.
     #[must_use]
-    pub fn next_stage(&self, timing: &Timing) -> Option<(Step, u64)> {
+    pub fn next_algorithm_step(&self, timing: &Timing) -> Option<(Step, u64)> {
         let rollover = self.algorithm?;
         let ksk = self.keys.iter().find(|key| key.tag == rollover.ksk)?;
         // Every wait is extended by the time that a change takes to reach all servers.

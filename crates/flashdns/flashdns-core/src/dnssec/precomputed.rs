@@ -33,7 +33,7 @@ impl<'a> Responder<'_, 'a> {
             Signing::Stored(chain) => Some((chain, self.snapshot)),
             // The chain lists every name, including those that a tenant's VM (a guest) must not see.
             Signing::Online(zone) if zone.serves_chain && self.guest.is_none() => {
-                self.rendered(zone)?.links(self.snapshot, self.now_s)
+                self.rendered(zone)?.complete_chain(self.snapshot, self.now_s)
             }
             Signing::Online(_) => None,
         }

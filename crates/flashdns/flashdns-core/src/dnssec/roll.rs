@@ -259,7 +259,7 @@ impl Keys {
         // During an algorithm rollover, a new key is in `Phase::Published` before it is in the DNSKEY set.
         // It enters the set at the rollover's next step, so the wait starts only then.
         let is_in_dnskey_set = self.is_published(key);
-        let published_s = match self.next_stage(timing) {
+        let published_s = match self.next_algorithm_step(timing) {
             Some((_, due_s)) if !is_in_dnskey_set => due_s,
             _ => key.since_s,
         };
@@ -281,7 +281,7 @@ impl Keys {
             None => {}
         }
         if self.algorithm.is_some() {
-            let (step, due_s) = self.next_stage(timing)?;
+            let (step, due_s) = self.next_algorithm_step(timing)?;
             return (due_s <= now_s).then_some(step);
         }
 

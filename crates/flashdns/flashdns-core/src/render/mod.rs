@@ -140,7 +140,7 @@ impl RenderedZone {
         // The render cache stores this rendering, so a reference back to the cache would be an `Arc` cycle.
         self.source.rendered = None;
         // The index of other zones would keep those zones in memory.
-        self.source.primaries = None;
+        self.source.own_tree_zones = None;
 
         let mut names = changed_names(&old, tree);
         names.retain(|name| name.is_within(&self.apex));
@@ -234,7 +234,7 @@ impl RenderedZone {
 
     /// Returns the chain and the cached rows, if they are complete for this version of the zone and valid at
     /// `now_s`.
-    pub(crate) fn links(&self, tree: &Snapshot, now_s: u64) -> Option<ChainWithTree<'_>> {
+    pub(crate) fn complete_chain(&self, tree: &Snapshot, now_s: u64) -> Option<ChainWithTree<'_>> {
         let is_complete = self.pending.is_empty() && self.are_aliases_resolved && !self.has_unsignable_names;
         if !is_complete || !self.matches_version(tree) || !self.is_valid(now_s) {
             return None;

@@ -184,7 +184,7 @@ impl<'a> Answerer<'a> {
             guest: client.guest.as_ref(),
             // `may_recurse` only decides which of the projects' primary zones the client sees. If there are
             // no such zones, the check of the client's network is skipped.
-            may_recurse: self.snapshot.has_primaries() && self.shared.forwarder.allows_client(client),
+            may_recurse: self.snapshot.has_own_tree_zones() && self.shared.forwarder.allows_client(client),
             external_target: external,
         };
         let result = answer_with_context(&self.snapshot, query, &context, out);

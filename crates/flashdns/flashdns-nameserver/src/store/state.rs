@@ -334,7 +334,7 @@ impl State {
     pub(crate) fn snapshot(&self) -> Snapshot {
         let revision = u64::try_from(self.serial_revision).unwrap_or(0);
         let snapshot = self.catalog.snapshot(serial::from_revision(revision));
-        snapshot.with_primaries(Arc::new(self.table.served.clone()))
+        snapshot.with_own_tree_zones(Arc::new(self.table.served.clone()))
     }
 
     /// Returns the revision to write into the serial marker, if a server that lists now would compute a lower

@@ -16,7 +16,7 @@ use std::{
     sync::{Arc, OnceLock},
 };
 
-use flashdns_core::{DnsName, primary::Primaries, secondary::SecondaryTree};
+use flashdns_core::{DnsName, primary::OwnTreeZones, secondary::SecondaryTree};
 
 use super::{
     maps,
@@ -41,7 +41,7 @@ pub(crate) struct ZoneTable {
     catalogs: BTreeMap<DnsName, Option<Members>>,
     pub(crate) secondaries: SecondaryZones,
     /// The index that queries use: the primary and secondary zones under each name, in order of precedence.
-    pub(crate) served: Primaries,
+    pub(crate) served: OwnTreeZones,
 }
 
 /// What happens to a secondary zone's records when its name is recomputed.
@@ -69,7 +69,7 @@ impl ZoneTable {
             settings: Settings::default(),
             catalogs: BTreeMap::new(),
             secondaries: SecondaryZones::default(),
-            served: Primaries::default(),
+            served: OwnTreeZones::default(),
         }
     }
 

@@ -293,7 +293,9 @@ impl App {
         {
             let mut view = AlgorithmRollover::default();
             view.algorithm = algorithm;
-            view.ready_s = rollover_state.next_stage(&self.timing).map(|(_, due_s)| due_s);
+            view.ready_s = rollover_state
+                .next_algorithm_step(&self.timing)
+                .map(|(_, due_s)| due_s);
             view.stage = match rollover.stage {
                 Stage::NewSignatures => RolloverStage::NewSignatures,
                 Stage::NewKeys => RolloverStage::NewKeys,

@@ -31,7 +31,7 @@ pub(crate) enum Syntax {
 pub(crate) struct Guest {
     /// The port's id: the VM's id, with a suffix for a secondary NIC.
     pub(crate) id: MachineId,
-    pub(crate) instance: MachineId,
+    pub(crate) vm_id: MachineId,
     /// Set for a restored guest. It replaces the VM's id in cloud-init's instance id.
     pub(crate) restored_uuid: Option<String>,
     /// The number of times that the guest's SSH keys or user data have changed.
@@ -119,7 +119,7 @@ impl Guest {
         };
         Ok(Self {
             id: port_id(vm_id, options.index),
-            instance: vm_id.clone(),
+            vm_id: vm_id.clone(),
             restored_uuid: spec.guest_uuid.clone(),
             multiqueue: is_primary_nic && spec.vcpus > 1 && is_q35,
             revision: spec.guest_data_revision,
@@ -149,7 +149,7 @@ impl Guest {
         let uuid = self
             .restored_uuid
             .as_deref()
-            .unwrap_or_else(|| self.instance.as_str());
+            .unwrap_or_else(|| self.vm_id.as_str());
         match self.revision {
             0 => uuid.to_owned(),
             revision => format!("{uuid}-{revision}"),
@@ -237,7 +237,7 @@ pub(crate) mod tests {
             multiqueue: false,
             project: "default".into(),
             id: MachineId::try_from(id.to_owned()).unwrap(),
-            instance: MachineId::try_from(id.to_owned()).unwrap(),
+            vm_id: MachineId::try_from(id.to_owned()).unwrap(),
             restored_uuid: None,
             revision: 0,
             standby: false,

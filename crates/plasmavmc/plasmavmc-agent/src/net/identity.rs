@@ -48,7 +48,7 @@ type HandlerResult = Result<String, (StatusCode, String)>;
 
 pub(super) fn router(guest: &Guest, hub: Option<CurrentHub>) -> Router {
     let request_template = VmTokenRequest {
-        vm_id: guest.instance.to_string(),
+        vm_id: guest.vm_id.to_string(),
         project: guest.project.clone(),
         audience: String::new(),
     };

@@ -285,7 +285,7 @@ async fn check_ipv6_stays_disabled(node: &Node, ann: &TapEndpoint, bob: &TapEndp
 async fn check_per_nic_source_addresses(node: &Node, ann: &TapEndpoint, bob: &TapEndpoint) {
     let mut first_nic = Variant::current().private_guest("ann", THIRD_NETWORK, 11);
     // The port of NIC 0 has the VM's own id.
-    first_nic.id = first_nic.instance.clone();
+    first_nic.id = first_nic.vm_id.clone();
     first_nic.options.index = 0;
     let first_nic = node.plug(&first_nic, "p1/default").await;
     for (nic, other) in [(ann, &first_nic), (&first_nic, ann)] {

@@ -162,7 +162,7 @@ impl Network {
                         // A bridged guest has no metadata service, so it needs the drive.
                         Err(error) if guest.bridged => return Err(error.into()),
                         Err(error) => {
-                            tracing::warn!(vm = %guest.instance, error = %chain(&error), "cannot create the guest's NoCloud drive");
+                            tracing::warn!(vm = %guest.vm_id, error = %chain(&error), "cannot create the guest's NoCloud drive");
                         }
                     }
                 }

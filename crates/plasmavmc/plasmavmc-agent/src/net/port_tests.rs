@@ -267,7 +267,7 @@ async fn ranges_and_rate_limits_inside() {
         routed.attach_port(&namespace_guest.guest, &[]).await.unwrap();
     }
     for namespace_guest in [&pod_host, &peer] {
-        routed.detach_all(&namespace_guest.guest.instance).await.unwrap();
+        routed.detach_all(&namespace_guest.guest.vm_id).await.unwrap();
     }
     let leftovers = run_on_host("ip -o link; ip rule; nft list tables");
     assert!(!leftovers.contains(": hv"), "{leftovers}");

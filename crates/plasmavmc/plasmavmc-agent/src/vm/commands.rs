@@ -63,7 +63,7 @@ impl VmTask {
         to: &Path,
         done: oneshot::Sender<Result<bool, String>>,
     ) {
-        self.yield_disks().await;
+        self.postpone_merges().await;
         let has_started = match self.machine.as_mut() {
             Some(machine) => self.hotplug.begin_copy(&mut **machine, &source, to).await,
             None if self.is_adopted => Ok(false),

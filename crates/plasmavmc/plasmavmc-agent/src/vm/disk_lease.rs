@@ -252,7 +252,7 @@ impl VmTask {
         let root = hypervisor.root_disk(&self.id).ok_or_else(unsupported)?;
         root.create_dir()?;
         // No background merge of snapshot layers may change the files during the transfer.
-        self.yield_disks().await;
+        self.postpone_merges().await;
         let spec = assignment.spec.clone().unwrap_or_default();
         let items = requested_disks(request, &spec, importing);
         // The hypervisor names a disk by its volume id, or by `None` for the root disk in the VM's directory.

@@ -52,7 +52,7 @@ impl VmTask {
             return Ok(size_bytes);
         }
         // Cancel any background merge. Preparing the volume then grows it to its assigned size.
-        self.yield_disks().await;
+        self.postpone_merges().await;
         let grown = node.volumes.prepare(volume, None).await?;
         Ok(Some(grown.size_bytes))
     }

@@ -20,7 +20,7 @@ use plasmavmc_store::volume::VolumeChange;
 use plasmavmc_vms::error::{precondition, volume_error};
 use plasmavmc_vms::placement::pools;
 use plasmavmc_vms::volume::actions::check_attachable;
-use plasmavmc_vms::volume::capacity::{charge_quota, choose_owning_node, claim_on_named_node};
+use plasmavmc_vms::volume::capacity::{choose_reconciler_node, claim_on_named_node, quota_after_adding};
 use plasmavmc_vms::volume::{new_volume_id, next_vm_generation};
 
 use super::{DISK_SIZE_UNIT_BYTES, RestoreRequest};
@@ -356,7 +356,7 @@ impl RestoreRequest<'_> {
         if count > 0 {
             self.require_permission("vmc.volume.create")?;
             self.require_permission("vmc.volume.attach")?;
-            charge_quota(self.scope, count, bytes).await?;
+            quota_after_adding(self.scope, count, bytes).await?;
         }
         Ok(())
     }
@@ -438,7 +438,7 @@ async fn try_create(
     check_attachable(&scope, &vm_without_hold, &record).await?;
 
     // One transaction creates the volume, attaches it, charges the quota, and claims local disk space.
-    let (stored_quota, new_usage) = charge_quota(&scope, 1, planned.size_bytes).await?;
+    let (stored_quota, new_usage) = quota_after_adding(&scope, 1, planned.size_bytes).await?;
     let node_claim = if planned.class == StorageClass::Local {
         Some(claim_on_named_node(&job.app, &scope, node, &record).await?)
     } else {
@@ -507,7 +507,7 @@ pub(super) async fn remove(job: &Job, planned: &RestoredVolume) -> Result<bool, 
         None if after.volume.deleting => return Ok(false),
         // Request the deletion. A detached volume needs a node, its reconciler, to carry that out.
         None => {
-            let reconciler = choose_owning_node(&scope, &after).await?;
+            let reconciler = choose_reconciler_node(&scope, &after).await?;
             let deleting = after.volume.delete().map_err(|reason| volume_error(&reason))?;
             after.volume = deleting.assign_reconciler(&reconciler);
         }

@@ -50,7 +50,7 @@ pub async fn plan(
         record.cdroms.remove(&drive);
     }
 
-    let (record, mut write_set) = update::prepare(app, scope, before, record).await?;
+    let (record, mut write_set) = update::check_and_charge(app, scope, before, record).await?;
     write_set.guards.extend(image_guard);
     let mut planned = update::plan_record_change(cx, before, record, write_set)?;
     // A hold means that a job, such as a restore, is filling the VM's disks. The job does not touch the CDs,

@@ -70,7 +70,7 @@ pub async fn plan(cx: &Context<'_>, view: &VmView, request: &VmUpdate) -> Result
     } else {
         WriteSet::default()
     };
-    let (new, write_set) = prepare(app, scope, view, new).await?;
+    let (new, write_set) = check_and_charge(app, scope, view, new).await?;
     plan_record_change(cx, view, new, write_set.and(device_writes))
 }
 
@@ -106,7 +106,7 @@ pub async fn reconfigure(
     new.settings.devices.clone_from(&old.settings.devices);
     new.settings.deletion_protection = old.settings.deletion_protection;
     validate::changed_record(app, &new)?;
-    prepare(app, scope, view, new).await
+    check_and_charge(app, scope, view, new).await
 }
 
 /// Sets each label that has a value in `changes`, and removes each label that has `None`.
@@ -165,7 +165,7 @@ fn grow_root_disk(app: &App, vm: &mut VmRecord, disk_bytes: u64) -> Result<(), A
 
 /// Checks a changed record against the VM's state, node and project. Returns its next generation, and the
 /// quota, allocation, usage and name updates to commit with it.
-pub async fn prepare(
+pub async fn check_and_charge(
     app: &App,
     scope: &Scope<'_>,
     view: &VmView,

@@ -13,7 +13,7 @@ use plasmavmc_store::vm::identity::serial;
 use plasmavmc_store::volume::{FAIL_POINTS, VolumeChange};
 use serde_json::json;
 
-use super::capacity::{charge_quota, choose_owning_node, claim_on_named_node};
+use super::capacity::{choose_reconciler_node, claim_on_named_node, quota_after_adding};
 use super::replica::{check_pool, check_volume_replica_not_last_copy};
 use super::{disk_move, new_volume_id, protection, volume_response};
 use crate::change::subject::required_destination;
@@ -93,7 +93,7 @@ pub async fn plan(
     // A detached volume has no VM whose node could resize or delete it. A node is assigned to do that
     // work, as the volume's *reconciler*.
     if after.volume.deleting || after.volume.needs_reconciler() {
-        let reconciler = choose_owning_node(scope, &after).await?;
+        let reconciler = choose_reconciler_node(scope, &after).await?;
         after.volume = after.volume.assign_reconciler(&reconciler);
     }
     let volume_operation = operation::begin_on_volume(cx, kind, &mut after, goal, vm_after.as_ref());
@@ -104,7 +104,7 @@ pub async fn plan(
     let added_bytes = after.volume.size_bytes - before.value.volume.size_bytes;
     if added_bytes > 0 {
         let added_volumes = 0;
-        quota_change = Some(charge_quota(scope, added_volumes, added_bytes).await?);
+        quota_change = Some(quota_after_adding(scope, added_volumes, added_bytes).await?);
         if let Some(node) = &after.volume.node {
             claims_change = Some(claim_on_named_node(cx.app, scope, node, &after).await?);
         }

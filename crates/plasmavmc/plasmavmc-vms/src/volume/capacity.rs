@@ -17,7 +17,7 @@ use crate::{App, Scope};
 type QuotaCharge = (Stored<QuotaRecord>, plasmavmc_core::Usage);
 
 /// Checks that the project's quota allows `count` additional volumes and `bytes` additional bytes.
-pub async fn charge_quota(scope: &Scope<'_>, count: u32, bytes: u64) -> Result<QuotaCharge, ApiError> {
+pub async fn quota_after_adding(scope: &Scope<'_>, count: u32, bytes: u64) -> Result<QuotaCharge, ApiError> {
     let PlacementInputs { quota, limits, .. } = scope.store.placement_inputs(scope.project.id, &[]).await?;
     let used = limits
         .admit_volume(quota.value.used, count, bytes)
@@ -64,7 +64,7 @@ pub(crate) fn claim_on(
 }
 
 /// Chooses the node that does the pending work on a detached volume, such as resizing or deleting it.
-pub async fn choose_owning_node(scope: &Scope<'_>, record: &VolumeRecord) -> Result<String, ApiError> {
+pub async fn choose_reconciler_node(scope: &Scope<'_>, record: &VolumeRecord) -> Result<String, ApiError> {
     let nodes = scope.store.nodes().await?;
     choose_reconciler(record, &nodes).ok_or_else(|| no_storage_node_error(record.volume.class))
 }

@@ -15,7 +15,7 @@ use plasmavmc_store::volume::{FAIL_POINTS, VolumeChange};
 use plasmavmc_store::{Stored, WriteSet, encode, keys, unchanged};
 use serde_json::json;
 
-use super::capacity::{candidate_nodes, charge_quota, claim_on, free_bytes, no_storage_node_error};
+use super::capacity::{candidate_nodes, claim_on, free_bytes, no_storage_node_error, quota_after_adding};
 use crate::change::{Context, PlannedChange, Subject, operation};
 use crate::error::{invalid, volume_error};
 use crate::image::usable::usable_image;
@@ -102,7 +102,7 @@ pub async fn plan(
     let response = wire::volume(&record, &no_vm_names);
 
     let added_volumes = 1;
-    let (quota, used) = charge_quota(scope, added_volumes, validated.size_bytes).await?;
+    let (quota, used) = quota_after_adding(scope, added_volumes, validated.size_bytes).await?;
     let alloc = match validated.class {
         StorageClass::Shared | StorageClass::Rbd => None,
         StorageClass::Local => Some(claim_on(app, &node, &record)?),

@@ -28,7 +28,7 @@ use plasmavmc_store::{Stored, WriteSet};
 use serde_json::json;
 use uuid::Uuid;
 
-use super::capacity::{candidate_nodes, charge_quota};
+use super::capacity::{candidate_nodes, quota_after_adding};
 use super::replica::check_pool;
 use super::volume_response;
 use crate::change::admission::Admission;
@@ -366,7 +366,7 @@ impl Disk<'_> {
             volume.node = to.node.clone();
             volume.pool = to.pool.clone();
             let added_volumes = 1;
-            quota_change = Some(charge_quota(cx.scope, added_volumes, volume.size_bytes).await?);
+            quota_change = Some(quota_after_adding(cx.scope, added_volumes, volume.size_bytes).await?);
         } else if self.vm.is_none() {
             // The volume is detached. Release it from any node that was still working on it.
             volume.holder = Holder::Nobody;

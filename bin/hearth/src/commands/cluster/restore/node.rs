@@ -214,7 +214,7 @@ pub(super) async fn create(
     download_chainfire(&layout, source).await?;
     let is_multi_machine = layout.spec.address.is_some();
     if is_multi_machine {
-        pki::name_machine(&layout, &new_machine_name(layout.spec.name.as_str()))?;
+        pki::issue_operator_certificate(&layout, &new_machine_name(layout.spec.name.as_str()))?;
     }
     layout.save_spec()?;
     init::complete_setup(&layout)?;

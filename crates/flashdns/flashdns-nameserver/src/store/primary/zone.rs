@@ -16,7 +16,7 @@ use flashdns_core::{
     Catalog, DnsName, RrSet, Rtype, Snapshot, dnssec,
     journal::Journal,
     limits::MAX_IXFR_RECORDS,
-    primary::{Audience, Primary},
+    primary::{Audience, OwnTreeZone},
     serial,
 };
 use hearth_seal::Sealer;
@@ -53,7 +53,7 @@ pub struct PrimaryZone {
     /// The head's revision.
     pub revision: i64,
     /// What queries use: the zone's name tree, and who may see it.
-    pub served: Arc<Primary>,
+    pub served: Arc<OwnTreeZone>,
     /// Recent changes, for IXFR. Its revisions are the zone's serials.
     pub journal: Journal,
     /// Why the zone cannot be signed although it should be.
@@ -193,7 +193,7 @@ impl ZoneBuilder<'_> {
             self.set_keys(&head, &mut contents.catalog).err()
         };
 
-        let served = Primary {
+        let served = OwnTreeZone {
             apex: apex.clone(),
             owner: self.domain.child(head.project_name.as_str())?,
             audience: audience(&head.options),

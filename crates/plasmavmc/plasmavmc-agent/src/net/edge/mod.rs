@@ -200,7 +200,7 @@ impl Edge {
     /// Serves a port's external addresses. Call it before the guest runs here: otherwise the guest's packets
     /// would be masqueraded, and its peers would reset their connections.
     pub(super) async fn activate(&self, tap: &str, guest: &Guest) {
-        let Ok(vm) = guest.instance.as_str().parse() else {
+        let Ok(vm) = guest.vm_id.as_str().parse() else {
             return;
         };
         let port = ActivePort {

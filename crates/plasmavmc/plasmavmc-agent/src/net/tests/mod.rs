@@ -102,7 +102,7 @@ impl Variant {
     fn adapt(self, mut guest: Guest, subnet6: &str) -> Guest {
         let subnet6: Subnet6 = subnet6.parse().unwrap();
         guest.ipv6 = self.is_dual_stack().then(|| subnet6.address_for(guest.address));
-        guest.id = port_id(&guest.instance, self.nic);
+        guest.id = port_id(&guest.vm_id, self.nic);
         guest.options.index = self.nic;
         guest
     }

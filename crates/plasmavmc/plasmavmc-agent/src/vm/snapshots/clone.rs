@@ -67,7 +67,7 @@ impl VmTask {
         let result = self.link_clone(request, &done).await;
         // After a failure, settle any unfinished snapshot in QEMU and postpone background merges.
         if result.is_err() {
-            self.yield_disks().await;
+            self.postpone_merges().await;
         }
         // The clone's task may no longer be waiting.
         let _ = done.send(result.map_err(|error| chain(&error)));

@@ -117,7 +117,7 @@ impl VmTask {
 
     /// Cancels merging so that a copy or export can use the disks. An error is only logged, because the copy
     /// or export then fails on its own locks.
-    pub(in crate::vm) async fn yield_disks(&mut self) {
+    pub(in crate::vm) async fn postpone_merges(&mut self) {
         if let Err(error) = self.cancel_merge_and_pause(RECLAIM_INTERVAL).await {
             tracing::warn!(vm = %self.id, error = %chain(&error), "cannot cancel a merge");
         }

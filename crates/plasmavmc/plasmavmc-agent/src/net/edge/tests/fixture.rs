@@ -239,7 +239,7 @@ impl Vm {
     }
 
     pub(super) fn id(&self) -> String {
-        self.guest.instance.to_string()
+        self.guest.vm_id.to_string()
     }
 
     /// Drops all frames that the guest sends from now on.
