@@ -1,5 +1,7 @@
 //! Generates random scripts: several lanes of requests, interleaved with cluster events such as joins,
 //! reboots and faults. A lane is a sequence of steps on one VM, which runs in parallel with the other lanes.
+//!
+//! A script consists of rounds. In each round, every lane runs a few steps, and then one disruption follows.
 
 use clap::ValueEnum;
 use rand::seq::SliceRandom;
@@ -16,12 +18,19 @@ const LANES: [(&str, Storage); 4] = [
     ("c", Storage::Shared),
     ("d", Storage::Local),
 ];
-/// Number of steps that each lane runs between two events.
-const STEPS_BETWEEN_EVENTS: usize = 5;
+const STEPS_PER_ROUND: usize = 5;
 /// A lane that has more copies of its VM and volumes than this deletes them.
 const MAX_COPIES: usize = 2;
 /// A step that has this many requests and sleeps gets no further request.
 const MAX_GROUP_ITEMS: usize = 4;
+const MAX_SLEEP_MS: u32 = 400;
+/// No request adds a volume to a VM that already has this many.
+const MAX_VOLUMES: usize = 3;
+/// A request applies to one of this many newest snapshots, backups or volumes.
+const TARGET_CHOICES: u32 = 4;
+/// The extra weight of the actions that bring the VM back to normal. It keeps the VM running most of the
+/// time.
+const RECOVERY_WEIGHT: usize = 6;
 
 /// What happens between two rounds of steps.
 #[derive(Clone, Copy)]
@@ -31,9 +40,9 @@ enum Disruption {
     CrashDuringRequest,
 }
 
-/// Generates a script that contains every event: the cluster grows to three machines, suffers each fault,
-/// shrinks to one machine and grows again.
-pub(super) fn script(seed: u64, has_events: bool) -> Vec<Line> {
+/// Generates a script that starts by growing the cluster to three machines. With `has_disruptions`, the
+/// cluster then suffers each fault, shrinks to one machine and grows again.
+pub(super) fn script(seed: u64, has_disruptions: bool) -> Vec<Line> {
     let mut generator = Generator {
         rng: ChaCha8Rng::seed_from_u64(seed),
         sequence: 0,
@@ -47,10 +56,11 @@ pub(super) fn script(seed: u64, has_events: bool) -> Vec<Line> {
             if round == 0 {
                 steps.push(Step::Create(*storage));
             }
-            for _ in 0..STEPS_BETWEEN_EVENTS {
+            for _ in 0..STEPS_PER_ROUND {
                 steps.push(generator.step(model));
                 if model.vm.power == Power::Running {
-                    steps.push(Step::Write(generator.rng.random_range(0..100_000)));
+                    let write_seed = generator.rng.random_range(0..100_000);
+                    steps.push(Step::Write(write_seed));
                 }
             }
             script.extend(steps.into_iter().map(|step| Line::Lane((*lane).to_owned(), step)));
@@ -58,7 +68,7 @@ pub(super) fn script(seed: u64, has_events: bool) -> Vec<Line> {
 
         // The lane is drawn in every round, whether or not a crash follows.
         let crash_lane = generator.rng.random_range(0..LANES.len());
-        if !has_events {
+        if !has_disruptions {
             continue;
         }
         match disruption {
@@ -86,30 +96,30 @@ impl Generator {
     fn disruptions(&mut self) -> Vec<Disruption> {
         let mut machines = [1, 2, 3];
         machines.shuffle(&mut self.rng);
-        let [a, b, _] = machines;
-        let membership = [
-            Disruption::Event(Event::Remove, a),
-            Disruption::Event(Event::Remove, b),
-            Disruption::Event(Event::Join, a),
-            Disruption::Event(Event::Join, b),
+        let [leaver, second_leaver, _] = machines;
+        let shrink_and_regrow = vec![
+            Disruption::Event(Event::Remove, leaver),
+            Disruption::Event(Event::Remove, second_leaver),
+            Disruption::Event(Event::Join, leaver),
+            Disruption::Event(Event::Join, second_leaver),
         ];
         // An episode is a run of events that keep their order when the episodes are shuffled.
         let mut episodes = vec![
-            membership.to_vec(),
+            shrink_and_regrow,
             vec![Disruption::CrashDuringRequest],
             vec![Disruption::CrashDuringRequest],
         ];
-        for fault in [
+        let machine_faults = [
             Event::Reboot,
             Event::PowerCut,
             Event::MissingMount,
             Event::FullDisk,
+            // A drill restores a backup of the cluster onto a spare machine.
             Event::Drill,
-        ] {
-            episodes.push(vec![Disruption::Event(fault, self.rng.random_range(1..=3))]);
-        }
-        for fault in Event::HOST_NETWORK_FAULTS {
-            episodes.push(vec![Disruption::Event(fault, self.rng.random_range(1..=3))]);
+        ];
+        for fault in machine_faults.into_iter().chain(Event::HOST_NETWORK_FAULTS) {
+            let machine = self.rng.random_range(1..=3);
+            episodes.push(vec![Disruption::Event(fault, machine)]);
         }
         episodes.shuffle(&mut self.rng);
         episodes.concat()
@@ -130,22 +140,27 @@ impl Generator {
             std::mem::swap(copy, &mut model.vm);
             return Step::Switch;
         }
+        self.request_group(model)
+    }
 
-        let mut items = vec![self.request(model, &[])];
-        // An undelete runs alone. The restored VM's snapshots may have lost volumes, and the running test
-        // learns which from the API only at the end of the step.
+    /// Returns one request, which further requests may overlap, and applies them to `model`.
+    fn request_group(&mut self, model: &mut Model) -> Step {
+        let mut items = vec![self.any_request(model)];
+        // The snapshots of an undeleted VM may have lost volumes. The test learns which from the API, but
+        // only at the end of the step. So an undelete must be the only request of its step.
         let is_undelete = matches!(items[0], Item::Request(Action::Undelete, _));
         let max_items = if is_undelete { 1 } else { MAX_GROUP_ITEMS };
         while items.len() < max_items && self.rng.random_ratio(1, 3) {
-            if self.rng.random() {
-                items.push(Item::SleepMs(self.rng.random_range(0..400)));
+            let sleeps_first: bool = self.rng.random();
+            if sleeps_first {
+                items.push(self.sleep());
             }
             let cancels = self.rng.random_ratio(1, 10);
             items.push(if cancels {
                 Item::Request(Action::Cancel, NEWEST)
             } else {
                 // An overlapping request may be refused. After a refused undelete, the lane would have no VM.
-                self.request(model, &[Action::Undelete])
+                self.request_except(model, &[Action::Undelete])
             });
         }
         Step::Group(items)
@@ -155,33 +170,44 @@ impl Generator {
     fn crash(&mut self, model: &mut Model) -> Step {
         // Leave out the actions that report their outcome only in the HTTP response, which the crash may
         // lose.
-        let request = self.request(model, &[Action::Upload, Action::Image]);
-        Step::Group(vec![
-            request,
-            Item::SleepMs(self.rng.random_range(0..400)),
-            Item::Crash,
-        ])
+        let request = self.request_except(model, &[Action::Upload, Action::Image]);
+        Step::Group(vec![request, self.sleep(), Item::Crash])
     }
 
-    /// Picks a request that the model allows and whose action is not in `except`, and applies it to `model`.
-    fn request(&mut self, model: &mut Model, except: &[Action]) -> Item {
-        // An action's weight is the number of times that it is in the list. The main actions are in it twice.
-        // The actions that bring the VM back to normal get six more entries, so that it is usually running.
-        let recoveries = [Action::Start, Action::Resume, Action::Undelete, Action::Unrescue].repeat(6);
-        let actions = [Action::value_variants(), Action::MAIN, &recoveries].concat();
+    fn sleep(&mut self) -> Item {
+        Item::SleepMs(self.rng.random_range(0..MAX_SLEEP_MS))
+    }
+
+    fn any_request(&mut self, model: &mut Model) -> Item {
+        self.request_except(model, &[])
+    }
+
+    /// Picks a request that the model allows and whose action is not `excluded`, and applies it to `model`.
+    fn request_except(&mut self, model: &mut Model, excluded: &[Action]) -> Item {
+        let actions = weighted_actions();
+        // A VM that is already over the limit may keep its volumes.
+        let volume_limit = model.vm.volumes.len().max(MAX_VOLUMES);
         self.sequence += 1;
         loop {
             let action = actions[self.rng.random_range(0..actions.len())];
-            let choice = self.rng.random_range(0..4);
-            // Add no volume to a VM that has three or more.
-            let max_volumes = model.vm.volumes.len().max(3);
-            if let Some(next) = model.after(action, choice, self.sequence)
-                && next.vm.volumes.len() <= max_volumes
-                && !except.contains(&action)
+            let choice = self.rng.random_range(0..TARGET_CHOICES);
+            if let Some(next_model) = model.after(action, choice, self.sequence)
+                && next_model.vm.volumes.len() <= volume_limit
+                && !excluded.contains(&action)
             {
-                *model = next;
+                *model = next_model;
                 return Item::Request(action, choice);
             }
         }
     }
+}
+
+/// Returns the list from which actions are drawn. It has every action once, and repeats those that should be
+/// drawn more often.
+fn weighted_actions() -> Vec<Action> {
+    let recoveries = [Action::Start, Action::Resume, Action::Undelete, Action::Unrescue];
+    let mut actions = Action::value_variants().to_vec();
+    actions.extend(Action::MAIN);
+    actions.extend(recoveries.repeat(RECOVERY_WEIGHT));
+    actions
 }

@@ -1,5 +1,7 @@
-//! Skipped checks, and the committed list of expected ones. Any other skip fails, so that a failed installation cannot
-//! leave a run green.
+//! Skipped checks, and the committed list of expected ones. Any other skip fails, so that a run cannot stay
+//! green when the installation of a test tool has failed.
+//!
+//! `./test` installs some of its tools with the package manager micromamba, if the host has it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,6 +14,7 @@ pub(crate) const FILE: &str = ".config/expected-skips.txt";
 /// Suffix of the skip reason of a test that only `--full` runs.
 const FULL_ONLY_SUFFIX: &str = "runs in ./test --full";
 const HOW_TO_ADD_TOOLS: &str = "install micromamba (https://mamba.readthedocs.io) and run ./test again";
+const BYTE_ORDER_MARK: char = '\u{feff}';
 
 #[derive(Debug)]
 pub(crate) struct Skip {
@@ -29,9 +32,58 @@ impl std::fmt::Display for Skip {
 struct ExpectedSkip {
     /// The expected reason. If it ends in `*`, it matches as a prefix.
     reason: String,
-    /// The feature that this skip leaves untested. It is set only if the skip is due to a missing tool that
-    /// `./test` would install with the package manager micromamba.
-    untested: Option<String>,
+    /// The feature that this skip leaves untested, if the skip is due to a tool that micromamba would install.
+    untested_feature: Option<String>,
+}
+
+impl ExpectedSkip {
+    fn matches(&self, reason: &str) -> bool {
+        match self.reason.strip_suffix('*') {
+            Some(prefix) => reason.starts_with(prefix),
+            None => reason.trim_end() == self.reason,
+        }
+    }
+}
+
+/// A section of the list. It says in which runs the reasons below its header are expected.
+#[derive(Clone, Copy)]
+enum Section<'a> {
+    /// All runs.
+    EveryLevel,
+    /// All runs except `./test --full`.
+    BelowFull,
+    /// Like `BelowFull`, but only if micromamba is not installed.
+    BelowFullWithoutMicromamba { untested_feature: &'a str },
+}
+
+impl<'a> Section<'a> {
+    /// Parses a line that starts with `[`.
+    fn parse(header: &'a str) -> Result<Self> {
+        let name = header[1..].trim_end_matches(']');
+        if let Some(untested_feature) = name.strip_prefix("below full, without micromamba: ") {
+            return Ok(Section::BelowFullWithoutMicromamba { untested_feature });
+        }
+        match name {
+            "every level" => Ok(Section::EveryLevel),
+            "below full" => Ok(Section::BelowFull),
+            _ => bail!("{FILE}: unknown section `{header}`"),
+        }
+    }
+
+    fn applies(self, level: Level, has_micromamba: bool) -> bool {
+        match self {
+            Section::EveryLevel => true,
+            Section::BelowFull => level < Level::Full,
+            Section::BelowFullWithoutMicromamba { .. } => level < Level::Full && !has_micromamba,
+        }
+    }
+
+    fn untested_feature(self) -> Option<&'a str> {
+        match self {
+            Section::EveryLevel | Section::BelowFull => None,
+            Section::BelowFullWithoutMicromamba { untested_feature } => Some(untested_feature),
+        }
+    }
 }
 
 /// The skip reasons that are expected in this run.
@@ -48,35 +100,23 @@ impl ExpectedSkips {
 
     /// Parses the list, and keeps the reasons that are expected in this run.
     ///
-    /// Each line is a skip reason, under a section header that says in which runs the skip is expected:
-    /// - `[every level]`: in all runs.
-    /// - `[below full]`: in all runs except `./test --full`.
-    /// - `[below full, without micromamba: FEATURE]`: the same, but only if micromamba is not installed.
+    /// Each line is a skip reason, or the header of a [`Section`] in square brackets.
     pub(crate) fn parse(text: &str, level: Level, has_micromamba: bool) -> Result<Self> {
         let mut expected = vec![];
-        // Whether the current section applies to this run, or `None` before the first section.
-        let mut applies = None;
-        let mut untested = None;
-        let lines = text.trim_start_matches('\u{feff}').lines().map(str::trim);
+        let mut current_section = None;
+        let lines = text.trim_start_matches(BYTE_ORDER_MARK).lines().map(str::trim);
         for line in lines.filter(|line| !line.is_empty() && !line.starts_with('#')) {
-            if let Some(section) = line.strip_prefix('[') {
-                let section = section.trim_end_matches(']');
-                untested = section.strip_prefix("below full, without micromamba: ");
-                let needs_micromamba = untested.is_some();
-                applies = Some(match section {
-                    "every level" => true,
-                    "below full" => level < Level::Full,
-                    _ if needs_micromamba => level < Level::Full && !has_micromamba,
-                    _ => bail!("{FILE}: unknown section `{line}`"),
-                });
+            if line.starts_with('[') {
+                current_section = Some(Section::parse(line)?);
                 continue;
             }
-            let section_applies =
-                applies.with_context(|| format!("{FILE}: `{line}` is outside a section"))?;
-            if section_applies {
+            let Some(section) = current_section else {
+                bail!("{FILE}: `{line}` is outside a section");
+            };
+            if section.applies(level, has_micromamba) {
                 expected.push(ExpectedSkip {
                     reason: line.to_owned(),
-                    untested: untested.map(str::to_owned),
+                    untested_feature: section.untested_feature().map(str::to_owned),
                 });
             }
         }
@@ -88,20 +128,16 @@ impl ExpectedSkips {
     }
 
     fn find(&self, reason: &str) -> Option<&ExpectedSkip> {
-        self.0
-            .iter()
-            .find(|expected| match expected.reason.strip_suffix('*') {
-                Some(prefix) => reason.starts_with(prefix),
-                None => reason.trim_end() == expected.reason,
-            })
+        self.0.iter().find(|expected| expected.matches(reason))
     }
 
-    /// Returns a line that says what missing tools left untested, and how to install them.
+    /// Returns a line that says which features went untested for lack of tools, and how to install the tools.
+    /// Returns `None` if no tool was missing.
     pub(crate) fn missing_tools_line(&self, skips: &[&Skip]) -> Option<String> {
         let mut features = BTreeSet::new();
         for skip in skips {
             if let Some(expected) = self.find(&skip.reason)
-                && let Some(feature) = &expected.untested
+                && let Some(feature) = &expected.untested_feature
             {
                 features.insert(feature.as_str());
             }
@@ -119,7 +155,7 @@ impl ExpectedSkips {
 
 /// Formats one line for each skip reason, with the number of checks that were skipped for it.
 pub(crate) fn sum_by_reason(skips: &[&Skip]) -> String {
-    let mut checks: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
+    let mut checks_by_reason: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
     for skip in skips {
         // All tests that only `--full` runs share one line, although each has its own reason.
         let reason = if skip.reason.ends_with(FULL_ONLY_SUFFIX) {
@@ -127,9 +163,9 @@ pub(crate) fn sum_by_reason(skips: &[&Skip]) -> String {
         } else {
             &skip.reason
         };
-        checks.entry(reason).or_default().insert(&skip.check);
+        checks_by_reason.entry(reason).or_default().insert(&skip.check);
     }
-    let lines = checks
+    let lines = checks_by_reason
         .iter()
         .map(|(reason, checks)| format!("{SKIP_MARKER}{:>3}  {reason}\n", checks.len()));
     lines.collect()
@@ -139,6 +175,7 @@ pub(crate) fn sum_by_reason(skips: &[&Skip]) -> String {
 mod tests {
     use super::*;
 
+    /// The first line ends in CRLF on purpose. `tofu` (OpenTofu) and `weed` (SeaweedFS) are test tools.
     const LIST: &str = "[every level]\r\nno KVM*\n[below full]\nlong\n\
         [below full, without micromamba: Terraform]\nno tofu\n[below full, without micromamba: S3]\nno weed";
 

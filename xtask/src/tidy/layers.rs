@@ -26,88 +26,101 @@ enum Layer {
     Top,
 }
 
+/// The service that a crate belongs to.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Owner {
+    /// The crate belongs to no service.
+    Shared,
+    Aegis,
+    Chainfire,
+    FlareDb,
+    FlashDns,
+    Kindling,
+    Monitor,
+    PlasmaVmc,
+}
+
 /// A crate's place in the architecture.
 #[derive(Clone, Copy)]
 struct Position {
     layer: Layer,
-    /// The service that owns the crate, or the empty string for a shared crate.
-    service: &'static str,
+    owner: Owner,
 }
 
 /// The position of a crate that has no entry in [`CRATE_LAYERS`] and on which only `hearthd` depends. Such a
 /// crate is a server that `hearthd` runs as one of its roles.
 const HEARTHD_ROLE: Position = Position {
     layer: Layer::Server,
-    service: "",
+    owner: Owner::Shared,
 };
 
-/// Each workspace crate with its layer and its owning service, which is empty for shared crates. A new crate
-/// must be added here, so that its layer is a deliberate decision. The only exception is [`HEARTHD_ROLE`].
-const CRATE_LAYERS: &[(&str, Layer, &str)] = &[
-    ("hearth-types", Layer::Types, ""),
-    ("hearth-text", Layer::Types, ""),
-    ("feature-tables", Layer::Types, ""),
-    ("chainfire-core", Layer::Core, "chainfire"),
-    ("iam-authn", Layer::Core, "aegis"),
-    ("iam-authz", Layer::Core, "aegis"),
-    ("flashdns-core", Layer::Core, "flashdns"),
-    ("flashdns-ecdsa", Layer::Core, "flashdns"),
-    ("flaredb-core", Layer::Core, "flaredb"),
-    ("monitor-core", Layer::Core, "monitor"),
-    ("plasmavmc-core", Layer::Core, "plasmavmc"),
-    ("kv-engine", Layer::Framework, ""),
-    ("raft-host", Layer::Framework, ""),
-    ("hearth-allocator", Layer::Framework, ""),
-    ("hearth-disk", Layer::Framework, ""),
-    ("hearth-macros", Layer::Framework, ""),
-    ("hearth-seal", Layer::Framework, ""),
-    ("hearth-service", Layer::Framework, ""),
-    ("hearth-node", Layer::Framework, ""),
-    ("hearth-backup", Layer::Framework, ""),
-    ("api-baseline", Layer::Framework, ""),
-    ("test-env", Layer::Framework, ""),
-    ("testkit", Layer::Framework, ""),
-    ("plasmavmc-image", Layer::Framework, "plasmavmc"),
-    ("plasmavmc-hypervisor", Layer::Framework, "plasmavmc"),
+/// Each workspace crate with its layer and its owner. A new crate must be added here, so that its layer is a
+/// deliberate decision. The only exception is [`HEARTHD_ROLE`].
+const CRATE_LAYERS: &[(&str, Layer, Owner)] = &[
+    ("hearth-types", Layer::Types, Owner::Shared),
+    ("hearth-text", Layer::Types, Owner::Shared),
+    ("feature-tables", Layer::Types, Owner::Shared),
+    ("chainfire-core", Layer::Core, Owner::Chainfire),
+    ("iam-authn", Layer::Core, Owner::Aegis),
+    ("iam-authz", Layer::Core, Owner::Aegis),
+    ("flashdns-core", Layer::Core, Owner::FlashDns),
+    ("flashdns-ecdsa", Layer::Core, Owner::FlashDns),
+    ("flaredb-core", Layer::Core, Owner::FlareDb),
+    ("monitor-core", Layer::Core, Owner::Monitor),
+    ("plasmavmc-core", Layer::Core, Owner::PlasmaVmc),
+    ("kv-engine", Layer::Framework, Owner::Shared),
+    ("raft-host", Layer::Framework, Owner::Shared),
+    ("hearth-allocator", Layer::Framework, Owner::Shared),
+    ("hearth-disk", Layer::Framework, Owner::Shared),
+    ("hearth-macros", Layer::Framework, Owner::Shared),
+    ("hearth-seal", Layer::Framework, Owner::Shared),
+    ("hearth-service", Layer::Framework, Owner::Shared),
+    ("hearth-node", Layer::Framework, Owner::Shared),
+    ("hearth-backup", Layer::Framework, Owner::Shared),
+    ("api-baseline", Layer::Framework, Owner::Shared),
+    ("test-env", Layer::Framework, Owner::Shared),
+    ("testkit", Layer::Framework, Owner::Shared),
+    ("plasmavmc-image", Layer::Framework, Owner::PlasmaVmc),
+    ("plasmavmc-hypervisor", Layer::Framework, Owner::PlasmaVmc),
     // For development only: the hypervisor contract test suite and a fake hypervisor.
-    ("plasmavmc-contract", Layer::Framework, "plasmavmc"),
-    ("chainfire-client", Layer::Client, "chainfire"),
-    ("hearth-api", Layer::Client, ""),
-    ("hearth-mail", Layer::Client, ""),
-    ("iam-client", Layer::Client, "aegis"),
-    ("flashdns-client", Layer::Client, "flashdns"),
-    ("flaredb-client", Layer::Client, "flaredb"),
-    ("kindling-client", Layer::Client, "kindling"),
-    ("monitor-client", Layer::Client, "monitor"),
-    ("monitor-probe", Layer::Client, "monitor"),
-    ("plasmavmc-client", Layer::Client, "plasmavmc"),
-    ("plasmavmc-dns", Layer::Client, "plasmavmc"),
-    ("chainfire-server", Layer::Server, "chainfire"),
+    ("plasmavmc-contract", Layer::Framework, Owner::PlasmaVmc),
+    ("chainfire-client", Layer::Client, Owner::Chainfire),
+    ("hearth-api", Layer::Client, Owner::Shared),
+    ("hearth-mail", Layer::Client, Owner::Shared),
+    ("iam-client", Layer::Client, Owner::Aegis),
+    ("flashdns-client", Layer::Client, Owner::FlashDns),
+    ("flaredb-client", Layer::Client, Owner::FlareDb),
+    ("kindling-client", Layer::Client, Owner::Kindling),
+    ("monitor-client", Layer::Client, Owner::Monitor),
+    ("monitor-probe", Layer::Client, Owner::Monitor),
+    ("plasmavmc-client", Layer::Client, Owner::PlasmaVmc),
+    ("plasmavmc-dns", Layer::Client, Owner::PlasmaVmc),
+    ("chainfire-server", Layer::Server, Owner::Chainfire),
     // For development only: see `SIMULATIONS`.
-    ("chainfire-sim", Layer::Server, "chainfire"),
-    ("plasmavmc-sim", Layer::Server, "plasmavmc"),
-    ("iam-server", Layer::Server, "aegis"),
-    ("flashdns-server", Layer::Server, "flashdns"),
-    ("flaredb-gateway", Layer::Server, "flaredb"),
-    ("flaredb-metrics", Layer::Server, "flaredb"),
-    ("flaredb-pd", Layer::Server, "flaredb"),
-    ("flaredb-server", Layer::Server, "flaredb"),
-    ("flaredb-sim", Layer::Server, "flaredb"),
-    ("kindling-server", Layer::Server, "kindling"),
-    ("kindling-installer", Layer::Server, "kindling"),
-    ("monitor-server", Layer::Server, "monitor"),
-    ("plasmavmc-agent", Layer::Server, "plasmavmc"),
-    ("plasmavmc-guard", Layer::Server, "plasmavmc"),
-    ("plasmavmc-server", Layer::Server, "plasmavmc"),
-    ("access-test", Layer::Top, ""),
-    ("test-cluster", Layer::Top, ""),
-    ("hearth", Layer::Top, ""),
-    ("hearthd", Layer::Top, ""),
-    ("hearth-tests", Layer::Top, ""),
-    ("hearth-ci", Layer::Top, ""),
-    ("hearth-features", Layer::Top, ""),
-    ("proto-codegen", Layer::Top, ""),
-    ("xtask", Layer::Top, ""),
+    ("chainfire-sim", Layer::Server, Owner::Chainfire),
+    ("plasmavmc-sim", Layer::Server, Owner::PlasmaVmc),
+    ("iam-server", Layer::Server, Owner::Aegis),
+    ("flashdns-server", Layer::Server, Owner::FlashDns),
+    ("flaredb-gateway", Layer::Server, Owner::FlareDb),
+    ("flaredb-metrics", Layer::Server, Owner::FlareDb),
+    ("flaredb-pd", Layer::Server, Owner::FlareDb),
+    ("flaredb-server", Layer::Server, Owner::FlareDb),
+    ("flaredb-sim", Layer::Server, Owner::FlareDb),
+    ("kindling-server", Layer::Server, Owner::Kindling),
+    ("kindling-installer", Layer::Server, Owner::Kindling),
+    ("monitor-server", Layer::Server, Owner::Monitor),
+    ("plasmavmc-agent", Layer::Server, Owner::PlasmaVmc),
+    ("plasmavmc-guard", Layer::Server, Owner::PlasmaVmc),
+    ("plasmavmc-server", Layer::Server, Owner::PlasmaVmc),
+    ("access-test", Layer::Top, Owner::Shared),
+    ("test-cluster", Layer::Top, Owner::Shared),
+    ("hearth", Layer::Top, Owner::Shared),
+    ("hearthd", Layer::Top, Owner::Shared),
+    ("hearth-tests", Layer::Top, Owner::Shared),
+    ("hearth-ci", Layer::Top, Owner::Shared),
+    ("hearth-features", Layer::Top, Owner::Shared),
+    ("proto-codegen", Layer::Top, Owner::Shared),
+    ("xtask", Layer::Top, Owner::Shared),
 ];
 
 /// Servers that are split into several crates. The parts are in their server's layer and may depend on each
@@ -227,8 +240,8 @@ fn server_or_self(name: &str) -> &str {
 /// Looks a crate up in [`CRATE_LAYERS`]. Returns `None` for a third-party crate or an unlisted one.
 fn position_of(name: &str) -> Option<Position> {
     let listed_name = server_or_self(name);
-    let &(_, layer, service) = CRATE_LAYERS.iter().find(|(entry, ..)| *entry == listed_name)?;
-    Some(Position { layer, service })
+    let &(_, layer, owner) = CRATE_LAYERS.iter().find(|(entry, ..)| *entry == listed_name)?;
+    Some(Position { layer, owner })
 }
 
 fn is_used_only_by_hearthd(name: &str, packages: &[Package]) -> bool {
@@ -265,7 +278,16 @@ pub(crate) fn check(packages: &[Package]) -> Vec<Finding> {
                 ));
             }
             if let Some(dependency_position) = position_of(dependency) {
-                findings.extend(check_edge(name, position, dependency, dependency_position));
+                let edge = Edge {
+                    name,
+                    from: position,
+                    dependency,
+                    to: dependency_position,
+                };
+                findings.extend(edge.check_direction());
+                findings.extend(edge.check_test_only_crates());
+                findings.extend(edge.check_service_boundaries());
+                findings.extend(edge.check_server_is_not_linked());
             }
         }
     }
@@ -293,67 +315,116 @@ pub(crate) fn check_base_directory(packages: &[Package], root: &Path) -> Vec<Fin
     findings
 }
 
-/// Checks one dependency between workspace crates. `from` is the position of `name`, and `to` that of
-/// `dependency`.
-fn check_edge(name: &str, from: Position, dependency: &str, to: Position) -> Vec<Finding> {
-    let mut findings = vec![];
-    let is_from_top = from.layer == Layer::Top;
-    let is_between_support_crates = is_support_crate(name) && is_support_crate(dependency);
+/// A dependency of the workspace crate `name` on the workspace crate `dependency`.
+#[derive(Clone, Copy)]
+struct Edge<'a> {
+    name: &'a str,
+    /// The position of `name`.
+    from: Position,
+    dependency: &'a str,
+    /// The position of `dependency`.
+    to: Position,
+}
 
-    // No crate may depend on the top layer, not even from within it. Test support crates may use each other,
-    // and xtask may use two crates: its benchmarks drive guests with the black-box test harness, and `tidy`
-    // parses scenario headers with the same code as `./test`.
-    let is_xtask_exception = name == "xtask" && ["hearth-tests", "hearth-ci"].contains(&dependency);
-    let may_depend_on_top = is_xtask_exception || is_between_support_crates;
-    if to.layer > from.layer || (to.layer == Layer::Top && !may_depend_on_top) {
-        findings.push(format!(
-            "`{name}` -> `{dependency}` points up (invariant 1): arrows point down only"
-        ));
-    }
-
-    // Simulations and test support crates stay out of the product.
-    let depends_on_simulation = simulated_crate(dependency).is_some();
-    if depends_on_simulation && name != "xtask" {
-        findings.push(format!(
-            "`{name}` -> `{dependency}`: a simulation is for xtask only"
-        ));
-    }
-    let is_simulation = simulated_crate(name).is_some();
-    let may_use_support = is_between_support_crates || is_from_top || is_simulation;
-    if is_support_crate(dependency) && !may_use_support {
-        findings.push(format!("`{name}` -> `{dependency}`: it is a dev-dependency only"));
+impl Edge<'_> {
+    /// Whether both crates exist only to support tests.
+    fn is_between_support_crates(self) -> bool {
+        is_support_crate(self.name) && is_support_crate(self.dependency)
     }
 
-    let is_shared_crate = to.service.is_empty();
-    let is_other_service = !is_shared_crate && to.service != from.service;
-    if is_other_service && !is_from_top && to.layer != Layer::Client {
-        findings.push(format!(
-            "`{name}` -> `{dependency}` (invariant 3): a service depends on another one's -client only"
-        ));
-    }
-    // Aegis (identity) keeps its data in Chainfire (the store), so even Aegis's client would close a cycle.
-    if from.service == "chainfire" && to.service == "aegis" {
-        findings.push(format!(
-            "`{name}` -> `{dependency}` (invariant 3): Chainfire knows nothing of Aegis"
-        ));
+    /// Dependencies point down. The top layer is also closed to its own crates, with a few exceptions.
+    fn check_direction(self) -> Option<Finding> {
+        let Edge {
+            name,
+            from,
+            dependency,
+            to,
+        } = self;
+        // xtask's benchmarks drive guests with the harness in `hearth-tests`. Its `tidy` command parses the
+        // headers of tests with `hearth-ci`.
+        let is_xtask_exception = name == "xtask" && ["hearth-tests", "hearth-ci"].contains(&dependency);
+        let may_depend_on_top = is_xtask_exception || self.is_between_support_crates();
+        if to.layer > from.layer || (to.layer == Layer::Top && !may_depend_on_top) {
+            return Some(format!(
+                "`{name}` -> `{dependency}` points up (invariant 1): arrows point down only"
+            ));
+        }
+        None
     }
 
-    // Each server is a separate process, so it never links another server, even one of the same service.
-    // A simulation counts as part of the server that it simulates.
-    let own_server = simulated_crate(name).unwrap_or(server_or_self(name));
-    let is_same_server = server_or_self(dependency) == own_server;
-    if from.layer == Layer::Server && to.layer == Layer::Server && !is_same_server {
-        findings.push(format!(
-            "`{name}` -> `{dependency}`: servers are processes, not libraries"
-        ));
+    /// Simulations and test support crates stay out of the product.
+    fn check_test_only_crates(self) -> Vec<Finding> {
+        let Edge {
+            name,
+            from,
+            dependency,
+            ..
+        } = self;
+        let mut findings = vec![];
+        let depends_on_simulation = simulated_crate(dependency).is_some();
+        if depends_on_simulation && name != "xtask" {
+            findings.push(format!(
+                "`{name}` -> `{dependency}`: a simulation is for xtask only"
+            ));
+        }
+        let is_simulation = simulated_crate(name).is_some();
+        let may_use_support = self.is_between_support_crates() || from.layer == Layer::Top || is_simulation;
+        if is_support_crate(dependency) && !may_use_support {
+            findings.push(format!("`{name}` -> `{dependency}`: it is a dev-dependency only"));
+        }
+        findings
     }
-    // The CLI links client crates, never a server.
-    if name == "hearth" && to.layer == Layer::Server {
-        findings.push(format!(
-            "`hearth` -> `{dependency}`: the command line depends on clients only"
-        ));
+
+    /// A service uses another service only through its client crate.
+    fn check_service_boundaries(self) -> Vec<Finding> {
+        let Edge {
+            name,
+            from,
+            dependency,
+            to,
+        } = self;
+        let mut findings = vec![];
+        let is_other_service = to.owner != Owner::Shared && to.owner != from.owner;
+        if is_other_service && from.layer != Layer::Top && to.layer != Layer::Client {
+            findings.push(format!(
+                "`{name}` -> `{dependency}` (invariant 3): a service depends on another one's -client only"
+            ));
+        }
+        // Aegis (identity) keeps its data in Chainfire (the store), so even Aegis's client would close a cycle.
+        if from.owner == Owner::Chainfire && to.owner == Owner::Aegis {
+            findings.push(format!(
+                "`{name}` -> `{dependency}` (invariant 3): Chainfire knows nothing of Aegis"
+            ));
+        }
+        findings
     }
-    findings
+
+    /// Each server is a separate process. So neither the CLI nor another server links it, not even a server of
+    /// the same service.
+    fn check_server_is_not_linked(self) -> Vec<Finding> {
+        let Edge {
+            name,
+            from,
+            dependency,
+            to,
+        } = self;
+        let mut findings = vec![];
+        // A simulation counts as part of the server that it simulates.
+        let own_server = simulated_crate(name).unwrap_or(server_or_self(name));
+        let is_same_server = server_or_self(dependency) == own_server;
+        if from.layer == Layer::Server && to.layer == Layer::Server && !is_same_server {
+            findings.push(format!(
+                "`{name}` -> `{dependency}`: servers are processes, not libraries"
+            ));
+        }
+        let is_cli = name == "hearth";
+        if is_cli && to.layer == Layer::Server {
+            findings.push(format!(
+                "`hearth` -> `{dependency}`: the command line depends on clients only"
+            ));
+        }
+        findings
+    }
 }
 
 fn check_chain_length(packages: &[Package]) -> Option<Finding> {

@@ -6,7 +6,8 @@
 //! - the `Covers:` header of each *scenario*, which is a file of end-to-end tests. The header lists the
 //!   crates, modules and directories (the *subjects*) that the scenario tests.
 //!
-//! A file with no known reader selects every check. A *step* is one command of the CI run, such as `clippy`.
+//! The *harness* is the code that all scenarios share. A *step* is one command of the CI run, such as
+//! `clippy`. A file whose use is unknown selects every check.
 
 use anyhow::{Context, Result};
 use hearth_ci::{SCENARIO_DIRECTORIES, Subject};
@@ -91,6 +92,15 @@ enum Effect {
     Global,
 }
 
+/// What a file means to the sources that read it.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum FileUse {
+    /// The file can change the behaviour of a reader's crate, and so of the crates that depend on it.
+    BuildInput,
+    /// The file can only change the outcome of the tests of a reader's crate.
+    Data,
+}
+
 /// What the selection needs to know about one Rust source file.
 #[derive(Debug)]
 struct SourceFile {
@@ -171,7 +181,7 @@ impl Workspace {
             return Effect::Global;
         }
 
-        // Select the steps that check this kind of file.
+        // Select the steps that check this kind of file. `lint` checks everything but Rust and documents.
         let is_document = file.ends_with(".md") || is_within(file, "docs");
         if !is_document && !file.ends_with(".rs") {
             selection.steps.insert("lint");
@@ -183,11 +193,18 @@ impl Workspace {
             selection.steps.insert("console");
         }
 
-        // Select the tests of the file's readers. Programs only serve the documents and the console that they
-        // embed, and only checks read the files of another crate. So these files are mere data to a reader.
+        // Select the tests of the file's readers.
         let owner = self.packages.owner(file);
-        let is_data = is_document || is_within(file, "console") || owner.is_some();
-        let has_readers = self.add_readers(file, is_data, selection);
+        // A program that embeds a document or the console serves it unchanged.
+        let is_only_served = is_document || is_within(file, "console");
+        // A source that reads a file of a crate does so only to check that file.
+        let is_only_checked = owner.is_some();
+        let file_use = if is_only_served || is_only_checked {
+            FileUse::Data
+        } else {
+            FileUse::BuildInput
+        };
+        let has_readers = self.add_readers(file, file_use, selection);
 
         // Select the tests that depend on the file's own crate.
         let Some(package) = owner else {
@@ -205,27 +222,20 @@ impl Workspace {
         // Scripts, fixtures and third-party clients in the end-to-end crate affect only their readers.
         let affects_only_readers = package.name == END_TO_END && has_readers && !is_harness_or_scenario(file);
         if !affects_only_readers {
-            self.add_file_of(package, file, selection);
+            self.add_crate_file(package, file, selection);
         }
         Effect::Limited
     }
 
     /// Selects the tests of the sources that cover or name `file`, and returns whether there are any.
-    ///
-    /// `is_data` means that the file cannot change the behaviour of a reader's crate, so the crates that
-    /// depend on that crate need not be tested.
-    fn add_readers(&self, file: &str, is_data: bool, selection: &mut Selection) -> bool {
+    fn add_readers(&self, file: &str, file_use: FileUse, selection: &mut Selection) -> bool {
         let covers_file = |subject: &Subject| matches!(subject, Subject::Path(path) if is_within(file, path));
-        // A reference to a directory stands for all files in it, except for the harness and the scenarios.
-        // Those must be named individually.
-        let names_file = |reference: &&Reference| {
-            reference.path == file || (!is_harness_or_scenario(file) && is_within(file, &reference.path))
-        };
+        let names_file = |reference: &&Reference| is_named_by(file, reference);
 
         let mut has_readers = false;
         for source in &self.sources {
             if source.subjects.iter().any(covers_file) {
-                self.add_module(source, selection);
+                self.add_tests_in(source, selection);
                 has_readers = true;
             }
             for reference in source.references.iter().filter(names_file) {
@@ -233,13 +243,15 @@ impl Workspace {
                     continue;
                 };
                 has_readers = true;
-                let affects_only_own_tests = is_data || reference.is_in_test_module;
-                if affects_only_own_tests && reader_crate.name != END_TO_END {
+                let affects_only_tests = file_use == FileUse::Data || reference.is_in_test_module;
+                if reader_crate.name == END_TO_END {
+                    // Selecting this crate would run every scenario, so select only those that use the reader.
+                    self.add_scenario_file(&source.path, selection);
+                } else if affects_only_tests {
                     selection.packages.insert(reader_crate.name.clone());
                 } else {
-                    // Proceed as if the reader itself had changed. In the end-to-end crate, this avoids
-                    // running every scenario for a file that only a few of them read.
-                    self.add_file_of(reader_crate, &source.path, selection);
+                    // Proceed as if the reader itself had changed.
+                    self.add_crate_file(reader_crate, &source.path, selection);
                 }
             }
         }
@@ -247,17 +259,17 @@ impl Workspace {
     }
 
     /// Selects the tests that a change to `file`, which belongs to `package`, can affect.
-    fn add_file_of(&self, package: &Package, file: &str, selection: &mut Selection) {
-        let relative = package.relative_path(file);
+    fn add_crate_file(&self, package: &Package, file: &str, selection: &mut Selection) {
+        let relative_path = package.relative_path(file);
         if package.name == END_TO_END {
             self.add_scenario_file(file, selection);
-        } else if is_test_code(relative) {
+        } else if is_test_code(relative_path) {
             selection.packages.insert(package.name.clone());
         } else {
             self.add_dependents(package, selection);
-            self.add_covering(package, relative, selection);
+            self.add_covering_scenarios(package, relative_path, selection);
             // `proto-codegen` checks that the generated code is up to date.
-            if relative.starts_with("generated/") {
+            if relative_path.starts_with("generated/") {
                 selection.packages.insert("proto-codegen".to_owned());
             }
         }
@@ -267,41 +279,49 @@ impl Workspace {
     fn add_dependents(&self, changed: &Package, selection: &mut Selection) {
         for package in self.packages.with_dependents(changed) {
             selection.packages.insert(package.name.clone());
-            for user in self.packages.dev_dependents(package) {
-                // The scenarios link a few base crates only for their types, and their headers state what
-                // they cover. Tests that only run on top of another service are not tests of that service.
-                if user.name != END_TO_END && !user.uses_as_fixture(changed) {
-                    selection.packages.insert(user.name.clone());
+            for tester in self.packages.dev_dependents(package) {
+                // The end-to-end crate links some crates only for their types. Its `Covers:` headers say
+                // what it tests.
+                if tester.name == END_TO_END {
+                    continue;
                 }
+                // Tests that merely run on top of the changed service are not tests of that service.
+                if tester.uses_as_fixture(changed) {
+                    continue;
+                }
+                selection.packages.insert(tester.name.clone());
             }
         }
         // The tests of all crates with a dev-dependency on `changed` must still compile.
-        let importers = self.packages.dev_dependents(changed);
-        selection
-            .compile_only
-            .extend(importers.map(|user| user.name.clone()));
+        for tester in self.packages.dev_dependents(changed) {
+            selection.compile_only.insert(tester.name.clone());
+        }
     }
 
-    /// Selects the scenarios whose headers cover the file at `relative` in `package`.
+    /// Selects the scenarios whose headers cover the file at `relative_path` in `package`.
     ///
-    /// A header that names the whole crate always matches. If some header names the file's module, headers
-    /// that name only other modules do not match. Otherwise any module may depend on the file, so they all
-    /// match.
-    fn add_covering(&self, package: &Package, relative: &str, selection: &mut Selection) {
-        let names_module = |subject: &Subject| subject.is_module_of(&package.name, relative);
+    /// A header that names the whole crate always matches. For headers that name modules, there are two cases:
+    /// - Some header names the file's own module. Then only the headers that name this module match.
+    /// - No header names it. Then any module may use the file, so every module of the crate matches.
+    fn add_covering_scenarios(&self, package: &Package, relative_path: &str, selection: &mut Selection) {
+        let is_own_module = |subject: &Subject| subject.is_module_of(&package.name, relative_path);
         let mut all_subjects = self.sources.iter().flat_map(|source| &source.subjects);
-        let is_module_named = all_subjects.any(names_module);
+        let any_header_names_own_module = all_subjects.any(is_own_module);
         // Every scenario runs these programs, so any scenario may depend on the file.
-        if !is_module_named && PROGRAMS.contains(&package.name.as_str()) {
+        if !any_header_names_own_module && PROGRAMS.contains(&package.name.as_str()) {
             selection.packages.insert(END_TO_END.to_owned());
         }
-        let covers_file = |subject: &Subject| match subject {
-            Subject::Module { .. } if is_module_named => names_module(subject),
-            _ => subject.package() == Some(&package.name),
+        let covers_file = |subject: &Subject| {
+            let is_module = matches!(subject, Subject::Module { .. });
+            if is_module && any_header_names_own_module {
+                is_own_module(subject)
+            } else {
+                subject.package() == Some(&package.name)
+            }
         };
         for source in &self.sources {
             if source.subjects.iter().any(covers_file) {
-                self.add_module(source, selection);
+                self.add_tests_in(source, selection);
             }
         }
     }
@@ -317,7 +337,7 @@ impl Workspace {
         let groups = self.with_importing_groups(group);
         for source in self.sources.iter().filter(|source| source.is_scenario) {
             if scenario_group(&source.path).is_some_and(|group| groups.contains(&group)) {
-                self.add_module(source, selection);
+                self.add_tests_in(source, selection);
             }
         }
         selection.compile_only.insert(END_TO_END.to_owned());
@@ -344,7 +364,7 @@ impl Workspace {
     }
 
     /// Selects the tests that are defined in `source`.
-    fn add_module(&self, source: &SourceFile, selection: &mut Selection) {
+    fn add_tests_in(&self, source: &SourceFile, selection: &mut Selection) {
         let Some(package) = self.packages.owner(&source.path) else {
             return;
         };
@@ -361,6 +381,15 @@ impl Workspace {
 fn is_within(file: &str, path: &str) -> bool {
     let rest = file.strip_prefix(path);
     rest.is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
+}
+
+/// Whether `reference` names `file`, or a directory that contains it.
+fn is_named_by(file: &str, reference: &Reference) -> bool {
+    // The harness and the scenarios count only if they are named individually.
+    if is_harness_or_scenario(file) {
+        return reference.path == file;
+    }
+    is_within(file, &reference.path)
 }
 
 /// Whether `file` affects one of the steps in `STEPS_OF_CRATES` directly, rather than through its crates.
@@ -385,12 +414,12 @@ fn is_harness_or_scenario(file: &str) -> bool {
     file.ends_with(".rs") && (is_within(file, "tests/src") || scenario_group(file).is_some())
 }
 
-/// Returns whether a file is used only by its crate's own tests. `relative` is its path within the crate.
-fn is_test_code(relative: &str) -> bool {
+/// Returns whether a file is used only by its crate's own tests. `relative_path` is its path within the crate.
+fn is_test_code(relative_path: &str) -> bool {
     let is_test_directory = |name| ["tests", "benches", "examples"].contains(&name);
-    relative.split('/').any(is_test_directory)
-        || relative.ends_with("/tests.rs")
-        || relative.ends_with("_tests.rs")
+    relative_path.split('/').any(is_test_directory)
+        || relative_path.ends_with("/tests.rs")
+        || relative_path.ends_with("_tests.rs")
 }
 
 /// Returns the file's group, which is the top-level scenario module that contains it. For example, both
@@ -400,8 +429,9 @@ fn scenario_group(file: &str) -> Option<&str> {
     let directory = SCENARIO_DIRECTORIES
         .iter()
         .find(|directory| file.starts_with(**directory))?;
-    let name = file[directory.len()..].split(['/', '.']).next()?;
-    Some(&file[..directory.len() + name.len()])
+    // The module's name ends at the next `/`, or at the `.` of `.rs`.
+    let module_name = file[directory.len()..].split(['/', '.']).next()?;
+    Some(&file[..directory.len() + module_name.len()])
 }
 
 /// Returns the names in every path that starts with `crate::` or `super::`, including those in braces. A path

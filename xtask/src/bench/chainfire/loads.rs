@@ -12,6 +12,7 @@ use chainfire_client::wire::etcdserverpb::{
     watch_client::WatchClient,
     watch_request::RequestUnion,
 };
+use tokio::sync::{Barrier, watch};
 use tonic::transport::Channel;
 
 use crate::bench::args::Load;
@@ -28,6 +29,15 @@ const RANGE_KEYS: usize = 1000;
 const EVENT_TIMEOUT: Duration = Duration::from_secs(20);
 /// Capacity of a watch's request stream, in messages.
 const REQUEST_QUEUE_CAPACITY: usize = 4;
+/// Distance between the keys at which two clients start. It is a prime, so that all start at different keys.
+const CLIENT_KEY_STRIDE: usize = 7919;
+const WATCHED_PREFIX: &str = "watched/";
+/// The first key after those with `WATCHED_PREFIX`, because `0` is the byte after `/`.
+const WATCHED_PREFIX_END: &str = "watched0";
+/// Number of keys that the writer of the watch workload cycles through.
+const WATCHED_KEY_COUNT: usize = 1000;
+/// Stands in for the number of puts until the writer has finished. No watcher can reach it.
+const STILL_WRITING: usize = usize::MAX;
 
 /// The parameters of one measurement.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -104,8 +114,7 @@ async fn run_clients(channels: &[Channel], case: BenchCase, duration: Duration) 
             .max_decoding_message_size(MAX_RESPONSE_BYTES);
         async move {
             let mut latencies_us = Vec::new();
-            // A prime stride makes the clients start at different keys.
-            let mut key_number = worker * 7919;
+            let mut key_number = worker * CLIENT_KEY_STRIDE;
             while Instant::now() < deadline {
                 let sent_at = Instant::now();
                 send_request(&mut kv, case.load, key_number).await?;
@@ -134,7 +143,9 @@ async fn send_request(
     key_number: usize,
 ) -> Result<(), tonic::Status> {
     match load {
-        Load::Put => drop(kv.put(put(key_number)).await?),
+        Load::Put => {
+            kv.put(put(key_number)).await?;
+        }
         Load::Get | Load::SerializableGet => {
             let range = RangeRequest {
                 key: key(key_number),
@@ -143,7 +154,9 @@ async fn send_request(
             };
             kv.range(range).await?;
         }
-        Load::Txn => drop(kv.txn(txn(key_number)).await?),
+        Load::Txn => {
+            kv.txn(txn(key_number)).await?;
+        }
         Load::Range1000 => {
             let first = key_number % (KEY_COUNT - RANGE_KEYS);
             let range = RangeRequest {
@@ -171,14 +184,15 @@ fn txn(key_number: usize) -> TxnRequest {
         key: key(key_number),
         ..Default::default()
     };
+    let key_exists = Compare {
+        result: CompareResult::Greater.into(),
+        target: CompareTarget::Version.into(),
+        key: key(key_number),
+        target_union: Some(TargetUnion::Version(0)),
+        range_end: Bytes::new(),
+    };
     TxnRequest {
-        compare: vec![Compare {
-            result: CompareResult::Greater.into(),
-            target: CompareTarget::Version.into(),
-            key: key(key_number),
-            target_union: Some(TargetUnion::Version(0)),
-            range_end: Bytes::new(),
-        }],
+        compare: vec![key_exists],
         success: vec![
             op(Op::RequestPut(put(key_number))),
             op(Op::RequestRange(read.clone())),
@@ -194,85 +208,97 @@ async fn run_watchers(
     watchers: usize,
     duration: Duration,
 ) -> Result<(Vec<u32>, Duration)> {
-    const PREFIX: &[u8] = b"watched/";
-    // Timestamps are in microseconds since `epoch`.
-    let epoch = Instant::now();
-    // The writer waits here with the watchers, so that no watcher misses an event.
-    let watches_created = tokio::sync::Barrier::new(watchers + 1);
+    let workload = WatchWorkload {
+        epoch: Instant::now(),
+        watches_created: Barrier::new(watchers + 1),
+        total_puts: watch::Sender::new(STILL_WRITING),
+    };
+    let watcher_runs = (0..watchers).map(|watcher| workload.run_watcher(&channels[watcher % channels.len()]));
+    let all_watchers = futures::future::try_join_all(watcher_runs);
+    let writer = workload.run_writer(&channels[0], duration);
+    let watchers_and_writer = futures::future::try_join(all_watchers, writer);
+    let (latencies_by_watcher, writes_started_at) =
+        tokio::time::timeout(duration + EVENT_TIMEOUT, watchers_and_writer).await??;
+    let latencies_us: Vec<u32> = latencies_by_watcher.into_iter().flatten().collect();
+    Ok((latencies_us, writes_started_at.elapsed()))
+}
 
-    // The number of events that each watcher must receive. It is `usize::MAX` until the writer has finished.
-    let expected_events = tokio::sync::watch::Sender::new(usize::MAX);
-    let watcher_tasks = (0..watchers).map(|watcher| {
-        let mut client = WatchClient::new(channels[watcher % channels.len()].clone());
-        let watches_created = &watches_created;
-        let mut expected_events = expected_events.subscribe();
-        async move {
-            let (requests, stream) = tokio::sync::mpsc::channel(REQUEST_QUEUE_CAPACITY);
-            let create = WatchCreateRequest {
-                key: Bytes::from_static(PREFIX),
-                // `0` is the byte after `/`, so this ends the prefix.
-                range_end: Bytes::from_static(b"watched0"),
-                ..Default::default()
-            };
-            let create = WatchRequest {
-                request_union: Some(RequestUnion::CreateRequest(create)),
-            };
-            requests.send(create).await?;
-            let stream = tokio_stream::wrappers::ReceiverStream::new(stream);
-            let mut responses = client.watch(stream).await?.into_inner();
-            // The first response confirms that the watch exists.
-            responses.message().await?;
-            watches_created.wait().await;
+/// What the writer and the watchers share.
+struct WatchWorkload {
+    /// The origin of the timestamps in the values.
+    epoch: Instant,
+    /// The writer waits here with the watchers, so that no watcher misses an event.
+    watches_created: Barrier,
+    /// The number of puts, and so of the events that each watcher must receive.
+    total_puts: watch::Sender<usize>,
+}
 
-            let mut latencies_us = Vec::new();
-            while latencies_us.len() < *expected_events.borrow() {
-                // Also wake up when the writer sets the count, because no further event may arrive.
-                let message = tokio::select! {
-                    message = responses.message() => message?,
-                    _ = expected_events.changed() => continue,
-                };
-                let Some(message) = message else { break };
-                for event in message.events {
-                    // The writer stores the time of sending at the start of the value.
-                    let timestamp = event.kv.and_then(|kv| kv.value.first_chunk().copied());
-                    let sent_at_us = timestamp.map_or(0, u64::from_le_bytes);
-                    let latency_us = timestamp_us(epoch).saturating_sub(sent_at_us);
-                    latencies_us.push(u32::try_from(latency_us).unwrap_or(u32::MAX));
-                }
+impl WatchWorkload {
+    /// Receives the event of every put, and returns the latencies in microseconds.
+    async fn run_watcher(&self, channel: &Channel) -> Result<Vec<u32>> {
+        let mut client = WatchClient::new(channel.clone());
+        let mut total_puts = self.total_puts.subscribe();
+        let (requests, request_queue) = tokio::sync::mpsc::channel(REQUEST_QUEUE_CAPACITY);
+        requests.send(create_watch_request()).await?;
+        let request_stream = tokio_stream::wrappers::ReceiverStream::new(request_queue);
+        let mut responses = client.watch(request_stream).await?.into_inner();
+        // The first response confirms that the watch exists.
+        responses.message().await?;
+        self.watches_created.wait().await;
+
+        let mut latencies_us = Vec::new();
+        while latencies_us.len() < *total_puts.borrow() {
+            // The last event may arrive before the writer announces the total. So the announcement must
+            // also wake this loop.
+            let message = tokio::select! {
+                message = responses.message() => message?,
+                _ = total_puts.changed() => continue,
+            };
+            let Some(message) = message else { break };
+            for event in message.events {
+                let timestamp = event.kv.and_then(|kv| kv.value.first_chunk().copied());
+                let sent_at_us = timestamp.map_or(0, u64::from_le_bytes);
+                let latency_us = self.now_us().saturating_sub(sent_at_us);
+                latencies_us.push(u32::try_from(latency_us).unwrap_or(u32::MAX));
             }
-            anyhow::Ok(latencies_us)
         }
-    });
+        Ok(latencies_us)
+    }
 
-    let write = async {
-        watches_created.wait().await;
-        let started = Instant::now();
-        let mut kv = KvClient::new(channels[0].clone());
-        let mut count = 0;
-        while started.elapsed() < duration {
+    /// Writes values that start with the time of sending. Returns the instant at which the writes began.
+    async fn run_writer(&self, channel: &Channel, duration: Duration) -> Result<Instant> {
+        self.watches_created.wait().await;
+        let started_at = Instant::now();
+        let mut kv = KvClient::new(channel.clone());
+        let mut put_count = 0;
+        while started_at.elapsed() < duration {
             let mut value = vec![b'x'; VALUE_BYTES];
-            value[..8].copy_from_slice(&timestamp_us(epoch).to_le_bytes());
-            let put = PutRequest {
-                key: Bytes::from(format!("watched/{:04}", count % 1000)),
+            let timestamp = self.now_us().to_le_bytes();
+            value[..timestamp.len()].copy_from_slice(&timestamp);
+            let request = PutRequest {
+                key: Bytes::from(format!("{WATCHED_PREFIX}{:04}", put_count % WATCHED_KEY_COUNT)),
                 value: value.into(),
                 ..Default::default()
             };
-            kv.put(put).await?;
-            count += 1;
+            kv.put(request).await?;
+            put_count += 1;
         }
-        expected_events.send_replace(count);
-        anyhow::Ok(started)
-    };
+        self.total_puts.send_replace(put_count);
+        Ok(started_at)
+    }
 
-    let watch = async {
-        let latencies_by_watcher = futures::future::try_join_all(watcher_tasks).await?;
-        anyhow::Ok(latencies_by_watcher.into_iter().flatten().collect::<Vec<u32>>())
-    };
-    let watch_and_write = futures::future::try_join(watch, write);
-    let (latencies_us, started) = tokio::time::timeout(duration + EVENT_TIMEOUT, watch_and_write).await??;
-    Ok((latencies_us, started.elapsed()))
+    fn now_us(&self) -> u64 {
+        u64::try_from(self.epoch.elapsed().as_micros()).unwrap_or(u64::MAX)
+    }
 }
 
-fn timestamp_us(epoch: Instant) -> u64 {
-    u64::try_from(epoch.elapsed().as_micros()).unwrap_or(u64::MAX)
+fn create_watch_request() -> WatchRequest {
+    let create = WatchCreateRequest {
+        key: Bytes::from_static(WATCHED_PREFIX.as_bytes()),
+        range_end: Bytes::from_static(WATCHED_PREFIX_END.as_bytes()),
+        ..Default::default()
+    };
+    WatchRequest {
+        request_union: Some(RequestUnion::CreateRequest(create)),
+    }
 }

@@ -1,5 +1,5 @@
-//! Compares primary zones on `hearth up --only dns` with Knot: unsigned and signed queries, and dynamic
-//! updates.
+//! Compares primary zones on FlashDNS, Hearth's name server, with Knot: unsigned and signed queries, and
+//! dynamic updates.
 //!
 //! For queries, the server has the first core and `dnsperf` the second. Updates use both cores, because an
 //! update in FlashDNS also passes through the Chainfire store and the audit log. Both servers check TSIG,
@@ -30,6 +30,21 @@ const KNOT_PORT: u16 = 5301;
 const FLASHDNS_PORT: u16 = 5300;
 const UNSIGNED_ZONE: &str = "plain.example";
 const SIGNED_ZONE: &str = "signed.example";
+/// A rate limit for dnsperf that is too high to be reached.
+const UNREACHABLE_RATE: u32 = 10_000_000;
+
+/// A running name server.
+#[derive(Clone, Copy)]
+struct Server {
+    port: u16,
+    pid: u32,
+}
+
+impl Server {
+    fn is_knot(self) -> bool {
+        self.port == KNOT_PORT
+    }
+}
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Load {
@@ -71,16 +86,16 @@ const ROWS: [(&str, &str, Load); 7] = [
 ];
 
 /// A running `knotd`, which is killed on drop.
-struct Knot(Child);
+struct KnotProcess(Child);
 
-impl Drop for Knot {
+impl Drop for KnotProcess {
     fn drop(&mut self) {
         let _ = self.0.kill();
         let _ = self.0.wait();
     }
 }
 
-fn start_knot(dir: &Path) -> Result<Knot> {
+fn start_knot(dir: &Path) -> Result<KnotProcess> {
     fs::create_dir_all(dir.join("knot"))?;
     let dir_text = dir.display();
     let config = format!(
@@ -92,7 +107,7 @@ fn start_knot(dir: &Path) -> Result<Knot> {
          zone:\n  - domain: {UNSIGNED_ZONE}\n  - domain: {SIGNED_ZONE}\n    dnssec-signing: on\n"
     );
     fs::write(dir.join("knot.conf"), config)?;
-    Ok(Knot(
+    Ok(KnotProcess(
         std::process::Command::new("/usr/sbin/knotd")
             .arg("-c")
             .arg(dir.join("knot.conf"))
@@ -126,11 +141,14 @@ fn start_flashdns(platform: &Platform, dir: &Path) -> Result<()> {
 
 /// Waits until a server has finished its background work, that is, until it uses under 3 % of a core.
 fn wait_until_idle(pid: u32) -> Result<()> {
-    wait::until_true("the server is idle", 300, || {
+    const SAMPLE_TIME: Duration = Duration::from_millis(500);
+    const IDLE_CPU_TIME: Duration = Duration::from_millis(15);
+    let timeout_s = 300;
+    wait::until_true("the server is idle", timeout_s, || {
         let before = process_cpu_time(pid)?;
-        std::thread::sleep(Duration::from_millis(500));
+        std::thread::sleep(SAMPLE_TIME);
         let used = process_cpu_time(pid)?.saturating_sub(before);
-        Ok(used < Duration::from_millis(15))
+        Ok(used < IDLE_CPU_TIME)
     })
 }
 
@@ -152,8 +170,44 @@ fn dnsperf_input(zone: &str, load: Load, round: usize) -> String {
     (0..3 * NAME_COUNT).map(line).collect()
 }
 
-/// Returns updates per second of wall-clock time, or queries per CPU-second of the server `pid`.
-fn measure(port: u16, pid: u32, zone: &str, load: Load, input: &Path, seconds: u64) -> Result<f64> {
+/// Returns dnsperf's options for a load. `-c` is the number of clients, `-q` the limit on outstanding
+/// requests, `-t` the timeout in seconds, and `-b` the socket buffer in KiB.
+fn dnsperf_options(zone: &str, load: Load) -> String {
+    const SEND_UPDATES: &str = "-u";
+    const USE_EDNS: &str = "-e";
+    const REQUEST_SIGNATURES: &str = "-D";
+    match load {
+        Load::Updates => format!("{SEND_UPDATES} -c 32 -q 32 -y hmac-sha256:bench:{TSIG_SECRET}"),
+        Load::Tcp => format!("{USE_EDNS} -t 1 -q 400 -m tcp -c 20"),
+        Load::Udp | Load::Denials | Load::CompactDenials => {
+            let query_flag = if zone == SIGNED_ZONE {
+                REQUEST_SIGNATURES
+            } else {
+                USE_EDNS
+            };
+            format!("{query_flag} -t 1 -q 400 -b 4096")
+        }
+    }
+}
+
+fn expected_response_code(server: Server, load: Load) -> &'static str {
+    match load {
+        Load::Udp | Load::Tcp | Load::Updates => "NOERROR",
+        Load::Denials => "NXDOMAIN",
+        // A compact denial has the code NOERROR, but only FlashDNS sends those.
+        Load::CompactDenials => {
+            if server.is_knot() {
+                "NXDOMAIN"
+            } else {
+                "NOERROR"
+            }
+        }
+    }
+}
+
+/// Returns updates per second of wall-clock time, or queries per CPU-second of the server.
+fn measure(server: Server, zone: &str, load: Load, input: &Path, seconds: u64) -> Result<f64> {
+    let Server { port, pid } = server;
     let (server_cores, client_cores) = if load == Load::Updates {
         ("0,1", "0,1")
     } else {
@@ -164,24 +218,14 @@ fn measure(port: u16, pid: u32, zone: &str, load: Load, input: &Path, seconds: u
         .words(&format!("-a -c -p {server_cores} {pid}"))
         .ok()?;
 
-    // `-u` sends updates, `-e` enables EDNS, and `-D` asks for signatures. `-c` is the number of clients,
-    // `-q` the limit on outstanding requests, `-t` the timeout in seconds, and `-b` the socket buffer in KiB.
-    let options = match load {
-        Load::Updates => format!("-u -c 32 -q 32 -y hmac-sha256:bench:{TSIG_SECRET}"),
-        Load::Tcp => "-e -t 1 -q 400 -m tcp -c 20".to_owned(),
-        Load::Udp | Load::Denials | Load::CompactDenials if zone == SIGNED_ZONE => {
-            "-D -t 1 -q 400 -b 4096".to_owned()
-        }
-        Load::Udp | Load::Denials | Load::CompactDenials => "-e -t 1 -q 400 -b 4096".to_owned(),
-    };
-    // `taskset` runs dnsperf on the client's cores. The rate limit (`-Q`) is too high to be reached.
-    let taskset_args =
-        format!("-c {client_cores} dnsperf -s 127.0.0.1 -p {port} -Q 10000000 -l {seconds} {options} -d");
+    let options = dnsperf_options(zone, load);
+    let dnsperf = format!("dnsperf -s 127.0.0.1 -p {port} -Q {UNREACHABLE_RATE} -l {seconds} {options}");
 
     let before = process_cpu_time(pid)?;
     let started_at = Instant::now();
     let report = Cmd::new("taskset")
-        .words(&taskset_args)
+        .words(&format!("-c {client_cores} {dnsperf}"))
+        .arg("-d")
         .arg(input)
         .timeout_s(seconds + 60)
         .ok()?
@@ -192,15 +236,14 @@ fn measure(port: u16, pid: u32, zone: &str, load: Load, input: &Path, seconds: u
         process_cpu_time(pid)? - before
     };
     wait_until_idle(pid)?;
-    // FlashDNS's compact denial has the response code NOERROR. Knot always answers NXDOMAIN.
-    let expects_nxdomain = load == Load::Denials || (load == Load::CompactDenials && port == KNOT_PORT);
-    let response_code = if expects_nxdomain { "NXDOMAIN" } else { "NOERROR" };
+    let response_code = expected_response_code(server, load);
     Ok(completed_queries(&report, response_code)? / time.as_secs_f64())
 }
 
 /// Adds one name to the signed zone, and returns the size of the resulting IXFR.
 fn ixfr_bytes(port: u16) -> Result<f64> {
     let soa = dig(port, &format!("+short {SIGNED_ZONE} SOA")).ok()?.stdout;
+    // The serial follows the primary's name and the mailbox.
     let serial = soa.split(' ').nth(2).context("no SOA")?;
     let key = format!("-y hmac-sha256:bench:{TSIG_SECRET}");
     let script = format!(
@@ -219,53 +262,51 @@ pub(super) fn run(args: &BenchArgs, programs: &Programs) -> Result<()> {
     Platform::scenario_with_binary(programs.hearthd.with_file_name("hearth"), |platform| {
         let dir = platform.sandbox().path();
         write_zone_file(dir)?;
-        let knot = start_knot(dir)?;
+        let knot_process = start_knot(dir)?;
         start_flashdns(platform, dir)?;
-        let servers = [
-            (FLASHDNS_PORT, platform.pid("flashdns")?),
-            (KNOT_PORT, knot.0.id()),
-        ];
-        for (port, _) in servers {
-            wait_until_signed(port)?;
-        }
+        let flashdns = Server {
+            port: FLASHDNS_PORT,
+            pid: platform.pid("flashdns")?,
+        };
+        let knot = Server {
+            port: KNOT_PORT,
+            pid: knot_process.0.id(),
+        };
+        wait_until_signed(flashdns.port)?;
+        wait_until_signed(knot.port)?;
 
         println!("| primary zones of {NAME_COUNT} names | FlashDNS | Knot | ratio |\n|---|---|---|---|");
-        let print_row = |name: &str, flashdns_value: f64, knot_value: f64| {
-            println!(
-                "| {name} | {flashdns_value:.0} | {knot_value:.0} | {:.2} |",
-                flashdns_value / knot_value
-            )
-        };
-        let [flashdns_cpu_time, knot_cpu_time] = servers.map(|(_, pid)| process_cpu_time(pid));
         print_row(
             "CPU-seconds to load both zones and sign one",
-            flashdns_cpu_time?.as_secs_f64(),
-            knot_cpu_time?.as_secs_f64(),
+            process_cpu_time(flashdns.pid)?.as_secs_f64(),
+            process_cpu_time(knot.pid)?.as_secs_f64(),
         );
         print_row(
             "bytes of the signed IXFR for one new name",
-            ixfr_bytes(FLASHDNS_PORT)?,
-            ixfr_bytes(KNOT_PORT)?,
+            ixfr_bytes(flashdns.port)?,
+            ixfr_bytes(knot.port)?,
         );
 
-        for (name, zone, load) in ROWS {
+        for (label, zone, load) in ROWS {
             if load == Load::CompactDenials {
                 platform
                     .hearth(&format!("dns denial {SIGNED_ZONE} compact"))
                     .ok()?;
             }
             let input = dir.join("input");
-            let mut rates = Vec::new();
+            let mut flashdns_rates = Vec::new();
+            let mut knot_rates = Vec::new();
             for round in 0..args.rounds() {
                 fs::write(&input, dnsperf_input(zone, load, round))?;
-                let [flashdns_rate, knot_rate] = servers
-                    .map(|(port, pid)| measure(port, pid, zone, load, &input, args.seconds()).context(name));
-                rates.push((flashdns_rate?, knot_rate?));
+                let flashdns_rate = measure(flashdns, zone, load, &input, args.seconds());
+                let knot_rate = measure(knot, zone, load, &input, args.seconds());
+                flashdns_rates.push(flashdns_rate.context(label)?);
+                knot_rates.push(knot_rate.context(label)?);
             }
             print_row(
-                name,
-                median(&rates, |(flashdns, _)| *flashdns),
-                median(&rates, |(_, knot)| *knot),
+                label,
+                median(&flashdns_rates, |rate| *rate),
+                median(&knot_rates, |rate| *rate),
             );
         }
 
@@ -280,6 +321,11 @@ pub(super) fn run(args: &BenchArgs, programs: &Programs) -> Result<()> {
     })
 }
 
+fn print_row(label: &str, flashdns_value: f64, knot_value: f64) {
+    let ratio = flashdns_value / knot_value;
+    println!("| {label} | {flashdns_value:.0} | {knot_value:.0} | {ratio:.2} |");
+}
+
 /// Writes the file from which both servers load both zones.
 fn write_zone_file(dir: &Path) -> Result<()> {
     let mut zone = "$TTL 300\n@ SOA ns h 1 3600 600 604800 60\n@ NS ns\nns A 192.0.2.53\n".to_owned();
@@ -289,7 +335,8 @@ fn write_zone_file(dir: &Path) -> Result<()> {
 }
 
 fn wait_until_signed(port: u16) -> Result<()> {
-    wait::until_ok("the zone is signed", 600, || {
+    let timeout_s = 600;
+    wait::until_ok("the zone is signed", timeout_s, || {
         std::thread::sleep(Duration::from_secs(1));
         // `h7x` does not exist. In the NSEC chain it falls just before `h8`, so the denial names `h8` once
         // the chain is built.

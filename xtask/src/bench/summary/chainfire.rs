@@ -1,5 +1,5 @@
-//! Compares Chainfire with etcd using etcd's `benchmark` tool, with 100 clients on 10 connections and
-//! 256-byte values.
+//! Compares Chainfire, Hearth's etcd-compatible store, with etcd using etcd's `benchmark` tool, with 100
+//! clients on 10 connections and 256-byte values.
 
 use std::path::Path;
 use std::process::Command;
@@ -26,7 +26,7 @@ const KEYS_PER_FILL_TXN: usize = 100;
 /// One invocation of `benchmark`.
 struct Load {
     name: &'static str,
-    /// The arguments, ending with the option that takes the number of requests.
+    /// The arguments. They end with the option for the number of requests, whose value each run appends.
     arguments: &'static str,
     /// Number of requests in the short first run, from which the rate is estimated.
     initial_requests: usize,
@@ -75,6 +75,47 @@ const PUT: Load = Load {
     operations_per_request: 1,
 };
 
+/// A cluster on which the loads are measured.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Setup {
+    OneMember,
+    ThreeMembers,
+    /// One member with many more keys, which shows how the figures scale.
+    ManyKeys,
+}
+
+impl Setup {
+    fn members(self) -> usize {
+        match self {
+            Setup::OneMember | Setup::ManyKeys => 1,
+            Setup::ThreeMembers => 3,
+        }
+    }
+
+    fn keys(self) -> usize {
+        match self {
+            Setup::OneMember | Setup::ThreeMembers => KEY_COUNT,
+            Setup::ManyKeys => KEY_COUNT * SCALE_FACTOR,
+        }
+    }
+
+    fn title(self) -> String {
+        match self {
+            Setup::OneMember => "Chainfire, 1 member".to_owned(),
+            Setup::ThreeMembers => "Chainfire, 3 members".to_owned(),
+            Setup::ManyKeys => format!("Chainfire, {} keys", self.keys()),
+        }
+    }
+
+    fn reads(self) -> &'static [Load] {
+        match self {
+            Setup::OneMember | Setup::ThreeMembers => &READS,
+            Setup::ManyKeys => &[GET],
+        }
+    }
+}
+
+/// Adds the rows that compare Chainfire with etcd to `table`. `benchmark` is the path of etcd's tool.
 pub(super) fn measure(
     table: &mut Table,
     programs: &Programs,
@@ -83,49 +124,39 @@ pub(super) fn measure(
     duration: Duration,
 ) -> Result<()> {
     let runtime = tokio::runtime::Runtime::new()?;
-    // Each round measures one and three members. A last run on one member has more keys, to show scaling.
-    let regular_cases = std::iter::repeat_n([(1, KEY_COUNT), (3, KEY_COUNT)], rounds).flatten();
-    let scaling_case = (1, KEY_COUNT * SCALE_FACTOR);
-    for (members, keys) in regular_cases.chain([scaling_case]) {
-        let is_scaling_case = keys != KEY_COUNT;
-        let title = if is_scaling_case {
-            format!("Chainfire, {keys} keys")
-        } else if members == 1 {
-            "Chainfire, 1 member".to_owned()
-        } else {
-            format!("Chainfire, {members} members")
-        };
-        for product in [Product::Etcd, Product::Chainfire] {
-            let cluster = Cluster::start(product, members, programs)?;
+    let mut setups = [Setup::OneMember, Setup::ThreeMembers].repeat(rounds);
+    setups.push(Setup::ManyKeys);
+    for setup in setups {
+        let title = setup.title();
+        let keys = setup.keys();
+        for (product, side) in [(Product::Etcd, Side::Peer), (Product::Chainfire, Side::Hearth)] {
+            let cluster = Cluster::start(product, setup.members(), programs)?;
+            // Filling and listing need only the first of the connections.
             let channel = runtime.block_on(cluster.connect())?.swap_remove(0);
             runtime.block_on(fill(channel.clone(), keys))?;
-            let side = match product {
-                Product::Chainfire => Side::Hearth,
-                Product::Etcd => Side::Peer,
-            };
-            let mut add = |metric: &str, sample| table.add(&format!("{title}: {metric}"), side, sample);
+            let mut add_sample =
+                |metric: &str, sample| table.add(&format!("{title}: {metric}"), side, sample);
             let run = |load: &Load| {
                 run_benchmark(benchmark, &cluster, load, duration)
                     .with_context(|| format!("{product:?}, {}", load.name))
             };
 
-            let reads: &[Load] = if is_scaling_case { &[GET] } else { &READS };
-            for load in reads {
-                add(load.name, run(load)?);
+            for load in setup.reads() {
+                add_sample(load.name, run(load)?);
             }
-            if members == 1 {
+            if setup.members() == 1 {
                 let sample = runtime.block_on(measure_paged_list(&cluster, channel, keys, duration))?;
-                add("key in a paged list", sample);
+                add_sample("key in a paged list", sample);
             }
             // Measure memory before the writes, because the faster server would complete more of them and so
             // hold more data.
-            add("memory, MiB", Sample::cost(cluster.usage()?.memory_mib));
-            if members == 1 && !is_scaling_case {
+            add_sample("memory, MiB", Sample::cost(cluster.usage()?.memory_mib));
+            if setup == Setup::OneMember {
                 for load in &WATCHES {
-                    add(load.name, run(load)?);
+                    add_sample(load.name, run(load)?);
                 }
             }
-            add(PUT.name, run(&PUT)?);
+            add_sample(PUT.name, run(&PUT)?);
         }
     }
     Ok(())
@@ -175,8 +206,9 @@ fn run_benchmark(benchmark: &Path, cluster: &Cluster, load: &Load, duration: Dur
             break;
         };
         // Size the next run so that it fills the remaining time at the rate so far.
-        let estimate = total_requests as f64 * remaining.div_duration_f64(started.elapsed());
-        next_requests = load.initial_requests.max(estimate as usize);
+        let remaining_to_elapsed = remaining.div_duration_f64(started.elapsed());
+        let requests_that_fit = (total_requests as f64 * remaining_to_elapsed) as usize;
+        next_requests = requests_that_fit.max(load.initial_requests);
     }
     let cpu = cluster.usage()?.cpu.saturating_sub(cpu_before);
     let operations = total_requests * load.operations_per_request;
@@ -208,32 +240,39 @@ async fn measure_paged_list(
     let write = kv
         .txn(TxnRequest::from(Txn::new().then([Op::put("other", "")])))
         .await?;
-    let revision = write.into_inner().header.context("no header")?.revision - 1;
+    let write_revision = write.into_inner().header.context("no header")?.revision;
+    let list_revision = write_revision - 1;
     let started = Instant::now();
     let cpu_before = cluster.usage()?.cpu;
-    let mut lists = 0;
+    let mut list_count = 0;
     while started.elapsed() < duration {
-        let mut request = RangeRequest {
-            key: PREFIX.into(),
-            range_end: prefix_end(PREFIX.as_bytes()),
-            limit: PAGE_SIZE,
-            revision,
-            ..RangeRequest::default()
-        };
-        let mut key_count = 0;
-        loop {
-            let page = kv.range(request.clone()).await?.into_inner();
-            key_count += page.kvs.len();
-            let Some(last) = page.kvs.last() else { break };
-            if !page.more {
-                break;
-            }
-            // Appending a zero byte gives the smallest key after the last one.
-            request.key = [&last.key[..], &[0]].concat().into();
-        }
+        let key_count = count_keys_in_pages(&mut kv, list_revision).await?;
         ensure!(key_count == keys, "a list had {key_count} of {keys} keys");
-        lists += 1;
+        list_count += 1;
     }
     let cpu = cluster.usage()?.cpu.saturating_sub(cpu_before);
-    Ok(Sample::rate((lists * keys) as f64 / cpu.as_secs_f64(), None))
+    Ok(Sample::rate((list_count * keys) as f64 / cpu.as_secs_f64(), None))
+}
+
+/// Lists all keys under `PREFIX` at `revision`, page by page, and returns their number.
+async fn count_keys_in_pages(kv: &mut KvClient<Channel>, revision: i64) -> Result<usize> {
+    let mut request = RangeRequest {
+        key: PREFIX.into(),
+        range_end: prefix_end(PREFIX.as_bytes()),
+        limit: PAGE_SIZE,
+        revision,
+        ..RangeRequest::default()
+    };
+    let mut key_count = 0;
+    loop {
+        let page = kv.range(request.clone()).await?.into_inner();
+        key_count += page.kvs.len();
+        let Some(last) = page.kvs.last() else { break };
+        if !page.more {
+            break;
+        }
+        // Appending a zero byte gives the smallest key after the last one.
+        request.key = [&last.key[..], &[0]].concat().into();
+    }
+    Ok(key_count)
 }

@@ -21,6 +21,12 @@ use crate::bench::measurement::percentile;
 /// Amount of data that the guest changes before each incremental backup.
 const CHANGES_MIB: [u32; 2] = [32, 256];
 const PASSPHRASE: &str = "a passphrase for a benchmark";
+const MIB: usize = 1 << 20;
+const PAGE_BYTES: usize = 4096;
+/// Number of random bytes at the start of each page of text. They make every page unique.
+const SALT_BYTES: usize = 8;
+/// The value that, written to `/proc/PID/clear_refs`, resets the process's peak resident set size.
+const RESET_PEAK_RSS: &str = "5";
 
 /// Named measurements, in the order in which they are printed.
 type Measurements = Vec<(String, f64)>;
@@ -48,12 +54,11 @@ fn print_spreads(rounds: &[Measurements]) {
     }
 }
 
-/// Writes a file of `gib` GiB, in which 1 MiB of random bytes alternates with 1 MiB of a web server's log.
-fn write_data(path: &Path, gib: u32) -> Result<()> {
+/// Returns 1 MiB of a made-up web server's log.
+fn log_text() -> Result<Vec<u8>> {
     let mut rng = SmallRng::seed_from_u64(1);
-    let mut random = vec![0; 1 << 20];
     let mut text = Vec::new();
-    while text.len() < random.len() {
+    while text.len() < MIB {
         writeln!(
             text,
             "{} GET /items/{} HTTP/1.1 200 {}",
@@ -62,15 +67,21 @@ fn write_data(path: &Path, gib: u32) -> Result<()> {
             rng.next_u32()
         )?;
     }
-    text.truncate(random.len());
+    text.truncate(MIB);
+    Ok(text)
+}
+
+/// Writes a file of `gib` GiB, in which 1 MiB of random bytes alternates with 1 MiB of text.
+fn write_data(path: &Path, gib: u32) -> Result<()> {
+    let mut random = vec![0; MIB];
+    let mut text = log_text()?;
     let mut out = BufWriter::new(File::create(path)?);
     let mut urandom = File::open("/dev/urandom")?;
-    // Each pass writes 2 MiB.
-    for _ in 0..gib * 512 {
+    let total_mib = gib * 1024;
+    for _ in 0..total_mib / 2 {
         urandom.read_exact(&mut random)?;
-        // Start each page of text with random bytes, so that no two pages are equal.
-        for (page, salt) in text.chunks_mut(4096).zip(random.chunks(8)) {
-            page[..8].copy_from_slice(salt);
+        for (page, salt) in text.chunks_mut(PAGE_BYTES).zip(random.chunks(SALT_BYTES)) {
+            page[..SALT_BYTES].copy_from_slice(salt);
         }
         out.write_all(&random)?;
         out.write_all(&text)?;
@@ -114,10 +125,13 @@ fn measure_restic(directory: &Path) -> Result<ResticSeconds> {
     let backup = time_command(restic("backup disk"))?;
     fs::remove_file(directory.join("disk"))?;
     evict_page_cache(directory)?;
-    let restore = time_command(restic("restore latest --target ."))?
-        + time_command(Cmd::new("sync").arg(directory.join("disk")))?;
+    let extract = time_command(restic("restore latest --target ."))?;
+    let flush = time_command(Cmd::new("sync").arg(directory.join("disk")))?;
     fs::remove_dir_all(directory.join("restic"))?;
-    Ok(ResticSeconds { backup, restore })
+    Ok(ResticSeconds {
+        backup,
+        restore: extract + flush,
+    })
 }
 
 /// Makes the guest overwrite `mib` MiB of its volume, in scattered 4 MiB blocks.
@@ -142,9 +156,9 @@ fn modify_volume(hearth: Hearth<'_>, mib: u32) -> Result<()> {
 
 #[derive(Default)]
 struct PeakMemory {
-    /// The peak of the PlasmaVMC server.
+    /// The peak of PlasmaVMC, the service that manages VMs.
     server_mib: f64,
-    /// The highest peak among the nodes' agents.
+    /// The highest peak among the agents, which run the VMs on each node.
     agent_mib: f64,
 }
 
@@ -159,17 +173,74 @@ fn take_peak_memory(hearth: Hearth<'_>) -> Result<PeakMemory> {
             _ => continue,
         };
         let pid = &service["pid"];
-        let text = fs::read_to_string(format!("/proc/{pid}/status"))?;
-        let kib = text
-            .split_whitespace()
-            .skip_while(|word| *word != "VmHWM:")
-            .nth(1);
-        let mib = kib.context("no VmHWM")?.parse::<f64>()? / 1024.0;
-        *peak = peak.max(mib);
-        // Writing 5 resets the process's peak resident set size.
-        fs::write(format!("/proc/{pid}/clear_refs"), "5")?;
+        *peak = peak.max(peak_rss_mib(pid)?);
+        fs::write(format!("/proc/{pid}/clear_refs"), RESET_PEAK_RSS)?;
     }
     Ok(peaks)
+}
+
+fn reset_peak_memory(hearth: Hearth<'_>) -> Result<()> {
+    take_peak_memory(hearth)?;
+    Ok(())
+}
+
+/// Returns the peak resident set size of a process, from the line `VmHWM: 1234 kB` of its status.
+fn peak_rss_mib(pid: &Value) -> Result<f64> {
+    let status = fs::read_to_string(format!("/proc/{pid}/status"))?;
+    let kib = status
+        .split_whitespace()
+        .skip_while(|word| *word != "VmHWM:")
+        .nth(1);
+    Ok(kib.context("no VmHWM")?.parse::<f64>()? / 1024.0)
+}
+
+/// Returns the backups in the benchmark's target as a JSON array, oldest first.
+fn list_backups(hearth: Hearth<'_>) -> Result<Value> {
+    hearth.json(&format!("backup list --target {NAME}"))
+}
+
+fn time_backup(hearth: Hearth<'_>, directory: &Path) -> Result<f64> {
+    let backup = hearth.command(&format!("backup create {NAME} --target {NAME} --wait"));
+    time_command(backup.dir(directory))
+}
+
+/// Times an incremental backup after each of `CHANGES_MIB`. The target must hold just the full backup.
+fn measure_incremental_backups(hearth: Hearth<'_>, directory: &Path) -> Result<Measurements> {
+    let mut measurements = Measurements::new();
+    for (earlier_increments, mib) in CHANGES_MIB.into_iter().enumerate() {
+        modify_volume(hearth, mib)?;
+        let seconds = time_backup(hearth, directory)?;
+        measurements.push((format!("incremental backup of {mib} MiB, s"), seconds));
+        let backups = list_backups(hearth)?;
+        let new_backup = &backups[1 + earlier_increments];
+        ensure!(new_backup["incremental"] == true, "the backup was full");
+    }
+    Ok(measurements)
+}
+
+/// Times the VM's first replication to another node, and then one after each of `CHANGES_MIB`.
+fn measure_replication(hearth: Hearth<'_>, directory: &Path) -> Result<Measurements> {
+    let time_replication = |subcommand: &str| {
+        let replication = hearth.command(&format!("vm replication {subcommand} {NAME} --wait"));
+        time_command(replication.dir(directory))
+    };
+    // Setting a schedule starts the first replication.
+    let first_seconds = time_replication("set --every 24h")?;
+    let mut measurements = vec![("first replication, s".to_owned(), first_seconds)];
+    for mib in CHANGES_MIB {
+        modify_volume(hearth, mib)?;
+        measurements.push((format!("replication of {mib} MiB, s"), time_replication("run")?));
+    }
+    Ok(measurements)
+}
+
+fn compare_with_restic(label: &str, hearth_seconds: f64, restic_seconds: f64) -> Measurements {
+    let speedup = restic_seconds / hearth_seconds;
+    vec![
+        (format!("{label}, s"), hearth_seconds),
+        (format!("{label} by restic, s"), restic_seconds),
+        (format!("{label}, times restic's speed"), speedup),
+    ]
 }
 
 /// Measures restic, and then Hearth on the same data: a full backup, incremental backups, replication to
@@ -179,7 +250,6 @@ fn run_round(hearth: Hearth<'_>, parent: &Path, gib: u32) -> Result<Measurements
         .prefix("bench-")
         .tempdir_in(parent.canonicalize()?)?;
     let directory = directory.path();
-    let mut measurements = Measurements::new();
     let command = |args: String| hearth.command(&args).dir(directory);
     write_data(&directory.join("disk"), gib)?;
     let restic = measure_restic(directory)?;
@@ -191,76 +261,52 @@ fn run_round(hearth: Hearth<'_>, parent: &Path, gib: u32) -> Result<Measurements
     ))
     .arg(directory.join("hearth"))
     .ok()?;
-    let _target = CleanupGuard {
+    let _delete_target_on_drop = CleanupGuard {
         hearth,
         args: format!("backup target delete {NAME}"),
     };
     command(format!("volume create {NAME} --size {gib}GiB --wait")).ok()?;
-    let volume = CleanupGuard::volume(hearth);
+    let delete_volume_on_drop = CleanupGuard::volume(hearth);
     command(format!("volume upload {NAME} disk --raw")).ok()?;
     fs::remove_file(directory.join("disk"))?;
-    let vm = hearth.create_vm()?;
+    let delete_vm_on_drop = hearth.create_vm()?;
     command(format!("vm start {NAME} --wait-for guest")).ok()?;
     command(format!("volume attach {NAME} {NAME} --wait")).ok()?;
-    let list_backups = || hearth.json(&format!("backup list --target {NAME}"));
-    // Open the repository before timing anything, because that runs the key derivation once per server start.
-    list_backups()?;
-    // This call only resets the peaks.
-    take_peak_memory(hearth)?;
 
-    let replicate = |verb: &str| time_command(command(format!("vm replication {verb} {NAME} --wait")));
-    let back_up = || time_command(command(format!("backup create {NAME} --target {NAME} --wait")));
-    let backup_seconds = back_up()?;
-    // The full backup has index 0 in the list, so the incremental ones start at 1.
-    for (index, mib) in (1..).zip(CHANGES_MIB) {
-        modify_volume(hearth, mib)?;
-        measurements.push((format!("incremental backup of {mib} MiB, s"), back_up()?));
-        ensure!(
-            list_backups()?[index]["incremental"] == true,
-            "the backup was full"
-        );
-    }
+    // The server derives the repository's key when it first opens it. Listing does that before the timing.
+    list_backups(hearth)?;
+    reset_peak_memory(hearth)?;
 
+    let full_backup_seconds = time_backup(hearth, directory)?;
+    let mut measurements = measure_incremental_backups(hearth, directory)?;
     let nodes = hearth.json("node list")?;
-    let is_single_node = nodes[1].is_null();
-    if is_single_node {
-        println!("SKIPPED: replication needs a second node");
+    let has_second_node = !nodes[1].is_null();
+    if has_second_node {
+        measurements.extend(measure_replication(hearth, directory)?);
     } else {
-        measurements.push(("first replication, s".to_owned(), replicate("set --every 24h")?));
-        for mib in CHANGES_MIB {
-            modify_volume(hearth, mib)?;
-            measurements.push((format!("replication of {mib} MiB, s"), replicate("run")?));
-        }
+        println!("SKIPPED: replication needs a second node");
     }
 
     // Delete the VM and its volume, and restore them from the full backup.
-    drop(vm);
-    drop(volume);
+    drop(delete_vm_on_drop);
+    drop(delete_volume_on_drop);
     evict_page_cache(directory)?;
-    let backups = list_backups()?;
+    let backups = list_backups(hearth)?;
     let full_backup_id = backups[0]["id"].as_str().context("no backup")?;
     let restore_seconds = time_command(command("vm restore --wait".to_owned()).arg(full_backup_id))?;
-    // These guards exist only to be dropped, in reverse order: they delete the restored VM and then its
-    // volume.
-    let _restored_volume = CleanupGuard::volume(hearth);
-    let _restored_vm = Vm {
+    // Locals are dropped in reverse order, so the restored VM is deleted before its volume.
+    let _delete_restored_volume_on_drop = CleanupGuard::volume(hearth);
+    let _delete_restored_vm_on_drop = Vm {
         hearth,
         view: Value::Null,
     };
 
-    for (label, hearth_seconds, restic_seconds) in [
-        ("full backup", backup_seconds, restic.backup),
-        ("restore", restore_seconds, restic.restore),
-    ] {
-        measurements.extend([
-            (format!("{label}, s"), hearth_seconds),
-            (format!("{label} by restic, s"), restic_seconds),
-            (
-                format!("{label}, times restic's speed"),
-                restic_seconds / hearth_seconds,
-            ),
-        ]);
-    }
+    measurements.extend(compare_with_restic(
+        "full backup",
+        full_backup_seconds,
+        restic.backup,
+    ));
+    measurements.extend(compare_with_restic("restore", restore_seconds, restic.restore));
     let peaks = take_peak_memory(hearth)?;
     measurements.push(("peak memory of the server, MiB".to_owned(), peaks.server_mib));
     measurements.push(("peak memory of the agent, MiB".to_owned(), peaks.agent_mib));

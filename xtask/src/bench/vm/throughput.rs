@@ -1,4 +1,6 @@
 //! Measures a guest's disk and network throughput, and the time to take a snapshot at each disk size.
+//!
+//! The throughput of a guest on Hearth is compared with that of a "bare" guest, which runs on plain QEMU.
 
 use std::time::Instant;
 
@@ -12,17 +14,56 @@ use crate::bench::measurement::percentile;
 
 /// Size of the block of random data in the guest's memory that is written repeatedly.
 const BLOCK_MIB: u32 = 32;
-/// Amount of data in one disk measurement: one GiB.
-const DISK_MIB: u32 = 1024;
+/// A disk measurement writes or reads one GiB.
+const MIB_PER_GIB: u32 = 1024;
 /// Amount of data in one network measurement.
 const NETWORK_MIB: u32 = 256;
 /// Rounds per disk size. A VM can have at most 32 snapshots, and there are two sizes by default.
 const MAX_SNAPSHOT_ROUNDS: usize = 16;
+/// The data disk of both guests, which the host accesses with direct I/O.
+const DIRECT_DISK: &str = "/dev/vdb";
+/// A further disk of the bare guest, which goes through the host's page cache.
+const CACHED_DISK: &str = "/dev/vdc";
+const GUEST_PORT: u16 = 5001;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Direction {
     ToGuest,
     FromGuest,
+}
+
+/// The two ends of a TCP transfer of `NETWORK_MIB`.
+struct Transfer {
+    /// Has the connection as its standard input and output.
+    guest_script: String,
+    /// Has the connection as descriptor 3, and prints how many bytes it has received.
+    host_script: String,
+    expected_host_bytes: u64,
+}
+
+impl Transfer {
+    fn new(direction: Direction) -> Transfer {
+        let byte_count = u64::from(NETWORK_MIB) << 20;
+        let count_received_bytes = "wc -c <&3";
+        match direction {
+            Direction::ToGuest => {
+                let receive =
+                    format!("dd of=/dev/null bs=1M count={NETWORK_MIB} iflag=fullblock 2>/dev/null");
+                let send = format!("head -c {byte_count} /dev/zero >&3");
+                // The guest confirms the data with a newline, which is the one byte that the host receives.
+                Transfer {
+                    guest_script: format!("{receive}; echo"),
+                    host_script: format!("{send} && {count_received_bytes}"),
+                    expected_host_bytes: 1,
+                }
+            }
+            Direction::FromGuest => Transfer {
+                guest_script: format!("dd if=/dev/zero bs=1M count={NETWORK_MIB} 2>/dev/null"),
+                host_script: count_received_bytes.to_owned(),
+                expected_host_bytes: byte_count,
+            },
+        }
+    }
 }
 
 struct Guest<'a> {
@@ -36,81 +77,79 @@ struct Guest<'a> {
 
 impl Guest<'_> {
     /// Runs a command in the guest, and returns its duration in seconds by the guest's clock.
-    fn time(&mut self, command: &str) -> Result<f64> {
-        // The line prints the uptime before and after the command, but only if the command succeeds.
-        let line = format!("read a _ </proc/uptime; {command} && read b _ </proc/uptime && echo $a $b");
+    fn run_timed(&mut self, command: &str) -> Result<f64> {
+        let read_start = "read a _ </proc/uptime";
+        let read_end = "read b _ </proc/uptime";
+        // The two uptimes are the last numbers of the output. They are missing if the command fails.
+        let line = format!("{read_start}; {command} && {read_end} && echo $a $b");
         let output = self.console.run(&line)?;
         let times: Vec<f64> = output
             .split_whitespace()
             .filter_map(|word| word.parse().ok())
             .collect();
         match times[..] {
-            [.., from, to] => Ok(to - from),
+            [.., start, end] => Ok(end - start),
             _ => anyhow::bail!("`{command}` failed: {output}"),
         }
     }
 
     /// Waits for the disk, creates the block of random data, and allocates the disk's first GiB.
     fn prepare(&mut self) -> Result<()> {
-        self.time("until [ -b /dev/vdb ]; do sleep 1; done")?;
-        self.time(&format!(
+        self.run_timed(&format!("until [ -b {DIRECT_DISK} ]; do sleep 1; done"))?;
+        self.run_timed(&format!(
             "dd if=/dev/urandom of=/tmp/block bs=1M count={BLOCK_MIB} 2>/dev/null"
         ))?;
         // The first pass allocates the disk's clusters.
-        self.write_gib(0)?;
+        self.write_first_gib()?;
         Ok(())
     }
 
-    /// Writes and flushes the GiB with index `gib`, and returns the throughput in MiB/s.
-    fn write_gib(&mut self, gib: u32) -> Result<f64> {
-        let first_mib = gib * DISK_MIB;
-        let last_mib = (gib + 1) * DISK_MIB - 1;
+    fn write_first_gib(&mut self) -> Result<f64> {
+        self.write_gib_at(0)
+    }
+
+    /// Writes and flushes one GiB at `offset_gib`, and returns the throughput in MiB/s.
+    fn write_gib_at(&mut self, offset_gib: u32) -> Result<f64> {
+        let first_mib = offset_gib * MIB_PER_GIB;
+        let last_mib = first_mib + MIB_PER_GIB - 1;
         let disk = self.disk;
         // The loop writes one copy of the block at each offset `$i`.
         let dd = format!("dd if=/tmp/block of={disk} bs=1M seek=$i oflag=direct conv=fsync 2>/dev/null");
-        let seconds = self.time(&format!(
+        let seconds = self.run_timed(&format!(
             "(for i in $(seq {first_mib} {BLOCK_MIB} {last_mib}); do {dd} || exit; done)"
         ))?;
-        Ok(f64::from(DISK_MIB) / seconds)
+        Ok(f64::from(MIB_PER_GIB) / seconds)
     }
 
-    /// Reads the first GiB, and returns the throughput in MiB/s.
-    fn read(&mut self) -> Result<f64> {
+    /// Returns the throughput in MiB/s.
+    fn read_first_gib(&mut self) -> Result<f64> {
         let disk = self.disk;
-        let dd = format!("dd if={disk} of=/dev/null bs=1M count={DISK_MIB} iflag=direct 2>/dev/null");
-        Ok(f64::from(DISK_MIB) / self.time(&dd)?)
+        let dd = format!("dd if={disk} of=/dev/null bs=1M count={MIB_PER_GIB} iflag=direct 2>/dev/null");
+        Ok(f64::from(MIB_PER_GIB) / self.run_timed(&dd)?)
     }
 
     /// Returns the throughput of one TCP connection in MiB/s. The guest closes the connection when it is
     /// done.
-    fn network(&mut self, direction: Direction) -> Result<f64> {
-        let byte_count = u64::from(NETWORK_MIB) << 20;
-        // The guest's script has the connection as its standard input and output, and the host's has it as
-        // descriptor 3. The host's script prints how many bytes it has received.
-        let (guest_script, host_script, expected) = match direction {
-            Direction::ToGuest => {
-                // The guest confirms the data with a newline, which is the one byte that the host receives.
-                let receive =
-                    format!("dd of=/dev/null bs=1M count={NETWORK_MIB} iflag=fullblock 2>/dev/null");
-                let send = format!("head -c {byte_count} /dev/zero >&3");
-                (format!("{receive}; echo"), format!("{send} && wc -c <&3"), 1)
-            }
-            Direction::FromGuest => {
-                let send = format!("dd if=/dev/zero bs=1M count={NETWORK_MIB} 2>/dev/null");
-                (send, "wc -c <&3".to_owned(), byte_count)
-            }
-        };
+    fn transfer_over_tcp(&mut self, direction: Direction) -> Result<f64> {
+        let Transfer {
+            guest_script,
+            host_script,
+            expected_host_bytes,
+        } = Transfer::new(direction);
         // Listen in the background, and give `nc` a second to start.
-        self.console
-            .run(&format!("(nc -l -p 5001 -e sh -c '{guest_script}' &); sleep 1"))?;
+        let listen = format!("nc -l -p {GUEST_PORT} -e sh -c '{guest_script}'");
+        self.console.run(&format!("({listen} &); sleep 1"))?;
 
-        let script = format!("exec 3<>/dev/tcp/{}/5001 && {host_script}", self.address);
+        // bash opens a TCP connection for a path under `/dev/tcp`.
+        let connect = format!("exec 3<>/dev/tcp/{}/{GUEST_PORT}", self.address);
+        let script = format!("{connect} && {host_script}");
         let started_at = Instant::now();
-        let received = (self.host_shell)()?.arg(script).timeout_s(300).ok()?.stdout;
+        let shell = (self.host_shell)()?;
+        let received = shell.arg(script).timeout_s(300).ok()?.stdout;
         let seconds = started_at.elapsed().as_secs_f64();
         ensure!(
-            received.trim().parse() == Ok(expected),
-            "received {received} bytes, not {expected}"
+            received.trim().parse() == Ok(expected_host_bytes),
+            "received {received} bytes, not {expected_host_bytes}"
         );
         Ok(f64::from(NETWORK_MIB) / seconds)
     }
@@ -133,13 +172,13 @@ pub(super) fn run(hearth: Hearth<'_>, bare: &BareQemu, rounds: usize, sizes_gib:
             .as_str()
             .context("the VM has no address")?
             .to_owned(),
-        disk: "/dev/vdb",
+        disk: DIRECT_DISK,
         host_shell: &|| Ok(Cmd::new("bash").arg("-c")),
     };
     let mut bare_guest = Guest {
         console: bare.boot()?,
         address: bare::ADDRESS.to_owned(),
-        disk: "/dev/vdb",
+        disk: DIRECT_DISK,
         host_shell: &|| bare.host_shell(),
     };
 
@@ -147,19 +186,18 @@ pub(super) fn run(hearth: Hearth<'_>, bare: &BareQemu, rounds: usize, sizes_gib:
     bare_guest.prepare()?;
     compare(
         "throughput, median MiB/s",
-        &LOADS,
+        &[DISK_LOADS, NETWORK_LOADS].concat(),
         &mut hearth_guest,
         &mut bare_guest,
         rounds,
     )?;
 
-    // Repeat the disk loads on the bare guest's disk that uses the host's page cache, after allocating it.
-    bare_guest.disk = "/dev/vdc";
-    bare_guest.write_gib(0)?;
-    let disk_loads = &LOADS[..2];
+    // Repeat the disk loads with the bare guest on its cached disk. The first write allocates that disk.
+    bare_guest.disk = CACHED_DISK;
+    bare_guest.write_first_gib()?;
     compare(
         "bare QEMU with the page cache",
-        disk_loads,
+        &DISK_LOADS,
         &mut hearth_guest,
         &mut bare_guest,
         rounds,
@@ -170,20 +208,25 @@ pub(super) fn run(hearth: Hearth<'_>, bare: &BareQemu, rounds: usize, sizes_gib:
 
 /// A row's label, and the function that measures its MiB/s.
 type Load = (&'static str, fn(&mut Guest<'_>) -> Result<f64>);
-/// The two disk loads come first, because `run` repeats them.
-const LOADS: [Load; 4] = [
-    ("disk, write and flush", |guest| guest.write_gib(0)),
-    ("disk, read", |guest| guest.read()),
-    ("TCP, to the guest", |guest| guest.network(Direction::ToGuest)),
-    ("TCP, from the guest", |guest| guest.network(Direction::FromGuest)),
+const DISK_LOADS: [Load; 2] = [
+    ("disk, write and flush", |guest| guest.write_first_gib()),
+    ("disk, read", |guest| guest.read_first_gib()),
+];
+const NETWORK_LOADS: [Load; 2] = [
+    ("TCP, to the guest", |guest| {
+        guest.transfer_over_tcp(Direction::ToGuest)
+    }),
+    ("TCP, from the guest", |guest| {
+        guest.transfer_over_tcp(Direction::FromGuest)
+    }),
 ];
 
 /// Runs each load on the two guests in turn, and prints their median rates and ratio.
 fn compare(
     title: &str,
     loads: &[Load],
-    hearth_side: &mut Guest<'_>,
-    bare_side: &mut Guest<'_>,
+    hearth_guest: &mut Guest<'_>,
+    bare_guest: &mut Guest<'_>,
     rounds: usize,
 ) -> Result<()> {
     println!("\n{title:<29} Hearth     bare   ratio (least to most)");
@@ -192,8 +235,8 @@ fn compare(
         let mut bare_rates = Vec::new();
         let mut ratios = Vec::new();
         for _ in 0..rounds {
-            let hearth_rate = load(hearth_side).context(label)?;
-            let bare_rate = load(bare_side).context(label)?;
+            let hearth_rate = load(hearth_guest).context(label)?;
+            let bare_rate = load(bare_guest).context(label)?;
             hearth_rates.push(hearth_rate);
             bare_rates.push(bare_rate);
             ratios.push(hearth_rate / bare_rate);
@@ -220,8 +263,8 @@ fn measure_snapshots(
     // The throughput loads have already written the first GiB.
     let mut written_gib = 1;
     for &size_gib in sizes_gib {
-        for gib in written_gib..size_gib {
-            guest.write_gib(gib)?;
+        for offset_gib in written_gib..size_gib {
+            guest.write_gib_at(offset_gib)?;
         }
         written_gib = size_gib;
         let mut times = Vec::new();
