@@ -498,7 +498,7 @@ async fn node_report_removes_only_what_was_marked_for_deletion() {
     check_image_users(&fixture).await;
 }
 
-/// A deleted VM takes a volume with it only if the volume is its root disk and is not protected.
+/// A deleted VM takes a volume with it only if the volume was created with the VM and is not protected.
 async fn check_volumes_of_deleted_vm(fixture: &StoreFixture) {
     let store = &fixture.store;
     struct Case {
