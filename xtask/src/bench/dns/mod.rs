@@ -31,7 +31,7 @@ use load::{Editor, Latency, Load, Rate};
 use servers::{DnsEnv, Product, SETTLE_TIME, Server};
 
 use crate::bench::args::BenchArgs;
-use crate::bench::cluster::{self, Cluster};
+use crate::bench::cluster::{Cluster, Product as StoreProduct};
 use crate::bench::measurement::median;
 use crate::bench::procfs::load_average;
 use crate::bench::programs::{Programs, resolve_programs};
@@ -39,7 +39,9 @@ use crate::bench::summary::table::{SCALE_FACTOR, Sample, Side, Table};
 
 /// Default zone sizes, in records.
 const ZONE_SIZES: [usize; 3] = [1_000, 100_000, 1_000_000];
-/// Of the zones with at most this many records, the largest is also measured during edits.
+/// The base zone size of the summary table, in records.
+const SUMMARY_ZONE_RECORDS: usize = 100_000;
+/// Edits are measured on one zone only: the largest that does not exceed this size.
 const MAX_EDITED_ZONE_RECORDS: usize = 100_000;
 /// The core that runs everything except the server under test.
 const CLIENT_CORE: usize = 1;
@@ -56,6 +58,7 @@ const REQUIRED_PROGRAMS: [(&str, &str); 5] = [
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct BenchCase {
     records: usize,
+    /// The kind of queries to send.
     load: Load,
     /// Whether the zone is edited during the queries.
     is_edited: bool,
@@ -109,10 +112,11 @@ pub(super) fn summarize(
     let _entered = runtime.enter();
     // The larger zone only shows how the figures scale, so it is measured once.
     for (records, rounds) in [
-        (MAX_EDITED_ZONE_RECORDS, rounds),
-        (MAX_EDITED_ZONE_RECORDS * SCALE_FACTOR, 1),
+        (SUMMARY_ZONE_RECORDS, rounds),
+        (SUMMARY_ZONE_RECORDS * SCALE_FACTOR, 1),
     ] {
-        let store = Cluster::start(cluster::Product::Chainfire, 1, programs)?;
+        let store = Cluster::start(StoreProduct::Chainfire, 1, programs)?;
+        // Wait until the store serves reads. The connections are not needed.
         runtime.block_on(store.connect())?;
         let env = DnsEnv::new(&store, programs, &[records])?;
         servers::copy_zones(&env, &runtime)?;
@@ -140,7 +144,11 @@ pub(super) fn summarize(
     Ok(())
 }
 
-/// Runs three benchmarks: of primary zones, of FlashDNS's start with stored records, and of queries.
+/// Runs three benchmarks in turn:
+///
+/// 1. `primary::run` compares FlashDNS with Knot on queries and dynamic updates of primary zones.
+/// 2. `stored::run` measures FlashDNS's startup cost when Chainfire holds many records.
+/// 3. The rest of this function compares the query rates and latencies of NSD, Knot and FlashDNS.
 pub(super) fn run(args: &BenchArgs) -> Result<()> {
     check_programs()?;
     let programs = resolve_programs(args)?;
@@ -163,7 +171,8 @@ pub(super) fn run(args: &BenchArgs) -> Result<()> {
     let largest_size = sizes.iter().copied().max().unwrap_or(1);
     stored::run(&programs, &runtime, largest_size)?;
 
-    let store = Cluster::start(cluster::Product::Chainfire, 1, &programs)?;
+    let store = Cluster::start(StoreProduct::Chainfire, 1, &programs)?;
+    // Wait until the store serves reads. The connections are not needed.
     runtime.block_on(store.connect())?;
     let env = DnsEnv::new(&store, &programs, &sizes)?;
     servers::copy_zones(&env, &runtime)?;
@@ -172,9 +181,9 @@ pub(super) fn run(args: &BenchArgs) -> Result<()> {
     let mut measurements = Measurements::default();
     for round in 1..=args.rounds() {
         for product in Product::ALL {
-            let load_average = load_average();
-            eprintln!("round {round}: {product:?}, load average {load_average:.2}");
-            measurements.load_averages.push(load_average);
+            let host_load = load_average();
+            eprintln!("round {round}: {product:?}, load average {host_load:.2}");
+            measurements.load_averages.push(host_load);
             let server = Server::start(product, &env)?;
             server.wait_until_serving(&env)?;
             std::thread::sleep(SETTLE_TIME);
@@ -241,22 +250,22 @@ fn cases(product: Product, sizes: &[usize]) -> Vec<BenchCase> {
 }
 
 fn print(measurements: &Measurements, args: &BenchArgs) {
-    let loads = &measurements.load_averages;
+    let load_averages = &measurements.load_averages;
     println!(
         "median of {} interleaved rounds of {} s; load average {:.1} to {:.1}; {}",
         args.rounds(),
         args.seconds(),
-        loads.iter().copied().fold(f64::INFINITY, f64::min),
-        loads.iter().copied().fold(0.0, f64::max),
+        load_averages.iter().copied().fold(f64::INFINITY, f64::min),
+        load_averages.iter().copied().fold(0.0, f64::max),
         servers::versions()
     );
     println!(
-        "Thousand questions for a second of the server's processor; p50 / p99 in microseconds at {} a second",
+        "Rate: thousands of queries per server CPU second. Latency: p50 / p99 in microseconds at {} queries/s",
         load::LATENCY_QUERIES_PER_SECOND
     );
     println!();
     println!(
-        "| records | asked | edits a second | NSD | us | Knot | us | FlashDNS | us | FlashDNS to Knot |"
+        "| records | query type | edits/s | NSD rate | latency | Knot rate | latency | FlashDNS rate | latency | FlashDNS / Knot |"
     );
     println!("|---|---|---|---|---|---|---|---|---|---|");
     let cases: BTreeSet<BenchCase> = measurements.rates.keys().map(|(case, _)| *case).collect();
@@ -273,32 +282,32 @@ fn print(measurements: &Measurements, args: &BenchArgs) {
     }
 }
 
+/// Prints the case, its lowest edit rate, each product's rate and latency, and the ratio of FlashDNS to Knot.
 fn print_row(measurements: &Measurements, case: BenchCase) {
     let mut kilo_rates = BTreeMap::new();
     let mut lowest_edit_rate = f64::INFINITY;
-    let mut product_columns = String::new();
+    let mut product_cells = Vec::new();
     for product in Product::ALL {
         let key = (case, product);
         let (Some(rates), Some(latencies)) = (measurements.rates.get(&key), measurements.latencies.get(&key))
         else {
             // NSD is not measured during edits.
-            product_columns += " - | - |";
+            product_cells.extend(["-".to_owned(), "-".to_owned()]);
             continue;
         };
         let kilo_rate = median(rates, |rate| rate.per_cpu_second / 1000.0);
         kilo_rates.insert(product, kilo_rate);
         lowest_edit_rate = lowest_edit_rate.min(median(rates, |rate| rate.edits_per_second));
-        product_columns += &format!(
-            " {kilo_rate:.0} | {:.0} / {:.0} |",
-            median(latencies, |latency| latency.p50_us),
-            median(latencies, |latency| latency.p99_us)
-        );
+        let p50 = median(latencies, |latency| latency.p50_us);
+        let p99 = median(latencies, |latency| latency.p99_us);
+        product_cells.extend([format!("{kilo_rate:.0}"), format!("{p50:.0} / {p99:.0}")]);
     }
     let rate_of = |product: Product| kilo_rates.get(&product).copied().unwrap_or(f64::NAN);
     let ratio = rate_of(Product::FlashDns) / rate_of(Product::Knot);
     println!(
-        "| {} | {} | {lowest_edit_rate:.0} |{product_columns} {ratio:.2} |",
+        "| {} | {} | {lowest_edit_rate:.0} | {} | {ratio:.2} |",
         case.records,
-        case.load.name()
+        case.load.name(),
+        product_cells.join(" | ")
     );
 }

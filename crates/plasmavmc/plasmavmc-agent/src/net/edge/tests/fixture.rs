@@ -1,7 +1,10 @@
 //! Test fixture with two nodes, their guests and a LAN client. Each is a network namespace with real sockets.
 //!
 //! The nodes share two links: the LAN (192.0.2.0/24), on which the client is also their router, and the
-//! cluster link (198.51.100.0/24).
+//! cluster link (198.51.100.0/24). Each link is a bridge in the client's namespace.
+//!
+//! Of a node's agent, only the network runs (`Routed`). The tests cover its edge, which serves the node's
+//! external addresses: floating IPs, port forwards and load balancers.
 
 use std::fs::File;
 use std::io::{BufRead, BufReader, Read, Write};
@@ -23,13 +26,14 @@ use tokio::runtime::Runtime;
 
 use crate::config::LanConfig;
 use crate::net::guest::Guest;
-use crate::net::guest::tests::guest;
+use crate::net::guest::tests::guest as default_guest;
 use crate::net::resolvers::tests::loopback;
 use crate::net::routed::{Routed, tap_name};
 
 pub(super) const CLIENT: &str = "192.0.2.254";
 pub(super) const SHARED_NETWORK: u16 = 0;
 pub(super) const PRIVATE_NETWORK: u16 = 1;
+const GATEWAY_MAC: [u8; 6] = [2, 0, 0, 1, 0, 1];
 const SOCKET_TIMEOUT: Duration = Duration::from_secs(1);
 pub(super) const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -185,21 +189,20 @@ impl Vm {
     }
 
     fn start(name: &'static str, network: u16, number: u8, ipv6: Option<&str>) -> Self {
-        let (second_octet, prefix) = if network == SHARED_NETWORK {
-            (77, 16)
-        } else {
-            (0, 24)
-        };
+        let is_shared = network == SHARED_NETWORK;
+        let second_octet = if is_shared { 77 } else { 0 };
+        let prefix = if is_shared { 16 } else { 24 };
         let guest = Guest {
+            // A locally administered MAC address that ends in the network and the number.
             mac: [2, 0, 0, 0, u8::try_from(network).unwrap(), number],
-            gateway_mac: Some([2, 0, 0, 1, 0, 1]),
+            gateway_mac: Some(GATEWAY_MAC),
             address: Ipv4Addr::new(10, second_octet, 0, number),
             gateway: Ipv4Addr::new(10, second_octet, 0, 1),
             ipv6: ipv6.map(|address| address.parse().unwrap()),
             prefix,
             network,
             // The VM's id is a UUID that ends in the network and the number.
-            ..guest(&format!("00000000-0000-7000-8000-{network:06}{number:06}"))
+            ..default_guest(&format!("00000000-0000-7000-8000-{network:06}{number:06}"))
         };
         let namespace = Namespace::new().unwrap();
         let vm = Self {
@@ -258,7 +261,8 @@ impl Vm {
         *self.host_tap.lock().unwrap() = Some(tap);
     }
 
-    /// Performs the network steps of a live migration, in the same order as the agents.
+    /// Performs the network steps of a live migration, in the same order as the agents. On `to`, the VM
+    /// joins the security group `outside` (see `groups`), in which the tests run every VM that they migrate.
     pub(super) fn migrate(&self, from: &Node, to: &Node) {
         let standby = Guest {
             standby: true,
@@ -295,6 +299,7 @@ fn start_services(name: &'static str, accepted: Arc<Mutex<Option<TcpStream>>>, s
 
 /// A node with its agent. Node `N` is `192.0.2.N` on the LAN and `198.51.100.N` on the cluster link.
 pub(super) struct Node {
+    /// The agent's routed-mode network, which includes the edge.
     pub(super) routed: Routed,
     pub(super) namespace: Namespace,
     number: u8,
@@ -310,7 +315,7 @@ fn groups() -> Firewall {
         egress: vec![FirewallRule::default()],
         ..SecurityGroup::default()
     };
-    // An `outside` rule admits peers that are not guests. Its `network` is the guests' shared network.
+    // `outside` inverts the match: the rule admits peers that are not in `network`, the guests' network.
     let from_outside = FirewallRule {
         network: "10.77.0.0/16".to_owned(),
         outside: true,
@@ -326,6 +331,7 @@ fn groups() -> Firewall {
             group("all", FirewallRule::default()),
             group("client", from_client),
         ],
+        // This is the complete list of groups, so the agent drops any others.
         full: true,
         ..Firewall::default()
     }
@@ -339,14 +345,16 @@ fn start_agent(namespace: &Namespace, number: u8, directory: &TempDir) -> (Route
         let routed = Routed::open(&format!("node{number}"), directory.path(), resolver, &tasks)
             .await
             .unwrap();
-        let lan = LanConfig {
+        // Despite its name, `LanConfig` describes the cluster link.
+        let cluster_link = LanConfig {
             address: IpAddr::from([198, 51, 100, number]),
             guests: Ipv4Addr::new(10, 77, 0, 0),
             guests_prefix: 16,
         };
-        routed.join(&lan).await.unwrap();
+        routed.join(&cluster_link).await.unwrap();
         let no_hubs: &[String] = &[];
-        routed.edge.start(Some(lan.address), no_hubs).await;
+        routed.edge.start(Some(cluster_link.address), no_hubs).await;
+        // The edge announces addresses only while the node holds its liveness lease.
         routed.edge.set_lease(true);
         routed.update_firewall(groups()).await.unwrap();
         (routed, tasks)
@@ -354,12 +362,12 @@ fn start_agent(namespace: &Namespace, number: u8, directory: &TempDir) -> (Route
 }
 
 impl Node {
-    fn new(lan: &Namespace, number: u8) -> Self {
+    fn new(client: &Namespace, number: u8) -> Self {
         let namespace = Namespace::new().unwrap();
         // Connect the node to both bridges. `ip` refers to the node's namespace by this process's descriptor.
         let path = format!("/proc/{}/fd/{}", std::process::id(), namespace.file.as_raw_fd());
         for (bridge, device) in [("lan", "eth0"), ("cluster", "eth1")] {
-            lan.sh(&format!(
+            client.sh(&format!(
                 "ip link add {bridge}{number} type veth peer name {device} netns {path}
                  ip link set {bridge}{number} master {bridge} up"
             ));
@@ -392,6 +400,8 @@ impl Node {
         vm.plug(self);
     }
 
+    /// Gives the edge its plan, as the control plane would: the external addresses to serve, and the relays.
+    /// A relay is a port of this node through which a load balancer's node reaches a backend here.
     pub(super) fn set_plan(&self, addresses: &[EdgeAddress], relays: &[EdgeRelay]) {
         let plan = EdgePlan {
             addresses: addresses.to_vec(),
@@ -442,23 +452,23 @@ impl Drop for Node {
     }
 }
 
-/// Creates the LAN client, which also sends a greeting on port 80, and two nodes. Returns `None` without root
-/// privileges.
+/// Creates the LAN client, which also sends a greeting on port 80, and two nodes. Returns the client's
+/// namespace and the nodes, or `None` without root privileges.
 pub(super) fn cluster() -> Option<(Namespace, Node, Node)> {
-    let Ok(lan) = Namespace::new() else {
+    let Ok(client) = Namespace::new() else {
         test_env::unsupported("network namespaces need root");
         return None;
     };
     // The LAN bridge has a fixed MAC address, because a bridge would otherwise change it with its ports.
-    lan.sh(&format!(
+    client.sh(&format!(
         "ip link add lan address 02:00:00:00:00:fe up type bridge
          ip link add cluster up type bridge
          ip link set lo up
          ip address add {CLIENT}/24 dev lan
          ip address add 2001:db8::254/64 dev lan nodad"
     ));
-    lan.enter(|| serve("[::]:80", |stream, peer| greet("client", &stream, peer)));
-    let node1 = Node::new(&lan, 1);
-    let node2 = Node::new(&lan, 2);
-    Some((lan, node1, node2))
+    client.enter(|| serve("[::]:80", |stream, peer| greet("client", &stream, peer)));
+    let node1 = Node::new(&client, 1);
+    let node2 = Node::new(&client, 2);
+    Some((client, node1, node2))
 }
