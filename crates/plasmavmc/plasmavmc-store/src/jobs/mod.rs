@@ -147,14 +147,14 @@ impl Task {
             },
             _ => None,
         }
+    }
 
-        fn key_prefix(&self) -> &'static str {
-            let older_servers_can_run_it = self.legacy_operation_kind().is_some();
-            if older_servers_can_run_it {
-                BACKUP_JOBS
-            } else {
-                JOBS
-            }
+    fn key_prefix(&self) -> &'static str {
+        let older_servers_can_run_it = self.legacy_operation_kind().is_some();
+        if older_servers_can_run_it {
+            BACKUP_JOBS
+        } else {
+            JOBS
         }
     }
 }

@@ -208,7 +208,8 @@ impl Store {
                 let has_conflict = false;
                 return Ok(Some(has_conflict));
             }
-            let OrphanVmWrites { change, conflict } = self.record_orphan_vm_writes(vm, revision).await?;
+            let OrphanVmWrites { change, conflict } =
+                self.record_orphan_vm_writes(vm, listed_revision).await?;
             if self.commit(ACTION, change).await? {
                 tracing::warn!(
                     vm = %vm.id,
