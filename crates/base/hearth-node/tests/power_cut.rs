@@ -12,7 +12,7 @@ use hearth_service::pki::Authority;
 use test_env::power_cut::{self, Scenario};
 
 fn new_node(scenario: &Scenario) -> Layout {
-    let mut spec = crate::load(&crate::unpack(crate::SINGLE)).spec;
+    let mut spec = crate::load(&crate::unpack(crate::SINGLE_MACHINE_CONF)).spec;
     spec.local_nodes = 1;
     spec.local_members = 1;
     spec.base_port = None;

@@ -465,7 +465,7 @@ fn store_with_accounts() -> MemoryStore {
 
 /// Decides the outcome of an async commit from its secondaries. Returns the commit timestamp, or 0 if the
 /// transaction is rolled back.
-fn async_commit_outcome(db: &mut MemoryStore, primary_lock: &Lock, start_ts: u64) -> u64 {
+fn async_commit_outcome(db: &mut MemoryStore, primary_lock: &LockView, start_ts: u64) -> u64 {
     let Ok(secondaries) = check_secondaries(db, &primary_lock.secondaries, start_ts);
     db.apply(secondaries.changes);
     let are_all_sealed = secondaries.locks.len() == primary_lock.secondaries.len();
