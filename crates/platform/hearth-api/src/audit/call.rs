@@ -133,12 +133,6 @@ struct Permission {
     project: Option<ProjectId>,
 }
 
-impl Permission {
-    fn from_pair((action, project): (&'static str, Option<ProjectId>)) -> Self {
-        Self { action, project }
-    }
-}
-
 fn credential_label(actor: &Actor) -> String {
     if actor.workload().is_some() {
         "certificate".to_owned()
@@ -214,8 +208,12 @@ impl AuditedCall {
         let actor = access.actor();
         // `granted` is the write permission that the request used, and `denied` the last one that it lacked.
         // Whichever of the two explains the result is reported as the record's action.
-        let granted = access.granted().map(Permission::from_pair);
-        let denied = access.denied().map(Permission::from_pair);
+        let granted = access
+            .granted()
+            .map(|(action, project)| Permission { action, project });
+        let denied = access
+            .denied()
+            .map(|(action, project)| Permission { action, project });
         let status = status.map(|status| status.as_u16());
         let (result, reported) = match status {
             Some(..400) => (AuditResult::Success, granted),
