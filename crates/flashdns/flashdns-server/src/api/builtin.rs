@@ -343,7 +343,7 @@ impl App {
     }
 
     /// Reads names from Chainfire, under every key that they may be stored at. `may_edit_cluster` states that
-    /// the caller may change the cluster's own records; [`Self::new_holder`] needs that for a new name.
+    /// the caller may change the cluster's own records; [`Self::holder_for_new_name`] needs that.
     async fn read_name_states(
         &self,
         zone: &ZoneRef,
