@@ -13,6 +13,7 @@ use tonic::transport::{Channel, Endpoint};
 
 use crate::external_tls::ExternalTls;
 use crate::preface::ConfirmedStream;
+use crate::raw::RawStream;
 use crate::socket::Stream;
 use crate::tls::{Identity, peer_identity, server_name};
 
@@ -54,7 +55,7 @@ pub struct AddressError(String);
 
 /// An error in establishing a connection.
 #[derive(Debug, thiserror::Error)]
-enum ConnectError {
+pub enum ConnectError {
     #[error("the address has no host or port")]
     Address,
     #[error("cannot connect")]
@@ -103,7 +104,7 @@ pub fn channel(
     options: &ChannelOptions,
 ) -> Result<Channel, AddressError> {
     let security = identity.cloned().map_or(Security::Plaintext, Security::Identity);
-    open(endpoint, security, options)
+    channel_with(endpoint, security, options)
 }
 
 /// Like [`channel`], but for a server outside Hearth's PKI.
@@ -113,10 +114,15 @@ pub fn external_channel(
     options: &ChannelOptions,
 ) -> Result<Channel, AddressError> {
     let security = tls.cloned().map_or(Security::Plaintext, Security::External);
-    open(endpoint, security, options)
+    channel_with(endpoint, security, options)
 }
 
-fn open(endpoint: &str, security: Security, options: &ChannelOptions) -> Result<Channel, AddressError> {
+/// Like [`channel`], but with any kind of security.
+pub fn channel_with(
+    endpoint: &str,
+    security: Security,
+    options: &ChannelOptions,
+) -> Result<Channel, AddressError> {
     let invalid_address = || AddressError(endpoint.to_owned());
     let uri: Uri = format!("http://{endpoint}")
         .parse()
@@ -134,11 +140,21 @@ fn open(endpoint: &str, security: Security, options: &ChannelOptions) -> Result<
     if let Some(timeout) = options.timeout {
         builder = builder.timeout(timeout);
     }
-    Ok(builder.connect_with_connector_lazy(Connector {
-        security,
-        expected_identity: options.expected_identity,
-        timeout: options.connect_timeout,
-    }))
+    Ok(builder.connect_with_connector_lazy(Connector::new(security, options)))
+}
+
+/// Opens a connection to `endpoint` (`host:port`) for a protocol other than HTTP; see [`crate::raw`].
+#[crate::boxed]
+pub async fn connect_raw(
+    endpoint: &str,
+    security: Security,
+    options: &ChannelOptions,
+) -> Result<RawStream, ConnectError> {
+    let uri: Uri = format!("http://{endpoint}")
+        .parse()
+        .map_err(|_| ConnectError::Address)?;
+    let connector = Connector::new(security, options);
+    connector.within_timeout(connector.connect_raw(&uri)).await
 }
 
 /// Establishes the connections of a channel.
@@ -151,10 +167,13 @@ struct Connector {
     timeout: Duration,
 }
 
+/// How a connection is protected.
 #[derive(Clone, Debug)]
-enum Security {
+pub enum Security {
     Plaintext,
+    /// Mutual TLS in Hearth's PKI.
     Identity(Identity),
+    /// TLS with an operator's own certificates.
     External(ExternalTls),
 }
 
@@ -171,27 +190,43 @@ impl tower::Service<Uri> for Connector {
 
     fn call(&mut self, uri: Uri) -> Self::Future {
         let connector = self.clone();
-        Box::pin(async move {
-            match tokio::time::timeout(connector.timeout, connector.connect(&uri)).await {
-                Ok(connection) => Ok(connection?),
-                Err(_elapsed) => Err(ConnectError::Io(std::io::ErrorKind::TimedOut.into()).into()),
-            }
-        })
+        Box::pin(async move { Ok(connector.within_timeout(connector.connect(&uri)).await?) })
     }
 }
 
 impl Connector {
+    fn new(security: Security, options: &ChannelOptions) -> Self {
+        Self {
+            security,
+            expected_identity: options.expected_identity,
+            timeout: options.connect_timeout,
+        }
+    }
+
+    async fn within_timeout<T>(
+        &self,
+        connect: impl Future<Output = Result<T, ConnectError>>,
+    ) -> Result<T, ConnectError> {
+        let connected = tokio::time::timeout(self.timeout, connect).await;
+        connected.unwrap_or_else(|_| Err(ConnectError::Io(std::io::ErrorKind::TimedOut.into())))
+    }
+
     async fn connect(&self, uri: &Uri) -> Result<Connection, ConnectError> {
+        let stream = match self.connect_raw(uri).await? {
+            // No call is sent until the server has shown that it accepted the connection.
+            RawStream::Plain(tcp) => Box::new(ConfirmedStream::new(tcp).await?),
+            tls @ RawStream::Tls(_) => tls.into_stream(),
+        };
+        Ok(TokioIo::new(stream))
+    }
+
+    async fn connect_raw(&self, uri: &Uri) -> Result<RawStream, ConnectError> {
         let host = uri.host().ok_or(ConnectError::Address)?;
         let port = uri.port_u16().ok_or(ConnectError::Address)?;
         let tcp = TcpStream::connect((host.trim_matches(['[', ']']), port)).await?;
         tcp.set_nodelay(true)?;
         let config = match &self.security {
-            Security::Plaintext => {
-                // No call is sent until the server has shown that it accepted the connection.
-                let stream = ConfirmedStream::new(tcp).await?;
-                return Ok(TokioIo::new(Box::new(stream)));
-            }
+            Security::Plaintext => return Ok(RawStream::Plain(tcp)),
             Security::Identity(identity) => identity.client_config(),
             Security::External(tls) => tls.client_config(),
         };
@@ -208,6 +243,6 @@ impl Connector {
                 return Err(ConnectError::Identity { found, expected });
             }
         }
-        Ok(TokioIo::new(Box::new(tls)))
+        Ok(RawStream::tls(tls))
     }
 }

@@ -33,6 +33,7 @@ pub mod machines;
 pub mod os;
 pub mod pki;
 mod preface;
+pub mod raw;
 pub mod rest;
 pub mod server;
 pub mod socket;

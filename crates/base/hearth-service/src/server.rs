@@ -51,6 +51,7 @@ pub use self::unary::{MESSAGE_PREFIX_BYTES, UnaryFuture, UnaryReply, UnaryServic
 use crate::client::{CONNECTION_WINDOW_BYTES, STREAM_WINDOW_BYTES};
 use crate::error::{ApiError, ErrorKind};
 use crate::machines::PeerNames;
+use crate::raw::{RawService, RawStream};
 use crate::socket::Stream;
 use crate::tasks::{Kind, Tasks, chain};
 use crate::tls::{
@@ -113,6 +114,7 @@ pub struct Listener {
     tls_config: Option<Arc<rustls::ServerConfig>>,
     max_streams: u32,
     dispatch: Dispatch,
+    raw_service: Option<RawService>,
 }
 
 /// Selects the task in which the requests of an HTTP/2 connection run.
@@ -189,6 +191,7 @@ impl Listener {
             tls_config: None,
             max_streams: MAX_STREAMS,
             dispatch: Dispatch::Spawned,
+            raw_service: None,
         })
     }
 
@@ -238,6 +241,13 @@ impl Listener {
     #[must_use]
     pub fn with_dispatch(mut self, dispatch: Dispatch) -> Self {
         self.dispatch = dispatch;
+        self
+    }
+
+    /// Passes the TLS connections that do not speak HTTP to `service`.
+    #[must_use]
+    pub fn with_raw_service(mut self, service: RawService) -> Self {
+        self.raw_service = Some(service);
         self
     }
 
@@ -311,6 +321,7 @@ pub async fn serve(
         let settings = ListenerSettings {
             data_dir: listener.data_dir.clone(),
             tls_config: listener.tls_config.clone(),
+            raw_service: listener.raw_service.clone(),
             connection_options: ConnectionOptions {
                 max_streams: listener.max_streams,
                 drain: options.drain,
@@ -337,6 +348,7 @@ type ConnectionError = Box<dyn std::error::Error + Send + Sync>;
 struct ListenerSettings {
     data_dir: Option<PathBuf>,
     tls_config: Option<Arc<rustls::ServerConfig>>,
+    raw_service: Option<RawService>,
     connection_options: ConnectionOptions,
 }
 
@@ -412,6 +424,7 @@ async fn serve_tls_connection(
 ) -> Result<(), ConnectionError> {
     let ListenerSettings {
         tls_config,
+        raw_service,
         connection_options,
         ..
     } = settings;
@@ -438,15 +451,37 @@ async fn serve_tls_connection(
             () = wait_for_ca_retirement(identity, trusted_cas, &client_certs), if !client_certs.is_empty() => {}
         }
     };
-    let stream = Box::new(stream);
-    let shutdown = Box::pin(shutdown);
-    let Peer::Certificate(_, names) = &peer else {
-        return serve_connection(stream, remote, peer, router, connection_options, shutdown).await;
+    let names = match &peer {
+        Peer::Certificate(_, names) => Some(names.clone()),
+        _ => None,
+    };
+    let serve = async {
+        let mut stream = RawStream::tls(stream);
+        if let Some(raw_service) = raw_service
+            && stream.starts_with_marker(tasks).await
+        {
+            let mut client = Extensions::new();
+            insert_client_extensions(&mut client, remote, peer);
+            raw_service.serve(stream, client, shutdown).await;
+            return Ok(());
+        }
+        let stream = stream.into_stream();
+        serve_connection(
+            stream,
+            remote,
+            peer,
+            router,
+            connection_options,
+            Box::pin(shutdown),
+        )
+        .await
+    };
+    let Some(names) = names else {
+        return serve.await;
     };
 
     // Only a certificate with a SPIFFE identity can be revoked, or belong to a removed machine. Check both
     // now, and keep checking while the connection is served.
-    let names = names.clone();
     let grant = crate::grants::grant_of(&names);
     if grant.is_some_and(|grant| identity.is_grant_revoked(grant)) {
         return Err(reject(remote, "the client's certificate was revoked"));
@@ -461,7 +496,7 @@ async fn serve_tls_connection(
         () = wait_for_revocation(identity, grant, &client_certs) => {
             Err("the client's certificate was revoked or has expired".into())
         }
-        result = serve_connection(stream, remote, peer, router, connection_options, shutdown) => result,
+        result = serve => result,
         () = wait_for_machine_removal(identity, &names) => {
             Err("the client's machine was removed from the cluster".into())
         }

@@ -58,8 +58,7 @@ pub struct HostConfig {
     pub hold_log_bytes: u64,
     /// Maximum total size of the entries in one append message.
     pub max_append_bytes: u64,
-    /// Capacity of the host thread's input queue. When it is full, requests fail with `Busy` and peer
-    /// messages are dropped.
+    /// Capacity of the host thread's input queue. When it is full, requests fail with `Busy`.
     pub queue_capacity: usize,
     pub log: LogConfig,
     /// A deliberate bug, used to test that the simulator's checkers detect it.
@@ -150,4 +149,6 @@ pub enum PlantedBug {
     AckBeforeCommit,
     /// A leader's lease never expires.
     EndlessLease,
+    /// State machines are not told to sync the log before they write to disk.
+    StateAheadOfLog,
 }

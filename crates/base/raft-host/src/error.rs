@@ -82,7 +82,7 @@ pub enum ConfChangeError {
     /// This host runs no such group.
     #[error("group {0} does not run here")]
     NoGroup(GroupId),
-    /// The host stopped or is overloaded.
+    /// The host stopped.
     #[error("the raft host has stopped")]
     Stopped,
 }

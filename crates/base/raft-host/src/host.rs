@@ -1,7 +1,7 @@
 //! The deterministic core, which drives all Raft groups of one node in rounds.
 //!
-//! A round takes the inputs that have arrived since the last one, and returns messages and replies. It skips
-//! two kinds of groups. A group that is *asleep* hibernates because it is idle (see `group/sleep.rs`). A
+//! A round takes the inputs that have arrived since the last one, and returns messages, replies and jobs. It
+//! skips two kinds of groups. A group that is *asleep* hibernates because it is idle (see `group/sleep.rs`). A
 //! group has *ended* if another group has taken over its state.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -10,19 +10,20 @@ use std::time::Duration;
 
 use raft_engine::env::FileSystem;
 
+use crate::background::{BackgroundJobs, CompactionCause, JobResult};
 use crate::group::{Group, ReplayMode};
-use crate::log::Log;
+use crate::log::{BatchNumber, Log};
 use crate::nodes::NodeLiveness;
 use crate::round::{Input, Output, Reply};
 use crate::wire::PeerMessage;
 use crate::{
-    ConfChangeError, Fatal, GroupConfig, GroupId, HostConfig, LeaderInfo, Membership, NodeId, OpenError,
-    ProposeError, RESERVED_GROUP, ReadError, Status, TransferError,
+    ConfChangeError, Fatal, GroupConfig, GroupId, HostConfig, Job, JobKind, LeaderInfo, Membership, NodeId,
+    OpenError, ProposeError, RESERVED_GROUP, ReadError, Status, TransferError,
 };
 
-/// Maximum number of passes over the groups in one round. Follow-up work (after a won vote or a committed
-/// entry) is done in the same round, and this limit ensures that the round ends.
-const MAX_PASSES: usize = 64;
+/// Maximum number of turns that a group gets in one round. What is left waits for the next round, so that
+/// messages and ticks are not delayed.
+const MAX_TURNS: usize = 4;
 /// Maximum number of unknown groups reported per round. The rest are reported when peers send their next
 /// messages.
 const MAX_UNKNOWN_GROUPS: usize = 64;
@@ -44,6 +45,14 @@ fn for_each_active<F: FileSystem>(
     Ok(())
 }
 
+fn set_contains(set: &mut BTreeSet<GroupId>, id: GroupId, contains: bool) {
+    if contains {
+        set.insert(id);
+    } else {
+        set.remove(&id);
+    }
+}
+
 /// All groups of one node. See the crate's documentation.
 ///
 /// Run at most one host per thread. raft-engine caches the last block that it read per thread, keyed by file
@@ -57,6 +66,15 @@ pub struct Host<F: FileSystem> {
     awake: BTreeSet<GroupId>,
     /// Groups that got an input or a tick in the current round. The round processes only these.
     touched: BTreeSet<GroupId>,
+    /// Groups that wait for a sync of the log.
+    unsynced: BTreeSet<GroupId>,
+    /// The newest batch that was durable at the start of the last round.
+    durable: BatchNumber,
+    /// Groups that hold back new proposals until earlier ones are done; see `group/batching.rs`.
+    batching: BTreeSet<GroupId>,
+    jobs: BackgroundJobs,
+    /// Number of compaction jobs so far.
+    compaction_jobs: u64,
     /// Tracks by node-level heartbeats which other nodes are alive, since sleeping groups send no heartbeats.
     node_liveness: NodeLiveness,
     /// Ticks since the start.
@@ -75,9 +93,9 @@ impl<F: FileSystem> std::fmt::Debug for Host<F> {
     }
 }
 
-impl<F: FileSystem> Host<F> {
+impl<F: FileSystem + 'static> Host<F> {
     /// Opens the log and all groups. What was committed but not yet in a state machine is applied in the
-    /// first round.
+    /// first rounds.
     pub fn open(
         config: HostConfig,
         file_system: Arc<F>,
@@ -111,6 +129,11 @@ impl<F: FileSystem> Host<F> {
             awake: opened_groups.keys().copied().collect(),
             touched: opened_groups.keys().copied().collect(),
             groups: opened_groups,
+            unsynced: BTreeSet::new(),
+            durable: 0,
+            batching: BTreeSet::new(),
+            jobs: BackgroundJobs::new(),
+            compaction_jobs: 0,
             now: 0,
             lease_clock: None,
             fatal_error: None,
@@ -162,6 +185,8 @@ impl<F: FileSystem> Host<F> {
     /// requests.
     fn delete_group(&mut self, id: GroupId) -> Result<Vec<Reply>, Fatal> {
         self.awake.remove(&id);
+        self.unsynced.remove(&id);
+        self.batching.remove(&id);
         let replies = match self.groups.remove(&id) {
             Some(group) => group.remove()?,
             None => Vec::new(),
@@ -172,127 +197,155 @@ impl<F: FileSystem> Host<F> {
         Ok(replies)
     }
 
-    /// Processes all inputs since the previous round. After an error, every later round fails with the same
-    /// error.
-    ///
-    /// `before_sync` is called before the log is synced, with the output that need not wait for the sync: a
-    /// leader's appends, so that its followers write in parallel (Ongaro's thesis, 10.2.1), and the replies
-    /// for entries that were already committed.
-    ///
-    /// The callback may take that output and send it, which is safe even if the round then fails. Whatever it
-    /// leaves is returned with the rest.
-    pub fn round(
-        &mut self,
-        inputs: Vec<Input>,
-        before_sync: &mut dyn FnMut(&mut Output),
-    ) -> Result<Output, Fatal> {
+    /// Processes all inputs since the previous round, and the results of the jobs that have run since. After
+    /// an error, every later round fails with the same error.
+    pub fn round(&mut self, inputs: impl IntoIterator<Item = Input>) -> Result<Output, Fatal> {
         if let Some(fatal) = &self.fatal_error {
             return Err(fatal.clone());
         }
-        let result = self.run_round(inputs, before_sync);
+        let result = self.run_round(inputs.into_iter());
         if let Err(fatal) = &result {
             self.fatal_error = Some(fatal.clone());
         }
         result
     }
 
-    fn run_round(
-        &mut self,
-        inputs: Vec<Input>,
-        before_sync: &mut dyn FnMut(&mut Output),
-    ) -> Result<Output, Fatal> {
+    fn run_round(&mut self, inputs: impl Iterator<Item = Input>) -> Result<Output, Fatal> {
         let mut out = Output::default();
         self.lease_clock = None;
-        let ticked = inputs.iter().any(|input| matches!(input, Input::Tick));
-        let should_trim = inputs.iter().any(|input| matches!(input, Input::TrimLog));
-
-        // Hand the inputs to their groups, and do the work that results.
+        let previous_tick = self.now;
+        self.collect_job_results(&mut out)?;
         for input in inputs {
             self.handle_input(input, &mut out)?;
         }
-        for_each_active(&mut self.groups, &self.touched, |group| {
-            group.issue_reads(self.now, self.lease_clock);
-            Ok(())
-        })?;
-        self.process_ready_groups(before_sync, &mut out)?;
+        let unfinished = self.give_turns(&mut out)?;
 
-        // Let the groups compact their logs and fall asleep.
-        let mut compacted = false;
-        for_each_active(&mut self.groups, &self.touched, |group| {
-            compacted |= group.end_round(&mut self.log, self.now, &mut out)?;
-            group.try_sleep(&self.node_liveness, self.now, ticked, &mut out);
-            Ok(())
-        })?;
-        self.update_awake_set();
-
-        // Delete the log files that are no longer needed.
-        if compacted {
-            self.log.purge()?;
+        let ticked = self.now > previous_tick;
+        for id in std::mem::take(&mut self.touched) {
+            self.end_round(id, ticked, &mut out);
         }
-        if should_trim {
-            self.trim_log()?;
+        if self.log.take_needs_write() {
+            let writer = self.log.writer().clone();
+            // The writer keeps its error for the next round.
+            out.jobs
+                .push(Job::new(JobKind::WriteLog, move || drop(writer.sync())));
         }
+        out.is_unfinished = !unfinished.is_empty();
+        self.touched = unfinished;
         Ok(out)
     }
 
-    /// Records which of the touched groups remain awake, and empties `touched` for the next round.
-    fn update_awake_set(&mut self) {
-        for id in std::mem::take(&mut self.touched) {
-            if self.groups.get(&id).is_some_and(|group| !group.is_asleep()) {
-                self.awake.insert(id);
-            } else {
-                self.awake.remove(&id);
-            }
+    fn collect_job_results(&mut self, out: &mut Output) -> Result<(), Fatal> {
+        self.log.writer().check()?;
+        let durable = self.log.writer().durable();
+        if durable > self.durable {
+            self.durable = durable;
+            self.touched.extend(&self.unsynced);
         }
-    }
-
-    /// Writes, syncs and applies the pending work of the touched groups. In each pass, all groups share one
-    /// write batch and one sync.
-    fn process_ready_groups(
-        &mut self,
-        before_sync: &mut dyn FnMut(&mut Output),
-        out: &mut Output,
-    ) -> Result<(), Fatal> {
-        for _ in 0..MAX_PASSES {
-            let mut batch = self.log.new_batch();
-            let mut any_ready = false;
-            for_each_active(&mut self.groups, &self.touched, |group| {
-                any_ready |= group.begin_ready(&mut self.log, &mut batch, self.now, out)?;
-                Ok(())
-            })?;
-            if !any_ready {
-                break;
+        while let Some(result) = self.jobs.next_result() {
+            match result? {
+                JobResult::Applied(id, finished) => {
+                    if let Some(group) = self.groups.get_mut(&id) {
+                        group.finish_slow_apply(*finished, out)?;
+                        self.touched.insert(id);
+                    }
+                }
+                JobResult::Checkpointed { job, cause, indices } => {
+                    for (id, index) in indices {
+                        if let Some(group) = self.groups.get_mut(&id) {
+                            group.finish_compaction(&mut self.log, job, index)?;
+                        }
+                    }
+                    let purge = self.log.purge();
+                    let work = move || purge().map(|()| JobResult::Purged(cause));
+                    out.jobs.push(self.jobs.create(JobKind::Compact, work));
+                }
+                JobResult::Purged(CompactionCause::Trim) => out.finished_trims += 1,
+                JobResult::Purged(CompactionCause::TooManyEntries) => {}
             }
-            // If the batch changes a term or a vote, no message may leave before that change is durable.
-            if batch.allows_sending_before_sync() {
-                before_sync(out);
-            }
-            self.log.commit(batch)?;
-            for_each_active(&mut self.groups, &self.touched, |group| {
-                group.finish_ready(&mut self.log, self.now, out)
-            })?;
         }
         Ok(())
     }
 
+    /// Lets the touched groups take turns. Returns those that have work left.
+    fn give_turns(&mut self, out: &mut Output) -> Result<BTreeSet<GroupId>, Fatal> {
+        let mut unfinished = BTreeSet::new();
+        for turn in 0..MAX_TURNS {
+            let waiting = std::mem::take(&mut unfinished);
+            let ids = if turn == 0 { &self.touched } else { &waiting };
+            for_each_active(&mut self.groups, ids, |group| {
+                if group.advance(&mut self.log, self.now, self.lease_clock, out)? {
+                    unfinished.insert(group.id());
+                }
+                Ok(())
+            })?;
+        }
+        Ok(unfinished)
+    }
+
+    /// Starts the jobs of a touched group, lets it fall asleep, and records what it waits for.
+    fn end_round(&mut self, id: GroupId, ticked: bool, out: &mut Output) {
+        let Some(group) = self.groups.get_mut(&id) else {
+            return;
+        };
+        if let Some(apply) = group.take_slow_apply() {
+            let work = move || Ok(JobResult::Applied(id, Box::new(apply.run())));
+            out.jobs.push(self.jobs.create(JobKind::Apply, work));
+        }
+        let is_active = !group.is_asleep() && !group.has_ended();
+        if is_active {
+            group.shrink_entry_cache();
+            let job = self.compaction_jobs + 1;
+            if let Some(index) = group.due_compaction_index(&self.log, self.now)
+                && let Some(compaction) = group.begin_compaction(job, index)
+            {
+                self.compaction_jobs = job;
+                let cause = CompactionCause::TooManyEntries;
+                out.jobs.push(self.jobs.checkpoint(job, cause, vec![compaction]));
+            }
+            group.try_sleep(&self.node_liveness, self.now, ticked, out);
+        }
+        set_contains(&mut self.awake, id, !group.is_asleep());
+        set_contains(&mut self.unsynced, id, is_active && group.has_unsynced_records());
+        set_contains(
+            &mut self.batching,
+            id,
+            is_active && group.has_proposals_in_flight(),
+        );
+    }
+
     /// Handles [`Input::TrimLog`]: if the log is large, drops the entries that were applied before the
     /// previous trim.
-    fn trim_log(&mut self) -> Result<(), Fatal> {
+    fn trim_log(&mut self, out: &mut Output) {
         // Even a fully purged log counts one extra file, into which raft-engine moves old records that are
         // still needed. That file does not make the log large.
         let used_bytes = self.log.used_bytes();
         let is_large = used_bytes > self.config.log.purge_bytes + self.config.log.file_bytes;
-        let mut batch = self.log.new_batch();
+        self.compaction_jobs += 1;
+        let job = self.compaction_jobs;
+        let mut compactions = Vec::new();
         for group in self.groups.values_mut().filter(|group| !group.has_ended()) {
             // Called even for a small log, because it records the applied index for the next trim.
-            let compact_index = group.next_trim_index(used_bytes, self.now);
+            let index = group.next_trim_index(used_bytes, self.now);
             if is_large {
-                group.compact(&mut batch, compact_index)?;
+                compactions.extend(group.begin_compaction(job, index));
             }
         }
-        self.log.commit(batch)?;
         if is_large {
-            self.log.purge()?;
+            out.jobs
+                .push(self.jobs.checkpoint(job, CompactionCause::Trim, compactions));
+        } else {
+            out.finished_trims += 1;
+        }
+    }
+
+    /// Makes the log and all state machines durable, so that the next start has little to replay. Every job
+    /// must have run or been dropped.
+    pub(crate) fn close(&mut self) -> Result<(), Fatal> {
+        self.collect_job_results(&mut Output::default())?;
+        self.log.writer().sync()?;
+        for group in self.groups.values_mut().filter(|group| !group.has_ended()) {
+            group.persist_machine()?;
         }
         Ok(())
     }
@@ -312,10 +365,10 @@ impl<F: FileSystem> Host<F> {
         let now = self.now;
         match input {
             Input::Tick => self.tick(out)?,
-            // Handled at the end of the round, when no group has work outstanding.
-            Input::TrimLog => {}
+            Input::TrimLog => self.trim_log(out),
             Input::Clock(reading) => self.lease_clock = Some(reading),
             Input::Unreachable { node } => {
+                self.touched.extend(&self.awake);
                 for_each_active(&mut self.groups, &self.awake, |group| {
                     group.report_unreachable(node);
                     Ok(())
@@ -411,13 +464,23 @@ impl<F: FileSystem> Host<F> {
     }
 
     pub(crate) fn sync_latency(&self) -> Arc<crate::log::SyncLatency> {
-        self.log.latency.clone()
+        self.log.writer().latency.clone()
+    }
+
+    /// Returns the groups in which a new proposal would only wait for earlier ones.
+    pub(crate) fn batching_groups(&self) -> &BTreeSet<GroupId> {
+        &self.batching
+    }
+
+    /// Whether any group has yet to apply entries that were committed before the host was opened.
+    pub(crate) fn is_replaying(&self) -> bool {
+        self.groups.values().any(|group| group.is_replaying())
     }
 
     /// Returns the status of a group.
     pub fn status(&self, group: GroupId) -> Option<Status> {
         let status = self.groups.get(&group)?.status(self.now);
-        let times = self.log.times();
+        let times = self.log.writer().times();
         Some(Status {
             log_bytes: self.log.used_bytes(),
             syncs: times.count,
@@ -442,10 +505,5 @@ impl<F: FileSystem> Host<F> {
     pub fn addresses(&self) -> Vec<(NodeId, String)> {
         let members = self.groups.values().flat_map(|g| &g.membership().members);
         members.map(|m| (m.id, m.address.clone())).collect()
-    }
-
-    /// Returns a group's state machine, for tests that inspect it.
-    pub fn machine(&self, group: GroupId) -> Option<&dyn crate::StateMachine> {
-        self.groups.get(&group).map(|group| group.machine())
     }
 }

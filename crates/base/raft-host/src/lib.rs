@@ -4,23 +4,23 @@
 //!
 //! # What it is
 //! The `raft` crate provides the consensus algorithm. This crate provides everything around it: the log on
-//! disk (built on `raft-engine`), group commit (one append and one fsync per round for all groups), applying
-//! entries to a [`StateMachine`], snapshots in checksummed chunks, linearizable reads
+//! disk (built on `raft-engine`), group commit (one append and one fsync for all groups), the connections
+//! between nodes, applying entries to a [`StateMachine`], snapshots in checksummed chunks, linearizable reads
 //! ([`HostHandle::read_index`]), membership changes, leadership transfer, and forwarding of proposals from
 //! followers to the leader.
 //!
 //! # What it deliberately does not know
-//! - Sockets and files: the caller injects a [`Transport`] and raft-engine's `FileSystem`.
+//! - Addresses, certificates and files: the caller injects a [`Transport`] and raft-engine's `FileSystem`.
 //! - Time and randomness: time arrives as [`Input::Tick`], and the caller supplies [`HostConfig::seed`] and
 //!   [`HostConfig::incarnation`], a random number that identifies one start of the process.
 //! - What a command means.
-//! - Authentication: the transport must verify that a message's `from` is its real sender.
+//! - Who may connect: the service admits each sender ([`net::receive`]).
 //!
 //! # Entry points
-//! - [`Host`]: the single-threaded, deterministic core, `Host::round(inputs) -> outputs`. The simulator
-//!   drives it directly.
+//! - [`Host`]: the single-threaded, deterministic core, `Host::round(inputs) -> outputs`. It returns
+//!   blocking work as [`Job`]s. The simulator drives it directly.
 //! - [`start`]: the same core on its own thread, behind a cloneable [`HostHandle`]. Production uses this.
-//! - [`outbox`]: batching and reconnection for a transport's queue to one peer.
+//! - [`net`]: opens and accepts connections, and hands them to the host's thread.
 //! - [`offline`]: access to the logs of stopped hosts, for backup tools and for recovery from a lost
 //!   majority.
 //!
@@ -35,25 +35,30 @@
 //! 5. **Node ids are never reused**, which the caller must ensure. A node that lost its disk or was removed
 //!    rejoins under a new id. Under its old id it could vote twice in a term, and two leaders could be
 //!    elected.
+//! 6. An entry may be applied before this node's log has it on disk, but its effects reach the disk only
+//!    afterwards ([`StateMachine::set_log_sync`]).
 //!
 //! ```text
-//!   callers --HostHandle--> bounded queue --> owner thread: Host::round
-//!                                              | step raft | append+fsync | send | apply | reply
-//!   peers  --HostHandle::step--^               '--> Transport::send --> peers
+//!   callers --HostHandle--> queue --> host thread: Host::round <--> sockets <--> peers
+//!                                       |-- log worker: append and fsync
+//!                                       |-- apply worker: entries that take long
+//!                                       '-- compaction worker: checkpoints, old log files
 //! ```
 
+mod background;
 mod barriers;
 mod config;
 mod convert;
 mod error;
 mod group;
 mod host;
+mod job;
 mod log;
 mod machine;
 mod membership;
+pub mod net;
 mod nodes;
 pub mod offline;
-pub mod outbox;
 mod proposals;
 mod reads;
 mod round;
@@ -68,8 +73,11 @@ pub use config::PlantedBug;
 pub use config::{GroupConfig, HostConfig, LogConfig};
 pub use error::{ConfChangeError, Fatal, OpenError, ProposeError, ReadError, TransferError};
 pub use host::Host;
+pub use job::{Job, JobKind};
 pub use log::SYNC_BUCKETS_US;
-pub use machine::{Committed, MachineError, Payload, SnapshotSink, SnapshotSource, StateMachine};
+pub use machine::{
+    Checkpoint, Committed, LogSync, MachineError, Payload, SnapshotSink, SnapshotSource, StateMachine,
+};
 pub use membership::{ConfChange, Member, Membership, Peer};
 pub use raft_engine::env::{DefaultFileSystem, FileSystem, Handle as FileHandle, Permission, WriteExt};
 pub use round::{AppliedProposal, Input, Output, Reply, RequestId};

@@ -1,6 +1,7 @@
 //! The state machine trait that a replicated service implements.
 
 use std::any::Any;
+use std::sync::Arc;
 
 use bytes::Bytes;
 
@@ -9,8 +10,14 @@ use crate::Membership;
 /// An error from a state machine. It is fatal for the host, because replicas must not diverge.
 pub type MachineError = Box<dyn std::error::Error + Send + Sync>;
 
+/// Makes the entries durable that the log has received so far. It blocks, and can run on any thread.
+pub type LogSync = Arc<dyn Fn() -> Result<(), String> + Send + Sync>;
+
+/// Makes a state durable (fsync), and returns an applied index that is durable then.
+pub type Checkpoint = Box<dyn FnOnce() -> Result<u64, MachineError> + Send>;
+
 /// A deterministic state machine: the same entries in the same order produce the same state and responses on
-/// every member. The host thread owns it. Readers share its underlying storage (through snapshots) and do not
+/// every member. The host owns it. Readers share its underlying storage (through snapshots) and do not
 /// call this trait.
 ///
 /// A state machine need not sync what it applies: after a crash, the log replays everything after
@@ -20,14 +27,31 @@ pub trait StateMachine: Send {
     /// is opened.
     fn applied_index(&self) -> u64;
 
+    /// Called once, when the group is opened. An entry is applied as soon as a majority has it, which may be
+    /// before this node's log has. So the state machine must call `sync_log` before it writes applied state to
+    /// disk. Otherwise a crash could leave the state ahead of the log.
+    fn set_log_sync(&mut self, sync_log: LogSync);
+
+    /// Returns how many of `entries`, from the first, can be applied within about a millisecond each. If that
+    /// is none, the first goes to [`StateMachine::apply_slow`].
+    fn quick_entries(&self, entries: &[Committed<'_>]) -> usize {
+        entries.len()
+    }
+
     /// Applies `entries`, which are consecutive and never empty, and returns exactly one response for each.
     /// The response to a [`Payload::Command`] goes to its proposer if that is waiting on this node; all
     /// others are ignored. Every entry advances the applied index, even if it has no effect.
     fn apply(&mut self, entries: &[Committed<'_>]) -> Result<Vec<Bytes>, MachineError>;
 
-    /// Makes the state durable (fsync) and returns the applied index that is now durable. The log is never
-    /// compacted beyond that index.
-    fn persist(&mut self) -> Result<u64, MachineError>;
+    /// Like [`StateMachine::apply`], for one entry that is not quick. It runs on a worker thread, so that it
+    /// delays neither heartbeats nor other groups.
+    fn apply_slow(&mut self, entry: Committed<'_>) -> Result<Vec<Bytes>, MachineError> {
+        self.apply(&[entry])
+    }
+
+    /// Returns a function that makes the current state durable. It runs on a worker thread, while further
+    /// entries are applied. The log is never compacted beyond the index that it returns.
+    fn checkpoint(&mut self) -> Checkpoint;
 
     /// Returns a consistent snapshot of the applied state. It is read in chunks while further entries are
     /// applied.

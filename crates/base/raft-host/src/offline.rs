@@ -16,9 +16,6 @@ use crate::round::Output;
 pub use crate::status::LogSummary;
 use crate::{Fatal, GroupConfig, GroupId, HostConfig, LogConfig, Membership, OpenError, Peer};
 
-/// Upper bound on the apply loop. Each round applies at least one entry and up to 16 MiB of entries.
-const MAX_ROUNDS: u64 = 1 << 32;
-
 /// Why [`force_apply`] failed.
 #[derive(Debug, thiserror::Error)]
 pub enum OfflineError {
@@ -43,7 +40,7 @@ pub enum OfflineError {
 
 /// Returns a summary of `group` in the log in `dir`, or `None` if the log has no record of it. Like a normal
 /// start, this truncates a torn tail and fails while another process has the log open.
-pub fn inspect<F: FileSystem>(
+pub fn inspect<F: FileSystem + 'static>(
     dir: &Path,
     config: &LogConfig,
     file_system: Arc<F>,
@@ -74,7 +71,7 @@ fn run_on_new_thread<T: Send>(work: impl FnOnce() -> T + Send) -> T {
 
 /// Creates a log in `dir` for a group with the members `initial`. All members must use the same list. Their
 /// state machines must hold the same state, at applied index 0 or at index 1, where a new log starts.
-pub fn bootstrap<F: FileSystem>(
+pub fn bootstrap<F: FileSystem + 'static>(
     dir: &Path,
     config: &LogConfig,
     file_system: Arc<F>,
@@ -95,7 +92,7 @@ pub fn bootstrap<F: FileSystem>(
 
 /// Applies every entry in the log, committed or not, and makes the state machine durable. The module
 /// documentation says when this is safe.
-pub fn force_apply<F: FileSystem>(
+pub fn force_apply<F: FileSystem + 'static>(
     config: &HostConfig,
     file_system: Arc<F>,
     group: GroupConfig,
@@ -103,7 +100,7 @@ pub fn force_apply<F: FileSystem>(
     run_on_new_thread(|| apply_everything(config, file_system, group))
 }
 
-fn apply_everything<F: FileSystem>(
+fn apply_everything<F: FileSystem + 'static>(
     config: &HostConfig,
     file_system: Arc<F>,
     group: GroupConfig,
@@ -116,17 +113,18 @@ fn apply_everything<F: FileSystem>(
     let mut group = Group::open(config, &mut log, group, ReplayMode::Everything)?;
     // No ticks pass offline.
     let now = 0;
-    for _ in 0..MAX_ROUNDS {
+    let clock = None;
+    loop {
         // The output is discarded: there are no peers to send to and no callers to reply to.
         let mut out = Output::default();
-        let mut batch = log.new_batch();
-        let has_work = group.begin_ready(&mut log, &mut batch, now, &mut out)?;
-        if !has_work {
+        let has_more = group.advance(&mut log, now, clock, &mut out)?;
+        if let Some(apply) = group.take_slow_apply() {
+            group.finish_slow_apply(apply.run(), &mut out)?;
+        } else if !has_more {
             break;
         }
-        log.commit(batch)?;
-        group.finish_ready(&mut log, now, &mut out)?;
     }
+    log.writer().sync()?;
     let (applied, last) = group.applied_and_last_index();
     if applied != last {
         return Err(OfflineError::Stuck {

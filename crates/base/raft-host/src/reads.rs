@@ -46,6 +46,10 @@ impl Reads {
         self.waiting.push(Read { request, deadline });
     }
 
+    pub(crate) fn has_waiting(&self) -> bool {
+        !self.waiting.is_empty()
+    }
+
     pub(crate) fn is_empty(&self) -> bool {
         self.waiting.is_empty() && self.in_flight.is_empty() && self.confirmed.is_empty()
     }

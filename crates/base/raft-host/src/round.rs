@@ -5,7 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use crate::{
-    ConfChange, ConfChangeError, GroupId, LeaderInfo, Membership, NodeId, PeerMessage, ProposeError,
+    ConfChange, ConfChangeError, GroupId, Job, LeaderInfo, Membership, NodeId, PeerMessage, ProposeError,
     ReadError, TransferError,
 };
 
@@ -128,4 +128,10 @@ pub struct Output {
     pub memberships: Vec<(GroupId, Membership)>,
     /// Groups that do not run on this node but received a message, each with the message's sender.
     pub unknown_groups: Vec<(GroupId, NodeId)>,
+    /// Blocking work to run. Another round must follow each job.
+    pub jobs: Vec<Job>,
+    /// Number of [`Input::TrimLog`] requests that completed.
+    pub finished_trims: usize,
+    /// Whether work is left, so that another round must follow even without an input.
+    pub is_unfinished: bool,
 }

@@ -465,8 +465,10 @@ mod tests {
             Ok(Vec::new())
         }
 
-        fn persist(&mut self) -> Result<u64, MachineError> {
-            Ok(0)
+        fn set_log_sync(&mut self, _: crate::LogSync) {}
+
+        fn checkpoint(&mut self) -> crate::Checkpoint {
+            Box::new(|| Ok(0))
         }
 
         fn snapshot(&mut self) -> Result<Box<dyn SnapshotSource>, MachineError> {

@@ -1,14 +1,12 @@
-//! The trait through which a host sends messages to its peers.
+//! The trait through which a host reaches the peers to which it has no socket.
 
 use crate::{GroupId, NodeId, PeerMessage};
 
-/// Sends messages to other members. Its methods are called on the host thread and must not block. Raft
-/// tolerates messages that are lost, delayed, reordered or duplicated.
-///
-/// The receiving side passes messages to [`crate::HostHandle::step`], after it has verified `message.from`
-/// against the peer's certificate.
+/// Reaches other members. Its methods are called on the host thread and must not block. Raft tolerates
+/// messages that are lost, delayed, reordered or duplicated.
 pub trait Transport: Send {
-    /// Queues `message` for node `message.to`, or drops it when the queue is full.
+    /// Called for a message to a node to which the host has no socket. A service queues it for
+    /// [`crate::net::deliver`], which connects, or drops it when that queue is full.
     fn send(&mut self, message: PeerMessage);
 
     /// Called when a member's address is learned or changes (`Some`), or when the member is removed (`None`).

@@ -2,8 +2,12 @@
 //! one node. Unless a test says otherwise, every host runs the one group `GROUP`.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "tests")]
 
+#[path = "threads/background.rs"]
+mod background;
 #[path = "threads/removal.rs"]
 mod removal;
+#[path = "threads/sockets.rs"]
+mod sockets;
 
 use std::any::Any;
 use std::collections::HashMap;
@@ -16,9 +20,9 @@ use bytes::Bytes;
 use raft::eraftpb::MessageType;
 use raft_host::wire::{Body, Entry, PeerMessage, RaftMessage};
 use raft_host::{
-    AppliedProposal, Committed, ConfChange, ConfChangeError, DefaultFileSystem, GroupConfig, HostConfig,
-    HostHandle, LogConfig, MachineError, NodeId, OpenError, Payload, Peer, ProposeError, SnapshotSink,
-    SnapshotSource, StateMachine, TransferError, Transport,
+    AppliedProposal, Checkpoint, Committed, ConfChange, ConfChangeError, DefaultFileSystem, GroupConfig,
+    Host, HostConfig, HostHandle, Input, LogConfig, LogSync, MachineError, NodeId, OpenError, Output,
+    Payload, Peer, ProposeError, SnapshotSink, SnapshotSource, StateMachine, TransferError, Transport,
 };
 use test_env::wait;
 
@@ -29,6 +33,8 @@ const UNKNOWN_NODE: NodeId = 77;
 const NEW_NODE: NodeId = 4;
 /// The initial voters that a node is given when it joins a running group.
 const NO_INITIAL_VOTERS: &[Peer] = &[];
+/// The command that a `LineMachine` does not apply on the host's thread.
+const SLOW_COMMAND: &[u8] = b"slow";
 const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A state machine that records every command as a line of text. Clones share the state, so a test can
@@ -68,8 +74,16 @@ impl StateMachine for LineMachine {
         Ok(responses)
     }
 
-    fn persist(&mut self) -> Result<u64, MachineError> {
-        Ok(self.applied_index())
+    fn set_log_sync(&mut self, _: LogSync) {}
+
+    fn quick_entries(&self, entries: &[Committed<'_>]) -> usize {
+        let is_slow = |entry: &Committed<'_>| matches!(entry.payload, Payload::Command(SLOW_COMMAND));
+        entries.iter().position(is_slow).unwrap_or(entries.len())
+    }
+
+    fn checkpoint(&mut self) -> Checkpoint {
+        let applied = self.applied_index();
+        Box::new(move || Ok(applied))
     }
 
     fn snapshot(&mut self) -> Result<Box<dyn SnapshotSource>, MachineError> {
@@ -932,6 +946,20 @@ async fn the_log_is_retained_for_a_member_that_receives_a_snapshot() {
     .await;
 }
 
+/// Runs the jobs in `output` and the rounds that follow them, until the host is idle. Returns `output` with
+/// the messages and replies of those rounds.
+fn settle(host: &mut Host<DefaultFileSystem>, mut output: Output) -> Output {
+    while !output.jobs.is_empty() || output.is_unfinished {
+        output.jobs.drain(..).for_each(raft_host::Job::run);
+        let next = host.round([]).unwrap();
+        output.messages.extend(next.messages);
+        output.replies.extend(next.replies);
+        output.jobs = next.jobs;
+        output.is_unfinished = next.is_unfinished;
+    }
+    output
+}
+
 /// When a round sent messages, relative to the sync of its log writes.
 struct Sent {
     before_sync: bool,
@@ -940,19 +968,16 @@ struct Sent {
 
 #[test]
 fn appends_are_sent_before_the_sync_only_if_their_term_is_durable() {
-    use raft_host::{Host, Input};
-
     let dir = tempfile::tempdir().unwrap();
     let open = || {
         let group = group_config(&[peer(1)], &LineMachine::default());
         Host::open(config(1, dir.path()), Arc::new(DefaultFileSystem), vec![group]).unwrap()
     };
-    // This test drives the host without a thread. A round handles the inputs and syncs the log.
-    let round = |host: &mut Host<_>, inputs| {
-        let mut early_messages = Vec::new();
-        let final_output = host
-            .round(inputs, &mut |output| early_messages.append(&mut output.messages))
-            .unwrap();
+    // This test drives the host without a thread. A round handles the inputs, and its jobs sync the log.
+    let round = |host: &mut Host<_>, inputs: Vec<Input>| {
+        let mut output = host.round(inputs).unwrap();
+        let early_messages = std::mem::take(&mut output.messages);
+        let final_output = settle(host, output);
         Sent {
             before_sync: !early_messages.is_empty(),
             after_sync: !final_output.messages.is_empty(),

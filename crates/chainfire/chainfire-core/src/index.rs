@@ -4,9 +4,8 @@
 //! do not touch storage. Past versions are only in storage (see
 //! [`crate::storage::RevisionReader::versions_at`]).
 
-use std::collections::BTreeMap;
-
 use bytes::Bytes;
+use imbl::OrdMap;
 
 use crate::{Event, EventKind, EventRevision, KeyRange};
 
@@ -48,10 +47,10 @@ impl Version {
     }
 }
 
-/// The live keys with their versions.
+/// The live keys with their versions. A clone is cheap, and shares the keys that neither copy changes.
 #[derive(Debug, Default, Clone)]
 pub struct KeyIndex {
-    keys: BTreeMap<Bytes, Version>,
+    keys: OrdMap<Bytes, Version>,
 }
 
 impl KeyIndex {
@@ -88,10 +87,18 @@ impl KeyIndex {
 
     /// Iterates over the keys of a range in order, with their current versions.
     pub fn range<'a>(&'a self, keys: &'a KeyRange) -> impl Iterator<Item = (&'a Bytes, Version)> + 'a {
-        // An empty range has no bounds, and yields nothing.
-        keys.bounds()
+        // A lookup costs much less than an iterator. An empty range has no bounds, and yields nothing.
+        let (single, bounds) = if keys.is_single() {
+            (self.keys.get_key_value(keys.start().as_ref()), None)
+        } else {
+            (None, keys.bounds())
+        };
+        let several = bounds
             .into_iter()
-            .flat_map(|bounds| self.keys.range::<[u8], _>(bounds))
+            .flat_map(|bounds| self.keys.range::<_, [u8]>(bounds));
+        single
+            .into_iter()
+            .chain(several)
             .map(|(key, version)| (key, *version))
     }
 

@@ -3,9 +3,8 @@
 //! Deadlines are not part of the replicated state. Only the remaining time of leases that are not being
 //! renewed is checkpointed (see [`crate::timers`]).
 
-use std::collections::{BTreeMap, BTreeSet};
-
 use bytes::Bytes;
+use imbl::{OrdMap, OrdSet};
 
 use crate::OpError;
 
@@ -25,7 +24,7 @@ pub struct Lease {
     /// The checkpointed remaining time, which a new leader starts from. 0 means the full TTL.
     pub remaining_s: i64,
     /// The keys that are deleted when the lease ends.
-    pub keys: BTreeSet<Bytes>,
+    pub keys: OrdSet<Bytes>,
 }
 
 /// Identifies the lease that a leader decided to expire or checkpoint.
@@ -58,10 +57,10 @@ pub struct SavedLease {
     pub remaining_s: i64,
 }
 
-/// All leases.
+/// All leases. A clone is cheap, and shares the leases that neither copy changes.
 #[derive(Debug, Default, Clone)]
 pub struct Leases {
-    leases: BTreeMap<i64, Lease>,
+    leases: OrdMap<i64, Lease>,
 }
 
 impl Leases {
@@ -84,7 +83,7 @@ impl Leases {
                 generation,
                 ttl_s,
                 remaining_s: 0,
-                keys: BTreeSet::new(),
+                keys: OrdSet::new(),
             },
         );
         Ok(ttl_s)
@@ -98,7 +97,7 @@ impl Leases {
                 generation: saved.generation,
                 ttl_s: saved.ttl_s,
                 remaining_s: saved.remaining_s,
-                keys: BTreeSet::new(),
+                keys: OrdSet::new(),
             },
         );
     }

@@ -22,6 +22,7 @@
 mod alarm;
 pub mod auth;
 pub mod check;
+pub mod cost;
 mod digest;
 pub mod error;
 #[cfg(feature = "planted-bugs")]

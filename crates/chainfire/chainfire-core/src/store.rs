@@ -2,6 +2,8 @@
 //!
 //! A *planted* bug is a deliberate one that verifies the tests. Only test builds can enable one.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
 
 use crate::{
@@ -19,13 +21,14 @@ const NEVER_COMPACTED: i64 = -1;
 /// The lease ID of a key that has no lease.
 const NO_LEASE: i64 = 0;
 
-/// The whole replicated state, with its event history in the storage `S`.
+/// The whole replicated state, with its event history in the storage `S`. A clone is cheap, and
+/// shares what neither copy changes.
 #[derive(Debug, Clone)]
 pub struct Store<S> {
     storage: S,
     index: KeyIndex,
     leases: Leases,
-    auth: Auth,
+    auth: Arc<Auth>,
     revision: i64,
     /// Oldest readable revision, or [`NEVER_COMPACTED`].
     compacted: i64,
@@ -105,7 +108,7 @@ impl<S: RevisionStore> Store<S> {
             storage,
             index: KeyIndex::default(),
             leases: Leases::default(),
-            auth: Auth::default(),
+            auth: Arc::default(),
             revision: 1,
             compacted: NEVER_COMPACTED,
             alarms: Alarms::default(),
@@ -150,7 +153,7 @@ impl<S: RevisionStore> Store<S> {
             revision: saved.revision,
             compacted: saved.compacted,
             alarms: Alarms::restore(saved.alarms),
-            auth: Auth::default(),
+            auth: Arc::default(),
             #[cfg(feature = "planted-bugs")]
             planted: None,
         })
@@ -178,7 +181,7 @@ impl<S: RevisionStore> Store<S> {
     /// those issued after the state was saved.
     pub fn bump_revision(&mut self, revision: i64) {
         assert!(revision > self.revision, "revisions only grow");
-        self.auth.revision += revision.abs_diff(self.revision);
+        Arc::make_mut(&mut self.auth).revision += revision.abs_diff(self.revision);
         self.revision = revision;
         self.compacted = revision;
     }
@@ -208,7 +211,7 @@ impl<S: RevisionStore> Store<S> {
 
     /// Replaces the auth state with one that was loaded from storage.
     pub fn restore_auth(&mut self, auth: Auth) {
-        self.auth = auth;
+        self.auth = Arc::new(auth);
     }
 
     pub fn storage(&self) -> &S {
@@ -344,7 +347,9 @@ impl<S: RevisionStore> Store<S> {
                 self.expire_leases(leases, outcome).map_err(StoreFailure::Storage)
             }
             Command::Auth(command) => {
-                outcome.auth = self.auth.apply(command).map_err(StoreFailure::Refused)?;
+                outcome.auth = Arc::make_mut(&mut self.auth)
+                    .apply(command)
+                    .map_err(StoreFailure::Refused)?;
                 Ok(Reply::Auth)
             }
         }

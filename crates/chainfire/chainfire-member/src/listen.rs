@@ -12,21 +12,23 @@ use std::{
 use axum::Router;
 use hearth_service::{
     external_tls::ExternalTls,
+    raw::{RawService, RawStream},
     server::{
         ConnectionOptions, ExternalClient, ExternalConnection, HANDSHAKE_TIMEOUT, TLS_HANDSHAKE_RECORD,
         log_failed_handshake, log_rejected, serve_external,
     },
     socket::Stream,
     tasks::{Kind, Tasks},
-    tls::common_name,
+    tls::{CommonName, common_name},
 };
+use http::Extensions;
 use nix::sys::socket::{setsockopt, sockopt::Ipv6V6Only};
 use tokio::{
     io::{AsyncBufReadExt, BufReader},
-    net::{TcpListener, TcpSocket, UnixListener},
+    net::{TcpListener, TcpSocket, TcpStream, UnixListener, UnixStream},
     sync::Semaphore,
 };
-use tokio_rustls::TlsAcceptor;
+use tokio_rustls::{TlsAcceptor, server::TlsStream};
 
 const BACKLOG: u32 = 4096;
 /// Delay after a failed accept, so that the loop does not spin when file descriptors run out.
@@ -62,6 +64,18 @@ enum Socket {
     Unix(UnixListener),
 }
 
+enum Accepted {
+    Tcp(TcpStream),
+    Unix(UnixStream),
+}
+
+/// A connection after its handshake.
+enum Secured<S> {
+    Plain(S),
+    /// With the common name of the client's certificate, if that identifies a user.
+    Tls(Box<TlsStream<S>>, Option<CommonName>),
+}
+
 /// A bound port.
 pub struct Listener {
     port: Port,
@@ -71,6 +85,8 @@ pub struct Listener {
 /// The router and the settings that a group of ports share.
 pub struct Service {
     pub router: Router,
+    /// Serves the TCP connections that do not speak HTTP.
+    pub raw_service: Option<RawService>,
     pub tls: Option<ExternalTls>,
     /// Whether the common name of a client certificate identifies an etcd user.
     pub common_name_users: bool,
@@ -113,20 +129,20 @@ fn bind_tcp(address: SocketAddr) -> io::Result<TcpListener> {
 }
 
 impl Socket {
-    async fn accept(&self) -> io::Result<(Box<dyn Stream>, SocketAddr)> {
+    async fn accept(&self) -> io::Result<(Accepted, SocketAddr)> {
         match self {
             Socket::Tcp(listener) => {
                 let (stream, remote) = listener.accept().await?;
                 stream.set_nodelay(true)?;
                 Ok((
-                    Box::new(stream),
+                    Accepted::Tcp(stream),
                     SocketAddr::new(remote.ip().to_canonical(), remote.port()),
                 ))
             }
             Socket::Unix(listener) => {
                 let (stream, _) = listener.accept().await?;
                 // A Unix socket has no IP address, so its client is reported as loopback.
-                Ok((Box::new(stream), (Ipv4Addr::LOCALHOST, 0).into()))
+                Ok((Accepted::Unix(stream), (Ipv4Addr::LOCALHOST, 0).into()))
             }
         }
     }
@@ -169,37 +185,101 @@ impl Service {
             self.tasks.spawn("connection", Kind::Background, async move {
                 // The connection counts against the limit until this task ends.
                 let _slot = slot;
-                let handshake =
-                    tokio::time::timeout(HANDSHAKE_TIMEOUT, service.handshake(&port, stream, remote));
-                let connection = tokio::select! {
-                    result = handshake => result.ok().flatten(),
-                    () = service.tasks.stopping() => None,
-                };
-                if let Some(connection) = connection {
-                    let router = service.router.clone();
-                    let options = service.options.clone();
-                    serve_external(connection, router, options, &service.tasks).await;
+                match stream {
+                    Accepted::Tcp(stream) => service.serve_tcp(&port, stream, remote).await,
+                    Accepted::Unix(stream) => service.serve_unix(&port, stream, remote).await,
                 }
                 Ok(())
             });
         }
     }
 
+    async fn serve_tcp(&self, port: &Port, stream: TcpStream, remote: SocketAddr) {
+        let handshake = async {
+            let mut first_byte = [0];
+            stream
+                .peek(&mut first_byte)
+                .await
+                .ok()
+                .filter(|count| *count == 1)?;
+            self.handshake(port, stream, first_byte[0], remote).await
+        };
+        let (mut stream, common_name) = match self.within_handshake_timeout(handshake).await {
+            Some(Secured::Plain(stream)) => (RawStream::Plain(stream), None),
+            Some(Secured::Tls(stream, common_name)) => (RawStream::tls(*stream), common_name),
+            None => return,
+        };
+        let client = ExternalClient {
+            encrypted: matches!(stream, RawStream::Tls(_)),
+        };
+        if let Some(raw_service) = &self.raw_service
+            && stream.starts_with_marker(&self.tasks).await
+        {
+            let mut extensions = Extensions::new();
+            extensions.insert(client);
+            return raw_service.serve(stream, extensions, self.tasks.stopping()).await;
+        }
+        let stream = stream.into_stream();
+        self.serve_http(ExternalConnection {
+            stream,
+            remote,
+            client,
+            common_name,
+        })
+        .await;
+    }
+
+    async fn serve_unix(&self, port: &Port, stream: UnixStream, remote: SocketAddr) {
+        let handshake = async {
+            // A one-byte buffer is enough to peek at the first byte. Later, larger reads bypass it.
+            let mut stream = BufReader::with_capacity(1, stream);
+            let first_byte = *stream.fill_buf().await.ok()?.first()?;
+            self.handshake(port, stream, first_byte, remote).await
+        };
+        let Some(secured) = self.within_handshake_timeout(handshake).await else {
+            return;
+        };
+        let client = ExternalClient {
+            encrypted: matches!(secured, Secured::Tls(..)),
+        };
+        let (stream, common_name): (Box<dyn Stream>, _) = match secured {
+            Secured::Plain(stream) => (Box::new(stream), None),
+            Secured::Tls(stream, common_name) => (stream, common_name),
+        };
+        self.serve_http(ExternalConnection {
+            stream,
+            remote,
+            client,
+            common_name,
+        })
+        .await;
+    }
+
+    async fn serve_http(&self, connection: ExternalConnection) {
+        serve_external(connection, self.router.clone(), self.options.clone(), &self.tasks).await;
+    }
+
+    /// Returns `None` if the handshake takes too long, or the tasks stop first.
+    async fn within_handshake_timeout<T>(&self, handshake: impl Future<Output = Option<T>>) -> Option<T> {
+        tokio::select! {
+            result = tokio::time::timeout(HANDSHAKE_TIMEOUT, handshake) => result.ok().flatten(),
+            () = self.tasks.stopping() => None,
+        }
+    }
+
     /// Detects TLS from the client's first byte, and completes the handshake. Returns `None` if it fails, or
     /// if the port does not accept the client's protocol.
-    async fn handshake(
+    async fn handshake<S: Stream>(
         &self,
         port: &Port,
-        stream: Box<dyn Stream>,
+        stream: S,
+        first_byte: u8,
         remote: SocketAddr,
-    ) -> Option<ExternalConnection> {
-        // A one-byte buffer is enough to peek at the first byte. Later, larger reads bypass it.
-        let mut stream = BufReader::with_capacity(1, stream);
-        let first_byte = *stream.fill_buf().await.ok()?.first()?;
+    ) -> Option<Secured<S>> {
         let encrypted = first_byte == TLS_HANDSHAKE_RECORD;
         // Plain text on a TLS-only port is also given to TLS, so that it is logged as a failed handshake.
         let use_tls = port.tls && (encrypted || !port.plaintext);
-        let (stream, common_name): (Box<dyn Stream>, _) = match &self.tls {
+        match &self.tls {
             Some(tls) if use_tls => {
                 let stream = TlsAcceptor::from(tls.server_config()).accept(stream).await;
                 let stream = stream
@@ -210,19 +290,13 @@ impl Service {
                     Some([leaf, ..]) if self.common_name_users => common_name(leaf),
                     _ => None,
                 };
-                (Box::new(stream), name)
+                Some(Secured::Tls(Box::new(stream), name))
             }
-            _ if !encrypted && port.plaintext => (Box::new(stream), None),
+            _ if !encrypted && port.plaintext => Some(Secured::Plain(stream)),
             _ => {
                 log_rejected(&remote, &"the client sent TLS to a plain-text port; use http://");
-                return None;
+                None
             }
-        };
-        Some(ExternalConnection {
-            stream,
-            remote,
-            client: ExternalClient { encrypted },
-            common_name,
-        })
+        }
     }
 }

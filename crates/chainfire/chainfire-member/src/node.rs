@@ -14,7 +14,7 @@ use std::{
 };
 
 use chainfire_client::wire::etcdserverpb as pb;
-use chainfire_core::{Alarm, AlarmKind, OpError, Range, RangeOutcome, auth::Principal};
+use chainfire_core::{Alarm, AlarmKind, OpError, Range, RangeOutcome, RangePlan, Store, auth::Principal};
 use hearth_service::SyncArc;
 use hearth_service::clock::next_tick;
 use hearth_service::tasks::Tasks;
@@ -40,6 +40,7 @@ use crate::{
         error::StorageError,
         machine::SharedState,
         record::{LogBody, LogRecord, ReplyBody, ReplyRecord},
+        storage::EngineStore,
         tables::Tables,
     },
     tuning::Tuning,
@@ -49,13 +50,17 @@ pub use crate::peer::wire::GROUP;
 
 /// Delay before retrying a proposal that was definitely not applied.
 const PROPOSE_RETRY_DELAY: Duration = Duration::from_millis(50);
-/// A range with more pairs than this is fetched on a blocking thread.
-const MAX_INLINE_PAIRS: usize = 256;
 /// Maximum number of attempts at a range read that a concurrent compaction keeps invalidating.
 const MAX_REPLANS: usize = 8;
 /// The disk counts as full, and writes are refused, when it has less free space than this.
 const MIN_FREE_BYTES: u64 = 64 << 20;
 const SPACE_CHECK_INTERVAL: Duration = Duration::from_secs(2);
+
+enum RangeRead {
+    Planned(RangePlan),
+    /// The read must be planned on this copy of the store, on a blocking thread.
+    Large(Box<Store<EngineStore>>),
+}
 
 /// A handle to this member. Clones share the same state.
 #[derive(Clone)]
@@ -191,15 +196,16 @@ impl Node {
     async fn read_page(&self, range: &Range, count: i64) -> Result<RangeOutcome, Status> {
         let limit = usize::try_from(range.limit).unwrap_or(usize::MAX);
         let keys_only = range.keys_only;
-        let page = self
-            .shared
-            .store()
-            .page(&range.keys, range.revision, limit)
-            .map_err(status)?;
-        let revision = page.store_revision;
+        let store = self.shared.store().clone();
+        let revision = store.revision();
+        let keys = range.keys.clone();
+        let read_revision = range.revision;
         let max_bytes = usize::MAX;
-        let fetch = move |tables: &Tables| page.fetch(tables, keys_only, max_bytes);
-        let fetched = self.scan(fetch).await?;
+        let read = move |tables: &Tables| match store.page(&keys, read_revision, limit) {
+            Ok(page) => page.fetch(tables, keys_only, max_bytes).map(Ok),
+            Err(refusal) => Ok(Err(refusal)),
+        };
+        let fetched = self.scan(read).await?.map_err(status)?;
         // `None` means that a compaction has removed the list's revision.
         let (kvs, more) = fetched.ok_or_else(|| status(OpError::Compacted))?;
         Ok(RangeOutcome {
@@ -213,13 +219,28 @@ impl Node {
     /// Reads a range and counts all of its keys, including those beyond the limit.
     async fn read_and_count(&self, range: &Range) -> Result<RangeOutcome, Status> {
         for _ in 0..MAX_REPLANS {
-            // The plan is made in memory, under the store's lock. The values are fetched without the lock.
-            let plan = self.shared.store().plan(range).map_err(status)?;
-            let fetched = if plan.cost() <= MAX_INLINE_PAIRS {
-                plan.fetch(&self.shared.tables)
-                    .map_err(|error| storage_status(&error))?
-            } else {
-                self.scan(move |tables| plan.fetch(tables)).await?
+            // A small read is planned under the store's lock, and a large one on a copy of the store. The
+            // values are fetched without the lock.
+            let read = {
+                let store = self.shared.store();
+                if store.is_large_range(range) {
+                    RangeRead::Large(Box::new(store.clone()))
+                } else {
+                    RangeRead::Planned(store.plan(range).map_err(status)?)
+                }
+            };
+            let fetched = match read {
+                RangeRead::Planned(plan) => plan
+                    .fetch(&self.shared.tables)
+                    .map_err(|error| storage_status(&error))?,
+                RangeRead::Large(store) => {
+                    let range = range.clone();
+                    let read = move |tables: &Tables| match store.plan(&range) {
+                        Ok(plan) => plan.fetch(tables).map(Ok),
+                        Err(refusal) => Ok(Err(refusal)),
+                    };
+                    self.scan(read).await?.map_err(status)?
+                }
             };
             // `None` means that a compaction ran between planning and fetching, so plan again.
             if let Some(outcome) = fetched {

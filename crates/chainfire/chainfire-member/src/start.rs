@@ -12,6 +12,7 @@ use chainfire_client::wire::etcdserverpb::{
 };
 use hearth_service::{
     health::Health,
+    raw::RawService,
     server::Dispatch,
     tasks::{Kind, Tasks},
 };
@@ -53,7 +54,7 @@ use crate::{
         dialer::Dialer,
         outbox::{MAX_FRAME_BYTES, Outbox, Peers},
         round_trip,
-        service::PeerService,
+        service::{PeerService, raft_connections},
         wire::{Sender, peer_server::PeerServer},
     },
     proposal_metrics::ProposalMetrics,
@@ -100,6 +101,8 @@ pub struct RunningMember {
     /// The KV, Watch and Lease services. They have no admission checks yet; [`with_admission`] adds those.
     pub routes: Routes,
     pub peer_router: Router,
+    /// Serves the peer port's connections for Raft's messages.
+    pub raft_connections: RawService,
     /// Time that in-flight client calls get to finish at shutdown.
     pub drain_timeout: Duration,
 }
@@ -141,6 +144,7 @@ pub async fn start(
     let peer_service = PeerServer::new(PeerService::new(node.clone(), lessor, changer.clone()))
         .max_decoding_message_size(MAX_FRAME_BYTES);
     Ok(RunningMember {
+        raft_connections: raft_connections(node.clone()),
         node,
         changer,
         health,

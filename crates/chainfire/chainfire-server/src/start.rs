@@ -24,6 +24,7 @@ use chainfire_member::{
 };
 use hearth_service::{
     health,
+    raw::RawService,
     server::{Dispatch, Listener, ServeOptions, serve},
     tasks::{Kind, RoleFuture, Tasks},
     tls::{ClientAuth, Identity, TlsError},
@@ -105,7 +106,9 @@ async fn run_with(config: Config, tasks: Tasks, storage: LogStorage) -> Result<(
         ..ServeOptions::tls(identity, ClientAuth::Required)
     };
     let peer_tasks = tasks.dependency_group();
-    let peer_port = peer_port.with_dispatch(Dispatch::Inline);
+    let peer_port = peer_port
+        .with_dispatch(Dispatch::Inline)
+        .with_raw_service(started.raft_connections);
     let peers = serve(peer_port, started.peer_router, peer_options, peer_tasks.clone());
     peer_tasks.spawn("peer port", Kind::Critical, async move { Ok(peers.await?) });
     Ok(())
@@ -144,6 +147,8 @@ pub(crate) struct StartedMember {
     pub(crate) probe_router: Router,
     /// Must be served in the tasks that stop last (`Tasks::dependency_group`).
     pub(crate) peer_router: Router,
+    /// Belongs on the same port as `peer_router`.
+    pub(crate) raft_connections: RawService,
     pub(crate) max_clients: usize,
     /// How long in-flight client calls may take to finish at shutdown.
     pub(crate) drain: Duration,
@@ -187,6 +192,7 @@ pub(crate) async fn start_member(
         client_dispatch,
         probe_router,
         peer_router: running.peer_router,
+        raft_connections: running.raft_connections,
         node,
         max_clients,
         drain: running.drain_timeout,

@@ -9,7 +9,9 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
 use chainfire_member::simulation::Member;
-use raft_host::{Committed, MachineError, Payload, SnapshotSink, SnapshotSource, StateMachine};
+use raft_host::{
+    Checkpoint, Committed, LogSync, MachineError, Payload, SnapshotSink, SnapshotSource, StateMachine,
+};
 use testkit::sim::SharedJournal;
 
 /// A log entry, with its result on the first member that applied it.
@@ -61,14 +63,15 @@ pub(crate) struct AuditedMachine {
     pub(crate) applied: u64,
 }
 
-impl StateMachine for AuditedMachine {
-    fn applied_index(&self) -> u64 {
-        self.inner.applied_index()
-    }
-
-    fn apply(&mut self, entries: &[Committed<'_>]) -> Result<Vec<Bytes>, MachineError> {
+impl AuditedMachine {
+    /// Calls `apply`, which applies `entries`, and records its results.
+    fn apply_with(
+        &mut self,
+        entries: &[Committed<'_>],
+        apply: impl FnOnce(&mut dyn StateMachine) -> Result<Vec<Bytes>, MachineError>,
+    ) -> Result<Vec<Bytes>, MachineError> {
         let revision_before = self.member.revision();
-        let results = self.inner.apply(entries)?;
+        let results = apply(self.inner.as_mut())?;
         // Members reclaim space at different indices, to check that nothing visible to clients depends on
         // reclamation.
         let should_reclaim = entries
@@ -113,9 +116,32 @@ impl StateMachine for AuditedMachine {
         }
         Ok(results)
     }
+}
 
-    fn persist(&mut self) -> Result<u64, MachineError> {
-        self.inner.persist()
+impl StateMachine for AuditedMachine {
+    fn applied_index(&self) -> u64 {
+        self.inner.applied_index()
+    }
+
+    fn set_log_sync(&mut self, sync_log: LogSync) {
+        self.inner.set_log_sync(sync_log);
+    }
+
+    fn quick_entries(&self, entries: &[Committed<'_>]) -> usize {
+        let simulated = testkit::sim::quick_entries(self.node, entries);
+        simulated.min(self.inner.quick_entries(entries))
+    }
+
+    fn apply(&mut self, entries: &[Committed<'_>]) -> Result<Vec<Bytes>, MachineError> {
+        self.apply_with(entries, |machine| machine.apply(entries))
+    }
+
+    fn apply_slow(&mut self, entry: Committed<'_>) -> Result<Vec<Bytes>, MachineError> {
+        self.apply_with(&[entry], |machine| machine.apply_slow(entry))
+    }
+
+    fn checkpoint(&mut self) -> Checkpoint {
+        self.inner.checkpoint()
     }
 
     fn snapshot(&mut self) -> Result<Box<dyn SnapshotSource>, MachineError> {

@@ -212,7 +212,11 @@ impl Service for Chainfire {
     fn open(&mut self, boot: &BootContext<'_>) -> Result<(Vec<GroupConfig>, MemberView), String> {
         let clock = Arc::new(AtomicU64::new(0));
         let injected_bug = self.bug.and_then(Bug::state_machine_bug);
-        let (inner, member) = Member::open(Engine::memory(boot.disk), clock.clone(), injected_bug)?;
+        let (inner, member) = Member::open(
+            Engine::memory_buffered(boot.disk, testkit::sim::ENGINE_BUFFER_BYTES),
+            clock.clone(),
+            injected_bug,
+        )?;
         let machine = AuditedMachine {
             node: boot.node,
             applied: inner.applied_index(),

@@ -368,7 +368,7 @@ fn a_region_absorbs_only_a_neighbor_that_is_frozen_on_this_store() {
         let mut replica = Replica::new(&[target.clone(), local_source.clone()]);
         let outcome = replica.apply_at_version(VERSION, Some(CommandAction::Absorb(frozen.clone())));
         assert_eq!(outcome.is_ok(), is_absorbed, "{outcome:?}");
-        replica.machine.persist().unwrap();
+        replica.machine.checkpoint()().unwrap();
         let only_target_remains = replica.durable_regions() == [1];
         assert_eq!(only_target_remains, is_absorbed);
     }

@@ -21,7 +21,10 @@ use flaredb_core::region::{Region, Replica};
 use flaredb_core::txn;
 use kv_engine::Batch;
 use prost::Message;
-use raft_host::{Committed, MachineError, Membership, Payload, SnapshotSink, SnapshotSource, StateMachine};
+use raft_host::{
+    Checkpoint, Committed, LogSync, MachineError, Membership, Payload, SnapshotSink, SnapshotSource,
+    StateMachine,
+};
 use tokio::sync::Notify;
 
 use crate::load::Load;
@@ -731,9 +734,31 @@ impl StateMachine for RegionMachine {
         Ok(self.apply_all(entries)?)
     }
 
-    fn persist(&mut self) -> Result<u64, MachineError> {
-        self.tables.engine.persist()?;
-        Ok(self.applied_index)
+    fn set_log_sync(&mut self, sync_log: LogSync) {
+        self.tables.engine.set_write_ahead(sync_log);
+    }
+
+    fn quick_entries(&self, entries: &[Committed<'_>]) -> usize {
+        if self.tables.engine.is_backlogged() {
+            return 0;
+        }
+        // A split waits for a checkpoint.
+        let is_split = |entry: &Committed<'_>| matches!(entry.payload, Payload::Command(data) if Command::is_split(data));
+        entries.iter().position(is_split).unwrap_or(entries.len())
+    }
+
+    fn apply_slow(&mut self, entry: Committed<'_>) -> Result<Vec<Bytes>, MachineError> {
+        self.tables.engine.wait_for_room()?;
+        self.apply(&[entry])
+    }
+
+    fn checkpoint(&mut self) -> Checkpoint {
+        let engine = self.tables.engine.clone();
+        let applied = self.applied_index;
+        Box::new(move || {
+            engine.persist()?;
+            Ok(applied)
+        })
     }
 
     fn snapshot(&mut self) -> Result<Box<dyn SnapshotSource>, MachineError> {

@@ -1,8 +1,8 @@
-//! Sends Raft messages to other stores. Each peer has one channel and one long-lived stream, shared by all
-//! regions.
+//! Opens the connections on which Raft's thread sends to other stores. Each peer has one, shared by all
+//! regions. A message passes through here only while there is no connection to its store.
 //!
 //! ```text
-//!   Raft's thread --Outbox::send--> shared queue --Router--> per-store queue --deliver--> Deliver stream
+//!   Raft's thread --Outbox::send--> shared queue --Router--> per-store queue --> raft_host::net::deliver
 //! ```
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -12,10 +12,13 @@ use std::time::Duration;
 use bytes::Bytes;
 use flaredb_client::wire::own::peer_client::PeerClient;
 use flaredb_client::wire::own::{Frame, Sender};
-use hearth_service::client::{ChannelOptions, channel};
+use futures::StreamExt;
+use hearth_service::client::{ChannelOptions, ConnectError, Security, channel, connect_raw};
+use hearth_service::raw::RawStream;
 use hearth_service::tasks::{Kind, Tasks};
 use hearth_service::tls::Identity;
-use raft_host::outbox::{PeerLink, deliver};
+use prost::Message;
+use raft_host::net::{PeerLink, deliver};
 use raft_host::{GroupId, HostHandle, NodeId, PeerMessage, Transport};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
@@ -28,8 +31,8 @@ pub(crate) const STORE_IDENTITY: &str = "service/flaredb";
 const ROUTER_QUEUE_CAPACITY: usize = 16_384;
 /// Capacity of the message queue for each peer store.
 const STORE_QUEUE_CAPACITY: usize = 8_192;
-/// Maximum size of an incoming frame. It must fit the largest log entry and the append message that carries
-/// it.
+/// Maximum size of an incoming message or gRPC frame. It must fit the largest log entry and the append that
+/// carries it.
 pub(crate) const MAX_FRAME_BYTES: usize = 32 << 20;
 /// Capacity of the queue of notifications about messages for unknown regions.
 const UNKNOWN_GROUP_QUEUE_CAPACITY: usize = 256;
@@ -176,6 +179,9 @@ impl Router {
         let (queue, receiver) = mpsc::channel(STORE_QUEUE_CAPACITY);
         let link = Link {
             store,
+            address: address.to_owned(),
+            identity: self.identity.clone(),
+            options,
             client: PeerClient::new(channel),
             sender: self.sender,
         };
@@ -195,29 +201,38 @@ impl Router {
     }
 }
 
-/// The stream to one store.
+/// The connection to one store.
 struct Link {
     store: u64,
+    address: String,
+    identity: Identity,
+    options: ChannelOptions,
     client: PeerClient<Channel>,
     sender: Sender,
 }
 
 impl PeerLink for Link {
-    type Frame = Frame;
-    type Error = Status;
-
-    fn frame(&self, messages: Vec<Bytes>, is_first: bool) -> Frame {
-        let sender = is_first.then_some(self.sender);
-        Frame { messages, sender }
+    async fn connect(&self) -> Result<RawStream, ConnectError> {
+        connect_raw(
+            &self.address,
+            Security::Identity(self.identity.clone()),
+            &self.options,
+        )
+        .await
     }
 
-    async fn stream(&self, frames: mpsc::Receiver<Frame>) -> Status {
-        let error = self
-            .client
-            .clone()
-            .deliver(ReceiverStream::new(frames))
-            .await
-            .err();
+    fn greeting(&self) -> Vec<u8> {
+        self.sender.encode_to_vec()
+    }
+
+    async fn stream_over_grpc(&self, batches: mpsc::Receiver<Vec<Bytes>>) -> Status {
+        // Only the first frame names the sender.
+        let mut sender = Some(self.sender);
+        let frames = ReceiverStream::new(batches).map(move |messages| Frame {
+            messages,
+            sender: sender.take(),
+        });
+        let error = self.client.clone().deliver(frames).await.err();
         error.unwrap_or_else(|| Status::unavailable("the stream was closed"))
     }
 

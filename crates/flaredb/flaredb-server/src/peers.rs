@@ -3,14 +3,18 @@
 
 use flaredb_client::wire::own::peer_server::Peer;
 use flaredb_client::wire::own::{Delivered, Frame, LookReply, LookRequest, Sender};
+use hearth_service::raw::RawService;
 use hearth_service::tls::PeerIdentity;
+use http::Extensions;
 use prost::Message;
+use raft_host::net::{self, AdmittedPeer};
 use raft_host::{HostHandle, PeerMessage};
 use tonic::{Request, Response, Status, Streaming};
 
-use crate::outbox::STORE_IDENTITY;
+use crate::outbox::{MAX_FRAME_BYTES, STORE_IDENTITY};
 use crate::tables::Tables;
 
+#[derive(Clone)]
 pub(crate) struct PeerService {
     /// The IDs of this store and its cluster.
     pub(crate) local: Sender,
@@ -18,14 +22,41 @@ pub(crate) struct PeerService {
     pub(crate) tables: Tables,
 }
 
-fn require_store_certificate<T>(request: &Request<T>) -> Result<(), Status> {
-    match request.extensions().get::<PeerIdentity>() {
+fn require_store_certificate(client: &Extensions) -> Result<(), Status> {
+    match client.get::<PeerIdentity>() {
         Some(identity) if identity.path == STORE_IDENTITY => Ok(()),
         _ => Err(Status::permission_denied("only stores may call this")),
     }
 }
 
 impl PeerService {
+    /// Returns the service that hands the connections of other stores to Raft's thread.
+    pub(crate) fn raft_connections(self) -> RawService {
+        RawService::new(move |stream, client| {
+            let service = self.clone();
+            async move {
+                let admit = |greeting| {
+                    service
+                        .admit(&client, greeting)
+                        .map_err(|status| status.message().to_owned())
+                };
+                net::receive(&service.raft, stream, admit).await;
+            }
+        })
+    }
+
+    fn admit(&self, client: &Extensions, greeting: bytes::Bytes) -> Result<AdmittedPeer, Status> {
+        require_store_certificate(client)?;
+        let sender = Sender::decode(greeting)
+            .map_err(|_| Status::invalid_argument("the sender did not identify itself"))?;
+        self.check_sender(sender)?;
+        Ok(AdmittedPeer {
+            id: sender.store,
+            max_message_bytes: MAX_FRAME_BYTES,
+            monitor: Box::new(|_| true),
+        })
+    }
+
     fn check_sender(&self, sender: Sender) -> Result<(), Status> {
         if sender.cluster != self.local.cluster {
             return Err(Status::permission_denied("the sender belongs to another cluster"));
@@ -39,8 +70,9 @@ impl PeerService {
 
 #[tonic::async_trait]
 impl Peer for PeerService {
+    /// Only stores of release 42771329 call this.
     async fn deliver(&self, request: Request<Streaming<Frame>>) -> Result<Response<Delivered>, Status> {
-        require_store_certificate(&request)?;
+        require_store_certificate(request.extensions())?;
         let mut frames = request.into_inner();
         let mut sender = None;
         while let Some(frame) = frames.message().await? {
@@ -65,7 +97,7 @@ impl Peer for PeerService {
 
     /// Returns a region's state on this store's disk, or an empty reply if the store does not have it.
     async fn look(&self, request: Request<LookRequest>) -> Result<Response<LookReply>, Status> {
-        require_store_certificate(&request)?;
+        require_store_certificate(request.extensions())?;
         let tables = self.tables.clone();
         let region_id = request.into_inner().region;
         let region = tokio::task::spawn_blocking(move || tables.durable_region(region_id))

@@ -20,6 +20,20 @@ pub(crate) struct Command {
     pub(crate) action: Option<CommandAction>,
 }
 
+/// The field of a [`Command`] that holds a split. Decoding this skips all others without copying them.
+#[derive(Clone, PartialEq, prost::Message)]
+struct SplitField {
+    #[prost(message, optional, tag = "5")]
+    split: Option<Split>,
+}
+
+impl Command {
+    /// Whether an encoded command is a split.
+    pub(crate) fn is_split(encoded: &[u8]) -> bool {
+        <SplitField as prost::Message>::decode(encoded).is_ok_and(|command| command.split.is_some())
+    }
+}
+
 #[derive(Clone, PartialEq, prost::Oneof)]
 pub(crate) enum CommandAction {
     #[prost(message, tag = "3")]

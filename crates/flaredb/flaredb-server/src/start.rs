@@ -44,8 +44,7 @@ const MAX_CONNECTIONS: usize = 4096;
 /// Maximum size of a gRPC message. It is far above the largest write, because one message carries many
 /// requests, and an oversized message ends its stream along with all other requests on it.
 const MAX_MESSAGE_BYTES: usize = 512 << 20;
-/// Time for requests to finish at shutdown. A shutdown always waits this long, because the streams from other
-/// stores never end.
+/// Time for requests to finish at shutdown.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 /// Delay between attempts to get a store ID from the placement driver.
 const JOIN_RETRY_INTERVAL: Duration = Duration::from_millis(500);
@@ -453,6 +452,7 @@ async fn spawn_server(
         raft: store.raft.clone(),
         tables: store.tables.clone(),
     };
+    let raft_connections = peers.clone().raft_connections();
     let raft = store.raft.clone();
     let content = ContentService { store: store.clone() };
     let clients =
@@ -473,7 +473,9 @@ async fn spawn_server(
         drain: DRAIN_TIMEOUT,
         ..ServeOptions::tls(identity, ClientAuth::Required)
     };
-    let listener = listener.with_dispatch(Dispatch::Inline);
+    let listener = listener
+        .with_dispatch(Dispatch::Inline)
+        .with_raw_service(raft_connections);
     let stop = tasks.clone();
     tasks.spawn("port", Kind::Critical, async move {
         Ok(serve(listener, router, options, stop).await?)

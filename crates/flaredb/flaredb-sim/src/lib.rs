@@ -20,7 +20,9 @@ pub mod stores;
 
 use bytes::Bytes;
 use flaredb_server::simulation::{self, PlantedBug, RawDataView};
-use raft_host::{Committed, MachineError, Payload, SnapshotSink, SnapshotSource, StateMachine};
+use raft_host::{
+    Checkpoint, Committed, LogSync, MachineError, Payload, SnapshotSink, SnapshotSource, StateMachine,
+};
 use testkit::sim::registers::{self, Backend, Command, OpenedMachine, RegisterReader};
 use testkit::sim::{BootContext, Report, SharedJournal, Summary};
 
@@ -205,8 +207,16 @@ impl StateMachine for JournaledMachine {
         Ok(responses)
     }
 
-    fn persist(&mut self) -> Result<u64, MachineError> {
-        self.inner.persist()
+    fn set_log_sync(&mut self, sync_log: LogSync) {
+        self.inner.set_log_sync(sync_log);
+    }
+
+    fn quick_entries(&self, entries: &[Committed<'_>]) -> usize {
+        testkit::sim::quick_entries(self.node, entries)
+    }
+
+    fn checkpoint(&mut self) -> Checkpoint {
+        self.inner.checkpoint()
     }
 
     fn snapshot(&mut self) -> Result<Box<dyn SnapshotSource>, MachineError> {

@@ -40,16 +40,19 @@ impl<F: FileSystem> Group<F> {
         self.proposal_batch.proposals.push((origin, data));
     }
 
-    /// Submits the batch, unless earlier proposals are still in flight.
-    pub(super) fn submit_batch_if_idle(&mut self, out: &mut Output) {
+    /// Whether a new proposal would wait in the batch until a message, a sync or a tick arrives.
+    pub(crate) fn has_proposals_in_flight(&self) -> bool {
         let log = &self.node.raft.raft_log;
-        let has_proposals_in_flight = if self.is_leader() {
-            // Some entries of the leader's log are not committed yet.
-            log.committed < log.persisted
+        if self.is_leader() {
+            log.committed < log.last_index()
         } else {
             self.proposal_batch.awaits_leader
-        };
-        if !has_proposals_in_flight {
+        }
+    }
+
+    /// Submits the batch, unless earlier proposals are still in flight.
+    pub(super) fn submit_batch_if_idle(&mut self, out: &mut Output) {
+        if !self.has_proposals_in_flight() {
             self.submit_batch(out);
         }
     }

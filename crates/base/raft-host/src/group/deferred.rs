@@ -5,7 +5,7 @@
 //! knows that a removal is committed. It reports success, and the removed member is stopped, but the
 //! followers still count that member. If the leader now fails, they have no quorum.
 //!
-//! The leader therefore keeps the removal, and all later entries, in `Group::deferred` for a while. The wait
+//! The leader therefore waits before it applies the removal and all later entries. The wait
 //! costs one round trip, and needs no members other than those that the commit needed.
 
 use raft::eraftpb::Entry;
@@ -18,7 +18,7 @@ use crate::{ConfChangeError, Fatal};
 
 impl<F: FileSystem> Group<F> {
     /// Whether a committed membership change has to wait.
-    pub(super) fn must_defer(&self, change: &Entry) -> bool {
+    fn must_defer(&self, change: &Entry) -> bool {
         let removed = self.removed_voters(change);
         if removed.is_empty() || !self.is_leader() {
             return false;
@@ -35,41 +35,33 @@ impl<F: FileSystem> Group<F> {
         !members.has_quorum(&counted.collect())
     }
 
-    /// Defers `change`, and persists the commit index before any member learns of it. Otherwise a restart
-    /// would have to commit the change again, and the removed member may no longer be there to help.
-    pub(super) fn defer(&mut self, log: &mut Log<F>, change: Entry) -> Result<(), Fatal> {
-        let mut batch = log.new_batch();
-        let stored = self.node.mut_store().set_committed(&mut batch, change.index);
-        stored.map_err(|e| self.fatal("storing the commit index", &e))?;
-        log.commit(batch)?;
-        self.deferred.push(change);
-        Ok(())
+    /// Whether the next entry to apply is a removal that still has to wait.
+    pub(super) fn is_removal_deferred(&self) -> bool {
+        self.deferred_removal
+            .as_ref()
+            .is_some_and(|removal| removal.index == self.applied + 1 && self.must_defer(removal))
     }
 
-    /// Applies the deferred entries once they no longer have to wait. `raft` does not signal that, so this is
-    /// called before every check for a `Ready`.
-    pub(super) fn apply_deferred(&mut self, log: &mut Log<F>, out: &mut Output) -> Result<(), Fatal> {
-        let Some(removal) = self.deferred.first() else {
-            return Ok(());
-        };
-        if self.must_defer(removal) {
+    /// Applies the membership change that is the next entry, unless it has to wait.
+    pub(super) fn apply_or_defer_conf_change(
+        &mut self,
+        log: &mut Log<F>,
+        change: Entry,
+        out: &mut Output,
+    ) -> Result<(), Fatal> {
+        if self.must_defer(&change) {
+            self.deferred_removal = Some(change);
             return Ok(());
         }
-        if !self.is_leader() {
-            // The wait ended only because this node is no longer the leader. The change is committed, but a
-            // quorum may not know that, so the requester must not be told that it succeeded.
+        self.deferred_removal = None;
+        if !self.is_leader() && !self.removed_voters(&change).is_empty() {
+            // This node is no longer the leader. The change is committed, but a quorum may not know that, so
+            // the requester must not be told that it succeeded.
             for change in std::mem::take(&mut self.conf_changes).into_values() {
                 out.replies
                     .push(Reply::ConfChanged(change.request, Err(ConfChangeError::Unknown)));
             }
         }
-        let entries = std::mem::take(&mut self.deferred);
-        // A snapshot that is waiting to be installed supersedes these entries: it contains them, and `raft`
-        // already uses its membership.
-        if self.pending_snapshot.is_none() {
-            self.apply(log, entries, out)?;
-            self.node.advance_apply_to(self.applied);
-        }
-        Ok(())
+        self.apply_conf_change(log, &change, out)
     }
 }

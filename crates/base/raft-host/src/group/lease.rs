@@ -81,14 +81,19 @@ impl<F: FileSystem> Group<F> {
         self.lease.current = None;
     }
 
-    /// Whether the lease is valid at `clock`, so that no other node can be the leader. Without a clock
-    /// reading, it is not.
-    pub(super) fn holds_lease(&mut self, clock: Option<Duration>) -> bool {
+    /// Remembers a transfer even after `raft` abandons it, because its message may still arrive.
+    pub(super) fn note_leadership_transfer(&mut self) {
         let raft = &self.node.raft;
-        // Remember a transfer even after `raft` abandons it, because its message may still arrive.
         if raft.lead_transferee.is_some() {
             self.lease.last_transfer_term = raft.term;
         }
+    }
+
+    /// Whether the lease is valid at `clock`, so that no other node can be the leader. Without a clock
+    /// reading, it is not.
+    pub(super) fn holds_lease(&mut self, clock: Option<Duration>) -> bool {
+        self.note_leadership_transfer();
+        let raft = &self.node.raft;
         let (Some(period), Some(clock)) = (self.lease.current, clock) else {
             return false;
         };

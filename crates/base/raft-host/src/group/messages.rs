@@ -3,7 +3,7 @@
 //! A message also affects hibernation. A group that has been idle for a while is *asleep*: it gets no ticks,
 //! so it sends no heartbeats and starts no elections (see `sleep.rs`). `now` is always a number of ticks.
 
-use raft::eraftpb::{Message, MessageType};
+use raft::eraftpb::{EntryType, Message, MessageType};
 use raft::{ProgressState, SnapshotStatus, Storage as _};
 use raft_engine::env::FileSystem;
 
@@ -73,9 +73,48 @@ impl<F: FileSystem> Group<F> {
                 return;
             }
         };
-        if !self.must_ignore_vote_request(&message, now) {
-            self.step(message);
+        match message.get_msg_type() {
+            MessageType::MsgAppend => self.handle_append(message),
+            MessageType::MsgReadIndex => self.handle_read_index_request(message),
+            MessageType::MsgHeartbeatResponse if !message.context.is_empty() => {
+                self.add_to_read_quorum(from);
+                self.step(message);
+            }
+            MessageType::MsgTimeoutNow if self.must_sync_before_campaign() => {}
+            _ if self.must_ignore_vote_request(&message, now) => {}
+            _ => self.step(message),
         }
+    }
+
+    /// Handles an append. One that only announces a commit gets no response, because its last entry has had
+    /// one. If that response was lost, the leader asks again after its next heartbeat.
+    fn handle_append(&mut self, append: Message) {
+        let mut conf_changes = append
+            .entries
+            .iter()
+            .filter(|entry| entry.get_entry_type() != EntryType::EntryNormal);
+        if let Some(change) = conf_changes.next_back() {
+            self.last_conf_change_index = change.index;
+        }
+        let committed_before = self.node.raft.raft_log.committed;
+        let follows_entry_of_this_leader = append.entries.is_empty() && append.log_term == append.term;
+        // The leader waits to hear who knows that a removal is committed; see `deferred.rs`.
+        let awaits_conf_change = self.last_conf_change_index > committed_before;
+        self.step(append);
+
+        let raft = &mut self.node.raft;
+        let has_committed = raft.raft_log.committed > committed_before;
+        if follows_entry_of_this_leader && has_committed && !awaits_conf_change {
+            raft.msgs
+                .pop_if(|response| response.get_msg_type() == MessageType::MsgAppendResponse);
+        }
+    }
+
+    /// Whether this node would win an election at once while it has entries that are not durable. `raft` does
+    /// not allow a new leader to have any.
+    pub(super) fn must_sync_before_campaign(&self) -> bool {
+        let raft = &self.node.raft;
+        !self.is_leader() && raft.prs().is_singleton() && raft.raft_log.persisted < raft.raft_log.last_index()
     }
 
     /// Protects `raft` from stale state about a node that was removed and added again with an empty log.
@@ -104,7 +143,7 @@ impl<F: FileSystem> Group<F> {
         }
     }
 
-    fn step(&mut self, mut message: Message) {
+    pub(super) fn step(&mut self, mut message: Message) {
         self.reset_stale_replica_state(&mut message);
         // It is normal for `raft` to reject messages from unknown members or old terms.
         if let Err(e) = self.node.step(message) {
@@ -115,7 +154,7 @@ impl<F: FileSystem> Group<F> {
 
     /// Starts an election, unless a leader is known or a membership change is waiting to be applied.
     pub(crate) fn campaign(&mut self) {
-        if self.known_leader().is_some() {
+        if self.known_leader().is_some() || self.must_sync_before_campaign() {
             return;
         }
         if let Err(e) = self.node.campaign() {
@@ -126,28 +165,41 @@ impl<F: FileSystem> Group<F> {
 
     pub(crate) fn report_unreachable(&mut self, node: NodeId) {
         self.node.report_unreachable(node);
+        self.reset_read_quorum();
     }
 
-    /// Adds messages from `raft` to the output. A snapshot message starts a chunked transfer instead.
-    pub(super) fn send(&mut self, messages: Vec<Message>, now: u64, out: &mut Output) -> Result<(), Fatal> {
+    /// Converts messages from `raft` for the network. A snapshot message starts a chunked transfer instead.
+    pub(super) fn prepare_messages(
+        &mut self,
+        messages: Vec<Message>,
+        now: u64,
+    ) -> Result<Vec<PeerMessage>, Fatal> {
+        let mut converted = Vec::with_capacity(messages.len());
         for message in messages {
             let to = message.to;
-            if message.get_msg_type() == MessageType::MsgSnapshot {
-                self.begin_snapshot_transfer(message, now, out)?;
+            if message.get_msg_type() != MessageType::MsgSnapshot {
+                converted.push(self.message(to, Body::Raft(convert::to_wire(message))));
+            } else if self.machine.is_some() {
+                let chunks = self.begin_snapshot_transfer(message, now)?;
+                converted.extend(
+                    chunks
+                        .into_iter()
+                        .map(|chunk| self.message(to, Body::Chunk(chunk))),
+                );
             } else {
-                out.messages
-                    .push(self.message(to, Body::Raft(convert::to_wire(message))));
+                // A worker has the state machine. `raft` tries again after the member's next heartbeat.
+                self.fail_snapshot_transfer(to);
             }
         }
-        Ok(())
+        Ok(converted)
     }
 
+    /// Starts a transfer, and returns its first chunks.
     fn begin_snapshot_transfer(
         &mut self,
         mut message: Message,
         now: u64,
-        out: &mut Output,
-    ) -> Result<(), Fatal> {
+    ) -> Result<Vec<SnapshotChunk>, Fatal> {
         let to = message.to;
         let announced_index = message.get_snapshot().get_metadata().index;
         assert!(
@@ -169,7 +221,7 @@ impl<F: FileSystem> Group<F> {
         let mut head = convert::to_wire(message);
         head.snapshot = Some(meta);
         let source = self
-            .machine
+            .machine_mut()?
             .snapshot()
             .map_err(|e| self.fatal("taking a snapshot", &e))?;
 
@@ -180,9 +232,8 @@ impl<F: FileSystem> Group<F> {
         let chunks = outgoing
             .fill_window()
             .map_err(|e| self.fatal("reading a snapshot", &e))?;
-        self.send_chunks(to, chunks, out);
         self.outgoing_snapshots.insert(to, outgoing);
-        Ok(())
+        Ok(chunks)
     }
 
     /// Returns an id that is higher than those of all earlier transfers. The counter restarts with the
@@ -271,7 +322,10 @@ impl<F: FileSystem> Group<F> {
     ) -> Result<(), Fatal> {
         // The state machine has only one sink, and a snapshot that is waiting to be installed still holds it.
         let sink_in_use = self.pending_snapshot.is_some();
-        let machine = self.machine.as_mut();
+        let Some(machine) = self.machine.as_deref_mut() else {
+            // A worker has the state machine. The sender will retransmit the chunk.
+            return Ok(());
+        };
         let result =
             self.snapshot_receiver
                 .handle_chunk(from, chunk, &self.config, machine, sink_in_use, now);

@@ -4,50 +4,47 @@
 //! The host, which runs all groups of a node, works in *rounds*: each call of [`crate::Host::round`] handles
 //! all inputs that arrived since the previous call. `now` and all deadlines are in ticks.
 //!
-//! The log shrinks in two ways. It is compacted whenever it holds too many entries. The service can also
-//! request a periodic *trim* ([`crate::Input::TrimLog`]), which drops old entries however few they are.
-//!
 //! The `planted_bug_*` methods return true only in tests of the simulator, which enable a deliberate bug to
 //! prove that it is detected.
 
+mod apply;
 mod batching;
+mod compaction;
+mod conf_change;
 mod deferred;
 #[cfg(test)]
 mod guard_tests;
 mod lease;
 mod messages;
+mod read_quorum;
 mod ready;
 mod requests;
 mod sleep;
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use raft::{RawNode, StateRole};
 use raft_engine::env::FileSystem;
 
-use crate::log::{Batch, GroupLog, Log, SnapshotPosition};
+pub(crate) use apply::FinishedApply;
+pub(crate) use compaction::Compaction;
+
+use crate::log::{GroupLog, Log, SnapshotPosition};
 use crate::proposals::{ForwardDeduplicator, Proposals};
 use crate::reads::Reads;
 use crate::round::{Output, Reply, RequestId};
 use crate::snapshot::{OutgoingSnapshot, ReceivedSnapshot, SnapshotReceiver};
 use crate::wire::Sleep;
 use crate::{
-    ConfChangeError, Fatal, GroupConfig, GroupId, HostConfig, LeaderInfo, LogSummary, Membership, NodeId,
-    OpenError, PeerProgress, ProposeError, ReadError, Role, StateMachine, Status, TransferError,
+    ConfChangeError, Fatal, GroupConfig, GroupId, HostConfig, LeaderInfo, LogSummary, LogSync, Membership,
+    NodeId, OpenError, PeerProgress, ProposeError, ReadError, Role, StateMachine, Status, TransferError,
 };
 
 /// Maximum number of append messages in flight to one member.
 const MAX_INFLIGHT_MESSAGES: usize = 128;
 /// Maximum size of a leader's uncommitted entries. Above it, proposals are dropped.
 const MAX_UNCOMMITTED_BYTES: u64 = 256 << 20;
-/// Ticks without progress after which the leader stops retaining entries for a member that received a
-/// snapshot.
-const CATCH_UP_TIMEOUT_TICKS: u64 = 600;
-/// Number of consecutive log trims that retain the entries which an unresponsive follower lacks. This is long
-/// enough for a reboot.
-const LAGGING_GRACE_TRIMS: u32 = 6;
-/// Maximum size of the committed entries that one `raft::Ready` hands over to be applied.
-const MAX_APPLY_BYTES: u64 = 16 << 20;
 /// A tick by which every deadline has passed.
 const END_OF_TIME: u64 = u64::MAX;
 
@@ -89,12 +86,20 @@ pub(crate) struct Group<F: FileSystem> {
     id: GroupId,
     config: HostConfig,
     node: RawNode<GroupLog<F>>,
-    machine: Box<dyn StateMachine>,
+    /// `None` while a worker thread applies an entry.
+    machine: Option<Box<dyn StateMachine>>,
+    /// An entry for the worker thread that the host has not collected yet.
+    slow_apply: Option<apply::SlowApply>,
     /// The last index that was applied to `machine`.
     applied: u64,
-    /// Committed entries that may not be applied yet. The first removes a voter, and the leader applies it
-    /// only once enough of the remaining voters know that it is committed; see `deferred.rs`.
-    deferred: Vec<raft::eraftpb::Entry>,
+    /// The commit index that was stored when the group was opened.
+    replay_end: u64,
+    /// A committed removal of a voter that had to wait; see `deferred.rs`.
+    deferred_removal: Option<raft::eraftpb::Entry>,
+    /// The index of the last membership change that this follower has received.
+    last_conf_change_index: u64,
+    /// The number of the job that makes the state machine durable for a compaction.
+    compaction_job: Option<u64>,
     /// `applied` at the last [`crate::Input::TrimLog`].
     applied_at_last_trim: u64,
     /// Number of consecutive trims at which a follower lacked old entries.
@@ -106,6 +111,7 @@ pub(crate) struct Group<F: FileSystem> {
     proposal_batch: batching::ProposalBatch,
     forward_deduplicator: ForwardDeduplicator,
     reads: Reads,
+    read_quorum: read_quorum::ReadQuorum,
     /// Pending membership changes by sequence number.
     conf_changes: BTreeMap<u64, PendingConfChange>,
     leader_transfers: Vec<PendingLeaderTransfer>,
@@ -124,15 +130,14 @@ pub(crate) struct Group<F: FileSystem> {
     last_activity_at: u64,
     /// A leader's request to hibernate, handled at the end of the round.
     sleep_request: Option<(NodeId, Sleep)>,
-    /// Set only between `begin_ready` and `finish_ready`.
-    ready: Option<raft::Ready>,
+    unsynced: ready::UnsyncedReadies,
 }
 
 impl<F: FileSystem> Group<F> {
     pub(crate) fn open(
         config: &HostConfig,
         log: &mut Log<F>,
-        group: GroupConfig,
+        mut group: GroupConfig,
         replay_mode: ReplayMode,
     ) -> Result<Group<F>, OpenError> {
         let is_reopened = log.has_group(group.id);
@@ -156,6 +161,8 @@ impl<F: FileSystem> Group<F> {
         if replay_mode == ReplayMode::Everything {
             group_log.commit_everything();
         }
+        let replay_end = group_log.hard_state().commit;
+        group.machine.set_log_sync(log_sync(config, log));
         let raft_config = raft_config(config, machine_applied_index);
         let logger = slog::Logger::root(slog::Discard, slog::o!());
         let node = RawNode::new(&raft_config, group_log, &logger)
@@ -164,9 +171,13 @@ impl<F: FileSystem> Group<F> {
             id: group.id,
             config: config.clone(),
             node,
-            machine: group.machine,
+            machine: Some(group.machine),
+            slow_apply: None,
             applied: machine_applied_index,
-            deferred: Vec::new(),
+            replay_end,
+            deferred_removal: None,
+            last_conf_change_index: 0,
+            compaction_job: None,
             applied_at_last_trim: 0,
             lagging_trims: 0,
             published_leader: LeaderInfo::default(),
@@ -174,6 +185,7 @@ impl<F: FileSystem> Group<F> {
             proposal_batch: batching::ProposalBatch::default(),
             forward_deduplicator: ForwardDeduplicator::default(),
             reads: Reads::default(),
+            read_quorum: read_quorum::ReadQuorum::default(),
             conf_changes: BTreeMap::new(),
             leader_transfers: Vec::new(),
             outgoing_snapshots: BTreeMap::new(),
@@ -186,7 +198,7 @@ impl<F: FileSystem> Group<F> {
             asleep: false,
             last_activity_at: 0,
             sleep_request: None,
-            ready: None,
+            unsynced: ready::UnsyncedReadies::default(),
         };
         if is_reopened {
             // Before the restart, this node may have confirmed a leader's lease. Voting for another node
@@ -213,7 +225,10 @@ impl<F: FileSystem> Group<F> {
         // Submit the batched proposals first. Otherwise `resend_forwarded` could resend a proposal that has
         // not been sent yet.
         self.submit_batch(out);
-        self.node.tick();
+        self.reset_read_quorum();
+        if !self.must_sync_before_campaign() {
+            self.node.tick();
+        }
         self.set_deterministic_timeout();
 
         // A follower forgets a dead leader when it starts to campaign. A learner or a removed member never
@@ -285,6 +300,7 @@ impl<F: FileSystem> Group<F> {
         if is_new_leadership && !self.planted_bug_reuses_read_context() {
             self.reads.reset();
         }
+        self.read_quorum.clear();
         self.published_leader = current;
         out.leaders.push((self.id, current));
         let completed = self
@@ -301,125 +317,21 @@ impl<F: FileSystem> Group<F> {
         }
     }
 
-    /// Completes reads, shrinks the entry cache and compacts the log if that is due. Returns whether the log
-    /// was compacted.
-    pub(crate) fn end_round(&mut self, log: &mut Log<F>, now: u64, out: &mut Output) -> Result<bool, Fatal> {
-        self.publish_leader_change(out);
-        self.complete_reads(out);
-        self.shrink_entry_cache();
-        self.compact_if_due(log, now)
-    }
-
-    /// Lets the cache drop the entries that are applied and, on a leader, that every member has.
-    fn shrink_entry_cache(&mut self) {
+    /// Lets the cache drop the entries that are durable, applied and, on a leader, that every member has.
+    pub(crate) fn shrink_entry_cache(&mut self) {
         let mut min_matched = self.applied;
         if self.is_leader() {
             for (_, progress) in self.node.raft.prs().iter() {
                 min_matched = min_matched.min(progress.matched);
             }
         }
-        self.node.mut_store().evict_before(min_matched);
+        let durable = self.node.raft.raft_log.persisted;
+        self.node.mut_store().shrink_cache(durable, min_matched);
     }
 
-    /// Compacts the log once at least `compact_entries` entries can be dropped. Returns whether it did.
-    fn compact_if_due(&mut self, log: &mut Log<F>, now: u64) -> Result<bool, Fatal> {
-        let truncated = self.node.store().truncated_index();
-        let compact_index = self.applied.saturating_sub(self.config.keep_entries);
-        if compact_index.saturating_sub(truncated) < self.config.compact_entries {
-            return Ok(false);
-        }
-        // Members that are catching up may lower the index, so check again that enough entries can be
-        // dropped.
-        let compact_index = self.limit_for_catching_up(compact_index, log.used_bytes(), now);
-        if compact_index.saturating_sub(truncated) < self.config.compact_entries {
-            return Ok(false);
-        }
-        let mut batch = log.new_batch();
-        let compacted = self.compact(&mut batch, compact_index)?;
-        log.commit(batch)?;
-        Ok(compacted)
-    }
-
-    /// Drops the entries up to `index`, but none beyond what the state machine has made durable. Returns
-    /// whether any were dropped.
-    pub(crate) fn compact(&mut self, batch: &mut Batch, index: u64) -> Result<bool, Fatal> {
-        let truncated = self.node.store().truncated_index();
-        if index <= truncated {
-            return Ok(false);
-        }
-        let durable_index = self.persist_machine()?;
-        let compact_index = durable_index.min(index);
-        if compact_index <= truncated {
-            return Ok(false);
-        }
-        let compacted = self.node.mut_store().compact(batch, compact_index);
-        compacted.map_err(|e| self.fatal("compacting the log", &e))?;
-        Ok(true)
-    }
-
-    /// Records a trim, and returns the index up to which it may compact.
-    ///
-    /// A trim drops the entries that were already applied at the previous trim, except those that a follower
-    /// still lacks. For an unresponsive follower, they are retained only for `LAGGING_GRACE_TRIMS` trims, and
-    /// only while the log is within `hold_log_bytes`.
-    pub(crate) fn next_trim_index(&mut self, log_bytes: u64, now: u64) -> u64 {
-        let applied_at_last_trim = std::mem::replace(&mut self.applied_at_last_trim, self.applied);
-        let mut trim_index = self.limit_for_catching_up(applied_at_last_trim, log_bytes, now);
-
-        let mut lagging = self.follower_progress(now);
-        lagging.retain(|follower| follower.matched < trim_index);
-        self.lagging_trims = if lagging.is_empty() {
-            0
-        } else {
-            self.lagging_trims.saturating_add(1)
-        };
-
-        let in_grace_period =
-            self.lagging_trims <= LAGGING_GRACE_TRIMS && log_bytes <= self.config.hold_log_bytes;
-        for follower in lagging {
-            if follower.active || in_grace_period {
-                trim_index = trim_index.min(follower.matched);
-            }
-        }
-        trim_index
-    }
-
-    /// Lowers `compact_index`, so that the log keeps the entries that members need after a snapshot. Only a
-    /// leader does so, and only while the log is within `hold_log_bytes`.
-    ///
-    /// Without this limit, the log could be compacted past a large snapshot while it is being sent. The
-    /// member would then need another snapshot, and might never catch up.
-    fn limit_for_catching_up(&mut self, compact_index: u64, log_bytes: u64, now: u64) -> u64 {
-        if !self.is_leader() || log_bytes > self.config.hold_log_bytes {
-            self.catching_up.clear();
-            return compact_index;
-        }
-        self.update_catching_up(now);
-        let snapshot_indices = self.outgoing_snapshots.values().map(OutgoingSnapshot::index);
-        let matched_indices = self.catching_up.values().map(|member| member.matched);
-        snapshot_indices
-            .chain(matched_indices)
-            .fold(compact_index, u64::min)
-    }
-
-    /// Records the progress of the members in `catching_up`, and stops tracking those that were removed, have
-    /// caught up, or have stalled.
-    fn update_catching_up(&mut self, now: u64) {
-        // A member has caught up when it needs only entries that every compaction keeps.
-        let caught_up_index = self.applied.saturating_sub(self.config.keep_entries);
-        let members = self.node.raft.prs();
-        self.catching_up.retain(|id, member| {
-            let Some(progress) = members.get(*id) else {
-                return false;
-            };
-            if progress.matched > member.matched {
-                member.matched = progress.matched;
-                member.last_progress_at = now;
-            }
-            let is_behind = member.matched < caught_up_index;
-            let is_advancing = now.saturating_sub(member.last_progress_at) < CATCH_UP_TIMEOUT_TICKS;
-            is_behind && is_advancing
-        });
+    /// Whether entries that were committed before the group was opened have yet to be applied.
+    pub(crate) fn is_replaying(&self) -> bool {
+        self.applied < self.replay_end && !self.has_ended()
     }
 
     /// Returns the progress of the other members, ordered by id. It is empty unless this node is the leader.
@@ -476,12 +388,13 @@ impl<F: FileSystem> Group<F> {
     pub(crate) fn is_removable(&self) -> bool {
         // A hibernating follower cannot tell whether its leader still exists.
         let is_hibernating_follower = self.asleep && !self.is_leader();
-        self.has_ended() || self.known_leader().is_none() || is_hibernating_follower
+        let is_unused = self.has_ended() || self.known_leader().is_none() || is_hibernating_follower;
+        is_unused && self.machine.is_some()
     }
 
     /// Whether the group has *ended*: another group on this node has taken over its state.
     pub(crate) fn has_ended(&self) -> bool {
-        self.machine.has_ended()
+        self.machine.as_ref().is_some_and(|machine| machine.has_ended())
     }
 
     /// Deletes the state machine's data and fails all pending requests.
@@ -493,7 +406,7 @@ impl<F: FileSystem> Group<F> {
         } else {
             ProposeError::Unknown
         };
-        self.machine
+        self.machine_mut()?
             .remove()
             .map_err(|e| self.fatal("removing the state", &e))?;
         let mut replies = Vec::new();
@@ -515,6 +428,10 @@ impl<F: FileSystem> Group<F> {
         Ok(replies)
     }
 
+    pub(crate) fn id(&self) -> GroupId {
+        self.id
+    }
+
     pub(crate) fn leader(&self) -> LeaderInfo {
         self.published_leader
     }
@@ -523,8 +440,12 @@ impl<F: FileSystem> Group<F> {
         self.node.store().membership()
     }
 
-    pub(crate) fn machine(&self) -> &dyn StateMachine {
-        self.machine.as_ref()
+    /// Returns the state machine, which the caller knows that no worker thread has.
+    fn machine_mut(&mut self) -> Result<&mut (dyn StateMachine + 'static), Fatal> {
+        let id = self.id;
+        self.machine.as_deref_mut().ok_or_else(|| Fatal {
+            reason: format!("group {id}: its state machine is in use by a worker"),
+        })
     }
 
     /// Returns the applied index and the last log index.
@@ -536,10 +457,10 @@ impl<F: FileSystem> Group<F> {
         self.node.store().summary()
     }
 
+    /// Makes the state machine durable, on the calling thread.
     pub(crate) fn persist_machine(&mut self) -> Result<u64, Fatal> {
-        self.machine
-            .persist()
-            .map_err(|e| self.fatal("syncing the state machine", &e))
+        let checkpoint = self.machine_mut()?.checkpoint();
+        checkpoint().map_err(|e| self.fatal("syncing the state machine", &e))
     }
 
     fn is_leader(&self) -> bool {
@@ -632,6 +553,17 @@ fn recover_snapshot_install<F: FileSystem>(
     log.commit(batch).map_err(|fatal| io_error(fatal.reason))
 }
 
+fn log_sync<F: FileSystem>(config: &HostConfig, log: &Log<F>) -> LogSync {
+    #[cfg(feature = "planted-bugs")]
+    if config.planted == Some(crate::PlantedBug::StateAheadOfLog) {
+        return Arc::new(|| Ok(()));
+    }
+    #[cfg(not(feature = "planted-bugs"))]
+    let _ = config;
+    let writer = log.writer().clone();
+    Arc::new(move || writer.sync().map_err(|fatal| fatal.reason))
+}
+
 fn raft_config(config: &HostConfig, applied: u64) -> raft::Config {
     raft::Config {
         id: config.node,
@@ -645,7 +577,8 @@ fn raft_config(config: &HostConfig, applied: u64) -> raft::Config {
         read_only_option: raft::ReadOnlyOption::Safe,
         batch_append: true,
         max_uncommitted_size: MAX_UNCOMMITTED_BYTES,
-        max_committed_size_per_ready: MAX_APPLY_BYTES,
+        // These entries are not used (see `apply.rs`), but `raft` still reads them.
+        max_committed_size_per_ready: config.max_append_bytes,
         ..raft::Config::default()
     }
 }

@@ -132,8 +132,8 @@ impl<F: FileSystem> Group<F> {
 
     /// Asks the leader for one read index that covers all waiting reads. A leader that holds a lease confirms
     /// them itself. For the lease to cover a read, `clock` must have been read after that read arrived.
-    pub(crate) fn issue_reads(&mut self, now: u64, clock: Option<Duration>) {
-        if self.known_leader().is_none() {
+    pub(super) fn issue_reads(&mut self, now: u64, clock: Option<Duration>) {
+        if !self.reads.has_waiting() || self.known_leader().is_none() {
             return;
         }
         // A new leader's commit index may be stale until it has committed an entry of its own term.
@@ -152,7 +152,7 @@ impl<F: FileSystem> Group<F> {
             return;
         };
         let origin = self.own_origin(seq);
-        self.node.read_index(origin.encode());
+        self.confirm_with_read_quorum(|group| group.node.read_index(origin.encode()));
     }
 
     pub(crate) fn transfer_leader(&mut self, id: RequestId, to: NodeId, now: u64, out: &mut Output) {

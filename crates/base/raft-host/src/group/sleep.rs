@@ -120,6 +120,7 @@ impl<F: FileSystem> Group<F> {
         let is_fully_applied = raft.raft_log.last_index() == index
             && raft.raft_log.committed == index
             && self.applied == index
+            && !self.has_unsynced_records()
             && !self.node.has_ready();
         let is_reconfiguring = raft.lead_transferee.is_some()
             || raft.has_pending_conf()

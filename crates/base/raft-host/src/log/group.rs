@@ -2,7 +2,8 @@
 //!
 //! Besides its entries, a group stores two records in raft-engine: a [`HardStateRecord`] and a
 //! [`GroupRecord`]. Methods that take a [`Batch`] change the in-memory state at once and add the matching
-//! writes to the batch, which the caller must commit.
+//! writes to the batch, which the caller must queue. An entry stays in the cache until it is durable,
+//! because raft-engine does not know it before.
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
@@ -24,7 +25,7 @@ use crate::{LogSummary, Membership, OpenError};
 pub(super) const KEY_HARD_STATE: &[u8] = b"h";
 /// Key of a group's [`GroupRecord`].
 pub(super) const KEY_GROUP: &[u8] = b"g";
-/// Maximum size of the in-memory cache of the newest entries.
+/// Maximum size of the in-memory cache of the newest entries, unless more than that is not durable yet.
 const CACHE_BYTES: usize = 16 << 20;
 /// Size to which the cache shrinks once all members have its entries. The remainder serves a member that
 /// turns out to lag after an election.
@@ -281,7 +282,6 @@ impl<F: FileSystem> GroupLog<F> {
         if let Some(hard_state) = hard_state {
             let term_or_vote_changed =
                 hard_state.term != self.hard_state.term || hard_state.vote != self.hard_state.vote;
-            batch.changes_term_or_vote |= term_or_vote_changed;
             write_hard_state |= term_or_vote_changed;
             self.hard_state = hard_state.clone();
         }
@@ -307,21 +307,32 @@ impl<F: FileSystem> GroupLog<F> {
             self.cache_bytes += entry_size(&entry);
             self.cache.push_back(entry);
         }
-        while self.cache_bytes > CACHE_BYTES && self.cache.len() > 1 {
-            self.evict_oldest();
-        }
         Ok(())
     }
 
-    /// Shrinks the cache towards `IDLE_CACHE_BYTES`, but evicts only entries before `index`. The caller
-    /// passes an index that is applied and, on a leader, that every member has reached.
-    pub(crate) fn evict_before(&mut self, index: u64) {
-        while self.cache_bytes > IDLE_CACHE_BYTES && self.cache.front().is_some_and(|e| e.index < index) {
+    /// Shrinks the cache, but keeps the entries after `durable`. The entries before `unneeded` are applied
+    /// and, on a leader, every member has them.
+    pub(crate) fn shrink_cache(&mut self, durable: u64, unneeded: u64) {
+        while let Some(oldest) = self.cache.front()
+            && oldest.index <= durable
+        {
+            let limit = if oldest.index < unneeded {
+                IDLE_CACHE_BYTES
+            } else {
+                CACHE_BYTES
+            };
+            if self.cache_bytes <= limit {
+                return;
+            }
             self.evict_oldest();
         }
     }
 
-    /// Raises the commit index to `index` and stores it. The entries up to `index` must be on disk already.
+    pub(crate) fn hard_state(&self) -> &HardState {
+        &self.hard_state
+    }
+
+    /// Raises the commit index to `index` and stores it. The entries up to `index` must be queued already.
     pub(crate) fn set_committed(&mut self, batch: &mut Batch, index: u64) -> Result<(), String> {
         self.hard_state.commit = self.hard_state.commit.max(index);
         self.put_hard_state(batch)

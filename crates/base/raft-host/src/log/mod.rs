@@ -1,5 +1,5 @@
 //! The log on disk. One `raft-engine` log holds the entries and hard states of all groups. Their writes are
-//! collected in a [`Batch`], which takes one append and one fsync.
+//! collected in [`Batch`]es and queued, and one append and one fsync write the whole queue (`writer.rs`).
 //!
 //! raft-engine verifies every record's checksum, but it silently drops a bad last record. That is right for a
 //! record that a crash has torn, which was never acknowledged. It is wrong for a record that was corrupted
@@ -17,11 +17,11 @@ mod guard_tests;
 mod latency;
 mod mark;
 mod times;
+mod writer;
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::Instant;
 
 use hearth_disk::durable;
 use prost::Message as _;
@@ -32,7 +32,8 @@ pub(crate) use group::{GroupLog, SnapshotPosition};
 pub(crate) use latency::SyncLatency;
 use mark::Mark;
 pub use times::SYNC_BUCKETS_US;
-use times::SyncTimes;
+use writer::LogFiles;
+pub(crate) use writer::{BatchNumber, LogWriter};
 
 use crate::config::LogConfig;
 use crate::{Fatal, OpenError};
@@ -41,6 +42,9 @@ use crate::{Fatal, OpenError};
 const META_GROUP: u64 = u64::MAX;
 /// Key of the last batch's [`MetaRecord`].
 const KEY_META: &[u8] = b"meta";
+
+/// A host whose queue of unwritten records is larger than this waits for its disk.
+const MAX_QUEUED_BYTES: usize = 64 << 20;
 
 /// Written with every batch.
 #[derive(Clone, PartialEq, prost::Message)]
@@ -67,16 +71,19 @@ impl MessageExt for EntryExt {
 /// The log of all groups of a host.
 pub(crate) struct Log<F: FileSystem> {
     engine: Arc<Engine<F>>,
-    mark: Mark<F>,
-    /// The sequence number of the last batch, or 0 if none was ever written.
-    seq: u64,
-    /// The current value of [`MetaRecord::digest`].
-    digest: u32,
+    writer: Arc<LogWriter>,
+    /// Whether nothing had been written to the log when it was opened.
+    is_new: bool,
+    /// Whether records were queued for which no write is scheduled yet.
+    needs_write: bool,
     dir: PathBuf,
-    /// Statistics of all syncs since the start.
-    times: SyncTimes,
-    /// The current sync latency, which other threads read.
-    pub(crate) latency: Arc<SyncLatency>,
+}
+
+impl<F: FileSystem> Drop for Log<F> {
+    /// State machines keep the writer, which must not keep the directory locked.
+    fn drop(&mut self) {
+        self.writer.close();
+    }
 }
 
 /// Writes of any number of groups that are made durable with one fsync.
@@ -84,8 +91,6 @@ pub(crate) struct Batch {
     records: LogBatch,
     /// The value to XOR into the log's digest when this batch is written.
     digest_change: u32,
-    /// Whether the batch contains a new term or vote.
-    changes_term_or_vote: bool,
 }
 
 impl Batch {
@@ -101,14 +106,8 @@ impl Batch {
             .map_err(|e| e.to_string())
     }
 
-    /// Whether the batch has records to sync but no new term or vote. Only then may the host send its pending
-    /// messages before the sync.
-    ///
-    /// A new term must be synced first, because a sole voter becomes the leader of that term immediately. If
-    /// it sent entries of that term to a learner and lost power before the term was durable, it could lead
-    /// the same term again with different entries.
-    pub(crate) fn allows_sending_before_sync(&self) -> bool {
-        !self.records.is_empty() && !self.changes_term_or_vote
+    pub(crate) fn is_empty(&self) -> bool {
+        self.records.is_empty()
     }
 }
 
@@ -137,7 +136,10 @@ fn digest_of_all_groups<F: FileSystem>(engine: &Engine<F>) -> u32 {
 }
 
 impl<F: FileSystem> Log<F> {
-    pub(crate) fn open(dir: &Path, config: &LogConfig, file_system: Arc<F>) -> Result<Log<F>, OpenError> {
+    pub(crate) fn open(dir: &Path, config: &LogConfig, file_system: Arc<F>) -> Result<Log<F>, OpenError>
+    where
+        F: 'static,
+    {
         let io_error = |error: std::io::Error| OpenError::Io {
             dir: dir.to_owned(),
             reason: error.to_string(),
@@ -191,19 +193,27 @@ impl<F: FileSystem> Log<F> {
             ));
         }
 
-        let is_new_log = seq == 0;
-        if is_new_log {
+        let is_new = seq == 0;
+        if is_new {
             // raft-engine syncs the directory after creating every file except the first.
             durable::sync_dir(dir).map_err(io_error)?;
         }
-        Ok(Log {
-            engine: Arc::new(engine),
+        let engine = Arc::new(engine);
+        let files = LogFiles {
+            engine: engine.clone(),
             mark,
-            seq,
-            digest: actual_digest,
+            meta: MetaRecord {
+                seq,
+                digest: actual_digest,
+            },
             dir: dir.to_owned(),
-            times: SyncTimes::default(),
-            latency: Arc::default(),
+        };
+        Ok(Log {
+            engine,
+            writer: Arc::new(LogWriter::new(Box::new(files))),
+            is_new,
+            needs_write: false,
+            dir: dir.to_owned(),
         })
     }
 
@@ -213,6 +223,10 @@ impl<F: FileSystem> Log<F> {
         group: u64,
         initial: &crate::Membership,
     ) -> Result<GroupLog<F>, OpenError> {
+        if self.has_group(group) {
+            // Records of an earlier replica of the group may still be queued.
+            self.writer.sync().map_err(|e| self.io_error(e.reason))?;
+        }
         let mut batch = self.new_batch();
         let log = GroupLog::open(self.engine.clone(), &self.dir, group, initial, &mut batch)?;
         self.commit(batch).map_err(|e| self.io_error(e.reason))?;
@@ -249,7 +263,6 @@ impl<F: FileSystem> Log<F> {
         Batch {
             records: LogBatch::default(),
             digest_change: 0,
-            changes_term_or_vote: false,
         }
     }
 
@@ -257,64 +270,61 @@ impl<F: FileSystem> Log<F> {
     /// it may be far behind the log. Until the next batch, a corruption of the batches after the mark would
     /// then go unnoticed.
     pub(crate) fn refresh_mark(&mut self) -> Result<(), Fatal> {
-        if self.seq == 0 {
+        if self.is_new {
             return Ok(());
         }
-        let batch = self.new_batch();
-        self.write(batch)
+        self.writer.enqueue(self.new_batch())?;
+        self.writer.sync()
     }
 
-    /// Makes a batch durable. An error is fatal, because the contents of the disk are unknown after a failed
-    /// fsync.
+    /// Queues a batch, which is durable once [`LogWriter::durable`] has reached the returned number.
+    pub(crate) fn enqueue(&mut self, batch: Batch) -> Result<BatchNumber, Fatal> {
+        let queued = self.writer.enqueue(batch)?;
+        self.needs_write |= queued.is_first;
+        if queued.total_bytes > MAX_QUEUED_BYTES {
+            self.writer.sync()?;
+        }
+        Ok(queued.number)
+    }
+
+    /// Makes a batch durable, with everything that was queued before it. This blocks the host, so only rare
+    /// changes use it: those of groups, members and snapshots.
     pub(crate) fn commit(&mut self, batch: Batch) -> Result<(), Fatal> {
-        if batch.records.is_empty() {
+        if batch.is_empty() {
             return Ok(());
         }
-        self.write(batch)
+        self.writer.enqueue(batch)?;
+        self.writer.sync()
     }
 
-    fn write(&mut self, mut batch: Batch) -> Result<(), Fatal> {
-        self.seq += 1;
-        self.digest ^= batch.digest_change;
-        let meta = MetaRecord {
-            seq: self.seq,
-            digest: self.digest,
-        };
-        let started_at = Instant::now();
-        self.latency.begin(started_at);
-        let sync = true;
-        let write_result = batch
-            .records
-            .put(META_GROUP, KEY_META.to_vec(), meta.encode_to_vec())
-            .and_then(|()| self.engine.write(&mut batch.records, sync));
-        if let Err(e) = write_result {
-            let reason = format!("writing the raft log in `{}` failed: {e}", self.dir.display());
-            return Err(Fatal { reason });
+    /// Returns whether the caller must schedule a [`LogWriter::sync`].
+    pub(crate) fn take_needs_write(&mut self) -> bool {
+        std::mem::take(&mut self.needs_write)
+    }
+
+    pub(crate) fn writer(&self) -> &Arc<LogWriter> {
+        &self.writer
+    }
+
+    /// Returns a function that reclaims the files that hold no live records. It can run on any thread.
+    pub(crate) fn purge(&self) -> impl FnOnce() -> Result<(), Fatal> + Send + use<F> {
+        let engine = self.engine.clone();
+        let writer = self.writer.clone();
+        let dir = self.dir.clone();
+        move || {
+            // The records that make entries obsolete may still be queued.
+            writer.sync()?;
+            engine.purge_expired_files().map(drop).map_err(|e| Fatal {
+                reason: format!(
+                    "reclaiming old files of the raft log in `{}` failed: {e}",
+                    dir.display()
+                ),
+            })
         }
-        let duration = started_at.elapsed();
-        self.times.record(duration);
-        self.latency.end(duration);
-        self.mark.write(self.seq).map_err(|e| Fatal {
-            reason: format!("writing `{}` failed: {e}", self.dir.join("MARK").display()),
-        })
-    }
-
-    /// Reclaims the files that hold no live records.
-    pub(crate) fn purge(&self) -> Result<(), Fatal> {
-        self.engine.purge_expired_files().map(drop).map_err(|e| Fatal {
-            reason: format!(
-                "reclaiming old files of the raft log in `{}` failed: {e}",
-                self.dir.display()
-            ),
-        })
     }
 
     pub(crate) fn used_bytes(&self) -> u64 {
         self.engine.get_used_size() as u64
-    }
-
-    pub(crate) fn times(&self) -> &SyncTimes {
-        &self.times
     }
 }
 

@@ -8,7 +8,7 @@ use raft_host::wire::{Body, PeerMessage};
 use raft_host::{ConfChange, DefaultFileSystem, GroupConfig, Host, Input, NodeId, Reply};
 
 use super::GROUP;
-use crate::{LineMachine, config, peer};
+use crate::{LineMachine, config, peer, settle};
 
 #[derive(Default)]
 struct Cluster {
@@ -41,7 +41,8 @@ impl Cluster {
             let Some(host) = self.hosts.get_mut(&node) else {
                 continue;
             };
-            let output = host.round(vec![input], &mut |_| {}).unwrap();
+            let output = host.round([input]).unwrap();
+            let output = settle(host, output);
             self.replies.extend(output.replies);
             for message in output.messages {
                 if should_withhold(&message) {

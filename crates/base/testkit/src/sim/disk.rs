@@ -118,6 +118,10 @@ impl Disk {
         lock(&self.state).sync_delay = delay;
     }
 
+    pub(crate) fn sync_delay_us(&self) -> u64 {
+        u64::try_from(lock(&self.state).sync_delay.as_micros()).unwrap_or(u64::MAX)
+    }
+
     /// Returns the simulated time spent in syncs since the last call.
     pub(crate) fn take_sync_time(&self) -> Duration {
         std::mem::take(&mut lock(&self.state).sync_time)

@@ -12,6 +12,7 @@
 mod block_cache;
 mod disk;
 mod faults;
+mod jobs;
 mod journal;
 mod nemesis;
 mod node;
@@ -25,6 +26,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, PoisonError};
 
 pub use faults::{Fault, Faults};
+pub use jobs::{ENGINE_BUFFER_BYTES, quick_entries};
 pub use journal::{Journal, SharedJournal};
 pub use node::{GROUP, show_panics};
 pub use options::{HostBug, Mode, Options};

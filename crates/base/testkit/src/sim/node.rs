@@ -1,14 +1,14 @@
 //! A simulated member: its disks and, while it runs, its Raft host.
 
 use std::cell::Cell;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use kv_engine::MemoryDisk;
-use raft_host::{Host, HostConfig, Input, LogConfig, Output, Peer, PlantedBug, Role};
+use raft_host::{Host, HostConfig, Input, Job, JobKind, LogConfig, Output, Peer, PlantedBug, Role};
 
 use super::disk::{Disk, SimFileSystem};
 use super::journal::SharedJournal;
@@ -85,6 +85,14 @@ pub(crate) enum Waiter<A> {
     Admin,
 }
 
+/// A thread that runs one kind of job.
+#[derive(Default)]
+pub(crate) struct Worker {
+    pub(crate) jobs: VecDeque<Job>,
+    /// The time at which the newest job ends.
+    pub(crate) busy_until: u64,
+}
+
 /// One simulated machine. Its times are in microseconds of simulated time.
 pub(crate) struct Node<S: Service> {
     pub(crate) id: u64,
@@ -102,6 +110,9 @@ pub(crate) struct Node<S: Service> {
     pub(crate) generation: u64,
     /// The inputs for the host's next round. A round is one call of `Host::round`.
     pub(crate) inbox: Vec<Input>,
+    /// Whether the host needs a round even if the inbox is empty.
+    pub(crate) needs_round: bool,
+    pub(crate) workers: BTreeMap<JobKind, Worker>,
     /// The time at which the inbox is scheduled to be processed, if any.
     pub(crate) wake_at: Option<u64>,
     /// The time at which the last round ends, including its syncs.
@@ -139,6 +150,8 @@ impl<S: Service> Node<S> {
             initial_peers,
             generation: 0,
             inbox: Vec::new(),
+            needs_round: false,
+            workers: BTreeMap::new(),
             wake_at: None,
             busy_until: 0,
             paused_until: 0,
@@ -192,6 +205,7 @@ impl<S: Service> Node<S> {
                 Some(HostBug::ReusedReadContext) => Some(PlantedBug::ReuseReadContext),
                 Some(HostBug::AckBeforeCommit) => Some(PlantedBug::AckBeforeCommit),
                 Some(HostBug::EndlessLease) => Some(PlantedBug::EndlessLease),
+                Some(HostBug::StateAheadOfLog) => Some(PlantedBug::StateAheadOfLog),
                 // The disk implements `SkippedFsync`.
                 Some(HostBug::SkippedFsync) | None => None,
             },
@@ -215,7 +229,8 @@ impl<S: Service> Node<S> {
         // Dropping the host ends the log engine's threads. The disk is already detached, so their final
         // writes have no effect.
         let host = self.host.take();
-        let _ = catch_panic(move || drop(host));
+        let workers = std::mem::take(&mut self.workers);
+        let _ = catch_panic(move || drop((workers, host)));
         self.view = None;
         self.state = state;
         self.generation += 1;
@@ -227,14 +242,7 @@ impl<S: Service> Node<S> {
 
     /// Runs one host round over the inbox at the time `now`, in microseconds. Returns the output and the time
     /// spent in syncs, or the reason why the host stopped.
-    ///
-    /// Messages that are sent before a sync are added to `early_messages`, each with the time that the round
-    /// had spent in syncs until then.
-    pub(crate) fn round(
-        &mut self,
-        now: u64,
-        early_messages: &mut Vec<(raft_host::PeerMessage, Duration)>,
-    ) -> Result<(Output, Duration), String> {
+    pub(crate) fn round(&mut self, now: u64) -> Result<(Output, Duration), String> {
         super::block_cache::evict()?;
         let mut inputs = std::mem::take(&mut self.inbox);
         // The node's clock is skewed by the same factor as its ticks.
@@ -244,15 +252,25 @@ impl<S: Service> Node<S> {
             return Err("not running".to_owned());
         };
 
-        let mut sync_time = Duration::ZERO;
-        let mut before_sync = |output: &mut Output| {
-            sync_time += self.disk.take_sync_time();
-            early_messages.extend(output.messages.drain(..).map(|message| (message, sync_time)));
-        };
-        let output =
-            catch_panic_or_error(|| host.round(inputs, &mut before_sync).map_err(|fatal| fatal.reason))?;
-        sync_time += self.disk.take_sync_time();
-        Ok((output, sync_time))
+        let output = catch_panic_or_error(|| host.round(inputs).map_err(|fatal| fatal.reason))?;
+        self.needs_round = output.is_unfinished;
+        Ok((output, self.disk.take_sync_time()))
+    }
+
+    /// Runs the oldest job of one kind. If that fails, the host's next round does.
+    pub(crate) fn run_job(&mut self, kind: JobKind) -> Result<(), String> {
+        super::block_cache::evict()?;
+        if let Some(job) = self
+            .workers
+            .get_mut(&kind)
+            .and_then(|worker| worker.jobs.pop_front())
+        {
+            catch_panic(|| job.run())?;
+        }
+        // The job's syncs have not blocked the host.
+        self.disk.take_sync_time();
+        self.needs_round = true;
+        Ok(())
     }
 
     /// Calls `action` on the host between two rounds. An error holds the reason why the host stopped.

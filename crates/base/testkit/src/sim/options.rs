@@ -15,6 +15,8 @@ pub enum HostBug {
     AckBeforeCommit,
     /// A leader keeps serving lease reads after its lease has expired.
     EndlessLease,
+    /// A state machine writes entries to disk that the log has not synced.
+    StateAheadOfLog,
 }
 
 /// How a run ends.

@@ -39,16 +39,36 @@ pub const MS: u64 = 1_000;
 
 #[derive(Debug)]
 pub(crate) enum Event<E> {
-    Tick { node: u64, generation: u64 },
-    Wake { node: u64, generation: u64 },
+    Tick {
+        node: u64,
+        generation: u64,
+    },
+    Wake {
+        node: u64,
+        generation: u64,
+    },
+    Job {
+        node: u64,
+        generation: u64,
+        kind: raft_host::JobKind,
+    },
     Deliver(Box<PeerMessage>),
-    Restart { node: u64, generation: u64 },
+    Restart {
+        node: u64,
+        generation: u64,
+    },
     Service(E),
     Nemesis,
     Admin,
-    EndPartition { number: u64 },
-    EndDiskFull { node: u64 },
-    EndSlowSync { node: u64 },
+    EndPartition {
+        number: u64,
+    },
+    EndDiskFull {
+        node: u64,
+    },
+    EndSlowSync {
+        node: u64,
+    },
 }
 
 /// A scheduled event. Events are ordered by time and then by insertion order, which keeps runs deterministic.
@@ -228,6 +248,11 @@ impl<'a, S: Service> World<'a, S> {
         match event {
             Event::Tick { node, generation } => self.tick_node(node, generation),
             Event::Wake { node, generation } => self.run_round(node, generation),
+            Event::Job {
+                node,
+                generation,
+                kind,
+            } => self.run_job(node, generation, kind),
             Event::Deliver(message) => self.deliver(message),
             Event::Restart { node, generation } => self.restart_if_down(node, generation),
             Event::Service(event) => S::on_event(self, event),
@@ -336,7 +361,7 @@ impl<'a, S: Service> World<'a, S> {
             return;
         }
         node.wake_at = None;
-        if node.state != State::Up || node.inbox.is_empty() {
+        if node.state != State::Up || (node.inbox.is_empty() && !node.needs_round) {
             return;
         }
         if node.paused_until > self.now || node.busy_until > self.now {
@@ -349,22 +374,13 @@ impl<'a, S: Service> World<'a, S> {
         let Some(node) = self.nodes.get_mut(&id) else {
             return;
         };
-        let mut messages_before_sync = Vec::new();
-        let now = self.now;
-        let outcome = node.round(now, &mut messages_before_sync);
-
-        // The host reports how long it had spent in syncs when it sent a message or ended the round.
-        let time_after = |elapsed: std::time::Duration| {
-            now + ROUND_CPU_US + u64::try_from(elapsed.as_micros()).unwrap_or(0)
-        };
-        // Messages that left before the sync are delivered even if the sync then failed.
-        for (message, elapsed) in messages_before_sync {
-            self.send(message, time_after(elapsed));
-        }
-        match outcome {
-            Ok((output, elapsed)) => {
-                let ends_at = time_after(elapsed);
-                self.with_node(id, |node| node.busy_until = ends_at);
+        match node.round(self.now) {
+            Ok((output, sync_time)) => {
+                let ends_at = self.now + ROUND_CPU_US + u64::try_from(sync_time.as_micros()).unwrap_or(0);
+                node.busy_until = ends_at;
+                if output.is_unfinished {
+                    self.wake(id);
+                }
                 self.handle_output(id, output, ends_at);
             }
             Err(reason) => self.on_host_failure(id, &reason),
@@ -372,7 +388,7 @@ impl<'a, S: Service> World<'a, S> {
     }
 
     /// Handles a host that stopped on its own. This is a violation unless an injected fault explains it.
-    fn on_host_failure(&mut self, id: u64, reason: &str) {
+    pub(super) fn on_host_failure(&mut self, id: u64, reason: &str) {
         let Some(node) = self.nodes.get_mut(&id) else {
             return;
         };
@@ -449,6 +465,9 @@ impl<'a, S: Service> World<'a, S> {
         }
         for message in output.messages {
             self.send(message, at);
+        }
+        for job in output.jobs {
+            self.submit_job(id, job, at);
         }
         for reply in output.replies {
             self.dispatch_reply(id, reply, at);

@@ -10,7 +10,7 @@
 use std::pin::Pin;
 
 use chainfire_client::wire::etcdserverpb::{self as pb, kv_server::Kv};
-use chainfire_core::{KeyRange, Op, OpError, StoreFailure, Txn, check};
+use chainfire_core::{KeyRange, Op, OpError, Store, StoreFailure, Txn, TxnOutcome, check};
 use prost::Message;
 use tokio_stream::Stream;
 use tonic::{Request, Response, Status};
@@ -21,7 +21,9 @@ use crate::{
     node::Node,
     state::{
         convert,
+        error::StorageError,
         record::{LogBody, ReplyBody},
+        storage::EngineStore,
     },
     status::{status, storage_status},
 };
@@ -171,14 +173,40 @@ pub(super) async fn txn(
     Ok(reply)
 }
 
+enum TxnRead {
+    /// A small transaction has run under the store's lock.
+    Done(Result<TxnOutcome, StoreFailure<StorageError>>),
+    /// A large one must run on this copy of the store.
+    Large(Box<Store<EngineStore>>),
+}
+
 /// Runs a read-only transaction on this member's state.
 async fn read_txn(node: &Node, credential: &Credential, txn: &Txn) -> Result<pb::TxnResponse, Status> {
     // As in `range`, repeat the read if auth changes meanwhile.
     let outcome = loop {
         let caller = node.caller(credential).await.map_err(status)?;
-        let store = node.shared.store();
-        caller.check_txn(store.leases(), txn).map_err(status)?;
-        let outcome = store.read_txn(txn);
+        let read = {
+            let store = node.shared.store();
+            caller.check_txn(store.leases(), txn).map_err(status)?;
+            if store.is_large_txn(txn) {
+                TxnRead::Large(Box::new(store.clone()))
+            } else {
+                TxnRead::Done(store.read_txn(txn))
+            }
+        };
+        let outcome = match read {
+            TxnRead::Done(outcome) => outcome,
+            TxnRead::Large(store) => {
+                let compacted = store.compacted();
+                let txn = txn.clone();
+                let outcome = node.scan(move |_| Ok(store.read_txn(&txn))).await?;
+                // A compaction may have removed values that the copy refers to.
+                if outcome.is_err() && node.shared.store().compacted() != compacted {
+                    continue;
+                }
+                outcome
+            }
+        };
         if caller.is_auth_unchanged() {
             break outcome;
         }

@@ -114,12 +114,8 @@ impl LeaseService {
 
     /// Returns the keys that are attached to a lease, or `None` if the lease does not exist.
     fn keys_of(&self, id: i64) -> Option<Vec<bytes::Bytes>> {
-        self.node
-            .shared
-            .store()
-            .leases()
-            .get(id)
-            .map(|lease| lease.keys.iter().cloned().collect())
+        let keys = self.node.shared.store().leases().get(id)?.keys.clone();
+        Some(keys.into_iter().collect())
     }
 }
 
@@ -292,11 +288,11 @@ impl Lease for LeaseService {
         // Repeat if auth changes between resolving the caller and reading the leases.
         let leases = loop {
             let caller = self.node.caller(&credential).await.map_err(status)?;
-            let store = self.node.shared.store();
+            let leases = self.node.shared.store().leases().clone();
             // As in etcd, the whole request fails if the caller may not read some key of some lease.
-            caller.check_list_leases(store.leases()).map_err(status)?;
+            caller.check_list_leases(&leases).map_err(status)?;
             if caller.is_auth_unchanged() {
-                let all_leases = store.leases().iter();
+                let all_leases = leases.iter();
                 let visible = all_leases.filter(|(id, lease)| credential.access().can_list_lease(*id, lease));
                 break visible.map(|(id, _)| pb::LeaseStatus { id }).collect();
             }

@@ -445,7 +445,7 @@ mod tests {
         fixture.set_time(55);
         assert_eq!(fixture.apply_due_checkpoint(TERM_2), [(LEASE_A, 15)]);
         // The member restarts and immediately leads again.
-        fixture.machine.persist().unwrap();
+        fixture.machine.checkpoint()().unwrap();
         fixture.reopen();
         fixture.shared.begin_leading(TERM_3);
         assert_eq!(fixture.remaining_ttl(TERM_3, LEASE_A), 15);

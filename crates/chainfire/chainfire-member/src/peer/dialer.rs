@@ -3,8 +3,11 @@
 use std::time::Duration;
 
 use hearth_service::{
-    client::{AddressError, ChannelOptions, channel, external_channel},
+    client::{
+        AddressError, ChannelOptions, ConnectError, Security as ChannelSecurity, channel_with, connect_raw,
+    },
     external_tls::ExternalTls,
+    raw::RawStream,
     tls::Identity,
 };
 use tonic::transport::Channel;
@@ -84,23 +87,52 @@ impl Dialer {
 
     /// Creates a channel to the first URL of a member's address.
     pub fn connect(&self, address: &str) -> Result<Channel, DialError> {
-        let endpoint = urls::endpoints(address).next().unwrap_or_default();
+        self.target(address)?.channel()
+    }
+
+    /// Resolves how to reach the first URL of a member's address.
+    pub(crate) fn target(&self, address: &str) -> Result<Target, DialError> {
         let mut options = ChannelOptions {
             connect_timeout: self.connect_timeout,
             timeout: None,
             keep_alive: 2 * self.connect_timeout,
             expected_identity: None,
         };
-        Ok(match &self.security {
+        let security = match &self.security {
             Security::Hearth(identity) => {
                 options.expected_identity = Some(MEMBER_IDENTITY);
-                channel(endpoint, Some(identity), &options)?
+                ChannelSecurity::Identity(identity.clone())
             }
-            Security::Standalone(_) if address.starts_with("http://") => {
-                external_channel(endpoint, None, &options)?
-            }
-            Security::Standalone(Some(tls)) => external_channel(endpoint, Some(tls), &options)?,
+            Security::Standalone(_) if address.starts_with("http://") => ChannelSecurity::Plaintext,
+            Security::Standalone(Some(tls)) => ChannelSecurity::External(tls.clone()),
             Security::Standalone(None) => return Err(DialError::NoTls(address.to_owned())),
+        };
+        Ok(Target {
+            endpoint: urls::endpoints(address).next().unwrap_or_default().to_owned(),
+            security,
+            options,
         })
+    }
+}
+
+/// A member's peer port.
+pub(crate) struct Target {
+    endpoint: String,
+    security: ChannelSecurity,
+    options: ChannelOptions,
+}
+
+impl Target {
+    pub(crate) fn channel(&self) -> Result<Channel, DialError> {
+        Ok(channel_with(
+            &self.endpoint,
+            self.security.clone(),
+            &self.options,
+        )?)
+    }
+
+    /// Opens a connection for Raft's messages.
+    pub(crate) async fn connect_raw(&self) -> Result<RawStream, ConnectError> {
+        connect_raw(&self.endpoint, self.security.clone(), &self.options).await
     }
 }

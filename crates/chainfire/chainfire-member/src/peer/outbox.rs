@@ -1,8 +1,8 @@
-//! Outbound Raft transport. Each member in the current Raft configuration gets a *route*: a channel, a queue
-//! and one long-lived stream.
+//! Opens the connections on which Raft's thread sends to other members. Each member in the current Raft
+//! configuration gets a *route*: a gRPC channel, and a queue for the messages that find no connection.
 //!
 //! ```text
-//!   Raft's thread ──Outbox::send──> queue of the peer ──delivery task──> Deliver stream ──> peer
+//!   Raft's thread ──Outbox::send──> queue of the peer ──> raft_host::net::deliver, which connects
 //! ```
 //!
 //! The *disk id* is a random number that is stored beside a member's Raft log, and that the member publishes
@@ -15,9 +15,15 @@ use std::{
 };
 
 use bytes::Bytes;
-use hearth_service::tasks::{Kind, Tasks};
+use futures::StreamExt;
+use hearth_service::{
+    client::ConnectError,
+    raw::RawStream,
+    tasks::{Kind, Tasks},
+};
 use prometheus_client::metrics::counter::Counter;
-use raft_host::outbox::{PeerLink, deliver};
+use prost::Message;
+use raft_host::net::{PeerLink, TrafficMonitor, deliver};
 use raft_host::{HostHandle, Membership, NodeId, PeerMessage, Transport};
 use tokio::{
     sync::{mpsc, watch},
@@ -30,7 +36,7 @@ use crate::{
     config::MAX_REQUEST_BYTES,
     peer::wire::GROUP,
     peer::{
-        dialer::Dialer,
+        dialer::{Dialer, Target},
         traffic::Traffic,
         wire::{Frame, HelloRequest, Sender, peer_client::PeerClient},
     },
@@ -69,7 +75,7 @@ impl PeerRejection {
         PeerRejection::WrongCluster,
     ];
 
-    fn wire_name(self) -> &'static str {
+    pub(crate) fn wire_name(self) -> &'static str {
         match self {
             PeerRejection::Removed => "removed",
             PeerRejection::DiskChanged => "disk",
@@ -92,7 +98,10 @@ impl PeerRejection {
 
     /// Extracts the rejection from a status, if it carries one.
     pub(crate) fn from_status(status: &Status) -> Option<PeerRejection> {
-        let name = status.metadata().get(REJECTION_KEY)?.to_str().ok()?;
+        PeerRejection::from_wire_name(status.metadata().get(REJECTION_KEY)?.to_str().ok()?)
+    }
+
+    fn from_wire_name(name: &str) -> Option<PeerRejection> {
         PeerRejection::ALL
             .into_iter()
             .find(|rejection| rejection.wire_name() == name)
@@ -234,11 +243,12 @@ impl Peers {
         shared: &Arc<SharedState>,
         tasks: &Tasks,
     ) -> Option<Route> {
-        let channel = self.channel(id, address)?;
+        let (target, channel) = self.resolve(id, address)?;
         let (queue, queue_rx) = mpsc::channel(PEER_QUEUE_CAPACITY);
         let client = PeerClient::new(channel.clone()).max_decoding_message_size(MAX_FRAME_BYTES);
         let link = Link {
             id,
+            target,
             client,
             sent_bytes: self.traffic().sent_bytes(id),
             failures: self.traffic().send_failures(id),
@@ -261,9 +271,13 @@ impl Peers {
         })
     }
 
-    fn channel(&self, id: NodeId, address: &str) -> Option<Channel> {
-        match self.0.dialer.connect(address) {
-            Ok(channel) => Some(channel),
+    fn resolve(&self, id: NodeId, address: &str) -> Option<(Target, Channel)> {
+        let resolved = self.0.dialer.target(address).and_then(|target| {
+            let channel = target.channel()?;
+            Ok((target, channel))
+        });
+        match resolved {
+            Ok(resolved) => Some(resolved),
             Err(error) => {
                 tracing::error!(peer = %format!("{id:x}"), %error, "a member cannot be reached; correct its peer URL");
                 None
@@ -298,7 +312,7 @@ impl Peers {
     }
 }
 
-/// The transport through which Raft sends messages.
+/// Takes the messages for which Raft has no connection.
 pub(crate) struct Outbox(pub(crate) Peers);
 
 impl Transport for Outbox {
@@ -314,9 +328,10 @@ impl Transport for Outbox {
     }
 }
 
-/// The stream to one member.
+/// The connection to one member.
 struct Link {
     id: NodeId,
+    target: Target,
     client: PeerClient<Channel>,
     sent_bytes: Counter,
     failures: Counter,
@@ -325,14 +340,11 @@ struct Link {
 }
 
 impl PeerLink for Link {
-    type Frame = Frame;
-    type Error = Status;
-
     /// Verifies that the peer is the expected member and still has the disk id that it published.
     ///
     /// A member that has lost its log must not receive a commit index, because Raft would treat that as a
     /// violated invariant.
-    async fn handshake(&self) -> Result<(), Status> {
+    async fn verify_peer(&self) -> Result<(), Status> {
         let mut stub = self.client.clone();
         let hello = timeout(HELLO_TIMEOUT, stub.hello(HelloRequest {}))
             .await
@@ -353,16 +365,42 @@ impl PeerLink for Link {
         Ok(())
     }
 
-    fn frame(&self, messages: Vec<Bytes>, is_first: bool) -> Frame {
-        let bytes = messages.iter().map(|message| message.len() as u64);
-        self.sent_bytes.inc_by(bytes.sum());
-        let sender = is_first.then(|| self.peers.identity().clone());
-        Frame { messages, sender }
+    async fn connect(&self) -> Result<RawStream, ConnectError> {
+        self.target.connect_raw().await
     }
 
-    async fn stream(&self, frames: mpsc::Receiver<Frame>) -> Status {
+    fn greeting(&self) -> Vec<u8> {
+        self.peers.identity().encode_to_vec()
+    }
+
+    fn refusal(&self, text: String) -> Status {
+        match PeerRejection::from_wire_name(&text) {
+            Some(rejection) => rejection.to_status(),
+            None => Status::permission_denied(text),
+        }
+    }
+
+    fn monitor(&self) -> TrafficMonitor {
+        let sent_bytes = self.sent_bytes.clone();
+        Box::new(move |bytes| {
+            sent_bytes.inc_by(bytes as u64);
+            true
+        })
+    }
+
+    async fn stream_over_grpc(&self, batches: mpsc::Receiver<Vec<Bytes>>) -> Status {
+        let sent_bytes = self.sent_bytes.clone();
+        // Only the first frame names the sender.
+        let mut sender = Some(self.peers.identity().clone());
+        let frames = ReceiverStream::new(batches).map(move |messages| {
+            sent_bytes.inc_by(messages.iter().map(|message| message.len() as u64).sum());
+            Frame {
+                messages,
+                sender: sender.take(),
+            }
+        });
         let mut client = self.client.clone();
-        match client.deliver(ReceiverStream::new(frames)).await {
+        match client.deliver(frames).await {
             Ok(_) => Status::unavailable("the stream was closed"),
             Err(error) => error,
         }

@@ -1,4 +1,4 @@
-//! The gRPC service on the peer port.
+//! The services on the peer port: connections that carry Raft's messages, and gRPC calls.
 //!
 //! Every caller needs the `service/chainfire` certificate. A standalone member, which runs outside a Hearth
 //! cluster, leaves that check to its peer listener. A sender of Raft messages must also be a member and
@@ -7,12 +7,15 @@
 //! The *disk id* is a random number that is stored beside a member's Raft log. If it changes, the member has
 //! lost its log and its votes.
 
+use bytes::Bytes;
 use chainfire_core::OpError;
+use http::Extensions;
 use prost::Message;
+use raft_host::net::{self, AdmittedPeer};
 use raft_host::{NodeId, PeerMessage};
 use tonic::{Request, Response, Status, Streaming};
 
-use hearth_service::{server::ExternalClient, tls::PeerIdentity};
+use hearth_service::{raw::RawService, server::ExternalClient, tls::PeerIdentity};
 
 use crate::peer::wire::MEMBER_IDENTITY;
 use crate::{
@@ -24,7 +27,7 @@ use crate::{
     },
     node::{GROUP, Node},
     peer::{
-        outbox::PeerRejection,
+        outbox::{MAX_FRAME_BYTES, PeerRejection},
         wire::{
             ChangeMembersReply, ChangeMembersRequest, Delivered, Frame, HelloReply, HelloRequest, JoinReply,
             JoinRequest, LeaseRemainingReply, LeaseRemainingRequest, RenewLeaseReply, RenewLeaseRequest,
@@ -53,7 +56,68 @@ fn check_identity(sender: &Sender, cluster: u64, table: &MemberTable) -> Result<
     Ok(())
 }
 
-/// Serves the other members.
+/// Checks that this sender's messages may be accepted. It runs for every message, because a member can be
+/// removed, or publish its disk id, while a connection is open. A sender that is not in the local
+/// configuration also gets a temporary route, so that it receives the responses.
+fn admit_sender(node: &Node, sender: &Sender) -> Result<(), PeerRejection> {
+    let table = node.shared.members();
+    check_identity(sender, node.config.cluster_id(), &table)?;
+    drop(table);
+    if node.membership.borrow().get(sender.member).is_some() {
+        return Ok(());
+    }
+    // The sender is not in the local configuration. Without a cluster id, nothing shows that it belongs
+    // to this cluster.
+    if sender.cluster == NO_CLUSTER_ID {
+        return Err(PeerRejection::UnknownMember);
+    }
+    // The sender has this cluster's id and a member's certificate, and is not known to be removed. Either
+    // it was added while this member was down, or this member is still joining. Accepting it is safe,
+    // because Raft does not count nodes outside its configuration.
+    let peer_tasks = node.tasks.dependency_group();
+    node.peers
+        .add_temporary_route(sender, &node.raft, &node.shared, &peer_tasks);
+    Ok(())
+}
+
+/// Returns the service that hands the connections of other members to Raft's thread.
+pub(crate) fn raft_connections(node: Node) -> RawService {
+    RawService::new(move |stream, client| {
+        let node = node.clone();
+        async move {
+            net::receive(&node.raft, stream, |greeting| {
+                admit_connection(&node, &client, greeting)
+            })
+            .await
+        }
+    })
+}
+
+/// Decides whether to accept a connection for Raft's messages. The error is the text of the refusal.
+fn admit_connection(node: &Node, client: &Extensions, greeting: Bytes) -> Result<AdmittedPeer, String> {
+    check_client(client).map_err(|status| status.message().to_owned())?;
+    let sender = Sender::decode(greeting).map_err(|error| format!("not a member's greeting: {error}"))?;
+    admit_sender(node, &sender).map_err(|rejection| rejection.wire_name().to_owned())?;
+
+    let id = sender.member;
+    let received_bytes = node.peers.traffic().received_bytes(id);
+    let node = node.clone();
+    let runtime = tokio::runtime::Handle::current();
+    // A sender that is no longer admitted learns the reason when it connects again.
+    let monitor = Box::new(move |bytes| {
+        received_bytes.inc_by(bytes as u64);
+        // A temporary route spawns a task.
+        let _runtime = runtime.enter();
+        admit_sender(&node, &sender).is_ok()
+    });
+    Ok(AdmittedPeer {
+        id,
+        max_message_bytes: MAX_FRAME_BYTES,
+        monitor,
+    })
+}
+
+/// Serves the gRPC calls of other members.
 pub(crate) struct PeerService {
     node: Node,
     lessor: Lessor,
@@ -69,31 +133,6 @@ impl PeerService {
         }
     }
 
-    /// Checks that this sender's messages may be accepted. It runs for every frame, because a member can be
-    /// removed, or publish its disk id, while a stream is open. A sender that is not in the local
-    /// configuration also gets a temporary route, so that it receives the responses.
-    fn admit_sender(&self, sender: &Sender) -> Result<(), Status> {
-        let table = self.node.shared.members();
-        check_identity(sender, self.node.config.cluster_id(), &table).map_err(PeerRejection::to_status)?;
-        drop(table);
-        if self.node.membership.borrow().get(sender.member).is_some() {
-            return Ok(());
-        }
-        // The sender is not in the local configuration. Without a cluster id, nothing shows that it belongs
-        // to this cluster.
-        if sender.cluster == NO_CLUSTER_ID {
-            return Err(PeerRejection::UnknownMember.to_status());
-        }
-        // The sender has this cluster's id and a member's certificate, and is not known to be removed. Either
-        // it was added while this member was down, or this member is still joining. Accepting it is safe,
-        // because Raft does not count nodes outside its configuration.
-        let node = &self.node;
-        let peer_tasks = node.tasks.dependency_group();
-        node.peers
-            .add_temporary_route(sender, &node.raft, &node.shared, &peer_tasks);
-        Ok(())
-    }
-
     /// Passes a frame's messages to Raft. The first frame of a stream sets `stream_sender`.
     fn handle_frame(&self, frame: Frame, stream_sender: &mut Option<Sender>) -> Result<(), Status> {
         if frame.sender.is_some() {
@@ -101,7 +140,7 @@ impl PeerService {
         }
         // The sender is checked once per frame, at its first message.
         let mut verified_peer: Option<NodeId> = None;
-        let frame_bytes = frame.messages.iter().map(|message| message.len()).sum();
+        let frame_bytes = frame.messages.iter().map(|message| message.len() as u64).sum();
         for bytes in frame.messages {
             let message = PeerMessage::decode(bytes)
                 .map_err(|error| Status::invalid_argument(format!("not a peer message: {error}")))?;
@@ -114,14 +153,14 @@ impl PeerService {
                 return Err(PeerRejection::UnknownMember.to_status());
             }
             if verified_peer != Some(message.from) {
-                self.admit_sender(sender)?;
+                admit_sender(&self.node, sender).map_err(PeerRejection::to_status)?;
                 verified_peer = Some(message.from);
             }
             // The message is dropped if Raft's queue is full. Raft retransmits.
             let _ = self.node.raft.step(message);
         }
         if let Some(peer) = verified_peer {
-            self.node.peers.traffic().record_received(peer, frame_bytes);
+            self.node.peers.traffic().received_bytes(peer).inc_by(frame_bytes);
         }
         Ok(())
     }
@@ -129,10 +168,14 @@ impl PeerService {
 
 /// Checks that the connection may use the peer port.
 fn check_connection<T>(request: &Request<T>) -> Result<(), Status> {
-    match request.extensions().get::<PeerIdentity>() {
+    check_client(request.extensions())
+}
+
+fn check_client(client: &Extensions) -> Result<(), Status> {
+    match client.get::<PeerIdentity>() {
         Some(identity) if identity.path == MEMBER_IDENTITY => Ok(()),
         // A standalone member's listener has already done its own checks.
-        None if request.extensions().get::<ExternalClient>().is_some() => Ok(()),
+        None if client.get::<ExternalClient>().is_some() => Ok(()),
         _ => Err(Status::permission_denied(
             "only cluster members may use the peer port",
         )),
@@ -141,6 +184,7 @@ fn check_connection<T>(request: &Request<T>) -> Result<(), Status> {
 
 #[tonic::async_trait]
 impl Peer for PeerService {
+    /// Only members of earlier releases call this.
     async fn deliver(&self, request: Request<Streaming<Frame>>) -> Result<Response<Delivered>, Status> {
         check_connection(&request)?;
         let mut frames = request.into_inner();

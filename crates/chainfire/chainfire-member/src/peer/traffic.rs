@@ -80,8 +80,9 @@ impl Traffic {
             .observe(time.as_secs_f64());
     }
 
-    pub(crate) fn record_received(&self, peer: NodeId, bytes: usize) {
+    /// The counter of the bytes received from a peer.
+    pub(crate) fn received_bytes(&self, peer: NodeId) -> Counter {
         let from = [("From", format!("{peer:x}"))];
-        self.received_bytes.get_or_create(&from).inc_by(bytes as u64);
+        self.received_bytes.get_or_create(&from).clone()
     }
 }

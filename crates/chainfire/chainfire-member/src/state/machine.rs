@@ -1,7 +1,8 @@
 //! The replicated state machine, and the view of it that the services read.
 //!
-//! The Raft thread owns [`Machine`] and is the only writer. Services read [`SharedState`]. They look keys up
+//! The Raft host owns [`Machine`], the only writer. Services read [`SharedState`]. They look keys up
 //! in the in-memory index under a short lock, and fetch the values from the storage engine without the lock.
+//! A large request, whether it reads or writes, works on a copy of the index and so holds no lock meanwhile.
 //! Watchers read recent changes from the *ring*, a bounded buffer in memory.
 //!
 //! Each batch of entries is written atomically with its applied index. A crash may lose batches that were not
@@ -25,13 +26,15 @@ use std::{
 use bytes::Bytes;
 use chainfire_client::wire::etcdserverpb as pb;
 use chainfire_core::{
-    AlarmKind, ApplyOutcome, Digest, Event, Reply, SavedLease, SavedState, Store, auth::AuthChange,
+    AlarmKind, ApplyOutcome, Command, Digest, Event, Reply, SavedLease, SavedState, Store, auth::AuthChange,
     storage::RevisionReader, timers::LeaseTimers, watch::EventRing,
 };
-use kv_engine::{Engine, EngineConfig, Export, Import};
+use kv_engine::{Engine, EngineConfig, Export, Import, Snapshot};
 use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 use prost::Message;
-use raft_host::{Committed, MachineError, Payload, SnapshotSink, SnapshotSource, StateMachine};
+use raft_host::{
+    Checkpoint, Committed, LogSync, MachineError, Payload, SnapshotSink, SnapshotSource, StateMachine,
+};
 use tokio::sync::{Notify, watch};
 
 use crate::{
@@ -81,6 +84,8 @@ pub(crate) struct LeaderLeases {
 #[derive(Debug)]
 pub struct SharedState {
     store: RwLock<Store<EngineStore>>,
+    /// The engine's state that matches `store`, while a large command is applied to a copy of it.
+    snapshot_before_large_command: Mutex<Option<Snapshot>>,
     ring: RwLock<EventRing>,
     /// Set while no watch stream is open. The ring then stays empty. A watcher that starts later and does not
     /// find a change in the ring reads it from storage.
@@ -113,6 +118,25 @@ impl SharedState {
 
     fn store_mut(&self) -> RwLockWriteGuard<'_, Store<EngineStore>> {
         self.store.write().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Returns the store, and the engine's state at the same log index.
+    pub fn store_with_snapshot(
+        &self,
+    ) -> Result<(RwLockReadGuard<'_, Store<EngineStore>>, Snapshot), StorageError> {
+        // A small command writes to the engine while it holds the store's lock.
+        let store = self.store();
+        let snapshot = match &*self.snapshot_before_large_command() {
+            Some(snapshot) => snapshot.clone(),
+            None => self.tables.engine.snapshot()?,
+        };
+        Ok((store, snapshot))
+    }
+
+    fn snapshot_before_large_command(&self) -> MutexGuard<'_, Option<Snapshot>> {
+        self.snapshot_before_large_command
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
     }
 
     pub(crate) fn ring(&self) -> RwLockReadGuard<'_, EventRing> {
@@ -264,6 +288,7 @@ impl Machine {
             is_unwatched: AtomicBool::new(false),
             no_space_alarm: AtomicBool::new(false),
             store: RwLock::new(loaded.store),
+            snapshot_before_large_command: Mutex::new(None),
             leading: Mutex::new(None),
             members: RwLock::new(tables.members()?),
             leases_changed: Notify::new(),
@@ -337,6 +362,69 @@ impl Machine {
         self.applied_index = applied_index;
         self.shared.tables.engine.persist()?;
         Ok(revision)
+    }
+
+    /// Applies entries to `store` and writes their changes to the engine. Returns their replies.
+    fn execute(
+        &mut self,
+        store: &mut Store<EngineStore>,
+        members: &mut MemberTable,
+        entries: &[Committed<'_>],
+    ) -> Result<(Vec<Bytes>, BatchEffects), MachineError> {
+        let mut replies = Vec::with_capacity(entries.len());
+        let mut effects = BatchEffects::default();
+        let mut state_hash = self.shared.digests().newest();
+        #[cfg(feature = "planted-bugs")]
+        let applied_before = self.applied_index;
+
+        // Apply the entries in memory, and stage their writes.
+        for entry in entries {
+            let reply = match apply_entry(store, members, entry, &mut state_hash)? {
+                EntryOutcome::Nothing => Bytes::new(),
+                EntryOutcome::Members(body) => encode_body(body),
+                EntryOutcome::Command(outcome) => {
+                    self.finish_command(store, entry.index, outcome, &mut effects)
+                }
+            };
+            replies.push(reply);
+            state_hash.index = entry.index;
+            effects.hashes.push(state_hash);
+            self.applied_index = entry.index;
+        }
+
+        // Commit the staged writes together with the applied index.
+        let meta = meta_record(store, state_hash);
+        #[cfg(feature = "planted-bugs")]
+        let meta = match store.planted() {
+            Some(chainfire_core::faulty::PlantedBug::AppliedIndexApart) => MetaRecord {
+                applied: applied_before,
+                ..meta
+            },
+            _ => meta,
+        };
+        let start = Instant::now();
+        store.storage_mut().commit(&meta)?;
+        self.shared.commit_times.observe(start.elapsed().as_secs_f64());
+        Ok((replies, effects))
+    }
+
+    /// Tells the rest of the member of a batch that `store` includes, and releases the store's lock.
+    fn publish(&self, store: RwLockWriteGuard<'_, Store<EngineStore>>, effects: BatchEffects) {
+        if let Some(index) = effects.last_auth_index {
+            // Publish while the store is still locked. A reader that sees data applied after an auth change
+            // then also sees that change.
+            self.shared.auth.publish(store.auth(), index);
+        }
+        self.update_lease_timers(&effects.lease_changes);
+        self.shared.cache_no_space_alarm(&store);
+        let revision = store.revision();
+        let stored_bytes = store.storage().stored_bytes();
+        drop(store);
+
+        // Wake the reclaimer and the watchers, which do not need the lock.
+        self.shared
+            .record_batch(stored_bytes, effects.hashes, effects.has_compaction);
+        self.shared.publish_to_watchers(effects.key_changes, revision);
     }
 
     /// Completes the command at log index `index`, which the store has just applied. Adds its effects to
@@ -476,6 +564,8 @@ struct BatchEffects {
     /// The events of each new revision.
     key_changes: Vec<(i64, Vec<Event>)>,
     lease_changes: Vec<LeaseChange>,
+    /// The running hash after each entry.
+    hashes: Vec<StateHash>,
     has_compaction: bool,
     /// The log index of the batch's last auth change.
     last_auth_index: Option<u64>,
@@ -575,6 +665,22 @@ fn is_from_deposed_leader(body: &LogBody, entry_term: u64) -> bool {
     }
 }
 
+/// Returns an entry's command if it is of a kind that can visit any number of keys.
+fn decode_variable_cost_command(entry: &Committed<'_>) -> Option<Command> {
+    let Payload::Command(bytes) = entry.payload else {
+        return None;
+    };
+    if LogRecord::is_put(bytes) {
+        return None;
+    }
+    match LogRecord::decode(bytes).ok()?.body? {
+        body @ (LogBody::Delete(_) | LogBody::Txn(_) | LogBody::Revoke(_) | LogBody::Expire(_)) => {
+            convert::command(body, NO_GRANT_INDEX).ok()
+        }
+        _ => None,
+    }
+}
+
 fn decode_record(entry: &Committed<'_>, bytes: &[u8]) -> Result<LogRecord, MachineError> {
     let record = LogRecord::decode(bytes).map_err(|error| {
         format!(
@@ -638,68 +744,62 @@ impl StateMachine for Machine {
         self.applied_index
     }
 
-    fn apply(&mut self, entries: &[Committed<'_>]) -> Result<Vec<Bytes>, MachineError> {
-        let _timer = self.shared.activity.apply.start();
-        let mut replies = Vec::with_capacity(entries.len());
-        let mut effects = BatchEffects::default();
-        let mut hashes = Vec::with_capacity(entries.len());
-        let mut state_hash = self.shared.digests().newest();
-        let mut store = self.shared.store_mut();
-        let mut members = self.shared.members_mut();
-        #[cfg(feature = "planted-bugs")]
-        let applied_before = self.applied_index;
+    fn set_log_sync(&mut self, sync_log: LogSync) {
+        self.shared.tables.engine.set_write_ahead(sync_log);
+    }
 
-        // Apply the entries in memory, and stage their writes.
-        for entry in entries {
-            let reply = match apply_entry(&mut store, &mut members, entry, &mut state_hash)? {
-                EntryOutcome::Nothing => Bytes::new(),
-                EntryOutcome::Members(body) => encode_body(body),
-                EntryOutcome::Command(outcome) => {
-                    self.finish_command(&mut store, entry.index, outcome, &mut effects)
-                }
-            };
-            replies.push(reply);
-            state_hash.index = entry.index;
-            hashes.push(state_hash);
-            self.applied_index = entry.index;
+    fn quick_entries(&self, entries: &[Committed<'_>]) -> usize {
+        if self.shared.tables.engine.is_backlogged() {
+            return 0;
         }
-
-        // Commit the staged writes together with the applied index.
-        let revision = store.revision();
-        let meta = meta_record(&store, state_hash);
-        #[cfg(feature = "planted-bugs")]
-        let meta = match store.planted() {
-            Some(chainfire_core::faulty::PlantedBug::AppliedIndexApart) => MetaRecord {
-                applied: applied_before,
-                ..meta
-            },
-            _ => meta,
+        let store = self.shared.store();
+        let is_large = |entry| {
+            decode_variable_cost_command(entry).is_some_and(|command| store.is_large_command(&command))
         };
-        let start = Instant::now();
-        store.storage_mut().commit(&meta)?;
-        self.shared.commit_times.observe(start.elapsed().as_secs_f64());
-        if let Some(index) = effects.last_auth_index {
-            // Publish while the store is still locked. A reader that sees data applied after an auth change
-            // then also sees that change.
-            self.shared.auth.publish(store.auth(), index);
-        }
-        self.update_lease_timers(&effects.lease_changes);
-        self.shared.cache_no_space_alarm(&store);
-        drop(members);
-        drop(store);
+        entries.iter().position(is_large).unwrap_or(entries.len())
+    }
 
-        // Wake the reclaimer and the watchers, which do not need the locks.
-        self.shared
-            .record_batch(meta.stored_bytes, hashes, effects.has_compaction);
-        self.shared.publish_to_watchers(effects.key_changes, revision);
+    fn apply(&mut self, entries: &[Committed<'_>]) -> Result<Vec<Bytes>, MachineError> {
+        let shared = self.shared.clone();
+        let _timer = shared.activity.apply.start();
+        let mut store = shared.store_mut();
+        let (replies, effects) = self.execute(&mut store, &mut shared.members_mut(), entries)?;
+        self.publish(store, effects);
         Ok(replies)
     }
 
-    fn persist(&mut self) -> Result<u64, MachineError> {
-        let start = Instant::now();
-        self.shared.tables.engine.persist()?;
-        self.shared.commit_times.observe(start.elapsed().as_secs_f64());
-        Ok(self.applied_index)
+    fn apply_slow(&mut self, entry: Committed<'_>) -> Result<Vec<Bytes>, MachineError> {
+        let shared = self.shared.clone();
+        shared.tables.engine.wait_for_room()?;
+        if decode_variable_cost_command(&entry).is_none() {
+            return self.apply(&[entry]);
+        }
+
+        // Readers keep the state from before the command until it is complete. The command changes only keys
+        // and leases, so the copy of the members is discarded.
+        let _timer = shared.activity.apply.start();
+        *shared.snapshot_before_large_command() = Some(shared.tables.engine.snapshot()?);
+        let mut copy = shared.store().clone();
+        let mut members = shared.members().clone();
+        let (replies, effects) = self.execute(&mut copy, &mut members, &[entry])?;
+        let mut store = shared.store_mut();
+        std::mem::swap(&mut *store, &mut copy);
+        let old_snapshot = shared.snapshot_before_large_command().take();
+        self.publish(store, effects);
+        // Freeing the old state takes long too, so it happens without the lock.
+        drop((copy, old_snapshot));
+        Ok(replies)
+    }
+
+    fn checkpoint(&mut self) -> Checkpoint {
+        let shared = self.shared.clone();
+        let applied = self.applied_index;
+        Box::new(move || {
+            let start = Instant::now();
+            shared.tables.engine.persist()?;
+            shared.commit_times.observe(start.elapsed().as_secs_f64());
+            Ok(applied)
+        })
     }
 
     fn snapshot(&mut self) -> Result<Box<dyn SnapshotSource>, MachineError> {

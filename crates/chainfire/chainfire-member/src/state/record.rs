@@ -24,6 +24,15 @@ pub(crate) struct LogRecord {
     pub(crate) caller: Option<CallerRecord>,
 }
 
+impl LogRecord {
+    /// Whether an encoded record is a put. The body is encoded first, so this reads only one byte.
+    pub(crate) fn is_put(encoded: &[u8]) -> bool {
+        /// Protobuf's key for field 1 with a length-delimited value.
+        const PUT_KEY: u8 = (1 << 3) | 2;
+        encoded.first() == Some(&PUT_KEY)
+    }
+}
+
 #[derive(Clone, PartialEq, prost::Oneof)]
 pub enum LogBody {
     #[prost(message, tag = "1")]

@@ -37,7 +37,7 @@ pub(crate) fn logical_bytes(key_bytes: usize, value_bytes: usize) -> u64 {
 }
 
 /// The committed tables, overlaid with the staged changes of the batch being applied.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub struct EngineStore {
     tables: Tables,
     staged: BTreeMap<EventRevision, Event>,

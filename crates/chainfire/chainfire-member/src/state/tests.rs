@@ -280,7 +280,7 @@ proptest! {
                         member.shared.reclaimer.step().unwrap();
                     }
                 }
-                Step::Persist => { member.machine.persist().unwrap(); }
+                Step::Persist => { member.machine.checkpoint()().unwrap(); }
                 Step::Crash(kept_writes) => {
                     member.disk.crash(kept_writes);
                     member.reopen();
@@ -326,7 +326,7 @@ proptest! {
         // A state from an earlier release is migrated, even if crashes interrupt the migration.
         if member.machine.applied_index() > 0 {
             downgrade_layout(&mut member);
-            member.machine.persist().unwrap();
+            member.machine.checkpoint()().unwrap();
             // Each reopening starts the migration, and each crash keeps only its first writes.
             for kept_writes in 0..3 {
                 member.reopen();

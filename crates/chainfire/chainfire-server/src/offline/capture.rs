@@ -20,10 +20,7 @@ pub(crate) fn capture_snapshot(
     shared: &SharedState,
     origin: BackupOrigin,
 ) -> Result<StateSnapshot, StorageError> {
-    let store = shared.store();
-    // The writer commits while it holds the store's lock. Holding that lock here ensures that the engine
-    // snapshot and the store's counters match.
-    let snapshot = shared.tables.engine.snapshot()?;
+    let (store, snapshot) = shared.store_with_snapshot()?;
     let revision = store.revision();
     let compacted = store.compacted();
     let keys = store.index().len();

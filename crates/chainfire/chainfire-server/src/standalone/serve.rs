@@ -91,6 +91,7 @@ async fn start_serving(
     let max_streams = member.node.config.max_concurrent_streams;
     let metrics_service = Service {
         router: member.probe_router,
+        raw_service: None,
         tls: tls.client_ports.clone(),
         common_name_users: settings.common_name_users,
         connections: Arc::new(Semaphore::new(MAX_METRICS_CONNECTIONS)),
@@ -104,6 +105,7 @@ async fn start_serving(
     metrics_service.spawn("metrics port", metrics_ports);
     let peer_service = Service {
         router: member.peer_router,
+        raw_service: Some(member.raft_connections),
         tls: tls.peer_ports,
         common_name_users: settings.common_name_users,
         connections: Arc::new(Semaphore::new(MAX_PEERS)),
@@ -121,6 +123,7 @@ async fn start_serving(
     let max_client_connections = member.max_clients + client_ports.len();
     let client_service = Service {
         router: member.client_router,
+        raw_service: None,
         tls: tls.client_ports,
         common_name_users: settings.common_name_users,
         connections: Arc::new(Semaphore::new(max_client_connections)),

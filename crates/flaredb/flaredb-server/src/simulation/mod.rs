@@ -20,6 +20,9 @@ pub use crate::planted::PlantedBug;
 use crate::record::{Command, CommandAction, Empty, Outcome, Put, RawCas, RawWrite, Split};
 use crate::tables::{StorageError, Tables, as_slices};
 
+/// The size of the write buffer. It holds a few entries, so that checkpoints are frequent.
+const ENGINE_BUFFER_BYTES: u64 = 1_500;
+
 /// ID of the region in single-region simulations. It covers all keys.
 const SINGLE_REGION_ID: u64 = 1;
 /// That region never splits or merges, so its version is constant.
@@ -56,7 +59,7 @@ pub fn open(
     disk: &MemoryDisk,
     planted: Option<PlantedBug>,
 ) -> Result<(Box<dyn StateMachine>, RawDataView), String> {
-    let tables = Tables::open(Engine::memory(disk)).map_err(error_message)?;
+    let tables = Tables::open(Engine::memory_buffered(disk, ENGINE_BUFFER_BYTES)).map_err(error_message)?;
     if !tables.is_bootstrapped().map_err(error_message)? {
         let region = Region {
             id: SINGLE_REGION_ID,
@@ -97,7 +100,8 @@ impl SimulatedStore {
         initial_regions: &[Region],
         planted: Option<PlantedBug>,
     ) -> Result<SimulatedStore, String> {
-        let tables = Tables::open(Engine::memory(disk)).map_err(error_message)?;
+        let tables =
+            Tables::open(Engine::memory_buffered(disk, ENGINE_BUFFER_BYTES)).map_err(error_message)?;
         if !tables.is_bootstrapped().map_err(error_message)? {
             tables.bootstrap(initial_regions).map_err(error_message)?;
         }

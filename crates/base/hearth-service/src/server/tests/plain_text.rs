@@ -22,6 +22,7 @@ async fn exchange(remote: &str, plaintext_loopback: bool) -> Result<String, Stri
     let settings = ListenerSettings {
         data_dir: None,
         tls_config: None,
+        raw_service: None,
         connection_options: ConnectionOptions {
             max_streams: 1,
             drain: Duration::ZERO,

@@ -9,7 +9,9 @@ use std::ops::Bound;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use kv_engine::{Batch, Engine, EngineError, Export, Import, Keyspace, MemoryDisk};
-use raft_host::{Committed, MachineError, Payload, SnapshotSink, SnapshotSource, StateMachine};
+use raft_host::{
+    Checkpoint, Committed, LogSync, MachineError, Payload, SnapshotSink, SnapshotSource, StateMachine,
+};
 
 use crate::sim::journal::SharedJournal;
 
@@ -109,7 +111,7 @@ impl RegisterMachine {
         journal: SharedJournal,
         lose_every: Option<u64>,
     ) -> Result<(RegisterMachine, View), EngineError> {
-        let engine = Engine::memory(disk);
+        let engine = Engine::memory_buffered(disk, super::super::ENGINE_BUFFER_BYTES);
         let registers = engine.keyspace("registers")?;
         let meta = engine.keyspace("meta")?;
         let view = View {
@@ -201,6 +203,14 @@ impl StateMachine for RegisterMachine {
         self.applied
     }
 
+    fn set_log_sync(&mut self, sync_log: LogSync) {
+        self.engine.set_write_ahead(sync_log);
+    }
+
+    fn quick_entries(&self, entries: &[Committed<'_>]) -> usize {
+        super::super::quick_entries(self.node, entries)
+    }
+
     fn apply(&mut self, entries: &[Committed<'_>]) -> Result<Vec<Bytes>, MachineError> {
         let shared_journal = self.journal.clone();
         let mut journal = shared_journal.lock();
@@ -230,9 +240,13 @@ impl StateMachine for RegisterMachine {
         Ok(responses)
     }
 
-    fn persist(&mut self) -> Result<u64, MachineError> {
-        self.engine.persist()?;
-        Ok(self.applied)
+    fn checkpoint(&mut self) -> Checkpoint {
+        let engine = self.engine.clone();
+        let applied = self.applied;
+        Box::new(move || {
+            engine.persist()?;
+            Ok(applied)
+        })
     }
 
     fn snapshot(&mut self) -> Result<Box<dyn SnapshotSource>, MachineError> {

@@ -38,18 +38,21 @@ pub enum Bug {
     AckBeforeCommit,
     /// See [`HostBug::EndlessLease`]. Applies only to backends that use leases.
     EndlessLease,
+    /// See [`HostBug::StateAheadOfLog`].
+    StateAheadOfLog,
 }
 
 impl Bug {
     /// The bugs that the built-in backend can exhibit, each with the number of seeds within which the
     /// simulator must find it.
-    pub const ALL: [(Bug, u64); 6] = [
+    pub const ALL: [(Bug, u64); 7] = [
         (Bug::SkippedFsync, 40),
         (Bug::StaleRead, 20),
         (Bug::LostApply, 10),
         (Bug::DoubleVote, 60),
         (Bug::ReusedReadContext, 60),
         (Bug::AckBeforeCommit, 40),
+        (Bug::StateAheadOfLog, 60),
     ];
 
     /// Returns the name used on the command line.
@@ -62,6 +65,7 @@ impl Bug {
             Bug::ReusedReadContext => "reused-read-context",
             Bug::AckBeforeCommit => "ack-before-commit",
             Bug::EndlessLease => "endless-lease",
+            Bug::StateAheadOfLog => "state-ahead-of-log",
         }
     }
 
@@ -81,6 +85,7 @@ impl Bug {
             Bug::ReusedReadContext => Some(HostBug::ReusedReadContext),
             Bug::AckBeforeCommit => Some(HostBug::AckBeforeCommit),
             Bug::EndlessLease => Some(HostBug::EndlessLease),
+            Bug::StateAheadOfLog => Some(HostBug::StateAheadOfLog),
             Bug::StaleRead | Bug::LostApply => None,
         }
     }

@@ -1,0 +1,194 @@
+//! Tests of what a host does while its jobs have not run, with control over each job and message.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
+
+use raft_host::{DefaultFileSystem, Host, Input, Job, JobKind, NodeId, Reply};
+
+use crate::{GROUP, LineMachine, SLOW_COMMAND, config, group_config, peer};
+
+const LEADER: NodeId = 1;
+const FOLLOWER: NodeId = 2;
+
+/// Three hosts, of which node 1 leads.
+struct Cluster {
+    hosts: BTreeMap<NodeId, Host<DefaultFileSystem>>,
+    machines: BTreeMap<NodeId, LineMachine>,
+    /// The jobs of these nodes and kinds are put into `waiting_jobs` instead of being run.
+    stalled_workers: Vec<(NodeId, JobKind)>,
+    waiting_jobs: Vec<(NodeId, Job)>,
+    /// The nodes that get no messages.
+    isolated: Vec<NodeId>,
+    _dir: tempfile::TempDir,
+}
+
+/// What followed an input.
+#[derive(Debug, Default)]
+struct Effects {
+    replies: Vec<Reply>,
+    messages: usize,
+}
+
+impl Cluster {
+    fn start() -> Cluster {
+        let dir = tempfile::tempdir().unwrap();
+        let machines: BTreeMap<_, _> = (1..=3).map(|node| (node, LineMachine::default())).collect();
+        let open = |node| {
+            let group = group_config(&[1, 2, 3].map(peer), &machines[&node]);
+            Host::open(config(node, dir.path()), Arc::new(DefaultFileSystem), vec![group]).unwrap()
+        };
+        let mut cluster = Cluster {
+            hosts: (1..=3).map(|node| (node, open(node))).collect(),
+            machines,
+            stalled_workers: Vec::new(),
+            waiting_jobs: Vec::new(),
+            isolated: Vec::new(),
+            _dir: dir,
+        };
+        cluster.run(LEADER, Some(Input::Campaign { group: GROUP }));
+        cluster
+    }
+
+    /// Runs a round on `node`, and all jobs and rounds that follow from it.
+    fn run(&mut self, node: NodeId, input: Option<Input>) -> Effects {
+        let mut effects = Effects::default();
+        let mut rounds = VecDeque::from([(node, input)]);
+        while let Some((node, input)) = rounds.pop_front() {
+            let output = self.hosts.get_mut(&node).unwrap().round(input).unwrap();
+            effects.replies.extend(output.replies);
+            effects.messages += output.messages.len();
+            for message in output.messages {
+                if !self.isolated.contains(&message.to) {
+                    rounds.push_back((message.to, Some(Input::Peer(Box::new(message)))));
+                }
+            }
+            for job in output.jobs {
+                if self.stalled_workers.contains(&(node, job.kind())) {
+                    self.waiting_jobs.push((node, job));
+                } else {
+                    job.run();
+                    rounds.push_back((node, None));
+                }
+            }
+            if output.is_unfinished {
+                rounds.push_back((node, None));
+            }
+        }
+        effects
+    }
+
+    fn resume_workers(&mut self) -> Vec<Reply> {
+        self.stalled_workers.clear();
+        let mut replies = Vec::new();
+        for (node, job) in std::mem::take(&mut self.waiting_jobs) {
+            job.run();
+            replies.extend(self.run(node, None).replies);
+        }
+        replies
+    }
+
+    fn propose(&mut self, node: NodeId, command: &'static [u8]) -> Effects {
+        let data = command.into();
+        self.run(
+            node,
+            Some(Input::Propose {
+                group: GROUP,
+                id: 1,
+                data,
+            }),
+        )
+    }
+
+    fn read(&mut self, node: NodeId) -> Effects {
+        self.run(node, Some(Input::ReadIndex { group: GROUP, id: 2 }))
+    }
+}
+
+#[track_caller]
+fn assert_applied(replies: &[Reply]) {
+    assert!(matches!(replies, [Reply::Proposed(_, Ok(_))]), "{replies:?}");
+}
+
+#[track_caller]
+fn assert_read(replies: &[Reply]) {
+    assert!(matches!(replies, [Reply::Read(_, Ok(_))]), "{replies:?}");
+}
+
+#[test]
+fn one_stalled_disk_delays_no_write_and_no_read() {
+    for stalled in [LEADER, FOLLOWER] {
+        let mut cluster = Cluster::start();
+        cluster.stalled_workers = vec![(stalled, JobKind::WriteLog)];
+        for node in 1..=3 {
+            assert_applied(&cluster.propose(node, b"line").replies);
+            assert_read(&cluster.read(stalled).replies);
+            assert_eq!(cluster.machines[&stalled].lines().len() as u64, node);
+        }
+    }
+}
+
+#[test]
+fn a_write_waits_for_the_disks_of_a_majority_but_a_read_does_not() {
+    for stalled in [[1, 2], [2, 3]] {
+        let mut cluster = Cluster::start();
+        cluster.stalled_workers = stalled.map(|node| (node, JobKind::WriteLog)).into();
+        assert_eq!(cluster.propose(LEADER, b"line").replies, []);
+        for node in 1..=3 {
+            assert_read(&cluster.read(node).replies);
+            assert!(cluster.machines[&node].lines().is_empty());
+        }
+        assert_applied(&cluster.resume_workers());
+    }
+}
+
+#[test]
+fn a_leader_keeps_replicating_while_it_applies_a_slow_entry() {
+    let mut cluster = Cluster::start();
+    cluster.stalled_workers = vec![(LEADER, JobKind::Apply)];
+    assert_eq!(cluster.propose(LEADER, SLOW_COMMAND).replies, []);
+    assert_applied(&cluster.propose(FOLLOWER, b"line").replies);
+    assert!(cluster.run(LEADER, Some(Input::Tick)).messages > 0, "heartbeats");
+    assert_eq!(cluster.read(LEADER).replies, [], "the read must see both entries");
+
+    assert_eq!(cluster.resume_workers().len(), 2);
+    assert_eq!(cluster.machines[&LEADER].lines(), ["slow", "line"]);
+}
+
+#[test]
+fn the_log_is_compacted_only_after_its_checkpoint_and_nothing_waits_for_that() {
+    let mut cluster = Cluster::start();
+    let first_index = |cluster: &Cluster| cluster.hosts[&LEADER].status(GROUP).unwrap().first_index;
+    let initial = first_index(&cluster);
+    cluster.stalled_workers = vec![(LEADER, JobKind::Compact)];
+    for _ in 0..70 {
+        assert_applied(&cluster.propose(LEADER, b"line").replies);
+    }
+    assert_eq!(first_index(&cluster), initial);
+    cluster.resume_workers();
+    assert!(first_index(&cluster) > initial);
+}
+
+#[test]
+fn a_read_takes_two_messages_and_a_write_six() {
+    let mut cluster = Cluster::start();
+    // The leader's first read finds out who answers first.
+    cluster.read(LEADER);
+    for node in 1..=3 {
+        let read = cluster.read(node);
+        assert_read(&read.replies);
+        assert_eq!(read.messages, 2);
+    }
+    // Each follower gets the entry, acknowledges it, and hears that it is committed.
+    assert_eq!(cluster.propose(LEADER, b"line").messages, 6);
+}
+
+#[test]
+fn a_read_asks_the_other_follower_at_the_next_tick() {
+    let mut cluster = Cluster::start();
+    cluster.read(LEADER);
+    cluster.isolated = vec![2, 3];
+    assert_eq!(cluster.read(LEADER).replies, []);
+    cluster.isolated = vec![2];
+    assert_read(&cluster.run(LEADER, Some(Input::Tick)).replies);
+    assert_read(&cluster.read(LEADER).replies);
+}
