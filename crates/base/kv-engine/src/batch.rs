@@ -1,29 +1,30 @@
 //! Atomic write batches.
 
-use std::collections::BTreeMap;
 use std::ops::Bound;
 
 use bytes::Bytes;
 
-use crate::bounds::{OwnedBounds, contains, is_empty, to_owned};
+use crate::span::Span;
 use crate::{EngineError, Keyspace, MAX_KEY_BYTES};
+
+/// A batch with more changes than this takes too long to apply while readers wait.
+const MAX_SHORT_BATCH_CHANGES: usize = 1000;
+/// A shared key or value of at least this size is assumed to fill most of its allocation.
+const MIN_UNCOPIED_BYTES: usize = 64 << 10;
 
 /// Changes to any number of keyspaces that are applied atomically. A later change to a key overrides an
 /// earlier one.
 #[derive(Clone, Debug, Default)]
 pub struct Batch {
-    pub(crate) ops: Vec<Op>,
+    pub(crate) ops: Vec<(Keyspace, Op)>,
 }
 
 #[derive(Clone, Debug)]
 pub(crate) enum Op {
-    Put(Keyspace, Bytes, Bytes),
-    Delete(Keyspace, Bytes),
-    DeleteRange(Keyspace, OwnedBounds),
+    /// Sets a key to a value, or deletes the key if the value is `None`.
+    Set(Bytes, Option<Bytes>),
+    DeleteRange(Span),
 }
-
-/// The final value of every key that a batch touches. `None` means that the key is deleted.
-pub(crate) type ResolvedBatch = BTreeMap<Keyspace, BTreeMap<Bytes, Option<Bytes>>>;
 
 impl Batch {
     pub fn new() -> Batch {
@@ -32,18 +33,21 @@ impl Batch {
 
     /// Sets `key` to `value`.
     pub fn put(&mut self, keyspace: &Keyspace, key: impl Into<Bytes>, value: impl Into<Bytes>) {
-        self.ops.push(Op::Put(keyspace.clone(), key.into(), value.into()));
+        let op = Op::Set(detach(key.into()), Some(detach(value.into())));
+        self.ops.push((keyspace.clone(), op));
     }
 
     /// Removes `key` if it exists.
     pub fn delete(&mut self, keyspace: &Keyspace, key: impl Into<Bytes>) {
-        self.ops.push(Op::Delete(keyspace.clone(), key.into()));
+        self.ops
+            .push((keyspace.clone(), Op::Set(detach(key.into()), None)));
     }
 
-    /// Removes all keys in `bounds`, including those put earlier in this batch. Applying it requires a scan
-    /// of the range.
+    /// Removes all keys in `bounds`, including those put earlier in this batch. The cost of the write does
+    /// not depend on the number of stored keys, which the next checkpoint deletes.
     pub fn delete_range(&mut self, keyspace: &Keyspace, bounds: (Bound<&[u8]>, Bound<&[u8]>)) {
-        self.ops.push(Op::DeleteRange(keyspace.clone(), to_owned(bounds)));
+        self.ops
+            .push((keyspace.clone(), Op::DeleteRange(Span::new(bounds))));
     }
 
     /// Number of changes.
@@ -55,53 +59,32 @@ impl Batch {
         self.ops.is_empty()
     }
 
-    pub(crate) fn validate_keys(&self) -> Result<(), EngineError> {
-        for op in &self.ops {
-            if let Op::Put(_, key, _) | Op::Delete(_, key) = op
+    /// Whether the batch is quick to apply. A range deletion is not, because it may drop many buffered keys.
+    pub(crate) fn is_short(&self) -> bool {
+        self.len() <= MAX_SHORT_BATCH_CHANGES && self.ops.iter().all(|(_, op)| matches!(op, Op::Set(..)))
+    }
+
+    /// Checks the length of every key, and that every keyspace is open.
+    pub(crate) fn validate(&self, is_open: impl Fn(&Keyspace) -> bool) -> Result<(), EngineError> {
+        for (keyspace, op) in &self.ops {
+            if let Op::Set(key, _) = op
                 && (key.is_empty() || key.len() > MAX_KEY_BYTES)
             {
                 return Err(EngineError::Key(key.len()));
             }
+            if !is_open(keyspace) {
+                return Err(keyspace.not_open());
+            }
         }
         Ok(())
     }
-
-    /// Reduces the batch to one final value per key. `existing_keys` must return the stored keys in a range,
-    /// so that range deletes can be expanded.
-    pub(crate) fn resolve(
-        self,
-        mut existing_keys: impl FnMut(&Keyspace, (Bound<&[u8]>, Bound<&[u8]>)) -> Result<Vec<Bytes>, EngineError>,
-    ) -> Result<ResolvedBatch, EngineError> {
-        let mut resolved = ResolvedBatch::new();
-        for op in self.ops {
-            match op {
-                Op::Put(keyspace, key, value) => {
-                    resolved.entry(keyspace).or_default().insert(key, Some(value));
-                }
-                Op::Delete(keyspace, key) => {
-                    resolved.entry(keyspace).or_default().insert(key, None);
-                }
-                Op::DeleteRange(keyspace, (start, end)) => {
-                    let bounds = (borrow_bound(&start), borrow_bound(&end));
-                    if is_empty(bounds) {
-                        continue;
-                    }
-                    let stored_keys = existing_keys(&keyspace, bounds)?;
-                    let changes = resolved.entry(keyspace).or_default();
-                    // Delete the keys that were put earlier in this batch, then those that are stored.
-                    for (key, value) in changes.iter_mut() {
-                        if contains(bounds, key) {
-                            *value = None;
-                        }
-                    }
-                    changes.extend(stored_keys.into_iter().map(|key| (key, None)));
-                }
-            }
-        }
-        Ok(resolved)
-    }
 }
 
-fn borrow_bound(bound: &Bound<Bytes>) -> Bound<&[u8]> {
-    bound.as_ref().map(|b| b.as_ref())
+/// Copies short bytes that share their allocation. They may be a slice of a whole request or block, which the
+/// write buffer would keep alive without counting it.
+fn detach(bytes: Bytes) -> Bytes {
+    if bytes.len() >= MIN_UNCOPIED_BYTES || bytes.is_unique() {
+        return bytes;
+    }
+    Bytes::copy_from_slice(&bytes)
 }

@@ -5,6 +5,9 @@
 pub struct EngineConfig {
     /// Size of the block cache.
     pub cache_bytes: u64,
+    /// Size of the buffered writes at which a checkpoint starts. While it runs, new writes take as much again,
+    /// or more if the disk is slow; see [`crate::Engine::is_backlogged`].
+    pub buffer_bytes: u64,
     /// Size at which a keyspace's memtable is flushed to a file.
     pub memtable_bytes: u64,
     /// Number of flush and compaction threads. The first thread only flushes, and spins while compaction
@@ -16,6 +19,7 @@ impl Default for EngineConfig {
     fn default() -> EngineConfig {
         EngineConfig {
             cache_bytes: 32 << 20,
+            buffer_bytes: 8 << 20,
             memtable_bytes: 16 << 20,
             workers: 3,
         }

@@ -1,27 +1,28 @@
 //! The on-disk backend, built on fjall.
 //!
-//! fjall has no range tombstones, so a range delete reads the keys in the range and deletes each of them.
-//!
-//! An import replaces the whole content of keyspaces atomically, which fjall cannot do either. Each of our
+//! An import replaces the whole content of keyspaces atomically, which fjall cannot do. Each of our
 //! keyspaces is therefore a fjall keyspace named `NAME.GENERATION`, and a small extra keyspace records the
 //! current generations. An import fills the next generation and then updates that record.
 
+mod checkpoint;
 mod reclaim;
+mod replace;
 mod rewrite;
 
-use std::collections::BTreeMap;
-use std::ops::Bound;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
+use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
 
 use bytes::Bytes;
+use fjall::config::PartitioningPolicy;
 use fjall::{Database, KeyspaceCreateOptions, PersistMode, Readable};
 use hearth_disk::durable;
 
-use crate::batch::Batch;
-use crate::unfinished;
-use crate::{EngineConfig, EngineError, Keyspace};
+use crate::keyspace::KeyspaceMap;
+use crate::span::{Direction, Span};
+use crate::{Batch, EngineConfig, EngineError, Keyspace, lock, unfinished};
+pub(crate) use replace::DiskReplace;
 
 /// Name of the fjall keyspace that maps each keyspace name to its current generation (u64, little-endian).
 const GENERATIONS_KEYSPACE: &str = "#generations";
@@ -36,9 +37,9 @@ struct Generation {
     handle: fjall::Keyspace,
 }
 
-/// The current generation of each open keyspace, by name. The map is copied on write, so a snapshot keeps the
+/// The current generation of each open keyspace. The map is copied on write, so a snapshot keeps the
 /// handles that it started with.
-type Handles = Arc<BTreeMap<Arc<str>, Generation>>;
+type Handles = Arc<KeyspaceMap<Generation>>;
 
 #[derive(Clone)]
 pub(crate) struct Disk {
@@ -52,13 +53,14 @@ struct Inner {
     generations: fjall::Keyspace,
     memtable_bytes: u64,
     handles: RwLock<Handles>,
-    /// The writer lock. It is held while a batch is resolved and written, and while generations change.
+    /// The writer lock. It is held while a batch is committed, and while generations change.
     writer: Mutex<WriteStats>,
-    /// While a batch is being committed, this holds the state before it, and new snapshots use that state.
-    ///
-    /// A fresh fjall snapshot could see part of the batch: if a flush finishes during the commit, fjall
-    /// advances its visible sequence number past the batch.
-    snapshot_before_write: Mutex<Option<Arc<fjall::Snapshot>>>,
+    /// Held while an ingestion has table files that its keyspace does not list yet.
+    ingestion_lock: Mutex<()>,
+    /// The journals that existed before the engine was opened, and are not yet known to be deleted.
+    inherited_journals: Mutex<Vec<PathBuf>>,
+    /// The size of the write buffer, whose content will need disk space.
+    buffered_bytes: Arc<AtomicU64>,
     /// Locked for the duration of a reclaim pass.
     reclaim_history: Mutex<reclaim::History>,
 }
@@ -67,7 +69,7 @@ struct Inner {
 struct WriteStats {
     written_bytes: u64,
     /// Number of deletions per keyspace since the engine was opened.
-    deletions: BTreeMap<Arc<str>, u64>,
+    deletions: KeyspaceMap<u64>,
     /// `written_bytes` at the last `persist`, or `None` before the first.
     synced_bytes: Option<u64>,
 }
@@ -86,6 +88,7 @@ impl Disk {
         durable::create_dir_all(path, durable::DEFAULT_DIR_MODE).map_err(|e| io_error(path, &e))?;
         // Remove the files of a database whose creation was interrupted.
         unfinished::clear(path)?;
+        let inherited_journals = checkpoint::list_journals(path).map_err(|e| io_error(path, &e))?;
 
         let builder = Database::builder(path)
             .cache_size(config.cache_bytes)
@@ -114,7 +117,9 @@ impl Disk {
             memtable_bytes: config.memtable_bytes,
             handles: RwLock::default(),
             writer: Mutex::default(),
-            snapshot_before_write: Mutex::default(),
+            ingestion_lock: Mutex::default(),
+            inherited_journals: Mutex::new(inherited_journals),
+            buffered_bytes: Arc::default(),
             reclaim_history: Mutex::new(reclaim::History::new()),
         };
         Ok(Disk {
@@ -134,64 +139,63 @@ impl Disk {
             .clone()
     }
 
-    fn handle(&self, keyspace: &Keyspace) -> Result<fjall::Keyspace, EngineError> {
-        find_handle(&self.handles(), keyspace)
+    /// Returns the counter in which the write buffer reports its size.
+    pub(crate) fn buffered_bytes(&self) -> Arc<AtomicU64> {
+        self.inner.buffered_bytes.clone()
     }
 
     /// Takes the writer lock. Poisoning is ignored, because fjall's batches are atomic and a panicked writer
     /// leaves no partial write.
     fn lock_writer(&self) -> MutexGuard<'_, WriteStats> {
-        self.inner.writer.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.inner.writer)
     }
 
-    fn lock_snapshot_before_write(&self) -> MutexGuard<'_, Option<Arc<fjall::Snapshot>>> {
-        self.inner
-            .snapshot_before_write
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-    }
-
-    /// Makes `generation` the current generation of keyspace `name`. Returns the one that it replaces.
-    fn set_current(&self, name: Arc<str>, generation: Generation) -> Option<Generation> {
+    /// Makes `generation` the current generation of `keyspace`. Returns the one that it replaces.
+    fn set_current(&self, keyspace: &Keyspace, generation: Generation) -> Option<Generation> {
         let mut handles = self.inner.handles.write().unwrap_or_else(PoisonError::into_inner);
-        let mut updated = BTreeMap::clone(&handles);
-        let old = updated.insert(name, generation);
-        *handles = Arc::new(updated);
-        old
+        Arc::make_mut(&mut handles).insert(keyspace, generation)
     }
 
-    fn open_generation(&self, name: &str, number: u64) -> Result<Generation, EngineError> {
-        let options = KeyspaceCreateOptions::default().max_memtable_size(self.inner.memtable_bytes);
-        let fjall_name = format!("{name}.{number}");
+    fn open_generation(&self, keyspace: &Keyspace, number: u64) -> Result<Generation, EngineError> {
+        // A whole filter or index can be larger than a shard of the cache, and is then read again for every
+        // get. Partitions are as small as data blocks, and only their index stays in memory. fjall stores the
+        // options when it creates a keyspace, and ignores them for an existing one.
+        let options = KeyspaceCreateOptions::default()
+            .max_memtable_size(self.inner.memtable_bytes)
+            .filter_block_partitioning_policy(PartitioningPolicy::all(true))
+            .index_block_partitioning_policy(PartitioningPolicy::all(true));
+        let fjall_name = format!("{}.{number}", keyspace.name());
         let handle = open_keyspace(&self.inner.db, &self.inner.path, &fjall_name, options)?;
         Ok(Generation { number, handle })
     }
 
-    /// Opens the current generation of keyspace `name`, creating it if needed.
-    pub(crate) fn create(&self, name: &str) -> Result<(), EngineError> {
+    /// Opens the current generation of `keyspace`, creating it if needed.
+    pub(crate) fn create(&self, keyspace: &Keyspace) -> Result<(), EngineError> {
         let _writer = self.lock_writer();
-        if self.handles().contains_key(name) {
+        if self.handles().get(keyspace).is_some() {
             return Ok(());
         }
-        let current_number = self.stored_generation(name)?;
+        let current_number = self.stored_generation(keyspace.name())?;
+        self.delete_other_generations(keyspace, current_number)?;
+        let generation = self.open_generation(keyspace, current_number)?;
+        self.set_current(keyspace, generation);
+        Ok(())
+    }
 
-        // Delete other generations, which an interrupted import or its cleanup left behind.
-        for fjall_name in self.inner.db.list_keyspace_names() {
+    /// Deletes the generations that an interrupted import or its cleanup left behind. The caller holds the
+    /// writer lock.
+    fn delete_other_generations(&self, keyspace: &Keyspace, current_number: u64) -> Result<(), EngineError> {
+        let db = &self.inner.db;
+        for fjall_name in db.list_keyspace_names() {
             let Some((base_name, suffix)) = fjall_name.rsplit_once('.') else {
                 continue;
             };
-            if base_name == name && suffix != current_number.to_string() {
-                let stale = self
-                    .inner
-                    .db
-                    .keyspace(&fjall_name, KeyspaceCreateOptions::default);
+            if base_name == keyspace.name() && suffix != current_number.to_string() {
+                let stale = db.keyspace(&fjall_name, KeyspaceCreateOptions::default);
                 let stale = stale.map_err(|e| self.error(e))?;
-                self.inner.db.delete_keyspace(stale).map_err(|e| self.error(e))?;
+                db.delete_keyspace(stale).map_err(|e| self.error(e))?;
             }
         }
-
-        let generation = self.open_generation(name, current_number)?;
-        self.set_current(name.into(), generation);
         Ok(())
     }
 
@@ -210,58 +214,26 @@ impl Disk {
         }
     }
 
-    pub(crate) fn write(&self, batch: Batch) -> Result<(), EngineError> {
-        let mut writer = self.lock_writer();
-        let handles = self.handles();
-        // Expand range deletes into the keys that they cover.
-        let resolved = batch.resolve(|keyspace, bounds| {
-            let handle = find_handle(&handles, keyspace)?;
-            let keys = handle
-                .range::<&[u8], _>(bounds)
-                .map(|entry| entry.key().map(Bytes::from));
-            keys.collect::<Result<_, _>>().map_err(|e| self.error(e))
-        })?;
-
-        // Each change is a key with its new value, or with `None` to delete it.
-        let mut fjall_batch = self.inner.db.batch();
-        for (keyspace, changes) in resolved {
-            let handle = find_handle(&handles, &keyspace)?;
-            let deletions = changes.values().filter(|value| value.is_none()).count();
-            *writer.deletions.entry(keyspace.name).or_default() += deletions as u64;
-            for (key, value) in changes {
-                writer.written_bytes += (key.len() + value.as_ref().map_or(0, Bytes::len)) as u64;
-                match value {
-                    Some(value) => fjall_batch.insert(&handle, key, value),
-                    None => fjall_batch.remove(&handle, key),
-                }
-            }
-        }
-
-        // While the batch is being committed, new snapshots get the state from before it.
-        *self.lock_snapshot_before_write() = Some(Arc::new(self.inner.db.snapshot()));
-        let committed = fjall_batch.commit();
-        *self.lock_snapshot_before_write() = None;
-        committed.map_err(|e| self.error(e))
+    pub(crate) fn validate(&self, batch: &Batch) -> Result<(), EngineError> {
+        let handles = self.inner.handles.read().unwrap_or_else(PoisonError::into_inner);
+        batch.validate(|keyspace| handles.get(keyspace).is_some())
     }
 
     pub(crate) fn get(&self, keyspace: &Keyspace, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
-        let value = self.handle(keyspace)?.get(key).map_err(|e| self.error(e))?;
-        Ok(value.map(Bytes::from))
+        let handles = self.handles();
+        let value = find_generation(&handles, keyspace)?.handle.get(key);
+        Ok(value.map_err(|e| self.error(e))?.map(Bytes::from))
     }
 
-    pub(crate) fn snapshot(&self) -> Result<DiskSnapshot, EngineError> {
-        // Hold the lock, so that no generation changes between taking the snapshot and copying the handles.
-        let handles = self.inner.handles.read().unwrap_or_else(PoisonError::into_inner);
-        let before_write = self.lock_snapshot_before_write();
-        let snapshot = match &*before_write {
-            Some(snapshot) => snapshot.clone(),
-            None => Arc::new(self.inner.db.snapshot()),
-        };
-        Ok(DiskSnapshot {
+    /// The caller holds the write buffer's read lock, so no import switches generations meanwhile.
+    pub(crate) fn snapshot(&self) -> DiskSnapshot {
+        // The handles come first, because a snapshot cannot read a keyspace that was created after it.
+        let handles = self.handles();
+        DiskSnapshot {
+            snapshot: self.inner.db.snapshot(),
+            handles,
             disk: self.clone(),
-            snapshot,
-            handles: handles.clone(),
-        })
+        }
     }
 
     /// Makes all writes durable. Many Raft groups share an engine and each calls this, so the sync is skipped
@@ -285,30 +257,6 @@ impl Disk {
     pub(crate) fn disk_bytes(&self) -> Result<u64, EngineError> {
         self.inner.db.disk_space().map_err(|e| self.error(e))
     }
-
-    /// Starts an import by opening an empty next generation of each keyspace.
-    pub(crate) fn begin_replace(&self, keyspaces: &[Keyspace]) -> Result<DiskReplace, EngineError> {
-        let _writer = self.lock_writer();
-        let handles = self.handles();
-        let mut next_generations = BTreeMap::new();
-        for keyspace in keyspaces {
-            let Some(current) = handles.get(&keyspace.name) else {
-                return Err(EngineError::NoKeyspace(keyspace.name().to_owned()));
-            };
-            let next = self.open_generation(keyspace.name(), current.number + 1)?;
-            // An abandoned import may have left data here. Clear only in that case, because a `clear` is
-            // expensive: it is journaled, and the next start then replays all later writes into memory, even
-            // those that were flushed.
-            if !next.handle.is_empty().map_err(|e| self.error(e))? {
-                next.handle.clear().map_err(|e| self.error(e))?;
-            }
-            next_generations.insert(keyspace.name.clone(), next);
-        }
-        Ok(DiskReplace {
-            disk: self.clone(),
-            next_generations,
-        })
-    }
 }
 
 /// Opens or creates a fjall keyspace. Syncs the parent of a new keyspace's directory, which fjall does not
@@ -327,87 +275,14 @@ fn open_keyspace(
     Ok(keyspace)
 }
 
-fn find_handle(handles: &Handles, keyspace: &Keyspace) -> Result<fjall::Keyspace, EngineError> {
-    match handles.get(&keyspace.name) {
-        Some(current) => Ok(current.handle.clone()),
-        None => Err(EngineError::NoKeyspace(keyspace.name().to_owned())),
-    }
+fn find_generation<'a>(handles: &'a Handles, keyspace: &Keyspace) -> Result<&'a Generation, EngineError> {
+    handles.get(keyspace).ok_or_else(|| keyspace.not_open())
 }
 
-/// An import in progress, which writes to the next generation of each keyspace.
-pub(crate) struct DiskReplace {
-    disk: Disk,
-    next_generations: BTreeMap<Arc<str>, Generation>,
-}
-
-impl std::fmt::Debug for DiskReplace {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("DiskReplace")
-            .field("disk", &self.disk)
-            .finish_non_exhaustive()
-    }
-}
-
-impl DiskReplace {
-    pub(crate) fn put(&mut self, name: &str, pairs: Vec<(Bytes, Bytes)>) -> Result<(), EngineError> {
-        let Some(next) = self.next_generations.get(name) else {
-            return Err(EngineError::Import(
-                "it has a keyspace that is not being replaced",
-            ));
-        };
-        let _writer = self.disk.lock_writer();
-        let mut batch = self.disk.inner.db.batch();
-        for (key, value) in pairs {
-            batch.insert(&next.handle, key, value);
-        }
-        batch.commit().map_err(|e| self.disk.error(e))
-    }
-
-    /// Switches all keyspaces to their new generations in one batch, and deletes the old generations once
-    /// that is durable.
-    pub(crate) fn finish(mut self) -> Result<(), EngineError> {
-        // Take the generations out of `self`, so that `drop` does not clear them.
-        let next_generations = std::mem::take(&mut self.next_generations);
-        let disk = &self.disk;
-        let _writer = disk.lock_writer();
-        let mut batch = disk.inner.db.batch();
-        for (name, next) in &next_generations {
-            batch.insert(
-                &disk.inner.generations,
-                name.as_bytes(),
-                next.number.to_le_bytes(),
-            );
-        }
-        // All keyspaces share one ordered journal, so once the switch is durable, so is the imported data.
-        batch.commit().map_err(|e| disk.error(e))?;
-        disk.sync()?;
-
-        for (name, next) in next_generations {
-            if let Some(old) = disk.set_current(name, next) {
-                disk.inner
-                    .db
-                    .delete_keyspace(old.handle)
-                    .map_err(|e| disk.error(e))?;
-            }
-        }
-        Ok(())
-    }
-}
-
-impl Drop for DiskReplace {
-    /// Frees the space of an unfinished import. If that fails, the next import or the next open clears it.
-    fn drop(&mut self) {
-        for next in self.next_generations.values() {
-            let _ = next.handle.clear();
-        }
-    }
-}
-
-#[derive(Clone)]
 pub(crate) struct DiskSnapshot {
-    disk: Disk,
-    snapshot: Arc<fjall::Snapshot>,
+    snapshot: fjall::Snapshot,
     handles: Handles,
+    disk: Disk,
 }
 
 impl std::fmt::Debug for DiskSnapshot {
@@ -419,19 +294,19 @@ impl std::fmt::Debug for DiskSnapshot {
 }
 
 impl DiskSnapshot {
+    pub(crate) fn is_open(&self, keyspace: &Keyspace) -> bool {
+        self.handles.get(keyspace).is_some()
+    }
+
     pub(crate) fn get(&self, keyspace: &Keyspace, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
-        let handle = find_handle(&self.handles, keyspace)?;
-        let value = self.snapshot.get(&handle, key).map_err(|e| self.disk.error(e))?;
+        let handle = &find_generation(&self.handles, keyspace)?.handle;
+        let value = self.snapshot.get(handle, key).map_err(|e| self.disk.error(e))?;
         Ok(value.map(Bytes::from))
     }
 
-    pub(crate) fn range(
-        &self,
-        keyspace: &Keyspace,
-        bounds: (Bound<&[u8]>, Bound<&[u8]>),
-    ) -> Result<DiskRange, EngineError> {
-        let handle = find_handle(&self.handles, keyspace)?;
-        let iter = self.snapshot.range::<&[u8], _>(&handle, bounds);
+    pub(crate) fn range(&self, keyspace: &Keyspace, span: &Span) -> Result<DiskRange, EngineError> {
+        let handle = &find_generation(&self.handles, keyspace)?.handle;
+        let iter = self.snapshot.range::<&[u8], _>(handle, span.bounds());
         Ok(DiskRange {
             iter,
             disk: self.disk.clone(),
@@ -451,23 +326,18 @@ impl std::fmt::Debug for DiskRange {
 }
 
 impl DiskRange {
-    fn pair(&self, guard: fjall::Guard) -> Result<(Bytes, Bytes), EngineError> {
+    pub(crate) fn next(&mut self, direction: Direction) -> Result<Option<(Bytes, Bytes)>, EngineError> {
+        let guard = match direction {
+            Direction::Ascending => self.iter.next(),
+            Direction::Descending => self.iter.next_back(),
+        };
+        let Some(guard) = guard else { return Ok(None) };
         let (key, value) = guard.into_inner().map_err(|e| self.disk.error(e))?;
-        Ok((key.into(), value.into()))
-    }
-
-    pub(crate) fn next(&mut self) -> Option<Result<(Bytes, Bytes), EngineError>> {
-        let guard = self.iter.next()?;
-        Some(self.pair(guard))
-    }
-
-    pub(crate) fn next_back(&mut self) -> Option<Result<(Bytes, Bytes), EngineError>> {
-        let guard = self.iter.next_back()?;
-        Some(self.pair(guard))
+        Ok(Some((key.into(), value.into())))
     }
 }
 
-fn io_error(path: &Path, error: &std::io::Error) -> EngineError {
+pub(crate) fn io_error(path: &Path, error: &std::io::Error) -> EngineError {
     EngineError::Io {
         path: path.to_owned(),
         reason: error.to_string(),

@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 /// An error from the storage engine.
-#[derive(Debug, thiserror::Error)]
+#[derive(Clone, Debug, thiserror::Error)]
 pub enum EngineError {
     /// Compaction needs more free disk space.
     #[error(
@@ -49,6 +49,12 @@ pub enum EngineError {
         /// The operating system's error message.
         reason: String,
     },
+    /// The log could not be synced before a checkpoint. No more writes succeed until the engine is reopened.
+    #[error("the state cannot be written, because its log cannot be synced: {0}")]
+    WriteAhead(String),
+    /// A checkpoint panicked. No more writes succeed until the engine is reopened.
+    #[error("writing the state ended with an internal error; restart the process")]
+    CheckpointPanicked,
     /// The keyspace name is invalid.
     #[error("`{0}` is not a valid keyspace name; use 1 to 64 of a-z, 0-9, _ and -")]
     Name(String),

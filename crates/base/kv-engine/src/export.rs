@@ -8,11 +8,12 @@
 //! The receiver may get the stream split at any byte.
 
 use std::ops::Bound;
+use std::sync::Arc;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
-use crate::disk::DiskReplace;
-use crate::memory::MemoryReplace;
+use crate::backend::Replace;
+use crate::buffer::Buffer;
 use crate::range::Range;
 use crate::{EngineError, Keyspace, Snapshot};
 
@@ -110,12 +111,6 @@ fn encode_frame(payload: &[u8]) -> Bytes {
     framed.put_u32_le(crc32fast::hash(payload));
     framed.put_slice(payload);
     framed.freeze()
-}
-
-#[derive(Debug)]
-pub(crate) enum ImportTarget {
-    Disk(DiskReplace),
-    Memory(MemoryReplace),
 }
 
 /// Parses and verifies an export without an engine. Feed it every byte, then check
@@ -227,25 +222,26 @@ impl ExportReader {
 /// same keyspaces may run at the same time. Writes to them during the import are lost when it finishes.
 #[derive(Debug)]
 pub struct Import {
-    target: ImportTarget,
+    buffer: Arc<Buffer>,
+    keyspaces: Vec<Keyspace>,
+    target: Replace,
     reader: ExportReader,
 }
 
 impl Import {
-    pub(crate) fn new(target: ImportTarget) -> Import {
-        Import {
-            target,
+    pub(crate) fn begin(buffer: Arc<Buffer>, keyspaces: &[Keyspace]) -> Result<Import, EngineError> {
+        Ok(Import {
+            target: buffer.backend.begin_replace(keyspaces)?,
+            buffer,
+            keyspaces: keyspaces.to_vec(),
             reader: ExportReader::default(),
-        }
+        })
     }
 
     /// Consumes the next bytes of the export.
     pub fn feed(&mut self, bytes: &[u8]) -> Result<(), EngineError> {
         for ExportedPairs { keyspace, pairs } in self.reader.feed(bytes)? {
-            match &mut self.target {
-                ImportTarget::Disk(target) => target.put(&keyspace, pairs)?,
-                ImportTarget::Memory(target) => target.put(&keyspace, pairs)?,
-            }
+            self.target.put(&keyspace, pairs)?;
         }
         if self.reader.is_complete() && !self.reader.unconsumed().is_empty() {
             return Err(EngineError::Import("something follows its end"));
@@ -253,14 +249,11 @@ impl Import {
         Ok(())
     }
 
-    /// Replaces the keyspaces atomically and durably.
+    /// Replaces the keyspaces atomically and durably. This starts with a checkpoint.
     pub fn finish(self) -> Result<(), EngineError> {
         if !self.reader.is_complete() {
             return Err(EngineError::Import("its end is missing"));
         }
-        match self.target {
-            ImportTarget::Disk(target) => target.finish(),
-            ImportTarget::Memory(target) => target.finish(),
-        }
+        self.buffer.replace(&self.keyspaces, self.target)
     }
 }

@@ -2,17 +2,17 @@
 //! disk does.
 
 use std::collections::BTreeMap;
-use std::ops::Bound;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 
 use bytes::Bytes;
 
-use crate::batch::{Batch, ResolvedBatch};
-use crate::{EngineError, Keyspace};
+use crate::layer::{Changes, Entry, Layer};
+use crate::span::{Direction, Span};
+use crate::{Batch, EngineError, Keyspace, lock};
 
 type Map = BTreeMap<Bytes, Bytes>;
-/// The content of each keyspace, by name. A map is copied on write, so a snapshot is a cheap clone.
-type State = BTreeMap<Arc<str>, Arc<Map>>;
+/// The content of each keyspace. A map is copied on write, so a snapshot is a cheap clone.
+type State = BTreeMap<Keyspace, Arc<Map>>;
 
 /// A simulated disk. All synced writes and a prefix of the unsynced ones survive [`MemoryDisk::crash`].
 #[derive(Clone, Debug, Default)]
@@ -34,8 +34,8 @@ struct Shared {
 
 #[derive(Clone, Debug)]
 enum Change {
-    Create(Arc<str>),
-    Write(ResolvedBatch),
+    Create(Keyspace),
+    Write(Vec<(Keyspace, Vec<Entry>)>),
 }
 
 impl MemoryDisk {
@@ -63,18 +63,21 @@ impl MemoryDisk {
     }
 }
 
-fn lock(shared: &Mutex<Shared>) -> MutexGuard<'_, Shared> {
-    shared.lock().unwrap_or_else(PoisonError::into_inner)
+impl Shared {
+    fn write(&mut self, change: Change) {
+        apply(&mut self.current, change.clone());
+        self.unsynced.push(change);
+    }
 }
 
 fn apply(state: &mut State, change: Change) {
     match change {
-        Change::Create(name) => {
-            state.entry(name).or_default();
+        Change::Create(keyspace) => {
+            state.entry(keyspace).or_default();
         }
-        Change::Write(resolved) => {
-            for (keyspace, keys) in resolved {
-                let map = Arc::make_mut(state.entry(keyspace.name).or_default());
+        Change::Write(keyspaces) => {
+            for (keyspace, keys) in keyspaces {
+                let map = Arc::make_mut(state.entry(keyspace).or_default());
                 for (key, value) in keys {
                     match value {
                         Some(value) => map.insert(key, value),
@@ -110,29 +113,51 @@ impl Memory {
         }
     }
 
-    pub(crate) fn create(&self, name: &str) -> Result<(), EngineError> {
+    pub(crate) fn check_alive(&self) -> Result<(), EngineError> {
+        self.lock_unless_crashed().map(drop)
+    }
+
+    pub(crate) fn create(&self, keyspace: &Keyspace) -> Result<(), EngineError> {
         let mut shared = self.lock_unless_crashed()?;
-        if !shared.current.contains_key(name) {
-            let name: Arc<str> = name.into();
-            apply(&mut shared.current, Change::Create(name.clone()));
-            shared.unsynced.push(Change::Create(name));
+        if !shared.current.contains_key(keyspace) {
+            shared.write(Change::Create(keyspace.clone()));
         }
         Ok(())
     }
 
-    pub(crate) fn write(&self, batch: Batch) -> Result<(), EngineError> {
-        let mut shared = self.lock_unless_crashed()?;
-        let resolved = batch.resolve(|keyspace, bounds| {
-            let map = find_keyspace(&shared.current, keyspace)?;
-            Ok(map.range::<[u8], _>(bounds).map(|(key, _)| key.clone()).collect())
-        })?;
-        // Refuse an unknown keyspace, which `apply` would create.
-        for keyspace in resolved.keys() {
-            find_keyspace(&shared.current, keyspace)?;
-        }
-        apply(&mut shared.current, Change::Write(resolved.clone()));
-        shared.unsynced.push(Change::Write(resolved));
+    pub(crate) fn validate(&self, batch: &Batch) -> Result<(), EngineError> {
+        let shared = self.lock_unless_crashed()?;
+        batch.validate(|keyspace| shared.current.contains_key(keyspace))
+    }
+
+    pub(crate) fn ingest(&self, keyspace: &Keyspace, changes: &Changes) -> Result<(), EngineError> {
+        let change = Change::Write(vec![(keyspace.clone(), puts(changes).collect())]);
+        self.lock_unless_crashed()?.write(change);
         Ok(())
+    }
+
+    pub(crate) fn commit(&self, layer: &Layer, ingested: &[Keyspace]) -> Result<(), EngineError> {
+        let mut shared = self.lock_unless_crashed()?;
+        let mut keyspaces = Vec::new();
+        for (keyspace, changes) in layer.keyspaces.iter() {
+            let map = find_keyspace(&shared.current, keyspace)?;
+            let mut entries: Vec<Entry> = changes.deleted_keys().map(|key| (key.clone(), None)).collect();
+            for span in changes.tombstones() {
+                let covered = map.range::<[u8], _>(span.bounds());
+                entries.extend(covered.map(|(key, _)| (key.clone(), None)));
+            }
+            if !ingested.contains(keyspace) {
+                entries.extend(puts(changes));
+            }
+            keyspaces.push((keyspace.clone(), entries));
+        }
+        shared.write(Change::Write(keyspaces));
+        Ok(())
+    }
+
+    pub(crate) fn get(&self, keyspace: &Keyspace, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
+        let shared = self.lock_unless_crashed()?;
+        Ok(find_keyspace(&shared.current, keyspace)?.get(key).cloned())
     }
 
     pub(crate) fn snapshot(&self) -> Result<MemorySnapshot, EngineError> {
@@ -159,7 +184,7 @@ impl Memory {
         let mut imported = BTreeMap::new();
         for keyspace in keyspaces {
             find_keyspace(&shared.current, keyspace)?;
-            imported.insert(keyspace.name.clone(), Map::new());
+            imported.insert(keyspace.clone(), Map::new());
         }
         Ok(MemoryReplace {
             memory: self.clone(),
@@ -169,21 +194,29 @@ impl Memory {
 }
 
 fn find_keyspace<'a>(state: &'a State, keyspace: &Keyspace) -> Result<&'a Arc<Map>, EngineError> {
-    state
-        .get(&keyspace.name)
-        .ok_or_else(|| EngineError::NoKeyspace(keyspace.name().to_owned()))
+    state.get(keyspace).ok_or_else(|| keyspace.not_open())
+}
+
+fn puts(changes: &Changes) -> impl Iterator<Item = Entry> {
+    changes
+        .puts()
+        .map(|(key, value)| (key.clone(), Some(value.clone())))
 }
 
 /// An import in progress.
 #[derive(Debug)]
 pub(crate) struct MemoryReplace {
     memory: Memory,
-    imported: BTreeMap<Arc<str>, Map>,
+    imported: BTreeMap<Keyspace, Map>,
 }
 
 impl MemoryReplace {
     pub(crate) fn put(&mut self, name: &str, pairs: Vec<(Bytes, Bytes)>) -> Result<(), EngineError> {
-        let Some(map) = self.imported.get_mut(name) else {
+        let Some((_, map)) = self
+            .imported
+            .iter_mut()
+            .find(|(keyspace, _)| keyspace.name() == name)
+        else {
             return Err(EngineError::Import(
                 "it has a keyspace that is not being replaced",
             ));
@@ -192,10 +225,16 @@ impl MemoryReplace {
         Ok(())
     }
 
-    pub(crate) fn finish(self) -> Result<(), EngineError> {
+    pub(crate) fn finish(mut self, publish: impl FnOnce(&mut dyn FnMut())) -> Result<(), EngineError> {
+        let mut outcome = Ok(());
+        publish(&mut || outcome = self.switch());
+        outcome
+    }
+
+    fn switch(&mut self) -> Result<(), EngineError> {
         let mut shared = self.memory.lock_unless_crashed()?;
-        for (name, map) in self.imported {
-            shared.current.insert(name, Arc::new(map));
+        for (keyspace, map) in std::mem::take(&mut self.imported) {
+            shared.current.insert(keyspace, Arc::new(map));
         }
         shared.durable = shared.current.clone();
         shared.unsynced.clear();
@@ -213,18 +252,14 @@ impl MemorySnapshot {
         Ok(find_keyspace(&self.state, keyspace)?.get(key).cloned())
     }
 
-    pub(crate) fn range(
-        &self,
-        keyspace: &Keyspace,
-        bounds: (Bound<&[u8]>, Bound<&[u8]>),
-    ) -> Result<MemoryRange, EngineError> {
-        let (from, to) = crate::bounds::to_owned(bounds);
-        let map = find_keyspace(&self.state, keyspace)?.clone();
+    pub(crate) fn is_open(&self, keyspace: &Keyspace) -> bool {
+        self.state.contains_key(keyspace)
+    }
+
+    pub(crate) fn range(&self, keyspace: &Keyspace, span: &Span) -> Result<MemoryRange, EngineError> {
         Ok(MemoryRange {
-            map,
-            from,
-            to,
-            done: false,
+            map: find_keyspace(&self.state, keyspace)?.clone(),
+            unread: span.clone(),
         })
     }
 }
@@ -233,51 +268,20 @@ impl MemorySnapshot {
 #[derive(Debug)]
 pub(crate) struct MemoryRange {
     map: Arc<Map>,
-    from: Bound<Bytes>,
-    to: Bound<Bytes>,
-    done: bool,
-}
-
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum RangeEnd {
-    Front,
-    Back,
+    unread: Span,
 }
 
 impl MemoryRange {
-    fn take_from(&mut self, end: RangeEnd) -> Option<(Bytes, Bytes)> {
-        let bounds = (
-            self.from.as_ref().map(|b| b.as_ref()),
-            self.to.as_ref().map(|b| b.as_ref()),
-        );
-        if self.done || crate::bounds::is_empty(bounds) {
+    pub(crate) fn next(&mut self, direction: Direction) -> Option<(Bytes, Bytes)> {
+        if self.unread.is_empty() {
             return None;
         }
-        let mut range = self.map.range::<[u8], _>(bounds);
-        let pair = match end {
-            RangeEnd::Front => range.next(),
-            RangeEnd::Back => range.next_back(),
+        let mut range = self.map.range::<[u8], _>(self.unread.bounds());
+        let (key, value) = match direction {
+            Direction::Ascending => range.next()?,
+            Direction::Descending => range.next_back()?,
         };
-        let Some((key, value)) = pair else {
-            self.done = true;
-            return None;
-        };
-        let pair = (key.clone(), value.clone());
-
-        // Narrow the range, so that the next call does not return this key again.
-        let past_key = Bound::Excluded(key.clone());
-        match end {
-            RangeEnd::Front => self.from = past_key,
-            RangeEnd::Back => self.to = past_key,
-        }
-        Some(pair)
-    }
-
-    pub(crate) fn next(&mut self) -> Option<(Bytes, Bytes)> {
-        self.take_from(RangeEnd::Front)
-    }
-
-    pub(crate) fn next_back(&mut self) -> Option<(Bytes, Bytes)> {
-        self.take_from(RangeEnd::Back)
+        self.unread.skip_key(key, direction);
+        Some((key.clone(), value.clone()))
     }
 }

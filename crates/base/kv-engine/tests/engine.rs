@@ -5,8 +5,12 @@
 //! creates a database.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "tests")]
 
+#[path = "engine/checkpoints.rs"]
+mod checkpoints;
 #[path = "engine/export_guards.rs"]
 mod export_guards;
+#[path = "engine/model.rs"]
+mod model;
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -17,6 +21,7 @@ use proptest::prelude::*;
 
 fn on_both_backends(test: impl Fn(Engine)) {
     test(Engine::memory(&MemoryDisk::new()));
+    test(Engine::memory_buffered(&MemoryDisk::new(), 500));
     let dir = tempfile::tempdir().unwrap();
     test(Engine::open(dir.path(), &EngineConfig::default()).unwrap());
 }
@@ -549,6 +554,8 @@ fn an_open_snapshot_postpones_compaction() {
     put(&engine, &a, &[("k", "first")]);
     let snapshot = engine.snapshot().unwrap();
     put(&engine, &a, &[("k", &"x".repeat(1 << 20))]);
+    // A value that is overwritten in the write buffer would never reach the disk.
+    engine.persist().unwrap();
     put(&engine, &a, &[("k", "last")]);
     engine.reclaim(ReclaimMode::Now).unwrap();
     // The overwritten 1 MiB value still takes its full size. A compaction would have compressed or dropped

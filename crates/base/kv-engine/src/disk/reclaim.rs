@@ -20,13 +20,14 @@
 //! *backlog*, which throttles writers if it grows too long.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, PoisonError};
+use std::sync::PoisonError;
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use fjall::{AbstractTree, KeyspaceCreateOptions, SeqNo};
 
 use super::{Disk, Handles, JOURNAL_BYTES};
-use crate::{EngineError, ReclaimMode};
+use crate::{EngineError, Keyspace, ReclaimMode};
 
 /// Amount of dead data in a keyspace that is not worth a compaction.
 const TOLERATED_DEAD_BYTES: u64 = 4 << 20;
@@ -62,7 +63,7 @@ pub(super) struct History {
     /// The total bytes that the engine had written at `last_pass_at`.
     written_at_last_pass: u64,
     /// The latest scan of each keyspace.
-    scans: BTreeMap<Arc<str>, Scan>,
+    scans: BTreeMap<Keyspace, Scan>,
 }
 
 /// The result of scanning one keyspace for live data.
@@ -384,12 +385,12 @@ impl Disk {
         Ok(())
     }
 
-    /// Fails unless the disk has room for `bytes` plus [`HEADROOM_BYTES`].
+    /// Fails unless the disk has room for `bytes`, the write buffer and [`HEADROOM_BYTES`].
     pub(crate) fn require_space(&self, bytes: u64) -> Result<(), EngineError> {
         let path = &self.inner.path;
         let stat =
             nix::sys::statvfs::statvfs(path).map_err(|e| self.error(std::io::Error::from(e).into()))?;
-        let needed = bytes + HEADROOM_BYTES;
+        let needed = bytes + self.inner.buffered_bytes.load(Ordering::Relaxed) + HEADROOM_BYTES;
         if stat.blocks_available() * stat.fragment_size() < needed {
             return Err(EngineError::NoSpace {
                 path: path.clone(),

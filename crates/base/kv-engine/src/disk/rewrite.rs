@@ -18,7 +18,7 @@ use fjall::compaction::filter::{
 };
 
 use super::Disk;
-use crate::EngineError;
+use crate::{EngineError, lock};
 
 /// Amount of data copied between two cancellation checks.
 const CHECK_INTERVAL_BYTES: usize = 256 << 10;
@@ -31,6 +31,7 @@ thread_local! {
 
 /// The state needed to cancel one compaction and remove its output.
 struct Cancellation {
+    disk: Disk,
     keyspace: fjall::Keyspace,
     /// Called periodically. An error cancels the compaction.
     check: Box<dyn FnMut() -> Result<(), EngineError> + Send>,
@@ -45,10 +46,12 @@ struct Cancellation {
 impl Cancellation {
     /// Deletes the tables written by the cancelled compaction, which fjall would keep until the next start.
     ///
-    /// Every table from `first_table_id` on comes from the compaction or from a flush. While the flush lock
-    /// is held, all flushed tables are in the tree's current version. The others are the output.
+    /// Every table from `first_table_id` on comes from the compaction, a flush or an ingestion. While both
+    /// locks are held, all flushed and ingested tables are in the tree's current version. The others are the
+    /// output.
     fn remove_output(&self) -> io::Result<()> {
         let tree = &self.keyspace.tree;
+        let _no_ingestion = lock(&self.disk.inner.ingestion_lock);
         let _no_flush = tree.get_flush_lock();
         let live_tables: BTreeSet<u64> = tree
             .current_version()
@@ -120,6 +123,7 @@ impl Disk {
     ) -> Result<(), EngineError> {
         let (reason_tx, reason_rx) = mpsc::sync_channel(1);
         PENDING_CANCELLATION.set(Some(Cancellation {
+            disk: self.clone(),
             keyspace: keyspace.clone(),
             check: Box::new(check),
             reason_tx,
@@ -139,15 +143,16 @@ impl Disk {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::EngineConfig;
+    use crate::{EngineConfig, Keyspace};
 
     #[test]
     fn a_rewrite_yields_before_writers_stall_and_removes_only_its_output() {
         let dir = tempfile::tempdir().unwrap();
         let open = || {
             let disk = Disk::open(dir.path(), &EngineConfig::default()).unwrap();
-            disk.create("a").unwrap();
-            let keyspace = disk.handles()["a"].handle.clone();
+            let name = Keyspace::named("a").unwrap();
+            disk.create(&name).unwrap();
+            let keyspace = disk.handles().get(&name).unwrap().handle.clone();
             (disk, keyspace)
         };
         // Each value is large enough to cause a check, and 25 checks are enough to exceed the backlog limit.

@@ -59,6 +59,7 @@ pub const RING_BYTES: usize = 8 << 20;
 /// The engine's memory and threads. They are modest, because the host also runs Hearth's other services.
 pub const ENGINE_CONFIG: EngineConfig = EngineConfig {
     cache_bytes: 8 << 20,
+    buffer_bytes: 8 << 20,
     memtable_bytes: 4 << 20,
     workers: 3,
 };

@@ -1,0 +1,158 @@
+//! One layer of the write buffer: the changes between two checkpoints.
+//!
+//! The maps are persistent. A clone is cheap, and a change copies only the nodes that a clone shares.
+
+use std::ops::Bound;
+
+use bytes::Bytes;
+use imbl::OrdMap;
+
+use crate::Keyspace;
+use crate::batch::{Batch, Op};
+use crate::keyspace::KeyspaceMap;
+use crate::span::{Direction, Span};
+
+/// Memory that an entry takes in addition to its key and value: its share of a node, and two allocations.
+const ENTRY_OVERHEAD_BYTES: u64 = 128;
+
+/// A key with its value, or with `None` if the key is deleted.
+pub(crate) type Entry = (Bytes, Option<Bytes>);
+
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Layer {
+    pub(crate) keyspaces: KeyspaceMap<Changes>,
+}
+
+/// The changes to one keyspace.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Changes {
+    /// An entry is newer than any tombstone that covers it.
+    entries: OrdMap<Bytes, Option<Bytes>>,
+    /// The start and end of each deleted range. They hide the keys of older layers and of the backend, and
+    /// they neither overlap nor touch.
+    tombstones: OrdMap<Bytes, Option<Bytes>>,
+    memory_bytes: u64,
+}
+
+impl Layer {
+    pub(crate) fn apply(&mut self, batch: Batch) {
+        for (keyspace, op) in batch.ops {
+            let changes = self.keyspaces.get_or_default(&keyspace);
+            match op {
+                Op::Set(key, value) => changes.set(key, value),
+                Op::DeleteRange(span) => changes.delete_range(span),
+            }
+        }
+    }
+
+    /// Returns `None` if the layer leaves the key unchanged, and `Some(None)` if it deletes the key.
+    pub(crate) fn get(&self, keyspace: &Keyspace, key: &[u8]) -> Option<Option<Bytes>> {
+        let changes = self.keyspaces.get(keyspace)?;
+        match changes.entries.get(key) {
+            Some(value) => Some(value.clone()),
+            None => changes.tombstone_over(key).map(|_| None),
+        }
+    }
+
+    pub(crate) fn memory_bytes(&self) -> u64 {
+        self.keyspaces.values().map(|changes| changes.memory_bytes).sum()
+    }
+}
+
+impl Changes {
+    fn set(&mut self, key: Bytes, value: Option<Bytes>) {
+        let key_bytes = key.len();
+        self.memory_bytes += entry_bytes(key_bytes, value.as_ref());
+        if let Some(old) = self.entries.insert(key, value) {
+            self.memory_bytes -= entry_bytes(key_bytes, old.as_ref());
+        }
+    }
+
+    fn delete_range(&mut self, mut span: Span) {
+        if span.is_empty() {
+            return;
+        }
+        let covered: Vec<Entry> = self.entries_in(&span, Direction::Ascending).collect();
+        for (key, value) in covered {
+            self.entries.remove(&key);
+            self.memory_bytes -= entry_bytes(key.len(), value.as_ref());
+        }
+
+        // Absorb the tombstones that overlap or touch the new one, from the last to the first.
+        while let Some(old) = self.last_tombstone_touching(&span) {
+            self.tombstones.remove(&old.start);
+            self.memory_bytes -= entry_bytes(old.start.len(), old.end.as_ref());
+            span.start = span.start.min(old.start);
+            span.end = span.end.zip(old.end).map(|(a, b)| a.max(b));
+        }
+        self.memory_bytes += entry_bytes(span.start.len(), span.end.as_ref());
+        self.tombstones.insert(span.start, span.end);
+    }
+
+    fn last_tombstone_touching(&self, span: &Span) -> Option<Span> {
+        let (start, end) = match &span.end {
+            Some(span_end) => self.tombstones.get_prev(span_end)?,
+            None => self.tombstones.iter().next_back()?,
+        };
+        let touches = end.as_ref().is_none_or(|end| *end >= span.start);
+        touches.then(|| tombstone(start, end))
+    }
+
+    /// Returns the deleted range that contains `key`.
+    pub(crate) fn tombstone_over(&self, key: &[u8]) -> Option<Span> {
+        if self.tombstones.is_empty() {
+            return None;
+        }
+        let (start, end) = self.tombstones.get_prev(key)?;
+        let covers = end.as_deref().is_none_or(|end| key < end);
+        covers.then(|| tombstone(start, end))
+    }
+
+    pub(crate) fn tombstones(&self) -> impl Iterator<Item = Span> {
+        self.tombstones.iter().map(|(start, end)| tombstone(start, end))
+    }
+
+    pub(crate) fn has_entry(&self, key: &[u8]) -> bool {
+        self.entries.contains_key(key)
+    }
+
+    /// Iterates over the values that were put, in key order.
+    pub(crate) fn puts(&self) -> impl Iterator<Item = (&Bytes, &Bytes)> {
+        let entries = self.entries.iter();
+        entries.filter_map(|(key, value)| Some((key, value.as_ref()?)))
+    }
+
+    /// Iterates over the keys that were deleted one by one.
+    pub(crate) fn deleted_keys(&self) -> impl Iterator<Item = &Bytes> {
+        let entries = self.entries.iter();
+        entries.filter_map(|(key, value)| value.is_none().then_some(key))
+    }
+
+    pub(crate) fn entries_in(&self, span: &Span, direction: Direction) -> impl Iterator<Item = Entry> {
+        // Only the near end is searched for. Most reads stop long before the far end.
+        let (start, end) = match (direction, span.end.as_deref()) {
+            (Direction::Ascending, _) => (Bound::Included(&span.start[..]), Bound::Unbounded),
+            (Direction::Descending, Some(end)) => (Bound::Unbounded, Bound::Excluded(end)),
+            (Direction::Descending, None) => (Bound::Unbounded, Bound::Unbounded),
+        };
+        let mut entries = self.entries.range::<_, [u8]>((start, end));
+        std::iter::from_fn(move || {
+            let (key, value) = match direction {
+                Direction::Ascending => entries.next().filter(|(key, _)| span.ends_after(key))?,
+                Direction::Descending => entries.next_back().filter(|(key, _)| **key >= span.start)?,
+            };
+            Some((key.clone(), value.clone()))
+        })
+    }
+}
+
+fn tombstone(start: &Bytes, end: &Option<Bytes>) -> Span {
+    Span {
+        start: start.clone(),
+        end: end.clone(),
+    }
+}
+
+fn entry_bytes(key_bytes: usize, value: Option<&Bytes>) -> u64 {
+    ENTRY_OVERHEAD_BYTES + (key_bytes + value.map_or(0, Bytes::len)) as u64
+}
