@@ -6,4 +6,5 @@ mod auth;
 mod authorization;
 mod guards;
 mod model;
+mod watch_history;
 mod watch_stream;

@@ -37,8 +37,8 @@ use bytes::Bytes;
 use chainfire_core::{
     Event, EventKind, KeyRange, KeyValue, OpError,
     watch::{
-        Change, ChangeSource, CreateWatcher, Limits, Mark, NO_WATCHER, Page, PullOutcome, Response,
-        ResponseKind, Stream, WatchEvent, WatchFilter,
+        Change, ChangeSource, CreateWatcher, Limits, Mark, NO_WATCHER, Page, PageQuery, PullOutcome,
+        Response, ResponseKind, Stream, WatchEvent, WatchFilter,
     },
 };
 use expect_test::{Expect, expect};
@@ -69,7 +69,7 @@ impl History {
             Some(last) if is_full => last.revision,
             _ => until,
         };
-        Page { changes, through }
+        Page::new(changes, through)
     }
 
     fn revision(&self) -> i64 {
@@ -149,11 +149,11 @@ impl ChangeSource for History {
         Some(self.page(from, until))
     }
 
-    fn stored(&self, from: i64, until: i64) -> Result<Option<Page>, Infallible> {
-        if from < self.compacted {
+    fn stored(&self, query: &PageQuery<'_>) -> Result<Option<Page>, Infallible> {
+        if query.from < self.compacted {
             return Ok(None);
         }
-        Ok(Some(self.page(from, until)))
+        Ok(Some(self.page(query.from, query.until)))
     }
 
     fn prev_kv(&self, event: &Event) -> Result<Option<KeyValue>, Infallible> {

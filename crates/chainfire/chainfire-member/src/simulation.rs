@@ -11,9 +11,8 @@ use std::sync::{Arc, atomic::AtomicU64};
 use bytes::Bytes;
 use chainfire_client::wire::etcdserverpb as pb;
 use chainfire_core::{
-    Event, EventRevision, KeyValue, OpError, StoreFailure, check,
-    storage::RevisionReader,
-    watch::{Change, ChangeSource, Page},
+    Event, KeyValue, OpError, StoreFailure, check,
+    watch::{ChangeSource, HistoryLimits, Page, PageQuery},
 };
 use kv_engine::{Batch, Engine};
 use prost::Message;
@@ -26,17 +25,27 @@ use crate::{
         convert,
         error::StorageError,
         hash::hash_all,
-        machine::{Machine, SharedState, previous_kv},
+        machine::{Machine, SharedState},
         members::{self, FEATURE_LEVEL},
         record::{CheckpointLeases, ExpireLeases, LogBody, LogRecord, ReplyBody, ReplyRecord},
         tables::Tables,
     },
+    watch::{Reader, ReaderLimits},
 };
 
 /// Size of the ring of recent changes. It is small so that watchers often fall back to storage.
 const RING_BYTES: usize = 4 << 10;
-/// Maximum number of revisions in one page that is read for a watcher.
-const PAGE_REVISIONS: usize = 16;
+/// The limits are small, so that segments end inside revisions and the caches often evict.
+const READER_LIMITS: ReaderLimits = ReaderLimits {
+    ring_page_revisions: 16,
+    inline_revision_events: 3,
+    history: HistoryLimits {
+        index_bytes: 2 << 10,
+        event_cache_bytes: 2 << 10,
+        segment_events: 5,
+        segment_read_bytes: 1 << 10,
+    },
+};
 /// The multiplier that [`Member::digest`] mixes with.
 const FNV_PRIME: u64 = 0x0100_0000_01B3;
 
@@ -186,6 +195,7 @@ pub enum LeaseStep {
 #[derive(Clone, Debug)]
 pub struct Member {
     shared: Arc<SharedState>,
+    reader: Reader,
 }
 
 impl Member {
@@ -200,7 +210,8 @@ impl Member {
             Machine::open(engine, Clock::Simulated(clock), RING_BYTES).map_err(|e| e.to_string())?;
         #[cfg(feature = "planted-bugs")]
         machine.plant(plant);
-        Ok((Box::new(machine), Member { shared }))
+        let reader = Reader::new(shared.clone(), READER_LIMITS);
+        Ok((Box::new(machine), Member { shared, reader }))
     }
 
     /// Revision of the last change.
@@ -376,55 +387,14 @@ impl ChangeSource for Member {
     }
 
     fn recent(&self, from: i64, until: i64) -> Option<Page> {
-        self.shared.ring().page(from, until, PAGE_REVISIONS)
+        self.reader.recent(from, until)
     }
 
-    /// Reads up to [`PAGE_REVISIONS`] revisions from storage. Returns `None` if `from` has been compacted.
-    fn stored(&self, from: i64, until: i64) -> Result<Option<Page>, ReadError> {
-        if from < self.compacted() {
-            return Ok(None);
-        }
-        let events = self
-            .shared
-            .tables
-            .scan(EventRevision { main: from, sub: 0 }, usize::MAX)?;
-
-        // Group the events by revision (`position.main`). A page ends only between revisions.
-        let mut changes: Vec<(i64, Vec<Event>)> = Vec::new();
-        for (position, event) in events {
-            let same_revision = changes
-                .last()
-                .is_some_and(|(revision, _)| *revision == position.main);
-            if !same_revision {
-                if position.main > until || changes.len() == PAGE_REVISIONS {
-                    break;
-                }
-                changes.push((position.main, Vec::new()));
-            }
-            if let Some((_, events)) = changes.last_mut() {
-                events.push(event);
-            }
-        }
-
-        // A full page covers the revisions through its last one. Any other page covers the whole request.
-        let page_is_full = changes.len() == PAGE_REVISIONS;
-        let through = match changes.last() {
-            Some((revision, _)) if page_is_full => *revision,
-            _ => until.max(from),
-        };
-        Ok(Some(Page {
-            changes: changes
-                .into_iter()
-                .map(|(revision, events)| Change {
-                    revision,
-                    events: events.into(),
-                })
-                .collect(),
-            through,
-        }))
+    fn stored(&self, query: &PageQuery<'_>) -> Result<Option<Page>, ReadError> {
+        Ok(self.reader.stored(query)?)
     }
 
     fn prev_kv(&self, event: &Event) -> Result<Option<KeyValue>, ReadError> {
-        Ok(previous_kv(&self.shared, event)?)
+        Ok(self.reader.prev_kv(event)?)
     }
 }

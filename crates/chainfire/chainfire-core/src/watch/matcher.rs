@@ -13,7 +13,7 @@ use std::{
 
 use bytes::Bytes;
 
-use super::{Change, Mark};
+use super::{Change, KeySpan, Mark};
 use crate::KeyRange;
 
 /// An index from keys to the watchers of those keys. `W` identifies a watcher.
@@ -127,27 +127,43 @@ impl<W: Copy + Ord + std::hash::Hash> Matcher<W> {
         self.group_of.is_empty()
     }
 
+    /// Whether any watcher has a key within `span`.
+    pub fn watches_any_of(&self, span: &KeySpan) -> bool {
+        let mut watched = self.groups.iter().filter_map(|group| group.keys.as_ref());
+        watched.any(|keys| span.overlaps(keys))
+    }
+
     /// Calls `on_match` once for each watcher that `changes` affect. The [`Mark`] holds the first and the
     /// last revision that affect the watcher.
-    pub fn for_each_affected(&self, changes: &[Change], mut on_match: impl FnMut(W, Mark)) {
+    pub fn for_each_affected(&self, changes: &[Change], on_match: impl FnMut(W, Mark)) {
+        let keys = changes.iter().flat_map(|change| {
+            let events = change.events.iter();
+            events.map(|event| (change.revision, event.kv.key.as_ref()))
+        });
+        self.for_each_watcher_of(keys, on_match);
+    }
+
+    /// Like [`Matcher::for_each_affected`], for pairs of a revision and a key that it changed, in any order.
+    pub fn for_each_watcher_of<'a>(
+        &self,
+        changed_keys: impl Iterator<Item = (i64, &'a [u8])>,
+        mut on_match: impl FnMut(W, Mark),
+    ) {
         // Collect one mark for each affected group.
         let mut marks_by_slot: BTreeMap<usize, Mark> = BTreeMap::new();
-        for change in changes {
+        for (revision, key) in changed_keys {
             let mark = Mark {
-                first: change.revision,
-                last: change.revision,
+                first: revision,
+                last: revision,
             };
             let mut mark_group = |slot: usize| {
                 let group_mark = marks_by_slot.entry(slot).or_insert(mark);
                 *group_mark = group_mark.join(mark);
             };
-            for event in change.events.iter() {
-                let key = &event.kv.key;
-                if let Some(slot) = self.single_keys.get(key) {
-                    mark_group(*slot);
-                }
-                self.ranges.for_each_containing(key, &mut mark_group);
+            if let Some(slot) = self.single_keys.get(key) {
+                mark_group(*slot);
             }
+            self.ranges.for_each_containing(key, &mut mark_group);
         }
 
         // Report each group's mark to all of its members.

@@ -10,17 +10,22 @@
 //!
 //! A watcher is a cursor into the history. It costs nothing while its keys do not change, and a slow watcher
 //! does not delay the others. When its keys do change, the hub sends its [`Stream`] a [`Mark`]: the range of
-//! revisions that the stream must read for the watcher.
+//! revisions that the stream must read for the watcher. Lagging watchers read storage through one shared
+//! [`History`], so that each reads only its own events.
 
+mod history;
 mod matcher;
 mod ring;
+mod segment;
 mod stream;
 
+pub use history::{EventLog, EventSummary, History, HistoryLimits};
 pub use matcher::Matcher;
-pub use ring::{Change, EventRing};
+pub use ring::{Change, EventRing, KeySpan};
+pub use segment::Segment;
 pub use stream::{
-    ChangeSource, CreateWatcher, Limits, Mark, NO_WATCHER, Page, PullOutcome, Response, ResponseKind, Stream,
-    WatchEvent, WatcherRegistration,
+    Bookmark, ChangeSource, CreateWatcher, Limits, Mark, NO_WATCHER, Page, PageQuery, PullOutcome, Response,
+    ResponseKind, Stream, WatchEvent, WatcherRegistration,
 };
 
 use crate::{
@@ -50,11 +55,14 @@ impl WatchFilter {
 
     /// Whether the event passes the filter.
     pub fn matches(&self, event: &Event) -> bool {
-        let is_excluded = match event.kind {
-            EventKind::Put => self.no_put,
-            EventKind::Delete => self.no_delete || planted::is(Bug::DeleteEventDropped),
-        };
-        !is_excluded && self.keys.contains(&event.kv.key)
+        self.accepts(event.kind) && self.keys.contains(&event.kv.key)
+    }
+
+    fn accepts(&self, kind: EventKind) -> bool {
+        match kind {
+            EventKind::Put => !self.no_put,
+            EventKind::Delete => !self.no_delete && !planted::is(Bug::DeleteEventDropped),
+        }
     }
 }
 

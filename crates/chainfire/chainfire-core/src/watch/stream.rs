@@ -39,7 +39,7 @@ const START_FROM_NOW: i64 = 0;
 /// Maximum number of pages without a matching event that one [`Stream::pull`] reads before it yields.
 const MAX_EMPTY_PAGES: usize = 8;
 /// Estimated size of an event in a response, excluding its keys and values.
-const EVENT_OVERHEAD_BYTES: usize = 48;
+pub(super) const EVENT_OVERHEAD_BYTES: usize = 48;
 
 /// The history from which a stream reads changes.
 pub trait ChangeSource {
@@ -49,26 +49,71 @@ pub trait ChangeSource {
     /// Returns the oldest readable revision, or -1 before the first compaction.
     fn compacted(&self) -> i64;
 
-    /// Returns a bounded page of the changes from `from` through `until`, or `None` if they are not in
-    /// memory.
+    /// Returns a bounded page of the changes from `from` through `until`, or `None` if that needs
+    /// [`ChangeSource::stored`].
     fn recent(&self, from: i64, until: i64) -> Option<Page>;
 
-    /// Like [`ChangeSource::recent`], but reads from storage and may block. Returns `None` if `from` was compacted
-    /// before or during the read.
-    fn stored(&self, from: i64, until: i64) -> Result<Option<Page>, Self::Error>;
+    /// Like [`ChangeSource::recent`], but may read from storage and block. The page may leave out events that
+    /// the query does not ask for. Returns `None` if a compaction before or during the read has made the first
+    /// revision unreadable.
+    fn stored(&self, query: &PageQuery<'_>) -> Result<Option<Page>, Self::Error>;
 
     /// Returns the key-value pair that `event` replaced, if it is still stored.
     fn prev_kv(&self, event: &Event) -> Result<Option<KeyValue>, Self::Error>;
 }
 
+/// The events that a watcher needs next.
+#[derive(Debug, Clone, Copy)]
+pub struct PageQuery<'a> {
+    pub filter: &'a WatchFilter,
+    /// The first revision.
+    pub from: i64,
+    /// The last revision.
+    pub until: i64,
+    /// Number of the watcher's events in the first revision that earlier fragments have delivered.
+    pub sent_events: usize,
+    /// A place in the first revision that is not after the watcher's next event.
+    pub bookmark: Bookmark,
+    /// Approximate size of the events that fit in one response.
+    pub max_bytes: usize,
+    /// Whether the page may end inside a revision that exceeds `max_bytes`.
+    pub may_cut: bool,
+}
+
+/// A place inside a revision, from which the next fragment is found without reading the revision from its
+/// start. The default is the start.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct Bookmark {
+    /// The index of an event among all events of the revision.
+    pub sub: u32,
+    /// Number of the watcher's events that precede this event in the revision.
+    pub events_before: usize,
+}
+
 /// Consecutive changes.
 #[derive(Debug, Clone)]
 pub struct Page {
-    /// Whole revisions, in order.
+    /// Revisions in order. They are whole, except as `start` and `is_cut` say.
     pub changes: Vec<Change>,
     /// The last revision that the page covers: no change between the requested revision and this revision is
     /// missing. It is never below the requested revision.
     pub through: i64,
+    /// Where the page starts in the requested revision.
+    pub start: Bookmark,
+    /// Whether the page has a single change, which lacks the watcher's last events in that revision.
+    pub is_cut: bool,
+}
+
+impl Page {
+    /// Creates a page of whole revisions.
+    pub fn new(changes: Vec<Change>, through: i64) -> Page {
+        Page {
+            changes,
+            through,
+            start: Bookmark::default(),
+            is_cut: false,
+        }
+    }
 }
 
 /// A request to create a watcher: etcd's `WatchCreateRequest`.
@@ -209,6 +254,8 @@ struct Watcher {
     next_revision: i64,
     /// Number of events of `next_revision` that were already delivered in fragments.
     partly_sent_events: usize,
+    /// Where the page of the previous fragment started in `next_revision`.
+    bookmark: Bookmark,
     /// The last revision that may have an event for this watcher.
     read_until: i64,
     /// Whether events were sent since the last progress interval ended.
@@ -340,6 +387,7 @@ impl Stream {
             start_revision,
             next_revision,
             partly_sent_events: 0,
+            bookmark: Bookmark::default(),
             read_until: 0,
             recently_active: false,
         };
@@ -554,12 +602,20 @@ impl Stream {
         let Some(watcher) = self.watcher_if_behind(id) else {
             return Ok(None);
         };
-        if watcher.next_revision < source.compacted() {
+        if watcher.is_at_start && watcher.next_revision < source.compacted() {
             return Ok(Some(self.cancel_compacted(id, source)));
         }
-        match source.stored(watcher.next_revision, watcher.read_until)? {
+        let query = PageQuery {
+            filter: &watcher.filter,
+            from: watcher.next_revision,
+            until: watcher.read_until,
+            sent_events: watcher.partly_sent_events,
+            bookmark: watcher.bookmark,
+            max_bytes: self.limits.page_bytes,
+            may_cut: watcher.fragment,
+        };
+        match source.stored(&query)? {
             Some(page) => self.deliver_page(id, &page, source),
-            // A compaction has passed the watcher since the check above.
             None => Ok(Some(self.cancel_compacted(id, source))),
         }
     }
@@ -605,6 +661,12 @@ impl Stream {
         let batch = take_batch(watcher, page, max_bytes, source)?;
         #[cfg(feature = "planted-bugs")]
         let batch = apply_planted_bug(batch, watcher, self.planted);
+        let stays_in_revision = batch.next_revision == watcher.next_revision;
+        watcher.bookmark = if stays_in_revision {
+            page.start
+        } else {
+            Bookmark::default()
+        };
         watcher.next_revision = batch.next_revision;
         watcher.partly_sent_events = batch.partly_sent_events;
         watcher.is_at_start = false;
@@ -775,7 +837,12 @@ fn take_batch<S: ChangeSource>(
         let already_sent = watcher.events_sent_in(revision);
         let events_of_earlier_revisions = batch.events.len();
         let matching = change.events.iter().filter(|event| watcher.filter.matches(event));
-        for (index, event) in matching.enumerate().skip(already_sent) {
+        let first_index = if revision == watcher.next_revision {
+            page.start.events_before
+        } else {
+            0
+        };
+        for (index, event) in (first_index..).zip(matching).skip(already_sent - first_index) {
             let event = to_watch_event(watcher, event, source)?;
             let event_bytes = event.size_bytes();
             let overflows = bytes + event_bytes > max_bytes;
@@ -795,6 +862,12 @@ fn take_batch<S: ChangeSource>(
             }
             bytes += event_bytes;
             batch.events.push(event);
+        }
+        if page.is_cut {
+            batch.fragment = true;
+            batch.next_revision = revision;
+            batch.partly_sent_events = already_sent + batch.events.len();
+            return Ok(batch);
         }
         // If earlier responses began this revision, this response is its last fragment and ends with it.
         let is_last_fragment = already_sent > 0;

@@ -8,7 +8,10 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use chainfire_core::{
-    Event, EventRevision, KeyRange, SavedLease, Version, auth::Auth, storage::RevisionReader,
+    Event, EventKind, EventRevision, KeyRange, SavedLease, Version,
+    auth::Auth,
+    storage::RevisionReader,
+    watch::{EventLog, EventSummary},
 };
 use kv_engine::{Batch, Engine, EngineError, ExportedPairs, Keyspace, Snapshot};
 use prost::Message;
@@ -19,8 +22,8 @@ use crate::{
     auth,
     state::{
         layout::{
-            ENCODED_REVISION_BYTES, decode_revision, encode_revision, history_bounds, history_prefix,
-            split_history_key, unescape,
+            ENCODED_REVISION_BYTES, decode_revision, encode_revision, history_bounds, history_key,
+            history_prefix, split_history_key, unescape,
         },
         members::MemberTable,
         record::{
@@ -184,31 +187,6 @@ impl Tables {
         }))
     }
 
-    /// Reads events from `from` to the end of revision `until`, up to the given limits, but at least one if
-    /// any exists. Also returns whether more remain.
-    pub(crate) fn scan_bounded(
-        &self,
-        from: EventRevision,
-        until: i64,
-        max_events: usize,
-        max_bytes: usize,
-    ) -> Result<(Vec<(EventRevision, Event)>, bool), StorageError> {
-        let mut events = Vec::new();
-        let mut bytes = 0;
-        for pair in self.events_in(&self.engine.snapshot()?, from)? {
-            let (position, event) = pair?;
-            if position.main > until {
-                break;
-            }
-            if events.len() >= max_events || bytes >= max_bytes {
-                return Ok((events, true));
-            }
-            bytes += event.size_bytes();
-            events.push((position, event));
-        }
-        Ok((events, false))
-    }
-
     /// Visits every stored version of the keys in a range, ordered by key and then by revision. `visit` gets
     /// the key in its escaped form.
     pub(crate) fn versions_in(
@@ -359,6 +337,59 @@ fn decode_event(position: EventRevision, bytes: Bytes) -> Result<Event, StorageE
 
 pub(crate) fn decode_history(bytes: Bytes) -> Result<HistoryRecord, StorageError> {
     HistoryRecord::decode(bytes).map_err(|_| unreadable("a version"))
+}
+
+impl EventLog for Tables {
+    type Error = StorageError;
+
+    fn event(&self, position: EventRevision) -> Result<Option<Event>, StorageError> {
+        self.get(position)
+    }
+
+    fn visit_events(
+        &self,
+        from: EventRevision,
+        visit: &mut dyn FnMut(EventRevision, Event) -> ControlFlow<()>,
+    ) -> Result<(), StorageError> {
+        for pair in self.events_in(&self.engine.snapshot()?, from)? {
+            let (position, event) = pair?;
+            if visit(position, event).is_break() {
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    fn visit_key(
+        &self,
+        key: &[u8],
+        from: EventRevision,
+        visit: &mut dyn FnMut(EventSummary) -> ControlFlow<()>,
+    ) -> Result<(), StorageError> {
+        // A client may watch a key that is too long to be stored, and so too long for the engine's bounds.
+        let start = history_key(key, from);
+        if start.len() > kv_engine::MAX_KEY_BYTES {
+            return Ok(());
+        }
+        let end = [history_prefix(key), vec![0xFF; ENCODED_REVISION_BYTES]].concat();
+        let bounds: (Bound<&[u8]>, Bound<&[u8]>) = (Bound::Included(&start), Bound::Included(&end));
+        for pair in self.engine.snapshot()?.range(&self.history, bounds)? {
+            let (version_key, record) = pair?;
+            let (_, position) =
+                split_history_key(&version_key).ok_or_else(|| unreadable("a version's key"))?;
+            let record = decode_history(record)?;
+            let pair_bytes = key.len() + record.value_bytes as usize;
+            let kind = if record.version(position).is_deletion() {
+                EventKind::Delete
+            } else {
+                EventKind::Put
+            };
+            if visit(EventSummary::new(position, kind, pair_bytes)).is_break() {
+                break;
+            }
+        }
+        Ok(())
+    }
 }
 
 /// Reads only committed changes. Readers use it without holding the store's lock.

@@ -3,28 +3,33 @@
 //! for the watcher. A *stream* is one gRPC watch stream, and can have many watchers.
 //!
 //! The hub reads changes from the *ring*, the in-memory buffer of recent changes. It has its own cursor, so
-//! the apply path never waits for it. If the ring no longer has the changes, the hub reads storage. If they
-//! are already compacted there, it marks every watcher.
+//! the apply path never waits for it. If the ring lacks changes that a watcher may need, the hub takes their
+//! keys from the index of stored events, one *segment* at a time. If they are already compacted there, it
+//! marks every watcher.
 
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap},
     sync::{Arc, Mutex, MutexGuard, PoisonError, atomic::Ordering},
+    time::Duration,
 };
 
 use chainfire_core::{
-    KeyRange, OpError,
-    watch::{ChangeSource, Mark, Matcher, Page, Stream},
+    EventRevision, KeyRange, OpError,
+    watch::{Mark, Matcher, Page, Segment, Stream},
 };
 use tokio::{
     sync::{Notify, Semaphore, watch},
-    task::yield_now,
+    task::{spawn_blocking, yield_now},
+    time::sleep,
 };
 
-use super::reader::Reader;
+use super::{Reader, ReaderLimits};
 use crate::state::{error::StorageError, machine::SharedState};
 
 /// Maximum number of streams that read a page from storage at once.
 const MAX_CONCURRENT_CATCH_UPS: usize = 2;
+/// The caches of stored events are freed after a whole interval in which nobody reads them.
+const CACHE_RELEASE_INTERVAL: Duration = Duration::from_secs(60);
 
 /// A member's limits and settings for watches.
 #[derive(Debug, Clone, Copy)]
@@ -84,6 +89,18 @@ struct WatcherIndex {
     last_stream_id: u64,
     /// All changes up to this revision have been marked.
     matched: i64,
+    /// The revision of which only some events have been marked, or an earlier one. The hub has passed those
+    /// events, so a new watcher must read the revision itself.
+    partly_matched: i64,
+}
+
+impl WatcherIndex {
+    fn mark(&self, watcher: (u64, i64), mark: Mark) {
+        let (stream_id, id) = watcher;
+        if let Some(entry) = self.streams.get(&stream_id) {
+            entry.mailbox.mark(id, mark);
+        }
+    }
 }
 
 struct HubInner {
@@ -92,6 +109,7 @@ struct HubInner {
     matched: watch::Sender<i64>,
     catch_up_permits: Arc<Semaphore>,
     limits: HubLimits,
+    reader: Reader,
     shared: Arc<SharedState>,
 }
 
@@ -111,6 +129,7 @@ impl Hub {
             matched: watch::Sender::new(revision),
             catch_up_permits: Arc::new(Semaphore::new(MAX_CONCURRENT_CATCH_UPS)),
             limits,
+            reader: Reader::new(shared.clone(), ReaderLimits::DEFAULT),
             shared,
         }))
     }
@@ -149,6 +168,11 @@ impl Hub {
         self.0.catch_up_permits.clone()
     }
 
+    /// Returns a reader that shares its caches with the hub and all streams.
+    pub(super) fn reader(&self) -> Reader {
+        self.0.reader.clone()
+    }
+
     /// Registers a new stream.
     pub(super) fn register_stream(&self) -> StreamRegistration {
         let mailbox = Arc::new(Mailbox::default());
@@ -175,39 +199,55 @@ impl Hub {
     /// Marks the affected watchers for every new revision. Returns only if storage fails or the store is
     /// dropped.
     pub(crate) async fn run(&self) -> Result<(), StorageError> {
+        tokio::select! {
+            result = self.follow_revisions() => result,
+            () = self.release_unused_caches() => Ok(()),
+        }
+    }
+
+    /// Frees the reader's caches whenever no watcher lags. Returns only if the process is stopping.
+    async fn release_unused_caches(&self) {
+        loop {
+            sleep(CACHE_RELEASE_INTERVAL).await;
+            let reader = self.reader();
+            if spawn_blocking(move || reader.release_unused_caches())
+                .await
+                .is_err()
+            {
+                return;
+            }
+        }
+    }
+
+    async fn follow_revisions(&self) -> Result<(), StorageError> {
         let mut revisions = self.0.shared.revisions();
-        let reader = Reader::new(self.0.shared.clone());
+        // The first event that has not been matched.
+        let mut next = start_of(*self.0.matched.borrow() + 1);
         loop {
             let newest = *revisions.borrow_and_update();
-            loop {
-                let from = *self.0.matched.borrow() + 1;
-                if from > newest {
-                    break;
-                }
-                // `page` is `None` if the changes are not read or already compacted. All watchers are marked
-                // then.
-                let page = match reader.recent(from, newest) {
-                    Some(page) => Some(page),
-                    // No stream is open, so the ring is empty and reading storage would be wasted. A stream
-                    // that opens meanwhile gets a mark for all of its watchers.
-                    None if self.0.shared.is_unwatched.load(Ordering::Relaxed) => None,
-                    None => {
-                        let reader = reader.clone();
-                        let read = tokio::task::spawn_blocking(move || reader.stored(from, newest));
-                        match read.await {
-                            Ok(page) => page?,
-                            // The process is stopping.
-                            Err(_) => return Ok(()),
+            while next.main <= newest {
+                next = if let Some(page) = self.0.reader.ring_page(next.main, newest) {
+                    self.mark_affected_watchers(&page);
+                    start_of(page.through + 1)
+                } else if let Some(skipped) = self.skip_unwatched(next, newest) {
+                    start_of(skipped + 1)
+                } else {
+                    let reader = self.reader();
+                    let Ok(segment) = spawn_blocking(move || reader.segment(next, newest)).await else {
+                        // The process is stopping.
+                        return Ok(());
+                    };
+                    match segment? {
+                        Some(segment) => self.mark_watchers_of_segment(&segment, next, newest),
+                        None => {
+                            self.mark_all_watchers(Mark {
+                                first: next.main,
+                                last: newest,
+                            });
+                            start_of(newest + 1)
                         }
                     }
                 };
-                match page {
-                    Some(page) => self.mark_affected_watchers(&page),
-                    None => self.mark_all_watchers(Mark {
-                        first: from,
-                        last: newest,
-                    }),
-                }
                 yield_now().await;
             }
             if revisions.changed().await.is_err() {
@@ -216,30 +256,76 @@ impl Hub {
         }
     }
 
+    /// Announces that all changes up to `revision` have been marked. The index must have stayed locked since
+    /// they were matched, or a new watcher could miss them.
+    fn announce(&self, mut index: MutexGuard<'_, WatcherIndex>, revision: i64) {
+        index.matched = revision;
+        drop(index);
+        self.0.matched.send_replace(revision);
+    }
+
+    /// Passes over revisions from `next` on without reading them, if they cannot affect any watcher. Returns
+    /// the last of them.
+    fn skip_unwatched(&self, next: EventRevision, newest: i64) -> Option<i64> {
+        // The span is compared with every watcher, so do that only once for a revision.
+        let span = match next.sub {
+            0 => self.0.shared.ring().omitted_span(next.main),
+            _ => None,
+        };
+        let index = self.index();
+        let skipped = if index.matcher.is_empty() {
+            newest
+        } else if !index.matcher.watches_any_of(&span?) {
+            next.main
+        } else {
+            return None;
+        };
+        self.announce(index, skipped);
+        Some(skipped)
+    }
+
     /// Marks the watchers that the page affects, then announces that its revisions are matched.
     fn mark_affected_watchers(&self, page: &Page) {
+        let index = self.index();
+        index
+            .matcher
+            .for_each_affected(&page.changes, |watcher, mark| index.mark(watcher, mark));
+        self.announce(index, page.through);
+    }
+
+    /// Like [`Self::mark_affected_watchers`], for a segment's events from position `from` through revision
+    /// `until`. Returns the position after them, which may be inside a revision.
+    fn mark_watchers_of_segment(&self, segment: &Segment, from: EventRevision, until: i64) -> EventRevision {
+        let end = segment.end().min(start_of(until + 1));
+        let changed_keys = segment
+            .keys()
+            .filter(|(position, _)| (from..end).contains(position))
+            .map(|(position, key)| (position.main, key));
         let mut index = self.index();
         index
             .matcher
-            .for_each_affected(&page.changes, |(stream_id, id), mark| {
-                if let Some(entry) = index.streams.get(&stream_id) {
-                    entry.mailbox.mark(id, mark);
-                }
-            });
-        index.matched = page.through;
-        drop(index);
-        self.0.matched.send_replace(page.through);
+            .for_each_watcher_of(changed_keys, |watcher, mark| index.mark(watcher, mark));
+        if end.sub > 0 {
+            index.partly_matched = end.main;
+        }
+        self.announce(index, end.main - 1);
+        end
     }
 
     /// Like [`Self::mark_affected_watchers`], for revisions whose changes are unknown: every watcher is marked.
     fn mark_all_watchers(&self, mark: Mark) {
-        let mut index = self.index();
+        let index = self.index();
         for entry in index.streams.values() {
             entry.mailbox.mark_all(mark);
         }
-        index.matched = mark.last;
-        drop(index);
-        self.0.matched.send_replace(mark.last);
+        self.announce(index, mark.last);
+    }
+}
+
+fn start_of(revision: i64) -> EventRevision {
+    EventRevision {
+        main: revision,
+        sub: 0,
     }
 }
 
@@ -269,7 +355,7 @@ impl StreamRegistration {
             entry.watch_ids.insert(id);
         }
         self.hub.on_index_changed(&index);
-        index.matched
+        index.matched.max(index.partly_matched)
     }
 
     pub(super) fn remove_watcher(&self, id: i64) {
@@ -325,3 +411,6 @@ impl Drop for StreamRegistration {
         self.hub.on_index_changed(&index);
     }
 }
+
+#[cfg(test)]
+mod tests;

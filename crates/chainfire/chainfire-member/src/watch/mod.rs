@@ -27,6 +27,7 @@ use tonic::{Request, Response, Status, Streaming};
 
 use groups::SessionGroups;
 pub(crate) use hub::{Hub, HubLimits};
+pub(crate) use reader::{Reader, ReaderLimits};
 use session::Session;
 
 use crate::{

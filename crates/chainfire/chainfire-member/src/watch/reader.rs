@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use chainfire_core::{
     Event, EventRevision, KeyValue,
-    watch::{Change, ChangeSource, Page},
+    watch::{ChangeSource, History, HistoryLimits, Page, PageQuery, Segment},
 };
 
 use crate::state::{
@@ -15,20 +15,42 @@ use crate::state::{
     machine::{SharedState, previous_kv},
 };
 
-/// Maximum number of revisions read from the ring at a time.
-const RING_PAGE_REVISIONS: usize = 256;
-/// Maximum number of events read from storage at a time.
-const STORAGE_PAGE_EVENTS: usize = 128;
+/// Maximum number of events read from storage at a time. A single revision may exceed it.
+const STORAGE_PAGE_EVENTS: usize = 512;
 /// Base page size under a light write load. It is small so that a write rarely waits for a CPU.
 const THROTTLED_PAGE_EVENTS: usize = 16;
 /// A throttled page grows by this many events per newly written revision, so that it outpaces the writers.
 const EVENTS_PER_NEW_REVISION: usize = 4;
-/// Approximate limit on the bytes of a page from storage. A single revision may exceed it.
-const STORAGE_PAGE_BYTES: usize = 64 << 10;
 
-#[derive(Clone)]
-pub(super) struct Reader {
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct ReaderLimits {
+    /// Maximum number of revisions read from the ring at a time.
+    pub(crate) ring_page_revisions: usize,
+    /// A revision with more events is left to [`ChangeSource::stored`], even if the ring has it. Its response
+    /// may need a read from storage for each event, which would block a thread of the runtime.
+    pub(crate) inline_revision_events: usize,
+    pub(crate) history: HistoryLimits,
+}
+
+impl ReaderLimits {
+    pub(super) const DEFAULT: ReaderLimits = ReaderLimits {
+        ring_page_revisions: 256,
+        inline_revision_events: 1024,
+        history: HistoryLimits {
+            index_bytes: 32 << 20,
+            event_cache_bytes: 8 << 20,
+            segment_events: 512,
+            segment_read_bytes: 256 << 10,
+        },
+    };
+}
+
+/// Clones share the caches of stored events.
+#[derive(Debug, Clone)]
+pub(crate) struct Reader {
     shared: Arc<SharedState>,
+    history: Arc<History>,
+    limits: ReaderLimits,
     /// Number of events in the next page from storage.
     page_events: usize,
     /// The store's revision when the page size was last chosen.
@@ -36,9 +58,11 @@ pub(super) struct Reader {
 }
 
 impl Reader {
-    pub(super) fn new(shared: Arc<SharedState>) -> Reader {
+    pub(crate) fn new(shared: Arc<SharedState>, limits: ReaderLimits) -> Reader {
         Reader {
             shared,
+            history: Arc::new(History::new(limits.history)),
+            limits,
             page_events: STORAGE_PAGE_EVENTS,
             last_sized_revision: 0,
         }
@@ -59,34 +83,41 @@ impl Reader {
         };
     }
 
-    /// Reads a page of complete revisions starting at `from`. The limits grow until at least one revision
-    /// fits.
-    fn page(&self, from: i64, until: i64) -> Result<Page, StorageError> {
-        let first = EventRevision { main: from, sub: 0 };
-        let mut max_events = self.page_events;
-        let mut max_bytes = STORAGE_PAGE_BYTES;
-        loop {
-            let (mut scanned, has_more) = self
-                .shared
-                .tables
-                .scan_bounded(first, until, max_events, max_bytes)?;
-            if !has_more {
-                return Ok(Page {
-                    changes: group_by_revision(scanned),
-                    through: until,
-                });
-            }
-            // Drop the last revision, because it may continue beyond the page.
-            let last = scanned.last().map(|(position, _)| position.main);
-            scanned.retain(|(position, _)| Some(position.main) != last);
-            let changes = group_by_revision(scanned);
-            if let Some(through) = changes.last().map(|change| change.revision) {
-                return Ok(Page { changes, through });
-            }
-            // The first revision alone exceeds the limits.
-            max_events *= 4;
-            max_bytes *= 4;
+    pub(super) fn ring_page(&self, from: i64, until: i64) -> Option<Page> {
+        self.shared
+            .ring()
+            .page(from, until, self.limits.ring_page_revisions)
+    }
+
+    /// Returns the keys of the stored events around `position`, or `None` if its revision has been compacted.
+    /// This may block.
+    pub(super) fn segment(
+        &self,
+        position: EventRevision,
+        until: i64,
+    ) -> Result<Option<Arc<Segment>>, StorageError> {
+        self.read_unless_compacted(position.main, || {
+            self.history.segment(&self.shared.tables, position, until)
+        })
+    }
+
+    /// Frees the caches if nothing was read from storage since the previous call. This may block.
+    pub(super) fn release_unused_caches(&self) {
+        self.history.release_if_unused();
+    }
+
+    /// Returns `None` if `revision` is compacted before or during the read.
+    fn read_unless_compacted<T>(
+        &self,
+        revision: i64,
+        read: impl FnOnce() -> Result<T, StorageError>,
+    ) -> Result<Option<T>, StorageError> {
+        if revision < self.compacted() {
+            return Ok(None);
         }
+        let result = read()?;
+        // Check again, because a concurrent compaction may have removed events from the result.
+        Ok((revision >= self.compacted()).then_some(result))
     }
 }
 
@@ -98,37 +129,29 @@ impl ChangeSource for Reader {
     }
 
     fn recent(&self, from: i64, until: i64) -> Option<Page> {
-        self.shared.ring().page(from, until, RING_PAGE_REVISIONS)
+        let mut page = self.ring_page(from, until)?;
+        let max_events = self.limits.inline_revision_events;
+        if let Some(large) = page
+            .changes
+            .iter()
+            .find(|change| change.events.len() > max_events)
+        {
+            page.through = large.revision - 1;
+            page.changes.retain(|change| change.revision <= page.through);
+        }
+        (page.through >= from).then_some(page)
     }
 
-    /// Returns `None` if revision `from` was compacted before or during the read.
-    fn stored(&self, from: i64, until: i64) -> Result<Option<Page>, StorageError> {
-        let page = self.page(from, until)?;
-        // Check after reading, because a concurrent compaction may have removed events from the page.
-        let is_compacted = from < self.compacted();
-        if is_compacted {
-            return Ok(None);
+    fn stored(&self, query: &PageQuery<'_>) -> Result<Option<Page>, StorageError> {
+        if let Some(page) = self.ring_page(query.from, query.until) {
+            return Ok(Some(page));
         }
-        Ok(Some(page))
+        self.read_unless_compacted(query.from, || {
+            self.history.page(&self.shared.tables, query, self.page_events)
+        })
     }
 
     fn prev_kv(&self, event: &Event) -> Result<Option<KeyValue>, StorageError> {
         previous_kv(&self.shared, event)
     }
-}
-
-fn group_by_revision(page: Vec<(EventRevision, Event)>) -> Vec<Change> {
-    let mut changes = Vec::new();
-    let mut page = page.into_iter().peekable();
-    while let Some((position, event)) = page.next() {
-        let mut events = vec![event];
-        while let Some((_, event)) = page.next_if(|(next, _)| next.main == position.main) {
-            events.push(event);
-        }
-        changes.push(Change {
-            revision: position.main,
-            events: events.into(),
-        });
-    }
-    changes
 }

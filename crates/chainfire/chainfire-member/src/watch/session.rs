@@ -126,7 +126,7 @@ impl Session {
         let session = Session {
             // The core starts at revision 0, and learns the hub's real revision with the first marks.
             core: CoreStream::new(limits, 0),
-            reader: Reader::new(node.shared.clone()),
+            reader: hub.reader(),
             registration: hub.register_stream(),
             catch_up_permits: hub.catch_up_permits(),
             progress_interval_ms: hub.progress_ms(),
@@ -489,14 +489,19 @@ fn progress_period(progress_ms: u64) -> Duration {
 
 /// Formats the reason why a watcher was cancelled.
 ///
-/// etcd formats a permission error as Go prints a gRPC error. A standalone member, which runs outside a
-/// Hearth cluster, does the same. All other reasons stay unchanged, because Hearth's clients compare them
-/// exactly.
-fn cancel_reason(node: &Node, reason: &str) -> String {
-    if node.config.is_standalone() && reason == OpError::PermissionDenied.text() {
-        format!("rpc error: code = PermissionDenied desc = {reason}")
-    } else {
-        reason.to_owned()
+/// etcd formats the errors of its permission check as Go prints a gRPC error, and its client logs in again
+/// only if it finds that form. A standalone member, which runs outside a Hearth cluster, does the same. In a
+/// Hearth cluster all reasons stay unchanged, because Hearth's clients compare them exactly.
+fn cancel_reason(is_standalone: bool, reason: &str) -> String {
+    let auth_errors = [
+        OpError::PermissionDenied,
+        OpError::InvalidAuthToken,
+        OpError::AuthOldRevision,
+        OpError::UserEmpty,
+    ];
+    match auth_errors.into_iter().find(|error| error.text() == reason) {
+        Some(error) if is_standalone => format!("rpc error: code = {:?} desc = {reason}", error.code()),
+        _ => reason.to_owned(),
     }
 }
 
@@ -514,7 +519,7 @@ fn to_wire(node: &Node, response: Response) -> WatchResponse {
         ResponseKind::Refused { reason } => WatchResponse {
             created: true,
             canceled: true,
-            cancel_reason: cancel_reason(node, reason),
+            cancel_reason: cancel_reason(node.config.is_standalone(), reason),
             ..base
         },
         ResponseKind::Canceled {
@@ -523,7 +528,7 @@ fn to_wire(node: &Node, response: Response) -> WatchResponse {
         } => WatchResponse {
             canceled: true,
             compact_revision,
-            cancel_reason: cancel_reason(node, reason),
+            cancel_reason: cancel_reason(node.config.is_standalone(), reason),
             ..base
         },
         ResponseKind::Progress => base,
@@ -535,5 +540,33 @@ fn to_wire(node: &Node, response: Response) -> WatchResponse {
             fragment,
             ..base
         },
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_standalone_member_formats_auth_errors_as_etcd_does() {
+        for (error, prefix) in [
+            (
+                OpError::PermissionDenied,
+                "rpc error: code = PermissionDenied desc = ",
+            ),
+            (
+                OpError::InvalidAuthToken,
+                "rpc error: code = Unauthenticated desc = ",
+            ),
+            (
+                OpError::AuthOldRevision,
+                "rpc error: code = InvalidArgument desc = ",
+            ),
+            (OpError::UserEmpty, "rpc error: code = InvalidArgument desc = "),
+            (OpError::Compacted, ""),
+        ] {
+            assert_eq!(cancel_reason(true, error.text()), format!("{prefix}{error}"));
+            assert_eq!(cancel_reason(false, error.text()), error.text());
+        }
     }
 }
