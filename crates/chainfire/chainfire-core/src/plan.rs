@@ -10,10 +10,17 @@ use std::ops::ControlFlow;
 use bytes::Bytes;
 
 use crate::{
-    KeyRange, KeyValue, OpError, Range, RangeOutcome, SortOrder, SortTarget, Version,
+    EventKind, EventRevision, KeyRange, KeyValue, OpError, Range, RangeOutcome, SortOrder, SortTarget,
+    Version,
     planted::{self, Bug},
     storage::RevisionReader,
 };
+
+/// Reading a change, which includes its value, costs about as much as listing this many keys at a past
+/// revision.
+const KEYS_PER_CHANGE: usize = 8;
+/// Number of changes that are held in memory at a time while they are counted.
+const CHANGES_PER_SCAN: usize = 64;
 
 /// A range read that has been resolved as far as the index allows.
 #[derive(Debug, Clone)]
@@ -32,8 +39,12 @@ enum Selection {
         count: i64,
         entries: Vec<(Bytes, Version)>,
     },
-    /// A read at this past revision, which only storage can resolve.
-    Past(i64),
+    /// A read at a past revision, which only storage can resolve.
+    Past {
+        revision: i64,
+        /// Number of keys in the range at the store's revision, if that can save listing them all.
+        current_count: Option<usize>,
+    },
 }
 
 impl RangePlan {
@@ -62,16 +73,31 @@ impl RangePlan {
         RangePlan {
             store_revision,
             range: range.clone(),
-            selection: Selection::Past(read_revision),
+            selection: Selection::Past {
+                revision: read_revision,
+                current_count: None,
+            },
         }
+    }
+
+    /// Lets a read at a past revision derive its count from the number of keys that its range has now.
+    /// `count_keys` is called only if the response needs just some of the keys.
+    pub(crate) fn with_current_count(mut self, count_keys: impl FnOnce() -> usize) -> RangePlan {
+        let needs_all_keys = Selector::new(&self.range).max_entries == usize::MAX;
+        if let Selection::Past { current_count, .. } = &mut self.selection
+            && !needs_all_keys
+        {
+            *current_count = Some(count_keys());
+        }
+        self
     }
 
     /// Returns the number of pairs that fetching will read from storage, or `usize::MAX` if that is unknown.
     pub fn cost(&self) -> usize {
         match &self.selection {
             Selection::Current { entries, .. } => entries.len(),
-            Selection::Past(_) if self.range.keys.is_single() => 1,
-            Selection::Past(_) => usize::MAX,
+            Selection::Past { .. } if self.range.keys.is_single() => 1,
+            Selection::Past { .. } => usize::MAX,
         }
     }
 
@@ -80,20 +106,75 @@ impl RangePlan {
     pub fn fetch<S: RevisionReader>(self, storage: &S) -> Result<Option<RangeOutcome>, S::Error> {
         let (count, entries) = match self.selection {
             Selection::Current { count, entries } => (count, entries),
-            Selection::Past(read_revision) => {
+            Selection::Past {
+                revision,
+                current_count,
+            } => {
+                // Count first, so that `versions_at` detects a compaction that has removed counted changes.
+                let known_count = match current_count {
+                    Some(count) => self.count_at(revision, count, storage)?,
+                    None => None,
+                };
                 let mut selector = Selector::new(&self.range);
-                let is_readable =
-                    storage.versions_at(&self.range.keys, read_revision, &mut |key, version| {
-                        selector.count_and_collect(key, version);
-                        ControlFlow::Continue(())
-                    })?;
+                let is_readable = storage.versions_at(&self.range.keys, revision, &mut |key, version| {
+                    selector.count_and_collect(key, version);
+                    if known_count.is_some() && selector.entries.len() == selector.max_entries {
+                        return ControlFlow::Break(());
+                    }
+                    ControlFlow::Continue(())
+                })?;
                 if !is_readable {
                     return Ok(None);
                 }
-                (selector.count, selector.entries)
+                (known_count.unwrap_or(selector.count), selector.entries)
             }
         };
         build_outcome(&self.range, self.store_revision, count, entries, storage)
+    }
+
+    /// Returns the number of keys in the range at a past revision, by undoing the creations and deletions
+    /// since. Returns `None` if there are so many changes that listing the keys is cheaper.
+    fn count_at<S: RevisionReader>(
+        &self,
+        revision: i64,
+        current_count: usize,
+        storage: &S,
+    ) -> Result<Option<i64>, S::Error> {
+        let saved_keys = current_count.saturating_sub(Selector::new(&self.range).max_entries);
+        let mut changes_left = saved_keys / KEYS_PER_CHANGE;
+        // Each revision has at least one change.
+        let min_changes = usize::try_from(self.store_revision - revision).unwrap_or(usize::MAX);
+        if min_changes > changes_left {
+            return Ok(None);
+        }
+        let mut count = i64::try_from(current_count).unwrap_or(i64::MAX);
+        let mut from = EventRevision {
+            main: revision + 1,
+            sub: 0,
+        };
+        while changes_left > 0 {
+            let limit = changes_left.min(CHANGES_PER_SCAN);
+            let changes = storage.scan(from, limit)?;
+            for (position, event) in &changes {
+                if position.main > self.store_revision {
+                    return Ok(Some(count));
+                }
+                from = position.next();
+                if !self.range.keys.contains(&event.kv.key) {
+                    continue;
+                }
+                match event.kind {
+                    EventKind::Put if event.kv.version == 1 => count -= 1,
+                    EventKind::Put => {}
+                    EventKind::Delete => count += 1,
+                }
+            }
+            if changes.len() < limit {
+                return Ok(Some(count));
+            }
+            changes_left -= limit;
+        }
+        Ok(None)
     }
 }
 
@@ -406,4 +487,95 @@ pub(crate) fn resolve_revision(revision: i64, store_revision: i64, compacted: i6
         return Err(OpError::Compacted);
     }
     Ok(read_revision)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::{cell::Cell, convert::Infallible};
+
+    use super::*;
+    use crate::{
+        Event,
+        storage::{MemoryStore, RevisionStore},
+    };
+
+    /// Counts the events and the versions that are listed.
+    #[derive(Default)]
+    struct CountingStore {
+        events: MemoryStore,
+        listed: Cell<usize>,
+    }
+
+    impl CountingStore {
+        /// Writes one event of a key's `version`, which is 0 for a deletion.
+        fn write(&mut self, main: i64, key: &str, version: i64) {
+            let sub = u32::try_from(self.events.len()).unwrap();
+            let event = Event {
+                kind: if version == 0 {
+                    EventKind::Delete
+                } else {
+                    EventKind::Put
+                },
+                kv: KeyValue {
+                    key: Bytes::copy_from_slice(key.as_bytes()),
+                    version,
+                    ..KeyValue::default()
+                },
+                prev: None,
+            };
+            self.events.put(EventRevision { main, sub }, &event).unwrap();
+        }
+    }
+
+    impl RevisionReader for CountingStore {
+        type Error = Infallible;
+
+        fn get(&self, at: EventRevision) -> Result<Option<Event>, Infallible> {
+            self.events.get(at)
+        }
+
+        fn scan(&self, from: EventRevision, limit: usize) -> Result<Vec<(EventRevision, Event)>, Infallible> {
+            let events = self.events.scan(from, limit)?;
+            self.listed.set(self.listed.get() + events.len());
+            Ok(events)
+        }
+
+        fn versions_at(
+            &self,
+            keys: &KeyRange,
+            revision: i64,
+            visit: &mut dyn FnMut(&Bytes, Version) -> ControlFlow<()>,
+        ) -> Result<bool, Infallible> {
+            self.events.versions_at(keys, revision, &mut |key, version| {
+                self.listed.set(self.listed.get() + 1);
+                visit(key, version)
+            })
+        }
+    }
+
+    #[test]
+    fn a_first_page_at_a_past_revision_lists_only_its_keys_and_the_later_changes() {
+        let mut store = CountingStore::default();
+        for number in 0..1000 {
+            store.write(2, &format!("a/{number}"), 1);
+        }
+        for number in 0..70 {
+            store.write(3, &format!("a/{number}"), 0);
+        }
+        store.write(4, "a/0", 1);
+        store.write(5, "a/0", 2);
+        store.write(6, "b", 1);
+        // This revision is written after the read was planned.
+        store.write(7, "a/later", 1);
+        let range = Range {
+            limit: 10,
+            ..Range::for_keys(KeyRange::new("a/".into(), "a0".into()))
+        };
+        for revision in 2..6 {
+            let plan = RangePlan::past(&range, 6, revision);
+            let expected = plan.clone().fetch(&store.events).unwrap();
+            assert_eq!(plan.with_current_count(|| 931).fetch(&store).unwrap(), expected);
+            assert!(store.listed.take() < 100);
+        }
+    }
 }

@@ -229,7 +229,8 @@ impl<S: RevisionStore> Store<S> {
 
     /// Plans a range read at the current revision, without touching storage.
     pub fn plan(&self, range: &Range) -> Result<RangePlan, OpError> {
-        self.plan_at(range, self.revision)
+        let plan = self.plan_at(range, self.revision)?;
+        Ok(plan.with_current_count(|| self.index.range(&range.keys).count()))
     }
 
     /// Executes a range read.
