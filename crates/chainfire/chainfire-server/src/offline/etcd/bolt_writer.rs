@@ -14,6 +14,7 @@ use super::bolt::{
 
 const PAGE_SIZE: usize = 4096;
 const FREELIST_PAGE_ID: u64 = 2;
+static PADDING: [u8; PAGE_SIZE] = [0; PAGE_SIZE];
 
 /// Receives the file's bytes.
 pub(crate) type Sink<'a> = &'a mut dyn FnMut(&[u8]) -> Result<(), String>;
@@ -82,7 +83,7 @@ impl<'a> Writer<'a> {
             meta.put_u64_le(layout.pages);
             meta.put_u64_le(transaction);
             meta.put_u64_le(fnv(&[&meta]));
-            writer.write_page(META_PAGE, 0, &meta)?;
+            writer.write_page(META_PAGE, 0, &[&meta])?;
         }
         writer.write_page(FREELIST_PAGE, 0, &[])?;
         Ok(writer)
@@ -124,19 +125,23 @@ impl<'a> Writer<'a> {
     fn end_leaf(&mut self) -> Result<(), String> {
         let elements = std::mem::take(&mut self.leaf);
         self.leaf_bytes = 0;
-        let mut body = Vec::new();
-        let mut data = Vec::new();
+        let mut headers = Vec::with_capacity(elements.len() * ELEMENT_BYTES);
+        let mut data_bytes = 0;
         for (index, (key, value)) in elements.iter().enumerate() {
-            body.put_u32_le(self.leaf_flags);
+            headers.put_u32_le(self.leaf_flags);
             // The offset counts from this element, past the remaining elements and the earlier data.
-            let key_offset = (elements.len() - index) * ELEMENT_BYTES + data.len();
-            body.put_u32_le(to_u32(key_offset)?);
-            body.put_u32_le(to_u32(key.len())?);
-            body.put_u32_le(to_u32(value.len())?);
-            data.extend_from_slice(key);
-            data.extend_from_slice(value);
+            let key_offset = (elements.len() - index) * ELEMENT_BYTES + data_bytes;
+            headers.put_u32_le(to_u32(key_offset)?);
+            headers.put_u32_le(to_u32(key.len())?);
+            headers.put_u32_le(to_u32(value.len())?);
+            data_bytes += key.len() + value.len();
         }
-        body.append(&mut data);
+        let mut body = vec![headers.as_slice()];
+        body.extend(
+            elements
+                .iter()
+                .flat_map(|(key, value)| [key.as_slice(), value.as_slice()]),
+        );
         let id = self.write_page(LEAF_PAGE, elements.len(), &body)?;
         // The only leaf of an empty bucket has no first key.
         let (first_key, _) = elements.into_iter().next().unwrap_or_default();
@@ -187,26 +192,29 @@ impl<'a> Writer<'a> {
             body.put_u64_le(child.id);
             keys.extend_from_slice(key);
         }
-        body.append(&mut keys);
         Ok(ChildPage {
             first_key: children[0].first_key.clone(),
-            id: self.write_page(BRANCH_PAGE, children.len(), &body)?,
+            id: self.write_page(BRANCH_PAGE, children.len(), &[&body, &keys])?,
         })
     }
 
-    /// Writes a page of `count` elements, padded to whole pages, and returns its ID.
-    fn write_page(&mut self, kind: u16, count: usize, body: &[u8]) -> Result<u64, String> {
+    /// Writes a page of `count` elements, padded to whole pages, and returns its ID. The parts of `body` go to
+    /// the sink without being copied.
+    fn write_page(&mut self, kind: u16, count: usize, body: &[&[u8]]) -> Result<u64, String> {
         let id = self.next_page;
-        let pages = (PAGE_HEADER_BYTES + body.len()).div_ceil(PAGE_SIZE);
-        let mut page = Vec::with_capacity(pages * PAGE_SIZE);
-        page.put_u64_le(id);
-        page.put_u16_le(kind);
-        page.put_u16_le(u16::try_from(count).map_err(|_| "a page has too many elements")?);
+        let used_bytes = PAGE_HEADER_BYTES + body.iter().map(|part| part.len()).sum::<usize>();
+        let pages = used_bytes.div_ceil(PAGE_SIZE);
+        let mut header = Vec::with_capacity(PAGE_HEADER_BYTES);
+        header.put_u64_le(id);
+        header.put_u16_le(kind);
+        header.put_u16_le(u16::try_from(count).map_err(|_| "a page has too many elements")?);
         let overflow_pages = pages - 1;
-        page.put_u32_le(to_u32(overflow_pages)?);
-        page.extend_from_slice(body);
-        page.resize(pages * PAGE_SIZE, 0);
-        (self.sink)(&page)?;
+        header.put_u32_le(to_u32(overflow_pages)?);
+        (self.sink)(&header)?;
+        for part in body {
+            (self.sink)(part)?;
+        }
+        (self.sink)(&PADDING[..pages * PAGE_SIZE - used_bytes])?;
         self.next_page += pages as u64;
         Ok(id)
     }
