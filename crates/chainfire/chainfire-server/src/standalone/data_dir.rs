@@ -11,8 +11,12 @@ use std::path::Path;
 
 use chainfire_member::{
     config::{Config, InitialState},
+    data_dir::LOG_DIR,
     incarnation,
-    members::{adopt, identity::MemberFile},
+    members::{
+        adopt,
+        identity::{self, MemberFile},
+    },
     peer::dialer::Dialer,
 };
 use hearth_disk::durable;
@@ -23,6 +27,7 @@ use super::{
     StandaloneError,
     error::io_error,
     etcd_data::{self, EtcdData},
+    options::Options,
     settings::Settings,
     short_digest,
 };
@@ -65,6 +70,37 @@ fn once_had_data(settings: &Settings) -> bool {
     entries
         .filter_map(Result::ok)
         .any(|entry| entry.file_name().to_string_lossy().contains(SET_ASIDE_INFIX))
+}
+
+/// Returns the settings for a start. As in etcd, an error in the flags that list or discover the first members
+/// does not stop a member whose data has the members.
+pub(super) fn start_settings(options: &Options) -> Result<Settings, StandaloneError> {
+    let error = match Settings::new(options) {
+        Ok(settings) => return Ok(settings),
+        Err(error) => error,
+    };
+    let mut settings = Settings::without_bootstrap_flags(options)?;
+    if !has_stored_members(&settings)? {
+        return Err(error);
+    }
+    settings
+        .warnings
+        .push(format!("{error} (ignored, because this member has data)"));
+    Ok(settings)
+}
+
+/// Whether the cluster's members come from Chainfire's or etcd's data, and not from the flags.
+fn has_stored_members(settings: &Settings) -> Result<bool, StandaloneError> {
+    let has_own_data = has_chainfire_data(&settings.config)?;
+    // A first start that was interrupted before it wrote the log takes the members from the flags again.
+    if has_own_data && identity::has_log(&settings.config.service.data_dir.join(LOG_DIR)) {
+        return Ok(true);
+    }
+    let etcd = etcd_data::inspect(settings, has_own_data)?;
+    Ok(matches!(
+        etcd,
+        EtcdData::FreshRestore | EtcdData::AwaitingMigration
+    ))
 }
 
 /// Returns the configuration to start with, adjusted to the contents of the data directory.

@@ -88,7 +88,7 @@ const FLAGS: &[(Support, &str)] = &[
          discovery-insecure-skip-tls-verify?",
     ),
     (
-        Refused("there is no discovery; list the members in --initial-cluster"),
+        NoEffect("there is no discovery; a first start needs --initial-cluster instead"),
         "discovery discovery-srv discovery-endpoints discovery-token",
     ),
     (

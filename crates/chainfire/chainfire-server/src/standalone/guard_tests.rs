@@ -3,6 +3,7 @@
 use std::fs;
 use std::path::Path;
 
+use chainfire_member::members::identity::MemberFile;
 use hearth_service::format::Format;
 
 use super::etcd_data::{self, EtcdData};
@@ -60,6 +61,41 @@ fn etcd_data_is_imported_once_and_the_import_markers_survive_a_power_cut() {
         etcd_data::inspect(&settings, HAS_CHAINFIRE_DATA),
         Err(StandaloneError::NewerEtcdData(_))
     ));
+}
+
+#[test]
+fn bootstrap_flags_stop_only_a_member_without_data() {
+    for flag in [
+        "--initial-cluster=other=http://a:1",
+        "--initial-cluster=default=http://a:1,b=http://a:1",
+        "--initial-cluster=nonsense",
+        "--discovery-srv=example.org",
+    ] {
+        let dir = tempfile::tempdir().unwrap();
+        let options = Options::read(&["--data-dir", dir.path().to_str().unwrap(), flag], &[]).unwrap();
+        assert!(data_dir::start_settings(&options).is_err(), "{flag}");
+
+        let chainfire_dir = settings(dir.path()).config.service.data_dir;
+        data_dir::create(&chainfire_dir).unwrap();
+        let member = MemberFile {
+            cluster: 1,
+            id: 1,
+            joined: false,
+            removed: false,
+        };
+        member.write(&chainfire_dir).unwrap();
+        assert!(
+            data_dir::start_settings(&options).is_err(),
+            "{flag} without a log"
+        );
+
+        write(&chainfire_dir.join("raft/1.raftlog"), "");
+        let warnings = data_dir::start_settings(&options).unwrap().warnings;
+        assert!(
+            warnings.last().unwrap().contains("this member has data"),
+            "{flag}"
+        );
+    }
 }
 
 #[test]

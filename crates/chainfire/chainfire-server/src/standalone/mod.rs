@@ -59,10 +59,10 @@ pub fn main(
     }
     match operands[..] {
         [] => {
-            serve::run(Settings::new(&options)?, format)?;
+            serve::run(data_dir::start_settings(&options)?, format)?;
             Ok(String::new())
         }
-        ["check"] => check(&Settings::new(&options)?, format),
+        ["check"] => check(&data_dir::start_settings(&options)?, format),
         ["restore", file] => restore(Path::new(file), &options, format),
         ["export", backup, file] => {
             let info = offline::export(Path::new(backup), Path::new(file))?;

@@ -30,6 +30,20 @@ const SHUTDOWN_GRACE_S: u64 = 10;
 const DEBUG_FILTER: &str = "info,chainfire=debug,hearth_service=debug,raft_host=debug";
 /// The quota that stands for "no quota".
 const UNLIMITED_QUOTA_BYTES: u64 = i64::MAX.unsigned_abs();
+/// The flags with which etcd discovers the members of a new cluster.
+const DISCOVERY_FLAGS: [&str; 4] = [
+    "discovery",
+    "discovery-srv",
+    "discovery-endpoints",
+    "discovery-token",
+];
+
+/// Whether the flags that list or discover a cluster's first members are read.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum BootstrapFlags {
+    Read,
+    Ignore,
+}
 
 /// The complete settings of a standalone member.
 #[derive(Debug)]
@@ -56,6 +70,15 @@ pub(super) struct Settings {
 
 impl Settings {
     pub(super) fn new(options: &Options) -> Result<Settings, StandaloneError> {
+        Settings::read(options, BootstrapFlags::Read)
+    }
+
+    /// Like [`Settings::new`], but lists only this member, whatever the flags say about the first members.
+    pub(super) fn without_bootstrap_flags(options: &Options) -> Result<Settings, StandaloneError> {
+        Settings::read(options, BootstrapFlags::Ignore)
+    }
+
+    fn read(options: &Options, bootstrap_flags: BootstrapFlags) -> Result<Settings, StandaloneError> {
         let mut warnings = options.warnings.clone();
         let name = options.text("name").unwrap_or("default");
         let data_dir = options
@@ -81,7 +104,14 @@ impl Settings {
         add_ports(&mut client_ports, "listen-client-http-urls", &[])?;
         add_ports(&mut metrics_ports, "listen-metrics-urls", &[])?;
         let peer_urls = add_ports(&mut peer_ports, "listen-peer-urls", &["http://localhost:2380"])?;
-        let members = initial_members(options, name, &client_urls, &peer_urls, &mut warnings)?;
+        let members = initial_members(
+            options,
+            bootstrap_flags,
+            name,
+            &client_urls,
+            &peer_urls,
+            &mut warnings,
+        )?;
 
         warn_of_plain_text(options, "client-cert-auth", &client_ports, &mut warnings);
         warn_of_plain_text(options, "peer-client-cert-auth", &peer_ports, &mut warnings);
@@ -230,6 +260,12 @@ fn advertised_urls(
 
 /// Returns the peer URLs of each member in `--initial-cluster`.
 fn parse_initial_cluster(options: &Options) -> Result<BTreeMap<String, Vec<Url>>, StandaloneError> {
+    if let Some(flag) = DISCOVERY_FLAGS.iter().find(|flag| options.text(flag).is_some()) {
+        let source = options.source(flag);
+        return Err(StandaloneError::Invalid(format!(
+            "{source} is not supported: there is no discovery; list the members in --initial-cluster"
+        )));
+    }
     let mut peers: BTreeMap<String, Vec<Url>> = BTreeMap::new();
     for entry in options.list("initial-cluster") {
         let invalid = |reason| options.invalid("initial-cluster", reason);
@@ -242,10 +278,11 @@ fn parse_initial_cluster(options: &Options) -> Result<BTreeMap<String, Vec<Url>>
     Ok(peers)
 }
 
-/// Returns the members in `--initial-cluster`, sorted by name. If the flag is unset, returns only this
-/// member.
+/// Returns the members in `--initial-cluster`, sorted by name. If the flag is unset or ignored, returns
+/// only this member.
 fn initial_members(
     options: &Options,
+    bootstrap_flags: BootstrapFlags,
     name: &str,
     client_urls: &[Url],
     peer_urls: &[Url],
@@ -260,7 +297,10 @@ fn initial_members(
     let own_client_address = urls::join(&advertised_urls(options, CLIENT_FLAG, client_urls, warnings)?);
     let own_peer_urls = advertised_urls(options, PEER_FLAG, peer_urls, warnings)?;
 
-    let mut peer_urls_by_member = parse_initial_cluster(options)?;
+    let mut peer_urls_by_member = match bootstrap_flags {
+        BootstrapFlags::Read => parse_initial_cluster(options)?,
+        BootstrapFlags::Ignore => BTreeMap::new(),
+    };
     if peer_urls_by_member.is_empty() {
         peer_urls_by_member.insert(name.to_owned(), own_peer_urls.clone());
     }
