@@ -19,7 +19,7 @@ use chainfire_core::OpError;
 use tokio::time::{sleep, timeout};
 
 use super::learner::{error_response, is_etcd_call};
-use crate::{node::Node, state::members::FEATURE_LEVEL};
+use crate::{node::Node, state::members::MEMBER_ENTRIES_LEVEL};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
@@ -48,7 +48,7 @@ impl Node {
 
 /// Waits until the member has the cluster's state, then admits clients.
 pub(crate) async fn run(node: &Node) {
-    let cannot_publish = || node.shared.members().level() < FEATURE_LEVEL;
+    let cannot_publish = || node.shared.members().level() < MEMBER_ENTRIES_LEVEL;
     // Completes only if a read barrier passes while the feature level is too low for `Publish` entries.
     let fallback_barrier = async {
         loop {

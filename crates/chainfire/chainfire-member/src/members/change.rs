@@ -160,13 +160,10 @@ impl MembershipChanger {
 
     /// Raises the feature level without waiting for `id`, an inactive member that is about to be removed.
     ///
-    /// A new cluster has no feature level, and accepts no membership change, until all its initial members
-    /// have responded. Without this step, an initial member that never starts could not be removed.
+    /// A cluster that an earlier release created has no feature level, and accepts no membership change, until
+    /// all its initial members have responded. Without this step, one that never starts could not be removed.
     async fn raise_level_without(&self, id: NodeId, deadline: Instant) -> Result<(), OpError> {
         let has_level = || self.node.shared.members().level() >= MEMBER_ENTRIES_LEVEL;
-        if has_level() {
-            return Ok(());
-        }
         let view = self.view().await?;
         let is_inactive = view
             .members
@@ -175,16 +172,21 @@ impl MembershipChanger {
         if !is_inactive {
             return Ok(());
         }
-        let members = self.node.membership.borrow().clone();
-        publish::try_raise_level(&self.node, &members, Some(id)).await;
+        let must_raise = !has_level();
+        if must_raise {
+            let members = self.node.membership.borrow().clone();
+            publish::try_raise_level(&self.node, &members, |member| member == id).await;
+        }
         if !has_level() {
             // Another member has not responded either. Validation will refuse the removal.
             return Ok(());
         }
         // Wait for the other members to publish their records, after which they count as started.
         loop {
-            let is_removable = self.view().await?.check_remove(id).is_ok();
-            if is_removable || Instant::now() >= deadline {
+            let view = self.view().await?;
+            let is_any_publishing =
+                must_raise || view.members.iter().any(|member| member.active && !member.started);
+            if view.check_remove(id).is_ok() || !is_any_publishing || Instant::now() >= deadline {
                 break;
             }
             sleep(RETRY_INTERVAL).await;

@@ -26,6 +26,9 @@ pub(crate) const FEATURE_LEVEL: u32 = 2;
 pub(crate) const MEMBER_ENTRIES_LEVEL: u32 = 1;
 /// The feature level from which stored leases include the log index of their grant.
 pub(crate) const LEASE_GRANT_INDEX_LEVEL: u32 = 2;
+/// The feature level that a new cluster takes without waiting for initial members that have not started. Such
+/// a member may still start with the previous release, so that release must support this level.
+pub(crate) const INITIAL_LEVEL: u32 = 2;
 /// Key of the cluster's feature level. It cannot collide with a member id, which has eight bytes.
 const LEVEL_KEY: &[u8] = b"level";
 
@@ -118,7 +121,7 @@ impl MemberTable {
         Ok(table)
     }
 
-    /// The feature level that every member supports. It is 0 until all members have reported theirs.
+    /// The feature level that every member supports. It is 0 until the leader first raises it.
     pub(crate) fn level(&self) -> u32 {
         self.level
     }

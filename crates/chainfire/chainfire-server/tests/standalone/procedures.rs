@@ -199,6 +199,34 @@ fn restored_members_form_a_cluster_and_a_removed_one_is_added_again() {
 }
 
 #[test]
+fn a_new_cluster_does_not_wait_for_an_initial_member_that_never_started() {
+    let Some(work_dir) = WorkDir::new() else { return };
+    let members = ["a", "b", "c"].map(|name| Member::new(name, "http"));
+    let [a, b, c] = &members;
+    let cluster_flag = initial_cluster(&members);
+    let mut servers = [a, b].map(|member| {
+        work_dir.spawn(&format!(
+            "{CHAINFIRE_COMMAND} {} --initial-cluster {cluster_flag}",
+            member.flags()
+        ))
+    });
+    servers.iter_mut().for_each(super::Server::wait_until_ready);
+    let etcdctl = a.etcdctl();
+    // The members publish their client URLs only once the cluster has a feature level.
+    let published_count =
+        format!("{etcdctl} member list -w json | jq '[.members[] | select(.clientURLs)] | length'");
+    wait_until("both members are published", || {
+        work_dir.run(&published_count) == "2"
+    });
+    let moved = Member::new("c", "http");
+    work_dir.run(&format!(
+        "{etcdctl} member update $({}) --peer-urls {}",
+        member_id_command(&etcdctl, c),
+        moved.peer
+    ));
+}
+
+#[test]
 fn initial_member_that_never_started_can_be_removed() {
     let Some(work_dir) = WorkDir::new() else { return };
     let members = ["a", "b", "c"].map(|name| Member::new(name, "http"));
