@@ -92,15 +92,6 @@ impl RangePlan {
         self
     }
 
-    /// Returns the number of pairs that fetching will read from storage, or `usize::MAX` if that is unknown.
-    pub fn cost(&self) -> usize {
-        match &self.selection {
-            Selection::Current { entries, .. } => entries.len(),
-            Selection::Past { .. } if self.range.keys.is_single() => 1,
-            Selection::Past { .. } => usize::MAX,
-        }
-    }
-
     /// Completes the read from storage. Returns `None` if compaction has since removed data that the plan
     /// needs; the caller must then plan again.
     pub fn fetch<S: RevisionReader>(self, storage: &S) -> Result<Option<RangeOutcome>, S::Error> {
