@@ -67,6 +67,11 @@ impl Barriers {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// Whether the reads of group `id` need no barrier.
+    pub(crate) fn is_sole_member(&self, id: GroupId) -> bool {
+        self.state().single_member_groups.contains(&id)
+    }
+
     /// Registers a reader of group `id`.
     pub(crate) fn admit(&self, id: GroupId) -> Admission {
         let mut state = self.state();
@@ -140,6 +145,7 @@ impl Barriers {
         state.stopped = true;
         // This drops the senders of the waiting readers, which fails them.
         state.groups.clear();
+        state.single_member_groups.clear();
     }
 }
 

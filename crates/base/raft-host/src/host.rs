@@ -14,7 +14,7 @@ use crate::background::{BackgroundJobs, CompactionCause, JobResult};
 use crate::group::{Group, ReplayMode};
 use crate::log::{BatchNumber, Log};
 use crate::nodes::NodeLiveness;
-use crate::round::{Input, Output, Reply};
+use crate::round::{CommandFilter, Input, Output, Reply, RequestId};
 use crate::wire::PeerMessage;
 use crate::{
     ConfChangeError, Fatal, GroupConfig, GroupId, HostConfig, Job, JobKind, LeaderInfo, Membership, NodeId,
@@ -386,10 +386,12 @@ impl<F: FileSystem + 'static> Host<F> {
                     .replies
                     .push(Reply::Proposed(id, Err(ProposeError::NoGroup(group)))),
             },
-            Input::ReadIndex { group, id } => match self.wake_group(group) {
-                Some(running) => running.read(id, now),
-                None => out.replies.push(Reply::Read(id, Err(ReadError::NoGroup(group)))),
-            },
+            Input::ReadIndex { group, id } => self.read(group, id, None, out),
+            Input::PartialRead {
+                group,
+                id,
+                is_affected_by,
+            } => self.read(group, id, Some(is_affected_by), out),
             Input::ConfChange { group, id, change } => match self.wake_group(group) {
                 Some(running) => running.conf_change(id, &change, now, out),
                 None => out
@@ -404,6 +406,14 @@ impl<F: FileSystem + 'static> Host<F> {
             },
         }
         Ok(())
+    }
+
+    fn read(&mut self, group: GroupId, id: RequestId, filter: Option<CommandFilter>, out: &mut Output) {
+        let now = self.now;
+        match self.wake_group(group) {
+            Some(running) => running.read(id, filter, now),
+            None => out.replies.push(Reply::Read(id, Err(ReadError::NoGroup(group)))),
+        }
     }
 
     fn route_peer_message(&mut self, message: PeerMessage, out: &mut Output) -> Result<(), Fatal> {

@@ -80,7 +80,7 @@ pub use machine::{
 };
 pub use membership::{ConfChange, Member, Membership, Peer};
 pub use raft_engine::env::{DefaultFileSystem, FileSystem, Handle as FileHandle, Permission, WriteExt};
-pub use round::{AppliedProposal, Input, Output, Reply, RequestId};
+pub use round::{AppliedProposal, CommandFilter, Input, Output, Reply, RequestId};
 pub use shell::{HostHandle, start};
 pub use status::{LeaderInfo, LogSummary, PeerProgress, Role, Status};
 pub use transport::Transport;

@@ -12,10 +12,12 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use crate::round::RequestId;
+use crate::round::{CommandFilter, RequestId};
 
 struct Read {
     request: RequestId,
+    /// Set for a partial read, until it is known to be affected by an entry that is not applied yet.
+    filter: Option<CommandFilter>,
     deadline: u64,
 }
 
@@ -42,8 +44,12 @@ pub(crate) struct Reads {
 }
 
 impl Reads {
-    pub(crate) fn add(&mut self, request: RequestId, deadline: u64) {
-        self.waiting.push(Read { request, deadline });
+    pub(crate) fn add(&mut self, request: RequestId, filter: Option<CommandFilter>, deadline: u64) {
+        self.waiting.push(Read {
+            request,
+            filter,
+            deadline,
+        });
     }
 
     pub(crate) fn has_waiting(&self) -> bool {
@@ -125,6 +131,29 @@ impl Reads {
         completed
     }
 
+    /// Removes and returns the confirmed partial reads that need not wait, each with its index.
+    /// `is_unaffected` gets a read's index and filter, once for each read.
+    pub(crate) fn take_unaffected(
+        &mut self,
+        is_unaffected: impl Fn(u64, CommandFilter) -> bool,
+    ) -> Vec<(RequestId, u64)> {
+        let mut completed = Vec::new();
+        for (index, reads) in &mut self.confirmed {
+            let can_complete = |read: &mut Read| {
+                read.filter
+                    .take()
+                    .is_some_and(|filter| is_unaffected(*index, filter))
+            };
+            completed.extend(
+                reads
+                    .extract_if(.., can_complete)
+                    .map(|read| (read.request, *index)),
+            );
+        }
+        self.confirmed.retain(|_, reads| !reads.is_empty());
+        completed
+    }
+
     /// Removes and returns the reads whose deadline has passed, whichever stage they are in.
     pub(crate) fn take_expired(&mut self, now: u64) -> Vec<RequestId> {
         let mut timed_out = Vec::new();
@@ -163,16 +192,16 @@ mod tests {
     fn a_read_waits_for_its_own_confirmation_and_for_its_index() {
         let mut reads = Reads::default();
         // Reads 1 and 2 are in separate requests. Only the first is confirmed, at index 10.
-        reads.add(1, DEADLINE);
+        reads.add(1, None, DEADLINE);
         let first = issue(&mut reads);
-        reads.add(2, DEADLINE);
+        reads.add(2, None, DEADLINE);
         let second = issue(&mut reads);
         assert!(reads.confirm(first, 10).is_some());
         assert!(reads.take_completed(9).is_empty());
         assert_eq!(reads.take_completed(10), [(1, 10)]);
 
         // Read 3 is confirmed locally at index 11, and completes before read 2 is confirmed.
-        reads.add(3, DEADLINE);
+        reads.add(3, None, DEADLINE);
         reads.confirm_locally(11);
         assert!(reads.take_completed(10).is_empty());
         assert_eq!(reads.take_completed(11), [(3, 11)]);
@@ -186,7 +215,7 @@ mod tests {
         let on_timeout: fn(&mut Reads) = |reads| reads.retry(1);
         for invalidate_contexts in [on_leader_change, on_timeout] {
             let mut reads = Reads::default();
-            reads.add(1, DEADLINE);
+            reads.add(1, None, DEADLINE);
             let old = issue(&mut reads);
             invalidate_contexts(&mut reads);
             let new = issue(&mut reads);

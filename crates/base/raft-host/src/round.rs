@@ -23,6 +23,9 @@ pub struct AppliedProposal {
 /// A caller-chosen request id, returned in the [`Reply`].
 pub type RequestId = u64;
 
+/// Says whether a command can change the result of a read.
+pub type CommandFilter = fn(&[u8]) -> bool;
+
 /// An event or request for a host to process.
 #[derive(Clone, Debug)]
 pub enum Input {
@@ -46,6 +49,14 @@ pub enum Input {
         group: GroupId,
         /// Returned in [`Reply::Read`].
         id: RequestId,
+    },
+    /// Like [`Input::ReadIndex`], but the read need not wait behind a slow entry for commands that do not
+    /// affect it.
+    PartialRead {
+        group: GroupId,
+        /// Returned in [`Reply::Read`].
+        id: RequestId,
+        is_affected_by: CommandFilter,
     },
     /// Change the membership.
     ConfChange {
@@ -77,6 +88,7 @@ impl Input {
         match self {
             Input::Propose { id, .. }
             | Input::ReadIndex { id, .. }
+            | Input::PartialRead { id, .. }
             | Input::ConfChange { id, .. }
             | Input::Transfer { id, .. } => Some(*id),
             Input::Tick

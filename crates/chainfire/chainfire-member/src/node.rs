@@ -39,7 +39,7 @@ use crate::{
     state::{
         error::StorageError,
         machine::SharedState,
-        record::{LogBody, LogRecord, ReplyBody, ReplyRecord},
+        record::{LogBody, LogRecord, ReplyBody, ReplyRecord, affects_renewals},
         storage::EngineStore,
         tables::Tables,
     },
@@ -162,8 +162,21 @@ impl Node {
 
     /// Waits until the local state includes every write that was acknowledged before this call.
     pub async fn read_barrier(&self) -> Result<(), OpError> {
+        self.pass_barrier(self.raft.read_barrier(GROUP)).await
+    }
+
+    /// Like [`Self::read_barrier`], but does not wait for a large change of keys.
+    pub(crate) async fn renewal_barrier(&self) -> Result<(), OpError> {
+        self.pass_barrier(self.raft.partial_read_barrier(GROUP, affects_renewals))
+            .await
+    }
+
+    async fn pass_barrier(
+        &self,
+        barrier: impl Future<Output = Result<(), ReadError>>,
+    ) -> Result<(), OpError> {
         let started = Instant::now();
-        let outcome = self.raft.read_barrier(GROUP).await;
+        let outcome = barrier.await;
         if started.elapsed() > SLOW_READ_INDEX {
             self.shared.activity.slow_read_indexes.inc();
         }

@@ -244,7 +244,11 @@ fn start_renewal(world: &mut World<'_, Chainfire>, node: u64, attempt: RenewalAt
         return renew(world, node, attempt, world.free_at(node));
     }
     let pending = PendingRequest::Renew { attempt };
-    world.send_request(node, pending, |id| Input::ReadIndex { group: GROUP, id });
+    world.send_request(node, pending, |id| Input::PartialRead {
+        group: GROUP,
+        id,
+        is_affected_by: chainfire_member::state::record::affects_renewals,
+    });
 }
 
 /// Renews the lease if the read barrier succeeded.

@@ -16,7 +16,7 @@ use super::Group;
 use crate::log::Log;
 use crate::machine::{Committed, MachineError, Payload, StateMachine};
 use crate::proposals::Origin;
-use crate::round::{Output, Reply};
+use crate::round::{CommandFilter, Output, Reply};
 use crate::{AppliedProposal, Fatal, ProposeError};
 
 /// Limits on the entries that a group applies before the other groups get their turn.
@@ -91,6 +91,31 @@ impl<F: FileSystem> Group<F> {
             self.finish_entry(entry, response, out);
         }
         Ok(())
+    }
+
+    /// Answers the confirmed reads for which enough entries are applied.
+    pub(super) fn complete_reads(&mut self, out: &mut Output) {
+        let mut completed = self.reads.take_completed(self.applied);
+        let is_applying_slow_entry = self.machine.is_none();
+        if is_applying_slow_entry {
+            let log = self.node.store();
+            let unapplied = self.applied + 1;
+            let committed = self.node.raft.raft_log.committed;
+            let is_unaffected = |index: u64, is_affected_by: CommandFilter| {
+                let is_irrelevant = |entry: &Entry| {
+                    let is_command =
+                        entry.get_entry_type() == EntryType::EntryNormal && !entry.context.is_empty();
+                    is_command && !is_affected_by(&entry.data)
+                };
+                index <= committed
+                    && (unapplied..=index).all(|index| log.cached(index).is_some_and(is_irrelevant))
+            };
+            completed.extend(self.reads.take_unaffected(is_unaffected));
+        }
+        let replies = completed
+            .into_iter()
+            .map(|(id, index)| Reply::Read(id, Ok(index)));
+        out.replies.extend(replies);
     }
 
     /// Returns the entry that the caller must apply on a worker thread, if there is one.

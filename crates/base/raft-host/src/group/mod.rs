@@ -311,12 +311,6 @@ impl<F: FileSystem> Group<F> {
         }
     }
 
-    fn complete_reads(&mut self, out: &mut Output) {
-        for (id, index) in self.reads.take_completed(self.applied) {
-            out.replies.push(Reply::Read(id, Ok(index)));
-        }
-    }
-
     /// Lets the cache drop the entries that are durable, applied and, on a leader, that every member has.
     pub(crate) fn shrink_entry_cache(&mut self) {
         let mut min_matched = self.applied;

@@ -13,7 +13,7 @@ use raft_engine::env::FileSystem;
 
 use super::{Group, PendingConfChange, PendingLeaderTransfer};
 use crate::proposals::{ForwardAction, Origin, RefusalReason, refusal_error};
-use crate::round::{Output, Reply, RequestId};
+use crate::round::{CommandFilter, Output, Reply, RequestId};
 use crate::wire::{Body, Forward, MemberRecord, MembershipRecord, PeerMessage, Refuse};
 use crate::{ConfChange, ConfChangeError, NodeId, Peer, ProposeError, TransferError};
 
@@ -126,8 +126,9 @@ impl<F: FileSystem> Group<F> {
         }
     }
 
-    pub(crate) fn read(&mut self, id: RequestId, now: u64) {
-        self.reads.add(id, now + self.config.request_timeout_ticks);
+    pub(crate) fn read(&mut self, id: RequestId, filter: Option<CommandFilter>, now: u64) {
+        self.reads
+            .add(id, filter, now + self.config.request_timeout_ticks);
     }
 
     /// Asks the leader for one read index that covers all waiting reads. A leader that holds a lease confirms

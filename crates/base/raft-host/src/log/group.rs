@@ -464,7 +464,7 @@ impl<F: FileSystem> GroupLog<F> {
         }
     }
 
-    fn cached(&self, index: u64) -> Option<&Entry> {
+    pub(crate) fn cached(&self, index: u64) -> Option<&Entry> {
         let first_cached_index = self.cache.front()?.index;
         let offset = index.checked_sub(first_cached_index)?;
         self.cache.get(usize::try_from(offset).ok()?)

@@ -13,7 +13,7 @@ use tokio::sync::{oneshot, watch};
 use super::inbox::{Inbox, Request, SendError, Waiter};
 use crate::barriers::{Admission, Barriers};
 use crate::net::Link;
-use crate::round::{Input, RequestId};
+use crate::round::{CommandFilter, Input, RequestId};
 use crate::{
     AppliedProposal, ConfChange, ConfChangeError, Fatal, GroupConfig, GroupId, LeaderInfo, Membership,
     NodeId, OpenError, PeerMessage, ProposeError, ReadError, Role, Status, TransferError,
@@ -107,10 +107,32 @@ impl HostHandle {
     /// Returns the read index for a linearizable read, on any member. When this returns, the local state
     /// machine has applied at least that index, which covers every write acknowledged before the call.
     pub async fn read_index(&self, group: GroupId) -> Result<u64, ReadError> {
-        let (tx, rx) = oneshot::channel();
         let id = self.next_request_id();
-        let request = Request::Input(Input::ReadIndex { group, id }, Some(Waiter::Read(tx)));
-        match self.send(request) {
+        self.read(Input::ReadIndex { group, id }).await
+    }
+
+    /// Like [`HostHandle::read_barrier`], for a reader that only some commands affect. It need not wait behind
+    /// a slow entry for the others.
+    pub async fn partial_read_barrier(
+        &self,
+        group: GroupId,
+        is_affected_by: CommandFilter,
+    ) -> Result<(), ReadError> {
+        if !self.inner.barriers.is_sole_member(group) {
+            let id = self.next_request_id();
+            self.read(Input::PartialRead {
+                group,
+                id,
+                is_affected_by,
+            })
+            .await?;
+        }
+        Ok(())
+    }
+
+    async fn read(&self, input: Input) -> Result<u64, ReadError> {
+        let (tx, rx) = oneshot::channel();
+        match self.send(Request::Input(input, Some(Waiter::Read(tx)))) {
             Ok(()) => rx.await.unwrap_or(Err(ReadError::Stopped)),
             Err(SendError::QueueFull) => Err(ReadError::Busy),
             Err(SendError::Stopped) => Err(ReadError::Stopped),

@@ -155,6 +155,24 @@ fn a_leader_keeps_replicating_while_it_applies_a_slow_entry() {
 }
 
 #[test]
+fn a_partial_read_waits_only_for_the_commands_that_affect_it() {
+    let mut cluster = Cluster::start();
+    cluster.stalled_workers = vec![(LEADER, JobKind::Apply)];
+    let partial_read = Input::PartialRead {
+        group: GROUP,
+        id: 2,
+        is_affected_by: |command| command == b"relevant",
+    };
+    cluster.propose(FOLLOWER, SLOW_COMMAND);
+    cluster.propose(FOLLOWER, b"line");
+    assert_read(&cluster.run(LEADER, Some(partial_read.clone())).replies);
+
+    cluster.propose(FOLLOWER, b"relevant");
+    assert_eq!(cluster.run(LEADER, Some(partial_read)).replies, []);
+    assert_read(&cluster.resume_workers());
+}
+
+#[test]
 fn the_log_is_compacted_only_after_its_checkpoint_and_nothing_waits_for_that() {
     let mut cluster = Cluster::start();
     let first_index = |cluster: &Cluster| cluster.hosts[&LEADER].status(GROUP).unwrap().first_index;

@@ -9,7 +9,7 @@ use super::service::Service;
 use super::world::{Event, MS, World};
 
 /// The size of a simulated engine's write buffer. It holds a few entries, so that checkpoints are frequent.
-pub const ENGINE_BUFFER_BYTES: u64 = 1_500;
+pub const ENGINE_BUFFER_BYTES: u64 = 700;
 /// One in this many entries is applied by a worker.
 const SLOW_ENTRY_INTERVAL: u64 = 13;
 /// The longest time that a log write takes on a healthy disk.

@@ -27,6 +27,8 @@ const ADMIN_TIMEOUT_US: u64 = 3_000 * MS;
 const PERMANENT_PARTITION: u64 = 0;
 /// The probability that a fault is aimed at the leader instead of a random node.
 const TARGET_LEADER_PER_MILLE: u64 = 400;
+/// The probability that a power cut interrupts a period of slow syncs, when many records are queued.
+const CRASH_DURING_SLOW_SYNC_PER_MILLE: u64 = 300;
 /// A probability of one half.
 const HALF_PER_MILLE: u64 = 500;
 
@@ -140,6 +142,10 @@ impl<S: Service> World<'_, S> {
                 let delay = Duration::from_millis(self.nemesis.rng.between(5, 400));
                 self.with_node(victim, |node| node.disk.set_sync_delay(delay));
                 self.enqueue(self.now + duration_us, Event::EndSlowSync { node: victim });
+                if self.nemesis.rng.chance(CRASH_DURING_SLOW_SYNC_PER_MILLE) {
+                    let crash_at = self.now + self.nemesis.rng.below(duration_us);
+                    self.enqueue(crash_at, Event::CrashDuringSlowSync { node: victim });
+                }
             }
             15 => self.flip_bit(victim),
             _ => {
@@ -149,6 +155,14 @@ impl<S: Service> World<'_, S> {
                 // This schedules the node's next round for the end of the pause.
                 self.wake(victim);
             }
+        }
+    }
+
+    pub(super) fn crash_during_slow_sync(&mut self, id: u64) {
+        if !self.healed && self.running_nodes().contains(&id) {
+            self.faults.add(Fault::PowerCut, 1);
+            let duration_us = self.nemesis.rng.between(300, 2_000) * MS;
+            self.crash(id, CrashKind::PowerCut, duration_us);
         }
     }
 

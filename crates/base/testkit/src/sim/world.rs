@@ -66,6 +66,9 @@ pub(crate) enum Event<E> {
     EndDiskFull {
         node: u64,
     },
+    CrashDuringSlowSync {
+        node: u64,
+    },
     EndSlowSync {
         node: u64,
     },
@@ -262,6 +265,7 @@ impl<'a, S: Service> World<'a, S> {
                 self.partitions.remove(&number);
             }
             Event::EndDiskFull { node: id } => self.with_node(id, |node| node.disk.set_full(false)),
+            Event::CrashDuringSlowSync { node } => self.crash_during_slow_sync(node),
             Event::EndSlowSync { node: id } => {
                 self.with_node(id, |node| node.disk.set_sync_delay(std::time::Duration::ZERO))
             }

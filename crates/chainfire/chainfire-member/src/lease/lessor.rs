@@ -161,7 +161,7 @@ impl Lessor {
     /// One read barrier for the whole batch proves that this member still leads. A deposed leader must not
     /// promise time that its successor does not know about.
     pub(crate) async fn renew_as_leader(&self, ids: &[i64]) -> Result<Vec<Option<i64>>, OpError> {
-        self.node.read_barrier().await?;
+        self.node.renewal_barrier().await?;
         self.node.shared.renew(ids, self.node.leader_info())
     }
 }

@@ -24,13 +24,21 @@ pub(crate) struct LogRecord {
     pub(crate) caller: Option<CallerRecord>,
 }
 
+// The first byte of an encoded record is the protobuf key of its body: the tag, and wire type 2.
+const PUT_KEY: u8 = (1 << 3) | 2;
+const DELETE_KEY: u8 = (2 << 3) | 2;
+const TXN_KEY: u8 = (3 << 3) | 2;
+
 impl LogRecord {
-    /// Whether an encoded record is a put. The body is encoded first, so this reads only one byte.
+    /// Whether an encoded record is a put.
     pub(crate) fn is_put(encoded: &[u8]) -> bool {
-        /// Protobuf's key for field 1 with a length-delimited value.
-        const PUT_KEY: u8 = (1 << 3) | 2;
         encoded.first() == Some(&PUT_KEY)
     }
+}
+
+/// Whether an encoded [`LogRecord`] may change the result of a lease's renewal. Changes of keys do not.
+pub fn affects_renewals(encoded: &[u8]) -> bool {
+    !matches!(encoded.first(), Some(&(PUT_KEY | DELETE_KEY | TXN_KEY)))
 }
 
 #[derive(Clone, PartialEq, prost::Oneof)]
@@ -410,6 +418,27 @@ mod tests {
         assert_eq!(decode_lease(7, &60_i64.to_be_bytes()), Some(lease(0, 0)));
         for bad in [&b""[..], b"1234567", b"123456789"] {
             assert_eq!(decode_lease(7, bad), None, "{bad:?}");
+        }
+    }
+
+    #[test]
+    fn records_are_classified_without_decoding() {
+        for (body, is_put, affects) in [
+            (LogBody::Put(pb::PutRequest::default()), true, false),
+            (LogBody::Delete(pb::DeleteRangeRequest::default()), false, false),
+            (LogBody::Txn(pb::TxnRequest::default()), false, false),
+            (LogBody::Grant(pb::LeaseGrantRequest::default()), false, true),
+            (LogBody::Revoke(pb::LeaseRevokeRequest::default()), false, true),
+            (LogBody::Expire(ExpireLeases::default()), false, true),
+            (LogBody::Checkpoint(CheckpointLeases::default()), false, true),
+        ] {
+            let record = LogRecord {
+                body: Some(body),
+                caller: Some(CallerRecord::default()),
+            };
+            let encoded = prost::Message::encode_to_vec(&record);
+            assert_eq!(LogRecord::is_put(&encoded), is_put);
+            assert_eq!(affects_renewals(&encoded), affects);
         }
     }
 

@@ -21,7 +21,7 @@ use crate::record::{Command, CommandAction, Empty, Outcome, Put, RawCas, RawWrit
 use crate::tables::{StorageError, Tables, as_slices};
 
 /// The size of the write buffer. It holds a few entries, so that checkpoints are frequent.
-const ENGINE_BUFFER_BYTES: u64 = 1_500;
+const ENGINE_BUFFER_BYTES: u64 = 700;
 
 /// ID of the region in single-region simulations. It covers all keys.
 const SINGLE_REGION_ID: u64 = 1;
