@@ -62,9 +62,9 @@ pub struct FlareDb {
     /// Raft log entries retained per region for lagging replicas.
     #[serde(default = "default_keep_log_entries")]
     pub keep_log_entries: u64,
-    /// Size of the block cache.
-    #[serde(default = "default_cache_bytes")]
-    pub cache_bytes: u64,
+    /// Size of the block cache. Unset: a sixteenth of the machine's memory or of the cgroup's limit, from 16 MiB to 2 GiB.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cache_bytes: Option<u64>,
     /// Additional keyspace grants.
     #[serde(default)]
     pub access: Vec<Grant>,
@@ -104,8 +104,9 @@ const fn default_keep_log_entries() -> u64 {
     2_000
 }
 
-const fn default_cache_bytes() -> u64 {
-    16 << 20
+/// Returns the size of the block cache if `cache_bytes` is unset.
+pub(crate) fn default_cache_bytes() -> u64 {
+    (kv_engine::usable_memory_bytes() / 16).clamp(16 << 20, 2 << 30)
 }
 
 impl FlareDb {

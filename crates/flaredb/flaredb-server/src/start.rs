@@ -299,7 +299,10 @@ async fn open(
         Some(ticks(sleep_after))
     };
     let engine_config = EngineConfig {
-        cache_bytes: config.flaredb.cache_bytes,
+        cache_bytes: config
+            .flaredb
+            .cache_bytes
+            .unwrap_or_else(crate::config::default_cache_bytes),
         memtable_bytes: MEMTABLE_BYTES,
         ..EngineConfig::default()
     };

@@ -90,7 +90,9 @@ impl Tables {
             raw: engine.keyspace("raw")?,
             lock: engine.keyspace("lock")?,
             write: engine.keyspace("write")?,
-            default: engine.keyspace("default")?,
+            // A value is written once, and is read only through a lock or a write record. If a crash keeps it
+            // without them, it stays unread until the log is replayed or the region's range is deleted.
+            default: engine.append_only_keyspace("default")?,
             meta: engine.keyspace("meta")?,
             incoming: engine.keyspace("incoming")?,
             engine,

@@ -47,6 +47,7 @@ use crate::{
         error::StorageError,
         members::{LEASE_GRANT_INDEX_LEVEL, MemberTable},
         migrate::{LAYOUT, migrate},
+        orphans::delete_orphaned_events,
         reclaim::Reclaimer,
         record::{LogBody, LogRecord, MetaRecord, ReplyBody, ReplyRecord, TokenReply},
         storage::EngineStore,
@@ -63,6 +64,10 @@ pub const ENGINE_CONFIG: EngineConfig = EngineConfig {
     memtable_bytes: 4 << 20,
     workers: 3,
 };
+/// A running member's block cache is the usable memory divided by this. It is at least that of
+/// [`ENGINE_CONFIG`], and at most [`MAX_BLOCK_CACHE_BYTES`].
+const BLOCK_CACHE_DIVISOR: u64 = 256;
+const MAX_BLOCK_CACHE_BYTES: u64 = 64 << 20;
 /// Stands in for the log index of a lease's grant where that index is not recorded.
 const NO_GRANT_INDEX: u64 = 0;
 /// A lease's `remaining_s` when it has no checkpoint, and so gets its full TTL from the next leader.
@@ -259,7 +264,12 @@ impl Machine {
         dir: &Path,
         ring_bytes: usize,
     ) -> Result<(Machine, Arc<SharedState>), StorageError> {
-        let tables = Tables::open(Engine::open(dir, &ENGINE_CONFIG)?)?;
+        let memory_share = kv_engine::usable_memory_bytes() / BLOCK_CACHE_DIVISOR;
+        let config = EngineConfig {
+            cache_bytes: memory_share.clamp(ENGINE_CONFIG.cache_bytes, MAX_BLOCK_CACHE_BYTES),
+            ..ENGINE_CONFIG
+        };
+        let tables = Tables::open(Engine::open(dir, &config)?)?;
         Machine::with_tables(tables.with_value_cache(), Clock::start(), ring_bytes)
     }
 
@@ -509,6 +519,7 @@ struct LoadedState {
 /// Migrates and loads the stored state. Tables without metadata yield an empty store.
 fn load(tables: &Tables) -> Result<LoadedState, StorageError> {
     migrate(tables)?;
+    delete_orphaned_events(tables)?;
     let Some(meta) = tables.meta()? else {
         let stored_bytes = 0;
         return Ok(LoadedState {

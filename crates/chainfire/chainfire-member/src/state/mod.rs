@@ -11,6 +11,7 @@ pub mod layout;
 pub mod machine;
 pub(crate) mod members;
 pub mod migrate;
+mod orphans;
 pub(crate) mod reclaim;
 pub mod record;
 pub mod record_check;

@@ -54,15 +54,19 @@ pub struct Tables {
 
 impl Tables {
     pub fn open(engine: Engine) -> Result<Tables, EngineError> {
-        let mut all = Vec::new();
+        // `revisions` comes first, so that a `history` record never reaches the disk before its event. See
+        // `state::orphans`.
+        let revisions = engine.append_only_keyspace("revisions")?;
+        let history = engine.append_only_keyspace("history")?;
+        let mut all = vec![revisions.clone(), history.clone()];
         let mut open = |name| {
             let keyspace = engine.keyspace(name)?;
             all.push(keyspace.clone());
             Ok::<_, EngineError>(keyspace)
         };
         Ok(Tables {
-            revisions: open("revisions")?,
-            history: open("history")?,
+            revisions,
+            history,
             keys: open("keys")?,
             leases: open("leases")?,
             auth: open("auth")?,

@@ -5,7 +5,7 @@ use bytes::Bytes;
 use chainfire_core::EventRevision;
 use quick_cache::{Weighter, sync::Cache};
 
-/// The cache's capacity is the host's memory divided by this, within the bounds below. Only reads fill the
+/// The cache's capacity is the usable memory divided by this, within the bounds below. Only reads fill the
 /// cache.
 const MEMORY_DIVISOR: u64 = 256;
 const MIN_BYTES: u64 = 8 << 20;
@@ -29,7 +29,7 @@ pub(crate) struct ValueCache(Cache<EventRevision, Bytes, SizeWeighter>);
 
 impl ValueCache {
     pub(crate) fn sized_for_host() -> ValueCache {
-        let memory = nix::sys::sysinfo::sysinfo().map_or(0, |info| info.ram_total());
+        let memory = kv_engine::usable_memory_bytes();
         let bytes = (memory / MEMORY_DIVISOR).clamp(MIN_BYTES, MAX_BYTES);
         let entries = usize::try_from(bytes / TYPICAL_ENTRY_BYTES).unwrap_or(usize::MAX);
         ValueCache(Cache::with_weighter(entries, bytes, SizeWeighter))
