@@ -567,6 +567,43 @@ fn an_open_snapshot_postpones_compaction() {
     assert!(engine.data_bytes().unwrap() < 1 << 16);
 }
 
+/// Returns the number of bytes that this thread has read from files.
+fn bytes_read() -> Option<u64> {
+    let counters = std::fs::read_to_string("/proc/thread-self/io").ok()?;
+    let count = counters.lines().find_map(|line| line.strip_prefix("rchar: "))?;
+    count.parse().ok()
+}
+
+#[test]
+fn a_get_does_not_read_a_whole_filter_that_exceeds_the_cache() {
+    if bytes_read().is_none() {
+        test_env::unsupported("the kernel does not count the bytes that a thread reads");
+        return;
+    }
+    let dir = tempfile::tempdir().unwrap();
+    let config = EngineConfig {
+        cache_bytes: 32 << 10,
+        ..EngineConfig::default()
+    };
+    let engine = Engine::open(dir.path(), &config).unwrap();
+    // An ingested table has the options of level 1. The filter of this one takes 75 kB.
+    let a = engine.append_only_keyspace("a").unwrap();
+    let key = |n: u32| format!("{n:020}");
+    let mut batch = Batch::new();
+    for n in 0..60_000 {
+        batch.put(&a, key(n), "v");
+    }
+    engine.write(batch).unwrap();
+    engine.persist().unwrap();
+
+    let before = bytes_read().unwrap();
+    for n in (0..60_000).step_by(600) {
+        assert_eq!(engine.get(&a, key(n).as_bytes()).unwrap().unwrap(), "v");
+    }
+    let bytes_per_get = (bytes_read().unwrap() - before) / 100;
+    assert!(bytes_per_get < 20_000, "{bytes_per_get} bytes per get");
+}
+
 #[test]
 fn space_is_reclaimed_on_a_nearly_full_disk() {
     use nix::mount::{MntFlags, MsFlags, mount, umount2};

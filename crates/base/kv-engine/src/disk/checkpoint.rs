@@ -37,7 +37,9 @@ impl Disk {
         let handles = self.handles();
         let generation = find_generation(&handles, keyspace)?;
         let is_backlogged = generation.handle.tree.l0_run_count() >= MAX_INGESTED_RUNS;
-        if is_backlogged || self.may_replay_clear(generation)? {
+        // On a full disk, the journal may still have space that was allocated in advance.
+        let is_disk_full = self.require_space(0).is_err();
+        if is_backlogged || is_disk_full || self.may_replay_clear(generation)? {
             return Ok(false);
         }
         // An ingestion flushes the keyspace's memtable without syncing the journal. A power cut could then
