@@ -4,10 +4,11 @@ use bytes::Bytes;
 
 use crate::batch::Batch;
 use crate::disk::{Disk, DiskRange, DiskReplace, DiskSnapshot};
+use crate::error::EngineError;
+use crate::keyspace::Keyspace;
 use crate::layer::{Changes, Layer};
 use crate::memory::{Memory, MemoryRange, MemoryReplace, MemorySnapshot};
 use crate::span::{Direction, Span};
-use crate::{EngineError, Keyspace};
 
 #[derive(Debug)]
 pub(crate) enum Backend {

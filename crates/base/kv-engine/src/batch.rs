@@ -4,8 +4,9 @@ use std::ops::Bound;
 
 use bytes::Bytes;
 
+use crate::error::EngineError;
+use crate::keyspace::{Keyspace, MAX_KEY_BYTES};
 use crate::span::Span;
-use crate::{EngineError, Keyspace, MAX_KEY_BYTES};
 
 /// A batch with more changes than this takes too long to apply while readers wait.
 const MAX_SHORT_BATCH_CHANGES: usize = 1000;

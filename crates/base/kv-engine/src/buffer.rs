@@ -16,8 +16,12 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use crate::backend::{Backend, Replace};
+use crate::batch::Batch;
+use crate::error::EngineError;
+use crate::keyspace::Keyspace;
 use crate::layer::{Changes, Layer};
-use crate::{Batch, EngineError, Keyspace, Snapshot, lock};
+use crate::mutex::lock;
+use crate::snapshot::Snapshot;
 
 /// The engine is backlogged while its active layer exceeds this multiple of the configured size.
 const BACKLOG_FACTOR: u64 = 2;

@@ -6,8 +6,8 @@ use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use crate::EngineError;
 use crate::buffer::Buffer;
+use crate::error::EngineError;
 
 /// The longest time for which a write waits for a checkpoint to start.
 const MAX_DIRTY_TIME: Duration = Duration::from_secs(5);

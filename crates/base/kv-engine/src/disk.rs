@@ -19,9 +19,13 @@ use fjall::config::PartitioningPolicy;
 use fjall::{Database, KeyspaceCreateOptions, PersistMode, Readable};
 use hearth_disk::durable;
 
-use crate::keyspace::KeyspaceMap;
+use crate::batch::Batch;
+use crate::config::EngineConfig;
+use crate::error::EngineError;
+use crate::keyspace::{Keyspace, KeyspaceMap};
+use crate::mutex::lock;
 use crate::span::{Direction, Span};
-use crate::{Batch, EngineConfig, EngineError, Keyspace, lock, unfinished};
+use crate::unfinished;
 pub(crate) use replace::DiskReplace;
 
 /// Name of the fjall keyspace that maps each keyspace name to its current generation (u64, little-endian).

@@ -62,7 +62,7 @@ pub enum EngineError {
     #[error("keyspace `{0}` is not open")]
     NoKeyspace(String),
     /// A key is empty or too long.
-    #[error("a key has {0} bytes; 1 to {max} are allowed", max = crate::MAX_KEY_BYTES)]
+    #[error("a key has {0} bytes; 1 to {max} are allowed", max = crate::keyspace::MAX_KEY_BYTES)]
     Key(usize),
     /// The imported data is not a complete, valid export.
     #[error("the imported data is not a complete export: {0}; fetch it again")]

@@ -14,8 +14,10 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 
 use crate::backend::Replace;
 use crate::buffer::Buffer;
+use crate::error::EngineError;
+use crate::keyspace::Keyspace;
 use crate::range::Range;
-use crate::{EngineError, Keyspace, Snapshot};
+use crate::snapshot::Snapshot;
 
 /// Size of a frame's length and checksum.
 const HEADER_BYTES: usize = 8;

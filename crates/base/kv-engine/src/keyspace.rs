@@ -2,7 +2,8 @@
 
 use std::sync::Mutex;
 
-use crate::{EngineError, lock};
+use crate::error::EngineError;
+use crate::mutex::lock;
 
 /// Maximum length of a key.
 pub const MAX_KEY_BYTES: usize = 65_535;

@@ -7,9 +7,8 @@ use std::ops::Bound;
 use bytes::Bytes;
 use imbl::OrdMap;
 
-use crate::Keyspace;
 use crate::batch::{Batch, Op};
-use crate::keyspace::KeyspaceMap;
+use crate::keyspace::{Keyspace, KeyspaceMap};
 use crate::span::{Direction, Span};
 
 /// Memory that an entry takes in addition to its key and value: its share of a node, and two allocations.

@@ -39,13 +39,14 @@ mod host_memory;
 mod keyspace;
 mod layer;
 mod memory;
+mod mutex;
 mod range;
 mod snapshot;
 mod span;
 mod unfinished;
 
 use std::path::Path;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use bytes::Bytes;
 
@@ -238,9 +239,4 @@ impl Engine {
     pub fn import(&self, keyspaces: &[Keyspace]) -> Result<Import, EngineError> {
         Import::begin(self.buffer.clone(), keyspaces)
     }
-}
-
-/// Locks a mutex even if a thread panicked while holding it.
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

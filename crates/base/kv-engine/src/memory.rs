@@ -6,9 +6,12 @@ use std::sync::{Arc, Mutex, MutexGuard};
 
 use bytes::Bytes;
 
+use crate::batch::Batch;
+use crate::error::EngineError;
+use crate::keyspace::Keyspace;
 use crate::layer::{Changes, Entry, Layer};
+use crate::mutex::lock;
 use crate::span::{Direction, Span};
-use crate::{Batch, EngineError, Keyspace, lock};
 
 type Map = BTreeMap<Bytes, Bytes>;
 /// The content of each keyspace. A map is copied on write, so a snapshot is a cheap clone.

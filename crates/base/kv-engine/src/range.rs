@@ -6,10 +6,11 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use crate::backend::{BackendRange, BackendSnapshot};
+use crate::error::EngineError;
+use crate::keyspace::Keyspace;
 use crate::layer::{Changes, Entry};
 use crate::snapshot::View;
 use crate::span::{Direction, Span};
-use crate::{EngineError, Keyspace};
 
 /// Number of entries that the first search of a layer reads. Each further search reads twice as many, up to
 /// [`MAX_READ_AHEAD_ENTRIES`].

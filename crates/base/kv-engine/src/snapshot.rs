@@ -7,8 +7,11 @@ use bytes::Bytes;
 
 use crate::backend::BackendSnapshot;
 use crate::buffer::Layers;
+use crate::error::EngineError;
+use crate::export::Export;
+use crate::keyspace::Keyspace;
+use crate::range::Range;
 use crate::span::Span;
-use crate::{EngineError, Export, Keyspace, Range};
 
 /// A consistent point-in-time view of an engine. Cheap to clone.
 #[derive(Clone)]

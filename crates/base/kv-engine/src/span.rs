@@ -4,7 +4,7 @@ use std::ops::Bound;
 
 use bytes::Bytes;
 
-use crate::MAX_KEY_BYTES;
+use crate::keyspace::MAX_KEY_BYTES;
 
 /// The keys from `start` up to, but not including, `end`. The default span holds every key.
 #[derive(Clone, Debug, Default)]

@@ -8,7 +8,7 @@ use std::fs::{self, File, TryLockError};
 use std::io::{self, ErrorKind};
 use std::path::Path;
 
-use crate::EngineError;
+use crate::error::EngineError;
 
 /// The marker file. This name and the three below are defined by fjall.
 const MARKER_FILE: &str = "version";

@@ -13,8 +13,10 @@ use fjall::AbstractTree;
 use hearth_disk::durable;
 
 use super::{Disk, Generation, find_generation, io_error};
+use crate::error::EngineError;
+use crate::keyspace::Keyspace;
 use crate::layer::{Changes, Layer};
-use crate::{EngineError, Keyspace, lock};
+use crate::mutex::lock;
 
 /// fjall never slows an ingestion down. With this many level-0 runs, puts go through the journal, where it
 /// does.

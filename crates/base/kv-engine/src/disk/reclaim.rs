@@ -27,7 +27,9 @@ use std::time::{Duration, Instant};
 use fjall::{AbstractTree, KeyspaceCreateOptions, SeqNo};
 
 use super::{Disk, Handles, JOURNAL_BYTES};
-use crate::{EngineError, Keyspace, ReclaimMode};
+use crate::config::ReclaimMode;
+use crate::error::EngineError;
+use crate::keyspace::Keyspace;
 
 /// Amount of dead data in a keyspace that is not worth a compaction.
 const TOLERATED_DEAD_BYTES: u64 = 4 << 20;

@@ -9,7 +9,8 @@ use bytes::Bytes;
 use fjall::KeyspaceCreateOptions;
 
 use super::{Disk, Generation, find_generation};
-use crate::{EngineError, Keyspace};
+use crate::error::EngineError;
+use crate::keyspace::Keyspace;
 
 /// An import in progress, which writes to the next generation of each keyspace.
 pub(crate) struct DiskReplace {

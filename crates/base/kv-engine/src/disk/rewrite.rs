@@ -18,7 +18,8 @@ use fjall::compaction::filter::{
 };
 
 use super::Disk;
-use crate::{EngineError, lock};
+use crate::error::EngineError;
+use crate::mutex::lock;
 
 /// Amount of data copied between two cancellation checks.
 const CHECK_INTERVAL_BYTES: usize = 256 << 10;
@@ -143,7 +144,8 @@ impl Disk {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{EngineConfig, Keyspace};
+    use crate::config::EngineConfig;
+    use crate::keyspace::Keyspace;
 
     #[test]
     fn a_rewrite_yields_before_writers_stall_and_removes_only_its_output() {

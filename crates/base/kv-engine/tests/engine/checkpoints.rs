@@ -333,11 +333,16 @@ fn ingested_data_survives_a_power_cut() {
     };
     // fjall writes this file while it creates a keyspace, when the order does not matter.
     scenario.allow_any_order("keyspaces/*/current");
+    // On closing, fjall removes replaced tables of its own metadata. A start removes any that come back.
+    scenario.ignore("keyspaces/0/tables/*");
     let engine = open(&scenario.dir().join("state"));
     let a = engine.append_only_keyspace("a").unwrap();
     let meta = engine.keyspace("meta").unwrap();
     put_many(&engine, &a);
     put(&engine, &meta, &[("applied", "1")]);
     engine.persist().unwrap();
+    // fjall goes on to move the new table to another level. The check would object to the unfinished file of
+    // that step, on which nothing depends yet. Closing the engine waits for the step.
+    drop(engine);
     scenario.acknowledge("ingest");
 }
