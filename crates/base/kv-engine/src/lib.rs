@@ -190,6 +190,11 @@ impl Engine {
         self.buffer.persist()
     }
 
+    /// Returns the memory of the writes that no checkpoint has written yet. They need no more than that on disk.
+    pub fn buffered_bytes(&self) -> u64 {
+        self.buffer.buffered_bytes()
+    }
+
     /// Returns the approximate disk usage, including what the buffered writes will take.
     pub fn disk_bytes(&self) -> Result<u64, EngineError> {
         let stored_bytes = match &self.buffer.backend {

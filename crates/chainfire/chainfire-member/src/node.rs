@@ -370,7 +370,9 @@ impl Node {
     /// and keeps writers from getting far beyond the quota before the alarm is raised.
     pub(crate) fn check_space(&self, may_use_reserve: bool, bytes: usize) -> Result<(), OpError> {
         if self.disk_full() {
-            let fits_in_reserve = may_use_reserve && crate::reserve::make_room(&self.data_dir, bytes);
+            let buffered_bytes = self.shared.tables.engine.buffered_bytes();
+            let fits_in_reserve =
+                may_use_reserve && crate::reserve::make_room(&self.data_dir, bytes, buffered_bytes);
             if !fits_in_reserve {
                 return Err(OpError::NoSpace);
             }
@@ -403,7 +405,7 @@ impl Node {
     /// Monitors free disk space and maintains the disk reserve, until the member stops.
     pub(crate) async fn watch_space(&self) {
         loop {
-            crate::reserve::adjust(&self.data_dir);
+            crate::reserve::adjust(&self.data_dir, self.shared.tables.engine.buffered_bytes());
             match nix::sys::statvfs::statvfs(&self.data_dir) {
                 Ok(stat) => {
                     let free = stat.blocks_available() * stat.fragment_size();

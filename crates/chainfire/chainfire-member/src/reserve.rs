@@ -50,9 +50,6 @@ const LOG_GROWTH_BYTES: u64 = 2 << 20;
 const MIN_PREALLOCATED_BYTES: u64 = 2 * LOG_GROWTH_BYTES;
 /// A file that falls below the minimum is topped up to this much.
 const TARGET_PREALLOCATED_BYTES: u64 = MIN_PREALLOCATED_BYTES + LOG_GROWTH_BYTES;
-/// The directory and extension of each kind of file that is appended to. The file with the highest number is
-/// the active one.
-const APPENDED_FILES: [(&str, &str); 2] = [(LOG_DIR, "raftlog"), (STATE_DIR, "jnl")];
 /// Minimum interval between two releases for services, which limits how much a runaway writer can consume.
 const SERVICE_RELEASE_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -170,19 +167,23 @@ fn open_newest(dir: &Path, extension: &str) -> io::Result<File> {
     File::options().write(true).open(path)
 }
 
-/// Preallocates blocks after the data in each appended file, without changing its length or contents.
-fn preallocate(dir: &Path) -> io::Result<()> {
-    for (subdirectory, extension) in APPENDED_FILES {
+/// Preallocates blocks after the data in each appended file, without changing its length or contents. The
+/// journal also gets room for the `buffered_bytes` that the engine has yet to write.
+fn preallocate(dir: &Path, buffered_bytes: u64) -> io::Result<()> {
+    for (subdirectory, extension, pending_bytes) in
+        [(LOG_DIR, "raftlog", 0), (STATE_DIR, "jnl", buffered_bytes)]
+    {
         let file = open_newest(&dir.join(subdirectory), extension)?;
         // The file is longer than its data, which ends at the first hole. `lseek` fails for an empty file.
         let data_end = lseek(&file, 0, Whence::SeekHole).unwrap_or(0);
         let allocated = file.metadata()?.blocks() * STAT_BLOCK_BYTES;
         let preallocated = allocated.saturating_sub(data_end.cast_unsigned());
-        if preallocated >= MIN_PREALLOCATED_BYTES {
+        if preallocated >= MIN_PREALLOCATED_BYTES + pending_bytes {
             continue;
         }
 
-        let missing_bytes = TARGET_PREALLOCATED_BYTES - preallocated;
+        let target_bytes = TARGET_PREALLOCATED_BYTES + pending_bytes;
+        let missing_bytes = target_bytes - preallocated;
         release_for_preallocation(dir, missing_bytes)?;
 
         // Never take the last bytes, which a starting process needs for its PID file.
@@ -193,7 +194,7 @@ fn preallocate(dir: &Path) -> io::Result<()> {
             &file,
             FallocateFlags::FALLOC_FL_KEEP_SIZE,
             data_end,
-            TARGET_PREALLOCATED_BYTES.cast_signed(),
+            target_bytes.cast_signed(),
         )?;
     }
     Ok(())
@@ -216,9 +217,9 @@ fn release_for_preallocation(dir: &Path, missing_bytes: u64) -> io::Result<()> {
 }
 
 /// Preallocates blocks, and grows or shrinks the reserve to suit the free space. Called periodically.
-pub(crate) fn adjust(dir: &Path) {
+pub(crate) fn adjust(dir: &Path, buffered_bytes: u64) {
     let _lock = lock_reserve();
-    if let Err(error) = preallocate(dir) {
+    if let Err(error) = preallocate(dir, buffered_bytes) {
         tracing::debug!(%error, "cannot allocate disk space ahead");
     }
     FOR_HEADROOM.apply(dir);
@@ -226,12 +227,12 @@ pub(crate) fn adjust(dir: &Path) {
 
 /// Tries to make room on a full disk for a service's write of `bytes`, and returns whether the write fits.
 /// For a small write, it also releases a little space for the service's own files.
-pub(crate) fn make_room(dir: &Path, bytes: usize) -> bool {
+pub(crate) fn make_room(dir: &Path, bytes: usize, buffered_bytes: u64) -> bool {
     if bytes > SMALL_WRITE_BYTES {
         return free_bytes(dir).is_ok_and(|free| free >= FREE_BYTES_FOR_LARGE_WRITE);
     }
     let mut state = lock_reserve();
-    let is_preallocated = preallocate(dir).is_ok();
+    let is_preallocated = preallocate(dir, buffered_bytes).is_ok();
     let is_release_due = state
         .last_service_release
         .is_none_or(|at| at.elapsed() >= SERVICE_RELEASE_INTERVAL);
