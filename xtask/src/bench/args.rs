@@ -21,6 +21,12 @@ pub(crate) struct BenchArgs {
     /// the ratio in docs/benchmarks.md, or is missing there. Needs at least two rounds.
     #[arg(long)]
     pub(super) check: bool,
+    /// For `summary`, part `flaredb-scale`: number of raw keys in the large store.
+    #[arg(long, default_value_t = 10_000_000, value_parser = clap::value_parser!(u64).range(20_000..))]
+    pub(super) keys: u64,
+    /// For `summary`, part `flaredb-ycsb`: the `hearthd` of another release, which is measured as the peer.
+    #[arg(long, value_name = "FILE")]
+    pub(super) previous_hearthd: Option<PathBuf>,
     /// For `chainfire`: run only this workload; can be repeated (default: all).
     #[arg(long, value_enum)]
     pub(super) load: Vec<Load>,
@@ -75,7 +81,7 @@ impl BenchArgs {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 pub(super) enum Benchmark {
     /// Compare Hearth's services with similar products, and print one summary table. Builds etcd with Go, and
-    /// takes about 20 minutes.
+    /// takes about 40 minutes.
     Summary,
     /// Measure Aegis's remote authorization decisions and policy changes. Ignores all options.
     Aegis,
@@ -120,7 +126,13 @@ pub(super) enum Load {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 pub(super) enum SummaryPart {
     Chainfire,
+    /// Compare Chainfire with etcd for one client, resuming watchers, a large deletion and 1 GiB of data.
+    ChainfireScale,
     Flaredb,
+    /// Measure how the cost of FlareDB's gets and short scans grows with the data.
+    FlaredbScale,
+    /// Measure FlareDB under go-ycsb, raw and with transactions.
+    FlaredbYcsb,
     Dns,
     Aegis,
     /// Measure a one-node cloud while it is idle, and then while it creates VMs. Needs root.

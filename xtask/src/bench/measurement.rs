@@ -4,10 +4,28 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
 
-use super::procfs::Usage;
+use super::procfs::{Usage, usage};
 
 /// Idle time before each measurement.
 pub(super) const SETTLE_TIME: Duration = Duration::from_secs(1);
+/// Servers that use less CPU time than this during `SETTLE_TIME` are idle.
+const IDLE_CPU_TIME: Duration = Duration::from_millis(50);
+/// Maximum time to wait for servers to become idle.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(120);
+
+/// Blocks until the processes have finished their background work, such as compactions after a load.
+pub(super) fn wait_until_idle(pids: &[u32]) -> Result<()> {
+    let started = Instant::now();
+    while started.elapsed() < IDLE_TIMEOUT {
+        let cpu_before = usage(pids)?.cpu;
+        std::thread::sleep(SETTLE_TIME);
+        if usage(pids)?.cpu.saturating_sub(cpu_before) < IDLE_CPU_TIME {
+            return Ok(());
+        }
+    }
+    eprintln!("the servers are still busy after {IDLE_TIMEOUT:?}; the next figure includes that work");
+    Ok(())
+}
 
 /// The result of one measurement.
 #[derive(Clone, Copy, Debug)]

@@ -1,6 +1,6 @@
 //! Finds the programs that a benchmark compares, and the directory for their data.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use anyhow::{Context, Result, bail, ensure};
@@ -8,7 +8,7 @@ use anyhow::{Context, Result, bail, ensure};
 use super::args::BenchArgs;
 
 /// Paths of the binaries under comparison.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(super) struct Programs {
     pub(super) etcd: PathBuf,
     pub(super) hearthd: PathBuf,
@@ -47,6 +47,22 @@ pub(super) fn programs_with_etcd(args: &BenchArgs) -> Result<Programs> {
         bail!("etcd cannot be run (apt install etcd-server, or --etcd FILE)");
     }
     Ok(programs)
+}
+
+/// Builds the programs that `pattern` selects in the repository's Go `module` into the absolute path `dir`.
+pub(super) fn build_go(module: &str, pattern: &str, dir: &Path) -> Result<()> {
+    let status = Command::new("go")
+        // Empty `gcflags` override those in `GOFLAGS`, with which `./test` turns optimisation off.
+        .args(["build", "-gcflags=all=", "-o"])
+        // Joining "" adds a trailing slash, which tells Go that the output is a directory.
+        .arg(dir.join(""))
+        .arg(pattern)
+        .current_dir(hearth_tests::root().join(module))
+        .status();
+    let status =
+        status.with_context(|| format!("cannot run Go, which builds {module}; `./test` installs it"))?;
+    ensure!(status.success(), "building {module} ended with {status}");
+    Ok(())
 }
 
 /// Returns the first line of `etcd --version`, or an empty string if etcd cannot be run.

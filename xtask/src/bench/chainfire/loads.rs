@@ -41,10 +41,10 @@ const STILL_WRITING: usize = usize::MAX;
 
 /// The parameters of one measurement.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct BenchCase {
-    pub(super) members: usize,
-    pub(super) load: Load,
-    pub(super) clients: usize,
+pub(in crate::bench) struct BenchCase {
+    pub(in crate::bench) members: usize,
+    pub(in crate::bench) load: Load,
+    pub(in crate::bench) clients: usize,
 }
 
 fn key(key_number: usize) -> Bytes {
@@ -64,7 +64,7 @@ fn put(key_number: usize) -> PutRequest {
 }
 
 /// Writes every key once, so that reads return data.
-pub(super) async fn fill(channels: &[Channel]) -> Result<()> {
+pub(in crate::bench) async fn fill(channels: &[Channel]) -> Result<()> {
     let workers = 50;
     let fills = (0..workers).map(|worker| {
         let mut kv = KvClient::new(channels[worker % channels.len()].clone());
@@ -80,7 +80,7 @@ pub(super) async fn fill(channels: &[Channel]) -> Result<()> {
 }
 
 /// Runs one workload. Any failed request fails the benchmark.
-pub(super) async fn measure(
+pub(in crate::bench) async fn measure(
     cluster: &Cluster,
     channels: &[Channel],
     case: BenchCase,

@@ -12,7 +12,7 @@
 //! Run it with `cargo xtask-release bench chainfire`, because an unoptimised client takes CPU time away from
 //! the servers.
 
-mod loads;
+pub(super) mod loads;
 mod table;
 
 use std::time::Duration;

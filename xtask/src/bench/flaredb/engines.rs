@@ -1,6 +1,7 @@
 //! Compares FlareDB's storage engine with RocksDB, each single-threaded, on the workloads of `db_bench`.
-//! RocksDB is measured with `db_bench` itself. Both use the same key, value, cache and memtable sizes, an
-//! unsynced write-ahead log, and incompressible values.
+//! RocksDB is measured with `db_bench` itself. Both use the same key, value, cache and memtable sizes, and
+//! incompressible values. RocksDB writes an unsynced write-ahead log. The engine only buffers a write, so its
+//! fill is timed up to the end of a last checkpoint. That also empties the buffer for the reads.
 
 use std::ops::Bound;
 use std::path::Path;
@@ -94,12 +95,15 @@ fn measure_engine(dir: &Path) -> Result<Rates> {
     let noise: Vec<u8> = (0..1 << 20).map(|_| rng.random()).collect();
     let mut values = noise.chunks_exact(VALUE_BYTES).cycle();
 
-    let fill_rate = rate_on_random_keys(&mut rng, KEY_COUNT, |key| {
+    let fill_started_at = Instant::now();
+    rate_on_random_keys(&mut rng, KEY_COUNT, |key| {
         let value = values.next().unwrap_or_default();
         let mut batch = Batch::new();
         batch.put(&keyspace, key.to_vec(), value.to_vec());
         Ok(engine.write(batch)?)
     })?;
+    engine.persist()?;
+    let fill_rate = f64::from(KEY_COUNT) / fill_started_at.elapsed().as_secs_f64();
     let read_rate = rate_on_random_keys(&mut rng, READ_COUNT, |key| {
         engine.get(&keyspace, key)?;
         Ok(())

@@ -5,10 +5,13 @@
 //! Values are 1000 bytes, and keys follow YCSB's scrambled Zipfian distribution. FlareDB's resource usage
 //! includes its placement driver and one Chainfire member. All client connections are plaintext. PostgreSQL
 //! is driven by its own client, pgbench, which is written in C and uses less of the shared cores than this
-//! client. The engine runs in the client's process and never syncs.
+//! client. The engine runs in the client's process, and its writes return once they are in its buffer.
 
 mod engines;
+mod go_clients;
+pub(super) mod go_ycsb;
 mod postgres;
+pub(super) mod scale;
 mod servers;
 mod ycsb;
 
@@ -146,7 +149,8 @@ async fn start(system: System, programs: &Programs) -> Result<(Database, Option<
         System::OneStore | System::ThreeStores => {
             let store_count = if system == System::OneStore { 1 } else { 3 };
             let cluster = FlareDbCluster::start(store_count, programs)?;
-            (cluster.open().await?, Some(Servers::FlareDb(cluster)))
+            let database = Database::FlareDb(cluster.open().await?);
+            (database, Some(Servers::FlareDb(cluster)))
         }
         System::Engine => (Database::engine(&programs.dir)?, None),
         // PostgreSQL never gets here, because `run` starts it separately.

@@ -3,12 +3,11 @@
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, ensure};
-use flaredb_client::Raw;
+use anyhow::{Context, Result};
+use flaredb_client::{Mode, Raw};
 use hearth_service::pki::Authority;
 use tempfile::TempDir;
 
-use super::ycsb::Database;
 use crate::bench::cluster::{Cluster, free_ports, write_certificate};
 use crate::bench::programs::Programs;
 
@@ -21,9 +20,12 @@ const START_TIMEOUT: Duration = Duration::from_secs(60);
 /// A running FlareDB cluster. Dropping it kills the processes and deletes their data.
 #[derive(Debug)]
 pub(super) struct FlareDbCluster {
+    /// Chainfire, the placement driver and the stores, in this order.
     children: Vec<Child>,
     /// The address of the placement driver.
     pd_address: String,
+    v1_raw_port: u16,
+    v1_txn_port: u16,
     dir: TempDir,
 }
 
@@ -42,8 +44,16 @@ impl FlareDbCluster {
             .prefix("bench-")
             .tempdir_in(&programs.dir)?;
         let authority = Authority::create("hearth.internal", std::time::SystemTime::now())?;
-        let ports = free_ports(3 + store_count)?;
-        let [chainfire_port, chainfire_peer_port, pd_port, store_ports @ ..] = ports.as_slice() else {
+        let ports = free_ports(5 + store_count)?;
+        let [
+            chainfire_port,
+            chainfire_peer_port,
+            pd_port,
+            v1_raw_port,
+            v1_txn_port,
+            store_ports @ ..,
+        ] = ports.as_slice()
+        else {
             anyhow::bail!("no ports");
         };
         let chainfire_address = format!("127.0.0.1:{chainfire_port}");
@@ -52,6 +62,8 @@ impl FlareDbCluster {
         let mut cluster = FlareDbCluster {
             children: Vec::new(),
             pd_address: pd_address.clone(),
+            v1_raw_port: *v1_raw_port,
+            v1_txn_port: *v1_txn_port,
             dir,
         };
 
@@ -66,6 +78,7 @@ impl FlareDbCluster {
         let pd_config = format!(
             "[chainfire_client]\nendpoints = [\"{chainfire_address}\"]\n\
              [flaredb_pd]\nname = \"pd\"\nlisten = \"{pd_address}\"\n\
+             v1_raw_port = {v1_raw_port}\nv1_txn_port = {v1_txn_port}\n\
              plaintext_loopback = true\nreplicas = {store_count}\n"
         );
         cluster.spawn_process("flaredb-pd", "flaredb-pd", &authority, &pd_config, programs)?;
@@ -119,24 +132,43 @@ impl FlareDbCluster {
         self.children.iter().map(Child::id).collect()
     }
 
+    pub(super) fn driver_and_store_pids(&self) -> Vec<u32> {
+        self.pids().split_off(1)
+    }
+
+    pub(super) fn store_pids(&self) -> Vec<u32> {
+        self.pids().split_off(2)
+    }
+
+    /// Returns the placement driver's address for clients of API V1.
+    pub(super) fn v1_address(&self, mode: Mode) -> String {
+        let port = match mode {
+            Mode::Raw => self.v1_raw_port,
+            Mode::Txn => self.v1_txn_port,
+        };
+        format!("127.0.0.1:{port}")
+    }
+
     /// Waits until the `DEFAULT` keyspace is served, and returns clients for it.
-    pub(super) async fn open(&self) -> Result<Database> {
+    pub(super) async fn open(&self) -> Result<Vec<Raw>> {
         let deadline = Instant::now() + START_TIMEOUT;
-        let pd_endpoints = std::slice::from_ref(&self.pd_address);
         let mut clients = Vec::new();
         while clients.len() < CONNECTIONS {
-            // The connections are plaintext, so the client has no TLS identity.
-            let opened = Raw::open(pd_endpoints, None, "DEFAULT").await;
-            match opened {
-                // Opening only asks the placement driver, so a read checks that the stores serve too.
-                Ok(raw) if raw.get(b"is it up?").await.is_ok() => clients.push(raw),
-                not_ready => {
-                    ensure!(Instant::now() < deadline, "not serving: {:?}", not_ready.err());
-                    tokio::time::sleep(Duration::from_millis(100)).await;
-                }
+            match self.connect().await {
+                Ok(raw) => clients.push(raw),
+                Err(error) if Instant::now() >= deadline => return Err(error).context("not serving"),
+                Err(_) => tokio::time::sleep(Duration::from_millis(100)).await,
             }
         }
-        Ok(Database::FlareDb(clients))
+        Ok(clients)
+    }
+
+    async fn connect(&self) -> Result<Raw> {
+        // The connections are plaintext, so the client has no TLS identity.
+        let raw = Raw::open(std::slice::from_ref(&self.pd_address), None, "DEFAULT").await?;
+        // Opening only asks the placement driver, so a read checks that the stores serve too.
+        raw.get(b"is it up?").await?;
+        Ok(raw)
     }
 }
 

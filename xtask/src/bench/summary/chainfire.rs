@@ -18,6 +18,7 @@ use crate::bench::summary::table::{SCALE_FACTOR, Sample, Side, Table};
 /// Number of keys written before the workloads start.
 const KEY_COUNT: usize = 20_000;
 const PREFIX: &str = "key/";
+const VALUE_BYTES: usize = 256;
 const PAGE_SIZE: i64 = 500;
 /// Number of watchers in each of the `WATCHES`. Every put causes one event for each.
 const WATCHERS: usize = 1000;
@@ -133,7 +134,7 @@ pub(super) fn measure(
             let cluster = Cluster::start(product, setup.members(), programs)?;
             // Filling and listing need only the first of the connections.
             let channel = runtime.block_on(cluster.connect())?.swap_remove(0);
-            runtime.block_on(fill(channel.clone(), keys))?;
+            runtime.block_on(fill(channel.clone(), PREFIX, keys, VALUE_BYTES))?;
             let mut add_sample =
                 |metric: &str, sample| table.add(&format!("{title}: {metric}"), side, sample);
             let run = |load: &Load| {
@@ -150,7 +151,9 @@ pub(super) fn measure(
             }
             // Measure memory before the writes, because the faster server would complete more of them and so
             // hold more data.
-            add_sample("memory, MiB", Sample::cost(cluster.usage()?.memory_mib));
+            if setup == Setup::ManyKeys {
+                add_sample("memory, MiB", Sample::cost(cluster.usage()?.memory_mib));
+            }
             if setup == Setup::OneMember {
                 for load in &WATCHES {
                     add_sample(load.name, run(load)?);
@@ -162,12 +165,22 @@ pub(super) fn measure(
     Ok(())
 }
 
-async fn fill(channel: Channel, keys: usize) -> Result<()> {
+pub(super) fn key(prefix: &str, number: usize) -> String {
+    format!("{prefix}{number:07}")
+}
+
+/// Writes the first `keys` keys under `prefix`, with random values.
+pub(super) async fn fill(channel: Channel, prefix: &str, keys: usize, value_bytes: usize) -> Result<()> {
     let mut kv = KvClient::new(channel);
     let mut rng = SmallRng::seed_from_u64(1);
     for first in (0..keys).step_by(KEYS_PER_FILL_TXN) {
-        let put = |n| Op::put(format!("{PREFIX}{n:07}"), rng.random::<[u8; 256]>());
-        let txn = Txn::new().then((first..first + KEYS_PER_FILL_TXN).map(put));
+        let put = |number| {
+            let mut value = vec![0_u8; value_bytes];
+            rng.fill(value.as_mut_slice());
+            Op::put(key(prefix, number), value)
+        };
+        let end = keys.min(first + KEYS_PER_FILL_TXN);
+        let txn = Txn::new().then((first..end).map(put));
         kv.txn(TxnRequest::from(txn)).await?;
     }
     Ok(())

@@ -4,12 +4,11 @@
 
 mod agent;
 mod chainfire;
+mod chainfire_scale;
 mod cloud;
 mod decisions;
 pub(super) mod table;
 
-use std::path::Path;
-use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
@@ -17,18 +16,25 @@ use anyhow::{Context, Result, ensure};
 use super::{dns, flaredb};
 use crate::bench::args::{BenchArgs, SummaryPart};
 use crate::bench::procfs::load_average;
-use crate::bench::programs::{etcd_version, resolve_programs};
+use crate::bench::programs::{build_go, etcd_version, resolve_programs};
 use crate::bench::summary::table::Table;
 
 /// Default duration of a FlareDB round. Shorter rounds would inflate FlareDB's ratios.
 const FLAREDB_SECONDS: u64 = 10;
+const PARTS_WITH_ETCD: [SummaryPart; 3] = [
+    SummaryPart::Chainfire,
+    SummaryPart::ChainfireScale,
+    SummaryPart::Flaredb,
+];
 
 pub(super) fn run(args: &BenchArgs) -> Result<()> {
     let mut programs = resolve_programs(args)?;
     let etcd_dir = args.dir.canonicalize()?.join("etcd");
-    // The cloud part has no peer, so a run of only that part does not need etcd.
-    if args.part != [SummaryPart::Cloud] {
-        build_etcd(&etcd_dir)?;
+    let is_selected = |part: &SummaryPart| args.part.is_empty() || args.part.contains(part);
+    if PARTS_WITH_ETCD.iter().any(is_selected) {
+        // The pattern `tool` selects what `go.mod` lists as tools: etcd (`server`) and its load generator
+        // (`benchmark`).
+        build_go("tests/compat/etcd", "tool", &etcd_dir)?;
         programs.etcd = etcd_dir.join("server");
     }
 
@@ -37,7 +43,7 @@ pub(super) fn run(args: &BenchArgs) -> Result<()> {
     let flaredb_duration = Duration::from_secs(args.seconds.unwrap_or(FLAREDB_SECONDS));
     let mut table = Table::default();
     for part in <SummaryPart as clap::ValueEnum>::value_variants() {
-        if !args.part.is_empty() && !args.part.contains(part) {
+        if !is_selected(part) {
             continue;
         }
         eprintln!("{part:?}, load average {:.2}", load_average());
@@ -49,7 +55,16 @@ pub(super) fn run(args: &BenchArgs) -> Result<()> {
                 rounds,
                 duration,
             ),
+            SummaryPart::ChainfireScale => chainfire_scale::measure(&mut table, &programs, rounds, duration),
             SummaryPart::Flaredb => flaredb::summarize(&mut table, &programs, rounds, flaredb_duration),
+            SummaryPart::FlaredbScale => flaredb::scale::measure(&mut table, &programs, args.keys, duration),
+            SummaryPart::FlaredbYcsb => flaredb::go_ycsb::measure(
+                &mut table,
+                &programs,
+                args.previous_hearthd.as_deref(),
+                rounds,
+                flaredb_duration,
+            ),
             SummaryPart::Dns => dns::summarize(&mut table, &programs, rounds, duration),
             SummaryPart::Aegis => decisions::measure(&mut table, rounds),
             SummaryPart::Cloud => cloud::measure(&mut table, &programs, rounds, duration),
@@ -69,21 +84,5 @@ pub(super) fn run(args: &BenchArgs) -> Result<()> {
         let regressions = table.regressions(&documented);
         ensure!(regressions.is_empty(), "{}", regressions.join("\n"));
     }
-    Ok(())
-}
-
-/// Builds etcd (`server`) and its load generator (`benchmark`) into `dir`.
-fn build_etcd(dir: &Path) -> Result<()> {
-    let status = Command::new("go")
-        // Empty `gcflags` override those in `GOFLAGS`, with which `./test` turns optimisation off.
-        .args(["build", "-gcflags=all=", "-o"])
-        // Joining "" adds a trailing slash, which tells Go that the output is a directory.
-        .arg(dir.join(""))
-        // This pattern selects the programs that `go.mod` lists as tools.
-        .arg("tool")
-        .current_dir(hearth_tests::root().join("tests/compat/etcd"))
-        .status();
-    let status = status.context("cannot run Go, which builds etcd; `./test` installs it")?;
-    ensure!(status.success(), "building etcd ended with {status}");
     Ok(())
 }
