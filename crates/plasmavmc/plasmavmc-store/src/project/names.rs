@@ -152,15 +152,17 @@ impl Store {
 
             let is_stale = new.project != old.value.project;
             let is_deleted = is_placeholder(&new.project);
-            let is_name_shared = edge_records
-                .projects
-                .iter()
-                .any(|(other, record)| other != id && record.value.project == new.project);
+            let is_name_shared = || {
+                edge_records
+                    .projects
+                    .iter()
+                    .any(|(other, record)| other != id && record.value.project == new.project)
+            };
 
             let mut writes = Vec::new();
             // Publish under the current name if it is new, or if another project may have overwritten its
             // records.
-            if !is_deleted && (is_stale || is_name_shared) {
+            if !is_deleted && (is_stale || is_name_shared()) {
                 for (name, allocation) in new.allocations() {
                     writes.push(Op::put(name.key(), published_value(allocation.address)));
                 }
