@@ -11,7 +11,7 @@
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 
@@ -56,6 +56,8 @@ impl Layers {
 struct Status {
     /// Whether anything was written since the last freeze.
     is_dirty: bool,
+    /// Number of batches written so far.
+    batches: u64,
     active_bytes: u64,
     frozen_bytes: u64,
     is_closing: bool,
@@ -161,6 +163,7 @@ impl Buffer {
         let mut status = self.wait_until_within(HARD_LIMIT_FACTOR)?;
         let was_dirty = std::mem::replace(&mut status.is_dirty, true);
         let was_full = self.is_full(&status);
+        status.batches += 1;
         status.active_bytes = self.apply(batch);
         self.publish_sizes(&status);
         let is_full = self.is_full(&status);
@@ -227,17 +230,24 @@ impl Buffer {
         Ok(status)
     }
 
-    /// Sleeps until the active layer is full or has been dirty for `max_age`. Returns false if the engine is
-    /// closing.
-    pub(crate) fn wait_until_due(&self, max_age: Duration) -> bool {
-        let is_idle = |status: &mut Status| !status.is_closing && !status.is_dirty;
-        let status = self.work.wait_while(lock(&self.status), is_idle);
-        let status = status.unwrap_or_else(PoisonError::into_inner);
+    /// Sleeps until the active layer is full, has been dirty for `max_age`, or has not changed for `max_idle`.
+    /// Returns false if the engine is closing.
+    pub(crate) fn wait_until_due(&self, max_age: Duration, max_idle: Duration) -> bool {
+        let is_clean = |status: &mut Status| !status.is_closing && !status.is_dirty;
+        let status = self.work.wait_while(lock(&self.status), is_clean);
+        let mut status = status.unwrap_or_else(PoisonError::into_inner);
 
+        let dirty_since = Instant::now();
         let can_wait = |status: &mut Status| !status.is_closing && !self.is_full(status);
-        let waited = self.work.wait_timeout_while(status, max_age, can_wait);
-        let (status, _) = waited.unwrap_or_else(PoisonError::into_inner);
-        !status.is_closing
+        loop {
+            let batches_before = status.batches;
+            let waited = self.work.wait_timeout_while(status, max_idle, can_wait);
+            (status, _) = waited.unwrap_or_else(PoisonError::into_inner);
+            let is_idle = status.batches == batches_before;
+            if is_idle || !can_wait(&mut status) || dirty_since.elapsed() >= max_age {
+                return !status.is_closing;
+            }
+        }
     }
 
     pub(crate) fn close(&self) {

@@ -11,6 +11,9 @@ use crate::error::EngineError;
 
 /// The longest time for which a write waits for a checkpoint to start.
 const MAX_DIRTY_TIME: Duration = Duration::from_secs(5);
+/// A checkpoint also starts after a pause in the writes. A Raft log learns that its last entries are committed
+/// only with the next ones, so a killed process would otherwise come back without its last writes.
+const MAX_IDLE_TIME: Duration = Duration::from_millis(100);
 
 /// Owns the thread. Dropping it writes a last checkpoint and waits for the thread to end.
 #[derive(Debug)]
@@ -43,7 +46,7 @@ impl Drop for Checkpointer {
 
 fn run(buffer: &Buffer) {
     loop {
-        let is_open = buffer.wait_until_due(MAX_DIRTY_TIME);
+        let is_open = buffer.wait_until_due(MAX_DIRTY_TIME, MAX_IDLE_TIME);
         // fjall panics on some kinds of corruption. Writers must then fail instead of waiting for room.
         let outcome = catch_unwind(AssertUnwindSafe(|| buffer.checkpoint()));
         if let Err(error) = outcome.unwrap_or(Err(EngineError::CheckpointPanicked)) {
