@@ -99,7 +99,7 @@ pub(crate) fn load_or_create_disk_id(log_dir: &Path) -> Result<u64, ServerError>
 }
 
 /// Whether the directory contains a Raft log.
-pub fn has_log(log_dir: &Path) -> bool {
+pub(crate) fn has_log(log_dir: &Path) -> bool {
     let Ok(entries) = std::fs::read_dir(log_dir) else {
         return false;
     };

@@ -7,21 +7,20 @@
 //! flags, and a joining member gets it from the cluster. As in etcd, those flags no longer matter once the
 //! member has data.
 
-use std::path::Path;
+use std::{path::Path, sync::Arc};
 
 use chainfire_member::{
     config::{Config, InitialState},
     data_dir::LOG_DIR,
     incarnation,
-    members::{
-        adopt,
-        identity::{self, MemberFile},
-    },
+    members::{adopt, identity::MemberFile},
+    node::GROUP,
     peer::dialer::Dialer,
 };
 use hearth_disk::durable;
 use hearth_node::stored::StoreKind;
 use hearth_service::format::Format;
+use raft_host::{DefaultFileSystem, LogConfig};
 
 use super::{
     StandaloneError,
@@ -93,7 +92,7 @@ pub(super) fn start_settings(options: &Options) -> Result<Settings, StandaloneEr
 fn has_stored_members(settings: &Settings) -> Result<bool, StandaloneError> {
     let has_own_data = has_chainfire_data(&settings.config)?;
     // A first start that was interrupted before it wrote the log takes the members from the flags again.
-    if has_own_data && identity::has_log(&settings.config.service.data_dir.join(LOG_DIR)) {
+    if has_own_data && log_has_members(&settings.config.service.data_dir.join(LOG_DIR)) {
         return Ok(true);
     }
     let etcd = etcd_data::inspect(settings, has_own_data)?;
@@ -101,6 +100,16 @@ fn has_stored_members(settings: &Settings) -> Result<bool, StandaloneError> {
         etcd,
         EtcdData::FreshRestore | EtcdData::AwaitingMigration
     ))
+}
+
+/// Whether the Raft log in `dir` can be opened and lists the cluster's members.
+fn log_has_members(dir: &Path) -> bool {
+    let config = LogConfig {
+        prefill_bytes: 0,
+        ..LogConfig::default()
+    };
+    let summary = raft_host::offline::inspect(dir, &config, Arc::new(DefaultFileSystem), GROUP);
+    matches!(summary, Ok(Some(summary)) if !summary.membership.members.is_empty())
 }
 
 /// Returns the configuration to start with, adjusted to the contents of the data directory.

@@ -89,7 +89,25 @@ fn bootstrap_flags_stop_only_a_member_without_data() {
             "{flag} without a log"
         );
 
-        write(&chainfire_dir.join("raft/1.raftlog"), "");
+        let log_dir = chainfire_dir.join("raft");
+        let config = raft_host::LogConfig {
+            prefill_bytes: 0,
+            ..Default::default()
+        };
+        let file_system = std::sync::Arc::new(raft_host::DefaultFileSystem);
+        let group = chainfire_member::node::GROUP;
+        fs::create_dir(&log_dir).unwrap();
+        raft_host::offline::inspect(&log_dir, &config, file_system.clone(), group).unwrap();
+        assert!(
+            data_dir::start_settings(&options).is_err(),
+            "{flag} with an empty log"
+        );
+
+        let members = [raft_host::Peer {
+            id: 1,
+            address: "http://a:1".to_owned(),
+        }];
+        raft_host::offline::bootstrap(&log_dir, &config, file_system, group, &members).unwrap();
         let warnings = data_dir::start_settings(&options).unwrap().warnings;
         assert!(
             warnings.last().unwrap().contains("this member has data"),
