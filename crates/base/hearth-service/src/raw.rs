@@ -4,6 +4,7 @@
 //! that byte, so a server without a [`RawService`] answers with an HTTP error and closes the connection.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures::future::BoxFuture;
 use http::Extensions;
@@ -11,12 +12,13 @@ use tokio::io::AsyncBufReadExt;
 use tokio::net::TcpStream;
 use tokio_rustls::TlsStream;
 
-use crate::server::HANDSHAKE_TIMEOUT;
 use crate::socket::Stream;
 use crate::tasks::Tasks;
 
 /// The first byte that the client of a raw connection sends.
 pub const MARKER: u8 = 0x01;
+/// A client that stays silent for this long is served as an HTTP client.
+const FIRST_BYTE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A TCP connection whose TLS handshake, if any, is complete.
 #[derive(Debug)]
@@ -50,7 +52,7 @@ impl RawStream {
     pub async fn starts_with_marker(&mut self, tasks: &Tasks) -> bool {
         tokio::select! {
             first_byte = self.peek() => first_byte == Some(MARKER),
-            () = tokio::time::sleep(HANDSHAKE_TIMEOUT) => false,
+            () = tokio::time::sleep(FIRST_BYTE_TIMEOUT) => false,
             () = tasks.stopping() => false,
         }
     }

@@ -3,8 +3,9 @@
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::mpsc::{Receiver, Sender, channel};
 
+use crate::entry::FinishedApply;
 use crate::error::panic_text;
-use crate::group::{Compaction, FinishedApply};
+use crate::group::Compaction;
 use crate::{Fatal, GroupId, Job, JobKind};
 
 /// Why log entries are dropped.

@@ -248,6 +248,8 @@ impl<F: FileSystem + 'static> Host<F> {
                     if let Some(group) = self.groups.get_mut(&id) {
                         group.finish_slow_apply(*finished, out)?;
                         self.touched.insert(id);
+                        // The next entry may be slow too, and take the state machine away again.
+                        self.compact_if_due(id, out);
                     }
                 }
                 JobResult::Checkpointed { job, cause, indices } => {
@@ -285,6 +287,7 @@ impl<F: FileSystem + 'static> Host<F> {
 
     /// Starts the jobs of a touched group, lets it fall asleep, and records what it waits for.
     fn end_round(&mut self, id: GroupId, ticked: bool, out: &mut Output) {
+        self.compact_if_due(id, out);
         let Some(group) = self.groups.get_mut(&id) else {
             return;
         };
@@ -295,14 +298,6 @@ impl<F: FileSystem + 'static> Host<F> {
         let is_active = !group.is_asleep() && !group.has_ended();
         if is_active {
             group.shrink_entry_cache();
-            let job = self.compaction_jobs + 1;
-            if let Some(index) = group.due_compaction_index(&self.log, self.now)
-                && let Some(compaction) = group.begin_compaction(job, index)
-            {
-                self.compaction_jobs = job;
-                let cause = CompactionCause::TooManyEntries;
-                out.jobs.push(self.jobs.checkpoint(job, cause, vec![compaction]));
-            }
             group.try_sleep(&self.node_liveness, self.now, ticked, out);
         }
         set_contains(&mut self.awake, id, !group.is_asleep());
@@ -312,6 +307,19 @@ impl<F: FileSystem + 'static> Host<F> {
             id,
             is_active && group.has_proposals_in_flight(),
         );
+    }
+
+    fn compact_if_due(&mut self, id: GroupId, out: &mut Output) {
+        let job = self.compaction_jobs + 1;
+        if let Some(group) = self.groups.get_mut(&id)
+            && !group.has_ended()
+            && let Some(index) = group.due_compaction_index(&self.log, self.now)
+            && let Some(compaction) = group.begin_compaction(job, index)
+        {
+            self.compaction_jobs = job;
+            let cause = CompactionCause::TooManyEntries;
+            out.jobs.push(self.jobs.checkpoint(job, cause, vec![compaction]));
+        }
     }
 
     /// Handles [`Input::TrimLog`]: if the log is large, drops the entries that were applied before the

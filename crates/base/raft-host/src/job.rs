@@ -1,4 +1,5 @@
-//! Blocking work that a host hands to its caller, so that its own thread never waits for it.
+//! Blocking work that a host hands to its caller. The host's own thread waits for the disk only when a group,
+//! its members or its snapshot change, and when the log's queue is full.
 
 /// The kinds of jobs. Each kind needs a thread of its own, which runs its jobs in order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

@@ -49,6 +49,7 @@ mod background;
 mod barriers;
 mod config;
 mod convert;
+mod entry;
 mod error;
 mod group;
 mod host;

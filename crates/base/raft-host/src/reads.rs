@@ -12,6 +12,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use crate::NodeId;
 use crate::round::{CommandFilter, RequestId};
 
 struct Read {
@@ -29,6 +30,21 @@ struct ReadIndexRequest {
     sent_at_tick: u64,
     /// The clock reading when the request was sent. A leader lease starts from it.
     sent_at_clock: Duration,
+}
+
+/// The members that were the first to confirm a read since the last tick.
+#[derive(Default)]
+pub(crate) struct ReadQuorum {
+    pub(crate) members: Vec<NodeId>,
+    /// Whether they are a quorum together with the leader.
+    pub(crate) is_complete: bool,
+}
+
+impl ReadQuorum {
+    pub(crate) fn clear(&mut self) {
+        self.members.clear();
+        self.is_complete = false;
+    }
 }
 
 #[derive(Default)]

@@ -130,6 +130,8 @@ impl Reply {
 pub struct Output {
     /// Messages to send. Their order must be preserved for each receiver.
     pub messages: Vec<PeerMessage>,
+    /// The nodes that wait to hear of a commit. For all others, such a message may be delayed a little.
+    pub waiting_followers: Vec<NodeId>,
     /// Results of the requests that completed.
     pub replies: Vec<Reply>,
     /// Groups whose leader or term changed.

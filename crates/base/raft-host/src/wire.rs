@@ -25,6 +25,14 @@ pub struct PeerMessage {
     pub body: Option<Body>,
 }
 
+impl PeerMessage {
+    /// Whether this is an append without entries, with which a leader announces a commit.
+    pub(crate) fn is_commit_notice(&self) -> bool {
+        let append = raft::eraftpb::MessageType::MsgAppend as i32;
+        matches!(&self.body, Some(Body::Raft(message)) if message.kind == append && message.entries.is_empty())
+    }
+}
+
 /// Content of a [`PeerMessage`].
 #[derive(Clone, PartialEq, prost::Oneof)]
 pub enum Body {

@@ -248,8 +248,7 @@ impl<S: RevisionStore> Store<S> {
     ) -> Result<RangeOutcome, StoreFailure<S::Error>> {
         let plan = self.plan_at(range, current_revision)?;
         let outcome = plan.fetch(&self.storage).map_err(StoreFailure::Storage)?;
-        // `None` means that the data is gone. Planning again would not help: the store stays borrowed, so no
-        // compaction can have run since the plan was made.
+        // `None` means that the data is gone. Planning again on the same store would not help.
         outcome.ok_or(StoreFailure::Refused(OpError::Compacted))
     }
 

@@ -27,6 +27,7 @@ use nix::sys::statvfs::statvfs;
 use nix::unistd::{Whence, lseek};
 
 use crate::data_dir::{LOG_DIR, STATE_DIR};
+use crate::state::machine::ENGINE_CONFIG;
 
 const RESERVE_FILE: &str = "reserve";
 const MAX_RESERVE_BYTES: u64 = 64 << 20;
@@ -75,9 +76,9 @@ const FOR_PID_FILE: ReleasePolicy = ReleasePolicy {
     target_free_bytes: 64 << 10,
     min_reserve_bytes: LAST_RESORT_BYTES,
 };
-/// Frees what the member needs to open its data.
+/// Frees what the member needs to open its data, and for a checkpoint of the entries that it replays.
 const FOR_MEMBER_START: ReleasePolicy = ReleasePolicy {
-    target_free_bytes: MIN_PREALLOCATED_BYTES + LOG_GROWTH_BYTES,
+    target_free_bytes: TARGET_PREALLOCATED_BYTES + ENGINE_CONFIG.buffer_bytes,
     min_reserve_bytes: LAST_RESORT_BYTES,
 };
 /// Frees what all processes of the node need to start. Only this policy may use up the reserve.
@@ -229,7 +230,7 @@ pub(crate) fn adjust(dir: &Path, buffered_bytes: u64) {
 /// For a small write, it also releases a little space for the service's own files.
 pub(crate) fn make_room(dir: &Path, bytes: usize, buffered_bytes: u64) -> bool {
     if bytes > SMALL_WRITE_BYTES {
-        return free_bytes(dir).is_ok_and(|free| free >= FREE_BYTES_FOR_LARGE_WRITE);
+        return free_bytes(dir).is_ok_and(|free| free >= FREE_BYTES_FOR_LARGE_WRITE + buffered_bytes);
     }
     let mut state = lock_reserve();
     let is_preallocated = preallocate(dir, buffered_bytes).is_ok();

@@ -29,7 +29,9 @@ use tokio::sync::Notify;
 
 use crate::load::Load;
 use crate::mvcc::{self, Mvcc};
-use crate::record::{Command, CommandAction, Expire, KeyRange, Outcome, RawCas, RawWrite, Split};
+use crate::record::{
+    BoundaryChange, Command, CommandAction, Expire, KeyRange, Outcome, RawCas, RawWrite, Split,
+};
 use crate::snapshot::{RegionSnapshotSink, RegionSnapshotSource};
 use crate::tables::{StorageError, Tables, as_slices};
 use crate::txn_apply::evaluate;
@@ -739,12 +741,23 @@ impl StateMachine for RegionMachine {
     }
 
     fn quick_entries(&self, entries: &[Committed<'_>]) -> usize {
+        let boundary_change = |entry: &Committed<'_>| match entry.payload {
+            Payload::Command(data) => BoundaryChange::decode(data).unwrap_or_default(),
+            Payload::Noop | Payload::Membership(_) => BoundaryChange::default(),
+        };
         if self.tables.engine.is_backlogged() {
-            return 0;
+            // Entries wait for room on the worker. A merge must not, because it changes another region, for
+            // which Raft's thread could be installing a snapshot.
+            return entries
+                .iter()
+                .take_while(|entry| boundary_change(entry).absorb.is_some())
+                .count();
         }
         // A split waits for a checkpoint.
-        let is_split = |entry: &Committed<'_>| matches!(entry.payload, Payload::Command(data) if Command::is_split(data));
-        entries.iter().position(is_split).unwrap_or(entries.len())
+        entries
+            .iter()
+            .take_while(|entry| boundary_change(entry).split.is_none())
+            .count()
     }
 
     fn apply_slow(&mut self, entry: Committed<'_>) -> Result<Vec<Bytes>, MachineError> {

@@ -20,18 +20,13 @@ pub(crate) struct Command {
     pub(crate) action: Option<CommandAction>,
 }
 
-/// The field of a [`Command`] that holds a split. Decoding this skips all others without copying them.
+/// Tells whether an encoded [`Command`] moves a region's boundaries. Decoding it copies no data.
 #[derive(Clone, PartialEq, prost::Message)]
-struct SplitField {
+pub(crate) struct BoundaryChange {
     #[prost(message, optional, tag = "5")]
-    split: Option<Split>,
-}
-
-impl Command {
-    /// Whether an encoded command is a split.
-    pub(crate) fn is_split(encoded: &[u8]) -> bool {
-        <SplitField as prost::Message>::decode(encoded).is_ok_and(|command| command.split.is_some())
-    }
+    pub(crate) split: Option<Empty>,
+    #[prost(message, optional, tag = "9")]
+    pub(crate) absorb: Option<Empty>,
 }
 
 #[derive(Clone, PartialEq, prost::Oneof)]

@@ -13,8 +13,9 @@ use raft::{GetEntriesContext, Storage as _};
 use raft_engine::env::FileSystem;
 
 use super::Group;
+use crate::entry::{FinishedApply, SlowApply, to_committed};
 use crate::log::Log;
-use crate::machine::{Committed, MachineError, Payload, StateMachine};
+use crate::machine::Committed;
 use crate::proposals::Origin;
 use crate::round::{CommandFilter, Output, Reply};
 use crate::{AppliedProposal, Fatal, ProposeError};
@@ -22,28 +23,6 @@ use crate::{AppliedProposal, Fatal, ProposeError};
 /// Limits on the entries that a group applies before the other groups get their turn.
 const MAX_ENTRIES_PER_TURN: u64 = 256;
 const MAX_BYTES_PER_TURN: u64 = 2 << 20;
-
-/// An entry that takes long, with the state machine to which it must be applied.
-pub(crate) struct SlowApply {
-    machine: Box<dyn StateMachine>,
-    entry: Entry,
-}
-
-/// The result of [`SlowApply::run`].
-pub(crate) struct FinishedApply {
-    apply: SlowApply,
-    responses: Result<Vec<Bytes>, MachineError>,
-}
-
-impl SlowApply {
-    pub(crate) fn run(mut self) -> FinishedApply {
-        let responses = self.machine.apply_slow(to_committed(&self.entry));
-        FinishedApply {
-            apply: self,
-            responses,
-        }
-    }
-}
 
 impl<F: FileSystem> Group<F> {
     /// Whether [`Self::apply_committed`] has something to do.
@@ -131,6 +110,7 @@ impl<F: FileSystem> Group<F> {
     ) -> Result<(), Fatal> {
         let FinishedApply { apply, responses } = finished;
         self.machine = Some(apply.machine);
+        self.slow_apply_ticks = 0;
         let mut responses = responses.map_err(|e| self.fatal("applying entries", &e))?;
         assert_eq!(responses.len(), 1, "a state machine answers every entry");
         self.finish_entry(&apply.entry, responses.swap_remove(0), out);
@@ -190,20 +170,5 @@ impl<F: FileSystem> Group<F> {
     /// Whether the request was made on this node, since the process last started.
     pub(super) fn is_own(&self, origin: Origin) -> bool {
         origin.node == self.config.node && origin.incarnation == self.config.incarnation
-    }
-}
-
-/// Converts a normal entry for the state machine.
-fn to_committed(entry: &Entry) -> Committed<'_> {
-    // Every command has an origin in its context. The entry that begins a leader's term has none.
-    let payload = if entry.context.is_empty() {
-        Payload::Noop
-    } else {
-        Payload::Command(&entry.data)
-    };
-    Committed {
-        index: entry.index,
-        term: entry.term,
-        payload,
     }
 }

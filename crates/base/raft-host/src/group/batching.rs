@@ -112,9 +112,23 @@ impl<F: FileSystem> Group<F> {
             for (origin, _) in proposals {
                 self.reject(*origin, RefusalReason::Busy, out);
             }
-        } else if self.planted_bug_acknowledges_early() {
+            return;
+        }
+        for ((origin, _), index) in proposals.iter().zip(first_index..) {
+            if origin.node != self.config.node {
+                self.last_forwarded.insert(origin.node, index);
+            }
+        }
+        if self.planted_bug_acknowledges_early() {
             self.acknowledge_before_commit(proposals, first_index, out);
         }
+    }
+
+    /// Names the followers on which a proposer waits to hear of a commit.
+    pub(super) fn report_waiting_followers(&mut self, out: &mut Output) {
+        out.waiting_followers.extend(self.last_forwarded.keys());
+        let committed = self.node.raft.raft_log.committed;
+        self.last_forwarded.retain(|_, index| *index > committed);
     }
 
     /// A deliberate bug, which only tests of the simulator enable: reports this node's proposals as applied

@@ -110,11 +110,16 @@ impl<F: FileSystem> Group<F> {
         }
     }
 
-    /// Whether this node would win an election at once while it has entries that are not durable. `raft` does
-    /// not allow a new leader to have any.
+    /// Whether `raft` would panic if this node started an election before its records are durable.
     pub(super) fn must_sync_before_campaign(&self) -> bool {
-        let raft = &self.node.raft;
-        !self.is_leader() && raft.prs().is_singleton() && raft.raft_log.persisted < raft.raft_log.last_index()
+        if self.is_leader() {
+            return false;
+        }
+        let log = &self.node.raft.raft_log;
+        // `raft` would read the entries that a snapshot has just replaced.
+        let is_snapshot_unconfirmed = log.applied < self.node.store().truncated_index();
+        // A sole voter wins at once, and a new leader may have no entries that are not durable.
+        is_snapshot_unconfirmed || (log.persisted < log.last_index() && self.is_quorum_with(&[]))
     }
 
     /// Protects `raft` from stale state about a node that was removed and added again with an empty log.

@@ -20,6 +20,8 @@ mod read_quorum;
 mod ready;
 mod requests;
 mod sleep;
+mod stall;
+mod unsynced;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -27,12 +29,12 @@ use std::sync::Arc;
 use raft::{RawNode, StateRole};
 use raft_engine::env::FileSystem;
 
-pub(crate) use apply::FinishedApply;
 pub(crate) use compaction::Compaction;
 
+use crate::entry::SlowApply;
 use crate::log::{GroupLog, Log, SnapshotPosition};
 use crate::proposals::{ForwardDeduplicator, Proposals};
-use crate::reads::Reads;
+use crate::reads::{ReadQuorum, Reads};
 use crate::round::{Output, Reply, RequestId};
 use crate::snapshot::{OutgoingSnapshot, ReceivedSnapshot, SnapshotReceiver};
 use crate::wire::Sleep;
@@ -89,7 +91,9 @@ pub(crate) struct Group<F: FileSystem> {
     /// `None` while a worker thread applies an entry.
     machine: Option<Box<dyn StateMachine>>,
     /// An entry for the worker thread that the host has not collected yet.
-    slow_apply: Option<apply::SlowApply>,
+    slow_apply: Option<SlowApply>,
+    /// Number of ticks for which the worker thread has had `machine`.
+    slow_apply_ticks: u64,
     /// The last index that was applied to `machine`.
     applied: u64,
     /// The commit index that was stored when the group was opened.
@@ -110,8 +114,10 @@ pub(crate) struct Group<F: FileSystem> {
     /// Proposals that have not been appended or forwarded yet.
     proposal_batch: batching::ProposalBatch,
     forward_deduplicator: ForwardDeduplicator,
+    /// The index of the last entry that each follower has forwarded, until it is committed.
+    last_forwarded: BTreeMap<NodeId, u64>,
     reads: Reads,
-    read_quorum: read_quorum::ReadQuorum,
+    read_quorum: ReadQuorum,
     /// Pending membership changes by sequence number.
     conf_changes: BTreeMap<u64, PendingConfChange>,
     leader_transfers: Vec<PendingLeaderTransfer>,
@@ -130,7 +136,7 @@ pub(crate) struct Group<F: FileSystem> {
     last_activity_at: u64,
     /// A leader's request to hibernate, handled at the end of the round.
     sleep_request: Option<(NodeId, Sleep)>,
-    unsynced: ready::UnsyncedReadies,
+    unsynced: unsynced::UnsyncedReadies,
 }
 
 impl<F: FileSystem> Group<F> {
@@ -158,6 +164,12 @@ impl<F: FileSystem> Group<F> {
         }
 
         group_log.start_replay_at(machine_applied_index);
+        if group_log.has_sole_voter(config.node) {
+            group_log.commit_as_sole_voter().map_err(|e| OpenError::Damaged {
+                dir: config.log_dir.clone(),
+                reason: format!("group {}: {e}", group.id),
+            })?;
+        }
         if replay_mode == ReplayMode::Everything {
             group_log.commit_everything();
         }
@@ -173,6 +185,7 @@ impl<F: FileSystem> Group<F> {
             node,
             machine: Some(group.machine),
             slow_apply: None,
+            slow_apply_ticks: 0,
             applied: machine_applied_index,
             replay_end,
             deferred_removal: None,
@@ -184,8 +197,9 @@ impl<F: FileSystem> Group<F> {
             proposals: Proposals::default(),
             proposal_batch: batching::ProposalBatch::default(),
             forward_deduplicator: ForwardDeduplicator::default(),
+            last_forwarded: BTreeMap::new(),
             reads: Reads::default(),
-            read_quorum: read_quorum::ReadQuorum::default(),
+            read_quorum: ReadQuorum::default(),
             conf_changes: BTreeMap::new(),
             leader_transfers: Vec::new(),
             outgoing_snapshots: BTreeMap::new(),
@@ -198,7 +212,7 @@ impl<F: FileSystem> Group<F> {
             asleep: false,
             last_activity_at: 0,
             sleep_request: None,
-            unsynced: ready::UnsyncedReadies::default(),
+            unsynced: unsynced::UnsyncedReadies::default(),
         };
         if is_reopened {
             // Before the restart, this node may have confirmed a leader's lease. Voting for another node
@@ -226,6 +240,7 @@ impl<F: FileSystem> Group<F> {
         // not been sent yet.
         self.submit_batch(out);
         self.reset_read_quorum();
+        self.hand_over_if_stalled(now);
         if !self.must_sync_before_campaign() {
             self.node.tick();
         }

@@ -12,23 +12,8 @@ use raft_engine::env::FileSystem;
 use super::Group;
 use crate::NodeId;
 
-/// The members that were the first to confirm a read since the last tick.
-#[derive(Default)]
-pub(super) struct ReadQuorum {
-    members: Vec<NodeId>,
-    /// Whether they are a quorum together with the leader.
-    is_complete: bool,
-}
-
-impl ReadQuorum {
-    pub(super) fn clear(&mut self) {
-        self.members.clear();
-        self.is_complete = false;
-    }
-}
-
 impl<F: FileSystem> Group<F> {
-    fn is_quorum_with(&self, others: &[NodeId]) -> bool {
+    pub(super) fn is_quorum_with(&self, others: &[NodeId]) -> bool {
         let members = others.iter().copied().chain([self.config.node]);
         self.node.raft.prs().has_quorum(&members.collect())
     }

@@ -9,10 +9,9 @@
 //! A fence is a batch that no peer may learn of before it is durable:
 //! - A new term or vote. A sole voter leads a new term immediately. If it sent entries of that term to a
 //!   learner and then lost power, it could lead the same term again with different entries.
-//! - A leader's commit of a membership change. After a restart it would otherwise have to commit the change
-//!   again, and a removed member may no longer be there to help.
+//! - The commit of a membership change. After a restart it would otherwise have to be committed again, and a
+//!   removed member may no longer be there to help.
 
-use std::collections::VecDeque;
 use std::time::Duration;
 
 use raft::Ready;
@@ -20,26 +19,11 @@ use raft::eraftpb::{Message, MessageType};
 use raft_engine::env::FileSystem;
 
 use super::conf_change::publish_membership;
+use super::unsynced::UnsyncedReady;
 use super::{Group, PendingSnapshot, SnapshotPosition};
-use crate::log::{BatchNumber, Log};
+use crate::log::Log;
 use crate::round::{Output, Reply};
-use crate::{Fatal, PeerMessage, ProposeError, convert};
-
-/// The `Ready`s whose records are not known to be durable yet.
-#[derive(Default)]
-pub(super) struct UnsyncedReadies {
-    /// Oldest first.
-    queue: VecDeque<UnsyncedReady>,
-    /// The newest fence.
-    fence: BatchNumber,
-}
-
-struct UnsyncedReady {
-    batch: BatchNumber,
-    /// The number of the newest `Ready` that waits for `batch`.
-    number: u64,
-    messages: Vec<PeerMessage>,
-}
+use crate::{Fatal, ProposeError, convert};
 
 /// Whether a follower's message promises nothing about its log.
 fn is_independent_of_log(message: &Message) -> bool {
@@ -108,7 +92,8 @@ impl<F: FileSystem> Group<F> {
         if !ready.snapshot().is_empty() {
             self.install_snapshot(log, ready.snapshot().get_metadata().index, out)?;
         }
-        self.queue_records(log, &mut ready)?;
+        self.queue_records(log, &mut ready, now)?;
+        self.report_waiting_followers(out);
 
         let number = ready.number();
         let mut immediate = ready.take_messages();
@@ -133,14 +118,17 @@ impl<F: FileSystem> Group<F> {
     }
 
     /// Adds the entries and the hard state of `ready` to the group's log, and queues them for the disk.
-    fn queue_records(&mut self, log: &mut Log<F>, ready: &mut Ready) -> Result<(), Fatal> {
+    fn queue_records(&mut self, log: &mut Log<F>, ready: &mut Ready, now: u64) -> Result<(), Fatal> {
         let raft = &self.node.raft;
         let stored = self.node.store().hard_state();
         let committed = raft.raft_log.committed;
         let changes_term_or_vote = raft.term != stored.term || raft.vote != stored.vote;
-        let commits_conf_change = self.is_leader()
-            && stored.commit < raft.pending_conf_index
-            && raft.pending_conf_index <= committed;
+        let conf_change_index = if self.is_leader() {
+            raft.pending_conf_index
+        } else {
+            self.last_conf_change_index
+        };
+        let commits_conf_change = stored.commit < conf_change_index && conf_change_index <= committed;
 
         // True only in a test that plants this bug for the simulator to find.
         let skip_hard_state = self.planted_bug_forgets_hard_state();
@@ -162,6 +150,7 @@ impl<F: FileSystem> Group<F> {
         self.unsynced.queue.push_back(UnsyncedReady {
             batch,
             number: ready.number(),
+            queued_at: now,
             messages: Vec::new(),
         });
         Ok(())

@@ -11,7 +11,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use prost::Message as _;
-use raft::eraftpb::{ConfState, Entry, HardState, Snapshot};
+use raft::eraftpb::{ConfState, Entry, EntryType, HardState, Snapshot};
 use raft::{GetEntriesContext, RaftState, Storage, StorageError};
 use raft_engine::env::FileSystem;
 use raft_engine::{Command, Engine};
@@ -242,6 +242,33 @@ impl<F: FileSystem> GroupLog<F> {
         let in_effect = self.record.memberships.iter().rev().find(|m| m.index <= applied);
         let stored = in_effect.and_then(|m| m.membership.as_ref());
         self.membership = stored.map(membership_from_record).unwrap_or_default();
+    }
+
+    /// Whether `node` is the only voter of the newest stored membership.
+    pub(crate) fn has_sole_voter(&self, node: u64) -> bool {
+        let summary = self.summary();
+        summary.membership.voters().eq([node]) && summary.membership.outgoing.is_empty()
+    }
+
+    /// Raises the commit index over the entries that a sole voter has on disk, which is a majority. The stored
+    /// index lags, so a restart would otherwise hide the last acknowledged writes until the next election.
+    pub(crate) fn commit_as_sole_voter(&mut self) -> raft::Result<()> {
+        // Start after the last known membership, because a change may be committed but not applied yet.
+        let last_change_index = self.record.memberships.last().map_or(0, |newest| newest.index);
+        let known_index = last_change_index
+            .max(self.applied)
+            .max(self.record.truncated_index);
+        for index in known_index + 1..=self.last_index {
+            let entries = self.entries(index, index + 1, None, GetEntriesContext::empty(false))?;
+            if entries
+                .iter()
+                .any(|entry| entry.get_entry_type() != EntryType::EntryNormal)
+            {
+                break;
+            }
+            self.hard_state.commit = self.hard_state.commit.max(index);
+        }
+        Ok(())
     }
 
     /// Treats all entries as committed, for recovery from a lost majority. The new commit index is persisted

@@ -18,4 +18,4 @@ mod sockets;
 pub use greeting::{AdmittedPeer, receive};
 pub use outbox::{PeerLink, deliver};
 pub use sockets::TrafficMonitor;
-pub(crate) use sockets::{Link, Sockets};
+pub(crate) use sockets::{Link, Sockets, Urgency};

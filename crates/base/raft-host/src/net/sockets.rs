@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, ErrorKind};
 use std::net::Shutdown;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use hearth_service::raw::RawStream;
 use mio::{Events, Interest, Poll, Token, Waker};
@@ -28,6 +28,17 @@ const MAX_BACKLOG_BYTES: usize = 32 << 20;
 const DEAD_PEER_TIMEOUT_MS: u32 = 5_000;
 /// The interval of the kernel's probes on an idle connection.
 const KEEP_ALIVE_S: u32 = 2;
+
+/// The longest time for which a message that is not urgent waits for another.
+const MAX_DELAY: Duration = Duration::from_millis(2);
+
+/// When a message must be written.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Urgency {
+    Now,
+    /// With the next message to the same peer, which saves waking it twice, or after [`MAX_DELAY`].
+    Soon,
+}
 
 /// Is told the size of the messages that a connection sends or receives, before they take effect. Returning
 /// false closes the connection. It runs on the host thread, and must not block.
@@ -164,6 +175,8 @@ pub(crate) struct Sockets {
     readable: BTreeSet<Token>,
     /// The links that have output and whose sockets may take it.
     unflushed: BTreeSet<Token>,
+    /// The links whose output is not urgent, with the time at which it must be written.
+    delayed: BTreeMap<Token, Instant>,
     scratch: Vec<u8>,
 }
 
@@ -180,6 +193,7 @@ impl Sockets {
             outbound: BTreeMap::new(),
             readable: BTreeSet::new(),
             unflushed: BTreeSet::new(),
+            delayed: BTreeMap::new(),
             scratch: vec![0; READ_BYTES],
         };
         Ok((sockets, waker))
@@ -215,8 +229,13 @@ impl Sockets {
 
     /// Waits for an event, for `timeout` at most, and adds the messages that have arrived to `inputs`.
     pub(crate) fn poll(&mut self, timeout: Option<Duration>, inputs: &mut Vec<Input>) -> io::Result<()> {
+        let next_flush = self
+            .delayed
+            .values()
+            .min()
+            .map(|due_at| due_at.saturating_duration_since(Instant::now()));
         let timeout = if self.readable.is_empty() {
-            timeout
+            timeout.into_iter().chain(next_flush).min()
         } else {
             Some(Duration::ZERO)
         };
@@ -250,7 +269,7 @@ impl Sockets {
     }
 
     /// Queues a message until the next [`Sockets::flush`]. Returns false if there is no link to its receiver.
-    pub(crate) fn queue(&mut self, message: &PeerMessage) -> bool {
+    pub(crate) fn queue(&mut self, message: &PeerMessage, urgency: Urgency) -> bool {
         let Some(&token) = self.outbound.get(&message.to) else {
             return false;
         };
@@ -259,7 +278,16 @@ impl Sockets {
         };
         if link.connection.unwritten_bytes() < MAX_BACKLOG_BYTES {
             let bytes = link.connection.queue(message);
-            self.unflushed.insert(token);
+            match urgency {
+                Urgency::Now => {
+                    self.unflushed.insert(token);
+                }
+                Urgency::Soon => {
+                    self.delayed
+                        .entry(token)
+                        .or_insert_with(|| Instant::now() + MAX_DELAY);
+                }
+            }
             if !(link.monitor)(bytes) {
                 self.close(
                     token,
@@ -270,9 +298,21 @@ impl Sockets {
         true
     }
 
-    /// Writes the queued messages, with one system call for each peer unless they are large.
+    /// Like [`Sockets::flush`], but also writes the messages that could still wait.
+    pub(crate) fn flush_all(&mut self) {
+        self.unflushed.extend(self.delayed.keys());
+        self.flush();
+    }
+
+    /// Writes the messages that are due, with one system call for each peer unless they are large.
     pub(crate) fn flush(&mut self) {
+        for (token, due_at) in &self.delayed {
+            if *due_at <= Instant::now() {
+                self.unflushed.insert(*token);
+            }
+        }
         while let Some(token) = self.unflushed.pop_first() {
+            self.delayed.remove(&token);
             if let Some(link) = self.links.get_mut(&token)
                 && let Err(error) = link.connection.flush()
             {

@@ -9,7 +9,7 @@ use super::handle::PublishedState;
 use super::inbox::Waiter;
 use super::workers::Workers;
 use crate::barriers::Barriers;
-use crate::net::Sockets;
+use crate::net::{Sockets, Urgency};
 use crate::round::{Output, Reply, RequestId};
 use crate::{GroupId, LeaderInfo, Membership, PeerMessage, Role, Transport};
 
@@ -54,7 +54,8 @@ impl<T: Transport> OutputDispatcher<T> {
             self.transport.peer_changed(*node, address.as_deref());
         }
         for message in output.messages {
-            self.send(message);
+            let can_wait = message.is_commit_notice() && !output.waiting_followers.contains(&message.to);
+            self.send(message, if can_wait { Urgency::Soon } else { Urgency::Now });
         }
         for (group, from) in output.unknown_groups {
             self.transport.unknown_group(group, from);
@@ -75,8 +76,8 @@ impl<T: Transport> OutputDispatcher<T> {
     }
 
     /// Queues a message on the socket to its receiver. Without one, the transport must take care of it.
-    pub(super) fn send(&mut self, message: PeerMessage) {
-        if !self.sockets.queue(&message) {
+    pub(super) fn send(&mut self, message: PeerMessage, urgency: Urgency) {
+        if !self.sockets.queue(&message, urgency) {
             self.transport.send(message);
         }
     }

@@ -28,7 +28,7 @@ use workers::Workers;
 use crate::barriers::Barriers;
 use crate::error::panic_text;
 use crate::host::Host;
-use crate::net::Sockets;
+use crate::net::{Sockets, Urgency};
 use crate::round::{Input, Output};
 use crate::{Fatal, FileSystem, GroupConfig, GroupId, HostConfig, LeaderInfo, OpenError, Transport};
 
@@ -158,6 +158,7 @@ impl<F: FileSystem + 'static, T: Transport> HostThread<F, T> {
             is_open = self.receive_requests();
             has_work = self.run_round()?;
         }
+        self.dispatcher.sockets.flush_all();
         self.dispatcher.workers.stop();
         self.host.close()
     }
@@ -304,7 +305,7 @@ impl<F: FileSystem + 'static, T: Transport> HostThread<F, T> {
                 self.inputs.push(Input::TrimLog);
             }
             Request::Attach(link) => self.dispatcher.sockets.attach(*link),
-            Request::Send(message) => self.dispatcher.send(*message),
+            Request::Send(message) => self.dispatcher.send(*message, Urgency::Now),
         }
     }
 

@@ -142,6 +142,45 @@ fn a_write_waits_for_the_disks_of_a_majority_but_a_read_does_not() {
 }
 
 #[test]
+fn a_leader_whose_disk_hangs_hands_over() {
+    for kind in [JobKind::WriteLog, JobKind::Apply] {
+        let mut cluster = Cluster::start();
+        cluster.stalled_workers = vec![(LEADER, kind)];
+        cluster.propose(LEADER, SLOW_COMMAND);
+        let mut leader_after = |ticks| {
+            for _ in 0..ticks {
+                cluster.run(LEADER, Some(Input::Tick));
+            }
+            cluster.hosts[&3].leader(GROUP).unwrap().leader
+        };
+        assert_eq!(leader_after(15), Some(LEADER));
+        assert_eq!(leader_after(100), Some(FOLLOWER), "{kind:?}");
+    }
+}
+
+#[test]
+fn a_sole_voter_replays_its_last_write_before_any_election() {
+    let dir = tempfile::tempdir().unwrap();
+    let run = |inputs: Vec<Input>| {
+        let machine = LineMachine::default();
+        let groups = vec![group_config(&[peer(1)], &machine)];
+        let mut host = Host::open(config(1, dir.path()), Arc::new(DefaultFileSystem), groups).unwrap();
+        for input in inputs {
+            let output = host.round([input]).unwrap();
+            crate::settle(&mut host, output);
+        }
+        machine.lines()
+    };
+    let proposal = Input::Propose {
+        group: GROUP,
+        id: 1,
+        data: "last".into(),
+    };
+    assert_eq!(run(vec![Input::Campaign { group: GROUP }, proposal]), ["last"]);
+    assert_eq!(run(vec![Input::Tick]), ["last"]);
+}
+
+#[test]
 fn a_leader_keeps_replicating_while_it_applies_a_slow_entry() {
     let mut cluster = Cluster::start();
     cluster.stalled_workers = vec![(LEADER, JobKind::Apply)];
@@ -179,7 +218,7 @@ fn the_log_is_compacted_only_after_its_checkpoint_and_nothing_waits_for_that() {
     let initial = first_index(&cluster);
     cluster.stalled_workers = vec![(LEADER, JobKind::Compact)];
     for _ in 0..70 {
-        assert_applied(&cluster.propose(LEADER, b"line").replies);
+        assert_applied(&cluster.propose(LEADER, SLOW_COMMAND).replies);
     }
     assert_eq!(first_index(&cluster), initial);
     cluster.resume_workers();

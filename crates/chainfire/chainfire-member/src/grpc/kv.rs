@@ -200,8 +200,8 @@ async fn read_txn(node: &Node, credential: &Credential, txn: &Txn) -> Result<pb:
                 let compacted = store.compacted();
                 let txn = txn.clone();
                 let outcome = node.scan(move |_| Ok(store.read_txn(&txn))).await?;
-                // A compaction may have removed values that the copy refers to.
-                if outcome.is_err() && node.shared.store().compacted() != compacted {
+                // A compaction may have removed versions that the copy refers to.
+                if node.shared.store().compacted() != compacted {
                     continue;
                 }
                 outcome

@@ -834,8 +834,8 @@ impl StateMachine for Machine {
             .map_err(|_| "the sink is not of this machine")?;
         let tables = &self.shared.tables;
 
-        // Replace the tables. Readers are blocked meanwhile, so that no reader combines the old in-memory
-        // index with the new values.
+        // Replace the tables. New readers are blocked meanwhile, because the new tables may lack values that
+        // the old index refers to. Earlier readers treat that like a compaction.
         let mut store = self.shared.store_mut();
         let reclaim_guard = self.shared.reclaimer.pause();
         import.finish()?;

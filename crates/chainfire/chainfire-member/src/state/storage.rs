@@ -144,7 +144,8 @@ impl RevisionReader for EngineStore {
 
     /// Always returns true, which means that `revision` is not compacted. The caller has already compared
     /// `revision` with its in-memory compacted revision. Space is reclaimed only up to the committed
-    /// compacted revision, which is never the higher of the two.
+    /// compacted revision, which is never the higher of the two. Whoever reads from a copy of the store must
+    /// check afterwards that no compaction has run.
     fn versions_at(
         &self,
         keys: &KeyRange,
