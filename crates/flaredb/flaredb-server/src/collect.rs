@@ -460,7 +460,7 @@ fn scan_old_locks(
     safe_point: u64,
     running: &BTreeSet<u64>,
 ) -> Result<Option<OldLocks>, StorageError> {
-    let snapshot = tables.engine.snapshot()?;
+    let snapshot = tables.snapshot()?;
     let stored_region = tables.region_in(&snapshot, region.id)?;
     if stored_region.is_none_or(|current| current.epoch.version != region.epoch.version) {
         return Ok(None);
@@ -619,7 +619,7 @@ fn split_into_batches(garbage: Vec<(Bytes, usize)>) -> Vec<Vec<Bytes>> {
 #[cfg(test)]
 mod tests {
     use flaredb_core::txn::{Change, Lock, WriteKind};
-    use kv_engine::{Batch, Engine, MemoryDisk};
+    use kv_engine::{Engine, MemoryDisk};
 
     use super::*;
 
@@ -654,9 +654,7 @@ mod tests {
                 changes.push(Change::PutWrite(key.into(), ts, write));
             }
         }
-        let mut batch = Batch::new();
-        mvcc::stage(&tables, &mut batch, changes);
-        tables.engine.write(batch).unwrap();
+        mvcc::write_changes(&tables, changes);
         let region = Region {
             start: "b".into(),
             ..Region::default()
@@ -712,9 +710,7 @@ mod tests {
             };
             Change::PutLock(key.into(), lock)
         });
-        let mut batch = Batch::new();
-        mvcc::stage(&tables, &mut batch, changes.to_vec());
-        tables.engine.write(batch).unwrap();
+        mvcc::write_changes(&tables, changes.to_vec());
 
         // Only `b` is to be resolved: the transaction on `a` runs, and the one on `c` is after the safe point.
         let safe_point = 10;

@@ -15,6 +15,7 @@ use prost::Message;
 use tonic::{Request, Response, Status};
 
 use crate::mvcc::Mvcc;
+use crate::rows::Rows;
 use crate::store::{ReadView, Refusal, Store};
 use crate::tables::{StorageError, as_slices, key_bounds};
 
@@ -151,12 +152,12 @@ fn txn_page(
     let mut page = Page::default();
     let reverse = false;
     let no_expiry = 0;
-    let mut keys = mvcc.keys(start, end, reverse)?;
-    while let Some(key) = keys.next()? {
+    let mut rows = Rows::new(*mvcc, start, end, reverse)?;
+    while let Some(key) = rows.next()? {
         if page.is_full_at(&key) {
             break;
         }
-        match txn::get(mvcc, &key, ts, &request.passed)? {
+        match txn::get(&rows, &key, ts, &request.passed)? {
             Ok(None) => {}
             Ok(Some(value)) => page.add(key, value, no_expiry),
             Err(KeyError::Locked(..)) => {
@@ -195,10 +196,10 @@ fn blocking_locks(
 #[cfg(test)]
 mod tests {
     use flaredb_core::txn::{Change, Lock, Write};
-    use kv_engine::{Batch, Engine, MemoryDisk};
+    use kv_engine::{Engine, MemoryDisk};
 
     use super::*;
-    use crate::mvcc::stage;
+    use crate::mvcc::write_changes;
     use crate::tables::Tables;
 
     /// A page ends after a large value and at a blocking lock. A read below the garbage-collected timestamp
@@ -220,7 +221,6 @@ mod tests {
             primary: "p".into(),
             ..Lock::default()
         };
-        let mut batch = Batch::new();
         let changes = vec![
             put("a", 3, MAX_PAGE_BYTES),
             put("b", 3, 1),
@@ -230,9 +230,8 @@ mod tests {
             Change::PutLock("e".into(), lock(6)),
             Change::PutLock("f".into(), lock(8)),
         ];
-        stage(&tables, &mut batch, changes);
-        tables.engine.write(batch).unwrap();
-        let snapshot = tables.engine.snapshot().unwrap();
+        write_changes(&tables, changes);
+        let snapshot = tables.snapshot().unwrap();
         let mvcc = Mvcc::new(&tables, &snapshot);
         // Reads at timestamp 7. Returns the keys, the start of the next page, and the blocking transactions.
         let read = |from: &str, passed: &[u64]| {

@@ -38,6 +38,7 @@ mod guard_tests;
 mod handover;
 mod heartbeat;
 mod identity;
+mod live_locks;
 mod load;
 mod lock_wait;
 mod machine;
@@ -53,6 +54,7 @@ mod rebuild;
 mod record;
 mod refused;
 mod response_size;
+mod rows;
 mod rules;
 mod service;
 #[cfg(feature = "planted-bugs")]

@@ -19,7 +19,6 @@ use flaredb_core::merge::PendingMerge;
 use flaredb_core::raw::{RawValue, cas_succeeds};
 use flaredb_core::region::{Region, Replica};
 use flaredb_core::txn;
-use kv_engine::Batch;
 use prost::Message;
 use raft_host::{
     Checkpoint, Committed, LogSync, MachineError, Membership, Payload, SnapshotSink, SnapshotSource,
@@ -27,6 +26,7 @@ use raft_host::{
 };
 use tokio::sync::Notify;
 
+use crate::live_locks::TableBatch;
 use crate::load::Load;
 use crate::mvcc::{self, Mvcc};
 use crate::record::{
@@ -222,7 +222,7 @@ pub(crate) struct RegionMachine {
 /// Changes that have not been written to the engine yet.
 #[derive(Default)]
 struct PendingChanges {
-    batch: Batch,
+    batch: TableBatch,
     // What the batch adds to the counters of the same names in `RegionEntry`.
     written_bytes: u64,
     written_keys: u64,
@@ -322,12 +322,12 @@ impl RegionMachine {
     fn flush(&mut self, pending: &mut PendingChanges, index: u64) -> Result<(), StorageError> {
         let mut changes = std::mem::take(pending);
         if self.bug_writes_applied_index_first() {
-            let mut first = Batch::new();
+            let mut first = TableBatch::default();
             self.tables.put_applied(&mut first, self.id, index);
-            self.tables.engine.write(first)?;
+            self.tables.write_batch(first)?;
         }
         self.tables.put_applied(&mut changes.batch, self.id, index);
-        self.tables.engine.write(changes.batch)?;
+        self.tables.write_batch(changes.batch)?;
         self.applied_index = index;
         if changes.written_keys > 0 || changes.deleted_keys > 0 {
             self.registry.record_writes(
@@ -522,7 +522,8 @@ impl RegionMachine {
         if !self.covers_range(range) {
             return Outcome::stale();
         }
-        mvcc::destroy(&self.tables, &mut pending.batch, &range.start, &range.end);
+        self.tables
+            .delete_txn_data(&mut pending.batch, &range.start, &range.end);
         pending.written_keys += 1;
         pending.deleted_keys = UNKNOWN_AMOUNT;
         Outcome {
@@ -540,7 +541,7 @@ impl RegionMachine {
         let Some(region) = &self.region else {
             return Ok(Outcome::stale());
         };
-        let snapshot = self.tables.engine.snapshot()?;
+        let snapshot = self.tables.snapshot()?;
         let evaluation = evaluate(&Mvcc::new(&self.tables, &snapshot), region, action)?;
         let Some((changes, outcome)) = evaluation else {
             // One of the keys is outside the region.
@@ -561,7 +562,7 @@ impl RegionMachine {
         if !request.keys.iter().all(|key| self.contains_key(key)) {
             return Ok(Outcome::stale());
         }
-        let snapshot = self.tables.engine.snapshot()?;
+        let snapshot = self.tables.snapshot()?;
         let mvcc = Mvcc::new(&self.tables, &snapshot);
         let mut remaining = request.limit as usize;
         for key in &request.keys {
@@ -820,10 +821,10 @@ impl StateMachine for RegionMachine {
         if let Some(region) = &self.region
             && !self.has_ended()
         {
-            let mut batch = Batch::new();
+            let mut batch = TableBatch::default();
             self.tables.delete_data(&mut batch, &region.start, &region.end);
             self.tables.delete_region(&mut batch, region);
-            self.tables.engine.write(batch)?;
+            self.tables.write_batch(batch)?;
         }
         self.tables.engine.persist()?;
         self.registry.remove(self.id);

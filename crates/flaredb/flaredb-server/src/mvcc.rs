@@ -1,4 +1,4 @@
-//! Reads the transaction tables (`lock`, `write` and `default`) from an engine snapshot, and stages changes
+//! Reads the transaction tables (`lock`, `write` and `default`) from a snapshot, and stages changes
 //! to them.
 //!
 //! As in TiKV, `lock` holds each key's current lock, `write` holds commit and rollback records by key and
@@ -10,16 +10,17 @@ use std::ops::Bound;
 use bytes::{BufMut, Bytes, BytesMut};
 use flaredb_core::keys;
 use flaredb_core::txn::{Change, Lock, Reader, Write};
-use kv_engine::{Batch, Range, Snapshot};
+use kv_engine::Range;
 use prost::Message;
 
-use crate::tables::{StorageError, Tables, as_slices, key_bounds};
+use crate::live_locks::{LockEdit, TableBatch, TableSnapshot};
+use crate::tables::{KeyBounds, StorageError, Tables, as_slices};
 
 /// Length of the timestamp that follows an encoded key.
 const TS_BYTES: usize = 8;
 
 /// Encodes a key with a timestamp. The timestamp is inverted so that newer versions sort first.
-fn encode_versioned_key(key: &[u8], ts: u64) -> Bytes {
+pub(crate) fn encode_versioned_key(key: &[u8], ts: u64) -> Bytes {
     let encoded = keys::encode(key);
     let mut out = BytesMut::with_capacity(encoded.len() + TS_BYTES);
     out.put_slice(&encoded);
@@ -35,18 +36,30 @@ pub(crate) fn decode_versioned_key(stored: &[u8]) -> Result<(Bytes, u64), Storag
     Ok((key, !u64::from_be_bytes(ts)))
 }
 
+/// Splits a stored key into the encoded key and the timestamp, which is cheaper than decoding it.
+pub(crate) fn split_versioned_key(stored: &[u8]) -> Result<(&[u8], u64), StorageError> {
+    let parts = stored.split_last_chunk::<TS_BYTES>();
+    let (encoded_key, ts) = parts.ok_or(StorageError::Corrupt("key of a version"))?;
+    Ok((encoded_key, !u64::from_be_bytes(*ts)))
+}
+
 fn decode_lock(stored: Bytes) -> Result<Lock, StorageError> {
     Lock::decode(stored).map_err(|_| StorageError::Corrupt("lock"))
 }
 
-/// A reader of the transaction tables in one engine snapshot.
+pub(crate) fn decode_write(stored: Bytes) -> Result<Write, StorageError> {
+    Write::decode(stored).map_err(|_| StorageError::Corrupt("record"))
+}
+
+/// A reader of the transaction tables in one snapshot.
+#[derive(Clone, Copy)]
 pub(crate) struct Mvcc<'a> {
     tables: &'a Tables,
-    snapshot: &'a Snapshot,
+    snapshot: &'a TableSnapshot,
 }
 
 impl<'a> Mvcc<'a> {
-    pub(crate) fn new(tables: &'a Tables, snapshot: &'a Snapshot) -> Mvcc<'a> {
+    pub(crate) fn new(tables: &'a Tables, snapshot: &'a TableSnapshot) -> Mvcc<'a> {
         Mvcc { tables, snapshot }
     }
 
@@ -57,33 +70,25 @@ impl<'a> Mvcc<'a> {
         end: &[u8],
         mut visit: impl FnMut(Bytes, Lock) -> bool,
     ) -> Result<(), StorageError> {
-        let range = key_bounds(start, end);
-        for pair in self.snapshot.range(&self.tables.lock, as_slices(&range))? {
-            let (key, stored) = pair?;
-            if !visit(key, decode_lock(stored)?) {
+        for (key, stored) in self.snapshot.locks(start, end) {
+            if !visit(key.clone(), decode_lock(stored.clone())?) {
                 break;
             }
         }
         Ok(())
     }
 
-    /// Returns the distinct keys in `start..end` that have a lock or a write record, in ascending order or,
-    /// with `reverse`, descending.
-    pub(crate) fn keys(&self, start: &[u8], end: &[u8], reverse: bool) -> Result<MergedKeys, StorageError> {
-        let locks = self
-            .snapshot
-            .range(&self.tables.lock, as_slices(&key_bounds(start, end)))?;
-        let has_encoded_keys = true;
-        let range = Tables::table_bounds(start, end, has_encoded_keys);
-        let writes = self.snapshot.range(&self.tables.write, as_slices(&range))?;
-        Ok(MergedKeys {
-            locks,
-            writes,
-            reverse,
-            next_lock: None,
-            next_write: None,
-            last_returned: None,
-        })
+    pub(crate) fn locked_keys(
+        self,
+        start: &'a [u8],
+        end: &'a [u8],
+    ) -> impl DoubleEndedIterator<Item = &'a Bytes> {
+        self.snapshot.locks(start, end).map(|(key, _)| key)
+    }
+
+    /// Returns the pairs of the `write` table within `bounds`, as they are stored.
+    pub(crate) fn records(&self, bounds: &KeyBounds) -> Result<Range, StorageError> {
+        Ok(self.snapshot.range(&self.tables.write, as_slices(bounds))?)
     }
 }
 
@@ -91,8 +96,7 @@ impl Reader for Mvcc<'_> {
     type Error = StorageError;
 
     fn lock(&self, key: &[u8]) -> Result<Option<Lock>, StorageError> {
-        let stored = self.snapshot.get(&self.tables.lock, key)?;
-        stored.map(decode_lock).transpose()
+        self.snapshot.lock(key).cloned().map(decode_lock).transpose()
     }
 
     fn write(&self, key: &[u8], ts: u64) -> Result<Option<(u64, Write)>, StorageError> {
@@ -104,9 +108,8 @@ impl Reader for Mvcc<'_> {
             return Ok(None);
         };
         let (stored_key, stored) = pair?;
-        let (_, commit_ts) = decode_versioned_key(&stored_key)?;
-        let write = Write::decode(stored).map_err(|_| StorageError::Corrupt("record"))?;
-        Ok(Some((commit_ts, write)))
+        let (_, commit_ts) = split_versioned_key(&stored_key)?;
+        Ok(Some((commit_ts, decode_write(stored)?)))
     }
 
     fn value(&self, key: &[u8], start_ts: u64) -> Result<Option<Bytes>, StorageError> {
@@ -116,63 +119,19 @@ impl Reader for Mvcc<'_> {
     }
 }
 
-/// Merges the keys of the lock and write tables. Created by [`Mvcc::keys`].
-pub(crate) struct MergedKeys {
-    locks: Range,
-    writes: Range,
-    reverse: bool,
-    next_lock: Option<Bytes>,
-    next_write: Option<Bytes>,
-    last_returned: Option<Bytes>,
-}
-
-impl MergedKeys {
-    fn next_key(range: &mut Range, reverse: bool) -> Result<Option<Bytes>, StorageError> {
-        let next = if reverse { range.next_back() } else { range.next() };
-        Ok(next.transpose()?.map(|(key, _)| key))
-    }
-
-    /// Returns the next distinct key, or `None` at the end of the range.
-    pub(crate) fn next(&mut self) -> Result<Option<Bytes>, StorageError> {
-        loop {
-            if self.next_lock.is_none() {
-                self.next_lock = MergedKeys::next_key(&mut self.locks, self.reverse)?;
-            }
-            if self.next_write.is_none()
-                && let Some(stored) = MergedKeys::next_key(&mut self.writes, self.reverse)?
-            {
-                let (key, _commit_ts) = decode_versioned_key(&stored)?;
-                self.next_write = Some(key);
-            }
-            let lock_first = match (&self.next_lock, &self.next_write) {
-                (None, None) => return Ok(None),
-                (Some(_), None) => true,
-                (None, Some(_)) => false,
-                (Some(lock), Some(write)) if self.reverse => lock >= write,
-                (Some(lock), Some(write)) => lock < write,
-            };
-            let key = if lock_first {
-                self.next_lock.take()
-            } else {
-                self.next_write.take()
-            };
-            // A key occurs once for its lock and once for each of its records. Skip the repeats.
-            if key.is_some() && key != self.last_returned {
-                self.last_returned.clone_from(&key);
-                return Ok(key);
-            }
-        }
-    }
-}
-
 /// Adds the changes to a batch. Returns the number of bytes and of write records that they add.
-pub(crate) fn stage(tables: &Tables, batch: &mut Batch, changes: Vec<Change>) -> (u64, u64) {
+pub(crate) fn stage(tables: &Tables, batch: &mut TableBatch, changes: Vec<Change>) -> (u64, u64) {
     let mut bytes = 0;
     let mut write_records = 0;
     for change in changes {
         match change {
-            Change::PutLock(key, lock) => batch.put(&tables.lock, key.to_vec(), lock.encode_to_vec()),
-            Change::DeleteLock(key) => batch.delete(&tables.lock, key.to_vec()),
+            Change::PutLock(key, lock) => tables.edit_locks(
+                batch,
+                LockEdit::Put(Bytes::copy_from_slice(&key), lock.encode_to_vec().into()),
+            ),
+            Change::DeleteLock(key) => {
+                tables.edit_locks(batch, LockEdit::Delete(Bytes::copy_from_slice(&key)))
+            }
             Change::PutWrite(key, ts, write) => {
                 let record = write.encode_to_vec();
                 bytes += (key.len() + record.len()) as u64;
@@ -191,16 +150,12 @@ pub(crate) fn stage(tables: &Tables, batch: &mut Batch, changes: Vec<Change>) ->
     (bytes, write_records)
 }
 
-/// Removes a range from the transaction tables.
-pub(crate) fn destroy(tables: &Tables, batch: &mut Batch, start: &[u8], end: &[u8]) {
-    for (table, has_encoded_keys) in [
-        (&tables.lock, false),
-        (&tables.write, true),
-        (&tables.default, true),
-    ] {
-        let range = Tables::table_bounds(start, end, has_encoded_keys);
-        batch.delete_range(table, as_slices(&range));
-    }
+/// Applies changes without a state machine.
+#[cfg(test)]
+pub(crate) fn write_changes(tables: &Tables, changes: Vec<Change>) {
+    let mut batch = TableBatch::default();
+    stage(tables, &mut batch, changes);
+    tables.write_batch(batch).unwrap();
 }
 
 #[cfg(test)]
@@ -209,6 +164,7 @@ mod tests {
     use kv_engine::{Engine, MemoryDisk};
 
     use super::*;
+    use crate::rows::Rows;
 
     #[test]
     fn keys_with_locks_or_records_come_once_in_order() {
@@ -217,7 +173,6 @@ mod tests {
             kind: LockKind::Put.into(),
             ..Lock::default()
         };
-        let mut batch = Batch::new();
         let mut changes = Vec::new();
         for key in ["a", "b", "bb", "c"] {
             for ts in [3, 7] {
@@ -234,12 +189,11 @@ mod tests {
         for key in ["B", "b", "d"] {
             changes.push(Change::PutLock(key.into(), lock.clone()));
         }
-        stage(&tables, &mut batch, changes);
-        tables.engine.write(batch).unwrap();
-        let snapshot = tables.engine.snapshot().unwrap();
+        write_changes(&tables, changes);
+        let snapshot = tables.snapshot().unwrap();
         let mvcc = Mvcc::new(&tables, &snapshot);
         let collect_keys = |start: &str, end: &str, reverse| {
-            let mut keys = mvcc.keys(start.as_bytes(), end.as_bytes(), reverse).unwrap();
+            let mut keys = Rows::new(mvcc, start.as_bytes(), end.as_bytes(), reverse).unwrap();
             let mut names = Vec::new();
             while let Some(key) = keys.next().unwrap() {
                 names.push(String::from_utf8(key.to_vec()).unwrap());

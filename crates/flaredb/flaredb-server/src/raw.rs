@@ -184,8 +184,8 @@ pub(crate) async fn scan(
         key_only: request.key_only,
         reverse: request.reverse,
     };
-    response_size::scan(store, view, move |store, view| {
-        scan_range(store, view, &scan, &mut ResponseSize::default())
+    response_size::limited_scan(store, view, scan.limit, move |store, view, size| {
+        scan_range(store, view, &scan, size)
     })
     .await
 }

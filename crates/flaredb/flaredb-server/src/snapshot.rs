@@ -19,11 +19,13 @@ use kv_engine::{Batch, Keyspace, Range, Snapshot};
 use prost::Message;
 use raft_host::{MachineError, SnapshotSink, SnapshotSource};
 
+use crate::live_locks::{LockEdit, TableBatch};
 use crate::tables::{StorageError, Tables, as_slices};
 
 const KIND_DESCRIPTION: u8 = 0;
 /// The kind of the first data table's frames. The other tables follow in the order of `Tables::data_tables`.
 const KIND_FIRST_TABLE: usize = 1;
+const KIND_LOCK: usize = KIND_FIRST_TABLE + 1;
 const KIND_END: u8 = 255;
 const FRAME_HEADER_BYTES: usize = 9;
 
@@ -229,7 +231,7 @@ impl RegionSnapshotSink {
     /// those regions.
     fn delete_replaced(
         &self,
-        batch: &mut Batch,
+        batch: &mut TableBatch,
         previous: Option<&Region>,
         description: &Region,
     ) -> Result<Vec<u64>, StorageError> {
@@ -269,7 +271,7 @@ impl RegionSnapshotSink {
     ) -> Result<(Region, Vec<u64>), StorageError> {
         let snapshot = self.tables.engine.snapshot()?;
         let prefix = self.region_id.to_be_bytes();
-        let mut batch = Batch::new();
+        let mut batch = TableBatch::default();
         let mut region: Option<Region> = None;
         let mut absorbed = Vec::new();
         let mut saw_end = false;
@@ -290,6 +292,11 @@ impl RegionSnapshotSink {
                     region = Some(description);
                 } else if frame.kind == KIND_END {
                     saw_end = true;
+                } else if usize::from(frame.kind) == KIND_LOCK {
+                    // Copy both, because a lock stays in memory and would keep its whole chunk there.
+                    let key = Bytes::copy_from_slice(&frame.key);
+                    let lock = Bytes::copy_from_slice(&frame.value);
+                    self.tables.edit_locks(&mut batch, LockEdit::Put(key, lock));
                 } else {
                     batch.put(self.table_for_kind(frame.kind)?, frame.key, frame.value);
                 }
@@ -305,7 +312,7 @@ impl RegionSnapshotSink {
         self.tables.put_applied(&mut batch, region.id, applied_index);
         self.tables.clear_tombstone(&mut batch, region.id);
         self.delete_staged_chunks(&mut batch);
-        self.tables.engine.write(batch)?;
+        self.tables.write_batch(batch)?;
         if sync {
             self.tables.engine.persist()?;
         }

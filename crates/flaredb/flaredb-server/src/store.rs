@@ -13,13 +13,13 @@ use flaredb_core::keys::{KeyspaceId, Mode};
 use flaredb_core::region::Region;
 use hearth_service::SyncArc;
 use hearth_service::clock::now_s;
-use kv_engine::Snapshot;
 use prost::Message;
 use raft_host::{HostHandle, ProposeError, ReadError, Role};
 use tonic::Status;
 
 use crate::convert;
 use crate::handover::WriteGate;
+use crate::live_locks::TableSnapshot;
 use crate::machine::RegionRegistry;
 use crate::metrics::Metrics;
 use crate::mvcc::Mvcc;
@@ -104,7 +104,7 @@ impl std::ops::Deref for Store {
 
 /// An engine snapshot, and the region's description in that same snapshot.
 pub(crate) struct ReadView {
-    pub(crate) snapshot: Snapshot,
+    pub(crate) snapshot: TableSnapshot,
     pub(crate) region: Region,
 }
 
@@ -261,7 +261,7 @@ impl Store {
     /// again inside the snapshot, because a split or merge may have been applied since admission.
     pub(crate) fn snapshot_of(&self, admitted: &Region) -> Result<ReadView, Refusal> {
         let id = admitted.id;
-        let snapshot = self.tables.engine.snapshot()?;
+        let snapshot = self.tables.snapshot()?;
         let region = self.tables.region_in(&snapshot, id)?;
         match region {
             Some(region) if region.epoch.version == admitted.epoch.version => {
@@ -277,7 +277,7 @@ impl Store {
         &self,
         read: impl FnOnce(&Mvcc<'_>) -> Result<T, StorageError>,
     ) -> Result<T, Refusal> {
-        let snapshot = self.tables.engine.snapshot()?;
+        let snapshot = self.tables.snapshot()?;
         let mvcc = Mvcc::new(&self.tables, &snapshot);
         Ok(read(&mvcc)?)
     }

@@ -19,12 +19,15 @@
 //! Regions do not overlap, so all regions of a store share these tables, and a split moves no data.
 
 use std::ops::Bound;
+use std::sync::Arc;
 
 use bytes::Bytes;
 use flaredb_core::keys::encode_boundary;
 use flaredb_core::region::{Epoch, Region};
 use kv_engine::{Batch, Engine, EngineError, Keyspace, Snapshot};
 use prost::Message;
+
+use crate::live_locks::{LiveLocks, LockEdit, TableBatch, TableSnapshot};
 
 const BOOTSTRAPPED_KEY: &[u8] = b"boot";
 // The first byte of each kind of per-region key in the `meta` table.
@@ -37,7 +40,9 @@ const TOMBSTONE_PREFIX: u8 = b'g';
 pub(crate) struct Tables {
     pub(crate) engine: Engine,
     pub(crate) raw: Keyspace,
+    /// Changed only through [`Tables::edit_locks`], which keeps `live_locks` equal to it.
     pub(crate) lock: Keyspace,
+    live_locks: Arc<LiveLocks>,
     pub(crate) write: Keyspace,
     pub(crate) default: Keyspace,
     pub(crate) meta: Keyspace,
@@ -89,6 +94,7 @@ impl Tables {
         let tables = Tables {
             raw: engine.keyspace("raw")?,
             lock: engine.keyspace("lock")?,
+            live_locks: Arc::new(LiveLocks::load(&engine, &engine.keyspace("lock")?)?),
             write: engine.keyspace("write")?,
             // A value is written once, and is read only through a lock or a write record. If a crash keeps it
             // without them, it stays unread until the log is replayed or the region's range is deleted.
@@ -102,6 +108,20 @@ impl Tables {
         batch.delete_range(&tables.incoming, (Bound::Unbounded, Bound::Unbounded));
         tables.engine.write(batch)?;
         Ok(tables)
+    }
+
+    /// Returns the current state of all tables, with the live locks.
+    pub(crate) fn snapshot(&self) -> Result<TableSnapshot, StorageError> {
+        Ok(self.live_locks.snapshot(&self.engine)?)
+    }
+
+    /// Writes a batch that changes regions or their data.
+    pub(crate) fn write_batch(&self, batch: TableBatch) -> Result<(), StorageError> {
+        Ok(self.live_locks.write(&self.engine, batch)?)
+    }
+
+    pub(crate) fn edit_locks(&self, batch: &mut TableBatch, edit: LockEdit) {
+        batch.edit_locks(&self.lock, edit);
     }
 
     /// Returns the four tables that hold region data, each with whether its keys are encoded.
@@ -123,11 +143,23 @@ impl Tables {
         }
     }
 
-    pub(crate) fn delete_data(&self, batch: &mut Batch, start: &[u8], end: &[u8]) {
-        for (keyspace, has_encoded_keys) in self.data_tables() {
-            let range = Tables::table_bounds(start, end, has_encoded_keys);
-            batch.delete_range(keyspace, as_slices(&range));
-        }
+    /// Removes a range from all data tables.
+    pub(crate) fn delete_data(&self, batch: &mut TableBatch, start: &[u8], end: &[u8]) {
+        batch.delete_range(&self.raw, as_slices(&key_bounds(start, end)));
+        self.delete_txn_data(batch, start, end);
+    }
+
+    /// Removes a range from the transaction tables.
+    pub(crate) fn delete_txn_data(&self, batch: &mut TableBatch, start: &[u8], end: &[u8]) {
+        let locks = LockEdit::DeleteRange {
+            start: Bytes::copy_from_slice(start),
+            end: Bytes::copy_from_slice(end),
+        };
+        self.edit_locks(batch, locks);
+        let has_encoded_keys = true;
+        let versions = Tables::table_bounds(start, end, has_encoded_keys);
+        batch.delete_range(&self.write, as_slices(&versions));
+        batch.delete_range(&self.default, as_slices(&versions));
     }
 
     pub(crate) fn put_region(&self, batch: &mut Batch, region: &Region) {

@@ -149,7 +149,7 @@ impl<L: Leader> Request<L> {
 
     async fn get(&self, key: &Bytes, ts: u64, ignored_locks: &[u64]) -> Option<TxnCallResponse> {
         let tables = self.leader.read_barrier().await?.tables;
-        let snapshot = tables.engine.snapshot().ok()?;
+        let snapshot = tables.snapshot().ok()?;
         let Ok(Some(region)) = tables.region_in(&snapshot, self.region) else {
             return None;
         };

@@ -4,11 +4,13 @@ use bytes::Bytes;
 use flaredb_client::wire::kvrpcpb as kv;
 use flaredb_core::access::Access;
 use flaredb_core::keys::Mode;
-use flaredb_core::txn::{self, Isolation, ReadOptions};
+use flaredb_core::txn::{self, Isolation, ReadOptions, Reader};
 
 use crate::mvcc::Mvcc;
 use crate::response_size::{self, ResponseSize};
+use crate::rows::Rows;
 use crate::store::{ReadView, Refusal, Store};
+use crate::tables::StorageError;
 use crate::txn_apply::{error_to_wire, lock_to_wire, too_old};
 
 /// Maximum number of locks that one scan returns. Clients request the rest separately.
@@ -59,12 +61,11 @@ impl<'a> TimestampReader<'a> {
         is_collected.then(|| error_to_wire(&too_old(region, self.options.ts)))
     }
 
-    fn get(&self, store: &Store, key: &Bytes) -> Result<KeyReadResult, Refusal> {
+    fn get(&self, source: &impl Reader<Error = StorageError>, key: &Bytes) -> Result<KeyReadResult, Refusal> {
         if let Some(error) = self.too_old_error() {
             return Ok(Err(error));
         }
-        let mvcc = Mvcc::new(&store.tables, &self.view.snapshot);
-        let result = match txn::read(&mvcc, key, &self.options)? {
+        let result = match txn::read(source, key, &self.options)? {
             Ok(Some((value, commit_ts))) => {
                 let reported_ts = if self.need_commit_ts { commit_ts } else { 0 };
                 Ok(Some((value, reported_ts)))
@@ -85,7 +86,7 @@ pub(crate) async fn get(
     let view = store.read_view(context, access, Mode::Txn).await?;
     store.check_keys(&view.region, [&request.key])?;
     let reader = TimestampReader::new(&view, context, request.version, request.need_commit_ts);
-    reader.get(store, &request.key)
+    reader.get(&Mvcc::new(&store.tables, &view.snapshot), &request.key)
 }
 
 /// Returns whether `low..high` has no keys. An empty `high` means that there is no upper bound.
@@ -114,8 +115,9 @@ pub(crate) async fn batch_get(
     let reader = TimestampReader::new(&view, context, request.version, request.need_commit_ts);
     let mut pairs = Vec::new();
     let mut size = ResponseSize::default();
+    let mvcc = Mvcc::new(&store.tables, &view.snapshot);
     for key in &request.keys {
-        match reader.get(store, key)? {
+        match reader.get(&mvcc, key)? {
             Ok(None) => {}
             Ok(Some((value, commit_ts))) => {
                 if let Err(refusal) = size.add(key, &value) {
@@ -144,10 +146,18 @@ pub(crate) async fn scan(
     let view = store
         .read_view(request.context.as_ref(), access, Mode::Txn)
         .await?;
-    response_size::scan(store, view, move |store, view| scan_range(store, view, &request)).await
+    response_size::limited_scan(store, view, request.limit, move |store, view, size| {
+        scan_range(store, view, &request, size)
+    })
+    .await
 }
 
-fn scan_range(store: &Store, view: &ReadView, request: &kv::ScanRequest) -> Result<Vec<kv::KvPair>, Refusal> {
+fn scan_range(
+    store: &Store,
+    view: &ReadView,
+    request: &kv::ScanRequest,
+    size: &mut ResponseSize,
+) -> Result<Vec<kv::KvPair>, Refusal> {
     let (low, high) = if request.reverse {
         (&request.end_key, &request.start_key)
     } else {
@@ -163,16 +173,19 @@ fn scan_range(store: &Store, view: &ReadView, request: &kv::ScanRequest) -> Resu
         return Ok(vec![error_pair(error)]);
     }
 
-    let mut keys = Mvcc::new(&store.tables, &view.snapshot).keys(&low, &high, request.reverse)?;
+    let mvcc = Mvcc::new(&store.tables, &view.snapshot);
+    let mut rows = Rows::new(mvcc, &low, &high, request.reverse)?;
     let mut pairs = Vec::new();
-    let mut size = ResponseSize::default();
     // With a `sample_step` of n, only every n-th value is returned.
     let mut to_skip = 0;
     while pairs.len() < request.limit as usize {
-        let Some(key) = keys.next()? else { break };
-        match reader.get(store, &key)? {
-            Ok(None) => {}
-            Ok(Some(_)) if to_skip > 0 => to_skip -= 1,
+        let Some(key) = rows.next()? else { break };
+        match reader.get(&rows, &key)? {
+            Ok(None) => size.skip()?,
+            Ok(Some(_)) if to_skip > 0 => {
+                to_skip -= 1;
+                size.skip()?;
+            }
             Ok(Some((value, _))) => {
                 to_skip = request.sample_step.saturating_sub(1);
                 let value = if request.key_only { Bytes::new() } else { value };
