@@ -44,6 +44,7 @@ impl Kv for EtcdService {
             // respond too. It reads the safe point common to all keyspaces, which is a lower bound for each
             // of them.
             Err(_) => {
+                self.0.check_access_as_follower(request.extensions()).await?;
                 let stored = storage::safe_point(client).await;
                 stored.map_err(|error| Status::unavailable(error.to_string()))?
             }

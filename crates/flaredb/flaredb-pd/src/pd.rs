@@ -119,7 +119,24 @@ impl PdService {
     pub(crate) fn access(&self, caller: &Extensions) -> Result<Access, Status> {
         // Only the leader knows the databases.
         self.check_is_leader()?;
-        let access = granted_access(&self.shared, &self.grants, caller)?;
+        self.restrict_to_port(granted_access(&self.shared, &self.grants, caller)?)
+    }
+
+    /// Fails for the callers that [`PdService::access`] rejects on the leader.
+    pub(crate) async fn check_access_as_follower(&self, caller: &Extensions) -> Result<(), Status> {
+        let mut access = granted_access(&self.shared, &self.grants, caller)?;
+        // Only on a V1 port does the result depend on the databases, which a follower has to read.
+        if matches!(self.api, Api::V1(_))
+            && let Access::Some(keyspaces) = &mut access
+            && let Some(identity) = caller.get::<PeerIdentity>()
+        {
+            let granted = crate::storage::keyspaces_of(&self.client, &identity.path).await;
+            keyspaces.extend(granted.map_err(|error| Status::unavailable(error.to_string()))?);
+        }
+        self.restrict_to_port(access).map(drop)
+    }
+
+    fn restrict_to_port(&self, access: Access) -> Result<Access, Status> {
         if !matches!(self.api, Api::V1(_)) {
             return Ok(access);
         }

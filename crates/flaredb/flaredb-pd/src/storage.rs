@@ -116,11 +116,7 @@ impl Storage {
             let record = BarrierRecord::decode(kv.value).map_err(|_| TermError::Corrupt("barrier"))?;
             cluster.barriers.insert(name, record);
         }
-        for kv in self.client.list(DATABASES_PREFIX).await?.kvs {
-            let record = DatabaseRecord::decode(kv.value).map_err(|_| TermError::Corrupt("database"))?;
-            cluster.databases.insert(KeyspaceId(record.id), record);
-        }
-        cluster.rebuild_access_index();
+        load_databases(&self.client, &mut cluster).await?;
         Ok(StoredState {
             cluster,
             tso_until_ms: self.read_number(TSO_KEY, "timestamp").await?,
@@ -233,6 +229,15 @@ impl Storage {
     }
 }
 
+async fn load_databases(client: &Client, cluster: &mut Cluster) -> Result<(), TermError> {
+    for kv in client.list(DATABASES_PREFIX).await?.kvs {
+        let record = DatabaseRecord::decode(kv.value).map_err(|_| TermError::Corrupt("database"))?;
+        cluster.databases.insert(KeyspaceId(record.id), record);
+    }
+    cluster.rebuild_access_index();
+    Ok(())
+}
+
 fn store_key(id: u64) -> String {
     format!("{STORES_PREFIX}{id:016x}")
 }
@@ -250,6 +255,18 @@ pub(crate) async fn cluster_id(client: &Client) -> Result<u64, Error> {
     let stored = client.get(CLUSTER_KEY).await?;
     let record = stored.and_then(|kv| ClusterRecord::decode(kv.value).ok());
     Ok(record.map_or(0, |record| record.id))
+}
+
+/// Reads the keyspaces of the databases that list `identity`, for a placement driver that is not the leader.
+pub(crate) async fn keyspaces_of(client: &Client, identity: &str) -> Result<Vec<KeyspaceId>, TermError> {
+    let mut cluster = Cluster::default();
+    load_databases(client, &mut cluster).await?;
+    Ok(cluster
+        .access_index
+        .remove(identity)
+        .into_iter()
+        .flatten()
+        .collect())
 }
 
 /// Reads the common safe point, for a placement driver that is not the leader.

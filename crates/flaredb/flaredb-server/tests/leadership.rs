@@ -4,8 +4,9 @@
 //! that a machine is being drained or, with `remove`, taken out of the cluster.
 
 use chainfire_client::wire::etcdserverpb::alarm_request::AlarmAction;
+use chainfire_client::wire::etcdserverpb::kv_client::KvClient;
 use chainfire_client::wire::etcdserverpb::maintenance_client::MaintenanceClient;
-use chainfire_client::wire::etcdserverpb::{AlarmRequest, AlarmType};
+use chainfire_client::wire::etcdserverpb::{AlarmRequest, AlarmType, RangeRequest};
 use flaredb_client::wire::own::{CreateRequest, RetireRequest};
 use flaredb_client::wire::pdpb::{GetMembersRequest, pd_client::PdClient};
 use hearth_service::client::{ChannelOptions, channel};
@@ -79,6 +80,32 @@ async fn a_leader_hands_over_before_its_machine_is_removed() {
         ..CreateRequest::default()
     };
     pd.create_database(&request).await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_follower_checks_access_to_the_safe_point_as_the_leader_does() {
+    let mut cluster = Cluster::start(&Options::one_store());
+    // Wait until the first placement driver leads.
+    cluster.raw("operator/root", "DEFAULT").await;
+    let (_second, follower_address) = cluster.second_pd();
+    for address in [&cluster.v1_txn_address, &follower_address] {
+        let read_as = async |identity: &str| {
+            let identity = cluster.identity(identity);
+            let mut etcd =
+                KvClient::new(channel(address, Some(&identity), &ChannelOptions::default()).unwrap());
+            let request = RangeRequest {
+                key: "/tidb/store/gcworker/saved_safe_point".into(),
+                ..RangeRequest::default()
+            };
+            etcd.range(request).await
+        };
+        until("the placement driver serves", async || {
+            read_as("tenant/a").await.is_ok()
+        })
+        .await;
+        let refusal = read_as("tenant/without-database").await.unwrap_err();
+        assert_eq!(refusal.code(), tonic::Code::PermissionDenied);
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]
