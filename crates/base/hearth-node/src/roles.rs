@@ -332,7 +332,7 @@ pub static ROLES: &[Role] = &[
         ports: &[FLAREDB_PD, FLAREDB_V1_TXN, FLAREDB_V1_RAW],
         store: StoreAccess::Prefixes {
             write: &["/flaredb/"],
-            read: &[],
+            read: &["/aegis/v1/public/settings/feature-level"],
         },
         settings: flaredb_pd_settings,
         newer_keys: &["v1_txn_port", "v1_raw_port"],

@@ -141,7 +141,7 @@ pub struct HeartbeatRequest {
     #[prost(message, repeated, tag = "5")]
     pub regions: ::prost::alloc::vec::Vec<RegionReport>,
     /// What this release of the store understands; commands that an older one does not know wait until all do. 1: the
-    /// collection of old versions. 2: merges.
+    /// collection of old versions. 2: merges. 3: leaders' decisions.
     #[prost(uint32, tag = "6")]
     pub level: u32,
     /// The revision of the rules that the store goes by.
@@ -187,6 +187,9 @@ pub struct HeartbeatReply {
     /// When the store has others.
     #[prost(message, optional, tag = "3")]
     pub rules: ::core::option::Option<Rules>,
+    /// Leaders may replicate their decisions instead of transaction commands. Once true, it holds for good.
+    #[prost(bool, tag = "4")]
+    pub leader_decisions: bool,
 }
 /// Who reaches which database, and what it may use.
 #[derive(Clone, PartialEq, ::prost::Message)]

@@ -69,6 +69,29 @@ pub struct Region {
     /// ([`crate::merge`]).
     #[prost(uint64, repeated, tag = "8")]
     pub absorbed: Vec<u64>,
+    /// The leader that may decide transactions. A new term or version of the region clears it.
+    #[prost(message, optional, tag = "9")]
+    pub decider: Option<Decider>,
+}
+
+/// The appointment under which a leader evaluates transaction commands and replicates only their changes.
+#[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
+pub struct Decider {
+    #[prost(uint64, tag = "1")]
+    pub store: u64,
+    /// The Raft term in which `store` leads.
+    #[prost(uint64, tag = "2")]
+    pub term: u64,
+    /// The index of the log entry that made the appointment. It identifies the appointment.
+    #[prost(uint64, tag = "3")]
+    pub appointed_at: u64,
+    /// The index of the last entry that changed, without the leader's latches, what decisions are based on. A
+    /// decision takes effect only if the leader saw the same value.
+    #[prost(uint64, tag = "4")]
+    pub basis: u64,
+    /// Whether the leader learns of every read, and may therefore choose commit timestamps.
+    #[prost(bool, tag = "5")]
+    pub sees_all_reads: bool,
 }
 
 /// The reason why a split is rejected.

@@ -20,7 +20,7 @@ use crate::event::{Event, Reply};
 use crate::state_owner::StateOwner;
 use crate::storage::{LEADER_KEY, Storage, TermError};
 use crate::term::{Settings, Shared, Term, maintain_tso_window, renew_window};
-use crate::{databases, members, restore};
+use crate::{databases, finalization, members, restore};
 
 /// TTL of the leader's lease. A failed leader is replaced after this time.
 const LEASE_TTL_S: i64 = 5;
@@ -142,6 +142,7 @@ impl Leader {
             ended = maintain_tso_window(&storage, &term) => ended,
             ended = owner.serve(events) => ended,
             () = databases::erase_deleted_databases(&self.shared, &self.address, &self.identity) => Ok(()),
+            () = finalization::watch(&self.client, &term) => Ok(()),
             () = term.resignation.notified() => Err(TermError::Resigned),
         }
     }

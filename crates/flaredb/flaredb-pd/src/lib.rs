@@ -36,6 +36,7 @@ mod databases;
 mod drain;
 mod etcd;
 mod event;
+mod finalization;
 mod gc;
 mod gc_state;
 mod health;

@@ -181,6 +181,7 @@ impl StateOwner {
             stores: addresses(&cluster),
             operators,
             rules: rules_are_stale.then(|| cluster.rules()),
+            leader_decisions: self.term.allows_decisions(&cluster),
         }))
     }
 }

@@ -58,6 +58,8 @@ pub(crate) struct Term {
     tso_demand: Notify,
     /// Notified when a database may have been marked as deleted.
     pub(crate) deletions: Notify,
+    /// Set once the cluster can no longer roll back to the previous release.
+    pub(crate) is_finalized: AtomicBool,
     /// Notified to end the term.
     pub(crate) resignation: Notify,
 }
@@ -89,6 +91,7 @@ impl Term {
             tso_requested: AtomicBool::new(false),
             tso_demand: Notify::new(),
             deletions: Notify::new(),
+            is_finalized: AtomicBool::new(false),
             resignation: Notify::new(),
         }
     }

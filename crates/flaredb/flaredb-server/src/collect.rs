@@ -28,10 +28,11 @@ use flaredb_core::txn::{GarbageCounter, Write};
 use hearth_service::clock::now_s;
 use prost::Message;
 
+use crate::decide::ReadKeys;
 use crate::mvcc::{self, Mvcc};
 use crate::store::Store;
 use crate::tables::{StorageError, Tables, as_slices};
-use crate::txn::propose_txn;
+use crate::txn::{propose_txn, view_at};
 use crate::txn_record::{self, Resolve, TxnAction};
 
 /// Maximum number of records that one command removes.
@@ -275,9 +276,13 @@ impl Collector {
         // The start timestamps of the transactions that were found to be still running.
         let mut running = BTreeSet::new();
         for _ in 0..MAX_LOCK_SCANS {
-            // The read index guarantees that the scan sees every lock that was written before the safe point
-            // was set, even if this store has lost the leadership.
-            if self.store.raft.read_index(region.id).await.is_err() {
+            // After a read at the safe point, the scan sees every lock that was written before the safe point
+            // was set, even if this store has lost the leadership. Any other transaction commits after it.
+            let keys = ReadKeys::Range {
+                start: &region.start,
+                end: &region.end,
+            };
+            if view_at(&self.store, region, safe_point, keys).await.is_err() {
                 return Ok(NOT_SETTLED);
             }
             let Some(scan) = self.find_old_locks(region, safe_point, &running).await? else {

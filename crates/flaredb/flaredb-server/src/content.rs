@@ -14,10 +14,12 @@ use hearth_service::clock::now_s;
 use prost::Message;
 use tonic::{Request, Response, Status};
 
+use crate::decide::ReadKeys;
 use crate::mvcc::Mvcc;
 use crate::rows::Rows;
 use crate::store::{ReadView, Refusal, Store};
 use crate::tables::{StorageError, as_slices, key_bounds};
+use crate::txn::view_at;
 
 /// A page is complete once its keys and values reach this size.
 const MAX_PAGE_BYTES: usize = 1 << 20;
@@ -58,7 +60,17 @@ async fn read(store: &Store, access: &Access, request: ReadRequest) -> Result<Re
         }),
         ..Default::default()
     };
-    let view = store.read_view(Some(&context), access, mode).await?;
+    let view = match mode {
+        Mode::Raw => store.read_view(Some(&context), access, mode).await?,
+        Mode::Txn => {
+            let region = store.admit(Some(&context), access, mode)?;
+            let keys = ReadKeys::Range {
+                start: &request.start,
+                end: &request.end,
+            };
+            view_at(store, &region, request.ts, keys).await?
+        }
+    };
     store.check_keys(&view.region, [&request.start])?;
 
     // Read up to the nearest of three ends: the keyspace's, the request's and the region's.

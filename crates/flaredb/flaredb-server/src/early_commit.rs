@@ -1,8 +1,10 @@
-//! The second step of a prewrite that also commits: one-phase commit (1PC) or async commit. This module does
-//! no I/O.
+//! Completes a prewrite that also commits: one-phase commit (1PC) or async commit. This module does no I/O.
 //!
-//! After the prewrite's locks are applied, the store fetches a fresh timestamp. What happens next depends on
-//! whether that timestamp exceeds the request's `max_commit_ts`:
+//! Usually the leader chooses the timestamp and completes the commit in the prewrite's own log entry (see
+//! [`crate::decide`]). Where it cannot, or for a retry, a second round follows.
+//!
+//! For that round, the store fetches a fresh timestamp after the prewrite's locks are applied. What happens
+//! next depends on whether that timestamp exceeds the request's `max_commit_ts`:
 //!
 //! - Within the limit, 1PC commits the locks. Async commit seals them, which fixes their minimum commit
 //!   timestamp.
@@ -13,7 +15,7 @@
 
 use bytes::Bytes;
 use flaredb_client::wire::kvrpcpb as kv;
-use flaredb_core::txn::{Op, Prewrite};
+use flaredb_core::txn::{self, Change, Op, Prewrite, Reader};
 
 use crate::txn_record::{Commit, Rollback, TxnAction, TxnOutcome};
 
@@ -46,8 +48,25 @@ impl EarlyCommit {
         })
     }
 
-    fn is_late(&self, now_ts: u64) -> bool {
+    pub(crate) fn is_late(&self, now_ts: u64) -> bool {
         self.max_commit_ts != 0 && now_ts > self.max_commit_ts
+    }
+
+    /// Returns the changes and the outcome of prewriting and committing at `commit_ts` in one round.
+    pub(crate) fn complete<R: Reader>(
+        &self,
+        reader: &R,
+        mut prewritten: Vec<Change>,
+        commit_ts: u64,
+    ) -> Result<(Vec<Change>, TxnOutcome), R::Error> {
+        let mut outcome = TxnOutcome::default();
+        if self.is_async {
+            txn::seal_prewritten(&mut prewritten, commit_ts);
+            outcome.number = commit_ts;
+            return Ok((prewritten, outcome));
+        }
+        outcome.commit_ts = commit_ts;
+        Ok((txn::commit_prewritten(reader, prewritten, commit_ts)?, outcome))
     }
 
     /// Returns the command to propose for the fresh timestamp `now_ts`, or `None` if the client must fall

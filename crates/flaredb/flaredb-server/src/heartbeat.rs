@@ -3,6 +3,7 @@
 //! access and quotas.
 
 use std::collections::{BTreeMap, HashMap};
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -40,7 +41,7 @@ const BOOTSTRAP_POLL_INTERVAL: Duration = Duration::from_millis(300);
 /// Maximum number of log entries by which a replica may lag and still count as caught up.
 const MAX_LAG_ENTRIES: u64 = 100;
 /// The protocol feature level of this release (see `proto/flaredb`).
-const FEATURE_LEVEL: u32 = 2;
+const FEATURE_LEVEL: u32 = 3;
 /// Maximum number of region reports in one heartbeat. The rest follow in later heartbeats.
 const MAX_REPORTS: usize = 4096;
 
@@ -234,6 +235,9 @@ impl HeartbeatTask {
         let request = self.build_request(reports);
         let reply = self.pd.heartbeat(&request).await?;
 
+        if reply.leader_decisions {
+            self.store.may_decide.store(true, Ordering::Relaxed);
+        }
         let has_new_rules = reply.rules.is_some();
         if has_new_rules {
             // A newly elected placement driver always sends new rules. It does not know the regions' leaders

@@ -15,7 +15,8 @@
 //! 4. Access to a region is authorized by the region's keyspace, and a request never reads or writes keys
 //!    outside it.
 //! 5. No two replicas on this store hold the same key.
-//! 6. An error of the engine or the Raft log terminates the process.
+//! 6. A leader's decision takes effect only in the state in which it was made (see `decide`).
+//! 7. An error of the engine or the Raft log terminates the process.
 //!
 //! ```text
 //!   Tikv service --> Store::read_view / Store::write --> raft-host --> RegionMachine --> engine
@@ -29,6 +30,7 @@ mod collect;
 mod config;
 mod content;
 mod convert;
+mod decide;
 mod disk_space;
 mod early_commit;
 mod fields;

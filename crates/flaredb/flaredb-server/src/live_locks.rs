@@ -212,3 +212,47 @@ fn locks_in<'a>(
 ) -> impl DoubleEndedIterator<Item = (&'a Bytes, &'a Bytes)> {
     locks.range::<_, [u8]>(bounds(start, end))
 }
+
+#[cfg(test)]
+mod tests {
+    use kv_engine::MemoryDisk;
+
+    use super::*;
+
+    #[test]
+    fn the_map_equals_the_table_in_every_snapshot_and_after_a_restart() {
+        let engine = Engine::memory(&MemoryDisk::new());
+        let table = engine.keyspace("lock").unwrap();
+        let locks = LiveLocks::load(&engine, &table).unwrap();
+        let put = |key: &'static str| LockEdit::Put(key.into(), "lock".into());
+        let delete_range = |start: &'static str, end: &'static str| LockEdit::DeleteRange {
+            start: start.into(),
+            end: end.into(),
+        };
+        let batches = [
+            vec![put("a"), put("b"), put("c"), put("d"), put("e")],
+            vec![LockEdit::Delete("a".into()), delete_range("e", "b")],
+            vec![delete_range("b", "d"), put("c")],
+            vec![delete_range("e", "")],
+        ];
+        let mut snapshots = Vec::new();
+        for edits in batches {
+            let mut batch = TableBatch::default();
+            for edit in edits {
+                batch.edit_locks(&table, edit);
+            }
+            locks.write(&engine, batch).unwrap();
+            snapshots.push(locks.snapshot(&engine).unwrap());
+        }
+        let restarted = LiveLocks::load(&engine, &table).unwrap();
+        snapshots.push(restarted.snapshot(&engine).unwrap());
+
+        for (snapshot, expected) in snapshots.iter().zip(["abcde", "bcde", "cde", "cd", "cd"]) {
+            let in_memory: Vec<u8> = snapshot.locks(b"", b"").map(|(key, _)| key[0]).collect();
+            let stored = snapshot.range(&table, bounds(b"", b"")).unwrap();
+            let stored: Vec<u8> = stored.map(|pair| pair.unwrap().0[0]).collect();
+            assert_eq!(in_memory, expected.as_bytes());
+            assert_eq!(stored, expected.as_bytes());
+        }
+    }
+}

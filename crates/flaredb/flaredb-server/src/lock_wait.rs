@@ -53,6 +53,8 @@ impl LockReleases {
 /// Returns the start timestamps of the transactions whose locks the command may release.
 pub(crate) fn may_release(action: &TxnAction) -> Vec<u64> {
     match action {
+        // A one-phase commit releases the pessimistic locks on its keys.
+        TxnAction::Prewrite(request) => vec![request.start_ts],
         TxnAction::Commit(request) => vec![request.start_ts],
         TxnAction::Rollback(request) | TxnAction::Secondaries(request) => vec![request.start_ts],
         TxnAction::Cleanup(request) => vec![request.start_ts],
@@ -63,8 +65,7 @@ pub(crate) fn may_release(action: &TxnAction) -> Vec<u64> {
             .iter()
             .map(|decision| decision.start_ts)
             .collect(),
-        TxnAction::Prewrite(_)
-        | TxnAction::Claim(_)
+        TxnAction::Claim(_)
         | TxnAction::HeartBeat(_)
         | TxnAction::Seal(_)
         | TxnAction::Destroy(_)

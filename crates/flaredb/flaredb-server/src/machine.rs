@@ -17,7 +17,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use bytes::Bytes;
 use flaredb_core::merge::PendingMerge;
 use flaredb_core::raw::{RawValue, cas_succeeds};
-use flaredb_core::region::{Region, Replica};
+use flaredb_core::region::{Decider, Region, Replica};
 use flaredb_core::txn;
 use prost::Message;
 use raft_host::{
@@ -26,6 +26,7 @@ use raft_host::{
 };
 use tokio::sync::Notify;
 
+use crate::decide::Sessions;
 use crate::live_locks::TableBatch;
 use crate::load::Load;
 use crate::mvcc::{self, Mvcc};
@@ -35,7 +36,7 @@ use crate::record::{
 use crate::snapshot::{RegionSnapshotSink, RegionSnapshotSource};
 use crate::tables::{StorageError, Tables, as_slices};
 use crate::txn_apply::evaluate;
-use crate::txn_record::{Collect, TxnAction, TxnCommand, TxnOutcome};
+use crate::txn_record::{Appoint, Collect, Decision, TxnAction, TxnCommand, TxnOutcome};
 
 /// The value of a write counter when the size of the change is unknown. It exceeds every threshold, so the
 /// region is soon measured (scanned for its size) again.
@@ -48,6 +49,7 @@ pub(crate) struct RegionRegistry {
     regions: Mutex<BTreeMap<u64, RegionEntry>>,
     /// A flag for each state machine, set once its region has been merged into another.
     absorbed_flags: Mutex<BTreeMap<u64, Arc<AtomicBool>>>,
+    pub(crate) sessions: Sessions,
     /// Notified when a region is added (including by its first snapshot) or merged away.
     pub(crate) changed: Notify,
     /// Notified when a region is frozen for a merge.
@@ -124,8 +126,10 @@ impl RegionRegistry {
             .collect()
     }
 
-    /// Inserts or updates a region's description.
+    /// Inserts or updates a region's description. The decider is left out, because it is valid only together
+    /// with a snapshot of the data.
     pub(crate) fn set(&self, region: &Region) {
+        let region = &without_decider(region.clone());
         let mut regions = self.lock();
         if region.merging.is_some() {
             self.frozen.notify_one();
@@ -171,6 +175,7 @@ impl RegionRegistry {
     /// Records that a region was merged into another, which stops its state machine.
     fn mark_absorbed(&self, id: u64) {
         self.lock().remove(&id);
+        self.sessions.remove(id);
         self.lock_absorbed_flags()
             .entry(id)
             .or_default()
@@ -190,6 +195,7 @@ impl RegionRegistry {
     /// Removes all state of a region whose Raft group is being removed.
     fn remove(&self, id: u64) {
         self.lock().remove(&id);
+        self.sessions.remove(id);
         self.lock_absorbed_flags().remove(&id);
     }
 
@@ -202,6 +208,13 @@ impl RegionRegistry {
     pub(crate) fn invalidate_size(&self, id: u64) {
         let deleted_keys = 0;
         self.record_writes(id, UNKNOWN_AMOUNT, UNKNOWN_AMOUNT, deleted_keys);
+    }
+}
+
+fn without_decider(region: Region) -> Region {
+    Region {
+        decider: None,
+        ..region
     }
 }
 
@@ -235,7 +248,7 @@ enum RegionEvent {
     /// The region's epoch or merge state changed.
     Changed,
     /// This new region was split off.
-    SplitOff(Region),
+    SplitOff(Box<Region>),
     /// The region with this ID was merged into this one.
     Absorbed(u64),
 }
@@ -311,6 +324,13 @@ impl RegionMachine {
         region
     }
 
+    fn bug_applies_outdated_decisions(&self) -> bool {
+        #[cfg(feature = "planted-bugs")]
+        return self.planted == Some(crate::planted::PlantedBug::OutdatedDecision);
+        #[cfg(not(feature = "planted-bugs"))]
+        false
+    }
+
     fn bug_skips_restore_sync(&self) -> bool {
         #[cfg(feature = "planted-bugs")]
         return self.planted == Some(crate::planted::PlantedBug::UnsyncedRestore);
@@ -343,7 +363,7 @@ impl RegionMachine {
     fn apply_command(
         &mut self,
         data: &[u8],
-        index: u64,
+        entry: &Committed<'_>,
         pending: &mut PendingChanges,
     ) -> Result<Outcome, StorageError> {
         let command = Command::decode(data).map_err(|_| StorageError::Corrupt("entry of the log"))?;
@@ -358,11 +378,14 @@ impl RegionMachine {
             return Ok(Outcome::stale());
         }
 
-        // Every command but a raw write reads from the engine or changes the region. The earlier entries of
-        // this batch are therefore flushed before it.
-        let previous_index = index - 1;
+        // Before a command that reads from the engine or changes the region's version, the earlier entries of
+        // this batch are flushed.
+        let previous_index = entry.index - 1;
         let outcome = match command.action {
             Some(CommandAction::Raw(write)) => self.apply_raw_write(write, pending),
+            Some(CommandAction::Decision(decision)) => self.apply_decision(decision, pending)?,
+            Some(CommandAction::Appoint(appoint)) => self.apply_appointment(&appoint, entry, pending),
+            Some(CommandAction::FollowerRead(_)) => self.apply_follower_read(entry.index, pending),
             Some(CommandAction::Cas(cas)) => {
                 if !self.bug_cas_skips_flush() {
                     self.flush(pending, previous_index)?;
@@ -391,7 +414,15 @@ impl RegionMachine {
             }
             Some(CommandAction::Txn(command)) => {
                 self.flush(pending, previous_index)?;
-                self.apply_txn(command, pending)?
+                let outcome = self.apply_txn(command, pending)?;
+                // The command took no latches, so decisions that were made without its changes are outdated.
+                if !pending.batch.is_empty()
+                    && let Some(decider) = self.decider()
+                {
+                    let basis = entry.index;
+                    self.set_decider(Some(Decider { basis, ..decider }), pending);
+                }
+                outcome
             }
             None => {
                 return Err(StorageError::Corrupt(
@@ -502,6 +533,69 @@ impl RegionMachine {
         Ok(Outcome::default())
     }
 
+    fn decider(&self) -> Option<Decider> {
+        self.region.as_ref()?.decider
+    }
+
+    fn set_decider(&mut self, decider: Option<Decider>, pending: &mut PendingChanges) {
+        if let Some(region) = &mut self.region {
+            region.decider = decider;
+            self.tables.put_region(&mut pending.batch, region);
+        }
+    }
+
+    fn apply_appointment(
+        &mut self,
+        appoint: &Appoint,
+        entry: &Committed<'_>,
+        pending: &mut PendingChanges,
+    ) -> Outcome {
+        let current_appointment = self.decider().map_or(0, |decider| decider.appointed_at);
+        if appoint.term == entry.term && appoint.replaces == current_appointment {
+            let decider = Decider {
+                store: appoint.store,
+                term: appoint.term,
+                appointed_at: entry.index,
+                basis: entry.index,
+                sees_all_reads: true,
+            };
+            self.set_decider(Some(decider), pending);
+        }
+        Outcome::default()
+    }
+
+    fn apply_follower_read(&mut self, index: u64, pending: &mut PendingChanges) -> Outcome {
+        if let Some(decider) = self.decider().filter(|decider| decider.sees_all_reads) {
+            let decider = Decider {
+                basis: index,
+                sees_all_reads: false,
+                ..decider
+            };
+            self.set_decider(Some(decider), pending);
+        }
+        Outcome::default()
+    }
+
+    fn apply_decision(
+        &self,
+        decision: Decision,
+        pending: &mut PendingChanges,
+    ) -> Result<Outcome, StorageError> {
+        let is_current = self
+            .decider()
+            .is_some_and(|decider| decider.basis == decision.basis);
+        if !is_current && !self.bug_applies_outdated_decisions() {
+            return Ok(Outcome::default());
+        }
+        let (bytes, keys) = mvcc::stage(&self.tables, &mut pending.batch, decision.changes)?;
+        pending.written_bytes += bytes;
+        pending.written_keys += keys;
+        Ok(Outcome {
+            swapped: true,
+            ..Outcome::default()
+        })
+    }
+
     fn apply_txn(
         &mut self,
         command: TxnCommand,
@@ -547,7 +641,8 @@ impl RegionMachine {
             // One of the keys is outside the region.
             return Ok(Outcome::stale());
         };
-        let (bytes, keys) = mvcc::stage(&self.tables, &mut pending.batch, changes);
+        let changes = changes.into_iter().map(mvcc::encode_change);
+        let (bytes, keys) = mvcc::stage(&self.tables, &mut pending.batch, changes)?;
         pending.written_bytes += bytes;
         pending.written_keys += keys;
         Ok(Outcome {
@@ -568,7 +663,8 @@ impl RegionMachine {
         for key in &request.keys {
             let garbage = txn::collect(&mvcc, key, request.safe_point, remaining)?;
             remaining -= garbage.records;
-            mvcc::stage(&self.tables, &mut pending.batch, garbage.changes);
+            let changes = garbage.changes.into_iter().map(mvcc::encode_change);
+            mvcc::stage(&self.tables, &mut pending.batch, changes)?;
         }
         if let Some(region) = &mut self.region
             && region.collected < request.safe_point
@@ -597,13 +693,13 @@ impl RegionMachine {
         if region.replicas.iter().any(|r| r.learner) {
             return Outcome::refused("a region cannot be split while it has a learner");
         }
-        match region.split(&split.split_key, split.new_region_id) {
+        match without_decider(region.clone()).split(&split.split_key, split.new_region_id) {
             Err(error) => Outcome::refused(error),
             Ok((lower, upper)) => {
                 self.tables.put_region(&mut pending.batch, &lower);
                 self.tables.put_region(&mut pending.batch, &upper);
                 self.region = Some(lower);
-                pending.region_event = Some(RegionEvent::SplitOff(upper));
+                pending.region_event = Some(RegionEvent::SplitOff(Box::new(upper)));
                 Outcome::default()
             }
         }
@@ -625,7 +721,7 @@ impl RegionMachine {
             MergeStep::FenceOrThaw => Ok(region.thaw()),
         };
         let next = match transition {
-            Ok(next) => self.bug_forgets_merge(next),
+            Ok(next) => self.bug_forgets_merge(without_decider(next)),
             Err(error) => return Ok(Outcome::refused(error)),
         };
         pending.region_event = Some(RegionEvent::Changed);
@@ -682,10 +778,14 @@ impl RegionMachine {
         let mut responses = Vec::with_capacity(entries.len());
         let mut last_index = self.applied_index;
         for entry in entries {
+            // An appointment ends with its term. A former leader's decision can be forwarded into a later one.
+            if self.decider().is_some_and(|decider| decider.term != entry.term) {
+                self.set_decider(None, &mut pending);
+            }
             let mut response = Bytes::new();
             match entry.payload {
                 Payload::Command(data) => {
-                    let outcome = self.apply_command(data, entry.index, &mut pending)?;
+                    let outcome = self.apply_command(data, entry, &mut pending)?;
                     response = outcome.encode_to_vec().into();
                     if let Some(event) = pending.region_event.take() {
                         self.flush_and_publish(&mut pending, entry.index, &event)?;

@@ -15,6 +15,7 @@ use prost::Message;
 
 use crate::live_locks::{LockEdit, TableBatch, TableSnapshot};
 use crate::tables::{KeyBounds, StorageError, Tables, as_slices};
+use crate::txn_record::{StoredChange, TxnTable};
 
 /// Length of the timestamp that follows an encoded key.
 const TS_BYTES: usize = 8;
@@ -119,42 +120,72 @@ impl Reader for Mvcc<'_> {
     }
 }
 
+pub(crate) fn encode_change(change: Change) -> StoredChange {
+    let no_ts = 0;
+    let (table, key, ts, value) = match change {
+        Change::PutLock(key, lock) => (TxnTable::Lock, key, no_ts, Some(lock.encode_to_vec().into())),
+        Change::DeleteLock(key) => (TxnTable::Lock, key, no_ts, None),
+        Change::PutWrite(key, ts, write) => (TxnTable::Write, key, ts, Some(write.encode_to_vec().into())),
+        Change::DeleteWrite(key, ts) => (TxnTable::Write, key, ts, None),
+        Change::PutValue(key, ts, value) => (TxnTable::Value, key, ts, Some(value)),
+        Change::DeleteValue(key, ts) => (TxnTable::Value, key, ts, None),
+    };
+    StoredChange {
+        table: table.into(),
+        key,
+        ts,
+        value,
+    }
+}
+
 /// Adds the changes to a batch. Returns the number of bytes and of write records that they add.
-pub(crate) fn stage(tables: &Tables, batch: &mut TableBatch, changes: Vec<Change>) -> (u64, u64) {
+///
+/// Keys and values stay in memory, so they must not be slices of a larger buffer. Those that were decoded from
+/// a log entry are not.
+pub(crate) fn stage(
+    tables: &Tables,
+    batch: &mut TableBatch,
+    changes: impl IntoIterator<Item = StoredChange>,
+) -> Result<(u64, u64), StorageError> {
     let mut bytes = 0;
     let mut write_records = 0;
-    for change in changes {
-        match change {
-            Change::PutLock(key, lock) => tables.edit_locks(
-                batch,
-                LockEdit::Put(Bytes::copy_from_slice(&key), lock.encode_to_vec().into()),
-            ),
-            Change::DeleteLock(key) => {
-                tables.edit_locks(batch, LockEdit::Delete(Bytes::copy_from_slice(&key)))
+    for StoredChange {
+        table,
+        key,
+        ts,
+        value,
+    } in changes
+    {
+        let table = TxnTable::try_from(table)
+            .map_err(|_| StorageError::Corrupt("entry of the log (a later release wrote it)"))?;
+        let keyspace = match table {
+            TxnTable::Write => &tables.write,
+            TxnTable::Value => &tables.default,
+            TxnTable::Lock => {
+                let edit = match value {
+                    Some(lock) => LockEdit::Put(key, lock),
+                    None => LockEdit::Delete(key),
+                };
+                tables.edit_locks(batch, edit);
+                continue;
             }
-            Change::PutWrite(key, ts, write) => {
-                let record = write.encode_to_vec();
-                bytes += (key.len() + record.len()) as u64;
-                write_records += 1;
-                batch.put(&tables.write, encode_versioned_key(&key, ts), record);
-            }
-            Change::DeleteWrite(key, ts) => batch.delete(&tables.write, encode_versioned_key(&key, ts)),
-            Change::PutValue(key, ts, value) => {
-                bytes += (key.len() + value.len()) as u64;
-                // Copy the value: the engine may retain it, and it is a slice of the whole request.
-                batch.put(&tables.default, encode_versioned_key(&key, ts), value.to_vec());
-            }
-            Change::DeleteValue(key, ts) => batch.delete(&tables.default, encode_versioned_key(&key, ts)),
-        }
+        };
+        let Some(value) = value else {
+            batch.delete(keyspace, encode_versioned_key(&key, ts));
+            continue;
+        };
+        bytes += (key.len() + value.len()) as u64;
+        write_records += u64::from(table == TxnTable::Write);
+        batch.put(keyspace, encode_versioned_key(&key, ts), value);
     }
-    (bytes, write_records)
+    Ok((bytes, write_records))
 }
 
 /// Applies changes without a state machine.
 #[cfg(test)]
 pub(crate) fn write_changes(tables: &Tables, changes: Vec<Change>) {
     let mut batch = TableBatch::default();
-    stage(tables, &mut batch, changes);
+    stage(tables, &mut batch, changes.into_iter().map(encode_change)).unwrap();
     tables.write_batch(batch).unwrap();
 }
 

@@ -20,4 +20,10 @@ pub enum PlantedBug {
     /// An async commit that exceeds its `max_commit_ts` is left for the client to commit, while readers roll
     /// it back.
     LateSealFallsBack,
+    /// A leader's decision is applied in another term, or after anything else that outdates it.
+    OutdatedDecision,
+    /// A read on the leader does not raise the highest read timestamp.
+    UntrackedRead,
+    /// A follower serves a read while the leader goes on choosing commit timestamps.
+    UntrackedFollowerRead,
 }

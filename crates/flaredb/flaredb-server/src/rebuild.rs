@@ -90,6 +90,7 @@ fn replace(tables: &Tables, new: &[Region], old: &[Region]) -> Result<(), Storag
         let collected = overlapping.map(|replica| replica.collected).max().unwrap_or(0);
         let replacement = Region {
             collected,
+            decider: None,
             ..region.clone()
         };
         tables.put_region(&mut batch, &replacement);

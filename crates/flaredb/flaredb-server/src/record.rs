@@ -5,7 +5,7 @@ use bytes::Bytes;
 use flaredb_core::merge::PendingMerge;
 use flaredb_core::region::Region;
 
-use crate::txn_record::{TxnCommand, TxnOutcome};
+use crate::txn_record::{Appoint, Decision, TxnCommand, TxnOutcome};
 
 /// One entry of a region's log.
 #[derive(Clone, PartialEq, prost::Message)]
@@ -16,7 +16,7 @@ pub(crate) struct Command {
     /// The proposer's clock in Unix seconds. All replicas use this time to decide which values have expired.
     #[prost(uint64, tag = "2")]
     pub(crate) now_s: u64,
-    #[prost(oneof = "CommandAction", tags = "3, 4, 5, 6, 7, 8, 9, 10, 11")]
+    #[prost(oneof = "CommandAction", tags = "3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14")]
     pub(crate) action: Option<CommandAction>,
 }
 
@@ -54,6 +54,14 @@ pub(crate) enum CommandAction {
     /// Unfreezes the region, aborting its merge.
     #[prost(message, tag = "11")]
     Thaw(Empty),
+    /// This variant and the following ones require a finalized upgrade (see [`crate::decide`]).
+    #[prost(message, tag = "12")]
+    Appoint(Appoint),
+    #[prost(message, tag = "13")]
+    Decision(Decision),
+    /// Stops the leader from choosing commit timestamps, because a follower serves a read.
+    #[prost(message, tag = "14")]
+    FollowerRead(Empty),
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
@@ -123,7 +131,7 @@ pub(crate) struct Outcome {
     /// outside it.
     #[prost(bool, tag = "1")]
     pub(crate) stale: bool,
-    /// Whether a compare-and-swap succeeded.
+    /// Whether a compare-and-swap succeeded. A decision is one too: it compares its basis.
     #[prost(bool, tag = "2")]
     pub(crate) swapped: bool,
     /// The value that a compare-and-swap found.

@@ -159,6 +159,7 @@ pub fn run(config: Config, tasks: Tasks) -> RoleFuture<ServerError> {
             metrics: Metrics::default(),
             waiters: Waiters::default(),
             writes: WriteGate::new(),
+            may_decide: false.into(),
             checked_keys: AtomicU64::new(0),
         });
         // The IDs by which this store identifies itself to other stores.

@@ -2,7 +2,7 @@
 //! log.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use bytes::Bytes;
 use flaredb_client::wire::errorpb;
@@ -90,6 +90,8 @@ pub(crate) struct StoreInner {
     pub(crate) waiters: Waiters,
     /// Tracks the writes in flight, and refuses new ones at shutdown.
     pub(crate) writes: WriteGate,
+    /// Set once the placement driver has reported that leaders may decide transactions.
+    pub(crate) may_decide: AtomicBool,
     /// Number of keys seen in requests, which drives the sampling.
     pub(crate) checked_keys: AtomicU64,
 }
@@ -236,7 +238,7 @@ impl Store {
     }
 
     /// Returns a linearizable view of the region: it includes every write acknowledged before the call. Fails
-    /// if the region's version changes in the meantime.
+    /// if the region's version changes in the meantime. A read at a timestamp needs [`crate::txn::view_at`].
     pub(crate) async fn read_view(
         &self,
         context: Option<&Context>,
@@ -244,17 +246,21 @@ impl Store {
         mode: Mode,
     ) -> Result<ReadView, Refusal> {
         let admitted = self.admit(context, access, mode)?;
-        let id = admitted.id;
-        match self.raft.read_barrier(id).await {
-            Ok(()) => {}
-            Err(ReadError::TimedOut { leader }) => {
-                return Err(convert::not_leader(id, self.leader_hint(leader)).into());
-            }
-            Err(ReadError::Busy) => return Err(convert::busy("too many pending reads").into()),
-            Err(ReadError::NoGroup(_)) => return Err(convert::region_not_found(id).into()),
-            Err(ReadError::Stopped) => return Err(Status::unavailable("the store is shutting down").into()),
-        }
+        self.read_barrier(admitted.id).await?;
         self.snapshot_of(&admitted)
+    }
+
+    /// Waits until this store has applied every write to the region that was acknowledged before the call.
+    pub(crate) async fn read_barrier(&self, id: u64) -> Result<(), Refusal> {
+        match self.raft.read_barrier(id).await {
+            Ok(()) => Ok(()),
+            Err(ReadError::TimedOut { leader }) => {
+                Err(convert::not_leader(id, self.leader_hint(leader)).into())
+            }
+            Err(ReadError::Busy) => Err(convert::busy("too many pending reads").into()),
+            Err(ReadError::NoGroup(_)) => Err(convert::region_not_found(id).into()),
+            Err(ReadError::Stopped) => Err(Status::unavailable("the store is shutting down").into()),
+        }
     }
 
     /// Returns a view of the locally applied state, without a read barrier. The region's version is checked

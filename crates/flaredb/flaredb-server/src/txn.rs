@@ -1,8 +1,8 @@
 //! Handlers for the transactional RPCs that write through the Raft log.
 //!
-//! Stores of different releases apply the same entries, even after a downgrade, so the meaning of an entry
-//! must never change. The leader implements newer kvproto features by combining several entries with reads of
-//! keys that the transaction has locked.
+//! Until an upgrade is finalized, stores of different releases evaluate the same commands, so the meaning of a
+//! command must not change. The leader implements newer kvproto features by combining several commands with
+//! reads of keys that the transaction has locked.
 //!
 //! An async commit *seals* each lock after its prewrite, and is committed once all its locks are sealed.
 //! kvproto shows a sealed lock as `use_async_commit`. Its requests call timestamps *versions*.
@@ -20,20 +20,22 @@ use flaredb_core::txn::{CheckStatus, Reader};
 use futures::stream::{self, StreamExt};
 use tonic::Status;
 
+use crate::decide::{self, ReadKeys};
+use crate::early_commit::EarlyCommit;
 use crate::lock_wait;
-use crate::record::{CommandAction, KeyRange};
-use crate::store::{Refusal, Store};
-use crate::txn_record::{
-    Cleanup, Commit, HeartBeat, Resolve, Rollback, TxnAction, TxnCommand, TxnDecision, TxnOutcome,
-};
+use crate::record::KeyRange;
+use crate::store::{ReadView, Refusal, Store};
+use crate::txn_record::{Cleanup, Commit, HeartBeat, Resolve, Rollback, TxnAction, TxnDecision, TxnOutcome};
 
 mod pessimistic;
 mod prewrite;
 mod read;
+mod replica;
 
 pub(crate) use pessimistic::{pessimistic_lock, pessimistic_rollback};
 pub(crate) use prewrite::prewrite;
 pub(crate) use read::{batch_get, get, scan, scan_lock};
+use replica::LocalReplica;
 
 /// Maximum number of passes that [`destroy_range`] makes over the regions of a range.
 const MAX_DESTROY_PASSES: usize = 64;
@@ -42,20 +44,38 @@ const DESTROY_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// Maximum number of regions that are emptied concurrently.
 const MAX_CONCURRENT_DESTROYS: usize = 256;
 
-/// Proposes a transaction command and waits until it is applied. The command may have released locks, so the
-/// requests that wait for those locks are then woken.
+/// Runs a transaction command and waits until its changes are applied.
 pub(crate) async fn propose_txn(
     store: &Store,
     region: &Region,
     action: TxnAction,
 ) -> Result<TxnOutcome, Refusal> {
+    let early_commit = None;
+    execute(store, region, action, early_commit).await
+}
+
+/// See [`decide::execute`]. The command may have released locks, so the requests that wait for those locks are
+/// then woken.
+async fn execute(
+    store: &Store,
+    region: &Region,
+    action: TxnAction,
+    early_commit: Option<&EarlyCommit>,
+) -> Result<TxnOutcome, Refusal> {
     let releasing_txns = lock_wait::may_release(&action);
-    let command = TxnCommand { action: Some(action) };
-    let outcome = store.write(region, CommandAction::Txn(command)).await?;
+    let outcome = decide::execute(&LocalReplica { store, region }, action, early_commit).await?;
     store.waiters.releases.notify(&releasing_txns);
-    outcome
-        .txn
-        .ok_or_else(|| Status::internal("the state machine did not answer").into())
+    Ok(outcome)
+}
+
+/// Returns a view for reading `keys` at `ts`; see [`decide::view_at`].
+pub(crate) async fn view_at(
+    store: &Store,
+    region: &Region,
+    ts: u64,
+    keys: ReadKeys<'_>,
+) -> Result<ReadView, Refusal> {
+    decide::view_at(&LocalReplica { store, region }, ts, keys).await
 }
 
 /// Returns the request's region, if the store may serve it to this caller and it contains all `keys`.

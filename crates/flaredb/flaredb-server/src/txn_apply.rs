@@ -1,6 +1,5 @@
-//! Applies transaction commands by evaluating the rules of `flaredb_core::txn` against the state before the
-//! command. Every replica applies the same commands in the same order, one at a time, so no latches are
-//! needed.
+//! Evaluates a transaction command by the rules of `flaredb_core::txn`. Either the leader does that under its
+//! latches, or every replica does it while it applies the command (see [`crate::decide`]).
 //!
 //! `Claim` and `Unclaim` take and release pessimistic locks. `Seal` fixes the minimum commit timestamp of an
 //! async commit's locks. An outcome's `number` holds a different value for each kind of command.
@@ -41,10 +40,7 @@ pub(crate) fn evaluate(
         return Ok(Some(failed(too_old(region, start_ts))));
     }
     let evaluation = match action {
-        TxnAction::Prewrite(request) => match txn::prewrite(mvcc, request)? {
-            Ok(changes) => succeeded(changes),
-            Err(errors) => failed_all(&errors),
-        },
+        TxnAction::Prewrite(request) => prewrite(mvcc, region, request)?,
         TxnAction::Commit(request) => commit(mvcc, region, request)?,
         TxnAction::Seal(request) => {
             match txn::seal(mvcc, &request.keys, request.start_ts, request.commit_ts)? {
@@ -74,6 +70,20 @@ pub(crate) fn evaluate(
         TxnAction::Destroy(_) | TxnAction::Collect(_) => succeeded(Vec::new()),
     };
     Ok(Some(evaluation))
+}
+
+fn prewrite(mvcc: &Mvcc<'_>, region: &Region, request: &txn::Prewrite) -> Result<Evaluation, StorageError> {
+    // For the previous release, a commit at the start timestamp is a conflict. All replicas must agree, so the
+    // exact rule needs a decider, which only a finalized cluster has.
+    let result = if region.decider.is_some() {
+        txn::prewrite_with_conflicts_since(mvcc, request, request.start_ts.saturating_add(1))?
+    } else {
+        txn::prewrite(mvcc, request)?
+    };
+    Ok(match result {
+        Ok(changes) => succeeded(changes),
+        Err(errors) => failed_all(&errors),
+    })
 }
 
 fn cleanup(mvcc: &Mvcc<'_>, request: &Cleanup) -> Result<Evaluation, StorageError> {
@@ -162,7 +172,7 @@ fn check_status(mvcc: &Mvcc<'_>, request: &txn::CheckStatus) -> Result<Evaluatio
     Ok((status.changes, outcome))
 }
 
-fn keys_of(action: &TxnAction) -> Vec<&Bytes> {
+pub(crate) fn keys_of(action: &TxnAction) -> Vec<&Bytes> {
     match action {
         TxnAction::Prewrite(request) => request.mutations.iter().map(|m| &m.key).collect(),
         TxnAction::Commit(request) | TxnAction::Seal(request) => request.keys.iter().collect(),

@@ -49,6 +49,53 @@ pub(crate) enum TxnAction {
     Collect(Collect),
 }
 
+/// Makes a region's leader its decider.
+#[derive(Clone, PartialEq, prost::Message)]
+pub(crate) struct Appoint {
+    #[prost(uint64, tag = "1")]
+    pub(crate) store: u64,
+    /// The term in which `store` leads. An entry of another term has no effect.
+    #[prost(uint64, tag = "2")]
+    pub(crate) term: u64,
+    /// The appointment that this one replaces, or 0 for none. With any other, the entry has no effect, so
+    /// concurrent requests do not replace each other's appointments.
+    #[prost(uint64, tag = "3")]
+    pub(crate) replaces: u64,
+}
+
+/// The changes of a transaction command that the leader has evaluated.
+#[derive(Clone, PartialEq, prost::Message)]
+pub(crate) struct Decision {
+    /// See [`flaredb_core::region::Decider::basis`].
+    #[prost(uint64, tag = "1")]
+    pub(crate) basis: u64,
+    #[prost(message, repeated, tag = "2")]
+    pub(crate) changes: Vec<StoredChange>,
+}
+
+/// A [`flaredb_core::txn::Change`] whose value is encoded as its table stores it.
+#[derive(Clone, PartialEq, prost::Message)]
+pub(crate) struct StoredChange {
+    #[prost(enumeration = "TxnTable", tag = "1")]
+    pub(crate) table: i32,
+    #[prost(bytes = "bytes", tag = "2")]
+    pub(crate) key: Bytes,
+    /// The timestamp of the version. A lock has none.
+    #[prost(uint64, tag = "3")]
+    pub(crate) ts: u64,
+    /// `None` for a deletion.
+    #[prost(bytes = "bytes", optional, tag = "4")]
+    pub(crate) value: Option<Bytes>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, prost::Enumeration)]
+#[repr(i32)]
+pub(crate) enum TxnTable {
+    Lock = 0,
+    Write = 1,
+    Value = 2,
+}
+
 /// Removes records that are invisible to every read at or after the safe point.
 #[derive(Clone, PartialEq, prost::Message)]
 pub(crate) struct Collect {
@@ -164,6 +211,11 @@ impl TxnOutcome {
     /// After a prewrite: the minimum commit timestamp of an async commit, or 0 for any other commit.
     pub(crate) fn min_commit_ts(&self) -> u64 {
         self.number
+    }
+
+    /// After a prewrite: whether it has also completed its one-phase or async commit.
+    pub(crate) fn has_committed_early(&self) -> bool {
+        self.commit_ts != 0 || self.min_commit_ts() != 0
     }
 
     /// After a pessimistic lock: the `for_update_ts` of the lock that was written, or 0 if none was.

@@ -4,7 +4,9 @@
 use std::time::{Duration, Instant};
 
 use flaredb_client::wire::kvrpcpb as kv;
+use flaredb_client::wire::tikvpb::tikv_client::TikvClient;
 use flaredb_client::{DEFAULT, Mode, Raw};
+use hearth_service::client::{ChannelOptions, channel};
 
 use crate::common;
 use crate::common::txn::{NO_WAIT, Txn, put};
@@ -30,6 +32,56 @@ async fn one_phase_commit_lock_waits_and_deadlock_detection_work() {
     check_lock_waits(&db).await;
     check_read_at_max_timestamp(&db).await;
     check_single_key_operations(&cluster, &db).await;
+    cluster.assert_alive();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn leaders_choose_commit_timestamps_only_after_finalization() {
+    let mut cluster = Cluster::start(&Options {
+        is_finalized: false,
+        ..Options::default()
+    });
+    drop(cluster.raw("tenant/a", "DEFAULT").await);
+    let db = Txn::new(&cluster);
+    // A timestamp from the placement driver is later than every one that it has issued before.
+    let commits_without_the_driver = async || {
+        let start_ts = db.now().await;
+        db.now().await;
+        let issued_ts = db.now().await;
+        db.commit_one_phase(&[put("c", "1")], start_ts).await.unwrap() <= issued_ts
+    };
+    check_one_phase_commit(&db).await;
+    assert!(!commits_without_the_driver().await);
+
+    // A new leader of the placement drivers reads the level at once.
+    cluster.finalize();
+    cluster.pd.kill();
+    cluster.pd.start();
+    common::until("a leader chooses a commit timestamp", commits_without_the_driver).await;
+
+    // A commit follows a read on any replica.
+    let key = common::txn::key("c");
+    for address in &cluster.store_addresses {
+        let start_ts = db.now().await;
+        let read_ts = db.now().await;
+        let identity = cluster.identity("tenant/a");
+        let stub = TikvClient::new(channel(address, Some(&identity), &ChannelOptions::default()).unwrap());
+        let read = |_, context| {
+            let request = kv::GetRequest {
+                context: Some(kv::Context {
+                    replica_read: true,
+                    ..context
+                }),
+                key: key.clone(),
+                version: read_ts,
+                ..Default::default()
+            };
+            let mut stub = stub.clone();
+            async move { Ok((stub.kv_get(request).await?.into_inner().region_error, ())) }
+        };
+        db.call(&key, read).await;
+        assert!(db.commit_one_phase(&[put("c", "2")], start_ts).await.unwrap() > read_ts);
+    }
     cluster.assert_alive();
 }
 

@@ -29,6 +29,7 @@ async fn stores_upgrade_from_the_previous_release_and_roll_back_without_a_lost_w
     let mut cluster = Cluster::prepare(&Options {
         keep_log_entries: RETAINED_LOG_ENTRIES as u64,
         sweep_ms: 1_000,
+        is_finalized: false,
         ..Options::default()
     });
     for store in &mut cluster.stores {

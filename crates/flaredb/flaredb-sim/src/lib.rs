@@ -63,6 +63,9 @@ impl Bug {
             Bug::Machine(PlantedBug::ReadPastLocks) => stores::Bug::ReadPastLocks.name(),
             Bug::Machine(PlantedBug::CommitInThePast) => stores::Bug::CommitInThePast.name(),
             Bug::Machine(PlantedBug::LateSealFallsBack) => stores::Bug::LateSealFallsBack.name(),
+            Bug::Machine(PlantedBug::OutdatedDecision) => stores::Bug::OutdatedDecision.name(),
+            Bug::Machine(PlantedBug::UntrackedRead) => stores::Bug::UntrackedRead.name(),
+            Bug::Machine(PlantedBug::UntrackedFollowerRead) => stores::Bug::UntrackedFollowerRead.name(),
             Bug::LowerLayer(bug) => bug.name(),
         }
     }

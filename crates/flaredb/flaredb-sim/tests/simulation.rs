@@ -40,6 +40,19 @@ fn planted_state_machine_bugs_are_found() {
 }
 
 #[test]
+fn planted_bugs_of_a_deciding_leader_are_found() {
+    use flaredb_sim::stores::{self, Bug};
+
+    let store_count = 3;
+    for (bug, budget) in Bug::ALL {
+        if matches!(bug, Bug::OutdatedDecision | Bug::UntrackedRead) {
+            let report = stores::find_bug(bug, FIRST_SEED, budget, store_count).unwrap();
+            assert!(report.is_some(), "{} was not found in {budget} seeds", bug.name());
+        }
+    }
+}
+
+#[test]
 fn regression_seeds_pass() {
     // Pairs of a seed and a number of stores, each with the bug that it once found.
     let regressions = [

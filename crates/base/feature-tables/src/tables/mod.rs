@@ -3,6 +3,7 @@
 use crate::Feature;
 
 pub mod aegis;
+pub mod flaredb;
 pub mod flashdns;
 pub mod monitor;
 pub mod plasmavmc;
@@ -13,7 +14,7 @@ pub const SERVICES: &[(&str, &[Feature])] = &[
     ("all", shared::TABLE),
     ("Aegis", aegis::TABLE),
     ("Chainfire", &[]),
-    ("FlareDB", &[]),
+    ("FlareDB", flaredb::TABLE),
     ("FlashDNS", flashdns::TABLE),
     ("Kindling", &[]),
     ("monitor", monitor::TABLE),

@@ -28,7 +28,7 @@ pub(super) fn write_for_lock(lock: &Lock) -> Write {
 }
 
 /// Replaces `lock` with a write record at `commit_ts`.
-fn commit_lock<R: Reader>(
+pub(super) fn commit_lock<R: Reader>(
     reader: &R,
     key: &Bytes,
     lock: &Lock,

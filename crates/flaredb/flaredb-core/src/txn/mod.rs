@@ -22,6 +22,8 @@
 //! 2. The locks are sealed with a timestamp that was issued after they became visible to readers.
 //! 3. The commit timestamp is the highest seal timestamp, so it is later than any read that missed a lock.
 //!
+//! A leader that knows the highest read timestamp does all three at once ([`seal_prewritten`]).
+//!
 //! The primary's lock lists the secondary keys, so a client that meets a lock can recover the outcome
 //! ([`check_secondaries`]). If all locks are sealed, the transaction is committed. A missing or unsealed lock
 //! is rolled back, which makes its seal, and with it the transaction, fail. Sealed locks never expire.
@@ -32,6 +34,7 @@
 
 mod collect;
 mod commit;
+mod one_round;
 mod pessimistic;
 mod prewrite;
 mod read;
@@ -43,8 +46,9 @@ use bytes::Bytes;
 
 pub use collect::{GarbageCounter, GcChanges, collect};
 pub use commit::{cleanup, commit, committed_at, resolve, rollback};
+pub use one_round::{commit_prewritten, lowest_commit_ts, seal_prewritten};
 pub use pessimistic::{AcquiredLocks, PessimisticLock, pessimistic_lock, pessimistic_rollback};
-pub use prewrite::{Mutation, Op, Prewrite, changed_since, prewrite, seal};
+pub use prewrite::{Mutation, Op, Prewrite, changed_since, prewrite, prewrite_with_conflicts_since, seal};
 pub use read::{Isolation, ReadOptions, blocks_read, get, last_change, read};
 pub use status::{
     CheckStatus, PrimaryStatus, SecondariesStatus, StatusAction, check_secondaries, check_status, heartbeat,

@@ -75,10 +75,22 @@ pub fn prewrite<R: Reader>(
     reader: &R,
     request: &Prewrite,
 ) -> Result<Result<Vec<Change>, Vec<KeyError>>, R::Error> {
+    prewrite_with_conflicts_since(reader, request, request.start_ts)
+}
+
+/// Like [`prewrite`], but only commits at or after `conflicts_since` are write conflicts.
+///
+/// A commit timestamp that a leader has chosen can equal the start timestamp of a later transaction. That
+/// transaction reads the commit, so it does not conflict with it.
+pub fn prewrite_with_conflicts_since<R: Reader>(
+    reader: &R,
+    request: &Prewrite,
+    conflicts_since: u64,
+) -> Result<Result<Vec<Change>, Vec<KeyError>>, R::Error> {
     let mut changes = Vec::new();
     let mut errors = Vec::new();
     for mutation in &request.mutations {
-        match prewrite_key(reader, request, mutation, &mut changes)? {
+        match prewrite_key(reader, request, mutation, conflicts_since, &mut changes)? {
             Ok(()) => {}
             Err(error) => errors.push(error),
         }
@@ -94,6 +106,7 @@ fn prewrite_key<R: Reader>(
     reader: &R,
     request: &Prewrite,
     mutation: &Mutation,
+    conflicts_since: u64,
     out: &mut Vec<Change>,
 ) -> Result<Result<(), KeyError>, R::Error> {
     let key = &mutation.key;
@@ -111,7 +124,7 @@ fn prewrite_key<R: Reader>(
         Some(lock) if lock.kind() != LockKind::Pessimistic => return Ok(Ok(())),
         // The transaction holds a pessimistic lock, which is replaced below.
         Some(_) => {}
-        None => match check_unlocked_key(reader, request, mutation)? {
+        None => match check_unlocked_key(reader, request, mutation, conflicts_since)? {
             UnlockedKey::Writable => {}
             UnlockedKey::AlreadyCommitted => return Ok(Ok(())),
             UnlockedKey::Conflict(error) => return Ok(Err(error)),
@@ -210,6 +223,7 @@ fn check_unlocked_key<R: Reader>(
     reader: &R,
     request: &Prewrite,
     mutation: &Mutation,
+    conflicts_since: u64,
 ) -> Result<UnlockedKey, R::Error> {
     let key = &mutation.key;
     let Some((commit_ts, newest)) = reader.write(key, u64::MAX)? else {
@@ -222,9 +236,7 @@ fn check_unlocked_key<R: Reader>(
         TxnRecord::Committed(_) => return Ok(UnlockedKey::AlreadyCommitted),
         TxnRecord::RolledBack => ConflictReason::SelfRolledBack,
         // The only newer records are rollbacks of other transactions, which are not conflicts.
-        TxnRecord::Missing
-            if newest.kind() == WriteKind::Rollback && !changed_since(reader, key, request.start_ts)? =>
-        {
+        TxnRecord::Missing if !changed_since(reader, key, conflicts_since)? => {
             return Ok(UnlockedKey::Writable);
         }
         TxnRecord::Missing => ConflictReason::Optimistic,

@@ -7,13 +7,17 @@ use bytes::Bytes;
 use flaredb_client::wire::kvrpcpb as kv;
 use flaredb_core::txn::{self, CheckStatus, PessimisticLock, Prewrite};
 use prost::Message;
+use tonic::Status;
 
 use super::{PlantedBug, SimulatedStore};
+use crate::decide::{self, ReadKeys, Release, Replica, Sessions};
 use crate::early_commit::EarlyCommit;
 use crate::mvcc::Mvcc;
 use crate::record::{Command, CommandAction, Outcome};
+use crate::store::{ReadView, Refusal};
+use crate::tables::Tables;
 use crate::txn_apply::error_to_wire;
-use crate::txn_record::{Commit, Resolve, Rollback, TxnAction, TxnCommand, TxnDecision, TxnOutcome};
+use crate::txn_record::{Commit, Resolve, Rollback, TxnAction, TxnDecision, TxnOutcome};
 
 /// A kvproto request for one key. It is safe to repeat.
 #[derive(Clone, Debug)]
@@ -55,30 +59,112 @@ pub struct TxnCallResponse {
     pub is_pushed: bool,
 }
 
-/// The leader of a region, as one request sees it. A result of `None` means that there was no response.
-pub trait Leader {
+/// Interval at which a request checks whether the latches that it waits for have been released.
+const LATCH_POLL_MS: u64 = 2;
+/// Number of such checks after which the request gives up.
+const MAX_LATCH_POLLS: u32 = 250;
+
+/// The Raft host of the store that serves a request. A result of `None` or `false` means that there was no
+/// response.
+pub trait Host {
+    /// Returns the current term if the store leads the request's region.
+    fn leader_term(&self) -> Option<u64>;
     /// Proposes a log entry and returns the state machine's response.
     fn propose(&self, entry: Bytes) -> impl Future<Output = Option<Bytes>>;
-    /// Waits for a read barrier and returns the store to read from.
-    fn read_barrier(&self) -> impl Future<Output = Option<SimulatedStore>>;
+    fn read_barrier(&self) -> impl Future<Output = bool>;
     /// Fetches a timestamp from the placement driver.
     fn timestamp(&self) -> impl Future<Output = u64>;
+    /// Sleeps for `ms` milliseconds.
+    fn pause(&self, ms: u64) -> impl Future<Output = ()>;
 }
 
 /// A request that a store has admitted.
 #[derive(Debug)]
-pub struct Request<L> {
-    /// The leader that serves the request.
-    pub leader: L,
+pub struct Request<H> {
+    pub store: SimulatedStore,
+    pub host: H,
     /// The region's ID.
     pub region: u64,
     /// The region's version when the store admitted the request. At another version, the request fails.
     pub version: u64,
-    /// The bug to inject, if any.
-    pub planted: Option<PlantedBug>,
+    /// Whether the store knows that the cluster's upgrade is finalized.
+    pub may_decide: bool,
 }
 
-impl<L: Leader> Request<L> {
+impl<H: Host> Replica for Request<H> {
+    const TWO_ROUND_COMMITS: u32 = 2;
+
+    fn store_id(&self) -> u64 {
+        self.store.store
+    }
+
+    fn region_id(&self) -> u64 {
+        self.region
+    }
+
+    fn tables(&self) -> &Tables {
+        &self.store.tables
+    }
+
+    fn sessions(&self) -> &Sessions {
+        &self.store.registry.sessions
+    }
+
+    fn may_decide(&self) -> bool {
+        self.may_decide
+    }
+
+    fn leader_term(&self) -> Result<u64, Refusal> {
+        self.host.leader_term().ok_or_else(region_error)
+    }
+
+    fn view(&self) -> Result<ReadView, Refusal> {
+        let snapshot = self.tables().snapshot()?;
+        let region = self.tables().region_in(&snapshot, self.region)?;
+        let region = region.filter(|region| region.epoch.version == self.version);
+        let region = region.ok_or_else(region_error)?;
+        Ok(ReadView { snapshot, region })
+    }
+
+    async fn propose(&self, action: CommandAction) -> Result<Outcome, Refusal> {
+        let command = Command {
+            version: self.version,
+            now_s: 1,
+            action: Some(action),
+        };
+        let response = self.host.propose(command.encode_to_vec().into()).await;
+        match response.and_then(|response| Outcome::decode(response).ok()) {
+            None => Err(Status::deadline_exceeded("the outcome is unknown").into()),
+            Some(outcome) if outcome.stale => Err(region_error()),
+            Some(outcome) => Ok(outcome),
+        }
+    }
+
+    async fn read_barrier(&self) -> Result<(), Refusal> {
+        let has_passed = self.host.read_barrier().await;
+        has_passed.then_some(()).ok_or_else(region_error)
+    }
+
+    async fn timestamp(&self) -> Result<u64, Refusal> {
+        Ok(self.host.timestamp().await)
+    }
+
+    async fn wait_for(&self, release: &Release) -> bool {
+        for _ in 0..MAX_LATCH_POLLS {
+            self.host.pause(LATCH_POLL_MS).await;
+            if release.has_happened() {
+                return true;
+            }
+        }
+        false
+    }
+}
+
+fn region_error() -> Refusal {
+    Refusal::Region(Box::default())
+}
+
+impl<H: Host> Request<H> {
     /// Serves a call. Returns `None` if there is no response or a region error.
     pub async fn serve(&self, key: &Bytes, call: TxnCall) -> Option<TxnCallResponse> {
         let keys = vec![key.clone()];
@@ -107,21 +193,18 @@ impl<L: Leader> Request<L> {
     }
 
     async fn propose_txn(&self, action: TxnAction) -> Option<TxnOutcome> {
-        let command = Command {
-            version: self.version,
-            now_s: 1,
-            action: Some(CommandAction::Txn(TxnCommand { action: Some(action) })),
-        };
-        let response = self.leader.propose(command.encode_to_vec().into()).await?;
-        Outcome::decode(response).ok()?.txn
+        let early_commit = None;
+        decide::execute(self, action, early_commit).await.ok()
     }
 
     /// Writes the locks, and then completes an early commit as the real handler does.
     async fn prewrite(&self, prewrite: Prewrite, one_phase: bool, max_commit_ts: u64) -> Option<TxnOutcome> {
         let early_commit = EarlyCommit::for_prewrite(&prewrite, one_phase, max_commit_ts);
         let start_ts = prewrite.start_ts;
-        let prewritten = self.propose_txn(TxnAction::Prewrite(prewrite)).await?;
-        if !prewritten.errors.is_empty() {
+        let prewritten = decide::execute(self, TxnAction::Prewrite(prewrite), early_commit.as_ref())
+            .await
+            .ok()?;
+        if !prewritten.errors.is_empty() || prewritten.has_committed_early() {
             return Some(prewritten);
         }
         let Some(early_commit) = early_commit else {
@@ -129,9 +212,9 @@ impl<L: Leader> Request<L> {
             return Some(prewritten);
         };
 
-        let now_ts = match self.planted {
+        let now_ts = match self.store.planted {
             Some(PlantedBug::CommitInThePast) => start_ts + 1,
-            _ => self.leader.timestamp().await,
+            _ => self.host.timestamp().await,
         };
         let Some(action) = early_commit.action(now_ts) else {
             // A one-phase commit is past its `max_commit_ts`. The client falls back to a two-phase commit.
@@ -140,7 +223,7 @@ impl<L: Leader> Request<L> {
         // An async commit past its `max_commit_ts` must be rolled back by a check of its secondary locks. The
         // planted bug skips that check.
         let is_late_async_commit = matches!(action, TxnAction::Secondaries(_));
-        if is_late_async_commit && self.planted == Some(PlantedBug::LateSealFallsBack) {
+        if is_late_async_commit && self.store.planted == Some(PlantedBug::LateSealFallsBack) {
             return Some(prewritten);
         }
         let applied = self.propose_txn(action).await?;
@@ -148,17 +231,18 @@ impl<L: Leader> Request<L> {
     }
 
     async fn get(&self, key: &Bytes, ts: u64, ignored_locks: &[u64]) -> Option<TxnCallResponse> {
-        let tables = self.leader.read_barrier().await?.tables;
-        let snapshot = tables.snapshot().ok()?;
-        let Ok(Some(region)) = tables.region_in(&snapshot, self.region) else {
-            return None;
+        let is_untracked = match self.store.planted {
+            Some(PlantedBug::UntrackedRead) => self.host.leader_term().is_some(),
+            Some(PlantedBug::UntrackedFollowerRead) => self.host.leader_term().is_none(),
+            _ => false,
         };
-        if region.epoch.version != self.version {
-            return None;
-        }
-        let mvcc = Mvcc::new(&tables, &snapshot);
+        // A read of the newest values is not tracked.
+        let tracked_ts = if is_untracked { u64::MAX } else { ts };
+        let keys = ReadKeys::Listed(std::slice::from_ref(key));
+        let view = decide::view_at(self, tracked_ts, keys).await.ok()?;
+        let mvcc = Mvcc::new(self.tables(), &view.snapshot);
         let mut result = txn::get(&mvcc, key, ts, ignored_locks).ok()?;
-        if self.planted == Some(PlantedBug::ReadPastLocks)
+        if self.store.planted == Some(PlantedBug::ReadPastLocks)
             && let Err(txn::KeyError::Locked(_, lock)) = &result
         {
             result = txn::get(&mvcc, key, ts, &[lock.start_ts]).ok()?;

@@ -16,7 +16,8 @@ use flaredb_core::region::Region;
 use flaredb_core::txn::{self, KeyError, Mutation, Op, PessimisticLock, Prewrite, Reader, WriteKind};
 use tonic::Status;
 
-use super::{check_same_keyspace, propose_txn};
+use super::{LocalReplica, check_same_keyspace, execute, propose_txn};
+use crate::decide::Replica;
 use crate::early_commit::EarlyCommit;
 use crate::mvcc::Mvcc;
 use crate::store::{Refusal, Store, check_write_size};
@@ -103,8 +104,10 @@ pub(crate) async fn prewrite(
         secondaries: request.secondaries.clone(),
     };
     let early_commit = EarlyCommit::for_prewrite(&prewrite, request.try_one_pc, request.max_commit_ts);
-    let mut outcome = write_locks(store, &region, &request, prewrite).await?;
-    if !outcome.errors.is_empty() {
+    // Conditions are checked on the written locks, so the commit must wait for that.
+    let one_round_commit = early_commit.as_ref().filter(|_| conditions(&request).is_empty());
+    let mut outcome = write_locks(store, &region, &request, prewrite, one_round_commit).await?;
+    if !outcome.errors.is_empty() || outcome.has_committed_early() {
         return Ok(outcome);
     }
     if let Some(violation) = roll_back_on_violation(store, &region, &request).await? {
@@ -116,8 +119,11 @@ pub(crate) async fn prewrite(
     let Some(early_commit) = early_commit else {
         return Ok(outcome);
     };
-    let now_ts = store.pd.timestamp().await;
-    let now_ts = now_ts.map_err(|e| Status::unavailable(format!("no timestamp to commit with: {e}")))?;
+    let replica = LocalReplica {
+        store,
+        region: &region,
+    };
+    let now_ts = replica.timestamp().await?;
     let Some(action) = early_commit.action(now_ts) else {
         // A one-phase commit is past its `max_commit_ts`. The client falls back to a two-phase commit.
         return Ok(outcome);
@@ -161,10 +167,11 @@ async fn write_locks(
     region: &Region,
     request: &kv::PrewriteRequest,
     prewrite: Prewrite,
+    early_commit: Option<&EarlyCommit>,
 ) -> Result<TxnOutcome, Refusal> {
     let unchecked = unchecked_keys(request);
     if unchecked.is_empty() {
-        return propose_txn(store, region, TxnAction::Prewrite(prewrite)).await;
+        return execute(store, region, TxnAction::Prewrite(prewrite), early_commit).await;
     }
 
     // Choose the `for_update_ts` of the temporary locks. As in TiKV, a retried request may be stale, so it
@@ -183,7 +190,7 @@ async fn write_locks(
     let mut temporary_locks = Vec::new();
     let mut attempts = 0;
     let failure = loop {
-        let mut outcome = propose_txn(store, region, TxnAction::Prewrite(prewrite.clone())).await?;
+        let mut outcome = execute(store, region, TxnAction::Prewrite(prewrite.clone()), early_commit).await?;
         attempts += 1;
         if outcome.errors.is_empty() {
             return Ok(outcome);

@@ -6,6 +6,8 @@ use flaredb_core::access::Access;
 use flaredb_core::keys::Mode;
 use flaredb_core::txn::{self, Isolation, ReadOptions, Reader};
 
+use super::{admit_keys, view_at};
+use crate::decide::ReadKeys;
 use crate::mvcc::Mvcc;
 use crate::response_size::{self, ResponseSize};
 use crate::rows::Rows;
@@ -83,8 +85,9 @@ pub(crate) async fn get(
     request: &kv::GetRequest,
 ) -> Result<KeyReadResult, Refusal> {
     let context = request.context.as_ref();
-    let view = store.read_view(context, access, Mode::Txn).await?;
-    store.check_keys(&view.region, [&request.key])?;
+    let keys = std::slice::from_ref(&request.key);
+    let region = admit_keys(store, access, context, keys)?;
+    let view = view_at(store, &region, request.version, ReadKeys::Listed(keys)).await?;
     let reader = TimestampReader::new(&view, context, request.version, request.need_commit_ts);
     reader.get(&Mvcc::new(&store.tables, &view.snapshot), &request.key)
 }
@@ -110,8 +113,8 @@ pub(crate) async fn batch_get(
     request: &kv::BatchGetRequest,
 ) -> Result<Vec<kv::KvPair>, Refusal> {
     let context = request.context.as_ref();
-    let view = store.read_view(context, access, Mode::Txn).await?;
-    store.check_keys(&view.region, &request.keys)?;
+    let region = admit_keys(store, access, context, &request.keys)?;
+    let view = view_at(store, &region, request.version, ReadKeys::Listed(&request.keys)).await?;
     let reader = TimestampReader::new(&view, context, request.version, request.need_commit_ts);
     let mut pairs = Vec::new();
     let mut size = ResponseSize::default();
@@ -137,15 +140,23 @@ pub(crate) async fn batch_get(
     Ok(pairs)
 }
 
-/// Scans a range. As in kvproto, a reverse scan covers `end_key..start_key`.
+/// Returns the lower and the upper bound. As in kvproto, a reverse scan covers `end_key..start_key`.
+fn scan_bounds(request: &kv::ScanRequest) -> (&[u8], &[u8]) {
+    if request.reverse {
+        (&request.end_key, &request.start_key)
+    } else {
+        (&request.start_key, &request.end_key)
+    }
+}
+
 pub(crate) async fn scan(
     store: &Store,
     access: &Access,
     request: kv::ScanRequest,
 ) -> Result<Vec<kv::KvPair>, Refusal> {
-    let view = store
-        .read_view(request.context.as_ref(), access, Mode::Txn)
-        .await?;
+    let region = store.admit(request.context.as_ref(), access, Mode::Txn)?;
+    let (start, end) = scan_bounds(&request);
+    let view = view_at(store, &region, request.version, ReadKeys::Range { start, end }).await?;
     response_size::limited_scan(store, view, request.limit, move |store, view, size| {
         scan_range(store, view, &request, size)
     })
@@ -158,11 +169,7 @@ fn scan_range(
     request: &kv::ScanRequest,
     size: &mut ResponseSize,
 ) -> Result<Vec<kv::KvPair>, Refusal> {
-    let (low, high) = if request.reverse {
-        (&request.end_key, &request.start_key)
-    } else {
-        (&request.start_key, &request.end_key)
-    };
+    let (low, high) = scan_bounds(request);
     let (low, high) = view.region.clip(low, high);
     if is_empty_range(&low, &high) {
         return Ok(Vec::new());
@@ -207,9 +214,12 @@ pub(crate) async fn scan_lock(
     access: &Access,
     request: kv::ScanLockRequest,
 ) -> Result<Vec<kv::LockInfo>, Refusal> {
-    let view = store
-        .read_view(request.context.as_ref(), access, Mode::Txn)
-        .await?;
+    let region = store.admit(request.context.as_ref(), access, Mode::Txn)?;
+    let keys = ReadKeys::Range {
+        start: &request.start_key,
+        end: &request.end_key,
+    };
+    let view = view_at(store, &region, request.max_version, keys).await?;
     let (low, high) = view.region.clip(&request.start_key, &request.end_key);
     if is_empty_range(&low, &high) {
         return Ok(Vec::new());

@@ -21,9 +21,11 @@ use std::path::Path;
 use std::time::Duration;
 
 use bytes::Bytes;
+use chainfire_client::{Client, ClientConfig};
 use flaredb_client::{Error, Kv, Pd, Raw};
 use hearth_service::config::TlsConfig;
 use hearth_service::tls::Identity;
+use iam_client::feature_level::{self, FeatureLevelRecord};
 use tempfile::TempDir;
 pub use test_cluster::Server;
 use test_cluster::{Member, Pki, child};
@@ -99,6 +101,8 @@ pub struct Options {
     pub merge_after_s: u64,
     /// Zone of each store, by index. Stores beyond the end of the list have no zone.
     pub zones: &'static [&'static str],
+    /// Whether the cluster is at this build's feature level, as a new one is.
+    pub is_finalized: bool,
 }
 
 impl Options {
@@ -122,6 +126,7 @@ impl Default for Options {
             sleep_after_ms: 0,
             merge_after_s: 600,
             zones: &[],
+            is_finalized: true,
         }
     }
 }
@@ -222,8 +227,28 @@ impl Cluster {
             pki,
             dir,
         };
+        if options.is_finalized {
+            cluster.finalize();
+        }
         cluster.pd.start();
         cluster
+    }
+
+    /// Stores this build's feature level, as Aegis does. It blocks, so that it also works outside a runtime.
+    pub fn finalize(&self) {
+        let config = ClientConfig::new([self.chainfire_address.clone()]);
+        let identity = self.identity("operator/root");
+        let store_level = async || {
+            let chainfire = Client::connect(&config, Some(identity)).unwrap();
+            let record = serde_json::to_vec(&FeatureLevelRecord::NEWEST).unwrap();
+            until("the feature level is stored", async || {
+                chainfire.put(feature_level::KEY, record.clone()).await.is_ok()
+            })
+            .await;
+        };
+        std::thread::scope(|scope| {
+            scope.spawn(|| tokio::runtime::Runtime::new().unwrap().block_on(store_level()));
+        });
     }
 
     /// Starts a second placement driver that is in no client's or store's configuration. Returns it with its

@@ -2,19 +2,19 @@
 //! request. The simulator polls it again when that request completes or times out.
 
 use std::cell::{Cell, RefCell};
-use std::pin::Pin;
+use std::pin::{Pin, pin};
 use std::rc::Rc;
 use std::task::{Context, Poll, Waker};
 
 use bytes::Bytes;
 use flaredb_core::region::Region;
 use flaredb_core::tso::{Oracle, compose};
-use flaredb_server::simulation::transactions::{Leader, Request};
-use flaredb_server::simulation::{PlantedBug, SimulatedStore};
+use flaredb_server::simulation::SimulatedStore;
+use flaredb_server::simulation::transactions::{Host, Request};
 use raft_host::{GroupId, Input, NodeId, Reply};
 use testkit::sim::{MS, SimRng, World};
 
-use super::{Bug, Event, Requester, Stores, clients};
+use super::{Bug, Event, Requester, Stores, clients, leadership};
 use crate::bank::{Client, Database, History, TxnCall, TxnCallResponse};
 
 /// How long a client waits for a reply before it retries. The store may still execute the first request.
@@ -23,6 +23,10 @@ const REQUEST_TIMEOUT_US: u64 = 1_500 * MS;
 const MAX_SKEW_MS: u64 = 2_000;
 /// The probability that a timestamp request meets a new placement driver.
 const FAILOVER_PER_MILLE: u64 = 3;
+/// The probability that a read goes to a random replica instead of the leader.
+const REPLICA_READ_PER_MILLE: u64 = 50;
+/// The probability that a request is cancelled just after it has proposed an entry.
+const CANCEL_PER_MILLE: u64 = 10;
 /// Where an oracle starts if no timestamp window has been persisted.
 const FIRST_WINDOW_MS: u64 = 1;
 
@@ -31,7 +35,10 @@ enum SimRequest {
     /// Sleeps for this many milliseconds.
     Pause(u64),
     Timestamp,
-    Route(Bytes),
+    Route {
+        key: Bytes,
+        is_read: bool,
+    },
     Propose(NodeId, GroupId, Bytes),
     ReadBarrier(NodeId, GroupId),
 }
@@ -42,15 +49,36 @@ enum SimRequest {
 struct Mailbox {
     request: Cell<Option<SimRequest>>,
     timestamp: Cell<u64>,
-    /// The result of `Route`: the store to contact, and the key's region.
-    route: Cell<Option<(NodeId, Region)>>,
+    /// The result of `Route`.
+    route: Cell<Option<Route>>,
+    /// The process that serves the client's current call.
+    server: Cell<Option<Server>>,
+    /// The term in which that process leads the call's region, if it does.
+    leader_term: Cell<Option<u64>>,
+    /// Set if the call must end where it stands, because its process has stopped or it was cancelled.
+    is_cancelled: Cell<bool>,
     /// The result of `Propose`.
     response: Cell<Option<Bytes>>,
-    /// The result of `ReadBarrier`: the store, which the client may now read.
-    store: Cell<Option<SimulatedStore>>,
+    /// The result of `ReadBarrier`.
+    has_passed_barrier: Cell<bool>,
     /// Tells the client to stop its transactions and run its final audit.
     is_closing: Cell<bool>,
-    planted: Option<PlantedBug>,
+}
+
+/// The store that has admitted a call, and the call's region.
+struct Route {
+    node: NodeId,
+    store: SimulatedStore,
+    region: Region,
+    may_decide: bool,
+}
+
+/// One run of a store's process, and a region on it.
+#[derive(Clone, Copy)]
+struct Server {
+    node: NodeId,
+    generation: u64,
+    region: GroupId,
 }
 
 impl Mailbox {
@@ -80,46 +108,73 @@ impl Database for &Mailbox {
     }
 
     async fn in_same_region(&self, a: &Bytes, b: &Bytes) -> bool {
-        let route = self.submit(SimRequest::Route(a.clone())).await.route.take();
-        route.is_some_and(|(_, region)| region.contains(b))
+        let request = SimRequest::Route {
+            key: a.clone(),
+            is_read: false,
+        };
+        let route = self.submit(request).await.route.take();
+        route.is_some_and(|route| route.region.contains(b))
     }
 
     async fn attempt(&self, key: &Bytes, call: &TxnCall) -> Option<TxnCallResponse> {
-        let (store, region) = self.submit(SimRequest::Route(key.clone())).await.route.take()?;
-        let request = Request {
-            leader: LeaderHandle {
-                mailbox: self,
-                store,
-                region: region.id,
-            },
-            region: region.id,
-            version: region.epoch.version,
-            planted: self.planted,
+        let routing = SimRequest::Route {
+            key: key.clone(),
+            is_read: matches!(call, TxnCall::Get(..)),
         };
-        request.serve(key, call.clone()).await
+        let route = self.submit(routing).await.route.take()?;
+        let request = Request {
+            store: route.store,
+            host: HostHandle {
+                mailbox: self,
+                store: route.node,
+                region: route.region.id,
+            },
+            region: route.region.id,
+            version: route.region.epoch.version,
+            may_decide: route.may_decide,
+        };
+        let mut serving = pin!(request.serve(key, call.clone()));
+        let until_cancelled = std::future::poll_fn(|context| {
+            if self.is_cancelled.get() {
+                // Discard a result that has arrived, so that the next call does not take it for its own.
+                self.response.take();
+                self.has_passed_barrier.take();
+                return Poll::Ready(None);
+            }
+            serving.as_mut().poll(context)
+        });
+        until_cancelled.await
     }
 }
 
-/// A client's handle to the leader of a region.
-struct LeaderHandle<'a> {
+/// A client's handle to a store's replica of a region.
+struct HostHandle<'a> {
     mailbox: &'a Mailbox,
     store: NodeId,
     region: GroupId,
 }
 
-impl Leader for LeaderHandle<'_> {
+impl Host for HostHandle<'_> {
+    fn leader_term(&self) -> Option<u64> {
+        self.mailbox.leader_term.get()
+    }
+
     async fn propose(&self, entry: Bytes) -> Option<Bytes> {
         let request = SimRequest::Propose(self.store, self.region, entry);
         self.mailbox.submit(request).await.response.take()
     }
 
-    async fn read_barrier(&self) -> Option<SimulatedStore> {
+    async fn read_barrier(&self) -> bool {
         let request = SimRequest::ReadBarrier(self.store, self.region);
-        self.mailbox.submit(request).await.store.take()
+        self.mailbox.submit(request).await.has_passed_barrier.take()
     }
 
     async fn timestamp(&self) -> u64 {
         self.mailbox.timestamp().await
+    }
+
+    async fn pause(&self, ms: u64) {
+        self.mailbox.pause(ms).await;
     }
 }
 
@@ -141,6 +196,8 @@ pub(super) struct BankClients {
     /// oracle starts at that limit, so that it repeats no timestamp.
     persisted_until_ms: u64,
     skew_ms: u64,
+    /// The probability that a store knows, for one call, that the upgrade is finalized.
+    decide_per_mille: u64,
 }
 
 impl std::fmt::Debug for BankClients {
@@ -159,13 +216,10 @@ async fn run_client(mailbox: Rc<Mailbox>, history: Rc<RefCell<History>>, seed: u
 }
 
 impl BankClients {
-    pub(super) fn new(count: u32, planted: Option<PlantedBug>, mut rng: SimRng) -> BankClients {
+    pub(super) fn new(count: u32, decide_per_mille: u64, mut rng: SimRng) -> BankClients {
         let history = Rc::<RefCell<History>>::default();
         let bank_client = |_| {
-            let mailbox = Rc::new(Mailbox {
-                planted,
-                ..Mailbox::default()
-            });
+            let mailbox = Rc::<Mailbox>::default();
             BankClient {
                 future: Some(Box::pin(run_client(
                     mailbox.clone(),
@@ -183,6 +237,7 @@ impl BankClients {
             oracle: Oracle::new(FIRST_WINDOW_MS),
             persisted_until_ms: FIRST_WINDOW_MS,
             skew_ms: 0,
+            decide_per_mille,
         }
     }
 
@@ -223,9 +278,42 @@ fn timestamp(world: &mut World<'_, Stores>) -> Option<u64> {
     Some(compose(grant.physical_ms, grant.logical))
 }
 
+/// Chooses the store for a call, or returns `None` if that store would not admit it.
+fn route(world: &mut World<'_, Stores>, key: &Bytes, is_read: bool) -> Option<Route> {
+    let (mut node, region) = clients::route_admitted(world, key)?;
+    let bank = &mut world.service.bank_clients;
+    if is_read && bank.rng.chance(REPLICA_READ_PER_MILLE) {
+        let index = bank.rng.below(region.replicas.len() as u64);
+        node = region.replicas.get(usize::try_from(index).ok()?)?.store;
+    }
+    let may_decide = bank.rng.chance(bank.decide_per_mille);
+    Some(Route {
+        node,
+        store: world.view(node)?.store.clone(),
+        region,
+        may_decide,
+    })
+}
+
+/// Tells a client's call what has become of the process that serves it.
+fn update_server_state(world: &World<'_, Stores>, mailbox: &Mailbox) {
+    let Some(server) = mailbox.server.get() else {
+        return;
+    };
+    let is_running = world.view(server.node).is_some() && world.generation(server.node) == server.generation;
+    if !is_running {
+        mailbox.is_cancelled.set(true);
+    }
+    let leadership = leadership(world, server.node, server.region);
+    mailbox.leader_term.set(leadership.map(|info| info.term));
+}
+
 /// Polls a client and starts its next request. Does nothing if the client is no longer waiting for request
 /// `request_id`.
 pub(super) fn resume(world: &mut World<'_, Stores>, client: u32, request_id: u64) {
+    if let Some(bank_client) = world.service.bank_clients.clients.get(client as usize) {
+        update_server_state(world, &bank_client.mailbox);
+    }
     let Some(bank_client) = world.service.bank_clients.clients.get_mut(client as usize) else {
         return;
     };
@@ -256,8 +344,16 @@ pub(super) fn resume(world: &mut World<'_, Stores>, client: u32, request_id: u64
             mailbox.timestamp.set(ts);
             round_trip_us
         }
-        Some(SimRequest::Route(key)) => {
-            mailbox.route.set(clients::route_admitted(world, &key));
+        Some(SimRequest::Route { key, is_read }) => {
+            let route = route(world, &key, is_read);
+            let server = route.as_ref().map(|route| Server {
+                node: route.node,
+                generation: world.generation(route.node),
+                region: route.region.id,
+            });
+            mailbox.server.set(server);
+            mailbox.route.set(route);
+            mailbox.is_cancelled.set(false);
             round_trip_us
         }
         // The store is down. The client finds no result in its mailbox.
@@ -268,7 +364,9 @@ pub(super) fn resume(world: &mut World<'_, Stores>, client: u32, request_id: u64
         }
         Some(SimRequest::Propose(store, group, data)) => {
             world.send_request(store, requester, |id| Input::Propose { group, id, data });
-            REQUEST_TIMEOUT_US
+            let is_cancelled = !world.healed && world.service.bank_clients.rng.chance(CANCEL_PER_MILLE);
+            mailbox.is_cancelled.set(is_cancelled);
+            if is_cancelled { 0 } else { REQUEST_TIMEOUT_US }
         }
         Some(SimRequest::ReadBarrier(store, group)) => {
             world.send_request(store, requester, |id| Input::ReadIndex { group, id });
@@ -283,7 +381,6 @@ pub(super) fn handle_reply(
     world: &mut World<'_, Stores>,
     client: u32,
     request_id: u64,
-    node: NodeId,
     reply: Reply,
     at: u64,
 ) {
@@ -295,15 +392,7 @@ pub(super) fn handle_reply(
     }
     match reply {
         Reply::Proposed(_, Ok(applied)) => bank_client.mailbox.response.set(Some(applied.response)),
-        Reply::Read(_, Ok(_)) => {
-            bank_client
-                .mailbox
-                .store
-                .set(world.view(node).map(|view| view.store.clone()));
-            // Resume at once: by a later time the store may have restarted, which would make this handle
-            // stale.
-            return resume(world, client, request_id);
-        }
+        Reply::Read(_, Ok(_)) => bank_client.mailbox.has_passed_barrier.set(true),
         // A failed request leaves the mailbox empty.
         _ => {}
     }

@@ -89,11 +89,17 @@ pub enum Bug {
     CommitInThePast,
     /// See [`PlantedBug::LateSealFallsBack`].
     LateSealFallsBack,
+    /// See [`PlantedBug::OutdatedDecision`].
+    OutdatedDecision,
+    /// See [`PlantedBug::UntrackedRead`].
+    UntrackedRead,
+    /// See [`PlantedBug::UntrackedFollowerRead`].
+    UntrackedFollowerRead,
 }
 
 impl Bug {
     /// Every bug, with the number of seeds within which it must be found.
-    pub const ALL: [(Bug, u64); 9] = [
+    pub const ALL: [(Bug, u64); 12] = [
         (Bug::AbsorbUnfrozen, 40),
         (Bug::HastyThaw, 100),
         (Bug::ForgottenMerge, 400),
@@ -103,14 +109,21 @@ impl Bug {
         (Bug::ReadPastLocks, 40),
         (Bug::CommitInThePast, 40),
         (Bug::LateSealFallsBack, 100),
+        (Bug::OutdatedDecision, 100),
+        (Bug::UntrackedRead, 40),
+        (Bug::UntrackedFollowerRead, 600),
     ];
 
     /// Returns the workload that exposes this bug.
     fn mode(self) -> Mode {
         match self {
-            Bug::ForgottenWindow | Bug::ReadPastLocks | Bug::CommitInThePast | Bug::LateSealFallsBack => {
-                Mode::Txn
-            }
+            Bug::ForgottenWindow
+            | Bug::ReadPastLocks
+            | Bug::CommitInThePast
+            | Bug::LateSealFallsBack
+            | Bug::OutdatedDecision
+            | Bug::UntrackedRead
+            | Bug::UntrackedFollowerRead => Mode::Txn,
             _ => Mode::Raw,
         }
     }
@@ -122,6 +135,9 @@ impl Bug {
             Bug::ReadPastLocks => Some(PlantedBug::ReadPastLocks),
             Bug::CommitInThePast => Some(PlantedBug::CommitInThePast),
             Bug::LateSealFallsBack => Some(PlantedBug::LateSealFallsBack),
+            Bug::OutdatedDecision => Some(PlantedBug::OutdatedDecision),
+            Bug::UntrackedRead => Some(PlantedBug::UntrackedRead),
+            Bug::UntrackedFollowerRead => Some(PlantedBug::UntrackedFollowerRead),
             _ => None,
         }
     }
@@ -138,6 +154,9 @@ impl Bug {
             Bug::ReadPastLocks => "read-past-locks",
             Bug::CommitInThePast => "commit-in-the-past",
             Bug::LateSealFallsBack => "late-seal-falls-back",
+            Bug::OutdatedDecision => "outdated-decision",
+            Bug::UntrackedRead => "untracked-read",
+            Bug::UntrackedFollowerRead => "untracked-follower-read",
         }
     }
 }
@@ -433,7 +452,7 @@ impl Service for Stores {
         match requester {
             Requester::Client(client, op) => clients::handle_reply(world, client, op, node, reply, at),
             Requester::BankClient(client, request_id) => {
-                bank_clients::handle_reply(world, client, request_id, node, reply, at)
+                bank_clients::handle_reply(world, client, request_id, reply, at)
             }
             Requester::Driver(event_kind) => driver::handle_reply(world, event_kind, &reply),
         }
@@ -543,11 +562,18 @@ pub fn run(seed: u64, stores: u64, bug: Option<Bug>) -> std::io::Result<Report> 
         None => Mode::Raw,
     };
     let bank_client_count = if mode == Mode::Txn { options.clients } else { 0 };
+    let decide_per_mille = match seed % 5 {
+        // The upgrade is not finalized.
+        0 => 0,
+        // Commands and decisions are in flight together, as they are just after a finalization.
+        1 => 700,
+        _ => 1_000,
+    };
     sim::run(&options, |options, mut rng| Stores {
         bug,
         mode,
         idle_regions_sleep: seed % 4 >= 2,
-        bank_clients: BankClients::new(bank_client_count, bug.and_then(Bug::planted), rng.fork()),
+        bank_clients: BankClients::new(bank_client_count, decide_per_mille, rng.fork()),
         clients: Clients::new(options, rng.fork()),
         driver: Driver::new(first_region(mode)),
         initial_region: first_region(mode),
