@@ -213,7 +213,7 @@ impl Service for Chainfire {
         let clock = Arc::new(AtomicU64::new(0));
         let injected_bug = self.bug.and_then(Bug::state_machine_bug);
         let (inner, member) = Member::open(
-            Engine::memory_buffered(boot.disk, testkit::sim::ENGINE_BUFFER_BYTES),
+            Engine::memory_buffered(boot.disk, sim::ENGINE_BUFFER_BYTES),
             clock.clone(),
             injected_bug,
         )?;

@@ -28,8 +28,8 @@ use flaredb_core::txn::{GarbageCounter, Write};
 use hearth_service::clock::now_s;
 use prost::Message;
 
-use crate::decide::ReadKeys;
 use crate::mvcc::{self, Mvcc};
+use crate::session::ReadKeys;
 use crate::store::Store;
 use crate::tables::{StorageError, Tables, as_slices};
 use crate::txn::{propose_txn, view_at};

@@ -14,9 +14,9 @@ use hearth_service::clock::now_s;
 use prost::Message;
 use tonic::{Request, Response, Status};
 
-use crate::decide::ReadKeys;
 use crate::mvcc::Mvcc;
 use crate::rows::Rows;
+use crate::session::ReadKeys;
 use crate::store::{ReadView, Refusal, Store};
 use crate::tables::{StorageError, as_slices, key_bounds};
 use crate::txn::view_at;

@@ -19,6 +19,8 @@
 //! 7. An error of the engine or the Raft log terminates the process.
 //!
 //! ```text
+//!      .--> decide --.  (transactions)
+//!      |             v
 //!   Tikv service --> Store::read_view / Store::write --> raft-host --> RegionMachine --> engine
 //!                                                         |
 //!   Peer service <-- other stores <---- Outbox <----------'          heartbeat --> placement driver
@@ -59,6 +61,7 @@ mod response_size;
 mod rows;
 mod rules;
 mod service;
+mod session;
 #[cfg(feature = "planted-bugs")]
 pub mod simulation;
 mod snapshot;

@@ -26,13 +26,13 @@ use raft_host::{
 };
 use tokio::sync::Notify;
 
-use crate::decide::Sessions;
 use crate::live_locks::TableBatch;
 use crate::load::Load;
 use crate::mvcc::{self, Mvcc};
 use crate::record::{
     BoundaryChange, Command, CommandAction, Expire, KeyRange, Outcome, RawCas, RawWrite, Split,
 };
+use crate::session::Sessions;
 use crate::snapshot::{RegionSnapshotSink, RegionSnapshotSource};
 use crate::tables::{StorageError, Tables, as_slices};
 use crate::txn_apply::evaluate;

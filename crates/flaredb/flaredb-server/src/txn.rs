@@ -20,10 +20,11 @@ use flaredb_core::txn::{CheckStatus, Reader};
 use futures::stream::{self, StreamExt};
 use tonic::Status;
 
-use crate::decide::{self, ReadKeys};
+use crate::decide;
 use crate::early_commit::EarlyCommit;
 use crate::lock_wait;
 use crate::record::KeyRange;
+use crate::session::ReadKeys;
 use crate::store::{ReadView, Refusal, Store};
 use crate::txn_record::{Cleanup, Commit, HeartBeat, Resolve, Rollback, TxnAction, TxnDecision, TxnOutcome};
 

@@ -27,7 +27,6 @@
 //! - A read on a follower clears [`Decider::sees_all_reads`] through the log. Commits then take two rounds
 //!   ([`crate::early_commit`]) until the leader appoints itself again.
 
-mod session;
 #[cfg(test)]
 mod tests;
 
@@ -43,13 +42,11 @@ use crate::convert;
 use crate::early_commit::EarlyCommit;
 use crate::mvcc::{self, Mvcc};
 use crate::record::{CommandAction, Empty, Outcome};
+use crate::session::{Latches, ReadKeys, Release, Session, Sessions};
 use crate::store::{MAX_ENTRY_BYTES, ReadView, Refusal};
 use crate::tables::Tables;
 use crate::txn_apply::{evaluate, keys_of};
 use crate::txn_record::{Appoint, Decision, TxnAction, TxnCommand, TxnOutcome};
-
-use session::{Latches, Session};
-pub(crate) use session::{ReadKeys, Release, Sessions};
 
 /// Maximum number of appointments and decisions for one command. After that, the client backs off.
 const MAX_ATTEMPTS: usize = 8;

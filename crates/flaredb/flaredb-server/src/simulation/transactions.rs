@@ -10,10 +10,11 @@ use prost::Message;
 use tonic::Status;
 
 use super::{PlantedBug, SimulatedStore};
-use crate::decide::{self, ReadKeys, Release, Replica, Sessions};
+use crate::decide::{self, Replica};
 use crate::early_commit::EarlyCommit;
 use crate::mvcc::Mvcc;
 use crate::record::{Command, CommandAction, Outcome};
+use crate::session::{ReadKeys, Release, Sessions};
 use crate::store::{ReadView, Refusal};
 use crate::tables::Tables;
 use crate::txn_apply::error_to_wire;

@@ -7,10 +7,10 @@ use flaredb_core::keys::Mode;
 use flaredb_core::txn::{self, Isolation, ReadOptions, Reader};
 
 use super::{admit_keys, view_at};
-use crate::decide::ReadKeys;
 use crate::mvcc::Mvcc;
 use crate::response_size::{self, ResponseSize};
 use crate::rows::Rows;
+use crate::session::ReadKeys;
 use crate::store::{ReadView, Refusal, Store};
 use crate::tables::StorageError;
 use crate::txn_apply::{error_to_wire, lock_to_wire, too_old};

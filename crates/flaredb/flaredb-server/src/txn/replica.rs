@@ -7,8 +7,9 @@ use flaredb_core::region::Region;
 use tonic::Status;
 
 use crate::convert;
-use crate::decide::{Release, Replica, Sessions};
+use crate::decide::Replica;
 use crate::record::{CommandAction, Outcome};
+use crate::session::{Release, Sessions};
 use crate::store::{ReadView, Refusal, Store};
 use crate::tables::Tables;
 

@@ -1,5 +1,6 @@
-//! What a leader keeps in memory for one appointment as decider: latches, the highest read timestamp, and the
-//! commits that it has chosen a timestamp for but not yet applied. This module does no I/O.
+//! What a leader keeps in memory for one appointment as decider (see [`crate::decide`]):
+//! latches, the highest read timestamp, and the commits that it has chosen a timestamp for but not yet
+//! applied. This module does no I/O.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -25,13 +26,13 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 pub(crate) struct Sessions(Mutex<BTreeMap<u64, Arc<Session>>>);
 
 impl Sessions {
-    pub(super) fn newest(&self, region: u64) -> Option<Arc<Session>> {
+    pub(crate) fn newest(&self, region: u64) -> Option<Arc<Session>> {
         lock(&self.0).get(&region).cloned()
     }
 
     /// Returns the session of this store's appointment, or `None` if a later one has replaced it. An
     /// appointment never gets a second session, which would not know the latches of the first.
-    pub(super) fn open(&self, region: u64, decider: &Decider) -> Option<Arc<Session>> {
+    pub(crate) fn open(&self, region: u64, decider: &Decider) -> Option<Arc<Session>> {
         let start = || {
             Arc::new(Session {
                 appointed_at: decider.appointed_at,
@@ -80,10 +81,10 @@ impl Release {
 }
 
 #[derive(Debug)]
-pub(super) struct Session {
+pub(crate) struct Session {
     /// See [`Decider::appointed_at`].
-    pub(super) appointed_at: u64,
-    pub(super) term: u64,
+    pub(crate) appointed_at: u64,
+    pub(crate) term: u64,
     state: Mutex<State>,
 }
 
@@ -104,23 +105,23 @@ struct State {
 
 /// Identifies a request for a timestamp, which covers only the reads that were discarded before it.
 #[derive(Debug)]
-pub(super) struct RefreshTicket(u64);
+pub(crate) struct RefreshTicket(u64);
 
 impl Session {
     fn state(&self) -> MutexGuard<'_, State> {
         lock(&self.state)
     }
 
-    pub(super) fn is_retired(&self) -> bool {
+    pub(crate) fn is_retired(&self) -> bool {
         self.state().is_retired
     }
 
-    pub(super) fn retire(&self) {
+    pub(crate) fn retire(&self) {
         self.state().is_retired = true;
     }
 
     /// Counts an early commit that takes two rounds because of a follower's read, and returns the total.
-    pub(super) fn count_two_round_commit(&self) -> u32 {
+    pub(crate) fn count_two_round_commit(&self) -> u32 {
         let mut state = self.state();
         state.two_round_commits += 1;
         state.two_round_commits
@@ -128,7 +129,7 @@ impl Session {
 
     /// Makes all commit timestamps that are chosen from now on later than `ts`. Returns the commits that the
     /// read must wait for, because they were chosen before and are visible at `ts`.
-    pub(super) fn record_read(&self, ts: u64, keys: ReadKeys<'_>) -> Vec<Release> {
+    pub(crate) fn record_read(&self, ts: u64, keys: ReadKeys<'_>) -> Vec<Release> {
         let mut state = self.state();
         state.max_read_ts = state.max_read_ts.max(ts);
         let if_visible = |(commit_ts, release): &(u64, Release)| (*commit_ts <= ts).then(|| release.clone());
@@ -146,7 +147,7 @@ impl Session {
 
     /// Discards the highest read timestamp, which a new timestamp from the placement driver will replace. That
     /// one is later than every read so far whose timestamp was really issued.
-    pub(super) fn begin_refresh(&self) -> RefreshTicket {
+    pub(crate) fn begin_refresh(&self) -> RefreshTicket {
         let mut state = self.state();
         // Otherwise a refresh is needed anyway, and concurrent ones must not cancel each other.
         if state.driver_ts.take().is_some() {
@@ -157,7 +158,7 @@ impl Session {
     }
 
     /// `driver_ts` must have been requested after [`Session::begin_refresh`] returned the ticket.
-    pub(super) fn finish_refresh(&self, ticket: &RefreshTicket, driver_ts: u64) {
+    pub(crate) fn finish_refresh(&self, ticket: &RefreshTicket, driver_ts: u64) {
         let mut state = self.state();
         if state.resets == ticket.0 {
             state.driver_ts = state.driver_ts.max(Some(driver_ts));
@@ -168,19 +169,19 @@ impl Session {
 
 /// The latches of one request. Dropping them releases them.
 #[derive(Debug)]
-pub(super) struct Latches<'a> {
+pub(crate) struct Latches<'a> {
     session: &'a Session,
     /// Sorted, so that requests which take them in order cannot deadlock.
     keys: &'a [Bytes],
     held_count: usize,
     release: Release,
     /// Whether the request's decision was proposed and may yet be applied.
-    pub(super) is_in_doubt: bool,
+    pub(crate) is_in_doubt: bool,
 }
 
 impl<'a> Latches<'a> {
     /// `keys` must be sorted and distinct. No latch is held yet.
-    pub(super) fn new(session: &'a Session, keys: &'a [Bytes]) -> Latches<'a> {
+    pub(crate) fn new(session: &'a Session, keys: &'a [Bytes]) -> Latches<'a> {
         Latches {
             session,
             keys,
@@ -191,7 +192,7 @@ impl<'a> Latches<'a> {
     }
 
     /// Takes the remaining latches. Stops at one that another request holds, and returns its release.
-    pub(super) fn acquire(&mut self) -> Result<(), Release> {
+    pub(crate) fn acquire(&mut self) -> Result<(), Release> {
         let mut state = self.session.state();
         for key in &self.keys[self.held_count..] {
             if let Some(release) = state.latches.get(key) {
@@ -205,7 +206,7 @@ impl<'a> Latches<'a> {
 
     /// Chooses a commit timestamp of at least `lowest` that is later than every read so far. Later reads at or
     /// after it wait for the release. Returns `None` if the highest read timestamp needs a refresh.
-    pub(super) fn choose_commit_ts(&self, lowest: u64) -> Option<u64> {
+    pub(crate) fn choose_commit_ts(&self, lowest: u64) -> Option<u64> {
         let mut state = self.session.state();
         let max_plausible_ts = state.driver_ts?.max(lowest).saturating_add(MAX_READ_LEAD);
         if state.max_read_ts > max_plausible_ts {
