@@ -36,7 +36,7 @@ use crate::session::Sessions;
 use crate::snapshot::{RegionSnapshotSink, RegionSnapshotSource};
 use crate::tables::{StorageError, Tables, as_slices};
 use crate::txn_apply::evaluate;
-use crate::txn_record::{Appoint, Collect, Decision, TxnAction, TxnCommand, TxnOutcome};
+use crate::txn_record::{Appoint, Collect, DecidedChanges, TxnAction, TxnCommand, TxnOutcome};
 
 /// The value of a write counter when the size of the change is unknown. It exceeds every threshold, so the
 /// region is soon measured (scanned for its size) again.
@@ -578,7 +578,7 @@ impl RegionMachine {
 
     fn apply_decision(
         &self,
-        decision: Decision,
+        decision: DecidedChanges,
         pending: &mut PendingChanges,
     ) -> Result<Outcome, StorageError> {
         let is_current = self

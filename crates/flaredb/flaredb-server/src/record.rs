@@ -5,7 +5,7 @@ use bytes::Bytes;
 use flaredb_core::merge::PendingMerge;
 use flaredb_core::region::Region;
 
-use crate::txn_record::{Appoint, Decision, TxnCommand, TxnOutcome};
+use crate::txn_record::{Appoint, DecidedChanges, TxnCommand, TxnOutcome};
 
 /// One entry of a region's log.
 #[derive(Clone, PartialEq, prost::Message)]
@@ -58,7 +58,7 @@ pub(crate) enum CommandAction {
     #[prost(message, tag = "12")]
     Appoint(Appoint),
     #[prost(message, tag = "13")]
-    Decision(Decision),
+    Decision(DecidedChanges),
     /// Stops the leader from choosing commit timestamps, because a follower serves a read.
     #[prost(message, tag = "14")]
     FollowerRead(Empty),

@@ -65,7 +65,7 @@ pub(crate) struct Appoint {
 
 /// The changes of a transaction command that the leader has evaluated.
 #[derive(Clone, PartialEq, prost::Message)]
-pub(crate) struct Decision {
+pub(crate) struct DecidedChanges {
     /// See [`flaredb_core::region::Decider::basis`].
     #[prost(uint64, tag = "1")]
     pub(crate) basis: u64,

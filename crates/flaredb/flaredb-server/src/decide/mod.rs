@@ -46,7 +46,7 @@ use crate::session::{Latches, ReadKeys, Release, Session, Sessions};
 use crate::store::{MAX_ENTRY_BYTES, ReadView, Refusal};
 use crate::tables::Tables;
 use crate::txn_apply::{evaluate, keys_of};
-use crate::txn_record::{Appoint, Decision, TxnAction, TxnCommand, TxnOutcome};
+use crate::txn_record::{Appoint, DecidedChanges, TxnAction, TxnCommand, TxnOutcome};
 
 /// Maximum number of appointments and decisions for one command. After that, the client backs off.
 const MAX_ATTEMPTS: usize = 8;
@@ -229,7 +229,7 @@ async fn decide(
     }
     drop(view);
 
-    let decision = Decision {
+    let decision = DecidedChanges {
         basis: decider.basis,
         changes: changes.into_iter().map(mvcc::encode_change).collect(),
     };
