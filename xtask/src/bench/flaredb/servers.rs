@@ -4,8 +4,10 @@ use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
+use chainfire_client::{Client, ClientConfig};
 use flaredb_client::{Mode, Raw};
-use hearth_service::pki::Authority;
+use hearth_service::{config::TlsConfig, pki::Authority, tls::Identity};
+use iam_client::feature_level::{self, FeatureLevelRecord};
 use tempfile::TempDir;
 
 use crate::bench::cluster::{Cluster, free_ports, write_certificate};
@@ -74,6 +76,7 @@ impl FlareDbCluster {
              client = \"{chainfire_address}\"\npeer = \"{peer_address}\"\n"
         );
         cluster.spawn_process("chainfire", "chainfire", &authority, &chainfire_config, programs)?;
+        cluster.finalize(&chainfire_address, &authority)?;
 
         let pd_config = format!(
             "[chainfire_client]\nendpoints = [\"{chainfire_address}\"]\n\
@@ -92,6 +95,39 @@ impl FlareDbCluster {
             cluster.spawn_process(&name, "flaredb-server", &authority, &store_config, programs)?;
         }
         Ok(cluster)
+    }
+
+    /// Stores the newest feature level, as Aegis does in a new cluster. Without it, the stores behave as during
+    /// an upgrade.
+    fn finalize(&self, chainfire_address: &str, authority: &Authority) -> Result<()> {
+        let dir = self.dir.path();
+        write_certificate(dir, authority, "operator", "operator/root")?;
+        let identity = Identity::load(&TlsConfig {
+            ca: dir.join("ca"),
+            cert: dir.join("operator.crt"),
+            key: dir.join("operator.key"),
+        })?;
+        let record = serde_json::to_vec(&FeatureLevelRecord::NEWEST)?;
+        let store_level = async {
+            let client = Client::connect(&ClientConfig::new([chainfire_address.to_owned()]), Some(identity))?;
+            let deadline = Instant::now() + START_TIMEOUT;
+            loop {
+                match client.put(feature_level::KEY, record.clone()).await {
+                    Ok(_) => return Ok(()),
+                    Err(error) if Instant::now() >= deadline => {
+                        return Err(error).context("cannot store the feature level");
+                    }
+                    Err(_) => tokio::time::sleep(Duration::from_millis(100)).await,
+                }
+            }
+        };
+        // The caller may be inside a runtime, where another one cannot run.
+        std::thread::scope(|scope| {
+            let thread = scope.spawn(|| tokio::runtime::Runtime::new()?.block_on(store_level));
+            thread
+                .join()
+                .unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+        })
     }
 
     /// Starts `hearthd ROLE`. `name` names the process and its files, and `role_config` holds the role's own
