@@ -44,6 +44,7 @@ mod heartbeat;
 mod identity;
 mod live_locks;
 mod load;
+mod lock_cache;
 mod lock_wait;
 mod machine;
 mod merge;

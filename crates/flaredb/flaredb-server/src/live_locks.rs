@@ -1,32 +1,22 @@
-//! An in-memory copy of the `lock` table.
+//! Keeps the `lock` table and its cache in step.
 //!
 //! Every lock that was ever released leaves a tombstone in the engine, and a range read has to step over all
-//! of them. Readers therefore use an ordered map that holds only the live locks. The table remains the
-//! durable copy, from which the map is loaded at start.
+//! of them. Readers therefore use a [`LockCache`], which holds only the live locks. The table remains the
+//! durable copy, from which the cache is loaded at start.
 //!
 //! Invariant: a [`TableSnapshot`] shows the locks and the engine as of one moment. Otherwise a reader could
 //! miss both a lock and the commit record that replaced it.
 
-use std::ops::{Bound, Deref, DerefMut};
+use std::ops::{Deref, DerefMut};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
 use kv_engine::{Batch, Engine, EngineError, Keyspace, Snapshot};
 
-/// Encoded locks by key. A clone is cheap and does not see later changes.
-type LockMap = imbl::OrdMap<Bytes, Bytes>;
+use crate::lock_cache::{LockCache, LockEdit, LockIter, bounds};
 
-/// A change to the `lock` table.
-#[derive(Debug)]
-pub(crate) enum LockEdit {
-    Put(Bytes, Bytes),
-    Delete(Bytes),
-    /// Deletes the locks in `start..end`. An empty `end` means that there is no upper bound.
-    DeleteRange {
-        start: Bytes,
-        end: Bytes,
-    },
-}
+/// Memory for the locks of a store, which is enough for about 250 000 with short keys.
+pub(crate) const LOCK_CACHE_BYTES: usize = 64 << 20;
 
 /// An engine batch that may change locks. Only [`LiveLocks::write`] can write it.
 #[derive(Debug, Default)]
@@ -65,22 +55,18 @@ impl DerefMut for TableBatch {
 #[derive(Debug)]
 pub(crate) struct TableSnapshot {
     snapshot: Snapshot,
-    locks: LockMap,
+    locks: LockCache,
 }
 
 impl TableSnapshot {
     /// Returns the encoded lock on `key`.
-    pub(crate) fn lock(&self, key: &[u8]) -> Option<&Bytes> {
-        self.locks.get(key)
+    pub(crate) fn lock(&self, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
+        self.locks.get(&self.snapshot, key)
     }
 
     /// Returns the encoded locks in `start..end`. An empty `end` means that there is no upper bound.
-    pub(crate) fn locks<'a>(
-        &'a self,
-        start: &'a [u8],
-        end: &'a [u8],
-    ) -> impl DoubleEndedIterator<Item = (&'a Bytes, &'a Bytes)> {
-        locks_in(&self.locks, start, end)
+    pub(crate) fn locks<'a>(&'a self, start: &'a [u8], end: &'a [u8]) -> Result<LockIter<'a>, EngineError> {
+        self.locks.range(&self.snapshot, start, end)
     }
 }
 
@@ -102,23 +88,15 @@ pub(crate) struct LiveLocks {
 
 #[derive(Debug)]
 struct Published {
-    locks: LockMap,
+    locks: LockCache,
     /// While a write changes locks, the engine's state that matches `locks`. Readers use it instead of
     /// waiting, because a write can be as large as a region.
     before_write: Option<Snapshot>,
 }
 
 impl LiveLocks {
-    pub(crate) fn load(engine: &Engine, table: &Keyspace) -> Result<LiveLocks, EngineError> {
-        let mut locks = LockMap::new();
-        for pair in engine
-            .snapshot()?
-            .range(table, (Bound::Unbounded, Bound::Unbounded))?
-        {
-            let (key, lock) = pair?;
-            // Copy both, because they may be slices of a whole block of the engine.
-            locks.insert(Bytes::copy_from_slice(&key), Bytes::copy_from_slice(&lock));
-        }
+    pub(crate) fn load(engine: &Engine, table: Keyspace, max_bytes: usize) -> Result<LiveLocks, EngineError> {
+        let locks = LockCache::load(&engine.snapshot()?, table, max_bytes)?;
         let published = Published {
             locks,
             before_write: None,
@@ -145,7 +123,7 @@ impl LiveLocks {
         })
     }
 
-    /// Writes the batch to the engine and to the map. Readers see both changes at once.
+    /// Writes the batch to the engine and to the cache. Readers see both changes at once.
     pub(crate) fn write(&self, engine: &Engine, batch: TableBatch) -> Result<(), EngineError> {
         let _writer = self.writer.lock().unwrap_or_else(PoisonError::into_inner);
         if batch.lock_edits.is_empty() {
@@ -161,56 +139,19 @@ impl LiveLocks {
         // An error ends the process. Until then, readers keep the state before this write.
         engine.write(batch.batch)?;
         for edit in batch.lock_edits {
-            apply(&mut locks, edit);
+            locks.apply(edit);
+        }
+        if locks.has_overflow() {
+            locks.shrink_overflow(&engine.snapshot()?)?;
         }
         let after_write = Published {
             locks,
             before_write: None,
         };
-        // The old map is freed after the mutex is released.
+        // The old cache is freed after the mutex is released.
         let _replaced = std::mem::replace(&mut *self.published(), after_write);
         Ok(())
     }
-}
-
-fn apply(locks: &mut LockMap, edit: LockEdit) {
-    match edit {
-        LockEdit::Put(key, lock) => {
-            locks.insert(key, lock);
-        }
-        LockEdit::Delete(key) => {
-            locks.remove(&key);
-        }
-        LockEdit::DeleteRange { start, end } => {
-            let before = locks.clone();
-            for (key, _) in locks_in(&before, &start, &end) {
-                locks.remove(key);
-            }
-        }
-    }
-}
-
-/// Returns the bounds of `start..end`, where an empty `end` is unbounded. A reversed range becomes an empty one.
-pub(crate) fn bounds<'a>(start: &'a [u8], end: &'a [u8]) -> (Bound<&'a [u8]>, Bound<&'a [u8]>) {
-    let lower = if start.is_empty() {
-        Bound::Unbounded
-    } else {
-        Bound::Included(start)
-    };
-    let upper = if end.is_empty() {
-        Bound::Unbounded
-    } else {
-        Bound::Excluded(end.max(start))
-    };
-    (lower, upper)
-}
-
-fn locks_in<'a>(
-    locks: &'a LockMap,
-    start: &'a [u8],
-    end: &'a [u8],
-) -> impl DoubleEndedIterator<Item = (&'a Bytes, &'a Bytes)> {
-    locks.range::<_, [u8]>(bounds(start, end))
 }
 
 #[cfg(test)]
@@ -220,10 +161,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_map_equals_the_table_in_every_snapshot_and_after_a_restart() {
+    fn the_cache_equals_the_table_in_every_snapshot_and_after_a_restart() {
+        for max_bytes in [0, 150, 300, LOCK_CACHE_BYTES] {
+            check_snapshots(max_bytes);
+        }
+    }
+
+    fn check_snapshots(max_bytes: usize) {
         let engine = Engine::memory(&MemoryDisk::new());
         let table = engine.keyspace("lock").unwrap();
-        let locks = LiveLocks::load(&engine, &table).unwrap();
+        let locks = LiveLocks::load(&engine, table.clone(), max_bytes).unwrap();
         let put = |key: &'static str| LockEdit::Put(key.into(), "lock".into());
         let delete_range = |start: &'static str, end: &'static str| LockEdit::DeleteRange {
             start: start.into(),
@@ -244,11 +191,15 @@ mod tests {
             locks.write(&engine, batch).unwrap();
             snapshots.push(locks.snapshot(&engine).unwrap());
         }
-        let restarted = LiveLocks::load(&engine, &table).unwrap();
+        let restarted = LiveLocks::load(&engine, table.clone(), max_bytes).unwrap();
         snapshots.push(restarted.snapshot(&engine).unwrap());
 
         for (snapshot, expected) in snapshots.iter().zip(["abcde", "bcde", "cde", "cd", "cd"]) {
-            let in_memory: Vec<u8> = snapshot.locks(b"", b"").map(|(key, _)| key[0]).collect();
+            let in_memory: Vec<u8> = snapshot
+                .locks(b"", b"")
+                .unwrap()
+                .map(|pair| pair.unwrap().0[0])
+                .collect();
             let stored = snapshot.range(&table, bounds(b"", b"")).unwrap();
             let stored: Vec<u8> = stored.map(|pair| pair.unwrap().0[0]).collect();
             assert_eq!(in_memory, expected.as_bytes());

@@ -13,7 +13,8 @@ use flaredb_core::txn::{Change, Lock, Reader, Write};
 use kv_engine::Range;
 use prost::Message;
 
-use crate::live_locks::{LockEdit, TableBatch, TableSnapshot};
+use crate::live_locks::{TableBatch, TableSnapshot};
+use crate::lock_cache::{LockEdit, LockIter};
 use crate::tables::{KeyBounds, StorageError, Tables, as_slices};
 use crate::txn_record::{StoredChange, TxnTable};
 
@@ -71,20 +72,17 @@ impl<'a> Mvcc<'a> {
         end: &[u8],
         mut visit: impl FnMut(Bytes, Lock) -> bool,
     ) -> Result<(), StorageError> {
-        for (key, stored) in self.snapshot.locks(start, end) {
-            if !visit(key.clone(), decode_lock(stored.clone())?) {
+        for pair in self.snapshot.locks(start, end)? {
+            let (key, stored) = pair?;
+            if !visit(key, decode_lock(stored)?) {
                 break;
             }
         }
         Ok(())
     }
 
-    pub(crate) fn locked_keys(
-        self,
-        start: &'a [u8],
-        end: &'a [u8],
-    ) -> impl DoubleEndedIterator<Item = &'a Bytes> {
-        self.snapshot.locks(start, end).map(|(key, _)| key)
+    pub(crate) fn encoded_locks(self, start: &'a [u8], end: &'a [u8]) -> Result<LockIter<'a>, StorageError> {
+        Ok(self.snapshot.locks(start, end)?)
     }
 
     /// Returns the pairs of the `write` table within `bounds`, as they are stored.
@@ -97,7 +95,7 @@ impl Reader for Mvcc<'_> {
     type Error = StorageError;
 
     fn lock(&self, key: &[u8]) -> Result<Option<Lock>, StorageError> {
-        self.snapshot.lock(key).cloned().map(decode_lock).transpose()
+        self.snapshot.lock(key)?.map(decode_lock).transpose()
     }
 
     fn write(&self, key: &[u8], ts: u64) -> Result<Option<(u64, Write)>, StorageError> {

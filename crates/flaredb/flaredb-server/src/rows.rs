@@ -3,13 +3,13 @@
 //! One engine iterator reads the `write` table, and the live locks are merged in from memory. The records that
 //! the iterator passes are kept, so reading a row usually needs no look-up of its own.
 
-use std::iter::Peekable;
 use std::ops::Bound;
 
 use bytes::Bytes;
 use flaredb_core::txn::{Lock, Reader, Write};
 use kv_engine::Range;
 
+use crate::lock_cache::LockIter;
 use crate::mvcc::{self, Mvcc};
 use crate::tables::{KeyBounds, StorageError, Tables};
 
@@ -21,7 +21,9 @@ const MAX_STEPS_PER_KEY: usize = 8;
 pub(crate) struct Rows<'a> {
     mvcc: Mvcc<'a>,
     reverse: bool,
-    locked_keys: Peekable<Box<dyn Iterator<Item = &'a Bytes> + 'a>>,
+    locks: LockIter<'a>,
+    /// The key that was read from `locks` but not returned yet.
+    locked_key: Option<Bytes>,
     /// The range of `records`. It shrinks with each seek.
     bounds: KeyBounds,
     records: Range,
@@ -52,18 +54,13 @@ impl<'a> Rows<'a> {
         end: &'a [u8],
         reverse: bool,
     ) -> Result<Rows<'a>, StorageError> {
-        let locked_keys = mvcc.locked_keys(start, end);
-        let locked_keys: Box<dyn Iterator<Item = &Bytes>> = if reverse {
-            Box::new(locked_keys.rev())
-        } else {
-            Box::new(locked_keys)
-        };
         let has_encoded_keys = true;
         let bounds = Tables::table_bounds(start, end, has_encoded_keys);
         Ok(Rows {
             mvcc,
             reverse,
-            locked_keys: locked_keys.peekable(),
+            locks: mvcc.encoded_locks(start, end)?,
+            locked_key: None,
             records: mvcc.records(&bounds)?,
             bounds,
             lookahead: None,
@@ -79,23 +76,35 @@ impl<'a> Rows<'a> {
         if !self.is_history_ahead {
             self.is_history_ahead = self.read_history()?;
         }
+        if self.locked_key.is_none() {
+            self.locked_key = self.next_locked_key()?;
+        }
         if !self.is_history_ahead {
-            return Ok(self.locked_keys.next().cloned());
+            return Ok(self.locked_key.take());
         }
         let written_key = &self.history.key;
-        let comes_first = |key: &&Bytes| {
+        let comes_first = |key: &mut Bytes| {
             if self.reverse {
-                *key > written_key
+                *key > *written_key
             } else {
-                *key < written_key
+                *key < *written_key
             }
         };
-        if let Some(locked_key) = self.locked_keys.next_if(comes_first) {
-            return Ok(Some(locked_key.clone()));
+        if let Some(locked_key) = self.locked_key.take_if(comes_first) {
+            return Ok(Some(locked_key));
         }
-        self.locked_keys.next_if_eq(&written_key);
+        self.locked_key.take_if(|key| key == written_key);
         self.is_history_ahead = false;
         Ok(Some(written_key.clone()))
+    }
+
+    fn next_locked_key(&mut self) -> Result<Option<Bytes>, StorageError> {
+        let next = if self.reverse {
+            self.locks.next_back()
+        } else {
+            self.locks.next()
+        };
+        Ok(next.transpose()?.map(|(key, _)| key))
     }
 
     fn next_record(&mut self) -> Result<Option<(Bytes, Bytes)>, StorageError> {

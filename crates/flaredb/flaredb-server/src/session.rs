@@ -10,7 +10,7 @@ use flaredb_core::region::Decider;
 use flaredb_core::tso::LOGICAL_BITS;
 use tokio::sync::Semaphore;
 
-use crate::live_locks::bounds;
+use crate::lock_cache::bounds;
 
 /// How far the highest read timestamp may be ahead of the committing transaction's own timestamps and of the
 /// placement driver's last one: 100 ms. A read further ahead may use a timestamp that was never issued, and a

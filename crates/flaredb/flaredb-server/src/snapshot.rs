@@ -19,7 +19,8 @@ use kv_engine::{Batch, Keyspace, Range, Snapshot};
 use prost::Message;
 use raft_host::{MachineError, SnapshotSink, SnapshotSource};
 
-use crate::live_locks::{LockEdit, TableBatch};
+use crate::live_locks::TableBatch;
+use crate::lock_cache::LockEdit;
 use crate::tables::{StorageError, Tables, as_slices};
 
 const KIND_DESCRIPTION: u8 = 0;

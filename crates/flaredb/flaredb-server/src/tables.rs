@@ -27,7 +27,8 @@ use flaredb_core::region::{Epoch, Region};
 use kv_engine::{Batch, Engine, EngineError, Keyspace, Snapshot};
 use prost::Message;
 
-use crate::live_locks::{LiveLocks, LockEdit, TableBatch, TableSnapshot};
+use crate::live_locks::{LOCK_CACHE_BYTES, LiveLocks, TableBatch, TableSnapshot};
+use crate::lock_cache::LockEdit;
 
 const BOOTSTRAPPED_KEY: &[u8] = b"boot";
 // The first byte of each kind of per-region key in the `meta` table.
@@ -94,7 +95,11 @@ impl Tables {
         let tables = Tables {
             raw: engine.keyspace("raw")?,
             lock: engine.keyspace("lock")?,
-            live_locks: Arc::new(LiveLocks::load(&engine, &engine.keyspace("lock")?)?),
+            live_locks: Arc::new(LiveLocks::load(
+                &engine,
+                engine.keyspace("lock")?,
+                LOCK_CACHE_BYTES,
+            )?),
             write: engine.keyspace("write")?,
             // A value is written once, and is read only through a lock or a write record. If a crash keeps it
             // without them, it stays unread until the log is replayed or the region's range is deleted.

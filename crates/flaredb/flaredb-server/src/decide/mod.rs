@@ -34,7 +34,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use flaredb_core::region::Decider;
-use flaredb_core::txn::{self, Change, Prewrite};
+use flaredb_core::txn::{self, PessimisticLock};
 use prost::Message;
 use tonic::Status;
 
@@ -95,6 +95,27 @@ pub(crate) async fn execute(
     action: TxnAction,
     early_commit: Option<&EarlyCommit>,
 ) -> Result<TxnOutcome, Refusal> {
+    let read_ts = read_ts(&action);
+    execute_with_read(replica, action, early_commit, read_ts).await
+}
+
+/// Retries a forced lock at the commit timestamp of the write that it conflicted with. The placement driver may
+/// not have issued that timestamp yet, so it does not count as a read. Otherwise commits of other keys would
+/// move beyond their clients' next start timestamps.
+pub(crate) async fn retry_forced_lock(
+    replica: &impl Replica,
+    lock: PessimisticLock,
+) -> Result<TxnOutcome, Refusal> {
+    let (early_commit, read_ts) = (None, None);
+    execute_with_read(replica, TxnAction::Claim(lock), early_commit, read_ts).await
+}
+
+async fn execute_with_read(
+    replica: &impl Replica,
+    action: TxnAction,
+    early_commit: Option<&EarlyCommit>,
+    read_ts: Option<u64>,
+) -> Result<TxnOutcome, Refusal> {
     if !replica.may_decide() || concerns_whole_region(&action) {
         return propose_command(replica, action).await;
     }
@@ -105,7 +126,7 @@ pub(crate) async fn execute(
         let Some(session) = session_or_appoint(replica).await? else {
             continue;
         };
-        match decide(replica, &session, &keys, &action, early_commit).await? {
+        match decide(replica, &session, &keys, &action, early_commit, read_ts).await? {
             Attempt::Done(outcome) => return Ok(outcome),
             Attempt::Outdated => {}
             Attempt::TooLarge => return propose_command(replica, action).await,
@@ -181,6 +202,7 @@ async fn decide(
     keys: &[Bytes],
     action: &TxnAction,
     early_commit: Option<&EarlyCommit>,
+    read_ts: Option<u64>,
 ) -> Result<Attempt, Refusal> {
     let mut latches = Latches::new(session, keys);
     while let Err(release) = latches.acquire() {
@@ -188,7 +210,8 @@ async fn decide(
             return Ok(Attempt::Outdated);
         }
     }
-    let view = replica.view()?;
+    // No view is held across an await. It would keep the engine's buffers in memory if the request stalled.
+    let mut view = replica.view()?;
     let is_current =
         |decider: &Decider| decider.appointed_at == session.appointed_at && !session.is_retired();
     let Some(decider) = view.region.decider.filter(is_current) else {
@@ -197,7 +220,7 @@ async fn decide(
     };
 
     // The latches keep other commits away from these keys, so there is none to wait for.
-    if let Some(ts) = read_ts(action) {
+    if let Some(ts) = read_ts {
         session.record_read(ts, ReadKeys::Listed(&[]));
     }
     let mvcc = Mvcc::new(replica.tables(), &view.snapshot);
@@ -205,6 +228,7 @@ async fn decide(
     let (mut changes, mut outcome) =
         evaluation.ok_or_else(|| Status::invalid_argument("a key is outside the region"))?;
     if changes.is_empty() {
+        drop(view);
         // Another store may lead by now. If the decider is the same after the barrier, so are the keys.
         replica.read_barrier().await?;
         let is_unchanged = replica.view()?.region.decider == Some(decider);
@@ -215,15 +239,26 @@ async fn decide(
         });
     }
     if let (TxnAction::Prewrite(prewrite), Some(early_commit)) = (action, early_commit) {
-        let commit_ts = if decider.sees_all_reads {
-            choose_commit_ts(replica, session, &latches, &mvcc, prewrite, &changes).await?
+        let lowest_commit_ts = if decider.sees_all_reads {
+            txn::lowest_commit_ts(&mvcc, prewrite, &changes)?
         } else if has_waited_out_follower_reads(replica, session) {
             session.retire();
             return Ok(Attempt::Outdated);
         } else {
             None
         };
-        if let Some(commit_ts) = commit_ts.filter(|ts| !early_commit.is_late(*ts)) {
+        let mut commit_ts = lowest_commit_ts.and_then(|lowest| latches.choose_commit_ts(lowest));
+        if let (Some(lowest), None) = (lowest_commit_ts, commit_ts) {
+            drop(view);
+            refresh_highest_read(replica, session).await?;
+            view = replica.view()?;
+            if view.region.decider != Some(decider) {
+                return Ok(Attempt::Outdated);
+            }
+            commit_ts = latches.choose_commit_ts(lowest);
+        }
+        if let Some(commit_ts) = commit_ts.filter(|ts| *ts != NEWEST_TS && !early_commit.is_late(*ts)) {
+            let mvcc = Mvcc::new(replica.tables(), &view.snapshot);
             (changes, outcome) = early_commit.complete(&mvcc, changes, commit_ts)?;
         }
     }
@@ -261,26 +296,12 @@ fn read_ts(action: &TxnAction) -> Option<u64> {
     (ts != NEWEST_TS).then_some(ts)
 }
 
-/// Returns the timestamp for completing a prewrite in the same round, or `None` if that is not possible.
-async fn choose_commit_ts(
-    replica: &impl Replica,
-    session: &Session,
-    latches: &Latches<'_>,
-    mvcc: &Mvcc<'_>,
-    prewrite: &Prewrite,
-    changes: &[Change],
-) -> Result<Option<u64>, Refusal> {
-    let Some(lowest) = txn::lowest_commit_ts(mvcc, prewrite, changes)? else {
-        return Ok(None);
-    };
-    let mut commit_ts = latches.choose_commit_ts(lowest);
-    if commit_ts.is_none() {
-        let ticket = session.begin_refresh();
-        let driver_ts = replica.timestamp().await?;
-        session.finish_refresh(&ticket, driver_ts);
-        commit_ts = latches.choose_commit_ts(lowest);
-    }
-    Ok(commit_ts.filter(|ts| *ts != NEWEST_TS))
+/// Bounds the session's highest read timestamp by one from the placement driver.
+async fn refresh_highest_read(replica: &impl Replica, session: &Session) -> Result<(), Refusal> {
+    let ticket = session.begin_refresh();
+    let driver_ts = replica.timestamp().await?;
+    session.finish_refresh(&ticket, driver_ts);
+    Ok(())
 }
 
 /// Returns a linearizable view for reading `keys` at `ts`. Whatever commits those keys at or before `ts` has

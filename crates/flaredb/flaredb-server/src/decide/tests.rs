@@ -4,7 +4,7 @@ use std::cell::{Cell, RefCell};
 
 use flaredb_core::region::Region;
 use flaredb_core::tso::compose;
-use flaredb_core::txn::{Mutation, Reader};
+use flaredb_core::txn::{Mutation, Prewrite, Reader};
 use futures::FutureExt;
 use kv_engine::{Engine, MemoryDisk};
 use raft_host::{Committed, Payload, StateMachine};
@@ -252,6 +252,29 @@ fn a_commit_timestamp_may_be_the_next_start_timestamp() {
     finish(execute(&leader, TxnAction::Rollback(rollback), None));
     assert_eq!(leader.commit("b", start_ts).commit_ts, rolled_back_ts);
     assert!(leader.commit("b", rolled_back_ts).errors[0].conflict.is_some());
+}
+
+#[test]
+fn a_forced_lock_does_not_hide_a_commit_from_the_next_transaction() {
+    let leader = Fixture::new();
+    leader.commit("other", leader.now());
+    let waiter_ts = leader.now();
+    let writer_ts = leader.now();
+    let read_ts = leader.now();
+    leader.read("a", read_ts);
+    let unissued_ts = leader.commit("a", writer_ts).commit_ts;
+    assert_eq!(unissued_ts, read_ts + 1);
+
+    let lock = PessimisticLock {
+        keys: vec!["a".into()],
+        primary: "a".into(),
+        start_ts: waiter_ts,
+        for_update_ts: unissued_ts,
+        ..PessimisticLock::default()
+    };
+    assert!(finish(retry_forced_lock(&leader, lock)).errors.is_empty());
+    leader.commit("b", read_ts);
+    assert!(leader.read("b", leader.now()).is_some());
 }
 
 #[test]

@@ -10,11 +10,12 @@ use flaredb_core::keys::Mode;
 use flaredb_core::region::Region;
 use flaredb_core::txn::{LockKind, PessimisticLock};
 
+use super::replica::LocalReplica;
 use super::{admit_keys, check_same_keyspace, propose_txn};
 use crate::mvcc::Mvcc;
 use crate::store::{Refusal, Store};
 use crate::txn_record::{PessimisticRollback, TxnAction, TxnOutcome};
-use crate::{lock_wait, waiters};
+use crate::{decide, lock_wait, waiters};
 
 /// Maximum total key size in one log entry when rolling back all of a transaction's locks.
 const MAX_ROLLBACK_BYTES: usize = 256 << 10;
@@ -82,7 +83,8 @@ async fn force_lock(
             break;
         }
         lock_command.for_update_ts = conflict.conflict_commit_ts;
-        let retried = propose_txn(store, region, TxnAction::Claim(lock_command.clone())).await?;
+        let retried =
+            decide::retry_forced_lock(&LocalReplica { store, region }, lock_command.clone()).await?;
         // The retry saw the key at a later timestamp than the client's. Whether the key exists may differ
         // between the two, so a result that depends on it is discarded, and the conflict is reported instead.
         let wrote_no_lock = retried.lock_for_update_ts() == 0;
