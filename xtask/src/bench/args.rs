@@ -27,6 +27,9 @@ pub(crate) struct BenchArgs {
     /// For `summary`, part `flaredb-ycsb`: the `hearthd` of another release, which is measured as the peer.
     #[arg(long, value_name = "FILE")]
     pub(super) previous_hearthd: Option<PathBuf>,
+    /// For `summary`, part `kubernetes`: the API server to run. `./test --full` installs it.
+    #[arg(long, value_name = "FILE", default_value = "kube-apiserver")]
+    pub(super) kube_apiserver: PathBuf,
     /// For `chainfire`: run only this workload; can be repeated (default: all).
     #[arg(long, value_enum)]
     pub(super) load: Vec<Load>,
@@ -128,6 +131,8 @@ pub(super) enum SummaryPart {
     Chainfire,
     /// Compare Chainfire with etcd for one client, resuming watchers, a large deletion and 1 GiB of data.
     ChainfireScale,
+    /// Compare Chainfire with etcd as the store of kube-apiserver.
+    Kubernetes,
     Flaredb,
     /// Measure how the cost of FlareDB's gets and short scans grows with the data.
     FlaredbScale,

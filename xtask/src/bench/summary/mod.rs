@@ -7,6 +7,7 @@ mod chainfire;
 mod chainfire_scale;
 mod cloud;
 mod decisions;
+mod kubernetes;
 pub(super) mod table;
 
 use std::time::Duration;
@@ -21,9 +22,10 @@ use crate::bench::summary::table::Table;
 
 /// Default duration of a FlareDB round. Shorter rounds would inflate FlareDB's ratios.
 const FLAREDB_SECONDS: u64 = 10;
-const PARTS_WITH_ETCD: [SummaryPart; 3] = [
+const PARTS_WITH_ETCD: [SummaryPart; 4] = [
     SummaryPart::Chainfire,
     SummaryPart::ChainfireScale,
+    SummaryPart::Kubernetes,
     SummaryPart::Flaredb,
 ];
 
@@ -56,6 +58,9 @@ pub(super) fn run(args: &BenchArgs) -> Result<()> {
                 duration,
             ),
             SummaryPart::ChainfireScale => chainfire_scale::measure(&mut table, &programs, rounds, duration),
+            SummaryPart::Kubernetes => {
+                kubernetes::measure(&mut table, &programs, &args.kube_apiserver, rounds)
+            }
             SummaryPart::Flaredb => flaredb::summarize(&mut table, &programs, rounds, flaredb_duration),
             SummaryPart::FlaredbScale => flaredb::scale::measure(&mut table, &programs, args.keys, duration),
             SummaryPart::FlaredbYcsb => flaredb::go_ycsb::measure(
