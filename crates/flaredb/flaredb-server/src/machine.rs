@@ -345,6 +345,7 @@ impl RegionMachine {
             let mut first = TableBatch::default();
             self.tables.put_applied(&mut first, self.id, index);
             self.tables.write_batch(first)?;
+            self.tables.engine.persist()?;
         }
         self.tables.put_applied(&mut changes.batch, self.id, index);
         self.tables.write_batch(changes.batch)?;
@@ -843,21 +844,21 @@ impl StateMachine for RegionMachine {
 
     fn quick_entries(&self, entries: &[Committed<'_>]) -> usize {
         let boundary_change = |entry: &Committed<'_>| match entry.payload {
-            Payload::Command(data) => BoundaryChange::decode(data).unwrap_or_default(),
-            Payload::Noop | Payload::Membership(_) => BoundaryChange::default(),
+            Payload::Command(data) => BoundaryChange::of_command(data),
+            Payload::Noop | Payload::Membership(_) => None,
         };
         if self.tables.engine.is_backlogged() {
             // Entries wait for room on the worker. A merge must not, because it changes another region, for
             // which Raft's thread could be installing a snapshot.
             return entries
                 .iter()
-                .take_while(|entry| boundary_change(entry).absorb.is_some())
+                .take_while(|entry| boundary_change(entry) == Some(BoundaryChange::Absorb))
                 .count();
         }
         // A split waits for a checkpoint.
         entries
             .iter()
-            .take_while(|entry| boundary_change(entry).split.is_none())
+            .take_while(|entry| boundary_change(entry) != Some(BoundaryChange::Split))
             .count()
     }
 

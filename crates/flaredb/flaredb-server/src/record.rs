@@ -4,6 +4,7 @@
 use bytes::Bytes;
 use flaredb_core::merge::PendingMerge;
 use flaredb_core::region::Region;
+use prost::encoding::{DecodeContext, decode_key, skip_field};
 
 use crate::txn_record::{Appoint, DecidedChanges, TxnCommand, TxnOutcome};
 
@@ -20,13 +21,29 @@ pub(crate) struct Command {
     pub(crate) action: Option<CommandAction>,
 }
 
-/// Tells whether an encoded [`Command`] moves a region's boundaries. Decoding it copies no data.
-#[derive(Clone, PartialEq, prost::Message)]
-pub(crate) struct BoundaryChange {
-    #[prost(message, optional, tag = "5")]
-    pub(crate) split: Option<Empty>,
-    #[prost(message, optional, tag = "9")]
-    pub(crate) absorb: Option<Empty>,
+/// A command that moves a region's boundaries.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum BoundaryChange {
+    Split,
+    Absorb,
+}
+
+impl BoundaryChange {
+    /// Reads only the field tags of an encoded [`Command`], which is much cheaper than decoding it.
+    pub(crate) fn of_command(mut encoded: &[u8]) -> Option<BoundaryChange> {
+        const SPLIT_TAG: u32 = 5;
+        const ABSORB_TAG: u32 = 9;
+        while !encoded.is_empty() {
+            match decode_key(&mut encoded).ok()? {
+                (SPLIT_TAG, _) => return Some(BoundaryChange::Split),
+                (ABSORB_TAG, _) => return Some(BoundaryChange::Absorb),
+                (tag, wire_type) => {
+                    skip_field(wire_type, tag, &mut encoded, DecodeContext::default()).ok()?
+                }
+            }
+        }
+        None
+    }
 }
 
 #[derive(Clone, PartialEq, prost::Oneof)]
@@ -157,6 +174,35 @@ impl Outcome {
         Outcome {
             refused: reason.to_string(),
             ..Outcome::default()
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use prost::Message;
+
+    use super::*;
+
+    #[test]
+    fn boundary_changes_are_recognized_by_their_tags() {
+        for (action, expected) in [
+            (
+                CommandAction::Split(Split::default()),
+                Some(BoundaryChange::Split),
+            ),
+            (
+                CommandAction::Absorb(Region::default()),
+                Some(BoundaryChange::Absorb),
+            ),
+            (CommandAction::Raw(RawWrite::default()), None),
+        ] {
+            let command = Command {
+                version: 5,
+                now_s: 9,
+                action: Some(action),
+            };
+            assert_eq!(BoundaryChange::of_command(&command.encode_to_vec()), expected);
         }
     }
 }

@@ -106,7 +106,8 @@ pub(crate) async fn retry_forced_lock(
     replica: &impl Replica,
     lock: PessimisticLock,
 ) -> Result<TxnOutcome, Refusal> {
-    let (early_commit, read_ts) = (None, None);
+    let early_commit = None;
+    let read_ts = None;
     execute_with_read(replica, TxnAction::Claim(lock), early_commit, read_ts).await
 }
 

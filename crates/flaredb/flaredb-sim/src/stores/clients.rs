@@ -1,5 +1,5 @@
 //! Raw clients. Each runs one single-key operation at a time, and sends it to the store that it believes
-//! leads the key's region. The results are recorded for the linearizability check, which sees each key as a
+//! leads the key's region, or for a follower read to any replica. The results are recorded for the linearizability check, which sees each key as a
 //! numbered register that holds an integer.
 //!
 //! `world.view(node)` is a store's state, or `None` while it is down. The driver is the placement driver.
@@ -24,6 +24,8 @@ const KEY_EPOCH_US: u64 = 4_000 * MS;
 const RETRY_DELAY_US: u64 = 50 * MS;
 /// The probability that a client routes by the driver's map instead of a store's view.
 const DRIVER_ROUTE_PER_MILLE: u64 = 700;
+/// The probability that an operation is a read on any replica.
+const FOLLOWER_READ_PER_MILLE: u64 = 300;
 
 #[derive(Clone, Copy, Debug)]
 enum RawRequest {
@@ -125,13 +127,17 @@ fn encode_value(value: u64) -> Bytes {
 /// Picks the store and region for a key, from either the driver's map or a random store's view. Both may be
 /// stale.
 fn route(world: &mut World<'_, Stores>, key: &Bytes) -> Option<(NodeId, Region)> {
-    let running_stores = world.running_nodes();
-    let rng = &mut world.service.clients.rng;
-    if rng.chance(DRIVER_ROUTE_PER_MILLE) {
+    if world.service.clients.rng.chance(DRIVER_ROUTE_PER_MILLE) {
         let entry = world.service.driver.map.find(key)?;
         return Some((entry.leader, entry.region.clone()));
     }
-    let store = *rng.pick(&running_stores)?;
+    route_to_any_replica(world, key)
+}
+
+/// Picks a random store, and the region for a key in that store's view.
+fn route_to_any_replica(world: &mut World<'_, Stores>, key: &Bytes) -> Option<(NodeId, Region)> {
+    let running_stores = world.running_nodes();
+    let store = *world.service.clients.rng.pick(&running_stores)?;
     let regions = world.view(store)?.store.regions();
     let region = regions.into_iter().find(|region| region.contains(key))?;
     Some((store, region))
@@ -167,7 +173,13 @@ pub(super) fn start_operation(world: &mut World<'_, Stores>, client: u32) {
     let first_active_key = world.now / KEY_EPOCH_US * ACTIVE_KEYS;
     let key = first_active_key + slot;
     let stored_key = raw_key(key);
-    let Some((store, region)) = route_admitted(world, &stored_key) else {
+    let is_follower_read = clients.rng.chance(FOLLOWER_READ_PER_MILLE);
+    let target = if is_follower_read {
+        route_to_any_replica(world, &stored_key).filter(|(_, region)| region.merging.is_none())
+    } else {
+        route_admitted(world, &stored_key)
+    };
+    let Some((store, region)) = target else {
         return schedule_next_operation(world, client, world.now + RETRY_DELAY_US);
     };
 
@@ -177,8 +189,9 @@ pub(super) fn start_operation(world: &mut World<'_, Stores>, client: u32) {
     clients.next_op_id += 1;
     let last_written = clients.last_written.get(slot as usize).copied().unwrap_or(0);
     let request = match clients.rng.below(10) {
-        0..=3 => RawRequest::Put(op_id),
-        4..=7 => RawRequest::Get,
+        _ if is_follower_read => RawRequest::Get,
+        0..=4 => RawRequest::Put(op_id),
+        5..=7 => RawRequest::Get,
         _ => RawRequest::Cas {
             old: last_written,
             new: op_id,
