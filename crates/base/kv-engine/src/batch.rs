@@ -6,6 +6,7 @@ use bytes::Bytes;
 
 use crate::error::EngineError;
 use crate::keyspace::{Keyspace, MAX_KEY_BYTES};
+use crate::layer::Layer;
 use crate::span::Span;
 
 /// A batch with more changes than this takes too long to apply while readers wait.
@@ -17,6 +18,9 @@ const MIN_UNCOPIED_BYTES: usize = 64 << 10;
 /// earlier one.
 #[derive(Clone, Debug, Default)]
 pub struct Batch {
+    /// The changes before the last [`Batch::presort`].
+    pub(crate) presorted: Layer,
+    presorted_len: usize,
     pub(crate) ops: Vec<(Keyspace, Op)>,
 }
 
@@ -25,6 +29,17 @@ pub(crate) enum Op {
     /// Sets a key to a value, or deletes the key if the value is `None`.
     Set(Bytes, Option<Bytes>),
     DeleteRange(Span),
+}
+
+impl Op {
+    fn validate(&self) -> Result<(), EngineError> {
+        match self {
+            Op::Set(key, _) if key.is_empty() || key.len() > MAX_KEY_BYTES => {
+                Err(EngineError::Key(key.len()))
+            }
+            Op::Set(..) | Op::DeleteRange(_) => Ok(()),
+        }
+    }
 }
 
 impl Batch {
@@ -51,28 +66,42 @@ impl Batch {
             .push((keyspace.clone(), Op::DeleteRange(Span::new(bounds))));
     }
 
+    /// Does most of the work of writing the changes so far. Other writers then wait for this batch only as
+    /// long as it takes to copy the write buffer, however large the batch is.
+    pub fn presort(&mut self) {
+        if self.ops.iter().any(|(_, op)| op.validate().is_err()) {
+            // The write reports the error.
+            return;
+        }
+        self.presorted_len += self.ops.len();
+        self.presorted.apply_ops(std::mem::take(&mut self.ops));
+    }
+
     /// Number of changes.
     pub fn len(&self) -> usize {
-        self.ops.len()
+        self.presorted_len + self.ops.len()
     }
 
     pub fn is_empty(&self) -> bool {
-        self.ops.is_empty()
+        self.len() == 0
     }
 
     /// Whether the batch is quick to apply. A range deletion is not, because it may drop many buffered keys.
     pub(crate) fn is_short(&self) -> bool {
-        self.len() <= MAX_SHORT_BATCH_CHANGES && self.ops.iter().all(|(_, op)| matches!(op, Op::Set(..)))
+        self.presorted_len == 0
+            && self.len() <= MAX_SHORT_BATCH_CHANGES
+            && self.ops.iter().all(|(_, op)| matches!(op, Op::Set(..)))
     }
 
     /// Checks the length of every key, and that every keyspace is open.
     pub(crate) fn validate(&self, is_open: impl Fn(&Keyspace) -> bool) -> Result<(), EngineError> {
-        for (keyspace, op) in &self.ops {
-            if let Op::Set(key, _) = op
-                && (key.is_empty() || key.len() > MAX_KEY_BYTES)
-            {
-                return Err(EngineError::Key(key.len()));
+        for (keyspace, _) in self.presorted.keyspaces.iter() {
+            if !is_open(keyspace) {
+                return Err(keyspace.not_open());
             }
+        }
+        for (keyspace, op) in &self.ops {
+            op.validate()?;
             if !is_open(keyspace) {
                 return Err(keyspace.not_open());
             }

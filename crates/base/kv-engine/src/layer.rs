@@ -35,7 +35,14 @@ pub(crate) struct Changes {
 
 impl Layer {
     pub(crate) fn apply(&mut self, batch: Batch) {
-        for (keyspace, op) in batch.ops {
+        for (keyspace, newer) in batch.presorted.keyspaces.iter() {
+            self.keyspaces.get_or_default(keyspace).overlay(newer);
+        }
+        self.apply_ops(batch.ops);
+    }
+
+    pub(crate) fn apply_ops(&mut self, ops: Vec<(Keyspace, Op)>) {
+        for (keyspace, op) in ops {
             let changes = self.keyspaces.get_or_default(&keyspace);
             match op {
                 Op::Set(key, value) => changes.set(key, value),
@@ -64,6 +71,31 @@ impl Changes {
         self.memory_bytes += entry_bytes(key_bytes, value.as_ref());
         if let Some(old) = self.entries.insert(key, value) {
             self.memory_bytes -= entry_bytes(key_bytes, old.as_ref());
+        }
+    }
+
+    /// Applies `newer` on top of these changes. The cost depends only on the smaller of the two.
+    fn overlay(&mut self, newer: &Changes) {
+        let mut newer_entry_bytes = newer.memory_bytes;
+        for span in newer.tombstones() {
+            newer_entry_bytes -= entry_bytes(span.start.len(), span.end.as_ref());
+            self.delete_range(span);
+        }
+        if newer.entries.len() <= self.entries.len() {
+            for (key, value) in &newer.entries {
+                self.set(key.clone(), value.clone());
+            }
+            return;
+        }
+
+        let older = std::mem::replace(&mut self.entries, newer.entries.clone());
+        self.memory_bytes += newer_entry_bytes;
+        for (key, value) in &older {
+            if self.has_entry(key) {
+                self.memory_bytes -= entry_bytes(key.len(), value.as_ref());
+            } else {
+                self.entries.insert(key.clone(), value.clone());
+            }
         }
     }
 

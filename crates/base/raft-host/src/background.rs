@@ -5,7 +5,7 @@ use std::sync::mpsc::{Receiver, Sender, channel};
 
 use crate::entry::FinishedApply;
 use crate::error::panic_text;
-use crate::group::Compaction;
+use crate::group::{Compaction, Restored};
 use crate::{Fatal, GroupId, Job, JobKind};
 
 /// Why log entries are dropped.
@@ -18,6 +18,7 @@ pub(crate) enum CompactionCause {
 /// What a job has done. (The log's writer reports its progress itself.)
 pub(crate) enum JobResult {
     Applied(GroupId, Box<FinishedApply>),
+    Restored(GroupId, Restored),
     /// The state machines are durable, so that each group may drop its entries up to the given index.
     Checkpointed {
         job: u64,

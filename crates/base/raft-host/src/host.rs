@@ -252,6 +252,12 @@ impl<F: FileSystem + 'static> Host<F> {
                         self.compact_if_due(id, out);
                     }
                 }
+                JobResult::Restored(id, restored) => {
+                    if let Some(group) = self.groups.get_mut(&id) {
+                        group.finish_install(&mut self.log, restored, out)?;
+                        self.touched.insert(id);
+                    }
+                }
                 JobResult::Checkpointed { job, cause, indices } => {
                     for (id, index) in indices {
                         if let Some(group) = self.groups.get_mut(&id) {
@@ -294,6 +300,10 @@ impl<F: FileSystem + 'static> Host<F> {
         if let Some(apply) = group.take_slow_apply() {
             let work = move || Ok(JobResult::Applied(id, Box::new(apply.run())));
             out.jobs.push(self.jobs.create(JobKind::Apply, work));
+        }
+        if let Some(restore) = group.take_restore() {
+            let work = move || Ok(JobResult::Restored(id, restore.run()));
+            out.jobs.push(self.jobs.create(JobKind::Restore, work));
         }
         let is_active = !group.is_asleep() && !group.has_ended();
         if is_active {

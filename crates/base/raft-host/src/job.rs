@@ -1,5 +1,5 @@
-//! Blocking work that a host hands to its caller. The host's own thread waits for the disk only when a group,
-//! its members or its snapshot change, and when the log's queue is full.
+//! Blocking work that a host hands to its caller. The host's own thread waits for a sync of the log only when a
+//! group, its members or its snapshot change, and when the log's queue is full.
 
 /// The kinds of jobs. Each kind needs a thread of its own, which runs its jobs in order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -8,6 +8,8 @@ pub enum JobKind {
     WriteLog,
     /// Applies an entry that takes long.
     Apply,
+    /// Replaces a state machine's content with a snapshot.
+    Restore,
     /// Makes state machines durable, or deletes old log files.
     Compact,
 }

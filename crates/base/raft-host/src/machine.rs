@@ -64,7 +64,7 @@ pub trait StateMachine: Send {
 
     /// Replaces the whole state with the complete snapshot in `sink`, whose applied index is `index`. `sink`
     /// comes from this state machine's `receive`. The replacement must be atomic with respect to a crash, and
-    /// durable when this returns.
+    /// durable when this returns. It runs on a worker thread, unless [`SnapshotSink::ends_other_groups`].
     fn restore(&mut self, index: u64, sink: Box<dyn SnapshotSink>) -> Result<(), MachineError>;
 
     /// Whether another group on this node has taken over the state. An ended group does no more work and
@@ -119,9 +119,20 @@ pub trait SnapshotSink: Any + Send {
     /// source.
     fn feed(&mut self, data: &[u8]) -> Result<(), MachineError>;
 
+    /// Whether [`SnapshotSink::feed`] could block. Chunks are dropped meanwhile, and the sender repeats them.
+    fn is_backlogged(&self) -> bool {
+        false
+    }
+
     /// Called after the last chunk. Returns whether the snapshot can replace the state now. If not, the
     /// sender starts again later.
     fn can_restore(&mut self) -> Result<bool, MachineError> {
         Ok(true)
+    }
+
+    /// Whether the snapshot takes over the state of other groups. It is then restored on the host's thread,
+    /// so that they cannot advance meanwhile.
+    fn ends_other_groups(&self) -> bool {
+        false
     }
 }

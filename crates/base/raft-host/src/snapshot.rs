@@ -334,6 +334,11 @@ impl SnapshotReceiver {
             return Ok(ChunkOutcome::Respond(repeated_ack));
         }
 
+        if incoming.sink.is_backlogged() {
+            self.current = Some(incoming);
+            return Ok(ChunkOutcome::Ignored);
+        }
+
         incoming.last_progress_at = now;
         let state = incoming.advance(chunk, max_bytes)?;
         let next_ack = ack(transfer_id, incoming.next_seq);
@@ -414,6 +419,9 @@ fn refusal(transfer: u64) -> SnapshotAck {
 
 #[cfg(test)]
 mod tests {
+    use std::sync::Arc;
+    use std::sync::atomic::{AtomicBool, Ordering};
+
     use super::*;
     use crate::{Committed, Membership};
 
@@ -445,14 +453,22 @@ mod tests {
     #[derive(Default)]
     struct CountingMachine {
         sinks: u64,
+        is_backlogged: Arc<AtomicBool>,
     }
 
-    struct Sink(Vec<u8>);
+    struct Sink {
+        content: Vec<u8>,
+        is_backlogged: Arc<AtomicBool>,
+    }
 
     impl SnapshotSink for Sink {
         fn feed(&mut self, data: &[u8]) -> Result<(), MachineError> {
-            self.0.extend_from_slice(data);
+            self.content.extend_from_slice(data);
             Ok(())
+        }
+
+        fn is_backlogged(&self) -> bool {
+            self.is_backlogged.load(Ordering::Relaxed)
         }
     }
 
@@ -477,7 +493,10 @@ mod tests {
 
         fn receive(&mut self) -> Result<Box<dyn SnapshotSink>, MachineError> {
             self.sinks += 1;
-            Ok(Box::new(Sink(Vec::new())))
+            Ok(Box::new(Sink {
+                content: Vec::new(),
+                is_backlogged: self.is_backlogged.clone(),
+            }))
         }
 
         fn restore(&mut self, _: u64, _: Box<dyn SnapshotSink>) -> Result<(), MachineError> {
@@ -537,7 +556,7 @@ mod tests {
                 ChunkOutcome::Complete { last_ack, snapshot } => {
                     assert!(!last_ack.failed);
                     let sink: Box<dyn std::any::Any> = snapshot.sink;
-                    let content = String::from_utf8(sink.downcast::<Sink>().unwrap().0).unwrap();
+                    let content = String::from_utf8(sink.downcast::<Sink>().unwrap().content).unwrap();
                     Response::Complete {
                         next: last_ack.next,
                         content,
@@ -545,6 +564,17 @@ mod tests {
                 }
             }
         }
+    }
+
+    #[test]
+    fn a_backlogged_sink_gets_a_chunk_only_when_it_is_sent_again() {
+        let mut receiver = Receiver::new();
+        let sent = chunks(TRANSFER);
+        assert_eq!(receiver.deliver(SENDER, &sent[0]), Response::Expects(1));
+        receiver.machine.is_backlogged.store(true, Ordering::Relaxed);
+        assert_eq!(receiver.deliver(SENDER, &sent[1]), Response::Silence);
+        receiver.machine.is_backlogged.store(false, Ordering::Relaxed);
+        assert_eq!(receiver.deliver(SENDER, &sent[1]), Response::Expects(2));
     }
 
     #[test]

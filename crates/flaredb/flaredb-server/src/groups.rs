@@ -16,8 +16,9 @@ use raft_host::{GroupConfig, GroupId, LeaderInfo, NodeId, OpenError, Peer, Role}
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep_until};
 
-use crate::machine::{RegionMachine, RegionRegistry};
+use crate::machine::RegionMachine;
 use crate::outbox::Addresses;
+use crate::registry::RegionRegistry;
 use crate::store::Store;
 use crate::tables::{StorageError, Tables};
 

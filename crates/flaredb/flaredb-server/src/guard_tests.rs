@@ -17,10 +17,11 @@ use flaredb_core::region::{Epoch, Region};
 use flaredb_core::txn::{PessimisticLock, Prewrite};
 use kv_engine::{Engine, MemoryDisk};
 use prost::Message;
-use raft_host::{Committed, MachineError, Payload, StateMachine};
+use raft_host::{Committed, MachineError, Payload, SnapshotSink, StateMachine};
 
 use crate::machine::RegionMachine;
 use crate::record::{Command, CommandAction, Expire, KeyRange, Outcome, Put, RawCas, RawWrite, Split};
+use crate::registry::RegionRegistry;
 use crate::tables::Tables;
 use crate::txn_record::{Collect, Commit, Rollback, TxnAction, TxnCommand};
 
@@ -50,6 +51,7 @@ fn region(id: u64, start: &'static str, end: &'static str) -> Region {
 struct Replica {
     disk: MemoryDisk,
     tables: Tables,
+    registry: Arc<RegionRegistry>,
     machine: RegionMachine,
 }
 
@@ -58,12 +60,19 @@ impl Replica {
         let disk = MemoryDisk::new();
         let tables = Tables::open(Engine::memory(&disk)).unwrap();
         tables.bootstrap(regions).unwrap();
-        let machine = RegionMachine::open(regions[0].id, tables.clone(), Arc::default()).unwrap();
+        let registry = Arc::<RegionRegistry>::default();
+        let machine = RegionMachine::open(regions[0].id, tables.clone(), registry.clone()).unwrap();
         Self {
             disk,
             tables,
+            registry,
             machine,
         }
+    }
+
+    /// Opens the state machine of another region on the same store.
+    fn open(&self, id: u64) -> RegionMachine {
+        RegionMachine::open(id, self.tables.clone(), self.registry.clone()).unwrap()
     }
 
     /// Applies a command that was proposed for the epoch version `version`.
@@ -350,6 +359,85 @@ fn restore_rejects_incomplete_foreign_and_overlapping_snapshots() {
     assert_eq!(replica.disk.unsynced(), 0);
 }
 
+/// Returns a sink of `machine` that holds a whole snapshot of the empty region `sent`.
+fn receive(machine: &mut RegionMachine, sent: &Region) -> Box<dyn SnapshotSink> {
+    let mut sink = machine.receive().unwrap();
+    sink.feed(&Replica::new(std::slice::from_ref(sent)).snapshot())
+        .unwrap();
+    sink
+}
+
+/// Returns region 1, and its neighbour 2, which is frozen for a merge into it.
+fn target_and_frozen_source() -> [Region; 2] {
+    let target = region(1, "r\0\0\0b", "r\0\0\0m");
+    let source = Region {
+        merging: Some(PendingMerge {
+            target: target.id,
+            epoch: target.epoch,
+        }),
+        ..region(2, "r\0\0\0m", "r\0\0\0z")
+    };
+    [target, source]
+}
+
+#[test]
+fn a_snapshot_is_refused_while_an_overlapping_one_waits_for_its_restore() {
+    let replica = Replica::new(&[region(1, "a", "b")]);
+    let mut before_split = receive(&mut replica.open(2), &region(2, "c", "z"));
+    let mut upper_half = receive(&mut replica.open(3), &region(3, "m", "z"));
+    assert!(before_split.can_restore().unwrap());
+    assert!(!before_split.ends_other_groups());
+    assert!(!upper_half.can_restore().unwrap());
+    drop(before_split);
+    assert!(upper_half.can_restore().unwrap());
+}
+
+#[test]
+fn a_snapshot_absorbs_no_region_that_waits_for_its_own_restore() {
+    let [target, source] = target_and_frozen_source();
+    let mut replica = Replica::new(&[target.clone(), source.clone()]);
+    let mut of_source = receive(&mut replica.open(source.id), &source);
+    // The target has absorbed the source, and has split that range off again.
+    let after_merge = Region {
+        absorbed: vec![source.id],
+        ..target
+    };
+    let mut of_target = receive(&mut replica.machine, &after_merge);
+    assert!(of_source.can_restore().unwrap());
+    assert!(!of_target.can_restore().unwrap());
+    drop(of_source);
+    assert!(of_target.can_restore().unwrap());
+    assert!(of_target.ends_other_groups());
+}
+
+#[test]
+fn a_worker_does_not_bring_back_a_region_that_was_absorbed_meanwhile() {
+    let [target, source] = target_and_frozen_source();
+    let mut replica = Replica::new(&[target, source.clone()]);
+    let mut source_machine = replica.open(source.id);
+    let mut sink = receive(&mut source_machine, &source);
+    assert!(sink.can_restore().unwrap());
+    replica.apply(CommandAction::Absorb(source));
+    let write = Some(put("r\0\0\0n", NO_EXPIRY));
+    replica.apply_at_version(VERSION + 1, write).unwrap();
+
+    let thaw = Command {
+        version: VERSION,
+        now_s: NOW_S,
+        action: Some(CommandAction::Thaw(Default::default())),
+    };
+    let entry = Committed {
+        index: 1,
+        term: 1,
+        payload: Payload::Command(&thaw.encode_to_vec()),
+    };
+    source_machine.apply_slow(entry).unwrap();
+    source_machine.restore(50, sink).unwrap();
+    assert!(replica.has_key("r\0\0\0n"));
+    assert_eq!(replica.registry.get(2), None);
+    assert_eq!(replica.durable_regions(), [1]);
+}
+
 #[test]
 fn a_region_absorbs_only_a_neighbor_that_is_frozen_on_this_store() {
     // Regions merge only within a keyspace.
@@ -389,7 +477,7 @@ fn store_does_not_join_a_region_from_an_outdated_description() {
     };
     let mut replica = Replica::new(std::slice::from_ref(&removed));
     replica.machine.remove().unwrap();
-    let registry = crate::machine::RegionRegistry::default();
+    let registry = RegionRegistry::default();
     registry.set(&region(2, "m", "z"));
     let added_again = Region {
         epoch: Epoch {
@@ -536,14 +624,7 @@ fn a_region_with_a_learner_does_not_split() {
 
 #[test]
 fn removing_an_absorbed_replica_leaves_its_keys_to_the_target() {
-    let target = region(1, "r\0\0\0b", "r\0\0\0m");
-    let frozen = Region {
-        merging: Some(PendingMerge {
-            target: 1,
-            epoch: target.epoch,
-        }),
-        ..region(2, "r\0\0\0m", "r\0\0\0z")
-    };
+    let [target, frozen] = target_and_frozen_source();
     let absorb = Some(CommandAction::Absorb(frozen.clone()));
 
     // A store that lacks the source cannot absorb it.
@@ -554,9 +635,7 @@ fn removing_an_absorbed_replica_leaves_its_keys_to_the_target() {
 
     // Both state machines share a registry, through which the source learns that it was absorbed.
     let mut replica = Replica::new(&[target, frozen]);
-    let registry = Arc::new(crate::machine::RegionRegistry::default());
-    replica.machine = RegionMachine::open(1, replica.tables.clone(), registry.clone()).unwrap();
-    let mut source = RegionMachine::open(2, replica.tables.clone(), registry).unwrap();
+    let mut source = replica.open(2);
     replica.apply_at_version(VERSION, absorb).unwrap();
 
     // The target writes a key in the source's former range. Removing the source must not delete it.

@@ -23,10 +23,10 @@ use raft_host::{ConfChange, Peer};
 use tokio::time::{sleep, timeout};
 
 use crate::handover;
-use crate::machine::RegionEntry;
 use crate::merge::PeerClients;
 use crate::outbox::Addresses;
 use crate::record::{self, Split};
+use crate::registry::RegionEntry;
 use crate::store::Store;
 use crate::tables::StorageError;
 

@@ -58,6 +58,7 @@ mod raw;
 mod rebuild;
 mod record;
 mod refused;
+mod registry;
 mod response_size;
 mod rows;
 mod rules;

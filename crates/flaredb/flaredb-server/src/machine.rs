@@ -1,5 +1,4 @@
-//! The Raft state machine of one region, which applies log entries to the engine, and the in-memory registry
-//! of this store's regions.
+//! The Raft state machine of one region, which applies log entries to the engine.
 //!
 //! A region's data, description and applied index are written in one engine batch, so they agree after a
 //! crash. Entries that were applied but not yet synced are then applied again from the log.
@@ -10,9 +9,8 @@
 //! The `bug_*` methods belong to the `planted-bugs` feature, with which tests inject bugs to prove that the
 //! simulator finds them. They do nothing in production builds.
 
-use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
 use flaredb_core::merge::PendingMerge;
@@ -24,199 +22,17 @@ use raft_host::{
     Checkpoint, Committed, LogSync, MachineError, Membership, Payload, SnapshotSink, SnapshotSource,
     StateMachine,
 };
-use tokio::sync::Notify;
 
 use crate::live_locks::TableBatch;
-use crate::load::Load;
 use crate::mvcc::{self, Mvcc};
 use crate::record::{
     BoundaryChange, Command, CommandAction, Expire, KeyRange, Outcome, RawCas, RawWrite, Split,
 };
-use crate::session::Sessions;
+use crate::registry::{RegionRegistry, UNKNOWN_AMOUNT, without_decider};
 use crate::snapshot::{RegionSnapshotSink, RegionSnapshotSource};
 use crate::tables::{StorageError, Tables, as_slices};
 use crate::txn_apply::evaluate;
 use crate::txn_record::{Appoint, Collect, DecidedChanges, TxnAction, TxnCommand, TxnOutcome};
-
-/// The value of a write counter when the size of the change is unknown. It exceeds every threshold, so the
-/// region is soon measured (scanned for its size) again.
-const UNKNOWN_AMOUNT: u64 = u64::MAX / 2;
-
-/// The applied state of this store's regions, shared by the state machines, request handlers and background
-/// tasks.
-#[derive(Debug, Default)]
-pub(crate) struct RegionRegistry {
-    regions: Mutex<BTreeMap<u64, RegionEntry>>,
-    /// A flag for each state machine, set once its region has been merged into another.
-    absorbed_flags: Mutex<BTreeMap<u64, Arc<AtomicBool>>>,
-    pub(crate) sessions: Sessions,
-    /// Notified when a region is added (including by its first snapshot) or merged away.
-    pub(crate) changed: Notify,
-    /// Notified when a region is frozen for a merge.
-    pub(crate) frozen: Notify,
-    /// Notified when region boundaries change. The placement driver must learn of that quickly, because
-    /// clients get their routes from it.
-    pub(crate) boundaries_changed: Notify,
-}
-
-/// A region's description, with its size and write statistics.
-#[derive(Clone, Debug)]
-pub(crate) struct RegionEntry {
-    pub(crate) region: Region,
-    /// Bytes written since the last measurement.
-    pub(crate) written_bytes: u64,
-    /// Keys written since the last measurement.
-    pub(crate) written_keys: u64,
-    /// Keys deleted since the last measurement.
-    pub(crate) deleted_keys: u64,
-    /// Whether a measurement has completed. False before the first one, and while another is running.
-    pub(crate) has_measurement: bool,
-    /// The size at the last measurement. See [`RegionEntry::estimated_bytes`] for the current size.
-    pub(crate) bytes: u64,
-    pub(crate) keys: u64,
-    /// Number of write batches since the process started.
-    pub(crate) writes: u64,
-    pub(crate) load: Load,
-}
-
-impl RegionEntry {
-    /// Returns whether `bytes` and `keys` are valid: a measurement has completed, and no change of unknown
-    /// size has happened since.
-    pub(crate) fn is_measured(&self) -> bool {
-        self.has_measurement && self.written_bytes < UNKNOWN_AMOUNT
-    }
-
-    /// Returns the last measured size plus the bytes written since.
-    pub(crate) fn estimated_bytes(&self) -> u64 {
-        if !self.is_measured() {
-            return self.bytes;
-        }
-        self.bytes.saturating_add(self.written_bytes)
-    }
-}
-
-impl RegionRegistry {
-    pub(crate) fn lock(&self) -> MutexGuard<'_, BTreeMap<u64, RegionEntry>> {
-        self.regions.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    pub(crate) fn get(&self, id: u64) -> Option<Region> {
-        self.lock().get(&id).map(|entry| entry.region.clone())
-    }
-
-    /// Returns the region and counts one request towards its load.
-    pub(crate) fn get_for_request(&self, id: u64) -> Option<Region> {
-        let mut regions = self.lock();
-        let entry = regions.get_mut(&id)?;
-        entry.load.count_request();
-        Some(entry.region.clone())
-    }
-
-    pub(crate) fn all(&self) -> Vec<Region> {
-        self.matching(|_| true)
-    }
-
-    pub(crate) fn matching(&self, predicate: impl Fn(&Region) -> bool) -> Vec<Region> {
-        let regions = self.lock();
-        regions
-            .values()
-            .map(|entry| &entry.region)
-            .filter(|region| predicate(region))
-            .cloned()
-            .collect()
-    }
-
-    /// Inserts or updates a region's description. The decider is left out, because it is valid only together
-    /// with a snapshot of the data.
-    pub(crate) fn set(&self, region: &Region) {
-        let region = &without_decider(region.clone());
-        let mut regions = self.lock();
-        if region.merging.is_some() {
-            self.frozen.notify_one();
-        }
-        match regions.get_mut(&region.id) {
-            Some(entry) => entry.region = region.clone(),
-            None => {
-                self.boundaries_changed.notify_one();
-                // The size of a new region is unknown, so have it measured soon.
-                let entry = RegionEntry {
-                    region: region.clone(),
-                    written_bytes: UNKNOWN_AMOUNT,
-                    written_keys: UNKNOWN_AMOUNT,
-                    deleted_keys: 0,
-                    has_measurement: false,
-                    bytes: 0,
-                    keys: 0,
-                    writes: 0,
-                    load: Load::default(),
-                };
-                regions.insert(region.id, entry);
-                drop(regions);
-                self.changed.notify_one();
-            }
-        }
-    }
-
-    fn record_writes(&self, id: u64, bytes: u64, keys: u64, deleted: u64) {
-        if let Some(entry) = self.lock().get_mut(&id) {
-            entry.written_bytes = entry.written_bytes.saturating_add(bytes);
-            entry.written_keys = entry.written_keys.saturating_add(keys);
-            entry.deleted_keys = entry.deleted_keys.saturating_add(deleted);
-            if keys > 0 {
-                entry.writes += 1;
-            }
-        }
-    }
-
-    fn lock_absorbed_flags(&self) -> MutexGuard<'_, BTreeMap<u64, Arc<AtomicBool>>> {
-        self.absorbed_flags.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    /// Records that a region was merged into another, which stops its state machine.
-    fn mark_absorbed(&self, id: u64) {
-        self.lock().remove(&id);
-        self.sessions.remove(id);
-        self.lock_absorbed_flags()
-            .entry(id)
-            .or_default()
-            .store(true, Ordering::Relaxed);
-        self.changed.notify_one();
-    }
-
-    /// Returns the regions that were merged away but whose Raft groups have not been removed yet.
-    pub(crate) fn absorbed_regions(&self) -> Vec<u64> {
-        let flags = self.lock_absorbed_flags();
-        let absorbed = flags
-            .iter()
-            .filter(|(_, absorbed)| absorbed.load(Ordering::Relaxed));
-        absorbed.map(|(id, _)| *id).collect()
-    }
-
-    /// Removes all state of a region whose Raft group is being removed.
-    fn remove(&self, id: u64) {
-        self.lock().remove(&id);
-        self.sessions.remove(id);
-        self.lock_absorbed_flags().remove(&id);
-    }
-
-    /// Returns the regions that are frozen for a merge.
-    pub(crate) fn all_frozen(&self) -> Vec<Region> {
-        self.matching(|region| region.merging.is_some())
-    }
-
-    /// Marks the region for a new measurement, for example after a split, a snapshot or a large deletion.
-    pub(crate) fn invalidate_size(&self, id: u64) {
-        let deleted_keys = 0;
-        self.record_writes(id, UNKNOWN_AMOUNT, UNKNOWN_AMOUNT, deleted_keys);
-    }
-}
-
-fn without_decider(region: Region) -> Region {
-    Region {
-        decider: None,
-        ..region
-    }
-}
 
 /// The state machine of one region's replica.
 pub(crate) struct RegionMachine {
@@ -273,7 +89,7 @@ impl RegionMachine {
         if let Some(region) = &region {
             registry.set(region);
         }
-        let is_absorbed = registry.lock_absorbed_flags().entry(id).or_default().clone();
+        let is_absorbed = registry.absorbed_flag(id);
         Ok(RegionMachine {
             id,
             tables,
@@ -829,12 +645,25 @@ impl RegionMachine {
     }
 }
 
+fn boundary_change(entry: &Committed<'_>) -> Option<BoundaryChange> {
+    match entry.payload {
+        Payload::Command(data) => BoundaryChange::of_command(data),
+        Payload::Noop | Payload::Membership(_) => None,
+    }
+}
+
+fn is_absorb(entry: &Committed<'_>) -> bool {
+    boundary_change(entry) == Some(BoundaryChange::Absorb)
+}
+
 impl StateMachine for RegionMachine {
     fn applied_index(&self) -> u64 {
         self.applied_index
     }
 
     fn apply(&mut self, entries: &[Committed<'_>]) -> Result<Vec<Bytes>, MachineError> {
+        let registry = self.registry.clone();
+        let _merge_lock = entries.iter().any(is_absorb).then(|| registry.merge_lock());
         Ok(self.apply_all(entries)?)
     }
 
@@ -843,17 +672,10 @@ impl StateMachine for RegionMachine {
     }
 
     fn quick_entries(&self, entries: &[Committed<'_>]) -> usize {
-        let boundary_change = |entry: &Committed<'_>| match entry.payload {
-            Payload::Command(data) => BoundaryChange::of_command(data),
-            Payload::Noop | Payload::Membership(_) => None,
-        };
         if self.tables.engine.is_backlogged() {
-            // Entries wait for room on the worker. A merge must not, because it changes another region, for
-            // which Raft's thread could be installing a snapshot.
-            return entries
-                .iter()
-                .take_while(|entry| boundary_change(entry) == Some(BoundaryChange::Absorb))
-                .count();
+            // Entries wait for room on the worker. A merge must not, because it changes another region, whose
+            // entries Raft's thread could be applying.
+            return entries.iter().take_while(|entry| is_absorb(entry)).count();
         }
         // A split waits for a checkpoint.
         entries
@@ -864,7 +686,19 @@ impl StateMachine for RegionMachine {
 
     fn apply_slow(&mut self, entry: Committed<'_>) -> Result<Vec<Bytes>, MachineError> {
         self.tables.engine.wait_for_room()?;
-        self.apply(&[entry])
+        let is_frozen = self
+            .region
+            .as_ref()
+            .is_some_and(|region| region.merging.is_some());
+        if !is_frozen {
+            return self.apply(&[entry]);
+        }
+        let registry = self.registry.clone();
+        let _merge_lock = registry.merge_lock();
+        if self.has_ended() {
+            return Ok(vec![Outcome::stale().encode_to_vec().into()]);
+        }
+        Ok(self.apply_all(&[entry])?)
     }
 
     fn checkpoint(&mut self) -> Checkpoint {
@@ -893,23 +727,42 @@ impl StateMachine for RegionMachine {
     }
 
     fn receive(&mut self) -> Result<Box<dyn SnapshotSink>, MachineError> {
-        Ok(Box::new(RegionSnapshotSink::new(self.tables.clone(), self.id)?))
+        Ok(Box::new(RegionSnapshotSink::new(
+            self.tables.clone(),
+            self.registry.clone(),
+            self.id,
+        )?))
     }
 
     fn restore(&mut self, index: u64, sink: Box<dyn SnapshotSink>) -> Result<(), MachineError> {
         let sink: Box<dyn std::any::Any> = sink;
-        let sink = sink
+        let mut sink = sink
             .downcast::<RegionSnapshotSink>()
             .map_err(|_| StorageError::Corrupt("snapshot (another machine's)"))?;
-        let sync = !self.bug_skips_restore_sync();
-        let (region, absorbed_ids) = sink.install(self.region.as_ref(), index, sync)?;
-        self.applied_index = index;
-        for id in absorbed_ids {
-            self.registry.mark_absorbed(id);
+        let installation = sink.prepare(self.region.as_ref(), index)?;
+
+        // The target of a merge may absorb this region at any moment, and then owns its keys.
+        let merge_lock = self.registry.merge_lock();
+        if self.has_ended() {
+            sink.discard()?;
+        } else {
+            self.tables.write_batch(installation.batch)?;
+            for id in installation.absorbed {
+                self.registry.mark_absorbed(id);
+            }
         }
-        self.registry.set(&region);
-        self.registry.invalidate_size(region.id);
-        self.region = Some(region);
+        drop(merge_lock);
+        if !self.bug_skips_restore_sync() {
+            self.tables.engine.persist()?;
+        }
+
+        let _merge_lock = self.registry.merge_lock();
+        self.applied_index = index;
+        if !self.has_ended() {
+            self.registry.set(&installation.region);
+            self.registry.invalidate_size(self.id);
+            self.region = Some(installation.region);
+        }
         Ok(())
     }
 

@@ -12,6 +12,7 @@
 //! slightly beyond the size at which it is split.
 
 use std::ops::Bound;
+use std::sync::Arc;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use flaredb_core::region::Region;
@@ -21,6 +22,7 @@ use raft_host::{MachineError, SnapshotSink, SnapshotSource};
 
 use crate::live_locks::TableBatch;
 use crate::lock_cache::LockEdit;
+use crate::registry::RegionRegistry;
 use crate::tables::{StorageError, Tables, as_slices};
 
 const KIND_DESCRIPTION: u8 = 0;
@@ -147,11 +149,24 @@ impl SnapshotSource for RegionSnapshotSource {
 }
 
 /// Receives a snapshot. Its chunks are staged in the `incoming` table, so the replica is unchanged until
-/// [`RegionSnapshotSink::install`].
+/// the [`Installation`] is written.
 pub(crate) struct RegionSnapshotSink {
     tables: Tables,
+    registry: Arc<RegionRegistry>,
     region_id: u64,
     chunk_count: u64,
+    /// Whether the snapshot's range is reserved, which it stays until the sink is dropped.
+    is_accepted: bool,
+    absorbs_regions: bool,
+}
+
+/// The replacement of a replica by a snapshot.
+pub(crate) struct Installation {
+    /// All changes, so that a crash leaves either the old replica or the new one.
+    pub(crate) batch: TableBatch,
+    pub(crate) region: Region,
+    /// The IDs of the local regions that `region` has absorbed in merges.
+    pub(crate) absorbed: Vec<u64>,
 }
 
 fn chunk_key(region_id: u64, number: u64) -> Vec<u8> {
@@ -159,16 +174,51 @@ fn chunk_key(region_id: u64, number: u64) -> Vec<u8> {
 }
 
 impl RegionSnapshotSink {
-    pub(crate) fn new(tables: Tables, region_id: u64) -> Result<RegionSnapshotSink, StorageError> {
+    pub(crate) fn new(
+        tables: Tables,
+        registry: Arc<RegionRegistry>,
+        region_id: u64,
+    ) -> Result<RegionSnapshotSink, StorageError> {
         let sink = RegionSnapshotSink {
             tables,
+            registry,
             region_id,
             chunk_count: 0,
+            is_accepted: false,
+            absorbs_regions: false,
         };
-        let mut batch = Batch::new();
-        sink.delete_staged_chunks(&mut batch);
-        sink.tables.engine.write(batch)?;
+        sink.discard()?;
         Ok(sink)
+    }
+
+    /// Deletes this region's staged chunks.
+    pub(crate) fn discard(&self) -> Result<(), StorageError> {
+        let mut batch = Batch::new();
+        self.delete_staged_chunks(&mut batch);
+        Ok(self.tables.engine.write(batch)?)
+    }
+
+    /// Reserves the snapshot's range. Returns false if a local region or another accepted snapshot is in the
+    /// way.
+    fn accept(&mut self) -> Result<bool, StorageError> {
+        if self.is_accepted {
+            return Ok(true);
+        }
+        let description = self.staged_region()?;
+        // Locked first, so that a snapshot which is being installed shows either here or in the tables.
+        let mut accepted = self.registry.accepted_snapshots();
+        let Some(absorbed) = self.absorbed_regions(&description)? else {
+            return Ok(false);
+        };
+        let overlaps = |other: &Region| other.overlaps(&description.start, &description.end);
+        let is_being_replaced = |region: &Region| accepted.contains_key(&region.id);
+        if accepted.values().any(overlaps) || absorbed.iter().any(is_being_replaced) {
+            return Ok(false);
+        }
+        accepted.insert(self.region_id, description);
+        self.is_accepted = true;
+        self.absorbs_regions = !absorbed.is_empty();
+        Ok(true)
     }
 
     /// Adds the deletion of this region's staged chunks to `batch`.
@@ -241,6 +291,9 @@ impl RegionSnapshotSink {
         }
         self.tables
             .delete_data(batch, &description.start, &description.end);
+        if !self.absorbs_regions {
+            return Ok(Vec::new());
+        }
         let absorbed = self.absorbed_regions(description)?.ok_or_else(damaged)?;
         for region in &absorbed {
             self.tables.delete_data(batch, &region.start, &region.end);
@@ -259,17 +312,15 @@ impl RegionSnapshotSink {
         Ok(keyspace)
     }
 
-    /// Replaces the local replica, `previous`, with the snapshot. Everything is written in one batch, so a
-    /// crash leaves either the old replica or the new one. Returns the region and the IDs of the local
-    /// regions that it has absorbed in merges.
-    ///
-    /// `sync` is false only when a test injects the bug of not syncing the installed snapshot.
-    pub(crate) fn install(
-        &self,
+    /// Returns the changes that replace the local replica, `previous`, with the snapshot.
+    pub(crate) fn prepare(
+        &mut self,
         previous: Option<&Region>,
         applied_index: u64,
-        sync: bool,
-    ) -> Result<(Region, Vec<u64>), StorageError> {
+    ) -> Result<Installation, StorageError> {
+        if !self.accept()? {
+            return Err(damaged());
+        }
         let snapshot = self.tables.engine.snapshot()?;
         let prefix = self.region_id.to_be_bytes();
         let mut batch = TableBatch::default();
@@ -307,17 +358,25 @@ impl RegionSnapshotSink {
             return Err(damaged());
         }
 
-        // Add the replica's metadata, and write everything.
         let region = region.ok_or_else(damaged)?;
         self.tables.put_region(&mut batch, &region);
         self.tables.put_applied(&mut batch, region.id, applied_index);
         self.tables.clear_tombstone(&mut batch, region.id);
         self.delete_staged_chunks(&mut batch);
-        self.tables.write_batch(batch)?;
-        if sync {
-            self.tables.engine.persist()?;
+        batch.presort();
+        Ok(Installation {
+            batch,
+            region,
+            absorbed,
+        })
+    }
+}
+
+impl Drop for RegionSnapshotSink {
+    fn drop(&mut self) {
+        if self.is_accepted {
+            self.registry.accepted_snapshots().remove(&self.region_id);
         }
-        Ok((region, absorbed))
     }
 }
 
@@ -348,9 +407,15 @@ impl SnapshotSink for RegionSnapshotSink {
         Ok(self.tables.engine.write(batch)?)
     }
 
+    fn is_backlogged(&self) -> bool {
+        self.tables.engine.is_backlogged()
+    }
+
     fn can_restore(&mut self) -> Result<bool, MachineError> {
-        let description = self.staged_region()?;
-        let is_range_free = self.absorbed_regions(&description)?.is_some();
-        Ok(is_range_free)
+        Ok(self.accept()?)
+    }
+
+    fn ends_other_groups(&self) -> bool {
+        self.absorbs_regions
     }
 }

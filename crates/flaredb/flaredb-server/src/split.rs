@@ -13,8 +13,8 @@ use flaredb_core::region::Region;
 use hearth_service::tasks::Tasks;
 use tokio::time::sleep;
 
-use crate::machine::RegionEntry;
 use crate::record::{CommandAction, Split};
+use crate::registry::RegionEntry;
 use crate::store::Store;
 use crate::tables::{StorageError, Tables, as_slices};
 

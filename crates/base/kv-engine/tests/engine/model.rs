@@ -93,6 +93,9 @@ impl Run {
                     self.model[table].insert(key, value);
                 }
             }
+            if self.below(20) == 0 {
+                batch.presort();
+            }
         }
         engine.write(batch).unwrap();
     }

@@ -7,7 +7,8 @@ use raft::eraftpb::{EntryType, Message, MessageType};
 use raft::{ProgressState, SnapshotStatus, Storage as _};
 use raft_engine::env::FileSystem;
 
-use super::{CatchUp, Group, PendingSnapshot, sleep};
+use super::install::PendingSnapshot;
+use super::{CatchUp, Group, sleep};
 use crate::convert;
 use crate::round::Output;
 use crate::snapshot::{ChunkOutcome, OutgoingSnapshot, ReceivedSnapshot, TransferState};
@@ -26,6 +27,10 @@ impl<F: FileSystem> Group<F> {
         self.proposal_batch.awaits_leader = false;
         if self.membership().get(from).is_some() {
             self.last_seen.insert(from, now);
+        }
+
+        if self.is_installing() {
+            return Ok(());
         }
 
         // The leader asks this idle group to hibernate. `try_sleep` decides once all inputs are handled.
@@ -117,7 +122,8 @@ impl<F: FileSystem> Group<F> {
         }
         let log = &self.node.raft.raft_log;
         // `raft` would read the entries that a snapshot has just replaced.
-        let is_snapshot_unconfirmed = log.applied < self.node.store().truncated_index();
+        let is_snapshot_unconfirmed =
+            self.is_installing() || log.applied < self.node.store().truncated_index();
         // A sole voter wins at once, and a new leader may have no entries that are not durable.
         is_snapshot_unconfirmed || (log.persisted < log.last_index() && self.is_quorum_with(&[]))
     }
@@ -349,12 +355,18 @@ impl<F: FileSystem> Group<F> {
         match convert::snapshot_message(from, self.config.node, &received.head) {
             Ok((message, membership)) => {
                 let index = message.get_snapshot().get_metadata().index;
+                let term = message.get_snapshot().get_metadata().term;
                 self.step(message);
                 // Keep the content only if `raft` wants it installed. `raft` ignores a snapshot if the log
                 // has caught up in the meantime.
                 let to_install = self.node.raft.raft_log.unstable_snapshot().as_ref();
                 if to_install.is_some_and(|snapshot| snapshot.get_metadata().index == index) {
-                    self.pending_snapshot = Some(PendingSnapshot { received, membership });
+                    self.pending_snapshot = Some(PendingSnapshot {
+                        index,
+                        term,
+                        membership,
+                        sink: received.sink,
+                    });
                 }
             }
             Err(reason) => tracing::warn!(group = self.id, from, why = reason, "a snapshot is dropped"),

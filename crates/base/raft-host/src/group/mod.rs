@@ -14,6 +14,7 @@ mod conf_change;
 mod deferred;
 #[cfg(test)]
 mod guard_tests;
+mod install;
 mod lease;
 mod messages;
 mod read_quorum;
@@ -30,13 +31,14 @@ use raft::{RawNode, StateRole};
 use raft_engine::env::FileSystem;
 
 pub(crate) use compaction::Compaction;
+pub(crate) use install::Restored;
 
 use crate::entry::SlowApply;
-use crate::log::{GroupLog, Log, SnapshotPosition};
+use crate::log::{GroupLog, Log};
 use crate::proposals::{ForwardDeduplicator, Proposals};
 use crate::reads::{ReadQuorum, Reads};
 use crate::round::{Output, Reply, RequestId};
-use crate::snapshot::{OutgoingSnapshot, ReceivedSnapshot, SnapshotReceiver};
+use crate::snapshot::{OutgoingSnapshot, SnapshotReceiver};
 use crate::wire::Sleep;
 use crate::{
     ConfChangeError, Fatal, GroupConfig, GroupId, HostConfig, LeaderInfo, LogSummary, LogSync, Membership,
@@ -78,17 +80,11 @@ struct CatchUp {
     last_progress_at: u64,
 }
 
-/// A received snapshot that `raft` has accepted, and that is waiting to be installed.
-struct PendingSnapshot {
-    received: ReceivedSnapshot,
-    membership: Membership,
-}
-
 pub(crate) struct Group<F: FileSystem> {
     id: GroupId,
     config: HostConfig,
     node: RawNode<GroupLog<F>>,
-    /// `None` while a worker thread applies an entry.
+    /// `None` while a worker thread applies an entry or restores a snapshot.
     machine: Option<Box<dyn StateMachine>>,
     /// An entry for the worker thread that the host has not collected yet.
     slow_apply: Option<SlowApply>,
@@ -126,7 +122,9 @@ pub(crate) struct Group<F: FileSystem> {
     /// The tick of the last message from each member.
     last_seen: BTreeMap<NodeId, u64>,
     catching_up: BTreeMap<NodeId, CatchUp>,
-    pending_snapshot: Option<PendingSnapshot>,
+    pending_snapshot: Option<install::PendingSnapshot>,
+    /// Work for the worker thread that the host has not collected yet.
+    restore: Option<install::Restore>,
     /// Counts outgoing snapshots, to give each a new transfer id.
     started_snapshot_transfers: u64,
     lease: lease::Lease,
@@ -207,6 +205,7 @@ impl<F: FileSystem> Group<F> {
             last_seen: BTreeMap::new(),
             catching_up: BTreeMap::new(),
             pending_snapshot: None,
+            restore: None,
             started_snapshot_transfers: 0,
             lease: lease::Lease::default(),
             asleep: false,

@@ -18,12 +18,11 @@ use raft::Ready;
 use raft::eraftpb::{Message, MessageType};
 use raft_engine::env::FileSystem;
 
-use super::conf_change::publish_membership;
+use super::Group;
 use super::unsynced::UnsyncedReady;
-use super::{Group, PendingSnapshot, SnapshotPosition};
+use crate::Fatal;
 use crate::log::Log;
-use crate::round::{Output, Reply};
-use crate::{Fatal, ProposeError, convert};
+use crate::round::Output;
 
 /// Whether a follower's message promises nothing about its log.
 fn is_independent_of_log(message: &Message) -> bool {
@@ -48,6 +47,10 @@ impl<F: FileSystem> Group<F> {
         self.note_leadership_transfer();
         self.issue_reads(now, clock);
         self.submit_batch_if_idle(out);
+        self.begin_install(log, out)?;
+        if self.is_installing() {
+            return Ok(false);
+        }
         if self.node.has_ready() {
             self.handle_ready(log, now, out)?;
         }
@@ -89,8 +92,9 @@ impl<F: FileSystem> Group<F> {
         for state in ready.take_read_states() {
             self.confirm_reads(&state.request_ctx, state.index);
         }
-        if !ready.snapshot().is_empty() {
-            self.install_snapshot(log, ready.snapshot().get_metadata().index, out)?;
+        let snapshot = ready.snapshot();
+        if !snapshot.is_empty() && snapshot.get_metadata().index != self.applied {
+            return Err(self.fatal("installing a snapshot", &"its content is missing"));
         }
         self.queue_records(log, &mut ready, now)?;
         self.report_waiting_followers(out);
@@ -165,46 +169,5 @@ impl<F: FileSystem> Group<F> {
             // the leader serves reads without asking again.
             self.renew_lease(requested_at);
         }
-    }
-
-    /// Replaces the state machine and the log with `pending_snapshot`, which `raft` has accepted at `index`.
-    fn install_snapshot(&mut self, log: &mut Log<F>, index: u64, out: &mut Output) -> Result<(), Fatal> {
-        let Some(PendingSnapshot { received, membership }) = self.pending_snapshot.take() else {
-            return Err(self.fatal("installing a snapshot", &"its content is missing"));
-        };
-        let meta = match &received.head.snapshot {
-            Some(meta) if meta.index == index => meta,
-            _ => return Err(self.fatal("installing a snapshot", &"another one was announced")),
-        };
-        let position = SnapshotPosition {
-            index,
-            term: meta.term,
-            membership: Some(convert::membership_to_record(&membership)),
-        };
-
-        // Persist the intent, restore the state machine, then reset the log. If a crash interrupts this,
-        // `Group::open` finishes or aborts the installation.
-        let mut batch = log.new_batch();
-        let begin_result = self.node.mut_store().begin_install(&mut batch, position);
-        begin_result.map_err(|e| self.fatal("installing a snapshot", &e))?;
-        log.commit(batch)?;
-
-        self.machine_mut()?
-            .restore(index, received.sink)
-            .map_err(|e| self.fatal("restoring a snapshot", &e))?;
-
-        let before = self.membership().clone();
-        let mut batch = log.new_batch();
-        let finish_result = self.node.mut_store().finish_install(&mut batch);
-        finish_result.map_err(|e| self.fatal("installing a snapshot", &e))?;
-        log.commit(batch)?;
-
-        self.applied = index;
-        // The snapshot may or may not contain this node's pending proposals from earlier terms.
-        for id in self.proposals.on_snapshot_installed(meta.term) {
-            out.replies.push(Reply::Proposed(id, Err(ProposeError::Unknown)));
-        }
-        publish_membership(self.id, &before, membership, out);
-        Ok(())
     }
 }

@@ -24,6 +24,7 @@ impl Workers {
         for (kind, name) in [
             (JobKind::WriteLog, "raft-log"),
             (JobKind::Apply, "raft-apply"),
+            (JobKind::Restore, "raft-restore"),
             (JobKind::Compact, "raft-compact"),
         ] {
             let (queue, jobs) = channel::<Job>();

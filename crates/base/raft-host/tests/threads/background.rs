@@ -226,6 +226,32 @@ fn the_log_is_compacted_only_after_its_checkpoint_and_nothing_waits_for_that() {
 }
 
 #[test]
+fn a_snapshot_is_restored_on_a_worker_and_reads_wait_for_it() {
+    let mut cluster = Cluster::start();
+    cluster.isolated = vec![FOLLOWER];
+    for _ in 0..70 {
+        assert_applied(&cluster.propose(LEADER, b"line").replies);
+    }
+    cluster.isolated.clear();
+    cluster.stalled_workers = vec![(FOLLOWER, JobKind::Restore)];
+    cluster.run(LEADER, Some(Input::Tick));
+    assert_eq!(cluster.waiting_jobs.len(), 1);
+    assert!(cluster.machines[&FOLLOWER].lines().is_empty());
+
+    // The follower starts no election, however long the restore takes.
+    assert_applied(&cluster.propose(LEADER, b"later").replies);
+    for _ in 0..50 {
+        assert_eq!(cluster.run(FOLLOWER, Some(Input::Tick)).messages, 0);
+    }
+    assert_eq!(cluster.read(FOLLOWER).replies, []);
+
+    let mut replies = cluster.resume_workers();
+    replies.extend(cluster.run(LEADER, Some(Input::Tick)).replies);
+    assert_read(&replies);
+    assert_eq!(cluster.machines[&FOLLOWER].lines().len(), 71);
+}
+
+#[test]
 fn a_read_takes_two_messages_and_a_write_six() {
     let mut cluster = Cluster::start();
     // The leader's first read finds out who answers first.

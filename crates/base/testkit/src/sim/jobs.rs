@@ -33,7 +33,7 @@ impl<S: Service> World<'_, S> {
         let kind = job.kind();
         let duration_us = match kind {
             JobKind::WriteLog => self.rng.below(MAX_WRITE_US) + node.disk.sync_delay_us(),
-            JobKind::Apply | JobKind::Compact => self.rng.below(MAX_JOB_US),
+            JobKind::Apply | JobKind::Restore | JobKind::Compact => self.rng.below(MAX_JOB_US),
         };
         let worker = node.workers.entry(kind).or_default();
         worker.jobs.push_back(job);

@@ -10,8 +10,9 @@ use kv_engine::{Engine, MemoryDisk};
 use raft_host::{Committed, Payload, StateMachine};
 
 use super::*;
-use crate::machine::{RegionMachine, RegionRegistry};
+use crate::machine::RegionMachine;
 use crate::record::{Command, KeyRange, Split};
+use crate::registry::RegionRegistry;
 use crate::txn_record::Rollback;
 
 const REGION: u64 = 1;

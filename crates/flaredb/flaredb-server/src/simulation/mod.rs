@@ -15,9 +15,10 @@ use prost::Message;
 use raft_host::{MachineError, StateMachine};
 
 use crate::groups::may_join;
-use crate::machine::{RegionMachine, RegionRegistry};
+use crate::machine::RegionMachine;
 pub use crate::planted::PlantedBug;
 use crate::record::{Command, CommandAction, Empty, Outcome, Put, RawCas, RawWrite, Split};
+use crate::registry::RegionRegistry;
 use crate::tables::{StorageError, Tables, as_slices};
 
 /// The size of the write buffer. It holds a few entries, so that checkpoints are frequent.
