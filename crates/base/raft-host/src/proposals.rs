@@ -51,7 +51,7 @@ struct PendingProposal {
     deadline: u64,
     /// The only term in which the proposal can enter the log.
     ///
-    /// `None` after a snapshot was installed that may contain the proposal. This node never sees the entries
+    /// `None` after a snapshot was accepted that may contain the proposal. This node never sees the entries
     /// inside a snapshot, so it can no longer conclude from a later term that the proposal was dropped.
     term: Option<u64>,
     /// Set if the proposal was forwarded to the leader.
@@ -143,9 +143,9 @@ impl Proposals {
         self.take_older_than(term)
     }
 
-    /// Records that a snapshot whose last entry is of `term` was installed. Returns the proposals of earlier
-    /// terms, whose outcome can no longer be determined.
-    pub(crate) fn on_snapshot_installed(&mut self, term: u64) -> Vec<RequestId> {
+    /// Records that a snapshot whose last entry is of `term` will be installed. Returns the proposals of
+    /// earlier terms, whose outcome can no longer be determined.
+    pub(crate) fn on_snapshot_accepted(&mut self, term: u64) -> Vec<RequestId> {
         self.applied_term = self.applied_term.max(term);
         let removed = self.take_older_than(term);
         // The snapshot may contain any of the remaining proposals; see `PendingProposal::term`.
@@ -376,7 +376,7 @@ mod tests {
         let mut proposals = Proposals::default();
         proposals.add(REQUEST, TERM - 1, DEADLINE);
         proposals.add(OTHER_REQUEST, TERM, DEADLINE);
-        assert_eq!(proposals.on_snapshot_installed(TERM), [REQUEST]);
+        assert_eq!(proposals.on_snapshot_accepted(TERM), [REQUEST]);
         assert!(proposals.on_entry_applied(TERM + 1).is_empty());
         assert!(proposals.take_expired(DEADLINE - 1).is_empty());
         assert_eq!(proposals.take_expired(DEADLINE), [OTHER_REQUEST]);

@@ -367,6 +367,22 @@ fn receive(machine: &mut RegionMachine, sent: &Region) -> Box<dyn SnapshotSink> 
     sink
 }
 
+#[test]
+fn chunks_of_an_abandoned_transfer_are_not_part_of_the_next() {
+    let sent = region(1, "b", "m");
+    let mut replica = Replica::new(std::slice::from_ref(&sent));
+    let mut abandoned = replica.machine.receive().unwrap();
+    for chunk in [b"one", b"two"] {
+        abandoned.feed(chunk).unwrap();
+    }
+    drop(abandoned);
+
+    let mut sender = Replica::new(&[sent]);
+    sender.apply(put("d", NO_EXPIRY));
+    replica.restore(&sender.snapshot()).unwrap();
+    assert!(replica.has_key("d"));
+}
+
 /// Returns region 1, and its neighbour 2, which is frozen for a merge into it.
 fn target_and_frozen_source() -> [Region; 2] {
     let target = region(1, "r\0\0\0b", "r\0\0\0m");

@@ -731,7 +731,7 @@ impl StateMachine for RegionMachine {
             self.tables.clone(),
             self.registry.clone(),
             self.id,
-        )?))
+        )))
     }
 
     fn restore(&mut self, index: u64, sink: Box<dyn SnapshotSink>) -> Result<(), MachineError> {

@@ -174,21 +174,15 @@ fn chunk_key(region_id: u64, number: u64) -> Vec<u8> {
 }
 
 impl RegionSnapshotSink {
-    pub(crate) fn new(
-        tables: Tables,
-        registry: Arc<RegionRegistry>,
-        region_id: u64,
-    ) -> Result<RegionSnapshotSink, StorageError> {
-        let sink = RegionSnapshotSink {
+    pub(crate) fn new(tables: Tables, registry: Arc<RegionRegistry>, region_id: u64) -> RegionSnapshotSink {
+        RegionSnapshotSink {
             tables,
             registry,
             region_id,
             chunk_count: 0,
             is_accepted: false,
             absorbs_regions: false,
-        };
-        sink.discard()?;
-        Ok(sink)
+        }
     }
 
     /// Deletes this region's staged chunks.
@@ -398,6 +392,10 @@ fn take_frame(buffer: &mut BytesMut) -> Option<Frame> {
 impl SnapshotSink for RegionSnapshotSink {
     fn feed(&mut self, data: &[u8]) -> Result<(), MachineError> {
         let mut batch = Batch::new();
+        if self.chunk_count == 0 {
+            // An abandoned transfer may have left chunks.
+            self.delete_staged_chunks(&mut batch);
+        }
         batch.put(
             &self.tables.incoming,
             chunk_key(self.region_id, self.chunk_count),

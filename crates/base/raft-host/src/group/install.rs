@@ -67,6 +67,11 @@ impl<F: FileSystem> Group<F> {
         begun.map_err(|e| self.fatal("installing a snapshot", &e))?;
         log.enqueue(batch)?;
 
+        // The snapshot may or may not contain this node's pending proposals from earlier terms.
+        for id in self.proposals.on_snapshot_accepted(snapshot.term) {
+            out.replies.push(Reply::Proposed(id, Err(ProposeError::Unknown)));
+        }
+
         let restore = Restore {
             machine,
             index: snapshot.index,
@@ -103,10 +108,6 @@ impl<F: FileSystem> Group<F> {
 
         let position = self.log_summary();
         self.applied = position.last_index;
-        // The snapshot may or may not contain this node's pending proposals from earlier terms.
-        for id in self.proposals.on_snapshot_installed(position.last_term) {
-            out.replies.push(Reply::Proposed(id, Err(ProposeError::Unknown)));
-        }
         publish_membership(self.id, &before, position.membership, out);
         Ok(())
     }

@@ -29,7 +29,8 @@ impl<F: FileSystem> Group<F> {
             self.last_seen.insert(from, now);
         }
 
-        if self.is_installing() {
+        // Every other message is sent again if it is dropped.
+        if self.is_installing() && !matches!(message.body, Some(Body::Refuse(_))) {
             return Ok(());
         }
 
@@ -358,9 +359,10 @@ impl<F: FileSystem> Group<F> {
                 let term = message.get_snapshot().get_metadata().term;
                 self.step(message);
                 // Keep the content only if `raft` wants it installed. `raft` ignores a snapshot if the log
-                // has caught up in the meantime.
+                // has caught up in the meantime. It still holds one that was installed in this round.
                 let to_install = self.node.raft.raft_log.unstable_snapshot().as_ref();
-                if to_install.is_some_and(|snapshot| snapshot.get_metadata().index == index) {
+                let is_accepted = to_install.is_some_and(|snapshot| snapshot.get_metadata().index == index);
+                if is_accepted && index > self.applied {
                     self.pending_snapshot = Some(PendingSnapshot {
                         index,
                         term,

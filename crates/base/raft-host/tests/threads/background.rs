@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
-use raft_host::{DefaultFileSystem, Host, Input, Job, JobKind, NodeId, Reply};
+use raft_host::{DefaultFileSystem, Host, Input, Job, JobKind, NodeId, ProposeError, Reply, Role};
 
 use crate::{GROUP, LineMachine, SLOW_COMMAND, config, group_config, peer};
 
@@ -225,8 +225,8 @@ fn the_log_is_compacted_only_after_its_checkpoint_and_nothing_waits_for_that() {
     assert!(first_index(&cluster) > initial);
 }
 
-#[test]
-fn a_snapshot_is_restored_on_a_worker_and_reads_wait_for_it() {
+/// Returns a cluster whose follower has received a snapshot of 70 lines, and waits for its worker.
+fn cluster_with_stalled_restore() -> Cluster {
     let mut cluster = Cluster::start();
     cluster.isolated = vec![FOLLOWER];
     for _ in 0..70 {
@@ -237,17 +237,58 @@ fn a_snapshot_is_restored_on_a_worker_and_reads_wait_for_it() {
     cluster.run(LEADER, Some(Input::Tick));
     assert_eq!(cluster.waiting_jobs.len(), 1);
     assert!(cluster.machines[&FOLLOWER].lines().is_empty());
+    cluster
+}
+
+#[test]
+fn a_snapshot_is_restored_on_a_worker_and_reads_wait_for_it() {
+    let mut cluster = cluster_with_stalled_restore();
 
     // The follower starts no election, however long the restore takes.
     assert_applied(&cluster.propose(LEADER, b"later").replies);
     for _ in 0..50 {
         assert_eq!(cluster.run(FOLLOWER, Some(Input::Tick)).messages, 0);
     }
+    let observed = cluster.hosts[&FOLLOWER].leader(GROUP).unwrap();
+    assert_eq!((observed.role, observed.leader), (Role::Follower, Some(LEADER)));
     assert_eq!(cluster.read(FOLLOWER).replies, []);
 
     let mut replies = cluster.resume_workers();
     replies.extend(cluster.run(LEADER, Some(Input::Tick)).replies);
     assert_read(&replies);
+    assert_eq!(cluster.machines[&FOLLOWER].lines().len(), 71);
+}
+
+#[test]
+fn a_write_that_the_leader_refuses_during_a_restore_fails_at_once() {
+    let mut cluster = cluster_with_stalled_restore();
+    // A leader refuses writes while it hands over.
+    cluster.isolated = vec![3];
+    let transfer = Input::Transfer {
+        group: GROUP,
+        id: 3,
+        to: 3,
+    };
+    cluster.run(LEADER, Some(transfer));
+    let refused = ProposeError::NotLeader { leader: Some(LEADER) };
+    assert_eq!(
+        cluster.propose(FOLLOWER, b"line").replies,
+        [Reply::Proposed(1, Err(refused))]
+    );
+}
+
+#[test]
+fn a_write_that_is_lost_during_a_restore_is_forwarded_again() {
+    let mut cluster = cluster_with_stalled_restore();
+    cluster.isolated = vec![LEADER];
+    assert_eq!(cluster.propose(FOLLOWER, b"lost").replies, []);
+    cluster.isolated.clear();
+    let mut replies = cluster.resume_workers();
+    for _ in 0..10 {
+        replies.extend(cluster.run(FOLLOWER, Some(Input::Tick)).replies);
+        replies.extend(cluster.run(LEADER, Some(Input::Tick)).replies);
+    }
+    assert_applied(&replies);
     assert_eq!(cluster.machines[&FOLLOWER].lines().len(), 71);
 }
 
