@@ -27,18 +27,12 @@ impl MessageExt for EntryExt {
     }
 }
 
-/// A separate engine that holds only the evicting block.
-struct Evictor {
-    engine: Engine,
-    // Declared last, so that it is dropped after the engine.
-    _dir: tempfile::TempDir,
-}
-
 thread_local! {
-    static EVICTOR: RefCell<Option<Evictor>> = const { RefCell::new(None) };
+    /// A separate engine that holds only the evicting block.
+    static EVICTOR: RefCell<Option<Engine>> = const { RefCell::new(None) };
 }
 
-fn open() -> Result<Evictor, String> {
+fn open() -> Result<Engine, String> {
     let dir = tempfile::Builder::new()
         .prefix("hearth-sim-cache-")
         .tempdir_in(super::disk::scratch_dir())
@@ -62,7 +56,9 @@ fn open() -> Result<Evictor, String> {
         .map_err(|e| e.to_string())?;
     let sync = false;
     engine.write(&mut batch, sync).map_err(|e| e.to_string())?;
-    Ok(Evictor { engine, _dir: dir })
+    // The process may exit before this thread's destructors run. The engine keeps reading its open files.
+    dir.close().map_err(|e| e.to_string())?;
+    Ok(engine)
 }
 
 /// Evicts whatever a member has read from this thread's block cache.
@@ -74,7 +70,6 @@ pub(crate) fn evict() -> Result<(), String> {
         };
         // Reading the entry puts its block into the cache.
         evictor
-            .engine
             .get_entry::<EntryExt>(EVICTION_GROUP, EVICTION_INDEX)
             .map(drop)
             .map_err(|e| e.to_string())
