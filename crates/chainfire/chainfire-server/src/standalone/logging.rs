@@ -3,6 +3,7 @@
 
 use std::{fmt, fs::File, io, os::unix::fs::OpenOptionsExt, time::SystemTime};
 
+use hearth_service::telemetry::without_routine_messages;
 use serde_json::Value;
 use tracing::{
     Event, Subscriber,
@@ -67,7 +68,7 @@ impl Logging {
             .into_iter()
             .reduce(|combined, next| BoxMakeWriter::new(combined.and(next)));
         let subscriber = tracing_subscriber::fmt()
-            .with_env_filter(EnvFilter::new(filter))
+            .with_env_filter(without_routine_messages(EnvFilter::new(filter)))
             .with_writer(combined.unwrap_or_else(|| BoxMakeWriter::new(io::stderr)))
             .with_ansi(false)
             // Reporting a failed log write would panic if standard error is on the same full disk.
