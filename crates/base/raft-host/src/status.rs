@@ -35,6 +35,9 @@ pub struct PeerProgress {
     /// Whether a message from the member arrived within the last election timeout. Always true while the
     /// group hibernates.
     pub active: bool,
+    /// Whether a connection to the member has failed since its last message. A member that has just stopped
+    /// is still active, but cannot take over.
+    pub is_disconnected: bool,
     /// Whether a snapshot is being sent to the member.
     pub snapshot: bool,
 }

@@ -104,7 +104,7 @@ async fn hand_over(store: &Store, region: u64) -> bool {
     // The XOR breaks ties differently for each region, which spreads the leaders over the stores.
     let best_candidate = candidates
         .into_iter()
-        .max_by_key(|peer| (peer.matched, peer.id ^ region));
+        .max_by_key(|peer| (!peer.is_disconnected, peer.matched, peer.id ^ region));
     let Some(new_leader) = best_candidate else {
         return false;
     };

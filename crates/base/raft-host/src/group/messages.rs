@@ -27,6 +27,7 @@ impl<F: FileSystem> Group<F> {
         self.proposal_batch.awaits_leader = false;
         if self.membership().get(from).is_some() {
             self.last_seen.insert(from, now);
+            self.disconnected.remove(&from);
         }
 
         // Every other message is sent again if it is dropped.
@@ -176,6 +177,9 @@ impl<F: FileSystem> Group<F> {
     }
 
     pub(crate) fn report_unreachable(&mut self, node: NodeId) {
+        if self.membership().get(node).is_some() {
+            self.disconnected.insert(node);
+        }
         self.node.report_unreachable(node);
         self.reset_read_quorum();
     }

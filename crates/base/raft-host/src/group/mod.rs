@@ -24,7 +24,7 @@ mod sleep;
 mod stall;
 mod unsynced;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use raft::{RawNode, StateRole};
@@ -121,6 +121,8 @@ pub(crate) struct Group<F: FileSystem> {
     snapshot_receiver: SnapshotReceiver,
     /// The tick of the last message from each member.
     last_seen: BTreeMap<NodeId, u64>,
+    /// The members to which a connection has failed since their last message.
+    disconnected: BTreeSet<NodeId>,
     catching_up: BTreeMap<NodeId, CatchUp>,
     pending_snapshot: Option<install::PendingSnapshot>,
     /// Work for the worker thread that the host has not collected yet.
@@ -203,6 +205,7 @@ impl<F: FileSystem> Group<F> {
             outgoing_snapshots: BTreeMap::new(),
             snapshot_receiver: SnapshotReceiver::default(),
             last_seen: BTreeMap::new(),
+            disconnected: BTreeSet::new(),
             catching_up: BTreeMap::new(),
             pending_snapshot: None,
             restore: None,
@@ -362,6 +365,7 @@ impl<F: FileSystem> Group<F> {
                 // A hibernating group exchanges no messages, but it hibernates only while all members are
                 // alive.
                 active: self.asleep || was_seen_recently,
+                is_disconnected: self.disconnected.contains(id),
                 snapshot: self.outgoing_snapshots.contains_key(id),
             });
         }

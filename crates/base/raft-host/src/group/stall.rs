@@ -33,7 +33,7 @@ impl<F: FileSystem> Group<F> {
         let mut followers = self.follower_progress(now).into_iter();
         let successor = followers.find(|follower| {
             let is_voter = self.membership().voters().any(|voter| voter == follower.id);
-            is_voter && follower.active && follower.matched >= committed
+            is_voter && follower.active && !follower.is_disconnected && follower.matched >= committed
         });
         if let Some(successor) = successor {
             tracing::warn!(

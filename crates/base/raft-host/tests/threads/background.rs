@@ -159,6 +159,24 @@ fn a_leader_whose_disk_hangs_hands_over() {
 }
 
 #[test]
+fn a_member_counts_as_disconnected_until_its_next_message() {
+    let mut cluster = Cluster::start();
+    let disconnected = |cluster: &Cluster| -> Vec<NodeId> {
+        let progress = cluster.hosts[&LEADER].status(GROUP).unwrap().progress;
+        assert!(progress.iter().all(|follower| follower.active));
+        let followers = progress.iter().filter(|follower| follower.is_disconnected);
+        followers.map(|follower| follower.id).collect()
+    };
+    cluster.isolated = vec![FOLLOWER];
+    cluster.run(LEADER, Some(Input::Unreachable { node: FOLLOWER }));
+    cluster.run(LEADER, Some(Input::Tick));
+    assert_eq!(disconnected(&cluster), [FOLLOWER]);
+    cluster.isolated.clear();
+    cluster.run(LEADER, Some(Input::Tick));
+    assert_eq!(disconnected(&cluster), [0; 0]);
+}
+
+#[test]
 fn a_sole_voter_replays_its_last_write_before_any_election() {
     let dir = tempfile::tempdir().unwrap();
     let run = |inputs: Vec<Input>| {

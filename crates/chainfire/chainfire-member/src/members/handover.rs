@@ -33,7 +33,7 @@ pub(crate) async fn transfer_at_shutdown(node: &Node, timeout: Duration) {
             .progress
             .iter()
             .filter(|progress| progress.active && raft.membership.voters().any(|voter| voter == progress.id));
-        let Some(target) = voters.max_by_key(|progress| progress.matched) else {
+        let Some(target) = voters.max_by_key(|progress| (!progress.is_disconnected, progress.matched)) else {
             // No other voter is active.
             return;
         };
