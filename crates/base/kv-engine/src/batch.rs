@@ -7,12 +7,11 @@ use bytes::Bytes;
 use crate::error::EngineError;
 use crate::keyspace::{Keyspace, MAX_KEY_BYTES};
 use crate::layer::Layer;
+use crate::small_bytes::SmallBytes;
 use crate::span::Span;
 
 /// A batch with more changes than this takes too long to apply while readers wait.
 const MAX_SHORT_BATCH_CHANGES: usize = 1000;
-/// A shared key or value of at least this size is assumed to fill most of its allocation.
-const MIN_UNCOPIED_BYTES: usize = 64 << 10;
 
 /// Changes to any number of keyspaces that are applied atomically. A later change to a key overrides an
 /// earlier one.
@@ -27,7 +26,7 @@ pub struct Batch {
 #[derive(Clone, Debug)]
 pub(crate) enum Op {
     /// Sets a key to a value, or deletes the key if the value is `None`.
-    Set(Bytes, Option<Bytes>),
+    Set(SmallBytes, Option<SmallBytes>),
     DeleteRange(Span),
 }
 
@@ -48,15 +47,15 @@ impl Batch {
     }
 
     /// Sets `key` to `value`.
-    pub fn put(&mut self, keyspace: &Keyspace, key: impl Into<Bytes>, value: impl Into<Bytes>) {
-        let op = Op::Set(detach(key.into()), Some(detach(value.into())));
+    pub fn put(&mut self, keyspace: &Keyspace, key: impl AsRef<[u8]>, value: impl AsRef<[u8]> + Into<Bytes>) {
+        let op = Op::Set(SmallBytes::copy(key.as_ref()), Some(SmallBytes::take(value)));
         self.ops.push((keyspace.clone(), op));
     }
 
     /// Removes `key` if it exists.
-    pub fn delete(&mut self, keyspace: &Keyspace, key: impl Into<Bytes>) {
-        self.ops
-            .push((keyspace.clone(), Op::Set(detach(key.into()), None)));
+    pub fn delete(&mut self, keyspace: &Keyspace, key: impl AsRef<[u8]>) {
+        let op = Op::Set(SmallBytes::copy(key.as_ref()), None);
+        self.ops.push((keyspace.clone(), op));
     }
 
     /// Removes all keys in `bounds`, including those put earlier in this batch. The cost of the write does
@@ -108,13 +107,4 @@ impl Batch {
         }
         Ok(())
     }
-}
-
-/// Copies short bytes that share their allocation. They may be a slice of a whole request or block, which the
-/// write buffer would keep alive without counting it.
-fn detach(bytes: Bytes) -> Bytes {
-    if bytes.len() >= MIN_UNCOPIED_BYTES || bytes.is_unique() {
-        return bytes;
-    }
-    Bytes::copy_from_slice(&bytes)
 }

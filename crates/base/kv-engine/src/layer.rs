@@ -9,9 +9,10 @@ use imbl::OrdMap;
 
 use crate::batch::{Batch, Op};
 use crate::keyspace::{Keyspace, KeyspaceMap};
+use crate::small_bytes::SmallBytes;
 use crate::span::{Direction, Span};
 
-/// Memory that an entry takes in addition to its key and value: its share of a node, and two allocations.
+/// Memory that an entry takes in addition to its key and value: its share of a node, and an allocation.
 const ENTRY_OVERHEAD_BYTES: u64 = 128;
 
 /// A key with its value, or with `None` if the key is deleted.
@@ -26,7 +27,7 @@ pub(crate) struct Layer {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Changes {
     /// An entry is newer than any tombstone that covers it.
-    entries: OrdMap<Bytes, Option<Bytes>>,
+    entries: OrdMap<SmallBytes, Option<SmallBytes>>,
     /// The start and end of each deleted range. They hide the keys of older layers and of the backend, and
     /// they neither overlap nor touch.
     tombstones: OrdMap<Bytes, Option<Bytes>>,
@@ -55,7 +56,7 @@ impl Layer {
     pub(crate) fn get(&self, keyspace: &Keyspace, key: &[u8]) -> Option<Option<Bytes>> {
         let changes = self.keyspaces.get(keyspace)?;
         match changes.entries.get(key) {
-            Some(value) => Some(value.clone()),
+            Some(value) => Some(value.as_ref().map(SmallBytes::to_bytes)),
             None => changes.tombstone_over(key).map(|_| None),
         }
     }
@@ -66,11 +67,11 @@ impl Layer {
 }
 
 impl Changes {
-    fn set(&mut self, key: Bytes, value: Option<Bytes>) {
+    fn set(&mut self, key: SmallBytes, value: Option<SmallBytes>) {
         let key_bytes = key.len();
-        self.memory_bytes += entry_bytes(key_bytes, value.as_ref());
+        self.memory_bytes += entry_bytes(key_bytes, value.as_deref());
         if let Some(old) = self.entries.insert(key, value) {
-            self.memory_bytes -= entry_bytes(key_bytes, old.as_ref());
+            self.memory_bytes -= entry_bytes(key_bytes, old.as_deref());
         }
     }
 
@@ -78,7 +79,7 @@ impl Changes {
     fn overlay(&mut self, newer: &Changes) {
         let mut newer_entry_bytes = newer.memory_bytes;
         for span in newer.tombstones() {
-            newer_entry_bytes -= entry_bytes(span.start.len(), span.end.as_ref());
+            newer_entry_bytes -= entry_bytes(span.start.len(), span.end.as_deref());
             self.delete_range(span);
         }
         if newer.entries.len() <= self.entries.len() {
@@ -92,7 +93,7 @@ impl Changes {
         self.memory_bytes += newer_entry_bytes;
         for (key, value) in &older {
             if self.has_entry(key) {
-                self.memory_bytes -= entry_bytes(key.len(), value.as_ref());
+                self.memory_bytes -= entry_bytes(key.len(), value.as_deref());
             } else {
                 self.entries.insert(key.clone(), value.clone());
             }
@@ -105,18 +106,18 @@ impl Changes {
         }
         let covered: Vec<Entry> = self.entries_in(&span, Direction::Ascending).collect();
         for (key, value) in covered {
-            self.entries.remove(&key);
-            self.memory_bytes -= entry_bytes(key.len(), value.as_ref());
+            self.entries.remove(&key[..]);
+            self.memory_bytes -= entry_bytes(key.len(), value.as_deref());
         }
 
         // Absorb the tombstones that overlap or touch the new one, from the last to the first.
         while let Some(old) = self.last_tombstone_touching(&span) {
             self.tombstones.remove(&old.start);
-            self.memory_bytes -= entry_bytes(old.start.len(), old.end.as_ref());
+            self.memory_bytes -= entry_bytes(old.start.len(), old.end.as_deref());
             span.start = span.start.min(old.start);
             span.end = span.end.zip(old.end).map(|(a, b)| a.max(b));
         }
-        self.memory_bytes += entry_bytes(span.start.len(), span.end.as_ref());
+        self.memory_bytes += entry_bytes(span.start.len(), span.end.as_deref());
         self.tombstones.insert(span.start, span.end);
     }
 
@@ -148,15 +149,15 @@ impl Changes {
     }
 
     /// Iterates over the values that were put, in key order.
-    pub(crate) fn puts(&self) -> impl Iterator<Item = (&Bytes, &Bytes)> {
+    pub(crate) fn puts(&self) -> impl Iterator<Item = (&SmallBytes, &SmallBytes)> {
         let entries = self.entries.iter();
         entries.filter_map(|(key, value)| Some((key, value.as_ref()?)))
     }
 
     /// Iterates over the keys that were deleted one by one.
-    pub(crate) fn deleted_keys(&self) -> impl Iterator<Item = &Bytes> {
+    pub(crate) fn deleted_keys(&self) -> impl Iterator<Item = Bytes> {
         let entries = self.entries.iter();
-        entries.filter_map(|(key, value)| value.is_none().then_some(key))
+        entries.filter_map(|(key, value)| value.is_none().then(|| key.to_bytes()))
     }
 
     pub(crate) fn entries_in(&self, span: &Span, direction: Direction) -> impl Iterator<Item = Entry> {
@@ -170,9 +171,9 @@ impl Changes {
         std::iter::from_fn(move || {
             let (key, value) = match direction {
                 Direction::Ascending => entries.next().filter(|(key, _)| span.ends_after(key))?,
-                Direction::Descending => entries.next_back().filter(|(key, _)| **key >= span.start)?,
+                Direction::Descending => entries.next_back().filter(|(key, _)| key[..] >= span.start[..])?,
             };
-            Some((key.clone(), value.clone()))
+            Some((key.to_bytes(), value.as_ref().map(SmallBytes::to_bytes)))
         })
     }
 }
@@ -184,6 +185,6 @@ fn tombstone(start: &Bytes, end: &Option<Bytes>) -> Span {
     }
 }
 
-fn entry_bytes(key_bytes: usize, value: Option<&Bytes>) -> u64 {
-    ENTRY_OVERHEAD_BYTES + (key_bytes + value.map_or(0, Bytes::len)) as u64
+fn entry_bytes(key_bytes: usize, value: Option<&[u8]>) -> u64 {
+    ENTRY_OVERHEAD_BYTES + (key_bytes + value.map_or(0, <[u8]>::len)) as u64
 }

@@ -41,6 +41,7 @@ mod layer;
 mod memory;
 mod mutex;
 mod range;
+mod small_bytes;
 mod snapshot;
 mod span;
 mod unfinished;

@@ -144,7 +144,7 @@ impl Memory {
         let mut keyspaces = Vec::new();
         for (keyspace, changes) in layer.keyspaces.iter() {
             let map = find_keyspace(&shared.current, keyspace)?;
-            let mut entries: Vec<Entry> = changes.deleted_keys().map(|key| (key.clone(), None)).collect();
+            let mut entries: Vec<Entry> = changes.deleted_keys().map(|key| (key, None)).collect();
             for span in changes.tombstones() {
                 let covered = map.range::<[u8], _>(span.bounds());
                 entries.extend(covered.map(|(key, _)| (key.clone(), None)));
@@ -203,7 +203,7 @@ fn find_keyspace<'a>(state: &'a State, keyspace: &Keyspace) -> Result<&'a Arc<Ma
 fn puts(changes: &Changes) -> impl Iterator<Item = Entry> {
     changes
         .puts()
-        .map(|(key, value)| (key.clone(), Some(value.clone())))
+        .map(|(key, value)| (key.to_bytes(), Some(value.to_bytes())))
 }
 
 /// An import in progress.

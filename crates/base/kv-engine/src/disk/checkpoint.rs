@@ -55,7 +55,7 @@ impl Disk {
         let mut written_bytes = 0;
         for (key, value) in changes.puts() {
             written_bytes += (key.len() + value.len()) as u64;
-            let written = ingestion.write(key.clone(), value.clone());
+            let written = ingestion.write(key.to_bytes(), value.to_bytes());
             written.map_err(|e| self.error(e))?;
         }
         ingestion.finish().map_err(|e| self.error(e))?;
@@ -102,7 +102,7 @@ impl Disk {
             }
             for (key, value) in changes.puts() {
                 written_bytes += (key.len() + value.len()) as u64;
-                batch.insert(handle, key.clone(), value.clone());
+                batch.insert(handle, key.to_bytes(), value.to_bytes());
             }
         }
 
@@ -116,7 +116,7 @@ impl Disk {
 
     /// Lists the keys that `changes` deletes. fjall has no range tombstones, so this reads each deleted range.
     fn deleted_keys(&self, handle: &fjall::Keyspace, changes: &Changes) -> Result<Vec<Bytes>, EngineError> {
-        let mut keys: Vec<Bytes> = changes.deleted_keys().cloned().collect();
+        let mut keys: Vec<Bytes> = changes.deleted_keys().collect();
         for span in changes.tombstones() {
             for stored in handle.range::<&[u8], _>(span.bounds()) {
                 let key = stored.key().map_err(|e| self.error(e))?;
