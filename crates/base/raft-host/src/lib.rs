@@ -66,6 +66,7 @@ mod round;
 mod shell;
 mod snapshot;
 mod status;
+mod successors;
 mod transport;
 pub mod wire;
 

@@ -91,21 +91,12 @@ async fn hand_over(store: &Store, region: u64) -> bool {
     let Some(status) = store.raft.status(region).await else {
         return false;
     };
-    let voters: Vec<u64> = status.membership.voters().collect();
-    let candidates: Vec<_> = status
-        .progress
-        .iter()
-        .filter(|peer| peer.active && voters.contains(&peer.id))
-        .collect();
+    let successors = status.successors();
     // A transfer is pointless if the region has no quorum once this store stops.
-    if candidates.len() * 2 <= voters.len() {
+    if successors.len() * 2 <= status.membership.voters().count() {
         return false;
     }
-    // The XOR breaks ties differently for each region, which spreads the leaders over the stores.
-    let best_candidate = candidates
-        .into_iter()
-        .max_by_key(|peer| (!peer.is_disconnected, peer.matched, peer.id ^ region));
-    let Some(new_leader) = best_candidate else {
+    let Some(new_leader) = successors.first() else {
         return false;
     };
     store.raft.transfer_leader(region, new_leader.id).await.is_ok()

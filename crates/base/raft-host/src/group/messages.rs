@@ -30,7 +30,7 @@ impl<F: FileSystem> Group<F> {
             self.disconnected.remove(&from);
         }
 
-        // Every other message is sent again if it is dropped.
+        // A dropped message is sent again, unless it is a refusal.
         if self.is_installing() && !matches!(message.body, Some(Body::Refuse(_))) {
             return Ok(());
         }

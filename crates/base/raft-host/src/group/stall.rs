@@ -4,6 +4,7 @@
 use raft_engine::env::FileSystem;
 
 use super::Group;
+use crate::successors::rank_successors;
 
 /// A sync of the log hangs if it takes this many election timeouts.
 const HUNG_SYNC_TIMEOUTS: u64 = 2;
@@ -30,11 +31,10 @@ impl<F: FileSystem> Group<F> {
 
         // A follower that lacks committed entries may have a slow disk itself.
         let committed = self.node.raft.raft_log.committed;
-        let mut followers = self.follower_progress(now).into_iter();
-        let successor = followers.find(|follower| {
-            let is_voter = self.membership().voters().any(|voter| voter == follower.id);
-            is_voter && follower.active && !follower.is_disconnected && follower.matched >= committed
-        });
+        let followers = self.follower_progress(now);
+        let successor = rank_successors(self.id, self.membership(), &followers)
+            .into_iter()
+            .find(|follower| !follower.is_disconnected && follower.matched >= committed);
         if let Some(successor) = successor {
             tracing::warn!(
                 group = self.id,

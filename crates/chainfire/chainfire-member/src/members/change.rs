@@ -128,7 +128,7 @@ impl MembershipChanger {
             self.check(&view, change)?;
             if *change == Change::Remove(view.leader) {
                 // A leader cannot remove itself. `NotLeader` makes the caller retry on the new leader.
-                self.transfer_leadership(&view).await?;
+                self.transfer_leadership().await?;
                 return Err(OpError::NotLeader);
             }
 
@@ -240,10 +240,12 @@ impl MembershipChanger {
     }
 
     /// Hands leadership to the preferred successor. Also succeeds if this member no longer leads.
-    async fn transfer_leadership(&self, view: &LeaderView) -> Result<(), OpError> {
-        let Some(to) = view.successor() else {
-            return Err(OpError::Unhealthy);
-        };
+    async fn transfer_leadership(&self) -> Result<(), OpError> {
+        let raft = self.node.raft.status(GROUP).await.ok_or(OpError::Stopped)?;
+        if raft.leader.leader != Some(self.node.id) {
+            return Ok(());
+        }
+        let to = raft.successors().first().ok_or(OpError::Unhealthy)?.id;
         tracing::info!(to = %format!("{to:x}"), "transferring leadership before removal");
         match self.node.raft.transfer_leader(GROUP, to).await {
             Ok(()) | Err(TransferError::NotLeader { .. }) => Ok(()),

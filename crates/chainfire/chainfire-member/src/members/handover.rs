@@ -29,11 +29,7 @@ pub(crate) async fn transfer_at_shutdown(node: &Node, timeout: Duration) {
         let Some(raft) = node.raft.status(GROUP).await else {
             return;
         };
-        let voters = raft
-            .progress
-            .iter()
-            .filter(|progress| progress.active && raft.membership.voters().any(|voter| voter == progress.id));
-        let Some(target) = voters.max_by_key(|progress| (!progress.is_disconnected, progress.matched)) else {
+        let Some(&target) = raft.successors().first() else {
             // No other voter is active.
             return;
         };

@@ -145,14 +145,6 @@ impl LeaderView {
         }
         Ok(())
     }
-
-    /// The preferred next leader: the active voter with the most log entries.
-    pub(crate) fn successor(&self) -> Option<NodeId> {
-        self.voters()
-            .filter(|member| member.id != self.leader && member.active)
-            .max_by_key(|member| (member.matched, member.id))
-            .map(|member| member.id)
-    }
 }
 
 #[cfg(test)]
@@ -307,13 +299,6 @@ mod tests {
         assert_eq!(three.check_update(2, "https://m2:1"), Ok(()));
         assert_eq!(three.check_update(2, "https://m3:1"), Err(E::PeerUrlExists));
         assert_eq!(three.check_update(7, "https://m7:1"), Err(E::MemberNotFound));
-    }
-
-    #[test]
-    fn successor_is_an_active_voter() {
-        assert_eq!(view(&[Leader]).successor(), None);
-        assert_eq!(view(&[Leader, DownVoter, SlowLearner]).successor(), None);
-        assert_eq!(view(&[Leader, DownVoter, Voter, Learner]).successor(), Some(3));
     }
 
     #[test]
