@@ -20,7 +20,7 @@ use chainfire_core::{
 use tokio::{
     sync::{Notify, Semaphore, watch},
     task::{spawn_blocking, yield_now},
-    time::sleep,
+    time::{sleep, timeout},
 };
 
 use super::{Reader, ReaderLimits};
@@ -30,6 +30,8 @@ use crate::state::{error::StorageError, machine::SharedState};
 const MAX_CONCURRENT_CATCH_UPS: usize = 2;
 /// The caches of stored events are freed after a whole interval in which nobody reads them.
 const CACHE_RELEASE_INTERVAL: Duration = Duration::from_secs(60);
+/// While no stream is open, the hub catches up this often, so that not every write wakes a thread.
+const UNWATCHED_INTERVAL: Duration = Duration::from_millis(50);
 
 /// A member's limits and settings for watches.
 #[derive(Debug, Clone, Copy)]
@@ -107,6 +109,7 @@ struct HubInner {
     index: Mutex<WatcherIndex>,
     /// Announces [`WatcherIndex::matched`] to the streams, which read it without the index lock.
     matched: watch::Sender<i64>,
+    stream_opened: Notify,
     catch_up_permits: Arc<Semaphore>,
     limits: HubLimits,
     reader: Reader,
@@ -127,6 +130,7 @@ impl Hub {
                 ..WatcherIndex::default()
             }),
             matched: watch::Sender::new(revision),
+            stream_opened: Notify::new(),
             catch_up_permits: Arc::new(Semaphore::new(MAX_CONCURRENT_CATCH_UPS)),
             limits,
             reader: Reader::new(shared.clone(), ReaderLimits::DEFAULT),
@@ -188,6 +192,7 @@ impl Hub {
         );
         self.on_index_changed(&index);
         drop(index);
+        self.0.stream_opened.notify_one();
         StreamRegistration {
             hub: self.clone(),
             stream_id,
@@ -252,6 +257,9 @@ impl Hub {
             }
             if revisions.changed().await.is_err() {
                 return Ok(());
+            }
+            if self.0.shared.is_unwatched.load(Ordering::Relaxed) {
+                let _ = timeout(UNWATCHED_INTERVAL, self.0.stream_opened.notified()).await;
             }
         }
     }

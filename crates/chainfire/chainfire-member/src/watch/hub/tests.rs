@@ -1,6 +1,7 @@
-//! Tests the hub with a revision that is too large for the ring.
+//! Tests the hub with a revision that is too large for the ring, and without streams.
 
 use chainfire_client::wire::etcdserverpb as pb;
+use futures::FutureExt;
 use kv_engine::{Engine, MemoryDisk};
 use prost::Message;
 use raft_host::{Committed, Payload, StateMachine};
@@ -15,40 +16,50 @@ use crate::state::{
 const RING_BYTES: usize = 4 << 10;
 /// The revision that deletes the keys `old/000` to `old/599`. It spans two segments.
 const DELETION: i64 = 602;
+const LIMITS: HubLimits = HubLimits {
+    max_watchers: 10,
+    progress_ms: 1000,
+};
+
+fn open_machine() -> (Machine, Arc<SharedState>) {
+    let engine = Engine::memory(&MemoryDisk::new());
+    Machine::open(engine, Clock::start(), RING_BYTES).unwrap()
+}
+
+fn apply(machine: &mut Machine, body: LogBody) {
+    let record = LogRecord {
+        body: Some(body),
+        caller: None,
+    };
+    let entry = Committed {
+        index: machine.applied_index() + 1,
+        term: 1,
+        payload: Payload::Command(&record.encode_to_vec()),
+    };
+    machine.apply(&[entry]).unwrap();
+}
+
+fn put(key: impl Into<bytes::Bytes>) -> LogBody {
+    LogBody::Put(pb::PutRequest {
+        key: key.into(),
+        ..Default::default()
+    })
+}
 
 /// Returns a hub that has yet to match the deletion, and a stream without watchers.
 fn hub_before_a_large_deletion() -> (Hub, StreamRegistration) {
-    let engine = Engine::memory(&MemoryDisk::new());
-    let (mut machine, shared) = Machine::open(engine, Clock::start(), RING_BYTES).unwrap();
-    let mut apply = |body| {
-        let record = LogRecord {
-            body: Some(body),
-            caller: None,
-        };
-        let entry = Committed {
-            index: machine.applied_index() + 1,
-            term: 1,
-            payload: Payload::Command(&record.encode_to_vec()),
-        };
-        machine.apply(&[entry]).unwrap();
-    };
+    let (mut machine, shared) = open_machine();
     for number in 0..600 {
-        apply(LogBody::Put(pb::PutRequest {
-            key: format!("old/{number:03}").into(),
-            ..Default::default()
-        }));
+        apply(&mut machine, put(format!("old/{number:03}")));
     }
-    let limits = HubLimits {
-        max_watchers: 10,
-        progress_ms: 1000,
-    };
-    let hub = Hub::new(shared, limits);
+    let hub = Hub::new(shared, LIMITS);
     let stream = hub.register_stream();
-    apply(LogBody::Delete(pb::DeleteRangeRequest {
+    let delete = pb::DeleteRangeRequest {
         key: "old/".into(),
         range_end: "old0".into(),
         ..Default::default()
-    }));
+    };
+    apply(&mut machine, LogBody::Delete(delete));
     (hub, stream)
 }
 
@@ -89,4 +100,28 @@ fn a_new_watcher_reads_a_partly_matched_revision_itself() {
     hub.mark_watchers_of_segment(&segment, start, DELETION);
     assert_eq!(*stream.matched.borrow(), DELETION - 1);
     assert_eq!(stream.add_watcher(1, &key("old/000")), DELETION);
+}
+
+#[tokio::test]
+async fn a_new_stream_ends_the_pause_of_an_unwatched_hub() {
+    let (mut machine, shared) = open_machine();
+    let hub = Hub::new(shared, LIMITS);
+    let mut running = std::pin::pin!(hub.run());
+    // The test never yields to the runtime, so no timer fires.
+    let mut run_until_blocked = || {
+        for _ in 0..10 {
+            assert!(running.as_mut().now_or_never().is_none());
+        }
+    };
+    run_until_blocked();
+    apply(&mut machine, put("early"));
+    run_until_blocked();
+    assert_eq!(hub.index().matched, 1);
+
+    let stream = hub.register_stream();
+    run_until_blocked();
+    assert_eq!(stream.add_watcher(1, &key("late")), 2);
+    apply(&mut machine, put("late"));
+    run_until_blocked();
+    assert!(stream.mailbox.marks().by_watcher.contains_key(&1));
 }
