@@ -85,9 +85,13 @@ impl Segment {
 
     /// Returns the events on `keys` from position `from` on, in the order in which they were written.
     pub(super) fn find(&self, keys: &KeyRange, from: EventRevision) -> Vec<EventSummary> {
-        let first = self
-            .entries
-            .partition_point(|entry| entry.key(&self.keys) < keys.start().as_ref());
+        let is_before = |entry: &Entry| entry.key(&self.keys) < keys.start().as_ref();
+        // Neighbouring writes often share a prefix, and most ranges then lie before or after all of them.
+        let first = match self.entries.as_slice() {
+            [lowest, ..] if !is_before(lowest) => 0,
+            [.., highest] if is_before(highest) => return Vec::new(),
+            entries => entries.partition_point(is_before),
+        };
         let mut found: Vec<EventSummary> = self
             .entries
             .iter()

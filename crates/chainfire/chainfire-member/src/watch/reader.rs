@@ -40,7 +40,7 @@ impl ReaderLimits {
             index_bytes: 32 << 20,
             event_cache_bytes: 8 << 20,
             segment_events: 512,
-            segment_read_bytes: 256 << 10,
+            segment_read_bytes: 1 << 20,
         },
     };
 }
