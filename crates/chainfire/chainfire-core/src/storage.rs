@@ -42,7 +42,7 @@ pub trait RevisionReader {
 /// Writes must be visible to its own reads immediately. They must become durable atomically with the
 /// command's other changes; the server commits them in one batch.
 pub trait RevisionStore: RevisionReader {
-    /// Stores an event, which is the latest for its key.
+    /// Stores an event. Its position is after those of all stored events.
     fn put(&mut self, at: EventRevision, event: &Event) -> Result<(), Self::Error>;
 
     /// Drops an event, to implement a planted bug (see [`crate::faulty`]).

@@ -592,6 +592,7 @@ impl<S: RevisionStore> Writer<'_, S> {
         }
         let deleted = i64::try_from(to_delete.len()).unwrap_or(i64::MAX);
         let mod_revision = self.store.revision + 1;
+        self.events.reserve(to_delete.len());
         for (key, old) in to_delete {
             let kv = KeyValue {
                 key,

@@ -30,6 +30,9 @@ use crate::{
 
 /// Bytes charged per event in addition to its key and value. It approximates the size of the event's records.
 const EVENT_OVERHEAD: u64 = 100;
+/// A large batch is sorted each time it has grown by this many events, so that it never holds all its changes
+/// twice.
+const MAX_UNSORTED_EVENTS: usize = 1024;
 
 /// The logical size of an event, which counts against the quota.
 pub(crate) fn logical_bytes(key_bytes: usize, value_bytes: usize) -> u64 {
@@ -40,7 +43,8 @@ pub(crate) fn logical_bytes(key_bytes: usize, value_bytes: usize) -> u64 {
 #[derive(Debug, Clone)]
 pub struct EngineStore {
     tables: Tables,
-    staged: BTreeMap<EventRevision, Event>,
+    /// Sorted by position.
+    staged: Vec<(EventRevision, Event)>,
     batch: Batch,
     /// Logical bytes of all events ever stored.
     stored_bytes: u64,
@@ -50,10 +54,15 @@ impl EngineStore {
     pub fn new(tables: Tables, stored_bytes: u64) -> EngineStore {
         EngineStore {
             tables,
-            staged: BTreeMap::new(),
+            staged: Vec::new(),
             batch: Batch::new(),
             stored_bytes,
         }
+    }
+
+    fn staged_event(&self, position: EventRevision) -> Option<&Event> {
+        let index = self.staged.binary_search_by_key(&position, |(at, _)| *at).ok()?;
+        self.staged.get(index).map(|(_, event)| event)
     }
 
     /// Stages writes to the member table.
@@ -70,15 +79,12 @@ impl EngineStore {
     }
 
     pub fn put_lease(&mut self, lease: &SavedLease) {
-        self.batch.put(
-            &self.tables.leases,
-            lease.id.to_be_bytes().to_vec(),
-            encode_lease(lease),
-        );
+        self.batch
+            .put(&self.tables.leases, lease.id.to_be_bytes(), encode_lease(lease));
     }
 
     pub(crate) fn delete_lease(&mut self, id: i64) {
-        self.batch.delete(&self.tables.leases, id.to_be_bytes().to_vec());
+        self.batch.delete(&self.tables.leases, id.to_be_bytes());
     }
 
     /// Stages the records of changed users, roles and settings.
@@ -105,6 +111,7 @@ impl EngineStore {
         self.batch.put(&self.tables.meta, META_KEY, meta.encode_to_vec());
         self.tables.engine.write(std::mem::take(&mut self.batch))?;
         self.staged.clear();
+        self.staged.shrink_to(MAX_UNSORTED_EVENTS);
         Ok(())
     }
 }
@@ -112,7 +119,7 @@ impl EngineStore {
 /// Adds an event's `revisions` and `history` records to a batch.
 pub(crate) fn stage_event(batch: &mut Batch, tables: &Tables, position: EventRevision, event: &Event) {
     let record = EventRecord::from_event(event).encode_to_vec();
-    batch.put(&tables.revisions, encode_revision(position).to_vec(), record);
+    batch.put(&tables.revisions, encode_revision(position), record);
     let version = HistoryRecord::from_event(event).encode_to_vec();
     batch.put(&tables.history, history_key(&event.kv.key, position), version);
 }
@@ -121,14 +128,14 @@ impl RevisionReader for EngineStore {
     type Error = StorageError;
 
     fn get(&self, position: EventRevision) -> Result<Option<Event>, StorageError> {
-        match self.staged.get(&position) {
+        match self.staged_event(position) {
             Some(staged) => Ok(Some(staged.clone())),
             None => self.tables.get(position),
         }
     }
 
     fn value(&self, position: EventRevision) -> Result<Option<Bytes>, StorageError> {
-        match self.staged.get(&position) {
+        match self.staged_event(position) {
             Some(staged) => Ok(Some(staged.kv.value.clone())),
             None => self.tables.value(position),
         }
@@ -186,15 +193,14 @@ impl RevisionStore for EngineStore {
     #[cfg(feature = "planted-bugs")]
     fn drop_event(&mut self, position: EventRevision) -> Result<(), StorageError> {
         self.batch
-            .delete(&self.tables.revisions, encode_revision(position).to_vec());
-        self.staged.remove(&position);
+            .delete(&self.tables.revisions, encode_revision(position));
+        self.staged.retain(|(at, _)| *at != position);
         Ok(())
     }
 
     fn put(&mut self, position: EventRevision, event: &Event) -> Result<(), StorageError> {
         stage_event(&mut self.batch, &self.tables, position, event);
-        // Copy the key. It is a slice of the whole request, which the engine would otherwise keep alive.
-        let key = event.kv.key.to_vec();
+        let key = &event.kv.key;
         let version = Version::from_event(position, event);
         // Within a batch the last write to a key wins, so a frequently written key costs one record.
         if version.is_deletion() {
@@ -204,7 +210,10 @@ impl RevisionStore for EngineStore {
             self.batch.put(&self.tables.keys, key, record);
         }
         self.stored_bytes += logical_bytes(event.kv.key.len(), event.kv.value.len());
-        self.staged.insert(position, event.clone());
+        self.staged.push((position, event.clone()));
+        if self.staged.len().is_multiple_of(MAX_UNSORTED_EVENTS) {
+            self.batch.presort();
+        }
         Ok(())
     }
 }

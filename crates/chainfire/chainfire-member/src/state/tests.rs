@@ -390,6 +390,50 @@ fn historical_reads_seek_past_keys_with_many_versions() {
     assert_matches_model(&member, &model);
 }
 
+/// The batch is sorted several times while it grows. Later changes must still override earlier ones, and a
+/// read inside the batch must find the staged values.
+#[test]
+fn a_large_batch_keeps_the_order_of_its_changes() {
+    let mut member = Member::new();
+    let mut model = Store::new(MemoryStore::default());
+    let put = |number: usize| {
+        LogBody::Put(pb::PutRequest {
+            key: format!("a{}", number % 1500).into(),
+            value: number.to_string().into(),
+            prev_kv: true,
+            ..Default::default()
+        })
+    };
+    let delete = LogBody::Delete(pb::DeleteRangeRequest {
+        key: "a1".into(),
+        range_end: "a9".into(),
+        prev_kv: true,
+    });
+    let bodies: Vec<LogBody> = (0..2000)
+        .map(put)
+        .chain([delete])
+        .chain((2000..2100).map(put))
+        .collect();
+    member.append(&bodies);
+    member.catch_up();
+    for body in bodies {
+        let command = convert::command(body, NO_GRANT_INDEX).unwrap();
+        model.apply(&command).unwrap();
+    }
+
+    // Reopening builds the index from the stored keys.
+    member.machine.checkpoint()().unwrap();
+    member.reopen();
+    for revision in [0, 1024, 2001, 2002] {
+        let range = Range {
+            revision,
+            ..Range::for_keys(all_keys())
+        };
+        let actual = member.shared.store().range(&range).unwrap();
+        assert_eq!(actual, model.range(&range).unwrap(), "at {revision}");
+    }
+}
+
 /// A token from the old cluster must never be valid in the new one, even if it was issued after the backup.
 /// Tokens carry the auth revision, so a restore must advance it along with the store's revision.
 #[test]
