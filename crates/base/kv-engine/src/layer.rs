@@ -156,8 +156,8 @@ impl Changes {
 
     /// Iterates over the keys that were deleted one by one.
     pub(crate) fn deleted_keys(&self) -> impl Iterator<Item = Bytes> {
-        let entries = self.entries.iter();
-        entries.filter_map(|(key, value)| value.is_none().then(|| key.to_bytes()))
+        let deletions = self.entries.iter().filter(|(_, value)| value.is_none());
+        deletions.map(|(key, _)| key.to_bytes())
     }
 
     pub(crate) fn entries_in(&self, span: &Span, direction: Direction) -> impl Iterator<Item = Entry> {

@@ -29,7 +29,7 @@ fn on_both_backends(test: impl Fn(Engine)) {
 fn put(engine: &Engine, keyspace: &Keyspace, pairs: &[(&str, &str)]) {
     let mut batch = Batch::new();
     for (k, v) in pairs {
-        batch.put(keyspace, k.as_bytes().to_vec(), v.as_bytes().to_vec());
+        batch.put(keyspace, k, v.as_bytes().to_vec());
     }
     engine.write(batch).unwrap();
 }

@@ -282,10 +282,8 @@ impl RegionMachine {
         for put in write.puts {
             pending.written_bytes += (put.key.len() + put.value.len()) as u64;
             pending.written_keys += 1;
-            // Copy key and value: the engine may retain them, and they are slices of the whole request.
-            pending
-                .batch
-                .put(&self.tables.raw, put.key.to_vec(), put.value.to_vec());
+            // Copy the value: the engine may retain it, and it is a slice of the whole request.
+            pending.batch.put(&self.tables.raw, &put.key, put.value.to_vec());
         }
         Outcome::default()
     }
@@ -313,9 +311,7 @@ impl RegionMachine {
             match cas.value {
                 Some(value) => {
                     pending.written_bytes += (cas.key.len() + value.len()) as u64;
-                    pending
-                        .batch
-                        .put(&self.tables.raw, cas.key.to_vec(), value.to_vec());
+                    pending.batch.put(&self.tables.raw, &cas.key, value.to_vec());
                 }
                 None => pending.batch.delete(&self.tables.raw, cas.key),
             }
@@ -343,7 +339,7 @@ impl RegionMachine {
                 if !value.is_alive(now_s) {
                     pending.written_keys += 1;
                     pending.deleted_keys += 1;
-                    pending.batch.delete(&self.tables.raw, key.to_vec());
+                    pending.batch.delete(&self.tables.raw, &key);
                 }
             }
         }

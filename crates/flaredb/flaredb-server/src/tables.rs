@@ -273,7 +273,7 @@ impl Tables {
         for region in regions {
             self.put_region(&mut batch, region);
         }
-        batch.put(&self.meta, BOOTSTRAPPED_KEY.to_vec(), Bytes::from_static(b"1"));
+        batch.put(&self.meta, BOOTSTRAPPED_KEY, Bytes::from_static(b"1"));
         self.engine.write(batch)?;
         Ok(self.engine.persist()?)
     }

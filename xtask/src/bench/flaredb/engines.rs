@@ -99,7 +99,7 @@ fn measure_engine(dir: &Path) -> Result<Rates> {
     rate_on_random_keys(&mut rng, KEY_COUNT, |key| {
         let value = values.next().unwrap_or_default();
         let mut batch = Batch::new();
-        batch.put(&keyspace, key.to_vec(), value.to_vec());
+        batch.put(&keyspace, key, value.to_vec());
         Ok(engine.write(batch)?)
     })?;
     engine.persist()?;

@@ -26,7 +26,7 @@ pub(crate) fn delete_orphaned_events(tables: &Tables) -> Result<(), StorageError
     let mut batch = Batch::new();
     for pair in tables.events_in(&tables.engine.snapshot()?, first_orphan)? {
         let (position, event) = pair?;
-        batch.delete(&tables.revisions, encode_revision(position).to_vec());
+        batch.delete(&tables.revisions, encode_revision(position));
         batch.delete(&tables.history, history_key(&event.kv.key, position));
     }
     if !batch.is_empty() {

@@ -144,7 +144,7 @@ impl Reclaimer {
                 let value_bytes = decode_history(version)?.value_bytes as usize;
                 record.freed_bytes += logical_bytes(event.kv.key.len(), value_bytes);
                 batch.delete(&tables.history, key);
-                batch.delete(&tables.revisions, encode_revision(obsolete).to_vec());
+                batch.delete(&tables.revisions, encode_revision(obsolete));
             }
             let next = position.next();
             record.next_main = next.main;

@@ -210,6 +210,7 @@ impl RevisionStore for EngineStore {
             self.batch.put(&self.tables.keys, key, record);
         }
         self.stored_bytes += logical_bytes(event.kv.key.len(), event.kv.value.len());
+        debug_assert!(self.staged.last().is_none_or(|(last, _)| *last < position));
         self.staged.push((position, event.clone()));
         if self.staged.len().is_multiple_of(MAX_UNSORTED_EVENTS) {
             self.batch.presort();

@@ -185,11 +185,7 @@ impl RegisterMachine {
     fn store(&self, batch_writes: BTreeMap<u64, u64>) -> Result<(), MachineError> {
         let mut batch = Batch::new();
         for (key, value) in batch_writes {
-            batch.put(
-                &self.registers,
-                key.to_be_bytes().to_vec(),
-                value.to_be_bytes().to_vec(),
-            );
+            batch.put(&self.registers, key.to_be_bytes(), value.to_be_bytes().to_vec());
         }
         batch.put(&self.meta, APPLIED_KEY, self.applied.to_be_bytes().to_vec());
         batch.put(&self.meta, CHECKSUM_KEY, self.checksum.to_be_bytes().to_vec());
