@@ -43,7 +43,12 @@ pub(crate) enum DownloadLimit {
 
 /// Returns a chunk's name in the store. The first byte of the id selects one of 256 subdirectories.
 pub(crate) fn object_name(namespace: &str, id: &ChunkId) -> String {
-    format!("chunks/{namespace}/{:02x}/{}", id[0], hex::encode(id))
+    format!("{}{}", slice_prefix(namespace, id[0]), hex::encode(id))
+}
+
+/// Returns the common prefix of the chunks whose id begins with the byte `slice`.
+pub(crate) fn slice_prefix(namespace: &str, slice: u8) -> String {
+    format!("chunks/{namespace}/{slice:02x}/")
 }
 
 /// Returns the chunk id at the end of an object's name, or `None` if the object is not a chunk.
@@ -91,7 +96,7 @@ impl Repository {
         self.fetch_chunk(namespace, id, DownloadLimit::Apply).await
     }
 
-    /// Downloads, decrypts and verifies a chunk.
+    /// Like [`Self::load_chunk`], and tells the damage observer of a damaged chunk.
     #[hearth_service::boxed]
     pub(crate) async fn fetch_chunk(
         &self,
@@ -99,12 +104,42 @@ impl Repository {
         id: ChunkId,
         limit: DownloadLimit,
     ) -> Result<Vec<u8>> {
+        let result = self.load_chunk(namespace, id, limit).await;
+        self.observe(namespace, result)
+    }
+
+    /// Downloads, decrypts and verifies a chunk. It tries twice, so that one corrupted transfer or timeout does
+    /// not count as damage.
+    #[hearth_service::boxed]
+    pub(crate) async fn load_chunk(
+        &self,
+        namespace: &str,
+        id: ChunkId,
+        limit: DownloadLimit,
+    ) -> Result<Vec<u8>> {
+        match self.load_chunk_once(namespace, id, limit).await {
+            Err(error) if error.is_bad_object() => self.load_chunk_once(namespace, id, limit).await,
+            result => result,
+        }
+    }
+
+    async fn load_chunk_once(&self, namespace: &str, id: ChunkId, limit: DownloadLimit) -> Result<Vec<u8>> {
         let object = object_name(namespace, &id);
         let sealed = self.store().get(&object).await?;
         let sealed = sealed.ok_or_else(|| BackupError::damaged(&object, "is missing"))?;
         if limit == DownloadLimit::Apply {
             self.store().downloads.admit(sealed.len()).await;
         }
+        self.decode_chunk(namespace, id, sealed).await
+    }
+
+    pub(crate) async fn decode_chunk(
+        &self,
+        namespace: &str,
+        id: ChunkId,
+        sealed: Vec<u8>,
+    ) -> Result<Vec<u8>> {
+        let object = object_name(namespace, &id);
         let key = self.key().clone();
         let namespace = namespace.to_owned();
         run_blocking(move || {

@@ -34,6 +34,13 @@ pub enum BackupError {
         object: String,
         reason: &'static str,
     },
+    /// The disk reported an I/O error for an object. A network file system does so for timeouts too, so
+    /// retrying may help.
+    #[error("cannot read `{object}` in the backup repository: its disk reports an I/O error")]
+    Unreadable {
+        /// The object's name in the repository.
+        object: String,
+    },
     /// The S3 server refused the request, or the repository is read-only or full; retrying will not help.
     #[error("{0}")]
     Refused(String),
@@ -49,7 +56,22 @@ impl BackupError {
     /// Whether the same call may succeed later.
     #[must_use]
     pub const fn is_transient(&self) -> bool {
-        matches!(self, Self::Locked(_) | Self::LockLost | Self::Unavailable(_))
+        matches!(
+            self,
+            Self::Locked(_) | Self::LockLost | Self::Unavailable(_) | Self::Unreadable { .. }
+        )
+    }
+
+    /// Returns the name of the object that is at fault, unless the repository as a whole is.
+    pub(crate) fn bad_object(&self) -> Option<&str> {
+        match self {
+            Self::Damaged { object, .. } | Self::Unreadable { object } => Some(object),
+            _ => None,
+        }
+    }
+
+    pub(crate) fn is_bad_object(&self) -> bool {
+        self.bad_object().is_some()
     }
 
     pub(crate) fn damaged(object: &str, reason: &'static str) -> Self {

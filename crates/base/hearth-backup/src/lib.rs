@@ -10,7 +10,7 @@
 //! backups/NAMESPACE/ID    a backup's manifest
 //! chunks/NAMESPACE/AB/ID  4 MiB of a file, or of a file's index; the id is a keyed hash of the contents
 //! locks/NAMESPACE/NAME    prevents garbage collection from running concurrently with writers
-//! damaged/NAMESPACE/ID    damaged chunks that verification has quarantined
+//! damaged/NAMESPACE/ID    damaged chunks that have been quarantined
 //! ```
 //!
 //! Invariants:
@@ -23,6 +23,7 @@ mod crypto;
 mod error;
 #[cfg(test)]
 mod guard_tests;
+mod integrity;
 mod key_file;
 mod location;
 mod lock;
@@ -37,9 +38,10 @@ pub use chunk::CHUNK_BYTES;
 pub use crypto::Sealer;
 pub use error::BackupError;
 pub use hearth_seal::Keyring;
+pub use integrity::{Assessment, DamagedBackup};
 pub use maintenance::{GcStats, Verification};
 pub use manifest::{BackupFile, Listing, Manifest};
 pub use plain::scratch_file;
-pub use repository::Repository;
+pub use repository::{Repository, Salvaged};
 pub use store::{Location, S3Location};
 pub use writer::{BackupWriter, FileWriter};

@@ -123,7 +123,7 @@ impl Repository {
             .buffered(PARALLEL_CHUNKS);
         while let Some(result) = results.next().await {
             report.chunks += 1;
-            match result {
+            match self.observe(namespace, result) {
                 Ok(()) => {}
                 Err(error @ BackupError::Damaged { .. }) => {
                     report.damaged_chunks += 1;
@@ -133,31 +133,6 @@ impl Repository {
                 }
                 Err(error) => return Err(error),
             }
-        }
-        Ok(())
-    }
-
-    async fn verify_chunk(&self, namespace: &str, id: ChunkId) -> Result<()> {
-        let mut result = self.read_chunk(namespace, id).await;
-        if matches!(result, Err(BackupError::Damaged { .. })) {
-            // Read the chunk again before quarantining it. Other backups share the chunk, and one corrupted
-            // transfer must not break them.
-            result = self.read_chunk(namespace, id).await;
-        }
-        if matches!(result, Err(BackupError::Damaged { .. })) {
-            // Best effort, because the repository may be read-only.
-            let _ = self.quarantine_chunk(namespace, id).await;
-        }
-        result.map(drop)
-    }
-
-    /// Moves a damaged chunk to `damaged/`. The original is deleted only after the copy has been written.
-    async fn quarantine_chunk(&self, namespace: &str, id: ChunkId) -> Result<()> {
-        let object = chunk::object_name(namespace, &id);
-        if let Some(bytes) = self.store().get(&object).await? {
-            let copy = format!("damaged/{namespace}/{}", hex::encode(id));
-            self.store().put(&copy, bytes).await?;
-            self.store().delete(&object).await?;
         }
         Ok(())
     }

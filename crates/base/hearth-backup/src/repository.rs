@@ -6,11 +6,12 @@
 
 use std::collections::BTreeSet;
 use std::ops::Range;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
 use futures::stream::{self, BoxStream, StreamExt};
 use serde_json::Value;
+use tokio::sync::Mutex;
 use tokio::task::JoinSet;
 
 use crate::chunk::{CHUNK_BYTES, ChunkId, DownloadLimit, PARALLEL_CHUNKS};
@@ -38,9 +39,43 @@ struct Inner {
     id: String,
     key: MasterKey,
     holder: String,
+    damage_observer: OnceLock<DamageObserver>,
+    /// Held while a chunk is quarantined or overwritten, so that a quarantine cannot delete a repaired chunk.
+    repair_lock: Mutex<()>,
+}
+
+/// A function of a namespace and an object's name.
+type ObserveFn = dyn Fn(&str, &str) + Send + Sync;
+
+struct DamageObserver(Box<ObserveFn>);
+
+impl std::fmt::Debug for DamageObserver {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("DamageObserver")
+    }
+}
+
+/// A part of a file of a backup that may be damaged.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Salvaged {
+    /// Verified data, with its offset.
+    Data(u64, Bytes),
+    /// A range of bytes whose contents are unknown.
+    Lost(Range<u64>),
 }
 
 impl Repository {
+    fn new(store: Store, id: String, key: MasterKey, holder: &str) -> Self {
+        Self(Arc::new(Inner {
+            store,
+            id,
+            key,
+            holder: holder.to_owned(),
+            damage_observer: OnceLock::new(),
+            repair_lock: Mutex::new(()),
+        }))
+    }
+
     /// Opens an existing repository.
     ///
     /// `holder` identifies this server in locks. It must stay the same across restarts, so that a restarted
@@ -84,12 +119,7 @@ impl Repository {
             Ok((key, file.id))
         })
         .await?;
-        Ok(Self(Arc::new(Inner {
-            store,
-            id,
-            key,
-            holder: holder.to_owned(),
-        })))
+        Ok(Self::new(store, id, key, holder))
     }
 
     /// Opens the repository at `location`. If there is none, creates it first, along with its directory or
@@ -110,12 +140,7 @@ impl Repository {
             // Another process created the repository concurrently, so use its key.
             return Self::open(location, passphrase, holder).await;
         }
-        Ok(Self(Arc::new(Inner {
-            store,
-            id,
-            key,
-            holder: holder.to_owned(),
-        })))
+        Ok(Self::new(store, id, key, holder))
     }
 
     /// Returns the random id that identifies the repository regardless of its location.
@@ -134,6 +159,28 @@ impl Repository {
 
     pub(crate) fn holder(&self) -> &str {
         &self.0.holder
+    }
+
+    pub(crate) fn repair_lock(&self) -> &Mutex<()> {
+        &self.0.repair_lock
+    }
+
+    /// Has `observer` called with the namespace and the object's name whenever a read finds a chunk or a
+    /// manifest missing or damaged. All clones share the observer. Only the first call has an effect.
+    pub fn set_damage_observer(&self, observer: impl Fn(&str, &str) + Send + Sync + 'static) {
+        self.0
+            .damage_observer
+            .get_or_init(|| DamageObserver(Box::new(observer)));
+    }
+
+    /// Passes `result` on, and tells the damage observer if it blames an object.
+    pub(crate) fn observe<T>(&self, namespace: &str, result: Result<T>) -> Result<T> {
+        if let Some(object) = result.as_ref().err().and_then(BackupError::bad_object)
+            && let Some(DamageObserver(observer)) = self.0.damage_observer.get()
+        {
+            observer(namespace, object);
+        }
+        result
     }
 
     /// Checks that the location is reachable and still holds this repository.
@@ -216,7 +263,7 @@ impl Repository {
     pub async fn manifest(&self, namespace: &str, id: &str) -> Result<Manifest> {
         let object = checked_object_name(namespace, id)?;
         match self.store().get(&object).await? {
-            Some(sealed) => Manifest::open(self.key(), &object, sealed),
+            Some(sealed) => self.observe(namespace, Manifest::open(self.key(), &object, sealed)),
             None => {
                 // Distinguish a missing backup from a missing repository, such as an unmounted one.
                 self.check().await?;
@@ -271,6 +318,36 @@ impl Repository {
         self.read_chunks(backup, file, whole_file).await
     }
 
+    /// Like [`Self::read`], but continues after a damaged chunk. If the file's index is damaged, the whole file
+    /// is lost.
+    #[hearth_service::boxed]
+    pub async fn salvage(
+        &self,
+        backup: &Manifest,
+        file: &str,
+    ) -> Result<BoxStream<'static, Result<Salvaged>>> {
+        let size_bytes = backup.file(file).map_or(0, |file| file.size_bytes);
+        let chunks = match self.fetch_range(backup, file, 0..size_bytes).await {
+            Ok(chunks) => chunks,
+            Err(error) => stream::iter([(0..size_bytes, Err(error))]).boxed(),
+        };
+        let repository = self.clone();
+        let parts = chunks.then(move |(range, chunk)| {
+            let repository = repository.clone();
+            async move {
+                match chunk {
+                    Ok(data) => Ok(Salvaged::Data(range.start, data)),
+                    // In an unmounted repository, every chunk looks missing.
+                    Err(error) if error.is_bad_object() => {
+                        repository.check().await.map(|()| Salvaged::Lost(range))
+                    }
+                    Err(error) => Err(error),
+                }
+            }
+        });
+        Ok(parts.boxed())
+    }
+
     /// Like [`Self::read`], but streams only the bytes in `range`.
     pub(crate) async fn read_chunks(
         &self,
@@ -278,6 +355,18 @@ impl Repository {
         file: &str,
         range: Range<u64>,
     ) -> Result<BoxStream<'static, Result<(u64, Bytes)>>> {
+        let chunks = self.fetch_range(backup, file, range).await?;
+        Ok(chunks.map(|(range, data)| Ok((range.start, data?))).boxed())
+    }
+
+    /// Streams the part of `range` that each chunk covers, with the outcome of reading it. The data may be
+    /// shorter than its part.
+    async fn fetch_range(
+        &self,
+        backup: &Manifest,
+        file: &str,
+        range: Range<u64>,
+    ) -> Result<BoxStream<'static, (Range<u64>, Result<Bytes>)>> {
         let Some(file) = backup.file(file) else {
             return Err(BackupError::Invalid(format!(
                 "backup `{}` has no file `{file}`",
@@ -308,8 +397,9 @@ impl Repository {
             let offset = offset_of(number);
             let fetch = spawn_fetch(repository.clone(), namespace.clone(), chunk.id, limit);
             async move {
-                let data = Bytes::from(fetch.await?);
-                Ok(trim_chunk(offset, &data, start..end))
+                let part = offset.max(start)..end.min(offset + CHUNK_BYTES as u64);
+                let data = fetch.await.map(|data| trim_chunk(offset, &data.into(), &part));
+                (part, data)
             }
         });
         Ok(chunks.buffered(PARALLEL_CHUNKS).boxed())
@@ -339,16 +429,15 @@ fn spawn_fetch(
     }
 }
 
-/// Returns the file offset and the bytes of the part of a chunk that lies within `range` of the file.
-fn trim_chunk(chunk_offset: u64, data: &Bytes, range: Range<u64>) -> (u64, Bytes) {
+/// Returns the part of a chunk that lies within `range` of the file.
+fn trim_chunk(chunk_offset: u64, data: &Bytes, range: &Range<u64>) -> Bytes {
     // Converts an offset in the file to one in `data`, clamped to the bounds of `data`.
     let index_in_chunk = |file_offset: u64| {
         usize::try_from(file_offset.saturating_sub(chunk_offset))
             .unwrap_or(usize::MAX)
             .min(data.len())
     };
-    let trimmed = data.slice(index_in_chunk(range.start)..index_in_chunk(range.end));
-    (chunk_offset.max(range.start), trimmed)
+    data.slice(index_in_chunk(range.start)..index_in_chunk(range.end))
 }
 
 pub(crate) fn checked_object_name(namespace: &str, id: &str) -> Result<String> {

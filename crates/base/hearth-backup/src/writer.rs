@@ -31,6 +31,8 @@ struct ChunkInventory {
     /// backup.
     size_confirmed: HashSet<ChunkId>,
     added_bytes: u64,
+    /// Whether a chunk of the right size is read back before it is reused.
+    verifies_reuse: bool,
 }
 
 impl ChunkInventory {
@@ -44,15 +46,24 @@ impl ChunkInventory {
 
 struct PreparedChunk {
     chunk: ChunkRef,
-    /// `None` if the repository already has the chunk.
-    bytes_to_upload: Option<Vec<u8>>,
+    upload: Upload,
+}
+
+/// What to do with a chunk. The bytes are its sealed contents.
+enum Upload {
+    /// The repository already has the chunk.
+    None,
+    New(Vec<u8>),
+    /// The repository has an object of another size under the chunk's name.
+    Overwrite(Vec<u8>),
+    OverwriteIfDamaged(Vec<u8>),
 }
 
 impl PreparedChunk {
     fn already_stored(id: ChunkId, size: u64) -> Result<Self> {
         Ok(Self {
             chunk: chunk_ref(id, size)?,
-            bytes_to_upload: None,
+            upload: Upload::None,
         })
     }
 }
@@ -93,31 +104,47 @@ impl Uploader {
         inventory.size_confirmed.insert(id);
         // An existing object is reused only if it has the expected size. Otherwise it is overwritten, which
         // repairs a truncated chunk.
-        if existing_size == Some(size) {
-            return PreparedChunk::already_stored(id, size);
-        }
-        inventory.added_bytes += size;
+        let upload = match existing_size {
+            None => Upload::New,
+            Some(existing_size) if existing_size != size => Upload::Overwrite,
+            Some(_) if inventory.verifies_reuse => Upload::OverwriteIfDamaged,
+            Some(_) => return PreparedChunk::already_stored(id, size),
+        };
         drop(inventory);
 
         let sealed = key.seal(&chunk::object_name(&self.namespace, &id), compressed)?;
         Ok(PreparedChunk {
             chunk: chunk_ref(id, size)?,
-            bytes_to_upload: Some(sealed),
+            upload: upload(sealed),
         })
     }
 
     /// Stores a chunk, unless the repository already has it.
     async fn upload(self: Arc<Self>, contents: Vec<u8>) -> Result<ChunkRef> {
         let uploader = self.clone();
-        let PreparedChunk {
-            chunk,
-            bytes_to_upload,
-        } = run_blocking(move || uploader.prepare(&contents)).await?;
-        if let Some(sealed) = bytes_to_upload {
-            let object = chunk::object_name(&self.namespace, &chunk.id);
-            self.repository.store().uploads.admit(sealed.len()).await;
-            self.repository.store().put(&object, sealed).await?;
-        }
+        let PreparedChunk { chunk, upload } = run_blocking(move || uploader.prepare(&contents)).await?;
+        let is_new = matches!(upload, Upload::New(_));
+        let sealed = match upload {
+            Upload::None => return Ok(chunk),
+            Upload::New(sealed) | Upload::Overwrite(sealed) => sealed,
+            Upload::OverwriteIfDamaged(sealed) => {
+                match self.repository.read_chunk(&self.namespace, chunk.id).await {
+                    Err(error) if error.is_bad_object() => sealed,
+                    stored => return stored.map(|_| chunk),
+                }
+            }
+        };
+        self.inventory().added_bytes += u64::from(chunk.stored_bytes);
+        let store = self.repository.store();
+        store.uploads.admit(sealed.len()).await;
+        let _no_quarantine = if is_new {
+            None
+        } else {
+            Some(self.repository.repair_lock().lock().await)
+        };
+        store
+            .put(&chunk::object_name(&self.namespace, &chunk.id), sealed)
+            .await?;
         Ok(chunk)
     }
 }
@@ -171,6 +198,12 @@ fn incomplete_file() -> BackupError {
 }
 
 impl BackupWriter {
+    /// Reads back each stored chunk before it is reused for written data, and overwrites it if it is damaged.
+    /// Call this before the first file. The chunks of a base are not read.
+    pub fn verify_reused_chunks(&mut self) {
+        self.uploader.inventory().verifies_reuse = true;
+    }
+
     /// Checks that every chunk of an earlier backup exists and has the right size.
     ///
     /// Call this before starting an incremental backup. On [`BackupError::Damaged`], take a full backup
@@ -197,7 +230,8 @@ impl BackupWriter {
             let recorded_size = u64::from(chunk.stored_bytes);
             if inventory.sizes.get(&chunk.id) != Some(&recorded_size) {
                 let object = chunk::object_name(namespace, &chunk.id);
-                return Err(BackupError::damaged(&object, "is missing or truncated"));
+                let error = BackupError::damaged(&object, "is missing or truncated");
+                return repository.observe(namespace, Err(error));
             }
             inventory.size_confirmed.insert(chunk.id);
         }

@@ -8,13 +8,7 @@ use std::path::Path;
 use hearth_backup::{BackupError, Location, Repository};
 use hearth_service::volatile::Volatility;
 
-use crate::support::{MIB, PASSPHRASE, PROJECT, back_up, files, noise, restore, temp_repository};
-
-fn flip_a_bit(path: &Path) {
-    let mut bytes = fs::read(path).unwrap();
-    bytes[20] ^= 1;
-    fs::write(path, bytes).unwrap();
-}
+use crate::support::{MIB, PASSPHRASE, PROJECT, back_up, files, flip_a_bit, noise, restore, temp_repository};
 
 #[tokio::test]
 async fn a_base_with_a_missing_or_truncated_chunk_is_rejected_and_a_full_backup_repairs_it() {

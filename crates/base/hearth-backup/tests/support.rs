@@ -67,3 +67,9 @@ pub(crate) fn files(directory: &Path) -> Vec<PathBuf> {
     paths.sort_by_key(|path| std::cmp::Reverse(path.metadata().unwrap().len()));
     paths
 }
+
+pub(crate) fn flip_a_bit(path: &Path) {
+    let mut bytes = std::fs::read(path).unwrap();
+    bytes[20] ^= 1;
+    std::fs::write(path, bytes).unwrap();
+}

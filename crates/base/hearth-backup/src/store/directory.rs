@@ -21,6 +21,8 @@ const FILE_MODE: u32 = 0o600;
 /// systemd-tmpfiles does not delete files that have the sticky bit. New objects inherit the bit from the key
 /// file.
 const STICKY_BIT: u32 = 0o1000;
+/// The error number of a bad sector, or of a checksum that the file system has found wrong.
+const EIO: i32 = 5;
 
 #[derive(Clone, Debug)]
 pub(crate) struct Directory(PathBuf);
@@ -129,9 +131,13 @@ impl Directory {
         let size = file.metadata().map_err(io_error("read", &path))?.len();
         let mut contents = Vec::with_capacity(usize::try_from(size.min(MAX_OBJECT_BYTES)).unwrap_or(0));
         // Reading one byte more than the limit reveals an object that is too large.
-        file.take(MAX_OBJECT_BYTES + 1)
-            .read_to_end(&mut contents)
-            .map_err(io_error("read", &path))?;
+        match file.take(MAX_OBJECT_BYTES + 1).read_to_end(&mut contents) {
+            Err(error) if error.raw_os_error() == Some(EIO) => {
+                let object = name.to_owned();
+                return Err(BackupError::Unreadable { object });
+            }
+            result => result.map_err(io_error("read", &path))?,
+        };
         if contents.len() as u64 > MAX_OBJECT_BYTES {
             return Err(too_large(name));
         }
