@@ -2,6 +2,7 @@
 //! tests write to the disks from the host, so no guest has to boot.
 
 mod ha;
+mod largest;
 mod missing;
 mod trash;
 

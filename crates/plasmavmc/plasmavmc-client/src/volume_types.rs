@@ -11,7 +11,7 @@ pub struct VolumeCreate {
     /// Name, unique in its project: a DNS label of 1 to 63 characters.
     #[schema(example = "data")]
     pub name: String,
-    /// Size in bytes: whole MiB from 1 MiB to 2 TiB. 0 selects the size of the image or source.
+    /// Size in bytes: whole MiB from 1 MiB to 16 TiB. 0 selects the size of the image or source.
     #[serde(default)]
     pub size_bytes: u64,
     /// Storage class: `local` (on one node), `shared` (available on every node) or `rbd` (Ceph). Default: `local`.

@@ -36,7 +36,7 @@ impl Default for Limits {
             max_vcpus: 64,
             min_memory_bytes: 64 * MIB,
             max_memory_bytes: 1024 * GIB,
-            max_disk_bytes: 16 * 1024 * GIB,
+            max_disk_bytes: crate::MAX_DISK_BYTES,
             max_ssh_keys: 32,
             max_ssh_key_bytes: 16 << 10,
             max_user_data_bytes: 64 << 10,

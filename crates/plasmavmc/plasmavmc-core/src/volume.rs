@@ -27,8 +27,8 @@ use crate::explain::{Explain, Explanation};
 /// Maximum number of volumes attached to one VM.
 pub const MAX_VOLUMES_OF_VM: usize = 8;
 pub const MIN_VOLUME_BYTES: u64 = 1 << 20;
-/// The maximum size of a volume, 2 TiB.
-pub const MAX_VOLUME_BYTES: u64 = 2 << 40;
+/// The maximum size of a root disk or a volume, 16 TiB.
+pub const MAX_DISK_BYTES: u64 = 16 << 40;
 /// Volume sizes are multiples of this.
 const SIZE_GRANULARITY_BYTES: u64 = 1 << 20;
 
@@ -217,7 +217,7 @@ impl Explain for VolumeRequestError {
             Self::Class(value) => Explanation::new(format!("invalid storage class `{value}`"))
                 .hint("use `local`, `shared` or `rbd`"),
             Self::Size(value) => Explanation::new(format!("invalid volume size of {value} bytes"))
-                .hint("use whole MiB from 1 MiB to 2 TiB"),
+                .hint("use whole MiB from 1 MiB to 16 TiB"),
             Self::Shrinks(value) => {
                 Explanation::new(format!("the volume has {} and cannot shrink", exact_size(*value)))
                     .hint("create a smaller one and copy the data")
@@ -252,7 +252,7 @@ impl Explain for VolumeRequestError {
 
 /// Checks that `bytes` is a whole number of MiB within the size limits.
 pub const fn check_volume_size(bytes: u64) -> Result<(), VolumeRequestError> {
-    if bytes < MIN_VOLUME_BYTES || bytes > MAX_VOLUME_BYTES || !bytes.is_multiple_of(SIZE_GRANULARITY_BYTES) {
+    if bytes < MIN_VOLUME_BYTES || bytes > MAX_DISK_BYTES || !bytes.is_multiple_of(SIZE_GRANULARITY_BYTES) {
         return Err(VolumeRequestError::Size(bytes));
     }
     Ok(())

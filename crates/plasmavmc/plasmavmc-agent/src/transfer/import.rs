@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use plasmavmc_client::agent::transfer_extent::Content;
 use plasmavmc_client::agent::transfer_item::Kind;
 use plasmavmc_client::agent::{TransferFrame, TransferItem, TransferReady, TransferRequest};
-use plasmavmc_core::MAX_VOLUME_BYTES;
+use plasmavmc_core::MAX_DISK_BYTES;
 use plasmavmc_hypervisor::kvm::state_files;
 use plasmavmc_image::Qcow2Writer;
 use tonic::Streaming;
@@ -178,7 +178,7 @@ impl Target {
     /// the VM's configured size, `root_bytes`, and may be larger.
     fn for_disk(node: &Node, disk: &Disk, size_bytes: u64, root_bytes: u64) -> Result<Self, TransferError> {
         let (min_bytes, max_bytes) = match disk {
-            Disk::Root(_) => (root_bytes, MAX_VOLUME_BYTES),
+            Disk::Root(_) => (root_bytes, MAX_DISK_BYTES),
             Disk::Volume(ready, _) => (ready.size_bytes, ready.size_bytes),
         };
         if size_bytes > max_bytes {

@@ -73,7 +73,7 @@ fn requests_match_the_table_in_each_state() {
             ("resize to 2 GiB", volume.resize(2 * GIB)),
             ("resize to 512 MiB", volume.resize(GIB / 2)),
             ("resize to 0", volume.resize(0)),
-            ("resize to 3 TiB", volume.resize(3 << 40)),
+            ("resize to 17 TiB", volume.resize(17 << 40)),
             ("delete", volume.delete()),
         ] {
             table += &format!("  {request}: {}\n", describe(result));
@@ -87,8 +87,8 @@ fn requests_match_the_table_in_each_state() {
           detach: the volume is not attached to a VM
           resize to 2 GiB: epoch 1, generation 2, Nobody
           resize to 512 MiB: the volume has 1 GiB and cannot shrink; create a smaller one and copy the data
-          resize to 0: invalid volume size of 0 bytes; use whole MiB from 1 MiB to 2 TiB
-          resize to 3 TiB: invalid volume size of 3298534883328 bytes; use whole MiB from 1 MiB to 2 TiB
+          resize to 0: invalid volume size of 0 bytes; use whole MiB from 1 MiB to 16 TiB
+          resize to 17 TiB: invalid volume size of 18691697672192 bytes; use whole MiB from 1 MiB to 16 TiB
           delete: epoch 1, generation 2, Nobody
         held
           attach to 1 here: the volume is already attached to this VM
@@ -97,8 +97,8 @@ fn requests_match_the_table_in_each_state() {
           detach: epoch 2, generation 3, Vm { vm: VmId(00000000-0000-0000-0000-000000000001), node: "a", leaving: true, plugged: true }
           resize to 2 GiB: epoch 2, generation 3, Vm { vm: VmId(00000000-0000-0000-0000-000000000001), node: "a", leaving: false, plugged: false }
           resize to 512 MiB: the volume has 1 GiB and cannot shrink; create a smaller one and copy the data
-          resize to 0: invalid volume size of 0 bytes; use whole MiB from 1 MiB to 2 TiB
-          resize to 3 TiB: invalid volume size of 3298534883328 bytes; use whole MiB from 1 MiB to 2 TiB
+          resize to 0: invalid volume size of 0 bytes; use whole MiB from 1 MiB to 16 TiB
+          resize to 17 TiB: invalid volume size of 18691697672192 bytes; use whole MiB from 1 MiB to 16 TiB
           delete: the volume is already attached to VM 00000000-0000-0000-0000-000000000001; detach it first
         leaving
           attach to 1 here: the volume is being detached; try again when that has finished
@@ -107,8 +107,8 @@ fn requests_match_the_table_in_each_state() {
           detach: epoch 2, generation 3, Vm { vm: VmId(00000000-0000-0000-0000-000000000001), node: "a", leaving: true, plugged: true }
           resize to 2 GiB: epoch 2, generation 4, Vm { vm: VmId(00000000-0000-0000-0000-000000000001), node: "a", leaving: true, plugged: true }
           resize to 512 MiB: the volume has 1 GiB and cannot shrink; create a smaller one and copy the data
-          resize to 0: invalid volume size of 0 bytes; use whole MiB from 1 MiB to 2 TiB
-          resize to 3 TiB: invalid volume size of 3298534883328 bytes; use whole MiB from 1 MiB to 2 TiB
+          resize to 0: invalid volume size of 0 bytes; use whole MiB from 1 MiB to 16 TiB
+          resize to 17 TiB: invalid volume size of 18691697672192 bytes; use whole MiB from 1 MiB to 16 TiB
           delete: the volume is already attached to VM 00000000-0000-0000-0000-000000000001; detach it first
         dying
           attach to 1 here: the volume is being deleted; create another one
@@ -117,8 +117,8 @@ fn requests_match_the_table_in_each_state() {
           detach: the volume is not attached to a VM
           resize to 2 GiB: the volume is being deleted; create another one
           resize to 512 MiB: the volume is being deleted; create another one
-          resize to 0: invalid volume size of 0 bytes; use whole MiB from 1 MiB to 2 TiB
-          resize to 3 TiB: invalid volume size of 3298534883328 bytes; use whole MiB from 1 MiB to 2 TiB
+          resize to 0: invalid volume size of 0 bytes; use whole MiB from 1 MiB to 16 TiB
+          resize to 17 TiB: invalid volume size of 18691697672192 bytes; use whole MiB from 1 MiB to 16 TiB
           delete: epoch 2, generation 2, Keeper { node: "a" }
     "#]]
     .assert_eq(&table);

@@ -6,8 +6,9 @@ use std::path::Path;
 use std::time::Duration;
 
 use hearth_disk::durable;
+use plasmavmc_core::MAX_DISK_BYTES;
 
-use crate::kvm::disk::{MAX_VIRTUAL_BYTES, initial_size, qemu_img};
+use crate::kvm::disk::{initial_size, qemu_img};
 use crate::{DiskSpec, HypervisorError};
 
 /// The timeout for copying an image.
@@ -20,7 +21,7 @@ pub(super) async fn ensure(disk: &DiskSpec, target: &Path) -> Result<(), Hypervi
         return grow(target, disk.size_bytes).map_err(HypervisorError::io("resize", target));
     }
     let size = initial_size(disk).await?;
-    if size > MAX_VIRTUAL_BYTES {
+    if size > MAX_DISK_BYTES {
         return Err(HypervisorError::Invalid(format!(
             "disk size {size} is above 16 TiB"
         )));

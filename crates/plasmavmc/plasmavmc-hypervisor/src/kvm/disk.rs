@@ -5,6 +5,7 @@ use std::path::Path;
 use std::process::Stdio;
 use std::time::Duration;
 
+use plasmavmc_core::MAX_DISK_BYTES;
 use serde_json::Value;
 use tokio::io::{AsyncRead, AsyncReadExt};
 use tokio::process::Command;
@@ -16,8 +17,6 @@ use crate::{DiskSpec, HypervisorError, ImageFormat, qemu_errors};
 
 /// The timeout for the `qemu-img` runs in this module, which only read or write headers.
 const QEMU_IMG_TIMEOUT: Duration = Duration::from_secs(30);
-/// The maximum virtual size of an image or overlay: 16 TiB, the same limit as in the API.
-pub(crate) const MAX_VIRTUAL_BYTES: u64 = 16 << 40;
 
 /// Runs `qemu-img` and returns its standard output.
 pub(crate) async fn qemu_img(args: &[&OsStr], limit: Duration) -> Result<Vec<u8>, HypervisorError> {
@@ -117,7 +116,7 @@ pub async fn inspect(image: &Path, format: ImageFormat) -> Result<u64, Hyperviso
         .get("virtual-size")
         .and_then(Value::as_u64)
         .ok_or_else(|| bad_image("it has no size"))?;
-    if size == 0 || size > MAX_VIRTUAL_BYTES {
+    if size == 0 || size > MAX_DISK_BYTES {
         return Err(bad_image("its virtual size is zero or above 16 TiB"));
     }
     Ok(size)
@@ -139,7 +138,7 @@ pub(crate) async fn ensure_overlay(disk: &DiskSpec, target: &Path) -> Result<(),
         return Ok(());
     }
     let size = initial_size(disk).await?;
-    if size > MAX_VIRTUAL_BYTES {
+    if size > MAX_DISK_BYTES {
         return Err(HypervisorError::Invalid(format!(
             "disk size {size} is above 16 TiB"
         )));

@@ -8,9 +8,10 @@ use std::fs;
 use std::path::Path;
 use std::time::Duration;
 
+use plasmavmc_core::MAX_DISK_BYTES;
 use serde_json::Value;
 
-use super::disk::{MAX_VIRTUAL_BYTES, inspect, qemu_img, qemu_img_until};
+use super::disk::{inspect, qemu_img, qemu_img_until};
 use crate::files::remove_file;
 pub use crate::files::rename_into_place;
 use crate::space::Reserve;
@@ -63,7 +64,7 @@ pub async fn create(
     if file.exists() {
         return Ok(());
     }
-    if size_bytes > MAX_VIRTUAL_BYTES {
+    if size_bytes > MAX_DISK_BYTES {
         return Err(HypervisorError::Invalid(format!(
             "size {size_bytes} is above 16 TiB"
         )));

@@ -6,7 +6,7 @@ use plasmavmc_client::hardware::{MAX_CDROM_DRIVES, MAX_DATA_DISKS};
 use plasmavmc_client::networks::{NetworkConfig, NetworkDetails};
 use plasmavmc_client::settings::VmDetails;
 use plasmavmc_core::nic::MAX_NICS;
-use plasmavmc_core::{Limits, MAX_RULES, MAX_SECURITY_GROUPS, MAX_VOLUME_BYTES, MIN_VOLUME_BYTES};
+use plasmavmc_core::{Limits, MAX_DISK_BYTES, MAX_RULES, MAX_SECURITY_GROUPS, MIN_VOLUME_BYTES};
 use plasmavmc_vms::vm::settings::MAX_STOP_TIMEOUT_S;
 use serde_json::{Value, json};
 use utoipa::{PartialSchema, ToSchema};
@@ -194,12 +194,12 @@ fn constraints() -> Vec<(&'static str, &'static str, Value)> {
         ("VmMigrate", "to", name()),
         ("VmSecurityGroups", "groups", at_most(MAX_SECURITY_GROUPS)),
         ("VolumeCreate", "name", name()),
-        ("VolumeCreate", "size_bytes", whole_mib_range(0, MAX_VOLUME_BYTES)),
+        ("VolumeCreate", "size_bytes", whole_mib_range(0, MAX_DISK_BYTES)),
         ("VolumeAttach", "vm", name()),
         (
             "VolumeResize",
             "size_bytes",
-            whole_mib_range(MIN_VOLUME_BYTES, MAX_VOLUME_BYTES),
+            whole_mib_range(MIN_VOLUME_BYTES, MAX_DISK_BYTES),
         ),
         ("GroupCreate", "name", name()),
         ("NetworkCreate", "name", name()),

@@ -42,15 +42,15 @@ use axum::Router;
 use chainfire_client::Client;
 use hearth_api::{Api, RequestStore, routes};
 use plasmavmc_backups::Backups;
-use plasmavmc_core::MAX_VOLUME_BYTES;
+use plasmavmc_core::MAX_DISK_BYTES;
 use utoipa_axum::router::OpenApiRouter;
 
 /// Maximum size of a JSON body. It allows for 32 SSH keys of 16 KiB, 256 KiB of user data, and a margin.
 const MAX_JSON_BYTES: usize = 1 << 20;
 
-/// Maximum size of an upload: the largest volume, plus a margin of 1/64 for the headers of its sparse
+/// Maximum size of an upload: the largest disk, plus a margin of 1/64 for the headers of its sparse
 /// encoding.
-const MAX_UPLOAD_BYTES: u64 = MAX_VOLUME_BYTES + MAX_VOLUME_BYTES / 64;
+const MAX_UPLOAD_BYTES: u64 = MAX_DISK_BYTES + MAX_DISK_BYTES / 64;
 
 /// IDs of the operations whose body is an image file.
 const IMAGE_UPLOADS: &[&str] = &["import_image", "import_project_image"];

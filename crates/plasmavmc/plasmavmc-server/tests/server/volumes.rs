@@ -239,9 +239,9 @@ async fn invalid_volume_requests_are_refused_with_a_reason() {
     }
     expect_test::expect![[r#"
         no node: FailedPrecondition: no reachable node has `local` storage; check `hearth node list`
-        size 0: InvalidArgument: invalid volume size of 0 bytes; use whole MiB from 1 MiB to 2 TiB
-        odd size: InvalidArgument: invalid volume size of 1048577 bytes; use whole MiB from 1 MiB to 2 TiB
-        3 TiB: InvalidArgument: invalid volume size of 3298534883328 bytes; use whole MiB from 1 MiB to 2 TiB
+        size 0: InvalidArgument: invalid volume size of 0 bytes; use whole MiB from 1 MiB to 16 TiB
+        odd size: InvalidArgument: invalid volume size of 1048577 bytes; use whole MiB from 1 MiB to 16 TiB
+        17 TiB: InvalidArgument: invalid volume size of 18691697672192 bytes; use whole MiB from 1 MiB to 16 TiB
         1 TiB of 100 GiB: ResourceExhausted: no node has enough free disk space; request less or delete unused resources; `hearth node list` shows free capacity
         class: InvalidArgument: invalid storage class `fast`; use `local`, `shared` or `rbd`
         name: InvalidArgument: the name `../x` has the character `.`; use a-z, 0-9 and -
@@ -284,7 +284,7 @@ async fn refused_creations(client: &PlasmaClient, project: &Name) -> String {
     for (case, request) in [
         ("size 0", volume_request("x", "local", 0)),
         ("odd size", odd_size),
-        ("3 TiB", volume_request("x", "local", 3 * mib_per_tib)),
+        ("17 TiB", volume_request("x", "local", 17 * mib_per_tib)),
         ("1 TiB of 100 GiB", volume_request("x", "local", mib_per_tib)),
         ("class", volume_request("x", "fast", 1)),
         ("name", volume_request("../x", "local", 1)),

@@ -13,7 +13,7 @@ use plasmavmc_client::settings::{VmConfig, VmSettings};
 use plasmavmc_client::types::RestartPolicy;
 use plasmavmc_client::update::VmUpdate;
 use plasmavmc_core::admission::Activity;
-use plasmavmc_core::{Desired, MAX_VOLUME_BYTES, OperationKind, VolumeRequestError};
+use plasmavmc_core::{Desired, MAX_DISK_BYTES, OperationKind, VolumeRequestError};
 use plasmavmc_store::WriteSet;
 use plasmavmc_store::records::VmRecord;
 use plasmavmc_store::time::now_ms;
@@ -59,7 +59,7 @@ pub async fn plan(cx: &Context<'_>, view: &VmView, request: &VmUpdate) -> Result
         new.user_data = validated.user_data;
     }
     if let Some(disk_bytes) = request.disk_bytes {
-        grow_root_disk(app, &mut new, disk_bytes)?;
+        grow_root_disk(&mut new, disk_bytes)?;
         if changes_disks(old, &new) {
             view.check_disks_present()?;
         }
@@ -125,10 +125,10 @@ fn apply_label_changes(
 }
 
 /// Grows the disk that the VM boots from. That is its boot volume, or else a file on its node.
-fn grow_root_disk(app: &App, vm: &mut VmRecord, disk_bytes: u64) -> Result<(), ApiError> {
-    let (current_bytes, max_bytes) = match vm.boot_volume() {
-        Some(volume) => (volume.size_bytes, MAX_VOLUME_BYTES),
-        None => (vm.resources.disk_bytes, app.config().limits().max_disk_bytes),
+fn grow_root_disk(vm: &mut VmRecord, disk_bytes: u64) -> Result<(), ApiError> {
+    let current_bytes = match vm.boot_volume() {
+        Some(volume) => volume.size_bytes,
+        None => vm.resources.disk_bytes,
     };
     if disk_bytes == current_bytes {
         return Ok(());
@@ -147,11 +147,11 @@ fn grow_root_disk(app: &App, vm: &mut VmRecord, disk_bytes: u64) -> Result<(), A
         );
         return Err(invalid(message).hint("give the new total size, not the increase"));
     }
-    if disk_bytes > max_bytes || !disk_bytes.is_multiple_of(MIB) {
+    if disk_bytes > MAX_DISK_BYTES || !disk_bytes.is_multiple_of(MIB) {
         return Err(
             invalid(format!("invalid disk size of {disk_bytes} bytes")).hint(format!(
                 "use a whole number of MiB, at most {} GiB",
-                max_bytes / GIB
+                MAX_DISK_BYTES / GIB
             )),
         );
     }

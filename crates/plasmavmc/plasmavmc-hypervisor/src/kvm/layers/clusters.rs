@@ -9,16 +9,17 @@ use std::io;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 
+use plasmavmc_core::MAX_DISK_BYTES;
+
 use super::header::CLUSTER_BYTES;
-use crate::kvm::disk::MAX_VIRTUAL_BYTES;
 
 const ENTRY_BYTES: u64 = 8;
 const L2_ENTRIES: u64 = CLUSTER_BYTES / ENTRY_BYTES;
-const MAX_L2_TABLES: u64 = MAX_VIRTUAL_BYTES / CLUSTER_BYTES / L2_ENTRIES;
+const MAX_L2_TABLES: u64 = MAX_DISK_BYTES / CLUSTER_BYTES / L2_ENTRIES;
 /// The bits of an L1 or L2 entry that hold an offset in the file.
-const OFFSET_MASK: u64 = 0x00ff_ffff_ffff_fe00;
+pub(super) const OFFSET_MASK: u64 = 0x00ff_ffff_ffff_fe00;
 /// The flag of an L2 entry for a cluster of zeros.
-const READS_AS_ZEROS: u64 = 1;
+pub(super) const READS_AS_ZEROS: u64 = 1;
 /// The L2 entry of a cluster that is read from the backing file.
 const UNALLOCATED: u64 = 0;
 
@@ -35,7 +36,7 @@ struct ClusterTables {
 }
 
 /// Reads `count` big-endian 64-bit words.
-fn read_entries(file: &File, offset: u64, count: u64) -> io::Result<Vec<u64>> {
+pub(super) fn read_entries(file: &File, offset: u64, count: u64) -> io::Result<Vec<u64>> {
     let length = usize::try_from(count * ENTRY_BYTES).map_err(io::Error::other)?;
     let mut bytes = vec![0; length];
     file.read_exact_at(&mut bytes, offset)?;

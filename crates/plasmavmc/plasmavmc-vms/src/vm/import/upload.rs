@@ -5,7 +5,7 @@
 use axum::body::BodyDataStream;
 use bytes::Bytes;
 use hearth_service::error::ApiError;
-use plasmavmc_core::MAX_VOLUME_BYTES;
+use plasmavmc_core::MAX_DISK_BYTES;
 use plasmavmc_hub::images::{ImageError, StagedUpload, run_blocking};
 use plasmavmc_image::ImportError;
 use plasmavmc_image::vm::{Description, Source, Stream};
@@ -49,7 +49,7 @@ impl<'a> Upload<'a> {
                 .receive_unverified(body)
                 .await
                 .map_err(archive_error)?;
-            let loaded = app.images().convert(file, MAX_VOLUME_BYTES, |path, options| {
+            let loaded = app.images().convert(file, MAX_DISK_BYTES, |path, options| {
                 Source::open(path, options, None)?.load()
             });
             let (_directory, (vm, stream)) = loaded.await.map_err(archive_error)?;
