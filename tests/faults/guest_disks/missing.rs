@@ -36,6 +36,7 @@ fn a_missing_disk_is_reported_and_never_recreated() -> Result<()> {
         let backup = disks.back_up("web")?;
         check_late_mount(&disks).context("a late mount")?;
         check_lost_files(&disks, &backup).context("lost files")?;
+        check_truncated_disk(&disks, &backup).context("a truncated disk")?;
         check_loss_during_resize(&disks).context("a volume lost during a resize")?;
         check_lost_firmware_state(&disks).context("lost UEFI variables")
     })
@@ -95,6 +96,20 @@ fn check_late_mount(disks: &DiskFixture<'_>) -> Result<()> {
     platform.wait_until_settled("web", "running", 60)?;
     disks.start_and_expect_mark("web", ROOT_MARK)?;
     disks.expect_volume_contents("spare", VOLUME_MARK)
+}
+
+/// QEMU would read the missing end of a disk as zeroes. Nothing may copy it, whether or not its guest runs.
+fn check_truncated_disk(disks: &DiskFixture<'_>, backup: &str) -> Result<()> {
+    let root = fs::File::options()
+        .write(true)
+        .open(disks.root_disk_path("web")?)?;
+    root.set_len(root.metadata()?.len() / 2)?;
+    disks.expect_refused("backup create web --wait", "is truncated")?;
+    disks.run(&["vm stop web --force --wait"])?;
+    disks.expect_refused("backup create web --wait", "is truncated")?;
+    disks.wait_for_status(&["default/web lacks", "is truncated"])?;
+    disks.run(&[&format!("vm restore {backup} --overwrite --wait")])?;
+    disks.start_and_expect_mark("web", ROOT_MARK)
 }
 
 /// Files are lost for good. A backup brings back `web` and `data`; `old` and `spare` can still be deleted.

@@ -69,6 +69,7 @@ pub(crate) async fn report(State(node): State<Arc<Node>>) -> Result<Json<Value>,
             "total_bytes": pool.total_bytes,
             "free_bytes": pool.free_bytes,
             "error": pool.error,
+            "has_failed": node.volumes.pool_failure(&pool.name).is_some(),
         }));
     }
 

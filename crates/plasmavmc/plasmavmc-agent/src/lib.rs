@@ -246,6 +246,14 @@ pub fn run(mut config: Config, tasks: Tasks) -> RoleFuture<AgentError> {
             host_probe.await;
             Ok(())
         });
+        let pool_node = node.clone();
+        tasks.spawn("pool probe", Kind::Background, async move {
+            tokio::select! {
+                () = pool_node.volumes.monitor_pools() => {}
+                () = pool_node.tasks.stopping() => {}
+            }
+            Ok(())
+        });
         let control_server = control::serve(control_listener, node.clone(), health.clone());
         tasks.spawn("control socket", Kind::Critical, async move {
             Ok(control_server.await?)

@@ -12,6 +12,7 @@
 //! The *epoch* is a fencing token, which the control plane raises whenever the volume's holder changes.
 
 pub(crate) mod pools;
+mod probe;
 mod rbd;
 mod retire;
 
@@ -28,6 +29,7 @@ use hearth_service::volatile::Volatility;
 use nix::fcntl::{Flock, FlockArg};
 use plasmavmc_client::agent::Volume;
 use plasmavmc_core::fence::{OpenRefused, Owner, may_open};
+use plasmavmc_hypervisor::kvm::layers::{Chain, LayerDamage};
 use plasmavmc_hypervisor::kvm::volume_file;
 use plasmavmc_hypervisor::{DiskId, HypervisorError, ImageFormat, VolumeDisk};
 use tokio::time::Instant;
@@ -57,6 +59,8 @@ pub(crate) enum VolumeError {
     PoolNotMounted(PathBuf),
     #[error("this node has no storage pool `{0}`; set `agent.pools.{0}` in its configuration")]
     NoPool(String),
+    #[error("cannot write to the pool: {0}")]
+    PoolFailed(String),
     #[error("the shared directory is {0}; set `agent.shared_dir` to a permanent directory")]
     Volatile(Volatility),
     #[error("the pool's directory is {0}; use a permanent one")]
@@ -65,6 +69,8 @@ pub(crate) enum VolumeError {
     Missing(PathBuf),
     #[error("`{0}` has no valid qcow2 header; restore it from a backup")]
     Damaged(PathBuf),
+    #[error("{0}; restore it from a backup")]
+    DamagedLayer(LayerDamage),
     #[error(transparent)]
     Refused(#[from] OpenRefused),
     #[error(transparent)]
@@ -86,7 +92,7 @@ impl VolumeError {
     pub(crate) const fn is_lost(&self) -> bool {
         matches!(
             self,
-            Self::Missing(_) | Self::Damaged(_) | Self::Ceph(CephError::Missing(_))
+            Self::Missing(_) | Self::Damaged(_) | Self::DamagedLayer(_) | Self::Ceph(CephError::Missing(_))
         )
     }
 
@@ -107,6 +113,7 @@ pub(crate) struct Volumes {
     pub(crate) ceph: Option<Ceph>,
     /// The path of each named pool.
     pub(crate) pools: BTreeMap<String, PathBuf>,
+    pool_failures: probe::PoolFailures,
     fail_points: FailPoints,
 }
 
@@ -160,6 +167,7 @@ impl Volumes {
             shared,
             ceph: None,
             pools: BTreeMap::new(),
+            pool_failures: probe::PoolFailures::default(),
             fail_points,
         }
     }
@@ -414,18 +422,20 @@ impl Volumes {
     }
 }
 
-/// Fails if a disk's file, or one of its qcow2 backing files (layers), is missing or has lost its header.
+/// Fails if a disk's file, or one of its qcow2 backing files (layers), is missing, has lost its header or its
+/// end, or is marked as corrupt.
 pub(crate) fn check_layers(top: &Path) -> Result<(), VolumeError> {
-    let find_problem = || match plasmavmc_hypervisor::kvm::layers::Chain::read(top) {
+    let find_problem = || match Chain::read(top).and_then(|chain| chain.find_damage(top)) {
+        Ok(damage) => damage.map(VolumeError::DamagedLayer),
         Err(HypervisorError::Io { path, .. }) if !path.exists() => Some(VolumeError::Missing(path)),
         Err(HypervisorError::BadImage { path, .. })
             if path.extension().is_some_and(|format| format == "qcow2") =>
         {
             Some(VolumeError::Damaged(path))
         }
-        _ => None,
+        Err(_) => None,
     };
-    // Check twice, because a concurrent merge may remove a layer between the reads of two headers.
+    // Check twice, because a concurrent merge may remove or rewrite a layer between two reads.
     if find_problem().is_some()
         && let Some(problem) = find_problem()
     {
@@ -475,6 +485,31 @@ mod tests {
     fn node(name: &str, dir: &Path) -> Volumes {
         let shared = Some(dir.join("shared"));
         Volumes::new(name.to_owned(), &dir.join(name), shared, FailPoints::in_process())
+    }
+
+    #[tokio::test]
+    async fn a_pool_that_refuses_writes_is_unusable_until_it_accepts_them_again() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut volumes = node("a", dir.path());
+        let pool = dir.path().join("pool");
+        fs::create_dir(&pool).unwrap();
+        volumes.pools.insert("fast".to_owned(), pool.clone());
+        let error_after_probe = async || {
+            volumes.probe_pool("fast").await;
+            volumes.pool_usage().remove(1).error
+        };
+
+        // Nothing is written to an empty mount point. A directory in the probe's place makes its write fail.
+        let obstacle = pool.join(".hearth-probe.a.fast");
+        fs::create_dir(&obstacle).unwrap();
+        assert!(error_after_probe().await.contains("has no marker file"));
+        assert_eq!(volumes.pool_failure("fast"), None);
+
+        fs::write(pool.join(pools::POOL_MARKER), "").unwrap();
+        assert!(error_after_probe().await.contains("cannot write to the pool"));
+        fs::remove_dir(&obstacle).unwrap();
+        assert_eq!(error_after_probe().await, "");
+        assert_eq!(fs::read_dir(&pool).unwrap().count(), 1, "the probe is removed");
     }
 
     #[tokio::test]

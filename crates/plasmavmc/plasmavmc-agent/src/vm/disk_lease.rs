@@ -204,10 +204,12 @@ impl VmTask {
         importing: bool,
     ) -> Result<LeaseGrant, TransferError> {
         let assignment = self.desired.borrow().clone();
+        if !importing {
+            self.inspect_disks(&assignment, &*self.hypervisor(&assignment)?);
+        }
         // Check for missing disk files only if the VM is stopped. A running guest still has its files open,
         // and an export may be the only way to save their data.
         if !importing && self.machine.is_none() {
-            self.inspect_disks(&assignment, &*self.hypervisor(&assignment)?);
             let is_behind = self.has_unread_assignment() || assignment.generation < request.generation;
             if is_behind || self.presence.is_disk_creation_unconfirmed() {
                 return Err(TransferError::Busy(CHANGE_NOT_APPLIED));
@@ -262,6 +264,10 @@ impl VmTask {
                 Some(volume) => Some(DiskId::try_from(volume.volume_id.clone())?),
                 None => None,
             };
+            if !importing {
+                // A copy of a damaged disk would displace good backups and replicas.
+                self.presence.check_undamaged(disk.as_ref().map(DiskId::as_str))?;
+            }
             disks.push(disk);
         }
         if let Some(machine) = self.machine.as_mut() {

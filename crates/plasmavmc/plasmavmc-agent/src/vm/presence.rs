@@ -4,7 +4,7 @@
 //! The control plane stores the list of expected files, because this node's journal may be lost together with
 //! the disks. The list arrives in the *assignment*, the control plane's desired state of the VM.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::time::Duration;
 
@@ -33,6 +33,9 @@ pub(super) struct DiskPresence {
     /// A disk is absent, and the assignment says that it has yet to be created. But that assignment may be
     /// outdated, and the disk lost, so nothing is created until the control plane has sent a current one.
     unconfirmed: bool,
+    /// The message about each disk that QEMU would read wrong data from, even through a file that it has open.
+    /// The key is a volume's id, or `None` for the root disk.
+    damaged_disks: BTreeMap<Option<String>, String>,
 }
 
 impl DiskPresence {
@@ -47,6 +50,14 @@ impl DiskPresence {
     /// Returns the message about the first missing disk, if there is one.
     pub(super) fn missing(&self) -> Option<&String> {
         self.report.missing.first()
+    }
+
+    /// Succeeds if a running guest's volume, or its root disk for `None`, may be copied.
+    pub(super) fn check_undamaged(&self, volume_id: Option<&str>) -> Result<(), VmError> {
+        match self.damaged_disks.get(&volume_id.map(str::to_owned)) {
+            Some(message) => Err(VmError::Spec(message.clone())),
+            None => Ok(()),
+        }
     }
 
     /// Succeeds if the existing disks may be used and the absent ones may be created.
@@ -71,6 +82,19 @@ fn missing_volume_message(id: &str, message: String) -> String {
     }
 }
 
+/// Whether a file has lost data, and not only its name or its header, which a running QEMU no longer needs.
+fn has_lost_data(error: &VolumeError) -> bool {
+    /// A file that is no longer than this has no room for data behind its header.
+    const HEADER_CLUSTER_BYTES: u64 = 64 << 10;
+    match error {
+        VolumeError::DamagedLayer(_) => true,
+        VolumeError::Damaged(path) => path
+            .metadata()
+            .is_ok_and(|file| file.len() <= HEADER_CLUSTER_BYTES),
+        _ => false,
+    }
+}
+
 impl VmTask {
     /// Checks the VM's root disk, firmware state and volumes, and stores the result in `self.presence`.
     pub(super) fn inspect_disks(&mut self, assignment: &Assignment, hypervisor: &dyn Hypervisor) {
@@ -84,6 +108,7 @@ impl VmTask {
 
         // Check the files in the VM's directory.
         let mut file_errors = Vec::new();
+        let mut damaged_disks = BTreeMap::new();
         let mut has_uncreated_disk = false;
         if let Some(root) = hypervisor.root_file(&self.id) {
             // The control plane's list lags behind, so also expect a root disk that this task has seen.
@@ -98,6 +123,9 @@ impl VmTask {
                 if !expected_files.contains(ROOT_FILE) {
                     has_uncreated_disk = true;
                 } else if let Err(error) = check_layers(&root) {
+                    if has_lost_data(&error) {
+                        damaged_disks.insert(None, chain(&error));
+                    }
                     file_errors.push(error);
                 }
             }
@@ -121,6 +149,9 @@ impl VmTask {
                 continue;
             }
             if let Err(error) = self.node.volumes.check_present(volume) {
+                if has_lost_data(&error) {
+                    damaged_disks.insert(Some(volume.volume_id.clone()), chain(&error));
+                }
                 missing_disks.volume_ids.push(volume.volume_id.clone());
                 missing.push(missing_volume_message(&volume.volume_id, chain(&error)));
             }
@@ -145,6 +176,7 @@ impl VmTask {
                 missing_disks: Some(missing_disks),
             },
             unconfirmed: has_uncreated_disk && !is_current && self.machine.is_none(),
+            damaged_disks,
         };
     }
 

@@ -164,6 +164,29 @@ async fn a_root_disk_is_missing_even_before_the_control_plane_has_listed_it() {
 }
 
 #[tokio::test]
+async fn a_truncated_disk_is_not_exported_even_where_a_missing_one_is() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = node_with_disks(dir.path()).await;
+    let assignment = vm_assignment(Power::On);
+    confirm(&node, &assignment);
+    let mut task = recovered_task(&node, &assignment);
+    let root = create_root(dir.path()).await;
+    assert_eq!(inspect(&mut task, &assignment), Verdict::Usable);
+
+    let file = fs::File::options().write(true).open(&root).unwrap();
+    for length in [file.metadata().unwrap().len() / 2, 0] {
+        file.set_len(length).unwrap();
+        assert_eq!(inspect(&mut task, &assignment), Verdict::Missing);
+        assert!(task.presence.check_undamaged(None).is_err(), "{length} bytes");
+        task.presence.check_undamaged(Some(VOLUME)).unwrap();
+    }
+
+    fs::remove_file(&root).unwrap();
+    assert_eq!(inspect(&mut task, &assignment), Verdict::Missing);
+    task.presence.check_undamaged(None).unwrap();
+}
+
+#[tokio::test]
 async fn a_lost_volume_is_reported_by_its_id() {
     let dir = tempfile::tempdir().unwrap();
     let node = node_with_disks(dir.path()).await;

@@ -53,7 +53,8 @@ impl Volumes {
             let check = self
                 .pool_root("local", name)
                 .and_then(|_| self.check_pool_is_persistent(name));
-            pools.push(measure_pool(name, path, check.err()));
+            let failure = self.pool_failure(name).map(VolumeError::PoolFailed);
+            pools.push(measure_pool(name, path, failure.or(check.err())));
         }
         pools
     }

@@ -74,12 +74,12 @@ fn slice(bytes: &[u8], offset: u64, length: u64) -> Option<&[u8]> {
     bytes.get(start..end)
 }
 
-fn be32(bytes: &[u8], offset: u64) -> Option<u64> {
+pub(super) fn be32(bytes: &[u8], offset: u64) -> Option<u64> {
     let field = slice(bytes, offset, 4)?.try_into().ok()?;
     Some(u32::from_be_bytes(field).into())
 }
 
-fn be64(bytes: &[u8], offset: u64) -> Option<u64> {
+pub(super) fn be64(bytes: &[u8], offset: u64) -> Option<u64> {
     let field = slice(bytes, offset, 8)?.try_into().ok()?;
     Some(u64::from_be_bytes(field))
 }
