@@ -7,6 +7,7 @@
 use hearth_service::error::ApiError;
 use plasmavmc_client::snapshots::{VmSnapshotCreate, VmSnapshotState};
 use plasmavmc_core::admission::Activity;
+use plasmavmc_core::backup::Retention;
 use plasmavmc_core::{Hypervisor, OperationState};
 use plasmavmc_store::WriteSet;
 use plasmavmc_store::backups::{ScheduleRecord, ScheduleRun, Selection};
@@ -188,6 +189,34 @@ fn record_result(run: &mut ScheduleRun, operation: Option<OperationRecord>, hold
     run.record_failure(&message);
 }
 
+/// A snapshot that retention may delete.
+struct Candidate {
+    created_at_ms: i64,
+    is_lost: bool,
+}
+
+/// Returns the indexes of the snapshots to delete. A lost snapshot never displaces a ready one. It may be found
+/// again, so it is kept for as long as it would be if it were ready.
+fn expired(snapshots: &[Candidate], retention: Retention) -> Vec<usize> {
+    let expired_among = |is_counted: fn(&Candidate) -> bool| -> Vec<(usize, &Candidate)> {
+        let counted: Vec<(usize, &Candidate)> = snapshots
+            .iter()
+            .enumerate()
+            .filter(|(_, snapshot)| is_counted(snapshot))
+            .collect();
+        let times: Vec<i64> = counted
+            .iter()
+            .map(|(_, snapshot)| snapshot.created_at_ms)
+            .collect();
+        let ranks = retention.expired(&times).into_iter();
+        ranks.filter_map(|rank| counted.get(rank).copied()).collect()
+    };
+    let ready = expired_among(|snapshot| !snapshot.is_lost);
+    let mut lost = expired_among(|_| true);
+    lost.retain(|(_, snapshot)| snapshot.is_lost);
+    ready.into_iter().chain(lost).map(|(index, _)| index).collect()
+}
+
 /// Returns the writes that queue the deletion of the VM's expired snapshots. Only snapshots that this
 /// schedule created are considered.
 async fn prune(
@@ -201,7 +230,8 @@ async fn prune(
     // Collect this schedule's snapshots, newest first.
     for entry in vm.snapshots.entries.iter().rev() {
         // A snapshot's id encodes its creation time. If a wrong clock has dated it in the future, it is kept.
-        if entry.state != VmSnapshotState::Ready || created_at_ms(&entry.id) > now_ms() {
+        let is_settled = matches!(entry.state, VmSnapshotState::Ready | VmSnapshotState::Lost);
+        if !is_settled || created_at_ms(&entry.id) > now_ms() {
             continue;
         }
         let record = scope.store.snapshot(vm, entry.id).await?;
@@ -209,13 +239,16 @@ async fn prune(
             scheduled_snapshots.push(entry);
         }
     }
-    let times: Vec<i64> = scheduled_snapshots
+    let candidates: Vec<Candidate> = scheduled_snapshots
         .iter()
-        .map(|entry| created_at_ms(&entry.id))
+        .map(|entry| Candidate {
+            created_at_ms: created_at_ms(&entry.id),
+            is_lost: entry.state == VmSnapshotState::Lost,
+        })
         .collect();
 
     let mut change = WriteSet::default();
-    for index in schedule.retention.expired(&times) {
+    for index in expired(&candidates, schedule.retention) {
         let Some(entry) = scheduled_snapshots.get(index) else {
             continue;
         };
@@ -235,4 +268,31 @@ async fn prune(
         change = change.and(job.queue(&vm.name)?);
     }
     Ok(change)
+}
+
+#[cfg(test)]
+mod guard_tests {
+    use super::*;
+
+    /// Applies `--keep-last 2` to snapshots that are `r`eady or `l`ost, newest first.
+    fn expired_indexes(states: &str) -> Vec<usize> {
+        let candidate = |(state, age_s): (char, i64)| Candidate {
+            created_at_ms: 1_000_000 - age_s * 1000,
+            is_lost: state == 'l',
+        };
+        let snapshots: Vec<Candidate> = states.chars().zip(0..).map(candidate).collect();
+        let keep_two = Retention {
+            last: 2,
+            ..Retention::default()
+        };
+        expired(&snapshots, keep_two)
+    }
+
+    #[test]
+    fn lost_snapshots_expire_but_displace_no_ready_one() {
+        assert_eq!(expired_indexes("rrr"), [2]);
+        assert_eq!(expired_indexes("rrll"), [2, 3]);
+        assert_eq!(expired_indexes("rll"), [2]);
+        assert!(expired_indexes("llrr").is_empty());
+    }
 }
