@@ -200,6 +200,9 @@ pub(crate) struct Restore {
     /// Ignore the node labels, features, CPU model and machine type that the VM required
     #[arg(long)]
     pub(crate) any_node: bool,
+    /// Restore what is intact of a damaged backup; lost ranges become zeroes, and the result lists them
+    #[arg(long)]
+    pub(crate) skip_damaged: bool,
     #[command(flatten)]
     pub(crate) wait: Wait,
 }

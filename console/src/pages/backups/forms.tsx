@@ -196,6 +196,11 @@ export function RestoreBackup({ project, backup, onClose }: Props) {
       kind: 'checkbox',
       hint: 'A new instance ID and UUID, so that cloud-init runs again.',
     },
+    skip_damaged: {
+      label: 'Skip damaged parts',
+      kind: 'checkbox',
+      hint: 'Lost ranges become zeroes. The operation lists them.',
+    },
   });
   const taken = new Date(backup.created_at).toLocaleString();
   async function restore() {

@@ -96,11 +96,14 @@ checks! {
     HA_WAITING "ha-waiting" Critical;
     REPLICATION_LAG "replication-lag" Warning;
     POOL_UNAVAILABLE "pool-unavailable" Warning;
+    POOL_FAILED "pool-failed" Critical;
     VM_FAILED "vm-failed" Warning;
     ORPHANS "orphans" Warning;
     STRANDED_RESOURCES "stranded-resources" Warning;
     BACKUP_OVERDUE "backup-overdue" Critical;
     BACKUP_FAILED "backup-failed" Critical;
+    BACKUP_DAMAGED "backup-damaged" Critical;
+    SCRUB_FAILED "backup-scrub-failed" Warning;
     REPOSITORY_MISSING "backup-repository-missing" Critical;
     TARGET_UNREACHABLE "backup-target-unreachable" Warning;
     VOLATILE_DIRECTORY "volatile-directory" Critical;

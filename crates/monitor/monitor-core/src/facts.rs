@@ -305,6 +305,8 @@ pub struct ComputeFacts {
     pub ha_restarts: Vec<HaRestart>,
     /// The state of each backup target, as seen from this server.
     pub backup_targets: Vec<BackupTargetFacts>,
+    /// The parts of backup targets that have damaged backups, or cannot be scrubbed.
+    pub backup_integrity: Vec<BackupIntegrityFacts>,
     /// Number of VMs and volumes that are newer than a restored backup.
     pub orphans: u64,
 }
@@ -395,6 +397,8 @@ pub struct PoolFacts {
     pub free_bytes: u64,
     /// Why the pool cannot be used. Empty if it is usable.
     pub error: String,
+    /// Whether the pool is mounted but refuses writes.
+    pub has_failed: bool,
 }
 
 /// The restart of an HA VM on another node after its node was lost.
@@ -428,6 +432,22 @@ pub struct BackupTargetFacts {
     pub unreachable: Option<String>,
     /// Why the target's directory is not durable storage.
     pub volatility: Option<String>,
+}
+
+/// The integrity of the backups that one project, or the cluster itself, has on one target.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct BackupIntegrityFacts {
+    pub target: String,
+    /// Empty for cluster backups, and for a project that this cluster does not have.
+    pub project: String,
+    /// Whether these are cluster backups.
+    pub is_cluster: bool,
+    pub damaged_backups: u64,
+    /// Some of the VMs and databases that have a damaged backup.
+    pub sources: Vec<String>,
+    /// Why the backups cannot be scrubbed.
+    pub error: Option<String>,
 }
 
 /// The state of a backup schedule.

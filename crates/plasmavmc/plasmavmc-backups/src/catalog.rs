@@ -18,6 +18,7 @@ use plasmavmc_client::backups::{
     Backup, BackupDisk, BackupFilter, BackupList, BackupLocator, BackupVerification,
 };
 use plasmavmc_store::Stored;
+use plasmavmc_store::backup_integrity::IntegrityRecord;
 use plasmavmc_store::backups::TargetRecord;
 use plasmavmc_store::time::rfc3339;
 use plasmavmc_vms::Scope;
@@ -27,7 +28,7 @@ use uuid::Uuid;
 
 use crate::metadata::{Metadata, ROOT_FILE};
 use crate::repositories::{api_error, with_target_timeout};
-use crate::{Backups, cluster, target_lookup};
+use crate::{Backups, cluster, integrity, target_lookup};
 
 /// The backups that a caller can access from a project.
 pub(super) struct Catalog<'a> {
@@ -204,12 +205,13 @@ impl<'a> Catalog<'a> {
                 continue;
             }
             let listing = repository.list(namespace).await.map_err(api_error)?;
+            let record = self.scope.store.backup_integrity(&target.name, namespace).await?;
             let unreadable = listing.unreadable.iter();
             list.warnings
                 .extend(unreadable.map(|(id, error)| format!("cannot read backup {id}: {error}")));
             for manifest in &listing.backups {
                 match Metadata::from_manifest(manifest) {
-                    Ok(metadata) => list.items.push(self.backup_response(target, manifest, metadata)),
+                    Ok(metadata) => list.items.push(self.backup_response(&record, manifest, metadata)),
                     Err(error) => list.warnings.push(describe_error(&error)),
                 }
             }
@@ -217,10 +219,16 @@ impl<'a> Catalog<'a> {
         Ok(list)
     }
 
-    fn backup_response(&self, target: &TargetRecord, manifest: &Manifest, metadata: Metadata) -> Backup {
+    fn backup_response(
+        &self,
+        record: &IntegrityRecord,
+        manifest: &Manifest,
+        mut metadata: Metadata,
+    ) -> Backup {
+        integrity::apply_to_backup(record, &manifest.id, &mut metadata);
         let mut backup = Backup::default();
         backup.id = manifest.id.clone();
-        backup.target = target.name.to_string();
+        backup.target = record.target.to_string();
         backup.project = metadata.project.to_string();
         let is_in_cluster_backup = manifest.namespace.starts_with(NAMESPACE_PREFIX);
         backup.foreign = self.is_foreign(&manifest.namespace) && !is_in_cluster_backup;
@@ -320,7 +328,9 @@ pub async fn get(
     let catalog = Catalog::new(app, ctx, &scope);
     let located = catalog.find(id, locator).await?;
     let (manifest, metadata) = located.manifest_and_metadata()?;
-    Ok(catalog.backup_response(&located.target.value, manifest, metadata))
+    let target = &located.target.value.name;
+    let record = scope.store.backup_integrity(target, &manifest.namespace).await?;
+    Ok(catalog.backup_response(&record, manifest, metadata))
 }
 
 pub async fn delete(

@@ -107,6 +107,8 @@ async fn collect(app: &Backups, target: &Name, marks: Marks) -> Result<(), ApiEr
     let mut marks_to_clear = Vec::new();
     let mark_count = marks.len();
     for (namespace, revision) in marks {
+        // The mark may follow the deletion of a damaged backup.
+        store.reassess_damaged_backups(target, &namespace).await?;
         let collection = async {
             let stored_target = target_lookup::find(store, target.as_str()).await?;
             let repository = app.repositories.open(&stored_target.value).await?;

@@ -1,4 +1,5 @@
-//! Checks for the cluster monitor that each backup target's repository is reachable and has not disappeared.
+//! Tells the cluster monitor which backups are damaged, and whether each target's repository is reachable and
+//! has not disappeared.
 //!
 //! A target's report has its `name` and one of three fields: `unreachable`, `missing`, or `volatility`. The
 //! last one is null for a healthy target, and otherwise says why its storage is not permanent.
@@ -10,6 +11,8 @@ use futures::future::join_all;
 use hearth_backup::BackupError;
 use hearth_service::error::ApiError;
 use hearth_service::tasks::Kind;
+use plasmavmc_client::backups::cluster::format::NAMESPACE_PREFIX;
+use plasmavmc_store::backup_integrity::{INTEGRITY, IntegrityRecord};
 use plasmavmc_store::backups::TargetRecord;
 use serde_json::{Value, json};
 use tokio::sync::watch;
@@ -32,6 +35,33 @@ pub async fn targets(app: &Backups) -> Result<Vec<Value>, ApiError> {
         .into_iter()
         .map(|target| wait_for_result(start_check(app, target.value)));
     Ok(join_all(results).await)
+}
+
+/// Returns one report for each namespace that has damaged backups or cannot be scrubbed.
+#[hearth_service::boxed]
+pub async fn integrity(app: &Backups) -> Result<Vec<Value>, ApiError> {
+    let store = app.store();
+    let targets = store.backup_targets().await?;
+    let mut reports = Vec::new();
+    for stored in store.list_all::<IntegrityRecord>(INTEGRITY).await? {
+        let record = stored.value;
+        // A release without these records may have deleted the target.
+        let has_target = targets.iter().any(|target| target.value.name == record.target);
+        if !has_target || (record.damaged_backup_count == 0 && record.error.is_none()) {
+            continue;
+        }
+        let project_id = record.namespace.parse().ok();
+        let project = project_id.and_then(|id| app.authorizer().project_by_id(id));
+        reports.push(json!({
+            "target": record.target,
+            "project": project.map(|project| project.name.to_string()).unwrap_or_default(),
+            "is_cluster": record.namespace.starts_with(NAMESPACE_PREFIX),
+            "damaged_backups": record.damaged_backup_count,
+            "sources": record.damaged_sources,
+            "error": record.error,
+        }));
+    }
+    Ok(reports)
 }
 
 /// Returns the check's report or, after [`CHECK_TIMEOUT`], the channel's initial "unreachable" report.

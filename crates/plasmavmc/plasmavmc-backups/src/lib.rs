@@ -29,6 +29,7 @@ mod database;
 mod download_limiter;
 pub mod garbage;
 pub mod health;
+mod integrity;
 pub mod jobs;
 pub mod location;
 pub mod metadata;
@@ -60,7 +61,7 @@ pub fn background_tasks(app: &Backups, address: SocketAddr) -> Vec<BackgroundTas
     app.repositories.set_address(address);
     let mut tasks = vec![probe::task(app.store(), address), cluster::node::task(app)];
     if !app.repositories.is_drill() {
-        tasks.push(rescue::task(app));
+        tasks.extend([rescue::task(app), integrity::reports::task(app)]);
     }
     tasks
 }
@@ -69,7 +70,13 @@ pub fn background_tasks(app: &Backups, address: SocketAddr) -> Vec<BackgroundTas
 pub fn leader_tasks(app: &Backups, term: &Term) -> Vec<BackgroundTask> {
     let mut tasks = vec![cluster::job::task(app, term), cluster::restore::import::task(app)];
     if !app.repositories.is_drill() {
-        tasks.extend([scheduler::task(app, term), garbage::task(app)]);
+        tasks.extend([
+            scheduler::task(app, term),
+            garbage::task(app),
+            integrity::assessment::task(app),
+        ]);
+        let scrub_interval = app.config().scrub_interval();
+        tasks.extend(scrub_interval.map(|interval| integrity::scrub::task(app, interval)));
     }
     tasks
 }

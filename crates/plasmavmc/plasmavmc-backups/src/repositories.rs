@@ -25,6 +25,7 @@ use sha2::{Digest, Sha256};
 use tokio::sync::watch;
 
 use crate::download_limiter::DownloadLimiter;
+use crate::integrity::reports::DamageReports;
 
 const DRILL_READ_ONLY_MESSAGE: &str =
     "this cluster is a restore drill, which writes to no backup repository; use the original cluster";
@@ -53,6 +54,7 @@ pub struct Repositories {
     incarnation: Option<Incarnation>,
     pub(super) checks: RunningChecks,
     pub(super) downloads: DownloadLimiter,
+    pub(super) damage_reports: DamageReports,
     /// This server's address, which names it in repository locks.
     address: OnceLock<SocketAddr>,
     /// Cache of open repositories, because opening one runs the key derivation. An entry is replaced when its
@@ -68,6 +70,7 @@ impl Repositories {
             incarnation,
             checks: Default::default(),
             downloads: Default::default(),
+            damage_reports: Default::default(),
             address: OnceLock::new(),
             cache: Mutex::new(BTreeMap::new()),
         }
@@ -246,6 +249,7 @@ impl Repositories {
                 let repository = self
                     .open_with_secrets(target, &self.unseal(target).await?)
                     .await?;
+                self.damage_reports.observe(&target.name, &repository);
                 let mut cache = lock_cache();
                 // Drop this target's entry if it is outdated.
                 cache.retain(|name, (cached_target, _)| *name != target.name || is_current(cached_target));

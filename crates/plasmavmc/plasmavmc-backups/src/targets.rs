@@ -18,6 +18,7 @@ use plasmavmc_client::backups::{
     BackupGarbageCollection, BackupSecret, BackupTarget, BackupTargetCheck, BackupTargetCreate,
     BackupTargetUpdate,
 };
+use plasmavmc_store::backup_integrity::integrity_prefix;
 use plasmavmc_store::backups::{
     self, CollectionRecord, TargetLocation, TargetRecord, collection_key, garbage_key, target_key,
 };
@@ -563,6 +564,7 @@ pub async fn delete(
                 location::record_former_target(&target),
                 Op::delete(collection_key(&target.name)),
                 Op::delete_prefix(garbage_marks_prefix(&target.name)),
+                Op::delete_prefix(integrity_prefix(&target.name)),
             ]);
             let committed = store.commit("deleting a backup target", change).await?;
             Ok(if committed { Some(()) } else { None })

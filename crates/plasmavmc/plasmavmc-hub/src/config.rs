@@ -3,6 +3,7 @@
 use std::net::SocketAddr;
 use std::num::NonZeroU32;
 use std::path::PathBuf;
+use std::time::Duration;
 
 use hearth_service::config::{ServiceConfig, TlsConfig};
 use plasmavmc_core::{Limits, Network, Policy, Weigher};
@@ -10,6 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::images::ImageLimits;
 
+const DEFAULT_SCRUB_INTERVAL_S: u64 = 30 * 86_400;
 /// The lowest value that `max_user_data_bytes` accepts.
 const MIN_USER_DATA_LIMIT: usize = 32 << 10;
 
@@ -99,6 +101,9 @@ pub struct PlasmaConfig {
     /// immediately.
     #[serde(default = "default_trash_retention_s")]
     pub trash_retention_s: u64,
+    /// Seconds between two scrubs, which read all backups and images. 0 turns them off. Default: 30 days.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub scrub_interval_s: Option<u64>,
     /// File with 32 random bytes, identical on every server. The key that encrypts the secrets of backup
     /// targets is derived from it. Without this file, no target can be added.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -172,6 +177,12 @@ impl PlasmaConfig {
             weigher: self.placement,
             ..Policy::default()
         }
+    }
+
+    /// Returns `None` if scrubs are turned off.
+    pub fn scrub_interval(&self) -> Option<Duration> {
+        let seconds = self.scrub_interval_s.unwrap_or(DEFAULT_SCRUB_INTERVAL_S);
+        (seconds > 0).then(|| Duration::from_secs(seconds))
     }
 
     pub fn trash_retention_ms(&self) -> i64 {

@@ -18,10 +18,12 @@ use plasmavmc_client::agent::{FetchImageRequest, ImageChunk};
 use plasmavmc_store::background::{BackgroundTask, Next, PassResult};
 use plasmavmc_store::records::ImageRecord;
 use plasmavmc_store::{Store, StoreError, keys, while_doing};
+use tokio::sync::watch;
 use tokio::time::timeout;
 use tonic::Streaming;
 
 use crate::images::{ImageError, ImageFiles};
+use crate::scrub;
 
 /// TTL of a server's registration lease, in seconds. After it expires, other servers stop fetching from that
 /// server.
@@ -91,8 +93,10 @@ impl ImageReplicator {
         }
     }
 
-    pub fn background_tasks(&self, tasks: &Tasks) -> [BackgroundTask; 2] {
-        [
+    /// Without a `scrub_interval`, the files are never checked.
+    pub fn background_tasks(&self, tasks: &Tasks, scrub_interval: Option<Duration>) -> Vec<BackgroundTask> {
+        let (set_aside, on_set_aside) = watch::channel(());
+        let mut background_tasks = vec![
             BackgroundTask::new(
                 "server registration",
                 (self.clone(), tasks.clone()),
@@ -104,8 +108,35 @@ impl ImageReplicator {
                 |(replicator, previous_hashes)| Box::pin(replicator.reconcile(previous_hashes)),
             )
             .on_keys(&[keys::ALL_IMAGES])
+            .on_signal(on_set_aside)
             .max_backoff(MAX_BACKOFF),
-        ]
+        ];
+        if let Some(interval) = scrub_interval {
+            let task = BackgroundTask::new(
+                "image scrub",
+                (self.clone(), interval, set_aside),
+                |(replicator, interval, set_aside)| Box::pin(replicator.scrub(*interval, set_aside)),
+            );
+            background_tasks.push(scrub::schedule(task, interval));
+        }
+        background_tasks
+    }
+
+    /// Checks the files that are due, and signals `set_aside` for each damaged one. A failure does not stop the
+    /// other checks.
+    async fn scrub(&self, interval: Duration, set_aside: &watch::Sender<()>) -> PassResult {
+        let mut result = Ok(Next::Idle);
+        for image in self.store.images().await? {
+            match self.files.scrub(&image.value.sha256, interval).await {
+                Ok(false) => {}
+                Ok(true) => {
+                    tracing::warn!(image = %image.value.name, "this server's copy of an image is damaged");
+                    set_aside.send_replace(());
+                }
+                Err(error) => result = Err(ApiError::internal("checking an image file", error)),
+            }
+        }
+        result
     }
 
     /// Registers this server's address under a lease, and returns when the lease is lost.

@@ -1,9 +1,10 @@
 //! Content-addressed storage of image files on this server's disk.
 //!
 //! ```text
-//! DATA/images/SHA256        a complete image file with this hash
-//! DATA/images/incoming/ID/  an upload in progress and its unpacked files; emptied at startup
-//! DATA/images/.lock         held by the only server that uses the directory
+//! DATA/images/SHA256          a complete image file with this hash
+//! DATA/images/SHA256.damaged  the same file, after a scrub has found it damaged
+//! DATA/images/incoming/ID/    an upload in progress and its unpacked files; emptied at startup
+//! DATA/images/.lock           held by the only server that uses the directory
 //! ```
 //!
 //! An upload becomes an image file through a single rename, after it has been hashed, validated or converted,
@@ -11,6 +12,7 @@
 //! from here ([`crate::image_replication`]).
 
 pub mod scratch;
+mod scrub;
 
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
@@ -153,6 +155,13 @@ impl Drop for StagedUpload {
     }
 }
 
+async fn remove_if_present(path: &Path) -> std::io::Result<()> {
+    match fs::remove_file(path).await {
+        Err(error) if error.kind() != std::io::ErrorKind::NotFound => Err(error),
+        _ => Ok(()),
+    }
+}
+
 /// Cancels a blocking conversion when the request's future is dropped.
 struct CancelOnDrop(Arc<AtomicBool>);
 
@@ -286,7 +295,8 @@ impl ImageFiles {
     async fn rename_into_place(&self, file: &Path, sha256: &str) -> std::io::Result<()> {
         let from = file.to_owned();
         let to = self.path(sha256);
-        tokio::task::spawn_blocking(move || durable::rename(&from, &to)).await?
+        tokio::task::spawn_blocking(move || durable::rename(&from, &to)).await??;
+        remove_if_present(&self.damaged_path(sha256)).await
     }
 
     /// Durably stores an inspected upload together with its data disks.
@@ -299,10 +309,8 @@ impl ImageFiles {
 
     /// Deletes an image file. Succeeds if the file does not exist.
     pub async fn remove(&self, sha256: &str) -> std::io::Result<()> {
-        match fs::remove_file(self.path(sha256)).await {
-            Err(error) if error.kind() != std::io::ErrorKind::NotFound => Err(error),
-            _ => Ok(()),
-        }
+        remove_if_present(&self.damaged_path(sha256)).await?;
+        remove_if_present(&self.path(sha256)).await
     }
 
     /// Streams an image file in chunks, starting at `offset`. Returns `None` if this server does not have the

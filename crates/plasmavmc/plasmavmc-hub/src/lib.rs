@@ -30,6 +30,7 @@ pub mod node_cache;
 pub mod platform;
 pub mod ports;
 mod routes;
+pub mod scrub;
 pub mod service;
 pub mod session;
 mod storage;

@@ -43,7 +43,7 @@ pub(crate) fn spawn(app: &Backups, images: &ImageReplicator) {
         BackgroundTask::cache("host network cache", client, hub.host_networks().updater()),
         hub.firewall().announcer(),
     ];
-    tasks.extend(images.background_tasks(app.tasks()));
+    tasks.extend(images.background_tasks(app.tasks(), app.config().scrub_interval()));
     tasks.extend(plasmavmc_backups::background_tasks(app, own_address));
     for task in tasks {
         task.spawn(client, app.tasks());

@@ -58,6 +58,7 @@ async fn report(ctx: OpContext, State(app): State<Backups>) -> Result<Json<Value
     let backup_schedules = schedule_statuses(&app, store).await?;
     let unprotected_ms = unprotected_ms(store, &volumes).await?;
     let backup_targets = plasmavmc_backups::health::targets(&app).await?;
+    let backup_integrity = plasmavmc_backups::health::integrity(&app).await?;
     Ok(Json(json!({
         "disconnected_nodes": disconnected,
         "missing_images": missing_images,
@@ -73,6 +74,7 @@ async fn report(ctx: OpContext, State(app): State<Backups>) -> Result<Json<Value
         "failed_jobs": incidents.failed_jobs,
         "ha_restarts": incidents.ha_restarts,
         "backup_targets": backup_targets,
+        "backup_integrity": backup_integrity,
         "orphans": orphans,
     })))
 }

@@ -26,6 +26,7 @@
 #![allow(missing_debug_implementations, reason = "internal to plasmavmc-server")]
 
 pub mod background;
+pub mod backup_integrity;
 pub mod backups;
 pub mod db;
 mod dry_run;

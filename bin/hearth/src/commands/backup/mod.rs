@@ -193,6 +193,7 @@ pub(super) async fn restore(env: &Env, client: &PlasmaClient, project: &Name, ar
     options.pool = args.pool;
     options.volume_class = args.volume_class;
     options.any_node = args.any_node;
+    options.skip_damaged = args.skip_damaged;
     let job = client
         .restore_backup(project, &args.backup.id, &locator_for(&args.backup), &options)
         .await?;

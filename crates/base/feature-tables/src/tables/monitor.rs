@@ -20,4 +20,15 @@ pub(super) const TABLE: &[Feature] = &[
             "monitor-core::NodeFacts.feature_level",
         ],
     },
+    Feature {
+        id: "integrity-findings",
+        level: FeatureLevel::PREVIOUS,
+        summary: "the findings `backup-damaged`, `backup-scrub-failed` and `pool-failed`",
+        note: "",
+        stored: &[
+            "monitor-core::BackupIntegrityFacts",
+            "monitor-core::ComputeFacts.backup_integrity",
+            "monitor-core::PoolFacts.has_failed",
+        ],
+    },
 ];

@@ -33,4 +33,25 @@ pub(super) const TABLE: &[Feature] = &[
         note: "One project can take all of them, as in `2da93797`. To keep a share free for others, set [quotas](projects.md#quotas).",
         stored: &[],
     },
+    Feature {
+        id: "scrubs",
+        level: FeatureLevel::PREVIOUS,
+        summary: "scrubs of backups and images",
+        note: "The leader [reads all backups](backups.md#scrubs) every 30 days, starting at once on older targets. An S3 provider may charge for that. Unset `plasmavmc.scrub_interval_s` before a rollback.",
+        stored: &[
+            "plasmavmc-hub::PlasmaConfig.scrub_interval_s",
+            "plasmavmc-store::IntegrityRecord",
+            "plasmavmc-store::ScrubProgress",
+        ],
+    },
+    Feature {
+        id: "partial-restores",
+        level: FeatureLevel::PREVIOUS,
+        summary: "`hearth vm restore --skip-damaged`",
+        note: "It fails as a plain restore does while a server of the previous release leads.",
+        stored: &[
+            "plasmavmc-store::RestoreTask.losses",
+            "plasmavmc-store::RestoreTask.skip_damaged",
+        ],
+    },
 ];

@@ -3,10 +3,11 @@
 use hearth_text::format;
 
 use crate::checks::{
-    MERGE_BLOCKED, NO_BACKUP, REPOSITORY_MISSING, RESTORE_DRILL, TARGET_UNREACHABLE, VOLATILE_DIRECTORY,
+    BACKUP_DAMAGED, MERGE_BLOCKED, NO_BACKUP, REPOSITORY_MISSING, RESTORE_DRILL, SCRUB_FAILED,
+    TARGET_UNREACHABLE, VOLATILE_DIRECTORY,
 };
-use crate::facts::{BackupTargetFacts, ClusterFacts};
-use crate::finding::Finding;
+use crate::facts::{BackupIntegrityFacts, BackupTargetFacts, ClusterFacts};
+use crate::finding::{Finding, format_list};
 
 /// How long a cluster may run without a backup before a warning. An evaluation cluster needs none on its
 /// first day.
@@ -32,7 +33,47 @@ pub(super) fn check_all(facts: &ClusterFacts, findings: &mut Vec<Finding>) {
             }
         }
     }
+    // All servers read the same records, so the first report is enough.
+    let first_server = facts
+        .reported()
+        .find_map(|(_, node_facts)| node_facts.compute.as_ref());
+    for backups in first_server.iter().flat_map(|server| &server.backup_integrity) {
+        check_backup_integrity(backups, findings);
+    }
     check_cluster_backups(facts, findings);
+}
+
+fn check_backup_integrity(backups: &BackupIntegrityFacts, findings: &mut Vec<Finding>) {
+    let BackupIntegrityFacts { target, project, .. } = backups;
+    let (owner, list_command) = if backups.is_cluster {
+        ("the cluster".to_owned(), "hearth cluster backup list".to_owned())
+    } else if project.is_empty() {
+        ("a foreign project".to_owned(), "hearth backup list".to_owned())
+    } else {
+        (
+            format!("the project {project}"),
+            format!("hearth --project {project} backup list"),
+        )
+    };
+    if backups.damaged_backups > 0 {
+        let count = match backups.damaged_backups {
+            1 => "1 damaged backup".to_owned(),
+            count => format!("{count} damaged backups"),
+        };
+        let mut cause = format!("{owner} has {count} on the target {target}");
+        if !backups.sources.is_empty() {
+            cause += &format!(", of {}", format_list(&backups.sources));
+        }
+        let fix = format!(
+            "check the target's disks, and take new backups, which repair the data that the source still has; then delete those that `{list_command}` still shows as corrupt or cannot read"
+        );
+        findings.push(BACKUP_DAMAGED.cluster_finding(cause, fix).in_project(project));
+    }
+    if let Some(reason) = &backups.error {
+        let cause = format!("cannot check the backups of {owner} on the target {target}: {reason}");
+        let fix = "remove the cause; the scrub continues within an hour";
+        findings.push(SCRUB_FAILED.cluster_finding(cause, fix).in_project(project));
+    }
 }
 
 /// Reports a cluster that takes no backups, because it is a restore drill or has no backup schedule.

@@ -6,7 +6,7 @@ use super::machines::SYNC_CLOCK_FIX;
 use crate::checks::{
     ADDRESS_LOST, CERTIFICATE_EXPIRED, CERTIFICATE_EXPIRING, CERTIFICATE_NOT_YET_VALID,
     CERTIFICATE_UNREADABLE, CONFIG_INVALID, DATA_MISSING, DISK_FULL, DISK_LOW, FORWARD_DROP, HOST_NETWORK,
-    INPUT_DROP, NETWORK_DRIFT, NETWORK_OVERLAP, POOL_UNAVAILABLE, PORT_IN_USE, PROCESS_DOWN,
+    INPUT_DROP, NETWORK_DRIFT, NETWORK_OVERLAP, POOL_FAILED, POOL_UNAVAILABLE, PORT_IN_USE, PROCESS_DOWN,
     PROCESS_NOT_READY, RAID_DEGRADED, SERVICES_STOPPED,
 };
 use crate::facts::{
@@ -167,6 +167,16 @@ fn is_expiring(certificate: &CertificateFacts, now_s: u64) -> bool {
 
 fn check_pool(node: &str, pool: &PoolFacts) -> Option<Finding> {
     let label = format!("the storage pool {}", pool.name);
+    if pool.has_failed {
+        return Some(POOL_FAILED.finding(
+            node,
+            format!(
+                "{label} has failed, and so do the writes of its guests: {}",
+                pool.error
+            ),
+            "see the node's `dmesg`; stop the pool's VMs, repair its disk or file system, and mount it again",
+        ));
+    }
     if !pool.error.is_empty() {
         return Some(POOL_UNAVAILABLE.finding(
             node,

@@ -545,6 +545,13 @@ const FAULTS: &[(&str, &str, Injection)] = &[
             ..PoolFacts::default()
         }];
     }),
+    ("pool-failed@a", "writes of its guests: why", |cluster| {
+        cluster.node(A).agents[0].pools = vec![PoolFacts {
+            error: "why".to_owned(),
+            has_failed: true,
+            ..PoolFacts::default()
+        }];
+    }),
     ("disk-full@a", "the storage pool", |cluster| {
         cluster.node(A).agents[0].pools = vec![PoolFacts {
             total_bytes: 1 << 40,
@@ -586,6 +593,28 @@ const FAULTS: &[(&str, &str, Injection)] = &[
     ),
     ("backup-failed@", "failed: no route", |cluster| {
         cluster.each_compute(|compute| compute.backups[0].error = Some("no route".to_owned()))
+    }),
+    (
+        "backup-damaged@",
+        "the cluster has 2 damaged backups on the target nas",
+        |cluster| {
+            cluster.each_compute(|compute| {
+                compute.backup_integrity.push(BackupIntegrityFacts {
+                    target: "nas".to_owned(),
+                    is_cluster: true,
+                    damaged_backups: 2,
+                    ..Default::default()
+                });
+            });
+        },
+    ),
+    ("backup-scrub-failed@", "permission denied", |cluster| {
+        cluster.each_compute(|compute| {
+            compute.backup_integrity.push(BackupIntegrityFacts {
+                error: Some("permission denied".to_owned()),
+                ..Default::default()
+            });
+        });
     }),
     ("backup-repository-missing@b", "not mounted", |cluster| {
         cluster.compute(B).backup_targets.push(BackupTargetFacts {

@@ -13,6 +13,7 @@ use plasmavmc_client::backups::cluster::{
 };
 use plasmavmc_core::backup::Retention;
 use plasmavmc_store::Store;
+use plasmavmc_store::backup_integrity::IntegrityRecord;
 use plasmavmc_store::time::now_ms;
 use plasmavmc_vms::error::{describe_error, invalid, precondition};
 
@@ -21,14 +22,16 @@ use super::permissions::{CREATE_PERMISSION, DELETE_PERMISSION, LIST_PERMISSION, 
 use super::state::{self, NO_LEADER_GUARD, Outcome, Run, Schedule, Task};
 use super::{node, restore};
 use crate::repositories::{api_error, with_target_timeout};
-use crate::{Backups, schedule_settings, target_lookup};
+use crate::{Backups, integrity, schedule_settings, target_lookup};
 
 const MAX_DESCRIPTION_CHARS: usize = 1024;
 
-fn to_api(target: &Name, backup: &Manifest) -> Result<ClusterBackup, ApiError> {
+fn to_api(record: &IntegrityRecord, backup: &Manifest) -> Result<ClusterBackup, ApiError> {
     let stored_bytes = backup.files.iter().map(|file| file.stored_bytes).sum();
-    let mut view = parse_metadata(backup)?.summary(&backup.id, stored_bytes);
-    view.target = target.to_string();
+    let mut metadata = parse_metadata(backup)?;
+    integrity::apply_to_cluster_backup(record, &backup.id, &mut metadata);
+    let mut view = metadata.summary(&backup.id, stored_bytes);
+    view.target = record.target.to_string();
     view.vms = super::single_vm::vm_names(backup);
     Ok(view)
 }
@@ -163,9 +166,10 @@ pub async fn list(app: &Backups, ctx: &OpContext) -> Result<ClusterBackupList, A
         let listing = with_target_timeout(name, async {
             let repository = app.repositories.open(&target.value).await?;
             let namespace = app.repositories.cluster_namespace().await?;
-            repository.list(&namespace).await.map_err(api_error)
+            let listing = repository.list(&namespace).await.map_err(api_error)?;
+            Ok((listing, store.backup_integrity(name, &namespace).await?))
         });
-        let listing = match listing.await {
+        let (listing, record) = match listing.await {
             Ok(listing) => listing,
             Err(error) => {
                 list.warnings.push(describe_error(&error));
@@ -173,7 +177,7 @@ pub async fn list(app: &Backups, ctx: &OpContext) -> Result<ClusterBackupList, A
             }
         };
         for backup in &listing.backups {
-            match to_api(name, backup) {
+            match to_api(&record, backup) {
                 Ok(view) => list.items.push(view),
                 Err(error) => list.warnings.push(error.message),
             }
@@ -186,7 +190,7 @@ pub async fn list(app: &Backups, ctx: &OpContext) -> Result<ClusterBackupList, A
 
 #[hearth_service::boxed]
 pub async fn get(app: &Backups, ctx: &OpContext, id: &str) -> Result<ClusterBackup, ApiError> {
-    app.authorize_in_cluster(ctx, LIST_PERMISSION)?;
+    let store = app.authorize_in_cluster(ctx, LIST_PERMISSION)?;
     let BackupLocation {
         target,
         repository,
@@ -195,7 +199,8 @@ pub async fn get(app: &Backups, ctx: &OpContext, id: &str) -> Result<ClusterBack
     let backup = with_target_timeout(&target, async {
         repository.manifest(&namespace, id).await.map_err(api_error)
     });
-    to_api(&target, &backup.await?)
+    let backup = backup.await?;
+    to_api(&store.backup_integrity(&target, &namespace).await?, &backup)
 }
 
 #[hearth_service::boxed]

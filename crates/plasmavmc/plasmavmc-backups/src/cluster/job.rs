@@ -21,7 +21,7 @@ use super::state::{self, Outcome, Run, StateRecord, Task};
 use super::{restore, take};
 use crate::repositories::api_error;
 use crate::retention::{Candidate, RestoreHold, expired, file_names};
-use crate::{Backups, scheduler, target_lookup};
+use crate::{Backups, integrity, scheduler, target_lookup};
 
 /// Maximum length of an error message in the state record.
 const MAX_MESSAGE_CHARS: usize = 4000;
@@ -166,6 +166,11 @@ impl Attempt<'_> {
         let backup = self.find_or_write_backup(&repository, &namespace, &id).await?;
 
         self.verify(&repository, &backup).await?;
+        // The backup may have stored a chunk again that older ones have lost.
+        self.app
+            .store()
+            .reassess_damaged_backups(&self.run.target, &namespace)
+            .await?;
         if self.run.is_scheduled() {
             self.prune(&repository, &namespace).await?;
         }
@@ -240,11 +245,13 @@ impl Attempt<'_> {
         let listing = repository.list(namespace).await.map_err(api_error)?;
         let mut scheduled_backups = Vec::new();
         let mut candidates = Vec::new();
+        let record = store.backup_integrity(&self.run.target, namespace).await?;
         for backup in &listing.backups {
-            if let Ok(metadata) = parse_metadata(backup)
-                && metadata.scheduled
-                && !metadata.is_corrupt()
-            {
+            let Ok(mut metadata) = parse_metadata(backup) else {
+                continue;
+            };
+            integrity::apply_to_cluster_backup(&record, &backup.id, &mut metadata);
+            if metadata.scheduled && !metadata.is_corrupt() {
                 scheduled_backups.push((backup.id.as_str(), metadata.created_at_ms));
                 candidates.push(Candidate::from_cluster_backup(file_names(backup), &metadata));
             }

@@ -21,10 +21,10 @@ use uuid::Uuid;
 
 use super::context::Job;
 use super::verify;
-use crate::cluster;
 use crate::metadata::{Metadata, file_name};
 use crate::repositories::api_error;
 use crate::retention::{self, Candidate, RestoreHold};
+use crate::{cluster, integrity};
 
 /// Runs a backup job. If an earlier attempt has already committed the backup, only the verification and
 /// pruning are repeated.
@@ -39,6 +39,10 @@ pub(super) async fn run(job: &Job, task: &BackupTask) -> Result<String, ApiError
         Err(error) => return Err(api_error(error)),
     };
     job.store().fail_points().reach("backup.committed").await;
+    // The backup may have stored a chunk again that older ones have lost.
+    job.store()
+        .reassess_damaged_backups(&job.target, &backup.namespace)
+        .await?;
     let metadata = Metadata::from_manifest(&backup)?;
     let kind = if metadata.incremental {
         "incremental"
@@ -68,12 +72,17 @@ async fn existing_backups(job: &Job, repository: &Repository) -> Result<Vec<(Man
         Task::Backup(task) if task.database.is_some() => metadata.database == task.database,
         _ => Some(metadata.vm_id) == job.record.vm,
     };
+    let record = job
+        .store()
+        .backup_integrity(&job.target, &job.record.namespace)
+        .await?;
     let mut backups = Vec::new();
     for backup in listing.backups {
-        if let Ok(metadata) = Metadata::from_manifest(&backup)
-            && has_same_source(&metadata)
-            && !metadata.is_corrupt()
-        {
+        let Ok(mut metadata) = Metadata::from_manifest(&backup) else {
+            continue;
+        };
+        integrity::apply_to_backup(&record, &backup.id, &mut metadata);
+        if has_same_source(&metadata) && !metadata.is_corrupt() {
             backups.push((backup, metadata));
         }
     }
@@ -160,6 +169,9 @@ async fn write(job: &Job, task: &BackupTask, repository: &Repository) -> Result<
         .begin(&job.record.namespace, &job.record.backup)
         .await
         .map_err(api_error)?;
+    if task.full {
+        writer.verify_reused_chunks();
+    }
     let metadata = match &task.database {
         Some(database) => crate::database::write_backup(job, task, database, &mut writer).await?,
         None => write_vm(job, task, repository, &mut writer).await?,

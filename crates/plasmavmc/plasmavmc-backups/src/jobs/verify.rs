@@ -99,7 +99,11 @@ pub async fn check(job: &Job, repository: &Repository, backup: &Manifest) -> Res
             ErrorKind::DataLoss,
             format!("the backup is corrupt: {}", result.detail),
         )
-        .hint("take a new backup, and verify the others, which may share these chunks"));
+        .hint("take a new backup; `hearth vm restore --skip-damaged` restores the rest of this one"));
     }
+    // Someone may have put the lost chunks back.
+    job.store()
+        .reassess_damaged_backups(&job.target, &backup.namespace)
+        .await?;
     Ok(result.detail)
 }

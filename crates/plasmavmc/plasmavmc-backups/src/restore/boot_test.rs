@@ -87,6 +87,7 @@ impl RestoreRequest<'_> {
         let plan = RestorePlan {
             purpose: Purpose::BootTest { timeout_s },
             start: true,
+            skip_damaged: false,
             identity: Some(identity),
             volumes,
             warnings: Vec::new(),

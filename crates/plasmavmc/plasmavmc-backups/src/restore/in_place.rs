@@ -122,6 +122,7 @@ impl RestoreRequest<'_> {
             identity,
             purpose: Purpose::InPlace { was_running },
             start,
+            skip_damaged: options.skip_damaged,
             volumes,
             warnings,
             reported_losses: Vec::new(),

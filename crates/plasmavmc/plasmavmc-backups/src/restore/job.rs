@@ -5,8 +5,8 @@
 
 use std::time::Duration;
 
-use futures::StreamExt;
-use hearth_backup::{Manifest, Repository};
+use futures::{StreamExt, TryStreamExt};
+use hearth_backup::{Manifest, Repository, Salvaged};
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_text::format::rounded_size;
 use plasmavmc_core::{Desired, OperationKind, Phase};
@@ -28,6 +28,7 @@ use plasmavmc_vms::vm::update::reconfigure;
 use plasmavmc_vms::volume::protection;
 use plasmavmc_vms::volume::replica::check_replica_not_last_copy;
 
+use super::salvage::Losses;
 use super::{boot_test, in_place, volumes};
 use crate::jobs::context::Job;
 use crate::jobs::verify;
@@ -41,6 +42,7 @@ pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(250);
 #[hearth_service::boxed]
 pub async fn run(job: &Job, task: &RestoreTask) -> Result<Success, ApiError> {
     let (repository, backup) = job.backup().await?;
+    let mut losses = task.losses.clone();
     if task.stage != Stage::Committed {
         stop_if_running(job).await?;
         for volume in &task.volumes {
@@ -51,7 +53,7 @@ pub async fn run(job: &Job, task: &RestoreTask) -> Result<Success, ApiError> {
             volumes::create(job, volume, serial.cloned()).await?;
         }
         wait_until_stopped(job).await?;
-        match import(job, task, &repository, &backup).await {
+        losses = match import(job, task, &repository, &backup).await {
             // The backup is damaged. A verification records that in the backup, so that later backups and
             // retention do not rely on it.
             Err(error) if error.kind == ErrorKind::DataLoss => {
@@ -59,13 +61,17 @@ pub async fn run(job: &Job, task: &RestoreTask) -> Result<Success, ApiError> {
                 return Err(error);
             }
             import_result => import_result?,
-        }
+        };
     }
     if let Purpose::BootTest { timeout_s } = task.purpose {
         let message = boot_test::run(job, &repository, &backup, timeout_s).await?;
         return Ok((message, WriteSet::default()));
     }
-    release_vm(job, task, &backup).await
+    let (mut result, change) = release_vm(job, task, &backup).await?;
+    if let Some(losses) = losses {
+        result += &format!("; {losses}");
+    }
+    Ok((result, change))
 }
 
 /// Returns the job's result, and the writes that apply the backup's settings, remove the hold that keeps the
@@ -240,10 +246,11 @@ pub(super) async fn commit_for_job(job: &Job, change: WriteSet) -> Result<(), Ap
     job.update(change, &|_, _| {}).await.map(drop)
 }
 
-async fn set_stage(job: &Job, stage: Stage) -> Result<(), ApiError> {
+async fn set_stage(job: &Job, stage: Stage, losses: Option<&str>) -> Result<(), ApiError> {
     job.update(WriteSet::default(), &|record, _operation| {
         if let Task::Restore(task) = &mut record.task {
             task.stage = stage;
+            task.losses = losses.map(str::to_owned);
         }
     })
     .await
@@ -264,15 +271,22 @@ fn destination_of(task: &RestoreTask, file: &str) -> Option<Item> {
 }
 
 /// Streams the backup to the VM's node, which replaces all disks or none. [`Stage::Committing`] is stored
-/// before the commit, so that after a crash the cleanup knows that the disks may have been replaced.
+/// before the commit, so that after a crash the cleanup knows that the disks may have been replaced. Returns a
+/// description of the damaged parts that were left out.
 async fn import(
     job: &Job,
     task: &RestoreTask,
     repository: &Repository,
     backup: &Manifest,
-) -> Result<(), ApiError> {
+) -> Result<Option<String>, ApiError> {
+    let mut losses = Losses::default();
+    let files = if task.skip_damaged {
+        losses.usable_files(repository, backup).await?
+    } else {
+        backup.files.iter().collect()
+    };
     let mut items = Vec::new();
-    for file in &backup.files {
+    for file in &files {
         let Some(item) = destination_of(task, &file.name) else {
             return Err(precondition(format!(
                 "this build cannot restore `{}` of the backup",
@@ -282,26 +296,44 @@ async fn import(
         items.push((item, file.size_bytes));
     }
 
+    let is_overwrite = matches!(task.purpose, Purpose::InPlace { .. });
     let mut done_bytes = 0;
     let total_bytes = items.iter().map(|(_, size)| size).sum();
     let vm = job.vm().await?.record.value;
     let mut import = job.app.hub().import_vm(&vm, &items).await?;
-    for (index, file) in backup.files.iter().enumerate() {
-        let mut chunks = repository.read(backup, &file.name).await.map_err(api_error)?;
-        while let Some(chunk) = chunks.next().await {
-            let (offset, data) = chunk.map_err(api_error)?;
-            import.write(index, offset, data).await?;
-            job.progress("restoring", done_bytes + offset, total_bytes).await;
+    for (index, file) in files.iter().enumerate() {
+        let mut parts = if task.skip_damaged {
+            repository.salvage(backup, &file.name).await.map_err(api_error)?
+        } else {
+            let chunks = repository.read(backup, &file.name).await.map_err(api_error)?;
+            chunks
+                .map_ok(|(offset, data)| Salvaged::Data(offset, data))
+                .boxed()
+        };
+        while let Some(part) = parts.next().await {
+            match part.map_err(api_error)? {
+                Salvaged::Data(offset, data) => {
+                    import.write(index, offset, data).await?;
+                    job.progress("restoring", done_bytes + offset, total_bytes).await;
+                }
+                Salvaged::Lost(range) if is_overwrite && range == (0..file.size_bytes) => {
+                    let message = format!("nothing is left of `{}` in the backup", file.name);
+                    return Err(precondition(message).hint("restore the other disks under another name"));
+                }
+                Salvaged::Lost(range) => losses.add_range(&file.name, range),
+            }
         }
         done_bytes += file.size_bytes;
     }
 
     check_before_commit(job, task, &vm, backup).await?;
     job.store().fail_points().reach("restore.copied").await;
-    set_stage(job, Stage::Committing).await?;
+    let losses = losses.describe();
+    set_stage(job, Stage::Committing, losses.as_deref()).await?;
     import.commit().await?;
     job.store().fail_points().reach("restore.committed").await;
-    set_stage(job, Stage::Committed).await
+    set_stage(job, Stage::Committed, losses.as_deref()).await?;
+    Ok(losses)
 }
 
 /// Repeats the request's checks, because the VM may have changed during the transfer.

@@ -10,6 +10,7 @@ pub mod identity;
 pub mod in_place;
 pub mod job;
 pub mod new_vm;
+mod salvage;
 pub mod volumes;
 
 use hearth_backup::Manifest;
@@ -114,6 +115,7 @@ struct RestorePlan {
     purpose: Purpose,
     /// Whether the VM is started after the restore.
     start: bool,
+    skip_damaged: bool,
     /// The guest identity (UUID, addresses and disk serials) that the VM inherits. With `None` it keeps its
     /// own.
     identity: Option<Identity>,
@@ -181,6 +183,8 @@ impl<'a> RestoreRequest<'a> {
             volumes: plan.volumes.clone(),
             stage: Stage::Importing,
             from_vm: self.from_vm.clone(),
+            skip_damaged: plan.skip_damaged,
+            losses: None,
         };
         let job = jobs::new_job(
             self.scope,

@@ -77,6 +77,7 @@ impl RestoreRequest<'_> {
             identity,
             purpose: Purpose::NewVm,
             start: options.start.unwrap_or(false),
+            skip_damaged: options.skip_damaged,
             volumes,
             warnings,
             reported_losses,

@@ -82,6 +82,9 @@ pub struct BackupRestore {
     /// Ignore the node labels, features, CPU model and machine type that the VM required.
     #[serde(default)]
     pub any_node: bool,
+    /// Restore what is intact of a damaged backup. Lost ranges become zeroes, and the operation's result lists them.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub skip_damaged: bool,
 }
 
 /// An accepted backup, verification or restore job. Poll its operation for progress.

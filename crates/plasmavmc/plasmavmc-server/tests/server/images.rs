@@ -267,6 +267,40 @@ async fn a_damaged_copy_does_not_block_replication_of_an_intact_one() {
     }
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_scrub_sets_a_damaged_copy_aside_and_replaces_it_once_an_intact_one_is_reachable() {
+    let cluster = Cluster::start().await;
+    let (first, client, _) = cluster.start_default_server().await;
+    let sha256 = client.get_image(&name("tiny")).await.unwrap().sha256;
+    let file = cluster.data_dir_of("vmc-2").join("images").join(&sha256);
+    let set_aside = file.with_extension("damaged");
+    let mut config = Cluster::default_config();
+    config.scrub_interval_s = Some(1);
+    let _second = cluster.start_server_with("vmc-2", config).await;
+    let intact = wait_until("the image is replicated", async || std::fs::read(&file).ok()).await;
+
+    // An intact file stays, and only gets a new time.
+    let created = file.metadata().unwrap();
+    wait_until("the file is checked", async || {
+        (file.metadata().unwrap().modified().unwrap() > created.modified().unwrap()).then_some(())
+    })
+    .await;
+
+    first.stop().await;
+    let mut damaged = intact.clone();
+    *damaged.last_mut().unwrap() ^= 1;
+    std::fs::write(&file, &damaged).unwrap();
+    let kept = wait_until("the file is set aside", async || std::fs::read(&set_aside).ok()).await;
+    assert!(kept == damaged && !file.exists());
+
+    let _first = cluster.start_server("vmc-1").await;
+    wait_until("the file is repaired", async || {
+        (!set_aside.exists()).then_some(())
+    })
+    .await;
+    assert!(std::fs::read(&file).unwrap() == intact);
+}
+
 /// A small tmpfs that is unmounted when dropped.
 struct SmallDisk(std::path::PathBuf);
 

@@ -42,6 +42,12 @@ pub struct RestoreTask {
     /// `PROJECT/NAME` of the VM in a cluster backup.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub from_vm: Option<String>,
+    /// Whether damaged parts of the backup are left out instead of failing the restore.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub skip_damaged: bool,
+    /// Describes the parts that were left out. It is stored before the disks are replaced.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub losses: Option<String>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -6,6 +6,7 @@
 mod crash;
 mod guards;
 mod identity;
+mod integrity;
 mod jobs;
 mod loss;
 mod purge_guards;

@@ -1,1 +1,0 @@
-export{t as Backups}from"./Backups-3oVX94L_.js";
