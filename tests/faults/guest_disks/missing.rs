@@ -103,8 +103,11 @@ fn check_truncated_disk(disks: &DiskFixture<'_>, backup: &str) -> Result<()> {
     let root = fs::File::options()
         .write(true)
         .open(disks.root_disk_path("web")?)?;
-    root.set_len(root.metadata()?.len() / 2)?;
+    let length = root.metadata()?.len();
+    root.set_len(length / 2)?;
     disks.expect_refused("backup create web --wait", "is truncated")?;
+    // The guest's next allocation would extend the file like this.
+    root.set_len(length + (16 << 20))?;
     disks.run(&["vm stop web --force --wait"])?;
     disks.expect_refused("backup create web --wait", "is truncated")?;
     disks.wait_for_status(&["default/web lacks", "is truncated"])?;

@@ -78,7 +78,7 @@ impl Repository {
             }
         }
         for (id, error) in listing.unreadable {
-            if matches!(error, BackupError::Damaged { .. }) {
+            if error.is_bad_object() {
                 let objects = BTreeSet::from([manifest::object_name(namespace, &id)]);
                 damage.push((id, Value::Null, objects));
             }

@@ -249,7 +249,7 @@ impl Repository {
                 Ok(manifest) => listing.backups.push(manifest),
                 // The backup was deleted after its id was listed.
                 Err(BackupError::NotFound(_)) => {}
-                Err(error @ (BackupError::Damaged { .. } | BackupError::Version(_))) => {
+                Err(error) if error.is_bad_object() || matches!(error, BackupError::Version(_)) => {
                     listing.unreadable.push((id, error));
                 }
                 Err(error) => return Err(error),
@@ -262,7 +262,12 @@ impl Repository {
     #[hearth_service::boxed]
     pub async fn manifest(&self, namespace: &str, id: &str) -> Result<Manifest> {
         let object = checked_object_name(namespace, id)?;
-        match self.store().get(&object).await? {
+        let stored = match self.store().get(&object).await {
+            // One I/O error may be a timeout.
+            Err(error) if error.is_bad_object() => self.store().get(&object).await,
+            stored => stored,
+        };
+        match self.observe(namespace, stored)? {
             Some(sealed) => self.observe(namespace, Manifest::open(self.key(), &object, sealed)),
             None => {
                 // Distinguish a missing backup from a missing repository, such as an unmounted one.

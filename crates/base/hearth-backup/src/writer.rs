@@ -4,7 +4,7 @@
 //! A file's index maps chunk numbers to stored chunks, and is itself stored in chunks. A range without a
 //! chunk is a hole, and reads as zeroes.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeSet, HashMap, HashSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use serde_json::Value;
@@ -202,6 +202,16 @@ impl BackupWriter {
     /// Call this before the first file. The chunks of a base are not read.
     pub fn verify_reused_chunks(&mut self) {
         self.uploader.inventory().verifies_reuse = true;
+    }
+
+    /// Reuses none of the chunks among `objects`, which are names of objects that were found damaged. Call
+    /// this before the first file.
+    pub fn distrust(&mut self, objects: &BTreeSet<String>) {
+        let mut inventory = self.uploader.inventory();
+        for id in objects.iter().filter_map(|object| chunk::parse_chunk_id(object)) {
+            // No chunk is empty, so this one now counts as truncated.
+            inventory.sizes.entry(id).and_modify(|size| *size = 0);
+        }
     }
 
     /// Checks that every chunk of an earlier backup exists and has the right size.

@@ -87,8 +87,10 @@ async fn a_damaged_manifest_marks_its_backup_and_a_damaged_garbage_chunk_marks_n
     let assessment = repository.assess(PROJECT, &suspects).await.unwrap();
     assert!(assessment.damaged_backups.is_empty() && assessment.damaged_objects.is_empty());
 
-    flip_a_bit(&directory.path().join("backups").join(PROJECT).join("kept"));
-    assert_eq!(damaged_backups(&repository, &suspects).await, ["kept"]);
+    for damage in [flip_a_bit, make_unreadable] {
+        damage(&directory.path().join("backups").join(PROJECT).join("kept"));
+        assert_eq!(damaged_backups(&repository, &suspects).await, ["kept"]);
+    }
 }
 
 #[tokio::test]
@@ -104,6 +106,14 @@ async fn a_read_only_repository_keeps_a_damaged_chunk_and_still_reports_it() {
     let suspects = scrub(&repository).await;
     assert!(chunk.exists());
     assert_eq!(damaged_backups(&repository, &suspects).await, ["first"]);
+
+    // Once the repository is writable again, a backup that knows the suspects replaces the chunk.
+    let mut writer = writable.begin(PROJECT, "second").await.unwrap();
+    writer.distrust(&suspects);
+    let mut file = writer.file("disk", MIB as u64, None).await.unwrap();
+    file.write(0, &noise(1, MIB)).await.unwrap();
+    file.finish().await.unwrap();
+    assert!(damaged_backups(&repository, &suspects).await.is_empty());
 }
 
 #[tokio::test]

@@ -15,6 +15,7 @@ pub(crate) mod pools;
 mod probe;
 mod rbd;
 mod retire;
+pub(crate) mod truncation;
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -71,6 +72,10 @@ pub(crate) enum VolumeError {
     Damaged(PathBuf),
     #[error("{0}; restore it from a backup")]
     DamagedLayer(LayerDamage),
+    #[error(
+        "`{0}` is truncated, although its guest may have written beyond the cut; restore it from a backup"
+    )]
+    MarkedTruncated(PathBuf),
     #[error(transparent)]
     Refused(#[from] OpenRefused),
     #[error(transparent)]
@@ -92,7 +97,11 @@ impl VolumeError {
     pub(crate) const fn is_lost(&self) -> bool {
         matches!(
             self,
-            Self::Missing(_) | Self::Damaged(_) | Self::DamagedLayer(_) | Self::Ceph(CephError::Missing(_))
+            Self::Missing(_)
+                | Self::Damaged(_)
+                | Self::DamagedLayer(_)
+                | Self::MarkedTruncated(_)
+                | Self::Ceph(CephError::Missing(_))
         )
     }
 
@@ -425,6 +434,9 @@ impl Volumes {
 /// Fails if a disk's file, or one of its qcow2 backing files (layers), is missing, has lost its header or its
 /// end, or is marked as corrupt.
 pub(crate) fn check_layers(top: &Path) -> Result<(), VolumeError> {
+    if truncation::is_marked(top) {
+        return Err(VolumeError::MarkedTruncated(top.to_owned()));
+    }
     let find_problem = || match Chain::read(top).and_then(|chain| chain.find_damage(top)) {
         Ok(damage) => damage.map(VolumeError::DamagedLayer),
         Err(HypervisorError::Io { path, .. }) if !path.exists() => Some(VolumeError::Missing(path)),

@@ -132,7 +132,7 @@ fn check_lost_images(servers: &[&ComputeFacts], findings: &mut Vec<Finding>) {
     if !lost.is_empty() {
         findings.push(IMAGE_MISSING.cluster_finding(
             format!("no running control-plane node has the file of the image {}", format_list(lost)),
-            "import the same file again with `hearth image import`, or remove the image with `hearth image delete`",
+            "import the same file again with `hearth image import FILE --name NAME`, or remove the image with `hearth image delete`",
         ));
     }
 }

@@ -12,8 +12,8 @@ pub(super) fn check_all(facts: &ClusterFacts, compute: &ComputeFacts, findings: 
         // The reason ends with its own advice after a semicolon. That part is dropped in favour of `fix`.
         let (detail, _advice) = vm.reason.rsplit_once("; ").unwrap_or((&vm.reason, ""));
         let cause = format!("the VM {} lacks a disk: {detail}", vm.name);
-        let fix = "for a missing file, mount its file system, and the VM recovers by itself; back up a running guest before you stop it; \
-             if the data is lost or damaged, use a replica with `hearth vm replication failover`, or else run \
+        let fix = "for a missing file, mount its file system, and the VM recovers by itself, or try a backup while its guest still runs; \
+             if the data is lost or damaged, use a replica with `hearth vm replication failover`, as docs/guides/replication.md describes, or else run \
              `hearth vm restore BACKUP --overwrite` or delete the VM";
         findings.push(DISK_MISSING.finding(&vm.node, cause, fix));
     }

@@ -13,6 +13,7 @@ use hearth_service::tasks::chain;
 use plasmavmc_client::agent::{Assignment, DiskReport, MissingDisks, VmSpec, VmState};
 use plasmavmc_client::trash::ROOT_FILE;
 use plasmavmc_hypervisor::Hypervisor;
+use plasmavmc_hypervisor::kvm::layers::LayerDamage;
 use plasmavmc_hypervisor::kvm::state_files;
 use tokio::time::Instant;
 
@@ -20,7 +21,7 @@ use super::{Next, VmTask};
 use crate::error::VmError;
 use crate::firmware_state::{STATE_RESET_MARKER, check_state};
 use crate::transfer::volumes_of;
-use crate::volumes::{VolumeError, check_layers};
+use crate::volumes::{DISK_FILE, VolumeError, check_layers, truncation};
 
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -87,7 +88,7 @@ fn has_lost_data(error: &VolumeError) -> bool {
     /// A file that is no longer than this has no room for data behind its header.
     const HEADER_CLUSTER_BYTES: u64 = 64 << 10;
     match error {
-        VolumeError::DamagedLayer(_) => true,
+        VolumeError::DamagedLayer(_) | VolumeError::MarkedTruncated(_) => true,
         VolumeError::Damaged(path) => path
             .metadata()
             .is_ok_and(|file| file.len() <= HEADER_CLUSTER_BYTES),
@@ -124,6 +125,7 @@ impl VmTask {
                     has_uncreated_disk = true;
                 } else if let Err(error) = check_layers(&root) {
                     if has_lost_data(&error) {
+                        self.remember_truncation(&error);
                         damaged_disks.insert(None, chain(&error));
                     }
                     file_errors.push(error);
@@ -150,6 +152,7 @@ impl VmTask {
             }
             if let Err(error) = self.node.volumes.check_present(volume) {
                 if has_lost_data(&error) {
+                    self.remember_truncation(&error);
                     damaged_disks.insert(Some(volume.volume_id.clone()), chain(&error));
                 }
                 missing_disks.volume_ids.push(volume.volume_id.clone());
@@ -178,6 +181,17 @@ impl VmTask {
             unconfirmed: has_uncreated_disk && !is_current && self.machine.is_none(),
             damaged_disks,
         };
+    }
+
+    /// Marks a truncated file that a running guest writes to, because those writes will hide the cut.
+    fn remember_truncation(&self, loss: &VolumeError) {
+        if let VolumeError::DamagedLayer(LayerDamage::Truncated(path)) | VolumeError::Damaged(path) = loss
+            && self.machine.is_some()
+            && path.ends_with(DISK_FILE)
+            && let Err(error) = truncation::mark(path)
+        {
+            tracing::warn!(vm = %self.id, %error, "cannot mark a truncated disk");
+        }
     }
 
     /// Adds the existing state files to `expected_files`, and fails if a required one is missing. The file of

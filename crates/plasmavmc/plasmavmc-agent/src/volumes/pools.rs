@@ -50,11 +50,14 @@ impl Volumes {
         let data_dir = self.local.parent().unwrap_or(&self.local);
         let mut pools = vec![measure_pool(DEFAULT_POOL, data_dir, None)];
         for (name, path) in &self.pools {
-            let check = self
-                .pool_root("local", name)
-                .and_then(|_| self.check_pool_is_persistent(name));
-            let failure = self.pool_failure(name).map(VolumeError::PoolFailed);
-            pools.push(measure_pool(name, path, failure.or(check.err())));
+            // A failed pool is not touched, because it may hang.
+            let check = match self.pool_failure(name) {
+                Some(reason) => Err(VolumeError::PoolFailed(reason)),
+                None => self
+                    .pool_root("local", name)
+                    .and_then(|_| self.check_pool_is_persistent(name)),
+            };
+            pools.push(measure_pool(name, path, check.err()));
         }
         pools
     }

@@ -201,7 +201,13 @@ impl Attempt<'_> {
             metadata.disks = *disks;
             metadata.scheduled = *scheduled;
             metadata.description.clone_from(description);
-            let writer = repository.begin(namespace, id).await.map_err(api_error)?;
+            let integrity = self
+                .app
+                .store()
+                .backup_integrity(&self.run.target, namespace)
+                .await?;
+            let mut writer = repository.begin(namespace, id).await.map_err(api_error)?;
+            writer.distrust(&integrity.suspects);
             return take::write(self, writer, metadata).await;
         }
         existing.map_err(api_error)

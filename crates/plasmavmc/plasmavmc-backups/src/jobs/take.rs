@@ -169,6 +169,11 @@ async fn write(job: &Job, task: &BackupTask, repository: &Repository) -> Result<
         .begin(&job.record.namespace, &job.record.backup)
         .await
         .map_err(api_error)?;
+    let integrity = job
+        .store()
+        .backup_integrity(&job.target, &job.record.namespace)
+        .await?;
+    writer.distrust(&integrity.suspects);
     if task.full {
         writer.verify_reused_chunks();
     }
