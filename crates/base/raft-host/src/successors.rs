@@ -27,7 +27,7 @@ pub(crate) fn rank_successors<'a>(
         (
             follower.is_disconnected,
             Reverse(follower.matched),
-            follower.id ^ group,
+            Reverse(follower.id ^ group),
         )
     });
     successors
