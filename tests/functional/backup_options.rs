@@ -326,6 +326,8 @@ fn partial_backups_are_restored_only_for_authorized_users() -> Result<()> {
         check_scheduled_snapshots(platform)?;
         let database_backup_id = check_scheduled_databases(platform)?;
         check_tenant_isolation(platform, &from_cluster, &database_backup_id)?;
-        super::backups::check_identity_survives_rollback_and_restore(platform).context("a guest's identity")
+        super::backups::check_identity_survives_rollback_and_restore(platform)
+            .context("a guest's identity")?;
+        super::backup_traffic::check_only_missing_chunks_travel(platform).context("traffic")
     })
 }

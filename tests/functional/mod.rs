@@ -3,6 +3,7 @@
 pub(crate) mod address;
 pub(crate) mod backup_files;
 pub(crate) mod backup_options;
+mod backup_traffic;
 pub(crate) mod backups;
 pub(crate) mod bad_input;
 pub(crate) mod baseline;

@@ -7,20 +7,20 @@ use std::collections::{BTreeMap, HashMap};
 
 use serde::{Deserialize, Serialize};
 
-use crate::Repository;
 use crate::crypto::KEY_BYTES;
 use crate::error::{BackupError, Result, run_blocking};
 use crate::manifest::BackupFile;
+use crate::{Repository, codec};
 
 /// Files are split into chunks at multiples of this size.
 pub const CHUNK_BYTES: usize = 4 << 20;
 /// Number of chunks that one reader or writer transfers concurrently.
 pub(crate) const PARALLEL_CHUNKS: usize = 4;
-pub(crate) const ZSTD_LEVEL: i32 = 3;
 /// Size of an index entry: the chunk's number in the file, its stored size (both big-endian), and its id.
 const ENTRY_BYTES: usize = 4 + 4 + KEY_BYTES;
 
-pub(crate) type ChunkId = [u8; KEY_BYTES];
+/// A keyed hash of a chunk's contents.
+pub type ChunkId = [u8; KEY_BYTES];
 
 /// A reference to a stored chunk. It includes the size, so that a listing is enough to detect a truncated
 /// chunk.
@@ -77,23 +77,21 @@ fn decode_entry(entry: &[u8]) -> Option<(u32, ChunkRef)> {
     Some((u32::from_be_bytes(*number), chunk))
 }
 
-/// Returns the length of `data` without its trailing blocks of zeroes.
-pub(crate) fn used_length(data: &[u8]) -> usize {
-    static ZEROES: [u8; 4096] = [0; 4096];
-    let last_used_block = data
-        .chunks(ZEROES.len())
-        .rposition(|block| block != &ZEROES[..block.len()]);
-    match last_used_block {
-        Some(number) => data.len().min((number + 1) * ZEROES.len()),
-        None => 0,
-    }
+/// The form in which a read returns a chunk.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum ChunkForm {
+    /// Decompressed, and compared with its id.
+    Contents,
+    /// Only decrypted, which proves that it has not changed since it was stored under its name.
+    Compressed,
 }
 
 impl Repository {
-    /// Like [`Self::fetch_chunk`], within the bandwidth limit.
+    /// Returns a chunk's contents, within the bandwidth limit.
     #[hearth_service::boxed]
     pub(crate) async fn read_chunk(&self, namespace: &str, id: ChunkId) -> Result<Vec<u8>> {
-        self.fetch_chunk(namespace, id, DownloadLimit::Apply).await
+        self.fetch_chunk(namespace, id, DownloadLimit::Apply, ChunkForm::Contents)
+            .await
     }
 
     /// Like [`Self::load_chunk`], and tells the damage observer of a damaged chunk.
@@ -103,34 +101,35 @@ impl Repository {
         namespace: &str,
         id: ChunkId,
         limit: DownloadLimit,
+        form: ChunkForm,
     ) -> Result<Vec<u8>> {
-        let result = self.load_chunk(namespace, id, limit).await;
+        let result = self.load_chunk(namespace, id, limit, form).await;
         self.observe(namespace, result)
     }
 
-    /// Downloads, decrypts and verifies a chunk. It tries twice, so that one corrupted transfer or timeout does
-    /// not count as damage.
+    /// Downloads and decodes a chunk. It tries twice, so that one corrupted transfer or timeout does not count
+    /// as damage.
     #[hearth_service::boxed]
     pub(crate) async fn load_chunk(
         &self,
         namespace: &str,
         id: ChunkId,
         limit: DownloadLimit,
+        form: ChunkForm,
     ) -> Result<Vec<u8>> {
-        match self.load_chunk_once(namespace, id, limit).await {
-            Err(error) if error.is_bad_object() => self.load_chunk_once(namespace, id, limit).await,
+        let load = async || {
+            let object = object_name(namespace, &id);
+            let sealed = self.store().get(&object).await?;
+            let sealed = sealed.ok_or_else(|| BackupError::damaged(&object, "is missing"))?;
+            if limit == DownloadLimit::Apply {
+                self.store().downloads.admit(sealed.len()).await;
+            }
+            self.decode_chunk(namespace, id, sealed, form).await
+        };
+        match load().await {
+            Err(error) if error.is_bad_object() => load().await,
             result => result,
         }
-    }
-
-    async fn load_chunk_once(&self, namespace: &str, id: ChunkId, limit: DownloadLimit) -> Result<Vec<u8>> {
-        let object = object_name(namespace, &id);
-        let sealed = self.store().get(&object).await?;
-        let sealed = sealed.ok_or_else(|| BackupError::damaged(&object, "is missing"))?;
-        if limit == DownloadLimit::Apply {
-            self.store().downloads.admit(sealed.len()).await;
-        }
-        self.decode_chunk(namespace, id, sealed).await
     }
 
     pub(crate) async fn decode_chunk(
@@ -138,14 +137,18 @@ impl Repository {
         namespace: &str,
         id: ChunkId,
         sealed: Vec<u8>,
+        form: ChunkForm,
     ) -> Result<Vec<u8>> {
         let object = object_name(namespace, &id);
         let key = self.key().clone();
-        let namespace = namespace.to_owned();
+        let hash_key = key.hash_key(namespace);
         run_blocking(move || {
             let compressed = key.open(&object, sealed)?;
-            match zstd::bulk::decompress(&compressed, CHUNK_BYTES) {
-                Ok(contents) if key.hash(&namespace, &contents) == id => Ok(contents),
+            if form == ChunkForm::Compressed {
+                return Ok(compressed);
+            }
+            match codec::decompress(&compressed) {
+                Ok(contents) if hash_key.chunk_id(&contents) == id => Ok(contents),
                 _ => Err(BackupError::damaged(&object, "does not match its checksum")),
             }
         })
@@ -157,7 +160,7 @@ impl Repository {
         let mut bytes = Vec::new();
         for chunk in &file.index {
             let part = self
-                .fetch_chunk(namespace, chunk.id, DownloadLimit::Bypass)
+                .fetch_chunk(namespace, chunk.id, DownloadLimit::Bypass, ChunkForm::Contents)
                 .await?;
             bytes.extend_from_slice(&part);
         }

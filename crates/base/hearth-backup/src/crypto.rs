@@ -3,6 +3,7 @@
 
 use hearth_seal::{Keyring, NONCE_LEN, hmac_sha256};
 
+use crate::codec::HashKey;
 use crate::error::{BackupError, Result};
 
 pub(crate) const KEY_BYTES: usize = hearth_seal::KEY_LEN;
@@ -30,10 +31,10 @@ impl MasterKey {
         hmac_sha256(&self.0, format!("{purpose}\0{name}").as_bytes())
     }
 
-    /// Computes a chunk id. The hash is keyed per namespace, so an id reveals neither the contents nor that
-    /// two namespaces hold the same data.
-    pub(crate) fn hash(&self, namespace: &str, contents: &[u8]) -> [u8; KEY_BYTES] {
-        hmac_sha256(&self.derive("hash", namespace), contents)
+    /// Returns the key of chunk ids. Each namespace has its own, so an id reveals neither the contents nor
+    /// that two namespaces hold the same data.
+    pub(crate) fn hash_key(&self, namespace: &str) -> HashKey {
+        HashKey(self.derive("hash", namespace))
     }
 
     /// Returns the cipher for one object. Every object has its own key, which binds the ciphertext to the

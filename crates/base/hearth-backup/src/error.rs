@@ -70,7 +70,9 @@ impl BackupError {
         }
     }
 
-    pub(crate) fn is_bad_object(&self) -> bool {
+    /// Whether one object is missing, damaged or unreadable, and the rest of the repository may be intact.
+    #[must_use]
+    pub fn is_bad_object(&self) -> bool {
         self.bad_object().is_some()
     }
 

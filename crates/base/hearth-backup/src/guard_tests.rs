@@ -39,7 +39,7 @@ async fn back_up(repository: &Repository, id: &str, data: &[u8]) -> Manifest {
 fn chunk_id(repository: &Repository, data: &[u8]) -> ChunkId {
     let mut block = data.to_vec();
     block.resize(4096, 0);
-    repository.key().hash(PROJECT, &block)
+    repository.key().hash_key(PROJECT).chunk_id(&block)
 }
 
 /// Stores `contents` correctly encrypted, so that reading it passes authentication.

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet, HashSet};
 
 use serde_json::Value;
 
-use crate::chunk::{self, ChunkId, DownloadLimit};
+use crate::chunk::{self, ChunkForm, ChunkId, DownloadLimit};
 use crate::error::{BackupError, Result};
 use crate::manifest::{self, BackupFile, check_name};
 use crate::{Manifest, Repository};
@@ -154,7 +154,9 @@ impl Repository {
 
     /// Reads a chunk, and quarantines it if it is damaged. Does not tell the damage observer.
     pub(crate) async fn verify_chunk(&self, namespace: &str, id: ChunkId) -> Result<()> {
-        let result = self.load_chunk(namespace, id, DownloadLimit::Apply).await;
+        let result = self
+            .load_chunk(namespace, id, DownloadLimit::Apply, ChunkForm::Contents)
+            .await;
         if matches!(result, Err(BackupError::Damaged { .. })) {
             // Best effort, because the repository may be read-only or full.
             let _ = self.quarantine_chunk(namespace, id).await;
@@ -170,7 +172,9 @@ impl Repository {
         let Some(sealed) = self.store().get(&object).await? else {
             return Ok(());
         };
-        let decoded = self.decode_chunk(namespace, id, sealed.clone()).await;
+        let decoded = self
+            .decode_chunk(namespace, id, sealed.clone(), ChunkForm::Contents)
+            .await;
         if matches!(decoded, Err(BackupError::Damaged { .. })) {
             let copy = format!("damaged/{namespace}/{}", hex::encode(id));
             self.store().put(&copy, sealed).await?;

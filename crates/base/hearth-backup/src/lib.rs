@@ -3,7 +3,7 @@
 //! This crate does not know about VMs, projects or schedules. A backup is a set of named sparse files plus
 //! the caller's metadata, and belongs to a namespace. Namespaces share no data.
 //!
-//! Entry points: [`Repository`], [`BackupWriter`] and [`FileWriter`].
+//! Entry points: [`Repository`], [`BackupWriter`] and [`FileWriter`]; [`codec`] for a host that has only the data.
 //!
 //! ```text
 //! repository.json         format version, repository id, the master key sealed under the passphrase
@@ -19,6 +19,7 @@
 //! - Every object is authenticated together with its name.
 
 mod chunk;
+pub mod codec;
 mod crypto;
 mod error;
 #[cfg(test)]
@@ -30,11 +31,13 @@ mod lock;
 mod maintenance;
 mod manifest;
 mod plain;
+mod reader;
 mod repository;
 mod store;
+mod uploader;
 mod writer;
 
-pub use chunk::CHUNK_BYTES;
+pub use chunk::{CHUNK_BYTES, ChunkId};
 pub use crypto::Sealer;
 pub use error::BackupError;
 pub use hearth_seal::Keyring;
@@ -42,6 +45,8 @@ pub use integrity::{Assessment, DamagedBackup};
 pub use maintenance::{GcStats, Verification};
 pub use manifest::{BackupFile, Listing, Manifest};
 pub use plain::scratch_file;
-pub use repository::{Repository, Salvaged};
+pub use reader::Salvaged;
+pub use repository::Repository;
 pub use store::{Location, S3Location};
-pub use writer::{BackupWriter, FileWriter};
+pub use uploader::{Presence, Uploader};
+pub use writer::{BackupWriter, EncodedChunk, FileWriter};

@@ -4,156 +4,34 @@
 //! A file's index maps chunk numbers to stored chunks, and is itself stored in chunks. A range without a
 //! chunk is a hole, and reads as zeroes.
 
-use std::collections::{BTreeSet, HashMap, HashSet};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::collections::BTreeSet;
 
 use serde_json::Value;
 use tokio::task::JoinSet;
 
-use crate::Repository;
-use crate::chunk::{self, CHUNK_BYTES, ChunkId, ChunkRef, Index, PARALLEL_CHUNKS, ZSTD_LEVEL};
-use crate::crypto::SEAL_OVERHEAD;
-use crate::error::{BackupError, Result, run_blocking};
+use crate::chunk::{self, CHUNK_BYTES, ChunkId, ChunkRef, Index, PARALLEL_CHUNKS};
+use crate::error::{BackupError, Result};
 use crate::lock::{Lock, LockMode};
 use crate::manifest::{self, BackupFile, Manifest};
 use crate::repository::checked_object_name;
+use crate::{Repository, Uploader, codec};
 
 const CHUNK_BYTES_U64: u64 = CHUNK_BYTES as u64;
 const MAX_FILE_BYTES: u64 = CHUNK_BYTES_U64 * u32::MAX as u64;
 
-/// The chunks that exist in the writer's namespace, used for deduplication.
-#[derive(Debug, Default)]
-struct ChunkInventory {
-    /// The stored size of each chunk, from the initial listing and from this writer's uploads.
-    sizes: HashMap<ChunkId, u64>,
-    /// Chunks whose entry in `sizes` is known to be right, so that they can be reused without compressing
-    /// them again. The size was confirmed by a base's index, or by compressing the chunk earlier in this
-    /// backup.
-    size_confirmed: HashSet<ChunkId>,
-    added_bytes: u64,
-    /// Whether a chunk of the right size is read back before it is reused.
-    verifies_reuse: bool,
-}
-
-impl ChunkInventory {
-    fn confirmed_size(&self, id: &ChunkId) -> Option<u64> {
-        if !self.size_confirmed.contains(id) {
-            return None;
-        }
-        self.sizes.get(id).copied()
-    }
-}
-
-struct PreparedChunk {
-    chunk: ChunkRef,
-    upload: Upload,
-}
-
-/// What to do with a chunk. The bytes are its sealed contents.
-enum Upload {
-    /// The repository already has the chunk.
-    None,
-    New(Vec<u8>),
-    /// The repository has an object of another size under the chunk's name.
-    Overwrite(Vec<u8>),
-    OverwriteIfDamaged(Vec<u8>),
-}
-
-impl PreparedChunk {
-    fn already_stored(id: ChunkId, size: u64) -> Result<Self> {
-        Ok(Self {
-            chunk: chunk_ref(id, size)?,
-            upload: Upload::None,
-        })
-    }
-}
-
-fn chunk_ref(id: ChunkId, size: u64) -> Result<ChunkRef> {
-    let stored_bytes = u32::try_from(size).map_err(BackupError::internal)?;
-    Ok(ChunkRef { id, stored_bytes })
-}
-
-/// The state that the concurrent uploads of one backup share.
-#[derive(Debug)]
-struct Uploader {
-    repository: Repository,
-    namespace: String,
-    inventory: Mutex<ChunkInventory>,
-}
-
-impl Uploader {
-    fn inventory(&self) -> MutexGuard<'_, ChunkInventory> {
-        self.inventory.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    /// Hashes, compresses and encrypts a chunk, skipping the steps that deduplication makes unnecessary.
-    fn prepare(&self, contents: &[u8]) -> Result<PreparedChunk> {
-        let key = self.repository.key();
-        let id = key.hash(&self.namespace, contents);
-        let confirmed_size = self.inventory().confirmed_size(&id);
-        if let Some(size) = confirmed_size {
-            return PreparedChunk::already_stored(id, size);
-        }
-
-        let compressed = zstd::bulk::compress(contents, ZSTD_LEVEL).map_err(BackupError::internal)?;
-        let size = (compressed.len() + SEAL_OVERHEAD) as u64;
-        let mut inventory = self.inventory();
-        // The chunk counts as stored from here on. That is safe because a failed upload fails the whole
-        // backup.
-        let existing_size = inventory.sizes.insert(id, size);
-        inventory.size_confirmed.insert(id);
-        // An existing object is reused only if it has the expected size. Otherwise it is overwritten, which
-        // repairs a truncated chunk.
-        let upload = match existing_size {
-            None => Upload::New,
-            Some(existing_size) if existing_size != size => Upload::Overwrite,
-            Some(_) if inventory.verifies_reuse => Upload::OverwriteIfDamaged,
-            Some(_) => return PreparedChunk::already_stored(id, size),
-        };
-        drop(inventory);
-
-        let sealed = key.seal(&chunk::object_name(&self.namespace, &id), compressed)?;
-        Ok(PreparedChunk {
-            chunk: chunk_ref(id, size)?,
-            upload: upload(sealed),
-        })
-    }
-
-    /// Stores a chunk, unless the repository already has it.
-    async fn upload(self: Arc<Self>, contents: Vec<u8>) -> Result<ChunkRef> {
-        let uploader = self.clone();
-        let PreparedChunk { chunk, upload } = run_blocking(move || uploader.prepare(&contents)).await?;
-        let is_new = matches!(upload, Upload::New(_));
-        let sealed = match upload {
-            Upload::None => return Ok(chunk),
-            Upload::New(sealed) | Upload::Overwrite(sealed) => sealed,
-            Upload::OverwriteIfDamaged(sealed) => {
-                match self.repository.read_chunk(&self.namespace, chunk.id).await {
-                    Err(error) if error.is_bad_object() => sealed,
-                    stored => return stored.map(|_| chunk),
-                }
-            }
-        };
-        self.inventory().added_bytes += u64::from(chunk.stored_bytes);
-        let store = self.repository.store();
-        store.uploads.admit(sealed.len()).await;
-        let _no_quarantine = if is_new {
-            None
-        } else {
-            Some(self.repository.repair_lock().lock().await)
-        };
-        store
-            .put(&chunk::object_name(&self.namespace, &chunk.id), sealed)
-            .await?;
-        Ok(chunk)
-    }
+/// A chunk that the host of the data has hashed and compressed with [`codec`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct EncodedChunk {
+    pub id: ChunkId,
+    /// `None` if [`Uploader::presence`] has shown that the repository has the chunk.
+    pub compressed: Option<Vec<u8>>,
 }
 
 /// A backup in progress. If it is never committed, it leaves only unreferenced chunks, which garbage
 /// collection removes.
 #[derive(Debug)]
 pub struct BackupWriter {
-    uploader: Arc<Uploader>,
+    uploader: Uploader,
     lock: Lock,
     id: String,
     files: Vec<BackupFile>,
@@ -173,18 +51,8 @@ impl Repository {
             return Err(BackupError::AlreadyExists(id.to_owned()));
         }
         let lock = Lock::acquire(self, namespace, LockMode::Shared).await?;
-        // List the chunks only while holding the lock, so that garbage collection cannot delete one that this
-        // backup reuses.
-        let inventory = ChunkInventory {
-            sizes: self.list_chunks(namespace).await?,
-            ..ChunkInventory::default()
-        };
         Ok(BackupWriter {
-            uploader: Arc::new(Uploader {
-                repository: self.clone(),
-                namespace: namespace.to_owned(),
-                inventory: Mutex::new(inventory),
-            }),
+            uploader: Uploader::new(self, namespace).await?,
             lock,
             id: id.to_owned(),
             files: Vec::new(),
@@ -198,20 +66,22 @@ fn incomplete_file() -> BackupError {
 }
 
 impl BackupWriter {
+    /// Returns the handle through which the host of the data learns which chunks to send.
+    #[must_use]
+    pub fn uploader(&self) -> Uploader {
+        self.uploader.clone()
+    }
+
     /// Reads back each stored chunk before it is reused for written data, and overwrites it if it is damaged.
     /// Call this before the first file. The chunks of a base are not read.
     pub fn verify_reused_chunks(&mut self) {
-        self.uploader.inventory().verifies_reuse = true;
+        self.uploader.verify_reused_chunks();
     }
 
     /// Reuses none of the chunks among `objects`, which are names of objects that were found damaged. Call
     /// this before the first file.
     pub fn distrust(&mut self, objects: &BTreeSet<String>) {
-        let mut inventory = self.uploader.inventory();
-        for id in objects.iter().filter_map(|object| chunk::parse_chunk_id(object)) {
-            // No chunk is empty, so this one now counts as truncated.
-            inventory.sizes.entry(id).and_modify(|size| *size = 0);
-        }
+        self.uploader.distrust(objects);
     }
 
     /// Checks that every chunk of an earlier backup exists and has the right size.
@@ -229,22 +99,10 @@ impl BackupWriter {
     /// Reads the index of a base file, and confirms that each of its chunks is stored with the recorded size.
     #[hearth_service::boxed]
     async fn reuse_base(&self, base: &BackupFile) -> Result<Index> {
-        let Uploader {
-            repository,
-            namespace,
-            ..
-        } = &*self.uploader;
+        let repository = &self.uploader.repository;
+        let namespace = &self.uploader.namespace;
         let index = repository.read_index(namespace, base).await?;
-        let mut inventory = self.uploader.inventory();
-        for chunk in index.values() {
-            let recorded_size = u64::from(chunk.stored_bytes);
-            if inventory.sizes.get(&chunk.id) != Some(&recorded_size) {
-                let object = chunk::object_name(namespace, &chunk.id);
-                let error = BackupError::damaged(&object, "is missing or truncated");
-                return repository.observe(namespace, Err(error));
-            }
-            inventory.size_confirmed.insert(chunk.id);
-        }
+        repository.observe(namespace, self.uploader.confirm_index(&index))?;
         Ok(index)
     }
 
@@ -295,11 +153,11 @@ impl BackupWriter {
         self.ensure_complete()?;
         let manifest = Manifest {
             version: manifest::VERSION,
-            namespace: self.uploader.namespace.clone(),
+            namespace: self.uploader.namespace.to_string(),
             id: self.id,
             metadata,
             files: self.files,
-            added_bytes: self.uploader.inventory().added_bytes,
+            added_bytes: self.uploader.added_bytes(),
         };
         let result = self
             .uploader
@@ -317,6 +175,10 @@ impl BackupWriter {
     }
 }
 
+fn chunk_number(offset: u64) -> Result<u32> {
+    u32::try_from(offset / CHUNK_BYTES_U64).map_err(BackupError::internal)
+}
+
 /// A chunk that is being filled.
 #[derive(Debug)]
 struct OpenChunk {
@@ -331,7 +193,7 @@ pub struct FileWriter<'a> {
     backup: &'a mut BackupWriter,
     name: String,
     size_bytes: u64,
-    /// The file's stored chunks, initially those of the base. A chunk is absent while it is filled or uploaded.
+    /// The file's stored chunks, initially those of the base. A chunk is entered when its upload has ended.
     index: Index,
     /// The end of the last written range.
     position: u64,
@@ -355,10 +217,39 @@ impl FileWriter<'_> {
         self.fill(offset, length, None).await
     }
 
-    /// Writes `data`, or zeroes if it is `None`, to the given range.
-    async fn fill(&mut self, offset: u64, length: u64, mut data: Option<&[u8]>) -> Result<()> {
+    /// Replaces the whole chunk at `offset`, which must be a multiple of [`CHUNK_BYTES`].
+    #[hearth_service::boxed]
+    pub async fn write_chunk(&mut self, offset: u64, chunk: EncodedChunk) -> Result<()> {
+        let length = self.size_bytes.saturating_sub(offset).min(CHUNK_BYTES_U64);
+        let end = self.begin_write(offset, length)?;
+        if length == 0 || !offset.is_multiple_of(CHUNK_BYTES_U64) {
+            return Err(BackupError::Invalid(format!(
+                "cannot back up `{}`: none of its chunks starts at {offset}",
+                self.name
+            )));
+        }
+        self.flush().await?;
+        self.position = end;
+        let number = chunk_number(offset)?;
+        let uploader = self.backup.uploader.clone();
+        match chunk.compressed {
+            Some(compressed) => {
+                let upload = async move { uploader.store(chunk.id, compressed).await };
+                self.start_upload(number, upload).await?;
+            }
+            None => {
+                self.index.insert(number, uploader.reuse(chunk.id)?);
+            }
+        }
+        self.failed = false;
+        Ok(())
+    }
+
+    /// Checks that a range may be written next, and returns its end. The caller must clear `failed` when it
+    /// has finished.
+    fn begin_write(&mut self, offset: u64, length: u64) -> Result<u64> {
         self.ensure_not_failed()?;
-        // Assume failure until the end. The flag then stays set if this future returns early or is dropped.
+        // The flag stays set if the caller returns early or its future is dropped.
         self.failed = true;
         let end = offset.saturating_add(length);
         if offset < self.position || end > self.size_bytes {
@@ -367,11 +258,17 @@ impl FileWriter<'_> {
                 self.name
             )));
         }
+        Ok(end)
+    }
+
+    /// Writes `data`, or zeroes if it is `None`, to the given range.
+    async fn fill(&mut self, offset: u64, length: u64, mut data: Option<&[u8]>) -> Result<()> {
+        let end = self.begin_write(offset, length)?;
 
         // Each iteration handles the part of the range that lies within one chunk.
         self.position = offset;
         while self.position < end {
-            let number = u32::try_from(self.position / CHUNK_BYTES_U64).map_err(BackupError::internal)?;
+            let number = chunk_number(self.position)?;
             let start_in_chunk = (self.position % CHUNK_BYTES_U64) as usize;
             let room_in_chunk = (CHUNK_BYTES - start_in_chunk) as u64;
             let part_length = (end - self.position).min(room_in_chunk) as usize;
@@ -417,12 +314,11 @@ impl FileWriter<'_> {
             None => {
                 let mut buffer = vec![0; CHUNK_BYTES];
                 if let Some(chunk) = self.index.remove(&number) {
-                    let Uploader {
-                        repository,
-                        namespace,
-                        ..
-                    } = &*self.backup.uploader;
-                    let base = repository.read_chunk(namespace, chunk.id).await?;
+                    let uploader = &self.backup.uploader;
+                    let base = uploader
+                        .repository
+                        .read_chunk(&uploader.namespace, chunk.id)
+                        .await?;
                     buffer[..base.len()].copy_from_slice(&base);
                 }
                 OpenChunk {
@@ -440,18 +336,24 @@ impl FileWriter<'_> {
         let Some(OpenChunk { number, mut contents }) = self.current_chunk.take() else {
             return Ok(());
         };
-        contents.truncate(chunk::used_length(&contents));
+        codec::trim_to_blocks(&mut contents);
         if contents.is_empty() {
             return Ok(());
         }
-        self.backup.lock.check()?;
-        // Make room for one more upload.
-        self.wait_for_uploads(PARALLEL_CHUNKS - 1).await?;
         let uploader = self.backup.uploader.clone();
-        self.uploads.spawn(async move {
-            let chunk = uploader.upload(contents).await?;
-            Ok((number, chunk))
-        });
+        self.start_upload(number, async move { uploader.upload(contents).await })
+            .await
+    }
+
+    /// Runs the upload of chunk `number` in a task, once there is room for one more.
+    async fn start_upload(
+        &mut self,
+        number: u32,
+        upload: impl Future<Output = Result<ChunkRef>> + Send + 'static,
+    ) -> Result<()> {
+        self.backup.lock.check()?;
+        self.wait_for_uploads(PARALLEL_CHUNKS - 1).await?;
+        self.uploads.spawn(async move { Ok((number, upload.await?)) });
         Ok(())
     }
 
@@ -482,8 +384,7 @@ impl FileWriter<'_> {
         // Now that the index is complete, store it in chunks of its own.
         let mut index_chunks = Vec::new();
         for part in chunk::encode_index(&self.index).chunks(CHUNK_BYTES) {
-            let uploader = self.backup.uploader.clone();
-            index_chunks.push(uploader.upload(part.to_vec()).await?);
+            index_chunks.push(self.backup.uploader.upload(part.to_vec()).await?);
         }
         self.backup.files.push(BackupFile {
             name: self.name,

@@ -2,6 +2,7 @@
 #![expect(clippy::unwrap_used, reason = "tests")]
 
 mod damage;
+mod encoded;
 mod integrity;
 mod power_cut;
 mod round_trip;

@@ -178,7 +178,7 @@ impl<'a> Catalog<'a> {
                     None => Ok(manifest),
                 },
                 // A backup with a damaged manifest counts as found, so that it can be deleted.
-                Err(damage @ (BackupError::Damaged { .. } | BackupError::Unreadable { .. })) => Err(damage),
+                Err(damage) if damage.is_bad_object() => Err(damage),
                 Err(BackupError::NotFound(_)) => continue,
                 Err(error) => return Err(api_error(error)),
             };

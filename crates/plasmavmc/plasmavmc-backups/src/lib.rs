@@ -17,7 +17,8 @@
 //! - The repository is the only source of truth for which backups exist.
 //! - A project's backups are stored in a namespace named after its id, so a later project of the same name
 //!   cannot see them.
-//! - Passphrases and S3 keys are stored encrypted, and are never sent to a node.
+//! - Passphrases and S3 keys are stored encrypted, and are never sent to a node. A node that is backed up gets
+//!   only the key of its project's chunk ids.
 
 #![allow(missing_debug_implementations, reason = "internal to plasmavmc-server")]
 
@@ -27,6 +28,7 @@ pub mod cluster;
 pub mod contents;
 mod database;
 mod download_limiter;
+mod export_reader;
 pub mod garbage;
 pub mod health;
 mod integrity;

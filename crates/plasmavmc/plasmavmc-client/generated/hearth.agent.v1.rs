@@ -4065,7 +4065,7 @@ pub mod node_holdings_server {
 /// A frame without a kind is a heartbeat.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct TransferFrame {
-    #[prost(oneof = "transfer_frame::Kind", tags = "1, 2, 3, 4, 5, 6, 7, 8, 9")]
+    #[prost(oneof = "transfer_frame::Kind", tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11")]
     pub kind: ::core::option::Option<transfer_frame::Kind>,
 }
 /// Nested message and enum types in `TransferFrame`.
@@ -4092,6 +4092,10 @@ pub mod transfer_frame {
         Done(bool),
         #[prost(message, tag = "9")]
         Failed(super::TransferFailure),
+        #[prost(message, tag = "10")]
+        Query(super::ChunkQuery),
+        #[prost(message, tag = "11")]
+        Answer(super::ChunkAnswer),
     }
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -4117,6 +4121,9 @@ pub struct TransferRequest {
     /// left out of "all"; an older agent sends them nevertheless
     #[prost(string, repeated, tag = "140")]
     pub excluded_volume_ids: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// export: send data as chunks whose ids have this key; an older agent sends `data`
+    #[prost(bytes = "vec", tag = "141")]
+    pub hash_key: ::prost::alloc::vec::Vec<u8>,
 }
 /// Starts change tracking at the export's point in time, under `name`. Other checkpoints of the series but `since` are dropped.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -4160,6 +4167,9 @@ pub struct TransferReady {
     /// the guest's file systems were frozen at the point in time
     #[prost(bool, tag = "3")]
     pub frozen: bool,
+    /// import: extents may be chunks
+    #[prost(bool, tag = "4")]
+    pub accepts_chunks: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct TransferExtent {
@@ -4168,7 +4178,7 @@ pub struct TransferExtent {
     pub item: u32,
     #[prost(uint64, tag = "2")]
     pub offset: u64,
-    #[prost(oneof = "transfer_extent::Content", tags = "3, 4, 5")]
+    #[prost(oneof = "transfer_extent::Content", tags = "3, 4, 5, 6")]
     pub content: ::core::option::Option<transfer_extent::Content>,
 }
 /// Nested message and enum types in `TransferExtent`.
@@ -4182,6 +4192,46 @@ pub mod transfer_extent {
         ZeroBytes(u64),
         #[prost(uint64, tag = "5")]
         UnchangedBytes(u64),
+        #[prost(message, tag = "6")]
+        Chunk(super::TransferChunk),
+    }
+}
+/// A chunk of a backup repository: the 4 MiB at the extent's offset, or the rest of the item. Trailing blocks of 4 KiB
+/// that are zero are left out, and the last block is padded with zeroes.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct TransferChunk {
+    /// export only
+    #[prost(bytes = "vec", tag = "1")]
+    pub id: ::prost::alloc::vec::Vec<u8>,
+    /// a zstd frame; empty in an export if the repository has the chunk
+    #[prost(bytes = "vec", tag = "2")]
+    pub compressed: ::prost::alloc::vec::Vec<u8>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ChunkQuery {
+    /// unique within the transfer
+    #[prost(uint64, tag = "1")]
+    pub number: u64,
+    #[prost(bytes = "vec", tag = "2")]
+    pub id: ::prost::alloc::vec::Vec<u8>,
+}
+/// Without `presence`, the repository lacks the chunk.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ChunkAnswer {
+    #[prost(uint64, tag = "1")]
+    pub number: u64,
+    #[prost(oneof = "chunk_answer::Presence", tags = "2, 3")]
+    pub presence: ::core::option::Option<chunk_answer::Presence>,
+}
+/// Nested message and enum types in `ChunkAnswer`.
+pub mod chunk_answer {
+    #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Oneof)]
+    pub enum Presence {
+        #[prost(bool, tag = "2")]
+        Stored(bool),
+        /// it has the chunk if that compresses to exactly this size
+        #[prost(uint32, tag = "3")]
+        UnconfirmedBytes(u32),
     }
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

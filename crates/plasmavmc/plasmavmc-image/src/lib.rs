@@ -29,6 +29,8 @@ mod bytes;
 mod contents;
 mod convert;
 mod detect;
+#[cfg(unix)]
+mod direct_io;
 mod error;
 mod foreign;
 mod import;
@@ -40,7 +42,6 @@ mod manifest;
 mod options;
 mod prepared;
 mod qcow2;
-#[cfg(unix)]
 mod qcow2_writer;
 #[cfg_attr(not(target_os = "linux"), path = "no_sandbox.rs")]
 mod sandbox;
@@ -48,12 +49,13 @@ mod unpack;
 pub mod vm;
 mod volume;
 
+#[cfg(unix)]
+pub use direct_io::AlignedBuffer;
 pub use error::ImportError;
 pub use import::prepare;
 pub use iso::is_iso_file;
 pub use local::{flatten, needs_flattening};
 pub use options::{Limits, Options, StoredFormat};
 pub use prepared::{DataDisk, Kind, PreparedImage, Requirements};
-#[cfg(unix)]
 pub use qcow2_writer::Qcow2Writer;
 pub use volume::{MappedDisk, MappedExtent, ends_with_vhd_footer, map_disk, needs_conversion};

@@ -14,6 +14,7 @@ use std::os::unix::fs::FileExt;
 use hearth_disk::durable;
 
 use crate::bytes::{SECTOR, is_zero};
+use crate::direct_io;
 
 const CLUSTER_BITS: u32 = 16;
 const CLUSTER_BYTES: u64 = 1 << CLUSTER_BITS;
@@ -112,10 +113,23 @@ impl Qcow2Writer {
     /// Fails if the range is misaligned, out of order or outside the disk, or if the file cannot be written.
     pub fn write(&mut self, offset: u64, data: &[u8]) -> io::Result<()> {
         self.advance(offset, data.len() as u64)?;
-        let first_index = offset / CLUSTER_BYTES;
-        for (index, cluster) in (first_index..).zip(data.chunks(CLUSTER_BYTES as usize)) {
-            let contents = if is_zero(cluster) { None } else { Some(cluster) };
-            self.write_cluster(index, contents)?;
+        let mut index = offset / CLUSTER_BYTES;
+        let mut remaining = data;
+        while !remaining.is_empty() {
+            // A run of clusters with data takes one write. It ends with its L2 table at the latest.
+            let entries_left = (ENTRIES_PER_CLUSTER - index % ENTRIES_PER_CLUSTER) as usize;
+            let clusters = remaining.chunks(CLUSTER_BYTES as usize).take(entries_left);
+            let run_clusters = clusters.take_while(|cluster| !is_zero(cluster)).count();
+            let step_clusters = run_clusters.max(1);
+            let (step, rest) =
+                remaining.split_at(remaining.len().min(step_clusters * CLUSTER_BYTES as usize));
+            if run_clusters == 0 {
+                self.write_zero_cluster(index)?;
+            } else {
+                self.write_clusters(index, step)?;
+            }
+            index += step_clusters as u64;
+            remaining = rest;
         }
         Ok(())
     }
@@ -129,7 +143,7 @@ impl Qcow2Writer {
         let first_index = offset / CLUSTER_BYTES;
         let end_index = self.next_disk_offset.div_ceil(CLUSTER_BYTES);
         for index in first_index..end_index {
-            self.write_cluster(index, None)?;
+            self.write_zero_cluster(index)?;
         }
         Ok(())
     }
@@ -147,22 +161,32 @@ impl Qcow2Writer {
         Ok(())
     }
 
-    /// Stores and maps the guest cluster `index`. `None` stands for a cluster of zeros.
-    fn write_cluster(&mut self, index: u64, cluster: Option<&[u8]>) -> io::Result<()> {
-        if cluster.is_none() && self.backing.is_empty() {
-            // Without a backing file, an unmapped cluster already reads as zeros.
-            return Ok(());
+    /// Stores and maps the guest clusters from `first_index` on. They must belong to one L2 table.
+    fn write_clusters(&mut self, first_index: u64, data: &[u8]) -> io::Result<()> {
+        self.close_tables_before(first_index / ENTRIES_PER_CLUSTER)?;
+        let first_offset = self.append(data)?;
+        for number in 0..(data.len() as u64).div_ceil(CLUSTER_BYTES) {
+            let file_offset = first_offset + number * CLUSTER_BYTES;
+            self.map_cluster(first_index + number, file_offset | COPIED);
         }
-        self.close_tables_before(index / ENTRIES_PER_CLUSTER)?;
-        let entry = match cluster {
-            Some(cluster) => self.append(cluster)? | COPIED,
-            None => ZERO,
-        };
+        Ok(())
+    }
+
+    fn write_zero_cluster(&mut self, index: u64) -> io::Result<()> {
+        // Without a backing file, an unmapped cluster already reads as zeros.
+        if !self.backing.is_empty() {
+            self.close_tables_before(index / ENTRIES_PER_CLUSTER)?;
+            self.map_cluster(index, ZERO);
+        }
+        Ok(())
+    }
+
+    /// Sets a guest cluster's entry in the current L2 table.
+    fn map_cluster(&mut self, index: u64, entry: u64) {
         // Skipped clusters get the entry 0, which leaves them unmapped.
         let index_in_table = (index % ENTRIES_PER_CLUSTER) as usize;
         self.l2.resize(index_in_table, 0);
         self.l2.push(entry);
-        Ok(())
     }
 
     /// Writes the tables and the header, and syncs the file.
@@ -237,7 +261,7 @@ impl Qcow2Writer {
     /// Appends whole clusters and returns their offset. The rest of the last one stays a hole.
     fn append(&mut self, bytes: &[u8]) -> io::Result<u64> {
         let offset = self.file_end;
-        self.file.write_all_at(bytes, offset)?;
+        direct_io::write_at(&self.file, bytes, offset)?;
         self.file_end += (bytes.len() as u64).next_multiple_of(CLUSTER_BYTES);
         #[cfg(target_os = "linux")]
         write_behind(&self.file, offset, self.file_end);

@@ -306,8 +306,8 @@ async fn every_entry_point_rejects_invalid_names_passphrases_and_sizes() {
 
     // The same data has different chunk ids in different namespaces.
     assert_ne!(
-        repository.key().hash(PROJECT, b"one"),
-        repository.key().hash("other", b"one")
+        repository.key().hash_key(PROJECT).chunk_id(b"one"),
+        repository.key().hash_key("other").chunk_id(b"one")
     );
 
     // An object that is too large to be read again must not replace a readable one.

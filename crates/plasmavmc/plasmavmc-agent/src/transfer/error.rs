@@ -22,6 +22,10 @@ pub(crate) enum TransferError {
     Disconnected,
     #[error("the control plane sent an invalid request")]
     Protocol,
+    #[error("cannot compress a chunk")]
+    Compress(#[source] io::Error),
+    #[error("a chunk of the backup is damaged; run `hearth backup verify`, or restore with `--skip-damaged`")]
+    Decompress(#[source] io::Error),
     #[error(transparent)]
     Vm(#[from] VmError),
     #[error("cannot write `{path}`")]

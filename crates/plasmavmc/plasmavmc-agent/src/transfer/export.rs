@@ -3,15 +3,15 @@
 //! State files hold UEFI variables and TPM state. A VM's disks are read under a lease from the VM's task, and
 //! the lease's *grant* describes them.
 
-use plasmavmc_client::agent::transfer_extent::Content;
 use plasmavmc_client::agent::transfer_item::Kind;
-use plasmavmc_client::agent::{TransferExtent, TransferFrame, TransferItem, TransferReady, TransferRequest};
-use plasmavmc_hypervisor::export::{CHUNK_BYTES, Checkpoint, DiskReader, Extent};
+use plasmavmc_client::agent::{TransferFrame, TransferItem, TransferReady, TransferRequest};
+use plasmavmc_hypervisor::export::{CHUNK_BYTES, Checkpoint, DiskReader};
 use plasmavmc_hypervisor::kvm::state_files;
 use tonic::Streaming;
 
 use super::disks::{Disk, item_volume};
-use super::{Frame, Lease, Sender, TransferError, wait_for_low_space, wait_until_closed};
+use super::encoder::Encoder;
+use super::{Frame, Lease, Sender, TransferError, wait_for_low_space};
 use crate::disks::root_disk;
 use crate::guest::Consistency;
 use crate::node::Node;
@@ -40,6 +40,7 @@ pub(super) async fn serve(
     sender: &Sender,
     inbound: &mut Streaming<TransferFrame>,
 ) -> Result<(), TransferError> {
+    let sender = &Encoder::new(request, sender)?;
     let work = async {
         if let Some(volume) = &request.volume {
             let disk = Disk::of_volume(node, volume).await?;
@@ -62,7 +63,7 @@ pub(super) async fn serve(
     };
     tokio::select! {
         outcome = work => outcome,
-        error = wait_until_closed(inbound) => Err(error),
+        error = sender.receive_answers(inbound) => Err(error),
     }
 }
 
@@ -70,7 +71,7 @@ async fn export_vm(
     node: &Node,
     request: &TransferRequest,
     lease: &Lease,
-    sender: &Sender,
+    sender: &Encoder,
 ) -> Result<(), TransferError> {
     let grant = &lease.grant;
     // Only an export of the whole VM, which lists no items, includes the UEFI and TPM state files.
@@ -133,7 +134,7 @@ async fn export_vm(
 impl ExportContents {
     /// Sends the list of items, and then their contents: first the disks, then the state files. An extent
     /// refers to its item by the index in that list.
-    async fn send(mut self, node: &Node, sender: &Sender) -> Result<(), TransferError> {
+    async fn send(mut self, node: &Node, sender: &Encoder) -> Result<(), TransferError> {
         for (item, reader) in self.items.iter_mut().zip(&self.readers) {
             item.size_bytes = reader.size_bytes();
             item.incremental = reader.is_incremental();
@@ -148,35 +149,17 @@ impl ExportContents {
             items: self.items.clone(),
             running: self.running,
             frozen: self.frozen,
+            ..TransferReady::default()
         };
         sender.send(Frame::Ready(ready)).await?;
 
-        let send_extent = |item_index, offset, content| {
-            let content = Some(content);
-            sender.send(Frame::Extent(TransferExtent {
-                item: item_index,
-                offset,
-                content,
-            }))
-        };
         let mut item_index = 0;
         for reader in &mut self.readers {
-            while let Some((offset, source_extent)) = reader.next().await? {
-                let content = match source_extent {
-                    Extent::Data(data) => Content::Data(data),
-                    Extent::Zero(length) => Content::ZeroBytes(length),
-                    Extent::Unchanged(length) => Content::UnchangedBytes(length),
-                };
-                send_extent(item_index, offset, content).await?;
-                node.fail_points.reach("agent.export.sent").await;
-            }
+            sender.send_disk(node, item_index, reader).await?;
             item_index += 1;
         }
-        // A state file fits into one chunk.
         for (_, bytes) in std::mem::take(&mut self.state) {
-            if !bytes.is_empty() {
-                send_extent(item_index, 0, Content::Data(bytes)).await?;
-            }
+            sender.send_state_file(item_index, bytes).await?;
             item_index += 1;
         }
         Ok(())

@@ -6,7 +6,6 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
-use plasmavmc_client::agent::transfer_extent::Content;
 use plasmavmc_client::agent::transfer_item::Kind;
 use plasmavmc_client::agent::{TransferFrame, TransferItem, TransferReady, TransferRequest};
 use plasmavmc_core::MAX_DISK_BYTES;
@@ -16,7 +15,7 @@ use tonic::Streaming;
 
 use super::disks::{Disk, item_volume};
 use super::staging::{Destination, Staging, staged_path};
-use super::{Frame, Lease, LeaseGrant, Sender, TransferError, receive, wait_for_low_space};
+use super::{Frame, Lease, LeaseGrant, Sender, TransferError, blocking, decoder, wait_for_low_space};
 use crate::node::Node;
 
 /// The destination of one item's extents: a staged qcow2 file, or an in-memory state file.
@@ -84,12 +83,16 @@ async fn import(
     inbound: &mut Streaming<TransferFrame>,
 ) -> Result<(), TransferError> {
     let targets = create_targets(node, disks, grant, items)?;
-    sender.send(Frame::Ready(TransferReady::default())).await?;
+    let ready = TransferReady {
+        accepts_chunks: true,
+        ..TransferReady::default()
+    };
+    sender.send(Frame::Ready(ready)).await?;
     let directories = disks
         .iter()
         .filter_map(|disk| disk.path().parent().map(Path::to_owned));
     let targets = tokio::select! {
-        targets = receive_extents(node, targets, inbound) => targets?,
+        targets = receive_extents(node, items, targets, inbound) => targets?,
         error = wait_for_low_space(node, directories.collect()) => return Err(error),
     };
 
@@ -131,39 +134,28 @@ fn create_targets(
 /// Writes the received extents to their targets until the server sends `Commit`.
 async fn receive_extents(
     node: &Node,
+    items: &[TransferItem],
     mut targets: Vec<Target>,
     inbound: &mut Streaming<TransferFrame>,
 ) -> Result<Vec<Target>, TransferError> {
-    loop {
-        let extent = match receive(inbound).await? {
-            Frame::Commit(_) => return Ok(targets),
-            Frame::Extent(extent) => extent,
-            _ => return Err(TransferError::Protocol),
-        };
-        let Some(Content::Data(data)) = extent.content else {
-            return Err(TransferError::Protocol);
-        };
-        // The blocking thread must own the targets, so it takes them and hands them back.
-        let write_result = blocking(move || {
-            let target = targets
-                .get_mut(extent.item as usize)
-                .ok_or(TransferError::Protocol)?;
-            target.write(extent.offset, &data)?;
-            Ok::<_, TransferError>(targets)
-        });
-        targets = write_result.await?;
-        node.fail_points.reach("agent.import.written").await;
-    }
-}
-
-/// Runs `work` on the blocking thread pool and propagates its panics.
-pub(super) async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
-    match tokio::task::spawn_blocking(work).await {
-        Ok(value) => value,
-        Err(error) if error.is_panic() => std::panic::resume_unwind(error.into_panic()),
-        // The runtime is shutting down and is about to drop this task.
-        Err(_) => std::future::pending().await,
-    }
+    let (decoder, mut extents) = decoder::pipeline();
+    let write = async {
+        while let Some(extent) = extents.next().await? {
+            // The blocking thread must own the targets, so it takes them and hands them back.
+            let (returned_targets, extent) = blocking(move || {
+                let target = targets.get_mut(extent.item).ok_or(TransferError::Protocol)?;
+                target.write(extent.offset, extent.data())?;
+                Ok::<_, TransferError>((targets, extent))
+            })
+            .await?;
+            targets = returned_targets;
+            extents.recycle(extent);
+            node.fail_points.reach("agent.import.written").await;
+        }
+        Ok(targets)
+    };
+    let ((), targets) = tokio::try_join!(decoder.run(items, inbound), write)?;
+    Ok(targets)
 }
 
 impl Target {

@@ -4,7 +4,9 @@
 //! which revokes the lease when the VM needs the disks. A detached volume is protected by an ordinary volume
 //! claim instead.
 
+mod decoder;
 mod disks;
+mod encoder;
 mod error;
 mod export;
 #[cfg(test)]
@@ -26,6 +28,7 @@ use plasmavmc_client::agent::transfer_frame::Kind as Frame;
 use plasmavmc_client::agent::{TransferFailure, TransferFrame, TransferRequest};
 use plasmavmc_hypervisor::MachineId;
 use tokio::sync::mpsc;
+use tokio::task::JoinError;
 use tokio::time::{sleep, timeout};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Streaming;
@@ -54,7 +57,7 @@ const MIN_FREE_BYTES: u64 = plasmavmc_hypervisor::space::RESERVE_BYTES;
 const SPACE_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The sending half of the connection.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 struct Sender(mpsc::Sender<TransferFrame>);
 
 impl Sender {
@@ -79,6 +82,21 @@ async fn receive(inbound: &mut Streaming<TransferFrame>) -> Result<Frame, Transf
     match timeout(IDLE_TIMEOUT, inbound.message()).await {
         Ok(Ok(Some(frame))) => frame.kind.ok_or(TransferError::Protocol),
         _ => Err(TransferError::Disconnected),
+    }
+}
+
+/// Runs `work` on the blocking thread pool and propagates its panics.
+async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
+    task_output(tokio::task::spawn_blocking(work).await).await
+}
+
+/// Returns the output of a task that has ended, and propagates its panics.
+async fn task_output<T>(result: Result<T, JoinError>) -> T {
+    match result {
+        Ok(value) => value,
+        Err(error) if error.is_panic() => std::panic::resume_unwind(error.into_panic()),
+        // The runtime is shutting down and is about to drop this task.
+        Err(_) => std::future::pending().await,
     }
 }
 

@@ -12,8 +12,7 @@ use plasmavmc_hypervisor::export::{Checkpoint, DiskReader, Extent};
 use plasmavmc_image::Qcow2Writer;
 use sha2::{Digest, Sha256};
 
-use super::import::blocking;
-use super::{Lease, TransferError, staging, wait_for_low_space};
+use super::{Lease, TransferError, blocking, staging, wait_for_low_space};
 use crate::node::Node;
 
 /// Granularity of the dirty bitmap; equal to the cluster size of the qcow2 file.

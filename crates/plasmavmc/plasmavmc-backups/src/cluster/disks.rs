@@ -6,10 +6,10 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use hearth_backup::BackupWriter;
+use hearth_backup::{BackupWriter, Uploader};
 use hearth_service::error::{ApiError, ErrorKind};
 use plasmavmc_core::Desired;
-use plasmavmc_hub::transfer::{Export, ExportOptions, Extent, Item};
+use plasmavmc_hub::transfer::{Export, ExportOptions, Item};
 use plasmavmc_store::jobs::backup::BackupTask;
 use plasmavmc_store::keys;
 use plasmavmc_store::records::{VmRecord, VolumeRecord};
@@ -24,6 +24,7 @@ use super::manifest::{item_file, volume_file};
 use super::restore;
 use super::single_vm::{VmEntry, entry_file};
 use crate::Backups;
+use crate::export_reader::{ExportReader, write_extent};
 use crate::metadata::Metadata;
 use crate::repositories::api_error;
 
@@ -81,7 +82,7 @@ async fn add_vms(
     for stored in store.list_all::<VmRecord>(keys::VMS).await? {
         let vm = stored.value;
         attempt.step(&format!("copying {}", vm_label(&vm))).await?;
-        let (vm, export) = match export_vm(app, &vm).await {
+        let (vm, export) = match export_vm(app, &vm, writer.uploader()).await {
             Ok(Some(started)) => started,
             // A VM that was deleted in the meantime is left out silently.
             Ok(None) => continue,
@@ -130,7 +131,7 @@ async fn add_remaining_volumes(
         attempt
             .step(&format!("copying {}", volume_label(&volume)))
             .await?;
-        match export_volume(app, &volume).await {
+        match export_volume(app, &volume, writer.uploader()).await {
             Ok(export) => {
                 let file_names = vec![volume_file(volume.id)];
                 if let Err(error) = copy_export(export, file_names, writer, handled_files).await {
@@ -169,7 +170,15 @@ fn retry_if_deleted(is_deleted: bool, error: ApiError) -> ApiError {
 }
 
 /// Starts an export of the VM's disks, waiting while they are busy. Returns `None` if the VM was deleted.
-async fn export_vm(app: &Backups, listed_vm: &VmRecord) -> Result<Option<(VmRecord, Export)>, ApiError> {
+async fn export_vm(
+    app: &Backups,
+    listed_vm: &VmRecord,
+    backup: Uploader,
+) -> Result<Option<(VmRecord, Export)>, ApiError> {
+    let options = ExportOptions {
+        backup: Some(backup),
+        ..ExportOptions::default()
+    };
     let deadline = Instant::now() + BUSY_TIMEOUT;
     loop {
         let view = app.store().vm(listed_vm.project_id, listed_vm.id).await?;
@@ -181,7 +190,7 @@ async fn export_vm(app: &Backups, listed_vm: &VmRecord) -> Result<Option<(VmReco
         if !view.node_alive {
             return Err(precondition(format!("node {} is down", vm.placement.node)));
         }
-        match app.hub().export_vm(&vm, ExportOptions::default()).await {
+        match app.hub().export_vm(&vm, options.clone()).await {
             Err(error) if error.kind == ErrorKind::Unavailable && Instant::now() < deadline => {
                 sleep(BUSY_POLL_INTERVAL).await
             }
@@ -191,15 +200,16 @@ async fn export_vm(app: &Backups, listed_vm: &VmRecord) -> Result<Option<(VmReco
     }
 }
 
-async fn export_volume(app: &Backups, volume: &VolumeRecord) -> Result<Export, ApiError> {
+async fn export_volume(app: &Backups, volume: &VolumeRecord, backup: Uploader) -> Result<Export, ApiError> {
     if restore::is_pending(app.store(), *volume.id.as_uuid()).await? {
         return Err(precondition("its data has not been restored yet"));
     }
     match open_volume(app, volume).await? {
-        (volume, Opener::Node(node)) => app.hub().export_volume(&volume, &node).await,
+        (volume, Opener::Node(node)) => app.hub().export_volume(&volume, &node, Some(backup)).await,
         (volume, Opener::Vm(vm)) => {
             let options = ExportOptions {
                 only: Some(Item::Volume(volume.id)),
+                backup: Some(backup),
                 ..ExportOptions::default()
             };
             app.hub().export_vm(&vm, options).await
@@ -210,41 +220,28 @@ async fn export_volume(app: &Backups, volume: &VolumeRecord) -> Result<Export, A
 /// Stores each item (disk or state file) of an export under its name in `file_names`. Skips a file that is
 /// already in the backup, as when a volume moved from another VM during the backup.
 async fn copy_export(
-    mut export: Export,
+    export: Export,
     file_names: Vec<String>,
     writer: &mut BackupWriter,
     handled_files: &mut BTreeSet<String>,
 ) -> Result<(), ApiError> {
-    // The export is one stream with the extents of all items in order. This is the first unprocessed extent.
-    let mut next = export.next().await?;
-    for (index, (name, item)) in file_names.into_iter().zip(export.items.clone()).enumerate() {
+    let items = export.items.clone();
+    let mut reader = ExportReader::new(export).await?;
+    for (index, (name, item)) in file_names.into_iter().zip(items).enumerate() {
         let is_new = handled_files.insert(name.clone());
-        let mut file = if is_new {
-            let base_file = None;
-            Some(
-                writer
-                    .file(&name, item.size_bytes, base_file)
-                    .await
-                    .map_err(api_error)?,
-            )
-        } else {
-            None
-        };
-
-        // The extents of a skipped file must be consumed too. Ranges that are not written read as zeroes.
-        while let Some((item_index, offset, extent)) = &next
-            && *item_index == index
-        {
-            if let Some(file) = &mut file
-                && let Extent::Data(data) = extent
-            {
-                file.write(*offset, data).await.map_err(api_error)?;
-            }
-            next = export.next().await?;
+        if !is_new {
+            reader.skip_item(index).await?;
+            continue;
         }
-        if let Some(file) = file {
-            file.finish().await.map_err(api_error)?;
+        let base_file = None;
+        let mut file = writer
+            .file(&name, item.size_bytes, base_file)
+            .await
+            .map_err(api_error)?;
+        while let Some((offset, extent)) = reader.next_extent(index).await? {
+            write_extent(&mut file, offset, extent).await?;
         }
+        file.finish().await.map_err(api_error)?;
     }
-    Ok(())
+    reader.finish()
 }

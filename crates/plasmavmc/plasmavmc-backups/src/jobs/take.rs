@@ -21,6 +21,7 @@ use uuid::Uuid;
 
 use super::context::Job;
 use super::verify;
+use crate::export_reader::{ExportReader, write_extent};
 use crate::metadata::{Metadata, file_name};
 use crate::repositories::api_error;
 use crate::retention::{self, Candidate, RestoreHold};
@@ -226,12 +227,13 @@ async fn write_vm(
     let options = ExportOptions {
         checkpoint: Some(checkpoint),
         excluded: excluded.clone(),
+        backup: Some(writer.uploader()),
         ..ExportOptions::default()
     };
-    let mut export = job.app.hub().export_vm(&vm, options).await?;
+    let export = job.app.hub().export_vm(&vm, options).await?;
     metadata.record_export(&export);
     let base_backup = base.as_ref().map(|(backup, _)| backup);
-    metadata.read_bytes = copy_export(job, &vm, &excluded, &mut export, writer, base_backup).await?;
+    metadata.read_bytes = copy_export(job, &vm, &excluded, export, writer, base_backup).await?;
     Ok(metadata)
 }
 
@@ -241,7 +243,7 @@ async fn copy_export(
     job: &Job,
     vm: &VmRecord,
     excluded: &[VolumeId],
-    export: &mut Export,
+    export: Export,
     writer: &mut BackupWriter,
     base: Option<&Manifest>,
 ) -> Result<u64, ApiError> {
@@ -249,14 +251,11 @@ async fn copy_export(
     let total_bytes = items.iter().map(|item| item.size_bytes).sum();
     let mut done_bytes = 0;
     let mut read_bytes = 0;
-    // The export is one stream of extents, ordered by item. `next` looks ahead to find each item's end.
-    let mut next = export.next().await?;
+    let mut reader = ExportReader::new(export).await?;
     for (index, item) in items.iter().enumerate() {
         if matches!(&item.item, Item::Volume(id) if excluded.contains(id)) {
-            // An older agent exports excluded volumes too. Discard their extents.
-            while next.as_ref().is_some_and(|(item_index, ..)| *item_index == index) {
-                next = export.next().await?;
-            }
+            // An older agent exports excluded volumes too.
+            reader.skip_item(index).await?;
             continue;
         }
 
@@ -275,28 +274,18 @@ async fn copy_export(
             .file(&name, item.size_bytes, base_file)
             .await
             .map_err(api_error)?;
-        while let Some((item_index, offset, extent)) = &next
-            && *item_index == index
-        {
-            match extent {
-                Extent::Data(data) => {
-                    read_bytes += data.len() as u64;
-                    file.write(*offset, data).await.map_err(api_error)?;
-                }
-                Extent::Zero(length) => file.zero(*offset, *length).await.map_err(api_error)?,
-                // A range that is not written keeps the contents of `base_file`.
-                Extent::Unchanged(_) => {}
+        while let Some((offset, extent)) = reader.next_extent(index).await? {
+            if matches!(extent, Extent::Chunk(..) | Extent::Data(_)) {
+                read_bytes += extent.len();
             }
-            job.progress("copying", done_bytes + *offset, total_bytes).await;
-            next = export.next().await?;
+            write_extent(&mut file, offset, extent).await?;
+            job.progress("copying", done_bytes + offset, total_bytes).await;
         }
         file.finish().await.map_err(api_error)?;
         done_bytes += item.size_bytes;
     }
-    match next {
-        None => Ok(read_bytes),
-        Some(_) => Err(precondition("the node sent the VM's disks out of order")),
-    }
+    reader.finish()?;
+    Ok(read_bytes)
 }
 
 /// Deletes the expired backups that the same schedule took of this VM or database, except those that a job is

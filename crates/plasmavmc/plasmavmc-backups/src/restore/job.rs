@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use futures::{StreamExt, TryStreamExt};
+use futures::TryStreamExt;
 use hearth_backup::{Manifest, Repository, Salvaged};
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_text::format::rounded_size;
@@ -302,25 +302,31 @@ async fn import(
     let vm = job.vm().await?.record.value;
     let mut import = job.app.hub().import_vm(&vm, &items).await?;
     for (index, file) in files.iter().enumerate() {
-        let mut parts = if task.skip_damaged {
-            repository.salvage(backup, &file.name).await.map_err(api_error)?
+        let report_progress = |offset| job.progress("restoring", done_bytes + offset, total_bytes);
+        if task.skip_damaged {
+            // The server checks each chunk in full, because it must know which ones to leave out.
+            let mut parts = repository.salvage(backup, &file.name).await.map_err(api_error)?;
+            while let Some(part) = parts.try_next().await.map_err(api_error)? {
+                match part {
+                    Salvaged::Data(offset, data) => {
+                        import.write(index, offset, data).await?;
+                        report_progress(offset).await;
+                    }
+                    Salvaged::Lost(range) if is_overwrite && range == (0..file.size_bytes) => {
+                        let message = format!("nothing is left of `{}` in the backup", file.name);
+                        return Err(precondition(message).hint("restore the other disks under another name"));
+                    }
+                    Salvaged::Lost(range) => losses.add_range(&file.name, range),
+                }
+            }
         } else {
-            let chunks = repository.read(backup, &file.name).await.map_err(api_error)?;
-            chunks
-                .map_ok(|(offset, data)| Salvaged::Data(offset, data))
-                .boxed()
-        };
-        while let Some(part) = parts.next().await {
-            match part.map_err(api_error)? {
-                Salvaged::Data(offset, data) => {
-                    import.write(index, offset, data).await?;
-                    job.progress("restoring", done_bytes + offset, total_bytes).await;
-                }
-                Salvaged::Lost(range) if is_overwrite && range == (0..file.size_bytes) => {
-                    let message = format!("nothing is left of `{}` in the backup", file.name);
-                    return Err(precondition(message).hint("restore the other disks under another name"));
-                }
-                Salvaged::Lost(range) => losses.add_range(&file.name, range),
+            let mut chunks = repository
+                .read_compressed(backup, &file.name)
+                .await
+                .map_err(api_error)?;
+            while let Some((offset, compressed)) = chunks.try_next().await.map_err(api_error)? {
+                import.write_chunk(index, offset, compressed).await?;
+                report_progress(offset).await;
             }
         }
         done_bytes += file.size_bytes;

@@ -3,12 +3,15 @@
 //! An *item* is one disk or firmware state file.
 
 use bytes::Bytes;
+use hearth_backup::codec::MAX_COMPRESSED_BYTES;
+use hearth_backup::{EncodedChunk, Uploader};
 use hearth_service::error::ApiError;
 use hearth_types::{Name, VolumeId};
 use plasmavmc_client::agent::transfer_extent::Content;
-use plasmavmc_client::agent::{TransferCheckpoint, TransferExtent, TransferRequest};
+use plasmavmc_client::agent::{TransferCheckpoint, TransferChunk, TransferExtent, TransferRequest};
 use plasmavmc_store::records::{VmRecord, VolumeRecord};
 
+use super::queries::QueryResponder;
 use super::{CHUNK_BYTES, Connection, Frame, Item, ItemInfo, vm_request, volume_request};
 use crate::Hub;
 
@@ -32,6 +35,9 @@ pub struct ExportOptions {
     pub only: Option<Item>,
     /// Data volumes that the caller does not need. An older agent exports them anyway.
     pub excluded: Vec<VolumeId>,
+    /// The backup that will store the export. Data then arrives as [`Extent::Chunk`], except from an older
+    /// agent.
+    pub backup: Option<Uploader>,
 }
 
 /// A range of an item. It starts at a multiple of [`CHUNK_BYTES`].
@@ -39,6 +45,8 @@ pub struct ExportOptions {
 pub enum Extent {
     /// One chunk of data. Only the last chunk of an item can be shorter than [`CHUNK_BYTES`].
     Data(Bytes),
+    /// One chunk of data of this length, which the agent has hashed and compressed.
+    Chunk(u64, EncodedChunk),
     /// This many zero bytes.
     Zero(u64),
     /// This many bytes that have not changed since [`Checkpoint::since`].
@@ -50,7 +58,7 @@ impl Extent {
     pub fn len(&self) -> u64 {
         match self {
             Self::Data(data) => data.len() as u64,
-            Self::Zero(length) | Self::Unchanged(length) => *length,
+            Self::Chunk(length, _) | Self::Zero(length) | Self::Unchanged(length) => *length,
         }
     }
 }
@@ -63,6 +71,8 @@ pub struct Export {
     /// Whether the guest agent had frozen the file systems when the export started.
     pub frozen: bool,
     connection: Connection,
+    /// Set if the export is for a backup.
+    responder: Option<QueryResponder>,
     /// Where the next extent must start.
     position: Position,
 }
@@ -87,17 +97,30 @@ impl Hub {
             }),
             ..vm_request(vm)?
         };
-        Export::open(self, &vm.placement.node, request).await
+        Export::open(self, &vm.placement.node, request, options.backup).await
     }
 
-    /// Starts an export of a detached volume on a node that can open it.
-    pub async fn export_volume(&self, volume: &VolumeRecord, node: &Name) -> Result<Export, ApiError> {
-        Export::open(self, node, volume_request(volume)).await
+    /// Starts an export of a detached volume on a node that can open it. `backup` is as in [`ExportOptions`].
+    pub async fn export_volume(
+        &self,
+        volume: &VolumeRecord,
+        node: &Name,
+        backup: Option<Uploader>,
+    ) -> Result<Export, ApiError> {
+        Export::open(self, node, volume_request(volume), backup).await
     }
 }
 
 impl Export {
-    async fn open(hub: &Hub, node: &Name, request: TransferRequest) -> Result<Self, ApiError> {
+    async fn open(
+        hub: &Hub,
+        node: &Name,
+        mut request: TransferRequest,
+        backup: Option<Uploader>,
+    ) -> Result<Self, ApiError> {
+        if let Some(uploader) = &backup {
+            request.hash_key = uploader.hash_key().0.to_vec();
+        }
         let (connection, ready) = Connection::open(hub, node, Frame::Export(request)).await?;
         let items: Option<Vec<_>> = ready.items.into_iter().map(ItemInfo::from_wire).collect();
         let items = match items {
@@ -109,6 +132,7 @@ impl Export {
             running: ready.running,
             frozen: ready.frozen,
             connection,
+            responder: backup.map(QueryResponder::new),
             position: Position::default(),
         })
     }
@@ -130,13 +154,15 @@ impl Export {
             self.position.offset = 0;
         }
         let Position { index, offset } = self.position;
-        let frame = self.connection.receive().await?;
+        let frame = self.receive().await?;
         // The agent must send extents while an item remains, and `Done` after the last item.
         let current_item = self.items.get(index);
         match (frame, current_item) {
             (Frame::Done(_), None) => Ok(None),
             (Frame::Extent(wire), Some(item)) => {
+                let is_for_backup = self.responder.is_some();
                 let (extent, length) = validate_extent(wire, self.position, item)
+                    .filter(|(extent, _)| is_for_backup || !matches!(extent, Extent::Chunk(..)))
                     .ok_or_else(|| self.connection.protocol_error("an extent does not fit the disk"))?;
                 self.position.offset += length;
                 Ok(Some((index, offset, extent)))
@@ -146,6 +172,28 @@ impl Export {
                 .protocol_error("the extents do not cover the disks")),
         }
     }
+
+    /// Returns the next frame, and answers the queries that come before it.
+    async fn receive(&mut self) -> Result<Frame, ApiError> {
+        loop {
+            match (self.connection.receive().await?, &mut self.responder) {
+                (Frame::Query(query), Some(responder)) => responder
+                    .respond(&query, self.connection.pipe.to_agent.clone())
+                    .map_err(|reason| self.connection.protocol_error(reason))?,
+                (frame, _) => return Ok(frame),
+            }
+        }
+    }
+}
+
+fn validate_chunk(wire: TransferChunk) -> Option<EncodedChunk> {
+    if wire.compressed.len() > MAX_COMPRESSED_BYTES {
+        return None;
+    }
+    Some(EncodedChunk {
+        id: wire.id.try_into().ok()?,
+        compressed: Some(wire.compressed).filter(|compressed| !compressed.is_empty()),
+    })
 }
 
 /// Returns the extent and its length if it starts at `position`, lies within the item, and ends at a chunk
@@ -155,6 +203,10 @@ fn validate_extent(wire: TransferExtent, position: Position, item: &ItemInfo) ->
     let (length, extent) = match wire.content? {
         Content::Data(data) if data.len() as u64 <= CHUNK_BYTES => {
             (data.len() as u64, Extent::Data(data.into()))
+        }
+        Content::Chunk(chunk) => {
+            let length = remaining.min(CHUNK_BYTES);
+            (length, Extent::Chunk(length, validate_chunk(chunk)?))
         }
         Content::ZeroBytes(length) => (length, Extent::Zero(length)),
         Content::UnchangedBytes(length) if item.incremental => (length, Extent::Unchanged(length)),
@@ -226,5 +278,16 @@ mod tests {
             Some(CHUNK_BYTES)
         );
         assert_eq!(accepted_length(1, CHUNK_BYTES, Content::Data(rest_of_disk)), None);
+
+        let encoded = |id_bytes, compressed_bytes| {
+            Content::Chunk(TransferChunk {
+                id: vec![1; id_bytes],
+                compressed: vec![1; compressed_bytes],
+            })
+        };
+        assert_eq!(accepted_length(1, CHUNK_BYTES, encoded(32, 0)), Some(CHUNK_BYTES));
+        assert_eq!(accepted_length(1, CHUNK_BYTES, encoded(31, 0)), None);
+        let oversized = encoded(32, MAX_COMPRESSED_BYTES + 1);
+        assert_eq!(accepted_length(1, CHUNK_BYTES, oversized), None);
     }
 }

@@ -1,10 +1,10 @@
 //! Replaces the contents of disks atomically: the commit replaces either all of them or none.
 
 use bytes::Bytes;
-use hearth_service::error::ApiError;
+use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::Name;
 use plasmavmc_client::agent::transfer_extent::Content;
-use plasmavmc_client::agent::{TransferExtent, TransferRequest};
+use plasmavmc_client::agent::{TransferChunk, TransferExtent, TransferRequest};
 use plasmavmc_store::records::{VmRecord, VolumeRecord};
 
 use super::{Connection, Frame, Item, vm_request, volume_request};
@@ -13,6 +13,8 @@ use crate::Hub;
 /// An import in progress. The agent stages the written data, and nothing changes before [`Import::commit`].
 pub struct Import {
     connection: Connection,
+    accepts_chunks: bool,
+    item_sizes: Vec<u64>,
 }
 
 impl Hub {
@@ -39,17 +41,48 @@ impl Hub {
 
 impl Import {
     async fn open(hub: &Hub, node: &Name, request: TransferRequest) -> Result<Self, ApiError> {
-        let (connection, _) = Connection::open(hub, node, Frame::Import(request)).await?;
-        Ok(Self { connection })
+        let item_sizes = request.items.iter().map(|item| item.size_bytes).collect();
+        let (connection, ready) = Connection::open(hub, node, Frame::Import(request)).await?;
+        Ok(Self {
+            connection,
+            accepts_chunks: ready.accepts_chunks,
+            item_sizes,
+        })
     }
 
     /// Writes at most 4 MiB to an item. An item's offsets must ascend and be multiples of 64 KiB. Skipped
     /// ranges read as zeros.
     pub async fn write(&mut self, index: usize, offset: u64, data: Bytes) -> Result<(), ApiError> {
+        self.send_extent(index, offset, Content::Data(data.into())).await
+    }
+
+    /// Like [`Self::write`], for a compressed chunk of a backup.
+    pub async fn write_chunk(
+        &mut self,
+        index: usize,
+        offset: u64,
+        compressed: Vec<u8>,
+    ) -> Result<(), ApiError> {
+        let content = if self.accepts_chunks {
+            Content::Chunk(TransferChunk {
+                id: Vec::new(),
+                compressed,
+            })
+        } else {
+            let mut data = decompress_for_older_agent(compressed).await?;
+            // An item's last chunk is padded with zeroes.
+            let item_size = self.item_sizes.get(index).copied().unwrap_or(0);
+            data.truncate(usize::try_from(item_size.saturating_sub(offset)).unwrap_or(usize::MAX));
+            Content::Data(data)
+        };
+        self.send_extent(index, offset, content).await
+    }
+
+    async fn send_extent(&mut self, index: usize, offset: u64, content: Content) -> Result<(), ApiError> {
         let extent = TransferExtent {
             item: u32::try_from(index).unwrap_or(u32::MAX),
             offset,
-            content: Some(Content::Data(data.into())),
+            content: Some(content),
         };
         self.connection.send(Frame::Extent(extent)).await
     }
@@ -62,4 +95,18 @@ impl Import {
             _ => Err(self.connection.protocol_error("it did not confirm the commit")),
         }
     }
+}
+
+async fn decompress_for_older_agent(compressed: Vec<u8>) -> Result<Vec<u8>, ApiError> {
+    let task = tokio::task::spawn_blocking(move || hearth_backup::codec::decompress(&compressed));
+    let result = task
+        .await
+        .map_err(|error| ApiError::internal("decompressing a chunk", error))?;
+    result.map_err(|error| {
+        ApiError::new(
+            ErrorKind::DataLoss,
+            format!("a chunk of the backup is damaged: {error}"),
+        )
+        .hint("run `hearth backup verify`")
+    })
 }

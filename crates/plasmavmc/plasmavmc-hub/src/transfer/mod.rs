@@ -7,6 +7,7 @@
 
 pub mod export;
 pub mod import;
+mod queries;
 
 use std::time::Duration;
 
@@ -24,7 +25,7 @@ pub use export::{Checkpoint, Export, ExportOptions, Extent};
 pub use import::Import;
 
 /// Exported extents start at multiples of this size, and no extent carries more data than this.
-pub const CHUNK_BYTES: u64 = 4 << 20;
+pub const CHUNK_BYTES: u64 = hearth_backup::CHUNK_BYTES as u64;
 /// A transfer fails if the agent neither sends nor reads for this long. A busy agent sends heartbeats.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(180);
 

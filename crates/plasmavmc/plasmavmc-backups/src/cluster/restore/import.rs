@@ -319,10 +319,13 @@ impl Importer<'_> {
         let transfer = async {
             for (index, file) in files.iter().enumerate() {
                 let size_bytes = backup.file(file).map_or(0, |file| file.size_bytes);
-                let mut chunks = repository.read(backup, file).await.map_err(api_error)?;
+                let mut chunks = repository
+                    .read_compressed(backup, file)
+                    .await
+                    .map_err(api_error)?;
                 while let Some(chunk) = chunks.next().await {
-                    let (offset, data) = chunk.map_err(api_error)?;
-                    import.write(index, offset, data).await?;
+                    let (offset, compressed) = chunk.map_err(api_error)?;
+                    import.write_chunk(index, offset, compressed).await?;
                     self.job.progress("restoring", offset, size_bytes).await;
                 }
             }

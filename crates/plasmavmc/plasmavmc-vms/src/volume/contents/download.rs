@@ -55,7 +55,7 @@ pub async fn download(
     let transfer = begin_transfer(app, ctx, &scope, &record, TransferKind::DownloadVolume).await?;
     let open_export = async {
         match open(&scope, volume).await? {
-            (record, Opener::Node(node)) => app.hub().export_volume(&record, &node).await,
+            (record, Opener::Node(node)) => app.hub().export_volume(&record, &node, None).await,
             (record, Opener::Vm(vm)) => {
                 let options = ExportOptions {
                     only: Some(Item::Volume(record.id)),
