@@ -28,7 +28,6 @@ pub(super) fn usage(pids: &[u32]) -> Result<Usage> {
 
 /// Returns the CPU time that a process has used so far, including that of its exited children.
 pub(super) fn process_cpu_time(pid: u32) -> Result<Duration> {
-    let ticks_per_second = nix::unistd::sysconf(nix::unistd::SysconfVar::CLK_TCK)?.unwrap_or(100);
     let stat = std::fs::read_to_string(format!("/proc/{pid}/stat"))?;
     // The command name can contain spaces, so fields are counted from its closing parenthesis. The four that
     // are summed are `utime`, `stime`, `cutime` and `cstime`.
@@ -37,9 +36,23 @@ pub(super) fn process_cpu_time(pid: u32) -> Result<Duration> {
         .skip(11)
         .take(4)
         .filter_map(|text| text.parse::<f64>().ok());
-    Ok(Duration::from_secs_f64(
-        tick_counts.sum::<f64>() / ticks_per_second as f64,
-    ))
+    ticks_to_duration(tick_counts.sum())
+}
+
+/// Returns the CPU time that all processes and the kernel have used so far.
+pub(super) fn host_cpu_time() -> Result<Duration> {
+    let stat = std::fs::read_to_string("/proc/stat")?;
+    let totals = stat.lines().next().unwrap_or_default().split_whitespace();
+    let ticks: Vec<f64> = totals.filter_map(|text| text.parse().ok()).collect();
+    let [user, nice, system, _idle, _iowait, irq, softirq, ..] = ticks[..] else {
+        anyhow::bail!("cannot parse /proc/stat");
+    };
+    ticks_to_duration(user + nice + system + irq + softirq)
+}
+
+fn ticks_to_duration(ticks: f64) -> Result<Duration> {
+    let ticks_per_second = nix::unistd::sysconf(nix::unistd::SysconfVar::CLK_TCK)?.unwrap_or(100);
+    Ok(Duration::from_secs_f64(ticks / ticks_per_second as f64))
 }
 
 /// Reads the size on the line of `/proc/<pid>/<file>` that starts with `prefix`, in MiB.

@@ -2,7 +2,8 @@
 //!
 //! Both use their defaults to compress, encrypt and write to a new repository on the same disk. Both start
 //! with their input evicted from the page cache, and finish when their output is on disk. Half of the data is
-//! random and half is text, and none of it can be deduplicated.
+//! random and half is text, and none of it can be deduplicated. CPU time is that of the whole host, so it
+//! includes QEMU, the kernel's threads and the idle cluster.
 
 use std::fs::{self, File};
 use std::io::{BufWriter, Read, Write};
@@ -17,6 +18,7 @@ use serde_json::Value;
 
 use super::cli::{CleanupGuard, Hearth, NAME, Vm};
 use crate::bench::measurement::percentile;
+use crate::bench::procfs::host_cpu_time;
 
 /// Amount of data that the guest changes before each incremental backup.
 const CHANGES_MIB: [u32; 2] = [32, 256];
@@ -100,19 +102,37 @@ fn evict_page_cache(path: &Path) -> Result<()> {
     Ok(())
 }
 
-fn time_command(command: Cmd) -> Result<f64> {
-    let started_at = Instant::now();
-    command.timeout_s(3600).ok()?;
-    Ok(started_at.elapsed().as_secs_f64())
+struct Timing {
+    wall_s: f64,
+    cpu_s: f64,
 }
 
-struct ResticSeconds {
-    backup: f64,
-    restore: f64,
+/// Runs the commands one after the other.
+fn time_commands(commands: impl IntoIterator<Item = Cmd>) -> Result<Timing> {
+    let cpu_before = host_cpu_time()?;
+    let started_at = Instant::now();
+    for command in commands {
+        command.timeout_s(3600).ok()?;
+    }
+    Ok(Timing {
+        wall_s: started_at.elapsed().as_secs_f64(),
+        cpu_s: host_cpu_time()?.saturating_sub(cpu_before).as_secs_f64(),
+    })
+}
+
+fn directory_bytes(path: &Path) -> Result<f64> {
+    let output = Cmd::new("du").words("--summarize --bytes").arg(path).ok()?.stdout;
+    Ok(output.split_whitespace().next().unwrap_or_default().parse()?)
+}
+
+struct ResticResults {
+    backup: Timing,
+    restore: Timing,
+    repository_bytes: f64,
 }
 
 /// Times restic's backup and restore of the file `disk` in `directory`. The restored file stays there.
-fn measure_restic(directory: &Path) -> Result<ResticSeconds> {
+fn measure_restic(directory: &Path) -> Result<ResticResults> {
     let restic = |args| {
         Cmd::new("restic")
             .words("--repo restic --no-cache")
@@ -122,15 +142,17 @@ fn measure_restic(directory: &Path) -> Result<ResticSeconds> {
     };
     restic("init").ok()?;
     evict_page_cache(directory)?;
-    let backup = time_command(restic("backup disk"))?;
+    let backup = time_commands([restic("backup disk")])?;
     fs::remove_file(directory.join("disk"))?;
     evict_page_cache(directory)?;
-    let extract = time_command(restic("restore latest --target ."))?;
-    let flush = time_command(Cmd::new("sync").arg(directory.join("disk")))?;
+    let flush = Cmd::new("sync").arg(directory.join("disk"));
+    let restore = time_commands([restic("restore latest --target ."), flush])?;
+    let repository_bytes = directory_bytes(&directory.join("restic"))?;
     fs::remove_dir_all(directory.join("restic"))?;
-    Ok(ResticSeconds {
+    Ok(ResticResults {
         backup,
-        restore: extract + flush,
+        restore,
+        repository_bytes,
     })
 }
 
@@ -199,9 +221,9 @@ fn list_backups(hearth: Hearth<'_>) -> Result<Value> {
     hearth.json(&format!("backup list --target {NAME}"))
 }
 
-fn time_backup(hearth: Hearth<'_>, directory: &Path) -> Result<f64> {
+fn time_backup(hearth: Hearth<'_>, directory: &Path) -> Result<Timing> {
     let backup = hearth.command(&format!("backup create {NAME} --target {NAME} --wait"));
-    time_command(backup.dir(directory))
+    time_commands([backup.dir(directory)])
 }
 
 /// Times an incremental backup after each of `CHANGES_MIB`. The target must hold just the full backup.
@@ -209,7 +231,7 @@ fn measure_incremental_backups(hearth: Hearth<'_>, directory: &Path) -> Result<M
     let mut measurements = Measurements::new();
     for (earlier_increments, mib) in CHANGES_MIB.into_iter().enumerate() {
         modify_volume(hearth, mib)?;
-        let seconds = time_backup(hearth, directory)?;
+        let seconds = time_backup(hearth, directory)?.wall_s;
         measurements.push((format!("incremental backup of {mib} MiB, s"), seconds));
         let backups = list_backups(hearth)?;
         let new_backup = &backups[1 + earlier_increments];
@@ -222,7 +244,7 @@ fn measure_incremental_backups(hearth: Hearth<'_>, directory: &Path) -> Result<M
 fn measure_replication(hearth: Hearth<'_>, directory: &Path) -> Result<Measurements> {
     let time_replication = |subcommand: &str| {
         let replication = hearth.command(&format!("vm replication {subcommand} {NAME} --wait"));
-        time_command(replication.dir(directory))
+        time_commands([replication.dir(directory)]).map(|timing| timing.wall_s)
     };
     // Setting a schedule starts the first replication.
     let first_seconds = time_replication("set --every 24h")?;
@@ -234,12 +256,20 @@ fn measure_replication(hearth: Hearth<'_>, directory: &Path) -> Result<Measureme
     Ok(measurements)
 }
 
-fn compare_with_restic(label: &str, hearth_seconds: f64, restic_seconds: f64) -> Measurements {
-    let speedup = restic_seconds / hearth_seconds;
+fn compare_with_restic(label: &str, hearth: &Timing, restic: &Timing) -> Measurements {
     vec![
-        (format!("{label}, s"), hearth_seconds),
-        (format!("{label} by restic, s"), restic_seconds),
-        (format!("{label}, times restic's speed"), speedup),
+        (format!("{label}, s"), hearth.wall_s),
+        (format!("{label} by restic, s"), restic.wall_s),
+        (
+            format!("{label}, times restic's speed"),
+            restic.wall_s / hearth.wall_s,
+        ),
+        (format!("{label}, CPU s"), hearth.cpu_s),
+        (format!("{label} by restic, CPU s"), restic.cpu_s),
+        (
+            format!("{label}, times less CPU than restic"),
+            restic.cpu_s / hearth.cpu_s,
+        ),
     ]
 }
 
@@ -277,7 +307,8 @@ fn run_round(hearth: Hearth<'_>, parent: &Path, gib: u32) -> Result<Measurements
     list_backups(hearth)?;
     reset_peak_memory(hearth)?;
 
-    let full_backup_seconds = time_backup(hearth, directory)?;
+    let full_backup = time_backup(hearth, directory)?;
+    let size_ratio = directory_bytes(&directory.join("hearth"))? / restic.repository_bytes;
     let mut measurements = measure_incremental_backups(hearth, directory)?;
     let nodes = hearth.json("node list")?;
     let has_second_node = !nodes[1].is_null();
@@ -293,7 +324,7 @@ fn run_round(hearth: Hearth<'_>, parent: &Path, gib: u32) -> Result<Measurements
     evict_page_cache(directory)?;
     let backups = list_backups(hearth)?;
     let full_backup_id = backups[0]["id"].as_str().context("no backup")?;
-    let restore_seconds = time_command(command("vm restore --wait".to_owned()).arg(full_backup_id))?;
+    let restore = time_commands([command("vm restore --wait".to_owned()).arg(full_backup_id)])?;
     // Locals are dropped in reverse order, so the restored VM is deleted before its volume.
     let _delete_restored_volume_on_drop = CleanupGuard::volume(hearth);
     let _delete_restored_vm_on_drop = Vm {
@@ -301,12 +332,9 @@ fn run_round(hearth: Hearth<'_>, parent: &Path, gib: u32) -> Result<Measurements
         view: Value::Null,
     };
 
-    measurements.extend(compare_with_restic(
-        "full backup",
-        full_backup_seconds,
-        restic.backup,
-    ));
-    measurements.extend(compare_with_restic("restore", restore_seconds, restic.restore));
+    measurements.extend(compare_with_restic("full backup", &full_backup, &restic.backup));
+    measurements.push(("full backup, times restic's size".to_owned(), size_ratio));
+    measurements.extend(compare_with_restic("restore", &restore, &restic.restore));
     let peaks = take_peak_memory(hearth)?;
     measurements.push(("peak memory of the server, MiB".to_owned(), peaks.server_mib));
     measurements.push(("peak memory of the agent, MiB".to_owned(), peaks.agent_mib));
