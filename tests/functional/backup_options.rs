@@ -5,7 +5,7 @@
 //! uses what the previous ones left.
 //!
 //! Covers: plasmavmc-backups, hearth-backup, plasmavmc-store::backups, hearth::backup, hearth::local_backup,
-//! plasmavmc-agent::transfer, plasmavmc-hypervisor::export
+//! plasmavmc-agent::transfer, plasmavmc-hub::transfer, plasmavmc-hypervisor::export, plasmavmc-image
 
 use std::fs;
 

@@ -1,6 +1,4 @@
 //! Backups and restores send chunks compressed, and a backup sends only those that its repository lacks.
-//!
-//! Covers: hearth-backup, plasmavmc-agent::transfer, plasmavmc-hub::transfer, plasmavmc-image
 
 use std::fs;
 

@@ -7,20 +7,16 @@ use std::collections::{BTreeMap, HashMap};
 
 use serde::{Deserialize, Serialize};
 
+pub use crate::codec::{CHUNK_BYTES, ChunkId};
 use crate::crypto::KEY_BYTES;
 use crate::error::{BackupError, Result, run_blocking};
 use crate::manifest::BackupFile;
 use crate::{Repository, codec};
 
-/// Files are split into chunks at multiples of this size.
-pub const CHUNK_BYTES: usize = 4 << 20;
 /// Number of chunks that one reader or writer transfers concurrently.
 pub(crate) const PARALLEL_CHUNKS: usize = 4;
 /// Size of an index entry: the chunk's number in the file, its stored size (both big-endian), and its id.
 const ENTRY_BYTES: usize = 4 + 4 + KEY_BYTES;
-
-/// A keyed hash of a chunk's contents.
-pub type ChunkId = [u8; KEY_BYTES];
 
 /// A reference to a stored chunk. It includes the size, so that a listing is enough to detect a truncated
 /// chunk.

@@ -5,20 +5,22 @@
 
 use std::io;
 
-use hearth_seal::hmac_sha256;
+use hearth_seal::{KEY_LEN, hmac_sha256};
 use zstd::bulk::Compressor;
 
-use crate::chunk::{CHUNK_BYTES, ChunkId};
-use crate::crypto::KEY_BYTES;
-
+/// Files are split into chunks at multiples of this size.
+pub const CHUNK_BYTES: usize = 4 << 20;
 /// Level 3 takes twice the CPU time, and makes programs only 7 % smaller.
 const ZSTD_LEVEL: i32 = 1;
 /// No compressed chunk is larger than this. zstd stores incompressible blocks with a few bytes of overhead.
 pub const MAX_COMPRESSED_BYTES: usize = CHUNK_BYTES + CHUNK_BYTES / 128;
 
+/// A keyed hash of a chunk's contents.
+pub type ChunkId = [u8; KEY_LEN];
+
 /// The key of one namespace's chunk ids. It decrypts nothing.
 #[derive(Clone, Copy)]
-pub struct HashKey(pub [u8; KEY_BYTES]);
+pub struct HashKey(pub [u8; KEY_LEN]);
 
 impl std::fmt::Debug for HashKey {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
