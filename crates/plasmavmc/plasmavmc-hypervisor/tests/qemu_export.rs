@@ -6,24 +6,29 @@
 //!
 //! No guest OS runs. The test writes to the volume's device through the monitor.
 
-use std::path::Path;
+use std::fs;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use plasmavmc_hypervisor::export::{CHUNK_BYTES, Checkpoint, DiskReader, Extent};
+use plasmavmc_hypervisor::export::{CHUNK_BYTES, Checkpoint, DiskReader, ExportDisk, Extent};
 use plasmavmc_hypervisor::kvm::layers::{self, LayeredDisk};
 use plasmavmc_hypervisor::kvm::volume_file;
 use plasmavmc_hypervisor::{
-    Accelerator, AcceleratorKind, AdoptOutcome, DiskId, DiskSpec, Hypervisor, KvmBackend, Machine, MachineId,
-    VolumeDisk,
+    Accelerator, AcceleratorKind, AdoptOutcome, DiskId, DiskSpec, Hypervisor, KvmBackend, Machine,
+    MachineSpec, VolumeDisk,
 };
+use serde_json::json;
 
 use self::Chunk::{Data, Unchanged, Zero};
 use crate::qemu_volumes::spec;
 use crate::{monitor, sweep};
 
 const CHUNK: u64 = CHUNK_BYTES as u64;
-/// How exports identify the root disk. Other disks are identified by their volume ID.
-const ROOT_DISK: Option<DiskId> = None;
+const MIB: u64 = 1 << 20;
+/// The volume has six whole chunks and a partial one, which ends within a cluster.
+const VOLUME_BYTES: u64 = 6 * CHUNK + MIB + 512;
+const VOLUME_ID: &str = "0199c2f2-7d3c-7a53-9b7e-2f6f0a4b1c2d";
 
 // The outcomes that an export is finished with.
 const COMPLETE: bool = true;
@@ -56,165 +61,305 @@ async fn chunks(reader: &mut DiskReader) -> Vec<Chunk> {
     chunks
 }
 
-async fn adopt(backend: &KvmBackend, id: &MachineId) -> Box<dyn Machine> {
-    let AdoptOutcome::Running(machine) = backend.adopt(id).await.unwrap() else {
-        panic!("the guest is gone");
-    };
-    machine
+/// A VM with a root disk and one volume, which is in a pool of its own.
+struct Fixture {
+    backend: KvmBackend,
+    spec: MachineSpec,
+    volume: LayeredDisk,
+    machine: Option<Box<dyn Machine>>,
+    _cleanup: sweep::ProcessCleanup,
+    dir: tempfile::TempDir,
 }
 
-/// Writes a letter to the start of each given chunk. The monitor accepts only one client, so the machine
-/// handle is dropped for the write and adopted again.
-async fn write(backend: &KvmBackend, machine: Box<dyn Machine>, letters: &[(u64, u8)]) -> Box<dyn Machine> {
-    let id = machine.info().id.clone();
-    drop(machine);
-    let writes = letters
-        .iter()
-        .map(|(chunk, letter)| format!("write -q -P {letter} {} 4096", chunk * CHUNK));
-    monitor::volume_io(&backend.machine_dir(&id), writes.chain(["flush".to_owned()]));
-    adopt(backend, &id).await
-}
-
-/// Exports the root disk and the volume, and returns the volume's reader. The export creates the checkpoint
-/// `name`. It is incremental if the checkpoint `since` exists, and full otherwise.
-async fn export(machine: &mut dyn Machine, volume: &DiskId, name: &str, since: &str) -> DiskReader {
-    let disks = [ROOT_DISK, Some(volume.clone())];
-    let checkpoint = Checkpoint {
+fn checkpoint(name: &str, since: &str) -> Checkpoint {
+    Checkpoint {
         granularity_bytes: CHUNK_BYTES,
         series: "target".to_owned(),
         name: name.to_owned(),
         since: Some(since.to_owned()),
-    };
-    let export = machine.export().unwrap();
-    export.prepare(&disks).await.unwrap();
-    let mut readers = export.start(&disks, Some(&checkpoint)).await.unwrap();
-    // The readers are in the order of `disks`.
-    readers.remove(1)
+    }
 }
 
-/// Ends the export. Its checkpoint is kept only if it is `complete`.
-async fn finish(machine: &mut dyn Machine, complete: bool) {
-    machine.export().unwrap().finish(complete).await.unwrap();
+impl Fixture {
+    /// Starts the VM. Returns `None` if the test must be skipped.
+    async fn new() -> Option<Self> {
+        if Command::new("qemu-system-x86_64")
+            .arg("--version")
+            .output()
+            .is_err()
+        {
+            test_env::skip("needs `qemu-system-x86_64`");
+            return None;
+        }
+        let dir = tempfile::tempdir().unwrap();
+        let accelerator = Accelerator {
+            kind: AcceleratorKind::Tcg,
+            reason: "test".to_owned(),
+        };
+        let disk = VolumeDisk {
+            id: DiskId::try_from(VOLUME_ID.to_owned()).unwrap(),
+            path: dir.path().join("pool").join(VOLUME_ID).join("disk.qcow2"),
+            rbd: None,
+            serial: None,
+        };
+        let volume = LayeredDisk {
+            volume: Some(disk.id.clone()),
+            active: disk.path.clone(),
+        };
+        volume.create_dir().unwrap();
+        volume_file::create(&disk.path, VOLUME_BYTES, None).await.unwrap();
+        let mut spec = spec("export", Path::new(""), vec![disk]);
+        spec.disk = DiskSpec::empty(CHUNK);
+        let mut fixture = Self {
+            backend: KvmBackend::new(&dir.path().join("vms"), accelerator).unwrap(),
+            spec,
+            volume,
+            machine: None,
+            _cleanup: sweep::ProcessCleanup(dir.path().to_owned()),
+            dir,
+        };
+        fixture.start().await;
+        Some(fixture)
+    }
+
+    async fn start(&mut self) {
+        self.machine = Some(self.backend.start(&self.spec).await.unwrap());
+    }
+
+    fn machine(&mut self) -> &mut dyn Machine {
+        self.machine.as_deref_mut().unwrap()
+    }
+
+    /// Passes the machine's directory to `work`. The monitor accepts only one client, so the machine handle is
+    /// dropped meanwhile and adopted again, as after a restart of the agent.
+    async fn with_monitor<T>(&mut self, work: impl FnOnce(&Path) -> T) -> T {
+        self.machine = None;
+        let result = work(&self.backend.machine_dir(&self.spec.id));
+        let AdoptOutcome::Running(machine) = self.backend.adopt(&self.spec.id).await.unwrap() else {
+            panic!("the guest is gone");
+        };
+        self.machine = Some(machine);
+        result
+    }
+
+    async fn volume_io(&mut self, commands: impl IntoIterator<Item = String>) {
+        let commands = commands.into_iter().chain(["flush".to_owned()]);
+        self.with_monitor(|dir| monitor::volume_io(dir, commands)).await;
+    }
+
+    /// Writes a letter to the start of each given chunk.
+    async fn write(&mut self, letters: &[(u64, u8)]) {
+        let write = |(chunk, letter): &(u64, u8)| format!("write -q -P {letter} {} 4096", chunk * CHUNK);
+        self.volume_io(letters.iter().map(write)).await;
+    }
+
+    /// Fills whole chunks with a letter.
+    async fn fill(&mut self, chunks: std::ops::Range<u64>, letter: u8) {
+        let write = |chunk| format!("write -q -P {letter} {} {CHUNK}", chunk * CHUNK);
+        self.volume_io(chunks.map(write)).await;
+    }
+
+    /// Exports the root disk and the volume, and returns the volume's reader.
+    async fn export_with(&mut self, checkpoint: &Checkpoint) -> DiskReader {
+        let root = self.backend.root_disk(&self.spec.id).unwrap();
+        let disks = [&root, &self.volume].map(|disk| ExportDisk {
+            volume: disk.volume.clone(),
+            scratch_dir: disk.dir().to_owned(),
+        });
+        let export = self.machine().export().unwrap();
+        export.prepare(&disks).await.unwrap();
+        let mut readers = export.start(&disks, Some(checkpoint)).await.unwrap();
+        // The readers are in the order of `disks`.
+        readers.remove(1)
+    }
+
+    /// Creates the checkpoint `name`. The export is incremental if the checkpoint `since` exists.
+    async fn export(&mut self, name: &str, since: &str) -> DiskReader {
+        self.export_with(&checkpoint(name, since)).await
+    }
+
+    /// Ends the export. Its checkpoint is kept only if it is `complete`.
+    async fn finish(&mut self, complete: bool) {
+        self.machine().export().unwrap().finish(complete).await.unwrap();
+    }
+
+    async fn open_offline(&self) -> Result<DiskReader, plasmavmc_hypervisor::HypervisorError> {
+        let graph = layers::blockdev("disk", &self.volume.active, None).unwrap();
+        DiskReader::open(graph, self.dir.path()).await
+    }
+
+    /// Returns a path to the unlinked scratch file that QEMU has open in the volume's directory.
+    fn scratch_file(&mut self) -> Option<PathBuf> {
+        let descriptors = fs::read_dir(format!("/proc/{}/fd", self.machine().info().pid)).unwrap();
+        let name = format!("{VOLUME_ID}/export.qcow2 (deleted)");
+        let mut links = descriptors.map(|entry| entry.unwrap().path());
+        links.find(|link| fs::read_link(link).is_ok_and(|file| file.ends_with(&name)))
+    }
+
+    /// Returns the number of whole chunks that the volume's scratch file holds.
+    fn saved_chunks(&mut self) -> u64 {
+        let file = self
+            .scratch_file()
+            .expect("no scratch file is in the volume's directory");
+        fs::metadata(file).unwrap().blocks() * 512 / CHUNK
+    }
 }
 
 #[tokio::test]
 async fn exports_are_point_in_time_and_incremental_only_when_safe() {
-    if Command::new("qemu-system-x86_64")
-        .arg("--version")
-        .output()
-        .is_err()
-    {
-        return test_env::skip("needs `qemu-system-x86_64`");
-    }
-    let dir = tempfile::tempdir().unwrap();
-    let _cleanup = sweep::ProcessCleanup(dir.path().to_owned());
-    let accelerator = Accelerator {
-        kind: AcceleratorKind::Tcg,
-        reason: "test".to_owned(),
+    let Some(mut vm) = Fixture::new().await else {
+        return;
     };
-    let backend = KvmBackend::new(&dir.path().join("vms"), accelerator).unwrap();
-
-    // The volume has six whole chunks and a partial one. Only chunks 1 and 3 get data at first.
-    let id = DiskId::try_from("0199c2f2-7d3c-7a53-9b7e-2f6f0a4b1c2d".to_owned()).unwrap();
-    std::fs::create_dir(dir.path().join("volume")).unwrap();
-    let disk = VolumeDisk {
-        id: id.clone(),
-        path: dir.path().join("volume/disk.qcow2"),
-        rbd: None,
-        serial: None,
-    };
-    volume_file::create(&disk.path, 6 * CHUNK + (1 << 20), None)
-        .await
-        .unwrap();
-    let mut spec = spec("export", Path::new(""), vec![disk.clone()]);
-    spec.disk = DiskSpec::empty(CHUNK);
-    let mut machine = backend.start(&spec).await.unwrap();
-    machine = write(&backend, machine, &[(1, b'a'), (3, b'b')]).await;
+    vm.write(&[(1, b'a'), (3, b'b')]).await;
 
     // The first export is full, because no checkpoint is named `unknown`. It does not show the writes that
     // follow its start.
-    let mut reader = export(&mut *machine, &id, "first", "unknown").await;
-    machine = write(&backend, machine, &[(1, b'c'), (6, b'd')]).await;
+    let mut reader = vm.export("first", "unknown").await;
+    vm.write(&[(1, b'c'), (6, b'd')]).await;
     assert_eq!(
         chunks(&mut reader).await,
         [Zero, Data('a'), Zero, Data('b'), Zero, Zero, Zero]
     );
-    finish(&mut *machine, COMPLETE).await;
+    vm.finish(COMPLETE).await;
 
     // Change tracking since `first` survives a failed export, a snapshot, a backup to a file, and the merge
     // of the snapshot's layer.
-    let _abandoned = export(&mut *machine, &id, "failed", "first").await;
-    finish(&mut *machine, INCOMPLETE).await;
-    let layered = LayeredDisk {
-        volume: Some(id.clone()),
-        active: disk.path.clone(),
-    };
-    machine
-        .layers()
-        .unwrap()
-        .freeze(std::slice::from_ref(&layered))
-        .await
-        .unwrap();
-    export_in_another_series(&mut machine, &id).await;
-    machine = write(&backend, machine, &[(4, b'e')]).await;
-    crate::qemu_merges::merge_all(&mut *machine, &layered).await;
-    let mut reader = export(&mut *machine, &id, "second", "first").await;
-    // Of the chunks with data, only chunk 3 has not changed since `first`.
+    let _abandoned = vm.export("failed", "first").await;
+    vm.finish(INCOMPLETE).await;
+    let volume = vm.volume.clone();
+    let layers = vm.machine().layers().unwrap();
+    layers.freeze(std::slice::from_ref(&volume)).await.unwrap();
+    export_in_another_series(&mut vm).await;
+    vm.write(&[(4, b'e')]).await;
+    crate::qemu_merges::merge_all(vm.machine(), &volume).await;
+    let mut reader = vm.export("second", "first").await;
     assert_eq!(
         chunks(&mut reader).await,
-        [Zero, Data('c'), Zero, Unchanged, Data('e'), Zero, Data('d')]
+        [
+            Unchanged,
+            Data('c'),
+            Unchanged,
+            Unchanged,
+            Data('e'),
+            Unchanged,
+            Data('d')
+        ]
     );
-    finish(&mut *machine, COMPLETE).await;
+    vm.finish(COMPLETE).await;
 
     // Simulate a crash of the node's agent during an export. The next agent removes the export and its
     // checkpoint, so an export that asks for the changes since that checkpoint is full.
-    let _abandoned = export(&mut *machine, &id, "orphaned", "second").await;
-    drop(machine);
-    let mut machine = adopt(&backend, &spec.id).await;
-    finish(&mut *machine, INCOMPLETE).await;
-    let mut reader = export(&mut *machine, &id, "third", "orphaned").await;
+    let _abandoned = vm.export("orphaned", "second").await;
+    vm.with_monitor(|_| ()).await;
+    vm.finish(INCOMPLETE).await;
+    let mut reader = vm.export("third", "orphaned").await;
     assert_eq!(
         chunks(&mut reader).await,
         [Zero, Data('c'), Zero, Data('b'), Data('e'), Zero, Data('d')]
     );
-    finish(&mut *machine, COMPLETE).await;
+    vm.finish(COMPLETE).await;
 
-    let scratch_dir = dir.path();
-    check_offline_export(&mut machine, &disk, scratch_dir).await;
-    backend.delete(&spec.id).await.unwrap();
+    check_offline_export(&mut vm).await;
+    vm.backend.delete(&vm.spec.id).await.unwrap();
 }
 
 /// Completes an export as a backup to a file does. Its checkpoint belongs to another *series*, so it must not
-/// affect the checkpoints that [`export`] creates.
-async fn export_in_another_series(machine: &mut Box<dyn Machine>, id: &DiskId) {
+/// affect the checkpoints that [`Fixture::export`] creates.
+async fn export_in_another_series(vm: &mut Fixture) {
     let to_file = Checkpoint {
         series: "file".to_owned(),
         name: "file".to_owned(),
         since: None,
         granularity_bytes: 64 << 10,
     };
-    let disks = [Some(id.clone())];
-    let live = machine.export().unwrap();
-    live.prepare(&disks).await.unwrap();
-    live.start(&disks, Some(&to_file)).await.unwrap();
-    live.finish(COMPLETE).await.unwrap();
+    vm.export_with(&to_file).await;
+    vm.finish(COMPLETE).await;
 }
 
 /// An offline export is refused while QEMU runs, and then locks out writers itself.
-async fn check_offline_export(machine: &mut Box<dyn Machine>, disk: &VolumeDisk, scratch_dir: &Path) {
-    let open = || DiskReader::open(layers::blockdev("disk", &disk.path, None).unwrap(), scratch_dir);
-    let error = open().await.unwrap_err().to_string();
+async fn check_offline_export(vm: &mut Fixture) {
+    let error = vm.open_offline().await.unwrap_err().to_string();
     assert!(error.contains("lock"), "{error}");
-    machine.end().await.unwrap();
-    let mut reader = open().await.unwrap();
+    vm.machine().end().await.unwrap();
+    let mut reader = vm.open_offline().await.unwrap();
     assert_eq!(
         chunks(&mut reader).await,
         [Zero, Data('c'), Zero, Data('b'), Data('e'), Zero, Data('d')]
     );
     assert!(
-        volume_file::grow(&disk.path, 8 * CHUNK).await.is_err(),
+        volume_file::grow(&vm.volume.active, 8 * CHUNK).await.is_err(),
         "the volume was resized while a reader had it open"
     );
     drop(reader);
-    volume_file::grow(&disk.path, 8 * CHUNK).await.unwrap();
+    volume_file::grow(&vm.volume.active, 8 * CHUNK).await.unwrap();
+}
+
+#[tokio::test]
+async fn only_old_data_that_is_still_to_be_read_is_saved_beside_the_disk() {
+    let Some(mut vm) = Fixture::new().await else {
+        return;
+    };
+    vm.fill(0..6, b'a').await;
+
+    // Old data is freed when it has been read, and is not saved again.
+    let mut reader = vm.export("first", "unknown").await;
+    vm.fill(0..3, b'b').await;
+    assert_eq!(vm.saved_chunks(), 3);
+    assert_eq!(chunks(&mut reader).await[..6], [Data('a'); 6]);
+    assert_eq!(vm.saved_chunks(), 0);
+    vm.fill(3..4, b'b').await;
+    assert_eq!(vm.saved_chunks(), 0);
+    vm.finish(COMPLETE).await;
+    assert_eq!(vm.scratch_file(), None);
+
+    // An incremental export saves only the four changed chunks. A clean chunk that is zeroed meanwhile
+    // still counts as unchanged.
+    let mut reader = vm.export("second", "first").await;
+    vm.fill(0..6, b'c').await;
+    vm.volume_io([format!("discard -q {} {CHUNK}", 5 * CHUNK)]).await;
+    assert_eq!(vm.saved_chunks(), 4);
+    let read = chunks(&mut reader).await;
+    assert_eq!(read[..4], [Data('b'); 4]);
+    assert_eq!(read[4..], [Unchanged; 3]);
+    vm.finish(COMPLETE).await;
+
+    // QEMU drains its disks for a pause, which a reader that has stalled must not block.
+    let mut reader = vm.export("third", "second").await;
+    reader.next().await.unwrap();
+    vm.machine().pause().await.unwrap();
+
+    // A reader whose export has ended early must not report the end of the disk.
+    vm.finish(INCOMPLETE).await;
+    let mut reader = vm.export("fourth", "second").await;
+    vm.finish(INCOMPLETE).await;
+    for _ in 0..2 {
+        reader.next().await.unwrap_err();
+    }
+    vm.backend.delete(&vm.spec.id).await.unwrap();
+}
+
+#[tokio::test]
+async fn an_export_of_the_previous_release_is_cleaned_up() {
+    let Some(mut vm) = Fixture::new().await else {
+        return;
+    };
+    vm.write(&[(1, b'a')]).await;
+    vm.with_monitor(|dir| {
+        let scratch = json!({ "driver": "null-co", "node-name": "export-0", "size": CHUNK });
+        monitor::qmp(dir, "blockdev-add", scratch);
+        let job = json!({
+            "job-id": "export-0", "device": "root", "target": "export-0", "sync": "none", "auto-dismiss": false,
+        });
+        monitor::qmp(dir, "blockdev-backup", job);
+        let address = json!({ "addr": { "type": "unix", "data": { "path": "export.sock" } } });
+        monitor::qmp(dir, "nbd-server-start", address);
+        let export = json!({ "type": "nbd", "id": "export-0", "node-name": "export-0" });
+        monitor::qmp(dir, "block-export-add", export);
+    })
+    .await;
+
+    let mut reader = vm.export("first", "unknown").await;
+    assert_eq!(chunks(&mut reader).await[..2], [Zero, Data('a')]);
+    vm.finish(COMPLETE).await;
+    vm.backend.delete(&vm.spec.id).await.unwrap();
 }

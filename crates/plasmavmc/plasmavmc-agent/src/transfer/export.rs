@@ -126,7 +126,7 @@ async fn export_vm(
         sent = contents.send(node, sender) => sent?,
         // The export saves old data before the guest overwrites it. Without free space for that, the guest's
         // writes would fail.
-        error = wait_for_low_space(node, vec![grant.root.dir().to_owned()]) => return Err(error),
+        error = wait_for_low_space(node, grant.scratch_dirs.clone()) => return Err(error),
     }
     lease.complete().await
 }

@@ -1,5 +1,7 @@
 //! The messages with which a disk export or import leases a VM's disks from the VM's task.
 
+use std::path::PathBuf;
+
 use plasmavmc_client::agent::{TransferItem, TransferRequest, VmSpec};
 use plasmavmc_hypervisor::export::{Checkpoint, DiskReader};
 use plasmavmc_hypervisor::kvm::layers::LayeredDisk;
@@ -49,6 +51,8 @@ pub(crate) struct LeaseGrant {
     pub(crate) disks: Vec<TransferItem>,
     /// The location of the root disk in the VM's directory. It is set even if the VM boots from a volume.
     pub(crate) root: LayeredDisk,
+    /// The directories in which a running guest's export keeps old data.
+    pub(crate) scratch_dirs: Vec<PathBuf>,
     pub(crate) running: bool,
     pub(crate) cancelled: CancellationToken,
     /// Never read. Dropping it closes the channel, which tells the VM's task that the lease has been

@@ -430,12 +430,11 @@ impl RunSender<'_> {
         };
         Message::Run(run).send(stream, &[]).await?;
         for (reader, disk) in std::mem::take(&mut export.readers).into_iter().zip(&disks) {
-            let vm_directories = vec![grant.root.dir().to_owned()];
             tokio::select! {
                 sent = send_disk(reader, disk.mode, stream) => sent?,
                 // A live export saves old data before the guest overwrites it. Without free space for that,
                 // the guest's writes would fail.
-                error = wait_for_low_space(self.node, vm_directories), if is_live => return Err(error),
+                error = wait_for_low_space(self.node, grant.scratch_dirs.clone()), if is_live => return Err(error),
             }
         }
         self.node.fail_points.reach("agent.replica.sent").await;

@@ -63,7 +63,8 @@ pub(crate) async fn export_to_file(
         // The request names a single disk, so there is a single reader.
         let mut readers = lease.start(Some(checkpoint)).await?;
         let reader = readers.pop().ok_or(TransferError::Cancelled)?;
-        let watched_dirs = vec![directory.clone(), lease.grant.root.dir().to_owned()];
+        let mut watched_dirs = lease.grant.scratch_dirs.clone();
+        watched_dirs.push(directory.clone());
         tokio::select! {
             copied = copy_to_qcow2(reader, &backup.since, &file, &directory) => copied?,
             error = wait_for_low_space(node, watched_dirs) => return Err(error),

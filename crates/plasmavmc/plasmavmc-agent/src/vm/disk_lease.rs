@@ -6,10 +6,13 @@
 //! The *assignment* is the control plane's desired state of the VM. Its *generation* counts changes, and its
 //! *epoch* rises when the VM changes node. A *transfer* is an export or an import.
 
+use std::path::Path;
+
 use hearth_service::tasks::chain;
 use plasmavmc_client::agent::transfer_item::Kind;
 use plasmavmc_client::agent::{Assignment, Power, TransferItem, TransferRequest, VmSpec, Volume};
 use plasmavmc_hypervisor::DiskId;
+use plasmavmc_hypervisor::export::ExportDisk;
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
@@ -257,16 +260,13 @@ impl VmTask {
         self.postpone_merges().await;
         let spec = assignment.spec.clone().unwrap_or_default();
         let items = requested_disks(request, &spec, importing);
-        // The hypervisor names a disk by its volume id, or by `None` for the root disk in the VM's directory.
         let mut disks = Vec::new();
         for item in &items {
-            let disk = match item_volume(&spec, item)? {
-                Some(volume) => Some(DiskId::try_from(volume.volume_id.clone())?),
-                None => None,
-            };
+            let disk = self.export_disk(item_volume(&spec, item)?, root.dir())?;
             if !importing {
                 // A copy of a damaged disk would displace good backups and replicas.
-                self.presence.check_undamaged(disk.as_ref().map(DiskId::as_str))?;
+                self.presence
+                    .check_undamaged(disk.volume.as_ref().map(DiskId::as_str))?;
             }
             disks.push(disk);
         }
@@ -279,6 +279,7 @@ impl VmTask {
         let (release_sender, release_receiver) = mpsc::channel(1);
         let cancelled = CancellationToken::new();
         let running = self.machine.is_some();
+        let scratch_dirs = disks.iter().map(|disk| disk.scratch_dir.clone()).collect();
         self.disk_lease.holder = Some(LeaseHolder {
             assignment,
             disks,
@@ -292,9 +293,34 @@ impl VmTask {
             spec,
             disks: items,
             root,
+            scratch_dirs,
             running,
             cancelled,
             _release_signal: release_receiver,
+        })
+    }
+
+    /// Describes `volume`, or the root disk if that is `None`, for an export of the running guest.
+    fn export_disk(&self, volume: Option<&Volume>, vm_dir: &Path) -> Result<ExportDisk, TransferError> {
+        let Some(volume) = volume else {
+            return Ok(ExportDisk {
+                volume: None,
+                scratch_dir: vm_dir.to_owned(),
+            });
+        };
+        // An RBD image has no file system to hold the scratch file. A volume whose directory has vanished or
+        // refuses writes must still be exportable, because that may be the last chance to save its data.
+        let file = self
+            .node
+            .volumes
+            .disk(volume)
+            .ok()
+            .filter(|disk| disk.rbd.is_none());
+        let volume_dir = file.as_ref().and_then(|disk| disk.path.parent());
+        let writable_dir = volume_dir.filter(|dir| tempfile::tempfile_in(dir).is_ok());
+        Ok(ExportDisk {
+            volume: Some(DiskId::try_from(volume.volume_id.clone())?),
+            scratch_dir: writable_dir.unwrap_or(vm_dir).to_owned(),
         })
     }
 

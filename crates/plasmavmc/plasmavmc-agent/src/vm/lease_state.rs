@@ -1,7 +1,7 @@
 //! Records which export or import holds the lease on a VM's disks. `disk_lease` grants and revokes it.
 
 use plasmavmc_client::agent::Assignment;
-use plasmavmc_hypervisor::DiskId;
+use plasmavmc_hypervisor::export::ExportDisk;
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
@@ -19,8 +19,8 @@ pub(super) struct DiskLeaseState {
 pub(super) struct LeaseHolder {
     /// The assignment at the time the lease was granted.
     pub(super) assignment: Assignment,
-    /// The disks to export from a running guest. `None` stands for the root disk in the VM's directory.
-    pub(super) disks: Vec<Option<DiskId>>,
+    /// The disks to export from a running guest.
+    pub(super) disks: Vec<ExportDisk>,
     pub(super) running: bool,
     pub(super) importing: bool,
     /// Whether the lease is revoked in favour of any other work on the VM.

@@ -1,7 +1,9 @@
-//! A read-only NBD client for QEMU's server: fixed newstyle negotiation, structured replies, block status.
+//! An NBD client for QEMU's server: fixed newstyle negotiation, structured replies, block status and trim.
 //!
-//! One request is in flight at a time. The protocol is specified in the NBD project's `doc/proto.md`.
+//! Several reads can be in flight. Any other request needs an idle connection. The protocol is specified in
+//! the NBD project's `doc/proto.md`.
 
+use std::collections::BTreeMap;
 use std::io;
 
 use tokio::io::{AsyncReadExt, AsyncWriteExt, BufReader};
@@ -11,6 +13,7 @@ const NBD_MAGIC: u64 = u64::from_be_bytes(*b"NBDMAGIC");
 const OPTION_MAGIC: u64 = u64::from_be_bytes(*b"IHAVEOPT");
 const OPTION_REPLY_MAGIC: u64 = 0x3_e889_0455_65a9;
 const REQUEST_MAGIC: u32 = 0x2560_9513;
+const SIMPLE_REPLY_MAGIC: u32 = 0x6744_6698;
 const STRUCTURED_REPLY_MAGIC: u32 = 0x668e_33ef;
 
 // Negotiation: the client's flag and options, and the types of the server's replies to an option.
@@ -26,11 +29,14 @@ const INFO_EXPORT: u16 = 0;
 
 // Transmission: the commands, and the flag and types of the chunks of a structured reply.
 const CMD_READ: u16 = 0;
+const CMD_TRIM: u16 = 4;
 const CMD_BLOCK_STATUS: u16 = 7;
+const NO_FLAGS: u16 = 0;
+/// Asks for a read's data in one chunk, without holes.
+const CMD_FLAG_DONT_FRAGMENT: u16 = 1 << 2;
 const REPLY_FLAG_DONE: u16 = 1;
 const REPLY_NONE: u16 = 0;
 const REPLY_DATA: u16 = 1;
-const REPLY_HOLE: u16 = 2;
 const REPLY_BLOCK_STATUS: u16 = 5;
 const REPLY_ERROR_BIT: u16 = 1 << 15;
 
@@ -50,8 +56,17 @@ pub(super) struct Descriptor {
 pub(super) struct Client {
     stream: BufReader<UnixStream>,
     pub(super) size_bytes: u64,
-    /// The server's ids of the metadata contexts, in the order in which they were requested.
-    context_ids: Vec<u32>,
+    /// The length of each read in flight, by its offset.
+    pending_reads: BTreeMap<u64, u32>,
+}
+
+/// The header of a reply, or of one chunk of a structured reply.
+struct ReplyHeader {
+    kind: u16,
+    is_last: bool,
+    /// The offset of the request, which this client uses as the cookie.
+    request_offset: u64,
+    payload_bytes: u32,
 }
 
 pub(super) fn protocol_error(detail: &str) -> io::Error {
@@ -72,27 +87,22 @@ fn length_prefixed(bytes: &[u8]) -> Vec<u8> {
     [&length.to_be_bytes(), bytes].concat()
 }
 
-/// Returns the part of `buffer` for the `length` bytes at the disk offset `offset`, or `None` if they lie
-/// outside of the buffer. `buffer` starts at the disk offset `buffer_offset`.
-fn buffer_part(buffer: &mut [u8], buffer_offset: u64, offset: u64, length: usize) -> Option<&mut [u8]> {
-    let start = usize::try_from(offset.checked_sub(buffer_offset)?).ok()?;
-    buffer.get_mut(start..)?.get_mut(..length)
-}
-
 impl Client {
-    /// Opens an export with the given metadata contexts. Fails unless the server supports all of them.
-    pub(super) async fn open(stream: UnixStream, export: &str, contexts: &[String]) -> io::Result<Self> {
+    /// Opens an export. `context` is the metadata context that [`Self::block_status`] reports.
+    pub(super) async fn open(stream: UnixStream, export: &str, context: Option<&str>) -> io::Result<Self> {
         let mut client = Self {
             stream: BufReader::new(stream),
             size_bytes: 0,
-            context_ids: Vec::new(),
+            pending_reads: BTreeMap::new(),
         };
         client.handshake().await?;
         client
             .negotiate_option(OPT_STRUCTURED_REPLY, &[], REP_ACK)
             .await?;
 
-        client.select_contexts(export, contexts).await?;
+        if let Some(context) = context {
+            client.select_context(export, context).await?;
+        }
         client.size_bytes = client.open_export(export).await?;
         Ok(client)
     }
@@ -109,24 +119,19 @@ impl Client {
         Ok(())
     }
 
-    /// Requests the metadata contexts, and stores the IDs that the server gives them.
-    async fn select_contexts(&mut self, export: &str, contexts: &[String]) -> io::Result<()> {
+    async fn select_context(&mut self, export: &str, context: &str) -> io::Result<()> {
+        let context_count = 1_u32;
         let mut request = length_prefixed(export.as_bytes());
-        request.extend(u32::try_from(contexts.len()).unwrap_or(0).to_be_bytes());
-        request.extend(contexts.iter().flat_map(|name| length_prefixed(name.as_bytes())));
+        request.extend(context_count.to_be_bytes());
+        request.extend(length_prefixed(context.as_bytes()));
         // Each reply is a 4-byte ID followed by the context's name.
         let granted = self
             .negotiate_option(OPT_SET_META_CONTEXT, &request, REP_META_CONTEXT)
             .await?;
-        for name in contexts {
-            let reply = granted
-                .iter()
-                .find(|reply| reply.get(4..) == Some(name.as_bytes()));
-            let reply = reply.ok_or_else(|| protocol_error(&format!("no metadata context `{name}`")))?;
-            let id = u32::from_be_bytes(take(&mut reply.as_slice())?);
-            self.context_ids.push(id);
+        match granted.as_slice() {
+            [reply] if reply.get(4..) == Some(context.as_bytes()) => Ok(()),
+            _ => Err(protocol_error(&format!("no metadata context `{context}`"))),
         }
-        Ok(())
     }
 
     /// Ends the negotiation, and returns the export's size in bytes.
@@ -164,7 +169,8 @@ impl Client {
                 return Err(protocol_error("unexpected option reply"));
             }
             let kind = self.stream.read_u32().await?;
-            let payload = self.read_payload().await?;
+            let payload_bytes = self.stream.read_u32().await?;
+            let payload = self.read_payload(payload_bytes).await?;
             match kind {
                 REP_ACK => return Ok(replies),
                 _ if kind == expected_kind => replies.push(payload),
@@ -177,106 +183,127 @@ impl Client {
         Err(protocol_error("too many option replies"))
     }
 
-    async fn read_payload(&mut self) -> io::Result<Vec<u8>> {
-        let length = self.stream.read_u32().await?;
+    /// Reads exactly `length` bytes into a new buffer, which is not initialized first.
+    async fn read_payload(&mut self, length: u32) -> io::Result<Vec<u8>> {
         if length > MAX_PAYLOAD_BYTES {
             return Err(protocol_error("oversized reply"));
         }
-        let mut payload = vec![0; length as usize];
-        self.stream.read_exact(&mut payload).await?;
+        let mut payload = Vec::with_capacity(length as usize);
+        let mut remainder = (&mut self.stream).take(length.into());
+        while remainder.limit() > 0 {
+            if remainder.read_buf(&mut payload).await? == 0 {
+                return Err(io::ErrorKind::UnexpectedEof.into());
+            }
+        }
         Ok(payload)
     }
 
-    async fn send_request(&mut self, command: u16, offset: u64, length: u32) -> io::Result<()> {
+    async fn send_request(&mut self, command: u16, flags: u16, offset: u64, length: u32) -> io::Result<()> {
+        let cookie = offset;
         let request = [
             &REQUEST_MAGIC.to_be_bytes()[..],
-            &[0, 0], // command flags
+            &flags.to_be_bytes(),
             &command.to_be_bytes(),
-            &[0; 8], // cookie, which a single request in flight does not need
+            &cookie.to_be_bytes(),
             &offset.to_be_bytes(),
             &length.to_be_bytes(),
         ];
         self.stream.write_all(&request.concat()).await
     }
 
-    /// Reads the header of the next reply chunk, and returns its type and whether it is the last. The caller
-    /// reads the payload.
-    async fn read_reply_header(&mut self) -> io::Result<(u16, bool)> {
-        if self.stream.read_u32().await? != STRUCTURED_REPLY_MAGIC {
-            return Err(protocol_error("not a structured reply"));
+    /// Reads the next header, and fails if it reports an error. The caller reads the payload.
+    async fn read_reply_header(&mut self) -> io::Result<ReplyHeader> {
+        match self.stream.read_u32().await? {
+            STRUCTURED_REPLY_MAGIC => self.read_structured_header().await,
+            SIMPLE_REPLY_MAGIC => self.read_simple_header().await,
+            _ => Err(protocol_error("not a reply")),
         }
+    }
+
+    async fn read_simple_header(&mut self) -> io::Result<ReplyHeader> {
+        let errno = self.stream.read_i32().await?;
+        let request_offset = self.stream.read_u64().await?;
+        if errno != 0 {
+            return Err(io::Error::from_raw_os_error(errno));
+        }
+        Ok(ReplyHeader {
+            kind: REPLY_NONE,
+            is_last: true,
+            request_offset,
+            payload_bytes: 0,
+        })
+    }
+
+    async fn read_structured_header(&mut self) -> io::Result<ReplyHeader> {
         let flags = self.stream.read_u16().await?;
         let kind = self.stream.read_u16().await?;
-        let _cookie = self.stream.read_u64().await?;
+        let request_offset = self.stream.read_u64().await?;
+        let payload_bytes = self.stream.read_u32().await?;
         // The payload of an error starts with an errno.
         if kind & REPLY_ERROR_BIT != 0 {
-            let payload = self.read_payload().await?;
-            let code = i32::from_be_bytes(take(&mut payload.as_slice())?);
-            return Err(io::Error::from_raw_os_error(code));
+            let payload = self.read_payload(payload_bytes).await?;
+            let errno = i32::from_be_bytes(take(&mut payload.as_slice())?);
+            return Err(io::Error::from_raw_os_error(errno));
         }
-        Ok((kind, flags & REPLY_FLAG_DONE != 0))
+        Ok(ReplyHeader {
+            kind,
+            is_last: flags & REPLY_FLAG_DONE != 0,
+            request_offset,
+            payload_bytes,
+        })
     }
 
-    pub(super) async fn read(&mut self, offset: u64, length: u32) -> io::Result<Vec<u8>> {
-        self.send_request(CMD_READ, offset, length).await?;
-        let mut data = vec![0; length as usize];
-        let mut received_bytes = 0;
+    /// Requests a range. [`Self::finish_read`] receives the data.
+    pub(super) async fn start_read(&mut self, offset: u64, length: u32) -> io::Result<()> {
+        self.pending_reads.insert(offset, length);
+        // Without the flag, QEMU would look for holes first. That lookup can wrongly report a hole while the
+        // guest zeroes the range.
+        self.send_request(CMD_READ, CMD_FLAG_DONT_FRAGMENT, offset, length)
+            .await
+    }
+
+    /// Returns the offset and the data of the read that the server answers next, which need not be the oldest.
+    pub(super) async fn finish_read(&mut self) -> io::Result<(u64, Vec<u8>)> {
         let mismatch_error = || protocol_error("a reply does not fit the read");
-        loop {
-            let (kind, done) = self.read_reply_header().await?;
-            let payload_bytes = self.stream.read_u32().await? as usize;
-            match (kind, payload_bytes) {
-                (REPLY_NONE, 0) => {}
-                // An 8-byte offset on the disk, followed by the data.
-                (REPLY_DATA, 8..) => {
-                    let chunk_offset = self.stream.read_u64().await?;
-                    let target = buffer_part(&mut data, offset, chunk_offset, payload_bytes - 8)
-                        .ok_or_else(mismatch_error)?;
-                    received_bytes += self.stream.read_exact(target).await?;
-                }
-                // An 8-byte offset and a 4-byte length. The buffer is already zeroed.
-                (REPLY_HOLE, 12) => {
-                    let _hole_offset = self.stream.read_u64().await?;
-                    received_bytes += self.stream.read_u32().await? as usize;
-                }
-                _ => return Err(mismatch_error()),
-            }
-            if done {
-                if received_bytes != data.len() {
-                    return Err(protocol_error("a read was answered incompletely"));
-                }
-                return Ok(data);
-            }
+        let header = self.read_reply_header().await?;
+        let offset = header.request_offset;
+        let length = self.pending_reads.remove(&offset).ok_or_else(mismatch_error)?;
+        // The payload is an 8-byte offset on the disk, followed by the data.
+        let is_whole = header.kind == REPLY_DATA && header.is_last && header.payload_bytes == 8 + length;
+        if !is_whole || self.stream.read_u64().await? != offset {
+            return Err(mismatch_error());
         }
+        Ok((offset, self.read_payload(length).await?))
     }
 
-    /// Returns the block status descriptors from `offset` on, for each context. They may cover less than
-    /// `length`.
-    pub(super) async fn block_status(
-        &mut self,
-        offset: u64,
-        length: u32,
-    ) -> io::Result<Vec<Vec<Descriptor>>> {
-        self.send_request(CMD_BLOCK_STATUS, offset, length).await?;
-        let mut by_context = vec![Vec::new(); self.context_ids.len()];
+    pub(super) async fn trim(&mut self, offset: u64, length: u32) -> io::Result<()> {
+        self.send_request(CMD_TRIM, NO_FLAGS, offset, length).await?;
+        let header = self.read_reply_header().await?;
+        if header.kind != REPLY_NONE || !header.is_last {
+            return Err(protocol_error("a reply does not fit the trim"));
+        }
+        Ok(())
+    }
+
+    /// Returns the block status descriptors from `offset` on. They may cover less than `length`.
+    pub(super) async fn block_status(&mut self, offset: u64, length: u32) -> io::Result<Vec<Descriptor>> {
+        self.send_request(CMD_BLOCK_STATUS, NO_FLAGS, offset, length)
+            .await?;
+        let mut descriptors = Vec::new();
         loop {
-            let (kind, done) = self.read_reply_header().await?;
-            let payload = self.read_payload().await?;
-            if kind == REPLY_BLOCK_STATUS {
-                // The payload is the context's ID, followed by the descriptors.
+            let header = self.read_reply_header().await?;
+            let payload = self.read_payload(header.payload_bytes).await?;
+            if header.kind == REPLY_BLOCK_STATUS {
                 let mut payload = payload.as_slice();
-                let id = u32::from_be_bytes(take(&mut payload)?);
-                let Some(index) = self.context_ids.iter().position(|context_id| *context_id == id) else {
-                    return Err(protocol_error("unknown metadata context"));
-                };
+                let _context_id: [u8; 4] = take(&mut payload)?;
                 while !payload.is_empty() {
                     let length = u32::from_be_bytes(take(&mut payload)?);
                     let flags = u32::from_be_bytes(take(&mut payload)?);
-                    by_context[index].push(Descriptor { length, flags });
+                    descriptors.push(Descriptor { length, flags });
                 }
             }
-            if done {
-                return Ok(by_context);
+            if header.is_last {
+                return Ok(descriptors);
             }
         }
     }

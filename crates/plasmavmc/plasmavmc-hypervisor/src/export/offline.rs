@@ -17,6 +17,8 @@ use crate::files::remove_file;
 /// `LISTEN_PID` must be the pid of `qemu-nbd`. That is the shell's own pid, `$$`, because the shell execs.
 const SOCKET_ACTIVATION_SCRIPT: &str = r#"LISTEN_PID=$$ LISTEN_FDS=1 exec qemu-nbd "$@" 3<&0 </dev/null"#;
 
+const DEFAULT_EXPORT: &str = "";
+
 #[derive(Debug)]
 pub(super) struct NbdServer(Child);
 
@@ -31,6 +33,47 @@ impl NbdServer {
             let _ = stderr.take(4096).read_to_string(&mut message);
         }
         message.trim().to_owned()
+    }
+
+    /// Serves the block graph `blockdev` read-only, and returns the only connection to the server.
+    fn spawn(
+        mut blockdev: Value,
+        options: &[&str],
+        directory: &Path,
+    ) -> Result<(Self, tokio::net::UnixStream), HypervisorError> {
+        blockdev["read-only"] = true.into();
+        let (listener, stream) = connected_listener(directory)?;
+        // `--pdeathsig` has the kernel kill the server when this process dies. The argument after the script
+        // is the shell's `$0`.
+        let child = Command::new("setpriv")
+            .args([
+                "--pdeathsig",
+                "KILL",
+                "sh",
+                "-c",
+                SOCKET_ACTIVATION_SCRIPT,
+                "qemu-nbd",
+            ])
+            .args(options)
+            .args(["--read-only", &format!("json:{blockdev}")])
+            .stdin(listener)
+            .stdout(Stdio::null())
+            .stderr(Stdio::piped())
+            .spawn();
+        let server = Self(child.map_err(HypervisorError::io("run", "setpriv"))?);
+        Ok((server, stream))
+    }
+
+    /// If the server has printed an error, that explains a failure better than the broken connection.
+    fn explain(&mut self, error: HypervisorError) -> HypervisorError {
+        let message = self.kill_and_read_stderr();
+        if message.is_empty() {
+            return error;
+        }
+        HypervisorError::Program {
+            program: "qemu-nbd",
+            message,
+        }
     }
 }
 
@@ -47,46 +90,12 @@ impl DiskReader {
     ///
     /// # Errors
     /// Fails if `qemu-nbd` is missing or cannot open the disk.
-    pub async fn open(mut blockdev: Value, directory: &Path) -> Result<Self, HypervisorError> {
-        blockdev["read-only"] = true.into();
-        let (listener, stream) = connected_listener(directory)?;
-        // `--pdeathsig` has the kernel kill the server when this process dies. The argument after the script
-        // is the shell's `$0`.
-        let child = Command::new("setpriv")
-            .args([
-                "--pdeathsig",
-                "KILL",
-                "sh",
-                "-c",
-                SOCKET_ACTIVATION_SCRIPT,
-                "qemu-nbd",
-            ])
-            .args(["--read-only", &format!("json:{blockdev}")])
-            .stdin(listener)
-            .stdout(Stdio::null())
-            .stderr(Stdio::piped())
-            .spawn();
-        let mut server = NbdServer(child.map_err(HypervisorError::io("run", "setpriv"))?);
-
-        let default_export = "";
-        let error = match Self::connect(stream, default_export, None).await {
-            Ok(reader) => {
-                return Ok(Self {
-                    _server: Some(server),
-                    ..reader
-                });
-            }
-            Err(error) => error,
-        };
-        // If the server has printed an error, that explains the failure better than the broken connection.
-        let message = server.kill_and_read_stderr();
-        if message.is_empty() {
-            return Err(error);
-        }
-        Err(HypervisorError::Program {
-            program: "qemu-nbd",
-            message,
-        })
+    pub async fn open(blockdev: Value, directory: &Path) -> Result<Self, HypervisorError> {
+        let (mut server, stream) = NbdServer::spawn(blockdev, &[], directory)?;
+        let connected = Self::connect(stream, DEFAULT_EXPORT).await;
+        let mut reader = connected.map_err(|error| server.explain(error))?;
+        reader.servers.push(server);
+        Ok(reader)
     }
 }
 

@@ -1,11 +1,17 @@
 //! Exports the disks of a running guest as they were at one point in time ("image fleecing").
 //!
 //! ```text
-//! guest ──> copy-before-write ──> disk <──backing── scratch file ──> NBD export
-//!                  └────────── old data ──────────────^
+//! guest ──> copy-before-write ──> disk <──backing── scratch file <── NBD reads
+//!             ^    └────────── old data ──────────────^
+//!             └── snapshot-access <───────────────────────────────── NBD trims
 //! ```
 //!
-//! The scratch file is unlinked and holds only the old data that the guest overwrites during the export.
+//! The scratch file is unlinked. It holds the old data that the guest overwrites, but only of chunks that the
+//! export needs and has not read yet: the reader trims each chunk that it has read.
+//!
+//! A backup job inserts the filter, because only a job can do that for several disks at one point in time,
+//! and every release can remove it again. Reads do not go through `snapshot-access`, because that node cannot
+//! report the zero ranges of a disk with several layers.
 //!
 //! A checkpoint is a dirty bitmap on the disk that records all writes since one export. It is never cleared,
 //! so no failure can lose a change, and it lasts until the QEMU process exits. Checkpoints are grouped into
@@ -16,19 +22,29 @@
 //! * The bitmap on the scratch node is a frozen copy of the earlier checkpoint. It tells the reader which
 //!   ranges have changed.
 //!
+//! An incremental export also gives its job a temporary copy of the earlier checkpoint.
+//!
 //! After a failure, the cleanup finds the new checkpoint by the name of the scratch node's bitmap.
 
 use futures::future::BoxFuture;
 use serde_json::{Value, json};
+use tokio::net::UnixStream;
 
 use super::machine::KvmMachine;
 use super::volume_file;
-use crate::export::{Checkpoint, DiskReader, LiveExport};
+use crate::export::{Checkpoint, DiskReader, ExportDisk, LiveExport};
 use crate::files::remove_file;
 use crate::{DiskId, HypervisorError, serial};
 
 /// Followed by a disk's index, this names the disk's scratch node, backup job and NBD export.
 const SCRATCH_PREFIX: &str = "export-";
+/// Followed by a disk's index, this names its `snapshot-access` node and that node's NBD export. It starts
+/// with [`SCRATCH_PREFIX`], so that an agent of the previous release closes the node too.
+const TRIM_PREFIX: &str = "export-trim-";
+/// Followed by a disk's index, this names the filter node, which goes away with its job.
+const FILTER_PREFIX: &str = "copy-before-write-";
+/// The bitmap on a disk that tells the job of an incremental export which ranges to save.
+const JOB_BITMAP: &str = "export-changes";
 /// The name of the scratch file, which is unlinked once QEMU has opened it.
 const SCRATCH_FILE: &str = "export.qcow2";
 // An older agent may have left a backup job in a running guest, with a target node and a file.
@@ -41,43 +57,83 @@ const CHECKPOINT_PREFIX: &str = "checkpoint:";
 /// The maximum number of checkpoints of other series that a disk keeps.
 const MAX_OTHER_CHECKPOINTS: usize = 32;
 
-/// The NBD export of one disk.
+/// The export of one disk.
 struct DiskExport {
-    /// The name of the scratch node, and of the export.
-    scratch_name: String,
-    /// The name of the bitmap of changed ranges. `None` if the disk is exported in full.
-    changes_bitmap: Option<String>,
+    /// The disk's position in the export, from which the nodes get their names.
+    index: usize,
+    /// `None` if the disk is exported in full.
+    changes: Option<Changes>,
+}
+
+/// The changes that an incremental export reads.
+struct Changes {
+    /// The checkpoint on the disk that has recorded them.
+    earlier_bitmap: String,
+    /// The frozen copy on the scratch node.
+    frozen_bitmap: String,
+    granularity_bytes: u32,
 }
 
 /// How the new checkpoint of one disk is created.
 struct CheckpointPlan {
     /// The actions to run in the transaction that starts the export.
     actions: Vec<Value>,
-    /// The name of the bitmap of changed ranges. `None` if the disk must be exported in full.
-    changes_bitmap: Option<String>,
+    /// `None` if the disk must be exported in full.
+    changes: Option<Changes>,
 }
 
-/// Returns the transaction action that starts copy-before-write from a disk to its scratch node.
-fn copy_before_write_action(disk_name: &str, scratch_name: &str) -> Value {
-    // A backup job with `"sync": "none"` copies only the data that the guest is about to overwrite.
-    json!({
-        "type": "blockdev-backup",
-        "data": {
+fn scratch_name(index: usize) -> String {
+    format!("{SCRATCH_PREFIX}{index}")
+}
+
+impl DiskExport {
+    fn filter_name(&self) -> String {
+        format!("{FILTER_PREFIX}{}", self.index)
+    }
+
+    /// Returns the transaction actions that start copy-before-write from the disk to its scratch node.
+    fn copy_before_write_actions(&self, disk_name: &str) -> Vec<Value> {
+        let scratch_name = scratch_name(self.index);
+        // With `"sync": "none"`, a job copies only the data that the guest is about to overwrite.
+        let mut job = json!({
             "job-id": scratch_name,
             "device": disk_name,
             "target": scratch_name,
+            "filter-node-name": self.filter_name(),
             "sync": "none",
+            "auto-finalize": false,
             "auto-dismiss": false,
-        },
-    })
+        });
+        let mut actions = Vec::new();
+        if let Some(changes) = &self.changes {
+            // The job gets a copy, because a bitmap stops recording while a job uses it.
+            let add =
+                json!({ "node": disk_name, "name": JOB_BITMAP, "granularity": changes.granularity_bytes });
+            actions.push(json!({ "type": "block-dirty-bitmap-add", "data": add }));
+            let merge =
+                json!({ "node": disk_name, "target": JOB_BITMAP, "bitmaps": [changes.earlier_bitmap] });
+            actions.push(json!({ "type": "block-dirty-bitmap-merge", "data": merge }));
+            // Only this mode takes a bitmap. It also copies in the background, which a speed of one byte per
+            // second ends after the first MiB. A job with nothing left to copy is pending, and keeps its filter.
+            job["sync"] = "bitmap".into();
+            job["bitmap"] = JOB_BITMAP.into();
+            job["bitmap-mode"] = "never".into();
+            job["speed"] = 1.into();
+        }
+        actions.push(json!({ "type": "blockdev-backup", "data": job }));
+        actions
+    }
 }
 
-/// Returns the names of a block node's checkpoints. Like the next two functions, this takes an entry of the
-/// reply to `query-named-block-nodes`.
-fn checkpoint_bitmaps(node: &Value) -> impl Iterator<Item = &str> {
+/// Returns the names of a block node's bitmaps. Like the next functions, this takes an entry of the reply to
+/// `query-named-block-nodes`.
+fn bitmap_names(node: &Value) -> impl Iterator<Item = &str> {
     let entries = node["dirty-bitmaps"].as_array().into_iter().flatten();
-    let names = entries.filter_map(|bitmap| bitmap["name"].as_str());
-    names.filter(|name| name.starts_with(CHECKPOINT_PREFIX))
+    entries.filter_map(|bitmap| bitmap["name"].as_str())
+}
+
+fn checkpoint_bitmaps(node: &Value) -> impl Iterator<Item = &str> {
+    bitmap_names(node).filter(|name| name.starts_with(CHECKPOINT_PREFIX))
 }
 
 fn node_name(node: &Value) -> &str {
@@ -118,13 +174,13 @@ impl Checkpoint {
 }
 
 impl LiveExport for KvmMachine {
-    fn prepare<'a>(&'a mut self, disks: &'a [Option<DiskId>]) -> BoxFuture<'a, Result<(), HypervisorError>> {
+    fn prepare<'a>(&'a mut self, disks: &'a [ExportDisk]) -> BoxFuture<'a, Result<(), HypervisorError>> {
         Box::pin(self.add_scratch_nodes(disks))
     }
 
     fn start<'a>(
         &'a mut self,
-        disks: &'a [Option<DiskId>],
+        disks: &'a [ExportDisk],
         checkpoint: Option<&'a Checkpoint>,
     ) -> BoxFuture<'a, Result<Vec<DiskReader>, HypervisorError>> {
         Box::pin(self.start_fleecing(disks, checkpoint))
@@ -143,7 +199,7 @@ impl KvmMachine {
     }
 
     /// Opens an empty scratch file for each disk.
-    async fn add_scratch_nodes(&mut self, disks: &[Option<DiskId>]) -> Result<(), HypervisorError> {
+    async fn add_scratch_nodes(&mut self, disks: &[ExportDisk]) -> Result<(), HypervisorError> {
         // Discard whatever an interrupted export has left.
         let complete = false;
         self.clear_export(complete).await?;
@@ -158,19 +214,23 @@ impl KvmMachine {
 
         // Bring QEMU's cgroup limits up to date with the guest's size and disks.
         self.refresh_limits().await?;
-        let path = self.dir().join(SCRATCH_FILE);
         for (index, disk) in disks.iter().enumerate() {
-            let disk_node = self.disk_node(disk.as_ref()).await?;
+            let disk_node = self.disk_node(disk.volume.as_ref()).await?;
+            let path = disk.scratch_dir.join(SCRATCH_FILE);
             volume_file::create_empty(&path, node_size(&disk_node)).await?;
             let scratch_node = json!({
                 "driver": "qcow2",
-                "node-name": format!("{SCRATCH_PREFIX}{index}"),
+                "node-name": scratch_name(index),
                 "backing": node_name(&disk_node),
+                "discard": "unmap",
+                // Nothing reads the file after a crash.
+                "cache": { "no-flush": true },
                 "file": { "driver": "file", "filename": path },
             });
-            self.qmp_command("blockdev-add", scratch_node).await?;
+            let opened = self.qmp_command("blockdev-add", scratch_node).await;
             // QEMU keeps the file open, so the next disk can use the same path.
             remove_file(&path)?;
+            opened?;
         }
         Ok(())
     }
@@ -179,64 +239,75 @@ impl KvmMachine {
     /// opens a reader for each.
     async fn start_fleecing(
         &mut self,
-        disks: &[Option<DiskId>],
+        disks: &[ExportDisk],
         checkpoint: Option<&Checkpoint>,
     ) -> Result<Vec<DiskReader>, HypervisorError> {
         let mut job_actions = Vec::new();
         let mut bitmap_actions = Vec::new();
         let mut exports = Vec::new();
         for (index, disk) in disks.iter().enumerate() {
-            let disk_node = self.disk_node(disk.as_ref()).await?;
-            let scratch_name = format!("{SCRATCH_PREFIX}{index}");
-            job_actions.push(copy_before_write_action(node_name(&disk_node), &scratch_name));
-            let changes_bitmap = match checkpoint {
-                Some(checkpoint) => {
-                    let plan = self
-                        .prepare_checkpoint(&disk_node, &scratch_name, checkpoint)
-                        .await?;
-                    bitmap_actions.extend(plan.actions);
-                    plan.changes_bitmap
-                }
-                None => None,
-            };
-            exports.push(DiskExport {
-                scratch_name,
-                changes_bitmap,
-            });
+            let disk_node = self.disk_node(disk.volume.as_ref()).await?;
+            let mut export = DiskExport { index, changes: None };
+            if let Some(checkpoint) = checkpoint {
+                let plan = self
+                    .prepare_checkpoint(&disk_node, &scratch_name(index), checkpoint)
+                    .await?;
+                bitmap_actions.extend(plan.actions);
+                export.changes = plan.changes;
+            }
+            job_actions.extend(export.copy_before_write_actions(node_name(&disk_node)));
+            exports.push(export);
         }
         // The jobs come first, because they block the guest's writes until the transaction ends.
         let actions = [job_actions, bitmap_actions].concat();
         self.qmp_command("transaction", json!({ "actions": actions }))
             .await?;
 
-        self.open_export_readers(exports, checkpoint).await
-    }
-
-    /// Exports each scratch node, and connects a reader to it.
-    async fn open_export_readers(
-        &mut self,
-        exports: Vec<DiskExport>,
-        checkpoint: Option<&Checkpoint>,
-    ) -> Result<Vec<DiskReader>, HypervisorError> {
         self.start_nbd_server(SOCKET).await?;
         let mut readers = Vec::new();
-        for DiskExport {
-            scratch_name,
-            changes_bitmap,
-        } in exports
-        {
-            let mut export = json!({ "type": "nbd", "id": scratch_name, "node-name": scratch_name });
-            if let Some(name) = &changes_bitmap {
-                export["bitmaps"] = json!([name]);
-            }
-            self.qmp_command("block-export-add", export).await?;
-            let stream = serial::connect(self.dir(), SOCKET).await;
-            let stream = stream.map_err(HypervisorError::io("connect to", SOCKET))?;
-            let granularity_bytes = checkpoint.map(|checkpoint| checkpoint.granularity_bytes);
-            let bitmap_and_granularity = changes_bitmap.as_deref().zip(granularity_bytes);
-            readers.push(DiskReader::connect(stream, &scratch_name, bitmap_and_granularity).await?);
+        for export in &exports {
+            readers.push(self.open_export_reader(export).await?);
         }
         Ok(readers)
+    }
+
+    /// Exports a disk's nodes over NBD, and connects a reader to them.
+    async fn open_export_reader(&mut self, export: &DiskExport) -> Result<DiskReader, HypervisorError> {
+        let scratch_name = scratch_name(export.index);
+        let mut scratch_export = json!({ "type": "nbd", "id": scratch_name, "node-name": scratch_name });
+        if let Some(changes) = &export.changes {
+            scratch_export["bitmaps"] = json!([changes.frozen_bitmap]);
+        }
+        self.qmp_command("block-export-add", scratch_export).await?;
+        let mut reader = DiskReader::connect(self.connect_to_exports().await?, &scratch_name).await?;
+        if let Some(changes) = &export.changes {
+            let stream = self.connect_to_exports().await?;
+            reader
+                .skip_clean_chunks(
+                    stream,
+                    &scratch_name,
+                    &changes.frozen_bitmap,
+                    changes.granularity_bytes,
+                )
+                .await?;
+        }
+
+        // This node passes a trim to the scratch file, never to the disk. It refuses writes.
+        let trim_name = format!("{TRIM_PREFIX}{}", export.index);
+        let trim_node = json!({
+            "driver": "snapshot-access", "node-name": trim_name, "file": export.filter_name(), "discard": "unmap",
+        });
+        self.qmp_command("blockdev-add", trim_node).await?;
+        let trim_export = json!({ "type": "nbd", "id": trim_name, "node-name": trim_name, "writable": true });
+        self.qmp_command("block-export-add", trim_export).await?;
+        let stream = self.connect_to_exports().await?;
+        reader.trim_after_reading(stream, &trim_name).await?;
+        Ok(reader)
+    }
+
+    async fn connect_to_exports(&mut self) -> Result<UnixStream, HypervisorError> {
+        let stream = serial::connect(self.dir(), SOCKET).await;
+        stream.map_err(HypervisorError::io("connect to", SOCKET))
     }
 
     /// Removes a disk's outdated checkpoints, and plans the creation of the new checkpoint.
@@ -276,7 +347,7 @@ impl KvmMachine {
         let Some(earlier_bitmap) = earlier_bitmap else {
             return Ok(CheckpointPlan {
                 actions,
-                changes_bitmap: None,
+                changes: None,
             });
         };
 
@@ -291,7 +362,11 @@ impl KvmMachine {
         }));
         Ok(CheckpointPlan {
             actions,
-            changes_bitmap: Some(new_bitmap),
+            changes: Some(Changes {
+                earlier_bitmap,
+                frozen_bitmap: new_bitmap,
+                granularity_bytes: checkpoint.granularity_bytes,
+            }),
         })
     }
 
@@ -345,7 +420,7 @@ impl KvmMachine {
         if scratch_nodes.is_empty() {
             // There is no export. Any running NBD server belongs to an incoming migration, and must not be
             // stopped.
-            return Ok(());
+            return self.remove_job_bitmaps(&other_nodes).await;
         }
 
         // This fails if the export never started the server. If it fails for another reason, closing the
@@ -355,19 +430,37 @@ impl KvmMachine {
             self.remove_new_checkpoints(&scratch_nodes, &other_nodes).await?;
         }
 
+        // The trim nodes are closed first, because they use the jobs' filters.
+        let names = scratch_nodes.into_iter().map(node_name);
+        let (trim_names, scratch_names): (Vec<_>, Vec<_>) =
+            names.partition(|name| name.starts_with(TRIM_PREFIX));
+        for name in trim_names {
+            self.qmp_command("blockdev-del", json!({ "node-name": name }))
+                .await?;
+        }
+
         // End each disk's job and close its scratch node. A job that had already stopped may have let the
         // guest overwrite data before it was exported.
         let mut were_all_jobs_running = true;
-        for scratch_node in scratch_nodes {
+        for name in scratch_names {
             // The job and its target node have the same name.
-            let name = node_name(scratch_node);
-            let job = self.query_job(name).await?;
-            were_all_jobs_running &= job.is_some_and(|job| job["status"] == "running");
+            let job = self.query_job(name).await?.unwrap_or_default();
+            were_all_jobs_running &= job["status"] == "running" || job["status"] == "pending";
             self.clear_job(name, name).await?;
         }
+        self.remove_job_bitmaps(&other_nodes).await?;
         if complete && !were_all_jobs_running {
             let message = "copy-before-write ended early, so the export is inconsistent";
             return Err(HypervisorError::Monitor(message.to_owned()));
+        }
+        Ok(())
+    }
+
+    async fn remove_job_bitmaps(&mut self, nodes: &[&Value]) -> Result<(), HypervisorError> {
+        for &node in nodes {
+            if bitmap_names(node).any(|name| name == JOB_BITMAP) {
+                self.remove_bitmap(node, JOB_BITMAP).await?;
+            }
         }
         Ok(())
     }
