@@ -81,6 +81,10 @@ fn a_guest_is_restored_from_its_backups() -> Result<()> {
         write_markers(platform, "first")?;
         let first = back_up(platform, "web")?;
         write_markers(platform, "second")?;
+        // The changes are still known after the guest has shut down and started again.
+        platform.hearth("vm stop web --wait").ok()?;
+        platform.hearth("vm start web --wait").ok()?;
+        expect_markers(platform, "web", "second")?;
         let second = back_up(platform, "web")?;
         ensure!(
             first["incremental"] == false && second["incremental"] == true,
@@ -122,6 +126,7 @@ fn check_schedule_retention(platform: &Platform) -> Result<()> {
     }
     let listed = platform.json("backup list --vm copy")?;
     ensure!(listed[0]["consistency"] == "stopped", "{listed}");
+    ensure!(listed[0]["incremental"] == true, "{listed}");
     ensure!(listed[1].is_null(), "{listed}");
     Ok(())
 }

@@ -157,12 +157,21 @@ fn check_transferred_bytes(
         ensure!(cluster.replicate()? == VOLUME_COUNT * blocks as u64 * BLOCK_BYTES);
     }
 
-    // The restart drops the dirty bitmaps, so the next run compares chunks. In each volume, the first chunk
-    // has changed and is transferred. The second chunk is now all zeros, and needs no transfer.
-    writer.fill(0..1, SECOND_FILL)?;
-    writer.fill(BLOCKS_PER_CHUNK..2 * BLOCKS_PER_CHUNK, 0)?;
+    // The dirty bitmaps survive a restart.
+    writer.fill(0..4, SECOND_FILL)?;
     cluster.restart_and_verify(writer)?;
+    writer.fill(4..8, SECOND_FILL)?;
+    ensure!(cluster.replicate()? == VOLUME_COUNT * 8 * BLOCK_BYTES);
+
+    // A run of the stopped VM compares chunks. In each volume, the first chunk has changed and is transferred.
+    // The second chunk is now all zeros, and needs no transfer.
+    writer.fill(0..1, FIRST_FILL)?;
+    writer.fill(BLOCKS_PER_CHUNK..2 * BLOCKS_PER_CHUNK, 0)?;
+    cluster.run(&["vm stop vm --force --wait"])?;
     ensure!(cluster.replicate()? == VOLUME_COUNT * CHUNK_BYTES);
+    cluster.run(&["vm start vm --wait-for running"])?;
+    writer.check()?;
+    ensure!(cluster.replicate()? == 0);
     Ok(())
 }
 

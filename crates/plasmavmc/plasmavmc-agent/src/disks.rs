@@ -4,9 +4,10 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use plasmavmc_client::agent::{ImageRef, VmSpec, Volume};
+use plasmavmc_hypervisor::kvm::layers::LayeredDisk;
 use plasmavmc_hypervisor::kvm::{layers, volume_file};
 use plasmavmc_hypervisor::space::RESERVE_BYTES;
-use plasmavmc_hypervisor::{DiskId, DiskSpec, ImageFormat};
+use plasmavmc_hypervisor::{DiskId, DiskSpec, ImageFormat, MachineId};
 use tokio::sync::{mpsc, oneshot};
 
 use crate::command::Command;
@@ -85,6 +86,28 @@ pub(crate) async fn root_disk(
         None if spec.disk_bytes > 0 => Ok((DiskSpec::empty(spec.disk_bytes), None)),
         None => Err(VmError::Spec("the specification has no image".into())),
     }
+}
+
+/// Returns the disks of a VM that are files on this node or on shared storage.
+pub(crate) fn file_disks(node: &Node, id: &MachineId, spec: Option<&VmSpec>) -> Vec<LayeredDisk> {
+    let Some(spec) = spec else { return Vec::new() };
+    let mut disks = Vec::new();
+    if spec.boot_volume.is_none()
+        && let Ok(hypervisor) = node.registry.get(&spec.hypervisor)
+    {
+        disks.extend(hypervisor.root_disk(id));
+    }
+    for volume in spec.boot_volume.iter().chain(&spec.volumes) {
+        if let Ok(disk) = node.volumes.disk(volume)
+            && disk.rbd.is_none()
+        {
+            disks.push(LayeredDisk {
+                volume: Some(disk.id),
+                active: disk.path,
+            });
+        }
+    }
+    disks
 }
 
 /// Prepares the disk to boot from in rescue mode.

@@ -30,6 +30,7 @@ use hearth_service::volatile::Volatility;
 use nix::fcntl::{Flock, FlockArg};
 use plasmavmc_client::agent::Volume;
 use plasmavmc_core::fence::{OpenRefused, Owner, may_open};
+use plasmavmc_hypervisor::export::SavedCheckpoints;
 use plasmavmc_hypervisor::kvm::layers::{Chain, LayerDamage};
 use plasmavmc_hypervisor::kvm::volume_file;
 use plasmavmc_hypervisor::{DiskId, HypervisorError, ImageFormat, VolumeDisk};
@@ -337,6 +338,8 @@ impl Volumes {
             let lock = lock.ok_or(OpenRefused::LockedByUnknown)?;
 
             if last_owner.as_ref() != Some(&claimant) {
+                // A volume that is attached again may have another name in the VM's backups.
+                SavedCheckpoints::of(&dir.join(DISK_FILE)).discard()?;
                 record_new_owner(&dir, &claimant)?;
             }
             if let Some(ceph) = self.ceph_for(&volume.class)? {

@@ -225,6 +225,18 @@ pub trait Machine: Send + Sync + fmt::Debug {
     /// # Errors
     /// Fails if the process cannot be terminated or the record cannot be written.
     fn end(&mut self) -> BoxFuture<'_, Result<ExitReason, HypervisorError>>;
+
+    /// Like [`Machine::end`], but saves the checkpoints of `disks`, so that their next export is incremental.
+    /// The VM must still belong to this host.
+    ///
+    /// # Errors
+    /// Same as [`Machine::end`]. A failure to save the checkpoints is only logged.
+    fn end_keeping_checkpoints<'a>(
+        &'a mut self,
+        _disks: &'a [crate::kvm::layers::LayeredDisk],
+    ) -> BoxFuture<'a, Result<ExitReason, HypervisorError>> {
+        self.end()
+    }
     /// Connects to the serial console. Only one connection at a time gets the guest's output.
     fn console(&self) -> BoxFuture<'_, io::Result<Box<dyn ConsoleStream>>>;
     /// Returns the last `max` bytes that the guest wrote to its serial console.

@@ -1,5 +1,5 @@
-//! Tests disk exports from a running QEMU: they are point-in-time, stay incremental across a snapshot, and
-//! are cleaned up after an agent restart.
+//! Tests disk exports from a real QEMU: they are point-in-time, stay incremental across a snapshot and a clean
+//! restart, and are cleaned up after an agent restart.
 //!
 //! An export reads a disk in fixed-size *chunks*. It leaves a named *checkpoint* in QEMU, from which changes
 //! are tracked, so that a later export can skip the unchanged chunks.
@@ -11,12 +11,16 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use plasmavmc_hypervisor::export::{CHUNK_BYTES, Checkpoint, DiskReader, ExportDisk, Extent};
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
+use plasmavmc_hypervisor::export::{
+    CHUNK_BYTES, Checkpoint, CheckpointOwner, DiskReader, ExportDisk, Extent, SavedCheckpoints,
+};
 use plasmavmc_hypervisor::kvm::layers::{self, LayeredDisk};
 use plasmavmc_hypervisor::kvm::volume_file;
 use plasmavmc_hypervisor::{
     Accelerator, AcceleratorKind, AdoptOutcome, DiskId, DiskSpec, Hypervisor, KvmBackend, Machine,
-    MachineSpec, VolumeDisk,
+    MachineSpec, RunState, VolumeDisk,
 };
 use serde_json::json;
 
@@ -325,7 +329,8 @@ async fn only_old_data_that_is_still_to_be_read_is_saved_beside_the_disk() {
 
     // QEMU drains its disks for a pause, which a reader that has stalled must not block.
     let mut reader = vm.export("third", "second").await;
-    reader.next().await.unwrap();
+    reader.seek(CHUNK + 1);
+    assert_eq!(reader.next().await.unwrap().unwrap().0, CHUNK);
     vm.machine().pause().await.unwrap();
 
     // A reader whose export has ended early must not report the end of the disk.
@@ -361,5 +366,213 @@ async fn an_export_of_the_previous_release_is_cleaned_up() {
     let mut reader = vm.export("first", "unknown").await;
     assert_eq!(chunks(&mut reader).await[..2], [Zero, Data('a')]);
     vm.finish(COMPLETE).await;
+    vm.backend.delete(&vm.spec.id).await.unwrap();
+}
+
+/// A copy of the volume that a series of exports keeps up to date, as a backup target does.
+struct Backup {
+    series: &'static str,
+    granularity_bytes: u32,
+    run_count: u32,
+    bytes: Vec<u8>,
+}
+
+impl Backup {
+    fn new(series: &'static str, granularity_bytes: u32) -> Self {
+        Self {
+            series,
+            granularity_bytes,
+            run_count: 0,
+            bytes: Vec::new(),
+        }
+    }
+
+    /// Exports the running or stopped VM, and checks every byte of the copy. Returns the number of data bytes
+    /// that were read, or `None` if the export was full.
+    async fn update(&mut self, vm: &mut Fixture) -> Option<u64> {
+        self.run_count += 1;
+        let checkpoint = Checkpoint {
+            series: self.series.to_owned(),
+            name: self.run_count.to_string(),
+            since: Some((self.run_count - 1).to_string()),
+            granularity_bytes: self.granularity_bytes,
+        };
+        let mut reader = match vm.machine {
+            Some(_) => vm.export_with(&checkpoint).await,
+            None => vm.export_stopped(&checkpoint).await,
+        };
+        let read_bytes = self.apply(&mut reader).await;
+        if vm.machine.is_some() {
+            vm.finish(COMPLETE).await;
+        }
+        assert!(self.bytes == vm.contents(), "the copy differs from the disk");
+        reader.is_incremental().then_some(read_bytes)
+    }
+
+    async fn apply(&mut self, reader: &mut DiskReader) -> u64 {
+        self.bytes.resize(reader.size_bytes().try_into().unwrap(), 0);
+        let mut read_bytes = 0;
+        while let Some((offset, extent)) = reader.next().await.unwrap() {
+            let rest = &mut self.bytes[offset.try_into().unwrap()..];
+            match extent {
+                Extent::Data(data) => {
+                    read_bytes += data.len() as u64;
+                    rest[..data.len()].copy_from_slice(&data);
+                }
+                Extent::Zero(length) => rest[..length.try_into().unwrap()].fill(0),
+                Extent::Unchanged(_) => {}
+            }
+        }
+        read_bytes
+    }
+}
+
+impl Fixture {
+    async fn stop(&mut self) {
+        let disks = [
+            self.backend.root_disk(&self.spec.id).unwrap(),
+            self.volume.clone(),
+        ];
+        let mut machine = self.machine.take().unwrap();
+        machine.end_keeping_checkpoints(&disks).await.unwrap();
+    }
+
+    async fn export_stopped(&self, checkpoint: &Checkpoint) -> DiskReader {
+        let owner = CheckpointOwner {
+            vm: self.spec.id.clone(),
+            epoch: self.spec.epoch,
+        };
+        let saved = SavedCheckpoints::of(&self.volume.active);
+        let mut reader = self.open_offline().await.unwrap();
+        reader
+            .track_changes(&saved, &owner, checkpoint, self.dir.path())
+            .await
+            .unwrap();
+        reader
+    }
+
+    /// Reads the volume's files with `qemu-img`.
+    fn contents(&self) -> Vec<u8> {
+        let raw = self.dir.path().join("contents.raw");
+        let mut convert = Command::new("qemu-img");
+        convert.args(["convert", "-U", "-f", "qcow2", "-O", "raw"]);
+        assert!(
+            convert
+                .args([&self.volume.active, &raw])
+                .status()
+                .unwrap()
+                .success()
+        );
+        fs::read(raw).unwrap()
+    }
+
+    /// Writes to the stopped VM's volume, in a cluster that is allocated, so that the file keeps its length.
+    fn overwrite_offline(&self, letter: u8) {
+        let mut write = Command::new("qemu-io");
+        write.args(["-f", "qcow2", "-c", &format!("write -q -P {letter} {CHUNK} 512")]);
+        assert!(write.arg(&self.volume.active).status().unwrap().success());
+    }
+}
+
+#[tokio::test]
+async fn checkpoints_survive_a_clean_restart_and_serve_a_stopped_vm() {
+    const CLUSTER: u32 = 64 << 10;
+    let Some(mut vm) = Fixture::new().await else {
+        return;
+    };
+    let mut backup = Backup::new("backup", CHUNK_BYTES);
+    let mut replica = Backup::new("replica", CLUSTER);
+    vm.fill(0..6, b'a').await;
+    assert_eq!(backup.update(&mut vm).await, None);
+    assert_eq!(replica.update(&mut vm).await, None);
+
+    // The writes before and after a restart count, also across a snapshot and an export that the stop cuts off.
+    vm.write(&[(1, b'b')]).await;
+    let volume = vm.volume.clone();
+    let layers = vm.machine().layers().unwrap();
+    layers.freeze(std::slice::from_ref(&volume)).await.unwrap();
+    let _abandoned = vm.export("abandoned", "unknown").await;
+    vm.stop().await;
+    vm.start().await;
+    assert_eq!(vm.machine().status().await.unwrap(), RunState::Running);
+    vm.write(&[(2, b'c')]).await;
+    assert_eq!(backup.update(&mut vm).await, Some(2 * CHUNK));
+
+    // Backups of the stopped VM use the checkpoints and continue them.
+    vm.write(&[(3, b'd')]).await;
+    vm.stop().await;
+    assert_eq!(backup.update(&mut vm).await, Some(CHUNK));
+    assert_eq!(backup.update(&mut vm).await, Some(0));
+    vm.start().await;
+    vm.write(&[(4, b'e')]).await;
+    assert_eq!(backup.update(&mut vm).await, Some(CHUNK));
+    assert_eq!(replica.update(&mut vm).await, Some(4 * u64::from(CLUSTER)));
+    vm.backend.delete(&vm.spec.id).await.unwrap();
+}
+
+/// What can happen to a stopped VM that its saved checkpoints do not record.
+#[derive(Debug, Clone, Copy)]
+enum Change {
+    Write,
+    Crash,
+    OtherEpoch,
+    DamagedBitmaps,
+    Rollback,
+    Resize,
+}
+
+#[tokio::test]
+async fn a_change_that_the_checkpoints_may_have_missed_makes_the_next_export_full() {
+    use Change::{Crash, DamagedBitmaps, OtherEpoch, Resize, Rollback, Write};
+    let Some(mut vm) = Fixture::new().await else {
+        return;
+    };
+    let mut backup = Backup::new("backup", CHUNK_BYTES);
+    let volume = vm.volume.clone();
+    let layers = vm.machine().layers().unwrap();
+    let snapshot = layers
+        .freeze(std::slice::from_ref(&volume))
+        .await
+        .unwrap()
+        .remove(0);
+    backup.update(&mut vm).await;
+
+    for (change, letter) in [Write, Crash, OtherEpoch, DamagedBitmaps, Rollback, Resize]
+        .into_iter()
+        .zip(b'a'..)
+    {
+        vm.write(&[(1, letter)]).await;
+        assert_eq!(backup.update(&mut vm).await, Some(CHUNK), "before {change:?}");
+        vm.stop().await;
+        match change {
+            Write => vm.overwrite_offline(b'x'),
+            Crash => {
+                vm.start().await;
+                vm.write(&[(2, b'x')]).await;
+                let pid = Pid::from_raw(vm.machine().info().pid.try_into().unwrap());
+                kill(pid, Signal::SIGKILL).unwrap();
+                vm.stop().await;
+            }
+            OtherEpoch => vm.spec.epoch += 1,
+            DamagedBitmaps => {
+                let path = volume.dir().join("checkpoints.bitmaps");
+                let mut bytes = fs::read(&path).unwrap();
+                *bytes.last_mut().unwrap() ^= 1;
+                fs::write(path, bytes).unwrap();
+            }
+            Rollback => volume.roll_back(&snapshot).await.unwrap(),
+            Resize => volume_file::grow(&volume.active, 8 * CHUNK).await.unwrap(),
+        }
+        vm.start().await;
+        assert_eq!(backup.update(&mut vm).await, None, "after {change:?}");
+    }
+
+    // An export of the stopped VM checks the same, and starts a new series.
+    vm.write(&[(1, b'y')]).await;
+    backup.update(&mut vm).await;
+    vm.stop().await;
+    vm.overwrite_offline(b'z');
+    assert_eq!(backup.update(&mut vm).await, None);
+    assert_eq!(backup.update(&mut vm).await, Some(0));
     vm.backend.delete(&vm.spec.id).await.unwrap();
 }

@@ -34,6 +34,18 @@ pub(super) const TABLE: &[Feature] = &[
         stored: &[],
     },
     Feature {
+        id: "saved-checkpoints",
+        level: FeatureLevel::PREVIOUS,
+        summary: "backups and replication stay incremental across a clean restart of a VM",
+        note: "",
+        stored: &[
+            "plasmavmc-hypervisor::CheckpointOwner",
+            "plasmavmc-hypervisor::CheckpointSeal",
+            "plasmavmc-hypervisor::FileFingerprint",
+            "plasmavmc-hypervisor::SavedBitmap",
+        ],
+    },
+    Feature {
         id: "scrubs",
         level: FeatureLevel::PREVIOUS,
         summary: "scrubs of backups and images",

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use plasmavmc_client::agent::transfer_item::Kind;
 use plasmavmc_client::agent::{TransferItem, VmSpec, Volume};
 use plasmavmc_hypervisor::DiskSpec;
-use plasmavmc_hypervisor::export::DiskReader;
+use plasmavmc_hypervisor::export::{Checkpoint, CheckpointOwner, DiskReader, SavedCheckpoints};
 use plasmavmc_hypervisor::kvm::{layers, volume_file};
 use plasmavmc_hypervisor::rbd::RbdImage;
 
@@ -144,6 +144,27 @@ impl Disk {
             }
         }
         Ok(DiskReader::open(graph, &super::staging::imports_dir(node)?).await?)
+    }
+
+    /// Creates `checkpoint` on the disk that `reader` reads, and makes the reader incremental if the changes since
+    /// the earlier checkpoint are known. After a failure the whole disk is exported.
+    pub(super) async fn track_changes(
+        &self,
+        node: &Node,
+        reader: &mut DiskReader,
+        owner: &CheckpointOwner,
+        checkpoint: &Checkpoint,
+    ) -> Result<(), TransferError> {
+        // Nothing shows whether an RBD image has been written since.
+        if self.rbd().is_some() {
+            return Ok(());
+        }
+        let saved = SavedCheckpoints::of(&self.path());
+        let socket_dir = super::staging::imports_dir(node)?;
+        if let Err(error) = reader.track_changes(&saved, owner, checkpoint, &socket_dir).await {
+            tracing::warn!(vm = %owner.vm, %error, "cannot track a disk's changes; exporting all of it");
+        }
+        Ok(())
     }
 
     /// Replaces the disk's contents with `staged`, a self-contained qcow2 file in the same directory as

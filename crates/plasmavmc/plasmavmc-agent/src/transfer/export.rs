@@ -5,7 +5,7 @@
 
 use plasmavmc_client::agent::transfer_item::Kind;
 use plasmavmc_client::agent::{TransferFrame, TransferItem, TransferReady, TransferRequest};
-use plasmavmc_hypervisor::export::{CHUNK_BYTES, Checkpoint, DiskReader};
+use plasmavmc_hypervisor::export::{CHUNK_BYTES, Checkpoint, CheckpointOwner, DiskReader};
 use plasmavmc_hypervisor::kvm::state_files;
 use tonic::Streaming;
 
@@ -85,26 +85,6 @@ async fn export_vm(
         ..ExportContents::default()
     };
 
-    // A stopped VM's disks are read directly.
-    if !grant.running {
-        for item in &grant.disks {
-            let disk = Disk::of_vm(node, item_volume(&grant.spec, item)?, grant.root.dir()).await?;
-            let mut root_spec = None;
-            let is_root_disk = disk.volume_id().is_none();
-            if is_root_disk {
-                // Create the root disk if the VM has never run, and fetch its image if it was evicted from
-                // the cache.
-                let (spec, _) = Box::pin(root_disk(node, &grant.spec)).await?;
-                grant.root.create_root(&spec).await?;
-                root_spec = Some(spec);
-            }
-            contents.readers.push(disk.read(node, root_spec.as_ref()).await?);
-            contents.claimed_disks.push(disk);
-        }
-        contents.state = read_state()?;
-        return contents.send(node, sender).await;
-    }
-
     // A checkpoint names this point in time, so that a later export can send only the changes since then.
     let checkpoint = request.checkpoint.clone().map(|requested| Checkpoint {
         granularity_bytes: CHUNK_BYTES,
@@ -116,6 +96,35 @@ async fn export_vm(
             Some(requested.since)
         },
     });
+
+    // A stopped VM's disks are read directly.
+    if !grant.running {
+        let owner = CheckpointOwner {
+            vm: lease.id.clone(),
+            epoch: request.epoch,
+        };
+        for item in &grant.disks {
+            let disk = Disk::of_vm(node, item_volume(&grant.spec, item)?, grant.root.dir()).await?;
+            let mut root_spec = None;
+            let is_root_disk = disk.volume_id().is_none();
+            if is_root_disk {
+                // Create the root disk if the VM has never run, and fetch its image if it was evicted from
+                // the cache.
+                let (spec, _) = Box::pin(root_disk(node, &grant.spec)).await?;
+                grant.root.create_root(&spec).await?;
+                root_spec = Some(spec);
+            }
+            let mut reader = disk.read(node, root_spec.as_ref()).await?;
+            if let Some(checkpoint) = &checkpoint {
+                Box::pin(disk.track_changes(node, &mut reader, &owner, checkpoint)).await?;
+            }
+            contents.readers.push(reader);
+            contents.claimed_disks.push(disk);
+        }
+        contents.state = read_state()?;
+        return contents.send(node, sender).await;
+    }
+
     // A running guest is frozen only while the export's point in time is fixed.
     let freeze = node.guests.freeze(&lease.id).await;
     contents.readers = lease.start(checkpoint).await?;

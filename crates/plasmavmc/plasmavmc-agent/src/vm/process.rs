@@ -99,7 +99,12 @@ impl VmTask {
 
         // Read the final usage counters, then end the process and remove its ports.
         self.meter = read_meter(&self.node, &port, machine.info()).or(self.meter);
-        let ended = machine.end().await?;
+        let ended = if is_from_other_epoch {
+            machine.end().await?
+        } else {
+            let disks = crate::disks::file_disks(&self.node, &self.id, assignment.spec.as_ref());
+            machine.end_keeping_checkpoints(&disks).await?
+        };
         self.machine = None;
         let was_button_pressed = std::mem::take(&mut self.power_button_pressed);
         self.stopping = None;

@@ -12,20 +12,23 @@ use crate::volumes::VolumeError;
 const PRELAUNCH: &str = "prelaunch";
 
 impl VmTask {
-    /// Confirms that this node still owns the RBD volumes of a guest that has just started. QEMU starts such
-    /// a guest paused. The agent resumes only guests that it paused itself, so it then records the pause as
-    /// its own, and a later step resumes the guest.
-    pub(super) async fn confirm_rbd_volumes(&mut self, assignment: &Assignment) -> Result<(), VmError> {
-        let (Some(ceph), Some(machine)) = (&self.node.volumes.ceph, &mut self.machine) else {
+    /// Takes over a guest that QEMU has started paused. That is a guest with RBD volumes, of which this confirms
+    /// that the node still owns them, or a guest whose agent crashed while it loaded checkpoints. The agent
+    /// resumes only guests that it paused itself, so it records the pause as its own, and a later step resumes
+    /// the guest.
+    pub(super) async fn confirm_paused_start(&mut self, assignment: &Assignment) -> Result<(), VmError> {
+        let Some(machine) = &mut self.machine else {
             return Ok(());
         };
         if self.progress.paused_by_agent || machine.status().await? != RunState::Paused(PRELAUNCH.to_owned())
         {
             return Ok(());
         }
-        self.node.fail_points.reach("agent.start.opened").await;
-        for volume in volumes_of(assignment.spec.as_ref()) {
-            ceph.confirm(volume).await.map_err(VolumeError::from)?;
+        if let Some(ceph) = &self.node.volumes.ceph {
+            self.node.fail_points.reach("agent.start.opened").await;
+            for volume in volumes_of(assignment.spec.as_ref()) {
+                ceph.confirm(volume).await.map_err(VolumeError::from)?;
+            }
         }
         let paused_by_agent = true;
         self.save_paused(paused_by_agent)

@@ -36,7 +36,7 @@ impl VmTask {
                 .set_security_groups(&self.port(), &spec.security_groups)
                 .await?;
         }
-        self.confirm_rbd_volumes(assignment).await?;
+        self.confirm_paused_start(assignment).await?;
         self.reset_when_due(assignment, reset_in_place).await?;
         self.apply_live_changes(assignment).await?;
         let Some(machine) = self.machine.as_mut() else {

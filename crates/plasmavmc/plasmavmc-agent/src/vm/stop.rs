@@ -46,7 +46,8 @@ impl VmTask {
 
         if now >= stopping.deadline {
             self.meter = read_meter(&self.node, &port, machine.info()).or(self.meter);
-            let ended = machine.end().await?;
+            let disks = crate::disks::file_disks(&self.node, &self.id, assignment.spec.as_ref());
+            let ended = machine.end_keeping_checkpoints(&disks).await?;
             tracing::info!(vm = %self.id, ?ended, "killed a guest at its shutdown deadline");
             self.stop_outcome = if ended == ExitReason::Forced {
                 StopOutcome::Forced

@@ -4,10 +4,12 @@
 //! A checkpoint marks the moment of an export. From then on QEMU records writes in a dirty bitmap, so that a
 //! later, incremental export reads only the chunks that have changed.
 
+mod checkpoint;
 mod nbd;
 mod offline;
 mod rbd;
 mod read_ahead;
+mod saved;
 mod status;
 
 use std::io;
@@ -22,7 +24,11 @@ use tokio::time::timeout;
 
 use crate::error::timed_out;
 use crate::{DiskId, HypervisorError};
+pub(crate) use checkpoint::CHECKPOINT_PREFIX;
+pub use checkpoint::Checkpoint;
 use read_ahead::Source;
+pub use saved::{CheckpointOwner, SavedCheckpoints};
+pub(crate) use saved::{SavedBitmap, within_limits};
 
 /// The default chunk size. An incremental export uses the granularity of its change tracking instead.
 pub const CHUNK_BYTES: u32 = 4 << 20;
@@ -36,20 +42,6 @@ pub struct ExportDisk {
     pub volume: Option<DiskId>,
     /// The directory in which the old data is kept that the guest overwrites during the export.
     pub scratch_dir: PathBuf,
-}
-
-/// Change tracking for an export of a running guest.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Checkpoint {
-    /// Groups successive checkpoints. Checkpoints of different series are independent of each other.
-    pub series: String,
-    /// The name of the checkpoint that this export creates.
-    pub name: String,
-    /// Export only the changes since this checkpoint, if they are known.
-    pub since: Option<String>,
-    /// The unit of change tracking, and the chunk size of an incremental export: a power of two from
-    /// 64 KiB to [`CHUNK_BYTES`].
-    pub granularity_bytes: u32,
 }
 
 /// Exports a running guest's disks, one export at a time.
@@ -133,6 +125,7 @@ impl DiskReader {
                 changes: None,
                 trims: None,
                 chunk_bytes: CHUNK_BYTES,
+                start_offset: 0,
             })),
             task: JoinSet::new(),
             servers: Vec::new(),
@@ -183,6 +176,15 @@ impl DiskReader {
     #[must_use]
     pub const fn is_incremental(&self) -> bool {
         self.incremental
+    }
+
+    /// Starts at the chunk of [`CHUNK_BYTES`] that contains `offset`. This must precede the first read, or else
+    /// the next read fails.
+    pub fn seek(&mut self, offset: u64) {
+        match self.unread_source() {
+            Ok(source) => source.start_offset = offset - offset % u64::from(CHUNK_BYTES),
+            Err(_) => self.progress = Progress::Failed,
+        }
     }
 
     /// Returns the next extent and its offset, or `None` at the end of the disk. This is cancel-safe.

@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use serde_json::Value;
 
-use super::DiskReader;
+use super::{Checkpoint, CheckpointOwner, DiskReader, SavedCheckpoints};
 use crate::HypervisorError;
 use crate::files::remove_file;
 
@@ -55,7 +55,8 @@ impl NbdServer {
                 "qemu-nbd",
             ])
             .args(options)
-            .args(["--read-only", &format!("json:{blockdev}")])
+            // Without `--persistent`, the server would exit and unlock the disk as soon as all of it is read.
+            .args(["--persistent", "--read-only", &format!("json:{blockdev}")])
             .stdin(listener)
             .stdout(Stdio::null())
             .stderr(Stdio::piped())
@@ -96,6 +97,30 @@ impl DiskReader {
         let mut reader = connected.map_err(|error| server.explain(error))?;
         reader.servers.push(server);
         Ok(reader)
+    }
+
+    /// Creates `checkpoint` on the disk that [`Self::open`] has opened. The reader becomes incremental if the
+    /// changes since the earlier checkpoint were saved.
+    ///
+    /// # Errors
+    /// Fails if the checkpoints cannot be written or read. The reader then still exports the whole disk.
+    pub async fn track_changes(
+        &mut self,
+        saved: &SavedCheckpoints,
+        owner: &CheckpointOwner,
+        checkpoint: &Checkpoint,
+        directory: &Path,
+    ) -> Result<(), HypervisorError> {
+        let Some(earlier) = saved.add(owner, checkpoint, self.size_bytes).await? else {
+            return Ok(());
+        };
+        let (mut server, stream) =
+            NbdServer::spawn(saved.blockdev()?, &["--bitmap", &earlier.name], directory)?;
+        self.skip_clean_chunks(stream, DEFAULT_EXPORT, &earlier.name, earlier.granularity_bytes)
+            .await
+            .map_err(|error| server.explain(error))?;
+        self.servers.push(server);
+        Ok(())
     }
 }
 

@@ -36,6 +36,7 @@ pub(super) struct Source {
     /// Takes trims for the ranges that have been read, if a guest is writing to the disk.
     pub(super) trims: Option<Client>,
     pub(super) chunk_bytes: u32,
+    pub(super) start_offset: u64,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -58,7 +59,7 @@ impl Source {
         (READ_AHEAD_BYTES / self.chunk_bytes).min(MAX_READS_IN_FLIGHT) as usize
     }
 
-    /// Reads the whole disk.
+    /// Reads the disk to its end.
     pub(super) async fn read_into(mut self, extents: ExtentSender) -> io::Result<()> {
         let (trim_sender, trim_receiver) = mpsc::channel(MAX_QUEUED_TRIMS);
         let trims = send_trims(self.trims.take(), trim_receiver);
@@ -67,7 +68,7 @@ impl Source {
     }
 
     async fn read_windows(&mut self, extents: ExtentSender, trims: mpsc::Sender<Trim>) -> io::Result<()> {
-        let mut offset = 0;
+        let mut offset = self.start_offset;
         while offset < self.disk.size_bytes {
             let remaining_bytes = u32::try_from(self.disk.size_bytes - offset).unwrap_or(u32::MAX);
             let window = Window {

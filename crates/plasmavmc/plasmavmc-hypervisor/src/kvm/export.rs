@@ -14,8 +14,8 @@
 //! report the zero ranges of a disk with several layers.
 //!
 //! A checkpoint is a dirty bitmap on the disk that records all writes since one export. It is never cleared,
-//! so no failure can lose a change, and it lasts until the QEMU process exits. Checkpoints are grouped into
-//! *series*, so that independent chains of backups do not disturb each other.
+//! so no failure can lose a change. It is in QEMU's memory; [`super::checkpoints`] carries it over a restart.
+//! Checkpoints are grouped into *series*, so that independent chains of backups do not disturb each other.
 //!
 //! An export with a checkpoint creates two bitmaps of the same name:
 //! * The bitmap on the disk is the new checkpoint.
@@ -32,7 +32,7 @@ use tokio::net::UnixStream;
 
 use super::machine::KvmMachine;
 use super::volume_file;
-use crate::export::{Checkpoint, DiskReader, ExportDisk, LiveExport};
+use crate::export::{CHECKPOINT_PREFIX, Checkpoint, DiskReader, ExportDisk, LiveExport};
 use crate::files::remove_file;
 use crate::{DiskId, HypervisorError, serial};
 
@@ -52,8 +52,6 @@ const LEGACY_BACKUP_JOB: &str = "backup";
 const LEGACY_BACKUP_NODE: &str = "backup";
 pub(super) const LEGACY_BACKUP_FILE: &str = "backup.qcow2";
 const SOCKET: &str = "export.sock";
-/// The prefix of a checkpoint's bitmap name.
-const CHECKPOINT_PREFIX: &str = "checkpoint:";
 /// The maximum number of checkpoints of other series that a disk keeps.
 const MAX_OTHER_CHECKPOINTS: usize = 32;
 
@@ -136,41 +134,12 @@ fn checkpoint_bitmaps(node: &Value) -> impl Iterator<Item = &str> {
     bitmap_names(node).filter(|name| name.starts_with(CHECKPOINT_PREFIX))
 }
 
-fn node_name(node: &Value) -> &str {
+pub(super) fn node_name(node: &Value) -> &str {
     node["node-name"].as_str().unwrap_or_default()
 }
 
-fn node_size(node: &Value) -> u64 {
+pub(super) fn node_size(node: &Value) -> u64 {
     node["image"]["virtual-size"].as_u64().unwrap_or(0)
-}
-
-impl Checkpoint {
-    fn series_prefix(&self) -> String {
-        format!("{CHECKPOINT_PREFIX}{}:", self.series)
-    }
-
-    /// Returns the bitmap name for the checkpoint `checkpoint_name` of this series. It includes the disk's
-    /// size, so that a resized disk is exported in full.
-    fn bitmap_name(&self, checkpoint_name: &str, disk_node: &Value) -> String {
-        format!(
-            "{}{checkpoint_name}:{}",
-            self.series_prefix(),
-            node_size(disk_node)
-        )
-    }
-
-    fn validate(&self) -> Result<(), HypervisorError> {
-        let is_valid = |name: &String| {
-            (1..=64).contains(&name.len()) && name.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'-')
-        };
-        let mut names = [&self.series, &self.name].into_iter().chain(&self.since);
-        let reuses_earlier_name = self.since.as_ref() == Some(&self.name);
-        if names.all(is_valid) && !reuses_earlier_name {
-            return Ok(());
-        }
-        let rule = "checkpoint names must be distinct and have 1 to 64 letters, digits and hyphens";
-        Err(HypervisorError::Invalid(rule.to_owned()))
-    }
 }
 
 impl LiveExport for KvmMachine {
@@ -319,12 +288,10 @@ impl KvmMachine {
     ) -> Result<CheckpointPlan, HypervisorError> {
         checkpoint.validate()?;
         let disk_name = node_name(disk_node);
-        let new_bitmap = checkpoint.bitmap_name(&checkpoint.name, disk_node);
-        // The disk no longer has the earlier checkpoint if QEMU has restarted or the disk was resized.
+        let new_bitmap = checkpoint.new_bitmap(node_size(disk_node));
+        // The disk no longer has the earlier checkpoint if QEMU has crashed or the disk was resized, for example.
         let earlier_bitmap = checkpoint
-            .since
-            .as_ref()
-            .map(|since| checkpoint.bitmap_name(since, disk_node))
+            .earlier_bitmap(node_size(disk_node))
             .filter(|bitmap| checkpoint_bitmaps(disk_node).any(|name| name == bitmap));
 
         self.remove_outdated_checkpoints(disk_node, checkpoint, earlier_bitmap.as_deref())
@@ -376,9 +343,8 @@ impl KvmMachine {
         checkpoint: &Checkpoint,
         earlier_bitmap: Option<&str>,
     ) -> Result<(), HypervisorError> {
-        let prefix = checkpoint.series_prefix();
         let (same_series, other_series): (Vec<_>, Vec<_>) =
-            checkpoint_bitmaps(disk_node).partition(|name| name.starts_with(&prefix));
+            checkpoint_bitmaps(disk_node).partition(|name| checkpoint.is_same_series(name));
 
         // Of this series, keep only `earlier_bitmap`.
         for name in same_series {
@@ -401,7 +367,7 @@ impl KvmMachine {
 
     /// Removes all state of an export, however far it got. The new checkpoint is kept only if the export is
     /// `complete`.
-    async fn clear_export(&mut self, complete: bool) -> Result<(), HypervisorError> {
+    pub(super) async fn clear_export(&mut self, complete: bool) -> Result<(), HypervisorError> {
         remove_file(&self.dir().join(SCRATCH_FILE))?;
         let nodes = self
             .qmp_command("query-named-block-nodes", json!({ "flat": true }))

@@ -369,6 +369,13 @@ impl Machine for KvmMachine {
         Box::pin(self.end_process())
     }
 
+    fn end_keeping_checkpoints<'a>(
+        &'a mut self,
+        disks: &'a [super::layers::LayeredDisk],
+    ) -> BoxFuture<'a, Result<ExitReason, HypervisorError>> {
+        Box::pin(self.save_checkpoints_and_end(disks))
+    }
+
     fn probe_guest(&mut self) -> BoxFuture<'_, Result<crate::GuestProbe, HypervisorError>> {
         Box::pin(self.probe())
     }

@@ -13,6 +13,7 @@ mod address_space;
 mod boot_log;
 mod buses;
 mod cdrom;
+mod checkpoints;
 mod command;
 mod copies;
 pub mod disk;
@@ -195,6 +196,11 @@ impl KvmBackend {
         board: Board<'_>,
     ) -> Result<KvmMachine, HypervisorError> {
         prepare_machine_dir(spec, dir).await?;
+        // This precedes the sandbox, which changes the permissions of the disks and so their fingerprints.
+        let saved_checkpoints = match board {
+            Board::Q35(Some(_)) => Vec::new(),
+            Board::Q35(None) | Board::Microvm(_) => checkpoints::take_saved(spec, dir).await,
+        };
 
         // Build the sandbox and the command line.
         let accelerator = self.accelerator().kind;
@@ -205,6 +211,10 @@ impl KvmBackend {
         let sandbox = Sandbox::prepare(dir, &profile, accelerator)?;
         let mut qemu = Launch::build(&spec, accelerator, dir, board, profile)?;
         qemu.add_passthrough(&devices)?;
+        let pauses_for_checkpoints = !saved_checkpoints.is_empty() && !qemu.starts_paused();
+        if pauses_for_checkpoints {
+            qemu.start_paused();
+        }
 
         let mut intent = Intent::new(spec.clone(), accelerator.as_str(), host_boot_id());
         intent.profile = qemu.profile.clone();
@@ -216,7 +226,12 @@ impl KvmBackend {
             self.remove_cgroup(dir).await;
             tpm::stop(dir).await?;
         }
-        result
+        let mut machine = result?;
+        machine.load_checkpoints(saved_checkpoints).await;
+        if pauses_for_checkpoints {
+            machine.qmp_command("cont", serde_json::json!({})).await?;
+        }
+        Ok(machine)
     }
 
     /// Starts a QEMU with the source's hardware, which waits for the guest to arrive.

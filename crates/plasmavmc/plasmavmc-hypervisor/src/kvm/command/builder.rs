@@ -64,6 +64,15 @@ impl Launch<'_> {
         self.args.extend(args.iter().map(|arg| (*arg).to_owned()));
     }
 
+    /// Makes QEMU wait for `cont` before the guest's first instruction.
+    pub(in crate::kvm) fn start_paused(&mut self) {
+        self.add(&["-S"]);
+    }
+
+    pub(in crate::kvm) fn starts_paused(&self) -> bool {
+        self.args.iter().any(|arg| arg == "-S")
+    }
+
     /// Gives QEMU access to a host file and returns the name by which QEMU opens it.
     pub(super) fn grant_file(&mut self, path: &Path, access: Access) -> Result<String, HypervisorError> {
         self.grants.push(Grant::new(path, access));

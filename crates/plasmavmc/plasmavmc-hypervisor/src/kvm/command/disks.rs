@@ -57,7 +57,7 @@ pub(super) fn add_volumes(launch: &mut Launch<'_>) -> Result<(), HypervisorError
     if all_volumes.any(|volume| volume.rbd.is_some()) {
         // Start paused. Another node may have claimed an RBD image while QEMU was starting. The agent checks
         // that, and only then resumes the guest.
-        launch.add(&["-S"]);
+        launch.start_paused();
     }
     for (index, volume) in launch.spec.volumes.iter().enumerate() {
         launch.blockdev(&volumes::blockdev(volume, launch.vm_dir)?);

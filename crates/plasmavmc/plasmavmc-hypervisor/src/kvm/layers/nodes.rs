@@ -6,7 +6,9 @@
 use serde_json::{Value, json};
 
 use super::graph::{self, LayerRole};
+use super::{LayeredDisk, alias};
 use crate::HypervisorError;
+use crate::files::utf8;
 use crate::kvm::machine::KvmMachine;
 
 /// A layer or image in QEMU's block graph.
@@ -37,6 +39,20 @@ impl KvmMachine {
         });
         // The chain is empty for each device that does not use `active`, so the longest chain is the disk's.
         Ok(chain_per_device.max_by_key(Vec::len).unwrap_or_default())
+    }
+
+    /// Whether the node `active` writes to the file that is now the disk's active layer.
+    pub(in crate::kvm) async fn has_active_layer_open(
+        &mut self,
+        active: &str,
+        disk: &LayeredDisk,
+    ) -> Result<bool, HypervisorError> {
+        let chain = self.chain_nodes(active).await?;
+        let Some(top) = chain.first() else {
+            return Ok(false);
+        };
+        let file_node = self.query_node(&top.file).await?.unwrap_or_default();
+        Ok(file_node["file"] == utf8(&alias::ensure(&disk.active)?)?)
     }
 
     /// Returns the space that the largest layer of the disk takes on the host.
