@@ -36,6 +36,8 @@ fn deleted_and_replaced_disks_are_restored_from_the_trash() -> Result<()> {
         check_overwritten_vm(&disks).context("an overwritten VM")?;
         check_shared_root(&disks).context("a shared root disk")?;
         check_volumes(&disks).context("volumes")?;
+        check_deleted_image(&disks).context("a deleted image")?;
+        check_shares(&disks).context("the projects' shares")?;
         check_low_disk_space(&disks).context("low disk space")
     })
 }
@@ -180,6 +182,82 @@ fn check_volumes(disks: &DiskFixture<'_>) -> Result<()> {
     wait::until_ok("the swapped disk is in the trash", 30, || {
         disks.expect_trash(&["former replaced"])
     })
+}
+
+/// The trash holds the image of a deleted VM, until the last item that needs it is gone.
+fn check_deleted_image(disks: &DiskFixture<'_>) -> Result<()> {
+    let platform = disks.platform;
+    let import = platform.hearth("image import").arg(platform.image());
+    import.words("--name own").ok()?;
+    let image_names = || -> Result<Vec<String>> {
+        let images = platform.json("image list")?;
+        let images = images.as_array().context("no list")?.iter();
+        images.map(|image| text(image, "name")).collect()
+    };
+    disks.run(&[
+        "vm create heavy --image own --cpus 1 --memory 128MiB --wait",
+        "vm delete heavy --wait",
+        "image delete own",
+    ])?;
+    ensure!(image_names()? == ["tiny"]);
+    ensure!(used_quota(disks, "default", "images")? == 0);
+
+    disks.run(&["trash restore heavy"])?;
+    let retired = image_names()?.remove(0);
+    ensure!(retired.starts_with("own-retired-"), "{retired}");
+    disks.run(&["vm delete heavy --wait"])?;
+    let show_retired = format!("image show {retired}");
+    disks.run(&[&show_retired, "trash purge heavy"])?;
+    // Each deletion of an image also deletes the retired ones that have become unused.
+    let import = platform.hearth("image import").arg(platform.image());
+    import.words("--name own").ok()?;
+    disks.run(&["image delete own"])?;
+    disks.expect_refused(&show_retired, "not found")
+}
+
+fn used_quota(disks: &DiskFixture<'_>, project: &str, kind: &str) -> Result<u64> {
+    let quota = disks.platform.json(&format!("--project {project} quota show"))?;
+    let mut resources = quota["resources"].as_array().context("no resources")?.iter();
+    let resource = resources.find(|resource| resource["kind"] == kind);
+    resource
+        .and_then(|resource| resource["used"].as_u64())
+        .with_context(|| format!("no usage of {kind} in {quota}"))
+}
+
+/// A project that fills the trash loses its own items, although another project's item is older.
+fn check_shares(disks: &DiskFixture<'_>) -> Result<()> {
+    const MIB: u64 = 1 << 20;
+    let upload = disks.platform.sandbox().path().join("large");
+    fs::write(&upload, vec![UPLOADED; 2 << 20])?;
+    disks.run(&["--project other volume create busy --size 2MiB --wait"])?;
+    let overwrite = "--project other volume upload busy large --raw";
+    disks.run(&[overwrite; 3])?;
+    wait::until_true("the replaced disks are counted", 30, || {
+        Ok(used_quota(disks, "other", "trash_bytes")? >= 4 * MIB)
+    })?;
+    let other_items = || {
+        Ok(disks
+            .platform
+            .json("--project other trash list")?
+            .as_array()
+            .map(Vec::len))
+    };
+    ensure!(other_items()? == Some(2));
+
+    // Leave 1 MiB less than the 384 MiB that the agent keeps free.
+    let volumes = disks.platform.data().join("agent-node01/volumes");
+    let free_blocks = Cmd::new("stat").words("-f -c %a").arg(&volumes).ok()?;
+    let free_bytes = free_blocks.stdout.trim().parse::<u64>()? * 4096;
+    let filler_bytes = free_bytes
+        .checked_sub(383 * MIB)
+        .context("space is short already")?;
+    fs::write(volumes.join("filler"), vec![1; usize::try_from(filler_bytes)?])?;
+    wait::until_true("an item of `other` is purged", 30, || {
+        Ok(other_items()? == Some(1))
+    })?;
+    disks.expect_trash(&["former replaced"])?;
+    fs::remove_file(volumes.join("filler"))?;
+    disks.run(&["--project other volume delete busy --purge --wait"])
 }
 
 /// The trash is emptied when space runs low, and a volume can be purged even on a full file system.

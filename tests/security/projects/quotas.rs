@@ -48,9 +48,9 @@ fn check_every_quota_is_tested(greedy: Tenant<'_>) -> Result<()> {
         .iter()
         .map(|kind| kind.name)
         .chain(AMOUNT_QUOTAS.iter().map(|(name, ..)| *name));
-    // The trash is tested by `check_trash_quota`. Devices need hardware, which plasmavmc-server's tests
-    // simulate.
-    let tested: BTreeSet<_> = tested.chain(["trash_items", "devices"]).collect();
+    // The trash is tested by `check_trash_quota`, and its share in `guest_disks::trash`. Devices need
+    // hardware, which plasmavmc-server's tests simulate.
+    let tested: BTreeSet<_> = tested.chain(["trash_items", "trash_bytes", "devices"]).collect();
     let quotas = greedy.quotas()?;
     let limited: BTreeSet<_> = quotas
         .iter()

@@ -84,6 +84,9 @@ pub(crate) struct QuotaSet {
     /// Number of trash items
     #[arg(long, value_parser = count_setting)]
     trash_items: Option<QuotaSetting>,
+    /// Share of the trash; a node that is short of space first purges the project that is furthest over it
+    #[arg(long, value_parser = size_setting)]
+    trash_size: Option<QuotaSetting>,
     /// Number of passthrough devices
     #[arg(long, value_parser = count_setting)]
     devices: Option<QuotaSetting>,
@@ -133,6 +136,7 @@ impl QuotaSet {
             (ResourceKind::BackupBytes, self.backup_size),
             (ResourceKind::BackupSchedules, self.backup_schedules),
             (ResourceKind::TrashItems, self.trash_items),
+            (ResourceKind::TrashBytes, self.trash_size),
             (ResourceKind::Devices, self.devices),
             (ResourceKind::DnsZones, self.dns_zones),
             (ResourceKind::DnsNames, self.dns_names),

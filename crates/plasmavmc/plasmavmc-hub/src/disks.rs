@@ -23,9 +23,15 @@ impl NodeDisks for Service {
             .store
             .sync_trash(&node, class, report, hub.config.trash_retention_ms())
             .await;
-        Ok(Response::new(TrashOrders {
+        let mut orders = TrashOrders {
             purges: purges.map_err(ApiError::from)?,
-        }))
+            ..TrashOrders::default()
+        };
+        if !report.entries.is_empty() {
+            orders.shares = hub.store.trash_shares(&node, class).await?;
+            orders.default_share_bytes = hub.store.default_trash_share_bytes().await?;
+        }
+        Ok(Response::new(orders))
     }
 
     async fn announce_shutdown(

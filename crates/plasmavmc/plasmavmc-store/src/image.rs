@@ -7,6 +7,7 @@ use chainfire_client::{Compare, Op, Txn};
 use hearth_types::{ImageId, Name, ProjectId};
 
 use crate::db::codec::{Record, VERSION};
+use crate::db::deferred::DeferredDeletion;
 use crate::db::error::is_outcome_unknown;
 use crate::records::{ImageRecord, VmRecord, VolumeRecord};
 use crate::{Store, StoreError, Stored, WriteSet, decode, encode, keys, unchanged, while_doing};
@@ -27,6 +28,11 @@ impl ImageRecord {
 
     fn name_key(&self) -> String {
         keys::image_name(self.project, &self.name)
+    }
+
+    /// Returns the marker that is stored while the image is retired.
+    pub fn deletion_marker(&self) -> DeferredDeletion {
+        DeferredDeletion::new(self.project, &self.name, self.created_at_ms)
     }
 
     /// Returns the writes of the record and of its name claim.

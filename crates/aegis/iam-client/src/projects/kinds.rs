@@ -55,6 +55,7 @@ pub enum ResourceKind {
     BackupBytes,
     BackupSchedules,
     TrashItems,
+    TrashBytes,
     DnsZones,
     DnsNames,
     DnsBytes,
@@ -142,6 +143,7 @@ impl ResourceKind {
             Self::BackupBytes,
             Self::BackupSchedules,
             Self::TrashItems,
+            Self::TrashBytes,
             Self::Devices,
             Self::DnsZones,
             Self::DnsNames,
@@ -201,6 +203,8 @@ impl ResourceKind {
                 row(Compute, "backup_schedules", "backup schedules", 64).blocking_deletion()
             }
             Self::TrashItems => row(Compute, "trash_items", "trash items", 10_000),
+            // This limit is a share: it refuses nothing, and decides whose trash is purged first.
+            Self::TrashBytes => row(Compute, "trash_bytes", "trash storage", TIB),
             Self::Devices => row(Compute, "devices", "passthrough devices", 1000),
             Self::DnsZones => row(Dns, "dns_zones", "DNS zones", 20_000).blocking_deletion(),
             Self::DnsNames => row(Dns, "dns_names", "DNS names", 2_000_000).blocking_deletion(),

@@ -15,6 +15,7 @@
 mod files;
 #[cfg(test)]
 mod guard_tests;
+mod shares;
 mod space;
 mod state;
 mod sync;

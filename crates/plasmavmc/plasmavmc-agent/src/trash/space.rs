@@ -1,4 +1,4 @@
-//! Purges the trash, oldest first, when space is short. Superseded disks (those of a VM that was
+//! Purges the trash when space is short, in the order of [`Shares`]. Superseded disks (those of a VM that was
 //! restarted on another node without them) are never purged here.
 //!
 //! An *entry* is one disk in the trash. Its name holds the reason why it is there, and names sort by age.
@@ -9,9 +9,10 @@ use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-use plasmavmc_client::trash::{EntryName, TrashReason};
+use plasmavmc_client::trash::EntryName;
 use plasmavmc_hypervisor::HypervisorError;
 
+use super::shares::{Candidate, Shares};
 use super::{blocking, directories, files};
 use crate::ceph::Ceph;
 use crate::node::Node;
@@ -36,14 +37,17 @@ pub(crate) async fn ensure_free_space(node: &Node, path: &Path, bytes: u64) -> b
     }
 
     let trash_dirs = trash_dirs_for(node, path);
+    let shares = node.trash.shares();
     let path = path.to_owned();
     let purge_task = blocking(move || {
         let shortfall_bytes = bytes.saturating_sub(available_bytes(&path));
         // Purge nothing if purging everything would still not free enough space.
-        if shortfall_bytes > 0 && purgeable_bytes(&trash_dirs, &path) < shortfall_bytes {
+        if shortfall_bytes > 0 && purgeable_bytes(&trash_dirs, &path, &shares) < shortfall_bytes {
             return Ok(false);
         }
-        purge_until(&trash_dirs, &path, &|| Ok(available_bytes(&path) >= bytes))
+        purge_until(&trash_dirs, &path, &shares, &|| {
+            Ok(available_bytes(&path) >= bytes)
+        })
     });
     purge_task.await.unwrap_or_else(|error| {
         tracing::warn!(%error, "cannot check the free space or purge the trash");
@@ -66,9 +70,9 @@ pub(super) fn trash_dirs_for(node: &Node, path: &Path) -> Vec<PathBuf> {
     trash_dirs
 }
 
-fn purgeable_bytes(trash_dirs: &[PathBuf], path: &Path) -> u64 {
-    let entries = purgeable_entries(trash_dirs, path);
-    entries.iter().map(|(_, entry)| files::used_bytes(entry)).sum()
+fn purgeable_bytes(trash_dirs: &[PathBuf], path: &Path, shares: &Shares) -> u64 {
+    let entries = purgeable_entries(trash_dirs, path, shares);
+    entries.iter().map(|entry| entry.bytes).sum()
 }
 
 fn available_bytes(path: &Path) -> u64 {
@@ -83,13 +87,13 @@ fn available_and_total_bytes(path: &Path) -> (u64, u64) {
 
 /// Purges entries until the file system of `trash` has its headroom. Guests and other services need it,
 /// because they do not reserve space before they write.
-pub(super) fn keep_headroom(trash_dirs: &[PathBuf], trash: &Path) -> io::Result<()> {
+pub(super) fn keep_headroom(trash_dirs: &[PathBuf], trash: &Path, shares: &Shares) -> io::Result<()> {
     let has_enough_space = || {
         let (available, total) = available_and_total_bytes(trash);
         let headroom_bytes = (total / HEADROOM_DIVISOR).clamp(MIN_HEADROOM_BYTES, MAX_HEADROOM_BYTES);
         Ok(available >= headroom_bytes)
     };
-    purge_until(trash_dirs, trash, &has_enough_space)?;
+    purge_until(trash_dirs, trash, shares, &has_enough_space)?;
     Ok(())
 }
 
@@ -101,41 +105,45 @@ fn is_tombstone(name: &EntryName) -> bool {
     name.reason.is_none()
 }
 
-fn is_purgeable(name: &EntryName) -> bool {
-    name.reason != Some(TrashReason::Superseded)
+/// Returns the RBD entry to purge next.
+fn next_rbd_entry(names: &[String], shares: &Shares) -> Option<EntryName> {
+    let names = names.iter().filter_map(|name| EntryName::parse(name));
+    let candidates = names.map(|name| Candidate {
+        bytes: shares.counted_bytes(&name.disk).unwrap_or(0),
+        name,
+        location: (),
+    });
+    let next = shares.purge_order(candidates.collect()).into_iter().next()?;
+    Some(next.name)
 }
 
-fn oldest_purgeable(names: &[String]) -> Option<EntryName> {
-    let entries = names.iter().filter_map(|name| EntryName::parse(name));
-    entries.filter(is_purgeable).min()
-}
-
-/// Returns the purgeable entries on the file system of `path`, oldest first.
-fn purgeable_entries(trash_dirs: &[PathBuf], path: &Path) -> Vec<(EntryName, PathBuf)> {
+/// Returns the purgeable entries on the file system of `path`, in the order in which they are purged.
+fn purgeable_entries(trash_dirs: &[PathBuf], path: &Path, shares: &Shares) -> Vec<Candidate<PathBuf>> {
     let on_same_file_system = trash_dirs.iter().filter(|trash| same_file_system(trash, path));
-    let mut entries: Vec<_> = on_same_file_system
-        .flat_map(|trash| files::list(trash))
-        .flatten()
-        .collect();
-    entries.retain(|(name, _)| is_purgeable(name));
-    entries.sort();
-    entries
+    let entries = on_same_file_system.flat_map(|trash| files::list(trash)).flatten();
+    let candidates = entries.map(|(name, location)| Candidate {
+        name,
+        bytes: files::used_bytes(&location),
+        location,
+    });
+    shares.purge_order(candidates.collect())
 }
 
-/// Purges entries, oldest first, until `has_enough_space` holds. Returns whether it holds in the end.
+/// Purges entries until `has_enough_space` holds. Returns whether it holds in the end.
 pub(super) fn purge_until(
     trash_dirs: &[PathBuf],
     path: &Path,
+    shares: &Shares,
     has_enough_space: &dyn Fn() -> io::Result<bool>,
 ) -> io::Result<bool> {
     if has_enough_space()? {
         return Ok(true);
     }
-    for (name, entry) in purgeable_entries(trash_dirs, path) {
-        if let Err(error) = files::purge(&name, &entry) {
-            tracing::warn!(%error, entry = %entry.display(), "cannot purge a trash entry");
+    for Candidate { name, location, .. } in purgeable_entries(trash_dirs, path, shares) {
+        if let Err(error) = files::purge(&name, &location) {
+            tracing::warn!(%error, entry = %location.display(), "cannot purge a trash entry");
         } else if !is_tombstone(&name) {
-            tracing::warn!(entry = %entry.display(), "purged a trash entry early because space is short");
+            tracing::warn!(entry = %location.display(), "purged a trash entry early because space is short");
         }
         if has_enough_space()? {
             return Ok(true);
@@ -144,26 +152,23 @@ pub(super) fn purge_until(
     Ok(false)
 }
 
-/// Renames the oldest RBD entry to a tombstone if the pool is nearly full. The image keeps its data until the
+/// Renames the next RBD entry to a tombstone if the pool is nearly full. The image keeps its data until the
 /// next sync with the control plane removes it. Only one entry is renamed at a time, because Ceph's usage
 /// figures lag. Returns whether a tombstone is waiting for removal.
-pub(super) async fn purge_oldest_if_pool_is_full(ceph: &Ceph) -> Result<bool, HypervisorError> {
+pub(super) async fn purge_one_if_pool_is_full(ceph: &Ceph, shares: &Shares) -> Result<bool, HypervisorError> {
     let names = ceph.pool.trash_entries().await?;
-    let Some(oldest) = oldest_purgeable(&names) else {
+    let Some(next) = next_rbd_entry(&names, shares) else {
         return Ok(false);
     };
-    if is_tombstone(&oldest) {
+    if is_tombstone(&next) {
         return Ok(true);
     }
     if ceph.pool.fullness().await? < MAX_POOL_FULLNESS {
         return Ok(false);
     }
-    tracing::warn!(entry = %oldest, "purging a trash entry early because the Ceph pool is nearly full");
-    let image = ceph.pool.trash_image(&oldest.to_string());
-    let tombstone = EntryName {
-        reason: None,
-        ..oldest
-    };
+    tracing::warn!(entry = %next, "purging a trash entry early because the Ceph pool is nearly full");
+    let image = ceph.pool.trash_image(&next.to_string());
+    let tombstone = EntryName { reason: None, ..next };
     image
         .rename(&ceph.pool.trash_image(&tombstone.to_string()))
         .await?;
@@ -185,8 +190,9 @@ mod tests {
             entry(4, "deleted"),
             entry(3, "replaced"),
         ];
+        let shares = Shares::default();
         // A superseded entry and one with an unknown reason are never chosen, although they are the oldest.
-        assert_eq!(oldest_purgeable(&names[..2]), None);
-        assert_eq!(oldest_purgeable(&names).unwrap().to_string(), names[3]);
+        assert_eq!(next_rbd_entry(&names[..2], &shares), None);
+        assert_eq!(next_rbd_entry(&names, &shares).unwrap().to_string(), names[3]);
     }
 }

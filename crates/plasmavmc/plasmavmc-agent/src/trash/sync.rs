@@ -18,6 +18,7 @@ use plasmavmc_hypervisor::kvm::layers::LayeredDisk;
 use tokio::time::{sleep, timeout};
 use tonic::transport::Channel;
 
+use super::shares::Shares;
 use super::{blocking, directories, files, space};
 use crate::ceph;
 use crate::hub_client::{CurrentHub, HUB_TIMEOUT};
@@ -87,7 +88,7 @@ async fn watch_space(node: &Node, class: &str) {
 async fn watch_ceph_pool(node: &Node, ceph: &ceph::Ceph) {
     loop {
         sleep(POOL_CHECK_INTERVAL).await;
-        match space::purge_oldest_if_pool_is_full(ceph).await {
+        match space::purge_one_if_pool_is_full(ceph, &node.trash.shares()).await {
             Ok(is_purge_pending) => {
                 if is_purge_pending {
                     node.trash.request_sync();
@@ -106,10 +107,11 @@ async fn watch_directories(node: &Node, class: &str) {
         let mut entries = Vec::new();
         for trash in directories(node, class) {
             let trash_dirs = space::trash_dirs_for(node, &trash);
+            let shares = node.trash.shares();
             let data_dir = node.data_dir.clone();
             let check_task = blocking(move || {
                 if trash.exists() {
-                    space::keep_headroom(&trash_dirs, &trash)?;
+                    space::keep_headroom(&trash_dirs, &trash, &shares)?;
                 }
                 Ok((files::list(&trash)?, space::same_file_system(&trash, &data_dir)))
             });
@@ -186,7 +188,12 @@ pub(crate) async fn sync(
     };
     let mut client = NodeDisksClient::new(channel);
     match timeout(HUB_TIMEOUT, client.sync_trash(report)).await? {
-        Ok(response) => Ok(response.into_inner().purges),
+        Ok(response) => {
+            let orders = response.into_inner();
+            let update = |shares: &mut Arc<Shares>| Arc::make_mut(shares).update(class, &orders);
+            node.trash.shares.send_modify(update);
+            Ok(orders.purges)
+        }
         // An older control plane has no trash.
         Err(status) if status.code() == tonic::Code::Unimplemented => Ok(Vec::new()),
         Err(status) => Err(status.into()),

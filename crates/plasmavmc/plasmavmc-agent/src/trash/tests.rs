@@ -16,6 +16,15 @@ async fn create_and_retire(parent: &Path, disk: &str, disposal: Disposal) -> Pat
     directory
 }
 
+/// Purges without any shares, and so by age alone.
+fn purge_until(
+    trash_dirs: &[PathBuf],
+    path: &Path,
+    has_enough_space: &dyn Fn() -> std::io::Result<bool>,
+) -> std::io::Result<bool> {
+    space::purge_until(trash_dirs, path, &shares::Shares::default(), has_enough_space)
+}
+
 /// A check of the free space that no purge can satisfy.
 fn never_enough_space() -> std::io::Result<bool> {
     Ok(false)
@@ -43,9 +52,9 @@ async fn the_oldest_entries_are_purged_first_and_superseded_ones_never() {
     }
     let trashes = [trash.clone()];
     let enough_after_one_purge = || Ok(disks_with_data(&trash).len() < 3);
-    assert!(space::purge_until(&trashes, parent, &enough_after_one_purge).unwrap());
+    assert!(purge_until(&trashes, parent, &enough_after_one_purge).unwrap());
     assert_eq!(disks_with_data(&trash), ["kept", "new"]);
-    assert!(!space::purge_until(&trashes, parent, &never_enough_space).unwrap());
+    assert!(!purge_until(&trashes, parent, &never_enough_space).unwrap());
     assert_eq!(disks_with_data(&trash), ["kept"]);
 }
 
@@ -133,13 +142,13 @@ async fn nothing_is_purged_unless_space_is_known_to_be_short() {
     let unknown_space = || Err(std::io::Error::other("unknown"));
 
     // Nothing is purged if there is enough space, if the check fails, or for a path on no known file system.
-    assert!(space::purge_until(&trashes, parent, &enough_space).unwrap());
-    space::purge_until(&trashes, parent, &unknown_space).unwrap_err();
-    assert!(!space::purge_until(&trashes, &parent.join("absent"), &never_enough_space).unwrap());
+    assert!(purge_until(&trashes, parent, &enough_space).unwrap());
+    purge_until(&trashes, parent, &unknown_space).unwrap_err();
+    assert!(!purge_until(&trashes, &parent.join("absent"), &never_enough_space).unwrap());
     assert_eq!(disks_with_data(&trash), ["one"]);
 
     // When space is short, the disk is purged, but an entry with an unknown name is left alone.
-    assert!(!space::purge_until(&trashes, parent, &never_enough_space).unwrap());
+    assert!(!purge_until(&trashes, parent, &never_enough_space).unwrap());
     assert!(disks_with_data(&trash).is_empty());
     assert!(unknown_entry.exists());
 }

@@ -18,8 +18,7 @@ use crate::jobs::incidents;
 use crate::keys::{self, owning_project};
 use crate::network::bridge;
 use crate::network::edge::{self, EdgeRecord};
-use crate::records::ImageRecord;
-use crate::trash::TrashItemState;
+use crate::trash::{OwnedImages, TrashItemState};
 use crate::vm::snapshot;
 use crate::{Store, StoreError, Stored, WriteSet, backups, encode, retry, unchanged};
 
@@ -67,11 +66,12 @@ impl Store {
             .collect())
     }
 
-    pub async fn images_of(&self, project: ProjectId) -> Result<Vec<ImageRecord>, StoreError> {
+    pub async fn images_of(&self, project: ProjectId) -> Result<OwnedImages, StoreError> {
         let images = self
             .list_all(&format!("{}{project}/", keys::PROJECT_IMAGES))
             .await?;
-        Ok(images.into_iter().map(|image| image.value).collect())
+        let images = images.into_iter().map(|image| image.value).collect();
+        self.classify_images(Some(project), images).await
     }
 
     pub async fn count_snapshots(&self, project: ProjectId) -> Result<usize, StoreError> {
@@ -112,7 +112,7 @@ impl Store {
             (Kind::VolumeBytes, used.volume_bytes),
             (
                 Kind::ImageBytes,
-                images.iter().map(|image| image.size_bytes).sum(),
+                images.live.iter().map(|image| image.size_bytes).sum(),
             ),
         ]);
 
@@ -122,12 +122,14 @@ impl Store {
         security_groups.retain(|group| group.name.as_str() != DEFAULT_GROUP);
         let mut trash = self.trash(Some(project)).await?;
         trash.retain(|item| item.value.state == TrashItemState::Retained);
+        let trashed_disk_bytes: u64 = trash.iter().map(|item| item.value.counted_bytes()).sum();
+        usage.insert(Kind::TrashBytes, trashed_disk_bytes + images.held_bytes());
         let (_, vms) = self.vms_of(project).await?;
         let device_count = vms.iter().map(|vm| vm.settings.devices.len()).sum();
         let counts = [
             (Kind::FloatingIps, floating_ips.len()),
             (Kind::LoadBalancers, load_balancers.len()),
-            (Kind::Images, images.len()),
+            (Kind::Images, images.live.len()),
             (Kind::Devices, device_count),
             (
                 Kind::PortForwards,

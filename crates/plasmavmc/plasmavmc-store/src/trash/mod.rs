@@ -2,8 +2,8 @@
 //!
 //! An *item* is what users see in the trash. It holds the last records of a VM or of volumes. It has one
 //! *part* for each VM or volume, whose data a node keeps as one *entry* in its own trash. An item claims no
-//! name, address or capacity, and counts only against the quota of trash items. A deletion, a failover or a
-//! node's report creates an item.
+//! name, address or capacity, and counts only against the project's limits for the trash. A deletion, a
+//! failover or a node's report creates an item.
 //!
 //! ```text
 //! Retained ──purged, expired, or evicted for space──> Purging ──entries purged──> (deleted)
@@ -13,6 +13,8 @@
 //! Restoring an item works like adopting an *orphan*, a VM or volume that a node has but no project has a
 //! record of; see `plasmavmc_vms::adopt::from_trash`.
 
+mod images;
+mod shares;
 mod sync;
 
 use chainfire_client::{Compare, Op, Txn};
@@ -31,6 +33,8 @@ use crate::records::{VmRecord, VolumeRecord};
 use crate::time::{now_ms, rfc3339};
 use crate::vm::snapshot;
 use crate::{Store, StoreError, Stored, WriteSet, encode, unchanged};
+
+pub use self::images::OwnedImages;
 
 const PREFIX: &str = "/plasmavmc/v1/trash/";
 
@@ -57,6 +61,13 @@ pub struct TrashPart {
     /// Whether the node's last report listed the entry. `None` until it has been listed once.
     #[serde(default)]
     listed: Option<bool>,
+}
+
+impl TrashPart {
+    /// Whether `node` sees the part's entry in the storage class `class`.
+    fn is_on(&self, node: &Name, class: StorageClass) -> bool {
+        self.class == class && self.node.as_ref().is_none_or(|own| own == node)
+    }
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -72,7 +72,7 @@ impl ListedEntry {
 impl Listing<'_> {
     /// Whether the part is on the storage that this report describes.
     fn covers(&self, part: &TrashPart) -> bool {
-        part.class == self.class && part.node.as_ref().is_none_or(|node| node == self.node)
+        part.is_on(self.node, self.class)
     }
 
     /// Returns the entry that the report lists for a part of `item`.

@@ -28,7 +28,7 @@ use plasmavmc_store::vm::identity;
 use plasmavmc_store::vm::migration::group_membership_writes;
 use plasmavmc_store::vm::power::DesiredState;
 use plasmavmc_store::volume::reconciler::choose_reconciler;
-use plasmavmc_store::{keys, unchanged};
+use plasmavmc_store::{encode, keys, unchanged};
 use uuid::Uuid;
 
 use super::{AdoptionPlan, precondition_error, quota_exceeded_error, replacement_address};
@@ -483,14 +483,11 @@ impl AdoptionPlan<'_> {
     }
 
     /// Ejects CDs whose images were deleted, disables HA if the root disk's image was deleted, and guards the
-    /// remaining images against concurrent deletion.
+    /// remaining images against concurrent deletion. The trash holds an item's images, so one is missing only
+    /// if an earlier release deleted it, or its project held too many.
     async fn check_images(&mut self, vm: &mut VmRecord) -> Result<(), ApiError> {
         let images = self.store.images().await?;
-        let find_image = |image: &ImageReference| {
-            images
-                .iter()
-                .find(|stored| stored.value.id == image.id && !stored.value.deleting)
-        };
+        let find_image = |image: &ImageReference| images.iter().find(|stored| stored.value.id == image.id);
         vm.cdroms.retain(|_, image| find_image(image).is_some());
         let is_image_deleted = vm.image.as_ref().is_some_and(|image| find_image(image).is_none());
         if is_image_deleted && vm.boot_volume().is_none() {
@@ -502,18 +499,18 @@ impl AdoptionPlan<'_> {
             ));
         }
 
-        // The key and revision of each image that the VM keeps using.
-        let mut used_images = BTreeSet::new();
-        for image in vm.cdroms.values().chain(&vm.image) {
-            if let Some(stored) = find_image(image) {
-                used_images.insert((stored.value.key(), stored.revision));
+        let used_ids: BTreeSet<_> = vm.image_ids().collect();
+        for stored in images.iter().filter(|stored| used_ids.contains(&stored.value.id)) {
+            let key = stored.value.key();
+            self.change.guards.push(unchanged(&key, stored.revision));
+            // A deletion is looking for the image's users, and may miss both this VM and its item. Clearing
+            // its mark makes it look again.
+            if stored.value.deleting {
+                let mut image = stored.value.clone();
+                image.deleting = false;
+                self.change.writes.push(encode(&key, &image)?);
             }
         }
-        self.change.guards.extend(
-            used_images
-                .iter()
-                .map(|(key, revision)| unchanged(key, *revision)),
-        );
         Ok(())
     }
 

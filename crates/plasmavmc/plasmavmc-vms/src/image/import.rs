@@ -380,7 +380,7 @@ async fn check_quota(
     sizes: &[u64],
 ) -> Result<(), ApiError> {
     let Some(project) = project else { return Ok(()) };
-    let images = app.store().images_of(project).await?;
+    let images = app.store().images_of(project).await?.live;
     // If the name is taken, the import adds no image and needs no quota.
     if images.iter().any(|image| image.name == *name) {
         return Ok(());

@@ -4,7 +4,8 @@
 //! otherwise to the public one.
 //!
 //! An *appliance* is an image with data disks, which are images of their own. An image that is still in use
-//! can be *retired*: it gives up its name at once, and is deleted when its last user is gone.
+//! can be *retired*: it gives up its name at once, and is deleted when its last user is gone. An image that
+//! only the trash needs is retired by every deletion, and is no longer listed.
 //!
 //! In the closures that are passed to [`IdempotentRequest::run`], `Ok(None)` means that a concurrent change
 //! got in the way, and the closure runs again.
@@ -19,15 +20,17 @@ pub(crate) mod usable;
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::{Name, ProjectId};
 use iam_client::OpContext;
+use iam_client::projects::ResourceKind;
 use plasmavmc_client::images::{ImageName, ImageSource, ProjectImage, ProjectImageList};
 use plasmavmc_client::types::{Image, ImageList};
 use plasmavmc_hub::image_replication::delete_unreferenced_image_file;
 use plasmavmc_store::db::deferred::{self, DeferredDeletion};
-use plasmavmc_store::records::{ImageRecord, VmRecord};
-use plasmavmc_store::{Store, Stored, keys, unchanged};
+use plasmavmc_store::records::ImageRecord;
+use plasmavmc_store::{Store, Stored, unchanged};
 
 use self::contents::appliance_conflict;
 use crate::app::idempotency::{IdempotencyKey, IdempotentRequest};
+use crate::error::precondition;
 use crate::{App, Scope, wire};
 
 /// An image's owner is a project, or `None` if the image is public.
@@ -107,14 +110,17 @@ async fn visible_images<T>(
     to_response: fn(&ImageRecord) -> T,
 ) -> Result<Vec<T>, ApiError> {
     let images = store.images().await?;
-    let is_visible =
-        |image: &&ImageRecord| !image.deleting && (image.project.is_none() || image.project == project);
-    Ok(images
-        .iter()
-        .map(|image| &image.value)
-        .filter(is_visible)
-        .map(to_response)
-        .collect())
+    let mut visible = Vec::new();
+    for owner in project.map(Some).into_iter().chain([PUBLIC]) {
+        let owned = images
+            .iter()
+            .map(|image| &image.value)
+            .filter(|image| image.project == owner && !image.deleting);
+        visible.extend(store.classify_images(owner, owned.cloned().collect()).await?.live);
+    }
+    // The sort is stable, so a project's image stays before the public one of the same name.
+    visible.sort_by(|left, right| left.name.cmp(&right.name));
+    Ok(visible.iter().map(to_response).collect())
 }
 
 pub async fn list(app: &App, ctx: &OpContext) -> Result<ImageList, ApiError> {
@@ -229,7 +235,7 @@ pub async fn delete(
     key: &IdempotencyKey,
 ) -> Result<(), ApiError> {
     let store = app.authorize_in_cluster(ctx, "vmc.image.delete")?;
-    delete_from(app, store, PUBLIC, name, when_unused, key).await?;
+    delete_from(app, store, PUBLIC, name, Deletion::Requested { when_unused }, key).await?;
     try_delete_retired(app, PUBLIC).await;
     Ok(())
 }
@@ -244,22 +250,46 @@ pub async fn delete_in_project(
 ) -> Result<(), ApiError> {
     let scope = project_scope(app, ctx, project, "vmc.projectimage.delete", "vmc.image.delete")?;
     let project = Some(scope.project.id);
-    delete_from(app, scope.store, project, name, when_unused, key).await?;
+    delete_from(
+        app,
+        scope.store,
+        project,
+        name,
+        Deletion::Requested { when_unused },
+        key,
+    )
+    .await?;
     try_delete_retired(app, project).await;
     Ok(())
 }
 
-/// Deletes an image that is not in use. With `when_unused`, an image that is in use is retired instead, and
-/// deleted later.
+#[derive(Clone, Copy)]
+enum Deletion {
+    /// A user's request. With `when_unused`, an image that is in use is retired.
+    Requested { when_unused: bool },
+    /// The removal of a retired image.
+    Deferred,
+}
+
+/// What becomes of an image that is marked as deleting.
+enum Disposal {
+    Remove,
+    /// The image is replaced by this record under a new name, and deleted later.
+    Retire(Box<ImageRecord>),
+    Refuse(ApiError),
+}
+
+/// Deletes or retires an image.
 ///
 /// The image is marked as deleting before the search for its users. VM creation compares the image's
-/// revision, so no new user can appear during the search.
+/// revision, so no new user can appear during the search. A restore from the trash clears the mark, which
+/// makes this start over.
 async fn delete_from(
     app: &App,
     store: &Store,
     project: Option<ProjectId>,
     name: &str,
-    when_unused: bool,
+    deletion: Deletion,
     key: &IdempotencyKey,
 ) -> Result<(), ApiError> {
     let idempotent = IdempotentRequest::new(store, project, key, "delete_image", &name)?;
@@ -272,18 +302,17 @@ async fn delete_from(
             let Some(marked) = store.set_image_deleting(&image, deleting).await? else {
                 return Ok(None);
             };
-            if let Some(in_use_error) = find_usage_conflict(store, &marked.value, name).await? {
-                // A data disk of an appliance cannot be retired, because the appliance refers to it by name.
-                let may_retire = when_unused && appliance_conflict(store, &marked.value).await?.is_none();
-                if !may_retire {
+            match choose_disposal(app, store, &marked.value, name, deletion).await? {
+                Disposal::Remove => {}
+                Disposal::Retire(record) => {
+                    let is_retired = retire(store, &marked, *record, &idempotent).await?;
+                    return Ok(is_retired.then_some(()));
+                }
+                Disposal::Refuse(error) => {
                     let deleting = false;
                     store.set_image_deleting(&marked, deleting).await?;
-                    return Err(in_use_error);
+                    return Err(error);
                 }
-                if !retire(store, &marked, &idempotent).await? {
-                    return Ok(None);
-                }
-                return Ok(Some(()));
             }
 
             // Hold the lock until the file is removed, so that a concurrent import of the same file cannot
@@ -298,11 +327,63 @@ async fn delete_from(
         .await
 }
 
-/// Renames an image that is in use, which frees its name, and marks it for deletion by [`delete_retired`].
-/// Returns false if the transaction lost a conflict.
+#[hearth_service::boxed]
+async fn choose_disposal(
+    app: &App,
+    store: &Store,
+    image: &ImageRecord,
+    name: &str,
+    deletion: Deletion,
+) -> Result<Disposal, ApiError> {
+    let mut retired = Box::new(image.clone());
+    if let Some(in_use_error) = find_usage_conflict(store, image, name).await? {
+        // A data disk of an appliance cannot be retired, because the appliance refers to it by name.
+        let may_retire = matches!(deletion, Deletion::Requested { when_unused: true })
+            && appliance_conflict(store, image).await?.is_none();
+        if may_retire {
+            return Ok(Disposal::Retire(retired));
+        }
+        return Ok(Disposal::Refuse(in_use_error));
+    }
+    if !store.images_needed_by_trash().await?.contains(&image.id) {
+        return Ok(Disposal::Remove);
+    }
+    if matches!(deletion, Deletion::Deferred) {
+        let error = precondition(format!("the trash needs image `{name}`"));
+        return Ok(Disposal::Refuse(error));
+    }
+    if !may_hold_for_trash(app, store, image).await? {
+        tracing::warn!(
+            image = name,
+            "deleting an image that the trash needs; too many are held already"
+        );
+        return Ok(Disposal::Remove);
+    }
+    // No VM is created from the image any more, so an appliance's data disks may be deleted next.
+    retired.defaults.data_disks.clear();
+    Ok(Disposal::Retire(retired))
+}
+
+/// Whether the owner's other held images are within its quota for images. Held images do not count against
+/// that quota, so without this bound one project could fill the servers' disks with them.
+async fn may_hold_for_trash(app: &App, store: &Store, image: &ImageRecord) -> Result<bool, ApiError> {
+    let Some(project) = image.project else {
+        return Ok(true);
+    };
+    let mut images = store.images_of(project).await?;
+    images.held_for_trash.retain(|other| other.id != image.id);
+    let mut limits = store.limits(project).await?;
+    limits.set_fallback(ResourceKind::ImageBytes, app.config().max_project_image_bytes);
+    let limit = limits.get(ResourceKind::ImageBytes);
+    Ok(limit.is_none_or(|limit| images.held_bytes() <= limit))
+}
+
+/// Replaces `image` with `retired` under a new name, which frees the old one, and marks it for deletion by
+/// [`delete_retired`]. Returns false if the transaction lost a conflict.
 async fn retire(
     store: &Store,
     image: &Stored<ImageRecord>,
+    mut retired: ImageRecord,
     idempotent: &IdempotentRequest<'_>,
 ) -> Result<bool, ApiError> {
     // A name has at most 63 characters, and the suffix takes 17 of them.
@@ -311,17 +392,15 @@ async fn retire(
         image.value.name.as_str(),
         rand::random::<u32>()
     );
-    let retired = ImageRecord {
-        name: name
-            .parse()
-            .map_err(|error| ApiError::internal("naming an image", error))?,
-        dotted_name: None,
-        deleting: false,
-        ..image.value.clone()
-    };
+    retired.name = name
+        .parse()
+        .map_err(|error| ApiError::internal("naming an image", error))?;
+    retired.dotted_name = None;
+    retired.deleting = false;
     let mut change = idempotent.write_set(&())?;
-    let marker = DeferredDeletion::new(retired.project, &retired.name, retired.created_at_ms);
-    change.writes.push(marker.write(deferred::IMAGES)?);
+    change
+        .writes
+        .push(retired.deletion_marker().write(deferred::IMAGES)?);
     Ok(store.rename_image(image, &retired, change).await?)
 }
 
@@ -341,8 +420,8 @@ pub async fn delete_retired(app: &App, prefix: &str) -> Result<(), ApiError> {
     if markers.is_empty() {
         return Ok(());
     }
-    let vms = store.list_all::<VmRecord>(keys::VMS).await?;
-    let used: std::collections::BTreeSet<_> = vms.iter().flat_map(|vm| vm.value.image_ids()).collect();
+    let mut used = store.images_used_by_vms().await?;
+    used.extend(store.images_needed_by_trash().await?);
     for marker in markers {
         let project = marker.value.project;
         let name = marker.value.name.as_str();
@@ -354,9 +433,8 @@ pub async fn delete_retired(app: &App, prefix: &str) -> Result<(), ApiError> {
             if used.contains(&image.value.id) {
                 continue;
             }
-            let when_unused = false;
             let no_key = IdempotencyKey(None);
-            match delete_from(app, store, project, name, when_unused, &no_key).await {
+            match delete_from(app, store, project, name, Deletion::Deferred, &no_key).await {
                 Ok(()) => {}
                 // The image is in use after all, or was just deleted. Keep the marker for the next call.
                 Err(error) if matches!(error.kind, ErrorKind::FailedPrecondition | ErrorKind::NotFound) => {
