@@ -14,6 +14,7 @@ var backupSchedules = &kind[backupSchedule, *backupSchedule]{
 		"name":            nameAttribute,
 		"schedule":        text(required, "When to run, in UTC: five cron fields, or such as `daily 02:30`."),
 		"target":          text(chosen, "Backup target. Default: the project's only one."),
+		"copy_target":     text(optional, "Second backup target, to which the backups are copied."),
 		"snapshot":        flag(false, "Take snapshots instead of backups.", replaces),
 		"all_vms":         flag(false, "Select all VMs of the project."),
 		"vms":             textSet(optional, "Select these VMs."),
@@ -35,6 +36,7 @@ type backupSchedule struct {
 	namedInProject
 	Schedule       string            `tfsdk:"schedule"`
 	Target         *string           `tfsdk:"target"`
+	CopyTarget     *string           `tfsdk:"copy_target"`
 	Snapshot       bool              `tfsdk:"snapshot"`
 	AllVMs         bool              `tfsdk:"all_vms"`
 	VMs            []string          `tfsdk:"vms"`
@@ -66,7 +68,7 @@ func (b *backupSchedule) retention() *api.BackupRetention {
 func (b *backupSchedule) create(ctx context.Context, s *session) error {
 	_, err := s.CreateBackupSchedule(ctx, s.project(&b.Project), api.BackupScheduleCreate{
 		Name: b.Name, Schedule: b.Schedule, Target: b.Target, Snapshot: nonZero(b.Snapshot), Selection: b.selection(),
-		ExcludeVolumes: b.ExcludeVolumes, Verify: &b.Verify, Retention: b.retention(),
+		ExcludeVolumes: b.ExcludeVolumes, Verify: &b.Verify, Retention: b.retention(), CopyTarget: b.CopyTarget,
 	})
 	if err != nil {
 		return err
@@ -91,6 +93,7 @@ func (b *backupSchedule) read(ctx context.Context, s *session) error {
 	b.Target, b.Snapshot, b.Verify, b.Enabled = nonZero(found.Target), value(found.Snapshot), found.Verify, found.Enabled
 	b.AllVMs, b.VMs, b.Labels, b.Databases = value(selection.All), selection.Vms, selection.Labels, selection.Databases
 	b.ExcludeVolumes = found.ExcludeVolumes
+	b.CopyTarget = found.CopyTarget
 	b.KeepLast, b.KeepHourly, b.KeepDaily = keep.KeepLast, keep.KeepHourly, keep.KeepDaily
 	b.KeepWeekly, b.KeepMonthly, b.KeepYearly = keep.KeepWeekly, keep.KeepMonthly, keep.KeepYearly
 	return nil
@@ -103,6 +106,10 @@ func (b *backupSchedule) update(ctx context.Context, s *session, old *backupSche
 	}
 	if differs(b.ExcludeVolumes, old.ExcludeVolumes) {
 		update.ExcludeVolumes = orEmpty(b.ExcludeVolumes)
+	}
+	if value(b.CopyTarget) != value(old.CopyTarget) {
+		// An empty name ends the copying.
+		update.CopyTarget = ptr(value(b.CopyTarget))
 	}
 	_, err := s.UpdateBackupSchedule(ctx, *b.Project, b.Name, update)
 	return err

@@ -325,6 +325,9 @@ pub(crate) enum Schedule {
         /// Exclude no volume any more
         #[arg(long, conflicts_with = "exclude_volume")]
         all_volumes: bool,
+        /// Copy no backups any more; existing copies are kept
+        #[arg(long, conflicts_with = "copy_target")]
+        no_copy_target: bool,
         /// Whether the schedule runs
         #[arg(long, value_name = "BOOL")]
         enabled: Option<bool>,
@@ -345,6 +348,9 @@ pub(crate) struct ScheduleOptions {
     /// Backup target (default for a new schedule: the project's only one)
     #[arg(long)]
     pub(crate) target: Option<String>,
+    /// Also copy the backups to this second target, where the same retention applies
+    #[arg(long, value_name = "TARGET")]
+    pub(crate) copy_target: Option<String>,
     /// When to run, in UTC: hourly, daily, weekly, monthly, yearly, "daily 02:30", or cron fields such as "30 2 * * mon-fri"
     #[arg(long, visible_alias = "cron", value_name = "WHEN")]
     pub(crate) schedule: Option<String>,

@@ -20,6 +20,7 @@
 
 mod chunk;
 pub mod codec;
+mod copy;
 mod crypto;
 mod error;
 #[cfg(test)]
@@ -38,6 +39,7 @@ mod uploader;
 mod writer;
 
 pub use chunk::{CHUNK_BYTES, ChunkId};
+pub use copy::{CopyBase, CopySource};
 pub use crypto::Sealer;
 pub use error::BackupError;
 pub use hearth_seal::Keyring;

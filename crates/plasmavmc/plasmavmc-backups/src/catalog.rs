@@ -5,6 +5,8 @@
 //! A project sees its own namespace on the targets that are offered to it. A cluster administrator can access
 //! every backup by id. An administrator's lists also include foreign backups: those whose project does not
 //! exist in this cluster.
+//!
+//! A schedule's copy has the id of its original, so one id may be on several targets.
 
 use futures::StreamExt;
 use futures::future::join_all;
@@ -46,6 +48,15 @@ pub(super) struct LocatedBackup {
     pub(super) from_vm: Option<String>,
     namespace: String,
     manifest: Result<Manifest, BackupError>,
+    is_copy: bool,
+}
+
+/// Which backup a request means if it names no target, and several have the id.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Preference {
+    Original,
+    /// The original, unless it is known to be corrupt and a copy is not.
+    Intact,
 }
 
 impl LocatedBackup {
@@ -107,9 +118,42 @@ impl<'a> Catalog<'a> {
         self.app.authorizer().project_by_id(project_id).is_none()
     }
 
+    /// Finds a backup in order to read its data. A copy stands in for a corrupt or unreachable original.
+    pub(super) async fn find(&self, id: &str, locator: &BackupLocator) -> Result<LocatedBackup, ApiError> {
+        self.find_preferring(id, locator, Preference::Intact).await
+    }
+
+    /// Finds a backup's original, even a corrupt one, or else a copy.
+    pub(super) async fn find_original(
+        &self,
+        id: &str,
+        locator: &BackupLocator,
+    ) -> Result<LocatedBackup, ApiError> {
+        self.find_preferring(id, locator, Preference::Original).await
+    }
+
+    async fn is_corrupt(&self, backup: &LocatedBackup) -> Result<bool, ApiError> {
+        let Ok((manifest, mut metadata)) = backup.manifest_and_metadata() else {
+            return Ok(true);
+        };
+        let target = &backup.target.value.name;
+        let record = self
+            .scope
+            .store
+            .backup_integrity(target, &backup.namespace)
+            .await?;
+        integrity::apply_to_backup(&record, &manifest.id, &mut metadata);
+        Ok(metadata.is_corrupt())
+    }
+
     /// Searches all accessible targets concurrently for a backup. A target's error is reported only if no
     /// other target has the backup.
-    pub(super) async fn find(&self, id: &str, locator: &BackupLocator) -> Result<LocatedBackup, ApiError> {
+    async fn find_preferring(
+        &self,
+        id: &str,
+        locator: &BackupLocator,
+        preference: Preference,
+    ) -> Result<LocatedBackup, ApiError> {
         let not_found = || {
             ApiError::new(
                 ErrorKind::NotFound,
@@ -132,12 +176,25 @@ impl<'a> Catalog<'a> {
             .map(|target| with_target_timeout(&target.value.name, self.search(target, &id, locator)))
             .collect();
         let mut failure = None;
+        let mut second_choices = Vec::new();
         while let Some(result) = searches.next().await {
             match result {
-                Ok(Some(backup)) => return Ok(backup),
+                Ok(Some(backup)) => {
+                    let is_avoided = preference == Preference::Intact && self.is_corrupt(&backup).await?;
+                    if !is_avoided && !backup.is_copy {
+                        return Ok(backup);
+                    }
+                    second_choices.push((is_avoided, backup));
+                }
                 Ok(None) => {}
                 Err(error) => failure = Some(error),
             }
+        }
+        let best = second_choices
+            .into_iter()
+            .min_by_key(|(is_avoided, backup)| (*is_avoided, backup.is_copy));
+        if let Some((_, backup)) = best {
+            return Ok(backup);
         }
 
         // A backup is not in its repository until the job that takes it, which has the same id, commits it.
@@ -182,7 +239,10 @@ impl<'a> Catalog<'a> {
                 Err(BackupError::NotFound(_)) => continue,
                 Err(error) => return Err(api_error(error)),
             };
+            let metadata = manifest.as_ref().ok().map(Metadata::from_manifest);
+            let is_copy = matches!(metadata, Some(Ok(metadata)) if metadata.copied_at_ms.is_some());
             return Ok(Some(LocatedBackup {
+                is_copy,
                 target: target.clone(),
                 from_vm: locator.from_vm.clone(),
                 repository,
@@ -326,7 +386,7 @@ pub async fn get(
 ) -> Result<Backup, ApiError> {
     let scope = app.authorize_in_project(ctx, "vmc.backup.list", project)?;
     let catalog = Catalog::new(app, ctx, &scope);
-    let located = catalog.find(id, locator).await?;
+    let located = catalog.find_original(id, locator).await?;
     let (manifest, metadata) = located.manifest_and_metadata()?;
     let target = &located.target.value.name;
     let record = scope.store.backup_integrity(target, &manifest.namespace).await?;
@@ -352,8 +412,17 @@ pub async fn delete(
         target,
         repository,
         namespace,
+        is_copy,
         ..
-    } = Catalog::new(app, ctx, &scope).find(id, locator).await?;
+    } = Catalog::new(app, ctx, &scope).find_original(id, locator).await?;
+    // The original may be lost or merely unreachable, so the caller may not mean this copy.
+    if is_copy && locator.target.is_none() {
+        let target = &target.value.name;
+        return Err(
+            precondition(format!("only the copy of backup `{id}` on `{target}` was found"))
+                .hint(format!("delete that copy with `--target {target}`")),
+        );
+    }
     // Jobs store the id in its canonical form.
     let id = id
         .parse::<Uuid>()

@@ -50,7 +50,7 @@ async fn collect_all(app: &Backups) -> PassResult {
         for Stored { value: schedule, .. } in store.backup_schedules(None).await? {
             // A schedule whose project was deleted never finishes its run, so it must not postpone anything.
             if schedule.is_running()
-                && schedule.target.as_ref() == Some(&target)
+                && schedule.targets().any(|used| *used == target)
                 && app.authorizer().project_by_id(schedule.project_id).is_some()
             {
                 let busy_namespace = schedule.project_id.to_string();
@@ -58,7 +58,7 @@ async fn collect_all(app: &Backups) -> PassResult {
             }
         }
         for job in store.backup_jobs(None).await? {
-            if matches!(job.task, Task::Backup(_)) && job.target.as_ref() == Some(&target) {
+            if matches!(job.task, Task::Backup(_)) && job.targets().any(|used| *used == target) {
                 marks.retain(|(namespace, _)| *namespace != job.namespace);
             }
         }

@@ -84,6 +84,9 @@ pub(super) struct Metadata {
     /// Set for a database backup, in which case the VM fields other than `vm` are blank.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) database: Option<SavedDatabase>,
+    /// When the backup was copied from another target. `None` for an original.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) copied_at_ms: Option<i64>,
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -139,6 +142,7 @@ impl Metadata {
             verification: None,
             excluded_volumes: BTreeSet::new(),
             database: task.database.clone(),
+            copied_at_ms: None,
         }
     }
 
@@ -224,6 +228,17 @@ impl Metadata {
             ))
             .hint("restore it with the build that took it, or a newer one")
         })
+    }
+
+    /// Returns the metadata for a copy of `backup`, preserving fields that this release does not know. The
+    /// original's verification says nothing about the copy, so it is left out.
+    pub(super) fn for_copy_of(backup: &Manifest) -> Value {
+        let mut metadata = backup.metadata.clone();
+        if let Some(fields) = metadata.as_object_mut() {
+            fields.insert("verification".to_owned(), Value::Null);
+            fields.insert("copied_at_ms".to_owned(), now_ms().into());
+        }
+        metadata
     }
 
     pub(super) fn is_corrupt(&self) -> bool {

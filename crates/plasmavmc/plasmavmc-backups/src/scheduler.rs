@@ -233,6 +233,7 @@ fn backup_task(schedule: &ScheduleRecord) -> BackupTask {
     BackupTask {
         schedule: Some(schedule.name.clone()),
         excluded_volumes: schedule.excluded_volumes.clone(),
+        copy_target: schedule.copy_target.clone(),
         ..BackupTask::default()
     }
 }

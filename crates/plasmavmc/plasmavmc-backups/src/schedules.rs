@@ -9,6 +9,7 @@
 use std::collections::BTreeSet;
 
 use chainfire_client::{Compare, Op};
+use feature_tables::tables::plasmavmc::BACKUP_COPIES;
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::Name;
 use iam_client::projects::{ResourceKind, is_open};
@@ -132,6 +133,37 @@ async fn validate_excluded_volumes(
     Ok(names)
 }
 
+/// Validates the target for a schedule's copies. An empty name means no copies.
+async fn resolve_copy_target(scope: &Scope<'_>, name: &str) -> Result<Option<Name>, ApiError> {
+    if name.is_empty() {
+        return Ok(None);
+    }
+    let level = iam_client::feature_level::read(scope.store.client()).await?;
+    BACKUP_COPIES
+        .require(level)
+        .map_err(|error| precondition(error.to_string()))?;
+    let chosen = target_lookup::choose(scope, Some(name)).await?;
+    Ok(Some(chosen.value.name))
+}
+
+/// Checks that a schedule's copies go to another repository than its backups.
+async fn check_copies_are_separate(scope: &Scope<'_>, schedule: &ScheduleRecord) -> Result<(), ApiError> {
+    let Some(copy_target) = &schedule.copy_target else {
+        return Ok(());
+    };
+    let Some(target) = &schedule.target else {
+        return Err(snapshots::target_not_allowed_error());
+    };
+    let source = target_lookup::find(scope.store, target.as_str()).await?;
+    let destination = target_lookup::find(scope.store, copy_target.as_str()).await?;
+    if source.value.repository == destination.value.repository {
+        let message =
+            format!("the copy target `{copy_target}` has the same repository as the target `{target}`");
+        return Err(invalid(message).hint("choose another from `hearth backup target list`"));
+    }
+    Ok(())
+}
+
 /// Checks that the caller has the permissions for everything that `schedule` will do.
 fn authorize(ctx: &OpContext, schedule: &ScheduleRecord) -> Result<(), ApiError> {
     let project = ResourceRef::Project(schedule.project_id);
@@ -161,6 +193,7 @@ fn schedule_view(schedule: &ScheduleRecord, vms: &[VmRecord], restored_at_ms: Op
     if let Some(target) = &schedule.target {
         view.target = target.to_string();
     }
+    view.copy_target = schedule.copy_target.as_ref().map(Name::to_string);
     view.snapshot = schedule.target.is_none();
     view.exclude_volumes = schedule.excluded_volumes.iter().map(Name::to_string).collect();
     view.schedule = schedule.cron.clone();
@@ -237,11 +270,12 @@ async fn write(
     } else if matches!(schedule.selection, Selection::Databases(_)) && !schedule.excluded_volumes.is_empty() {
         return Err(invalid("a schedule of databases has no volumes to exclude"));
     }
+    check_copies_are_separate(scope, schedule).await?;
 
     let response = load_schedule_view(scope, schedule).await?;
     let mut change = idempotent.write_set(&response)?;
     change.guards.push(unchanged(&schedule.key(), revision));
-    if let Some(target) = &schedule.target {
+    for target in schedule.targets() {
         change.guards.push(Compare::exists(target_key(target)));
     }
     if revision == ABSENT_REVISION {
@@ -288,6 +322,8 @@ pub async fn create(
                 let chosen = target_lookup::choose(&scope, request.target.as_deref()).await?;
                 Some(chosen.value.name)
             };
+            let copy_target_name = request.copy_target.as_deref().unwrap_or_default();
+            let copy_target = resolve_copy_target(&scope, copy_target_name).await?;
             let already_excluded = BTreeSet::new();
             let excluded_volumes =
                 validate_excluded_volumes(&scope, &request.exclude_volumes, &already_excluded).await?;
@@ -296,6 +332,7 @@ pub async fn create(
                 project_id: scope.project.id,
                 name: name.clone(),
                 target,
+                copy_target,
                 excluded_volumes,
                 cron: cron.clone(),
                 selection: resolve_selection(app, ctx, &scope, &request.selection).await?,
@@ -363,6 +400,9 @@ pub async fn update(
                 }
                 let chosen = target_lookup::choose(&scope, Some(target)).await?;
                 schedule.target = Some(chosen.value.name);
+            }
+            if let Some(name) = &update.copy_target {
+                schedule.copy_target = resolve_copy_target(&scope, name).await?;
             }
             if let Some(names) = &update.exclude_volumes {
                 schedule.excluded_volumes =

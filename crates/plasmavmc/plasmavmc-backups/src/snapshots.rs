@@ -198,23 +198,30 @@ struct Candidate {
 /// Returns the indexes of the snapshots to delete. A lost snapshot never displaces a ready one. It may be found
 /// again, so it is kept for as long as it would be if it were ready.
 fn expired(snapshots: &[Candidate], retention: Retention) -> Vec<usize> {
-    let expired_among = |is_counted: fn(&Candidate) -> bool| -> Vec<(usize, &Candidate)> {
-        let counted: Vec<(usize, &Candidate)> = snapshots
-            .iter()
-            .enumerate()
-            .filter(|(_, snapshot)| is_counted(snapshot))
-            .collect();
-        let times: Vec<i64> = counted
-            .iter()
-            .map(|(_, snapshot)| snapshot.created_at_ms)
-            .collect();
-        let ranks = retention.expired(&times).into_iter();
-        ranks.filter_map(|rank| counted.get(rank).copied()).collect()
-    };
-    let ready = expired_among(|snapshot| !snapshot.is_lost);
-    let mut lost = expired_among(|_| true);
-    lost.retain(|(_, snapshot)| snapshot.is_lost);
-    ready.into_iter().chain(lost).map(|(index, _)| index).collect()
+    let time_of = |snapshot: &Candidate| snapshot.created_at_ms;
+    let all_times: Vec<i64> = snapshots.iter().map(time_of).collect();
+    let ready_times: Vec<i64> = snapshots
+        .iter()
+        .filter(|snapshot| !snapshot.is_lost)
+        .map(time_of)
+        .collect();
+    let expired_among_all = retention.expired(&all_times);
+    let expired_among_ready = retention.expired(&ready_times);
+
+    let mut expired = Vec::new();
+    let mut ready_rank = 0;
+    for (index, snapshot) in snapshots.iter().enumerate() {
+        let is_expired = if snapshot.is_lost {
+            expired_among_all.contains(&index)
+        } else {
+            expired_among_ready.contains(&ready_rank)
+        };
+        if is_expired {
+            expired.push(index);
+        }
+        ready_rank += usize::from(!snapshot.is_lost);
+    }
+    expired
 }
 
 /// Returns the writes that queue the deletion of the VM's expired snapshots. Only snapshots that this

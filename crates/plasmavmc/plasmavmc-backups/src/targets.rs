@@ -576,7 +576,7 @@ pub async fn delete(
 async fn check_unused_by_projects(app: &Backups, store: &Store, target: &Name) -> Result<(), ApiError> {
     for Stored { value: schedule, .. } in store.backup_schedules(None).await? {
         if let Some(project) = app.authorizer().project_by_id(schedule.project_id)
-            && schedule.target.as_ref() == Some(target)
+            && schedule.targets().any(|used| used == target)
         {
             let message = format!(
                 "backup schedule `{}` of project `{}` uses target `{target}`",
@@ -592,7 +592,7 @@ async fn check_no_running_jobs(store: &Store, target: &Name) -> Result<(), ApiEr
     let jobs_of_all_projects = store.backup_jobs(None).await?;
     match jobs_of_all_projects
         .iter()
-        .find(|job| job.target.as_ref() == Some(target))
+        .find(|job| job.targets().any(|used| used == target))
     {
         Some(job) => Err(precondition(format!(
             "operation {} of project `{}` uses target `{target}`",

@@ -94,6 +94,9 @@ pub struct ScheduleRecord {
     pub name: Name,
     /// The backup target, or `None` if the schedule takes snapshots.
     pub target: Option<Name>,
+    /// The target to which the backups are copied.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub copy_target: Option<Name>,
     pub cron: String,
     pub selection: Selection,
     pub retention: Retention,
@@ -161,6 +164,11 @@ impl ScheduleRecord {
         format!("{prefix}{}/{}", self.project_id, self.name)
     }
 
+    /// Returns the targets that the schedule writes to.
+    pub fn targets(&self) -> impl Iterator<Item = &Name> {
+        self.target.iter().chain(&self.copy_target)
+    }
+
     /// Returns the requester name that is recorded in this schedule's operations.
     pub fn actor(&self) -> String {
         format!("schedule/{}", self.name)
@@ -168,6 +176,17 @@ impl ScheduleRecord {
 
     pub fn is_running(&self) -> bool {
         self.run.as_ref().is_some_and(|run| !run.finished)
+    }
+}
+
+impl JobRecord {
+    /// Returns the backup targets that the job reads or writes.
+    pub fn targets(&self) -> impl Iterator<Item = &Name> {
+        let copy_target = match &self.task {
+            Task::Backup(task) => task.copy_target.as_ref(),
+            _ => None,
+        };
+        self.target.iter().chain(copy_target)
     }
 }
 

@@ -77,6 +77,7 @@ pub(super) async fn run(env: &Env, client: &PlasmaClient, project: &Name, comman
             request.retention = retention(&options.keep);
             request.name = name;
             request.target = options.target;
+            request.copy_target = options.copy_target;
             request.schedule = options.schedule.unwrap_or_default();
             request.snapshot = snapshot;
             request.exclude_volumes = options.exclude_volume;
@@ -94,12 +95,15 @@ pub(super) async fn run(env: &Env, client: &PlasmaClient, project: &Name, comman
             name,
             options,
             all_volumes,
+            no_copy_target,
             enabled,
         } => {
             let mut update = BackupScheduleUpdate::default();
             update.selection = parse_selection(&options)?;
             update.retention = retention(&options.keep);
             update.target = options.target;
+            // An empty name ends the copying.
+            update.copy_target = options.copy_target.or(no_copy_target.then(String::new));
             update.schedule = options.schedule;
             // `--all-volumes` sends an empty list, which clears the exclusions.
             if all_volumes || !options.exclude_volume.is_empty() {
@@ -215,6 +219,7 @@ fn show(env: &Env, schedule: &BackupSchedule) -> Result<()> {
     let mut rows = vec![
         ("name", schedule.name.clone()),
         ("target", format_target(schedule)),
+        ("copy target", schedule.copy_target.clone().unwrap_or_default()),
         ("schedule", format!("{} (UTC)", schedule.schedule)),
         ("vms", format_selection(&schedule.selection)),
         ("excluded volumes", schedule.exclude_volumes.join(",")),

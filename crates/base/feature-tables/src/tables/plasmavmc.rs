@@ -2,7 +2,28 @@
 
 use crate::{Feature, FeatureLevel};
 
+/// A schedule copies its backups to a second target. The previous release would drop that setting.
+pub const BACKUP_COPIES: Feature = Feature {
+    id: "backup-copies",
+    level: FeatureLevel(2),
+    summary: "copying a schedule's backups to a second target",
+    note: "",
+    stored: &[
+        "plasmavmc-backups::Metadata.copied_at_ms",
+        "plasmavmc-store::BackupTask.copy_target",
+        "plasmavmc-store::ScheduleRecord.copy_target",
+    ],
+};
+
 pub(super) const TABLE: &[Feature] = &[
+    BACKUP_COPIES,
+    Feature {
+        id: "trash-shares",
+        level: FeatureLevel::PREVIOUS,
+        summary: "a project's share of the trash, and images that are held for the trash",
+        note: "A node that is short of space purges [by share](trash.md#retention-and-space), no longer by age alone.",
+        stored: &[],
+    },
     Feature {
         id: "typed-observations",
         level: FeatureLevel::PREVIOUS,

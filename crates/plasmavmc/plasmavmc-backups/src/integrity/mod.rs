@@ -65,7 +65,9 @@ pub(crate) fn apply_to_backup(record: &IntegrityRecord, id: &str, metadata: &mut
         .take_if(|last| !last.intact && is_repaired(record, id, last.at_ms));
     let last = metadata.verification.as_ref();
     let has_boot_result = last.is_some_and(|last| last.booted.is_some());
-    let newer = newer_verification(record, id, metadata.created_at_ms, last.map(|last| last.at_ms));
+    // A scrub has read a copy only if the copy, and not just its original, is older than the scrub.
+    let stored_at_ms = metadata.copied_at_ms.unwrap_or(metadata.created_at_ms);
+    let newer = newer_verification(record, id, stored_at_ms, last.map(|last| last.at_ms));
     if let Some(newer) = newer
         && !(newer.intact && has_boot_result)
     {

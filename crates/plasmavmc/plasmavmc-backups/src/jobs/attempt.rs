@@ -38,8 +38,10 @@ impl Job {
         let mut change = self.record_in_schedule_run(task, outcome).await?;
         let may_have_left_chunks = outcome.is_err() || self.record.attempts > 1;
         if may_have_left_chunks {
-            let garbage_mark = garbage_key(&self.target, &self.record.namespace);
-            change.writes.push(Op::put(garbage_mark, ""));
+            for target in self.record.targets() {
+                let garbage_mark = garbage_key(target, &self.record.namespace);
+                change.writes.push(Op::put(garbage_mark, ""));
+            }
         }
         Ok(change)
     }

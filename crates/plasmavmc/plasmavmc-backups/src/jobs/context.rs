@@ -44,6 +44,15 @@ impl Job {
         })
     }
 
+    /// Returns the same job, working on another target.
+    pub(super) fn on_target(&self, target: &Name) -> Self {
+        Self {
+            inner: self.inner.clone(),
+            app: self.app.clone(),
+            target: target.clone(),
+        }
+    }
+
     pub(crate) async fn repository(&self) -> Result<Repository, ApiError> {
         let target = target_lookup::find(self.store(), self.target.as_str()).await?;
         self.app.repositories.open(&target.value).await

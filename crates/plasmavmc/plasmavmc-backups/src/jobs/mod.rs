@@ -2,6 +2,8 @@
 
 pub mod attempt;
 pub mod context;
+mod copy;
+mod history;
 pub mod take;
 pub mod verify;
 

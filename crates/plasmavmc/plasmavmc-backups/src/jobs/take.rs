@@ -3,16 +3,12 @@
 //! An *export* is the stream in which the VM's node sends the disks and state files (its *items*). For an
 //! incremental backup it has only the changes since an earlier backup, the *base*.
 
-use std::collections::BTreeSet;
-
 use hearth_backup::{BackupError, BackupWriter, Manifest, Repository};
 use hearth_service::error::ApiError;
 use hearth_text::format::rounded_size;
 use hearth_types::VolumeId;
 use plasmavmc_core::backup::Retention;
 use plasmavmc_hub::transfer::{Checkpoint, Export, ExportOptions, Extent, Item};
-use plasmavmc_store::backups::ScheduleRecord;
-use plasmavmc_store::jobs::Task;
 use plasmavmc_store::jobs::backup::BackupTask;
 use plasmavmc_store::records::VmRecord;
 use plasmavmc_store::time::now_ms;
@@ -20,15 +16,16 @@ use plasmavmc_vms::error::precondition;
 use uuid::Uuid;
 
 use super::context::Job;
-use super::verify;
+use super::history::{apply_retention, existing_backups, scheduled_backups};
+use super::{copy, verify};
+use crate::cluster;
 use crate::export_reader::{ExportReader, write_extent};
 use crate::metadata::{Metadata, file_name};
 use crate::repositories::api_error;
-use crate::retention::{self, Candidate, RestoreHold};
-use crate::{cluster, integrity};
+use crate::retention::{self, Candidate};
 
-/// Runs a backup job. If an earlier attempt has already committed the backup, only the verification and
-/// pruning are repeated.
+/// Runs a backup job. If an earlier attempt has already committed the backup, only the verification,
+/// copying and pruning are repeated.
 pub(super) async fn run(job: &Job, task: &BackupTask) -> Result<String, ApiError> {
     let repository = job.repository().await?;
     let backup = match repository
@@ -60,34 +57,16 @@ pub(super) async fn run(job: &Job, task: &BackupTask) -> Result<String, ApiError
             verify::check(job, &repository, &backup).await?;
             result += ", verified";
         }
-        let deleted = prune(job, task, &repository, &backup, &schedule.value).await?;
+        // The copy comes first, because its base may expire now. Its failure does not stop the retention, or
+        // an unreachable second target would fill the first.
+        let copy_result = copy::run(job, task, &repository, &schedule.value).await;
+        let deleted = apply_retention(job, task, &repository, &backup, &schedule.value).await?;
         result += &format!("; expired backups deleted: {deleted}");
-    }
-    Ok(result)
-}
-
-/// The backups of the job's VM or database that are not known to be corrupt.
-async fn existing_backups(job: &Job, repository: &Repository) -> Result<Vec<(Manifest, Metadata)>, ApiError> {
-    let listing = repository.list(&job.record.namespace).await.map_err(api_error)?;
-    let has_same_source = |metadata: &Metadata| match &job.record.task {
-        Task::Backup(task) if task.database.is_some() => metadata.database == task.database,
-        _ => Some(metadata.vm_id) == job.record.vm,
-    };
-    let record = job
-        .store()
-        .backup_integrity(&job.target, &job.record.namespace)
-        .await?;
-    let mut backups = Vec::new();
-    for backup in listing.backups {
-        let Ok(mut metadata) = Metadata::from_manifest(&backup) else {
-            continue;
-        };
-        integrity::apply_to_backup(&record, &backup.id, &mut metadata);
-        if has_same_source(&metadata) && !metadata.is_corrupt() {
-            backups.push((backup, metadata));
+        if let Some(summary) = copy_result? {
+            result += &format!("; {summary}");
         }
     }
-    Ok(backups)
+    Ok(result)
 }
 
 /// Returns the base for an incremental backup: the VM's newest backup, if all of its chunks still exist.
@@ -116,7 +95,7 @@ async fn find_base(
 /// Whether the schedule's retention will delete an older backup once this one is taken. A full quota must not
 /// stop that rotation.
 ///
-/// This ignores a [`RestoreHold`], which suspends the deletion of backups from before a cluster restore.
+/// This ignores a [`retention::RestoreHold`], which suspends the deletion of backups from before a cluster restore.
 /// Backups therefore continue during a hold, and exceed the quota by at most the number that retention keeps.
 async fn replaces_older_backup(
     job: &Job,
@@ -131,8 +110,7 @@ async fn replaces_older_backup(
     if keeps_all_backups {
         return Ok(false);
     }
-    let mut backups = existing_backups(job, repository).await?;
-    backups.retain(|(_, metadata)| metadata.schedule == task.schedule);
+    let mut backups = scheduled_backups(job, task, repository).await?;
     let Some((newest, _)) = backups.iter().max_by_key(|(_, metadata)| metadata.created_at_ms) else {
         return Ok(false);
     };
@@ -286,67 +264,4 @@ async fn copy_export(
     }
     reader.finish()?;
     Ok(read_bytes)
-}
-
-/// Deletes the expired backups that the same schedule took of this VM or database, except those that a job is
-/// using. Returns how many were deleted.
-///
-/// Before anything is deleted, the chunks by which `newest` differs from the expired backups are read back,
-/// so that a damaged backup never replaces an intact one.
-async fn prune(
-    job: &Job,
-    task: &BackupTask,
-    repository: &Repository,
-    newest: &Manifest,
-    schedule: &ScheduleRecord,
-) -> Result<usize, ApiError> {
-    let keeps_all_backups = schedule.retention == Retention::default();
-    if keeps_all_backups {
-        return Ok(0);
-    }
-    job.step("pruning", None).await?;
-    let mut backups = existing_backups(job, repository).await?;
-    backups.retain(|(_, metadata)| metadata.schedule == task.schedule);
-    let in_use: BTreeSet<String> = job
-        .store()
-        .backup_jobs(None)
-        .await?
-        .into_iter()
-        .map(|job| job.backup)
-        .collect();
-    let hold = RestoreHold::load(job.store(), schedule.confirmed_restore_ms).await?;
-    let candidates = Candidate::from_vm_backups(&backups);
-    let mut expired = Vec::new();
-    for index in retention::expired(&candidates, schedule.retention, now_ms()) {
-        if let Some((backup, metadata)) = backups.get(index)
-            && !hold.protects(metadata.created_at_ms)
-            && !in_use.contains(&backup.id)
-        {
-            expired.push(backup);
-        }
-    }
-
-    if !expired.is_empty() {
-        let report = repository
-            .verify_replacement(newest, &expired)
-            .await
-            .map_err(api_error)?;
-        if report.damaged_chunks > 0 {
-            // The full check records the damage in the backup and fails the job.
-            verify::check(job, repository, newest).await?;
-        }
-
-        // Request garbage collection before deleting, so that a crash cannot lose the request. The collection
-        // waits until this job has ended.
-        job.store()
-            .request_garbage_collection(&job.target, &job.record.namespace)
-            .await?;
-    }
-    for backup in &expired {
-        repository
-            .delete(&backup.namespace, &backup.id)
-            .await
-            .map_err(api_error)?;
-    }
-    Ok(expired.len())
 }

@@ -40,7 +40,7 @@ pub async fn request(
     }
     idempotent
         .run(|| async {
-            let located = Catalog::new(app, ctx, &scope).find(id, locator).await?;
+            let located = Catalog::new(app, ctx, &scope).find_original(id, locator).await?;
             check_queue_capacity(&scope).await?;
             if options.boot {
                 // A boot test restores the backup and starts it, so it is queued as a restore.

@@ -70,6 +70,9 @@ pub struct BackupScheduleCreate {
     /// Name of the target. Default: the project's only target.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub target: Option<String>,
+    /// Name of a second target, to which the backups are copied. The retention applies to each target.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub copy_target: Option<String>,
     /// When to run, in UTC: five cron fields, or `hourly`, `daily`, `weekly`, `monthly` or `yearly`. The last four take an
     /// optional time, as in `daily 02:30`.
     #[schema(min_length = 1, max_length = 200)]
@@ -99,6 +102,10 @@ pub struct BackupScheduleUpdate {
     /// Name of the target. Backups on the former target are kept.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub target: Option<String>,
+    /// Name of a second target, to which the backups are copied. An empty name ends the copying. Existing
+    /// copies are kept.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub copy_target: Option<String>,
     /// When to run.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(min_length = 1, max_length = 200)]
@@ -130,6 +137,9 @@ pub struct BackupSchedule {
     pub name: String,
     /// Name of the target.
     pub target: String,
+    /// Name of the second target, to which the backups are copied.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub copy_target: Option<String>,
     /// When the schedule runs, in UTC.
     pub schedule: String,
     /// The VMs or databases to back up.

@@ -78,6 +78,7 @@ async fn get(
         &view.verify,
         &view.enabled,
         &view.exclude_volumes,
+        &view.copy_target,
     ));
     Ok((etag_header, Json(view)))
 }

@@ -19,6 +19,9 @@ pub struct BackupTask {
     /// Set if the job backs up a database instead of a VM.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub database: Option<SavedDatabase>,
+    /// The target to which the job copies its schedule's backups.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub copy_target: Option<Name>,
 }
 
 /// Identifies the database of a backup. The keyspace distinguishes it from a later database with the same

@@ -3,6 +3,7 @@
 //! A target is the server's record of a backup repository. Tests fill each disk with one repeated byte, so
 //! that the byte shows which contents a restore has written.
 
+mod copies;
 mod crash;
 mod guards;
 mod identity;
