@@ -1,5 +1,5 @@
 //! Backup options: excluded volumes, downloads, restoring one VM from a cluster backup, schedules for
-//! snapshots and databases, and preserving a guest's identity.
+//! snapshots and databases, preserving a guest's identity, and copies on a second target.
 //!
 //! The test starts with the VM `web` and its volumes `data` and `cache`. The checks run in order, and each
 //! uses what the previous ones left.
@@ -11,7 +11,7 @@ use std::fs;
 
 use anyhow::{Context, Result, ensure};
 use hearth_tests::wait::until;
-use hearth_tests::{Platform, backup_target};
+use hearth_tests::{Cmd, Platform, backup_target};
 use serde_json::Value;
 
 // The letters that fill the volumes `data` and `cache` when they are backed up, and afterwards.
@@ -288,6 +288,46 @@ fn check_backup_permissions_grant_no_data(platform: &Platform, database_backup_i
     Ok(())
 }
 
+/// A download names the damage that it meets, and a schedule's copy on a second target still has the data.
+fn check_copy_replaces_damaged_backup(platform: &Platform) -> Result<()> {
+    let primary = backup_target::directory(platform, "primary")?;
+    backup_target::directory(platform, "offsite")?;
+    // Only the last chunk is large, so a download is well under way when it reaches that one.
+    let mut contents = vec![DATA_FILL; 9 << 20];
+    rand::fill(&mut contents[8 << 20..]);
+    let file = platform.sandbox().path().join("disk");
+    fs::write(&file, &contents)?;
+    run(
+        platform,
+        &[
+            "vm create blank --disk 1MiB --memory 96MiB --no-start --wait",
+            "volume create noise --size 9MiB --wait",
+            "volume upload noise disk --raw",
+            "volume attach noise blank --wait",
+            "backup schedule create twice --vm blank --schedule yearly --target primary --copy-target offsite",
+            "backup schedule run twice --wait",
+        ],
+    )?;
+    let backup = id(&platform.json("backup list --target offsite")?[0])?;
+    Cmd::new("find")
+        .arg(primary.join("chunks"))
+        .words("-size +512k -delete")
+        .ok()?;
+
+    let download = format!("backup download {backup} disk --force --volume noise");
+    let damaged = platform.hearth(&download).dir(platform.sandbox().path());
+    damaged
+        .expect_failure()?
+        .expect_text(&["is damaged", "is missing"])?;
+    fs::remove_file(&file)?;
+    run(platform, &[&format!("{download} --target offsite")])?;
+    ensure!(fs::read(&file)? == contents, "the copy has other contents");
+
+    let schedule = platform.json("backup schedule update twice --no-copy-target")?;
+    ensure!(schedule["copy_target"].is_null(), "{schedule}");
+    run(platform, &["backup target delete offsite"])
+}
+
 #[test]
 fn partial_backups_are_restored_only_for_authorized_users() -> Result<()> {
     Platform::light_scenario(&[], |platform| {
@@ -328,6 +368,7 @@ fn partial_backups_are_restored_only_for_authorized_users() -> Result<()> {
         check_tenant_isolation(platform, &from_cluster, &database_backup_id)?;
         super::backups::check_identity_survives_rollback_and_restore(platform)
             .context("a guest's identity")?;
-        super::backup_traffic::check_only_missing_chunks_travel(platform).context("traffic")
+        super::backup_traffic::check_only_missing_chunks_travel(platform).context("traffic")?;
+        check_copy_replaces_damaged_backup(platform).context("a damaged backup and its copy")
     })
 }

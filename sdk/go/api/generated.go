@@ -677,6 +677,7 @@ type BackupRetention struct {
 type BackupSchedule struct {
 	Schedule       string          `json:"schedule"`
 	Target         string          `json:"target"`
+	CopyTarget     *string         `json:"copy_target,omitzero"`
 	Snapshot       *bool           `json:"snapshot,omitzero"`
 	Selection      BackupSelection `json:"selection"`
 	ExcludeVolumes []string        `json:"exclude_volumes,omitzero"`
@@ -689,6 +690,7 @@ type BackupScheduleCreate struct {
 	Name           string           `json:"name"`
 	Schedule       string           `json:"schedule"`
 	Target         *string          `json:"target,omitzero"`
+	CopyTarget     *string          `json:"copy_target,omitzero"`
 	Snapshot       *bool            `json:"snapshot,omitzero"`
 	Selection      BackupSelection  `json:"selection"`
 	ExcludeVolumes []string         `json:"exclude_volumes,omitzero"`
@@ -699,6 +701,7 @@ type BackupScheduleCreate struct {
 type BackupScheduleUpdate struct {
 	Schedule       *string          `json:"schedule,omitzero"`
 	Target         *string          `json:"target,omitzero"`
+	CopyTarget     *string          `json:"copy_target,omitzero"`
 	Selection      *BackupSelection `json:"selection,omitzero"`
 	ExcludeVolumes []string         `json:"exclude_volumes,omitzero"`
 	Verify         *bool            `json:"verify,omitzero"`

@@ -236,11 +236,8 @@ fn check_shares(disks: &DiskFixture<'_>) -> Result<()> {
         Ok(used_quota(disks, "other", "trash_bytes")? >= 4 * MIB)
     })?;
     let other_items = || {
-        Ok(disks
-            .platform
-            .json("--project other trash list")?
-            .as_array()
-            .map(Vec::len))
+        let items = disks.platform.json("--project other trash list")?;
+        anyhow::Ok(items.as_array().map(Vec::len))
     };
     ensure!(other_items()? == Some(2));
 

@@ -15,7 +15,7 @@ import {
 } from '../../kit';
 import { cli, flag, terraform } from '../../lib/command';
 import { boolFlag, inPath, pairs, projectPath, type Closable } from '../shared';
-import { ExcludedVolumes, TargetSelect, useDatabases } from './forms';
+import { CopyTargetSelect, ExcludedVolumes, TargetSelect, useDatabases } from './forms';
 import { DEFAULT_RETENTION, RESTORE_WARNING, RetentionField, WhenField, retentionFlags, withZeros } from './retention';
 
 const KINDS = [
@@ -41,6 +41,7 @@ export function ScheduleForm({
     name: existing?.name ?? '',
     schedule: existing?.schedule ?? 'daily 02:30',
     target: existing?.target ?? '',
+    copyTarget: existing?.copy_target ?? '',
     by: !existing || existing.selection.all ? 'all' : existing.selection.vms?.length ? 'vms' : 'labels',
     vms: existing?.selection.vms ?? [],
     labels: Object.entries(existing?.selection.labels ?? {}),
@@ -54,6 +55,8 @@ export function ScheduleForm({
   const { name, schedule, kind } = values;
   const snapshot = kind === 'snapshots';
   const [target, verify] = snapshot ? ['', false] : [values.target, values.verify];
+  const copyTarget = snapshot ? '' : values.copyTarget;
+  const endsCopying = !!existing?.copy_target && !copyTarget;
   const [by, databases] = kind === 'databases' ? [kind, values.databases] : [values.by, undefined];
   const excluded = kind === 'vms' ? values.excluded : [];
   const knownDatabases = useDatabases(project);
@@ -64,6 +67,7 @@ export function ScheduleForm({
   const body = {
     schedule,
     target: target || undefined,
+    copy_target: endsCopying ? '' : copyTarget || undefined,
     selection: { all: by === 'all', vms, labels: Object.fromEntries(labels), databases },
     exclude_volumes: excluded,
     retention: values.setsRetention ? retention : {},
@@ -72,6 +76,8 @@ export function ScheduleForm({
   const options = [
     flag('schedule', schedule),
     flag('target', target),
+    flag('copy-target', copyTarget),
+    flag('no-copy-target', endsCopying),
     flag('all', by === 'all'),
     flag('vm', vms),
     flag('label', pairs(labels)),
@@ -106,6 +112,7 @@ export function ScheduleForm({
         name,
         schedule,
         target,
+        copy_target: copyTarget,
         snapshot: snapshot || undefined,
         enabled: existing?.enabled === false ? false : undefined,
         all_vms: by === 'all' || undefined,
@@ -124,6 +131,7 @@ export function ScheduleForm({
         <WhenField {...bind('schedule')} />
         {!snapshot && <TargetSelect project={project} {...bind('target')} />}
       </FieldRow>
+      {!snapshot && <CopyTargetSelect project={project} {...bind('copyTarget')} />}
       {databases ? (
         <CheckboxGroup
           label="Databases"

@@ -48,7 +48,10 @@ export function Schedules({ project }: { project: string }) {
           {
             header: 'Target',
             secondary: true,
-            value: (schedule) => (schedule.snapshot ? '(snapshots)' : schedule.target),
+            value: (schedule) =>
+              schedule.snapshot
+                ? '(snapshots)'
+                : [schedule.target, schedule.copy_target].filter(Boolean).join(', copy on '),
           },
           {
             header: 'Retention',

@@ -84,6 +84,17 @@ export function TargetSelect({
   );
 }
 
+export function CopyTargetSelect({
+  project,
+  ...field
+}: {
+  project: string;
+  value: string;
+  onChange: (target: string) => void;
+}) {
+  return <NameSelect label="Copy to" query={useQuery(targetsQuery(project))} optional="No copies" {...field} />;
+}
+
 export function BackUpDialog({ project, vm: given = '', onClose }: { project: string; vm?: string } & Closable) {
   const { values, bind } = useForm({
     vm: given,

@@ -8,6 +8,7 @@ use std::collections::BTreeSet;
 
 use futures::future::BoxFuture;
 use futures::stream::{self, StreamExt};
+use tokio::task::JoinSet;
 
 use crate::chunk::{CHUNK_BYTES, Index, PARALLEL_CHUNKS};
 use crate::error::{BackupError, Result};
@@ -77,17 +78,21 @@ impl<'a> CopySource<'a> {
         let reads = stream::iter(changes).map(|(number, id)| {
             let repository = self.repository.clone();
             let namespace = self.backup.namespace.clone();
-            tokio::spawn(async move {
+            // Unlike a `JoinHandle`, a `JoinSet` aborts its task when it is dropped.
+            let mut task = JoinSet::new();
+            task.spawn(async move {
                 let contents = match id {
                     Some(id) => repository.read_chunk(&namespace, id).await?,
                     None => Vec::new(),
                 };
                 Ok::<_, BackupError>((number, contents))
-            })
+            });
+            async move { task.join_next().await }
         });
         let mut reads = reads.buffered(PARALLEL_CHUNKS);
         let mut read_bytes = 0;
         while let Some(read) = reads.next().await {
+            let read = read.ok_or_else(|| BackupError::internal("a read was lost"))?;
             let (number, mut contents) = read.map_err(BackupError::internal)??;
             read_bytes += contents.len() as u64;
             let offset = u64::from(number) * CHUNK_BYTES as u64;

@@ -190,6 +190,10 @@ impl Node {
         };
         let qemu = self.registry.get(DEFAULT_HYPERVISOR).ok();
         let accelerator = qemu.map(|qemu| qemu.accelerator());
+        // The data directory's pool is listed first. Its size is reported as `disk_bytes`.
+        let named_pools = self.volumes.pool_usage().into_iter().skip(1);
+        let (usable_pools, failed_pools): (Vec<_>, Vec<_>) =
+            named_pools.partition(|pool| pool.error.is_empty());
         NodeStatus {
             vcpus,
             memory_bytes: memory_mib << 20,
@@ -203,7 +207,14 @@ impl Node {
             cells,
             images: self.images.cached_digests(),
             host: qemu.and_then(|qemu| crate::host::info(&**qemu)),
-            pools: self.extra_pool_sizes().collect(),
+            pools: usable_pools
+                .into_iter()
+                .map(|pool| (pool.name, pool.total_bytes))
+                .collect(),
+            pool_errors: failed_pools
+                .into_iter()
+                .map(|pool| (pool.name, pool.error))
+                .collect(),
             storage_classes: self.volumes.classes(),
             network: if self.network.has_firewall() {
                 Some(self.network.host_status().borrow().clone())
@@ -211,15 +222,5 @@ impl Node {
                 None
             },
         }
-    }
-
-    /// Returns the name and size of each usable pool, except for the data directory's, whose size is reported
-    /// as `disk_bytes`.
-    fn extra_pool_sizes(&self) -> impl Iterator<Item = (String, u64)> {
-        // The data directory's pool is listed first.
-        let extra_pools = self.volumes.pool_usage().into_iter().skip(1);
-        extra_pools
-            .filter(|pool| pool.error.is_empty())
-            .map(|pool| (pool.name, pool.total_bytes))
     }
 }

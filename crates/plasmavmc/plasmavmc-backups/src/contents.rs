@@ -2,10 +2,12 @@
 //! file system.
 
 use axum::body::Body;
-use futures::StreamExt;
+use futures::{StreamExt, TryStreamExt};
+use hearth_backup::BackupError;
 use hearth_service::error::{ApiError, ErrorKind};
 use iam_client::{OpContext, ResourceRef};
 use plasmavmc_client::backups::{BackupDownload, BackupLocator};
+use plasmavmc_vms::error::precondition;
 
 use crate::catalog::Catalog;
 use crate::metadata::{DATABASE_PREFIX, ROOT_FILE, VOLUME_PREFIX};
@@ -13,7 +15,8 @@ use crate::repositories::{api_error, with_target_timeout};
 use crate::{Backups, database};
 
 /// Streams a byte range of one disk or database in a backup. Returns the length of the range and the response
-/// body. The body ends with an error if it reaches a damaged chunk.
+/// body. A long body ends with an error if it reaches a damaged chunk. A range of up to
+/// [`BackupDownload::CHECKED_RANGE_BYTES`] is read before the response begins, so that its error names the damage.
 #[hearth_service::boxed]
 pub async fn download(
     app: &Backups,
@@ -70,5 +73,15 @@ pub async fn download(
                 tracing::warn!(%error, "a download from a backup failed");
             }
         });
-    Ok((length, Body::from_stream(chunks)))
+    if length > BackupDownload::CHECKED_RANGE_BYTES {
+        return Ok((length, Body::from_stream(chunks)));
+    }
+    let pieces: Vec<_> = chunks.try_collect().await.map_err(|error| match error {
+        BackupError::Damaged { .. } | BackupError::Unreadable { .. } => {
+            precondition(format!("`{file_name}` of backup `{id}` is damaged: {error}"))
+                .hint("use a copy on another target, or `hearth vm restore --skip-damaged`")
+        }
+        error => api_error(error),
+    })?;
+    Ok((length, Body::from(pieces.concat())))
 }

@@ -373,6 +373,24 @@ pub struct TrashReport {
 pub struct TrashOrders {
     #[prost(message, repeated, tag = "1")]
     pub purges: ::prost::alloc::vec::Vec<Purge>,
+    /// one for each project that has items on this storage
+    #[prost(message, repeated, tag = "2")]
+    pub shares: ::prost::alloc::vec::Vec<TrashShare>,
+    /// for the entries that no share names yet
+    #[prost(uint64, tag = "3")]
+    pub default_share_bytes: u64,
+}
+/// A node that is short of space first purges from the project that is furthest over its share.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct TrashShare {
+    #[prost(string, tag = "1")]
+    pub project_id: ::prost::alloc::string::String,
+    /// 2^64 - 1 if it is unlimited
+    #[prost(uint64, tag = "2")]
+    pub share_bytes: u64,
+    /// the project's VMs and volumes in the trash: counted bytes of an entry by id
+    #[prost(map = "string, uint64", tag = "3")]
+    pub disks: ::std::collections::HashMap<::prost::alloc::string::String, u64>,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Purge {
@@ -2103,6 +2121,12 @@ pub struct NodeStatus {
     /// sizes of the named storage pools that are mounted
     #[prost(map = "string, uint64", tag = "100")]
     pub pools: ::std::collections::HashMap<::prost::alloc::string::String, u64>,
+    /// why each of the other named pools cannot be used
+    #[prost(map = "string, string", tag = "101")]
+    pub pool_errors: ::std::collections::HashMap<
+        ::prost::alloc::string::String,
+        ::prost::alloc::string::String,
+    >,
     /// where it can keep volumes: "local", "shared"
     #[prost(string, repeated, tag = "12")]
     pub storage_classes: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,

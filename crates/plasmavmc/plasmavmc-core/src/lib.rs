@@ -72,7 +72,7 @@ pub use quota::{OverQuota, Quota, Usage};
 pub use request::{Hypervisor, InvalidRequest, Limits, NetworkMode, RawRequest, VmRequest, validate};
 pub use schedule::{
     Cell, Cluster, Decision, Group, GroupRule, MAX_CANDIDATES, NodeScore, NodeVerdict, NodeView, Pick,
-    Placement, PlacementError, Policy, RejectionReason, Verdict, Weigher,
+    Placement, PlacementError, Policy, PoolState, RejectionReason, Verdict, Weigher,
 };
 pub use ssh_keys::{AuthorizedKey, KeyProblem, SshKeyError, parse_ssh_keys};
 pub use subnet6::{Subnet6, Subnet6Error};

@@ -31,6 +31,7 @@ use crate::ports;
 const MAX_CELLS: usize = 64;
 /// Maximum number of features, hypervisors or pools stored per node.
 const MAX_LIST_ENTRIES: usize = 64;
+const MAX_POOL_ERROR_CHARS: usize = 400;
 /// Maximum number of cached images stored per node.
 const MAX_IMAGES: usize = 256;
 
@@ -94,6 +95,17 @@ pub(crate) fn node_record(
         host: status.host.as_ref().map(crate::platform::host_record),
         images: status.images.iter().take(MAX_IMAGES).cloned().collect(),
         pools: status.pools.clone().into_iter().take(MAX_LIST_ENTRIES).collect(),
+        pool_errors: status
+            .pool_errors
+            .iter()
+            .take(MAX_LIST_ENTRIES)
+            .map(|(pool, error)| {
+                (
+                    pool.clone(),
+                    hearth_text::format::truncate(error, MAX_POOL_ERROR_CHARS),
+                )
+            })
+            .collect(),
         storage_classes: status
             .storage_classes
             .iter()

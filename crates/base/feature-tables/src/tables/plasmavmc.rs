@@ -18,6 +18,13 @@ pub const BACKUP_COPIES: Feature = Feature {
 pub(super) const TABLE: &[Feature] = &[
     BACKUP_COPIES,
     Feature {
+        id: "pool-errors",
+        level: FeatureLevel::PREVIOUS,
+        summary: "the reason why a node cannot use a storage pool, in refusals",
+        note: "",
+        stored: &["plasmavmc-store::NodeRecord.pool_errors"],
+    },
+    Feature {
         id: "trash-shares",
         level: FeatureLevel::PREVIOUS,
         summary: "a project's share of the trash, and images that are held for the trash",

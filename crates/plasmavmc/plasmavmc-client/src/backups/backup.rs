@@ -254,3 +254,8 @@ pub struct BackupDownload {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub length: Option<u64>,
 }
+
+impl BackupDownload {
+    /// The server reads a range of up to this length before it responds, so damage in it is an error response.
+    pub const CHECKED_RANGE_BYTES: u64 = 4 << 20;
+}

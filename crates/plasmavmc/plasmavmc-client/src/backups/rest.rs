@@ -146,19 +146,68 @@ impl PlasmaClient {
         write: &mut (dyn FnMut(&[u8]) -> std::io::Result<()> + Send),
     ) -> Result<u64, ClientError> {
         let path = format!("/v1/projects/{project}/backups/{}/contents", path_segment(id));
-        let mut response = self
-            .send(self.rest.streaming_request(Method::GET, &path).query(query))
-            .await?;
-        let interrupted_error = |_| {
-            self.transport_error(format!("the download was interrupted; try again, or check the backup with `hearth backup verify {id}`"))
-        };
         let mut received_bytes = 0;
+        let mut write_and_count = |bytes: &[u8]| {
+            received_bytes += bytes.len() as u64;
+            write(bytes)
+        };
+        match self.download_range(&path, query, &mut write_and_count).await {
+            Ok(()) => Ok(received_bytes),
+            Err(interruption @ ClientError::Transport { .. }) => {
+                let cause = self
+                    .find_cause_of_interruption(&path, query, received_bytes)
+                    .await;
+                Err(cause.unwrap_or(interruption))
+            }
+            Err(error) => Err(error),
+        }
+    }
+
+    async fn download_range(
+        &self,
+        path: &str,
+        query: &BackupDownload,
+        write: &mut (dyn FnMut(&[u8]) -> std::io::Result<()> + Send),
+    ) -> Result<(), ClientError> {
+        let mut response = self
+            .send(self.rest.streaming_request(Method::GET, path).query(query))
+            .await?;
+        let interrupted_error = |_| self.transport_error("the download was interrupted; try again");
         while let Some(bytes) = response.chunk().await.map_err(interrupted_error)? {
             write(&bytes)
                 .map_err(|error| ClientError::Setup(format!("cannot write the download: {error}")))?;
-            received_bytes += bytes.len() as u64;
         }
-        Ok(received_bytes)
+        Ok(())
+    }
+
+    /// A server that meets damage in a long download can only break the connection. This requests what
+    /// follows the received bytes in short ranges, and returns the server's error for the first that fails.
+    async fn find_cause_of_interruption(
+        &self,
+        path: &str,
+        query: &BackupDownload,
+        received_bytes: u64,
+    ) -> Option<ClientError> {
+        // The server was ahead of the client by the data that the connections had buffered.
+        const MAX_BUFFERED_BYTES: u64 = 64 << 20;
+        let start = query.offset.unwrap_or(0);
+        let requested_end = start.saturating_add(query.length.unwrap_or(u64::MAX));
+        let mut offset = start.saturating_add(received_bytes);
+        let end = requested_end.min(offset.saturating_add(MAX_BUFFERED_BYTES));
+        while offset < end {
+            let length = BackupDownload::CHECKED_RANGE_BYTES.min(end - offset);
+            let range = BackupDownload {
+                offset: Some(offset),
+                length: Some(length),
+                ..query.clone()
+            };
+            match self.download_range(path, &range, &mut |_| Ok(())).await {
+                Ok(()) => offset += length,
+                Err(error @ ClientError::Api { .. }) => return Some(error),
+                Err(_) => return None,
+            }
+        }
+        None
     }
 
     /// Deletes a backup.

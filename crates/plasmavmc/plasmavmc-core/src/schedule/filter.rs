@@ -7,7 +7,7 @@ use std::ops::ControlFlow;
 
 use hearth_text::format::exact_size;
 
-use super::node::{GroupRule, NodeEntry, Placement};
+use super::node::{GroupRule, NodeEntry, Placement, PoolState};
 use crate::platform::Mismatch;
 use crate::{Hypervisor, NetworkMode};
 
@@ -38,6 +38,8 @@ pub enum RejectionReason {
     Volume(String),
     #[error("it has no storage pool `{0}`")]
     NoPool(String),
+    #[error("it cannot use its storage pool `{pool}`: {error}")]
+    UnusablePool { pool: String, error: String },
     /// The named storage pool has only this many free bytes.
     #[error("its storage pool `{}` has {} free", .0, exact_size(*.1))]
     Pool(String, u64),
@@ -156,7 +158,13 @@ fn check_capacity(
     }
     for (pool, needed_bytes) in &placement.pools {
         match entry.pool_free_bytes.get(pool) {
-            None => sink.reject(|| RejectionReason::NoPool(pool.clone()))?,
+            None => sink.reject(|| match entry.node.pools.get(pool) {
+                Some(PoolState::Unusable(error)) => RejectionReason::UnusablePool {
+                    pool: pool.clone(),
+                    error: error.clone(),
+                },
+                _ => RejectionReason::NoPool(pool.clone()),
+            })?,
             Some(free) if free < needed_bytes => {
                 sink.reject(|| RejectionReason::Pool(pool.clone(), *free))?
             }

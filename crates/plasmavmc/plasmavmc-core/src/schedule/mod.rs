@@ -30,7 +30,7 @@ use std::collections::BTreeMap;
 
 pub use explain::{NodeVerdict, Verdict};
 pub use filter::RejectionReason;
-pub use node::{Cell, Group, GroupRule, NodeView, Placement};
+pub use node::{Cell, Group, GroupRule, NodeView, Placement, PoolState};
 pub use policy::{Policy, Weigher};
 pub use score::NodeScore;
 

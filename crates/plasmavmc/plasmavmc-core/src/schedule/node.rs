@@ -17,6 +17,16 @@ pub struct Cell {
     pub memory_bytes: u64,
 }
 
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum PoolState {
+    Usable {
+        size_bytes: u64,
+        claimed_bytes: u64,
+    },
+    /// The pool is configured, but is not mounted or has failed. The text says why.
+    Unusable(String),
+}
+
 /// A node as the scheduler sees it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NodeView {
@@ -29,8 +39,8 @@ pub struct NodeView {
     pub capacity: Resources,
     /// The sum of all claims on the node, which are the resources reserved for its VMs.
     pub claimed: Resources,
-    /// The size and the claimed bytes of each named storage pool.
-    pub pools: BTreeMap<String, (u64, u64)>,
+    /// The named storage pools.
+    pub pools: BTreeMap<String, PoolState>,
     /// The node's NUMA cells. If empty, the whole node counts as one cell.
     pub cells: Vec<Cell>,
     /// The resources claimed by VMs that are bound to a cell, by cell number.
@@ -171,9 +181,17 @@ impl NodeEntry {
         }
 
         let mut pool_free_bytes = BTreeMap::new();
-        for (name, (size, claimed)) in &node.pools {
-            let free = policy.pool_allocatable(*size).saturating_sub(*claimed);
-            pool_free_bytes.insert(name.clone(), free);
+        for (name, pool) in &node.pools {
+            if let PoolState::Usable {
+                size_bytes,
+                claimed_bytes,
+            } = pool
+            {
+                let free = policy
+                    .pool_allocatable(*size_bytes)
+                    .saturating_sub(*claimed_bytes);
+                pool_free_bytes.insert(name.clone(), free);
+            }
         }
 
         Self {

@@ -20,6 +20,13 @@ fn labels(pairs: &[(&str, &str)]) -> Labels {
     Labels::try_from(pairs.collect::<BTreeMap<_, _>>()).unwrap()
 }
 
+fn pool_of_8_gib(claimed_bytes: u64) -> PoolState {
+    PoolState::Usable {
+        size_bytes: 8 * GIB,
+        claimed_bytes,
+    }
+}
+
 /// Returns a node with 8 GiB of memory, of which `claimed_gib` are claimed.
 fn node(name: &str, claimed_gib: u64) -> NodeView {
     NodeView {
@@ -371,11 +378,16 @@ fn count_capacity_shortages(node: &NodeView, placement: &Placement, policy: &Pol
         .enumerate()
         .any(|(number, cell)| cell_fits(number, cell));
 
-    let lacks_pool_space = placement.pools.iter().any(|(pool, bytes)| {
-        node.pools
-            .get(pool)
-            .is_none_or(|(size, claimed)| claimed + bytes > *size)
-    });
+    let lacks_pool_space = placement
+        .pools
+        .iter()
+        .any(|(pool, bytes)| match node.pools.get(pool) {
+            Some(PoolState::Usable {
+                size_bytes,
+                claimed_bytes,
+            }) => claimed_bytes + bytes > *size_bytes,
+            _ => true,
+        });
 
     count_true(&[
         exceeds_vcpus(node.claimed, usable.vcpus),
@@ -597,7 +609,7 @@ fn any_node() -> impl Strategy<Value = NodeView> {
         let has_pool = capacity.vcpus % 2 == 0;
         if has_pool {
             let claimed_bytes = u64::from(capacity.vcpus) * GIB;
-            pools.insert("fast".to_owned(), (8 * GIB, claimed_bytes));
+            pools.insert("fast".to_owned(), pool_of_8_gib(claimed_bytes));
         }
         let mut hypervisors = BTreeSet::from([Hypervisor::KVM]);
         if has_firecracker {
@@ -798,11 +810,11 @@ fn mutant_ignoring(reason: &RejectionReason) -> Box<Scheduler> {
         RejectionReason::Affinity(_) => mutating_request(|request| {
             request.groups.retain(|group| group.rule != GroupRule::Together);
         }),
-        RejectionReason::NoPool(_) => mutating_nodes(|node| {
-            node.pools.entry("fast".to_owned()).or_insert((8 * GIB, 0));
+        RejectionReason::NoPool(_) | RejectionReason::UnusablePool { .. } => mutating_nodes(|node| {
+            node.pools.entry("fast".to_owned()).or_insert(pool_of_8_gib(0));
         }),
         RejectionReason::Pool(..) => mutating_nodes(|node| {
-            node.pools.values_mut().for_each(|(_, claimed)| *claimed = 0);
+            node.pools.values_mut().for_each(|pool| *pool = pool_of_8_gib(0));
         }),
         RejectionReason::Vcpus { .. } => mutating_nodes(|node| node.claimed.vcpus = 0),
         RejectionReason::Memory { .. } => mutating_nodes(|node| node.claimed.memory_bytes = 0),

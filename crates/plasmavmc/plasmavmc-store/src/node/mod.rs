@@ -12,7 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use chainfire_client::{KeyValue, Op, Txn};
 use hearth_types::Name;
-use plasmavmc_core::{Alloc, Hypervisor, NodeView, StorageClass};
+use plasmavmc_core::{Alloc, Hypervisor, NodeView, PoolState, StorageClass};
 
 use crate::db::codec::{VERSION, listings};
 use crate::db::reads::READ_BATCH;
@@ -44,7 +44,16 @@ impl NodeSnapshot {
         let mut pools = BTreeMap::new();
         for (name, size_bytes) in &info.pools {
             let claimed_bytes = alloc.pool_bytes(Some(name));
-            pools.insert(name.clone(), (*size_bytes, claimed_bytes));
+            pools.insert(
+                name.clone(),
+                PoolState::Usable {
+                    size_bytes: *size_bytes,
+                    claimed_bytes,
+                },
+            );
+        }
+        for (name, error) in &info.pool_errors {
+            pools.insert(name.clone(), PoolState::Unusable(error.clone()));
         }
         NodeView {
             name: self.name.to_string(),

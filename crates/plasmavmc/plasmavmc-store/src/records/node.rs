@@ -50,6 +50,9 @@ pub struct NodeRecord {
     /// The sizes of the node's named storage pools.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub pools: BTreeMap<String, u64>,
+    /// Why each named pool that is configured, but missing from `pools`, cannot be used.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub pool_errors: BTreeMap<String, String>,
     /// The node's QEMU and CPU capabilities.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub host: Option<plasmavmc_core::platform::Host>,
@@ -59,6 +62,18 @@ pub struct NodeRecord {
 }
 
 impl NodeRecord {
+    /// Says why the node cannot use a named pool, as the predicate of a sentence about the node. Returns
+    /// `None` if it can.
+    pub fn pool_problem(&self, pool: &str) -> Option<String> {
+        if self.pools.contains_key(pool) {
+            return None;
+        }
+        Some(match self.pool_errors.get(pool) {
+            Some(error) => format!("cannot use its storage pool `{pool}`: {error}"),
+            None => format!("has no storage pool `{pool}`"),
+        })
+    }
+
     /// Returns the agent's labels merged with the administrators' labels, which take precedence.
     pub fn all_labels(&self) -> Labels {
         let mut merged: BTreeMap<String, String> = self.labels.clone().into();

@@ -45,11 +45,9 @@ pub(crate) fn claim(
         return Ok(());
     }
     let name = &node.name;
-    let error = match pool {
-        Some(pool) if !node.info.value.pools.contains_key(pool) => {
-            precondition(format!("node {name} has no storage pool `{pool}`"))
-        }
-        pool => ApiError::new(
+    let error = match pool.and_then(|pool| node.info.value.pool_problem(pool)) {
+        Some(problem) => precondition(format!("node {name} {problem}")),
+        None => ApiError::new(
             ErrorKind::ResourceExhausted,
             format!(
                 "node {name} does not have enough free disk space in the pool `{}`",

@@ -54,10 +54,10 @@ pub(crate) fn check_volume_replica_not_last_copy(view: &VmView, id: VolumeId) ->
 pub(crate) async fn check_pool(store: &Store, vm: &VmRecord, pool: Option<&str>) -> Result<(), ApiError> {
     if let Some((replication, pool)) = vm.disks.replication.as_ref().zip(pool)
         && let Some(node) = store.node(&replication.node).await?
-        && !node.info.value.pools.contains_key(pool)
+        && let Some(problem) = node.info.value.pool_problem(pool)
     {
         return Err(precondition(format!(
-            "node {}, which keeps the VM's replica, has no storage pool `{pool}`",
+            "node {}, which keeps the VM's replica, {problem}",
             node.name
         ))
         .hint("add the pool there, or choose another node with `hearth vm replication set --to`"));

@@ -28,6 +28,9 @@ use crate::placement::pools;
 use crate::volume::new_volume_id;
 use crate::{App, Scope};
 
+// The client crate cannot see the core's limit. A VM that is created with more disks could not be restored.
+const _: () = assert!(MAX_DATA_DISKS == plasmavmc_core::MAX_VOLUMES_OF_VM);
+
 const MIB: u64 = 1 << 20;
 
 /// The validated CDs and data disks of a VM that is being created.

@@ -83,6 +83,7 @@ pub(crate) fn applies_to_empty_node(reason: &RejectionReason) -> bool {
         | RejectionReason::Architecture(_)
         | RejectionReason::Feature(_)
         | RejectionReason::Platform(_)
-        | RejectionReason::NoPool(_) => true,
+        | RejectionReason::NoPool(_)
+        | RejectionReason::UnusablePool { .. } => true,
     }
 }
