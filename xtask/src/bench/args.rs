@@ -149,4 +149,6 @@ pub(super) enum VmPart {
     Start,
     Throughput,
     Backup,
+    /// Needs a cluster with `plasmavmc.scrub_interval_s = 1`.
+    Scrub,
 }

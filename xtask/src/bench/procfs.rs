@@ -63,6 +63,26 @@ pub(super) fn proc_field_mib(pid: u32, file: &str, prefix: &str) -> Result<f64> 
     Ok(kib.with_context(|| format!("no {prefix}"))?.parse::<f64>()? / 1024.0)
 }
 
+/// Returns the bytes that a process has requested from block devices so far.
+pub(super) fn device_read_bytes(pid: u32) -> Result<f64> {
+    let text = std::fs::read_to_string(format!("/proc/{pid}/io"))?;
+    let value = text.lines().find_map(|line| line.strip_prefix("read_bytes: "));
+    Ok(value.context("no read_bytes")?.parse()?)
+}
+
+/// Returns a process whose program and arguments contain the given texts.
+pub(super) fn find_process(program: &str, argument: &str) -> Result<u32> {
+    let matches = |pid: &u32| {
+        let command_line = std::fs::read_to_string(format!("/proc/{pid}/cmdline")).unwrap_or_default();
+        let parts = command_line.split_once('\0');
+        parts.is_some_and(|(first, rest)| first.contains(program) && rest.contains(argument))
+    };
+    let entries = std::fs::read_dir("/proc")?.flatten();
+    let mut pids = entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok());
+    pids.find(matches)
+        .with_context(|| format!("no {program} process has `{argument}`"))
+}
+
 /// Returns the one-minute load average.
 pub(super) fn load_average() -> f64 {
     let text = std::fs::read_to_string("/proc/loadavg").unwrap_or_default();

@@ -18,11 +18,12 @@ use serde_json::Value;
 
 use super::cli::{CleanupGuard, Hearth, NAME, Vm};
 use crate::bench::measurement::percentile;
-use crate::bench::procfs::host_cpu_time;
+use crate::bench::procfs::{host_cpu_time, proc_field_mib};
 
 /// Amount of data that the guest changes before each incremental backup.
 const CHANGES_MIB: [u32; 2] = [32, 256];
 const PASSPHRASE: &str = "a passphrase for a benchmark";
+const MEASURED_SERVICES: [&str; 2] = ["plasmavmc", "agent"];
 const MIB: usize = 1 << 20;
 const PAGE_BYTES: usize = 4096;
 /// Number of random bytes at the start of each page of text. They make every page unique.
@@ -176,44 +177,14 @@ fn modify_volume(hearth: Hearth<'_>, mib: u32) -> Result<()> {
     Ok(())
 }
 
-#[derive(Default)]
-struct PeakMemory {
-    /// The peak of PlasmaVMC, the service that manages VMs.
-    server_mib: f64,
-    /// The highest peak among the agents, which run the VMs on each node.
-    agent_mib: f64,
-}
-
-/// Returns the peak memory since the last call, and resets it.
-fn take_peak_memory(hearth: Hearth<'_>) -> Result<PeakMemory> {
-    let status = hearth.command("-o json status").run()?.json()?;
-    let mut peaks = PeakMemory::default();
-    for service in status.as_array().context("no services")? {
-        let peak = match service["name"].as_str() {
-            Some("plasmavmc") => &mut peaks.server_mib,
-            Some(name) if name.starts_with("agent") => &mut peaks.agent_mib,
-            _ => continue,
-        };
-        let pid = &service["pid"];
-        *peak = peak.max(peak_rss_mib(pid)?);
+/// Returns the highest peak memory in MiB among the processes of a service since the last call, and resets it.
+fn take_peak_memory(hearth: Hearth<'_>, service: &str) -> Result<f64> {
+    let mut peak_mib = 0.0_f64;
+    for pid in hearth.service_pids(service)? {
+        peak_mib = peak_mib.max(proc_field_mib(pid, "status", "VmHWM:")?);
         fs::write(format!("/proc/{pid}/clear_refs"), RESET_PEAK_RSS)?;
     }
-    Ok(peaks)
-}
-
-fn reset_peak_memory(hearth: Hearth<'_>) -> Result<()> {
-    take_peak_memory(hearth)?;
-    Ok(())
-}
-
-/// Returns the peak resident set size of a process, from the line `VmHWM: 1234 kB` of its status.
-fn peak_rss_mib(pid: &Value) -> Result<f64> {
-    let status = fs::read_to_string(format!("/proc/{pid}/status"))?;
-    let kib = status
-        .split_whitespace()
-        .skip_while(|word| *word != "VmHWM:")
-        .nth(1);
-    Ok(kib.context("no VmHWM")?.parse::<f64>()? / 1024.0)
+    Ok(peak_mib)
 }
 
 /// Returns the backups in the benchmark's target as a JSON array, oldest first.
@@ -305,7 +276,9 @@ fn run_round(hearth: Hearth<'_>, parent: &Path, gib: u32) -> Result<Measurements
 
     // The server derives the repository's key when it first opens it. Listing does that before the timing.
     list_backups(hearth)?;
-    reset_peak_memory(hearth)?;
+    for service in MEASURED_SERVICES {
+        take_peak_memory(hearth, service)?;
+    }
 
     let full_backup = time_backup(hearth, directory)?;
     let size_ratio = directory_bytes(&directory.join("hearth"))? / restic.repository_bytes;
@@ -335,8 +308,9 @@ fn run_round(hearth: Hearth<'_>, parent: &Path, gib: u32) -> Result<Measurements
     measurements.extend(compare_with_restic("full backup", &full_backup, &restic.backup));
     measurements.push(("full backup, times restic's size".to_owned(), size_ratio));
     measurements.extend(compare_with_restic("restore", &restore, &restic.restore));
-    let peaks = take_peak_memory(hearth)?;
-    measurements.push(("peak memory of the server, MiB".to_owned(), peaks.server_mib));
-    measurements.push(("peak memory of the agent, MiB".to_owned(), peaks.agent_mib));
+    for service in MEASURED_SERVICES {
+        let label = format!("peak memory of {service}, MiB");
+        measurements.push((label, take_peak_memory(hearth, service)?));
+    }
     Ok(measurements)
 }

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use anyhow::Result;
+use anyhow::{Context, Result};
 use hearth_tests::Cmd;
 use serde_json::Value;
 
@@ -20,6 +20,22 @@ impl<'a> Hearth<'a> {
 
     pub(super) fn json(self, args: &str) -> Result<Value> {
         self.command("-o json").words(args).ok()?.json()
+    }
+
+    /// Returns the process ids of this host's services whose names start with `prefix`.
+    pub(super) fn service_pids(self, prefix: &str) -> Result<Vec<u32>> {
+        let status = self.command("-o json status").run()?.json()?;
+        let mut pids = Vec::new();
+        for service in status.as_array().context("no services")? {
+            if service["name"]
+                .as_str()
+                .is_some_and(|name| name.starts_with(prefix))
+            {
+                let pid = service["pid"].as_u64().context("a service is not running")?;
+                pids.push(u32::try_from(pid)?);
+            }
+        }
+        Ok(pids)
     }
 
     pub(super) fn create_vm(self) -> Result<Vm<'a>> {
