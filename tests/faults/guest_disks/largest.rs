@@ -1,4 +1,5 @@
-//! Disks of the largest size that the API accepts can be migrated, replicated and brought back from a backup.
+//! Whatever the API accepts can be moved and brought back: disks of the largest size, and the largest number
+//! of disks.
 //!
 //! Covers: plasmavmc-agent::transfer, plasmavmc-agent::storage, plasmavmc-agent::copy
 
@@ -6,13 +7,14 @@ use std::fs;
 use std::path::PathBuf;
 
 use anyhow::{Context, Result};
-use hearth_tests::{Cmd, Platform, backup_target};
+use hearth_tests::{Cmd, Platform, backup_target, wait};
 
 use super::{DiskFixture, SMALL_VM_ARGS, text};
 
 const LARGEST_SIZE: &str = "16TiB";
 /// The last 64 KiB of such a disk, in `qemu-io` syntax.
 const LAST_RANGE: &str = "17592185978880 64k";
+const MOST_DATA_DISKS: usize = 8;
 
 #[test]
 fn the_largest_disks_are_snapshotted_moved_replicated_backed_up_and_restored() -> Result<()> {
@@ -33,7 +35,8 @@ fn the_largest_disks_are_snapshotted_moved_replicated_backed_up_and_restored() -
         backup_target::directory(platform, "backups")?;
 
         check_unusable_pool(&disks).context("an unusable pool")?;
-        check_largest_size(&disks).context("the largest size")
+        check_largest_size(&disks).context("the largest size")?;
+        check_most_disks(&disks).context("the most disks")
     })
 }
 
@@ -89,9 +92,62 @@ fn check_largest_size(disks: &DiskFixture<'_>) -> Result<()> {
         expect_ends(paths("big", "data")?).context(step)?;
     }
 
+    // The first run copies everything, and the second, after a write, compares everything.
+    let vm_id = text(&disks.platform.vm("big")?, "id")?;
+    let volume_id = text(&disks.platform.json("volume show data")?, "id")?;
+    let replicas = [
+        format!("agent-node02/vms/.replicas/{vm_id}/disk.qcow2"),
+        format!("agent-node02/volumes/.replicas/{vm_id}/{volume_id}/disk.qcow2"),
+    ]
+    .map(|path| disks.platform.data().join(path));
+    disks.run(&["vm stop big --force --wait", "vm replication set big --to node02"])?;
+    for run in ["the first run is applied", "the second run is applied"] {
+        disks.run(&["vm replication run big --wait"])?;
+        // The replica's node moves a run's files into place after it has committed the run.
+        wait::until_ok(run, 30, || expect_ends(replicas.clone()))?;
+        access_ends("-c", "write", paths("big", "data")?)?;
+    }
+
+    // The disks of `big` move while it runs, and those of `copy` while it is stopped.
     disks.run(&[
-        "vm stop big --force --wait",
-        "vm replication set big --to node02",
+        "vm start big --wait",
         "vm replication run big --wait",
-    ])
+        "vm replication delete big",
+    ])?;
+    for (vm, volume) in [("big", "data"), ("copy", "copy-data")] {
+        disks.run(&[
+            &format!("volume move {volume} --class shared --wait"),
+            &format!("vm move-disk {vm} --class shared --wait"),
+        ])?;
+        expect_ends(paths(vm, volume)?).context(vm)?;
+    }
+    disks.run(&["vm stop big --force --wait"])
+}
+
+fn check_most_disks(disks: &DiskFixture<'_>) -> Result<()> {
+    let data_disks = "--data-disk 1MiB ".repeat(MOST_DATA_DISKS);
+    disks.run(&[&format!("vm create many {SMALL_VM_ARGS} {data_disks}")])?;
+    disks.mark("many", 3)?;
+    let first_volume = disks.platform.vm("many")?["volumes"][0].take();
+    let first_volume = first_volume.as_str().context("no volume")?;
+    disks.run(&[
+        "vm snapshot create many first --wait",
+        "vm migrate many --wait",
+        "vm replication set many",
+        "vm replication run many --wait",
+        "vm replication delete many",
+        "vm snapshot delete many first --wait",
+        // A root disk that is a volume does not count against the limit.
+        "vm move-disk many --class shared --wait",
+        &format!("volume detach {first_volume} --wait"),
+        &format!("volume attach {first_volume} many --wait"),
+        "volume create extra --size 1MiB --class shared --wait",
+    ])?;
+    disks.expect_refused("volume attach extra many", "limit of 8 volumes")?;
+    let backup = text(&disks.platform.json("backup create many --wait")?, "id")?;
+    disks.run(&[
+        &format!("vm restore {backup} --overwrite --wait"),
+        &format!("vm restore {backup} --name again --wait"),
+    ])?;
+    disks.start_and_expect_mark("again", 3)
 }

@@ -24,7 +24,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::explain::{Explain, Explanation};
 
-/// Maximum number of volumes attached to one VM.
+/// Maximum number of data volumes attached to one VM. A boot volume does not count.
 pub const MAX_VOLUMES_OF_VM: usize = 8;
 pub const MIN_VOLUME_BYTES: u64 = 1 << 20;
 /// The maximum size of a root disk or a volume, 16 TiB.

@@ -157,7 +157,8 @@ impl RestoreRequest<'_> {
         }
 
         let new_volume_count = planned.iter().filter(|volume| volume.created_by_job).count();
-        if attached.len() + new_volume_count > MAX_VOLUMES_OF_VM {
+        let attached_count = attached.iter().filter(|volume| !volume.boot).count();
+        if attached_count + new_volume_count > MAX_VOLUMES_OF_VM {
             return Err(volume_error(&VolumeRequestError::TooMany));
         }
         warnings.extend(unmatched.iter().map(|volume| {

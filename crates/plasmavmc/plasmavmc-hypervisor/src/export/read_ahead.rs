@@ -10,7 +10,7 @@ use std::io;
 use tokio::sync::mpsc;
 
 use super::nbd::Client;
-use super::status::{ChunkState, Window};
+use super::status::{ChunkState, Run, Window};
 use super::{CHUNK_BYTES, Extent};
 
 /// The size of a window: the part of the disk that one block status request covers.
@@ -45,14 +45,6 @@ struct Trim {
     length: u32,
 }
 
-/// One data chunk, or a run of chunks that need no read.
-#[derive(Debug, Clone, Copy)]
-struct Run {
-    state: ChunkState,
-    offset: u64,
-    length: u32,
-}
-
 impl Source {
     /// Returns the capacity for the channel of [`Self::read_into`], which limits the reads in flight.
     pub(super) fn queue_depth(&self) -> usize {
@@ -76,9 +68,8 @@ impl Source {
                 bytes: remaining_bytes.min(STATUS_WINDOW_BYTES),
                 chunk_bytes: self.chunk_bytes,
             };
-            let states = window.query(&mut self.disk, self.changes.as_mut()).await?;
-            self.read_runs(into_runs(window, states), &extents, &trims)
-                .await?;
+            let runs = window.query(&mut self.disk, self.changes.as_mut()).await?;
+            self.read_runs(runs, &extents, &trims).await?;
             offset += u64::from(window.bytes);
         }
         Ok(())
@@ -140,24 +131,6 @@ impl Source {
             arrived.insert(reply_offset, data);
         }
     }
-}
-
-fn into_runs(window: Window, states: VecDeque<ChunkState>) -> VecDeque<Run> {
-    let mut runs = VecDeque::<Run>::new();
-    let mut start = 0;
-    for state in states {
-        let length = window.chunk_bytes.min(window.bytes - start);
-        match runs.back_mut() {
-            Some(run) if run.state == state && state != ChunkState::Data => run.length += length,
-            _ => runs.push_back(Run {
-                state,
-                offset: window.offset + u64::from(start),
-                length,
-            }),
-        }
-        start += length;
-    }
-    runs
 }
 
 /// Tells QEMU which ranges have been read. It then frees their old data, and does not save it again.

@@ -17,6 +17,14 @@ pub(super) enum ChunkState {
     Unchanged,
 }
 
+/// One data chunk, or a run of chunks that need no read.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Run {
+    pub(super) state: ChunkState,
+    pub(super) offset: u64,
+    pub(super) length: u32,
+}
+
 /// The part of the disk that one block status request covers.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Window {
@@ -34,12 +42,12 @@ struct WindowStatus {
 }
 
 impl Window {
-    /// Returns the state of each chunk. `changes` serves the dirty bitmap of an incremental export.
+    /// Returns the runs that cover the window. `changes` serves the dirty bitmap of an incremental export.
     pub(super) async fn query(
         self,
         disk: &mut Client,
         changes: Option<&mut Client>,
-    ) -> io::Result<VecDeque<ChunkState>> {
+    ) -> io::Result<VecDeque<Run>> {
         let mut status = WindowStatus {
             allocation: Default::default(),
             dirty_bitmap: Vec::new(),
@@ -52,7 +60,7 @@ impl Window {
                 return Err(protocol_error("the dirty bitmap was reported incompletely"));
             }
             if status.dirty_bitmap.iter().all(|range| is_clean(range.flags)) {
-                return Ok(self.classify(&status));
+                return Ok(self.runs(&status));
             }
         }
         // QEMU keeps the point-in-time view by saving old data to a copy-before-write file. To answer a
@@ -62,7 +70,23 @@ impl Window {
         for reply in &mut status.allocation {
             *reply = disk.block_status(self.offset, self.bytes).await?;
         }
-        Ok(self.classify(&status))
+        Ok(self.runs(&status))
+    }
+
+    fn runs(self, status: &WindowStatus) -> VecDeque<Run> {
+        // Most windows of a large disk need no read at all. They are not split into chunks, of which a
+        // replicated disk of 16 TiB has 268 million.
+        let undivided = Self {
+            chunk_bytes: self.bytes,
+            ..self
+        };
+        let whole = undivided.classify(status);
+        let is_incremental = !status.dirty_bitmap.is_empty();
+        match whole.front() {
+            Some(ChunkState::Unchanged) => into_runs(undivided, whole),
+            Some(ChunkState::Zero) if !is_incremental => into_runs(undivided, whole),
+            _ => into_runs(self, self.classify(status)),
+        }
     }
 
     /// A chunk is zero only if both replies say so. Chunks that the replies do not describe are data.
@@ -88,6 +112,24 @@ impl Window {
         }
         states
     }
+}
+
+fn into_runs(window: Window, states: VecDeque<ChunkState>) -> VecDeque<Run> {
+    let mut runs = VecDeque::<Run>::new();
+    let mut start = 0;
+    for state in states {
+        let length = window.chunk_bytes.min(window.bytes - start);
+        match runs.back_mut() {
+            Some(run) if run.state == state && state != ChunkState::Data => run.length += length,
+            _ => runs.push_back(Run {
+                state,
+                offset: window.offset + u64::from(start),
+                length,
+            }),
+        }
+        start += length;
+    }
+    runs
 }
 
 const fn is_clean(flags: u32) -> bool {
@@ -180,6 +222,15 @@ mod tests {
             window.classify(&status),
             [Unchanged, Unchanged, Zero, Data, Unchanged]
         );
+
+        // A window that reads as zeros may still have clean chunks, which the guest has zeroed since.
+        let zeros = vec![range(window.bytes, STATE_ZERO)];
+        let zeroed = WindowStatus {
+            allocation: [zeros.clone(), zeros],
+            dirty_bitmap: status.dirty_bitmap.clone(),
+        };
+        let states = Vec::from_iter(window.runs(&zeroed).iter().map(|run| run.state));
+        assert_eq!(states, [Unchanged, Zero, Unchanged]);
 
         // The second reply ends within chunk 1, so chunk 2 is not known to be zero.
         status.dirty_bitmap.clear();

@@ -214,7 +214,8 @@ pub async fn check_attachable(
     vm: &VmRecord,
     record: &VolumeRecord,
 ) -> Result<(), ApiError> {
-    if vm.volumes.len() >= plasmavmc_core::MAX_VOLUMES_OF_VM {
+    let data_volumes = vm.volumes.iter().filter(|volume| !volume.boot);
+    if data_volumes.count() >= plasmavmc_core::MAX_VOLUMES_OF_VM {
         return Err(volume_error(&VolumeRequestError::TooMany));
     }
     let added_volumes = 1;

@@ -13,8 +13,8 @@ use plasmavmc_client::storage::{DEFAULT_POOL, DiskMove};
 use plasmavmc_core::admission::{Activity, Verdict};
 use plasmavmc_core::storage::{Location, Move};
 use plasmavmc_core::{
-    Holder, Hypervisor, MAX_VOLUMES_OF_VM, OperationKind, StorageClass, Volume, VolumeGoal,
-    VolumeRequestError, check_volume_size,
+    Holder, Hypervisor, OperationKind, StorageClass, Volume, VolumeGoal, VolumeRequestError,
+    check_volume_size,
 };
 use plasmavmc_store::db::codec::VERSION;
 use plasmavmc_store::node::NodeSnapshot;
@@ -170,9 +170,6 @@ async fn root_as_volume(cx: &Context<'_>, vm: &VmRecord) -> Result<VolumeRecord,
             vm.hypervisor.as_str()
         ))
         .hint("use the hypervisor `kvm`"));
-    }
-    if vm.volumes.len() >= MAX_VOLUMES_OF_VM {
-        return Err(volume_error(&VolumeRequestError::TooMany));
     }
     let node = vm.placement.node.as_str();
     let size_bytes = vm.resources.disk_bytes.next_multiple_of(MIB);
