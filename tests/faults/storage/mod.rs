@@ -2,6 +2,7 @@
 //!
 //! A [`Writer`] makes the guest write to its disks, and keeps the contents that they should have.
 
+mod integrity;
 mod moves;
 mod replication;
 

@@ -8,7 +8,7 @@
 //! `writer.write()` to random ranges. `writer.check()` compares the disks with `writer.expected`.
 //!
 //! Covers: plasmavmc-agent::storage, plasmavmc-vms::replication, plasmavmc-store::storage, plasmavmc-core::storage,
-//! hearth::replication, hearth::storage
+//! plasmavmc-agent::integrity, plasmavmc-scrub, hearth::replication, hearth::storage
 
 use anyhow::{Context, Result, ensure};
 use hearth_tests::soak::writer::Writer;
@@ -261,6 +261,7 @@ fn no_request_destroys_the_replica_of_a_lost_volume() -> Result<()> {
         writer.check()?;
         writer.fill(0..64, FIRST_FILL)?;
         cluster.run(&["vm replication set vm --every 1d --wait"])?;
+        cluster.check_scrubs(&mut writer)?;
 
         let log_id = platform.json("volume show log")?["id"].take();
         let log_dir = cluster
@@ -322,7 +323,7 @@ fn check_temporary_loss(
 
     std::fs::rename(&hidden_dir, log_dir)?;
     wait::until_ok("the finding is gone", 60, || {
-        ensure!(!status()?.stdout.contains("disk-missing"));
+        ensure!(!status()?.stderr.contains("disk-missing"));
         Ok(())
     })
 }

@@ -82,6 +82,7 @@ const CRATE_LAYERS: &[(&str, Layer, Owner)] = &[
     ("testkit", Layer::Framework, Owner::Shared),
     ("plasmavmc-image", Layer::Framework, Owner::PlasmaVmc),
     ("plasmavmc-hypervisor", Layer::Framework, Owner::PlasmaVmc),
+    ("plasmavmc-scrub", Layer::Framework, Owner::PlasmaVmc),
     // For development only: the hypervisor contract test suite and a fake hypervisor.
     ("plasmavmc-contract", Layer::Framework, Owner::PlasmaVmc),
     ("chainfire-client", Layer::Client, Owner::Chainfire),

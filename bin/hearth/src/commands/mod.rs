@@ -15,6 +15,7 @@ mod group;
 mod iam;
 mod image;
 mod input;
+mod integrity;
 mod inventory;
 mod listing;
 mod logs;

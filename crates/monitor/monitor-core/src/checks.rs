@@ -92,6 +92,9 @@ checks! {
     IMAGE_UNDER_REPLICATED "image-under-replicated" Warning;
     VOLUME_MISSING "volume-missing" Critical;
     DISK_MISSING "disk-missing" Critical;
+    DISK_DAMAGED "disk-damaged" Critical;
+    REPLICA_DAMAGED "replica-damaged" Critical;
+    IMAGE_DAMAGED "image-damaged" Critical;
     DISK_SUPERSEDED "disk-superseded" Warning;
     HA_WAITING "ha-waiting" Critical;
     REPLICATION_LAG "replication-lag" Warning;

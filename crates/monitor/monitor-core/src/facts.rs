@@ -290,6 +290,8 @@ pub struct ComputeFacts {
     pub missing_disks: Vec<FailedVm>,
     /// The HA VMs of unreachable nodes that are not restarted elsewhere, because they would lose data.
     pub waiting_vms: Vec<FailedVm>,
+    /// The disks, replicas and cached images that are damaged, but do not count as missing.
+    pub damaged_copies: Vec<DamagedCopy>,
     /// The VMs whose replica is overdue.
     pub lagging_replicas: Vec<FailedVm>,
     /// Disks that HA restarts have moved to the trash, named after their VMs.
@@ -331,6 +333,20 @@ pub struct FailedVm {
     pub node: String,
     /// A description of the problem.
     pub reason: String,
+}
+
+/// A disk, replica or cached image in which a scrub or a guest has met damage.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct DamagedCopy {
+    /// `root`, `volume`, `replica` or `image`.
+    pub kind: String,
+    /// The VM or volume as `PROJECT/NAME`, or the image's SHA-256.
+    pub name: String,
+    pub node: String,
+    pub detail: String,
+    /// The affected VMs, as `PROJECT/NAME`.
+    pub vms: Vec<String>,
 }
 
 /// The sync latency of a store's disk.

@@ -182,6 +182,7 @@ impl Session<'_> {
         let mut host_network = self.node.network.host_status();
         host_network.mark_unchanged();
         let mut storage = self.node.storage.subscribe();
+        let mut integrity = self.node.integrity.subscribe();
         let mut volume_results = self.volumes.subscribe();
         // The edge is the part of a node that serves public addresses. On a node without one, `edge_status`
         // is `None`, which gives an empty stream.
@@ -192,6 +193,7 @@ impl Session<'_> {
         let mut sent_observations = BTreeMap::new();
         let mut sent_storage_reports = BTreeMap::new();
         let mut sent_volume_results = BTreeMap::new();
+        let mut sent_integrity = None;
 
         // Queue the first messages, and then open the stream that delivers them.
         self.send_hello_and_inventory(&outbound, &mut sent_observations)
@@ -232,6 +234,13 @@ impl Session<'_> {
                 _ = storage.changed() => {
                     for report in self.node.storage.unsent(&mut sent_storage_reports) {
                         send(&outbound, agent_message::Kind::StorageReport(report)).await?;
+                    }
+                }
+                _ = integrity.changed() => {
+                    let report = self.node.integrity.report();
+                    if sent_integrity.as_ref() != Some(&report) {
+                        sent_integrity = Some(report.clone());
+                        send(&outbound, agent_message::Kind::IntegrityReport(report)).await?;
                     }
                 }
                 _ = volume_results.changed() => {
@@ -373,7 +382,10 @@ impl Session<'_> {
             hub_message::Kind::Welcome(welcome) if welcome.protocol != PROTOCOL_VERSION => {
                 return Err(SessionError::Protocol(welcome.protocol));
             }
-            hub_message::Kind::Welcome(welcome) => tracing::debug!(server = welcome.server, "welcomed"),
+            hub_message::Kind::Welcome(welcome) => {
+                tracing::debug!(server = welcome.server, "welcomed");
+                self.node.integrity.set_scrub_interval(welcome.scrub_interval_s);
+            }
             hub_message::Kind::FullSync(sync) => {
                 self.unassign_all_except(&sync.assignments);
                 self.assign(sync.assignments);

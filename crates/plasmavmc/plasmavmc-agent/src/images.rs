@@ -4,6 +4,8 @@
 //! A download is written to a `.part` file and renamed only after verification, so a crash never leaves a
 //! partial image under its final name.
 
+mod repair;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
 use std::io::{self, Write};
@@ -55,7 +57,7 @@ pub(crate) enum ImageError {
 /// Maximum number of cached images that are reported to the control plane.
 const MAX_REPORTED_IMAGES: usize = 256;
 
-fn is_sha256(text: &str) -> bool {
+pub(crate) fn is_sha256(text: &str) -> bool {
     text.len() == 64 && text.bytes().all(|b| b.is_ascii_hexdigit())
 }
 
@@ -346,7 +348,7 @@ impl Download {
         Ok(target)
     }
 
-    fn io_error(&self, action: &'static str) -> impl FnOnce(io::Error) -> ImageError {
+    fn io_error(&self, action: &'static str) -> impl FnOnce(io::Error) -> ImageError + use<> {
         let sha256 = self.sha256.clone();
         let size_bytes = self.size_bytes;
         move |source| {
@@ -466,6 +468,24 @@ mod tests {
         // A later request is served from the cache.
         cache.ensure(&image, &in_use).await.unwrap();
         assert_eq!(source.open_count.load(Ordering::SeqCst), 3);
+    }
+
+    #[tokio::test]
+    async fn a_repair_reaches_a_guest_that_has_the_file_open_and_copies_only_a_verified_download() {
+        let dir = tempfile::tempdir().unwrap();
+        let (source, image) = fake_source(&[5; 95], 0);
+        let cache = ImageCache::open(dir.path(), LIMIT_MIB, source).unwrap();
+        let other_sha256 = "0".repeat(64);
+        for (sha256, expected) in [(&image.sha256, vec![5; 95]), (&other_sha256, vec![6; 40])] {
+            let path = dir.path().join(sha256);
+            fs::write(&path, [6; 40]).unwrap();
+            let mut open_file = File::open(&path).unwrap();
+            let result = cache.repair(sha256, image.size_bytes).await;
+            assert_eq!(result.is_ok(), *sha256 == image.sha256, "{result:?}");
+            let mut bytes = Vec::new();
+            io::Read::read_to_end(&mut open_file, &mut bytes).unwrap();
+            assert_eq!(bytes, expected);
+        }
     }
 
     #[tokio::test]

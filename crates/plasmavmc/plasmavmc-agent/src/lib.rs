@@ -15,8 +15,9 @@
 //! ```
 //!
 //! Layers, each importing only from those after it: `hub`, `control` (inputs); `supervisor`,
-//! `volume_reconciler`; `vm`; `storage`, `copy`, `disks`; `node` (shared resources); `vm_table`, `net`,
-//! `images`, `volumes`, `journal`. As the one exception, `Node` holds the state of `storage` and `copy`.
+//! `volume_reconciler`, `integrity`; `vm`; `storage`, `copy`, `disks`; `node` (shared resources); `vm_table`, `net`,
+//! `images`, `volumes`, `journal`. As the one exception, `Node` holds the state of `storage`, `copy` and
+//! `integrity`.
 //!
 //! Invariants:
 //! * An assignment is synced to the journal before it is acted on or acknowledged. An assignment whose epoch
@@ -47,6 +48,7 @@ mod host;
 mod hub;
 mod hub_client;
 mod images;
+mod integrity;
 mod journal;
 mod lifecycle;
 mod metrics;
@@ -251,6 +253,14 @@ pub fn run(mut config: Config, tasks: Tasks) -> RoleFuture<AgentError> {
             tokio::select! {
                 () = pool_node.volumes.monitor_pools() => {}
                 () = pool_node.tasks.stopping() => {}
+            }
+            Ok(())
+        });
+        let scrub_node = node.clone();
+        tasks.spawn("scrub", Kind::Background, async move {
+            tokio::select! {
+                () = integrity::run(&scrub_node) => {}
+                () = scrub_node.tasks.stopping() => {}
             }
             Ok(())
         });

@@ -44,6 +44,7 @@ pub(crate) struct Node {
     pub(crate) start_queue: StartQueue,
     pub(crate) session: Arc<crate::session::SessionState>,
     pub(crate) blocked_merges: crate::blocked_merges::BlockedMerges,
+    pub(crate) integrity: crate::integrity::ledger::Ledger,
     pub(crate) trash: crate::trash::Trash,
     /// A random ID of this agent process, by which the control plane can tell it from an earlier one.
     pub(crate) incarnation: String,
@@ -102,6 +103,7 @@ impl Node {
             start_queue: StartQueue::new(assigned, tokio::time::Instant::now()),
             session: Arc::default(),
             history: crate::usage::History::new(&data_dir),
+            integrity: crate::integrity::ledger::Ledger::open(&data_dir),
             fail_points,
             volumes,
             identity,

@@ -11,11 +11,11 @@
 //!
 //! The *epoch* is a fencing token, which the control plane raises whenever the volume's holder changes.
 
+pub(crate) mod marks;
 pub(crate) mod pools;
 mod probe;
 mod rbd;
 mod retire;
-pub(crate) mod truncation;
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -36,6 +36,7 @@ use plasmavmc_hypervisor::kvm::volume_file;
 use plasmavmc_hypervisor::{DiskId, HypervisorError, ImageFormat, VolumeDisk};
 use tokio::time::Instant;
 
+use self::marks::Mark;
 use crate::ceph::{self, Ceph, CephError};
 
 /// Marker file that identifies the directory shared by all nodes.
@@ -73,10 +74,8 @@ pub(crate) enum VolumeError {
     Damaged(PathBuf),
     #[error("{0}; restore it from a backup")]
     DamagedLayer(LayerDamage),
-    #[error(
-        "`{0}` is truncated, although its guest may have written beyond the cut; restore it from a backup"
-    )]
-    MarkedTruncated(PathBuf),
+    #[error("`{0}` {1}")]
+    Marked(PathBuf, Mark),
     #[error(transparent)]
     Refused(#[from] OpenRefused),
     #[error(transparent)]
@@ -101,7 +100,7 @@ impl VolumeError {
             Self::Missing(_)
                 | Self::Damaged(_)
                 | Self::DamagedLayer(_)
-                | Self::MarkedTruncated(_)
+                | Self::Marked(..)
                 | Self::Ceph(CephError::Missing(_))
         )
     }
@@ -435,10 +434,10 @@ impl Volumes {
 }
 
 /// Fails if a disk's file, or one of its qcow2 backing files (layers), is missing, has lost its header or its
-/// end, or is marked as corrupt.
+/// end, or is marked as damaged.
 pub(crate) fn check_layers(top: &Path) -> Result<(), VolumeError> {
-    if truncation::is_marked(top) {
-        return Err(VolumeError::MarkedTruncated(top.to_owned()));
+    if let Some(mark) = Mark::find(top) {
+        return Err(VolumeError::Marked(top.to_owned(), mark));
     }
     let find_problem = || match Chain::read(top).and_then(|chain| chain.find_damage(top)) {
         Ok(damage) => damage.map(VolumeError::DamagedLayer),

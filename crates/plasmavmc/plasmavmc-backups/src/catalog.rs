@@ -19,6 +19,7 @@ use plasmavmc_client::backups::cluster::format::NAMESPACE_PREFIX;
 use plasmavmc_client::backups::{
     Backup, BackupDisk, BackupFilter, BackupList, BackupLocator, BackupVerification,
 };
+use plasmavmc_client::integrity::Integrity;
 use plasmavmc_store::Stored;
 use plasmavmc_store::backup_integrity::IntegrityRecord;
 use plasmavmc_store::backups::TargetRecord;
@@ -322,6 +323,11 @@ impl<'a> Catalog<'a> {
             disk.size_bytes = file.size_bytes;
             disk
         }));
+        let integrity = metadata
+            .verification
+            .as_ref()
+            .map(|last| Integrity::checked(last.intact, rfc3339(last.at_ms), last.detail.clone()));
+        backup.integrity = Some(integrity.unwrap_or_default());
         backup.verification = metadata.verification.map(|last| {
             let mut verification = BackupVerification::default();
             verification.intact = last.intact;

@@ -276,6 +276,30 @@ pub struct ReplicaState {
     pub sent_bytes: u64,
     #[prost(uint64, tag = "7")]
     pub duration_ms: u64,
+    /// it can be opened, but some of its data is wrong or unreadable
+    #[prost(bool, tag = "8")]
+    pub damaged: bool,
+}
+/// All checks of a node. Sent at the start of a session, and after each change.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct IntegrityReport {
+    #[prost(message, repeated, tag = "1")]
+    pub checks: ::prost::alloc::vec::Vec<CopyCheck>,
+}
+/// The last check of a disk, a replica or an image file.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct CopyCheck {
+    /// "root/VM_ID", "volume/ID", "replica/ID" or "image/SHA256"
+    #[prost(string, tag = "1")]
+    pub copy: ::prost::alloc::string::String,
+    #[prost(int64, tag = "2")]
+    pub checked_at_ms: i64,
+    /// empty: it is intact
+    #[prost(string, tag = "3")]
+    pub damage: ::prost::alloc::string::String,
+    /// the damage keeps it from being used, and is also reported as a missing file
+    #[prost(bool, tag = "4")]
+    pub counts_as_missing: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct PoolUsage {
@@ -1973,7 +1997,7 @@ pub struct RunningConfig {
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct AgentMessage {
-    #[prost(oneof = "agent_message::Kind", tags = "1, 2, 3, 4, 5, 100, 6, 70, 20")]
+    #[prost(oneof = "agent_message::Kind", tags = "1, 2, 3, 4, 5, 100, 101, 6, 70, 20")]
     pub kind: ::core::option::Option<agent_message::Kind>,
 }
 /// Nested message and enum types in `AgentMessage`.
@@ -1995,6 +2019,8 @@ pub mod agent_message {
         ActionResult(super::ActionResult),
         #[prost(message, tag = "100")]
         StorageReport(super::StorageReport),
+        #[prost(message, tag = "101")]
+        IntegrityReport(super::IntegrityReport),
         /// highest assignment revision the agent has taken over durably
         #[prost(uint64, tag = "6")]
         AckRevision(u64),
@@ -2082,6 +2108,9 @@ pub struct Welcome {
     pub protocol: u32,
     #[prost(string, tag = "2")]
     pub server: ::prost::alloc::string::String,
+    /// 0: no scrubs
+    #[prost(uint64, tag = "3")]
+    pub scrub_interval_s: u64,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct NodeStatus {

@@ -12,6 +12,7 @@ use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 
 use crate::hardware::{ImageDefaults, ImageKind};
+use crate::integrity::ImageCopy;
 use crate::types::{Image, ImageFormat};
 use crate::{ClientError, PlasmaClient};
 
@@ -140,6 +141,27 @@ impl From<Image> for ProjectImage {
     }
 }
 
+/// An image with all the fields that a get response has.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct ImageDetails {
+    /// The basic fields.
+    #[serde(flatten)]
+    pub image: ProjectImage,
+    /// The copies of the file on servers and nodes. Only get responses include them.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub copies: Vec<ImageCopy>,
+}
+
+impl From<ProjectImage> for ImageDetails {
+    fn from(image: ProjectImage) -> Self {
+        Self {
+            image,
+            copies: Vec::new(),
+        }
+    }
+}
+
 /// The upload that an image was unpacked or converted from.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct ImageSource {
@@ -195,6 +217,15 @@ impl PlasmaClient {
         project: &Name,
         name: &ImageName,
     ) -> Result<ProjectImage, ClientError> {
+        Ok(self.get_image_details(project, name).await?.image)
+    }
+
+    /// Like [`Self::get_project_image`], with the integrity of the image's copies.
+    pub async fn get_image_details(
+        &self,
+        project: &Name,
+        name: &ImageName,
+    ) -> Result<ImageDetails, ClientError> {
         let path = image_path(project, name, "");
         self.call("reading an image", self.rest.request(Method::GET, &path))
             .await

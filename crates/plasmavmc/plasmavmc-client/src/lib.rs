@@ -41,6 +41,7 @@ pub mod hardware;
 pub mod host;
 pub mod image_catalog;
 pub mod images;
+pub mod integrity;
 pub mod maintenance;
 pub mod metrics;
 mod network_types;

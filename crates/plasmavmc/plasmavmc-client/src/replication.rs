@@ -5,6 +5,7 @@ use reqwest::Method;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
+use crate::integrity::Integrity;
 use crate::settings::VmDetails;
 use crate::{ClientError, PlasmaClient};
 
@@ -32,7 +33,7 @@ pub struct Replication {
     pub node: String,
     /// Seconds between runs.
     pub interval_s: u32,
-    /// Whether the replica has all of the VM's local disks, so that a failover is possible.
+    /// Whether the replica has all of the VM's local disks and is not known to be damaged, so that a failover is safe.
     pub ready: bool,
     /// Whether a requested run has yet to complete.
     pub pending: bool,
@@ -47,6 +48,10 @@ pub struct Replication {
     /// The last start from a replica.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub last_failover: Option<ReplicaFailover>,
+    /// The last check of the replica. Only get responses include it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(nullable = false)]
+    pub integrity: Option<Integrity>,
 }
 
 /// A complete replication run.

@@ -324,6 +324,10 @@ pub struct VmDetails {
     /// For a stopped VM: whether the guest crashed and the restart policy left it stopped.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub crashed: Option<bool>,
+    /// The last check of the root disk. Only get responses include it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(nullable = false)]
+    pub integrity: Option<crate::integrity::Integrity>,
 }
 
 /// A floating IP that is attached to a VM.
@@ -354,6 +358,7 @@ impl From<Vm> for VmDetails {
             pending: Vec::new(),
             pool: None,
             replication: None,
+            integrity: None,
             warnings: Vec::new(),
             description: String::new(),
             floating_ips: Vec::new(),

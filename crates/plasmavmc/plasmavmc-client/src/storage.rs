@@ -84,6 +84,9 @@ pub struct VolumeDetails {
     /// Whether the volume is protected from being deleted or overwritten.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub deletion_protection: bool,
+    /// The last check of the volume. Only get responses include it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub integrity: Option<crate::integrity::Integrity>,
 }
 
 impl From<Volume> for VolumeDetails {
@@ -92,6 +95,7 @@ impl From<Volume> for VolumeDetails {
             volume,
             pool: None,
             deletion_protection: false,
+            integrity: None,
         }
     }
 }

@@ -101,7 +101,7 @@ pub struct PlasmaConfig {
     /// immediately.
     #[serde(default = "default_trash_retention_s")]
     pub trash_retention_s: u64,
-    /// Seconds between two scrubs, which read all backups and images. 0 turns them off. Default: 30 days.
+    /// Seconds between two scrubs, which read all disks, replicas, images and backups. 0 turns them off. Default: 30 days.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub scrub_interval_s: Option<u64>,
     /// File with 32 random bytes, identical on every server. The key that encrypts the secrets of backup

@@ -16,6 +16,7 @@ use hearth_service::tls::Identity;
 use plasmavmc_client::agent::agent_hub_client::AgentHubClient;
 use plasmavmc_client::agent::{FetchImageRequest, ImageChunk};
 use plasmavmc_store::background::{BackgroundTask, Next, PassResult};
+use plasmavmc_store::copy_checks::{CheckWriter, CopyHolder};
 use plasmavmc_store::records::ImageRecord;
 use plasmavmc_store::{Store, StoreError, keys, while_doing};
 use tokio::sync::watch;
@@ -136,7 +137,19 @@ impl ImageReplicator {
                 Err(error) => result = Err(ApiError::internal("checking an image file", error)),
             }
         }
+        self.report_checks().await?;
         result
+    }
+
+    /// Stores when each of this server's files was last checked, and with what result.
+    async fn report_checks(&self) -> Result<(), StoreError> {
+        let images = self.store.images().await?;
+        let checks: Vec<_> = images
+            .iter()
+            .filter_map(|image| self.files.last_check(&image.value.sha256))
+            .collect();
+        let mut writer = CheckWriter::new(CopyHolder::Server(self.address));
+        writer.replace(&self.store, &checks).await
     }
 
     /// Registers this server's address under a lease, and returns when the lease is lost.
@@ -176,6 +189,7 @@ impl ImageReplicator {
                 }
             }
         }
+        self.report_checks().await?;
         result
     }
 

@@ -35,6 +35,7 @@ use plasmavmc_client::agent::{
     hub_message,
 };
 use plasmavmc_client::edge;
+use plasmavmc_store::copy_checks::{CheckWriter, CopyHolder};
 use plasmavmc_store::network::security::SECURITY_GROUPS;
 use plasmavmc_store::node::{is_supported_agent, unsupported_agent_message};
 use plasmavmc_store::records::{AssignRecord, VolumeRecord};
@@ -159,6 +160,7 @@ struct Session {
     host_networks: watch::Receiver<CurrentHostNetworks>,
     /// The guests' DHCP leases that this session has stored.
     stored_leases: StoredLeases,
+    copy_checks: CheckWriter,
     /// The edge plan that was sent last.
     sent_edge_plan: Option<agent::EdgePlan>,
 }
@@ -223,6 +225,7 @@ async fn handshake_and_serve(
         sent_groups: GroupVersions::new(),
         host_networks: hub.inner.host_networks.subscribe(),
         stored_leases: StoredLeases::default(),
+        copy_checks: CheckWriter::new(CopyHolder::Node(node.clone())),
         sent_edge_plan: None,
     };
     session.initialize(session_id, replaced).await?;
@@ -305,9 +308,11 @@ impl Session {
         self.register_node(&status).await?;
         self.become_current_session(session_id, replaced);
         tracing::info!(node = %self.node, incarnation = %self.incarnation, "agent connected");
+        let scrub_interval = self.hub.inner.config.scrub_interval();
         let welcome = Welcome {
             protocol: PROTOCOL_VERSION,
             server: self.hub.inner.server_name.clone(),
+            scrub_interval_s: scrub_interval.map_or(0, |interval| interval.as_secs()),
         };
         self.send_message(hub_message::Kind::Welcome(welcome)).await?;
         self.send_host_networks().await?;
@@ -643,6 +648,10 @@ impl Session {
             Some(agent_message::Kind::VolumeResult(result)) => self.handle_volume_result(&result).await,
             Some(agent_message::Kind::StorageReport(report)) => {
                 Ok(self.store().apply_storage_report(&self.node, &report).await?)
+            }
+            Some(agent_message::Kind::IntegrityReport(report)) => {
+                let store = &self.hub.inner.store;
+                Ok(self.copy_checks.replace(store, &report.checks).await?)
             }
             Some(agent_message::Kind::EdgeStatus(status)) => {
                 let record = crate::edge::status_record(&status);

@@ -325,6 +325,15 @@ pub trait Machine: Send + Sync + fmt::Debug {
         Box::pin(async { Err(hot_plug_unsupported()) })
     }
 
+    /// Returns the disks on which the guest has met an error since the last call. [`Machine::changed`] returns
+    /// after each such error.
+    ///
+    /// # Errors
+    /// Fails if the monitor does not respond.
+    fn disk_faults(&mut self) -> BoxFuture<'_, Result<Vec<DiskFault>, HypervisorError>> {
+        Box::pin(async { Ok(Vec::new()) })
+    }
+
     /// Returns the interface for exporting the guest's disks, if the backend supports it.
     fn export(&mut self) -> Option<&mut dyn crate::export::LiveExport> {
         None
@@ -440,6 +449,14 @@ pub trait Machine: Send + Sync + fmt::Debug {
     fn mirrors(&mut self) -> Option<&mut dyn Mirrors> {
         None
     }
+}
+
+/// An I/O error or a corruption that a running guest has met on one of its disks.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct DiskFault {
+    /// `None` for a root disk that is not a volume.
+    pub volume: Option<DiskId>,
+    pub reason: String,
 }
 
 fn hot_plug_unsupported() -> HypervisorError {

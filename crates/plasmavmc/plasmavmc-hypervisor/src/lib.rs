@@ -65,7 +65,7 @@ pub use guest_probe::{AgentChannel, BootProgress, DiskCounters, GuestProbe};
 pub use hardware::{BootDevice, DiskBus, Firmware, Hardware, MAX_CDROMS, Medium, PcieNic};
 pub use host_info::{HostFeature, HostInfo, Platform, RunningPlatform};
 pub use hypervisor::{
-    AdoptOutcome, Capabilities, Hypervisor, IncomingMigration, Inventory, Machine, MachineInfo,
+    AdoptOutcome, Capabilities, DiskFault, Hypervisor, IncomingMigration, Inventory, Machine, MachineInfo,
     MigrationProgress, MigrationSpec, RunState,
 };
 pub use intent::ExitReason;

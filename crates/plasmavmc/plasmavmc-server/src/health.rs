@@ -59,6 +59,7 @@ async fn report(ctx: OpContext, State(app): State<Backups>) -> Result<Json<Value
     let unprotected_ms = unprotected_ms(store, &volumes).await?;
     let backup_targets = plasmavmc_backups::health::targets(&app).await?;
     let backup_integrity = plasmavmc_backups::health::integrity(&app).await?;
+    let damaged_copies = crate::damaged_copies::list(store, &volumes).await?;
     Ok(Json(json!({
         "disconnected_nodes": disconnected,
         "missing_images": missing_images,
@@ -75,6 +76,7 @@ async fn report(ctx: OpContext, State(app): State<Backups>) -> Result<Json<Value
         "ha_restarts": incidents.ha_restarts,
         "backup_targets": backup_targets,
         "backup_integrity": backup_integrity,
+        "damaged_copies": damaged_copies,
         "orphans": orphans,
     })))
 }

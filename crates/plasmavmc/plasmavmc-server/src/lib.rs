@@ -24,6 +24,7 @@
 //!   epoch counts the VM's placements on a node, so a report from an earlier placement frees nothing.
 
 mod background;
+mod damaged_copies;
 mod health;
 mod http;
 mod run;

@@ -77,6 +77,12 @@ impl VmRecord {
     pub fn failover_blocker(&self, planned_shutdown: bool) -> Option<&'static str> {
         let is_replicated = self.disks.replication.is_some();
         if is_replicated {
+            if self
+                .bootable_replica()
+                .is_some_and(|replica| !replica.is_undamaged())
+            {
+                return Some("its replica is damaged");
+            }
             if self.complete_replica().is_none() {
                 return Some("its local disks have no complete replica yet");
             }

@@ -14,7 +14,7 @@
 //! | layer | modules |
 //! |---|---|
 //! | work across resources | [`sweep`], [`project`], `dry_run`, [`failover`], [`recovery`] |
-//! | what refers to VMs and volumes | [`trash`], [`backups`], [`jobs`], [`storage`] |
+//! | what refers to VMs and volumes | [`trash`], [`backups`], [`jobs`], [`storage`], [`copy_checks`] |
 //! | resources | [`vm`], [`volume`], `image`, [`node`], [`network`], [`quota`], [`operation`] |
 //! | stored types that resources share | [`records`] |
 //! | access to Chainfire | [`background`], [`db`], [`keys`], [`time`] |
@@ -28,6 +28,7 @@
 pub mod background;
 pub mod backup_integrity;
 pub mod backups;
+pub mod copy_checks;
 pub mod db;
 mod dry_run;
 pub mod failover;

@@ -26,6 +26,7 @@ use self::progress::print_warnings;
 use super::env::Env;
 use super::op;
 use crate::cli::backup::{Backup as Command, Restore};
+use crate::commands::integrity;
 use crate::output::{Progress, Row, bytes, note};
 
 impl Row for Backup {
@@ -282,5 +283,6 @@ fn show(env: &Env, backup: &Backup) -> Result<()> {
             format!("{result} at {}: {}", last.verified_at, last.detail),
         ));
     }
+    rows.push(("integrity", integrity::describe(backup.integrity.as_ref())));
     env.out.show(backup, &rows)
 }

@@ -13,6 +13,7 @@ use crate::cli::cluster::backup::{ClusterBackup as Command, ClusterSchedule};
 use crate::commands::backup::progress::{POLL_INTERVAL, print_warnings};
 use crate::commands::backup::schedule;
 use crate::commands::env::Env;
+use crate::commands::integrity;
 use crate::failure::{self, fail};
 use crate::output::{Output, Progress, Row, bytes, note};
 
@@ -160,6 +161,7 @@ fn show(env: &Env, backup: &ClusterBackup) -> Result<()> {
         ("size", bytes(backup.stored_bytes)),
         ("state", backup.state.clone()),
         ("verified", backup.verified_at.clone().unwrap_or_default()),
+        ("integrity", integrity::describe(backup.integrity.as_ref())),
     ];
     rows.extend(backup.omitted.iter().map(|item| ("omitted", item.clone())));
     env.out.show(backup, &rows)

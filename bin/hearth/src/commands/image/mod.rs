@@ -14,11 +14,12 @@ use anyhow::Result;
 use hearth_types::{ErrorKind, Name};
 use plasmavmc_client::hardware::DataDisk;
 use plasmavmc_client::image_catalog::{self, CatalogImage};
-use plasmavmc_client::images::{ImageName, ProjectImage};
+use plasmavmc_client::images::{ImageDetails, ImageName, ProjectImage};
 use plasmavmc_client::{ClientError, PlasmaClient};
 
 use super::env::Env;
 use super::input::local_disk;
+use super::integrity;
 use crate::cli::image::{Image as Command, ImageImportArgs};
 use crate::cli::vm::hardware::{self, format_setting};
 use crate::failure::fail;
@@ -77,19 +78,19 @@ pub(super) async fn run(env: &Env, command: Command) -> Result<()> {
             env.out.list(&image_catalog::images(mirror))
         }
         Command::List => env.out.list(&connect().await?.list().await?),
-        Command::Show { name, public } => show(env, &connect().await?.get(&name, public).await?),
-        Command::Import(args) => show(env, &connect().await?.import(args).await?),
+        Command::Show { name, public } => show(env, connect().await?.get(&name, public).await?),
+        Command::Import(args) => show(env, connect().await?.import(args).await?),
         Command::Create { name, from_vm } => {
             let ImageCommands { client, project } = connect().await?;
             let mut progress = Progress::new();
             progress.show(format!("copying the root disk of VM `{from_vm}`"));
             let image = client.create_image(&project, &name, &from_vm).await?;
             drop(progress);
-            show(env, &image)
+            show(env, image)
         }
         Command::Publish { name } => {
             let ImageCommands { client, project } = connect().await?;
-            show(env, &client.publish_image(&project, &name).await?)
+            show(env, client.publish_image(&project, &name).await?)
         }
         Command::Unpublish { name } => {
             let ImageCommands { client, project } = connect().await?;
@@ -97,7 +98,7 @@ pub(super) async fn run(env: &Env, command: Command) -> Result<()> {
             note(format!(
                 "`{name}` now belongs to project `{project}`; existing VMs and volumes keep their disks"
             ));
-            show(env, &image)
+            show(env, image)
         }
         Command::Delete { name, public } => {
             let images = connect().await?;
@@ -113,7 +114,9 @@ pub(super) async fn run(env: &Env, command: Command) -> Result<()> {
     }
 }
 
-fn show(env: &Env, image: &ProjectImage) -> Result<()> {
+fn show(env: &Env, image: impl Into<ImageDetails>) -> Result<()> {
+    let details = image.into();
+    let image = &details.image;
     let source = image.source.as_ref();
     let defaults = &image.defaults;
     let data_disk = |disk: &DataDisk| {
@@ -149,7 +152,15 @@ fn show(env: &Env, image: &ProjectImage) -> Result<()> {
         ("data disks", data_disks.join(", ")),
     ];
     fields.extend(hardware::rows(&defaults.settings));
-    env.out.show(image, &fields)?;
+    for copy in &details.copies {
+        let holder = match (&copy.node, &copy.server) {
+            (Some(node), _) => format!("node {node}"),
+            (None, server) => format!("server {}", server.as_deref().unwrap_or_default()),
+        };
+        let integrity = integrity::describe(Some(&copy.integrity));
+        fields.push(("copy", format!("on {holder}: {integrity}")));
+    }
+    env.out.show(&details, &fields)?;
     for warning in &image.warnings {
         note(format!("warning: {warning}"));
     }
@@ -188,16 +199,16 @@ impl ImageCommands {
 
     /// Returns the project's image of that name, or else the public one. With `public_only`, the project's
     /// own image is ignored.
-    async fn get(&self, name: &ImageName, public_only: bool) -> Result<ProjectImage> {
-        match self.client.get_project_image(&self.project, name).await {
-            Ok(image) if image.public || !public_only => return Ok(image),
+    async fn get(&self, name: &ImageName, public_only: bool) -> Result<ImageDetails> {
+        match self.client.get_image_details(&self.project, name).await {
+            Ok(details) if details.image.public || !public_only => return Ok(details),
             // The project's own image hides the public one.
             Ok(_) => {}
             Err(error) if is_missing_or_forbidden(&error) => {}
             Err(error) => return Err(error.into()),
         }
         let public_image = self.client.get_image(name.label()).await?;
-        Ok(self.with_details(public_image.into()).await)
+        Ok(self.with_details(public_image.into()).await.into())
     }
 
     /// Replaces a public image with its entry in the project's listing, if there is one. That entry has more

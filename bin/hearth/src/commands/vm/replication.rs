@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 use anyhow::Result;
 use hearth_types::{ErrorKind, Name};
 use plasmavmc_client::PlasmaClient;
+use plasmavmc_client::integrity::IntegrityState;
 use plasmavmc_client::replication::{Replication, ReplicationSettings};
 use plasmavmc_client::settings::VmDetails;
 use serde::Serialize;
@@ -14,7 +15,7 @@ use super::wait::wait_and_show;
 use crate::cli::storage::Replication as Command;
 use crate::cli::wait::Wait;
 use crate::commands::env::Env;
-use crate::commands::op;
+use crate::commands::{integrity, op};
 use crate::failure::fail;
 use crate::output::{Progress, Row, bytes, note};
 use crate::vm_wait::VM_POLL_INTERVAL;
@@ -43,7 +44,13 @@ impl Row for VmReplication {
 
     fn cells(&self) -> Vec<String> {
         let replication = &self.replication;
-        let state = if replication.lagging {
+        let is_damaged = replication
+            .integrity
+            .as_ref()
+            .is_some_and(|integrity| integrity.state == IntegrityState::Damaged);
+        let state = if is_damaged {
+            "damaged"
+        } else if replication.lagging {
             "lagging"
         } else if replication.ready {
             "ready"
@@ -188,6 +195,10 @@ fn show(env: &Env, replication: Replication, vm: Name) -> Result<()> {
     });
     let row = VmReplication { vm, replication };
     let mut fields: Vec<_> = VmReplication::HEADER.iter().copied().zip(row.cells()).collect();
+    fields.push((
+        "integrity",
+        integrity::describe(row.replication.integrity.as_ref()),
+    ));
     fields.push(("last failover", failover.unwrap_or_default()));
     env.out.show(&row, &fields)
 }

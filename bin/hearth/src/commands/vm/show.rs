@@ -9,6 +9,7 @@ use serde_json::Value;
 use super::{guest, nic};
 use crate::cli::vm::settings;
 use crate::commands::env::Env;
+use crate::commands::integrity;
 use crate::output::{Row, bytes, note};
 
 /// Formats the inserted CDs for `hearth vm show`.
@@ -125,6 +126,7 @@ pub(super) fn show_with_guest(env: &Env, vm: &VmDetails, guest: Option<GuestInfo
         ("cpus", vm.vcpus.to_string()),
         ("memory", bytes(vm.memory_bytes)),
         ("disk", bytes(vm.disk_bytes)),
+        ("integrity", integrity::describe(vm.integrity.as_ref())),
         ("image", vm.image.clone()),
         ("cdrom", format_cdroms(&vm.cdroms)),
         ("hypervisor", vm.hypervisor.clone()),

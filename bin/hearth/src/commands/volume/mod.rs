@@ -14,6 +14,7 @@ use super::env::Env;
 use super::{listing, op};
 use crate::cli::volume::{Volume as Command, VolumeCreate as CreateArgs};
 use crate::cli::wait::Wait;
+use crate::commands::integrity;
 use crate::failure::fail;
 use crate::output::{Progress, Row, bytes, note};
 
@@ -203,6 +204,7 @@ fn show(env: &Env, volume: &VolumeDetails) -> Result<()> {
             "deletion protection",
             if volume.deletion_protection { "on" } else { "" }.to_owned(),
         ),
+        ("integrity", integrity::describe(volume.integrity.as_ref())),
         ("guest serial", volume.serial.clone()),
         ("created", volume.created_at.clone()),
     ];

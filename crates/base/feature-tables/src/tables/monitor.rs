@@ -23,11 +23,13 @@ pub(super) const TABLE: &[Feature] = &[
     Feature {
         id: "integrity-findings",
         level: FeatureLevel::PREVIOUS,
-        summary: "the findings `backup-damaged`, `backup-scrub-failed` and `pool-failed`",
+        summary: "the findings `backup-damaged`, `backup-scrub-failed`, `disk-damaged`, `replica-damaged`, `image-damaged` and `pool-failed`",
         note: "",
         stored: &[
             "monitor-core::BackupIntegrityFacts",
             "monitor-core::ComputeFacts.backup_integrity",
+            "monitor-core::ComputeFacts.damaged_copies",
+            "monitor-core::DamagedCopy",
             "monitor-core::PoolFacts.has_failed",
         ],
     },

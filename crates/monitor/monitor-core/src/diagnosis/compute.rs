@@ -53,6 +53,7 @@ pub(super) fn check_all(facts: &ClusterFacts, findings: &mut Vec<Finding>) {
     check_image_replication(&servers, findings);
     check_volume_files(facts, first_server, findings);
     super::guest_disks::check_all(facts, first_server, findings);
+    findings.extend(first_server.damaged_copies.iter().map(super::damage::finding));
     check_failed_vms(first_server, findings);
     for schedule in &first_server.backups {
         check_backup_schedule(schedule, facts.now_ms, findings);

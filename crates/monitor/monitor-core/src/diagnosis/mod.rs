@@ -2,6 +2,7 @@
 
 mod client;
 mod compute;
+mod damage;
 mod durability;
 mod external;
 mod guest_disks;

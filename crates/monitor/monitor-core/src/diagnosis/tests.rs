@@ -539,6 +539,34 @@ const FAULTS: &[(&str, &str, Injection)] = &[
     ("replication-lag@b", "shop/web lags: why", |cluster| {
         cluster.each_compute(|compute| compute.lagging_replicas.push(web_on_b()))
     }),
+    (
+        "disk-damaged@b",
+        "root disk of the VM shop/web is damaged: why",
+        |cluster| {
+            report_damage(cluster, "root", "shop/web");
+        },
+    ),
+    (
+        "disk-damaged@b",
+        "volume shop/data, which the VM shop/web uses, is damaged",
+        |cluster| {
+            report_damage(cluster, "volume", "shop/data");
+        },
+    ),
+    (
+        "replica-damaged@b",
+        "replica of the VM shop/web is damaged: why",
+        |cluster| {
+            report_damage(cluster, "replica", "shop/web");
+        },
+    ),
+    (
+        "image-damaged@b",
+        "image 0a1b, which the VM shop/web uses, is damaged",
+        |cluster| {
+            report_damage(cluster, "image", "0a1b");
+        },
+    ),
     ("pool-unavailable@a", "cannot be used: why", |cluster| {
         cluster.node(A).agents[0].pools = vec![PoolFacts {
             error: "why".to_owned(),
@@ -940,6 +968,17 @@ fn web_on_b() -> FailedVm {
         node: "b".to_owned(),
         reason: "why".to_owned(),
     }
+}
+
+fn report_damage(cluster: &mut Cluster, kind: &str, name: &str) {
+    let copy = DamagedCopy {
+        kind: kind.to_owned(),
+        name: name.to_owned(),
+        node: "b".to_owned(),
+        detail: "why".to_owned(),
+        vms: vec!["shop/web".to_owned()],
+    };
+    cluster.each_compute(|compute| compute.damaged_copies.push(copy.clone()));
 }
 
 fn disk_of_web() -> VolumeFacts {

@@ -273,6 +273,7 @@ async fn a_replica_applies_only_committed_runs_and_detects_damage() {
         duration_ms: 0,
         state_files: Default::default(),
         staged: None,
+        health: Default::default(),
     };
 
     // The record has no staged layers, so recovery removes the leftovers.
@@ -457,6 +458,7 @@ fn record_of(names: &[&str]) -> Record {
         duration_ms: 0,
         state_files: Default::default(),
         staged: None,
+        health: Default::default(),
     }
 }
 

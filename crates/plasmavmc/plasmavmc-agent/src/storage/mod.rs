@@ -3,11 +3,14 @@
 //! Tasks are not journaled: the control plane sends all of them again in each new session, and each can
 //! safely be interrupted at any point.
 
+pub(crate) mod checksums;
 pub(crate) mod copies;
 #[cfg(test)]
 mod guard_tests;
 mod move_volume;
 pub(crate) mod replica;
+mod replica_check;
+pub(crate) mod replica_scrub;
 pub(crate) mod replica_stream;
 mod replica_target;
 mod runner;
@@ -30,11 +33,12 @@ pub(crate) struct Storage {
     /// The running tasks by ID. Dropping an entry cancels its task.
     tasks: Mutex<BTreeMap<String, (Kind, DropGuard)>>,
     reports: watch::Sender<Reports>,
-    /// The volume and task IDs that are currently locked.
+    /// The volume, task and VM IDs that are currently locked.
     locked: watch::Sender<BTreeSet<String>>,
+    pub(crate) replica_scrubs: replica_scrub::ReplicaScrubs,
 }
 
-/// Gives exclusive access, within this agent, to a volume's directories or to a task.
+/// Gives exclusive access, within this agent, to a volume's directories, a task or a VM's replication.
 pub(crate) struct Lock<'a> {
     storage: &'a Storage,
     id: &'a str,

@@ -8,13 +8,13 @@
 //!
 //! A run has these steps:
 //!
-//! 1. It writes a new layer, `next.qcow2`, for each changed disk.
+//! 1. It writes a new layer, `next.qcow2`, and a journal of its [`checksums`] for each changed disk.
 //! 2. It writes the record with `staged` set. This commits the run for all disks at once.
-//! 3. Each `next.qcow2` becomes the top layer of its disk, and the record is written without `staged`.
+//! 3. Each `next.qcow2` becomes the top layer of its disk, the journals are applied, and the record is written
+//!    without `staged`.
 //! 4. The layers are merged.
 //!
-//! A crash before step 2 leaves the previous replica untouched. Step 3 consists only of links and renames,
-//! and `recover` repeats them after a crash.
+//! A crash before step 2 leaves the previous replica untouched. `recover` repeats step 3 after a crash.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -22,6 +22,7 @@ use std::{fs, io};
 
 use hearth_disk::durable;
 use hearth_service::format::Format;
+use hearth_service::tasks::chain;
 use plasmavmc_client::agent::{ReplicaState, VolumeCopy};
 use plasmavmc_client::trash::ROOT_FILE;
 use plasmavmc_core::fence::Owner;
@@ -30,21 +31,44 @@ use plasmavmc_hypervisor::kvm::{state_files, volume_file};
 use plasmavmc_hypervisor::{DiskId, MachineId};
 use serde::{Deserialize, Serialize};
 
+use super::checksums::{self, CHECKSUMS_FILE, JOURNAL_FILE};
 use super::copies;
-use super::replica_stream::{Run, SyncMode};
+use super::replica_stream::{Run, RunDisk, SyncMode};
 use crate::error::VmError;
 use crate::node::{DEFAULT_HYPERVISOR, Node};
-use crate::trash::{self, Disposal, GuestDisk};
+use crate::trash::{self, Disposal, GuestDisk, blocking};
 use crate::volumes::{DISK_FILE, OWNER_FILE, VolumeError, check_layers};
 
 const REPLICAS_DIR: &str = ".replicas";
-const RECORD_FILE: &str = "replica.json";
+pub(crate) const RECORD_FILE: &str = "replica.json";
 pub(super) const NEXT_LAYER_FILE: &str = "next.qcow2";
 /// An empty pool name selects the default pool.
 const DEFAULT_POOL: &str = "";
 
+/// What is known about the data of one disk of a replica.
+///
+/// ```text
+///                 scrub             compared run            scrub
+///   Checksummed ────────> Mismatch ──────────────> Repaired ──────> Checksummed
+///        ^                   │ the run fails          │ scrub finds a mismatch again
+///        │ full run          v                        │
+///        └─────────────── Unusable <──────────────────┘
+/// ```
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(super) enum DiskHealth {
+    Checksummed,
+    /// The disk has no checksums and is due for a scrub. A compared run creates them.
+    ComparisonDue,
+    /// Some data differs from its checksums.
+    Mismatch(String),
+    Repaired,
+    /// The file cannot be the base of a run.
+    Unusable(String),
+}
+
 /// Contents of `replica.json`: the last committed replication run.
-#[derive(Serialize, Deserialize)]
+#[derive(Clone, Serialize, Deserialize)]
 pub(super) struct Record {
     pub(super) run: Run,
     pub(super) sent_bytes: u64,
@@ -54,9 +78,33 @@ pub(super) struct Record {
     /// The backing file name by which each `next.qcow2` refers to the current top layer. It is set from the
     /// commit until every `next.qcow2` has been moved into place.
     pub(super) staged: Option<LayerName>,
+    /// By the disk's name. A disk that is not listed has no checksums. The previous release drops this field when
+    /// it writes the record, so checksums that it has outdated are never used.
+    #[serde(default)]
+    pub(super) health: BTreeMap<String, DiskHealth>,
 }
 
 impl Record {
+    /// Describes the first damaged disk.
+    pub(super) fn damage(&self) -> Option<&String> {
+        self.health.values().find_map(|health| match health {
+            DiskHealth::Mismatch(detail) | DiskHealth::Unusable(detail) => Some(detail),
+            _ => None,
+        })
+    }
+
+    pub(super) fn has_checksums(&self, disk: &str) -> bool {
+        matches!(
+            self.health.get(disk),
+            Some(DiskHealth::Checksummed | DiskHealth::Repaired)
+        )
+    }
+
+    /// Whether the next run must read all data, and not only what the guest has written.
+    pub(super) fn needs_comparison(&self) -> bool {
+        self.health.keys().any(|disk| !self.has_checksums(disk))
+    }
+
     /// Describes the replica to the control plane.
     pub(super) fn state(&self) -> ReplicaState {
         ReplicaState {
@@ -72,6 +120,7 @@ impl Record {
             state_files: self.state_files.keys().cloned().collect(),
             sent_bytes: self.sent_bytes,
             duration_ms: self.duration_ms,
+            damaged: self.damage().is_some(),
         }
     }
 }
@@ -122,16 +171,38 @@ async fn install_next_layer(
     Ok(())
 }
 
+/// Returns the directory that has a subdirectory for each replica, if this node can keep replicas.
+pub(crate) fn parent_directory(node: &Node) -> Option<PathBuf> {
+    // The directories of all VMs have the same parent.
+    let any_vm = MachineId::try_from("any".to_owned()).ok()?;
+    let root_disk = node.registry.get(DEFAULT_HYPERVISOR).ok()?.root_disk(&any_vm)?;
+    Some(root_disk.dir().with_file_name(REPLICAS_DIR))
+}
+
+/// Applies the journal of a disk's checksums. Returns false if that fails, as on a full file system. The disk then
+/// goes without checksums, because a promotion must not depend on them.
+async fn install_checksums(files: &LayeredDisk, mode: SyncMode) -> bool {
+    let directory = files.dir().to_owned();
+    let describes_whole_disk = matches!(mode, SyncMode::Full | SyncMode::Compared);
+    let applied = blocking(move || checksums::apply_journal(&directory, describes_whole_disk)).await;
+    if let Err(error) = &applied {
+        tracing::warn!(disk = %files.active.display(), %error, "cannot store the checksums of a replica");
+    }
+    applied.is_ok()
+}
+
+fn remove_uncommitted_files(directory: &Path) -> Result<(), VolumeError> {
+    remove(&directory.join(NEXT_LAYER_FILE))?;
+    remove(&directory.join(JOURNAL_FILE))
+}
+
 impl<'a> Replica<'a> {
     pub(crate) fn new(node: &'a Node, id: &str) -> Result<Self, VmError> {
         let id = MachineId::try_from(id.to_owned())?;
-        let root_disk = node
-            .registry
-            .get(DEFAULT_HYPERVISOR)?
-            .root_disk(&id)
+        let parent = parent_directory(node)
             .ok_or_else(|| VmError::Spec("this node cannot keep replicas".to_owned()))?;
         Ok(Self {
-            root_dir: root_disk.dir().with_file_name(REPLICAS_DIR).join(id.as_str()),
+            root_dir: parent.join(id.as_str()),
             node,
             id,
         })
@@ -187,7 +258,7 @@ impl<'a> Replica<'a> {
     }
 
     /// Reads the record. Returns `None` if no run has been committed.
-    fn read(&self) -> Result<Option<Record>, VolumeError> {
+    pub(super) fn read(&self) -> Result<Option<Record>, VolumeError> {
         let path = self.root_dir.join(RECORD_FILE);
         let result = fs::read(&path).and_then(|bytes| {
             // The location is empty because the error below names the path.
@@ -215,6 +286,9 @@ impl<'a> Replica<'a> {
                     install_next_layer(&files, disk.mode, layer).await?;
                     self.node.fail_points.reach("agent.replica.applying").await;
                 }
+                if record.staged.is_some() && !install_checksums(&files, disk.mode).await {
+                    record.health.remove(&disk.name);
+                }
                 recorded_directories.push(files.dir().to_owned());
             }
             if record.staged.is_some() {
@@ -224,14 +298,14 @@ impl<'a> Replica<'a> {
         }
 
         // Remove the layers and disks that the record does not list.
-        remove(&self.root_dir.join(NEXT_LAYER_FILE))?;
+        remove_uncommitted_files(&self.root_dir)?;
         let has_root_disk = recorded_directories.contains(&self.root_dir);
         if !has_root_disk && self.root_dir.exists() {
             remove_layers(&self.root_dir).await?;
         }
         for directory in self.volume_directories() {
             if recorded_directories.contains(&directory) {
-                remove(&directory.join(NEXT_LAYER_FILE))?;
+                remove_uncommitted_files(&directory)?;
             } else {
                 destroy(&directory).await?;
             }
@@ -239,13 +313,21 @@ impl<'a> Replica<'a> {
         Ok(record)
     }
 
-    /// Returns whether all layer files of the recorded disks exist.
+    /// Describes why a disk cannot be opened, if one of its files is missing, truncated or marked as corrupt.
+    pub(super) fn structural_damage(&self, disk: &RunDisk) -> Option<String> {
+        let checked = self
+            .disk(&disk.name, &disk.pool)
+            .and_then(|files| check_layers(&files.active));
+        checked.err().map(|error| chain(&error))
+    }
+
+    /// Returns whether all recorded disks can be opened.
     pub(super) fn is_intact(&self, record: &Record) -> bool {
-        record.run.disks.iter().all(|disk| {
-            self.disk(&disk.name, &disk.pool)
-                .and_then(|files| check_layers(&files.active))
-                .is_ok()
-        })
+        record
+            .run
+            .disks
+            .iter()
+            .all(|disk| self.structural_damage(disk).is_none())
     }
 
     /// Merges the layers that the runs have added to each disk.
@@ -283,6 +365,7 @@ impl<'a> Replica<'a> {
                 node: node.config.node.to_string(),
             };
             write_json(&files.dir().join(OWNER_FILE), &owner)?;
+            remove(&files.dir().join(CHECKSUMS_FILE))?;
             let destination = copies::layered(&node.volumes.disk(volume)?);
             durable::rename(files.dir(), destination.dir()).map_err(VolumeError::io("move", files.dir()))?;
             node.fail_points.reach("agent.replica.promoting").await;
@@ -299,6 +382,7 @@ impl<'a> Replica<'a> {
                 .map_err(VolumeError::io("read", &record_path))?;
             state_files::write(&self.root_dir, name, &bytes)?;
         }
+        remove(&self.root_dir.join(CHECKSUMS_FILE))?;
         durable::rename(&self.root_dir, vm_directory).map_err(VolumeError::io("move", &self.root_dir))?;
         Ok(remove(&vm_directory.join(RECORD_FILE))?)
     }

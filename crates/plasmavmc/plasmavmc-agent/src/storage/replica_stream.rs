@@ -10,6 +10,9 @@
 //!     StateFile… Commit ────────────────────────>
 //!     <────────────────────────────────── Commit   once durable; or Failed, at any time
 //! ```
+//!
+//! A greeting with a [`ChecksumQuery`] starts no run. The target answers with `Checksums`, or with `LastRun` if it
+//! has none to trust. An agent of the previous release ignores the query, and so answers with `LastRun` too.
 
 use std::io;
 
@@ -25,6 +28,18 @@ use crate::error::MigrationError;
 #[derive(Serialize, Deserialize)]
 pub(crate) struct Greeting {
     pub(crate) task: String,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) checksums: Option<ChecksumQuery>,
+}
+
+/// Asks for the checksums of one slice of a replicated disk.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct ChecksumQuery {
+    pub(crate) disk: String,
+    pub(crate) pool: String,
+    pub(crate) offset: u64,
+    /// Whether the target must first compare its own data at `offset` with the checksums.
+    pub(crate) verify: bool,
 }
 
 /// Describes one replication run: a copy of the VM's local disks at one point in time.
@@ -103,6 +118,12 @@ pub(crate) enum Message {
         name: String,
         length: usize,
     },
+    /// Header of the checksums from `offset` on, as of `run`. `length` bytes follow the message.
+    Checksums {
+        run: Run,
+        offset: u64,
+        length: usize,
+    },
     Commit,
     Failed(String),
 }
@@ -119,7 +140,7 @@ pub(crate) fn digest(chunk: &[u8]) -> String {
 }
 
 impl Message {
-    /// Sends this message, followed by the payload `bytes`. Only `Data` and `StateFile` have a payload.
+    /// Sends this message, followed by the payload `bytes`. Only the headers have a payload.
     pub(crate) async fn send(&self, mut writer: Writer<'_>, bytes: &[u8]) -> Result<(), MigrationError> {
         with_timeout(STALL_TIMEOUT, "sending to the other node", async {
             write_message(&mut writer, self).await?;
@@ -135,7 +156,9 @@ impl Message {
             let message = read_message(&mut reader).await?;
             let length = match message {
                 Self::Failed(reason) => return Err(MigrationError::Refused(reason)),
-                Self::Data { length, .. } | Self::StateFile { length, .. } => length,
+                Self::Data { length, .. }
+                | Self::StateFile { length, .. }
+                | Self::Checksums { length, .. } => length,
                 _ => 0,
             };
             if length > CHUNK_BYTES as usize {

@@ -4,10 +4,14 @@
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::os::unix::fs::OpenOptionsExt;
+use std::time::Duration;
 
 use hearth_disk::durable;
+use hearth_service::clock::next_tick;
 use hearth_service::tasks::chain;
 use plasmavmc_client::agent::StorageReport;
+use plasmavmc_client::integrity::CopyId;
+use plasmavmc_hypervisor::HypervisorError;
 use plasmavmc_hypervisor::export::{DiskReader, Extent};
 use plasmavmc_hypervisor::kvm::layers::{self, LayerName, LayeredDisk};
 use plasmavmc_hypervisor::space::Reserve;
@@ -16,13 +20,18 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::{Instant, timeout};
 
 use super::Reporter;
-use super::replica::{NEXT_LAYER_FILE, Record, Replica};
+use super::checksums::{JOURNAL_FILE, Journal, Slice};
+use super::replica::{DiskHealth, NEXT_LAYER_FILE, Record, Replica};
+use super::replica_check::{check_next_slice, check_slice};
+use super::replica_scrub::SliceRequest;
 use super::replica_stream::{
-    Greeting, Message, Reader, RunDisk, SyncMode, Writer, digest, unexpected_message,
+    ChecksumQuery, Greeting, Message, Reader, Run, RunDisk, SyncMode, Writer, digest, unexpected_message,
 };
 use crate::copy::HANDSHAKE_TIMEOUT;
 use crate::copy::listener::Listener;
+use crate::copy::peer::PeerStream;
 use crate::error::VmError;
+use crate::integrity::ledger::Damage;
 use crate::node::Node;
 use crate::trash::blocking;
 use crate::volumes::VolumeError;
@@ -31,42 +40,183 @@ use crate::volumes::VolumeError;
 const SYNC_INTERVAL_BYTES: u64 = 256 << 20;
 /// Maximum number of disks in a run, and also of state files.
 const MAX_FILES: usize = 16;
+/// How often an idle replica's files are checked for loss and truncation.
+const INSPECTION_INTERVAL: Duration = Duration::from_secs(10);
+/// Stands in for the checkpoint of a replica that needs a comparison. No source knows this checkpoint, so a source
+/// of any release compares all chunks.
+const UNKNOWN_CHECKPOINT: &str = "unknown";
 
-/// Accepts runs from the node `source`, one at a time, and reports the replica's state before each.
+/// Accepts runs from the node `source` and checks slices for scrubs, one at a time. Reports the replica's state
+/// after each.
 pub(super) async fn serve(node: &Node, source: &str, reporter: &Reporter) -> Result<(), VmError> {
     let replica = Replica::new(node, reporter.id())?;
+    let copy = CopyId::Replica(reporter.id().to_owned());
     let mut listener = Listener::open(node, source, reporter.id()).await?;
+    let mut scrub_requests = node.storage.replica_scrubs.register(reporter.id());
     loop {
-        // A damaged replica counts as none, so that the source sends a full copy.
-        let last = replica.recover().await?.filter(|last| replica.is_intact(last));
+        if let Err(error) = replica.read() {
+            node.integrity.set_damage(&copy, Some(Damage::new(chain(&error))));
+        }
+        let last = replica.recover().await?;
+        let damage = last.as_ref().and_then(|last| find_damage(&replica, last));
+        node.integrity.set_damage(&copy, damage.map(Damage::new));
+        // A replica that cannot be opened counts as none.
+        let whole = last.clone().filter(|last| replica.is_intact(last));
         reporter.put(StorageReport {
             address: listener.address(),
-            replica: last.as_ref().map(Record::state),
+            replica: whole.as_ref().map(Record::state),
             ..Default::default()
         });
-        if let Some(last) = &last {
+        if let Some(whole) = &whole {
             // The error can be ignored here: the next run repeats the merge and reports it.
-            let _ = replica.merge(last).await;
+            let _ = replica.merge(whole).await;
         }
 
-        let (mut stream, _) = listener.accept::<Greeting>().await?;
-        // Check again: files may have been lost while this task was waiting.
-        let last = last.filter(|last| replica.is_intact(last));
-        let reply = match Box::pin(receive(node, &replica, last, &mut stream)).await {
-            Ok(()) => Message::Commit,
-            Err(error) => Message::Failed(chain(&error)),
+        let structure_changed = async {
+            while last.as_ref().is_some_and(|last| replica.is_intact(last)) == whole.is_some() {
+                next_tick(INSPECTION_INTERVAL).await;
+            }
         };
-        // The source, not this node, reports the outcome to the control plane, so it must get the reply.
-        // After a failure, drain the stream, because closing it with unread data would discard the reply.
-        let is_sent = reply.send(&mut stream, &[]).await.is_ok();
-        if is_sent && matches!(reply, Message::Failed(_)) {
-            let _ = timeout(
-                HANDSHAKE_TIMEOUT,
-                tokio::io::copy(&mut stream, &mut tokio::io::sink()),
-            )
-            .await;
+        tokio::select! {
+            accepted = listener.accept::<Greeting>() => {
+                let (mut stream, greeting) = accepted?;
+                match greeting.checksums {
+                    Some(query) => Box::pin(send_checksums(&replica, whole, &query, &mut stream)).await,
+                    None => Box::pin(receive_and_reply(node, &replica, last, &mut stream)).await?,
+                }
+            }
+            Some(request) = scrub_requests.recv() => Box::pin(scrub(&replica, whole, request)).await,
+            () = structure_changed => {}
         }
     }
+}
+
+fn find_damage(replica: &Replica<'_>, record: &Record) -> Option<String> {
+    let structural = record
+        .run
+        .disks
+        .iter()
+        .find_map(|disk| replica.structural_damage(disk));
+    // The message ends with advice for a VM's own disk, after a semicolon.
+    let without_advice = |message: String| message.split("; ").next().unwrap_or_default().to_owned();
+    structural
+        .map(without_advice)
+        .or_else(|| record.damage().cloned())
+}
+
+/// Without a reply, the scrub is tried again later.
+async fn scrub(replica: &Replica<'_>, record: Option<Record>, request: SliceRequest) {
+    let Some(mut record) = record else { return };
+    let started = Instant::now();
+    match check_next_slice(replica, &mut record, request.position).await {
+        Ok(result) => drop(request.reply.send((result, started))),
+        Err(error) => tracing::warn!(error = %chain(&error), "cannot scrub a replica"),
+    }
+}
+
+/// Answers a source that compares its disk with the replica. The source handles a broken connection.
+async fn send_checksums(
+    replica: &Replica<'_>,
+    record: Option<Record>,
+    query: &ChecksumQuery,
+    stream: &mut PeerStream,
+) {
+    let (reply, payload) = match trusted_checksums(replica, record, query).await {
+        Ok(Some((run, Slice { offset, checksums }))) => {
+            let length = checksums.len();
+            (Message::Checksums { run, offset, length }, checksums)
+        }
+        Ok(None) => (Message::LastRun(None), Vec::new()),
+        Err(error) => (Message::Failed(chain(&error)), Vec::new()),
+    };
+    let _ = reply.send(stream, &payload).await;
+}
+
+async fn trusted_checksums(
+    replica: &Replica<'_>,
+    record: Option<Record>,
+    query: &ChecksumQuery,
+) -> Result<Option<(Run, Slice)>, VmError> {
+    let is_trusted = |record: &Record| record.has_checksums(&query.disk) && record.damage().is_none();
+    let Some(mut record) = record.filter(is_trusted) else {
+        return Ok(None);
+    };
+    let Some(disk) = record.run.disk(&query.disk, &query.pool).cloned() else {
+        return Ok(None);
+    };
+    if query.verify
+        && check_slice(replica, &mut record, &disk, query.offset)
+            .await?
+            .is_none()
+    {
+        return Ok(None);
+    }
+    let files = replica.disk(&disk.name, &disk.pool)?;
+    let slice = Slice::read(files.dir(), query.offset).map_err(VolumeError::io("read", files.dir()))?;
+    Ok(Some((record.run, slice)))
+}
+
+async fn receive_and_reply(
+    node: &Node,
+    replica: &Replica<'_>,
+    last: Option<Record>,
+    stream: &mut PeerStream,
+) -> Result<(), VmError> {
+    let base = last.clone().and_then(|last| base_for_run(replica, last));
+    let result = receive(node, replica, base, stream).await;
+    let reply = match &result {
+        Ok(()) => Message::Commit,
+        Err(error) => Message::Failed(chain(error)),
+    };
+    // The source, not this node, reports the outcome to the control plane, so it must get the reply.
+    // After a failure, drain the stream, because closing it with unread data would discard the reply.
+    let is_sent = reply.send(stream, &[]).await.is_ok();
+    if is_sent && result.is_err() {
+        let _ = timeout(HANDSHAKE_TIMEOUT, tokio::io::copy(stream, &mut tokio::io::sink())).await;
+    }
+
+    // If QEMU's tools cannot read or merge a damaged disk, a comparison cannot repair it.
+    if let Err(VmError::Hypervisor(HypervisorError::Program { .. })) = result
+        && let Some(mut last) = last.filter(|last| last.damage().is_some())
+    {
+        for health in last.health.values_mut() {
+            if let DiskHealth::Mismatch(detail) = health {
+                *health = DiskHealth::Unusable(std::mem::take(detail));
+            }
+        }
+        replica.write(&last)?;
+    }
+    Ok(())
+}
+
+/// Returns the part of the replica that a run can build on. The source sends the other disks in full. Their old
+/// files stay until that run is committed.
+fn base_for_run(replica: &Replica<'_>, mut record: Record) -> Option<Record> {
+    if record.needs_comparison() {
+        UNKNOWN_CHECKPOINT.clone_into(&mut record.run.checkpoint);
+    }
+    let had_disks = !record.run.disks.is_empty();
+    record.run.disks.retain(|disk| {
+        let is_unusable = matches!(record.health.get(&disk.name), Some(DiskHealth::Unusable(_)));
+        !is_unusable && replica.structural_damage(disk).is_none()
+    });
+    let has_lost_all_disks = had_disks && record.run.disks.is_empty();
+    (!has_lost_all_disks).then_some(record)
+}
+
+/// Returns the health of each disk after `run`.
+fn health_after(run: &Run, before: &BTreeMap<String, DiskHealth>) -> BTreeMap<String, DiskHealth> {
+    let health = |disk: &RunDisk| match (disk.mode, before.get(&disk.name)) {
+        (SyncMode::Compared, Some(DiskHealth::Mismatch(_) | DiskHealth::Repaired)) => {
+            Some(DiskHealth::Repaired)
+        }
+        (SyncMode::Compared | SyncMode::Full, _) => Some(DiskHealth::Checksummed),
+        (SyncMode::Dirty | SyncMode::Unchanged, unchanged) => unchanged.cloned(),
+    };
+    let disks = run.disks.iter();
+    disks
+        .filter_map(|disk| Some((disk.name.clone(), health(disk)?)))
+        .collect()
 }
 
 /// Receives one run. The new layers are staged and synced first; writing the record then commits them all.
@@ -79,7 +229,7 @@ async fn receive(
     if let Some(last) = &last {
         replica.merge(last).await?;
     }
-    let last_run = last.map(|last| last.run);
+    let (last_run, last_health) = last.map(|last| (last.run, last.health)).unzip();
     let (mut reader, mut writer) = tokio::io::split(stream);
     Message::LastRun(last_run.clone()).send(&mut writer, &[]).await?;
     let (message, _) = Message::receive(&mut reader).await?;
@@ -104,12 +254,7 @@ async fn receive(
         }
         if disk.mode != SyncMode::Unchanged {
             let files = replica.disk(&disk.name, &disk.pool)?;
-            // The source reads digests while it sends data, so both directions must run at once.
-            let (staged_bytes, ()) = tokio::try_join!(
-                stage(&files, disk, &backing_layer, &mut reader),
-                send_digests(&files, disk, &mut writer)
-            )?;
-            sent_bytes += staged_bytes;
+            sent_bytes += stage(&files, disk, &backing_layer, &mut reader, &mut writer).await?;
             node.fail_points.reach("agent.replica.staged").await;
         }
     }
@@ -118,6 +263,7 @@ async fn receive(
     // Commit the run.
     let duration_ms = u64::try_from(started.elapsed().as_millis()).unwrap_or(u64::MAX);
     replica.write(&Record {
+        health: health_after(&run, &last_health.unwrap_or_default()),
         run,
         sent_bytes,
         duration_ms,
@@ -143,20 +289,56 @@ async fn receive_state_files(reader: Reader<'_>) -> Result<BTreeMap<String, Stri
     }
 }
 
+/// Durably writes a disk's next layer and the journal of its checksums. Returns the number of data bytes received.
+async fn stage(
+    files: &LayeredDisk,
+    disk: &RunDisk,
+    backing_layer: &LayerName,
+    reader: Reader<'_>,
+    writer: Writer<'_>,
+) -> Result<u64, VmError> {
+    files.create_dir()?;
+    let journal = Journal::create(files.dir()).map_err(journal_error(files))?;
+    // The source reads digests while it sends data, so both directions must run at once.
+    let (received_bytes, ()) = tokio::try_join!(
+        write_layer(files, disk, backing_layer, &journal, reader),
+        send_digests(files, disk, &journal, writer)
+    )?;
+    let directory = files.dir().to_owned();
+    let finished = blocking(move || journal.finish(&directory)).await;
+    finished.map_err(journal_error(files))?;
+    Ok(received_bytes)
+}
+
+fn journal_error(files: &LayeredDisk) -> impl FnOnce(std::io::Error) -> VolumeError {
+    |error| VolumeError::io("write", &files.dir().join(JOURNAL_FILE))(error)
+}
+
 /// In `Compared` mode, sends the digests of the replica's chunks so that the source can skip the identical
 /// ones.
-async fn send_digests(files: &LayeredDisk, disk: &RunDisk, writer: Writer<'_>) -> Result<(), VmError> {
+///
+/// Each chunk's checksums are journaled before its digest is sent. If the chunk differs, what the source sends
+/// in return therefore overrides them.
+async fn send_digests(
+    files: &LayeredDisk,
+    disk: &RunDisk,
+    journal: &Journal,
+    writer: Writer<'_>,
+) -> Result<(), VmError> {
     if disk.mode != SyncMode::Compared {
         return Ok(());
     }
     let mut reader = DiskReader::open(layers::blockdev("replica", &files.active, None)?, files.dir()).await?;
     while let Some((offset, extent)) = reader.next().await? {
         let message = match extent {
-            Extent::Data(data) => Message::Digest {
-                offset,
-                length: data.len() as u64,
-                sha256: digest(&data),
-            },
+            Extent::Data(data) => {
+                journal.add_data(offset, &data).map_err(journal_error(files))?;
+                Message::Digest {
+                    offset,
+                    length: data.len() as u64,
+                    sha256: digest(&data),
+                }
+            }
             // Only data has a digest. `Skip` keeps the connection alive in the meantime.
             Extent::Zero(_) | Extent::Unchanged(_) => Message::Skip,
         };
@@ -166,13 +348,13 @@ async fn send_digests(files: &LayeredDisk, disk: &RunDisk, writer: Writer<'_>) -
 }
 
 /// Durably writes the received extents into a disk's next layer, and returns the number of data bytes in it.
-async fn stage(
+async fn write_layer(
     files: &LayeredDisk,
     disk: &RunDisk,
     backing_layer: &LayerName,
+    journal: &Journal,
     reader: Reader<'_>,
 ) -> Result<u64, VmError> {
-    files.create_dir()?;
     let path = files.dir().join(NEXT_LAYER_FILE);
     // The reserve is the space that must stay free for running guests.
     let reserve = Reserve::new(files.dir());
@@ -199,9 +381,11 @@ async fn stage(
             (Message::Data { offset, .. }, data) => {
                 reserve.check(data.len() as u64)?;
                 received_bytes += data.len() as u64;
+                journal.add_data(offset, &data).map_err(journal_error(files))?;
                 blocking(move || writer.write(offset, &data).map(|()| writer)).await
             }
             (Message::Zero { offset, length }, _) => {
+                journal.add_zeroes(offset, length).map_err(journal_error(files))?;
                 blocking(move || writer.write_zeros(offset, length).map(|()| writer)).await
             }
             (Message::Skip, _) => continue,
@@ -231,7 +415,7 @@ mod tests {
     use plasmavmc_client::agent::VolumeCopy;
     use plasmavmc_client::trash::ROOT_FILE;
 
-    use super::super::replica_stream::Run;
+    use super::super::replica_scrub::SliceResult;
     use super::*;
 
     const VOLUME: &str = "0199c2f2-7d3c-7a53-9b7e-2f6f0a4b1c2d";
@@ -257,9 +441,15 @@ mod tests {
         Message::End.send(&mut stream, &[]).await.unwrap();
         for disk in &disks {
             let files = replica.disk(&disk.name, &disk.pool).unwrap();
-            stage(&files, disk, &backing_layer, &mut &stream[..])
-                .await
-                .unwrap();
+            stage(
+                &files,
+                disk,
+                &backing_layer,
+                &mut &stream[..],
+                &mut tokio::io::sink(),
+            )
+            .await
+            .unwrap();
         }
         let run = Run {
             checkpoint: String::new(),
@@ -269,6 +459,7 @@ mod tests {
             disks: disks.into(),
         };
         let record = Record {
+            health: BTreeMap::new(),
             run,
             sent_bytes: 0,
             duration_ms: 0,
@@ -361,6 +552,116 @@ mod tests {
             assert_eq!(accepts(&node, disks, &messages).await, is_recorded);
             assert_eq!(replica.recover().await.unwrap().is_some(), is_recorded);
         }
+    }
+
+    /// Scrubs all slices, and returns the last result.
+    async fn scrub_all(replica: &Replica<'_>) -> SliceResult {
+        let mut record = replica.recover().await.unwrap().unwrap();
+        let mut position = None;
+        loop {
+            match check_next_slice(replica, &mut record, position).await.unwrap() {
+                SliceResult::Continue { disk: name, offset } => {
+                    position = Some(crate::integrity::ledger::ScrubPosition::Reading { name, offset });
+                }
+                result => return result,
+            }
+        }
+    }
+
+    #[tokio::test]
+    async fn checksums_follow_each_run_and_a_mismatch_asks_for_a_comparison() {
+        const BLOCK_BYTES: usize = 64 << 10;
+        /// Lies in a later slice than the first block.
+        const FAR_OFFSET: u64 = 5 << 30;
+        let dir = tempfile::tempdir().unwrap();
+        let node = crate::vm_tests::node_with_disks(dir.path()).await;
+        let replica = Replica::new(&node, "vm-1").unwrap();
+        let base = async || base_for_run(&replica, replica.recover().await.unwrap()?);
+        // Sends a run that fills each block with a byte, or zeroes it.
+        let run = async |mode, blocks: &[(u64, u8)]| {
+            let run = Run {
+                checkpoint: "known".to_owned(),
+                taken_at_ms: 1,
+                generation: 1,
+                request: 1,
+                disks: vec![RunDisk {
+                    size_bytes: 6 << 30,
+                    ..disk(ROOT_FILE, mode)
+                }],
+            };
+            let mut bytes: Vec<u8> = Vec::new();
+            Message::Run(run).send(&mut bytes, &[]).await.unwrap();
+            for &(offset, byte) in blocks {
+                let (message, data) = match byte {
+                    0 => (
+                        Message::Zero {
+                            offset,
+                            length: BLOCK_BYTES as u64,
+                        },
+                        Vec::new(),
+                    ),
+                    _ => (
+                        Message::Data {
+                            offset,
+                            length: BLOCK_BYTES,
+                        },
+                        vec![byte; BLOCK_BYTES],
+                    ),
+                };
+                message.send(&mut bytes, &data).await.unwrap();
+            }
+            for message in [Message::End, Message::Commit] {
+                message.send(&mut bytes, &[]).await.unwrap();
+            }
+            let mut stream = tokio::io::join(&bytes[..], tokio::io::sink());
+            Box::pin(receive(&node, &replica, base().await, &mut stream))
+                .await
+                .unwrap();
+            replica
+                .merge(&replica.recover().await.unwrap().unwrap())
+                .await
+                .unwrap();
+        };
+        let flip_bit_in_block_of = |byte: u8| {
+            let path = replica.disk(ROOT_FILE, "").unwrap().active;
+            let mut bytes = std::fs::read(&path).unwrap();
+            let mut blocks = bytes.chunks_mut(BLOCK_BYTES);
+            blocks
+                .find(|block| block.iter().all(|other| *other == byte))
+                .unwrap()[9] ^= 1;
+            std::fs::write(&path, bytes).unwrap();
+        };
+
+        run(SyncMode::Full, &[(0, 1), (1 << 20, 2), (FAR_OFFSET, 3)]).await;
+        run(SyncMode::Dirty, &[(0, 0), (FAR_OFFSET, 4)]).await;
+        assert_eq!(scrub_all(&replica).await, SliceResult::Complete);
+        assert_eq!(base().await.unwrap().run.checkpoint, "known");
+
+        // The previous release writes the record without `health`. A comparison that sends nothing restores it.
+        let mut record = base().await.unwrap();
+        record.health.clear();
+        replica.write(&record).unwrap();
+        assert_eq!(scrub_all(&replica).await, SliceResult::NeedsRun);
+        let record = base().await.unwrap();
+        assert_eq!(
+            (record.run.checkpoint.as_str(), record.damage()),
+            (UNKNOWN_CHECKPOINT, None)
+        );
+        run(SyncMode::Compared, &[]).await;
+        assert_eq!(scrub_all(&replica).await, SliceResult::Complete);
+
+        flip_bit_in_block_of(4);
+        assert_eq!(scrub_all(&replica).await, SliceResult::NeedsRun);
+        let record = base().await.unwrap();
+        assert!(record.state().damaged);
+        assert_eq!(record.run.checkpoint, UNKNOWN_CHECKPOINT);
+
+        // Damage that is back after a repair takes a full copy.
+        run(SyncMode::Compared, &[]).await;
+        assert!(!base().await.unwrap().state().damaged);
+        flip_bit_in_block_of(2);
+        assert_eq!(scrub_all(&replica).await, SliceResult::NeedsRun);
+        assert!(base().await.is_none());
     }
 
     #[tokio::test]

@@ -38,6 +38,7 @@ pub(crate) use disks::{item_volume, volumes_of};
 pub(crate) use error::TransferError;
 pub(crate) use lease::Lease;
 pub(crate) use lease_command::{LeaseCommand, LeaseGrant};
+pub(crate) use replicate::compare::{Comparison, ReplicatedDisk};
 pub(crate) use replicate::replicate;
 pub(crate) use staging::{Staging, discard_volume_imports};
 pub(crate) use to_file::export_to_file;

@@ -5,6 +5,8 @@
 //! this task holds a *lease* on the disks, which the VM's task can revoke. The *assignment* is the control
 //! plane's desired state of the VM, and its *generation* counts changes.
 
+pub(super) mod compare;
+
 use std::os::unix::fs::MetadataExt;
 use std::time::Duration;
 
@@ -13,6 +15,7 @@ use hearth_types::Backoff;
 use plasmavmc_client::agent::transfer_item::Kind;
 use plasmavmc_client::agent::{Assignment, ReplicationPlan, StorageReport, TransferItem, TransferRequest};
 use plasmavmc_client::trash::ROOT_FILE;
+use plasmavmc_hypervisor::DiskSpec;
 use plasmavmc_hypervisor::export::{Checkpoint, DiskReader, Extent};
 use plasmavmc_hypervisor::kvm::state_files;
 use tokio::sync::{Semaphore, watch};
@@ -29,8 +32,8 @@ use crate::storage::Reporter;
 use crate::storage::replica_stream::{Greeting, Message, Run, RunDisk, SyncMode, digest, unexpected_message};
 use crate::volumes::VolumeError;
 
-/// Granularity of the dirty bitmaps; equal to the cluster size of the replica's qcow2 files.
-const GRANULARITY_BYTES: u32 = 64 << 10;
+/// Granularity of the dirty bitmaps; equal to the size of the replica's clusters and checksummed blocks.
+const GRANULARITY_BYTES: u32 = crate::storage::checksums::BLOCK_BYTES as u32;
 const INITIAL_BACKOFF: Duration = Duration::from_secs(1);
 const MAX_BACKOFF: Duration = Duration::from_secs(300);
 /// Number of consecutive failures after which the error is reported. Earlier ones are only logged, because
@@ -212,7 +215,10 @@ async fn run(node: &Node, assignment: &Assignment, job: &Job, may_yield: bool) -
     let plan = &job.plan;
     let greeting = Greeting {
         task: plan.id.clone(),
+        checksums: None,
     };
+    // A scrub compares the disks with the replica only between runs.
+    let _no_comparison = node.storage.lock(&assignment.vm_id).await;
     let mut stream = copy::dial(node, &plan.node, &plan.address, &greeting).await?;
     let (Message::LastRun(last_run), _) = Message::receive(&mut stream).await? else {
         return Err(unexpected_message().into());
@@ -284,51 +290,36 @@ struct RunSender<'a> {
 }
 
 /// The VM's local disks, opened for reading at one point in time.
-#[derive(Default)]
 struct Export {
     checkpoint: String,
     /// Empty if nothing has changed.
     readers: Vec<DiskReader>,
     /// Declared after `readers`, so that the readers are closed before the claims are released.
-    claimed_disks: Vec<Disk>,
+    _stopped_disks: Option<StoppedDisks>,
 }
 
-impl RunSender<'_> {
-    /// Returns the checkpoint of the replica's last run, if that run includes all of the job's disks.
-    fn base_checkpoint(&self) -> Option<String> {
-        let last = self.last_run.as_ref()?;
-        let is_in_last_run = |disk: &JobDisk| last.disk(&disk.name, &disk.pool).is_some();
-        if !self.job.disks.iter().all(is_in_last_run) {
-            return None;
-        }
-        Some(last.checkpoint.clone())
+/// Returns a checkpoint with a new name, for an export of the changes `since` an earlier one.
+fn new_checkpoint(since: Option<String>) -> Checkpoint {
+    Checkpoint {
+        series: "replica".to_owned(),
+        name: uuid::Uuid::now_v7().to_string(),
+        since,
+        granularity_bytes: GRANULARITY_BYTES,
     }
+}
 
-    /// Exports a running guest. Its dirty bitmaps provide the changes since the last run's checkpoint.
-    async fn export_running(&self) -> Result<Export, TransferError> {
-        let name = uuid::Uuid::now_v7().to_string();
-        let checkpoint = Checkpoint {
-            series: "replica".to_owned(),
-            name: name.clone(),
-            since: self.base_checkpoint(),
-            granularity_bytes: GRANULARITY_BYTES,
-        };
-        let freeze = self.node.guests.freeze(&self.lease.id).await;
-        let readers = self.lease.start(Some(checkpoint)).await?;
-        freeze.thaw().await;
-        Ok(Export {
-            checkpoint: name,
-            readers,
-            claimed_disks: Vec::new(),
-        })
-    }
+/// The claimed disks of a stopped VM.
+struct StoppedDisks {
+    disks: Vec<Disk>,
+    root_disk_spec: Option<DiskSpec>,
+    /// A stopped VM has no dirty bitmaps. This digest of the files' metadata shows whether any was written.
+    fingerprint: String,
+}
 
-    /// Exports a stopped VM. It has no dirty bitmaps, so a fingerprint of the files' metadata detects whether
-    /// anything has changed since the last run.
-    async fn export_stopped(&self) -> Result<Export, TransferError> {
-        let node = self.node;
-        let grant = &self.lease.grant;
-        let mut export = Export::default();
+impl StoppedDisks {
+    async fn claim(node: &Node, lease: &Lease) -> Result<Self, TransferError> {
+        let grant = &lease.grant;
+        let mut disks = Vec::new();
         let mut root_disk_spec = None;
         let mut fingerprint = node.config.node.to_string();
         for item in &grant.disks {
@@ -354,23 +345,63 @@ impl RunSender<'_> {
                 metadata.ctime(),
                 metadata.ctime_nsec()
             );
-            export.claimed_disks.push(disk);
+            disks.push(disk);
         }
-        export.checkpoint = digest(fingerprint.as_bytes());
+        Ok(Self {
+            disks,
+            root_disk_spec,
+            fingerprint: digest(fingerprint.as_bytes()),
+        })
+    }
 
-        let has_changed = self.base_checkpoint().as_ref() != Some(&export.checkpoint);
+    async fn read(&self, node: &Node, index: usize) -> Result<DiskReader, TransferError> {
+        let disk = self.disks.get(index).ok_or(TransferError::Cancelled)?;
+        let is_root_disk = disk.volume_id().is_none();
+        let spec = self.root_disk_spec.as_ref().filter(|_| is_root_disk);
+        disk.read(node, spec).await
+    }
+}
+
+impl RunSender<'_> {
+    /// Returns the checkpoint of the replica's last run, if that run includes all of the job's disks.
+    fn base_checkpoint(&self) -> Option<String> {
+        let last = self.last_run.as_ref()?;
+        let is_in_last_run = |disk: &JobDisk| last.disk(&disk.name, &disk.pool).is_some();
+        if !self.job.disks.iter().all(is_in_last_run) {
+            return None;
+        }
+        Some(last.checkpoint.clone())
+    }
+
+    /// Exports a running guest. Its dirty bitmaps provide the changes since the last run's checkpoint.
+    async fn export_running(&self) -> Result<Export, TransferError> {
+        let checkpoint = new_checkpoint(self.base_checkpoint());
+        let name = checkpoint.name.clone();
+        let freeze = self.node.guests.freeze(&self.lease.id).await;
+        let readers = self.lease.start(Some(checkpoint)).await?;
+        freeze.thaw().await;
+        Ok(Export {
+            checkpoint: name,
+            readers,
+            _stopped_disks: None,
+        })
+    }
+
+    /// Exports a stopped VM, unless nothing has changed since the last run.
+    async fn export_stopped(&self) -> Result<Export, TransferError> {
+        let stopped = StoppedDisks::claim(self.node, self.lease).await?;
+        let mut readers = Vec::new();
+        let has_changed = self.base_checkpoint().as_ref() != Some(&stopped.fingerprint);
         if has_changed {
-            for disk in &export.claimed_disks {
-                let is_root_disk = disk.volume_id().is_none();
-                let spec = if is_root_disk {
-                    root_disk_spec.as_ref()
-                } else {
-                    None
-                };
-                export.readers.push(disk.read(node, spec).await?);
+            for index in 0..stopped.disks.len() {
+                readers.push(stopped.read(self.node, index).await?);
             }
         }
-        Ok(export)
+        Ok(Export {
+            checkpoint: stopped.fingerprint.clone(),
+            readers,
+            _stopped_disks: Some(stopped),
+        })
     }
 
     /// Chooses how each disk is sent. `readers` is empty if nothing has changed since the last run.

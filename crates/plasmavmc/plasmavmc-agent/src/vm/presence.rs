@@ -11,6 +11,7 @@ use std::time::Duration;
 use hearth_disk::durable;
 use hearth_service::tasks::chain;
 use plasmavmc_client::agent::{Assignment, DiskReport, MissingDisks, VmSpec, VmState};
+use plasmavmc_client::integrity::CopyId;
 use plasmavmc_client::trash::ROOT_FILE;
 use plasmavmc_hypervisor::Hypervisor;
 use plasmavmc_hypervisor::kvm::layers::LayerDamage;
@@ -20,8 +21,10 @@ use tokio::time::Instant;
 use super::{Next, VmTask};
 use crate::error::VmError;
 use crate::firmware_state::{STATE_RESET_MARKER, check_state};
+use crate::integrity::ledger::Damage;
 use crate::transfer::volumes_of;
-use crate::volumes::{DISK_FILE, VolumeError, check_layers, truncation};
+use crate::volumes::marks::Mark;
+use crate::volumes::{DISK_FILE, VolumeError, check_layers};
 
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -35,8 +38,8 @@ pub(super) struct DiskPresence {
     /// outdated, and the disk lost, so nothing is created until the control plane has sent a current one.
     unconfirmed: bool,
     /// The message about each disk that QEMU would read wrong data from, even through a file that it has open.
-    /// The key is a volume's id, or `None` for the root disk.
-    damaged_disks: BTreeMap<Option<String>, String>,
+    /// The key is a volume's id, or [`ROOT_FILE`].
+    damaged_disks: BTreeMap<String, String>,
 }
 
 impl DiskPresence {
@@ -55,7 +58,7 @@ impl DiskPresence {
 
     /// Succeeds if a running guest's volume, or its root disk for `None`, may be copied.
     pub(super) fn check_undamaged(&self, volume_id: Option<&str>) -> Result<(), VmError> {
-        match self.damaged_disks.get(&volume_id.map(str::to_owned)) {
+        match self.damaged_disks.get(volume_id.unwrap_or(ROOT_FILE)) {
             Some(message) => Err(VmError::Spec(message.clone())),
             None => Ok(()),
         }
@@ -88,7 +91,7 @@ fn has_lost_data(error: &VolumeError) -> bool {
     /// A file that is no longer than this has no room for data behind its header.
     const HEADER_CLUSTER_BYTES: u64 = 64 << 10;
     match error {
-        VolumeError::DamagedLayer(_) | VolumeError::MarkedTruncated(_) => true,
+        VolumeError::DamagedLayer(_) | VolumeError::Marked(..) => true,
         VolumeError::Damaged(path) => path
             .metadata()
             .is_ok_and(|file| file.len() <= HEADER_CLUSTER_BYTES),
@@ -126,9 +129,12 @@ impl VmTask {
                 } else if let Err(error) = check_layers(&root) {
                     if has_lost_data(&error) {
                         self.remember_truncation(&error);
-                        damaged_disks.insert(None, chain(&error));
+                        damaged_disks.insert(ROOT_FILE.to_owned(), chain(&error));
                     }
                     file_errors.push(error);
+                }
+                if let Some(message) = self.base_image_damage(spec) {
+                    damaged_disks.entry(ROOT_FILE.to_owned()).or_insert(message);
                 }
             }
             let vm_directory = root.parent().unwrap_or(&root);
@@ -153,7 +159,7 @@ impl VmTask {
             if let Err(error) = self.node.volumes.check_present(volume) {
                 if has_lost_data(&error) {
                     self.remember_truncation(&error);
-                    damaged_disks.insert(Some(volume.volume_id.clone()), chain(&error));
+                    damaged_disks.insert(volume.volume_id.clone(), chain(&error));
                 }
                 missing_disks.volume_ids.push(volume.volume_id.clone());
                 missing.push(missing_volume_message(&volume.volume_id, chain(&error)));
@@ -167,6 +173,7 @@ impl VmTask {
         // A snapshot may have been lost or regained together with a disk.
         if missing != self.presence.report.missing {
             self.snapshots.recheck();
+            self.node.integrity.survey_requests.notify_one();
         }
         // The assignment is current if the control plane has sent it to this process, and no newer one waits.
         let is_current =
@@ -183,12 +190,45 @@ impl VmTask {
         };
     }
 
+    fn base_image_damage(&self, spec: &VmSpec) -> Option<String> {
+        let sha256 = spec.image.as_ref()?.sha256.to_ascii_lowercase();
+        let damage = self.node.integrity.damage(&CopyId::Image(sha256))?;
+        Some(format!(
+            "the root disk rests on a damaged image: {}",
+            damage.detail
+        ))
+    }
+
+    /// Records the errors that the guest has met on its disks. Ceph reports those of `rbd` volumes itself.
+    pub(super) async fn record_disk_faults(&mut self, assignment: &Assignment) {
+        let Some((machine, spec)) = self.machine.as_mut().zip(assignment.spec.as_ref()) else {
+            return;
+        };
+        // The next step asks again, and reports a monitor that does not respond.
+        for fault in machine.disk_faults().await.unwrap_or_default() {
+            let volume = match &fault.volume {
+                Some(id) => volumes_of(spec).find(|volume| volume.volume_id == id.as_str()),
+                None => spec.boot_volume.as_ref(),
+            };
+            let copy = match volume {
+                Some(volume) if volume.class != crate::ceph::CLASS => {
+                    CopyId::Volume(volume.volume_id.clone())
+                }
+                None if fault.volume.is_none() => CopyId::Root(assignment.vm_id.clone()),
+                _ => continue,
+            };
+            self.node
+                .integrity
+                .record_damage(&copy, Damage::new(fault.reason));
+        }
+    }
+
     /// Marks a truncated file that a running guest writes to, because those writes will hide the cut.
     fn remember_truncation(&self, loss: &VolumeError) {
         if let VolumeError::DamagedLayer(LayerDamage::Truncated(path)) | VolumeError::Damaged(path) = loss
             && self.machine.is_some()
             && path.ends_with(DISK_FILE)
-            && let Err(error) = truncation::mark(path)
+            && let Err(error) = Mark::Truncated.set(path)
         {
             tracing::warn!(vm = %self.id, %error, "cannot mark a truncated disk");
         }

@@ -108,6 +108,7 @@ impl VmTask {
 
         // Find out whether the guest and its disks still exist.
         self.reap_machine(assignment).await?;
+        self.record_disk_faults(assignment).await;
         self.inspect_disks(assignment, &*hypervisor);
         // A VM with a missing disk cannot be migrated.
         if let Some(migration) = &assignment.migrate_out

@@ -251,6 +251,7 @@ impl State {
             agent_message::Kind::AckRevision(revision) => self.acked_revision = revision,
             agent_message::Kind::VolumeResult(_)
             | agent_message::Kind::EdgeStatus(_)
+            | agent_message::Kind::IntegrityReport(_)
             | agent_message::Kind::StorageReport(_) => {}
         }
     }
@@ -282,6 +283,7 @@ impl AgentHub for TestHub {
                 hub_message::Kind::Welcome(Welcome {
                     protocol: 1,
                     server: "test".to_owned(),
+                    scrub_interval_s: 0,
                 }),
             );
             let assignments = state.assignments.values().cloned().collect();

@@ -7,7 +7,8 @@ use std::time::Duration;
 
 use hearth_backup::Repository;
 use hearth_service::error::ApiError;
-use plasmavmc_hub::scrub::{is_due, pause_after, schedule};
+use plasmavmc_hub::scrub::schedule;
+use plasmavmc_scrub::{DutyCycle, is_due};
 use plasmavmc_store::Store;
 use plasmavmc_store::background::{BackgroundTask, Next, PassResult};
 use plasmavmc_store::backup_integrity::{IntegrityRecord, ScrubProgress};
@@ -111,7 +112,7 @@ async fn scrub_if_due(
         store
             .update_backup_integrity(&target.name, namespace, &save)
             .await?;
-        pause_after(started).await;
+        DutyCycle::BACKUP_TARGET.pause_after(started).await;
         repository = reopen(app, target).await?;
     }
     Ok(())

@@ -148,6 +148,10 @@ pub struct Backup {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(nullable = false)]
     pub verification: Option<BackupVerification>,
+    /// The last check of the backup's data.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(nullable = false)]
+    pub integrity: Option<crate::integrity::Integrity>,
     /// The point in time that the backup represents (RFC 3339).
     pub created_at: String,
     /// Name of the database, for a database backup. `vm` and `vm_id` are then empty.

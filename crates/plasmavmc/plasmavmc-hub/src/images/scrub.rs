@@ -4,24 +4,18 @@
 //! counts as missing: the monitor reports that, and replication fetches it again.
 
 use std::fs::File;
-use std::io::{self, Read};
+use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
-use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use hearth_disk::durable;
-use sha2::{Digest, Sha256};
+use plasmavmc_client::agent::CopyCheck;
+use plasmavmc_client::integrity::CopyId;
+use plasmavmc_scrub::{has_sha256, is_due};
 use tokio::task::spawn_blocking;
-use tokio::time::Instant;
 
 use super::ImageFiles;
-use crate::scrub;
-
-/// The scrub pauses after reading this much.
-const STEP_BYTES: u64 = 4 << 20;
-/// The error number of a bad sector, or of a checksum that the file system has found wrong.
-const EIO: i32 = 5;
 
 impl ImageFiles {
     /// Returns where a damaged file is kept until the image is repaired or deleted.
@@ -29,23 +23,38 @@ impl ImageFiles {
         self.path(sha256).with_extension("damaged")
     }
 
+    /// Returns the result of a file's last check, or `None` if this server has never had the file.
+    pub(crate) fn last_check(&self, sha256: &str) -> Option<CopyCheck> {
+        let (checked_at_s, damage) = match self.path(sha256).metadata() {
+            Ok(intact) => (intact.mtime(), ""),
+            // The rename that set the file aside has updated its `ctime`.
+            Err(_) => {
+                let damaged = self.damaged_path(sha256).metadata().ok()?;
+                (damaged.ctime(), "the file does not match its SHA-256")
+            }
+        };
+        Some(CopyCheck {
+            copy: CopyId::Image(sha256.to_owned()).to_string(),
+            checked_at_ms: checked_at_s.saturating_mul(1000),
+            damage: damage.to_owned(),
+            counts_as_missing: !damage.is_empty(),
+        })
+    }
+
     /// Checks a file, unless it is absent or was checked within `interval`. Returns whether it was set aside.
     pub(crate) async fn scrub(&self, sha256: &str, interval: Duration) -> io::Result<bool> {
         let path = self.path(sha256);
-        let file = match tokio::fs::File::open(&path).await {
+        let metadata = match tokio::fs::metadata(&path).await {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(false),
-            opened => opened?,
+            found => found?,
         };
-        let metadata = file.metadata().await?;
-        if !scrub::is_due(interval, metadata.mtime().saturating_mul(1000)) {
+        if !is_due(interval, metadata.mtime().saturating_mul(1000)) {
             return Ok(false);
         }
-        let file = Arc::new(file.into_std().await);
-        // A second read tells damage from an error on the way, because this may be the only copy.
-        if has_hash(&file, sha256).await? || has_hash(&file, sha256).await? {
-            spawn_blocking(move || file.set_modified(SystemTime::now())).await??;
-            return Ok(false);
-        }
+        let is_intact = match has_sha256(&path, sha256).await {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(false),
+            checked => checked?,
+        };
 
         // An import may have replaced the file meanwhile, or a deletion removed it.
         let _no_change = self.change_lock.lock().await;
@@ -54,32 +63,16 @@ impl ImageFiles {
             let is_same_file = path
                 .metadata()
                 .is_ok_and(|current| current.ino() == metadata.ino());
-            if is_same_file {
+            if !is_same_file {
+                return Ok(false);
+            }
+            if is_intact {
+                File::open(&path)?.set_modified(SystemTime::now())?;
+            } else {
                 durable::rename(&path, &damaged_path)?;
             }
-            Ok(is_same_file)
+            Ok(!is_intact)
         })
         .await?
-    }
-}
-
-async fn has_hash(file: &Arc<File>, sha256: &str) -> io::Result<bool> {
-    io::Seek::rewind(&mut &**file)?;
-    let mut hash = Sha256::new();
-    loop {
-        let started = Instant::now();
-        let file = file.clone();
-        let step = spawn_blocking(move || {
-            io::copy(&mut (&*file).take(STEP_BYTES), &mut hash).map(|bytes| (hash, bytes))
-        });
-        let read_bytes;
-        (hash, read_bytes) = match step.await? {
-            Err(error) if error.raw_os_error() == Some(EIO) => return Ok(false),
-            result => result?,
-        };
-        if read_bytes < STEP_BYTES {
-            return Ok(hex::encode(hash.finalize()) == sha256);
-        }
-        scrub::pause_after(started).await;
     }
 }

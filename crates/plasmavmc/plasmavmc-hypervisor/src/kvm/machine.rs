@@ -15,7 +15,7 @@ use tokio::time::Instant;
 
 use super::names::{CONSOLE, MONITOR};
 use super::profile::Profile;
-use super::qmp::Qmp;
+use super::qmp::{BlockEvents, Qmp};
 use crate::intent::{ExitReason, Intent};
 use crate::live_disks::{LiveLayers, Mirrors};
 use crate::machine_dirs::kill;
@@ -70,6 +70,8 @@ pub(super) struct KvmMachine {
     pub(super) reserves: BTreeMap<String, Reserve>,
     /// Whether QEMU is known to have the disks open for writing. A migration can leave them closed.
     pub(super) disks_active: bool,
+    /// The number of failed requests that have been reported for each disk. `None` until QEMU has been asked.
+    pub(super) failure_counts: Option<BTreeMap<Option<DiskId>, u64>>,
 }
 
 impl KvmMachine {
@@ -102,6 +104,7 @@ impl KvmMachine {
             exit_reason: None,
             reserves: BTreeMap::new(),
             disks_active: false,
+            failure_counts: None,
         };
 
         // A process that started only moments ago may still be in its firmware.
@@ -205,6 +208,10 @@ impl KvmMachine {
             self.qmp = open_monitor(&self.dir).await?;
         }
         self.qmp.execute(name, arguments, COMMAND_TIMEOUT).await
+    }
+
+    pub(super) fn take_block_events(&mut self) -> BlockEvents {
+        self.qmp.take_block_events()
     }
 
     /// Passes an open file to QEMU under `name`. A later command that takes a descriptor consumes it by that
@@ -422,6 +429,10 @@ impl Machine for KvmMachine {
 
     fn poll_copy<'a>(&'a mut self, id: &'a DiskId) -> BoxFuture<'a, Result<bool, HypervisorError>> {
         Box::pin(self.copy_is_complete(id))
+    }
+
+    fn disk_faults(&mut self) -> BoxFuture<'_, Result<Vec<crate::DiskFault>, HypervisorError>> {
+        Box::pin(self.new_disk_faults())
     }
 
     fn export(&mut self) -> Option<&mut dyn crate::export::LiveExport> {

@@ -17,6 +17,7 @@ mod checkpoints;
 mod command;
 mod copies;
 pub mod disk;
+mod disk_faults;
 mod export;
 pub mod firmware;
 mod guest;

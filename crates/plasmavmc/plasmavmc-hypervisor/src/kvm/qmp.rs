@@ -4,9 +4,9 @@
 //! Unknown events and members are ignored, so the client works with old and new QEMU versions alike. A
 //! connection has one owner and no background task. Events that arrive while a response is awaited are
 //! queued. Beyond [`MAX_EVENTS`] the oldest are dropped, which is safe because an event only prompts the
-//! owner to query the state again.
+//! owner to query the state again. The details of disk errors are kept apart, in [`BlockEvents`].
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::fs::File;
 use std::io::{self, IoSlice};
 use std::os::fd::AsRawFd;
@@ -26,6 +26,31 @@ const MAX_EVENTS: usize = 64;
 /// The longest accepted line. The list of block nodes is megabytes long when many disks have many layers.
 const MAX_LINE_BYTES: usize = 32 << 20;
 
+/// What the events about disk errors have said.
+#[derive(Debug, Default)]
+pub(crate) struct BlockEvents {
+    /// The reason of the last `BLOCK_IO_ERROR`, unless the disk was only full.
+    pub(crate) io_error: Option<String>,
+    /// The message of each `BLOCK_IMAGE_CORRUPTED`, by block node.
+    pub(crate) corruptions: BTreeMap<String, String>,
+}
+
+impl BlockEvents {
+    pub(crate) fn is_empty(&self) -> bool {
+        self.io_error.is_none() && self.corruptions.is_empty()
+    }
+
+    pub(crate) fn note(&mut self, event: &Value) {
+        let data = &event["data"];
+        let text = |field: &str| data[field].as_str().unwrap_or_default().to_owned();
+        if event["event"] == "BLOCK_IO_ERROR" && data["nospace"] != true {
+            self.io_error = Some(text("reason"));
+        } else if event["event"] == "BLOCK_IMAGE_CORRUPTED" && self.corruptions.len() < MAX_EVENTS {
+            self.corruptions.insert(text("node-name"), text("msg"));
+        }
+    }
+}
+
 /// A connection to a monitor.
 #[derive(Debug)]
 pub(crate) struct Qmp {
@@ -33,6 +58,7 @@ pub(crate) struct Qmp {
     /// The bytes of an incomplete line. They are stored here so that a cancelled read loses nothing.
     partial_line: Vec<u8>,
     events: VecDeque<String>,
+    block_events: BlockEvents,
     next_id: u64,
     closed: bool,
 }
@@ -48,6 +74,7 @@ impl Qmp {
             stream: BufReader::new(stream),
             partial_line: Vec::new(),
             events: VecDeque::new(),
+            block_events: BlockEvents::default(),
             next_id: 0,
             closed: false,
         };
@@ -149,7 +176,13 @@ impl Qmp {
         self.closed
     }
 
+    /// Returns the disk errors that have been received since the last call.
+    pub(crate) fn take_block_events(&mut self) -> BlockEvents {
+        std::mem::take(&mut self.block_events)
+    }
+
     fn queue_event(&mut self, message: &Value) {
+        self.block_events.note(message);
         if let Some(event) = message.get("event").and_then(Value::as_str) {
             if self.events.len() == MAX_EVENTS {
                 self.events.pop_front();

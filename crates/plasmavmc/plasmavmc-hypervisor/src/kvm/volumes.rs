@@ -48,7 +48,7 @@ pub(super) fn parse_volume_id(name: &str, prefix: char) -> Option<DiskId> {
 
 /// Splits a block node's name into the volume and a counter. Each snapshot puts a new node on top of the
 /// volume, whose name ends in the next counter. Returns `None` for a node that is not a volume's.
-fn parse_node_name(name: &str) -> Option<(DiskId, u16)> {
+pub(super) fn parse_node_name(name: &str) -> Option<(DiskId, u16)> {
     let volume_name = name.get(..NAME_CHARS)?;
     let id = parse_volume_id(volume_name, 'v')?;
     let counter = layers::counter(name, volume_name)?;

@@ -3,6 +3,8 @@
 
 use hearth_api::NAME_PATTERN;
 use plasmavmc_client::hardware::{MAX_CDROM_DRIVES, MAX_DATA_DISKS};
+use plasmavmc_client::images::ImageDetails;
+use plasmavmc_client::integrity::ImageCopy;
 use plasmavmc_client::networks::{NetworkConfig, NetworkDetails};
 use plasmavmc_client::settings::VmDetails;
 use plasmavmc_core::nic::MAX_NICS;
@@ -62,6 +64,7 @@ pub(super) fn complete(document: &mut Value) {
     let schemas = &mut document["components"]["schemas"];
     add_vm_details(schemas);
     add_network_details(schemas);
+    add_integrity(schemas);
     for (schema, field, kind, description) in ADDED_FIELDS {
         schemas[schema]["properties"][field] = json!({"type": kind, "description": description});
     }
@@ -115,6 +118,17 @@ fn add_network_details(schemas: &mut Value) {
     schemas["NetworkCreate"]["properties"] = json!(NetworkConfig::schema())["properties"].take();
     let extra_fields = own_properties(json!(NetworkDetails::schema()));
     merge(&mut schemas["Network"]["properties"], extra_fields);
+}
+
+/// Adds the fields by which get responses show the integrity of a volume, and of an image's copies.
+fn add_integrity(schemas: &mut Value) {
+    schemas["Volume"]["properties"]["integrity"] = json!({
+        "$ref": "#/components/schemas/Integrity",
+        "description": "The last check of the volume. Only get responses include it.",
+    });
+    schemas["ImageCopy"] = json!(ImageCopy::schema());
+    let extra_fields = own_properties(json!(ImageDetails::schema()));
+    merge(&mut schemas["ProjectImage"]["properties"], extra_fields);
 }
 
 /// Returns the JSON Schema keywords to merge into each field, as `(schema, field, keywords)`. An entry with a

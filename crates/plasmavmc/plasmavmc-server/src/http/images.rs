@@ -7,7 +7,7 @@ use hearth_api::{Json, ListQuery, Pagination, Path, Query};
 use hearth_service::error::ApiError;
 use iam_client::OpContext;
 use plasmavmc_client::image_catalog::{CatalogImage, CatalogImageList, ImageDownload};
-use plasmavmc_client::images::{ProjectImage, ProjectImageList};
+use plasmavmc_client::images::{ImageDetails, ProjectImage, ProjectImageList};
 use plasmavmc_client::types::{Image, ImageList};
 use plasmavmc_vms::App;
 use plasmavmc_vms::app::idempotency::IdempotencyKey;
@@ -134,7 +134,7 @@ pub(super) async fn get_in_project(
     ctx: OpContext,
     State(app): State<App>,
     Path((project, name)): Path<(String, String)>,
-) -> Result<Json<ProjectImage>, ApiError> {
+) -> Result<Json<ImageDetails>, ApiError> {
     image::get_in_project(&app, &ctx, &project, &name).await.map(Json)
 }
 

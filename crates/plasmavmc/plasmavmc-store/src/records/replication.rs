@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use super::volume::{VmVolume, VolumeCopy};
+use crate::db::codec::is_false;
 use crate::time::now_ms;
 
 /// A replica is lagging when it is older than two intervals plus this margin.
@@ -45,6 +46,9 @@ pub struct Replica {
     pub(crate) state_files: BTreeSet<String>,
     pub sent_bytes: u64,
     pub duration_ms: u64,
+    /// The replica can be opened, but some of its data is wrong or unreadable.
+    #[serde(default, skip_serializing_if = "is_false")]
+    pub damaged: bool,
 }
 
 /// A failover to a replica.
@@ -78,6 +82,7 @@ impl From<&ReplicaState> for Replica {
                 .collect(),
             sent_bytes: state.sent_bytes,
             duration_ms: state.duration_ms,
+            damaged: state.damaged,
         }
     }
 }
@@ -103,6 +108,11 @@ impl Replication {
             None => self.created_at_ms,
         };
         now_ms.saturating_sub(since_ms).max(0)
+    }
+
+    /// Whether there is a replica, and no damage is known in it.
+    pub fn is_undamaged(&self) -> bool {
+        self.last.as_ref().is_some_and(|last| !last.damaged)
     }
 
     pub fn is_lagging(&self, now_ms: i64) -> bool {

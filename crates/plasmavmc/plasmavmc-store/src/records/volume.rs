@@ -89,6 +89,12 @@ pub struct SourceVolumeRef {
 }
 
 impl VolumeRecord {
+    /// Returns the node that has a local volume, and `None` for a shared one.
+    pub fn local_node(&self) -> Option<&str> {
+        let node = self.volume.node.as_deref();
+        node.filter(|_| !self.volume.class.is_shared())
+    }
+
     /// Returns the entry that attaches this volume to a VM in the VM's `generation`.
     pub fn new_attachment(&self, generation: u64) -> VmVolume {
         let detaching = false;

@@ -52,13 +52,14 @@ impl VmRecord {
         Some(replication)
     }
 
-    /// Returns the VM's replication if the replica contains every local disk that is not being detached.
+    /// Returns the VM's replication if the replica is undamaged, and contains every local disk that is not
+    /// being detached.
     pub fn complete_replica(&self) -> Option<&Replication> {
         let replica = self.bootable_replica()?;
         let is_complete = self
             .local_volumes()
             .all(|volume| volume.detaching || replica.contains_volume(volume));
-        is_complete.then_some(replica)
+        (is_complete && replica.is_undamaged()).then_some(replica)
     }
 
     /// Returns the pool, ID and size of each disk for which a replica claims space. The root disk uses the
@@ -156,6 +157,7 @@ impl Store {
         let error = (!report.error.is_empty()).then(|| truncate(&report.error, MAX_ERROR_CHARS));
         let is_receiver = replication.node == *node;
         let has_new_address = is_receiver && error.is_none() && replication.address != report.address;
+        let was_undamaged = replication.is_undamaged();
         // A successful report from the receiver gives the replica's contents. A failed one sets the error.
         // The sender only sets or clears the error, and only for the latest requested run.
         if is_receiver && error.is_none() {
@@ -165,10 +167,16 @@ impl Store {
             replication.error = error;
         }
 
+        // A replica that has just been found damaged or lost is repaired at once.
+        let needs_repair = was_undamaged && !replication.is_undamaged();
+        if needs_repair {
+            replication.request += 1;
+        }
+
         // `vm_rewrite` also rewrites the assignment, which sends the VM's record to its node again. The node
-        // needs that only to learn the receiver's new address.
+        // needs that only to learn the receiver's new address, or the request for a run.
         let vm_key = keys::vm(after.project_id, after.id);
-        let change = if has_new_address {
+        let change = if has_new_address || needs_repair {
             vm_rewrite(vm, &after)?
         } else {
             WriteSet {

@@ -267,6 +267,7 @@ impl Store {
         // Repair disk moves, storage tasks and volumes.
         stats.aborted += self.abort_moves_on_lost_nodes(&snapshot).await?;
         self.sweep_storage_tasks(leader).await?;
+        self.sweep_copy_checks(leader).await?;
         stats.leftovers += self
             .delete_leftover_volume_keys(&snapshot.volumes, leader)
             .await?;

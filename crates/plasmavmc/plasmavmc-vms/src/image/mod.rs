@@ -21,7 +21,7 @@ use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::{Name, ProjectId};
 use iam_client::OpContext;
 use iam_client::projects::ResourceKind;
-use plasmavmc_client::images::{ImageName, ImageSource, ProjectImage, ProjectImageList};
+use plasmavmc_client::images::{ImageDetails, ImageName, ImageSource, ProjectImage, ProjectImageList};
 use plasmavmc_client::types::{Image, ImageList};
 use plasmavmc_hub::image_replication::delete_unreferenced_image_file;
 use plasmavmc_store::db::deferred::{self, DeferredDeletion};
@@ -152,12 +152,14 @@ pub async fn get_in_project(
     ctx: &OpContext,
     project: &str,
     name: &str,
-) -> Result<ProjectImage, ApiError> {
+) -> Result<ImageDetails, ApiError> {
     let scope = project_scope(app, ctx, project, "vmc.projectimage.list", "vmc.image.import")?;
     let image = resolve(&scope, name)
         .await?
         .ok_or_else(|| image_not_found(name))?;
-    Ok(project_image(&image.value))
+    let mut details = ImageDetails::from(project_image(&image.value));
+    details.copies = wire::integrity::image_copies(scope.store, &image.value.sha256).await?;
+    Ok(details)
 }
 
 /// Publishes a project's image, or moves a public image into the project. VMs and volumes created from the

@@ -36,7 +36,11 @@ use crate::{App, Scope, wire};
 pub async fn get(app: &App, ctx: &OpContext, project: &str, vm: &str) -> Result<VmDetails, ApiError> {
     let scope = app.authorize_in_project(ctx, "vmc.vm.get", project)?;
     let (view, edge) = tokio::try_join!(find_vm(&scope, vm), external_addresses(&scope))?;
-    Ok(with_floating_ips(app, &view, edge.as_ref()))
+    let record = &view.record.value;
+    let mut details = with_floating_ips(app, &view, edge.as_ref());
+    details.integrity = Some(wire::integrity::of_root_disk(scope.store, record).await?);
+    details.replication = replication::status_with_integrity(scope.store, record).await?;
+    Ok(details)
 }
 
 /// Reads the project's *edge* record, which holds its floating IPs and load balancers.

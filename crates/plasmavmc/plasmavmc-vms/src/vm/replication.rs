@@ -11,11 +11,11 @@ use plasmavmc_client::replication::ReplicationSettings;
 use plasmavmc_core::admission::Activity;
 use plasmavmc_core::{Desired, Hypervisor, OperationKind, Placement, Resources};
 use plasmavmc_hub::node_cache::NodeCache;
-use plasmavmc_store::WriteSet;
 use plasmavmc_store::node::NodeSnapshot;
 use plasmavmc_store::records::{AllocRecord, Replication, VmRecord};
 use plasmavmc_store::time::now_ms;
 use plasmavmc_store::vm::VmView;
+use plasmavmc_store::{Store, WriteSet};
 
 use crate::App;
 use crate::change::{Context, PlannedChange, ReplicationAction};
@@ -23,7 +23,7 @@ use crate::error::{contended, invalid, precondition};
 use crate::lookup::find_vm;
 use crate::placement::{devices, no_target_error, placement_of, pools};
 use crate::volume::replica::check_replica_not_last_copy;
-use crate::wire::replication_status;
+use crate::wire::{integrity, replication_status};
 
 const DEFAULT_INTERVAL_S: u32 = 900;
 const ALLOWED_INTERVAL_S: std::ops::RangeInclusive<u32> = 60..=7 * 86_400;
@@ -41,7 +41,19 @@ pub async fn get(
 ) -> Result<wire::Replication, ApiError> {
     let scope = app.authorize_in_project(ctx, "vmc.vm.get", project)?;
     let vm = find_vm(&scope, name).await?.record.value;
-    replication_status(&vm).ok_or_else(|| not_replicated(&vm))
+    let status = status_with_integrity(scope.store, &vm).await?;
+    status.ok_or_else(|| not_replicated(&vm))
+}
+
+pub(super) async fn status_with_integrity(
+    store: &Store,
+    vm: &VmRecord,
+) -> Result<Option<wire::Replication>, ApiError> {
+    let mut status = replication_status(vm);
+    if let Some((status, replication)) = status.as_mut().zip(vm.disks.replication.as_deref()) {
+        status.integrity = Some(integrity::of_replica(store, replication).await?);
+    }
+    Ok(status)
 }
 
 pub async fn plan(
@@ -268,8 +280,13 @@ fn failover_detail(vm: &VmRecord, replica: &Replication, node: &Name) -> String 
         .filter(|volume| !replica.contains_volume(volume))
         .map(|volume| format!("; it lacks the volume `{}`, which is now detached", volume.name))
         .collect();
+    let damage = if replica.is_undamaged() {
+        ""
+    } else {
+        "; it is damaged, so check the guest's data"
+    };
     format!(
-        "from a replica on node {node} that was {} s old{}",
+        "from a replica on node {node} that was {} s old{damage}{}",
         replica.age_ms(now_ms()) / 1000,
         missing_volumes.concat()
     )

@@ -30,7 +30,9 @@ pub async fn volume_response(scope: &Scope<'_>, record: &VolumeRecord) -> Result
 pub async fn get(app: &App, ctx: &OpContext, project: &str, volume: &str) -> Result<VolumeDetails, ApiError> {
     let scope = app.authorize_in_project(ctx, "vmc.volume.get", project)?;
     let stored = find_volume(&scope, volume).await?;
-    volume_response(&scope, &stored.value).await
+    let mut details = volume_response(&scope, &stored.value).await?;
+    details.integrity = Some(wire::integrity::of_volume(scope.store, &stored.value).await?);
+    Ok(details)
 }
 
 pub async fn list(

@@ -1,5 +1,6 @@
 //! Converts stored records into the response types of the REST API.
 
+pub(crate) mod integrity;
 pub mod pending;
 
 use std::collections::{BTreeMap, BTreeSet};

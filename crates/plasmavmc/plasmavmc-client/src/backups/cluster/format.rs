@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use super::ClusterBackup;
+use crate::integrity::Integrity;
 
 /// Format version of [`Metadata`], the file names and [`Handover`].
 pub const VERSION: u32 = 1;
@@ -100,7 +101,11 @@ impl Metadata {
             Some((_, true)) if self.omitted.is_empty() => "ok",
             Some((_, true)) => "partial",
         };
+        let integrity = self
+            .verification
+            .map(|(at_ms, is_intact)| Integrity::checked(is_intact, rfc3339(at_ms), String::new()));
         ClusterBackup {
+            integrity: Some(integrity.unwrap_or_default()),
             id: id.to_owned(),
             target: self.target.clone(),
             created_at: rfc3339(self.created_at_ms),

@@ -52,6 +52,10 @@ pub struct ClusterBackup {
     /// Time of the last verification (RFC 3339).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub verified_at: Option<String>,
+    /// The last check of the backup's data.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(nullable = false)]
+    pub integrity: Option<crate::integrity::Integrity>,
     /// The VMs that can be restored individually from the backup, as `PROJECT/NAME`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub vms: Vec<String>,

@@ -13,7 +13,7 @@ use plasmavmc_core::MAX_DISK_BYTES;
 
 use super::header::CLUSTER_BYTES;
 
-const ENTRY_BYTES: u64 = 8;
+pub(super) const ENTRY_BYTES: u64 = 8;
 const L2_ENTRIES: u64 = CLUSTER_BYTES / ENTRY_BYTES;
 const MAX_L2_TABLES: u64 = MAX_DISK_BYTES / CLUSTER_BYTES / L2_ENTRIES;
 /// The bits of an L1 or L2 entry that hold an offset in the file.

@@ -12,12 +12,13 @@ use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
 use std::time::SystemTime;
 
+use tokio::runtime::{Handle, RuntimeFlavor};
+
 use super::Chain;
-use super::clusters::{OFFSET_MASK, READS_AS_ZEROS, read_entries};
+use super::clusters::{ENTRY_BYTES, OFFSET_MASK, READS_AS_ZEROS, read_entries};
 use super::header::{be32, be64};
 use crate::HypervisorError;
 
-const ENTRY_BYTES: u64 = 8;
 /// The length of a version 3 header, without its optional fields.
 const HEADER_BYTES: usize = 104;
 /// QEMU refuses larger tables.
@@ -37,6 +38,8 @@ const REFCOUNT_ORDER_AT: u64 = 96;
 const DIRTY: u64 = 1 << 0;
 const CORRUPT: u64 = 1 << 1;
 const EXTENDED_L2: u64 = 1 << 4;
+/// The flag of an entry whose cluster has one reference.
+const COPIED: u64 = 1 << 63;
 /// The flag of an L2 entry for a compressed cluster.
 const COMPRESSED: u64 = 1 << 62;
 /// A version 2 file has reference counts of 2^4 bits.
@@ -114,9 +117,9 @@ fn refers_beyond_end(layout: &Layout, file: &File) -> io::Result<bool> {
         Some(Verdict::Truncated(at)) if *at == modified => return Ok(true),
         _ => {}
     }
-    let last_offset = match layout.last_data_offset(file) {
+    let last_offset = match off_runtime(|| layout.read_tables(file)) {
         Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => u64::MAX,
-        offset => offset?,
+        tables => tables?.last_data_offset,
     };
     // The length is read again, because a guest may be appending.
     let length = file.metadata()?.len();
@@ -134,6 +137,47 @@ fn refers_beyond_end(layout: &Layout, file: &File) -> io::Result<bool> {
         verdicts.insert(key, verdict);
     }
     Ok(is_truncated)
+}
+
+/// Runs `work`, which may block for seconds. If this is a thread of the async runtime, the runtime first moves
+/// its other tasks to another thread.
+fn off_runtime<T>(work: impl FnOnce() -> T) -> T {
+    match Handle::try_current().map(|runtime| runtime.runtime_flavor()) {
+        Ok(RuntimeFlavor::MultiThread) => tokio::task::block_in_place(work),
+        _ => work(),
+    }
+}
+
+/// Reads all tables of a layer, and returns whether each entry is well-formed and refers to a cluster of the
+/// file. Works while QEMU has the file open.
+///
+/// # Errors
+/// Fails if the layer cannot be read.
+pub fn has_valid_tables(path: &Path) -> io::Result<bool> {
+    let check = || {
+        let file = File::open(path)?;
+        let mut header = [0; HEADER_BYTES];
+        file.read_exact_at(&mut header, 0)?;
+        let Some(layout) = Layout::parse(&header) else {
+            return Ok(false);
+        };
+        let tables = layout.read_tables(&file)?;
+        // The length is read last, because a guest may be appending.
+        io::Result::Ok(!tables.has_malformed_entry && tables.last_data_offset < file.metadata()?.len())
+    };
+    match check() {
+        Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => Ok(false),
+        result => result,
+    }
+}
+
+/// What a layer's L1 and L2 tables hold.
+#[derive(Default)]
+struct TableSummary {
+    /// The highest offset at which a cluster of the guest's data begins.
+    last_data_offset: u64,
+    /// Whether an entry has a reserved bit set, or an offset that is not that of a cluster.
+    has_malformed_entry: bool,
 }
 
 /// Where a layer's tables are.
@@ -205,8 +249,7 @@ impl Layout {
         Ok(counts.iter().any(|byte| *byte != 0))
     }
 
-    /// Returns the highest offset at which a cluster of the guest's data begins.
-    fn last_data_offset(&self, file: &File) -> io::Result<u64> {
+    fn read_tables(&self, file: &File) -> io::Result<TableSummary> {
         let has_subclusters = self.features & EXTENDED_L2 != 0;
         // An extended entry has a second word, the bitmap of its subclusters.
         let words_per_entry = if has_subclusters { 2 } else { 1 };
@@ -218,16 +261,22 @@ impl Layout {
             [word, bitmap] if bitmap & u64::from(u32::MAX) != 0 => word & OFFSET_MASK,
             _ => 0,
         };
-        let mut last_offset = 0;
+        let valid_bits = COPIED | (OFFSET_MASK & !(self.cluster_bytes() - 1));
+        let is_malformed = |word: u64| word & COMPRESSED == 0 && word & !(valid_bits | READS_AS_ZEROS) != 0;
+        let mut summary = TableSummary::default();
         for l1_entry in read_entries(file, self.l1_offset, self.l1_entries)? {
+            summary.has_malformed_entry |= l1_entry & !valid_bits != 0;
             let table_offset = l1_entry & OFFSET_MASK;
-            if table_offset != 0 {
-                let table = read_entries(file, table_offset, self.cluster_bytes() / ENTRY_BYTES)?;
-                let offsets = table.chunks(words_per_entry).map(data_offset);
-                last_offset = offsets.fold(last_offset, u64::max);
+            if table_offset == 0 {
+                continue;
+            }
+            let table = read_entries(file, table_offset, self.cluster_bytes() / ENTRY_BYTES)?;
+            for entry in table.chunks(words_per_entry) {
+                summary.has_malformed_entry |= is_malformed(entry[0]);
+                summary.last_data_offset = summary.last_data_offset.max(data_offset(entry));
             }
         }
-        Ok(last_offset)
+        Ok(summary)
     }
 }
 
@@ -277,6 +326,7 @@ mod guard_tests {
         ] {
             let path = create_disk(directory.path(), options, &commands);
             assert_eq!(damage(&path), None, "{options}");
+            assert!(has_valid_tables(&path).unwrap(), "{options}");
             let file = open(&path);
             let clusters = file.metadata().unwrap().len().div_ceil(CLUSTER_BYTES);
             for kept_clusters in (1..clusters).rev() {
@@ -289,6 +339,26 @@ mod guard_tests {
                 );
             }
         }
+    }
+
+    #[test]
+    fn a_reserved_or_unaligned_bit_makes_a_table_invalid() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = create_disk(directory.path(), "compat=1.1", &["write -P 1 0 128k"]);
+        let file = open(&path);
+        let word_at = |offset| read_entries(&file, offset, 1).unwrap()[0];
+        let l1_offset = word_at(L1_OFFSET_AT);
+        let l2_offset = word_at(l1_offset) & OFFSET_MASK;
+        for offset in [l1_offset, l2_offset] {
+            let entry = word_at(offset);
+            for bit in [1, 9, 40, 56] {
+                file.write_all_at(&(entry ^ (1 << bit)).to_be_bytes(), offset)
+                    .unwrap();
+                assert!(!has_valid_tables(&path).unwrap(), "bit {bit} at {offset}");
+            }
+            file.write_all_at(&entry.to_be_bytes(), offset).unwrap();
+        }
+        assert!(has_valid_tables(&path).unwrap());
     }
 
     #[test]

@@ -38,7 +38,7 @@ pub use chain::{Chain, largest_layer_bytes};
 pub use directory::LayeredDisk;
 pub use graph::blockdev;
 pub(super) use graph::{DISK_CACHES_MIB, counter};
-pub use integrity::LayerDamage;
+pub use integrity::{LayerDamage, has_valid_tables};
 pub(super) use live::disk_name;
 pub use pin::Pin;
 pub(super) use relocate::RELOCATE;
