@@ -28,8 +28,6 @@ const RETRY_DELAY: Duration = Duration::from_millis(500);
 /// An image that was requested within this time is not evicted to free disk space, because a volume may be
 /// about to copy it.
 const MIN_IDLE: Duration = Duration::from_secs(60);
-/// Largest image that is fetched: 256 GiB.
-const MAX_IMAGE_BYTES: u64 = 256 << 30;
 
 /// An error while obtaining an image.
 #[derive(Debug, Clone, thiserror::Error)]
@@ -140,7 +138,7 @@ impl ImageCache {
                 image.sha256
             )));
         }
-        if image.size_bytes == 0 || image.size_bytes > MAX_IMAGE_BYTES {
+        if image.size_bytes == 0 || image.size_bytes > plasmavmc_core::MAX_DISK_BYTES {
             return Err(ImageError::Reference(format!(
                 "its size is {} bytes",
                 image.size_bytes
