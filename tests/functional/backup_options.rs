@@ -199,6 +199,20 @@ fn check_scheduled_databases(platform: &Platform) -> Result<String> {
 fn check_tenant_isolation(platform: &Platform, from_cluster: &str, database_backup_id: &str) -> Result<()> {
     sign_in_eve_as_admin_of_another_project(platform)?;
 
+    // The nodes that cache a public image show where other projects' VMs run.
+    platform
+        .hearth("image show tiny")
+        .ok()?
+        .expect_text(&["on node node01"])?;
+    let image = platform
+        .hearth_as("eve", "--project other image show tiny")
+        .ok()?
+        .stdout;
+    ensure!(
+        image.contains("integrity") && !image.contains("node01"),
+        "{image}"
+    );
+
     // The administrator of another project reaches none of this project's backups. Reading a cluster backup
     // takes `vmc.backuptarget.set`, the permission to manage backup targets.
     for (args, message) in [

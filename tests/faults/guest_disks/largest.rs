@@ -56,6 +56,19 @@ fn volume_path(disks: &DiskFixture<'_>, name: &str) -> Result<PathBuf> {
     Ok(disks.platform.data().join(directory).join("disk.qcow2"))
 }
 
+/// Returns the root disk and the volume `data` in the only replica of node02.
+fn replica_paths(disks: &DiskFixture<'_>) -> Result<[PathBuf; 2]> {
+    let agent = disks.platform.data().join("agent-node02");
+    let mut replicas = fs::read_dir(agent.join("vms/.replicas"))?;
+    let replica = replicas.next().context("no replica")??;
+    let volume_id = text(&disks.platform.json("volume show data")?, "id")?;
+    let volume = agent
+        .join("volumes/.replicas")
+        .join(replica.file_name())
+        .join(volume_id);
+    Ok([replica.path(), volume].map(|directory| directory.join("disk.qcow2")))
+}
+
 /// Runs `qemu-io` with `options` on the end of a root disk and of a volume, each of which has its own byte.
 fn access_ends(options: &str, verb: &str, paths: [PathBuf; 2]) -> Result<()> {
     for (byte, path) in (1..).zip(paths) {
@@ -93,18 +106,11 @@ fn check_largest_size(disks: &DiskFixture<'_>) -> Result<()> {
     }
 
     // The first run copies everything, and the second, after a write, compares everything.
-    let vm_id = text(&disks.platform.vm("big")?, "id")?;
-    let volume_id = text(&disks.platform.json("volume show data")?, "id")?;
-    let replicas = [
-        format!("agent-node02/vms/.replicas/{vm_id}/disk.qcow2"),
-        format!("agent-node02/volumes/.replicas/{vm_id}/{volume_id}/disk.qcow2"),
-    ]
-    .map(|path| disks.platform.data().join(path));
     disks.run(&["vm stop big --force --wait", "vm replication set big --to node02"])?;
     for run in ["the first run is applied", "the second run is applied"] {
         disks.run(&["vm replication run big --wait"])?;
         // The replica's node moves a run's files into place after it has committed the run.
-        wait::until_ok(run, 30, || expect_ends(replicas.clone()))?;
+        wait::until_ok(run, 30, || expect_ends(replica_paths(disks)?))?;
         access_ends("-c", "write", paths("big", "data")?)?;
     }
 

@@ -208,6 +208,19 @@ impl Volumes {
         roots
     }
 
+    /// Whether [`Self::roots`] leaves out no directory.
+    pub(crate) fn are_all_roots_usable(&self) -> bool {
+        let mut classes = self
+            .classes()
+            .into_iter()
+            .filter(|class| self.directory_of(class).is_some());
+        classes.all(|class| self.pool_root(&class, "").is_ok())
+            && self
+                .pools
+                .keys()
+                .all(|pool| self.pool_root("local", pool).is_ok())
+    }
+
     /// Returns why the shared directory is not permanent storage, or `None` if it is.
     pub(crate) fn shared_volatility(&self) -> Option<Volatility> {
         let shared_dir = self.shared.as_ref()?;

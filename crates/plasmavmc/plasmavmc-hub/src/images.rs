@@ -14,6 +14,7 @@
 pub mod scratch;
 mod scrub;
 
+use std::collections::BTreeSet;
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -134,6 +135,8 @@ pub struct ImageFiles {
     pub change_lock: Arc<Mutex<()>>,
     /// Limits the number of concurrent conversions to [`MAX_CONVERSIONS`].
     conversions: Arc<Semaphore>,
+    /// The hashes of the damaged files that could not be set aside, as on a disk that has become read-only.
+    damaged_in_place: Arc<std::sync::Mutex<BTreeSet<String>>>,
 }
 
 /// An uploaded file that has not been stored as an image yet. It has its own directory, which is removed on
@@ -196,6 +199,7 @@ impl ImageFiles {
             _lock: Arc::new(lock),
             change_lock: Arc::new(Mutex::new(())),
             conversions: Arc::new(Semaphore::new(MAX_CONVERSIONS)),
+            damaged_in_place: Arc::default(),
         })
     }
 

@@ -153,12 +153,12 @@ fn show(env: &Env, image: impl Into<ImageDetails>) -> Result<()> {
     ];
     fields.extend(hardware::rows(&defaults.settings));
     for copy in &details.copies {
-        let holder = match (&copy.node, &copy.server) {
-            (Some(node), _) => format!("node {node}"),
-            (None, server) => format!("server {}", server.as_deref().unwrap_or_default()),
-        };
         let integrity = integrity::describe(Some(&copy.integrity));
-        fields.push(("copy", format!("on {holder}: {integrity}")));
+        fields.push(match (&copy.node, &copy.server) {
+            (Some(node), _) => ("copy", format!("on node {node}: {integrity}")),
+            (None, Some(server)) => ("copy", format!("on server {server}: {integrity}")),
+            (None, None) => ("integrity", integrity),
+        });
     }
     env.out.show(&details, &fields)?;
     for warning in &image.warnings {

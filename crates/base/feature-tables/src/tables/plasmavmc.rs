@@ -95,6 +95,7 @@ pub(super) const TABLE: &[Feature] = &[
             "plasmavmc-agent::DiskHealth",
             "plasmavmc-agent::Greeting.checksums",
             "plasmavmc-agent::LedgerEntry",
+            "plasmavmc-hypervisor::ReportedFailures",
             "plasmavmc-agent::Message.checksums",
             "plasmavmc-agent::Message.checksums.length",
             "plasmavmc-agent::Message.checksums.offset",

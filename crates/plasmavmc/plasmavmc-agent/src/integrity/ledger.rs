@@ -27,6 +27,8 @@ pub(crate) struct LedgerEntry {
     pub(super) checked_at_ms: Option<i64>,
     pub(super) damage: Option<Damage>,
     pub(super) position: Option<ScrubPosition>,
+    /// When a cached image was last repaired.
+    pub(super) repaired_at_ms: Option<i64>,
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -146,7 +148,7 @@ impl Ledger {
         let entry = LedgerEntry {
             checked_at_ms: Some(now_ms()),
             damage: Some(damage),
-            position: None,
+            ..LedgerEntry::default()
         };
         self.update(|entries| drop(entries.insert(copy.to_string(), entry)));
     }
@@ -165,7 +167,20 @@ impl Ledger {
 
     /// Records that a damaged copy has been repaired, and then found intact.
     pub(super) fn record_repair(&self, copy: &CopyId) {
-        self.record_scrub(copy, &self.entry(copy).unwrap_or_default(), None);
+        let entry = LedgerEntry {
+            checked_at_ms: Some(now_ms()),
+            repaired_at_ms: Some(now_ms()),
+            ..LedgerEntry::default()
+        };
+        self.update(|entries| drop(entries.insert(copy.to_string(), entry)));
+    }
+
+    /// A repair changes the disks that rest on the image, and no dirty bitmap records that. An export from before
+    /// the repair may have the damage, so it cannot be the base of an incremental one.
+    pub(crate) fn is_image_repaired_since(&self, sha256: &str, time_ms: i64) -> bool {
+        let entry = self.entry(&CopyId::Image(sha256.to_ascii_lowercase()));
+        let repaired_at_ms = entry.and_then(|entry| entry.repaired_at_ms);
+        repaired_at_ms.is_some_and(|repaired_at_ms| repaired_at_ms >= time_ms)
     }
 
     /// Records a scrub that began when the copy's entry was `before`, unless a newer result has voided it.
@@ -184,10 +199,14 @@ impl Ledger {
         });
     }
 
-    /// Removes the entries of the copies for which `exists` is false.
-    pub(super) fn retain(&self, exists: impl Fn(&CopyId) -> bool) {
+    /// Removes the entries of the copies for which `exists` is false. Unless the list of copies `is_complete`,
+    /// damage is kept, because failing storage hides the very copies that it has damaged.
+    pub(super) fn retain(&self, is_complete: bool, exists: impl Fn(&CopyId) -> bool) {
         self.update(|entries| {
-            entries.retain(|copy, _| CopyId::parse(copy).is_some_and(|copy| exists(&copy)))
+            entries.retain(|copy, entry| {
+                let is_listed = CopyId::parse(copy).is_some_and(|copy| exists(&copy));
+                is_listed || (!is_complete && entry.damage.is_some())
+            });
         });
     }
 
@@ -213,6 +232,32 @@ impl Ledger {
 #[cfg(test)]
 mod guard_tests {
     use super::*;
+
+    #[test]
+    fn damage_is_kept_while_its_storage_cannot_be_listed() {
+        let directory = tempfile::tempdir().unwrap();
+        let ledger = Ledger::open(directory.path());
+        let copy = CopyId::Volume("data".to_owned());
+        ledger.record_damage(&copy, Damage::new("a failed write".to_owned()));
+        for is_complete in [false, true] {
+            ledger.retain(is_complete, |_| false);
+            assert_eq!(ledger.damage(&copy).is_none(), is_complete);
+        }
+    }
+
+    #[test]
+    fn the_repair_of_an_image_outlasts_scrubs_and_restarts() {
+        let directory = tempfile::tempdir().unwrap();
+        let ledger = Ledger::open(directory.path());
+        let copy = CopyId::Image("ab".to_owned());
+        let before_ms = now_ms();
+        assert!(!ledger.is_image_repaired_since("ab", before_ms));
+        ledger.record_repair(&copy);
+        ledger.record_scrub(&copy, &ledger.entry(&copy).unwrap(), None);
+        let ledger = Ledger::open(directory.path());
+        assert!(ledger.is_image_repaired_since("AB", before_ms));
+        assert!(!ledger.is_image_repaired_since("ab", now_ms() + 1));
+    }
 
     #[test]
     fn damage_outlasts_a_restart_and_ends_only_with_a_scrub_that_began_after_it() {

@@ -1,9 +1,9 @@
 //! Lists the copies of this node, and checks the headers and lengths of its disks' files.
 
-use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
+use std::{fs, io};
 
 use hearth_service::clock::next_tick;
 use hearth_service::tasks::chain;
@@ -44,6 +44,7 @@ pub(super) async fn repeat(node: &Arc<Node>, copies: watch::Sender<Vec<StoredCop
 }
 
 fn survey(node: &Node) -> Vec<StoredCopy> {
+    let could_list = can_list_all(node);
     let mut disks = root_disks(node);
     disks.extend(volumes(node));
     for disk in &disks {
@@ -52,8 +53,26 @@ fn survey(node: &Node) -> Vec<StoredCopy> {
     let mut copies = [images(node), replicas(node), disks].concat();
     copies.sort_by(|first, second| first.id.cmp(&second.id));
     let exists = |id: &CopyId| copies.binary_search_by(|copy| copy.id.cmp(id)).is_ok();
-    node.integrity.retain(exists);
+    node.integrity.retain(could_list && can_list_all(node), exists);
     copies
+}
+
+/// Whether every pool is mounted, and every directory of copies can be read.
+fn can_list_all(node: &Node) -> bool {
+    let can_list = |directory: PathBuf| match fs::read_dir(directory) {
+        Ok(mut entries) => entries.all(|entry| entry.is_ok()),
+        Err(error) => error.kind() == io::ErrorKind::NotFound,
+    };
+    let pools = node.volumes.roots().into_iter().map(|root| root.dir);
+    let mut directories = pools
+        .chain(replica::parent_directory(node))
+        .chain([node.images.directory().to_owned()]);
+    node.volumes.are_all_roots_usable() && directories.all(can_list)
+}
+
+/// A file that cannot be examined is still a copy, and may be a damaged one.
+fn may_exist(path: &Path) -> bool {
+    path.try_exists().unwrap_or(true)
 }
 
 /// Records or ends the damage for which a disk counts as missing. Returns whether there is none.
@@ -94,7 +113,7 @@ fn replicas(node: &Node) -> Vec<StoredCopy> {
             id: CopyId::Replica(name),
             path: directory.join(replica::RECORD_FILE),
         })
-        .filter(|copy| copy.path.exists())
+        .filter(|copy| may_exist(&copy.path))
         .collect()
 }
 
@@ -108,7 +127,7 @@ fn root_disks(node: &Node) -> Vec<StoredCopy> {
             let vm = MachineId::try_from(assignment.vm_id.clone()).ok()?;
             let path = node.registry.get(&spec.hypervisor).ok()?.root_file(&vm)?;
             let id = CopyId::Root(assignment.vm_id);
-            path.exists().then_some(StoredCopy { id, path })
+            may_exist(&path).then_some(StoredCopy { id, path })
         })
         .collect()
 }
@@ -123,7 +142,7 @@ fn volumes(node: &Node) -> Vec<StoredCopy> {
     for root in node.volumes.roots() {
         for (name, directory) in children(&root.dir) {
             let path = directory.join(DISK_FILE);
-            let is_complete = path.exists() && !directory.join(INCOMING_MARKER_FILE).exists();
+            let is_complete = may_exist(&path) && !directory.join(INCOMING_MARKER_FILE).exists();
             if is_complete && (root.class == "local" || is_owned(&directory)) {
                 let id = CopyId::Volume(name);
                 copies.push(StoredCopy { id, path });

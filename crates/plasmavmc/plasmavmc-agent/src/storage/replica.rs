@@ -258,7 +258,7 @@ impl<'a> Replica<'a> {
     }
 
     /// Reads the record. Returns `None` if no run has been committed.
-    pub(super) fn read(&self) -> Result<Option<Record>, VolumeError> {
+    fn read(&self) -> Result<Option<Record>, VolumeError> {
         let path = self.root_dir.join(RECORD_FILE);
         let result = fs::read(&path).and_then(|bytes| {
             // The location is empty because the error below names the path.

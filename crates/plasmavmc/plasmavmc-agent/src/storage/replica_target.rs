@@ -54,10 +54,10 @@ pub(super) async fn serve(node: &Node, source: &str, reporter: &Reporter) -> Res
     let mut listener = Listener::open(node, source, reporter.id()).await?;
     let mut scrub_requests = node.storage.replica_scrubs.register(reporter.id());
     loop {
-        if let Err(error) = replica.read() {
-            node.integrity.set_damage(&copy, Some(Damage::new(chain(&error))));
-        }
-        let last = replica.recover().await?;
+        // A failover begins with the same step, so a replica is of no use while that fails.
+        let last = replica.recover().await.inspect_err(|error| {
+            node.integrity.set_damage(&copy, Some(Damage::new(chain(error))));
+        })?;
         let damage = last.as_ref().and_then(|last| find_damage(&replica, last));
         node.integrity.set_damage(&copy, damage.map(Damage::new));
         // A replica that cannot be opened counts as none.

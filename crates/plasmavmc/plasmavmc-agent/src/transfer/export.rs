@@ -4,10 +4,11 @@
 //! the lease's *grant* describes them.
 
 use plasmavmc_client::agent::transfer_item::Kind;
-use plasmavmc_client::agent::{TransferFrame, TransferItem, TransferReady, TransferRequest};
+use plasmavmc_client::agent::{TransferFrame, TransferItem, TransferReady, TransferRequest, VmSpec};
 use plasmavmc_hypervisor::export::{CHUNK_BYTES, Checkpoint, CheckpointOwner, DiskReader};
 use plasmavmc_hypervisor::kvm::state_files;
 use tonic::Streaming;
+use uuid::Uuid;
 
 use super::disks::{Disk, item_volume};
 use super::encoder::Encoder;
@@ -67,6 +68,18 @@ pub(super) async fn serve(
     }
 }
 
+/// Whether the VM's bitmaps have all changes since the checkpoint `name`. A server names a checkpoint with a
+/// UUID that contains its time.
+fn is_usable_base(node: &Node, spec: &VmSpec, name: &str) -> bool {
+    let timestamp = Uuid::try_parse(name).ok().and_then(|id| id.get_timestamp());
+    let (seconds, nanoseconds) = timestamp.map_or((0, 0), |timestamp| timestamp.to_unix());
+    let taken_at_ms = seconds.cast_signed() * 1000 + i64::from(nanoseconds / 1_000_000);
+    let image = spec.image.as_ref();
+    let is_repaired =
+        image.is_some_and(|image| node.integrity.is_image_repaired_since(&image.sha256, taken_at_ms));
+    !name.is_empty() && !is_repaired
+}
+
 async fn export_vm(
     node: &Node,
     request: &TransferRequest,
@@ -90,11 +103,7 @@ async fn export_vm(
         granularity_bytes: CHUNK_BYTES,
         series: requested.series,
         name: requested.name,
-        since: if requested.since.is_empty() {
-            None
-        } else {
-            Some(requested.since)
-        },
+        since: Some(requested.since).filter(|since| is_usable_base(node, &grant.spec, since)),
     });
 
     // A stopped VM's disks are read directly.

@@ -114,8 +114,9 @@ async fn wait_for_low_space(node: &Node, directories: Vec<PathBuf>) -> TransferE
         for directory in &directories {
             if !crate::trash::ensure_free_space(node, directory, MIN_FREE_BYTES).await {
                 return TransferError::Refused(format!(
-                    "the node's disk has less than {} MiB free; free some space there",
-                    MIN_FREE_BYTES >> 20
+                    "the node's disk has less than {} MiB free in `{}`; free some space there",
+                    MIN_FREE_BYTES >> 20,
+                    directory.display()
                 ));
             }
         }

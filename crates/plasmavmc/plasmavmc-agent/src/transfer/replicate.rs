@@ -370,6 +370,14 @@ impl RunSender<'_> {
         if !self.job.disks.iter().all(is_in_last_run) {
             return None;
         }
+        if let Some(image) = &self.lease.grant.spec.image
+            && self
+                .node
+                .integrity
+                .is_image_repaired_since(&image.sha256, last.taken_at_ms)
+        {
+            return None;
+        }
         Some(last.checkpoint.clone())
     }
 

@@ -13,6 +13,7 @@ use plasmavmc_client::agent::transfer_item::Kind;
 use plasmavmc_client::agent::{Assignment, Power, TransferItem, TransferRequest, VmSpec, Volume};
 use plasmavmc_hypervisor::DiskId;
 use plasmavmc_hypervisor::export::ExportDisk;
+use plasmavmc_hypervisor::space;
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
@@ -308,8 +309,8 @@ impl VmTask {
                 scratch_dir: vm_dir.to_owned(),
             });
         };
-        // An RBD image has no file system to hold the scratch file. A volume whose directory has vanished or
-        // refuses writes must still be exportable, because that may be the last chance to save its data.
+        // An RBD image has no file system to hold the scratch file. A volume whose directory has vanished, is nearly
+        // full or refuses writes must still be exportable, because that may be the last chance to save its data.
         let file = self
             .node
             .volumes
@@ -317,7 +318,11 @@ impl VmTask {
             .ok()
             .filter(|disk| disk.rbd.is_none());
         let volume_dir = file.as_ref().and_then(|disk| disk.path.parent());
-        let writable_dir = volume_dir.filter(|dir| tempfile::tempfile_in(dir).is_ok());
+        let has_room = |dir: &Path| {
+            let free_bytes = space::free_bytes(dir);
+            free_bytes >= Some(2 * space::RESERVE_BYTES) || free_bytes >= space::free_bytes(vm_dir)
+        };
+        let writable_dir = volume_dir.filter(|dir| has_room(dir) && tempfile::tempfile_in(dir).is_ok());
         Ok(ExportDisk {
             volume: Some(DiskId::try_from(volume.volume_id.clone())?),
             scratch_dir: writable_dir.unwrap_or(vm_dir).to_owned(),

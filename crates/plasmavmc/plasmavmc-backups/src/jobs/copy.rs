@@ -45,6 +45,10 @@ pub(super) async fn run(
     match synced.await {
         Ok(summary) => Ok(Some(summary)),
         Err(mut error) => {
+            // The next run makes up for this copy. Retries would delay the backups of the run's other VMs.
+            if matches!(error.kind, ErrorKind::Unavailable | ErrorKind::DeadlineExceeded) {
+                error.kind = ErrorKind::FailedPrecondition;
+            }
             error.message = format!(
                 "the backup was taken, but copying to `{target}` failed: {}",
                 error.message

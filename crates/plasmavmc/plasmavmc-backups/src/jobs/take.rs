@@ -54,7 +54,10 @@ pub(super) async fn run(job: &Job, task: &BackupTask) -> Result<String, ApiError
     );
     if let Some(schedule) = job.schedule(task).await? {
         if schedule.value.verify {
-            verify::check(job, &repository, &backup).await?;
+            let is_verified = metadata.verification.is_some() && !metadata.is_corrupt();
+            if !is_verified {
+                verify::check(job, &repository, &backup).await?;
+            }
             result += ", verified";
         }
         // The copy comes first, because its base may expire now. Its failure does not stop the retention, or

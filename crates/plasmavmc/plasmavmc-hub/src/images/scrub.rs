@@ -16,6 +16,9 @@ use plasmavmc_scrub::{has_sha256, is_due};
 use tokio::task::spawn_blocking;
 
 use super::ImageFiles;
+use crate::lock;
+
+const MISMATCH: &str = "the file does not match its SHA-256";
 
 impl ImageFiles {
     /// Returns where a damaged file is kept until the image is repaired or deleted.
@@ -25,19 +28,22 @@ impl ImageFiles {
 
     /// Returns the result of a file's last check, or `None` if this server has never had the file.
     pub(crate) fn last_check(&self, sha256: &str) -> Option<CopyCheck> {
-        let (checked_at_s, damage) = match self.path(sha256).metadata() {
+        let stored = self.path(sha256).metadata();
+        let is_set_aside = stored.is_err();
+        let (checked_at_s, damage) = match stored {
+            Ok(damaged) if lock(&self.damaged_in_place).contains(sha256) => (damaged.mtime(), MISMATCH),
             Ok(intact) => (intact.mtime(), ""),
             // The rename that set the file aside has updated its `ctime`.
             Err(_) => {
                 let damaged = self.damaged_path(sha256).metadata().ok()?;
-                (damaged.ctime(), "the file does not match its SHA-256")
+                (damaged.ctime(), MISMATCH)
             }
         };
         Some(CopyCheck {
             copy: CopyId::Image(sha256.to_owned()).to_string(),
             checked_at_ms: checked_at_s.saturating_mul(1000),
             damage: damage.to_owned(),
-            counts_as_missing: !damage.is_empty(),
+            counts_as_missing: is_set_aside,
         })
     }
 
@@ -59,7 +65,7 @@ impl ImageFiles {
         // An import may have replaced the file meanwhile, or a deletion removed it.
         let _no_change = self.change_lock.lock().await;
         let damaged_path = self.damaged_path(sha256);
-        spawn_blocking(move || {
+        let outcome = spawn_blocking(move || {
             let is_same_file = path
                 .metadata()
                 .is_ok_and(|current| current.ino() == metadata.ino());
@@ -73,6 +79,13 @@ impl ImageFiles {
             }
             Ok(!is_intact)
         })
-        .await?
+        .await?;
+        let mut damaged_in_place = lock(&self.damaged_in_place);
+        if !is_intact && outcome.is_err() {
+            damaged_in_place.insert(sha256.to_owned());
+        } else {
+            damaged_in_place.remove(sha256);
+        }
+        outcome
     }
 }

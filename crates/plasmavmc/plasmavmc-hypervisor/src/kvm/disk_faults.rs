@@ -6,6 +6,7 @@
 
 use std::collections::BTreeMap;
 
+use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use super::layers::counter;
@@ -13,6 +14,7 @@ use super::machine::KvmMachine;
 use super::names::ROOT;
 use super::qmp::BlockEvents;
 use super::volumes::parse_node_name;
+use crate::files::write_durably;
 use crate::{DiskFault, DiskId, HypervisorError};
 
 const FAILURE_COUNTERS: [&str; 3] = [
@@ -24,7 +26,35 @@ const FAILURE_COUNTERS: [&str; 3] = [
 /// By volume. `None` is the root disk.
 type FailureCounts = BTreeMap<Option<DiskId>, u64>;
 
+const REPORTED_FILE: &str = "reported-failures.json";
+
+/// QEMU's counters never fall, so a restarted agent must know which failures have been reported.
+#[derive(Serialize, Deserialize)]
+struct ReportedFailures {
+    /// Identifies the QEMU process.
+    started_at_unix_ms: i64,
+    counts: Vec<(Option<DiskId>, u64)>,
+}
+
 impl KvmMachine {
+    fn read_reported_counts(&self) -> FailureCounts {
+        let bytes = std::fs::read(self.dir().join(REPORTED_FILE)).unwrap_or_default();
+        match serde_json::from_slice::<ReportedFailures>(&bytes) {
+            Ok(reported) if reported.started_at_unix_ms == self.info.started_at_unix_ms => {
+                reported.counts.into_iter().collect()
+            }
+            _ => FailureCounts::new(),
+        }
+    }
+
+    fn write_reported_counts(&self, counts: &FailureCounts) -> std::io::Result<()> {
+        let reported = ReportedFailures {
+            started_at_unix_ms: self.info.started_at_unix_ms,
+            counts: counts.clone().into_iter().collect(),
+        };
+        write_durably(self.dir(), REPORTED_FILE, &serde_json::to_vec(&reported)?)
+    }
+
     pub(super) async fn new_disk_faults(&mut self) -> Result<Vec<DiskFault>, HypervisorError> {
         let events = self.take_block_events();
         // The first call reports what has failed while no agent was connected.
@@ -32,9 +62,16 @@ impl KvmMachine {
             return Ok(Vec::new());
         }
         // If the query fails, the next call counts as the first.
-        let mut counts = self.failure_counts.take().unwrap_or_default();
+        let mut counts = self
+            .failure_counts
+            .take()
+            .unwrap_or_else(|| self.read_reported_counts());
         let devices = self.qmp_command("query-blockstats", json!({})).await?;
         let faults = find_faults(&devices, &events, &mut counts);
+        if !faults.is_empty() {
+            // On a failing disk this fails too, and a restarted agent then reports the failures again.
+            let _ = self.write_reported_counts(&counts);
+        }
         self.failure_counts = Some(counts);
         Ok(faults)
     }

@@ -56,7 +56,7 @@ pub(super) struct KvmMachine {
     dir: PathBuf,
     intent: Intent,
     process: ProcessIdentity,
-    info: MachineInfo,
+    pub(super) info: MachineInfo,
     /// The machine type and CPU properties that the running QEMU reports. `None` for a microvm.
     platform: Option<RunningPlatform>,
     qmp: Qmp,

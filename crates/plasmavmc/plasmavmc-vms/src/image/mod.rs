@@ -19,8 +19,8 @@ pub(crate) mod usable;
 
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::{Name, ProjectId};
-use iam_client::OpContext;
 use iam_client::projects::ResourceKind;
+use iam_client::{OpContext, ResourceRef};
 use plasmavmc_client::images::{ImageDetails, ImageName, ImageSource, ProjectImage, ProjectImageList};
 use plasmavmc_client::types::{Image, ImageList};
 use plasmavmc_hub::image_replication::delete_unreferenced_image_file;
@@ -159,6 +159,14 @@ pub async fn get_in_project(
         .ok_or_else(|| image_not_found(name))?;
     let mut details = ImageDetails::from(project_image(&image.value));
     details.copies = wire::integrity::image_copies(scope.store, &image.value.sha256).await?;
+    // The nodes that cache a public image show where other projects' VMs run.
+    let may_see_nodes = app
+        .authorizer()
+        .check(ctx.actor(), "vmc.node.list", &ResourceRef::Root)
+        .is_ok();
+    if !may_see_nodes {
+        details.copies = wire::integrity::worst_copy(&details.copies).into_iter().collect();
+    }
     Ok(details)
 }
 
@@ -350,16 +358,16 @@ async fn choose_disposal(
     if !store.images_needed_by_trash().await?.contains(&image.id) {
         return Ok(Disposal::Remove);
     }
-    if matches!(deletion, Deletion::Deferred) {
-        let error = precondition(format!("the trash needs image `{name}`"));
-        return Ok(Disposal::Refuse(error));
-    }
-    if !may_hold_for_trash(app, store, image).await? {
+    if !may_hold_for_trash(app, store, image, deletion).await? {
         tracing::warn!(
             image = name,
             "deleting an image that the trash needs; too many are held already"
         );
         return Ok(Disposal::Remove);
+    }
+    if matches!(deletion, Deletion::Deferred) {
+        let error = precondition(format!("the trash needs image `{name}`"));
+        return Ok(Disposal::Refuse(error));
     }
     // No VM is created from the image any more, so an appliance's data disks may be deleted next.
     retired.defaults.data_disks.clear();
@@ -368,7 +376,15 @@ async fn choose_disposal(
 
 /// Whether the owner's other held images are within its quota for images. Held images do not count against
 /// that quota, so without this bound one project could fill the servers' disks with them.
-async fn may_hold_for_trash(app: &App, store: &Store, image: &ImageRecord) -> Result<bool, ApiError> {
+///
+/// An image that is already retired stays up to twice the quota, which the requested deletions alone never
+/// exceed. Only images that were retired while in use can.
+async fn may_hold_for_trash(
+    app: &App,
+    store: &Store,
+    image: &ImageRecord,
+    deletion: Deletion,
+) -> Result<bool, ApiError> {
     let Some(project) = image.project else {
         return Ok(true);
     };
@@ -377,7 +393,11 @@ async fn may_hold_for_trash(app: &App, store: &Store, image: &ImageRecord) -> Re
     let mut limits = store.limits(project).await?;
     limits.set_fallback(ResourceKind::ImageBytes, app.config().max_project_image_bytes);
     let limit = limits.get(ResourceKind::ImageBytes);
-    Ok(limit.is_none_or(|limit| images.held_bytes() <= limit))
+    let quotas = match deletion {
+        Deletion::Requested { .. } => 1,
+        Deletion::Deferred => 2,
+    };
+    Ok(limit.is_none_or(|limit| images.held_bytes() <= limit.saturating_mul(quotas)))
 }
 
 /// Replaces `image` with `retired` under a new name, which frees the old one, and marks it for deletion by
@@ -422,8 +442,8 @@ pub async fn delete_retired(app: &App, prefix: &str) -> Result<(), ApiError> {
     if markers.is_empty() {
         return Ok(());
     }
-    let mut used = store.images_used_by_vms().await?;
-    used.extend(store.images_needed_by_trash().await?);
+    let used = store.images_used_by_vms().await?;
+    let needed_by_trash = store.images_needed_by_trash().await?;
     for marker in markers {
         let project = marker.value.project;
         let name = marker.value.name.as_str();
@@ -433,6 +453,11 @@ pub async fn delete_retired(app: &App, prefix: &str) -> Result<(), ApiError> {
             .filter(|image| image.value.created_at_ms == marker.value.created_at_ms);
         if let Some(image) = retired {
             if used.contains(&image.value.id) {
+                continue;
+            }
+            if needed_by_trash.contains(&image.value.id)
+                && may_hold_for_trash(app, store, &image.value, Deletion::Deferred).await?
+            {
                 continue;
             }
             let no_key = IdempotencyKey(None);

@@ -1,6 +1,6 @@
 //! Reads the integrity of disks, replicas and image copies for API responses.
 
-use plasmavmc_client::integrity::{CopyId, ImageCopy, Integrity};
+use plasmavmc_client::integrity::{CopyId, ImageCopy, Integrity, IntegrityState};
 use plasmavmc_core::StorageClass;
 use plasmavmc_store::copy_checks::{CheckRecord, CopyHolder};
 use plasmavmc_store::records::{Replication, VmRecord, VolumeRecord};
@@ -59,4 +59,13 @@ pub(crate) async fn image_copies(store: &Store, sha256: &str) -> Result<Vec<Imag
         }
     }
     Ok(copies)
+}
+
+/// Returns a damaged copy, or else the one with the oldest check, without saying where it is.
+pub(crate) fn worst_copy(copies: &[ImageCopy]) -> Option<ImageCopy> {
+    let results = copies.iter().map(|copy| &copy.integrity);
+    let worst = results.min_by_key(|result| (result.state != IntegrityState::Damaged, &result.checked_at))?;
+    let mut copy = ImageCopy::default();
+    copy.integrity = worst.clone();
+    Some(copy)
 }

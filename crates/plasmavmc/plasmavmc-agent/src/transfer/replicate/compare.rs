@@ -94,6 +94,11 @@ impl ReplicatedDisk {
         let Some((run, slice)) = self.query_checksums(node, offset, verify).await? else {
             return Ok(Comparison::Complete);
         };
+        // That run may have copied the image's damage, and the replica is then the one that is wrong.
+        let base_image = self.base_image();
+        if base_image.is_some_and(|sha256| node.integrity.is_image_repaired_since(&sha256, run.taken_at_ms)) {
+            return Ok(Comparison::Complete);
+        }
         let mut lease = self.lease(node).await?;
         let was_running = lease.grant.running;
         let compared = until_revoked(&lease, self.read_slice(node, &lease, &run, &slice)).await?;
@@ -112,7 +117,7 @@ impl ReplicatedDisk {
             // between the two only makes more blocks dirty.
             drop(lease);
             lease = self.lease(node).await?;
-            let Some(mut changes) = self.export_changes(&lease, &run).await? else {
+            let Some(mut changes) = until_revoked(&lease, self.export_changes(&lease, &run)).await? else {
                 return Ok(Comparison::Complete);
             };
             damaged_offset = until_revoked(&lease, first_unchanged(&mut changes, &mismatches)).await?;
@@ -123,11 +128,8 @@ impl ReplicatedDisk {
 
         // The checksum may be what is damaged. The replica's node then records that, and sends no checksums.
         let verify = true;
-        if self
-            .query_checksums(node, damaged_offset, verify)
-            .await?
-            .is_none()
-        {
+        let verified = until_revoked(&lease, self.query_checksums(node, damaged_offset, verify)).await?;
+        if verified.is_none() {
             return Ok(Comparison::Complete);
         }
         // While the lease lasts, no restore or rollback can have replaced the file.
@@ -232,6 +234,7 @@ impl ReplicatedDisk {
     }
 }
 
+/// Every wait of a lease's holder must use this, because the VM's task waits for a revoked lease to be dropped.
 async fn until_revoked<T>(
     lease: &Lease,
     work: impl Future<Output = Result<T, TransferError>>,

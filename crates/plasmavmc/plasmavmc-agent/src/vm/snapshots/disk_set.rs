@@ -19,6 +19,7 @@ use crate::error::VmError;
 use crate::firmware_state;
 use crate::node::Node;
 use crate::vm::VmTask;
+use crate::volumes::marks::{Mark, mark_after_rollback};
 use crate::volumes::{VolumeClaim, check_layers};
 
 /// File that holds the id of the last completed rollback or clone.
@@ -262,7 +263,13 @@ impl DiskSet {
     pub(super) async fn roll_back(&self, capture: &Capture, node: &Node) -> Result<(), VmError> {
         for (disk, layer) in self.disks.iter().zip(&capture.layers) {
             match (disk, layer) {
-                (Storage::File(file), Some(layer)) => file.roll_back(layer).await?,
+                (Storage::File(file), Some(layer)) => {
+                    let former_mark = Mark::find(&file.active);
+                    file.roll_back(layer).await?;
+                    let top = file.active.clone();
+                    let marked = crate::trash::blocking(move || mark_after_rollback(&top, former_mark)).await;
+                    marked.map_err(io_error("check", &file.active))?;
+                }
                 (Storage::Rbd(image, volume), _) => {
                     // Lock out all Ceph clients that may still write to the image.
                     if let Some(ceph) = node.volumes.ceph_for(&volume.class)? {
