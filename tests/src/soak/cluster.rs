@@ -130,6 +130,13 @@ impl<'a> Cluster<'a> {
         self.machines.get(other.unwrap_or(number))
     }
 
+    /// Returns a member without which the control plane keeps its quorum.
+    pub(super) fn dispensable_member(&self) -> Option<usize> {
+        let servers = self.control_plane();
+        let mut members = self.members().into_iter();
+        members.rfind(|number| servers.len() >= 3 || !servers.contains(number))
+    }
+
     pub(super) fn number_of(&self, node: &str) -> Result<usize> {
         let number = self
             .members()
@@ -226,7 +233,7 @@ impl<'a> Cluster<'a> {
     }
 
     /// Waits until every server reports every member as ready.
-    fn wait_for_nodes(&self) -> Result<()> {
+    pub(super) fn wait_for_nodes(&self) -> Result<()> {
         poll(TIMEOUT_S, || {
             for server in self.control_plane() {
                 let nodes = self

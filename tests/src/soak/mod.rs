@@ -7,13 +7,14 @@
 //!
 //! ```text
 //!  pairs, random ──script──> runner ──steps──> project ──> group ──requests──> the API
-//!                              └──> events                   └──> check: model == API, guest, files, DNS
+//!                              └──> events, damage           └──> check: model == API, guest, files, DNS
 //! ```
 
 mod action;
 mod api;
 mod check;
 mod cluster;
+mod damage;
 mod disk;
 mod events;
 mod export;
@@ -132,6 +133,8 @@ fn pairs_script(selection: &pairs::Selection) -> Result<Vec<Line>> {
         Line::Event(Event::JoinCompute, 2),
         Line::Event(Event::JoinCompute, 3),
     ];
+    // The damage comes first, because it would have to wait for all lanes and keep their VMs.
+    script.extend(selection.damage().into_iter().map(Line::Damage));
     let batches = selection.batches();
     ensure!(
         !batches.is_empty(),

@@ -11,7 +11,7 @@ use clap::ValueEnum;
 use super::action::Action;
 use super::model::{Model, NEWEST, Power, Storage};
 use super::project::Project;
-use super::script::{Item, Pair, Step};
+use super::script::{Damage, Item, Pair, Step};
 
 /// Maximum number of pairs that share one VM. A larger batch would save little time and would lengthen the
 /// script of a failure.
@@ -64,6 +64,17 @@ fn parse_shard(text: &str) -> Result<Shard> {
 }
 
 impl Selection {
+    /// Returns this shard's share of the damage. A run of only some actions, or of only overlapping pairs, has none.
+    pub(super) fn damage(&self) -> Vec<Damage> {
+        if !self.first.is_empty() || !self.second.is_empty() || self.overlap == Some(true) {
+            return vec![];
+        }
+        Damage::all()
+            .skip(self.shard.index - 1)
+            .step_by(self.shard.count)
+            .collect()
+    }
+
     /// Returns the selected pairs of this shard, in batches. Apart from the filters, a pair is omitted only
     /// if its first action is impossible in its power state, or if it would cancel an action that has ended.
     pub(super) fn batches(&self) -> Vec<Vec<Pair>> {

@@ -101,7 +101,7 @@ impl<'a> Project<'a> {
     }
 
     /// Creates the security groups, a network, and a running VM with one attached volume.
-    fn create(&mut self, storage: Storage) -> Result<()> {
+    pub(super) fn create(&mut self, storage: Storage) -> Result<()> {
         // Servers learn of a new project asynchronously, through a watch.
         poll(TIMEOUT_S, || self.api.get("quota"))?;
         // `closed` allows only the guest's control port, and `open` also its service port.

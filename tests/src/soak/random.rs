@@ -10,7 +10,7 @@ use rand_chacha::ChaCha8Rng;
 
 use super::action::Action;
 use super::model::{Model, NEWEST, Power, Storage};
-use super::script::{Event, Item, Line, Step};
+use super::script::{CopyKind, Damage, Event, Fault, Item, Line, Step};
 
 const LANES: [(&str, Storage); 4] = [
     ("a", Storage::Mixed),
@@ -37,11 +37,12 @@ const RECOVERY_WEIGHT: usize = 6;
 enum Disruption {
     /// An event, and the number of its machine.
     Event(Event, usize),
+    Damage(Damage),
     CrashDuringRequest,
 }
 
 /// Generates a script that starts by growing the cluster to three machines. With `has_disruptions`, the
-/// cluster then suffers each fault, shrinks to one machine and grows again.
+/// cluster then suffers each fault and damage to each kind of copy, shrinks to one machine and grows again.
 pub(super) fn script(seed: u64, has_disruptions: bool) -> Vec<Line> {
     let mut generator = Generator {
         rng: ChaCha8Rng::seed_from_u64(seed),
@@ -73,6 +74,7 @@ pub(super) fn script(seed: u64, has_disruptions: bool) -> Vec<Line> {
         }
         match disruption {
             Disruption::Event(event, machine) => script.push(Line::Event(event, machine)),
+            Disruption::Damage(damage) => script.push(Line::Damage(damage)),
             Disruption::CrashDuringRequest => {
                 let (name, _) = LANES[crash_lane];
                 let step = generator.crash(&mut models[crash_lane]);
@@ -120,6 +122,11 @@ impl Generator {
         for fault in machine_faults.into_iter().chain(Event::HOST_NETWORK_FAULTS) {
             let machine = self.rng.random_range(1..=3);
             episodes.push(vec![Disruption::Event(fault, machine)]);
+        }
+        for &copy in CopyKind::value_variants() {
+            let faults = Fault::value_variants();
+            let fault = faults[self.rng.random_range(0..faults.len())];
+            episodes.push(vec![Disruption::Damage(Damage { fault, copy })]);
         }
         episodes.shuffle(&mut self.rng);
         episodes.concat()

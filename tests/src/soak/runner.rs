@@ -23,6 +23,8 @@ pub(super) struct Runner<'a> {
     pub(super) records: Records,
     /// The guests for host network faults. Set only between two consecutive such events on one machine.
     pub(super) host_fault_fixture: Option<HostFaultFixture<'a>>,
+    /// Set only between two consecutive lines that damage a copy.
+    pub(super) is_scrubbing: bool,
     workers: usize,
 }
 
@@ -49,6 +51,7 @@ impl<'a> Runner<'a> {
             projects: BTreeMap::new(),
             records,
             host_fault_fixture: None,
+            is_scrubbing: false,
             workers,
         })
     }
@@ -82,6 +85,12 @@ impl<'a> Runner<'a> {
                     let project = None;
                     self.cluster.journal.record(project, line.clone());
                     self.run_event(*event, *machine, script.get(index + 1))?;
+                }
+                Line::Damage(damage) => {
+                    self.run_lanes(std::mem::take(&mut queued_steps), AfterSteps::KeepProject);
+                    let project = None;
+                    self.cluster.journal.record(project, line.clone());
+                    self.run_damage(*damage, script.get(index + 1))?;
                 }
             }
         }

@@ -14,6 +14,8 @@ use super::model::{NEWEST, Power, Storage};
 pub(super) enum Line {
     /// A cluster event and its machine, such as `power-cut 2`.
     Event(Event, usize),
+    /// A fault and the kind of copy that it hits, such as `flip replica`.
+    Damage(Damage),
     /// A lane's name and its step, such as `a: backup & delete`.
     Lane(String, Step),
 }
@@ -101,6 +103,43 @@ impl Event {
     }
 }
 
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+pub(super) enum Fault {
+    /// One bit changes.
+    Flip,
+    /// The file loses its end.
+    Truncate,
+    /// The copy's storage refuses writes. Except in a disk, a bit flips too, which cannot be repaired meanwhile.
+    FailPool,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+pub(super) enum CopyKind {
+    BackupChunk,
+    ServerImage,
+    CachedImage,
+    Replica,
+    Disk,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct Damage {
+    pub(super) fault: Fault,
+    pub(super) copy: CopyKind,
+}
+
+impl Damage {
+    /// Returns every fault for every kind of copy.
+    pub(super) fn all() -> impl Iterator<Item = Damage> {
+        let of_copy = |&copy| {
+            Fault::value_variants()
+                .iter()
+                .map(move |&fault| Damage { fault, copy })
+        };
+        CopyKind::value_variants().iter().flat_map(of_copy)
+    }
+}
+
 impl From<Action> for Step {
     fn from(action: Action) -> Step {
         Step::Group(vec![Item::Request(action, NEWEST)])
@@ -155,6 +194,12 @@ impl FromStr for Line {
         if let Some((lane, step)) = line.split_once(':') {
             return Ok(Line::Lane(lane.to_owned(), parse_step(step)?));
         }
+        if let Some((fault, copy)) = line.split_once(' ')
+            && let Ok(fault) = parse_name(fault)
+        {
+            let copy = parse_name(copy.trim())?;
+            return Ok(Line::Damage(Damage { fault, copy }));
+        }
         let (event, machine) = parse_word_and_number(line)?;
         if !(1..=3).contains(&machine) {
             bail!("an event needs a machine from 1 to 3");
@@ -193,6 +238,7 @@ impl Display for Line {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Line::Event(event, machine) => write!(f, "{} {machine}", name(event)),
+            Line::Damage(damage) => write!(f, "{} {}", name(&damage.fault), name(&damage.copy)),
             Line::Lane(lane, step) => write!(f, "{lane}: {step}"),
         }
     }
@@ -231,9 +277,10 @@ mod tests {
     #[test]
     fn parsing_and_printing_round_trips() {
         let script = "join-compute 2\na: create shared\na: write 7\nb: rollback 1 & sleep 20 & force-stop & crash\n\
-            a: switch\na: prune\nb: pair paused backup & delete\nb: pair stopped grow then clone\n";
+            a: switch\na: prune\nb: pair paused backup & delete\nb: pair stopped grow then clone\n\
+            fail-pool cached-image\n";
         assert_eq!(super::print(&super::parse(script).unwrap()), script);
-        for invalid in ["reboot 4", "a: fly", "a: start &"] {
+        for invalid in ["reboot 4", "a: fly", "a: start &", "flip 2"] {
             assert!(super::parse(invalid).is_err(), "{invalid}");
         }
     }
