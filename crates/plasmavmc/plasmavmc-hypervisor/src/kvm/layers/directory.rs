@@ -20,9 +20,9 @@ use super::header::{Backing, Header};
 use super::pin::SNAPSHOTS;
 use super::plan::{Direction, MergeMode};
 use super::tree::FrozenLayer;
-use super::{Chain, LayerName, MAX_DEPTH, Step, Tree, alias};
+use super::{Chain, LayerName, MAX_DEPTH, Step, Tree, alias, base_image};
 use crate::files::{remove_file, rename_into_place};
-use crate::kvm::disk::{ensure_overlay, qemu_img, qemu_img_until};
+use crate::kvm::disk::{ensure_overlay, inspect, qemu_img, qemu_img_until};
 use crate::kvm::volume_file;
 use crate::{DiskId, DiskSpec, HypervisorError, ImageFormat};
 
@@ -342,9 +342,13 @@ impl LayeredDisk {
         let mut paths = self.frozen_paths()?;
         paths.push(self.active.clone());
         for path in paths {
-            if matches!(Header::read(&path)?.backing, Backing::Image { .. }) {
-                let args = rebase_args(&path, &Backing::None, &["-t", "writeback"]);
-                qemu_img(&args, MERGE_TIMEOUT).await?;
+            let header = Header::read(&path)?;
+            if let Backing::Image { path: image, format } = &header.backing {
+                let length = inspect(image, *format).await?.min(header.size_bytes);
+                base_image::copy_into(&path, length, MERGE_TIMEOUT).await?;
+                flush_file(&path).await?;
+                let args = rebase_args(&path, &Backing::None, &["-u", "-t", "writeback"]);
+                qemu_img(&args, HEADER_TIMEOUT).await?;
                 flush_file(&path).await?;
             }
         }

@@ -19,6 +19,7 @@
 
 mod active_commit;
 mod alias;
+mod base_image;
 mod chain;
 mod clusters;
 mod directory;
