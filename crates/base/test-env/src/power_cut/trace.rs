@@ -90,6 +90,8 @@ struct Line<'a> {
 
 impl<'a> Line<'a> {
     fn parse(text: &'a str, work_dir: &'a Path) -> Option<Self> {
+        // For a thread that is killed on entering a call, strace prints only `PID ???(`, without a line break.
+        let text = text.rsplit("???(").next()?;
         let (_pid, text) = text.split_once(' ')?;
         let (name, text) = text.trim_start().split_once('(')?;
         let (arguments, result) = text.rsplit_once(" = ")?;
