@@ -450,7 +450,11 @@ fn destroy(platform: &Platform, tofu: &Tofu<'_>) -> Result<()> {
 
     wait_until_resources_are_unlisted(platform)?;
     wait::until_ok("only the trash of its VMs and volumes is left", 30, || {
-        let remaining = project_keys(project_id)?;
+        // The trash holds the image of its VMs, which has a record, a name and a deletion marker.
+        let (image_keys, remaining): (Vec<_>, Vec<_>) = project_keys(project_id)?
+            .into_iter()
+            .partition(|key| key.contains("/image"));
+        ensure!(image_keys.len() == 3, "{image_keys:#?}");
         let is_trash = |key: &String| key.starts_with("/plasmavmc/v1/trash/");
         // Each of these resources leaves one key in the trash.
         let trashed = ["vm.web", "vm.spare", "volume.data"];

@@ -343,6 +343,7 @@ impl Cluster {
         let excluded = [
             "/images/",
             "/imagenames/",
+            "/copychecks/image/",
             "/sessions/",
             "/servers/",
             "/leader",

@@ -131,8 +131,9 @@ async fn only_an_unused_image_can_be_deleted_and_its_file_is_removed() {
         .create_vm(&project, &second, None)
         .await
         .expect("a refused deletion leaves the image usable");
+    // VMs in the trash would hold the image.
     for vm in ["web", "db"] {
-        client.delete_vm(&project, &name(vm)).await.unwrap();
+        client.purge_vm(&project, &name(vm)).await.unwrap();
         wait_until_deleted(&client, &project, vm).await;
     }
 
