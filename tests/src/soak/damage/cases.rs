@@ -55,6 +55,16 @@ impl<'a> Case<'a> {
         for action in [Action::Replicate, Action::RunReplication, Action::Backup] {
             case.act(action, NEWEST)?;
         }
+        // The guest has written during those actions. After this run, the replica equals the model.
+        case.request("vms/vm/replication/run", &Value::Null)?;
+        poll(TIMEOUT_S, || {
+            let replication = case.project.api.get("vms/vm/replication")?;
+            ensure!(
+                replication["ready"] == true && replication["pending"] != true,
+                "{replication}"
+            );
+            case.check_replica()
+        })?;
         Ok(case)
     }
 

@@ -131,7 +131,8 @@ async fn export_vm(
             contents.claimed_disks.push(disk);
         }
         contents.state = read_state()?;
-        return contents.send(node, sender).await;
+        contents.send(node, sender).await?;
+        return lease.complete().await;
     }
 
     // A running guest is frozen only while the export's point in time is fixed.

@@ -477,9 +477,7 @@ impl RunSender<'_> {
             }
         }
         self.node.fail_points.reach("agent.replica.sent").await;
-        if is_live {
-            self.lease.complete().await?;
-        }
+        self.lease.complete().await?;
         for (name, bytes) in state {
             let header = Message::StateFile {
                 name: name.to_owned(),

@@ -167,7 +167,7 @@ impl VmTask {
     /// Handles a transfer's request. If the transfer is no longer waiting for the reply, the grant is
     /// dropped, and the next step ends the lease.
     pub(super) async fn handle_lease(&mut self, command: LeaseCommand) {
-        // `Start` and `Complete` need a running guest, a lease, and a transfer that still waits for the
+        // `Start` and `Complete` need a lease, its guest if it has one, and a transfer that still waits for the
         // reply. Otherwise the reply channel is dropped, which cancels the transfer.
         let guest_export = self.machine.as_mut().and_then(|machine| machine.export());
         let holder = self.disk_lease.holder.as_ref();
@@ -190,15 +190,29 @@ impl VmTask {
                 drop(done.send(readers.map_err(Into::into)));
             }
             LeaseCommand::Complete { done } => {
-                let Some(export) = guest_export else { return };
-                if holder.is_none() || done.is_closed() {
+                let has_lost_guest = holder.is_some_and(|holder| holder.running) && guest_export.is_none();
+                if holder.is_none() || has_lost_guest || done.is_closed() {
                     return;
                 }
-                let is_complete = true;
-                let result = export.finish(is_complete).await;
-                drop(done.send(result.map_err(Into::into)));
+                drop(done.send(self.complete_export().await));
             }
         }
+    }
+
+    /// Ends an export whose disks have been read to their end. Fails if what was read is not valid.
+    async fn complete_export(&mut self) -> Result<(), TransferError> {
+        // QEMU reads zeroes from a file that is truncated during the export, and reports no error.
+        let assignment = self.desired.borrow().clone();
+        self.inspect_disks(&assignment, &*self.hypervisor(&assignment)?);
+        for disk in self.disk_lease.holder.iter().flat_map(|holder| &holder.disks) {
+            self.presence
+                .check_undamaged(disk.volume.as_ref().map(DiskId::as_str))?;
+        }
+        if let Some(export) = self.machine.as_mut().and_then(|machine| machine.export()) {
+            let is_complete = true;
+            export.finish(is_complete).await?;
+        }
+        Ok(())
     }
 
     /// Checks the request, revokes a lease that must yield to it, and grants the new lease.
