@@ -50,6 +50,8 @@ pub struct HostInfo {
     /// A QEMU probe failed for a reason unrelated to the host's capabilities, so a feature may be missing
     /// only temporarily.
     pub inconclusive: bool,
+    /// A QEMU probe got no response in time. No guest starts until the repeated probe has a result.
+    pub timed_out: bool,
 }
 
 /// An optional host feature, which guests use if it is available.

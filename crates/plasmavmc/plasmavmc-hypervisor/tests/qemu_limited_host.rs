@@ -7,7 +7,7 @@ use std::process::Command;
 
 use plasmavmc_hypervisor::kvm::{Confinement, Settings, volume_file};
 use plasmavmc_hypervisor::{
-    Accelerator, AcceleratorKind, HotplugLimits, Hypervisor, KvmBackend, MachineSpec,
+    Accelerator, AcceleratorKind, HotplugLimits, Hypervisor, HypervisorError, KvmBackend, MachineSpec,
 };
 
 use crate::qemu_migration::spec;
@@ -109,4 +109,25 @@ async fn windows_starts_without_hyper_v_and_only_an_inconclusive_probe_is_repeat
         fs::remove_file(refusal).unwrap();
         assert_eq!(starts_with_hyper_v().await, is_probe_repeated, "{message}");
     }
+}
+
+#[tokio::test]
+async fn no_guest_starts_without_a_feature_whose_probe_timed_out() {
+    if let Err(reason) = tiny::image() {
+        return test_env::skip(reason);
+    }
+    let dir = tempfile::tempdir().unwrap();
+    let _cleanup = sweep::ProcessCleanup(dir.path().to_owned());
+    let (backend, mut spec) = limited_host(dir.path()).await;
+    spec.hardware.windows = true;
+    // While this file exists, the wrapper never answers a probe for Hyper-V.
+    let stall = dir.path().join("qemu.stall");
+    fs::write(&stall, "").unwrap();
+    let error = backend.start(&spec).await.unwrap_err();
+    assert!(matches!(error, HypervisorError::Timeout { .. }), "{error}");
+
+    fs::remove_file(stall).unwrap();
+    let mut machine = backend.start(&spec).await.unwrap();
+    assert!(machine.platform().unwrap().hyper_v);
+    machine.end().await.unwrap();
 }

@@ -32,7 +32,10 @@ pub(super) async fn run(command: &str, input: &str) -> Result<String, NetError> 
         child.wait_with_output().await
     };
     let output = tokio::time::timeout(TIMEOUT, run).await;
-    let output = output.map_err(|_| failed("timed out".to_owned()))?;
+    let output = output.map_err(|_| NetError::TimedOut {
+        command: command.to_owned(),
+        limit: TIMEOUT,
+    })?;
     let output = output.map_err(|error| failed(error.to_string()))?;
     if !output.status.success() {
         let stderr = String::from_utf8_lossy(&output.stderr);

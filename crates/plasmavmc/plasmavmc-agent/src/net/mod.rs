@@ -92,8 +92,8 @@ impl Network {
         self
     }
 
-    /// Opens the network in the configured mode. `Auto` tries routed mode and falls back to user mode; an
-    /// explicitly configured mode never falls back.
+    /// Opens the network in the configured mode. `Auto` tries routed mode and falls back to user mode if the host
+    /// refuses it; an explicitly configured mode never falls back.
     pub(crate) async fn open(
         agent: &AgentConfig,
         data_dir: &std::path::Path,
@@ -121,6 +121,8 @@ impl Network {
             NetworkPreference::Routed => Ok(Self::Routed(open_routed().await?)),
             NetworkPreference::Auto => match open_routed().await {
                 Ok(routed) => Ok(Self::Routed(routed)),
+                // The agent exits and is started again. That also ends the tasks of the failed attempt.
+                Err(error) if error.is_timeout() => Err(error),
                 Err(error) => {
                     tracing::warn!(reason = %chain(&error), "routing is unavailable; using user-mode networking");
                     Ok(open_user_mode())
@@ -157,10 +159,11 @@ impl Network {
                 if !running && guest.options.index == 0 {
                     // cloud-init can use the metadata service instead, so a missing seed drive does not
                     // prevent the start.
-                    match seed::create(&routed.seeds, guest, guest.seed_syntax).await {
+                    let created = seed::create(&routed.seeds, guest, guest.seed_syntax).await;
+                    match created.map_err(NetError::from) {
                         Ok(drive) => attachment.seed = Some(drive),
                         // A bridged guest has no metadata service, so it needs the drive.
-                        Err(error) if guest.bridged => return Err(error.into()),
+                        Err(error) if guest.bridged || error.is_timeout() => return Err(error),
                         Err(error) => {
                             tracing::warn!(vm = %guest.vm_id, error = %chain(&error), "cannot create the guest's NoCloud drive");
                         }

@@ -341,7 +341,13 @@ impl Endpoint {
             return false;
         }
         if self.kernel_check.is_none() {
-            self.kernel_check = Some(wireguard::require_kernel().await.map_err(|error| chain(&error)));
+            match wireguard::require_kernel().await {
+                Err(error) if error.is_timeout() => {
+                    self.public_key = Err(chain(&error));
+                    return false;
+                }
+                verdict => self.kernel_check = Some(verdict.map_err(|error| chain(&error))),
+            }
         }
         self.public_key = match &self.kernel_check {
             Some(Err(reason)) => Err(reason.clone()),

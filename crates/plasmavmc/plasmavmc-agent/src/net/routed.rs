@@ -413,7 +413,12 @@ impl Routed {
         let checks = async {
             dhcp::socket(&test_tap).map_err(NetError::io("serve DHCP on a tap"))?;
             write_sysctl(&forwarding_setting(&test_tap), "1")?;
-            self.state.lock().await.gate.probe_filter_support(&test_tap).await;
+            self.state
+                .lock()
+                .await
+                .gate
+                .probe_filter_support(&test_tap)
+                .await?;
             // The values are arbitrary. They only have to yield the rules of a private network's guest.
             let test_rules = GuestRules {
                 tap: test_tap.clone(),

@@ -151,7 +151,7 @@ pub(crate) async fn create(dir: &Path, guest: &Guest, syntax: Syntax) -> Result<
             .output();
         let output = tokio::time::timeout(GENISOIMAGE_TIMEOUT, run)
             .await
-            .map_err(|_| SeedError::Tool(format!("not done after {} s", GENISOIMAGE_TIMEOUT.as_secs())))?
+            .map_err(|_| SeedError::TimedOut(GENISOIMAGE_TIMEOUT))?
             .map_err(|e| {
                 SeedError::Tool(format!("cannot start it ({e}); install the package genisoimage"))
             })?;

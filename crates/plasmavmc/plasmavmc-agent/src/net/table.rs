@@ -589,6 +589,9 @@ pub(super) async fn run(arguments: &[&str], input: &str) -> Result<Output, NetEr
     }
     tokio::time::timeout(NFT_TIMEOUT, child.wait_with_output())
         .await
-        .map_err(|_| NetError::Nft(format!("not done after {} s", NFT_TIMEOUT.as_secs())))?
+        .map_err(|_| NetError::TimedOut {
+            command: "nft".to_owned(),
+            limit: NFT_TIMEOUT,
+        })?
         .map_err(io_error("wait for `nft`"))
 }

@@ -38,7 +38,7 @@ pub(super) async fn require_kernel() -> Result<(), NetError> {
     }
     // Probe for support by creating the device and deleting it again.
     let created = ip::batch(&format!("link add name {DEVICE} type wireguard\n")).await;
-    created.map_err(|_| NetError::Host("the kernel has no WireGuard".to_owned()))?;
+    created.map_err(|error| error.explain_refusal(|_| "the kernel has no WireGuard".to_owned()))?;
     ip::delete(&[DEVICE]).await
 }
 
@@ -47,7 +47,8 @@ pub(super) async fn public_key(data_dir: &Path) -> Result<String, NetError> {
     let path = data_dir.join(KEY_FILE);
     if !path.exists() {
         let key = ip::run("wg genkey", "").await;
-        let key = key.map_err(|error| NetError::Host(format!("{error}; install wireguard-tools")))?;
+        let key =
+            key.map_err(|error| error.explain_refusal(|error| format!("{error}; install wireguard-tools")))?;
         durable::write(&path, key.as_bytes(), 0o600).map_err(NetError::io("store the WireGuard key"))?;
     }
     let public_key = ip::run("wg pubkey", &private_key(data_dir)?).await?;

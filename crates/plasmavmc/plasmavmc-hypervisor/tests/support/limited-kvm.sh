@@ -1,11 +1,13 @@
 #!/usr/bin/env bash
 # QEMU on a pretended KVM host with 36 address bits. Hyper-V enlightenments fail with the text of $0.refusal, if that exists.
+# With $0.stall, they make it hang.
 words=()
 for word in "$@"; do
   case $word in
     kvm) word=tcg ;;
     host | host,*) word=qemu64,phys-bits=36 ;;
     x86_64-cpu.hv-*)
+      [ ! -e "$0.stall" ] || exec sleep 600
       if [ -e "$0.refusal" ]; then
         cat "$0.refusal" >&2
         exit 1

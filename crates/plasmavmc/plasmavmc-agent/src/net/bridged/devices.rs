@@ -180,9 +180,9 @@ pub(super) async fn require_br_netfilter() -> Result<(), NetError> {
         return Ok(());
     }
     ip::run("modprobe br_netfilter", "").await.map_err(|error| {
-        NetError::Host(format!(
-            "security groups need the kernel module br_netfilter; load it on the node ({error})"
-        ))
+        error.explain_refusal(|error| {
+            format!("security groups need the kernel module br_netfilter; load it on the node ({error})")
+        })
     })?;
     // By default the module passes the frames of all bridges to the host's firewall, whose rules do not
     // expect them.
@@ -208,5 +208,7 @@ pub(super) async fn require_vlans(node: &str) -> Result<(), NetError> {
     ))
     .await;
     ip::delete(&[&inner]).await?;
-    created.map_err(|error| NetError::Host(format!("VLANs need the kernel module 8021q: {error}")))
+    created.map_err(|error| {
+        error.explain_refusal(|error| format!("VLANs need the kernel module 8021q: {error}"))
+    })
 }

@@ -206,8 +206,9 @@ impl Setup {
 
         if let Err(error) = self.set_up_devices(network, peers, addresses_moved).await {
             tracing::warn!(error = %chain(&error), network = network.name, "cannot set up a bridged network");
-            // A repair is retried a few times. Any other failure stands until the network is updated.
+            // A repair is retried a few times. Any other refusal stands until the network is updated.
             match self.retries.get_mut(&number) {
+                _ if error.is_timeout() => {}
                 Some(remaining @ 1..) => *remaining -= 1,
                 _ => {
                     self.failures.insert((number, network.generation), chain(&error));

@@ -185,11 +185,16 @@ impl Gate {
     }
 
     /// Tests the filters on an unused tap, and disables the gate if the kernel rejects them.
-    pub(super) async fn probe_filter_support(&mut self, tap: &str) {
+    pub(super) async fn probe_filter_support(&mut self, tap: &str) -> Result<(), NetError> {
         let veth = None;
-        if let Err(error) = self.attach_filters(tap, veth).await {
-            self.programs = Err(format!("cannot attach a tc filter: {error}"));
+        match self.attach_filters(tap, veth).await {
+            Ok(()) => {}
+            Err(error) if matches!(error.kind(), io::ErrorKind::TimedOut | io::ErrorKind::WouldBlock) => {
+                return Err(NetError::io("attach a tc filter")(error));
+            }
+            Err(error) => self.programs = Err(format!("cannot attach a tc filter: {error}")),
         }
+        Ok(())
     }
 
     /// Returns the reason why the firewall cannot fail closed on this host, if any.
@@ -405,8 +410,12 @@ impl Gate {
         if let Some(veth) = veth {
             script += &format!("qdisc add dev {veth} clsact\n");
         }
-        // Errors are ignored, because the qdiscs may exist already.
-        ip::try_all("tc", &script).await;
+        // Refusals are ignored, because the qdiscs may exist already.
+        if let Err(error) = ip::run("tc -force -batch -", &script).await
+            && error.is_timeout()
+        {
+            return Err(io::Error::new(io::ErrorKind::TimedOut, error));
+        }
         for (device, hook) in hooks(tap, veth) {
             programs.attach(if_nametoindex(device)?, hook)?;
         }

@@ -1,6 +1,7 @@
 //! Hyper-V enlightenments for Windows guests. Not every KVM supports them.
 
-use super::{ProbeError, query};
+use super::ProbeError;
+use super::query::{self, QueryError};
 use crate::qemu_errors;
 
 /// See QEMU's `docs/system/i386/hyperv.rst`. These enlightenments depend only on the host's kernel, not on
@@ -28,10 +29,12 @@ pub(crate) fn arguments() -> impl Iterator<Item = String> {
 /// Creates a vCPU with the enlightenments, which is the only way to learn whether KVM accepts their MSRs.
 pub(super) async fn probe(program: &str) -> Result<(), ProbeError> {
     let result = query::host_vcpu(program, arguments().collect()).await;
-    result.map(drop).map_err(|reason| {
-        if qemu_errors::is_hyper_v_unsupported(&reason) {
+    result.map(drop).map_err(|error| match error {
+        QueryError::TimedOut => ProbeError::TimedOut,
+        QueryError::Failed(reason) if qemu_errors::is_hyper_v_unsupported(&reason) => {
             ProbeError::Unsupported(format!("KVM refuses the enlightenments: {reason}"))
-        } else {
+        }
+        QueryError::Failed(reason) => {
             ProbeError::Inconclusive(format!("the probe failed and will be repeated: {reason}"))
         }
     })

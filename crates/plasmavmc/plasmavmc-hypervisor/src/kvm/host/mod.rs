@@ -18,12 +18,13 @@ use tokio::process::Command;
 use super::program::{PROGRAM, find_program};
 use super::sandbox::{self, Cgroups};
 use super::settings::{Confinement, Settings};
+use crate::error::timed_out;
 use crate::{Accelerator, AcceleratorKind, HostFeature, HostInfo, HypervisorError};
 use features::{
     BALLOON, CGROUP, CONFINEMENT, DIRECT_IO, HYPER_V, IOTHREAD, KVM, MULTIQUEUE, OPTIONAL_FEATURES, PVPANIC,
     QEMU, VHOST_NET, WATCHDOG, is_qemu_9_or_later,
 };
-use query::QemuCapabilities;
+use query::{QUERY_TIMEOUT, QemuCapabilities, QueryError};
 
 /// The physical address bits of an emulated CPU.
 const TCG_ADDRESS_BITS: u32 = 40;
@@ -36,6 +37,9 @@ enum ProbeError {
     /// The failure may be transient, for example on a busy host, so the probe is repeated.
     #[error("{0}")]
     Inconclusive(String),
+    /// The probe is repeated, and no guest starts without the feature meanwhile.
+    #[error("{}", QueryError::TimedOut)]
+    TimedOut,
 }
 
 /// A probe result is valid for one QEMU binary (path and modification time) and one accelerator.
@@ -59,7 +63,7 @@ type FeatureCheck = Result<(), String>;
 /// The outcome of running QEMU to query its capabilities.
 struct QemuQuery {
     /// The error says why QEMU does not run at all.
-    capabilities: Result<QemuCapabilities, String>,
+    capabilities: Result<QemuCapabilities, QueryError>,
     /// Whether QEMU ran in the sandbox.
     confinement_check: Result<(), ProbeError>,
 }
@@ -134,13 +138,17 @@ impl HostProbe {
         info
     }
 
-    /// Like [`HostProbe::current`], but fails if no guest may start on this host: QEMU does not run, or
-    /// required confinement is unavailable.
+    /// Like [`HostProbe::current`], but fails if no guest may start on this host: QEMU does not run,
+    /// required confinement is unavailable, or the probe has timed out.
     pub(super) async fn for_start(
         &self,
         accelerator: &Accelerator,
     ) -> Result<Arc<HostInfo>, HypervisorError> {
         let info = self.current(accelerator).await;
+        // A guest keeps what it starts with, so it must not lose a feature only because the host is busy.
+        if info.timed_out {
+            return Err(timed_out("the probe of the host's features", QUERY_TIMEOUT));
+        }
         if let Some(reason) = info.missing_reason(QEMU) {
             return Err(HypervisorError::Program {
                 program: PROGRAM,
@@ -167,10 +175,12 @@ impl HostProbe {
             Ok(_) => Ok(()),
             Err(reason) => Err(format!("cannot run `{}`: {reason}", self.settings.program)),
         };
+        let has_query_timed_out = matches!(capabilities, Err(QueryError::TimedOut));
         // If QEMU does not run at all, it has no capabilities.
         let QemuCapabilities { mut info, devices } = capabilities.unwrap_or_default();
 
         info.inconclusive = matches!(confinement_check, Err(ProbeError::Inconclusive(_)));
+        info.timed_out = has_query_timed_out || matches!(confinement_check, Err(ProbeError::TimedOut));
         let confinement_check = confinement_check.map_err(|error| error.to_string());
         info.features = self.check_features(
             accelerator,
@@ -261,13 +271,17 @@ impl HostProbe {
         match query::host_vcpu(program, no_extra_arguments).await {
             Ok(bits) => info.address_bits = Some(bits),
             // A result without address bits is inconclusive, so the next call of `current` probes again.
-            Err(reason) => tracing::warn!(reason, "cannot probe the CPU's address bits; retrying"),
+            Err(error) => {
+                info.timed_out |= matches!(error, QueryError::TimedOut);
+                tracing::warn!(reason = %error, "cannot probe the CPU's address bits; retrying");
+            }
         }
         let hyper_v_check = match self.check_enabled(HYPER_V) {
             Ok(()) => hyper_v::probe(program).await,
             Err(disabled) => Err(ProbeError::Unsupported(disabled)),
         };
         info.inconclusive |= matches!(hyper_v_check, Err(ProbeError::Inconclusive(_)));
+        info.timed_out |= matches!(hyper_v_check, Err(ProbeError::TimedOut));
         info.features.push(HostFeature {
             name: HYPER_V,
             missing: hyper_v_check.err().map(|error| error.to_string()),
@@ -299,8 +313,11 @@ impl HostProbe {
         let command = sandbox::probe_command(&self.settings.program, &self.root, accelerator)
             .map_err(ProbeError::Unsupported)?;
         let result = query::run(command, accelerator).await;
-        result.map_err(|reason| {
-            ProbeError::Inconclusive(format!("QEMU does not start as another user: {reason}"))
+        result.map_err(|error| match error {
+            QueryError::TimedOut => ProbeError::TimedOut,
+            QueryError::Failed(reason) => {
+                ProbeError::Inconclusive(format!("QEMU does not start as another user: {reason}"))
+            }
         })
     }
 
@@ -340,7 +357,7 @@ fn check_iothread_export(qemu_version: &str) -> FeatureCheck {
 /// Returns whether a probe result may be reused. A probe can fail just because the host was busy, and that
 /// must not disable a feature permanently.
 fn is_conclusive(info: &HostInfo) -> bool {
-    info.has_feature(QEMU) && info.address_bits.is_some() && !info.inconclusive
+    info.has_feature(QEMU) && info.address_bits.is_some() && !info.inconclusive && !info.timed_out
 }
 
 fn check_can_open(device: &str) -> FeatureCheck {

@@ -14,10 +14,21 @@ use super::cpu_model;
 use crate::kvm::qmp::Qmp;
 use crate::{AcceleratorKind, HostInfo, HypervisorError};
 
-const QUERY_TIMEOUT: Duration = Duration::from_secs(30);
+pub(super) const QUERY_TIMEOUT: Duration = Duration::from_secs(30);
 pub(crate) const Q35_PREFIX: &str = "pc-q35-";
 
 const OPTIONAL_DEVICES: [&str; 3] = ["virtio-balloon-pci", "i6300esb", "pvpanic"];
+
+/// Why a query has no result.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum QueryError {
+    /// QEMU's last message on stderr, if any.
+    #[error("{0}")]
+    Failed(String),
+    /// The host is too busy, which says nothing about what it supports.
+    #[error("not known yet: QEMU did not respond within {} s, and the probe is repeated", QUERY_TIMEOUT.as_secs())]
+    TimedOut,
+}
 
 /// The capabilities that QEMU reports.
 #[derive(Debug, Default)]
@@ -28,22 +39,23 @@ pub(super) struct QemuCapabilities {
     pub(super) devices: Vec<String>,
 }
 
-/// Runs `qemu`, a command without arguments, and queries its capabilities. The error is QEMU's last message
-/// on stderr, if any.
-pub(super) async fn run(mut qemu: Command, accelerator: AcceleratorKind) -> Result<QemuCapabilities, String> {
+/// Runs `qemu`, a command without arguments, and queries its capabilities.
+pub(super) async fn run(
+    mut qemu: Command,
+    accelerator: AcceleratorKind,
+) -> Result<QemuCapabilities, QueryError> {
     qemu.args(["-machine", "none", "-accel", accelerator.as_str()]);
-    let (child, monitor) = spawn(qemu)?;
+    let (child, monitor) = spawn(qemu).map_err(QueryError::Failed)?;
     let result = query_capabilities(monitor, accelerator).await;
     stop_qemu(child, result).await
 }
 
-/// Creates a KVM vCPU of the model `host` and returns its physical address bits. The error is QEMU's last
-/// message on stderr, if any.
-pub(super) async fn host_vcpu(program: &str, arguments: Vec<String>) -> Result<u32, String> {
+/// Creates a KVM vCPU of the model `host` and returns its physical address bits.
+pub(super) async fn host_vcpu(program: &str, arguments: Vec<String>) -> Result<u32, QueryError> {
     let mut qemu = Command::new(program);
     qemu.args(["-machine", "q35", "-accel", "kvm", "-cpu", cpu_model::HOST, "-S"])
         .args(arguments);
-    let (child, monitor) = spawn(qemu)?;
+    let (child, monitor) = spawn(qemu).map_err(QueryError::Failed)?;
     let result = query_address_bits(monitor).await;
     stop_qemu(child, result).await
 }
@@ -101,11 +113,12 @@ fn spawn(mut qemu: Command) -> Result<(Child, tokio::net::UnixStream), String> {
 
 /// Kills QEMU and passes on the `result` of the query. An error is replaced with QEMU's last line on stderr
 /// that is not a warning, if there is such a line.
-async fn stop_qemu<T>(mut child: Child, result: Result<T, HypervisorError>) -> Result<T, String> {
+async fn stop_qemu<T>(mut child: Child, result: Result<T, HypervisorError>) -> Result<T, QueryError> {
     // QEMU may have exited already; either way it is reaped.
     let _ = child.kill().await;
     let error = match result {
         Ok(value) => return Ok(value),
+        Err(HypervisorError::Timeout { .. }) => return Err(QueryError::TimedOut),
         Err(error) => error,
     };
     let mut messages = String::new();
@@ -113,8 +126,8 @@ async fn stop_qemu<T>(mut child: Child, result: Result<T, HypervisorError>) -> R
         let _ = timeout(QUERY_TIMEOUT, stderr.read_to_string(&mut messages)).await;
     }
     match messages.lines().rfind(|line| !line.contains("warning:")) {
-        Some(line) => Err(line.to_owned()),
-        None => Err(error.to_string()),
+        Some(line) => Err(QueryError::Failed(line.to_owned())),
+        None => Err(QueryError::Failed(error.to_string())),
     }
 }
 
