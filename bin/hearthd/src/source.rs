@@ -61,18 +61,15 @@ pub(crate) fn load_node(spec: &Path, data_dir: Option<&Path>) -> Result<Layout> 
             )
         })?,
     };
-    let layout = match SpecFile::read(spec)? {
-        Some(file) => Layout::new(&data, file.spec()?)?,
+    match SpecFile::read(spec)? {
+        Some(file) => Ok(Layout::from_spec_file(&data, &file)?),
         // A data directory of release 0.1.0 has no spec file, so the spec is inferred from its other files.
-        None if spec.ends_with("node.toml") && Layout::exists(&data) => Layout::load(&data)?,
+        None if spec.ends_with("node.toml") && Layout::exists(&data) => Ok(Layout::load(&data)?),
         None => bail!(
             "the node spec `{}` does not exist; `hearth cluster init` creates one",
             spec.display()
         ),
-    };
-    // Some settings are fixed when the node is created. Refuse a spec that changes them.
-    layout.check_unchanged()?;
-    Ok(layout)
+    }
 }
 
 impl Source {

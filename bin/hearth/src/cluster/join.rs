@@ -135,9 +135,11 @@ pub(crate) async fn start(layout: &Layout, image: Option<&Path>, context: &Conte
 async fn enroll(data: &Path, options: &Options) -> Result<Layout> {
     let server = resolve_server(&options.cluster_address).await?;
     let token = &options.token;
-    // A node spec may exist already, such as the one that NixOS links into place.
+    // A node spec may exist already, such as the one that NixOS links into place. The token makes this a
+    // joining node, even if the spec is that of the machine which once created the cluster.
+    let joined = true;
     let existing_spec = match SpecFile::read(&SpecFile::path(data))? {
-        Some(file) => Some(file.spec()?),
+        Some(file) => Some(file.spec_as(joined)?),
         None => None,
     };
     let address_in_spec = existing_spec.as_ref().and_then(|spec| spec.address);
@@ -179,6 +181,8 @@ async fn enroll(data: &Path, options: &Options) -> Result<Layout> {
             return Err(mismatch_error("domain", &existing_spec.domain, &response.domain));
         }
         layout.spec = existing_spec;
+        // This adds `joined` to a spec that Hearth may write, as a rollback needs it.
+        layout.save_spec()?;
     } else {
         inherit_cluster_settings(&mut layout.spec, response, plan.settings)?;
         layout.save_spec()?;
@@ -260,7 +264,7 @@ fn mismatch_error(key: &str, existing: &str, required: &str) -> anyhow::Error {
     fail(
         ErrorKind::FailedPrecondition,
         format!("`{key}` is `{existing}` in the existing conf/node.toml, but this join needs `{required}`"),
-        "correct or delete that file, or create a matching token with `hearth node token create --name NAME --roles ROLES`",
+        "correct that file (on NixOS, the inventory), or create a matching token with `hearth node token create --name NAME --roles ROLES`",
     )
 }
 
@@ -271,7 +275,6 @@ fn check_describes_same_node(existing: &NodeSpec, required: &NodeSpec) -> Result
         let address = spec.address.map(|address| address.to_string());
         [
             ("name", spec.name.to_string()),
-            ("joined", spec.joined.to_string()),
             ("roles", Vec::from_iter(roles).join(",")),
             ("address", address.unwrap_or_default()),
         ]
@@ -657,7 +660,6 @@ mod tests {
         };
         assert!(accepts(|spec| spec.roles.reverse()));
         assert!(!accepts(|spec| spec.name = "node03".parse().unwrap()));
-        assert!(!accepts(|spec| spec.joined = false));
         assert!(!accepts(|spec| spec.roles = vec![RoleSet::Compute]));
         assert!(!accepts(|spec| spec.address = None));
     }

@@ -18,7 +18,7 @@ impl Layout {
     /// address. Writes nothing.
     ///
     /// # Errors
-    /// Fails if the node cannot have an address, or another tool manages its spec.
+    /// Fails if the node cannot have an address, or another tool manages its spec and has not given it that one.
     pub fn with_address(data: &Path, address: IpAddr) -> Result<Option<Self>, NodeError> {
         // Read only `cluster.toml`. After an interrupted change the two files have different addresses, and
         // `Layout::load` would refuse that.
@@ -27,13 +27,17 @@ impl Layout {
             return Ok(None);
         }
         let path = SpecFile::path(data);
-        if path.is_symlink() {
-            return Err(NodeError::ManagedElsewhere(path));
-        }
         let mut spec = match SpecFile::read(&path)? {
-            Some(file) => file.spec()?,
-            None => original.spec,
+            Some(file) => file.spec_as(original.spec.joined)?,
+            None => original.spec.clone(),
         };
+        if SpecFile::is_managed(data) {
+            // The other tool changes the spec first. The node then follows it from one address to another.
+            if spec.address != Some(address) || original.spec.address.is_none() {
+                return Err(NodeError::ManagedElsewhere(path));
+            }
+            return Self::new(data, spec).map(Some);
+        }
         if spec.local_nodes > 1 || spec.base_port.is_some() {
             let reason = "a cluster that was created with several local nodes or with --base-port cannot take an address; \
                           back it up, then run `hearth cluster restore --address ADDRESS` with another data directory";

@@ -161,7 +161,7 @@ impl ClusterFile {
     }
 
     /// Whether the node joined an existing cluster, rather than being its first node.
-    fn joined(&self) -> bool {
+    pub(crate) fn joined(&self) -> bool {
         self.machine
             .as_ref()
             .is_some_and(|machine| !machine.others.is_empty())

@@ -49,7 +49,9 @@ pub enum NodeError {
         value: String,
     },
     /// The spec belongs to a configuration management system.
-    #[error("`{0}` is a symbolic link, so another tool (such as NixOS) manages it; make the change there")]
+    #[error(
+        "`{0}` is a symbolic link, so another tool manages it; make the change there (on NixOS, in the inventory or in `services.hearth.spec`)"
+    )]
     ManagedElsewhere(PathBuf),
     /// A file was written by a newer build.
     #[error(transparent)]

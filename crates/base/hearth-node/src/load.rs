@@ -24,7 +24,22 @@ impl Layout {
         let Some(file) = SpecFile::read(&SpecFile::path(data))? else {
             return Self::new(data, cluster_file.to_spec()?);
         };
-        let spec = file.spec()?;
+        Self::with_history(data, &file, &cluster_file)
+    }
+
+    /// Returns the layout that `file` describes, for a node in `data` that need not exist yet.
+    ///
+    /// # Errors
+    /// Fails if the spec is invalid, or changes an immutable setting of an existing node.
+    pub fn from_spec_file(data: &Path, file: &SpecFile) -> Result<Self, NodeError> {
+        match ClusterFile::read(data)? {
+            Some(cluster_file) => Self::with_history(data, file, &cluster_file),
+            None => Self::new(data, file.spec()?),
+        }
+    }
+
+    fn with_history(data: &Path, file: &SpecFile, cluster_file: &ClusterFile) -> Result<Self, NodeError> {
+        let spec = file.spec_as(cluster_file.joined())?;
         cluster_file.check_unchanged(&spec)?;
         Self::new(data, spec)
     }

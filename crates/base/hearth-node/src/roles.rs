@@ -179,6 +179,8 @@ pub struct Role {
     pub enabled_if: fn(&NodeSpec) -> bool,
     /// The roles that must run on the same node.
     pub needs: &'static [&'static str],
+    /// Whether the node's other roles cannot work without this one, so that a spec cannot disable it.
+    pub required: bool,
     /// Lower stages start, and become ready, first.
     pub stage: u32,
     /// The number and names of the role's processes.
@@ -228,6 +230,7 @@ const ROLE_DEFAULTS: Role = Role {
     sets: &[RoleSet::ControlPlane],
     enabled_if: |_| true,
     needs: &["chainfire", "aegis"],
+    required: false,
     stage: 3,
     scale: Scale::One,
     ports: &[],
@@ -243,6 +246,7 @@ pub static ROLES: &[Role] = &[
     Role {
         name: "chainfire",
         about: "Run a Chainfire member",
+        required: true,
         table: "chainfire",
         identity: "service/chainfire",
         sets: &[RoleSet::ControlPlane, RoleSet::Witness, RoleSet::Store],
@@ -257,6 +261,7 @@ pub static ROLES: &[Role] = &[
     Role {
         name: "aegis",
         about: "Run Aegis: sign-in, permissions and certificates",
+        required: true,
         table: "aegis",
         identity: "service/aegis",
         sets: &[RoleSet::ControlPlane, RoleSet::Witness, RoleSet::Identity],
@@ -410,6 +415,7 @@ pub static ROLES: &[Role] = &[
     Role {
         name: "relay",
         about: "Run a compute-only node's relay to the control plane",
+        required: true,
         table: "relay",
         identity: NODE_IDENTITY,
         sets: &[RoleSet::Compute],

@@ -4,7 +4,7 @@
 //! sets*, such as `control-plane`, which the spec's `roles` key lists.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 
 use hearth_types::Name;
@@ -40,7 +40,11 @@ pub struct NodeSpec {
     /// What the node runs: any of `control-plane`, `compute`, `store`, `dns`, `database` and `identity`; or `witness` alone.
     #[serde(default = "default_roles")]
     pub roles: Vec<RoleSet>,
-    /// Whether the node joined an existing cluster. Cannot be changed.
+    /// Roles that do not run although `roles` selects them, such as `metrics`. Not `chainfire`, `aegis` or `relay`.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub disabled_roles: Vec<String>,
+    /// Whether the node joined an existing cluster. The data directory records this, and takes precedence; leave it out.
+    // The key is still written to a spec that Hearth owns, because earlier releases need it after a rollback.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub joined: bool,
     /// Issuer of user tokens while `[public]` sets none. Default: the URL of this node's Aegis.
@@ -193,6 +197,7 @@ impl NodeSpec {
             domain: default_domain(),
             address: None,
             roles: default_roles(),
+            disabled_roles: vec![],
             joined: false,
             issuer: None,
             local_nodes: 1,
@@ -205,8 +210,8 @@ impl NodeSpec {
         }
     }
 
-    /// Returns the roles that the node runs, in table order: those in its role sets, and their transitive
-    /// dependencies.
+    /// Returns the roles that the node runs, in table order: those in its role sets and their transitive
+    /// dependencies, except the disabled ones.
     #[must_use]
     pub fn active_roles(&self) -> Vec<&'static Role> {
         let is_selected =
@@ -218,7 +223,29 @@ impl NodeSpec {
                 pending.extend(role.needs.iter().filter_map(|name| roles::find(name)));
             }
         }
+        for disabled in &self.disabled_roles {
+            names.remove(disabled.as_str());
+        }
         ROLES.iter().filter(|role| names.contains(role.name)).collect()
+    }
+
+    /// Returns whether a node with this spec cannot create a cluster, because it relies on its peers for the
+    /// control plane or for the issuer of user tokens.
+    pub(crate) fn must_join(&self) -> bool {
+        let has_member_role =
+            self.roles.contains(&RoleSet::Compute) || self.roles.contains(&RoleSet::Witness);
+        let lacks_control_plane = has_member_role && !self.roles.contains(&RoleSet::ControlPlane);
+        let has_foreign_issuer = self
+            .issuing_machine()
+            .is_some_and(|machine| Some(machine) != self.address);
+        !self.peers.is_empty() && (lacks_control_plane || has_foreign_issuer)
+    }
+
+    /// Returns the address in `issuer`, if that is the URL of one machine's Aegis.
+    fn issuing_machine(&self) -> Option<IpAddr> {
+        let authority = self.issuer.as_ref()?.strip_prefix("https://")?;
+        let socket: SocketAddr = authority.trim_end_matches('/').parse().ok()?;
+        (socket.port() == roles::AEGIS.standard).then_some(socket.ip())
     }
 
     /// Returns the peers that belong in the node's initial Chainfire member list. The cluster's first node
@@ -288,12 +315,28 @@ impl NodeSpec {
         self.validate_topology()?;
         self.validate_address_and_peers()?;
         self.validate_roles()?;
+        self.validate_disabled_roles()?;
         self.networks.validate(self.address)?;
         self.public.validate()?;
         if let Some(issuer) = &self.issuer {
             validate_url("issuer", issuer)?;
         }
         self.validate_override_targets()
+    }
+
+    fn validate_disabled_roles(&self) -> Result<(), NodeError> {
+        for name in &self.disabled_roles {
+            let problem = match roles::find(name) {
+                Some(role) if !role.required => continue,
+                Some(_) => format!("the node's other roles cannot work without `{name}`"),
+                None => format!("there is no role `{name}`"),
+            };
+            let optional = ROLES.iter().filter(|role| !role.required);
+            let names = Vec::from_iter(optional.map(|role| role.name)).join(", ");
+            let reason = format!("{problem}; use any of {names}");
+            return Err(NodeError::invalid("disabled_roles", reason));
+        }
+        Ok(())
     }
 
     fn validate_override_targets(&self) -> Result<(), NodeError> {

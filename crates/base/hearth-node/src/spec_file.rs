@@ -19,6 +19,7 @@ const KEYS: &[&str] = &[
     "domain",
     "address",
     "roles",
+    "disabled_roles",
     "joined",
     "issuer",
     "local_nodes",
@@ -85,9 +86,25 @@ impl SpecFile {
         &self.text
     }
 
-    /// Parses and validates the spec.
+    /// Returns whether another tool, such as NixOS, manages the spec in a data directory. Hearth never changes
+    /// such a spec.
+    #[must_use]
+    pub fn is_managed(data: &Path) -> bool {
+        Self::path(data).is_symlink()
+    }
+
+    /// Parses and validates the spec of a node that does not exist yet. `joined` is set if the node can only
+    /// join a cluster.
     pub fn spec(&self) -> Result<NodeSpec, NodeError> {
         let spec = self.parse()?;
+        self.spec_as(spec.joined || spec.must_join())
+    }
+
+    /// Parses and validates the spec of a node that has joined its cluster, or has created it. That is history,
+    /// which the caller knows better than the file: a machine that replaces the first one has the same spec.
+    pub fn spec_as(&self, joined: bool) -> Result<NodeSpec, NodeError> {
+        let mut spec = self.parse()?;
+        spec.joined = joined;
         spec.validate()
             .map_err(|error| NodeError::parse(&self.path, error))?;
         Ok(spec)
@@ -109,6 +126,14 @@ impl SpecFile {
     pub fn set(&mut self, key: &str, value: &Value) -> Result<(), NodeError> {
         let path = full_key(key)?;
         self.edit_checked(key, |table| merge::put(table, &path, Some(value)))
+    }
+
+    /// Returns the dotted key under which [`Self::set`] stores `key`.
+    ///
+    /// # Errors
+    /// Fails if the key is malformed.
+    pub fn full_key(key: &str) -> Result<String, NodeError> {
+        Ok(full_key(key)?.join("."))
     }
 
     /// Removes a dotted key, and returns whether it was set.

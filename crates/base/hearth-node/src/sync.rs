@@ -158,7 +158,12 @@ impl Layout {
         if document::read(&path)?.as_deref() == Some(file.text()) {
             return Ok(());
         }
-        if path.is_symlink() {
+        if SpecFile::is_managed(&self.data) {
+            // `conf/cluster.toml` records `joined`, so the spec need not.
+            let managed = SpecFile::read(&path)?.and_then(|old| old.spec_as(self.spec.joined).ok());
+            if managed == Some(file.parse()?) {
+                return Ok(());
+            }
             return Err(NodeError::ManagedElsewhere(path));
         }
         Ok(write_private(&path, file.text().as_bytes())?)

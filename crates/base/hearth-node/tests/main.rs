@@ -437,3 +437,59 @@ fn a_spec_may_have_a_byte_order_mark_and_windows_line_endings() {
         parse_spec("name = 'a'").unwrap()
     );
 }
+
+/// The spec that NixOS gives the first machine of three, without its last line.
+const LINKED_SPEC: &str = "name = 'a'\naddress = '10.0.0.1'\nissuer = 'https://10.0.0.1:8443'\n\
+                           peers = [{ name = 'b', address = '10.0.0.2' }]\n";
+
+#[test]
+fn the_data_directory_says_whether_a_node_has_joined() {
+    for last_line in ["", "joined = false", "joined = true"] {
+        for joined in [false, true] {
+            let data = unpack("");
+            fs::write(data.path().join("spec"), format!("{LINKED_SPEC}{last_line}")).unwrap();
+            std::os::unix::fs::symlink("../spec", SpecFile::path(data.path())).unwrap();
+            let file = SpecFile::read(&SpecFile::path(data.path())).unwrap().unwrap();
+            let layout = Layout::new(data.path(), file.spec_as(joined).unwrap()).unwrap();
+            layout.save_spec().unwrap();
+            layout.sync().unwrap();
+
+            assert_eq!(load(&data).spec.joined, joined, "{last_line}");
+            assert_eq!(
+                Layout::from_spec_file(data.path(), &file).unwrap().spec.joined,
+                joined
+            );
+            load(&data).save_spec().unwrap();
+            assert!(SpecFile::is_managed(data.path()));
+        }
+    }
+}
+
+#[test]
+fn a_new_node_that_relies_on_its_peers_cannot_create_a_cluster() {
+    let must_join = |text: &str| parse_spec(text).unwrap().joined;
+    assert!(!must_join(LINKED_SPEC));
+    assert!(must_join(&format!("{LINKED_SPEC}joined = true")));
+    assert!(must_join(&format!("{LINKED_SPEC}roles = ['compute']")));
+    assert!(must_join(&format!("{LINKED_SPEC}roles = ['witness']")));
+    assert!(must_join(&LINKED_SPEC.replace("10.0.0.1:8443", "10.0.0.2:8443")));
+    assert!(!must_join(
+        &LINKED_SPEC.replace("10.0.0.1:8443", "id.example.com")
+    ));
+}
+
+#[test]
+fn a_disabled_role_has_no_process_and_is_not_relied_on() {
+    let layout = layout_of_spec(&format!("{LINKED_SPEC}disabled_roles = ['metrics', 'flashdns']"));
+    assert!(layout.process("metrics").is_none() && layout.process("flashdns").is_none());
+    let agent = layout.config_from_spec(&layout.process("agent-a").unwrap());
+    assert_eq!(agent["agent"]["resolvers"][0].as_str(), Some("10.0.0.2:5300"));
+
+    for (role, expected) in [
+        ("metrcs", "no role `metrcs`"),
+        ("chainfire", "cannot work without"),
+    ] {
+        let error = parse_spec(&format!("name = 'a'\ndisabled_roles = ['{role}']")).unwrap_err();
+        assert!(error.to_string().contains(expected), "{error}");
+    }
+}

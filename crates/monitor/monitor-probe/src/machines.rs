@@ -8,12 +8,15 @@ use std::time::Duration;
 use hearth_node::{Layout, NodeSpec, Process, RoleSet, roles};
 use hearth_service::pki::write_private;
 use kindling_client::types::{MachinePage, MachineState};
+use monitor_core::facts::NodeFacts;
 use serde::{Deserialize, Serialize};
 
-use crate::Probe;
-use crate::http::parse;
+use crate::http::{NO_QUERY, parse};
+use crate::{Probe, paths};
 
 const KINDLING_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long a machine that is down may delay the list of all processes.
+const PROCESS_LIST_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A machine that has joined the cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -183,5 +186,26 @@ impl Probe {
             };
         }
         layout.processes()
+    }
+
+    /// Like [`Self::processes_on`], but without the roles that the machine has disabled. Only the machine knows
+    /// those, so one that does not respond is expected to run all.
+    pub async fn enabled_processes_on(&self, member: &Member) -> Vec<Process> {
+        let mut processes = self.processes_on(member);
+        if self.is_self(member) {
+            return processes;
+        }
+        let query = self.query_peer(member, paths::FACTS, NO_QUERY);
+        if let Ok(Ok(body)) = tokio::time::timeout(PROCESS_LIST_TIMEOUT, query).await
+            && let Ok(facts) = parse::<NodeFacts>(&body)
+        {
+            processes.retain(|process| {
+                facts
+                    .processes
+                    .iter()
+                    .any(|reported| reported.health.name == process.name)
+            });
+        }
+        processes
     }
 }

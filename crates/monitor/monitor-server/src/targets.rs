@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, SocketAddr};
 
+use futures::future::join_all;
 use hearth_node::roles::MONITOR;
 use monitor_probe::{Member, Probe};
 use serde::Serialize;
@@ -35,8 +36,9 @@ pub(crate) async fn scrape_targets(probe: &Probe) -> Vec<ScrapeTargetGroup> {
                 .collect(),
         }
     };
+    let process_lists = join_all(members.iter().map(|member| probe.enabled_processes_on(member))).await;
     let mut groups = vec![];
-    for member in &members {
+    for (member, processes) in members.iter().zip(process_lists) {
         let machine = &member.name;
         let monitor = if member.has_control_plane() {
             member
@@ -51,7 +53,7 @@ pub(crate) async fn scrape_targets(probe: &Probe) -> Vec<ScrapeTargetGroup> {
                 &[("instance", &instance), ("role", "health")],
             ));
         }
-        for process in probe.processes_on(member) {
+        for process in processes {
             let name = process.name.as_str();
             let role = process.role.name;
             let path = format!("/v1/monitoring/nodes/{machine}/processes/{name}/metrics");
