@@ -1,11 +1,13 @@
 //! Connections to members of Chainfire, the etcd-compatible store. Chainfire runs either as part of a Hearth
 //! cluster or standalone, and the two are accessed with different credentials.
 
+use std::net::SocketAddr;
 use std::path::Path;
 use std::time::Duration;
 
 use anyhow::Result;
 use chainfire_client::{Client, ClientConfig};
+use hearth_node::roles::CHAINFIRE_CLIENT;
 use hearth_service::external_tls::{ExternalTls, KeyPairFiles, TlsSettings};
 use hearth_service::tls::Identity;
 use hearth_types::ErrorKind;
@@ -34,7 +36,9 @@ enum Credentials {
 
 /// The members' endpoints and the credentials for them.
 pub(super) struct ClusterAccess {
-    pub(super) endpoints: Vec<String>,
+    endpoints: Vec<String>,
+    /// This node's own client address, if `endpoints` are its member and the peers of its spec.
+    own_address: Option<SocketAddr>,
     credentials: Credentials,
 }
 
@@ -54,7 +58,9 @@ impl ClusterAccess {
         }
         let layout = Layout::load(data)?;
         let identity = Identity::load(&layout.tls(&layout.operator()))?;
+        let address = layout.spec.address.filter(|_| endpoints.is_empty());
         Ok(ClusterAccess {
+            own_address: address.map(|address| SocketAddr::new(address, layout.port(CHAINFIRE_CLIENT))),
             endpoints: if endpoints.is_empty() {
                 layout.chainfire_endpoints()
             } else {
@@ -94,8 +100,39 @@ impl ClusterAccess {
         };
         Ok(ClusterAccess {
             endpoints,
+            own_address: None,
             credentials,
         })
+    }
+
+    /// Returns the endpoint of every member, or those that the user has chosen.
+    ///
+    /// A spec's peers are not the members: a NixOS inventory lists machines before they join and after they are
+    /// removed, and other specs lack those that joined later. They stand in only while there is no quorum.
+    pub(super) async fn member_endpoints(&self) -> Result<Vec<String>> {
+        let Some(own_address) = self.own_address.map(|address| address.to_string()) else {
+            return Ok(self.endpoints.clone());
+        };
+        let Ok(members) = self.any_member()?.member_list().await else {
+            return Ok(self.endpoints.clone());
+        };
+        let addresses = members.iter().filter_map(|member| member.client_address());
+        let others = addresses
+            .filter(|address| *address != own_address)
+            .map(str::to_owned);
+        // This node's member comes first, on loopback.
+        Ok(self
+            .endpoints
+            .first()
+            .cloned()
+            .into_iter()
+            .chain(others)
+            .collect())
+    }
+
+    /// Returns a client whose `status` queries [`Self::member_endpoints`].
+    pub(super) async fn all_members(&self) -> Result<Client> {
+        self.client(self.member_endpoints().await?)
     }
 
     /// Returns a client that uses any member that responds.

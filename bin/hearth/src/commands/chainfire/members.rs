@@ -136,7 +136,7 @@ pub(super) async fn update(access: &ClusterAccess, member: &str, peer_url: Strin
 
 /// Returns a client for the current leader.
 async fn leader_client(access: &ClusterAccess) -> Result<Client> {
-    for (endpoint, response) in access.any_member()?.status().await {
+    for (endpoint, response) in access.all_members().await?.status().await {
         if response.is_ok_and(|status| status.leader == status.id) {
             return access.single_member(&endpoint);
         }
@@ -209,7 +209,7 @@ pub(super) async fn compact(access: &ClusterAccess, revision: Option<i64>) -> Re
 }
 
 pub(super) async fn defragment(access: &ClusterAccess) -> Result<()> {
-    for endpoint in &access.endpoints {
+    for endpoint in &access.member_endpoints().await? {
         let member = access.single_member_with_long_timeout(endpoint)?;
         with_hint(member.defragment().await)?;
         note(format!("defragmented {endpoint}"));
@@ -250,14 +250,15 @@ pub(super) fn revision_or_none(compacted: i64) -> String {
 
 /// Returns each member's endpoint and state hash, at the newest revision that all members have reached.
 async fn fetch_hashes(access: &ClusterAccess) -> Result<Vec<(String, StateHash)>> {
+    let endpoints = access.member_endpoints().await?;
     let mut common_revision = i64::MAX;
-    for endpoint in &access.endpoints {
+    for endpoint in &endpoints {
         let member = access.single_member_with_long_timeout(endpoint)?;
         let hash = with_hint(member.state_hash(LATEST_REVISION).await)?;
         common_revision = common_revision.min(hash.hash_revision);
     }
     let mut member_hashes = Vec::new();
-    for endpoint in &access.endpoints {
+    for endpoint in &endpoints {
         let member = access.single_member_with_long_timeout(endpoint)?;
         let hash = with_hint(member.state_hash(common_revision).await)?;
         member_hashes.push((endpoint.clone(), hash));

@@ -119,7 +119,7 @@ fn format_mib(bytes: i64) -> String {
 /// Queries every member. Fails if any member does not respond or has no leader, so that scripts can poll this
 /// command.
 pub(super) async fn run(access: &ClusterAccess, out: Output) -> Result<()> {
-    let client = access.any_member()?;
+    let client = access.all_members().await?;
     let responses = client.status().await;
     let (members, alarms) = tokio::join!(client.member_list(), client.alarms());
     // If these requests fail, the rows just lack names and alarms.
