@@ -5,12 +5,15 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result};
 use hearth_types::ErrorKind;
-use kindling_client::manifest::{ARTIFACTS, INITRD, KERNEL};
+use kindling_client::manifest::{ARTIFACTS, INITRD, KERNEL, NIX_CACHE, NIX_CACHE_INFO};
 
 use crate::failure::fail;
 
 /// The iPXE script of a NixOS installer. A directory without it holds a Debian-based installer.
 const NIXOS_SCRIPT: &str = "netboot.ipxe";
+/// A NixOS installer with this kernel argument looks for its binary cache beside the script. Earlier ones have
+/// the systems in their initramfs.
+const SCRIPT_URL_ARG: &str = "hearth.script=";
 
 /// An installer's files.
 #[derive(Debug, PartialEq, Eq)]
@@ -19,6 +22,8 @@ pub(super) struct BootImage {
     pub(super) files: Vec<(&'static str, PathBuf)>,
     /// Kernel arguments that the installer needs in order to boot.
     pub(super) kernel_args: Vec<String>,
+    /// The Nix binary cache with the machines' systems, if the installer needs one.
+    pub(super) nix_cache: Option<PathBuf>,
 }
 
 impl BootImage {
@@ -39,6 +44,7 @@ impl BootImage {
             Self {
                 files,
                 kernel_args: Vec::new(),
+                nix_cache: None,
             }
         };
         if let Some((_, missing)) = image.files.iter().find(|(_, path)| !path.is_file()) {
@@ -46,6 +52,18 @@ impl BootImage {
                 ErrorKind::NotFound,
                 format!("file `{}` not found", missing.display()),
                 "`./hearth metal image` builds the files and publishes them",
+            ));
+        }
+        if let Some(cache) = &image.nix_cache
+            && !cache.join(NIX_CACHE_INFO).is_file()
+        {
+            return Err(fail(
+                ErrorKind::NotFound,
+                format!(
+                    "`{}` is not the binary cache with the machines' systems",
+                    cache.display()
+                ),
+                "copy the whole result of `nix build ./nix#netboot` and follow its links, as `rsync -rL result/` does",
             ));
         }
         Ok(image)
@@ -61,7 +79,7 @@ impl BootImage {
         let kernel = directory.join(words.next()?);
         // Drop `initrd=` and iPXE variables. Kindling, the service that serves the installer, has its own
         // boot script, which names the initrd itself and sets no variables.
-        let words = words.filter(|word| !word.starts_with("initrd=") && !word.starts_with("${"));
+        let words = words.filter(|word| !word.starts_with("initrd=") && !word.contains("${"));
         let kernel_args: Vec<String> = words.map(str::to_owned).collect();
         if !kernel_args.iter().any(|word| word.starts_with("init=")) {
             return None;
@@ -69,6 +87,9 @@ impl BootImage {
         Some(Self {
             files: vec![(KERNEL, kernel), (INITRD, directory.join(INITRD))],
             kernel_args,
+            nix_cache: kernel_line
+                .contains(SCRIPT_URL_ARG)
+                .then(|| directory.join(NIX_CACHE)),
         })
     }
 }
@@ -97,5 +118,17 @@ mod tests {
         let image = BootImage::find(dir.path()).unwrap();
         assert_eq!(image.kernel_args, ["init=/nix/store/x/init", "root=fstab"]);
         assert_eq!(image.files[0], (KERNEL, dir.path().join("bzImage")));
+        assert_eq!(image.nix_cache, None);
+
+        write(
+            NIXOS_SCRIPT,
+            "kernel bzImage init=/init hearth.script=${filename}\n",
+        );
+        assert!(error().contains("not the binary cache"));
+        std::fs::create_dir(dir.path().join("cache")).unwrap();
+        write("cache/nix-cache-info", "");
+        let image = BootImage::find(dir.path()).unwrap();
+        assert_eq!(image.kernel_args, ["init=/init"]);
+        assert_eq!(image.nix_cache, Some(dir.path().join("cache")));
     }
 }

@@ -10,7 +10,7 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 
 use anyhow::{Context, Result};
-use hearth_node::{Process, Setting, Source, SpecFile};
+use hearth_node::{NodeError, Process, Setting, Source, SpecFile};
 use hearth_service::pki::write_private;
 use hearth_service::volatile::Volatility;
 use hearth_types::ErrorKind;
@@ -340,7 +340,12 @@ async fn save_changes(data: &Path, changes: &[SettingChange<'_>], restart: bool)
     let new = layout_with_changes(&old, changes)?;
     check_directories_are_permanent(&old, &new)?;
 
-    new.save_spec()?;
+    match new.save_spec() {
+        Err(NodeError::ManagedElsewhere(_)) if super::host_programs::is_nixos() => {
+            return Err(managed_by_nixos_error(changes));
+        }
+        result => result?,
+    }
     for key in changes.iter().map(SettingChange::key) {
         let was_edited = new.drop_edits(key)?;
         if was_edited {
@@ -360,6 +365,22 @@ async fn save_changes(data: &Path, changes: &[SettingChange<'_>], restart: bool)
     }
     print_restart_advice(&old, &new);
     Ok(())
+}
+
+/// Names the NixOS options that make `changes`.
+fn managed_by_nixos_error(changes: &[SettingChange<'_>]) -> anyhow::Error {
+    let keys = changes
+        .iter()
+        .filter_map(|change| SpecFile::full_key(change.key()).ok());
+    let options = Vec::from_iter(keys.map(|key| format!("`services.hearth.spec.{key}`")));
+    fail(
+        ErrorKind::FailedPrecondition,
+        "NixOS manages this node's spec, so nothing was changed",
+        format!(
+            "change {} in this machine's configuration, and roll it out",
+            options.join(" and ")
+        ),
+    )
 }
 
 /// Takes an exclusive lock on a directory, which lasts until the returned file is dropped.

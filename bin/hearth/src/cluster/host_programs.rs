@@ -29,6 +29,8 @@ pub(super) struct Program {
     pub(super) purpose: &'static str,
     debian_packages: &'static str,
     rpm_packages: &'static str,
+    /// `-` if the NixOS module provides the program in another way.
+    nixpkgs_attribute: &'static str,
     check_command: &'static str,
 }
 
@@ -39,7 +41,7 @@ fn rows() -> impl Iterator<Item = &'static str> {
 impl Program {
     fn parse(row: &'static str) -> Option<Self> {
         let fields: Vec<_> = row.split(';').map(str::trim).collect();
-        let [name, need, debian, rpm, _nixpkgs, purpose, check] = fields.try_into().ok()?;
+        let [name, need, debian, rpm, nixpkgs, purpose, check] = fields.try_into().ok()?;
         let need = match need {
             "required" => Necessity::Required,
             "optional" => Necessity::Optional,
@@ -53,6 +55,7 @@ impl Program {
             purpose,
             debian_packages: debian,
             rpm_packages: rpm,
+            nixpkgs_attribute: nixpkgs,
             check_command: check,
         })
     }
@@ -103,12 +106,27 @@ pub(super) async fn failing_programs() -> Vec<Program> {
     failing
 }
 
+pub(super) fn is_nixos() -> bool {
+    let release = std::fs::read_to_string("/etc/os-release").unwrap_or_default();
+    release.lines().any(|line| line == "ID=nixos")
+}
+
+fn nixos_hint(program: &Program) -> String {
+    match program.nixpkgs_attribute {
+        // Ceph is large, so the module adds it, and a QEMU with its driver, only where it is configured.
+        _ if program.purpose == "Ceph" => "set `services.hearth.spec.overrides.agent.ceph`".to_owned(),
+        "-" => "enable `services.hearth`, which provides it".to_owned(),
+        attribute => format!("add `pkgs.{attribute}` to `services.hearth.extraPrograms`"),
+    }
+}
+
 /// Returns advice on installing the named program with this host's package manager.
 pub(super) fn install_hint(name: &str) -> String {
     let listed = rows()
         .filter_map(Program::parse)
         .find(|program| program.name == name);
     match listed {
+        Some(program) if is_nixos() => nixos_hint(&program),
         Some(program) if find("apt-get").is_some() => format!("apt-get install {}", program.debian_packages),
         Some(program) if find("dnf").is_some() => format!("dnf install {}", program.rpm_packages),
         _ => format!("install {name}, or a system image that has it"),

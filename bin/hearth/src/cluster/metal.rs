@@ -4,6 +4,7 @@
 //! A machine boots in three steps: its firmware loads iPXE from dnsmasq over TFTP, iPXE loads the boot script
 //! from Kindling over HTTP, and the script starts the installer.
 
+use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io::{Read, Write};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -14,14 +15,14 @@ use anyhow::{Context as _, Result};
 use hearth_disk::durable;
 use hearth_service::pki::write_private;
 use hearth_types::ErrorKind;
-use kindling_client::manifest::{Artifact, MANIFEST, Manifest, ManifestKey, SIGNATURE};
+use kindling_client::manifest::{Artifact, MANIFEST, Manifest, ManifestKey, NIX_CACHE, SIGNATURE};
 use nix::sys::signal::Signal;
 use sha2::{Digest, Sha256};
 
 use super::boot_image::BootImage;
 use super::layout::Layout;
 use super::supervisor;
-use super::{host_programs, init};
+use super::{host_programs, init, nix_cache};
 use crate::cli::metal::Dhcp;
 use crate::failure::fail;
 use crate::output::note;
@@ -57,14 +58,26 @@ pub(crate) async fn publish(data: &Path, source_dir: &Path, kernel_args: &str) -
         ));
     }
 
-    let image = BootImage::find(source_dir)?;
+    let mut image = BootImage::find(source_dir)?;
+    let listen_address = SocketAddr::new(address, NETBOOT_PORT);
+    if image.nix_cache.is_some() {
+        image
+            .kernel_args
+            .push(format!("hearth.cache=http://{listen_address}/{NIX_CACHE}"));
+    }
     let all_kernel_args = combine_kernel_args(&image, kernel_args);
 
     let key = load_or_create_manifest_key(&layout)?;
     let dir = layout.data.join("metal");
+    // The systems come before the installer that needs them.
+    let cache_dir = dir.join(NIX_CACHE);
+    let cache_files = match &image.nix_cache {
+        Some(source) => nix_cache::copy(source, &cache_dir)?,
+        None => BTreeSet::new(),
+    };
     copy_and_sign(&image, &dir, &key)?;
+    nix_cache::prune(&cache_dir, &cache_files)?;
 
-    let listen_address = SocketAddr::new(address, NETBOOT_PORT);
     let mut netboot = toml::Table::new();
     netboot.insert("listen".to_owned(), listen_address.to_string().into());
     netboot.insert("artifacts".to_owned(), dir.display().to_string().into());
@@ -149,6 +162,14 @@ async fn terminate(process: ProcessHandle) {
 /// Runs dnsmasq under the supervisor, which starts and restarts the node's processes.
 pub(crate) async fn serve_dhcp(data: &Path, options: &Dhcp) -> Result<()> {
     let layout = Layout::load(data)?;
+    // Nothing would start dnsmasq there: the units are those of the node spec's processes.
+    if host_programs::is_nixos() {
+        return Err(fail(
+            ErrorKind::FailedPrecondition,
+            "on NixOS, dnsmasq and its open ports belong to the system's configuration",
+            "set `services.hearth.dhcp.interface` for this machine, and roll it out",
+        ));
+    }
     let Some(program) = host_programs::find("dnsmasq") else {
         return Err(fail(
             ErrorKind::FailedPrecondition,
@@ -271,7 +292,7 @@ fn set_netboot(layout: &mut Layout, netboot: toml::Table) -> Result<bool> {
         .process("kindling")
         .context("this node does not run Kindling")?;
     let before = layout.config(&kindling)?;
-    let is_spec_read_only = hearth_node::SpecFile::path(&layout.data).is_symlink();
+    let is_spec_read_only = hearth_node::SpecFile::is_managed(&layout.data);
     if is_spec_read_only {
         // The spec cannot be changed, as on NixOS. Store the table as an edit, in place of any earlier one.
         layout.drop_edits("kindling.netboot")?;

@@ -30,6 +30,8 @@ pub(crate) mod layout;
 pub(crate) mod metal;
 #[cfg(target_os = "linux")]
 mod missing_data;
+#[cfg(target_os = "linux")]
+mod nix_cache;
 pub(crate) mod orphans;
 #[cfg(target_os = "linux")]
 mod quorum_hold;

@@ -10,6 +10,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
 use anyhow::{Context as _, Result};
+use hearth_node::SpecFile;
 use hearth_types::ErrorKind;
 
 use super::down;
@@ -55,13 +56,12 @@ pub(crate) async fn run(data: &Path, is_confirmed: bool, context: &Context) -> R
     super::unit_files::remove(&layout)?;
     context.remove_with_ca(&layout.pki("ca.crt"))?;
 
-    // Delete `conf/` last, so that an interrupted reset can be run again.
-    let mut names = Vec::from_iter(entries_to_delete(&layout));
-    names.push("conf".to_owned());
-    for name in names {
+    for name in entries_to_delete(&layout) {
         let path = layout.data.join(name);
         remove(&path).with_context(|| format!("cannot delete `{}`", path.display()))?;
     }
+    // Delete `conf/` last, so that an interrupted reset can be run again.
+    remove_conf(&layout.data).with_context(|| format!("cannot delete `{}/conf`", layout.data.display()))?;
 
     // `remove_dir` fails on a directory that is not empty, so anything else in these directories is
     // preserved.
@@ -150,6 +150,22 @@ fn may_share_volumes(layout: &Layout) -> bool {
 /// Lists a directory, ignoring all errors.
 fn readable_entries(dir: &Path) -> impl Iterator<Item = fs::DirEntry> {
     fs::read_dir(dir).into_iter().flatten().flatten()
+}
+
+/// Deletes `conf/`, except a spec that another tool manages: the machine's next node needs that too.
+pub(crate) fn remove_conf(data: &Path) -> io::Result<()> {
+    let conf = data.join("conf");
+    if !SpecFile::is_managed(data) {
+        return remove(&conf);
+    }
+    let mut paths = readable_entries(&conf).map(|entry| entry.path());
+    paths.try_for_each(|path| {
+        if path == SpecFile::path(data) {
+            Ok(())
+        } else {
+            remove(&path)
+        }
+    })
 }
 
 /// Deletes a file or a directory tree, except for any backup repositories in it.

@@ -9,6 +9,7 @@ use std::process::{Command, Stdio};
 use anyhow::{Context as _, Result, ensure};
 use hearth_disk::durable;
 
+use super::host_programs;
 use super::layout::Layout;
 use crate::output::note;
 
@@ -19,7 +20,7 @@ const SOURCES: &[(&str, &[u8])] = include!(concat!(env!("OUT_DIR"), "/tiny_sourc
 /// the data directory, because the original may be in a source checkout that is later deleted.
 ///
 /// If no path is specified and no image is installed with the binaries (as after `cargo install`), the image
-/// is built from Debian packages. The cluster also works without the image, so a failed build is only a
+/// is built from Debian packages, except on NixOS. The cluster also works without the image, so a failed build is only a
 /// warning.
 pub(crate) fn ensure_image(layout: &Layout, explicit_path: Option<&Path>) -> Result<Option<PathBuf>> {
     let agents_copy = layout.probe_image();
@@ -33,7 +34,8 @@ pub(crate) fn ensure_image(layout: &Layout, explicit_path: Option<&Path>) -> Res
         }
         return Ok(Some(source));
     }
-    if !agents_copy.exists() && explicit_path.is_none() {
+    // The build needs Debian's package manager.
+    if !agents_copy.exists() && explicit_path.is_none() && !host_programs::is_nixos() {
         note("building the tiny guest image from Debian packages (under a minute)");
         if let Err(error) = build(&agents_copy) {
             note(format!("warning: cannot build the tiny image: {error:#}"));

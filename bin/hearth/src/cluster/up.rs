@@ -225,16 +225,22 @@ fn print_summary(layout: &Layout, example_vm: Option<&Vm>) -> Result<()> {
         rows.extend(example_vm_rows(layout, vm));
     }
     if layout.spec.runs("kindling") {
-        rows.push((
-            "add a node",
-            format!("hearth node token create; on that machine: hearth join {host} --token TOKEN"),
-        ));
+        rows.push(("add a node", add_node_advice(host)));
     }
     let command = suggested_command(layout);
     rows.push(("next", format!("{command}; hearth status; hearth down")));
 
     let rows = rows.into_iter().map(|(name, value)| vec![name.to_owned(), value]);
     print(&table(&["what", "where"], rows))
+}
+
+fn add_node_advice(host: std::net::IpAddr) -> String {
+    // The firewall of a NixOS machine admits only the machines of its inventory.
+    if super::host_programs::is_nixos() {
+        return "add it to the inventory and roll that out; install it; hearth node token create --name NAME"
+            .to_owned();
+    }
+    format!("hearth node token create; on that machine: hearth join {host} --token TOKEN")
 }
 
 /// Returns the rows that tell how to reach the services which this node runs.
@@ -299,8 +305,14 @@ fn example_vm_rows(layout: &Layout, vm: &Vm) -> [SummaryRow; 3] {
 
 /// Returns a command to try next: the first example whose role this node runs.
 fn suggested_command(layout: &Layout) -> &'static str {
+    let has_tiny_image = layout.probe_image().exists();
+    let vm_example = if has_tiny_image {
+        "hearth vm create web --image tiny --wait"
+    } else {
+        "hearth image import debian-13"
+    };
     let examples = [
-        ("agent", "hearth vm create web --image tiny --wait"),
+        ("agent", vm_example),
         ("flashdns", "hearth dns zones"),
         ("flaredb-pd", "hearth db status"),
         ("aegis", "hearth whoami"),

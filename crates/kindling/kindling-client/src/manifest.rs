@@ -19,8 +19,25 @@ pub const INITRD: &str = "initrd";
 pub const SYSTEM: &str = "system.tar.gz";
 /// The files that an installation needs.
 pub const ARTIFACTS: [&str; 3] = [KERNEL, INITRD, SYSTEM];
+/// The directory, beside the artifacts, of the Nix binary cache that a NixOS installer copies its system from.
+pub const NIX_CACHE: &str = "cache";
+/// The file that marks a directory as a Nix binary cache.
+pub const NIX_CACHE_INFO: &str = "nix-cache-info";
 /// The manifest format that this build writes and reads.
 const FORMAT_VERSION: u32 = 1;
+
+/// Returns whether `path` is the relative path of a file that clients read from a Nix binary cache. No such path
+/// leads out of the cache.
+#[must_use]
+pub fn is_nix_cache_file(path: &str) -> bool {
+    let is_alphanumeric =
+        |part: &str| !part.is_empty() && part.bytes().all(|byte| byte.is_ascii_alphanumeric());
+    match path.strip_prefix("nar/") {
+        // `HASH.nar`, or `HASH.nar.zst` and the like.
+        Some(archive) => archive.split('.').all(is_alphanumeric),
+        None => path == NIX_CACHE_INFO || path.strip_suffix(".narinfo").is_some_and(is_alphanumeric),
+    }
+}
 
 /// The names, sizes and hashes of an image's files.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

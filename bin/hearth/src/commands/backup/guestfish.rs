@@ -89,7 +89,7 @@ impl BackupSource<'_> {
             fail(
                 ErrorKind::FailedPrecondition,
                 format!("cannot run guestfish: {error}"),
-                "install it on this machine: `apt install guestfish` or `dnf install libguestfs`",
+                "install it on this machine: `apt install guestfish`, `dnf install libguestfs` or `nix-shell -p libguestfs-with-appliance`",
             )
         })?;
         if output.status.success() {

@@ -1,4 +1,5 @@
-//! The plain HTTP server for network boot. It serves an iPXE script for each machine, and the boot artifacts.
+//! The plain HTTP server for network boot. It serves an iPXE script for each machine, the boot artifacts,
+//! and the Nix binary cache of a NixOS installer.
 //!
 //! The server is read-only, and only the script differs between machines.
 
@@ -21,7 +22,7 @@ use hearth_service::tasks::{Kind, Tasks};
 use hyper::server::conn::http1;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
-use kindling_client::manifest::{ARTIFACTS, MANIFEST, SIGNATURE};
+use kindling_client::manifest::{ARTIFACTS, MANIFEST, NIX_CACHE, SIGNATURE, is_nix_cache_file};
 use sha2::{Digest, Sha256};
 use tokio::fs::File;
 use tokio::io::{AsyncReadExt, AsyncSeekExt};
@@ -106,6 +107,7 @@ fn router(app: App) -> Router {
         .route("/boot.ipxe", get(chain_script))
         .route("/boot/{machine}", get(boot_script))
         .route("/artifacts/{name}", get(artifact))
+        .route("/cache/{*name}", get(nix_cache_file))
         .with_state(app)
 }
 
@@ -150,21 +152,40 @@ async fn boot_script(State(app): State<App>, Path(machine): Path<String>) -> Res
     Ok(installer.script())
 }
 
-/// Serves a boot artifact, the manifest or its signature. Supports a single byte range.
+/// Serves a boot artifact, the manifest or its signature.
 async fn artifact(
     State(app): State<App>,
     Path(name): Path<String>,
     headers: HeaderMap,
 ) -> Result<Response, ApiError> {
-    let not_found = || ApiError::new(ErrorKind::NotFound, format!("file `{name}` not found"));
     if !ARTIFACTS.contains(&name.as_str()) && name != MANIFEST && name != SIGNATURE {
-        return Err(not_found());
+        return Err(not_found(&name));
     }
-    let path = app.netboot()?.artifacts.join(&name);
+    published_file(&app, &name, &headers).await
+}
+
+async fn nix_cache_file(
+    State(app): State<App>,
+    Path(name): Path<String>,
+    headers: HeaderMap,
+) -> Result<Response, ApiError> {
+    if !is_nix_cache_file(&name) {
+        return Err(not_found(&name));
+    }
+    published_file(&app, &format!("{NIX_CACHE}/{name}"), &headers).await
+}
+
+fn not_found(name: &str) -> ApiError {
+    ApiError::new(ErrorKind::NotFound, format!("file `{name}` not found"))
+}
+
+/// Serves a file of `hearth metal publish`, whose name the caller has checked. Supports a single byte range.
+async fn published_file(app: &App, name: &str, headers: &HeaderMap) -> Result<Response, ApiError> {
+    let path = app.netboot()?.artifacts.join(name);
     let read_error = |error: std::io::Error| ApiError::internal("reading a boot artifact", error);
     let mut file = match File::open(&path).await {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
-            return Err(not_found().hint("publish the installer with `hearth metal publish`"));
+            return Err(not_found(name).hint("publish the installer with `hearth metal publish`"));
         }
         file => file.map_err(read_error)?,
     };
@@ -239,6 +260,30 @@ fn parse_range(range: &str, size: u64) -> RangeSelection {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_the_files_of_a_nix_cache_are_served_from_it() {
+        for name in [
+            "nix-cache-info",
+            "0a1b.narinfo",
+            "nar/0a1b.nar",
+            "nar/0a1b.nar.zst",
+        ] {
+            assert!(is_nix_cache_file(name), "{name}");
+        }
+        for name in [
+            "",
+            "nar/",
+            "nar/..",
+            "nar/../x",
+            "../x.narinfo",
+            "/x.narinfo",
+            "log/x",
+            "x.new",
+        ] {
+            assert!(!is_nix_cache_file(name), "{name}");
+        }
+    }
 
     #[test]
     fn parses_range_headers() {

@@ -15,6 +15,7 @@
 mod choices;
 mod databases;
 mod leases;
+mod managed_spec;
 mod node;
 mod overrides;
 mod source;

@@ -13,7 +13,7 @@ use std::path::{Component, Path};
 use anyhow::{Context, Result};
 use hearth_disk::durable;
 use hearth_node::plan::{RESTORING_FILE, STALE_LEASES_FILE};
-use hearth_node::{NodeSpec, RoleSet, pki};
+use hearth_node::{NodeSpec, RoleSet, SpecFile, pki};
 use hearth_service::format::parse_toml;
 use hearth_service::incarnation::Incarnation;
 use hearth_service::pki::write_private;
@@ -23,11 +23,11 @@ use plasmavmc_client::backups::cluster::format::{
 };
 
 use super::choices::RestoreChoices;
-use super::overrides;
 use super::source::{RestoreSource, repository_failure};
+use super::{managed_spec, overrides};
 use crate::cli::cluster::backup::{ClusterRestore as Options, SharedVolumes};
 use crate::cluster::layout::Layout;
-use crate::cluster::{guest_network, init, supervisor};
+use crate::cluster::{guest_network, init, reset, supervisor};
 use crate::failure::fail;
 
 /// The directory in which the specs of all control-plane nodes are saved for the operator's reference.
@@ -184,13 +184,26 @@ pub(super) async fn create(
     source: &RestoreSource,
 ) -> Result<(Layout, RestoreChoices)> {
     let specs = parse_specs(source)?;
-    let original_layout = Layout::new(data, choose_spec(&specs, options)?)?;
+    let managed_spec = managed_spec::read(data)?;
+    let backed_up_spec = match managed_spec::find_in_backup(managed_spec.as_ref(), &specs, options) {
+        Some(spec) => spec,
+        None => choose_spec(&specs, options)?,
+    };
+    let original_layout = Layout::new(data, backed_up_spec)?;
     let mut layout = original_layout.clone();
 
     // Decide what to restore, and check that this machine can run it.
     let single_node = restores_onto_single_node(&original_layout.spec, options);
     let mut not_restored = adapt_spec_to_this_machine(&mut layout.spec, options, single_node)?;
-    not_restored.extend(describe_overrides_of_other_nodes(&layout, &specs));
+    if let Some(managed_spec) = managed_spec {
+        managed_spec::check(&managed_spec, &layout.spec, options)?;
+        layout.spec = managed_spec;
+        not_restored = vec![format!(
+            "the nodes' settings: the linked specs apply; those of the backup are in {SPECS_DIRECTORY}/"
+        )];
+    } else {
+        not_restored.extend(describe_overrides_of_other_nodes(&layout, &specs));
+    }
     not_restored.push("stored metrics and logs: backups do not include them".to_owned());
     let restore_id: u64 = rand::random();
     let choices = RestoreChoices {
@@ -225,9 +238,8 @@ pub(super) async fn create(
 fn prepare_data_directory(layout: &Layout, original_layout: &Layout, choices: &RestoreChoices) -> Result<()> {
     if layout.data.join(RESTORING_FILE).exists() {
         // An interrupted attempt may have left files from a different backup.
-        for directory in ["pki", "conf"] {
-            let _ = fs::remove_dir_all(layout.data.join(directory));
-        }
+        let _ = fs::remove_dir_all(layout.data.join("pki"));
+        let _ = reset::remove_conf(&layout.data);
     }
 
     // `create_directories` enables the directory for shared volumes only in a single-machine cluster. It gets
@@ -287,7 +299,9 @@ async fn extract_node_files(layout: &mut Layout, source: &RestoreSource) -> Resu
 
     fs::set_permissions(layout.pki("ca.crt"), fs::Permissions::from_mode(0o644))
         .context("the backup has no CA certificate")?;
-    use_restored_public_certificate(layout);
+    if !SpecFile::is_managed(&layout.data) {
+        use_restored_public_certificate(layout);
+    }
     save_specs_for_reference(layout, source)
 }
 
