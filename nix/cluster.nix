@@ -1,13 +1,13 @@
 # The machines of this cluster, and the one place where they are written down. Disks, addresses, node specs, keys
 # and what starts from the network all derive from it. It is plain data: any program can read it with
-# `nix-instantiate --eval --strict --json cluster.nix`.
+# `nix-instantiate --eval --strict --json cluster.nix`. lib/inventory.nix lists the keys and their types.
 #
 # As it stands it describes the three QEMU machines of scripts/launch-node0{1,2,3}.sh.
 {
   # All names end in it.
   domain = "hearth.internal";
 
-  # The machine that begins the cluster. The others join it.
+  # The machine that begins the cluster, unless it is given a token. Its address is the issuer of user tokens.
   first = "node01";
 
   # Settings for the node spec of every machine, such as `public.name = "cloud.example.com";`.

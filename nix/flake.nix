@@ -10,12 +10,17 @@
   };
 
   outputs =
-    { nixpkgs, disko, ... }:
+    {
+      self,
+      nixpkgs,
+      disko,
+    }:
     let
       system = "x86_64-linux";
       pkgs = nixpkgs.legacyPackages.${system};
-      hearth = pkgs.callPackage ./package.nix { };
-      mkCluster = import ./lib/cluster.nix { inherit nixpkgs disko; };
+      commit = self.rev or self.dirtyRev or null;
+      hearth = pkgs.callPackage ./package.nix { inherit commit; };
+      mkCluster = import ./lib/cluster.nix { inherit nixpkgs disko commit; };
       cluster = mkCluster {
         inventory = import ./cluster.nix;
         nodes = ./nodes;
@@ -24,7 +29,10 @@
     {
       lib = { inherit mkCluster; };
 
-      nixosModules.default = ./modules;
+      nixosModules.default = {
+        imports = [ ./modules ];
+        services.hearth = { inherit commit; };
+      };
 
       inherit (cluster) nixosConfigurations;
 

@@ -5,6 +5,8 @@
   coreutils,
   installShellFiles,
   util-linux,
+  # The commit that the programs report in their version.
+  commit ? null,
 }:
 rustPlatform.buildRustPackage {
   pname = "hearth";
@@ -34,6 +36,8 @@ rustPlatform.buildRustPackage {
     ];
   };
   cargoLock.lockFile = ../Cargo.lock;
+
+  env = lib.optionalAttrs (commit != null) { HEARTH_COMMIT = commit; };
 
   buildType = "dist";
   cargoBuildFlags = [

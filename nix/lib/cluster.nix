@@ -1,5 +1,9 @@
 # Everything that follows from an inventory: each machine's system, the installer images and the rollout command.
-{ nixpkgs, disko }:
+{
+  nixpkgs,
+  disko,
+  commit ? null,
+}:
 {
   # The contents of a file like cluster.nix.
   inventory,
@@ -12,6 +16,7 @@ let
   system = "x86_64-linux";
   inherit (nixpkgs) lib;
   pkgs = nixpkgs.legacyPackages.${system};
+  cluster = import ./inventory.nix inventory;
 
   modulesOf =
     node:
@@ -29,13 +34,13 @@ let
       inherit system;
       modules = [
         disko.nixosModules.disko
-        { services.hearth.cluster = inventory; }
+        { services.hearth = { inherit cluster commit; }; }
       ]
       ++ modulesOf node
       ++ modules
       ++ own.modules or [ ];
     }
-  ) inventory.nodes;
+  ) cluster.nodes;
 
   installer =
     medium:
@@ -45,8 +50,8 @@ let
         medium
         {
           hearth.netboot = {
-            cluster = inventory;
-            systems = lib.mapAttrs (_: machine: machine.config.system) machines;
+            inherit cluster;
+            machines = lib.mapAttrs (_: machine: machine.config) machines;
           };
         }
       ];
@@ -54,7 +59,7 @@ let
   netboot = installer ../netboot/netboot-base.nix;
 
   plan = lib.concatMapStrings (
-    node: "${node} ${inventory.nodes.${node}.address} ${machines.${node}.config.system.build.toplevel}\n"
+    node: "${node} ${cluster.nodes.${node}.address} ${machines.${node}.config.system.build.toplevel}\n"
   ) (lib.attrNames machines);
 in
 {
@@ -63,7 +68,7 @@ in
   };
 
   packages.${system} = {
-    # Kernel, initramfs and iPXE script.
+    # Kernel, initramfs and iPXE script, and the binary cache with the machines' systems.
     netboot = pkgs.symlinkJoin {
       name = "hearth-netboot";
       paths = [
@@ -71,6 +76,7 @@ in
         netboot.config.system.build.netbootRamdisk
         netboot.config.system.build.netbootIpxeScript
       ];
+      postBuild = "ln -s ${netboot.config.system.build.hearthCache} $out/cache";
     };
 
     iso = (installer ../netboot/iso.nix).config.system.build.isoImage;

@@ -1,5 +1,5 @@
 # The node spec (conf/node.toml) of one machine of the inventory. hearthd derives all processes and their settings from it.
-# Needs Nix's builtins only.
+# It holds no history: the data directory records whether the node has created its cluster or joined it. Needs Nix's builtins only.
 #
 #   import ./spec.nix (import ../cluster.nix) "node02"
 cluster: node:
@@ -40,8 +40,7 @@ in
   inherit (cluster) domain;
   inherit (cluster.nodes.${node}) address;
   roles = rolesOf node;
-  joined = node != cluster.first;
-  issuer = "https://${cluster.nodes.${cluster.first}.address}:8443";
+  issuer = cluster.spec.issuer or "https://${cluster.nodes.${cluster.first}.address}:8443";
   peers = map (name: {
     inherit name;
     inherit (cluster.nodes.${name}) address;

@@ -1,6 +1,7 @@
 # All of Hearth's modules.
 {
   imports = [
+    ./dhcp.nix
     ./first-boot.nix
     ./hearth.nix
     ./spec.nix

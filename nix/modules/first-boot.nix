@@ -1,5 +1,5 @@
 # A machine's first start: it begins the cluster or joins it, as the inventory says (packaging/first-boot). One that joins
-# waits for its token in /etc/hearth/token, which the installer or somebody writes.
+# waits for its token in /etc/hearth/token, which the installer or somebody writes. With a token, the first machine joins too.
 { config, lib, ... }:
 let
   cfg = config.services.hearth;
@@ -17,7 +17,7 @@ in
   config = lib.mkIf (cfg.enable && cfg.firstBoot.enable) {
     environment.etc."hearth/machine".text = ''
       NODE=${cfg.node}
-      MAC=${own.mac}
+      MAC=${own.mac or ""}
       ADDRESS=${own.address}
       KINDLING="${lib.concatMapStringsSep " " (peer: peer.address) cfg.spec.peers}"
       DOMAIN=${cfg.cluster.domain}
@@ -30,7 +30,7 @@ in
     systemd.services.hearth-first-boot = {
       overrideStrategy = "asDropin";
       wantedBy = [ "multi-user.target" ];
-      path = [ cfg.package ] ++ cfg.programs;
+      path = [ cfg.package ] ++ cfg.programs ++ cfg.extraPrograms;
     };
   };
 }

@@ -4,8 +4,8 @@
   hardware = {
     # SATA, SCSI, USB and virtio drivers in the initrd.
     enableAllHardware = lib.mkDefault true;
-    # Above the priority with which the minimal netboot profile turns it off: bnx2, bnx2x and qed cards need it.
-    enableRedistributableFirmware = lib.mkOverride 60 true;
+    # bnx2, bnx2x and qed cards need it.
+    enableRedistributableFirmware = lib.mkDefault true;
     cpu.amd.updateMicrocode = lib.mkDefault true;
     cpu.intel.updateMicrocode = lib.mkDefault true;
   };

@@ -12,6 +12,13 @@ let
   others = map (machine: machine.address) (
     lib.attrValues (removeAttrs cfg.cluster.nodes [ cfg.node ])
   );
+  acceptFrom =
+    family: addresses:
+    lib.optionalString (addresses != [ ]) ''
+      ${family} saddr { ${lib.concatStringsSep ", " addresses} } accept
+    '';
+  ports = import ../lib/ports.nix cfg.spec;
+  programs = cfg.programs ++ cfg.extraPrograms;
 
   # hearthd validates the spec and its overrides while the system is built.
   spec =
@@ -38,7 +45,7 @@ let
     # One restart after the activation, not a stop before it: HA guests survive only seconds without their lease.
     stopIfChanged = false;
     restartTriggers = [ spec ];
-    path = cfg.programs;
+    path = programs;
     # Until then there are no certificates, or the first boot still runs the processes.
     unitConfig.ConditionPathExists = "${data}/${
       if cfg.firstBoot.enable then "first-boot-done" else "conf/cluster.toml"
@@ -51,13 +58,21 @@ in
 
     package = mkOption {
       type = types.package;
-      default = pkgs.callPackage ../package.nix { };
+      default = pkgs.callPackage ../package.nix { inherit (cfg) commit; };
       defaultText = lib.literalExpression "pkgs.callPackage ./package.nix { }";
       description = "The programs `hearth` and `hearthd`, with their units.";
     };
 
+    commit = mkOption {
+      type = types.nullOr types.str;
+      default = null;
+      internal = true;
+      description = "The commit that the default package reports in its version. The flake sets it.";
+    };
+
     cluster = mkOption {
       type = types.attrs;
+      apply = import ../lib/inventory.nix;
       default = import ../cluster.nix;
       defaultText = lib.literalExpression "import ./cluster.nix";
       description = "The inventory: the machines of the cluster.";
@@ -72,7 +87,7 @@ in
     openFirewall = mkOption {
       type = types.bool;
       default = true;
-      description = "Whether to open the firewall for clients and for the other machines of the inventory.";
+      description = "Whether to open the ports that the node spec serves to clients, and all ports to the inventory's machines.";
     };
 
     programs = mkOption {
@@ -81,11 +96,18 @@ in
       defaultText = lib.literalMD "those of `packaging/host-programs`";
       description = "Packages in the `PATH` of Hearth's units.";
     };
+
+    extraPrograms = mkOption {
+      type = types.listOf types.package;
+      default = [ ];
+      example = lib.literalExpression "[ pkgs.firecracker ]";
+      description = "Packages in addition to `programs`.";
+    };
   };
 
   config = lib.mkIf cfg.enable {
     # `hearth down` and `hearth doctor` run the programs too.
-    environment.systemPackages = [ cfg.package ] ++ map lib.lowPrio cfg.programs;
+    environment.systemPackages = [ cfg.package ] ++ map lib.lowPrio programs;
 
     # QEMU's own firmware has no Secure Boot keys.
     environment.etc."qemu/firmware/40-hearth-secure-boot.json".text = builtins.toJSON {
@@ -129,7 +151,7 @@ in
       hearth-guests = {
         overrideStrategy = "asDropin";
         wantedBy = [ "multi-user.target" ];
-        path = cfg.programs;
+        path = programs;
         # Stopping this unit shuts every guest down.
         restartIfChanged = false;
       };
@@ -137,8 +159,7 @@ in
       "hearth-agent@" = dropIn;
       "hearth-guard@" = dropIn;
       hearth-units = dropIn // {
-        path = [ cfg.package ] ++ cfg.programs;
-        environment.HEARTH_DISABLED_ROLES = toString cfg.disabledRoles;
+        path = [ cfg.package ] ++ programs;
         # Release 0.1.0 linked one file per process. Left in place, they would count as edits and hide the spec.
         preStart = "find ${data}/conf -maxdepth 1 -lname '${builtins.storeDir}/*' ! -name node.toml -delete";
       };
@@ -169,9 +190,8 @@ in
     networking.firewall = {
       # Guests have routes of their own to and from their machine.
       checkReversePath = "loose";
-      # The client ports of the role table, and Kindling's network boot.
-      allowedTCPPorts = lib.optionals cfg.openFirewall (lib.importJSON ../lib/ports.json ++ [ 8446 ]);
-      allowedUDPPorts = lib.optionals cfg.openFirewall [ 5300 ];
+      allowedTCPPorts = lib.optionals cfg.openFirewall ports.tcp;
+      allowedUDPPorts = lib.optionals cfg.openFirewall ports.udp;
       # A drop in any table is final, so guests pass here, and the agent's tables limit what they reach.
       extraReversePathFilterRules = ''
         iifname "hbf*" accept
@@ -188,9 +208,9 @@ in
         iifname "hv*" accept
       ''
       # The cluster's machines trust each other: Chainfire, guest networks and live migration use further ports.
-      + lib.optionalString (cfg.openFirewall && others != [ ]) ''
-        ip saddr { ${lib.concatStringsSep ", " others} } accept
-      '';
+      + lib.optionalString cfg.openFirewall (
+        acceptFrom "ip" (lib.filter (lib.hasInfix ".") others) + acceptFrom "ip6" (lib.filter (lib.hasInfix ":") others)
+      );
     };
   };
 }

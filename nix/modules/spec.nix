@@ -8,6 +8,13 @@ let
   listed = cfg.cluster.nodes.${cfg.node}.roles or fromInventory.roles;
   optionsOf = service: lib.getAttrFromPath service.path cfg;
   enabled = lib.filter (service: (optionsOf service).enable) services.all;
+  enabledSets = lib.unique (map (service: service.set) enabled);
+  # No option stands for `witness`.
+  roleSets = if enabledSets == [ ] then fromInventory.roles else enabledSets;
+
+  # The node would not work without these, so they run whatever the options say.
+  requiredRoles = map (role: role.name) (lib.filter (role: role.required) (lib.importJSON ../lib/roles.json));
+  disabled = lib.partition (role: !lib.elem role requiredRoles) (lib.unique cfg.disabledRoles);
 
   value =
     types.nullOr (
@@ -60,14 +67,18 @@ in
       type = types.listOf types.str;
       default = [ ];
       example = [ "metrics" ];
-      description = "Roles of `hearthd` that are not started although the node spec selects them.";
+      description = "Roles of `hearthd` that do not run on this machine: the node spec's `disabled_roles`.";
     };
   };
+
+  config.warnings = lib.optionals cfg.enable (
+    map (role: "services.hearth: `${role}` is disabled, but runs because the node's other roles need it") disabled.wrong
+  );
 
   config.services.hearth = lib.mkIf cfg.enable {
     spec = lib.mkMerge [
       (lib.mapAttrsRecursive (_: lib.mkDefault) (
-        fromInventory // { roles = lib.unique (map (service: service.set) enabled); }
+        fromInventory // { roles = roleSets; }
       ))
       {
         overrides = lib.filterAttrs (_: overrides: overrides != { }) (
@@ -78,10 +89,12 @@ in
           )
         );
       }
+      # Only if it is used, because an earlier release refuses the key.
+      (lib.mkIf (disabled.right != [ ]) { disabled_roles = disabled.right; })
     ];
 
     disabledRoles = map (service: service.role) (
-      lib.filter (service: !(optionsOf service).enable && lib.elem service.set cfg.spec.roles) services.all
+      lib.filter (service: !(optionsOf service).enable && lib.elem service.set roleSets) services.all
     );
   };
 }

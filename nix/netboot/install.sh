@@ -5,18 +5,45 @@
 # Where Kindling has started it, people approve it there (`hearth metal approve`), and it says there how far it is. Without
 # Kindling the inventory alone decides; then a disk that holds something is kept, unless `hearth.wipe=NODE` stands on the
 # kernel's command line.
+#
+# The system comes from a Nix binary cache. Everything that can be checked is checked before the first write to a disk.
 set -euo pipefail
 
-# One line for each machine: MAC NODE DISK SYSTEM [DISK...]. DISK is a serial number or a path; SYSTEM has the script that makes its partitions.
+# One line for each machine: MAC NODE DISK SYSTEM [DISK...]. DISK is a serial number or a path. The directory SYSTEM has:
+#   toplevel     the system's store path
+#   digest       what hearth-closure-digest prints for it
+#   firmware     what its boot loader needs: uefi, bios or any
+#   boot-disks   how many of the first disks hold the system
+#   partition    the script that makes its partitions
 machines=${HEARTH_MACHINES:-/etc/hearth/machines}
 command_line=${HEARTH_COMMAND_LINE:-/proc/cmdline}
 by_serial=${HEARTH_DISKS:-/dev/disk/by-serial}
 net=${HEARTH_NET:-/sys/class/net}
+efi=${HEARTH_EFI:-/sys/firmware/efi}
 target=${HEARTH_TARGET:-/mnt}
 # Exists once this boot has written to the disk, so that a failed attempt can be repeated.
 begun=${HEARTH_KINDLING_STATE:-/run/hearth}/begun
 
+# The EFI system partition of lib/disk.nix.
+boot_partition_bytes=$((1 << 30))
+# Nix would remember a file that the cache lacks for an hour, and one that it has for a month.
+export NIX_CONFIG="experimental-features = nix-command
+narinfo-cache-negative-ttl = 0
+narinfo-cache-positive-ttl = 0"
+
 say() { echo "hearth: $*" >&2; }
+
+# Prints the last value of a key on the kernel's command line.
+value() { tr ' ' '\n' <"$command_line" | sed -n "s/^$1=//p" | tail -n 1; }
+
+# Prints the URL of the binary cache, or nothing. Kindling and the ISO image name it; otherwise it is beside iPXE's script.
+cache_url() {
+  local url script
+  url=$(value hearth.cache)
+  script=$(value hearth.script)
+  if [ -z "$url" ] && [[ $script =~ ^https?:// ]]; then url=${script%/*}/cache; fi
+  echo "$url"
+}
 
 own_line() {
   local address
@@ -55,6 +82,46 @@ may_wipe() {
   esac
 }
 
+can_boot() {
+  local needed actual=bios
+  needed=$(cat "$system/firmware") || return 1
+  [ ! -d "$efi" ] || actual=uefi
+  if [ "$needed" != any ] && [ "$needed" != "$actual" ]; then
+    echo "this machine has booted with ${actual^^}, but the system of $node needs ${needed^^}; nothing was written." \
+      "Change the boot mode in the machine's firmware setup"
+    return 1
+  fi
+  if [ "$needed" = uefi ] && [ -z "$(ls "$efi/efivars" 2>/dev/null)" ]; then
+    echo "the firmware offers no EFI variables, so no boot entry can be added; nothing was written." \
+      "Remove efi=noruntime from the kernel command line, or update the firmware"
+    return 1
+  fi
+}
+
+# Whether a store has the system with the hashes that this image was built with.
+has_system() {
+  local digest
+  digest=$(hearth-closure-digest "$1" "$toplevel") && [ "$digest" = "$(cat "$system/digest")" ]
+}
+
+# Reads the whole system once without keeping it, because it need not fit into memory.
+verify() {
+  local advice="Copy the result of \`nix build ./nix#netboot\` again, publish or serve it, and boot this machine from it"
+  can_boot || return 1
+  if [ -z "$cache" ]; then
+    echo "the URL of the binary cache is unknown; nothing was written. Add hearth.cache=URL to the kernel command line"
+    return 1
+  fi
+  if ! has_system "$cache"; then
+    echo "$cache is unreachable, or lacks the system that this installer was built for; nothing was written. $advice"
+    return 1
+  fi
+  if ! nix store verify --store "$cache" --recursive --no-trust "$toplevel"; then
+    echo "files of the system in $cache are damaged or missing; nothing was written. $advice"
+    return 1
+  fi
+}
+
 is_unique() {
   if [ ! -b "$disk" ]; then
     echo "there is no disk $serial; nothing was written; available disks: $(cd "$by_serial" && echo *)"
@@ -73,7 +140,26 @@ is_ours() {
       "line; with Kindling, \`hearth metal wipe\` and then \`hearth metal approve --wipe\`"
     return 1
   fi
+  if [ "$(blockdev --getro "$disk")" = 1 ]; then
+    echo "disk $serial is read-only; nothing was written"
+    return 1
+  fi
 }
+
+has_room() {
+  local serial size system_bytes needed
+  read -r _ system_bytes < <(nix path-info --store "$cache" --closure-size "$toplevel") || return 1
+  needed=$((system_bytes + boot_partition_bytes))
+  for serial in "${serials[@]:0:$(cat "$system/boot-disks")}"; do
+    size=$(blockdev --getsize64 "$(path_of "$serial")") || return 1
+    if [ "$size" -lt "$needed" ]; then
+      echo "disk $serial has $((size >> 20)) MiB, but the system needs over $((needed >> 20)) MiB; nothing was written"
+      return 1
+    fi
+  done
+}
+
+check_disks() { each_disk is_ours && has_room; }
 
 # Runs a function with `serial` and `disk` set to each of the machine's disks, and fails if any run does.
 each_disk() {
@@ -127,8 +213,15 @@ partition() {
   each_disk clear_signatures && { "$system/partition" || true; } && "$system/partition"
 }
 
-# nix-env would cut a path inside the link farm down to the farm itself.
-copy() { nixos-install --root "$target" --system "$(readlink -f "$system/toplevel")" --no-root-passwd --no-channel-copy; }
+# The cache has no signatures. Nix checks each path against its hash, and the digest covers those hashes.
+copy() {
+  nix copy --no-check-sigs --from "$cache" --to "$target" "$toplevel" || return 1
+  if ! has_system "$target"; then
+    echo "the system in $cache has changed during the installation"
+    return 1
+  fi
+  nixos-install --root "$target" --system "$toplevel" --no-root-passwd --no-channel-copy
+}
 
 configure() {
   mkdir -p "$target/etc/hearth" &&
@@ -139,6 +232,8 @@ own=$(own_line)
 read -r _ node serial system others <<<"$own"
 read -r -a serials <<<"$serial $others"
 disk=$(path_of "$serial")
+toplevel=$(cat "$system/toplevel")
+cache=$(cache_url)
 # Kindling knows the disk by the inventory's name for it.
 export HEARTH_DISK=$disk HEARTH_DISK_NAME=$serial
 
@@ -163,7 +258,8 @@ while :; do
   sleep "${HEARTH_PAUSE:-5}"
 done
 
-step disk each_disk is_ours
+step verify verify
+step disk check_disks
 step partition partition
 step copy copy
 step configure configure

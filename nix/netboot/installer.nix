@@ -1,4 +1,4 @@
-# The installer, for network boot and for the ISO image: NixOS in memory, with the systems of the inventory's machines.
+# The installer, for network boot and for the ISO image: NixOS in memory, which copies a machine's system from a binary cache.
 # People come in over SSH with a key of the inventory, and in no other way.
 {
   config,
@@ -9,24 +9,54 @@
 let
   cfg = config.hearth.netboot;
 
-  # MAC, node, serial number or path of its disk, a folder with its system and the script that makes its partitions, and its further disks.
-  machine =
-    node: system:
+  closureDigest = pkgs.writeShellApplication {
+    name = "hearth-closure-digest";
+    runtimeInputs = [
+      config.nix.package
+      pkgs.coreutils
+    ];
+    text = builtins.readFile ./closure-digest.sh;
+  };
+
+  cache = pkgs.mkBinaryCache {
+    name = "hearth-systems";
+    rootPaths = lib.mapAttrsToList (_: machine: machine.system.build.toplevel) cfg.machines;
+  };
+
+  # `uefi`, `bios` or `any`.
+  firmwareFor =
+    { grub, systemd-boot, ... }:
+    let
+      hasBootSector = lib.any (boot: lib.any (device: device != "nodev") boot.devices) grub.mirroredBoots;
+    in
+    if systemd-boot.enable || (grub.enable && !hasBootSector) then
+      "uefi"
+    else if grub.enable && !grub.efiSupport then
+      "bios"
+    else
+      "any";
+
+  # MAC, node, serial number or path of its disk, a directory that describes its system, and its further disks.
+  line =
+    node: machine:
     let
       own = cfg.cluster.nodes.${node};
-      disks = map (lib.removePrefix "/dev/disk/by-serial/") (import ../lib/disks.nix own).all;
-      folder = pkgs.linkFarm "hearth-${node}" [
-        {
-          name = "toplevel";
-          path = system.build.toplevel;
-        }
-        {
-          name = "partition";
-          path = system.build.diskoScript;
-        }
-      ];
+      disks = import ../lib/disks.nix own;
+      names = map (lib.removePrefix "/dev/disk/by-serial/") disks.all;
+      # A reference to the system would put it into the image.
+      toplevel = builtins.unsafeDiscardStringContext machine.system.build.toplevel;
+      digest = pkgs.runCommand "hearth-${node}-digest" { allowedReferences = [ ]; } ''
+        HOME=$PWD ${lib.getExe closureDigest} file://${cache} ${toplevel} >$out
+      '';
+      directory = pkgs.linkFarm "hearth-${node}" {
+        inherit digest;
+        boot-disks = pkgs.writeText "boot-disks" (toString (lib.length disks.boot));
+        firmware = pkgs.writeText "firmware" (firmwareFor machine.boot.loader);
+        partition = machine.system.build.diskoScript;
+        toplevel = pkgs.writeText "toplevel" toplevel;
+      };
     in
-    "${own.mac} ${node} ${lib.head disks} ${folder} ${toString (lib.tail disks)}";
+    "${own.mac} ${node} ${lib.head names} ${directory} ${toString (lib.tail names)}";
 in
 {
   imports = [
@@ -38,18 +68,21 @@ in
   options.hearth.netboot = {
     cluster = lib.mkOption {
       type = lib.types.attrs;
+      apply = import ../lib/inventory.nix;
       default = import ../cluster.nix;
       defaultText = lib.literalExpression "import ./cluster.nix";
       description = "The inventory: the machines of the cluster.";
     };
-    systems = lib.mkOption {
+    machines = lib.mkOption {
       type = lib.types.attrsOf lib.types.raw;
       default = { };
-      description = "`config.system` of the machines that can be installed, by node.";
+      description = "`config` of the machines that can be installed, by node.";
     };
   };
 
   config = {
+    system.build.hearthCache = cache;
+
     services.openssh = {
       enable = true;
       settings = {
@@ -73,14 +106,16 @@ in
     boot.swraid.mdadmConf = "AUTO -all";
 
     environment.etc."hearth/machines".text =
-      lib.concatStringsSep "\n" (lib.mapAttrsToList machine cfg.systems) + "\n";
+      lib.concatStringsSep "\n" (lib.mapAttrsToList line cfg.machines) + "\n";
 
     systemd.services.hearth-install = {
       description = "Hearth: installs this machine";
       wantedBy = [ "multi-user.target" ];
       wants = [ "network-online.target" ];
       after = [ "network-online.target" ];
+      environment.HOME = "/root";
       path = [
+        closureDigest
         config.nix.package
         config.systemd.package
         pkgs.lvm2

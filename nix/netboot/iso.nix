@@ -1,5 +1,10 @@
 # The installer on a CD or a USB stick, for a machine that has no server to boot from.
-{ lib, modulesPath, ... }:
+{
+  config,
+  lib,
+  modulesPath,
+  ...
+}:
 {
   imports = [
     (modulesPath + "/installer/cd-dvd/installation-cd-minimal.nix")
@@ -7,4 +12,10 @@
   ];
 
   image.baseName = lib.mkForce "hearth";
+
+  isoImage.contents = lib.singleton {
+    source = config.system.build.hearthCache;
+    target = "/cache";
+  };
+  boot.kernelParams = [ "hearth.cache=file:///iso/cache" ];
 }

@@ -4,6 +4,7 @@
 let
   lib = import (nixpkgs + "/lib");
   flake = (import ../flake.nix).outputs {
+    self.rev = "1a2b3c4d5e6f";
     nixpkgs = {
       lib = lib // {
         nixosSystem =
@@ -29,7 +30,14 @@ let
         address = "10.90.0.21";
         disk = "/dev/disk/by-id/wwn-0x5000c500a1b2c3d4";
         console = "ttyS1,115200";
-        modules = [ { services.hearth.spec.overrides.agent.labels.rack = "b"; } ];
+        modules = lib.singleton {
+          services.hearth = {
+            disabledRoles = [ "flaredb-gateway" ];
+            dhcp.interface = "cluster";
+            spec.overrides.agent.labels.rack = "b";
+            spec.overrides.flashdns.public_addresses = [ "10.90.0.21" ];
+          };
+        };
       };
       nodes.beta = {
         mac = "52:54:00:90:00:0c";
@@ -38,6 +46,12 @@ let
         mirror = "second";
         bridge = "vmbr0";
         dataDisks = [ "data" ];
+      };
+      nodes.gamma = {
+        mac = "52:54:00:90:00:0d";
+        address = "10.90.0.23";
+        diskSerial = "third";
+        roles = [ "witness" ];
       };
     };
   };
@@ -49,6 +63,8 @@ let
       mounts = lib.mapAttrs (_: mount: mount.device) config.fileSystems;
       drivers = config.boot.initrd.availableKernelModules;
       firmware = config.hardware.enableRedistributableFirmware;
+      ports = { inherit (config.networking.firewall) allowedTCPPorts allowedUDPPorts; };
+      spec = config.services.hearth.spec or null;
       kernelParams = config.boot.kernelParams;
       networkUnits = lib.mapAttrs (_: unit: unit.text) config.systemd.network.units;
       # Forces the rest of the configuration.
@@ -62,9 +78,12 @@ in
     node01 = describe flake.nixosConfigurations.node01;
     alpha = describe own.nixosConfigurations.alpha;
     beta = describe own.nixosConfigurations.beta;
+    gamma = describe own.nixosConfigurations.gamma;
     netboot = describe own.nixosConfigurations.netboot;
   };
   rollout = own.packages.x86_64-linux.rollout.drvPath;
+  netboot = own.packages.x86_64-linux.netboot.drvPath;
+  commit = node01.services.hearth.package.HEARTH_COMMIT;
   iso = own.packages.x86_64-linux.iso.drvPath;
   vmTest = flake.checks.x86_64-linux.cluster.driver.drvPath;
   guestsUnit = node01.systemd.units."hearth-guests.service".text;

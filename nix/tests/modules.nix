@@ -27,6 +27,7 @@ let
             "networking"
             "system"
             "systemd"
+            "warnings"
           ] (_: anything);
           config.services.hearth = {
             enable = true;

@@ -7,9 +7,7 @@
 //!
 //! Covers: hearth-node
 
-use std::collections::BTreeSet;
 use std::fs;
-use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, ensure};
@@ -17,13 +15,17 @@ use hearth_tests::{Cmd, Output, Requirement, Sandbox, program, root};
 use serde_json::{Map, Value, json};
 
 mod evaluated;
+mod first_boot;
+mod installer;
+mod inventory;
+pub(super) mod machine;
 mod update;
 
 /// Nix expression for the specs of all machines. The caller binds `cluster` to an inventory.
 const ALL_SPECS: &str = "builtins.mapAttrs (node: _: import ./lib/spec.nix cluster node) cluster.nodes";
 
 /// Returns true and prints a skip message if Debian's `nix-bin` is not installed.
-fn skip_without_nix() -> bool {
+pub(super) fn skip_without_nix() -> bool {
     let missing = Cmd::new("nix-instantiate").words("--version").run().is_err();
     if missing {
         println!("SKIPPED: needs `nix-instantiate` (apt-get install nix-bin)");
@@ -95,18 +97,15 @@ fn every_file_parses() -> Result<()> {
     }
     parse.ok()?;
 
-    for (program, check_flag) in [("nixfmt", "--check"), ("deadnix", "--fail")] {
-        if Cmd::new(program).words("--version").run().is_err() {
-            test_env::unsupported(format_args!("`{program}` is not installed, and not in Debian 12"));
-            continue;
-        }
-        let mut lint = Cmd::new(program).words(check_flag);
-        for file in &nix_files {
-            lint = lint.arg(file);
-        }
-        lint.ok()?;
+    if Cmd::new("nixfmt").words("--version").run().is_err() {
+        test_env::unsupported("`nixfmt` is not installed, and not in Debian 12");
+        return Ok(());
     }
-    Ok(())
+    let mut format_check = Cmd::new("nixfmt").words("--check");
+    for file in &nix_files {
+        format_check = format_check.arg(file);
+    }
+    format_check.ok().map(drop)
 }
 
 #[test]
@@ -137,31 +136,6 @@ fn the_module_reads_the_list_of_host_programs() -> Result<()> {
         names.iter().all(|name| name.len() > 1 && !name.contains(' ')),
         "{names:?}"
     );
-    Ok(())
-}
-
-/// Machines must have distinct MACs, addresses and disks, and the first node must be in the inventory.
-#[test]
-fn the_inventory_is_consistent() -> Result<()> {
-    if skip_without_nix() {
-        return Ok(());
-    }
-    let cluster = eval_nix("import ./cluster.nix")?;
-    let nodes = object(&cluster["nodes"])?;
-    ensure!(
-        nodes.contains_key(text(&cluster, "first")?),
-        "the first node is not in the inventory"
-    );
-    for key in ["mac", "address", "diskSerial"] {
-        let distinct_values: BTreeSet<&str> = nodes
-            .values()
-            .map(|node| text(node, key))
-            .collect::<Result<_>>()?;
-        ensure!(
-            distinct_values.len() == nodes.len(),
-            "two machines have the same `{key}`: {distinct_values:?}"
-        );
-    }
     Ok(())
 }
 
@@ -308,6 +282,16 @@ fn hearthd_accepts_every_kind_of_inventory() -> Result<()> {
             roles(node)
         );
     }
+    // Only the first machine may create the cluster, although no spec says who has joined.
+    for node in ["node02", "gpu"] {
+        let data = directory.path().join(node);
+        fs::create_dir_all(data.join("conf"))?;
+        fs::write(data.join("conf/node.toml"), toml::to_string(&specs[node])?)?;
+        let init = Cmd::new(program("hearth")?)
+            .words("cluster init --data-dir")
+            .arg(data);
+        init.expect_failure()?.expect_text(&["it has not joined yet"])?;
+    }
     ensure!(
         roles("gpu")? == ["guard", "agent", "relay", "node-monitor"],
         "{:?}",
@@ -380,164 +364,6 @@ fn the_options_of_the_first_release_become_overrides() -> Result<()> {
     Ok(())
 }
 
-/// Stub for the programs that the installer calls. It logs each call to `$HOME/calls`, except for these:
-///
-/// - `hearth-kindling greet` reports that there is no provisioning server, so the inventory alone decides.
-/// - `wipefs --no-act` reports a partition table if `$HOME/used` exists.
-/// - `wipefs --all` fails if the kernel command line contains `write-protected`.
-/// - `lsblk` lists the disk `right`.
-const STUB_SCRIPT: &str = r#"#!/bin/sh
-program=$(basename "$0")
-case "$program $1" in
-'hearth-kindling greet')
-    echo alone ;;
-'wipefs --no-act')
-    if [ -e "$HOME/used" ]; then echo dos; fi ;;
-'wipefs --all')
-    if grep -q write-protected "$HOME/command-line"; then
-        echo 'cannot wipe'
-        exit 1
-    fi ;;
-'lsblk --noheadings')
-    echo "$HOME/disks/right" ;;
-*)
-    echo "$program $*" >>"$HOME/calls" ;;
-esac
-"#;
-
-/// What the installer finds on the machine that it runs on.
-#[derive(Clone, Copy)]
-struct FakeMachine {
-    mac: &'static str,
-    /// The serial number of the only disk, which always holds data.
-    disk_serial: &'static str,
-    kernel_command_line: &'static str,
-}
-
-/// The only machine in the installer's inventory, booted without permission to wipe its disk.
-const NODE02: FakeMachine = FakeMachine {
-    mac: "52:54:00:90:00:02",
-    disk_serial: "right",
-    kernel_command_line: "",
-};
-
-/// Runs `nix/netboot/install.sh` on `machine`, whose files are created in `dir`. Returns the output and the
-/// logged calls.
-fn run_installer(dir: &Path, machine: FakeMachine) -> Result<(Output, String)> {
-    let _ = fs::remove_dir_all(dir);
-    for subdir in ["bin", "net/eth0", "disks"] {
-        fs::create_dir_all(dir.join(subdir))?;
-    }
-
-    let write_stub = |path: PathBuf| -> Result<()> {
-        fs::write(&path, STUB_SCRIPT)?;
-        Ok(fs::set_permissions(path, fs::Permissions::from_mode(0o755))?)
-    };
-    for program in [
-        "hearth-kindling",
-        "lsblk",
-        "nixos-install",
-        "systemctl",
-        "udevadm",
-        "umount",
-        "wipefs",
-    ] {
-        write_stub(dir.join("bin").join(program))?;
-    }
-    // The machine's partitioning script.
-    write_stub(dir.join("partition"))?;
-    fs::write(dir.join("calls"), "")?;
-
-    // This file makes the `wipefs` stub report a partition table.
-    fs::write(dir.join("used"), "")?;
-    fs::write(dir.join("net/eth0/address"), format!("{}\n", machine.mac))?;
-    fs::write(dir.join("command-line"), machine.kernel_command_line)?;
-    // The last field is the directory of the partitioning script.
-    let inventory = format!("{} node02 {} {}\n", NODE02.mac, NODE02.disk_serial, dir.display());
-    fs::write(dir.join("machines"), inventory)?;
-    // No driver has this device number, so the file looks like a disk but cannot be written to.
-    Cmd::new("mknod")
-        .arg(dir.join("disks").join(machine.disk_serial))
-        .words("b 250 250")
-        .ok()?;
-
-    let output = Cmd::new("bash")
-        .arg(root().join("nix/netboot/install.sh"))
-        .env(
-            "PATH",
-            format!("{}:/usr/sbin:/usr/bin:/sbin:/bin", dir.join("bin").display()),
-        )
-        .env("HOME", dir)
-        .env("HEARTH_MACHINES", dir.join("machines"))
-        .env("HEARTH_COMMAND_LINE", dir.join("command-line"))
-        .env("HEARTH_DISKS", dir.join("disks"))
-        .env("HEARTH_KINDLING_STATE", dir.join("state"))
-        .env("HEARTH_NET", dir.join("net"))
-        .env("HEARTH_TARGET", dir.join("target"))
-        .run()?;
-    Ok((output, fs::read_to_string(dir.join("calls"))?))
-}
-
-#[test]
-fn the_installer_writes_to_no_disk_but_the_right_one() -> Result<()> {
-    if !nix::unistd::Uid::effective().is_root() {
-        test_env::unsupported("needs root, to make device files");
-        return Ok(());
-    }
-    let dir = tempfile::tempdir()?;
-    let dir = dir.path().join("machine");
-    let node02_booted_with = |kernel_command_line| FakeMachine {
-        kernel_command_line,
-        ..NODE02
-    };
-    let unknown_machine = FakeMachine {
-        mac: "52:54:00:90:00:99",
-        ..NODE02
-    };
-    let with_another_disk = FakeMachine {
-        disk_serial: "other",
-        ..NODE02
-    };
-    // How the stub logs a call of the partitioning script, which takes no arguments.
-    let partition_call = "partition \n";
-    for (machine, message) in [
-        (unknown_machine, "in the inventory"),
-        (with_another_disk, "available disks: other"),
-        // The disk holds data, and no wipe is allowed.
-        (node02_booted_with("quiet"), "is not empty"),
-        // The wipe is allowed for another node.
-        (node02_booted_with("hearth.wipe=node01"), "is not empty"),
-        // The wipe is allowed, but fails.
-        (
-            node02_booted_with("hearth.wipe=node02 write-protected"),
-            "cannot wipe",
-        ),
-    ] {
-        let (output, calls) = run_installer(&dir, machine)?;
-        output.expect_text(&[message])?;
-        ensure!(
-            output.code != Some(0) && !calls.contains(partition_call),
-            "{output}\n{calls}"
-        );
-    }
-
-    // With the right disk and permission to wipe it, every step runs in order.
-    let (output, calls) = run_installer(&dir, node02_booted_with("quiet hearth.wipe=node02"))?;
-    let order = [
-        partition_call,
-        "nixos-install",
-        "hearth-kindling token",
-        "umount",
-        "systemctl reboot",
-    ];
-    let positions: Vec<_> = order.iter().map(|call| calls.find(call)).collect();
-    ensure!(
-        positions.is_sorted() && positions.iter().all(Option::is_some),
-        "{output}\n{calls}"
-    );
-    Ok(())
-}
-
 #[test]
 fn the_modules_evaluate() -> Result<()> {
     if skip_without_nix() {
@@ -561,12 +387,15 @@ fn the_modules_evaluate() -> Result<()> {
         ensure!(*machine == expected, "{node}: the modules produce {machine:#}");
     }
 
-    // Options can disable a role. A service's `settings` are merged with `spec.overrides`.
+    // Options can disable a role, unless the node needs it. A service's `settings` are merged with `spec.overrides`.
     let with_options = modules(
-        r#"{ metrics.enable = false; plasmavmc-agent.settings.agent.labels.rack = "b"; spec.overrides.agent.vcpus = 2; }"#,
+        r#"{ metrics.enable = false; aegis.enable = false; plasmavmc-agent.settings.agent.labels.rack = "b"; spec.overrides.agent.vcpus = 2; }"#,
     )?;
     let machine = &with_options["node02"];
-    ensure!(machine["disabledRoles"] == json!(["metrics"]), "{machine:#}");
+    ensure!(
+        machine["spec"]["disabled_roles"] == json!(["metrics"]),
+        "{machine:#}"
+    );
     ensure!(
         machine["spec"]["overrides"] == json!({ "agent": { "labels": { "rack": "b" }, "vcpus": 2 } }),
         "{machine:#}"

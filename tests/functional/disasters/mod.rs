@@ -6,6 +6,7 @@ pub(super) mod inventory;
 mod key_rotation;
 mod lost_cluster;
 mod lost_machines;
+mod nixos;
 mod reissue;
 mod replacement;
 mod runbook;

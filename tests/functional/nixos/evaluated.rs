@@ -14,7 +14,7 @@ use hearth_tests::guest::Console;
 use hearth_tests::{Cmd, Platform, Requirement, Sandbox, root, wait};
 use serde_json::{Value, json};
 
-use super::{instantiate, object, text};
+use super::{instantiate, object, text, validate};
 
 const DISK_MIB: u64 = 1280;
 
@@ -58,10 +58,9 @@ fn machines_evaluate_from_the_inventory_alone() -> Result<()> {
     let evaluation = evaluate(&checkouts, "")?;
     for (name, machine) in object(&evaluation["machines"])? {
         // `failed` lists the NixOS assertions that do not hold.
-        ensure!(
-            machine["failed"] == json!([]) && machine["firmware"] == true,
-            "{name}: {machine:#}"
-        );
+        ensure!(machine["failed"] == json!([]), "{name}: {machine:#}");
+        // The installer has only the firmware of network cards and disk controllers.
+        ensure!(machine["firmware"] == (name != "netboot"), "{name}: {machine:#}");
         for driver in ["megaraid_sas", "mpt3sas", "smartpqi", "vmd", "virtio_scsi"] {
             ensure!(
                 machine["drivers"].to_string().contains(driver),
@@ -71,6 +70,8 @@ fn machines_evaluate_from_the_inventory_alone() -> Result<()> {
     }
 
     check_beta_mounts(&evaluation)?;
+    check_specs_and_ports(&evaluation)?;
+    ensure!(evaluation["commit"] == "1a2b3c4d5e6f", "{}", evaluation["commit"]);
 
     // A system update must not restart the unit that owns the guests.
     let guests_unit = text(&evaluation, "guestsUnit")?;
@@ -89,6 +90,29 @@ fn machines_evaluate_from_the_inventory_alone() -> Result<()> {
     ensure!(bridge_port_unit.contains("Bridge=vmbr0"), "{bridge_port_unit}");
 
     check_alpha(&evaluation)
+}
+
+/// `alpha` serves public DNS and has no FlareDB gateway, and `gamma` is a witness.
+fn check_specs_and_ports(evaluation: &Value) -> Result<()> {
+    let directory = tempfile::tempdir()?;
+    let machines = &evaluation["machines"];
+    for (name, port, is_open) in [
+        ("alpha", 53, true),
+        ("alpha", 8448, false),
+        ("beta", 8448, true),
+        ("gamma", 8440, false),
+    ] {
+        validate(directory.path(), &machines[name]["spec"])?.ok()?;
+        let open_ports: Vec<u16> =
+            serde_json::from_value(machines[name]["ports"]["allowedTCPPorts"].clone())?;
+        ensure!(open_ports.contains(&port) == is_open, "{name}: {open_ports:?}");
+    }
+    ensure!(
+        machines["gamma"]["spec"]["roles"] == json!(["witness"]),
+        "{:#}",
+        machines["gamma"]
+    );
+    Ok(())
 }
 
 /// `beta` has a mirrored root and a data disk.

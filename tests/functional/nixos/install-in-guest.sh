@@ -31,10 +31,15 @@ script activate "mkdir -p /run && ln -sfn $profile /run/current-system"
 script bin/switch-to-configuration 'touch /boot/installed'
 # shellcheck disable=SC2016
 script sw/bin/bash 'exec sh -c "mount() { :; }; umount() { :; }; $2"'
-ln -s "$(nix-store --add /run/system)" /run/farm/toplevel
+bash "$checkout/tests/functional/nixos/publish-system.sh" /run/system /run/farm /run/cache
 program /run/farm/partition "$(cat "$partition")"
-echo "52:54:00:90:00:01 node01 hearth-node01 $(nix-store --add /run/farm)" >/run/machines
+echo "52:54:00:90:00:01 node01 hearth-node01 /run/farm" >/run/machines
 echo 52:54:00:90:00:01 >/run/net/eth0/address
+
+cp "$checkout/nix/netboot/closure-digest.sh" /run/bin/hearth-closure-digest
+chmod +x /run/bin/hearth-closure-digest
+echo hearth.cache=file:///run/cache >/run/cmdline
+export HEARTH_COMMAND_LINE=/run/cmdline
 
 install() {
   printf '%s\n' "$@" >/run/orders

@@ -21,8 +21,16 @@ program /run/bin/nixos-install 'findmnt --submounts --raw --noheadings --output 
 # shellcheck disable=SC2016
 program /run/bin/hearth-kindling '[ "$1" != greet ] || { head -n 1 /run/orders && sed -i 1d /run/orders; }'
 program /run/farm/partition "$(cat "$partition")"
+mkdir -p /run/system /etc/nix
+echo 'build-users-group =' >/etc/nix/nix.conf
+bash "$checkout/tests/functional/nixos/publish-system.sh" /run/system /run/farm /run/cache
 echo "52:54:00:90:00:0c beta first /run/farm second data" >/run/machines
 echo 52:54:00:90:00:0c >/run/net/eth0/address
+
+cp "$checkout/nix/netboot/closure-digest.sh" /run/bin/hearth-closure-digest
+chmod +x /run/bin/hearth-closure-digest
+echo hearth.cache=file:///run/cache >/run/cmdline
+export HEARTH_COMMAND_LINE=/run/cmdline
 
 install() {
   printf '%s\n' "$@" >/run/orders
