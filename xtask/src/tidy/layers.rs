@@ -72,6 +72,7 @@ const CRATE_LAYERS: &[(&str, Layer, Owner)] = &[
     ("raft-host", Layer::Framework, Owner::Shared),
     ("hearth-allocator", Layer::Framework, Owner::Shared),
     ("hearth-disk", Layer::Framework, Owner::Shared),
+    ("hearth-lan", Layer::Framework, Owner::Shared),
     ("hearth-macros", Layer::Framework, Owner::Shared),
     ("hearth-seal", Layer::Framework, Owner::Shared),
     ("hearth-service", Layer::Framework, Owner::Shared),

@@ -28,7 +28,7 @@ use tokio::time::MissedTickBehavior;
 use super::guest::Guest;
 use super::lan::ClusterLink;
 use super::layout::SHARED_NETWORK;
-use super::{announce, ip, layout};
+use super::{ip, layout};
 
 const PROBE_INTERVAL: Duration = Duration::from_millis(500);
 /// Number of unanswered probes after which a route is removed.
@@ -240,7 +240,7 @@ impl AllowedAddressTracker {
                 && is_virtual_ip(allowed.range)
             {
                 allowed.announcements_left -= 1;
-                if let Err(error) = announce::announce(&device, sender) {
+                if let Err(error) = hearth_lan::announce(&device, sender.into()) {
                     tracing::warn!(%error, device, %sender, "cannot announce a virtual IP");
                 }
             }

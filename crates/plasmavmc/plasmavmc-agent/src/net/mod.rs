@@ -5,7 +5,6 @@
 //! private network, or bridged to a LAN. A seed is the NoCloud data from which cloud-init configures a guest.
 
 mod allowed;
-mod announce;
 mod async_socket;
 mod bridged;
 mod dhcp;

@@ -49,7 +49,7 @@ use super::rules::GuestRules;
 use super::sysctl::write_sysctl;
 use super::table::{self, Drops, Part, Table};
 use super::tunnel::{self, Tunnels};
-use super::{announce, dhcp, lan, layout, metadata, private_network, seed};
+use super::{dhcp, lan, layout, metadata, private_network, seed};
 use host_networks::HostState;
 
 /// How long to wait for a deleted device to disappear.
@@ -538,7 +538,7 @@ impl Routed {
             let device = tunnels.device(guest.network);
             // A host that misses the announcement sends to the guest's previous host, which forwards the
             // packets.
-            if let Err(error) = announce::announce(&device, guest.address) {
+            if let Err(error) = hearth_lan::announce(&device, guest.address.into()) {
                 tracing::warn!(%error, device, address = %guest.address, "cannot announce the guest's new location");
             }
         }

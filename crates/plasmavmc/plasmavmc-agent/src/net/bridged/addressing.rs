@@ -45,7 +45,7 @@ fn options(object: &Value, keys: &[(&str, &str)]) -> String {
 enum Move {
     /// Add it to the other interface with these arguments.
     Recreate(String),
-    /// Do nothing, because the kernel creates it by itself.
+    /// Do nothing, because the kernel or the API proxy creates it by itself.
     LeaveToKernel,
     /// It cannot be moved, for this reason.
     Impossible(String),
@@ -58,7 +58,9 @@ fn plan_address_move(info: &Value) -> Move {
     // A dynamic /128 comes from DHCPv6. Other dynamic IPv6 addresses come from SLAAC.
     let is_slaac = is_v6 && is_dynamic && info["prefixlen"] != 128;
     let is_v6_link_local = is_v6 && info["scope"] == "link";
-    if is_slaac || is_v6_link_local {
+    // The API proxy's floating address is never preferred, and follows the node's own address.
+    let is_floating = is_dynamic && info["preferred_life_time"] == 0;
+    if is_slaac || is_v6_link_local || is_floating {
         return Move::LeaveToKernel;
     }
     if is_dynamic {
@@ -220,6 +222,8 @@ mod tests {
         assert!(refusal(plan_address_move(&leased)).contains("DHCP client"));
         let slaac = json!({"family": "inet6", "local": "2001:db8::5", "prefixlen": 64, "dynamic": true});
         assert_eq!(plan_address_move(&slaac), Move::LeaveToKernel);
+        let floating = json!({"family": "inet", "prefixlen": 32, "dynamic": true, "preferred_life_time": 0});
+        assert_eq!(plan_address_move(&floating), Move::LeaveToKernel);
         let multipath = json!({"dst": "default", "nexthops": []});
         let reason = refusal(plan_route_move(&multipath, "::/0"));
         assert!(reason.contains("::/0 has the attribute `nexthops`"));

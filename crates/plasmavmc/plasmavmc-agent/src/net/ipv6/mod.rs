@@ -200,10 +200,9 @@ impl Ipv6 {
     pub(super) fn announce(&self, tap: &str, tunnels: &Tunnels) {
         let Some(port) = self.ports.get(tap) else { return };
         let device = tunnels.device(port.network);
-        let index = if_nametoindex(device.as_str()).map_err(io::Error::from);
         // Failure is not fatal: a node that misses the announcement sends to the old node, which forwards the
         // packets.
-        if let Err(error) = index.and_then(|index| ndp::announce(&device, index, port.address)) {
+        if let Err(error) = hearth_lan::announce(&device, port.address.into()) {
             tracing::warn!(%error, device, address = %port.address, "cannot announce the guest's new location");
         }
     }

@@ -9,28 +9,21 @@ use std::io;
 use std::net::{Ipv6Addr, SocketAddr, SocketAddrV6};
 use std::time::Duration;
 
-use nix::ifaddrs::getifaddrs;
+use hearth_lan::mac_of;
+use hearth_lan::ndp::{ALL_NODES, OVERRIDE, SOLICITED, neighbor_advertisement, raw_socket};
 use plasmavmc_core::Subnet6;
-use socket2::{Domain, Protocol, Socket, Type};
 use tokio::net::UdpSocket;
 use tokio::time::Instant;
 
 use super::settings::Settings;
 
-const ALL_NODES: Ipv6Addr = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 1);
 const ALL_ROUTERS: Ipv6Addr = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 2);
 
 // ICMPv6 message types.
 const ROUTER_SOLICITATION: u8 = 133;
 const ROUTER_ADVERTISEMENT: u8 = 134;
 const NEIGHBOR_SOLICITATION: u8 = 135;
-const NEIGHBOR_ADVERTISEMENT: u8 = 136;
 
-// Flags of a neighbor advertisement.
-const SOLICITED: u8 = 0x40;
-const OVERRIDE: u8 = 0x20;
-
-const OPTION_TARGET_MAC: u8 = 2;
 const OPTION_PREFIX: u8 = 3;
 const OPTION_MTU: u8 = 5;
 const OPTION_DNS_SERVERS: u8 = 25;
@@ -45,17 +38,6 @@ const LIFETIME_S: u16 = u16::MAX;
 /// How long the tap's MAC address is cached. udev may change it soon after the tap appears.
 const MAC_TTL: Duration = Duration::from_secs(5);
 
-fn raw_socket(device: &str) -> io::Result<Socket> {
-    let socket = Socket::new(Domain::IPV6, Type::RAW, Some(Protocol::ICMPV6))?;
-    socket.bind_device(Some(device.as_bytes()))?;
-    // Receivers discard neighbor discovery with any other hop limit.
-    socket.set_multicast_hops_v6(255)?;
-    socket.set_unicast_hops_v6(255)?;
-    socket.set_multicast_loop_v6(false)?;
-    socket.set_nonblocking(true)?;
-    Ok(socket)
-}
-
 /// Opens the tap's ICMPv6 socket. It is wrapped as a `UdpSocket` because Tokio has no type for raw sockets,
 /// and both use the same system calls.
 pub(super) fn socket(settings: &Settings) -> io::Result<UdpSocket> {
@@ -63,12 +45,6 @@ pub(super) fn socket(settings: &Settings) -> io::Result<UdpSocket> {
     socket.set_mark(settings.mark)?;
     socket.join_multicast_v6(&ALL_ROUTERS, settings.index)?;
     UdpSocket::from_std(socket.into())
-}
-
-fn mac_of(device: &str) -> io::Result<[u8; 6]> {
-    let mut entries = getifaddrs()?.filter(|entry| entry.interface_name == device);
-    let mac = entries.find_map(|entry| entry.address?.as_link_addr()?.addr());
-    mac.ok_or_else(|| io::Error::new(io::ErrorKind::NotFound, format!("`{device}` has no MAC address")))
 }
 
 /// A tap's MAC address, and the time at which it was read.
@@ -86,13 +62,6 @@ impl MacCache {
         self.0 = Some((mac, Instant::now()));
         Ok(mac)
     }
-}
-
-/// Announces on a device that `address` is now reached through this node (RFC 4861, section 7.2.6).
-pub(super) fn announce(device: &str, index: u32, address: Ipv6Addr) -> io::Result<()> {
-    let message = neighbor_advertisement(OVERRIDE, address, mac_of(device)?);
-    let all_nodes = SocketAddrV6::new(ALL_NODES, 0, 0, index);
-    raw_socket(device)?.send_to(&message, &all_nodes.into()).map(drop)
 }
 
 /// Sends router advertisements and answers solicitations until the future is dropped.
@@ -167,13 +136,6 @@ fn solicited_neighbor(message: &[u8], settings: &Settings) -> Option<Ipv6Addr> {
     let is_answered_by_kernel = is_shared_network && target == subnet.gateway();
     let is_neighbor = subnet.contains(target) && !is_answered_by_kernel && target != settings.address;
     is_neighbor.then_some(target)
-}
-
-/// Builds a neighbor advertisement. The kernel fills in the checksum.
-fn neighbor_advertisement(flags: u8, target: Ipv6Addr, mac: [u8; 6]) -> Vec<u8> {
-    // Type, code, checksum (two bytes), flags and three reserved bytes.
-    let header = [NEIGHBOR_ADVERTISEMENT, 0, 0, 0, flags, 0, 0, 0];
-    [&header[..], &target.octets(), &option(OPTION_TARGET_MAC, &[&mac])].concat()
 }
 
 /// Encodes an option, padded to a multiple of 8 bytes.

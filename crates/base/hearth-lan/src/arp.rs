@@ -4,18 +4,15 @@ use std::io;
 use std::net::Ipv4Addr;
 use std::os::fd::AsRawFd;
 
-use nix::ifaddrs::getifaddrs;
 use nix::sys::socket::{AddressFamily, MsgFlags, SockFlag, SockType, bind, send, socket};
+
+use crate::mac::{link_address_of, mac_of};
 
 /// Sends an unsolicited ARP reply (RFC 826; RFC 5227, section 3) that maps `address` to the MAC address of
 /// `device`. Hosts that have cached another MAC address replace it; hosts without an entry ignore the reply.
-pub(super) fn announce(device: &str, address: Ipv4Addr) -> io::Result<()> {
-    let link_address = getifaddrs()?
-        .filter(|entry| entry.interface_name == device)
-        .find_map(|entry| entry.address?.as_link_addr().copied());
-    let missing = || io::Error::new(io::ErrorKind::NotFound, format!("`{device}` has no MAC address"));
-    let link_address = link_address.ok_or_else(missing)?;
-    let mac = link_address.addr().ok_or_else(missing)?;
+pub(crate) fn announce(device: &str, address: Ipv4Addr) -> io::Result<()> {
+    let link_address = link_address_of(device)?;
+    let mac = mac_of(device)?;
     let socket = socket(AddressFamily::Packet, SockType::Raw, SockFlag::SOCK_CLOEXEC, None)?;
     bind(socket.as_raw_fd(), &link_address)?;
     send(socket.as_raw_fd(), &frame(mac, address), MsgFlags::empty())?;
