@@ -6,6 +6,7 @@
 //! Covers: kindling-server, kindling-client, hearth-node, hearth::join, hearth::node
 
 mod compute_only;
+mod floating_address;
 mod rollback;
 mod witness;
 

@@ -1,13 +1,13 @@
 //! Tests that a cluster of two machines and a witness survives the loss of any one of the three. A witness
 //! is a small machine that completes the quorum and runs no VMs.
 //!
-//! Covers: kindling-server, hearth-node, hearth::join
+//! Covers: kindling-server, hearth-node, hearth::join, hearth-lan, hearth-proxy::floating, hearth::public_address
 
 use anyhow::{Context, Result, ensure};
 use hearth_tests::machines::{Machine, Machines};
-use hearth_tests::{store, wait};
+use hearth_tests::{Requirement, store, wait};
 
-use super::{check_database_replication, create_join_token, etcdctl};
+use super::{check_database_replication, create_join_token, etcdctl, floating_address};
 
 /// A machine that loses power, and another that must serve requests meanwhile.
 struct Loss<'a> {
@@ -21,7 +21,8 @@ fn two_machines_and_a_witness_survive_the_loss_of_any_one() -> Result<()> {
     if test_env::requires_full("losing each of two machines and a witness") {
         return Ok(());
     }
-    Machines::scenario(3, &[store::NEEDS_ETCDCTL], |machines| {
+    let needs = [store::NEEDS_ETCDCTL, Requirement::Program("curl", "curl")];
+    Machines::scenario(3, &needs, |machines| {
         machines.share_kvm_verdict()?;
         let first = machines.get(1)?;
         let second = machines.get(2)?;
@@ -29,6 +30,8 @@ fn two_machines_and_a_witness_survive_the_loss_of_any_one() -> Result<()> {
         first
             .hearth(&format!("up --no-first-vm --address {}", first.address))
             .ok()?;
+        // The other machines inherit the address when they join.
+        floating_address::set(first)?;
         for (machine, options) in [
             (second, "--name node02"),
             (witness, "--name small --roles witness"),
@@ -96,7 +99,10 @@ fn lose_and_restart(machines: &Machines, witness: &Machine, loss: Loss<'_>, roun
         survivor_name,
     } = loss;
     wait_until_healthy(survivor)?;
+    let api_servers = [machines.get(1)?, machines.get(2)?];
+    floating_address::check_is_served(witness, api_servers)?;
     lost.cut_power(machines)?;
+    floating_address::check_is_served(witness, api_servers).context("the address moves")?;
     check_serves_requests(survivor, survivor_name, round)
         .with_context(|| format!("without {}", lost.address))?;
     // The witness, too, must switch to the remaining machine's services.

@@ -228,6 +228,10 @@ fn check_changed_spec(old: &Layout, file: &SpecFile) -> Result<Layout> {
         }
     }
 
+    if public.address != old.spec.public.address {
+        super::public_address::check(&new.spec)?;
+    }
+
     // `--spec-only` makes `hearthd` ignore edits.
     let temp_spec = old.data.join("conf/node.toml.candidate");
     write_private(&temp_spec, file.text().as_bytes())?;

@@ -29,8 +29,8 @@ use hearth_service::rest::RestError;
 use hearth_service::tls::Identity;
 use hearth_types::ErrorKind;
 use kindling_client::types::{
-    ClusterSettings, JoinPlan, JoinPlanRequest, JoinRequest, JoinResponse, PlannedProcess, SigningRequest,
-    identities,
+    ClusterSettings, JoinPlan, JoinPlanDetails, JoinPlanRequest, JoinRequest, JoinResponse, PlannedProcess,
+    SigningRequest, identities,
 };
 use kindling_client::{KindlingClient, Token};
 
@@ -162,7 +162,9 @@ async fn enroll(data: &Path, options: &Options) -> Result<Layout> {
 
     // Fetching the plan does not use the token up, so a machine that fails the checks can try again.
     let kindling = KindlingClient::new(&url, &ca, None)?;
-    let plan = fetch_plan(&kindling, token).await?;
+    let details = fetch_plan(&kindling, token).await?;
+    layout.spec.public.address = details.public_address;
+    let plan = JoinPlan::from(details);
     adopt_and_check_plan(&mut layout, &plan, existing_spec.as_ref())?;
 
     // Exchange the token for certificates.
@@ -219,6 +221,7 @@ fn adopt_and_check_plan(
             .context("the cluster's guest range")?;
     }
     let spec_to_run = existing_spec.unwrap_or(&layout.spec);
+    super::public_address::check(spec_to_run)?;
     super::guest_network::check(spec_to_run)
 }
 
@@ -236,13 +239,13 @@ async fn fetch_and_store_ca(layout: &Layout, url: &str, token: &Token) -> Result
 
 /// Asks Kindling for the roles and processes that the token grants. Kindling 0.1.0 lacks this call and always
 /// grants both the control-plane and compute roles.
-async fn fetch_plan(kindling: &KindlingClient, token: &Token) -> Result<JoinPlan, RestError> {
+async fn fetch_plan(kindling: &KindlingClient, token: &Token) -> Result<JoinPlanDetails, RestError> {
     let request = JoinPlanRequest {
         node: token.node.clone(),
         secret: token.secret.clone(),
     };
-    match retry_while_unavailable(async || kindling.join_plan(&request).await).await {
-        Err(error) if error.kind() == Some(ErrorKind::NotFound) => Ok(plan_of_kindling_0_1_0(token)),
+    match retry_while_unavailable(async || kindling.join_plan_details(&request).await).await {
+        Err(error) if error.kind() == Some(ErrorKind::NotFound) => Ok(plan_of_kindling_0_1_0(token).into()),
         result => result,
     }
 }

@@ -34,6 +34,8 @@ mod missing_data;
 mod nix_cache;
 pub(crate) mod orphans;
 #[cfg(target_os = "linux")]
+pub(crate) mod public_address;
+#[cfg(target_os = "linux")]
 mod quorum_hold;
 #[cfg(target_os = "linux")]
 pub(crate) mod reset;

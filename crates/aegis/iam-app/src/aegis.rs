@@ -27,6 +27,8 @@ use crate::store::{Store, StoreError};
 pub struct Settings {
     /// The issuer URL, without a trailing slash.
     pub public_url: String,
+    /// The cluster's floating address, if it has one.
+    pub public_address: Option<std::net::IpAddr>,
     /// The origin of the web console, if the cluster has one.
     pub console_url: Option<String>,
     /// The trust domain.

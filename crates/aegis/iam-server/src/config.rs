@@ -1,7 +1,7 @@
 //! The configuration file of `hearthd aegis`, the identity and access management service.
 
 use std::collections::BTreeMap;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 
 use chainfire_client::ClientConfig;
@@ -36,6 +36,9 @@ pub struct AegisConfig {
     /// `public_url`. It is ignored otherwise.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub previous_public_url: Option<String>,
+    /// The cluster's floating address, which the certificates of the API proxies name.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub public_address: Option<IpAddr>,
     /// The origin of the web console. Invitations and the account page link to it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub console_url: Option<String>,

@@ -113,6 +113,7 @@ fn settings(config: &Config, identity: &Identity) -> Result<Settings, RunError> 
         incarnation: identity.incarnation(),
         audit_database,
         public_url: public_url.to_owned(),
+        public_address: config.aegis.public_address,
         console_url: config
             .aegis
             .console_url

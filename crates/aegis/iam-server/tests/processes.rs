@@ -90,6 +90,7 @@ impl Cluster {
                 public_url: public_url.to_owned(),
                 previous_public_url: None,
                 console_url: None,
+                public_address: None,
                 domain: DOMAIN.to_owned(),
                 ca_key: path("ca.key"),
                 bootstrap_token_file: path("bootstrap.token"),

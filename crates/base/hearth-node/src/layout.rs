@@ -200,15 +200,18 @@ impl Layout {
         self.endpoints(roles::FLAREDB_PD)
     }
 
-    /// Returns the cluster's public URL, if the spec sets a public URL or name.
+    /// Returns the cluster's public URL, if the spec sets a public URL, name or address.
     #[must_use]
     pub fn public_url(&self) -> Option<String> {
         let public = &self.spec.public;
         if let Some(url) = &public.url {
             return Some(url.trim_end_matches('/').to_owned());
         }
-        let name = public.name.as_ref()?;
-        Some(format!("https://{name}:{}", self.port(roles::API)))
+        let port = self.port(roles::API);
+        if let Some(name) = &public.name {
+            return Some(format!("https://{name}:{port}"));
+        }
+        Some(format!("https://{}", SocketAddr::new(public.address?, port)))
     }
 
     /// Returns the origin at which browsers reach this node's web console.

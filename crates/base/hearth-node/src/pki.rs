@@ -87,12 +87,15 @@ pub fn record_incarnation(layout: &Layout, incarnation: &Incarnation) -> Result<
     )?)
 }
 
-/// Returns the cluster's public DNS name, if there is one and the certificate of `process` must carry it.
-fn public_name<'a>(layout: &'a Layout, process: &Process) -> Option<&'a String> {
-    if process.role.public {
-        layout.spec.public.name.as_ref()
-    } else {
-        None
+/// Returns the cluster's public DNS name and floating address, as far as the certificate of `process` must
+/// carry them.
+fn public_names(layout: &Layout, process: &Process) -> PeerNames {
+    if !process.role.public {
+        return PeerNames::default();
+    }
+    PeerNames {
+        dns: Vec::from_iter(layout.spec.public.name.clone()),
+        ips: Vec::from_iter(layout.spec.public.address),
     }
 }
 
@@ -103,10 +106,10 @@ pub fn is_current(layout: &Layout, process: &Process) -> bool {
     if !is_valid(layout, &process.name) {
         return false;
     }
-    let Some(required_name) = public_name(layout, process) else {
-        return true;
-    };
-    certificate_names(layout, &process.name).is_some_and(|names| names.dns.contains(required_name))
+    let required = public_names(layout, process);
+    let names = certificate_names(layout, &process.name).unwrap_or_default();
+    required.dns.iter().all(|name| names.dns.contains(name))
+        && required.ips.iter().all(|address| names.ips.contains(address))
 }
 
 /// Returns whether the named certificate loads, has not lapsed, and has [`MIN_REMAINING_VALIDITY`] left.
@@ -171,13 +174,13 @@ pub fn renew_lapsed(layout: &Layout) -> Result<(), NodeError> {
 /// Issues the operator certificate with the machine name `machine`. On a cluster's first node, certificates
 /// that are issued later get the same name, because [`machine_name`] reads it from this certificate.
 pub fn issue_operator_certificate(layout: &Layout, machine: &str) -> Result<(), NodeError> {
-    let public_name = None;
+    let public_names = PeerNames::default();
     issue(
         layout,
         machine,
         OPERATOR_CERTIFICATE,
         OPERATOR_IDENTITY,
-        public_name,
+        public_names,
     )
 }
 
@@ -195,7 +198,7 @@ pub fn ensure_process(layout: &Layout, process: &Process) -> Result<(), NodeErro
         &machine_name(layout),
         &process.name,
         &process.identity,
-        public_name(layout, process),
+        public_names(layout, process),
     )
 }
 
@@ -214,7 +217,7 @@ fn issue(
     machine: &str,
     certificate: &str,
     identity: &str,
-    public_name: Option<&String>,
+    public_names: PeerNames,
 ) -> Result<(), NodeError> {
     let read = |file| {
         let path = layout.pki(file);
@@ -232,9 +235,8 @@ fn issue(
     if let Some(incarnation) = incarnation(layout) {
         dns.push(incarnation.dns_name(&spec.domain));
     }
-    if let Some(name) = public_name {
-        dns.push(name.clone());
-    }
+    dns.extend(public_names.dns);
+    ips.extend(public_names.ips);
 
     let request = LeafRequest {
         trust_domain: spec.domain.clone(),

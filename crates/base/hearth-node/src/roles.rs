@@ -190,7 +190,7 @@ pub struct Role {
     pub ports: &'static [Port],
     /// Whether the role's TLS ports also listen on the node's address.
     pub exposed: bool,
-    /// Whether the role's certificate carries the cluster's public name.
+    /// Whether the role's certificate carries the cluster's public name and floating address.
     pub public: bool,
     /// The role's permissions in Chainfire.
     pub store: StoreAccess,
@@ -280,7 +280,12 @@ pub static ROLES: &[Role] = &[
             read: &[],
         },
         settings: aegis_settings,
-        newer_keys: &["previous_public_url", "project_services", "console_url"],
+        newer_keys: &[
+            "previous_public_url",
+            "project_services",
+            "console_url",
+            "public_address",
+        ],
         ..ROLE_DEFAULTS
     },
     Role {
@@ -442,17 +447,18 @@ pub static ROLES: &[Role] = &[
             spec.roles.contains(&RoleSet::ControlPlane)
                 || spec.public.name.is_some()
                 || spec.public.url.is_some()
+                || spec.public.address.is_some()
         },
         stage: 5,
         ports: &[API],
         public: true,
-        // The proxy is a Chainfire client, but has access to no keys.
+        // The key of the floating address's holder is below `/kindling/`, which has always been reserved.
         store: StoreAccess::Prefixes {
-            write: &[],
+            write: &["/kindling/api/"],
             read: &[],
         },
         settings: api_settings,
-        newer_keys: &["downloads_dir"],
+        newer_keys: &["downloads_dir", "public_address"],
         ..ROLE_DEFAULTS
     },
     Role {
@@ -584,6 +590,7 @@ fn aegis_settings(layout: &Layout, process: &Process) -> Value {
         "listen": process.main_address(),
         "public_url": layout.issuer(),
         "previous_public_url": previous_issuer,
+        "public_address": layout.spec.public.address,
         "domain": layout.spec.domain,
         "project_services": project_services,
         "console_url": serves_console.then(|| layout.console_url()),
@@ -764,6 +771,7 @@ fn api_settings(layout: &Layout, process: &Process) -> Value {
     json!({
         "listen": process.main_address(),
         "public_name": public.name,
+        "public_address": public.address,
         "public_url": layout.public_url(),
         "certificate": public.certificate,
         "key": public.key,

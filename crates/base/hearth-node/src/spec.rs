@@ -154,6 +154,10 @@ pub struct Public {
     /// DNS name that resolves to the control-plane nodes. The token issuer becomes `https://NAME:8440`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub name: Option<String>,
+    /// Unused IP address in the control-plane nodes' subnet, which one of them holds at a time. Without `name` and `url`, the
+    /// token issuer becomes `https://ADDRESS:8440`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub address: Option<IpAddr>,
     /// URL that clients use when a reverse proxy is in front of the cluster. It becomes the token issuer.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub url: Option<String>,
@@ -318,6 +322,7 @@ impl NodeSpec {
         self.validate_disabled_roles()?;
         self.networks.validate(self.address)?;
         self.public.validate()?;
+        self.validate_public_address()?;
         if let Some(issuer) = &self.issuer {
             validate_url("issuer", issuer)?;
         }
@@ -425,6 +430,29 @@ impl NodeSpec {
             are_peers_distinct,
             "peers",
             "list each other node once, and do not list this node",
+        )
+    }
+
+    fn validate_public_address(&self) -> Result<(), NodeError> {
+        let Some(floating) = self.public.address else {
+            return Ok(());
+        };
+        let key = "public.address";
+        require(
+            self.address.is_some(),
+            key,
+            "it moves between machines, and this node has no `address`; run `hearth up --address` first",
+        )?;
+        require(
+            !floating.is_loopback() && !floating.is_unspecified() && !floating.is_multicast(),
+            key,
+            format!("other machines cannot reach {floating}; use an address in the nodes' subnet"),
+        )?;
+        let is_of_peer = self.peers.iter().any(|peer| peer.address == floating);
+        require(
+            self.address != Some(floating) && !is_of_peer,
+            key,
+            format!("{floating} is a node's own address; use one that no machine has"),
         )
     }
 

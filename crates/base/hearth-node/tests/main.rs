@@ -418,6 +418,11 @@ fn errors_for_invalid_specs_name_the_invalid_key() {
         ("networks.user = '10.1.0.0/16'", "`networks.user`"),
         ("public.name = 'https://a.example'", "`public.name`"),
         ("public.url = 'https://a.example/path'", "`public.url`"),
+        ("public.address = '192.0.2.9'", "`public.address`"),
+        (
+            "address = '192.0.2.9'\npublic.address = '192.0.2.9'",
+            "a node's own address",
+        ),
         ("public.key = '/k'", "together"),
         ("public.trusted_proxies = ['proxy']", "`public.trusted_proxies`"),
         ("overrides.agnet.vcpus = 1", "`agnet`"),

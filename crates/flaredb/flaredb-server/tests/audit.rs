@@ -51,6 +51,7 @@ impl AuditFixture {
         };
         let settings = Settings {
             console_url: None,
+            public_address: None,
             incarnation: None,
             public_url: URL.to_owned(),
             domain: DOMAIN.to_owned(),

@@ -12,8 +12,8 @@ use hearth_types::Name;
 use reqwest::Method;
 
 use crate::types::{
-    CreatedJoinToken, JoinPlan, JoinPlanRequest, JoinRequest, JoinResponse, MachineDetails, MachineList,
-    MachinePage, NewToken, SealKey, TokenRequest,
+    CreatedJoinToken, JoinPlan, JoinPlanDetails, JoinPlanRequest, JoinRequest, JoinResponse, MachineDetails,
+    MachineList, MachinePage, NewToken, SealKey, TokenRequest,
 };
 
 const CALL_TIMEOUT: Duration = Duration::from_secs(60);
@@ -49,11 +49,8 @@ impl KindlingClient {
         Self::with_tls(url, tls, Some(token))
     }
 
-    pub(crate) fn with_tls(
-        url: &str,
-        tls: rustls::ClientConfig,
-        token: Option<&str>,
-    ) -> Result<Self, RestError> {
+    /// Creates a client with its own TLS configuration.
+    pub fn with_tls(url: &str, tls: rustls::ClientConfig, token: Option<&str>) -> Result<Self, RestError> {
         let rest = RestClient::new(KINDLING, url, tls, token, CALL_TIMEOUT)?.with_tolerance(crate::TOLERANCE);
         Ok(Self {
             rest,
@@ -98,6 +95,11 @@ impl KindlingClient {
     /// # Errors
     /// Servers of the first release return "not found".
     pub async fn join_plan(&self, request: &JoinPlanRequest) -> Result<JoinPlan, RestError> {
+        Ok(self.join_plan_details(request).await?.into())
+    }
+
+    /// Like [`Self::join_plan`], with the cluster's floating address.
+    pub async fn join_plan_details(&self, request: &JoinPlanRequest) -> Result<JoinPlanDetails, RestError> {
         self.rest
             .strict_json(self.rest.request(Method::POST, "/v1/join/plan").json(request))
             .await

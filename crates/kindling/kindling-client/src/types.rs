@@ -109,6 +109,46 @@ pub struct JoinPlan {
     pub settings: Option<ClusterSettings>,
 }
 
+/// What a join token grants.
+// A [`JoinPlan`] with the fields that were added after programs began to build that type with a literal.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[schema(as = JoinPlan)]
+#[non_exhaustive]
+pub struct JoinPlanDetails {
+    /// Roles of the new node.
+    pub roles: Vec<String>,
+    /// The processes that get a certificate.
+    pub processes: Vec<PlannedProcess>,
+    /// Settings that all nodes share. Absent if the server has no node spec.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub settings: Option<ClusterSettings>,
+    /// The cluster's floating address.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<String>)]
+    pub public_address: Option<IpAddr>,
+}
+
+impl From<JoinPlan> for JoinPlanDetails {
+    fn from(plan: JoinPlan) -> Self {
+        Self {
+            roles: plan.roles,
+            processes: plan.processes,
+            settings: plan.settings,
+            public_address: None,
+        }
+    }
+}
+
+impl From<JoinPlanDetails> for JoinPlan {
+    fn from(details: JoinPlanDetails) -> Self {
+        Self {
+            roles: details.roles,
+            processes: details.processes,
+            settings: details.settings,
+        }
+    }
+}
+
 /// The settings of the node spec that a new node inherits.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct ClusterSettings {

@@ -12,7 +12,7 @@ use hearth_types::Name;
 use iam_client::OpContext;
 use kindling_client::cluster::Membership;
 use kindling_client::types::{
-    CreatedJoinToken, JoinPlan, JoinPlanRequest, JoinRequest, JoinResponse, MachineDetails, MachinePage,
+    CreatedJoinToken, JoinPlanDetails, JoinPlanRequest, JoinRequest, JoinResponse, MachineDetails, MachinePage,
     SealKey, TokenRequest,
 };
 use serde::Deserialize;
@@ -105,11 +105,11 @@ async fn create_token(
 ///
 /// Returns the roles that a join token grants, and the processes that need a signing request. The token stays unused.
 #[utoipa::path(post, path = "/v1/join/plan", tag = "joining", request_body = JoinPlanRequest,
-    responses((status = 200, body = JoinPlan), (status = 403, description = "The token is unknown or has expired")))]
+    responses((status = 200, body = JoinPlanDetails), (status = 403, description = "The token is unknown or has expired")))]
 async fn get_join_plan(
     State(app): State<App>,
     Json(request): Json<JoinPlanRequest>,
-) -> Result<Json<JoinPlan>, ApiError> {
+) -> Result<Json<JoinPlanDetails>, ApiError> {
     app.join_plan(&request).await.map(Json)
 }
 

@@ -4,7 +4,6 @@
 //! token; certificates and revocations carry it.
 
 use std::net::IpAddr;
-use std::path::Path;
 
 use chainfire_client::Retry;
 use hearth_node::Layout;
@@ -15,8 +14,8 @@ use iam_client::wire::IssueRequest;
 use iam_client::{AegisClient, ClientError, Creator, OpContext, ResourceRef};
 use kindling_client::Token;
 use kindling_client::types::{
-    Certificate, ClusterSettings, CreatedJoinToken, JoinPlan, JoinPlanRequest, JoinRequest, JoinResponse,
-    PlannedProcess, TokenRequest,
+    Certificate, ClusterSettings, CreatedJoinToken, JoinPlan, JoinPlanDetails, JoinPlanRequest, JoinRequest,
+    JoinResponse, PlannedProcess, TokenRequest,
 };
 
 use crate::app::{App, invalid};
@@ -80,9 +79,7 @@ fn first_free_node_name(is_taken: impl Fn(&Name) -> bool) -> Result<Name, ApiErr
 }
 
 /// Returns the settings that a joining node inherits from this one.
-fn cluster_settings(node_dir: &Path) -> Result<ClusterSettings, ApiError> {
-    let layout =
-        Layout::load(node_dir).map_err(|error| ApiError::internal("reading the node spec", error))?;
+fn cluster_settings(layout: Layout) -> ClusterSettings {
     // This node's Chainfire process, if it runs one, provides the Raft timing. Its configuration file is
     // preferred, because it may have been edited. The node spec is used if the file is unreadable.
     let chainfire = layout.processes_of("chainfire").into_iter().next();
@@ -95,7 +92,7 @@ fn cluster_settings(node_dir: &Path) -> Result<ClusterSettings, ApiError> {
         let value = chainfire_config.as_ref()?.get("chainfire")?.get(key)?;
         u32::try_from(value.as_integer()?).ok()
     };
-    Ok(ClusterSettings {
+    ClusterSettings {
         chainfire_heartbeat_interval_ms: timing("heartbeat_interval_ms"),
         chainfire_election_timeout_ms: timing("election_timeout_ms"),
         issuer: layout.internal_issuer(),
@@ -105,7 +102,7 @@ fn cluster_settings(node_dir: &Path) -> Result<ClusterSettings, ApiError> {
         public_name: layout.spec.public.name,
         public_url: layout.spec.public.url,
         trusted_proxies: layout.spec.public.trusted_proxies,
-    })
+    }
 }
 
 impl App {
@@ -205,7 +202,7 @@ impl App {
     }
 
     /// Returns the roles and certificates that a token grants, without consuming the token.
-    pub(crate) async fn join_plan(&self, request: &JoinPlanRequest) -> Result<JoinPlan, ApiError> {
+    pub(crate) async fn join_plan(&self, request: &JoinPlanRequest) -> Result<JoinPlanDetails, ApiError> {
         let stored = self.store.machine(&request.node).await?;
         let record = stored.ok_or_else(|| token_error(TokenRejection::Unknown))?.value;
         self.check_token(&record, &request.secret)?;
@@ -217,15 +214,16 @@ impl App {
                 process: role.join_name(),
                 identity: role.identity_on(request.node.as_str()),
             });
-        let settings = match &self.config.node_dir {
-            Some(node_dir) => Some(cluster_settings(node_dir)?),
-            None => None,
-        };
-        Ok(JoinPlan {
+        let layout = self.config.node_dir.as_deref().map(Layout::load).transpose();
+        let layout = layout.map_err(|error| ApiError::internal("reading the node spec", error))?;
+        let public_address = layout.as_ref().and_then(|layout| layout.spec.public.address);
+        let mut details = JoinPlanDetails::from(JoinPlan {
             roles: record.roles.names(),
             processes: processes.collect(),
-            settings,
-        })
+            settings: layout.map(cluster_settings),
+        });
+        details.public_address = public_address;
+        Ok(details)
     }
 
     /// Admits a machine with a valid token and returns its certificates. `source` is the address that the

@@ -14,6 +14,8 @@ use crate::backend::Backend;
 /// How long a status is cached. This bounds the work that unauthenticated health checks can cause.
 const MAX_AGE: Duration = Duration::from_millis(500);
 const QUORUM_TIMEOUT: Duration = Duration::from_millis(1500);
+/// The entry of [`Status::waiting_for`] that stands for Chainfire's quorum.
+pub(crate) const QUORUM: &str = "quorum";
 
 #[derive(Debug)]
 pub(crate) struct Cluster {
@@ -68,7 +70,7 @@ impl Cluster {
             Err(ErrorKind::PermissionDenied) => {}
             Err(_) => {
                 status.problems.push("Chainfire has no quorum".to_owned());
-                status.waiting_for.push("quorum".to_owned());
+                status.waiting_for.push(QUORUM.to_owned());
             }
         }
         *checked_at = Some(Instant::now());

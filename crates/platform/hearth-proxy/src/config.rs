@@ -33,6 +33,9 @@ pub struct Api {
     /// The cluster's DNS name. `certificate` must be valid for it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub public_name: Option<String>,
+    /// The cluster's floating address, which this node holds in turn with the others. Needs `service.address` and Chainfire.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub public_address: Option<IpAddr>,
     /// The URL that users reach the cluster at. Default: `public_name` with the port of `listen`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub public_url: Option<String>,

@@ -12,7 +12,8 @@
 //! - the client address that a service sees is the connection's, or one reported by a trusted proxy;
 //! - gRPC and the services' metrics are never forwarded;
 //! - bodies are streamed, and a request that reached a service is never sent again;
-//! - it stores nothing.
+//! - at most one node has the cluster's floating address;
+//! - it stores nothing but the key of that address's holder.
 
 mod backend;
 mod catalog;
@@ -22,6 +23,7 @@ mod cluster;
 mod config;
 mod console;
 mod downloads;
+mod floating;
 mod forward;
 mod merge;
 mod routes;

@@ -25,6 +25,7 @@ use crate::client_address::{self, FORWARDED_FOR};
 use crate::cluster::{Cluster, Status};
 use crate::config::{Api, Config};
 use crate::console::{self, Asset};
+use crate::floating::{Candidate, Eligibility, Serve, SharedStatus};
 use crate::forward::{Forwarder, unavailable};
 use crate::merge::merge;
 use crate::routes::{DEFAULT_BACKEND, SERVICE_PREFIX};
@@ -62,6 +63,8 @@ struct Proxy {
     /// The services' OpenAPI documents, from which the routes are learned.
     catalog: Catalog,
     cluster: Cluster,
+    /// `None` if the cluster has no floating address.
+    floating_address: Option<SharedStatus>,
     forwarder: Forwarder,
     health: Health,
     /// Counts forwarded requests by the labels `service` and `code`.
@@ -114,7 +117,8 @@ pub fn run_with_console(config: Config, tasks: Tasks, console: &'static [Asset])
         let proxy = Arc::new(Proxy {
             backends,
             catalog: Catalog::default(),
-            cluster: Cluster::new(chainfire),
+            cluster: Cluster::new(chainfire.clone()),
+            floating_address: api.public_address.map(SharedStatus::new),
             forwarder: Forwarder::new(&tasks),
             health: Health::new(&config.service.name),
             requests: Family::default(),
@@ -128,6 +132,24 @@ pub fn run_with_console(config: Config, tasks: Tasks, console: &'static [Asset])
             registry.register("api_requests", help, proxy.requests.clone());
         });
 
+        if let Some(status) = proxy.floating_address.clone() {
+            let (Some(own_address), Some(chainfire)) = (config.service.address, chainfire) else {
+                return Err(ServerError::Config(
+                    "`public_address` needs `service.address` and `[chainfire_client]`",
+                ));
+            };
+            // A listener on all addresses covers the floating one too.
+            let needs_listener = !proxy.api.listen.ip().is_unspecified();
+            let candidate = Candidate {
+                floating: SocketAddr::new(status.get().address, proxy.api.listen.port()),
+                own_address,
+                chainfire,
+                status,
+                serve: needs_listener.then(|| serve_later(&proxy, tls.clone(), &tasks)),
+            };
+            spawn_candidate(&proxy, candidate, &tasks);
+        }
+
         let router = router(&proxy);
         let options = ServeOptions::tls(identity, ClientAuth::Optional);
         let stop = tasks.clone();
@@ -138,6 +160,39 @@ pub fn run_with_console(config: Config, tasks: Tasks, console: &'static [Asset])
         });
         Ok(())
     })
+}
+
+/// Returns a function that serves the API on a further listener.
+fn serve_later(proxy: &Arc<Proxy>, tls: Arc<rustls::ServerConfig>, tasks: &Tasks) -> Serve {
+    let router = router(proxy);
+    let options = ServeOptions::tls(proxy.identity.clone(), ClientAuth::Optional);
+    let tasks = tasks.clone();
+    Box::new(move |listener: Listener| {
+        let serving = serve(listener.with_tls_config(tls), router, options, tasks.clone());
+        tasks.spawn("floating-port", Kind::Critical, async move { Ok(serving.await?) });
+    })
+}
+
+fn spawn_candidate(proxy: &Arc<Proxy>, candidate: Candidate, tasks: &Tasks) {
+    // A restore drill is a trial copy of the cluster, and must not take the original's address.
+    if proxy.identity.is_drill() {
+        return;
+    }
+    let proxy = proxy.clone();
+    let eligibility = Eligibility {
+        floating: candidate.floating,
+        own_address: candidate.own_address,
+        identity: proxy.identity.clone(),
+        readiness: Box::new(move || {
+            let proxy = proxy.clone();
+            Box::pin(async move { proxy.status().await })
+        }),
+    };
+    let stop = tasks.clone();
+    tasks.spawn("floating-address", Kind::Background, async move {
+        candidate.run(eligibility, stop).await;
+        Ok(())
+    });
 }
 
 fn router(proxy: &Arc<Proxy>) -> Router {
@@ -232,6 +287,9 @@ async fn discovery(State(proxy): ProxyState) -> Result<Json<Value>, ApiError> {
         .map(|name| format!("https://{name}:{port}"));
     if let Some(url) = proxy.api.public_url.clone().or(default_url) {
         body["url"] = url.into();
+    }
+    if let Some(floating) = &proxy.floating_address {
+        body["floating_address"] = json!(floating.get());
     }
     if let Some(nodes) = status.nodes {
         let url = |ip| format!("https://{}", SocketAddr::new(ip, port));

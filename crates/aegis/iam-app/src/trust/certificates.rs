@@ -42,7 +42,7 @@ fn invalid_csr(error: PkiError) -> ApiError {
 
 impl Aegis {
     /// Renews the certificate with which the caller authenticated. Only the key is taken from the CSR; every
-    /// name comes from the verified certificate, except the API proxy's public name.
+    /// name comes from the verified certificate, except the API proxy's public name and address.
     ///
     /// # Errors
     /// 403 for callers without a certificate, 400 for an invalid CSR.
@@ -212,6 +212,12 @@ impl Aegis {
             && !names.dns.contains(&public_name)
         {
             names.dns.push(public_name);
+        }
+        if identity == API_PROXY
+            && let Some(public_address) = self.settings().public_address
+            && !names.ips.contains(&public_address)
+        {
+            names.ips.push(public_address);
         }
 
         let request = LeafRequest {

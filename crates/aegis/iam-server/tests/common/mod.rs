@@ -39,6 +39,7 @@ pub(crate) fn settings() -> Settings {
         incarnation: None,
         public_url: URL.to_owned(),
         console_url: None,
+        public_address: None,
         domain: DOMAIN.to_owned(),
         access_token_lifetime_s: 600,
         audit_keep_days: 400,

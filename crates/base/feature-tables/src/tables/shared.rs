@@ -17,4 +17,17 @@ pub(super) const TABLE: &[Feature] = &[
         note: "Decide by this code instead of by the message.",
         stored: &["hearth-service::ErrorDetail.reason"],
     },
+    Feature {
+        id: "floating-api-address",
+        level: FeatureLevel::PREVIOUS,
+        summary: "the setting `public.address`",
+        note: "Set it only when all machines are upgraded, and unset it before a rollback: the previous release refuses the key.",
+        stored: &[
+            "hearth-node::Public.address",
+            "hearth-proxy::Api.public_address",
+            "iam-server::AegisConfig.public_address",
+            "monitor-core::ApiAddressFacts",
+            "monitor-core::NodeFacts.api_address",
+        ],
+    },
 ];

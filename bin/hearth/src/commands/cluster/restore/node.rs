@@ -84,6 +84,10 @@ fn adapt_spec_to_this_machine(
         spec.local_members = 1;
         spec.base_port = None;
     }
+    if let Err(error) = crate::cluster::public_address::check(spec) {
+        spec.public.address = None;
+        dropped.push(format!("the floating address: {error}"));
+    }
     if single_node {
         spec.local_nodes = 1;
         if !spec.roles.contains(&RoleSet::Compute) {
@@ -97,7 +101,8 @@ fn adapt_spec_to_this_machine(
     spec.peers = Vec::new();
 
     // Without a public name or URL, tokens name the node's address as their issuer.
-    let is_issuer_the_address = spec.public.name.is_none() && spec.public.url.is_none();
+    let is_issuer_the_address =
+        spec.public.name.is_none() && spec.public.url.is_none() && spec.public.address.is_none();
     if !options.drill && spec.address != old_address && is_issuer_the_address {
         dropped.push(
             "the token issuer: it is this machine's address now; update OIDC clients and identity providers"
