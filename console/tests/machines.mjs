@@ -120,17 +120,22 @@ async function bareMetal(t, ui) {
 
 async function upgrades(t, ui) {
   const running = async () => (await t.json('cluster', 'releases')).map(({ releases }) => releases.running);
+  const finished = () => t.page.getByRole('heading', { name: 'Last rollout' }).waitFor();
   await t.step('upgrade and roll back', async () => {
     t.page.setDefaultTimeout(600_000);
     await t.open('/upgrades');
     const build = `#!/bin/sh\nexec '${join(dirname(t.hearthPath), 'hearthd')}' "$@"\n`;
     await ui.create('Upgrade', { 'The new hearthd binary': fileOf('hearthd', build) });
+    await t.page.getByRole('heading', { name: 'Running rollout' }).waitFor();
+    await finished();
     const [release, other] = await running();
     assert.match(release, /^[0-9a-f]{16}$/);
     assert.equal(other, release);
     await ui.row(release).nth(1).waitFor();
     await ui.look();
     await ui.create('Roll back');
+    await t.page.getByRole('heading', { name: 'Running rollout' }).waitFor();
+    await finished();
     assert.deepEqual(await running(), ['installed', 'installed']);
   });
 }

@@ -7,6 +7,7 @@
 
 mod compute_only;
 mod floating_address;
+mod os_rollout;
 mod rollback;
 mod witness;
 

@@ -3,10 +3,12 @@
 //!
 //! `installed` is the release name of the build with which a machine was set up.
 //!
-//! Covers: kindling-server::release, hearthd::supervise, hearth::upgrade, hearth::metal::os, hearth::os_image
+//! Covers: kindling-server::release, kindling-server::rollout, hearth::rollout,
+//! hearthd::supervise, hearth::upgrade, hearth::metal::os, hearth::os_image
 
 use std::fs;
 use std::path::PathBuf;
+use std::process::Stdio;
 
 use anyhow::{Context, Result, ensure};
 use hearth_tests::machines::{Machine, Machines};
@@ -225,6 +227,8 @@ pub(crate) fn check_failed_upgrades(machines: &Machines, first: &Machine, second
     check_release_query_is_forwarded(first)?;
 
     // `check_failure_on_last_machine` has left the build `fussy` on node01 and node02. Roll them back.
+    interrupt_rollback(first)?;
+    // The same command attaches to the running rollback.
     first
         .hearth("cluster rollback")
         .timeout_s(900)
@@ -238,6 +242,53 @@ pub(crate) fn check_failed_upgrades(machines: &Machines, first: &Machine, second
         find_guest(machines) == Some(original_guest),
         "the guest was restarted"
     );
+    Ok(())
+}
+
+/// Starts a rollback, and kills its command once node02 is restarting, and its driver if that is on node01. The
+/// older route for one machine must be refused meanwhile.
+fn interrupt_rollback(first: &Machine) -> Result<()> {
+    let key = first.hearth_ok("-o json iam key create interrupted")?.json()?;
+    let key = key["secret"].as_str().context("no API key")?;
+    let mut command = first
+        .hearth("cluster rollback")
+        .into_command()
+        .stderr(Stdio::null())
+        .spawn()?;
+    let restarting = wait::until("node02 is restarting", 300, || {
+        let rollout = first.hearth_ok("-o json cluster rollout show")?.json()?;
+        let is_second = |machine: &&serde_json::Value| machine["node"] == "node02";
+        let progress = rollout["machines"]
+            .as_array()
+            .into_iter()
+            .flatten()
+            .find(is_second);
+        let is_restarting = progress.is_some_and(|progress| progress["step"] == "restarting");
+        Ok((rollout["kind"] == "rollback" && is_restarting).then_some(rollout))
+    });
+    command.kill()?;
+    command.wait()?;
+    let rollout = restarting?;
+
+    first
+        .run("curl")
+        .words("-sS --noproxy * -H content-type:application/json --cacert")
+        .arg(first.data().join("pki/ca.crt"))
+        .arg("-H")
+        .arg(format!("Authorization: Bearer {key}"))
+        .words(r#"-d {"release":"installed"} https://127.0.0.1:8445/v1/releases"#)
+        .ok()?
+        .expect_text(&["conflict", "is still running"])?;
+
+    // The restart of node02 ends its Kindling anyway, and killing it would fail that trial.
+    if rollout["driver"] == "node01" {
+        let driver_pid = first.pid("kindling")?;
+        hearth_tests::send_signal(driver_pid, nix::sys::signal::Signal::SIGKILL);
+        wait::until_ok("Kindling is back", 60, || {
+            ensure!(first.pid("kindling")? != driver_pid, "not yet restarted");
+            first.hearth_ok("cluster rollout show").map(drop)
+        })?;
+    }
     Ok(())
 }
 

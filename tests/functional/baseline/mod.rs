@@ -1,7 +1,8 @@
 //! Compatibility with earlier releases (baselines): their configuration files are accepted, their clusters
 //! can be upgraded, and their CLIs still work afterwards. A release is named by its commit hash.
 //!
-//! Covers: hearth-node, kindling-server::release, hearthd::supervise, hearthd::data_format, hearth::upgrade,
+//! Covers: hearth-node, kindling-server::release, kindling-server::rollout,
+//! hearthd::supervise, hearthd::data_format, hearth::upgrade,
 //! hearth::metal::os, hearth::os_image
 
 mod external;

@@ -4,7 +4,7 @@
 //! The relay is the process that forwards a compute-only node's connections to the control plane.
 //!
 //! Covers: kindling-server, kindling-client, hearth-node, plasmavmc-hub, hearth::join, hearth::node, hearth::upgrade,
-//! hearth::metal::os, hearth::os_image
+//! hearth::metal::os, hearth::os_image, hearth::rollout
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -20,6 +20,7 @@ use hearth_tests::machines::{Machine, Machines};
 use hearth_tests::{Cmd, Requirement, program, store, wait};
 use serde_json::{Value, json};
 
+use super::os_rollout::{self, Slots};
 use super::{create_join_token, etcdctl};
 
 /// What curl prints as the HTTP status when it gets no response.
@@ -73,7 +74,9 @@ fn a_compute_only_node_runs_a_vm_and_is_lost_without_touching_the_quorum() -> Re
                 );
                 Ok(())
             })?;
-            check_upgrade(machines, control, compute).context("an upgrade")?;
+            let slots = Slots::simulate(machines, compute)?;
+            check_upgrade(machines, control, compute, &slots).context("an upgrade")?;
+            os_rollout::check(machines, control, NODE_NAME, &slots).context("an OS update")?;
             ensure!(
                 chainfire_members(control)? == members_before,
                 "the join has changed the members"
@@ -298,11 +301,16 @@ fn check_secrets_are_denied(control: &Machine, compute: &Machine) -> Result<()> 
         .map(drop)
 }
 
-fn check_upgrade(machines: &Machines, control: &Machine, compute: &Machine) -> Result<()> {
-    // The new build is a script that runs the same `hearthd` with a marker in its environment.
+fn check_upgrade(machines: &Machines, control: &Machine, compute: &Machine, slots: &Slots) -> Result<()> {
+    // The new build is a script that runs the same `hearthd` with a marker in its environment. Its relay
+    // manages the simulated system slots.
     let build = machines.path().join("next");
     let hearthd = program("hearthd")?;
-    let script = format!("#!/bin/sh\nBUILD=next exec '{}' \"$@\"\n", hearthd.display());
+    let script = format!(
+        "#!/bin/sh\n[ $1 != relay ] || PATH='{}':$PATH\nBUILD=next exec '{}' \"$@\"\n",
+        slots.programs.display(),
+        hearthd.display()
+    );
     fs::write(&build, script)?;
     control.hearth("cluster upgrade").arg(build).timeout_s(600).ok()?;
 

@@ -156,6 +156,7 @@ pub(crate) async fn run(cli: Cli, out: Output) -> Result<()> {
         Command::Cluster(Cluster::Rollback { to, dry_run, force }) => {
             cluster::upgrade::rollback(&env, to, dry_run, force).await
         }
+        Command::Cluster(Cluster::Rollout(command)) => Box::pin(cluster::rollout::run(&env, command)).await,
         Command::Login(login) => session::login(&env, login).await,
         Command::Logout => session::logout(&env.context).await,
         Command::Context(command) => context::run(&env, command).await,

@@ -19,15 +19,18 @@ import {
 import { cli, flag } from '../../lib/command';
 import { Mono, openForm, StateBadge, useTransfer, Warnings, type Closable } from '../shared';
 import { IMAGE_FILES, readImage } from './osImage';
-import { osOf, rollOutOs } from './osRollout';
-import type { Machine } from './rollout';
+import { osOf, startRollout, uploadAndStart, type Machine } from './rollout';
 
 const permission = 'vmc.node.update';
 const HEALTH_TIMEOUT_S = 600;
 
 export function OsUpdates({ machines }: { machines: Machine[] }) {
   const results = useQueries({
-    queries: machines.map((machine) => ({ queryKey: ['node-os', machine.node], queryFn: () => osOf(machine) })),
+    queries: machines.map((machine) => ({
+      queryKey: ['node-os', machine.node],
+      queryFn: () => osOf(machine),
+      refetchInterval: 10_000,
+    })),
   });
   const rows = machines.map(({ node }, index) => ({ node, os: results[index]?.data, error: results[index]?.error }));
   const bareMetal = rows.filter(({ os }) => os?.running).map(({ node }) => node);
@@ -115,26 +118,19 @@ function UpdateOs({
   const transfer = useTransfer();
   const submit = () =>
     transfer.run('Reading the image…', async (signal, report) => {
-      const image = earlier ? undefined : await readImage(files, replaceKey);
-      const target = image?.id ?? to;
-      const chosen = (earlier ? machines.toReversed() : machines).filter(({ node }) => nodes.includes(node));
-      const cordoned = await rollOutOs(chosen, {
-        machines,
-        target,
-        image,
-        restartVms,
-        healthTimeoutS: timeout ?? HEALTH_TIMEOUT_S,
-        signal,
-        report,
-      });
-      toast.success(`The chosen nodes run image ${target}`);
-      if (cordoned.length > 0)
-        toast.error(`Still cordoned: ${cordoned.join(', ')}`, 'end their maintenance on the Nodes page');
+      const options = { nodes, restart_vms: restartVms, health_timeout_s: timeout };
+      if (earlier) {
+        await startRollout({ kind: 'os_rollback', target: to, ...options });
+        return toast.success(`Started the rollback to image ${to}`);
+      }
+      const { id, signed, uploads } = await readImage(files, replaceKey);
+      await uploadAndStart({ kind: 'os_update', image: signed, ...options }, { machines, uploads, signal, report });
+      toast.success(`Started the update to image ${id}`);
     });
   return (
     <FormDialog
       title={earlier ? 'Roll back the operating system' : 'Update the operating system'}
-      description="One node at a time is drained and rebooted. A node that fails falls back and stops the rollout. If you close this dialog meanwhile, the current node stays in maintenance."
+      description="One node at a time is drained and rebooted. A node that fails falls back and stops the rollout."
       submitLabel="Drain and reboot"
       disabled={nodes.length === 0}
       onClose={onClose}

@@ -17,7 +17,16 @@ import {
   type Closable,
 } from '../shared';
 import { OsUpdates } from './OsUpdates';
-import { checkRecords, inUpgradeOrder, releaseName, releaseOf, releasesOf, rollOut, type Machine } from './rollout';
+import { RolloutProgress } from './RolloutProgress';
+import {
+  inUpgradeOrder,
+  releaseName,
+  releaseOf,
+  releasesOf,
+  startRollout,
+  uploadAndStart,
+  type Machine,
+} from './rollout';
 
 const permission = 'vmc.node.update';
 const HOW =
@@ -52,7 +61,7 @@ export function Upgrades() {
               label: 'Roll back',
               permission,
               disabled: earlier.length === 0 && 'There is no previous release',
-              run: () => openForm(RollBack, { machines: all, earlier }),
+              run: () => openForm(RollBack, { earlier }),
             }}
           />
           <ActionButton
@@ -112,6 +121,7 @@ export function Upgrades() {
           ]}
         />
       )}
+      {all.length > 0 && <RolloutProgress />}
       {all.length > 0 && <OsUpdates machines={all} />}
     </Page>
   );
@@ -124,8 +134,9 @@ function Upgrade({ machines, onClose }: { machines: Machine[] } & Closable) {
     transfer.run('Reading the file…', async (signal, report) => {
       if (!program) return;
       const release = await releaseOf(program);
-      await rollOut({ machines, release, program, signal, report });
-      toast.success(`All machines run ${releaseName(release)}`);
+      const uploads = [{ file: program, release }];
+      await uploadAndStart({ kind: 'upgrade', target: release }, { machines, uploads, signal, report });
+      toast.success(`Started the upgrade to ${releaseName(release)}`);
     });
   return (
     <FormDialog
@@ -139,7 +150,7 @@ function Upgrade({ machines, onClose }: { machines: Machine[] } & Closable) {
       <FileField
         label="The new hearthd binary"
         required
-        hint="If the upgrade is interrupted, start it again with the same file."
+        hint="Once it is uploaded, the cluster upgrades by itself."
         onChange={setProgram}
       />
       {transfer.progress}
@@ -147,15 +158,12 @@ function Upgrade({ machines, onClose }: { machines: Machine[] } & Closable) {
   );
 }
 
-function RollBack({ machines, earlier, onClose }: { machines: Machine[]; earlier: string[] } & Closable) {
+function RollBack({ earlier, onClose }: { earlier: string[] } & Closable) {
   const [release, setRelease] = useState(earlier[0] ?? '');
-  const transfer = useTransfer();
-  const rollBack = () =>
-    transfer.run('Starting…', async (signal, report) => {
-      await checkRecords(release);
-      await rollOut({ machines: machines.toReversed(), release, signal, report });
-      toast.success(`All machines run ${releaseName(release)}`);
-    });
+  async function rollBack() {
+    await startRollout({ kind: 'rollback', target: release });
+    toast.success(`Started the rollback to ${releaseName(release)}`);
+  }
   return (
     <FormDialog
       title="Roll back the cluster"
@@ -171,7 +179,6 @@ function RollBack({ machines, earlier, onClose }: { machines: Machine[]; earlier
         value={release}
         onChange={setRelease}
       />
-      {transfer.progress}
     </FormDialog>
   );
 }

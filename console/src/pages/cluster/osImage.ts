@@ -1,6 +1,6 @@
 // The files of a signed bare-metal image. Each node verifies the signature and the checksums itself.
 import type { Kindling } from '../../api/client';
-import { releaseOf } from './rollout';
+import { releaseOf, type Upload } from './rollout';
 
 const ARTIFACTS = ['kernel', 'initrd', 'system.tar.gz'];
 export const IMAGE_FILES = [...ARTIFACTS, 'manifest.json', 'manifest.sig', 'manifest.pub'];
@@ -9,7 +9,7 @@ const MAX_MANIFEST_BYTES = 64 * 1024;
 export interface OsImage {
   id: string;
   signed: Kindling['SignedImage'];
-  uploads: { file: File; release: string }[];
+  uploads: Upload[];
 }
 
 export async function readImage(files: File[], replace_key: boolean): Promise<OsImage> {

@@ -9,7 +9,7 @@
 //! - [`KindlingClient`], and the wire types in [`types`]
 //! - [`Token`] and [`fetch_ca_certificate()`], with which a new machine establishes trust in the cluster
 //! - [`metal`] and [`manifest`] for installing bare-metal machines
-//! - [`release`] for upgrades
+//! - [`rollout`] for upgrades and OS updates, and [`release`] and [`os`] for single machines
 //! - [`cluster`] for compute-only nodes
 //!
 //! Invariants:
@@ -27,6 +27,7 @@ pub mod os;
 pub mod release;
 pub mod renewal;
 mod rest;
+pub mod rollout;
 mod token;
 mod tolerance;
 pub mod types;

@@ -12,8 +12,8 @@ use hearth_types::Name;
 use iam_client::OpContext;
 use kindling_client::cluster::Membership;
 use kindling_client::types::{
-    CreatedJoinToken, JoinPlanDetails, JoinPlanRequest, JoinRequest, JoinResponse, MachineDetails, MachinePage,
-    SealKey, TokenRequest,
+    CreatedJoinToken, JoinPlanDetails, JoinPlanRequest, JoinRequest, JoinResponse, MachineDetails,
+    MachinePage, SealKey, TokenRequest,
 };
 use serde::Deserialize;
 use utoipa::IntoParams;
@@ -46,7 +46,8 @@ fn api() -> Api<App> {
         .routes(routes!(get_machine, remove_machine))
         .merge(crate::bmc::http::routes())
         .merge(crate::metal::http::routes())
-        .merge(crate::release::http::routes());
+        .merge(crate::release::http::routes())
+        .merge(crate::rollout::routes());
     Api::new("Kindling", DESCRIPTION, routes)
         // `/` matches every operation. They may all use Chainfire's reserved space, and so keep working when
         // Chainfire is nearly full.
@@ -66,6 +67,7 @@ fn api() -> Api<App> {
         .public("/v1/installer/")
         // Responses repeat each of these Unix times as an RFC 3339 field.
         .timestamp("expires_s", TimeUnit::Seconds, "expires_at")
+        .timestamp("started_s", TimeUnit::Seconds, "started_at")
         .timestamp("seen_s", TimeUnit::Seconds, "seen_at")
         .timestamp("at_s", TimeUnit::Seconds, "created_at")
 }

@@ -14,6 +14,8 @@
 //! register. After an administrator approves a machine, `kindling-installer` installs it, and it joins as
 //! above.
 //!
+//! The `rollout` module upgrades the machines and updates their operating systems, one at a time.
+//!
 //! Kindling does not know how processes are configured (it reads only their identities from the role table),
 //! where VMs are placed, or how certificates are signed.
 //!
@@ -54,6 +56,7 @@ mod remove;
 mod restore;
 mod revocations;
 mod roles;
+mod rollout;
 mod roster;
 mod run;
 mod signing;

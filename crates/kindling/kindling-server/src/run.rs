@@ -132,6 +132,7 @@ pub fn run(config: Config, tasks: Tasks) -> RoleFuture<RunError> {
             registration_limiter: RegistrationLimiter::default(),
             bmcs: crate::bmc::Bmcs::new(&client, sealer, &tasks, identity.is_drill()),
         });
+        crate::rollout::spawn_driver(app.clone(), &tasks);
         if let Some(netboot_listener) = netboot {
             let app = app.clone();
             let stop = tasks.clone();

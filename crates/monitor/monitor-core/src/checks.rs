@@ -61,6 +61,9 @@ checks! {
     KEY_ROTATION "key-rotation" Warning;
     NOT_FINALIZED "upgrade-not-finalized" Warning;
     BUILD_OUTDATED "build-outdated" Critical;
+    ROLLOUT_FAILED "rollout-failed" Warning;
+    API_ADDRESS_DOWN "api-address-down" Critical;
+    API_ADDRESS_PARTIAL "api-address-partial" Warning;
     DISK_FULL "disk-full" Critical;
     DISK_LOW "disk-low" Warning;
     DISK_SLOW "disk-slow" Warning;

@@ -91,6 +91,10 @@ pub struct NodeFacts {
     pub keys: Option<KeyFacts>,
     /// Absent unless this node's Aegis responded and supports feature levels.
     pub feature_level: Option<FeatureLevelFacts>,
+    /// Absent unless this node's Kindling responded, and the last upgrade or OS update has failed.
+    pub failed_rollout: Option<RolloutFailureFacts>,
+    /// Absent unless this node runs the API proxy, and its spec has a floating address.
+    pub api_address: Option<ApiAddressFacts>,
     /// Absent unless this node's FlashDNS responded.
     pub dns: Option<DnsFacts>,
     /// The LDAP directories that this node's Aegis cannot use, each with the reason. Absent unless Aegis
@@ -118,6 +122,24 @@ pub struct KeyFacts {
     pub waiting_for: Vec<String>,
     /// The removed control-plane machines whose copies of the keys are still valid.
     pub exposed_to: Vec<String>,
+}
+
+/// Why an upgrade, a rollback or an OS update has stopped.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct RolloutFailureFacts {
+    pub message: String,
+    pub hint: String,
+}
+
+/// A node's part in the API's floating address.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct ApiAddressFacts {
+    pub address: String,
+    pub is_held: bool,
+    /// Why the node last failed to get or keep the address.
+    pub problem: Option<String>,
 }
 
 /// Aegis's report on the progress of an upgrade.

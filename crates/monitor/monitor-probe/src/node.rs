@@ -10,7 +10,9 @@ use futures::future::join_all;
 use hearth_node::Process;
 use hearth_service::clock::now_ms;
 use monitor_core::ProcessHealth;
-use monitor_core::facts::{ChainfireFacts, GuardFacts, NodeFacts, ProcessFacts};
+use monitor_core::facts::{
+    ApiAddressFacts, ChainfireFacts, GuardFacts, NodeFacts, ProcessFacts, RolloutFailureFacts,
+};
 use serde::Deserialize;
 
 use crate::http::{Failure, NO_QUERY, is_listening, parse};
@@ -223,6 +225,38 @@ impl Probe {
         facts.dns = dns;
         facts.failing_targets = failing_targets.unwrap_or_default();
         facts.feature_level = feature_level;
+
+        let (failed_rollout, api_address) = tokio::join!(self.failed_rollout(ready), self.api_address());
+        facts.failed_rollout = failed_rollout;
+        facts.api_address = api_address;
+    }
+
+    async fn failed_rollout(&self, ready: &[&Process]) -> Option<RolloutFailureFacts> {
+        let status: serde_json::Value = self.optional_report(ready, "kindling", "/v1/rollout").await?;
+        let rollout = &status["rollout"];
+        if rollout["state"] != "failed" {
+            return None;
+        }
+        RolloutFailureFacts::deserialize(&rollout["error"]).ok()
+    }
+
+    /// Asks the API proxy even if it is not ready, because it may hold the address nevertheless.
+    async fn api_address(&self) -> Option<ApiAddressFacts> {
+        let address = self.layout.spec.public.address?.to_string();
+        let proxy = self.layout.processes_of("api").pop()?;
+        let response = Box::pin(self.query_process(&proxy, "/.well-known/hearth")).await;
+        let problem = match response.and_then(|body| parse::<serde_json::Value>(&body)) {
+            Ok(discovery) => match ApiAddressFacts::deserialize(&discovery["floating_address"]) {
+                Ok(report) if report.address == address => return Some(report),
+                _ => "the API proxy has not loaded the address; run `hearth config apply`".to_owned(),
+            },
+            Err(reason) => format!("the API proxy does not respond: {reason}"),
+        };
+        Some(ApiAddressFacts {
+            address,
+            is_held: false,
+            problem: Some(problem),
+        })
     }
 
     /// Fetches a report from the ready process with this role. Failures are ignored: an older release may

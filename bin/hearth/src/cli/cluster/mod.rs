@@ -158,6 +158,23 @@ pub(crate) enum Cluster {
         #[arg(long, conflicts_with = "dry_run")]
         force: bool,
     },
+    /// Show, follow or cancel the running upgrade, rollback or OS update
+    #[command(subcommand)]
+    Rollout(ClusterRollout),
+}
+
+#[derive(Subcommand)]
+pub(crate) enum ClusterRollout {
+    /// Show the running or the last rollout, with the step of each machine
+    Show,
+    /// Print the rollout's progress until it ends, and fail unless it succeeds
+    Follow,
+    /// Stop the rollout once its current machine is back in service, or dismiss a failed one
+    Cancel {
+        /// Do not wait for the current machine; if it is in maintenance, it stays so
+        #[arg(long)]
+        force: bool,
+    },
 }
 
 #[derive(Args)]

@@ -5,5 +5,6 @@
 pub(super) mod backup;
 #[cfg(target_os = "linux")]
 pub(super) mod restore;
+pub(super) mod rollout;
 pub(super) mod rotate_keys;
 pub(super) mod upgrade;

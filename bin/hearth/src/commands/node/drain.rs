@@ -35,7 +35,7 @@ fn is_blocked(vm: &NodeVm) -> bool {
 
 /// Starts draining a node and lists the VMs that are still on it. With `--wait`, it first waits until only
 /// VMs that cannot migrate remain, and fails if there are any.
-pub(crate) async fn drain(env: &Env, client: &PlasmaClient, name: &Name, wait: &Wait) -> Result<()> {
+pub(super) async fn drain(env: &Env, client: &PlasmaClient, name: &Name, wait: &Wait) -> Result<()> {
     let change = NodeUpdate {
         draining: Some(true),
         ..NodeUpdate::default()

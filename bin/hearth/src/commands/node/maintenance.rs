@@ -37,7 +37,7 @@ pub(super) async fn run(env: &Env, client: &PlasmaClient, command: NodeMaintenan
 
 /// If `--wait` is in effect, polls until the node's VMs have migrated back. Returns the latest maintenance
 /// status.
-pub(crate) async fn wait_for_vms_to_return(
+async fn wait_for_vms_to_return(
     client: &PlasmaClient,
     name: &Name,
     mut maintenance: Maintenance,

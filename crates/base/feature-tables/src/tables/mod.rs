@@ -5,6 +5,7 @@ use crate::Feature;
 pub mod aegis;
 pub mod flaredb;
 pub mod flashdns;
+pub mod kindling;
 pub mod monitor;
 pub mod plasmavmc;
 pub mod shared;
@@ -16,7 +17,7 @@ pub const SERVICES: &[(&str, &[Feature])] = &[
     ("Chainfire", &[]),
     ("FlareDB", flaredb::TABLE),
     ("FlashDNS", flashdns::TABLE),
-    ("Kindling", &[]),
+    ("Kindling", kindling::TABLE),
     ("monitor", monitor::TABLE),
     ("PlasmaVMC", plasmavmc::TABLE),
 ];

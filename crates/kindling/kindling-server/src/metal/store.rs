@@ -34,7 +34,7 @@ impl Store {
 
     /// Returns Chainfire's cluster ID, which changes when a backup is restored. Every response header has the
     /// ID, so this reads an arbitrary key.
-    pub(super) async fn cluster_id(&self) -> Result<u64, ApiError> {
+    pub(crate) async fn cluster_id(&self) -> Result<u64, ApiError> {
         let request = RangeRequest {
             key: METAL_PREFIX.into(),
             serializable: true,

@@ -18,8 +18,8 @@ use crate::app::App;
 
 const RESTORE_HINT: &str = "restore a cluster backup that this release has made";
 
-/// Lists the stored data that `release` could not read.
-pub(super) async fn check(app: &App, release: &Release) -> Result<Compatibility, ApiError> {
+/// Returns the feature level of a release that this machine has.
+pub(crate) async fn level_of(app: &App, release: &Release) -> Result<FeatureLevel, ApiError> {
     // An uploaded release is a file in the releases directory. The installed release has no such file.
     let program = match release.file_name() {
         Some(name) => app.releases_dir.join(name),
@@ -27,13 +27,18 @@ pub(super) async fn check(app: &App, release: &Release) -> Result<Compatibility,
             .await
             .map_err(no_supervisor)?,
     };
-    let build_level = feature_level_of(&program).await.map_err(|error| {
+    feature_level_of(&program).await.map_err(|error| {
         ApiError::new(
             ErrorKind::FailedPrecondition,
             format!("cannot run release {release} on `{}`: {error}", app.config.node),
         )
         .hint("`hearth cluster releases` shows the releases that each machine has")
-    })?;
+    })
+}
+
+/// Lists the stored data that `release` could not read.
+pub(crate) async fn check(app: &App, release: &Release) -> Result<Compatibility, ApiError> {
+    let build_level = level_of(app, release).await?;
     let cluster_level = iam_client::feature_level::read(app.store.client()).await?;
 
     let blocks_rollback = true;

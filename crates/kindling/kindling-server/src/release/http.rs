@@ -25,6 +25,7 @@ use utoipa_axum::router::OpenApiRouter;
 use super::{call_supervisor, store_release};
 use crate::app::{App, unknown_node};
 use crate::http::NodePath;
+use crate::rollout::ensure_no_rollout;
 
 pub(crate) fn routes() -> OpenApiRouter<App> {
     super::os_http::routes()
@@ -33,6 +34,23 @@ pub(crate) fn routes() -> OpenApiRouter<App> {
         .routes(routes!(check_release))
         .routes(routes!(show_node_releases, try_node_release))
         .routes(routes!(put_node_release))
+}
+
+/// Checks a user's permission. Kindling itself calls as the driver of a rollout, whose user it has authorized.
+pub(super) fn check_user_or_kindling(ctx: &OpContext, action: &'static str) -> Result<(), ApiError> {
+    if !ctx.actor().is_service("kindling") {
+        ctx.check(action, &ResourceRef::Root)?;
+    }
+    Ok(())
+}
+
+/// Authorizes a change of this node's release or OS. While a rollout is running, only its driver may make one.
+pub(super) async fn authorize_change(app: &App, ctx: &OpContext) -> Result<(), ApiError> {
+    if ctx.actor().is_service("kindling") {
+        return Ok(());
+    }
+    ctx.check("vmc.node.update", &ResourceRef::Root)?;
+    ensure_no_rollout(&app.store).await
 }
 
 /// A `hearthd` binary of at most 1 GiB.
@@ -55,14 +73,14 @@ struct ReleasePath {
 #[utoipa::path(get, path = "/v1/releases", tag = "releases",
     responses((status = 200, body = UpgradeStatus), (status = 503, description = "An upgrade is in progress")))]
 async fn show_releases(ctx: OpContext, State(app): State<App>) -> Result<Json<UpgradeStatus>, ApiError> {
-    ctx.check("vmc.node.list", &ResourceRef::Root)?;
+    check_user_or_kindling(&ctx, "vmc.node.list")?;
     // Without a request, the supervisor only reports its status.
     call_supervisor(&app.releases_dir, None).await.map(Json)
 }
 
 /// Upgrade node
 ///
-/// Restarts the processes of the node that serves this request with another release. The node rolls back unless all become ready. Refused while Chainfire is full.
+/// Restarts the processes of the node that serves this request with another release. The node rolls back unless all become ready. Refused while Chainfire is full or a rollout is running.
 #[utoipa::path(post, path = "/v1/releases", tag = "releases", request_body = UpgradeRequest,
     responses((status = 202), (status = 412, description = "The node lacks that release, or has no supervisor")))]
 async fn try_release(
@@ -70,7 +88,7 @@ async fn try_release(
     State(app): State<App>,
     Json(request): Json<UpgradeRequest>,
 ) -> Result<StatusCode, ApiError> {
-    ctx.check("vmc.node.update", &ResourceRef::Root)?;
+    authorize_change(&app, &ctx).await?;
     ensure_chainfire_grants_leases(&app).await?;
     tracing::info!(release = %request.release, by = ctx.actor().name(), "upgrade requested");
     call_supervisor(&app.releases_dir, Some(request)).await?;
@@ -80,7 +98,7 @@ async fn try_release(
 /// Fails unless Chainfire can grant a lease. A full Chainfire renews leases but grants no new ones, so a
 /// restarted VM agent could not register. In older builds, the node's fencing process would then kill its
 /// high-availability guests.
-async fn ensure_chainfire_grants_leases(app: &App) -> Result<(), ApiError> {
+pub(crate) async fn ensure_chainfire_grants_leases(app: &App) -> Result<(), ApiError> {
     let ttl_s = 1;
     match app.store.client().lease_grant(ttl_s).await {
         // The lease expires by itself.
@@ -107,7 +125,7 @@ async fn put_release(
     Path(path): Path<ReleasePath>,
     body: Body,
 ) -> Result<StatusCode, ApiError> {
-    ctx.check("vmc.node.update", &ResourceRef::Root)?;
+    check_user_or_kindling(&ctx, "vmc.node.update")?;
     store_release(&app.releases_dir, &path.release, body).await?;
     Ok(StatusCode::NO_CONTENT)
 }
@@ -146,7 +164,7 @@ async fn show_node_releases(
 
 /// Upgrade machine
 ///
-/// Restarts the node's processes with another release. The node rolls back unless all become ready. Refused while Chainfire is full.
+/// Restarts the node's processes with another release. The node rolls back unless all become ready. Refused while Chainfire is full or a rollout is running.
 #[utoipa::path(post, path = "/v1/machines/{node}/releases", tag = "releases", params(NodePath), request_body = UpgradeRequest,
     responses((status = 202), (status = 412, description = "The node lacks that release, has no supervisor, or has not joined")))]
 async fn try_node_release(
@@ -157,6 +175,7 @@ async fn try_node_release(
     Json(request): Json<UpgradeRequest>,
 ) -> Result<StatusCode, ApiError> {
     ctx.check("vmc.node.update", &ResourceRef::Root)?;
+    ensure_no_rollout(&app.store).await?;
     let client = client_for(&app, &node, &headers).await?;
     ensure_chainfire_grants_leases(&app).await?;
     tracing::info!(%node, release = %request.release, by = ctx.actor().name(), "upgrade requested");
@@ -195,7 +214,7 @@ async fn put_node_release(
 /// Returns a client for forwarding a request to `node`. A control-plane node receives the caller's token and
 /// authorizes the request again. A compute-only node's relay trusts Kindling's certificate and never sees the
 /// token.
-pub(super) async fn client_for(
+pub(crate) async fn client_for(
     app: &App,
     node: &Name,
     headers: &HeaderMap,

@@ -4,7 +4,7 @@
 //! new release, which it rolls back unless all of those processes become ready. A release is named after the
 //! SHA-256 of its binary.
 
-mod compatibility;
+pub(crate) mod compatibility;
 pub(crate) mod formats;
 pub(crate) mod http;
 pub(crate) mod os;

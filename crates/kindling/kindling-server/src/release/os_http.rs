@@ -8,10 +8,11 @@ use iam_client::{OpContext, ResourceRef};
 use kindling_client::os::{OsStatus, OsUpdate};
 use utoipa_axum::router::OpenApiRouter;
 
-use super::http::{client_for, forwarding_error};
+use super::http::{authorize_change, check_user_or_kindling, client_for, forwarding_error};
 use super::os;
 use crate::app::App;
 use crate::http::NodePath;
+use crate::rollout::ensure_no_rollout;
 
 pub(super) fn routes() -> OpenApiRouter<App> {
     OpenApiRouter::new()
@@ -24,13 +25,13 @@ pub(super) fn routes() -> OpenApiRouter<App> {
 /// Returns the image and packages of the node that serves this request.
 #[utoipa::path(get, path = "/v1/os", tag = "releases", responses((status = 200, body = OsStatus)))]
 async fn show_os(ctx: OpContext) -> Result<Json<OsStatus>, ApiError> {
-    ctx.check("vmc.node.list", &ResourceRef::Root)?;
+    check_user_or_kindling(&ctx, "vmc.node.list")?;
     os::status().await.map(Json)
 }
 
 /// Update operating system
 ///
-/// Stages or boots an image on the bare-metal node that serves this request. It does not drain the node.
+/// Stages or boots an image on the bare-metal node that serves this request. It does not drain the node. Refused while a rollout is running.
 #[utoipa::path(post, path = "/v1/os", tag = "releases", request_body = OsUpdate,
     responses((status = 202), (status = 412, description = "The node has no system slots, is busy, or trusts another key")))]
 async fn update_os(
@@ -38,7 +39,7 @@ async fn update_os(
     State(app): State<App>,
     Json(step): Json<OsUpdate>,
 ) -> Result<StatusCode, ApiError> {
-    ctx.check("vmc.node.update", &ResourceRef::Root)?;
+    authorize_change(&app, &ctx).await?;
     os::update(&app.releases_dir, &step)
         .await
         .map(|()| StatusCode::ACCEPTED)
@@ -62,7 +63,7 @@ async fn show_node_os(
 
 /// Update operating system of machine
 ///
-/// Stages or boots an image on any bare-metal node. It does not drain the node.
+/// Stages or boots an image on any bare-metal node. It does not drain the node. Refused while a rollout is running.
 #[utoipa::path(post, path = "/v1/machines/{node}/os", tag = "releases", params(NodePath), request_body = OsUpdate,
     responses((status = 202), (status = 412, description = "The node has no system slots, is busy, or trusts another key")))]
 async fn update_node_os(
@@ -73,6 +74,7 @@ async fn update_node_os(
     Json(step): Json<OsUpdate>,
 ) -> Result<StatusCode, ApiError> {
     ctx.check("vmc.node.update", &ResourceRef::Root)?;
+    ensure_no_rollout(&app.store).await?;
     let result = client_for(&app, &node, &headers).await?.update_os(&step).await;
     result
         .map(|()| StatusCode::ACCEPTED)

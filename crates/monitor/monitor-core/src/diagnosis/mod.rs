@@ -1,5 +1,6 @@
 //! The rules that turn facts into findings.
 
+mod api_address;
 mod client;
 mod compute;
 mod damage;
@@ -41,10 +42,12 @@ pub fn diagnose(facts: &ClusterFacts) -> Vec<Finding> {
         stores::check_flaredb(facts, &mut findings);
         compute::check_all(facts, &mut findings);
         projects::check_stranded_resources(facts, &mut findings);
+        api_address::check_all(facts, &mut findings);
     }
     durability::check_all(facts, &mut findings);
     external::check_all(facts, &mut findings);
     keys::check_rotation(facts, &mut findings);
+    upgrade::check_rollout(facts, &mut findings);
     upgrade::check_feature_level(facts, &mut findings);
     findings
 }

@@ -682,6 +682,22 @@ const FAULTS: &[(&str, &str, Injection)] = &[
         keys.phase = "replacing_ca".to_owned();
         keys.waiting_for = vec!["b-1".to_owned()];
     }),
+    ("rollout-failed@", "b rolled back", |cluster| {
+        cluster.node(A).failed_rollout.get_or_insert_default().message = "b rolled back".to_owned();
+    }),
+    ("api-address-down@", "10.0.0.9; on b: needs root", |cluster| {
+        for node in [A, B, C] {
+            cluster.node(node).api_address.get_or_insert_default().address = "10.0.0.9".to_owned();
+        }
+        cluster.node(B).api_address.get_or_insert_default().problem = Some("needs root".to_owned());
+    }),
+    ("api-address-partial@", "10.0.0.9 cannot move to b", |cluster| {
+        for node in [A, C] {
+            cluster.node(node).api_address.get_or_insert_default().address = "10.0.0.9".to_owned();
+        }
+        cluster.node(A).api_address.get_or_insert_default().is_held = true;
+        cluster.node(B).processes[0].role = "api".to_owned();
+    }),
     (
         "upgrade-not-finalized@",
         "at feature level 1, but its machines support level 2",

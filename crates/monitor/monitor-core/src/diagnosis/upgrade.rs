@@ -1,9 +1,22 @@
 //! Checks for unfinished upgrades and outdated builds. Finalizing an upgrade raises the cluster's feature
 //! level to that of the new build, and rules out a rollback.
 
-use crate::checks::{BUILD_OUTDATED, NOT_FINALIZED};
+use crate::checks::{BUILD_OUTDATED, NOT_FINALIZED, ROLLOUT_FAILED};
 use crate::facts::ClusterFacts;
 use crate::finding::{Finding, format_list};
+
+pub(super) fn check_rollout(facts: &ClusterFacts, findings: &mut Vec<Finding>) {
+    let mut reports = facts
+        .reported()
+        .filter_map(|(_, node)| node.failed_rollout.as_ref());
+    if let Some(failure) = reports.next() {
+        let fix = format!(
+            "{}; `hearth cluster rollout cancel` dismisses this finding",
+            failure.hint
+        );
+        findings.push(ROLLOUT_FAILED.cluster_finding(&failure.message, fix));
+    }
+}
 
 pub(super) fn check_feature_level(facts: &ClusterFacts, findings: &mut Vec<Finding>) {
     let reports = facts

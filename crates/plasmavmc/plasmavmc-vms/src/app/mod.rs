@@ -144,6 +144,15 @@ impl App {
         Ok(&self.0.store)
     }
 
+    /// Like [`Self::authorize_in_cluster`], but also admits Kindling, which drains nodes for OS updates after
+    /// it has checked the user's permission.
+    pub fn authorize_maintenance(&self, ctx: &OpContext, action: &'static str) -> Result<&Store, ApiError> {
+        if ctx.actor().is_service("kindling") {
+            return Ok(self.store());
+        }
+        self.authorize_in_cluster(ctx, action)
+    }
+
     /// Returns the store without a permission check, for background work.
     pub fn store(&self) -> &Store {
         &self.0.store

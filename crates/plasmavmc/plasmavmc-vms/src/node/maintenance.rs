@@ -26,7 +26,7 @@ fn maintenance_response(record: Option<&MaintenanceRecord>) -> Maintenance {
 }
 
 pub async fn get(app: &App, ctx: &OpContext, node: &str) -> Result<Maintenance, ApiError> {
-    let store = app.authorize_in_cluster(ctx, "vmc.node.list")?;
+    let store = app.authorize_maintenance(ctx, "vmc.node.list")?;
     let name = find_node(store, node).await?.name;
     let stored = store.get(&keys::maintenance(&name)).await?;
     Ok(maintenance_response(stored.as_ref().map(|stored| &stored.value)))
@@ -39,7 +39,7 @@ pub async fn set(
     enabled: bool,
     key: &IdempotencyKey,
 ) -> Result<Maintenance, ApiError> {
-    let store = app.authorize_in_cluster(ctx, "vmc.node.update")?;
+    let store = app.authorize_maintenance(ctx, "vmc.node.update")?;
     let idempotent = IdempotentRequest::new(store, None, key, "set_node_maintenance", &(node, enabled))?;
     idempotent
         .run(|| async {

@@ -57,7 +57,7 @@ pub async fn list(app: &App, ctx: &OpContext) -> Result<Vec<NodeDetails>, ApiErr
 }
 
 pub async fn get(app: &App, ctx: &OpContext, node: &str) -> Result<NodeDetails, ApiError> {
-    let store = app.authorize_in_cluster(ctx, "vmc.node.list")?;
+    let store = app.authorize_maintenance(ctx, "vmc.node.list")?;
     Ok(details(app, &find_node(store, node).await?))
 }
 
@@ -69,7 +69,7 @@ pub async fn update(
     change: &NodeUpdate,
     key: &IdempotencyKey,
 ) -> Result<Node, ApiError> {
-    let store = app.authorize_in_cluster(ctx, "vmc.node.update")?;
+    let store = app.authorize_maintenance(ctx, "vmc.node.update")?;
     let idempotent = IdempotentRequest::new(store, None, key, "update_node", &(node, change))?;
     idempotent
         .run(|| async {
@@ -155,7 +155,7 @@ pub async fn delete(app: &App, ctx: &OpContext, node: &str, key: &IdempotencyKey
 
 /// Lists the VMs on a node. For each VM that cannot be migrated away, the response gives the reason.
 pub async fn vms(app: &App, ctx: &OpContext, node: &str) -> Result<NodeVmList, ApiError> {
-    let store = app.authorize_in_cluster(ctx, "vmc.node.list")?;
+    let store = app.authorize_maintenance(ctx, "vmc.node.list")?;
     let source = find_node(store, node).await?;
     let migrator = Migrator {
         store,

@@ -1,4 +1,4 @@
-//! The machines of a rolling upgrade: their order, their clients, and the health check between two restarts.
+//! The machines of a rolling upgrade: their order and their clients.
 //!
 //! Upgrades go through Kindling, the service that manages machines. It runs on control-plane nodes, and
 //! forwards the requests for compute-only nodes.
@@ -6,15 +6,15 @@
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context as _, Result, ensure};
-use hearth_types::{ErrorKind, Name};
+use anyhow::{Context as _, Result};
+use hearth_types::Name;
 use kindling_client::KindlingClient;
-use kindling_client::release::UpgradeStatus;
+use kindling_client::release::{Release, UpgradeStatus};
 
 use crate::commands::env::Env;
-use crate::failure::fail;
+use crate::output::note;
 
-/// How long to wait for the cluster to become healthy before the next machine is upgraded.
+/// How long to wait for a machine or the cluster to become healthy.
 pub(super) const HEALTH_TIMEOUT: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
@@ -66,41 +66,17 @@ impl Machine {
         let response = self.kindling(env).await?.releases().await;
         response.with_context(|| format!("cannot get the release status of {}", self.node))
     }
-}
 
-/// Waits until every process on all other control-plane nodes is ready, including their Raft members, so that
-/// the cluster keeps its quorum while `next` restarts. `next` itself only has to respond.
-pub(crate) async fn wait_until_healthy(env: &Env, machines: &[Machine], next: &Machine) -> Result<()> {
-    let check_health = async || {
-        for machine in machines {
-            let is_next = machine.node == next.node;
-            if machine.compute_only && !is_next {
-                continue;
-            }
-            let unready = machine.releases(env).await?.unready;
-            ensure!(
-                unready.is_empty() || is_next,
-                "on {} these are not ready: {}",
-                machine.node,
-                unready.join(", ")
-            );
-        }
-        Ok(())
-    };
-    retry_for(HEALTH_TIMEOUT, check_health).await.map_err(|error| {
-        fail(
-            ErrorKind::FailedPrecondition,
-            format!(
-                "{} was not upgraded, because the cluster is not healthy: {error:#}",
-                next.node
-            ),
-            "check `hearth status` on that machine, then run this command again",
-        )
-    })
+    /// Stores a binary, or a file of an OS image, on the machine.
+    pub(crate) async fn upload(&self, env: &Env, release: &Release, contents: Vec<u8>) -> Result<()> {
+        note(format!("uploading {release} to {}", self.node));
+        let response = self.kindling(env).await?.send_release(release, contents).await;
+        response.with_context(|| format!("cannot upload {release} to {}", self.node))
+    }
 }
 
 /// Retries `attempt` until it succeeds or `limit` has passed.
-pub(crate) async fn retry_for<T>(limit: Duration, attempt: impl AsyncFn() -> Result<T>) -> Result<T> {
+pub(super) async fn retry_for<T>(limit: Duration, attempt: impl AsyncFn() -> Result<T>) -> Result<T> {
     let started = Instant::now();
     loop {
         match attempt().await {

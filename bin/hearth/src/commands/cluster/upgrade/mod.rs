@@ -1,28 +1,26 @@
 //! Rolling upgrades and rollbacks of `hearthd`. A release is one binary, identified by its SHA-256 hash.
 //!
-//! Each machine tries the new release on its own, and rolls itself back if the release does not work. The
-//! command can therefore be interrupted at any point and run again. *Finalizing* an upgrade gives up the
-//! option to roll back.
+//! These commands start a [`rollout`], which the cluster carries out, and follow it. *Finalizing* an upgrade
+//! gives up the option to roll back.
 
 mod finalize;
+mod handover;
 pub(crate) mod machine;
 
 use std::path::Path;
-use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use hearth_types::{ErrorKind, Name};
-use kindling_client::release::{Release, UnreadableRecords, UpgradeRequest, UpgradeStatus};
+use kindling_client::release::{Release, UnreadableRecords, UpgradeStatus};
+use kindling_client::rollout::{RolloutKind, RolloutRequest};
 use serde::Serialize;
 use sha2::{Digest, Sha256};
 
-use self::machine::{HEALTH_TIMEOUT, Machine, retry_for, wait_until_healthy};
+use self::machine::{HEALTH_TIMEOUT, Machine, retry_for};
+use super::rollout::{self, Server};
 use crate::commands::env::Env;
 use crate::failure::fail;
-use crate::output::{Progress, Row, note};
-
-/// How long one machine may take to try a release, including a rollback.
-const UPGRADE_TIMEOUT: Duration = Duration::from_secs(1800);
+use crate::output::{Row, note};
 
 /// One row of `hearth cluster releases`.
 #[derive(Serialize)]
@@ -94,25 +92,47 @@ async fn roll_out(env: &Env, path: &Path) -> Result<()> {
     let binary = std::fs::read(path).with_context(|| format!("cannot read `{}`", path.display()))?;
     let release = Release::from_sha256(Sha256::digest(&binary).into());
     let machines = Machine::list_in_upgrade_order(env).await?;
-    switch_machines(env, &machines, release, Some(&binary)).await
+
+    let server = match Server::find(env, &machines).await? {
+        Some(server) => server,
+        None => {
+            handover::upgrade_first_machine(env, &machines, &release, Some(&binary)).await?;
+            Server::require(env, &machines).await?
+        }
+    };
+    // A driver has the binary, and so has a machine that runs it.
+    let has_driver = server
+        .running()
+        .is_some_and(|rollout| rollout.driver.is_some() && rollout.target == release);
+    let releases = server.machine.releases(env).await;
+    let runs_release = releases.is_ok_and(|releases| releases.running == release);
+    if !has_driver && !runs_release {
+        server.machine.upload(env, &release, binary).await?;
+    }
+    let mut request = RolloutRequest::default();
+    request.kind = RolloutKind::Upgrade;
+    request.target = Some(release);
+    let started = server.start(env, &request).await?;
+    rollout::follow(env, &machines, started).await
 }
 
 /// Switches all machines to the release `to`, or by default to the first machine's previous release.
 pub(crate) async fn rollback(env: &Env, to: Option<Release>, dry_run: bool, force: bool) -> Result<()> {
-    let mut machines = Machine::list_in_upgrade_order(env).await?;
-    let mut release = to;
-    if release.is_none()
-        && let Some(first) = machines.first()
+    let machines = Machine::list_in_upgrade_order(env).await?;
+    let server = Server::find(env, &machines).await?;
+    // Attach before asking the machines anything, because one of them is restarting.
+    if let Some(running) = server.as_ref().and_then(Server::running)
+        && running.kind == RolloutKind::Rollback
+        && to.as_ref().is_none_or(|to| *to == running.target)
+        && !dry_run
     {
-        release = first.releases(env).await?.previous;
+        return rollout::follow(env, &machines, running.clone()).await;
     }
-    let release = release.ok_or_else(|| {
-        fail(
-            ErrorKind::FailedPrecondition,
-            "the first machine has no previous release",
-            "`hearth cluster releases` shows all machines; select a release with --to",
-        )
-    })?;
+
+    let release = match to {
+        Some(release) => release,
+        None => previous_release(env, &machines).await?,
+    };
     match check_records(env, &machines, &release).await {
         Err(error) if force => note(format!("warning: {error:#}")),
         result => result?,
@@ -120,11 +140,47 @@ pub(crate) async fn rollback(env: &Env, to: Option<Release>, dry_run: bool, forc
     if dry_run {
         return Ok(());
     }
-    // Roll back the first machine last. Its previous release is the default target, so an interrupted
-    // rollback picks the same target when it is run again.
-    machines.reverse();
-    let binary_to_upload = None;
-    switch_machines(env, &machines, release, binary_to_upload).await
+    let server = match server {
+        Some(server) => server,
+        None if all_run(env, &machines, &release).await? => {
+            note(format!("all machines run {release}"));
+            return Ok(());
+        }
+        // The target can also be the newer release, from which the cluster has rolled back before.
+        None => {
+            let binary_to_upload = None;
+            handover::upgrade_first_machine(env, &machines, &release, binary_to_upload).await?;
+            Server::require(env, &machines).await?
+        }
+    };
+    let mut request = RolloutRequest::default();
+    request.kind = RolloutKind::Rollback;
+    request.target = Some(release);
+    request.force = force;
+    let started = server.start(env, &request).await?;
+    rollout::follow(env, &machines, started).await
+}
+
+/// Returns the first machine's previous release. That machine rolls back last, so a rollback that has failed
+/// picks the same target when it is run again.
+async fn previous_release(env: &Env, machines: &[Machine]) -> Result<Release> {
+    let first = machines.first().context("no machine has joined")?;
+    first.releases(env).await?.previous.ok_or_else(|| {
+        fail(
+            ErrorKind::FailedPrecondition,
+            "the first machine has no previous release",
+            "`hearth cluster releases` shows all machines; select a release with --to",
+        )
+    })
+}
+
+async fn all_run(env: &Env, machines: &[Machine], release: &Release) -> Result<bool> {
+    for machine in machines {
+        if machine.releases(env).await?.running != *release {
+            return Ok(false);
+        }
+    }
+    Ok(true)
 }
 
 impl Row for UnreadableRecords {
@@ -192,69 +248,5 @@ fn report_unreadable_records(env: &Env, release: &Release, unreadable: &[Unreada
         ErrorKind::FailedPrecondition,
         format!("release {release} cannot read these records"),
         "a cluster can roll back only to the previous release, and only before the upgrade is finalized; --force rolls back anyway",
-    ))
-}
-
-/// Switches the machines to `release`, one at a time and in order. Machines that already run it are skipped.
-/// The binary, if given, is uploaded to each machine first.
-async fn switch_machines(
-    env: &Env,
-    machines: &[Machine],
-    release: Release,
-    binary: Option<&[u8]>,
-) -> Result<()> {
-    let mut progress = Progress::new();
-    for machine in machines {
-        let node = &machine.node;
-        if let Some(binary) = binary
-            && !is_known_to_run(env, machine, &release).await
-        {
-            progress.show(format!("uploading {release} to {node}"));
-            let kindling = machine.kindling(env).await?;
-            kindling
-                .send_release(&release, binary.to_vec())
-                .await
-                .with_context(|| format!("cannot upload the binary to {node}"))?;
-        }
-        wait_until_healthy(env, machines, machine).await?;
-        if machine.releases(env).await?.running != release {
-            progress.show(format!("restarting {node} with {release}"));
-            try_release_on(env, machine, &release).await?;
-        }
-        progress.done(format!("{node} runs {release}"));
-    }
-    drop(progress);
-    note(format!("all machines run {release}"));
-    Ok(())
-}
-
-async fn is_known_to_run(env: &Env, machine: &Machine, release: &Release) -> bool {
-    let releases = machine.releases(env).await;
-    releases.is_ok_and(|releases| releases.running == *release)
-}
-
-/// Has a machine try `release`, waits for the result, and fails if the machine rolled itself back.
-async fn try_release_on(env: &Env, machine: &Machine, release: &Release) -> Result<()> {
-    let trial = UpgradeRequest {
-        release: release.clone(),
-    };
-    machine.kindling(env).await?.start_upgrade(&trial).await?;
-    // A machine returns no status while it is trying a release, so the first status is the result.
-    let status = retry_for(UPGRADE_TIMEOUT, async || machine.releases(env).await).await?;
-    if status.running == *release {
-        return Ok(());
-    }
-    Err(fail(
-        ErrorKind::FailedPrecondition,
-        format!(
-            "{} rolled back to {}, and the upgrade has stopped: with {release}, {}",
-            machine.node,
-            status.running,
-            status.failure.unwrap_or_default()
-        ),
-        format!(
-            "see the log of that process; `hearth cluster rollback --to {}` rolls back the machines that were already upgraded",
-            status.running
-        ),
     ))
 }

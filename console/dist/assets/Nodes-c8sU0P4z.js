@@ -1,1 +1,0 @@
-export{r as Nodes}from"./Nodes-Cgsb5v3V.js";
