@@ -8,7 +8,7 @@
 //! `writer.write()` to random ranges. `writer.check()` compares the disks with `writer.expected`.
 //!
 //! Covers: plasmavmc-agent::storage, plasmavmc-vms::replication, plasmavmc-store::storage, plasmavmc-core::storage,
-//! plasmavmc-agent::integrity, plasmavmc-scrub, hearth::replication, hearth::storage
+//! plasmavmc-agent::integrity, hearth-scrub, hearth::replication, hearth::storage
 
 use anyhow::{Context, Result, ensure};
 use hearth_tests::soak::writer::Writer;

@@ -74,6 +74,7 @@ const CRATE_LAYERS: &[(&str, Layer, Owner)] = &[
     ("hearth-disk", Layer::Framework, Owner::Shared),
     ("hearth-lan", Layer::Framework, Owner::Shared),
     ("hearth-macros", Layer::Framework, Owner::Shared),
+    ("hearth-scrub", Layer::Framework, Owner::Shared),
     ("hearth-seal", Layer::Framework, Owner::Shared),
     ("hearth-service", Layer::Framework, Owner::Shared),
     ("hearth-node", Layer::Framework, Owner::Shared),
@@ -83,7 +84,6 @@ const CRATE_LAYERS: &[(&str, Layer, Owner)] = &[
     ("testkit", Layer::Framework, Owner::Shared),
     ("plasmavmc-image", Layer::Framework, Owner::PlasmaVmc),
     ("plasmavmc-hypervisor", Layer::Framework, Owner::PlasmaVmc),
-    ("plasmavmc-scrub", Layer::Framework, Owner::PlasmaVmc),
     // For development only: the hypervisor contract test suite and a fake hypervisor.
     ("plasmavmc-contract", Layer::Framework, Owner::PlasmaVmc),
     ("chainfire-client", Layer::Client, Owner::Chainfire),

@@ -6,6 +6,6 @@ use plasmavmc_store::background::BackgroundTask;
 
 /// Makes `task` run often enough to scrub every `interval`.
 pub fn schedule(task: BackgroundTask, interval: Duration) -> BackgroundTask {
-    let poll_interval = plasmavmc_scrub::poll_interval(interval);
+    let poll_interval = hearth_scrub::poll_interval(interval);
     task.every(poll_interval).max_backoff(poll_interval)
 }

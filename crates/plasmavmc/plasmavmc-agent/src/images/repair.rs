@@ -57,7 +57,7 @@ fn open_writable(path: &Path) -> io::Result<File> {
 
 fn copy_differences(intact: &Path, damaged: &Path) -> io::Result<()> {
     // Cached pages could hide the damage.
-    plasmavmc_scrub::drop_from_cache(damaged);
+    hearth_scrub::drop_from_cache(damaged);
     let intact = File::open(intact)?;
     let damaged = open_writable(damaged)?;
     let size_bytes = intact.metadata()?.len();

@@ -7,9 +7,9 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use hearth_scrub::{DutyCycle, UncachedFile, is_bad_sector};
 use plasmavmc_client::integrity::CopyId;
 use plasmavmc_hypervisor::kvm::layers::{self, Chain, LayeredDisk};
-use plasmavmc_scrub::{DutyCycle, UncachedFile, is_bad_sector};
 use tokio::time::Instant;
 
 use super::image;

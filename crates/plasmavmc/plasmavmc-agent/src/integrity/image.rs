@@ -2,9 +2,9 @@
 
 use std::io;
 
+use hearth_scrub::has_sha256;
 use hearth_service::tasks::chain;
 use plasmavmc_client::integrity::CopyId;
-use plasmavmc_scrub::has_sha256;
 
 use super::ledger::Damage;
 use super::progress::Outcome;

@@ -9,10 +9,10 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use hearth_disk::durable;
+use hearth_scrub::is_due;
 use hearth_service::clock;
 use plasmavmc_client::agent::{CopyCheck, IntegrityReport};
 use plasmavmc_client::integrity::CopyId;
-use plasmavmc_scrub::is_due;
 use serde::{Deserialize, Serialize};
 use tokio::sync::{Notify, watch};
 

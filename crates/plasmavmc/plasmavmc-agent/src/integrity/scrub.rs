@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
+use hearth_scrub::{DutyCycle, is_due, poll_interval};
 use hearth_service::tasks::chain;
 use plasmavmc_client::integrity::CopyId;
-use plasmavmc_scrub::{DutyCycle, is_due, poll_interval};
 use tokio::sync::watch;
 use tokio::time::Instant;
 

@@ -1,9 +1,9 @@
 //! Compares a replica's disks with their checksums, one slice at a time, and records the damage.
 
+use hearth_scrub::drop_from_cache;
 use plasmavmc_hypervisor::HypervisorError;
 use plasmavmc_hypervisor::export::DiskReader;
 use plasmavmc_hypervisor::kvm::layers::{self, LayeredDisk};
-use plasmavmc_scrub::drop_from_cache;
 
 use super::checksums::{Slice, SliceComparison};
 use super::replica::{DiskHealth, Record, Replica};

@@ -6,9 +6,9 @@
 use std::time::Duration;
 
 use hearth_backup::Repository;
+use hearth_scrub::{DutyCycle, is_due};
 use hearth_service::error::ApiError;
 use plasmavmc_hub::scrub::schedule;
-use plasmavmc_scrub::{DutyCycle, is_due};
 use plasmavmc_store::Store;
 use plasmavmc_store::background::{BackgroundTask, Next, PassResult};
 use plasmavmc_store::backup_integrity::{IntegrityRecord, ScrubProgress};

@@ -10,9 +10,9 @@ use std::path::PathBuf;
 use std::time::{Duration, SystemTime};
 
 use hearth_disk::durable;
+use hearth_scrub::{has_sha256, is_due};
 use plasmavmc_client::agent::CopyCheck;
 use plasmavmc_client::integrity::CopyId;
-use plasmavmc_scrub::{has_sha256, is_due};
 use tokio::task::spawn_blocking;
 
 use super::ImageFiles;

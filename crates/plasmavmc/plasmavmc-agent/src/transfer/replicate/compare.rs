@@ -6,11 +6,11 @@
 
 use std::path::Path;
 
+use hearth_scrub::DutyCycle;
 use plasmavmc_client::agent::{Assignment, TransferRequest};
 use plasmavmc_client::integrity::CopyId;
 use plasmavmc_client::trash::ROOT_FILE;
 use plasmavmc_hypervisor::export::{DiskReader, Extent};
-use plasmavmc_scrub::DutyCycle;
 use tokio::time::Instant;
 
 use super::{Job, StoppedDisks, new_checkpoint};

@@ -1,5 +1,5 @@
-//! What the scrubs of servers and agents share: their pace, and reading files past the page cache. A *scrub*
-//! reads stored copies back to find damage.
+//! What all scrubs share: their pace, and reading files past the page cache. A *scrub* reads stored copies back
+//! to find damage.
 //!
 //! This crate does not know which copies exist, or what happens to a damaged one.
 //!
