@@ -3,7 +3,7 @@
 //!
 //! The reserve is the last part of the quota, which ordinary writes may not use.
 //!
-//! Covers: chainfire-member, hearth-api, iam-app
+//! Covers: chainfire-member, flashdns-server::api::batch, hearth-api, iam-app
 
 use std::ops::Range;
 
@@ -50,6 +50,11 @@ fn sign_in_disable_and_delete_work_when_chainfire_is_full() -> Result<()> {
             .run()?
             .expect_text(&["chainfire-quota"])?;
         check_powerdns_zone_is_refused(platform, &dns_key)?;
+        // Changes of records are committed by a task of their own.
+        expect_eventual_refusal(100, |number| {
+            platform.hearth(&format!("dns record add z1.test new{number} TXT {number:0250}"))
+        })
+        .context("adding records in the reserve")?;
         expect_eventual_refusal(100, |number| {
             platform.hearth(&format!("iam serviceaccount create sa{number}"))
         })

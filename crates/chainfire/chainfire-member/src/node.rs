@@ -8,7 +8,7 @@ use std::{
     path::PathBuf,
     sync::{
         Arc,
-        atomic::{AtomicBool, Ordering},
+        atomic::{AtomicBool, AtomicU64, Ordering},
     },
     time::Duration,
 };
@@ -86,6 +86,8 @@ pub struct NodeInner {
     /// stops only after these tasks have ended.
     pub tasks: Tasks,
     pub(crate) is_disk_full: AtomicBool,
+    /// The size of the unfinished writes that must stay out of the quota's reserve.
+    pub(crate) admitted_bytes: AtomicU64,
     /// Notified to request a compaction ahead of schedule.
     pub(crate) needs_space: tokio::sync::Notify,
     /// Serializes updates of the quota alarm.

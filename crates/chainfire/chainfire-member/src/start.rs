@@ -204,6 +204,7 @@ async fn open_node(
         peers,
         tasks: tasks.clone(),
         is_disk_full: false.into(),
+        admitted_bytes: 0.into(),
         needs_space: tokio::sync::Notify::new(),
         tuning,
         warnings: Warnings::default(),

@@ -420,3 +420,19 @@ async fn another_user_cannot_use_up_the_quota() {
         .await
         .unwrap();
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn concurrent_writes_do_not_reach_into_the_reserve_together() {
+    const QUOTA: usize = 1 << 20;
+    let cluster = Cluster::start_with(1, &format!("quota_bytes = {QUOTA}")).await;
+    let service = cluster.client("service/flashdns");
+    let put = |number| service.put(format!("/flashdns/{number}"), vec![0; QUOTA / 16]);
+    let may_use_reserve = false;
+    let puts = futures::future::join_all((0..64).map(put));
+    let outcomes = chainfire_client::with_reserve(may_use_reserve, puts).await;
+    let accepted = outcomes.iter().filter(|outcome| outcome.is_ok()).count();
+    assert!(
+        (1..=12).contains(&accepted),
+        "{accepted} of 16 parts of the quota"
+    );
+}

@@ -10,6 +10,8 @@
 //! raise the cluster-wide NOSPACE alarm. Any other caller can ask to be kept out of the reserve as well.
 //! Hearth's services ask for that when they write on behalf of a tenant.
 
+use std::sync::atomic::{AtomicU64, Ordering};
+
 use chainfire_core::{Lease, Op, OpError, Txn};
 
 use crate::auth::{AccessClass, Credential, table::HEARTH_PREFIXES};
@@ -37,11 +39,28 @@ fn holds_service_keys(lease: &Lease) -> bool {
     })
 }
 
+fn must_avoid_reserve(credential: &Credential) -> bool {
+    credential.access == AccessClass::LocalUser || credential.must_avoid_reserve
+}
+
+/// Counts a write's bytes until it is dropped, which must be after the write has been applied. Otherwise
+/// concurrent writes would each be admitted to the same free space.
+#[must_use]
+pub(crate) struct AdmittedWrite<'a> {
+    counter: &'a AtomicU64,
+    bytes: u64,
+}
+
+impl Drop for AdmittedWrite<'_> {
+    fn drop(&mut self) {
+        self.counter.fetch_sub(self.bytes, Ordering::AcqRel);
+    }
+}
+
 /// Whether a write that leaves `bytes_after` bytes stored uses space that is reserved for other callers.
 fn intrudes_on_reserve(credential: &Credential, bytes_after: u64, quota: u64) -> bool {
-    let is_limited = credential.access == AccessClass::LocalUser || credential.must_avoid_reserve;
     let reserve_start = quota - quota / RESERVED_QUOTA_DIVISOR;
-    is_limited && bytes_after > reserve_start
+    must_avoid_reserve(credential) && bytes_after > reserve_start
 }
 
 /// The leases that a transaction attaches keys to, on both branches.
@@ -108,7 +127,11 @@ impl Node {
 
     /// Checks that the disk and the quota have space for a write of `bytes`, and that the caller may use that
     /// space. When space is short, it also requests a compaction or raises the NOSPACE alarm.
-    pub(crate) async fn check_space_for(&self, credential: &Credential, bytes: usize) -> Result<(), OpError> {
+    pub(crate) async fn check_space_for(
+        &self,
+        credential: &Credential,
+        bytes: usize,
+    ) -> Result<Option<AdmittedWrite<'_>>, OpError> {
         let is_service = matches!(
             credential.access,
             AccessClass::Service { .. } | AccessClass::Node { .. }
@@ -123,10 +146,19 @@ impl Node {
 
         let may_write_on_full_disk = is_service;
         self.check_space(may_write_on_full_disk, bytes)?;
-        if intrudes_on_reserve(credential, bytes_after, quota) {
+        if !must_avoid_reserve(credential) {
+            return Ok(None);
+        }
+        let admitted = AdmittedWrite {
+            counter: &self.admitted_bytes,
+            bytes: bytes as u64,
+        };
+        // The stored bytes are read last, so a write that finishes meanwhile counts twice instead of not at all.
+        let unfinished_bytes = admitted.counter.fetch_add(admitted.bytes, Ordering::AcqRel) + admitted.bytes;
+        if intrudes_on_reserve(credential, unfinished_bytes + self.shared.live_bytes(), quota) {
             return Err(OpError::SpaceReserved);
         }
-        Ok(())
+        Ok(Some(admitted))
     }
 
     /// Raises the NOSPACE alarm before a write is refused, so that the refused client can see the alarm.

@@ -117,7 +117,8 @@ pub(super) async fn put(
     node.check_leases_not_reserved(&credential, &[message.lease])
         .await
         .map_err(status)?;
-    node.check_space_for(&credential, message.encoded_len())
+    let _admitted = node
+        .check_space_for(&credential, message.encoded_len())
         .await
         .map_err(status)?;
 
@@ -227,11 +228,13 @@ async fn propose_txn(
 ) -> Result<pb::TxnResponse, Status> {
     let caller = node.caller(credential).await.map_err(status)?;
     caller.check_propose_txn(txn).map_err(status)?;
+    let mut _admitted = None;
     if contains_put(txn) {
         node.check_leases_not_reserved(credential, &leases_in(txn))
             .await
             .map_err(status)?;
-        node.check_space_for(credential, message.encoded_len())
+        _admitted = node
+            .check_space_for(credential, message.encoded_len())
             .await
             .map_err(status)?;
     }

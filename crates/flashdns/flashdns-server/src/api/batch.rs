@@ -227,7 +227,11 @@ impl App {
             };
             // The audit records are written in the same transaction as the changes.
             batch.commit.then.extend(PendingRecord::writes(&batch.audit));
-            let outcome = match app.commit_batch(&batch.zone, batch.commit, batch.growth).await {
+            // This task belongs to no request, so it could otherwise write into Chainfire's reserve. If the batch
+            // is refused, each change is repeated on its own, and a deletion may then use the reserve.
+            let may_use_reserve = false;
+            let commit = app.commit_batch(&batch.zone, batch.commit, batch.growth);
+            let outcome = match chainfire_client::with_reserve(may_use_reserve, commit).await {
                 Ok(outcome) => outcome,
                 Err(error) if error.kind == ErrorKind::ResourceExhausted => Outcome::TooLarge,
                 Err(error) => Outcome::Failed(error),

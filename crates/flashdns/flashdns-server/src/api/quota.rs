@@ -41,7 +41,7 @@ const MAX_HISTORY_BYTES: u64 = 32 << 20;
 /// A project's default storage quota is at most Chainfire's own quota divided by this number.
 const STORE_QUOTA_DIVISOR: u64 = 16;
 /// How often Chainfire's quota is read.
-const STORE_QUOTA_POLL_INTERVAL: Duration = Duration::from_secs(600);
+const STORE_QUOTA_POLL_INTERVAL: Duration = Duration::from_secs(30);
 const STORE_QUOTA_RETRY_INTERVAL: Duration = Duration::from_secs(5);
 /// Above this number of zones, one scan of all history is faster than one range request per zone.
 const MAX_HISTORY_RANGES: usize = 200;
