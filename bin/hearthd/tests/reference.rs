@@ -389,7 +389,11 @@ fn roles_section() -> String {
         let ports: Vec<_> = role.ports.iter().map(|port| port.standard.to_string()).collect();
         let name = role.name;
         let identity = role.identity;
-        let stage = role.stage;
+        let stage = if role.starts_first {
+            "first".to_owned()
+        } else {
+            role.stage.to_string()
+        };
         writeln!(
             page,
             "| `{name}` | {} | {} | `{identity}` | {stage} |",

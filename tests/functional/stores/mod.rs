@@ -1,4 +1,5 @@
-//! Tests that the data of Chainfire and FlareDB survives late mounts, full disks and the removal of machines.
+//! Tests that the data of Chainfire and FlareDB survives damage, late mounts, full disks and the removal of machines.
 
+mod damage;
 mod one_node;
 mod removal;

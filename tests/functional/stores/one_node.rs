@@ -60,6 +60,9 @@ fn check_chainfire_waits_for_its_data(platform: &Platform, aside: &Path) -> Resu
         .hearth("status")
         .expect_failure()?
         .expect_text(&["critical: data-missing"])?;
+    // The monitor does not wait for Chainfire's stage, as Aegis does.
+    platform.pid("monitor")?;
+    ensure!(platform.pid("aegis").is_err());
     // The rename fails unless Chainfire has left the directory empty.
     fs::rename(aside, data.join("chainfire-1"))?;
     platform.wait_until_healthy(120)?;

@@ -18,7 +18,7 @@ use crate::functional::machines::create_join_token;
 const MODES: [&str; 2] = ["raw", "txn"];
 
 /// Starts the first machine without the compute role, and writes a key in each of `MODES`.
-fn start(first: &Machine) -> Result<()> {
+pub(super) fn start(first: &Machine) -> Result<()> {
     first
         .hearth(&format!("up --only control-plane --address {}", first.address))
         .ok()?;
@@ -29,7 +29,7 @@ fn start(first: &Machine) -> Result<()> {
 }
 
 /// Joins `machine`, under `name`, to the cluster that `member` is already part of.
-fn join(machine: &Machine, name: &str, member: &Machine) -> Result<()> {
+pub(super) fn join(machine: &Machine, name: &str, member: &Machine) -> Result<()> {
     let token = create_join_token(member, &format!("--name {name} --roles control-plane"))?;
     machine
         .hearth(&format!("join {} --token {token}", member.address))
@@ -39,7 +39,7 @@ fn join(machine: &Machine, name: &str, member: &Machine) -> Result<()> {
 
 /// Waits until the cluster is healthy and has exactly `store_count` stores, each with every region. Then
 /// checks that the keys written by `start` are intact.
-fn wait_for_full_replication(machine: &Machine, store_count: usize) -> Result<()> {
+pub(super) fn wait_for_full_replication(machine: &Machine, store_count: usize) -> Result<()> {
     wait::until_ok(&format!("every region is on {store_count} stores"), 120, || {
         let status = machine.hearth("-o json db status").ok()?.json()?;
 

@@ -70,6 +70,7 @@ const CRATE_LAYERS: &[(&str, Layer, Owner)] = &[
     ("plasmavmc-core", Layer::Core, Owner::PlasmaVmc),
     ("kv-engine", Layer::Framework, Owner::Shared),
     ("raft-host", Layer::Framework, Owner::Shared),
+    ("replica-repair", Layer::Framework, Owner::Shared),
     ("hearth-allocator", Layer::Framework, Owner::Shared),
     ("hearth-disk", Layer::Framework, Owner::Shared),
     ("hearth-lan", Layer::Framework, Owner::Shared),

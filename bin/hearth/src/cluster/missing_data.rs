@@ -4,12 +4,14 @@
 //! A *store* is the data that one process keeps on disk. `hearth_node::stored` records which stores have
 //! existed, and so detects their loss.
 
+use std::collections::BTreeSet;
 use std::fs;
+use std::net::SocketAddr;
 use std::path::Path;
 
 use anyhow::Result;
-use hearth_node::SpecFile;
 use hearth_node::stored::{MissingNodeData, is_empty};
+use hearth_node::{Process, SpecFile, roles};
 use hearth_types::ErrorKind;
 
 use super::layout::Layout;
@@ -127,22 +129,58 @@ pub(super) fn accept_data_loss(layout: &Layout, names: &[String]) -> Result<()> 
                 "`hearth status` names the processes whose data is missing",
             ));
         };
-        let config = layout.config(&process)?;
-        // A Chainfire member that is not configured to join an existing cluster would bootstrap a new, empty
-        // one. Refuse that.
-        let would_bootstrap = config.get("chainfire").is_some_and(|table| {
-            table.get("initial_cluster_state").and_then(toml::Value::as_str) != Some("existing")
-        });
-        if would_bootstrap && layout.missing_store(&process).is_some() {
-            return Err(fail(
-                ErrorKind::FailedPrecondition,
-                format!("`{name}` would start an empty cluster beside this node's other data"),
-                "replace the member or restore a backup (docs/runbooks/missing-data.md); `hearth reset` deletes the node",
-            ));
+        if process.role.name == "chainfire" {
+            rebuild_member(layout, &process)?;
+        } else {
+            layout.accept_loss(&process)?;
         }
-        layout.accept_loss(&process)?;
     }
     Ok(())
+}
+
+/// Makes a Chainfire member whose data is missing get it from the other members.
+fn rebuild_member(layout: &Layout, process: &Process) -> Result<()> {
+    if layout.missing_store(process).is_none() {
+        return Ok(());
+    }
+    let peers = other_members(layout, process)?;
+    if peers.is_empty() {
+        return Err(fail(
+            ErrorKind::FailedPrecondition,
+            format!("`{}` has no other member to get its data from", process.name),
+            "restore a backup (docs/runbooks/missing-data.md); `hearth reset` deletes the node",
+        ));
+    }
+    Ok(layout.request_rebuild(process, &peers)?)
+}
+
+/// Returns the peer addresses of the other members, as far as this node knows them. The first machine's
+/// configuration lists none, but its monitor has a list of the machines.
+fn other_members(layout: &Layout, process: &Process) -> Result<BTreeSet<String>> {
+    let config = layout.config(process)?;
+    let members = config
+        .get("chainfire")
+        .and_then(|table| table.get("members")?.as_array());
+    let mut peers = BTreeSet::new();
+    for member in members.into_iter().flatten() {
+        let field = |name: &str| member.get(name).and_then(toml::Value::as_str);
+        if field("name") != Some(process.name.as_str()) {
+            peers.extend(field("peer").map(str::to_owned));
+        }
+    }
+    if layout.spec.address.is_some() {
+        let port = layout.port(roles::CHAINFIRE_PEER);
+        for machine in monitor_probe::Probe::from_layout(layout)?.cached_members() {
+            if machine.has_control_plane() && machine.address != layout.spec.address {
+                peers.extend(
+                    machine
+                        .address
+                        .map(|address| SocketAddr::new(address, port).to_string()),
+                );
+            }
+        }
+    }
+    Ok(peers)
 }
 
 /// Prints a finding for each missing store. If a process cannot start without its store, aborts `hearth up`
@@ -206,9 +244,10 @@ mod tests {
     }
 
     #[test]
-    fn a_founding_member_may_not_start_empty_and_lost_keys_are_not_replaced() {
+    fn the_only_member_may_not_start_empty_and_lost_keys_are_not_replaced() {
         let data = tempfile::tempdir().unwrap();
-        let layout = node(data.path());
+        let mut layout = node(data.path());
+        layout.spec.local_members = 1;
         check_keys(&layout).unwrap();
         // Once the node has been created, its keys are required. This test never generates them.
         layout.sync().unwrap();
@@ -224,6 +263,19 @@ mod tests {
         write(&leftover_file);
         assert!(accept_data_loss(&layout, &names).is_err());
         assert!(leftover_file.exists());
+
+        // With other members, it asks them for its rebuild.
+        layout.spec.local_members = 3;
+        accept_data_loss(&layout, &names).unwrap();
+        let dir = layout.state_dir(&member_name);
+        assert_eq!(hearth_node::damage::read_peers(&dir).len(), 2);
+        assert!(
+            hearth_node::damage::Repair::load(&dir)
+                .unwrap()
+                .unwrap()
+                .is_unusable
+        );
+        assert_eq!(layout.missing_stores(), []);
     }
 
     #[test]

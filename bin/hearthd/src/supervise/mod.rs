@@ -1,7 +1,7 @@
 //! Starts a node's processes in order and restarts those that exit, on nodes that do not use systemd.
 //!
 //! ```text
-//! stage 1 ready -> stage 2 ready -> ...        SIGTERM: last stage first, each with a deadline
+//! monitor, stage 1 ready -> stage 2 ready -> ...     SIGTERM: last stage first, each with a deadline
 //! each process:  Down --start--> Running --exit--> Waiting(back-off) --time--> Running
 //! ```
 //!
@@ -280,15 +280,24 @@ impl Supervisor {
         self.tick(u32::MAX);
     }
 
-    /// Polls the processes up to and including `last_stage`, and starts those that are not running.
+    /// Polls the monitor and the processes up to and including `last_stage`, and starts those that are not running.
     fn tick(&mut self, last_stage: u32) {
         let now = Instant::now();
-        for process in self
+        let (first, staged): (Vec<_>, Vec<_>) = self
             .processes
             .iter_mut()
-            .filter(|process| process.entry.stage <= last_stage)
-        {
+            .partition(|process| starts_first(&process.entry));
+        let due = staged
+            .into_iter()
+            .filter(|process| process.entry.stage <= last_stage);
+        for process in first.into_iter().chain(due) {
             process.tick(now);
         }
     }
+}
+
+/// Whether the process runs a role that waits for no stage. The role is its first argument.
+fn starts_first(entry: &PlanEntry) -> bool {
+    let role = entry.args.first().and_then(|name| hearth_node::roles::find(name));
+    role.is_some_and(|role| role.starts_first)
 }

@@ -12,13 +12,14 @@
 //!
 //! Invariants:
 //! - only [`Layout::sync`], [`Layout::save_spec`], [`Layout::save_address`], [`Layout::drop_edits`],
-//!   [`stored`] and [`pki`] write files;
+//!   [`stored`], [`damage`] and [`pki`] write files;
 //! - an operator's edit in `conf/` is never lost;
 //! - the files that release 0.1.0 reads get no key or role that it does not know, so the node still starts
 //!   after a rollback.
 
 mod address;
 mod cluster_file;
+pub mod damage;
 mod document;
 mod error;
 mod layout;

@@ -183,6 +183,9 @@ pub struct Role {
     pub required: bool,
     /// Lower stages start, and become ready, first.
     pub stage: u32,
+    /// Whether the role starts before the first stage, so that it can report why the others do not start. It must
+    /// be ready, and is stopped, in its own stage.
+    pub starts_first: bool,
     /// The number and names of the role's processes.
     pub scale: Scale,
     /// The role's ports. The first serves `/readyz` and `/metrics` over TLS; a role without ports has a
@@ -232,6 +235,7 @@ const ROLE_DEFAULTS: Role = Role {
     needs: &["chainfire", "aegis"],
     required: false,
     stage: 3,
+    starts_first: false,
     scale: Scale::One,
     ports: &[],
     exposed: true,
@@ -467,6 +471,7 @@ pub static ROLES: &[Role] = &[
         table: "monitor",
         identity: "service/monitor",
         sets: &[RoleSet::ControlPlane, RoleSet::Witness],
+        starts_first: true,
         ports: &[MONITOR],
         store: StoreAccess::Prefixes {
             // Users may keep their own keys in Chainfire, and earlier releases did not reserve `/monitor/`.
@@ -485,6 +490,7 @@ pub static ROLES: &[Role] = &[
         sets: &[RoleSet::Compute],
         enabled_if: |spec| !spec.roles.contains(&RoleSet::ControlPlane),
         needs: &[],
+        starts_first: true,
         ports: &[NODE_MONITOR],
         settings: |layout, process| json!({ "listen": process.main_address(), "node_dir": layout.data }),
         ..ROLE_DEFAULTS

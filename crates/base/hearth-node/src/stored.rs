@@ -12,12 +12,14 @@
 //! Chainfire is the cluster's etcd-compatible database, FlareDB its distributed database, and PlasmaVMC its
 //! VM service.
 
+use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
 
 use hearth_disk::durable;
 
+use crate::damage::{self, Repair, RepairPhase};
 use crate::{Layout, NodeError, Process};
 
 const RECORDS_DIR: &str = "conf/.stores";
@@ -37,7 +39,9 @@ const CHAINFIRE_IDENTITY_FILE: &str = "member";
 /// The file in which a FlareDB store keeps its identity.
 const FLAREDB_IDENTITY_FILE: &str = "store";
 /// The file with which Chainfire reserves disk space.
-const CHAINFIRE_BALLAST_FILE: &str = "reserve";
+pub const CHAINFIRE_BALLAST_FILE: &str = "reserve";
+/// Begins the name of a directory with what was left of a store whose loss was accepted.
+pub const LOSS_ARCHIVE_PREFIX: &str = "before-loss-";
 /// The file in which a FlareDB store keeps its access rules.
 const FLAREDB_RULES_FILE: &str = "rules";
 
@@ -67,6 +71,22 @@ fn has_entry(dir: &Path, predicate: impl Fn(&str) -> bool) -> bool {
 #[must_use]
 pub fn is_empty(dir: &Path) -> bool {
     !has_entry(dir, |name| name != "lost+found")
+}
+
+/// Whether a repair has given up the files in `dir`. They are never opened again, so none of them is missing.
+fn is_given_up(dir: &Path) -> bool {
+    let repair = Repair::load(dir).ok().flatten();
+    repair.is_some_and(|repair| match repair.phase {
+        RepairPhase::Damaged => repair.is_unusable,
+        RepairPhase::SettingAside => true,
+        RepairPhase::Rebuilding => false,
+    })
+}
+
+/// Whether a repair is creating a new replica in `dir`.
+fn is_being_rebuilt(dir: &Path) -> bool {
+    let repair = Repair::load(dir).ok().flatten();
+    repair.is_some_and(|repair| repair.phase == RepairPhase::Rebuilding)
 }
 
 impl StoreKind {
@@ -108,7 +128,7 @@ impl StoreKind {
     /// Returns the missing part of a store whose remaining files prove that it was once complete.
     #[must_use]
     pub fn proven_missing_part(self, dir: &Path) -> Option<PathBuf> {
-        if self.was_once_complete(dir) {
+        if self.was_once_complete(dir) && !is_given_up(dir) {
             self.absent_part(dir)
         } else {
             None
@@ -150,7 +170,9 @@ impl MissingNodeData {
     fn for_store(kind: StoreKind, process: &str, path: &Path) -> Self {
         let accept = format!("`hearth up --accept-data-loss {process}`");
         let if_lost = match kind {
-            StoreKind::Chainfire => "replace the member or restore a backup".to_owned(),
+            StoreKind::Chainfire => {
+                format!("run {accept} while a majority of the members runs, or restore a backup")
+            }
             StoreKind::FlareDb => "run `hearth db recover` on that node".to_owned(),
             StoreKind::Images => format!("run {accept}"),
         };
@@ -189,7 +211,7 @@ impl Layout {
     }
 
     /// Returns the kind and directory of a process's store.
-    fn store_location(&self, process: &Process) -> Option<(StoreKind, PathBuf)> {
+    pub(crate) fn store_location(&self, process: &Process) -> Option<(StoreKind, PathBuf)> {
         let kind = StoreKind::of(process.role.name)?;
         let dir = match self.text_setting(process, "service", "data_dir") {
             Some(configured) => PathBuf::from(configured),
@@ -237,7 +259,7 @@ impl Layout {
 
         // Without such proof, an absent part is missing only if the process is known to have had a store.
         let absent_part = kind.absent_part(&dir)?;
-        if !self.has_created_store(process, &dir) {
+        if !self.has_created_store(process, &dir) || is_given_up(&dir) || is_being_rebuilt(&dir) {
             return None;
         }
         Some(MissingNodeData {
@@ -343,6 +365,31 @@ impl Layout {
         }
         durable::remove_file(&record).map_err(NodeError::io("remove", &record))
     }
+
+    /// Makes a Chainfire member whose store is missing replace itself with a new member. It asks the members at
+    /// the addresses `peers`, and so never creates a cluster. Any remaining files are moved to a subdirectory.
+    pub fn request_rebuild(&self, process: &Process, peers: &BTreeSet<String>) -> Result<(), NodeError> {
+        let (Some((_, dir)), Some(missing)) = (self.store_location(process), self.missing_store(process))
+        else {
+            return Ok(());
+        };
+        // The record keeps the process from starting on half-moved files, as in `accept_loss`.
+        self.ensure_record(&process.name)?;
+        let repair = Repair {
+            is_unusable: true,
+            is_requested: true,
+            ..Repair::new(missing.cause)
+        };
+        let request = || {
+            durable::create_dir_all(&dir, durable::DEFAULT_DIR_MODE)?;
+            if !is_empty(&dir) {
+                move_contents_aside(&dir)?;
+            }
+            damage::save_peers(&dir, peers)?;
+            repair.save(&dir)
+        };
+        request().map_err(NodeError::io("prepare the rebuild of", &dir))
+    }
 }
 
 fn create_record(path: &Path) -> io::Result<()> {
@@ -353,11 +400,16 @@ fn create_record(path: &Path) -> io::Result<()> {
 /// Moves the contents of `dir` into a new subdirectory. Nothing leaves `dir`, and empty directories stay in
 /// place, because they may be mount points.
 fn move_contents_aside(dir: &Path) -> io::Result<()> {
-    const PREFIX: &str = "before-loss-";
-    let archive_dir = dir.join(format!("{PREFIX}{}", hearth_service::clock::now_ms()));
+    let archive_dir = dir.join(format!(
+        "{LOSS_ARCHIVE_PREFIX}{}",
+        hearth_service::clock::now_ms()
+    ));
     durable::create_dir_all(&archive_dir, durable::DEFAULT_DIR_MODE)?;
     for entry in fs::read_dir(dir)?.collect::<io::Result<Vec<_>>>()? {
-        let is_archive = entry.file_name().to_string_lossy().starts_with(PREFIX);
+        let is_archive = entry
+            .file_name()
+            .to_string_lossy()
+            .starts_with(LOSS_ARCHIVE_PREFIX);
         if !is_archive && !is_empty(&entry.path()) {
             durable::rename(&entry.path(), &archive_dir.join(entry.file_name()))?;
         }

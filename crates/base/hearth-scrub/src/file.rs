@@ -15,7 +15,7 @@ use tokio::time::Instant;
 use crate::DutyCycle;
 
 /// The size of one read. A guest's request waits for at most one.
-const STEP_BYTES: usize = 4 << 20;
+pub(crate) const STEP_BYTES: usize = 4 << 20;
 /// Direct I/O needs buffers and offsets that are aligned to the device's sectors.
 const ALIGNMENT_BYTES: usize = 4096;
 
@@ -78,7 +78,7 @@ impl UncachedFile {
     }
 
     /// Returns the step at an aligned `offset`. It is short only at the end of the file.
-    fn read_step(&mut self, offset: u64) -> io::Result<&[u8]> {
+    pub(crate) fn read_step(&mut self, offset: u64) -> io::Result<&[u8]> {
         let padding = self.buffer.as_ptr().align_offset(ALIGNMENT_BYTES);
         let buffer = &mut self.buffer[padding..][..STEP_BYTES];
         let mut filled = 0;

@@ -1,6 +1,6 @@
 //! When a scrub runs, and how much of its storage's time it uses.
 
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
 use tokio::time::{Instant, sleep};
 
@@ -16,8 +16,8 @@ pub fn poll_interval(interval: Duration) -> Duration {
 /// wrong clock.
 #[must_use]
 pub fn is_due(interval: Duration, last_ms: i64) -> bool {
-    let last_ms = u64::try_from(last_ms).unwrap_or(0);
-    Duration::from_millis(hearth_service::clock::now_ms().abs_diff(last_ms)) >= interval
+    let last = Duration::from_millis(u64::try_from(last_ms).unwrap_or(0));
+    UNIX_EPOCH.elapsed().unwrap_or_default().abs_diff(last) >= interval
 }
 
 /// The share of its storage's time that a scrub uses.
@@ -35,6 +35,12 @@ impl DutyCycle {
 
     /// Pauses after a read that began at `started`.
     pub async fn pause_after(self, started: Instant) {
-        sleep(started.elapsed() * self.pause_factor).await;
+        sleep(self.pause_for(started.elapsed())).await;
+    }
+
+    /// Returns the pause after a read that took `read_time`.
+    #[must_use]
+    pub fn pause_for(self, read_time: Duration) -> Duration {
+        read_time * self.pause_factor
     }
 }

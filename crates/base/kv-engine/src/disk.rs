@@ -12,12 +12,13 @@ mod rewrite;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::AtomicU64;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, RwLock};
 
 use bytes::Bytes;
 use fjall::config::PartitioningPolicy;
 use fjall::{Database, KeyspaceCreateOptions, PersistMode, Readable};
 use hearth_disk::durable;
+use hearth_scrub::{CheckError, Reader};
 
 use crate::batch::Batch;
 use crate::config::EngineConfig;
@@ -25,7 +26,7 @@ use crate::error::EngineError;
 use crate::keyspace::{Keyspace, KeyspaceMap};
 use crate::mutex::lock;
 use crate::span::{Direction, Span};
-use crate::unfinished;
+use crate::{unfinished, verify};
 pub(crate) use replace::DiskReplace;
 
 /// Name of the fjall keyspace that maps each keyspace name to its current generation (u64, little-endian).
@@ -67,6 +68,7 @@ struct Inner {
     buffered_bytes: Arc<AtomicU64>,
     /// Locked for the duration of a reclaim pass.
     reclaim_history: Mutex<reclaim::History>,
+    failure_hook: OnceLock<Box<dyn Fn() + Send + Sync>>,
 }
 
 #[derive(Default)]
@@ -92,6 +94,7 @@ impl Disk {
         durable::create_dir_all(path, durable::DEFAULT_DIR_MODE).map_err(|e| io_error(path, &e))?;
         // Remove the files of a database whose creation was interrupted.
         unfinished::clear(path)?;
+        verify::verify_structure(path, &Reader::Closed).map_err(|e| check_error(path, e))?;
         let inherited_journals = checkpoint::list_journals(path).map_err(|e| io_error(path, &e))?;
 
         let builder = Database::builder(path)
@@ -125,13 +128,21 @@ impl Disk {
             inherited_journals: Mutex::new(inherited_journals),
             buffered_bytes: Arc::default(),
             reclaim_history: Mutex::new(reclaim::History::new()),
+            failure_hook: OnceLock::new(),
         };
         Ok(Disk {
             inner: Arc::new(inner),
         })
     }
 
+    pub(crate) fn set_failure_hook(&self, hook: Box<dyn Fn() + Send + Sync>) {
+        let _ = self.inner.failure_hook.set(hook);
+    }
+
     fn error(&self, error: fjall::Error) -> EngineError {
+        if let Some(hook) = self.inner.failure_hook.get() {
+            hook();
+        }
         engine_error(&self.inner.path, error)
     }
 
@@ -348,6 +359,22 @@ pub(crate) fn io_error(path: &Path, error: &std::io::Error) -> EngineError {
     }
 }
 
+fn check_error(path: &Path, error: CheckError) -> EngineError {
+    let path = path.to_owned();
+    // The check took the files for closed ones, so its result does not hold for those of a running process.
+    if unfinished::is_locked(&path) {
+        return EngineError::Locked { path };
+    }
+    match error {
+        CheckError::Io { source, .. } => io_error(&path, &source),
+        CheckError::Damaged { path: file, reason } => {
+            let file = file.strip_prefix(&path).unwrap_or(&file);
+            let reason = format!("`{}`: {reason}", file.display());
+            EngineError::Damaged { path, reason }
+        }
+    }
+}
+
 /// Translates an error of fjall. One that is not known to have another cause is reported as damage.
 fn engine_error(path: &Path, error: fjall::Error) -> EngineError {
     let path = path.to_owned();
@@ -360,10 +387,6 @@ fn engine_error(path: &Path, error: fjall::Error) -> EngineError {
         fjall::Error::Io(e) => EngineError::Io {
             path,
             reason: e.to_string(),
-        },
-        fjall::Error::InvalidVersion(version) => EngineError::Version {
-            path,
-            version: format!("{version:?}"),
         },
         fjall::Error::Poisoned => EngineError::Io {
             path,

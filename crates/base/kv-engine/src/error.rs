@@ -21,23 +21,11 @@ pub enum EngineError {
     #[error("the database in `{path}` is in use by another process; stop that process first")]
     Locked { path: PathBuf },
     /// A checksum or the structure of the files is invalid.
-    #[error(
-        "the database in `{path}` is damaged: {reason}; delete this directory and let the member be rebuilt by its \
-         peers, or restore a backup"
-    )]
+    #[error("the database in `{path}` is damaged: {reason}; see docs/runbooks/damaged-store.md")]
     Damaged {
         path: PathBuf,
         /// Description of the damage.
         reason: String,
-    },
-    /// The database was written by an incompatible version of the program.
-    #[error(
-        "the database in `{path}` was written by another version of this program ({version}); use that version"
-    )]
-    Version {
-        path: PathBuf,
-        /// The format version found on disk.
-        version: String,
     },
     /// A read or write failed. After a failed write or sync, no more writes succeed until the engine is
     /// reopened.

@@ -14,7 +14,7 @@
 //! # Entry points
 //! [`Engine::open`], [`Engine::keyspace`], [`Engine::write`] with a [`Batch`], [`Engine::snapshot`],
 //! [`Engine::persist`], [`Engine::reclaim`], [`Snapshot::export`] and [`Engine::import`]. [`ExportReader`]
-//! verifies an export without an engine.
+//! verifies an export without an engine, and [`verify()`] an engine's files.
 //!
 //! # Invariants
 //! 1. A batch is atomic across keyspaces, both for readers and after a crash.
@@ -45,6 +45,7 @@ mod small_bytes;
 mod snapshot;
 mod span;
 mod unfinished;
+mod verify;
 
 use std::path::Path;
 use std::sync::Arc;
@@ -63,6 +64,7 @@ pub use keyspace::{Keyspace, MAX_KEY_BYTES};
 pub use memory::MemoryDisk;
 pub use range::Range;
 pub use snapshot::Snapshot;
+pub use verify::verify;
 
 /// The free space needed to trim a Raft log. The backend adds the margin that it needs for its own flushes.
 const LOG_TRIM_BYTES: u64 = 64 << 20;
@@ -153,6 +155,14 @@ impl Engine {
     /// them or [`Engine::wait_for_room`], and must not own a clone of the engine.
     pub fn set_write_ahead(&self, sync_log: Arc<dyn Fn() -> Result<(), String> + Send + Sync>) {
         self.buffer.set_write_ahead(sync_log);
+    }
+
+    /// Makes the engine call `hook` whenever its files cannot be read or written, on the thread that has noticed
+    /// it. `hook` must not use the engine or own a clone of it. Only the first hook is kept.
+    pub fn set_failure_hook(&self, hook: Box<dyn Fn() + Send + Sync>) {
+        if let Backend::Disk(disk) = &self.buffer.backend {
+            disk.set_failure_hook(hook);
+        }
     }
 
     /// Applies a batch atomically, in memory. It is not durable until [`Engine::persist`] is called.

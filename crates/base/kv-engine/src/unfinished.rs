@@ -11,9 +11,9 @@ use std::path::Path;
 use crate::error::EngineError;
 
 /// The marker file. This name and the three below are defined by fjall.
-const MARKER_FILE: &str = "version";
+pub(crate) const MARKER_FILE: &str = "version";
 const LOCK_FILE: &str = "lock";
-const KEYSPACES_DIR: &str = "keyspaces";
+pub(crate) const KEYSPACES_DIR: &str = "keyspaces";
 const FIRST_JOURNAL_FILE: &str = "0.jnl";
 
 /// Removes the files left by a process that was killed while creating a database. Does nothing if `path`
@@ -60,6 +60,12 @@ pub(crate) fn clear(path: &Path) -> Result<(), EngineError> {
         }
     }
     Ok(())
+}
+
+/// Whether a process has the database in `path` open.
+pub(crate) fn is_locked(path: &Path) -> bool {
+    let lock = File::open(path.join(LOCK_FILE));
+    lock.is_ok_and(|lock| matches!(lock.try_lock(), Err(TryLockError::WouldBlock)))
 }
 
 fn is_unfinished(path: &Path) -> io::Result<bool> {

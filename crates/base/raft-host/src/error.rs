@@ -110,15 +110,11 @@ pub enum TransferError {
     Stopped,
 }
 
-/// Why a host could not be opened. The messages tell the operator what to do.
+/// Why a host could not be opened. What to do about damage depends on the service, which adds that.
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
     /// The log fails its checksums, or records that were durable are missing.
-    #[error(
-        "the raft log in `{dir}` is damaged: {reason}; this member must not vote with it: remove the member from \
-         the cluster, delete `{dir}` and the member's state, and add it again as a new member (with one member \
-         only: restore a backup)"
-    )]
+    #[error("the raft log in `{dir}` is damaged: {reason}")]
     Damaged {
         dir: PathBuf,
         /// Description of the damage, including the file if it is known.
@@ -137,7 +133,7 @@ pub enum OpenError {
     #[error("the raft log in `{dir}` is in use by another process; stop that process first")]
     Locked { dir: PathBuf },
     /// The state machine does not match the log.
-    #[error("group {group}: {reason}; restore both from one backup, or add this node again as a new member")]
+    #[error("the state and the raft log of group {group} do not match: {reason}")]
     Mismatch {
         group: GroupId,
         /// Description of the mismatch.
@@ -146,6 +142,13 @@ pub enum OpenError {
     /// The configuration is not usable.
     #[error("the raft host's configuration is not usable: {0}")]
     Config(String),
+}
+
+impl OpenError {
+    /// Whether the node must not vote with these files, and has to be replaced by one with a new id.
+    pub fn is_damage(&self) -> bool {
+        matches!(self, OpenError::Damaged { .. } | OpenError::Mismatch { .. })
+    }
 }
 
 /// An error that stops the host; the process must exit. The log holds everything up to the last successful

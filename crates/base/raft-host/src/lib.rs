@@ -23,6 +23,7 @@
 //! - [`net`]: opens and accepts connections, and hands them to the host's thread.
 //! - [`offline`]: access to the logs of stopped hosts, for backup tools and for recovery from a lost
 //!   majority.
+//! - [`verify_log`]: checks a log's files, also while it is in use.
 //!
 //! # Invariants
 //! 1. A message that promises durability (a vote, an append acknowledgement) is sent only after its fsync has
@@ -76,7 +77,7 @@ pub use config::{GroupConfig, HostConfig, LogConfig};
 pub use error::{ConfChangeError, Fatal, OpenError, ProposeError, ReadError, TransferError};
 pub use host::Host;
 pub use job::{Job, JobKind};
-pub use log::SYNC_BUCKETS_US;
+pub use log::{SYNC_BUCKETS_US, verify_log, verify_log_tail};
 pub use machine::{
     Checkpoint, Committed, LogSync, MachineError, Payload, SnapshotSink, SnapshotSource, StateMachine,
 };

@@ -746,7 +746,7 @@ fn reopen_host(dir: &Path, machine: LineMachine) -> Result<HostHandle, OpenError
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_damaged_log_is_refused_with_its_directory_and_a_remedy() {
+async fn a_damaged_log_is_refused_with_its_directory() {
     let dir = tempfile::tempdir().unwrap();
     write_closed_log(dir.path()).await;
 
@@ -772,7 +772,7 @@ async fn a_damaged_log_is_refused_with_its_directory_and_a_remedy() {
         );
         let text = error.to_string();
         assert!(
-            text.contains(log_dir.to_str().unwrap()) && text.contains("add it again"),
+            text.contains(log_dir.to_str().unwrap()) && error.is_damage(),
             "{text}"
         );
     }

@@ -4,7 +4,8 @@
 //! This crate does not know about any service, and only tests and benchmarks depend on it.
 //!
 //! Entry points: [`wait::until`], [`free_port`], [`reserve_port`], [`size`], [`seed`], [`requires_full`],
-//! [`skip`], [`unsupported`], [`S3Server`], [`run_in_guest`], [`power_cut::begin`], [`is_support_crate`].
+//! [`skip`], [`unsupported`], [`S3Server`], [`run_in_guest`], [`power_cut::begin`], [`is_support_crate`],
+//! [`store_files::StoreFile`].
 //!
 //! Invariants:
 //! - a port is never leased twice at the same time, and a lease leaves no files behind;
@@ -15,6 +16,7 @@ mod level;
 mod ports;
 pub mod power_cut;
 mod s3;
+pub mod store_files;
 mod support;
 pub mod wait;
 

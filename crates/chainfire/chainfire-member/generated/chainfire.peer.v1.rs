@@ -72,6 +72,9 @@ pub struct HelloReply {
     pub fsync_median_us: u64,
     #[prost(uint64, tag = "3")]
     pub fsync_p99_us: u64,
+    /// It has found damage in its files, and serves only because too few others are intact.
+    #[prost(bool, tag = "4")]
+    pub damaged: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct JoinRequest {

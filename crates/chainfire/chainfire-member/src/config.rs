@@ -73,6 +73,9 @@ pub struct Chainfire {
     /// Number of scheduled backups to retain.
     #[serde(default = "default_backup_keep")]
     pub backup_keep: usize,
+    /// Seconds between scrubs, which read the member's files back. One also follows each start. 0: no scrubs.
+    #[serde(default = "default_scrub_interval_s")]
+    pub scrub_interval_s: u64,
     /// Size of the buffer of recent changes that watchers share. Watchers further behind read from storage.
     #[serde(default = "default_watch_ring_bytes")]
     pub watch_ring_bytes: usize,
@@ -171,6 +174,10 @@ fn default_backup_every_s() -> u64 {
 
 fn default_backup_keep() -> usize {
     8
+}
+
+fn default_scrub_interval_s() -> u64 {
+    86_400
 }
 
 fn default_watch_ring_bytes() -> usize {
@@ -301,6 +308,7 @@ impl Chainfire {
             backup_dir: None,
             backup_every_s: default_backup_every_s(),
             backup_keep: default_backup_keep(),
+            scrub_interval_s: default_scrub_interval_s(),
             watch_ring_bytes: default_watch_ring_bytes(),
             max_watchers: default_max_watchers(),
             watch_progress_notify_interval_ms: default_watch_progress_notify_interval_ms(),

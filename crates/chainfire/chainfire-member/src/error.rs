@@ -2,13 +2,20 @@
 
 use std::path::PathBuf;
 
-use hearth_service::{server::BindError, tls::TlsError};
+use hearth_scrub::{CheckError, is_bad_sector};
+use hearth_service::{server::BindError, tasks::chain, tls::TlsError};
+use kv_engine::EngineError;
 use raft_host::OpenError;
+use replica_repair::RepairError;
 
 use crate::{
     auth::TokenConfigError, config::ChainfireConfigError, peer::wire::MEMBER_IDENTITY,
     state::error::StorageError,
 };
+
+/// What to do about a damaged member outside a Hearth cluster.
+pub const STANDALONE_DAMAGE_ADVICE: &str = "remove this member (`etcdctl member remove`), move its data directory away, \
+    add it again (`etcdctl member add`) and disarm its CORRUPT alarm; without an intact majority, restore a snapshot";
 
 /// Why a member cannot start, or had to stop.
 #[derive(Debug, thiserror::Error)]
@@ -85,10 +92,45 @@ pub enum ServerError {
     /// The Raft log cannot be opened.
     #[error(transparent)]
     Log(#[from] OpenError),
+    /// A file of the member is damaged.
+    #[error("{0}")]
+    Damaged(String),
+    /// The member is damaged and cannot be rebuilt.
+    #[error(transparent)]
+    Repair(#[from] RepairError),
+}
+
+impl ServerError {
+    /// Describes the damage in the member's files, if that is why it cannot start.
+    pub fn damage(&self) -> Option<String> {
+        let is_damage = match self {
+            ServerError::Damaged(_) => true,
+            ServerError::Log(error) => error.is_damage(),
+            ServerError::DataDir { source, .. } | ServerError::Incarnation { source, .. } => {
+                source.kind() == std::io::ErrorKind::InvalidData || is_bad_sector(source)
+            }
+            _ => false,
+        };
+        is_damage.then(|| chain(self))
+    }
 }
 
 impl From<StorageError> for ServerError {
     fn from(error: StorageError) -> ServerError {
-        ServerError::State(error.to_string())
+        match error {
+            StorageError::Engine(EngineError::Damaged { .. }) | StorageError::Record { .. } => {
+                ServerError::Damaged(error.to_string())
+            }
+            _ => ServerError::State(error.to_string()),
+        }
+    }
+}
+
+impl From<CheckError> for ServerError {
+    fn from(error: CheckError) -> ServerError {
+        match error {
+            CheckError::Damaged { .. } => ServerError::Damaged(error.to_string()),
+            CheckError::Io { path, source } => ServerError::DataDir { path, source },
+        }
     }
 }

@@ -50,6 +50,7 @@ pub mod process;
 mod proposal_metrics;
 mod quota;
 pub mod reserve;
+mod scrub;
 #[cfg(feature = "simulation")]
 #[doc(hidden)]
 pub mod simulation;

@@ -20,6 +20,7 @@ use hearth_service::clock::next_tick;
 use hearth_service::tasks::Tasks;
 use prost::Message;
 use raft_host::{HostHandle, LeaderInfo, Membership, NodeId, ProposeError, ReadError, Role};
+use replica_repair::Scrubber;
 use tokio::{
     sync::watch,
     time::{Instant, sleep, timeout},
@@ -85,6 +86,7 @@ pub struct NodeInner {
     /// The tasks that serve clients. Raft and the peer connections run in a separate group of tasks, which
     /// stops only after these tasks have ended.
     pub tasks: Tasks,
+    pub(crate) scrubber: Scrubber,
     pub(crate) is_disk_full: AtomicBool,
     /// The size of the unfinished writes that must stay out of the quota's reserve.
     pub(crate) admitted_bytes: AtomicU64,
@@ -397,6 +399,11 @@ impl Node {
             alarms.push(disk_alarm);
         }
         alarms
+    }
+
+    /// Whether a file of this member has failed its checksum.
+    pub fn is_damaged(&self) -> bool {
+        self.scrubber.is_damaged()
     }
 
     /// Whether the disk that holds the data directory is nearly full.

@@ -10,6 +10,7 @@ use axum::{Router, middleware};
 use chainfire_client::wire::etcdserverpb::{
     kv_server::KvServer, lease_server::LeaseServer, watch_server::WatchServer,
 };
+use hearth_scrub::Reader;
 use hearth_service::{
     health::Health,
     raw::RawService,
@@ -17,6 +18,7 @@ use hearth_service::{
     tasks::{Kind, Tasks},
 };
 use raft_host::{DefaultFileSystem, FileSystem, GroupConfig, HostConfig, HostHandle, NodeId, OpenError};
+use replica_repair::Scrubber;
 use tonic::service::Routes;
 use tonic_health::server::HealthReporter;
 
@@ -45,12 +47,11 @@ use crate::{
         change::MembershipChanger,
         handover,
         identity::MemberFile,
-        join, learner, publish,
+        join, learner, publish, rebuild,
     },
     metrics,
     node::{GROUP, Node, NodeInner},
     peer::{
-        consistency,
         dialer::Dialer,
         outbox::{MAX_FRAME_BYTES, Outbox, Peers},
         round_trip,
@@ -59,6 +60,7 @@ use crate::{
     },
     proposal_metrics::ProposalMetrics,
     quota,
+    scrub::{self, IDENTITY_FILES},
     state::{
         machine::{Machine, SharedState},
         members::FEATURE_LEVEL,
@@ -70,13 +72,14 @@ use crate::{
 /// The part of a Raft request's timeout that allows for a slow disk.
 const DISK_ALLOWANCE_MS: u64 = 3_000;
 
-type StartRaft = dyn FnOnce(HostConfig, Outbox, GroupConfig) -> Result<HostHandle, OpenError> + Send;
+type StartRaft = dyn Fn(HostConfig, Outbox, GroupConfig) -> Result<HostHandle, OpenError> + Send + Sync;
 
 /// Selects the file system that holds the Raft log.
 ///
 /// It holds a closure that starts Raft on that file system. Raft is generic over the file system, but the
 /// closure's type is not, so the rest of the startup code need not be generic.
-pub struct LogStorage(Box<StartRaft>);
+#[derive(Clone)]
+pub struct LogStorage(Arc<StartRaft>);
 
 impl LogStorage {
     /// The real file system.
@@ -87,8 +90,8 @@ impl LogStorage {
 
     /// A custom file system. Tests use it to inject latency and failures.
     pub fn with_file_system<F: FileSystem + 'static>(file_system: Arc<F>) -> Self {
-        Self(Box::new(|host, outbox, group| {
-            raft_host::start(host, file_system, outbox, vec![group])
+        Self(Arc::new(move |host, outbox, group| {
+            raft_host::start(host, file_system.clone(), outbox, vec![group])
         }))
     }
 }
@@ -120,7 +123,7 @@ pub async fn start(
     let health = Health::new(&config.service.name);
     // Client calls get half of the shutdown grace period.
     let drain_timeout = Duration::from_secs(config.service.shutdown_grace_s) / 2;
-    let (node, member_file) = open_node(config, tuning, dialer, tasks, storage).await?;
+    let (node, member_file) = open_node(config, tuning, dialer.clone(), tasks, storage).await?;
     let (lessor, renewals) = Lessor::new(node.clone());
     let changer = MembershipChanger::new(node.clone());
     let limits = HubLimits {
@@ -134,6 +137,7 @@ pub async fn start(
     spawn_lessor(tasks, &lessor, renewals);
     spawn_watch_hub(tasks, &hub);
     spawn_membership_tasks(tasks, &node, member_file);
+    spawn_repair_tasks(tasks, &node, &changer, dialer);
     spawn_shutdown_handover(tasks, &node, drain_timeout);
 
     let kv = KvServer::new(KvService::new(node.clone()))
@@ -166,8 +170,7 @@ async fn open_node(
     // On a full disk, shrink the ballast file so that the data can be opened.
     crate::reserve::release_for_start(&config.service.data_dir);
 
-    apply_incarnation(&mut config, &dialer).await?;
-    let identity = bootstrap::load_identity(&config, &dialer).await?;
+    let identity = load_identity(&mut config, &dialer).await?;
     let member_id = identity.file.id;
 
     // Start Raft, with the identity that this member presents to its peers.
@@ -179,7 +182,10 @@ async fn open_node(
         address: join::own_address(&config.chainfire),
     };
     let peers = Peers::new(own_identity, dialer.clone());
-    let (raft, shared) = open_state_and_log(&config, &identity, Outbox(peers.clone()), storage).await?;
+    let scrub_interval = Duration::from_secs(config.chainfire.scrub_interval_s);
+    let scrubber = Scrubber::new(&config.service.data_dir, scrub_interval);
+    let outbox = Outbox(peers.clone());
+    let (raft, shared) = open_state_and_log(&config, &identity, outbox, storage, scrubber.clone()).await?;
     let no_group = || ServerError::State("the group does not run".to_owned());
     let leader = raft.leader(GROUP).ok_or_else(no_group)?;
     let membership = raft.membership(GROUP).ok_or_else(no_group)?;
@@ -203,6 +209,7 @@ async fn open_node(
         caught_up: tokio::sync::watch::Sender::new(false),
         peers,
         tasks: tasks.clone(),
+        scrubber,
         is_disk_full: false.into(),
         admitted_bytes: 0.into(),
         needs_space: tokio::sync::Notify::new(),
@@ -222,6 +229,23 @@ async fn open_node(
         "Chainfire member started"
     );
     Ok((node, identity.file))
+}
+
+/// Reads the member's identity files, after restoring any that has a flipped bit.
+async fn load_identity(config: &mut Config, dialer: &Dialer) -> Result<MemberIdentity, ServerError> {
+    let data_dir = config.service.data_dir.clone();
+    let mended = IDENTITY_FILES.mend(&data_dir, &Reader::Closed);
+    mended.map_err(|source| ServerError::DataDir {
+        path: data_dir.clone(),
+        source,
+    })?;
+    apply_incarnation(config, dialer).await?;
+    let identity = bootstrap::load_identity(config, dialer).await?;
+    // No monitor would report the repairs of a standalone member.
+    if !config.chainfire.is_standalone() {
+        IDENTITY_FILES.copy(&data_dir);
+    }
+    Ok(identity)
 }
 
 /// Makes `config` yield the ids of the cluster's current *incarnation*. The incarnation is the suffix that a
@@ -244,12 +268,16 @@ async fn open_state_and_log(
     identity: &MemberIdentity,
     outbox: Outbox,
     storage: LogStorage,
+    scrubber: Scrubber,
 ) -> Result<(HostHandle, Arc<SharedState>), ServerError> {
     let data_dir = config.service.data_dir.clone();
     let host = host_config(config, identity.file.id);
     let ring_bytes = config.chainfire.watch_ring_bytes;
     let initial = bootstrap::initial_peers(&config.chainfire, identity);
-    let open_task = tokio::task::spawn_blocking(move || {
+    // A standalone member that refuses to start could not raise its alarm.
+    let may_refuse = !config.chainfire.is_standalone();
+    let hook_scrubber = scrubber.clone();
+    let open = move || {
         let state_dir = data_dir.join(STATE_DIR);
         bootstrap::ensure_dir(&state_dir)?;
         let (machine, shared) = Machine::on_disk(&state_dir, ring_bytes)?;
@@ -260,8 +288,12 @@ async fn open_state_and_log(
         };
         let LogStorage(start_raft) = storage;
         let raft = start_raft(host, outbox, group)?;
+        let engine = &shared.tables.engine;
+        engine.set_failure_hook(Box::new(move || hook_scrubber.suspect()));
         Ok((raft, shared))
-    });
+    };
+    let open_task =
+        tokio::task::spawn_blocking(move || scrubber.check_and_open(may_refuse && scrubber.is_small(), open));
     open_task
         .await
         .unwrap_or_else(|error| Err(ServerError::State(format!("opening it failed: {error}"))))
@@ -310,13 +342,6 @@ fn spawn_membership_tasks(tasks: &Tasks, node: &Node, member_file: MemberFile) {
         Ok(())
     });
 
-    // Admits clients once this member has the cluster's state.
-    let task_node = node.clone();
-    tasks.spawn("catch up", Kind::Background, async move {
-        until_shutdown(&task_node.tasks, catch_up::run(&task_node)).await;
-        Ok(())
-    });
-
     // Publishes this member's name, client URLs and disk id through the log.
     let task_node = node.clone();
     tasks.spawn("publish", Kind::Critical, async move {
@@ -350,6 +375,39 @@ fn spawn_membership_tasks(tasks: &Tasks, node: &Node, member_file: MemberFile) {
     tasks.spawn("membership", Kind::Critical, async move {
         Ok(bootstrap::watch_for_removal(&task_node, member_file).await?)
     });
+}
+
+/// Spawns the tasks that find damage, and that finish a rebuild before they admit clients.
+fn spawn_repair_tasks(tasks: &Tasks, node: &Node, changer: &MembershipChanger, dialer: Dialer) {
+    let task_node = node.clone();
+    tasks.spawn("integrity", Kind::Critical, async move {
+        tokio::select! {
+            () = task_node.tasks.stopping() => Ok(()),
+            damage = scrub::run(&task_node, &dialer) => Err(damage),
+        }
+    });
+
+    // A learner would refuse most calls, and clients do not take that as a reason to try another member.
+    let task_node = node.clone();
+    let changer = changer.clone();
+    tasks.spawn("catch up", Kind::Background, async move {
+        let catch_up = async {
+            if let Err(error) = rebuild::finish(&task_node, &changer).await {
+                tracing::warn!(%error, "cannot finish the rebuild; the next start does");
+            }
+            catch_up::run(&task_node).await;
+        };
+        until_shutdown(&task_node.tasks, catch_up).await;
+        Ok(())
+    });
+
+    if !node.config.is_standalone() {
+        let task_node = node.clone();
+        tasks.spawn("record peers", Kind::Background, async move {
+            until_shutdown(&task_node.tasks, rebuild::record_peers(&task_node)).await;
+            Ok(())
+        });
+    }
 }
 
 /// Wraps the services in admission checks: the member must have caught up with the cluster, and a learner
@@ -422,6 +480,7 @@ fn spawn_lessor(tasks: &Tasks, lessor: &Lessor, renewals: Renewals) {
 /// at shutdown.
 fn spawn_raft_supervisor(tasks: &Tasks, node: &Node) {
     let raft = node.raft.clone();
+    let scrubber = node.scrubber.clone();
     let dependency_tasks = tasks.dependency_group();
     let task_group = dependency_tasks.clone();
     dependency_tasks.spawn("raft host", Kind::Critical, async move {
@@ -429,6 +488,7 @@ fn spawn_raft_supervisor(tasks: &Tasks, node: &Node) {
         tokio::select! {
             () = task_group.stopping() => {}
             reported = failure.wait_for(Option::is_some) => {
+                scrubber.suspect();
                 return Err(match reported.as_deref() {
                     Ok(Some(fatal)) => fatal.clone().into(),
                     // The channel has closed, so the Raft thread exited without reporting a failure.
@@ -443,21 +503,12 @@ fn spawn_raft_supervisor(tasks: &Tasks, node: &Node) {
     });
 }
 
-/// Spawns the maintenance tasks: disk space, consistency check, quota, compaction and metrics.
+/// Spawns the maintenance tasks: disk space, quota, compaction and metrics.
 fn spawn_maintenance_tasks(tasks: &Tasks, node: &Node, health: &Health, reporter: &HealthReporter) {
     let task_node = node.clone();
     tasks.spawn("disk space", Kind::Critical, async move {
         task_node.watch_space().await;
         Ok(())
-    });
-
-    let task_node = node.clone();
-    let task_group = tasks.clone();
-    tasks.spawn("state hash", Kind::Critical, async move {
-        tokio::select! {
-            () = task_group.stopping() => Ok(()),
-            diverged = consistency::run(&task_node) => Err(diverged.into()),
-        }
     });
 
     let task_node = node.clone();

@@ -21,8 +21,8 @@ pub fn status(error: OpError) -> Status {
     Status::new(code, error.text())
 }
 
-/// Logs a storage failure during a read, and returns etcd's generic corruption error for the client.
+/// Logs a storage failure during a read. Its status is `Unavailable`, on which clients try another member.
 pub fn storage_status<E: std::error::Error>(error: &E) -> Status {
     tracing::error!(%error, "stored state cannot be read");
-    status(OpError::Corrupt)
+    Status::unavailable("this member cannot read its stored data; use another member, and see its log")
 }

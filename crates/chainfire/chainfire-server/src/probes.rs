@@ -169,6 +169,10 @@ async fn check_health(node: &Node, query: Option<&str>) -> Result<(), String> {
             return Err(format!("ALARM {name}"));
         }
     }
+    // Such a member stays ready, because it serves only while the cluster needs it.
+    if node.is_damaged() && !excluded.contains("CORRUPT") {
+        return Err("ALARM CORRUPT".to_owned());
+    }
     if !serializable && node.leader_info().leader.is_none() {
         return Err("RAFT NO LEADER".to_owned());
     }

@@ -15,7 +15,7 @@ use chainfire_member::{
     config::Config,
     error::ServerError,
     gateway::{self, Policy},
-    members::change::MembershipChanger,
+    members::{change::MembershipChanger, rebuild},
     node::Node,
     peer::{dialer::Dialer, wire::MEMBER_IDENTITY},
     process,
@@ -64,24 +64,41 @@ where
 #[hearth_service::boxed]
 async fn run_with(config: Config, tasks: Tasks, storage: LogStorage) -> Result<(), ServerError> {
     let identity = load_identity(&config)?;
-    // Bind the ports first, so that a second process for the same member fails before it touches any file.
-    let client_port = Listener::bind_with(config.chainfire.listen_client, config.service.address).await?;
-    // For plain-text connections, the client port finds out which local Unix user is calling.
-    let client_port = client_port
-        .identify_users(&config.service.data_dir)
-        .with_max_streams(config.chainfire.max_concurrent_streams);
-    let peer_port = Listener::bind_with(config.chainfire.listen_peer, config.service.address).await?;
-
     let dialer = Dialer::hearth(identity.clone(), &config.chainfire);
-    let started = start_member(
-        config,
-        Tuning::default(),
-        dialer,
-        Policy::no_browsers(),
-        &tasks,
-        storage,
-    )
-    .await?;
+    let mut can_open = true;
+    let (client_port, peer_port, started) = loop {
+        // Bind the ports first, so that a second process for the same member fails before it touches any file.
+        let mut ports = bind(&config).await?;
+        if rebuild::is_under_repair(&config)? {
+            // Clients move on from a closed port, but would wait at one that is not served.
+            drop(ports);
+            tokio::select! {
+                () = tasks.stopping() => return Ok(()),
+                prepared = rebuild::prepare_start(&config, &dialer, can_open) => prepared?,
+            }
+            ports = bind(&config).await?;
+        }
+        let tuning = Tuning::default();
+        let policy = Policy::no_browsers();
+        let error = match start_member(
+            config.clone(),
+            tuning,
+            dialer.clone(),
+            policy,
+            &tasks,
+            storage.clone(),
+        )
+        .await
+        {
+            Ok(started) => break (ports.client, ports.peer, started),
+            Err(error) => error,
+        };
+        let Some(damage) = error.damage() else {
+            return Err(error);
+        };
+        // Once damage is recorded, the next attempt tolerates what it can. If that fails too, none will succeed.
+        can_open = replica_repair::record_damage(&config.service.data_dir, &damage)?;
+    };
 
     let client_auth = if started.node.config.client_cert_required {
         ClientAuth::Required
@@ -112,6 +129,22 @@ async fn run_with(config: Config, tasks: Tasks, storage: LogStorage) -> Result<(
     let peers = serve(peer_port, started.peer_router, peer_options, peer_tasks.clone());
     peer_tasks.spawn("peer port", Kind::Critical, async move { Ok(peers.await?) });
     Ok(())
+}
+
+struct Ports {
+    client: Listener,
+    peer: Listener,
+}
+
+async fn bind(config: &Config) -> Result<Ports, ServerError> {
+    let client = Listener::bind_with(config.chainfire.listen_client, config.service.address).await?;
+    Ok(Ports {
+        // For plain-text connections, the client port finds out which local Unix user is calling.
+        client: client
+            .identify_users(&config.service.data_dir)
+            .with_max_streams(config.chainfire.max_concurrent_streams),
+        peer: Listener::bind_with(config.chainfire.listen_peer, config.service.address).await?,
+    })
 }
 
 /// Validates the configuration, and the certificate if it has been issued already. Returns the error that

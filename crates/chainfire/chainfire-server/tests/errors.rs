@@ -232,9 +232,7 @@ impl MemberClients {
             E::TimeoutConnectionLost | E::TimeoutWaitApplied => {
                 Impossible("Chainfire reports all of etcd's timeout reasons as `request timed out`")
             }
-            E::Corrupt => {
-                Impossible("needs a stored record that cannot be read, which stops the member first")
-            }
+            E::Corrupt => Impossible("needs members whose states differ without a majority"),
             E::RootUserNotExist
             | E::RootRoleNotExist
             | E::UserAlreadyExists

@@ -11,6 +11,7 @@ mod errors;
 mod etcd_client;
 mod etcdctl;
 mod faults;
+mod healing;
 mod local_users;
 mod members;
 mod npm_etcd3;

@@ -16,7 +16,7 @@ use chainfire_client::wire::etcdserverpb::{
 };
 use chainfire_client::{Compare, Error, Op, Txn};
 use kv_engine::{Batch, Engine, EngineConfig};
-use test_env::wait;
+use test_env::{store_files, wait};
 use tokio::time::{sleep, timeout};
 use tonic::transport::Channel;
 
@@ -313,7 +313,7 @@ fn tamper(state_dir: &std::path::Path, from: &[u8], to: &[u8]) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn only_the_member_with_corrupt_state_stops() {
+async fn only_the_member_with_corrupt_state_stops_and_is_rebuilt() {
     let mut cluster = Cluster::start(3).await;
     let root = cluster.client("operator/root");
     root.put("secret", "right-value").await.unwrap();
@@ -363,12 +363,15 @@ async fn only_the_member_with_corrupt_state_stops() {
         b"then"
     );
 
-    // The state is still corrupt after a restart, so the member stops again.
-    cluster.members[corrupt_member].start();
-    wait::until_async("the corrupt member stops", WAIT_TIMEOUT, async || {
-        !cluster.members[corrupt_member].is_running()
+    // The next start replaces the member, and clears its alarm.
+    let dir = cluster.members[corrupt_member].dir.join("data");
+    crate::healing::supervise_until(&mut cluster, "the member is rebuilt", || {
+        store_files::is_repaired(&dir)
     })
     .await;
+    let secret = corrupt_client.get("secret").await.unwrap().unwrap();
+    assert_eq!(&secret.value[..], b"right-value");
+    assert_eq!(list_alarms(maintenance(&cluster, corrupt_member).await).await, []);
 }
 
 /// Corrupts the value of `secret` on one member, then commits a transaction that depends on it.

@@ -84,6 +84,9 @@ pub struct LookReply {
     /// flaredb_core::region::Region, encoded: the region, or the one that has absorbed it. Empty: neither is here.
     #[prost(bytes = "bytes", tag = "1")]
     pub region: ::prost::bytes::Bytes,
+    /// The store has found damage in its files, and serves only because too few others are intact.
+    #[prost(bool, tag = "2")]
+    pub damaged: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct JoinRequest {

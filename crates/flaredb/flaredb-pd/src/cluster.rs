@@ -31,6 +31,9 @@ pub(crate) struct StoreRecord {
     pub(crate) zone: String,
     #[prost(bool, tag = "6")]
     pub(crate) draining: bool,
+    /// A recovery has given the store up. Its record is removed once no region lists it.
+    #[prost(bool, tag = "7")]
+    pub(crate) lost: bool,
 }
 
 /// The persistent record of the cluster itself.

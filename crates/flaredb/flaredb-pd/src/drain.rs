@@ -137,7 +137,13 @@ impl StateOwner {
             self.remove_store(record.id).await?;
         } else {
             let draining = request.change() == StoreChange::Drain;
-            self.update_store(StoreRecord { draining, ..record }).await?;
+            let lost = record.lost && draining;
+            self.update_store(StoreRecord {
+                draining,
+                lost,
+                ..record
+            })
+            .await?;
         }
         let replicas = u32::try_from(replica_count).unwrap_or(u32::MAX);
         Ok(Ok(ChangeStoreReply { replicas }))

@@ -191,10 +191,24 @@ impl StateOwner {
         match record {
             Some(mut record) if is_listed => {
                 record.draining = true;
+                record.lost = true;
                 self.update_store(record).await
             }
             _ => self.remove_store(id).await,
         }
+    }
+
+    /// Removes the stores that a recovery has given up, once their regions have moved.
+    pub(crate) async fn remove_emptied_lost_stores(&mut self) -> Result<(), TermError> {
+        let lost: Vec<u64> = {
+            let cluster = self.term.cluster();
+            let stores = cluster.stores.values().filter(|store| store.record.lost);
+            stores.map(|store| store.record.id).collect()
+        };
+        for id in lost {
+            self.remove_or_drain_store(id).await?;
+        }
+        Ok(())
     }
 }
 

@@ -282,6 +282,7 @@ impl StateOwner {
                 address: sender.address,
                 zone: sender.zone,
                 draining: false,
+                lost: false,
             })
             .await?;
         } else if !is_member {

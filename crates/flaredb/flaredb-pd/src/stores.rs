@@ -56,6 +56,7 @@ impl StateOwner {
             address: request.address,
             zone: request.zone,
             draining: existing.is_some_and(|store| store.record.draining),
+            lost: false,
         })
         .await?;
 
@@ -168,6 +169,8 @@ impl StateOwner {
             };
             self.apply_region_report(entry).await?;
         }
+
+        self.remove_emptied_lost_stores().await?;
 
         // Tell the store what to do next.
         let mut operators = self

@@ -52,6 +52,9 @@ pub struct FlareDb {
     /// Interval between sweeps of expired values and old versions.
     #[serde(default = "default_sweep_ms")]
     pub sweep_ms: u64,
+    /// Seconds between scrubs, which read the store's files back. One also follows each start. 0: no scrubs.
+    #[serde(default = "default_scrub_interval_s")]
+    pub scrub_interval_s: u64,
     /// Idle time after which a region hibernates and sends no messages. 0: never. Use the same value on all stores.
     #[serde(default)]
     pub sleep_after_ms: u64,
@@ -98,6 +101,10 @@ const fn default_split_check_ms() -> u64 {
 
 const fn default_sweep_ms() -> u64 {
     60_000
+}
+
+const fn default_scrub_interval_s() -> u64 {
+    7 * 86_400
 }
 
 const fn default_keep_log_entries() -> u64 {

@@ -5,9 +5,11 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use hearth_disk::durable;
+use replica_repair::IdentityFiles;
 use serde::{Deserialize, Serialize};
 
 const FILE_NAME: &str = "store";
+pub(crate) const FILES: IdentityFiles = IdentityFiles(&[FILE_NAME]);
 
 /// The IDs of the store, its disk and its cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -26,21 +28,29 @@ fn path(dir: &Path) -> PathBuf {
     dir.join(FILE_NAME)
 }
 
+/// Reads the identity file. A malformed one is [`io::ErrorKind::InvalidData`].
+pub(crate) fn read(dir: &Path) -> io::Result<Option<StoreFile>> {
+    let bytes = match fs::read(path(dir)) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+        result => result?,
+    };
+    let file = serde_json::from_slice(&bytes);
+    file.map(Some)
+        .map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))
+}
+
 /// Reads the identity file, or creates it with the disk ID `new_disk_id` if it does not exist.
 pub(crate) fn load(dir: &Path, new_disk_id: u64) -> io::Result<StoreFile> {
-    match fs::read(path(dir)) {
-        Ok(bytes) => serde_json::from_slice(&bytes).map_err(io::Error::other),
-        Err(error) if error.kind() == io::ErrorKind::NotFound => {
-            let file = StoreFile {
-                disk: new_disk_id,
-                store: 0,
-                cluster: 0,
-            };
-            save(dir, &file)?;
-            Ok(file)
-        }
-        Err(error) => Err(error),
+    if let Some(file) = read(dir)? {
+        return Ok(file);
     }
+    let file = StoreFile {
+        disk: new_disk_id,
+        store: 0,
+        cluster: 0,
+    };
+    save(dir, &file)?;
+    Ok(file)
 }
 
 /// Writes the identity file atomically.

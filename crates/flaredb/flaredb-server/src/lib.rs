@@ -59,6 +59,7 @@ mod rebuild;
 mod record;
 mod refused;
 mod registry;
+mod repair;
 mod response_size;
 mod rows;
 mod rules;

@@ -85,6 +85,16 @@ impl PeerClients {
         }
     }
 
+    /// Whether the store responds, can read its state, and has found no damage.
+    pub(crate) async fn is_intact(&mut self, store_id: u64) -> bool {
+        let Some(mut client) = self.client(store_id) else {
+            return false;
+        };
+        // No region has the ID 0.
+        let reply = client.look(LookRequest { region: 0 }).await;
+        reply.is_ok_and(|reply| !reply.get_ref().damaged)
+    }
+
     /// Returns the region's durable state on each of `store_ids` that responds, with the store's ID. A store
     /// on which the region was merged away returns the absorbing region. `local_store` is read directly.
     async fn query_region(

@@ -9,6 +9,7 @@ use http::Extensions;
 use prost::Message;
 use raft_host::net::{self, AdmittedPeer};
 use raft_host::{HostHandle, PeerMessage};
+use replica_repair::Scrubber;
 use tonic::{Request, Response, Status, Streaming};
 
 use crate::outbox::{MAX_FRAME_BYTES, STORE_IDENTITY};
@@ -20,6 +21,7 @@ pub(crate) struct PeerService {
     pub(crate) local: Sender,
     pub(crate) raft: HostHandle,
     pub(crate) tables: Tables,
+    pub(crate) scrubber: Scrubber,
 }
 
 fn require_store_certificate(client: &Extensions) -> Result<(), Status> {
@@ -110,6 +112,7 @@ impl Peer for PeerService {
         };
         Ok(Response::new(LookReply {
             region: encoded.into(),
+            damaged: self.scrubber.is_damaged(),
         }))
     }
 }

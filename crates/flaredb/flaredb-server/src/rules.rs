@@ -3,7 +3,6 @@
 //! driver is unreachable enforces the last ones it received.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError, RwLock};
@@ -14,6 +13,7 @@ use flaredb_core::keys::KeyspaceId;
 use flaredb_core::quota::{TokenBucket, database_full_message, rate_share};
 use flaredb_core::region::Region;
 use hearth_disk::durable;
+use hearth_scrub::{CheckError, Reader};
 use hearth_service::clock::now_ms;
 use hearth_service::tls::{PeerIdentity, Plaintext};
 use http::Extensions;
@@ -25,6 +25,48 @@ use crate::convert;
 use crate::store::Refusal;
 
 const FILE: &str = "rules";
+/// The protobuf key of a `fixed32` field 1000. The file ends with this field, which holds a checksum of the
+/// rest. Earlier releases skip it, and write none.
+const CHECKSUM_KEY: [u8; 2] = [0xc5, 0x3e];
+
+fn write_file(dir: &Path, rules: &own::Rules) -> io::Result<()> {
+    let mut bytes = rules.encode_to_vec();
+    let checksum = crc32fast::hash(&bytes);
+    bytes.extend(CHECKSUM_KEY);
+    bytes.extend(checksum.to_le_bytes());
+    durable::write(&dir.join(FILE), &bytes, 0o666)
+}
+
+fn decode_file(bytes: &[u8]) -> Option<own::Rules> {
+    if let Some((rest, checksum)) = bytes.split_last_chunk()
+        && let Some(encoded) = rest.strip_suffix(&CHECKSUM_KEY)
+    {
+        let is_intact = crc32fast::hash(encoded) == u32::from_le_bytes(*checksum);
+        return own::Rules::decode(encoded).ok().filter(|_| is_intact);
+    }
+    // An earlier release's file has no unknown field, unlike one in which the checksum's key is damaged.
+    let rules = own::Rules::decode(bytes).ok()?;
+    (rules.encoded_len() == bytes.len()).then_some(rules)
+}
+
+/// Reads the stored rules. A damaged file is set aside, and replaced with `replacement`.
+fn read_or_replace(dir: &Path, reader: &Reader, replacement: own::Rules) -> io::Result<own::Rules> {
+    let bytes = match reader.read(&dir.join(FILE)) {
+        Ok(bytes) => bytes.unwrap_or_default(),
+        Err(CheckError::Io { source, .. }) => return Err(source),
+        Err(CheckError::Damaged { reason, .. }) => return replace_file(dir, reason.as_bytes(), replacement),
+    };
+    match decode_file(&bytes) {
+        Some(rules) => Ok(rules),
+        None => replace_file(dir, &bytes, replacement),
+    }
+}
+
+fn replace_file(dir: &Path, damaged: &[u8], replacement: own::Rules) -> io::Result<own::Rules> {
+    replica_repair::set_file_aside(dir, FILE, damaged)?;
+    write_file(dir, &replacement)?;
+    Ok(replacement)
+}
 
 /// The rule and rate limiter of a tenant's database.
 #[derive(Debug)]
@@ -71,11 +113,13 @@ impl RuleSet {
 pub(crate) struct Rules {
     configured: Grants,
     current: RwLock<Arc<RuleSet>>,
-    dir: PathBuf,
+    /// Locked while the file is read or written.
+    dir: Mutex<PathBuf>,
 }
 
 impl Rules {
-    /// Combines the configured grants with the rules stored in `dir`. An unreadable rules file is an error.
+    /// Combines the configured grants with the rules stored in `dir`. An unreadable rules file is an error. After a
+    /// damaged one, tenants have no access until the placement driver has sent the rules again.
     pub(crate) fn load(dir: &Path, configured: &[Grant]) -> io::Result<Rules> {
         let mut grants = Grants::default();
         for grant in configured {
@@ -83,16 +127,18 @@ impl Rules {
                 grants.add(&grant.identity, KeyspaceId(*keyspace));
             }
         }
-        let stored = match fs::read(dir.join(FILE)) {
-            Ok(bytes) => own::Rules::decode(bytes.as_slice()).map_err(io::Error::other)?,
-            Err(error) if error.kind() == io::ErrorKind::NotFound => own::Rules::default(),
-            Err(error) => return Err(error),
-        };
+        let stored = read_or_replace(dir, &Reader::Closed, own::Rules::default())?;
         Ok(Rules {
             configured: grants,
             current: RwLock::new(Arc::new(RuleSet::new(stored))),
-            dir: dir.to_owned(),
+            dir: Mutex::new(dir.to_owned()),
         })
+    }
+
+    /// Writes the file again if it is damaged.
+    pub(crate) fn mend(&self, reader: &Reader) -> io::Result<()> {
+        let dir = self.dir.lock().unwrap_or_else(PoisonError::into_inner);
+        read_or_replace(&dir, reader, self.to_wire()).map(drop)
     }
 
     fn current(&self) -> Arc<RuleSet> {
@@ -122,7 +168,8 @@ impl Rules {
     /// Replaces the rules. They are written to disk before they take effect, so a crash cannot restore access
     /// that was already revoked.
     pub(crate) fn set(&self, rules: own::Rules) -> io::Result<()> {
-        durable::write(&self.dir.join(FILE), &rules.encode_to_vec(), 0o666)?;
+        let dir = self.dir.lock().unwrap_or_else(PoisonError::into_inner);
+        write_file(&dir, &rules)?;
         *self.current.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(RuleSet::new(rules));
         Ok(())
     }
@@ -229,6 +276,8 @@ impl Rules {
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
     use flaredb_core::keys::{Mode, bounds};
 
     use super::*;
@@ -337,11 +386,42 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join(FILE);
         Rules::load(dir.path(), &[]).unwrap();
-        let not_protobuf = [7_u8];
-        fs::write(&path, not_protobuf).unwrap();
-        Rules::load(dir.path(), &[]).unwrap_err();
-        fs::remove_file(&path).unwrap();
         fs::create_dir(&path).unwrap();
         Rules::load(dir.path(), &[]).unwrap_err();
+    }
+
+    #[test]
+    fn every_flipped_bit_is_found_and_the_file_is_replaced() {
+        let rules = own::Rules {
+            revision: 5,
+            databases: vec![own::Rule {
+                keyspace: 3,
+                identities: vec!["tenant/acme".to_owned()],
+                ..own::Rule::default()
+            }],
+        };
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join(FILE);
+        write_file(dir.path(), &rules).unwrap();
+        let intact = fs::read(&path).unwrap();
+        // Earlier releases read this file, and this one reads theirs.
+        assert_eq!(own::Rules::decode(intact.as_slice()).unwrap(), rules);
+        assert_eq!(decode_file(&rules.encode_to_vec()).as_ref(), Some(&rules));
+        for bit in 0..8 * intact.len() {
+            let mut flipped = intact.clone();
+            flipped[bit / 8] ^= 1 << (bit % 8);
+            assert_eq!(decode_file(&flipped), None, "bit {bit}");
+        }
+
+        let running = Rules::load(dir.path(), &[]).unwrap();
+        let not_protobuf = [7_u8];
+        fs::write(&path, not_protobuf).unwrap();
+        running.mend(&Reader::Closed).unwrap();
+        assert_eq!(fs::read(&path).unwrap(), intact);
+        fs::write(&path, not_protobuf).unwrap();
+        assert_eq!(
+            Rules::load(dir.path(), &[]).unwrap().to_wire(),
+            own::Rules::default()
+        );
     }
 }

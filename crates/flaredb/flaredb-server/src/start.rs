@@ -11,12 +11,15 @@ use flaredb_client::wire::own::peer_server::PeerServer;
 use flaredb_client::wire::own::{JoinReply, JoinRequest, Sender};
 use flaredb_client::wire::tikvpb::tikv_server::TikvServer;
 use flaredb_client::{LockResolver, Pd};
+use hearth_node::damage::{REPAIR_FILE, Repair};
+use hearth_scrub::{CheckError, Reader, is_bad_sector};
 use hearth_service::health::{self, Health};
 use hearth_service::server::{BindError, Dispatch, Listener, ServeOptions, serve};
-use hearth_service::tasks::{Kind, RoleFuture, Tasks};
+use hearth_service::tasks::{Kind, RoleFuture, Tasks, chain};
 use hearth_service::tls::{ClientAuth, Identity, TlsError};
-use kv_engine::{Engine, EngineConfig};
+use kv_engine::{Engine, EngineConfig, EngineError};
 use raft_host::{DefaultFileSystem, HostConfig, HostHandle, OpenError};
+use replica_repair::{RepairError, Scrubber};
 use tokio::time::sleep;
 use tonic::service::Routes;
 
@@ -31,6 +34,7 @@ use crate::metrics::Metrics;
 use crate::outbox::{Addresses, MAX_FRAME_BYTES, Outbox, OutboxReceivers, Router, STORE_IDENTITY};
 use crate::peers::PeerService;
 use crate::registry::RegionRegistry;
+use crate::repair::OtherStores;
 use crate::rules::Rules;
 use crate::service::TikvService;
 use crate::split::{self, SplitLimits};
@@ -93,12 +97,51 @@ pub enum ServerError {
     /// The Raft log cannot be opened.
     #[error(transparent)]
     Log(#[from] OpenError),
+    /// A file of the store is damaged.
+    #[error("{0}")]
+    Damaged(String),
+    /// The store is damaged and cannot be rebuilt.
+    #[error(transparent)]
+    Repair(#[from] RepairError),
+}
+
+impl ServerError {
+    /// Whether the store cannot start because its files are damaged.
+    fn is_damage(&self) -> bool {
+        match self {
+            ServerError::Damaged(_) => true,
+            ServerError::Log(error) => error.is_damage(),
+            ServerError::DataDir { source, .. } => {
+                source.kind() == std::io::ErrorKind::InvalidData || is_bad_sector(source)
+            }
+            _ => false,
+        }
+    }
 }
 
 impl From<StorageError> for ServerError {
     fn from(error: StorageError) -> ServerError {
-        ServerError::State(error.to_string())
+        match error {
+            StorageError::Engine(EngineError::Damaged { .. }) | StorageError::Corrupt(_) => {
+                ServerError::Damaged(error.to_string())
+            }
+            _ => ServerError::State(error.to_string()),
+        }
     }
+}
+
+impl From<CheckError> for ServerError {
+    fn from(error: CheckError) -> ServerError {
+        match error {
+            CheckError::Damaged { .. } => ServerError::Damaged(error.to_string()),
+            CheckError::Io { path, source } => ServerError::DataDir { path, source },
+        }
+    }
+}
+
+fn file_error(config: &Config, name: &str) -> impl FnOnce(std::io::Error) -> ServerError + use<> {
+    let path = config.service.data_dir.join(name);
+    |source| ServerError::DataDir { path, source }
 }
 
 /// Starts a store in the task group and returns once it is serving. The store runs until the group stops.
@@ -111,42 +154,23 @@ pub fn run(config: Config, tasks: Tasks) -> RoleFuture<ServerError> {
         if tls_name != STORE_IDENTITY {
             return Err(ServerError::Identity { found: tls_name });
         }
-        let listener = Listener::bind_with(config.flaredb.listen, config.service.address).await?;
-
-        // Load the IDs of the store, its disk and its cluster. A new store must register with the placement
-        // driver first.
         let dir = config.service.data_dir.clone();
-        let file_error = |name: &str, source| ServerError::DataDir {
-            path: dir.join(name),
-            source,
-        };
-        let disk_id_if_new = rand::random();
-        let mut ids = identity::load(&dir, disk_id_if_new).map_err(|error| file_error("store", error))?;
         let pd = Pd::connect(&config.flaredb.pd, Some(tls_identity.clone()))?;
-        let mut join_request = JoinRequest {
+        let others = OtherStores {
+            pd: pd.clone(),
+            identity: tls_identity.clone(),
+            dir: dir.clone(),
             name: config.flaredb.store.clone(),
-            disk: ids.disk,
-            address: config.flaredb.address(config.service.address),
-            store: ids.store,
-            zone: config.flaredb.zone.clone(),
         };
-        let is_new_store = ids.store == 0;
-        if is_new_store {
-            let Some(reply) = register_store(&pd, &join_request, &tasks).await? else {
-                // The process is shutting down.
-                return Ok(());
-            };
-            ids.store = reply.store;
-            ids.cluster = reply.cluster;
-            identity::save(&dir, &ids).map_err(|error| file_error("store", error))?;
-            join_request.store = ids.store;
-        }
-
-        // Open the stored state.
-        let addresses = Addresses::default();
-        let (outbox, receivers) = Outbox::new(addresses.clone());
-        let opened = open(&config, &ids, outbox, &addresses).await?;
-        let rules = Rules::load(&dir, &config.flaredb.access).map_err(|error| file_error("rules", error))?;
+        let Some((listener, opened)) = open_or_repair(&config, &others, &tasks).await? else {
+            // The process is shutting down.
+            return Ok(());
+        };
+        let ids = opened.ids;
+        let addresses = opened.addresses;
+        let scrubber = opened.scrubber;
+        let join_request = join_request(&config, &ids);
+        let rules = Rules::load(&dir, &config.flaredb.access).map_err(file_error(&config, "rules"))?;
         let store = Store::new(StoreInner {
             id: ids.store,
             cluster: ids.cluster,
@@ -173,7 +197,7 @@ pub fn run(config: Config, tasks: Tasks) -> RoleFuture<ServerError> {
         // Raft, the router and the listener must keep running during shutdown until leadership has been
         // transferred.
         let transport_tasks = tasks.dependency_group();
-        supervise_raft(&transport_tasks, &store, &health);
+        supervise_raft(&transport_tasks, &store, &health, scrubber.clone());
         let router = Router {
             sender: local_sender,
             identity: tls_identity.clone(),
@@ -211,7 +235,14 @@ pub fn run(config: Config, tasks: Tasks) -> RoleFuture<ServerError> {
             Kind::Critical,
             async move { Ok(merger.run(stop).await?) },
         );
-        spawn_cluster_tasks(&tasks, router, groups, heartbeat, receivers);
+        spawn_cluster_tasks(&tasks, router, groups, heartbeat, opened.receivers);
+        spawn_scrub(&tasks, store.clone(), scrubber.clone(), others);
+        let peers = PeerService {
+            local: local_sender,
+            raft: store.raft.clone(),
+            tables: store.tables.clone(),
+            scrubber,
+        };
         spawn_maintenance_tasks(&tasks, &config, &store, pd);
         spawn_server(
             &transport_tasks,
@@ -219,7 +250,7 @@ pub fn run(config: Config, tasks: Tasks) -> RoleFuture<ServerError> {
             &config,
             tls_identity,
             store,
-            local_sender,
+            peers,
             health,
         )
         .await;
@@ -230,6 +261,96 @@ pub fn run(config: Config, tasks: Tasks) -> RoleFuture<ServerError> {
         );
         Ok(())
     })
+}
+
+fn join_request(config: &Config, ids: &StoreFile) -> JoinRequest {
+    JoinRequest {
+        name: config.flaredb.store.clone(),
+        disk: ids.disk,
+        address: config.flaredb.address(config.service.address),
+        store: ids.store,
+        zone: config.flaredb.zone.clone(),
+    }
+}
+
+/// Binds the port and opens the store. A damaged store is first replaced with a new one, if the other stores
+/// can do without it. Returns `None` if the process shuts down first.
+async fn open_or_repair(
+    config: &Config,
+    others: &OtherStores,
+    tasks: &Tasks,
+) -> Result<Option<(Listener, OpenedStorage)>, ServerError> {
+    let dir = &config.service.data_dir;
+    let mut can_open = true;
+    loop {
+        // Bind the port first, so that a second process for the same store fails before it touches any file.
+        let mut listener = Listener::bind_with(config.flaredb.listen, config.service.address).await?;
+        if Repair::load(dir)
+            .map_err(file_error(config, REPAIR_FILE))?
+            .is_some()
+        {
+            // Clients move on from a closed port, but would wait at one that is not served.
+            drop(listener);
+            tokio::select! {
+                () = tasks.stopping() => return Ok(None),
+                prepared = replica_repair::prepare_start(dir, others, can_open) => prepared?,
+            }
+            listener = Listener::bind_with(config.flaredb.listen, config.service.address).await?;
+        }
+        let outcome = match load_identity(config, &others.pd, tasks).await {
+            Ok(Some(ids)) => open(config, ids).await,
+            Ok(None) => return Ok(None),
+            Err(error) => Err(error),
+        };
+        match outcome {
+            Ok(opened) => {
+                replica_repair::finish(dir)?;
+                return Ok(Some((listener, opened)));
+            }
+            // Once damage is recorded, the next attempt tolerates what it can. If that fails too, none will
+            // succeed.
+            Err(error) if error.is_damage() => can_open = replica_repair::record_damage(dir, &chain(&error))?,
+            Err(error) => return Err(error),
+        }
+    }
+}
+
+/// Loads the IDs of the store, its disk and its cluster. A new store registers with the placement driver
+/// first. Returns `None` if the process shuts down meanwhile.
+async fn load_identity(config: &Config, pd: &Pd, tasks: &Tasks) -> Result<Option<StoreFile>, ServerError> {
+    let dir = &config.service.data_dir;
+    identity::FILES
+        .mend(dir, &Reader::Closed)
+        .map_err(file_error(config, "store"))?;
+    let disk_id_if_new = rand::random();
+    let mut ids = identity::load(dir, disk_id_if_new).map_err(file_error(config, "store"))?;
+    let is_new_store = ids.store == 0;
+    if is_new_store {
+        let Some(reply) = register_store(pd, &join_request(config, &ids), tasks).await? else {
+            return Ok(None);
+        };
+        ids.store = reply.store;
+        ids.cluster = reply.cluster;
+        identity::save(dir, &ids).map_err(file_error(config, "store"))?;
+    }
+    identity::FILES.copy(dir);
+    Ok(Some(ids))
+}
+
+/// Spawns the task that reads the store's files back, and stops the store for its rebuild.
+fn spawn_scrub(tasks: &Tasks, store: Store, scrubber: Scrubber, others: OtherStores) {
+    let stop = tasks.clone();
+    let dir = others.dir.clone();
+    let mend_small_files = move |reader: &Reader| {
+        identity::FILES.mend(&dir, reader)?;
+        store.rules.mend(reader)
+    };
+    tasks.spawn("scrub", Kind::Critical, async move {
+        tokio::select! {
+            () = stop.stopping() => Ok(()),
+            damage = scrubber.guard(&others, mend_small_files) => Err(damage.into()),
+        }
+    });
 }
 
 /// Asks the placement driver for a store ID until it assigns one. Returns `None` if the process shuts down
@@ -269,6 +390,10 @@ fn ticks(time: Duration) -> u64 {
 }
 
 struct OpenedStorage {
+    ids: StoreFile,
+    addresses: Addresses,
+    receivers: OutboxReceivers,
+    scrubber: Scrubber,
     tables: Tables,
     registry: std::sync::Arc<RegionRegistry>,
     raft: HostHandle,
@@ -277,15 +402,13 @@ struct OpenedStorage {
 }
 
 /// Opens the engine and the Raft log. Both may replay for a long time, so this runs on a blocking thread.
-async fn open(
-    config: &Config,
-    file: &StoreFile,
-    outbox: Outbox,
-    addresses: &Addresses,
-) -> Result<OpenedStorage, ServerError> {
+async fn open(config: &Config, ids: StoreFile) -> Result<OpenedStorage, ServerError> {
     let dir = config.service.data_dir.clone();
-    let addresses = addresses.clone();
-    let node = file.store;
+    let addresses = Addresses::default();
+    let (outbox, receivers) = Outbox::new(addresses.clone());
+    let scrubber = Scrubber::new(&dir, Duration::from_secs(config.flaredb.scrub_interval_s));
+    let checker = scrubber.clone();
+    let node = ids.store;
     let keep_entries = config.flaredb.keep_log_entries;
     let sleep_after = Duration::from_millis(config.flaredb.sleep_after_ms);
     let lease_ticks = if config.flaredb.lease_reads {
@@ -307,7 +430,7 @@ async fn open(
         memtable_bytes: MEMTABLE_BYTES,
         ..EngineConfig::default()
     };
-    let opened = tokio::task::spawn_blocking(move || {
+    let open_files = move || {
         let engine = Engine::open(&dir.join("state"), &engine_config).map_err(StorageError::from)?;
         let tables = Tables::open(engine)?;
         // A recovery from a lost quorum may have needed this restart. Complete it before any group opens.
@@ -338,21 +461,29 @@ async fn open(
             ..HostConfig::default()
         };
         let raft = raft_host::start(host, std::sync::Arc::new(DefaultFileSystem), outbox, groups)?;
+        let hook_scrubber = scrubber.clone();
+        tables
+            .engine
+            .set_failure_hook(Box::new(move || hook_scrubber.suspect()));
         Ok(OpenedStorage {
+            ids,
+            addresses,
+            receivers,
+            scrubber,
             tables,
             registry,
             raft,
             running_groups,
         })
-    });
-    opened
+    };
+    tokio::task::spawn_blocking(move || checker.check_and_open(checker.is_small(), open_files))
         .await
         .unwrap_or_else(|error| Err(ServerError::State(format!("opening it failed: {error}"))))
 }
 
 /// Spawns a critical task that watches the Raft host. If the host stops unexpectedly, the task fails and so
 /// ends the process. At shutdown, the task stops the host.
-fn supervise_raft(tasks: &Tasks, store: &Store, health: &Health) {
+fn supervise_raft(tasks: &Tasks, store: &Store, health: &Health, scrubber: Scrubber) {
     let stop = tasks.clone();
     let raft = store.raft.clone();
     let health = health.clone();
@@ -375,8 +506,9 @@ fn supervise_raft(tasks: &Tasks, store: &Store, health: &Health) {
                 Ok(())
             }
             reason = &mut host_exit => {
-            health.set_not_ready(reason.clone());
-            Err(reason.into())
+                health.set_not_ready(reason.clone());
+                scrubber.suspect();
+                Err(reason.into())
             }
         }
     });
@@ -448,14 +580,9 @@ async fn spawn_server(
     config: &Config,
     identity: Identity,
     store: Store,
-    sender: Sender,
+    peers: PeerService,
     health: Health,
 ) {
-    let peers = PeerService {
-        local: sender,
-        raft: store.raft.clone(),
-        tables: store.tables.clone(),
-    };
     let raft_connections = peers.clone().raft_connections();
     let raft = store.raft.clone();
     let content = ContentService { store: store.clone() };

@@ -60,7 +60,11 @@ impl From<Status> for Refusal {
 impl From<StorageError> for Refusal {
     fn from(error: StorageError) -> Refusal {
         tracing::error!(%error, "stored state cannot be read");
-        Refusal::Status(Status::data_loss(error.to_string()))
+        Refusal::Status(match error {
+            // A damaged store stops, so the client's retry reaches another replica.
+            StorageError::Engine(_) => Status::unavailable(error.to_string()),
+            _ => Status::data_loss(error.to_string()),
+        })
     }
 }
 

@@ -9,6 +9,7 @@ mod common;
 mod databases;
 mod disk_space;
 mod fields;
+mod healing;
 mod idle;
 mod import;
 mod juicefs;

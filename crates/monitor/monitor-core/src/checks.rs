@@ -50,6 +50,8 @@ checks! {
     PORT_IN_USE "port-in-use" Critical;
     CONFIG_INVALID "config-invalid" Critical;
     DATA_MISSING "data-missing" Critical;
+    STORE_DAMAGED "store-damaged" Critical;
+    STORE_REPAIRED "store-repaired" Warning;
     ADDRESS_LOST "address-lost" Critical;
     CLOCK_SKEW "clock-skew" Critical;
     CLOCK_DRIFT "clock-drift" Warning;

@@ -72,6 +72,8 @@ pub struct NodeFacts {
     pub config_errors: Vec<String>,
     /// Stores and keys that the node once had and that are now missing.
     pub missing_data: Vec<MissingData>,
+    /// Stores that are damaged, or that keep the files of an earlier repair.
+    pub damaged_stores: Vec<DamagedStore>,
     /// The deleted projects that still own resources.
     pub stranded: Vec<StrandedProject>,
     /// The node's processes, in start order.
@@ -238,6 +240,17 @@ pub struct MissingData {
     /// What is missing.
     pub cause: String,
     /// How to recover.
+    pub fix: String,
+}
+
+/// Present or past damage in the files of a Chainfire member or a FlareDB store.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct DamagedStore {
+    pub process: String,
+    /// The store works again, and only the files that it has set aside are left.
+    pub is_repaired: bool,
+    pub cause: String,
     pub fix: String,
 }
 

@@ -12,7 +12,7 @@ use std::path::Path;
 use hearth_node::{Layout, NodeError, Process};
 use hearth_service::tasks::chain;
 use hearth_service::tls::Identity;
-use monitor_core::facts::{CertificateFacts, CertificateKind, DiskFacts, MissingData};
+use monitor_core::facts::{CertificateFacts, CertificateKind, DamagedStore, DiskFacts, MissingData};
 #[cfg(target_os = "linux")]
 use nix::sys::statvfs::statvfs;
 use x509_parser::pem::parse_x509_pem;
@@ -28,6 +28,18 @@ pub(crate) fn missing_data(layout: &Layout) -> Vec<MissingData> {
             process: missing.process,
             cause: missing.cause,
             fix: missing.fix,
+        })
+        .collect()
+}
+
+pub(crate) fn damaged_stores(layout: &Layout) -> Vec<DamagedStore> {
+    let stores = layout.damaged_stores().into_iter();
+    stores
+        .map(|store| DamagedStore {
+            process: store.process,
+            is_repaired: store.is_repaired,
+            cause: store.cause,
+            fix: store.fix,
         })
         .collect()
 }

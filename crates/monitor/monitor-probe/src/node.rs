@@ -156,6 +156,7 @@ impl Probe {
             drill: hearth_node::pki::is_drill(&layout),
             config_errors: host::config_errors(&layout, &local_processes),
             missing_data: host::missing_data(&layout),
+            damaged_stores: host::damaged_stores(&layout),
             certificates: host::certificates(&layout, &local_processes),
             disks: host::disks(&layout, &local_processes),
             degraded_arrays: raid::degraded_arrays(raid::BLOCK_DEVICES.as_ref()),

@@ -30,4 +30,21 @@ pub(super) const TABLE: &[Feature] = &[
             "monitor-core::NodeFacts.api_address",
         ],
     },
+    Feature {
+        id: "self-healing-stores",
+        level: FeatureLevel::PREVIOUS,
+        summary: "scrubs and rebuilds of Chainfire's members and FlareDB's stores; the findings `store-damaged` and `store-repaired`",
+        note: "A [damaged replica](integrity.md#chainfire-and-flaredb) replaces itself, and gets a new ID. Before a rollback, let a rebuild finish, and unset `chainfire.scrub_interval_s` and `flaredb-server.scrub_interval_s`.",
+        stored: &[
+            "chainfire-member::Chainfire.scrub_interval_s",
+            "flaredb-pd::StoreRecord.tag_7",
+            "flaredb-server::FlareDb.scrub_interval_s",
+            "hearth-node::Repair",
+            "hearth-node::RepairObstacle",
+            "hearth-node::RepairPhase",
+            "hearth-node::ReplicaIdentity",
+            "monitor-core::DamagedStore",
+            "monitor-core::NodeFacts.damaged_stores",
+        ],
+    },
 ];

@@ -14,6 +14,7 @@ use raft_engine::env::{FileSystem, Permission};
 const SLOT_STRIDE_BYTES: u64 = 4096;
 /// A slot holds the number (8 bytes) and its CRC32 (4 bytes), both little-endian.
 const SLOT_BYTES: usize = 12;
+const FILE: &str = "MARK";
 
 pub(super) struct Mark<F: FileSystem> {
     writer: F::Writer,
@@ -23,19 +24,13 @@ pub(super) struct Mark<F: FileSystem> {
 impl<F: FileSystem> Mark<F> {
     /// Opens or creates the file. Also returns the highest intact number in it, or 0 if there is none.
     pub(super) fn open(dir: &Path, file_system: &Arc<F>) -> io::Result<(Mark<F>, u64)> {
-        let path = dir.join("MARK");
+        let path = dir.join(FILE);
         let handle = match file_system.open(&path, Permission::ReadWrite) {
             Err(e) if e.kind() == ErrorKind::NotFound => file_system.create(&path)?,
             other => other?,
         };
         let handle = Arc::new(handle);
-        let mut reader = file_system.new_reader(handle.clone())?;
-        let mut highest = 0;
-        for slot in 0..2 {
-            if let Some(number) = read_slot(&mut reader, slot * SLOT_STRIDE_BYTES)? {
-                highest = highest.max(number);
-            }
-        }
+        let highest = read_highest(&mut file_system.new_reader(handle.clone())?)?;
         let mark = Mark {
             writer: file_system.new_writer(handle)?,
             // Writes alternate between the slots. Unless the mark has skipped numbers, `highest` is in slot
@@ -56,6 +51,20 @@ impl<F: FileSystem> Mark<F> {
         self.next_slot = (self.next_slot + 1) % 2;
         Ok(())
     }
+}
+
+/// Returns the highest intact number in the mark of the log in `dir`, or 0 if there is none.
+pub(super) fn read(dir: &Path) -> io::Result<u64> {
+    match std::fs::File::open(dir.join(FILE)) {
+        Err(e) if e.kind() == ErrorKind::NotFound => Ok(0),
+        opened => read_highest(&mut opened?),
+    }
+}
+
+fn read_highest(reader: &mut (impl Read + Seek)) -> io::Result<u64> {
+    let first = read_slot(reader, 0)?;
+    let second = read_slot(reader, SLOT_STRIDE_BYTES)?;
+    Ok(first.max(second).unwrap_or(0))
 }
 
 /// Returns `None` if the slot was never written or is torn.

@@ -17,6 +17,7 @@ mod guard_tests;
 mod latency;
 mod mark;
 mod times;
+mod verify;
 mod writer;
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -32,6 +33,7 @@ pub(crate) use group::{GroupLog, SnapshotPosition};
 pub(crate) use latency::SyncLatency;
 use mark::Mark;
 pub use times::SYNC_BUCKETS_US;
+pub use verify::{verify_log, verify_log_tail};
 use writer::LogFiles;
 pub(crate) use writer::{BatchNumber, LogWriter};
 

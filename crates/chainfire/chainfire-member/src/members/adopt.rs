@@ -34,7 +34,7 @@ pub(crate) fn cluster_mismatch_status(settings: &Chainfire) -> Status {
 }
 
 /// Returns the cluster name that [`cluster_mismatch_status`] put into a rejection.
-fn cluster_name(status: &Status) -> Option<&str> {
+pub(super) fn cluster_name(status: &Status) -> Option<&str> {
     status.metadata().get(CLUSTER_NAME_KEY)?.to_str().ok()
 }
 

@@ -19,6 +19,7 @@ use crate::data_dir::LOG_DIR;
 use crate::members::{
     identity::{self, MemberFile},
     join::{self, KnownIds},
+    rebuild::known_peers,
 };
 use crate::{
     config::{Chainfire, Config, InitialState},
@@ -58,7 +59,7 @@ pub(crate) async fn load_identity(config: &Config, dialer: &Dialer) -> Result<Me
     let file = match MemberFile::read(data_dir)? {
         Some(file) => file,
         None => {
-            let file = initial_identity(chainfire, dialer, identity::has_log(&log_dir)).await?;
+            let file = initial_identity(chainfire, data_dir, dialer, identity::has_log(&log_dir)).await?;
             file.write(data_dir)?;
             file
         }
@@ -81,13 +82,16 @@ pub(crate) async fn load_identity(config: &Config, dialer: &Dialer) -> Result<Me
 /// that did not write the file.
 async fn initial_identity(
     config: &Chainfire,
+    data_dir: &Path,
     dialer: &Dialer,
     has_log: bool,
 ) -> Result<MemberFile, ServerError> {
     let must_join = config.initial_cluster_state == InitialState::Existing && !has_log;
     let id = if must_join {
         let unassigned = KnownIds { id: 0, disk: 0 };
-        join::join_cluster(config, dialer, unassigned).await?.id
+        join::join_cluster(config, &known_peers(config, data_dir), dialer, unassigned)
+            .await?
+            .id
     } else {
         config.node_id(&config.member)
     };
@@ -121,7 +125,8 @@ pub(crate) async fn fetch_members(
         id: member_identity.file.id,
         disk: member_identity.disk,
     };
-    let result = join::join_cluster(&config.chainfire, dialer, ids).await;
+    let peers = known_peers(&config.chainfire, &config.service.data_dir);
+    let result = join::join_cluster(&config.chainfire, &peers, dialer, ids).await;
     if matches!(result, Err(ServerError::Removed)) {
         persist_removal(member_identity.file, &config.service.data_dir)?;
     }

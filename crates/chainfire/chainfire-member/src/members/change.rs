@@ -292,7 +292,7 @@ impl MembershipChanger {
     }
 }
 
-fn to_wire(change: &Change) -> ChangeMembersRequest {
+pub(super) fn to_wire(change: &Change) -> ChangeMembersRequest {
     let change = match change {
         Change::Add { address, learner } => Wire::Add(MemberAddress {
             // The leader assigns the id.
@@ -361,7 +361,7 @@ pub(crate) fn to_reply(outcome: Result<ChangeOutcome, OpError>) -> ChangeMembers
     }
 }
 
-fn from_reply(reply: ChangeMembersReply) -> Result<ChangeOutcome, OpError> {
+pub(super) fn from_reply(reply: ChangeMembersReply) -> Result<ChangeOutcome, OpError> {
     if let Some(index) = reply.refused {
         return Err(crate::state::record::ReplyBody::error(index));
     }

@@ -36,8 +36,8 @@ impl MemberFile {
         match std::fs::read_to_string(&path) {
             Ok(text) => match MemberFile::parse(&text) {
                 Some(file) => Ok(Some(file)),
-                None => Err(ServerError::State(format!(
-                    "the file `{}` is malformed; restore it from a backup, or remove this member and add it again",
+                None => Err(ServerError::Damaged(format!(
+                    "the file `{}` is malformed",
                     path.display()
                 ))),
             },
@@ -83,12 +83,7 @@ pub(crate) fn load_or_create_disk_id(log_dir: &Path) -> Result<u64, ServerError>
         Ok(text) => u64::from_str_radix(text.trim(), 16)
             .ok()
             .filter(|disk| *disk != 0)
-            .ok_or_else(|| {
-                ServerError::State(format!(
-                    "the file `{}` is malformed; restore it from a backup, or remove this member and add it again",
-                    path.display()
-                ))
-            }),
+            .ok_or_else(|| ServerError::Damaged(format!("the file `{}` is malformed", path.display()))),
         Err(error) if error.kind() == ErrorKind::NotFound => {
             let disk = rand::random::<u64>().max(1);
             write_durably(log_dir, DISK_FILE, &format!("{disk:x}\n"))?;

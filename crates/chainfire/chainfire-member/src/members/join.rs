@@ -113,9 +113,11 @@ pub(crate) struct KnownIds {
     pub(crate) disk: u64,
 }
 
-/// Requests this member's id and the member list from the configured members, retrying until one accepts.
+/// Requests this member's id and the member list from the members at the addresses `peers`, retrying until one
+/// accepts.
 pub(crate) async fn join_cluster(
     config: &Chainfire,
+    peers: &[String],
     dialer: &Dialer,
     ids: KnownIds,
 ) -> Result<JoinOutcome, ServerError> {
@@ -131,8 +133,8 @@ pub(crate) async fn join_cluster(
     let started = Instant::now();
     loop {
         let mut failures = Vec::new();
-        for member in config.other_members() {
-            match send_request(&member.peer, dialer, &request).await {
+        for peer in peers {
+            match send_request(peer, dialer, &request).await {
                 Ok(reply) => {
                     let members = reply.members.into_iter().map(|m| (m.id, m.address)).collect();
                     return Ok(JoinOutcome {
@@ -140,7 +142,7 @@ pub(crate) async fn join_cluster(
                         members,
                     });
                 }
-                Err(error) => failures.push((member.peer.clone(), error)),
+                Err(error) => failures.push((peer.clone(), error)),
             }
         }
 

@@ -17,6 +17,7 @@ pub mod identity;
 pub(crate) mod join;
 pub(crate) mod learner;
 pub(crate) mod publish;
+pub mod rebuild;
 mod rules;
 pub(crate) mod slow_disk;
 pub mod urls;

@@ -49,8 +49,7 @@ const UNKNOWN_MEMBER: NodeId = 0;
 #[derive(Debug, thiserror::Error)]
 #[error(
     "at log index {index} the state of this member differs from the majority's (a disk error, a memory error \
-     or a bug), so it stops to avoid serving wrong data. Remove it from the cluster and add it again with an \
-     empty data directory; keep the old directory for analysis. The CORRUPT alarm stays until it is disarmed"
+     or a bug)"
 )]
 pub(crate) struct Diverged {
     index: u64,
@@ -298,7 +297,7 @@ async fn restart_hashes(node: &Node) {
 }
 
 /// Raises the CORRUPT alarm for a member, or for [`UNKNOWN_MEMBER`], unless it is already raised.
-async fn raise_corrupt_alarm(node: &Node, member: NodeId) {
+pub(crate) async fn raise_corrupt_alarm(node: &Node, member: NodeId) {
     let alarm = Alarm {
         kind: AlarmKind::Corrupt,
         member,

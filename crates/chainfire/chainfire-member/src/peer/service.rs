@@ -253,6 +253,7 @@ impl Peer for PeerService {
             sender: Some(self.node.peers.identity().clone()),
             fsync_median_us: percentile_us(50),
             fsync_p99_us: percentile_us(99),
+            damaged: self.node.is_damaged(),
         }))
     }
 

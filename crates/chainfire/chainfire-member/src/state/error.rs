@@ -6,9 +6,7 @@ use kv_engine::EngineError;
 pub enum StorageError {
     #[error(transparent)]
     Engine(#[from] EngineError),
-    #[error(
-        "the stored record of {what} cannot be read; remove this member and add it again with an empty data directory"
-    )]
+    #[error("the stored record of {what} cannot be read")]
     Record { what: String },
     #[error(
         "the state was written by a newer release (layout {found}, this one supports {known}); upgrade this member"

@@ -16,6 +16,7 @@ use std::{
 use chainfire_member::start::LogStorage;
 use chainfire_member::{
     config::Config,
+    error::{STANDALONE_DAMAGE_ADVICE, ServerError},
     listen::{Listener, Port, Service},
     node::Node,
     peer::dialer::Dialer,
@@ -85,7 +86,11 @@ async fn start_serving(
         tasks,
         LogStorage::disk(),
     )
-    .await?;
+    .await
+    .map_err(|error| match error.damage() {
+        Some(damage) => ServerError::Damaged(format!("{damage}; {STANDALONE_DAMAGE_ADVICE}")),
+        None => error,
+    })?;
 
     // Serve the metrics and peer ports at once.
     let max_streams = member.node.config.max_concurrent_streams;

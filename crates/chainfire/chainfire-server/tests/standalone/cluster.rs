@@ -207,3 +207,28 @@ fn check_force_new_cluster(work_dir: &WorkDir, a: &Member, initial_flags: &str) 
         "the second start makes no further copy"
     );
 }
+
+#[test]
+fn a_damaged_member_raises_the_corrupt_alarm_and_stops() {
+    let Some(work_dir) = WorkDir::new() else { return };
+    let members = ["a", "b", "c"].map(|name| Member::new(name, "http"));
+    let initial = super::initial_cluster(&members);
+    let command = |member: &Member| {
+        format!(
+            "{CHAINFIRE_COMMAND} {} --initial-cluster {initial}",
+            member.flags()
+        )
+    };
+    let mut servers = members.each_ref().map(|member| work_dir.spawn(&command(member)));
+    servers.iter_mut().for_each(super::Server::wait_until_ready);
+
+    // The first scrub follows the start after some seconds.
+    let table = test_env::store_files::StoreFile::Table;
+    table.flip_bit(&work_dir.path("a.etcd/chainfire")).unwrap();
+    wait_until("the member stops", || {
+        servers[0].0.exit_status().unwrap().is_some()
+    });
+    let alarms = work_dir.run(&format!("{} alarm list", members[1].etcdctl()));
+    assert!(alarms.contains("CORRUPT"), "{alarms}");
+    work_dir.assert_fails_with(&command(&members[0]), "etcdctl member remove");
+}

@@ -95,6 +95,8 @@ pub struct Options {
     pub gc_life_time_s: u64,
     /// Interval at which stores remove expired values and old versions.
     pub sweep_ms: u64,
+    /// `None` leaves the key out, which an earlier release would refuse.
+    pub scrub_interval_s: Option<u64>,
     /// Idle time after which a region hibernates. 0 disables hibernation.
     pub sleep_after_ms: u64,
     /// Small regions are merged once their boundaries have been unchanged for this long.
@@ -123,6 +125,7 @@ impl Default for Options {
             keep_log_entries: 2_000,
             gc_life_time_s: 600,
             sweep_ms: 60_000,
+            scrub_interval_s: None,
             sleep_after_ms: 0,
             merge_after_s: 600,
             zones: &[],
@@ -197,7 +200,11 @@ impl Cluster {
                 "{header}[flaredb]\nstore = \"{name}\"\nlisten = \"{address}\"\npd = [\"{pd_address}\"]\n\
                  plaintext_loopback = true\nsplit_check_ms = 500\nregion_max_keys = {region_max_keys}\n\
                  keep_log_entries = {keep_log_entries}\nsweep_ms = {sweep_ms}\n\
-                 sleep_after_ms = {sleep_after_ms}\nzone = {zone:?}\n{access}",
+                 sleep_after_ms = {sleep_after_ms}\nzone = {zone:?}\n{scrub}{access}",
+                scrub = options
+                    .scrub_interval_s
+                    .map(|seconds| format!("scrub_interval_s = {seconds}\n"))
+                    .unwrap_or_default(),
                 header = config_header(&name, "service/flaredb"),
                 region_max_keys = options.region_max_keys,
                 keep_log_entries = options.keep_log_entries,

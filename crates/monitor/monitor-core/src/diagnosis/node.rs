@@ -7,7 +7,7 @@ use crate::checks::{
     ADDRESS_LOST, CERTIFICATE_EXPIRED, CERTIFICATE_EXPIRING, CERTIFICATE_NOT_YET_VALID,
     CERTIFICATE_UNREADABLE, CONFIG_INVALID, DATA_MISSING, DISK_FULL, DISK_LOW, FORWARD_DROP, HOST_NETWORK,
     INPUT_DROP, NETWORK_DRIFT, NETWORK_OVERLAP, POOL_FAILED, POOL_UNAVAILABLE, PORT_IN_USE, PROCESS_DOWN,
-    PROCESS_NOT_READY, RAID_DEGRADED, SERVICES_STOPPED,
+    PROCESS_NOT_READY, RAID_DEGRADED, SERVICES_STOPPED, STORE_DAMAGED, STORE_REPAIRED,
 };
 use crate::facts::{
     CertificateFacts, CertificateKind, DegradedArray, DiskFacts, Machine, NodeFacts, PoolFacts, ProcessFacts,
@@ -34,6 +34,14 @@ pub(super) fn check_host(machine: &Machine, facts: &NodeFacts, findings: &mut Ve
     }
     for missing in &facts.missing_data {
         findings.push(DATA_MISSING.finding(node, &missing.cause, &missing.fix));
+    }
+    for store in &facts.damaged_stores {
+        let check = if store.is_repaired {
+            STORE_REPAIRED
+        } else {
+            STORE_DAMAGED
+        };
+        findings.push(check.finding(node, &store.cause, &store.fix));
     }
     if facts.address_missing {
         findings.push(ADDRESS_LOST.finding(
@@ -265,6 +273,8 @@ pub(super) fn check_processes(
         if process.taken_port.is_some() || lacks_data {
             continue;
         }
+        let mut damaged_stores = facts.damaged_stores.iter().filter(|store| !store.is_repaired);
+        let is_damaged = damaged_stores.any(|store| store.process == *name);
         let logs_command = format!("`hearth logs {name} --node {node}`");
         if health.pid.is_none() {
             let cause = match &process.last_error {
@@ -273,7 +283,7 @@ pub(super) fn check_processes(
             };
             let fix = format!("remove the cause that {logs_command} shows, then run `hearth up` on the node");
             findings.push(PROCESS_DOWN.finding(node, cause, fix));
-        } else if !health.ready && !lost_quorum && !waits_for_backend(process, facts) {
+        } else if !health.ready && !lost_quorum && !is_damaged && !waits_for_backend(process, facts) {
             let reason = health.detail.trim_start_matches("not ready: ");
             let fix = format!("wait if it has just started; otherwise see {logs_command}");
             findings.push(PROCESS_NOT_READY.finding(node, format!("{name} is not ready: {reason}"), fix));

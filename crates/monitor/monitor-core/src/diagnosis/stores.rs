@@ -167,7 +167,7 @@ fn check_corruption(members: &BTreeMap<&str, &MemberFacts>, findings: &mut Vec<F
     if !members_with_error(members, "alarm:CORRUPT").is_empty() {
         findings.push(CORRUPT.cluster_finding(
             "the data of Chainfire's members differs (CORRUPT)",
-            "`hearth chainfire status` names the member; replace it as docs/guides/chainfire-storage.md describes",
+            "a member that `hearth chainfire status` names rebuilds itself; otherwise see docs/guides/chainfire-storage.md",
         ));
     }
 }

@@ -386,6 +386,22 @@ const FAULTS: &[(&str, &str, Injection)] = &[
             fix: "mount its file system".to_owned(),
         })
     }),
+    ("store-damaged@b", "is damaged", |cluster| {
+        cluster.node(B).damaged_stores.push(DamagedStore {
+            process: "flaredb-1".to_owned(),
+            is_repaired: false,
+            cause: "/d/flaredb-1/state/0.jnl is damaged".to_owned(),
+            fix: "wait".to_owned(),
+        })
+    }),
+    ("store-repaired@b", "kept the damaged files", |cluster| {
+        cluster.node(B).damaged_stores.push(DamagedStore {
+            process: "flaredb-1".to_owned(),
+            is_repaired: true,
+            cause: "flaredb-1 has repaired itself, and kept the damaged files".to_owned(),
+            fix: "delete them".to_owned(),
+        })
+    }),
     ("raid-degraded@b", "/dev/md1 lacks 1 of its disks", |cluster| {
         cluster.node(B).degraded_arrays.push(DegradedArray {
             device: "/dev/md1".to_owned(),
