@@ -6,12 +6,13 @@
 //!
 //! Access tokens are refreshed before they expire. Refresh tokens rotate, so a command takes a file lock and
 //! rereads the file before it refreshes. Otherwise two concurrent commands could invalidate each other's
-//! session.
+//! session. A token that a server rejects early is replaced in [`renewal`].
 
 mod discovery;
 mod endpoints;
 mod environment;
 mod refresh;
+mod renewal;
 mod saved;
 
 use std::collections::BTreeMap;
@@ -299,10 +300,12 @@ impl Context {
         {
             return Ok(session.access_token.clone());
         }
-        self.refresh().await
+        let rejected_token = None;
+        self.refresh(rejected_token).await
     }
 
-    async fn refresh(&self) -> Result<String> {
+    /// Returns the saved access token, after a refresh if it is about to expire or is `rejected_token`.
+    async fn refresh(&self, rejected_token: Option<&str>) -> Result<String> {
         let sign_in_error =
             |reason: &str| fail(ErrorKind::Unauthenticated, reason, "sign in with `hearth login`");
         // The mutex serializes the requests of one command, and the file lock serializes commands. The
@@ -313,7 +316,8 @@ impl Context {
         let Some(session) = settings.session.clone() else {
             return Err(sign_in_error("you are not signed in"));
         };
-        if !session.needs_refresh(SystemTime::now()) {
+        let is_rejected = rejected_token == Some(session.access_token.as_str());
+        if !is_rejected && !session.needs_refresh(SystemTime::now()) {
             return Ok(session.access_token);
         }
 
@@ -367,7 +371,8 @@ impl Context {
 
     /// Returns an Aegis client for the signed-in user.
     pub(crate) async fn aegis(&self) -> Result<AegisClient> {
-        self.aegis_with_token(&self.access_token().await?).await
+        let client = self.aegis_with_token(&self.access_token().await?).await?;
+        Ok(client.with_token_renewal(self.token_renewal()))
     }
 
     /// Returns a PlasmaVMC client for the signed-in user.
@@ -377,12 +382,14 @@ impl Context {
         let (urls, ca) = self.urls_and_ca(Service::PlasmaVmc).await?;
         let tls = plasmavmc_client::tls_from_ca(read_ca(&ca)?.as_bytes())?;
         let client = PlasmaClient::new(&urls, tls, Arc::new(ContextTokenProvider(self.clone())))?;
+        let client = client.with_token_renewal(self.token_renewal());
         Ok(self.apply_idempotency_key(client, |client, key| client.with_idempotency_key(key)))
     }
 
     /// Returns a FlashDNS client for the signed-in user.
     pub(crate) async fn flashdns(&self) -> Result<DnsClient> {
-        self.flashdns_with_token(&self.access_token().await?).await
+        let client = self.flashdns_with_token(&self.access_token().await?).await?;
+        Ok(client.with_token_renewal(self.token_renewal()))
     }
 
     /// Returns a FlashDNS client with this token.
@@ -396,7 +403,7 @@ impl Context {
     pub(crate) async fn flaredb(&self) -> Result<GatewayClient> {
         let token = self.access_token().await?;
         let (urls, ca) = self.urls_and_ca(Service::FlareDb).await?;
-        let client = GatewayClient::new(&urls, &ca, &token)?;
+        let client = GatewayClient::new(&urls, &ca, &token)?.with_token_renewal(self.token_renewal());
         Ok(self.apply_idempotency_key(client, |client, key| client.with_idempotency_key(key)))
     }
 
@@ -404,7 +411,7 @@ impl Context {
     pub(crate) async fn monitor(&self) -> Result<MonitorClient> {
         let token = self.access_token().await?;
         let (urls, ca) = self.urls_and_ca(Service::Monitor).await?;
-        Ok(MonitorClient::new(&urls, &ca, &token)?)
+        Ok(MonitorClient::new(&urls, &ca, &token)?.with_token_renewal(self.token_renewal()))
     }
 
     /// Queries the readiness of each known API address. This needs no session.
@@ -431,7 +438,7 @@ impl Context {
     pub(crate) async fn kindling_at(&self, url: &str) -> Result<KindlingClient> {
         let token = self.access_token().await?;
         let (_, ca) = self.urls_and_ca(Service::Kindling).await?;
-        Ok(KindlingClient::new(url, &ca, Some(&token))?)
+        Ok(KindlingClient::new(url, &ca, Some(&token))?.with_token_renewal(self.token_renewal()))
     }
 
     /// The file with the last verified checkpoint of this cluster's audit log.

@@ -36,6 +36,9 @@ type Client struct {
 	URLs map[string]string
 	// Token returns an API key, or an access token that is still valid.
 	Token func(context.Context) (string, error)
+	// RenewToken, if set, is called after a 401, for example because the signing key was replaced. If it returns true, Token
+	// has a replacement for the rejected token, and the request is repeated once.
+	RenewToken func(ctx context.Context, rejected string) bool
 	// UserAgent names the program. Default: hearth-go.
 	UserAgent string
 
@@ -113,18 +116,25 @@ func (c *Client) retry(ctx context.Context, r request, result any) error {
 	}
 	key, delay := rand.Text(), firstRetryDelay
 	var previous error
+	mayRenew := c.RenewToken != nil
 	for attempt := 1; ; attempt++ {
 		prepared, err := c.prepare(ctx, r, key)
 		if err != nil {
 			return err
 		}
 		err = c.send(prepared.WithContext(sending), result)
+		if mayRenew && Kind(err) == "unauthenticated" {
+			mayRenew = false
+			if c.RenewToken(ctx, strings.TrimPrefix(prepared.Header.Get("Authorization"), "Bearer ")) {
+				continue
+			}
+		}
 		if previous != nil && Kind(err) == "conflict" {
 			// Some services do not repeat a request that has failed, and say only that.
 			return fmt.Errorf("%w\n\nThe previous attempt: %v", err, previous)
 		}
 		previous = err
-		if err == nil || attempt == maxAttempts || !IsTransient(err) {
+		if err == nil || attempt >= maxAttempts || !IsTransient(err) {
 			return err
 		}
 		select {

@@ -92,3 +92,27 @@ func TestTheHintDecidesTheReasonOnlyIfTheServerSendsNone(t *testing.T) {
 		}
 	}
 }
+
+func TestARejectedTokenIsRenewedOnce(t *testing.T) {
+	for renewed, expected := range map[string]string{"new": "old new", "bad": "old bad", "": "old"} {
+		var seen []string
+		client := serve(t, func(w http.ResponseWriter, r *http.Request) {
+			seen = append(seen, strings.TrimPrefix(r.Header.Get("Authorization"), "Bearer "))
+			if seen[len(seen)-1] != "new" {
+				http.Error(w, `{"error":{"kind":"unauthenticated"}}`, http.StatusUnauthorized)
+				return
+			}
+			fmt.Fprint(w, "{}")
+		})
+		token := "old"
+		client.Token = func(context.Context) (string, error) { return token, nil }
+		client.RenewToken = func(_ context.Context, rejected string) bool {
+			token = renewed
+			return rejected == "old" && renewed != ""
+		}
+		_, err := client.GetProject(t.Context(), "p")
+		if strings.Join(seen, " ") != expected || (err == nil) != (renewed == "new") {
+			t.Errorf("renewed to %q: sent %q, got %v", renewed, seen, err)
+		}
+	}
+}

@@ -107,15 +107,24 @@ func (c *Context) Token(ctx context.Context, client *http.Client) (string, error
 	if now, err := c.reload(); err == nil && now.isFresh() {
 		return now.AccessToken, nil
 	}
-	return c.renew(ctx, client, "")
+	return c.renew(ctx, client, "", "")
+}
+
+// RenewToken refreshes the session after a server has rejected its token, and tells whether the signing key was replaced.
+func (c *Context) RenewToken(ctx context.Context, client *http.Client, rejected string) bool {
+	renewed, err := c.renew(ctx, client, "", rejected)
+	// The header of a JWT names its key.
+	oldHeader, _, _ := strings.Cut(rejected, ".")
+	newHeader, _, _ := strings.Cut(renewed, ".")
+	return err == nil && newHeader != oldHeader
 }
 
 // CredentialsToken returns a token that can create users, and that only Aegis accepts. It needs a recent sign-in.
 func (c *Context) CredentialsToken(ctx context.Context, client *http.Client) (string, error) {
-	return c.renew(ctx, client, "hearth-credentials")
+	return c.renew(ctx, client, "hearth-credentials", "")
 }
 
-func (c *Context) renew(ctx context.Context, client *http.Client, audience string) (string, error) {
+func (c *Context) renew(ctx context.Context, client *http.Client, audience, rejected string) (string, error) {
 	lock := flock.New(c.path + ".lock")
 	if _, err := lock.TryLockContext(ctx, lockPoll); err != nil {
 		return "", fmt.Errorf("cannot lock %s: %w", lock.Path(), err)
@@ -125,7 +134,7 @@ func (c *Context) renew(ctx context.Context, client *http.Client, audience strin
 	if err != nil {
 		return "", err
 	}
-	if now.isFresh() && (audience == "" || now.RefreshToken == "") {
+	if now.isFresh() && now.AccessToken != rejected && (audience == "" || now.RefreshToken == "") {
 		return now.AccessToken, nil
 	}
 	// An interrupt must not lose the new refresh token.

@@ -132,6 +132,7 @@ func (c *cluster) useContext(name string, config api.Config) error {
 	c.client = &api.Client{HTTP: transport, URLs: saved.URLs(), Token: func(context.Context) (string, error) { return config.APIKey, nil }}
 	if config.APIKey == "" {
 		c.client.Token = func(ctx context.Context) (string, error) { return saved.Token(ctx, transport) }
+		c.client.RenewToken = func(ctx context.Context, rejected string) bool { return saved.RenewToken(ctx, transport, rejected) }
 		c.credentialsToken = func(ctx context.Context) (string, error) { return saved.CredentialsToken(ctx, transport) }
 	}
 	return nil

@@ -1,5 +1,5 @@
 //! Tests that after `hearth cluster rotate-keys` a removed machine's keys are useless, while the cluster can
-//! still decrypt all of its data.
+//! still decrypt all of its data and its clients keep working.
 //!
 //! A seal key encrypts a service's stored secrets. A keyring holds the current seal key and earlier ones.
 //! Aegis is the identity service, and runs the rotation.
@@ -7,6 +7,7 @@
 //! Covers: hearth-seal, iam-app::rotation, kindling-server, hearth::rotate_keys
 
 use std::fs;
+use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
 use hearth_seal::{Keyring, Sealer};
@@ -229,6 +230,53 @@ fn a_removed_machines_keys_are_replaced_despite_a_crash() -> Result<()> {
     })
 }
 
+/// Commands for Aegis, PlasmaVMC, FlashDNS and FlareDB.
+const REMOTE_COMMANDS: [&str; 4] = ["iam key list", "vm list", "dns zone list", "db list"];
+
+/// Returns a `hearth` command that knows nothing of the machine's own context. Each `command` has a context
+/// file of its own, so that each service is the first to see an old access token.
+fn remote_cli(machines: &Machines, machine: &Machine, command: &str, args: &str) -> Cmd {
+    let context_file = machines
+        .path()
+        .join(command.replace(' ', "-"))
+        .join("config.toml");
+    machine.hearth(args).env("HEARTH_CONFIG", context_file)
+}
+
+fn sign_in_remote_clients(machines: &Machines, first: &Machine, ca: &Path) -> Result<()> {
+    let login = "login --url https://10.90.0.1:8440 --username admin --password-stdin --ca";
+    for command in REMOTE_COMMANDS {
+        remote_cli(machines, first, command, login)
+            .arg(ca)
+            .stdin(first.password()?)
+            .ok()?;
+    }
+    Ok(())
+}
+
+/// Checks that clients with the CA file and the access tokens from before the rotation still work.
+fn check_remote_clients(machines: &Machines, first: &Machine, old_ca: &Path, api_key: &str) -> Result<()> {
+    let current_cas = fs::read_to_string(first.data().join("pki/ca.crt"))?;
+    ensure!(
+        !current_cas.contains(fs::read_to_string(old_ca)?.trim()),
+        "the cluster still trusts the old CA"
+    );
+    for command in REMOTE_COMMANDS {
+        remote_cli(machines, first, command, command).ok()?;
+    }
+    for address in ["10.90.0.1:8440", "10.90.0.2:8440", "10.90.0.2:8443"] {
+        first
+            .run("curl")
+            .words("-sS --fail-with-body --noproxy * --cacert")
+            .arg(old_ca)
+            .arg("--oauth2-bearer")
+            .arg(api_key)
+            .arg(format!("https://{address}/v1/whoami"))
+            .ok()?;
+    }
+    Ok(())
+}
+
 /// Rotates the keys, with a crash in between. An operator certificate, an access token and `old_sealer` must
 /// work before the rotation, and must be useless after it.
 fn rotate_and_check_old_credentials(
@@ -256,6 +304,9 @@ fn rotate_and_check_old_credentials(
         request.ok()?;
     }
     ensure!(count_decryptable_records(old_sealer, first)? > 0);
+    let old_ca = machines.path().join("old-ca.crt");
+    fs::copy(pki.join("ca.crt"), &old_ca)?;
+    sign_in_remote_clients(machines, first, &old_ca)?;
 
     // Start the rotation, and complete it with the commands under a heading of
     // `docs/runbooks/lost-machine.md`.
@@ -272,5 +323,5 @@ fn rotate_and_check_old_credentials(
         count_decryptable_records(old_sealer, first)? == 0,
         "the old seal key still decrypts records"
     );
-    Ok(())
+    check_remote_clients(machines, first, &old_ca, &api_key)
 }

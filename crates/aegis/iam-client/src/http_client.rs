@@ -2,10 +2,13 @@
 //! renew their certificates.
 
 use std::path::Path;
+use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use hearth_service::error::{ErrorDetail, ErrorKind};
-use hearth_service::rest::{IDEMPOTENCY_KEY, Payload, RestClient, RestError, Server, refusal, segment};
+use hearth_service::rest::{
+    IDEMPOTENCY_KEY, Payload, RestClient, RestError, Server, TokenRenewal, refusal, segment,
+};
 use hearth_service::tls::{Identity, TlsError, anonymous_client_config};
 use reqwest::{Method, RequestBuilder, StatusCode};
 use serde::de::DeserializeOwned;
@@ -230,6 +233,13 @@ impl AegisClient {
             rest: self.rest.with_token(access_token),
             ..self.clone()
         }
+    }
+
+    /// Returns a client that repeats a request once if `renewal` replaces its rejected token.
+    #[must_use]
+    pub fn with_token_renewal(mut self, renewal: Arc<dyn TokenRenewal>) -> Self {
+        self.rest = self.rest.with_token_renewal(renewal);
+        self
     }
 
     /// Returns a copy of the client that sends this idempotency key with its mutations. Sign-ins and

@@ -378,7 +378,7 @@ async fn initial_refresh(
     }
 }
 
-/// Writes the private key of the signing CA to `key_file`.
+/// Writes the private key and the cross-certificates of the signing CA to `key_file`.
 ///
 /// Every control-plane node uses this file to renew certificates that expired while the whole cluster was
 /// off. The file exposes nothing new: Chainfire holds the same key, and the node's seal key decrypts it.
@@ -387,13 +387,13 @@ async fn update_ca_key_file(aegis: &Aegis, key_file: &Path) -> Result<(), ApiErr
     let (authority, _trust_bundle) = aegis.signing_authority().await?;
     let trusted_certs_file = key_file.with_extension("crt");
     let trusted_certs = std::fs::read_to_string(trusted_certs_file).unwrap_or_default();
-    let is_up_to_date = key_in_file == authority.key_pem();
+    let is_up_to_date = key_in_file == authority.key_file();
     // During a CA rotation, the file keeps the old key until this node trusts the new CA.
     let node_trusts_authority = trusted_certs.contains(authority.cert_pem());
     if is_up_to_date || !node_trusts_authority {
         return Ok(());
     }
-    write_private(key_file, authority.key_pem().as_bytes())
+    write_private(key_file, authority.key_file().as_bytes())
         .map_err(|error| ApiError::internal("writing the CA key", error))
 }
 

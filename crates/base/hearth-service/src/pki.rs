@@ -2,6 +2,11 @@
 //!
 //! Identities are SPIFFE-style URIs (SPIFFE-ID specification, section 2): `spiffe://TRUST-DOMAIN/PATH` in the
 //! subject alternative names, for example `spiffe://hearth.internal/service/aegis`.
+//!
+//! A *cross-certificate* is a CA's name and key, signed by the CA that it replaces. A CA's *chain* is its own
+//! cross-certificate, followed by those of its predecessors. Servers send the chain after their certificate,
+//! so a client that trusts only an earlier CA can still verify them. No chain leads the other way: whoever
+//! trusts only the new CA accepts nothing from an earlier one.
 
 use std::net::IpAddr;
 use std::path::Path;
@@ -22,6 +27,10 @@ pub const ROOT_LIFETIME: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
 pub const LEAF_LIFETIME: Duration = Duration::from_secs(30 * 24 * 3600);
 /// Certificates are backdated by this much, for peers whose clocks are behind.
 const CLOCK_SKEW_MARGIN: Duration = Duration::from_secs(300);
+/// The maximum number of cross-certificates in a chain, and therefore the path length of a root.
+const MAX_CHAIN_LENGTH: u8 = 4;
+const PEM_BEGIN: &str = "-----BEGIN CERTIFICATE-----";
+const PEM_END: &str = "-----END CERTIFICATE-----";
 
 /// An error in creating or reading a certificate.
 #[derive(Debug, thiserror::Error)]
@@ -53,6 +62,8 @@ pub struct Authority {
     name: String,
     cert_pem: String,
     key_pem: String,
+    /// Empty for a cluster's first CA.
+    chain_pem: String,
 }
 
 /// The contents of a leaf certificate to issue.
@@ -72,6 +83,7 @@ pub struct LeafRequest {
 /// A new leaf certificate and its private key, both in PEM format.
 #[derive(Clone, Debug)]
 pub struct IssuedLeaf {
+    /// The certificate. [`Authority::issue`] appends the CA's chain.
     pub cert_pem: String,
     /// The private key (PKCS#8).
     pub key_pem: String,
@@ -100,37 +112,76 @@ fn new_serial() -> SerialNumber {
     SerialNumber::from_slice(uuid::Uuid::now_v7().as_bytes())
 }
 
+/// Returns the contents of a CA's certificate. `path_length` is the number of CAs that may follow it.
+fn ca_params(name: &str, path_length: u8, now: SystemTime) -> Result<CertificateParams, PkiError> {
+    let mut params = CertificateParams::default();
+    params.distinguished_name = subject(name);
+    params.is_ca = IsCa::Ca(BasicConstraints::Constrained(path_length));
+    params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
+    params.serial_number = Some(new_serial());
+    set_validity(&mut params, now, ROOT_LIFETIME)?;
+    Ok(params)
+}
+
 impl Authority {
     /// Creates a root certificate for a trust domain, with a new ECDSA P-256 key.
     pub fn create(trust_domain: &str, now: SystemTime) -> Result<Self, PkiError> {
         let key = KeyPair::generate().map_err(rcgen_error("make a key"))?;
-        let mut params = CertificateParams::default();
         // The name has a random suffix, because two roots are trusted during a rotation and a leaf identifies
         // its root by name. The low 32 bits of a version 7 UUID are random.
         let suffix = uuid::Uuid::now_v7().as_u128() as u32;
         let name = format!("{trust_domain} root {suffix:08x}");
-        params.distinguished_name = subject(&name);
-        params.is_ca = IsCa::Ca(BasicConstraints::Constrained(1));
-        params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
-        params.serial_number = Some(new_serial());
-        set_validity(&mut params, now, ROOT_LIFETIME)?;
+        let params = ca_params(&name, MAX_CHAIN_LENGTH, now)?;
         let cert = params.self_signed(&key).map_err(rcgen_error("sign the root"))?;
         Ok(Self {
             name,
             cert_pem: cert.pem(),
             key_pem: key.serialize_pem(),
+            chain_pem: String::new(),
         })
     }
 
-    /// Loads an authority from its private key and the bundle of trusted certificates, both in PEM format.
+    /// Creates the root that is to replace this one, and cross-certifies it.
+    pub fn create_successor(&self, trust_domain: &str, now: SystemTime) -> Result<Self, PkiError> {
+        let next = Self::create(trust_domain, now)?;
+        let max_inherited = MAX_CHAIN_LENGTH - 1;
+        let mut params = ca_params(&next.name, max_inherited, now)?;
+        params.use_authority_key_identifier_extension = true;
+        let cross_certificate = params
+            .signed_by(&next.key()?, &self.issuer()?)
+            .map_err(rcgen_error("sign the cross-certificate"))?;
+
+        let mut chain_pem = cross_certificate.pem();
+        let inherited = self.chain_pem.split_inclusive(PEM_END).map(str::trim);
+        for certificate in inherited.filter(|pem| !pem.is_empty()).take(max_inherited.into()) {
+            chain_pem.push_str(certificate);
+            chain_pem.push('\n');
+        }
+        Ok(next.with_chain(&chain_pem))
+    }
+
+    /// Returns the same authority with this chain, in PEM format.
+    #[must_use]
+    pub fn with_chain(self, chain_pem: &str) -> Self {
+        Self {
+            chain_pem: chain_pem.to_owned(),
+            ..self
+        }
+    }
+
+    /// Loads an authority from the bundle of trusted certificates and its private key, both in PEM format.
+    /// The key may be followed by the chain, as in [`Self::key_file`].
     ///
     /// # Errors
     /// Fails if the key is malformed, or no certificate in the bundle matches it.
-    pub fn load(trusted_pem: &str, key_pem: &str) -> Result<Self, PkiError> {
+    pub fn load(trusted_pem: &str, key_file: &str) -> Result<Self, PkiError> {
+        let chain_start = key_file.find(PEM_BEGIN).unwrap_or(key_file.len());
+        let (key_pem, chain_pem) = key_file.split_at(chain_start);
         let key = KeyPair::from_pem(key_pem).map_err(rcgen_error("read the authority's key"))?;
         trusted_pem
-            .split_inclusive("-----END CERTIFICATE-----")
+            .split_inclusive(PEM_END)
             .find_map(|cert_pem| Self::if_key_matches(cert_pem, &key, key_pem))
+            .map(|authority| authority.with_chain(chain_pem))
             .ok_or(PkiError::ForeignKey)
     }
 
@@ -145,6 +196,7 @@ impl Authority {
             name: crate::tls::common_name_of(cert.subject()),
             cert_pem: format!("{}\n", cert_pem.trim()),
             key_pem: key_pem.to_owned(),
+            chain_pem: String::new(),
         })
     }
 
@@ -167,8 +219,25 @@ impl Authority {
         &self.key_pem
     }
 
+    /// Returns the cross-certificates in PEM format, newest first.
+    #[must_use]
+    pub fn chain_pem(&self) -> &str {
+        &self.chain_pem
+    }
+
+    /// Returns the contents of a node's `ca.key`: the private key, followed by the chain. In one file, they
+    /// are replaced, copied and backed up together. Earlier releases read only the key.
+    #[must_use]
+    pub fn key_file(&self) -> String {
+        format!("{}{}", self.key_pem, self.chain_pem)
+    }
+
+    fn key(&self) -> Result<KeyPair, PkiError> {
+        KeyPair::from_pem(&self.key_pem).map_err(rcgen_error("read the authority's key"))
+    }
+
     fn issuer(&self) -> Result<Issuer<'static, KeyPair>, PkiError> {
-        let key = KeyPair::from_pem(&self.key_pem).map_err(rcgen_error("read the authority's key"))?;
+        let key = self.key()?;
         Issuer::from_ca_cert_pem(&self.cert_pem, key).map_err(rcgen_error("read the authority's certificate"))
     }
 
@@ -183,7 +252,7 @@ impl Authority {
             .signed_by(&key, &self.issuer()?)
             .map_err(rcgen_error("sign the certificate"))?;
         Ok(IssuedLeaf {
-            cert_pem: cert.pem(),
+            cert_pem: cert.pem() + &self.chain_pem,
             key_pem: key.serialize_pem(),
         })
     }
@@ -214,7 +283,7 @@ impl Authority {
     }
 
     /// Issues a leaf certificate for the key in a certificate signing request (PKCS#10, PEM). Only the key is
-    /// taken from the CSR; the names come from `request`.
+    /// taken from the CSR; the names come from `request`. The certificate is followed by the chain.
     ///
     /// # Errors
     /// Fails if the CSR is malformed or its signature is invalid.
@@ -230,7 +299,7 @@ impl Authority {
         let cert = csr
             .signed_by(&self.issuer()?)
             .map_err(rcgen_error("sign the certificate"))?;
-        Ok(cert.pem())
+        Ok(cert.pem() + &self.chain_pem)
     }
 }
 
@@ -297,3 +366,6 @@ pub fn write_private(path: &Path, contents: &[u8]) -> Result<(), PkiError> {
         source,
     })
 }
+
+#[cfg(test)]
+mod tests;

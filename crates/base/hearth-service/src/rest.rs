@@ -11,8 +11,11 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
+use arc_swap::ArcSwap;
+use futures::future::BoxFuture;
 use hearth_types::Backoff;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC};
+use reqwest::header::{AUTHORIZATION, HeaderValue};
 use reqwest::redirect::Policy;
 use reqwest::{Method, Request, RequestBuilder, Response, StatusCode};
 use serde::Serialize;
@@ -75,6 +78,13 @@ pub struct Server {
     pub hint: &'static str,
 }
 
+/// Replaces a bearer token that a server no longer accepts, for example after a key rotation.
+pub trait TokenRenewal: Send + Sync {
+    /// Returns the token with which to repeat a request that got a 401 with the token `rejected`. Returns
+    /// `None` if there is none, or if it would be rejected too. The 401 is then the request's result.
+    fn renew<'a>(&'a self, rejected: &'a str) -> BoxFuture<'a, Option<String>>;
+}
+
 /// The path of the GET that a response belongs to. [`tolerance`] remembers the response's unknown fields
 /// under this path.
 #[derive(Clone, Debug)]
@@ -110,7 +120,9 @@ pub struct RestClient {
     timeout: Duration,
     /// Maximum number of times that each endpoint is tried.
     rounds: u32,
-    token: Option<String>,
+    /// Shared between clones, so that all of them use a renewed token.
+    token: Option<Arc<ArcSwap<String>>>,
+    token_renewal: Option<Arc<dyn TokenRenewal>>,
     idempotency_key: Option<String>,
 }
 
@@ -157,7 +169,8 @@ impl RestClient {
             decoder: Arc::default(),
             timeout,
             rounds: 1,
-            token: token.map(str::to_owned),
+            token: token.map(shared_token),
+            token_renewal: None,
             idempotency_key: None,
         })
     }
@@ -171,13 +184,33 @@ impl RestClient {
         }
     }
 
-    /// Returns a clone that uses another bearer token.
+    /// Returns a clone that uses another bearer token, which is not renewed.
     #[must_use]
     pub fn with_token(&self, token: &str) -> Self {
         Self {
-            token: Some(token.to_owned()),
+            token: Some(shared_token(token)),
+            token_renewal: None,
             ..self.clone()
         }
+    }
+
+    /// Returns a clone that asks `renewal` for a new token after a 401, and then repeats the request once.
+    #[must_use]
+    pub fn with_token_renewal(&self, renewal: Arc<dyn TokenRenewal>) -> Self {
+        Self {
+            token_renewal: Some(renewal),
+            ..self.clone()
+        }
+    }
+
+    /// Returns the replacement for a token that a server has rejected, if there is one. [`Self::send`] calls
+    /// this itself; it is public for requests that this client does not send (WebSockets).
+    pub async fn renew_token(&self, rejected: &str) -> Option<String> {
+        let renewed = self.token_renewal.as_ref()?.renew(rejected).await?;
+        if let Some(token) = &self.token {
+            token.store(Arc::new(renewed.clone()));
+        }
+        Some(renewed)
     }
 
     /// Returns a clone that sends this idempotency key with every mutation.
@@ -234,7 +267,7 @@ impl RestClient {
             request = request.header(IDEMPOTENCY_KEY, key);
         }
         match &self.token {
-            Some(token) => request.bearer_auth(token),
+            Some(token) => request.bearer_auth(token.load_full()),
             None => request,
         }
     }
@@ -248,7 +281,7 @@ impl RestClient {
     ///
     /// The next endpoint is tried if the connection cannot be established. A read, or a mutation with an
     /// idempotency key, is also retried after a broken connection, a 502 or a 503. A request with a streamed
-    /// body is sent only once.
+    /// body is sent only once. For a 401, see [`Self::with_token_renewal`].
     #[crate::boxed]
     pub async fn send(&self, request: RequestBuilder) -> Result<Response, RestError> {
         let mut request = request.build().map_err(|error| self.unreachable(error))?;
@@ -264,11 +297,35 @@ impl RestClient {
         self.restore_unknown_fields(&mut request, path);
 
         let is_read = request.method() == Method::GET;
-        let mut response = self.fail_over(request).await?;
+        let mut response = self.send_with_renewal(request).await?;
         if is_read {
             response.extensions_mut().insert(ReadPath(path.to_owned()));
         }
         Ok(response)
+    }
+
+    /// Sends the request, and once more if its token was rejected and has been replaced. That is safe for a
+    /// mutation too, because a server does nothing for a caller that it cannot authenticate.
+    async fn send_with_renewal(&self, request: Request) -> Result<Response, RestError> {
+        let renewable_token = self.token_renewal.as_ref().and_then(|_| bearer_token(&request));
+        let Some(token) = renewable_token else {
+            return self.fail_over(request).await;
+        };
+        let request_copy = request.try_clone();
+        let response = self.fail_over(request).await?;
+        if response.status() != StatusCode::UNAUTHORIZED {
+            return Ok(response);
+        }
+
+        // A streamed body cannot be sent again, but the next request gets the new token.
+        let renewed = self.renew_token(&token).await;
+        let header = renewed.and_then(|token| HeaderValue::try_from(format!("Bearer {token}")).ok());
+        let (Some(mut request), Some(mut header)) = (request_copy, header) else {
+            return Ok(response);
+        };
+        header.set_sensitive(true);
+        request.headers_mut().insert(AUTHORIZATION, header);
+        self.fail_over(request).await
     }
 
     /// If the request sends back a resource that was read earlier, adds the fields that decoding dropped to
@@ -428,6 +485,15 @@ impl RestClient {
             status,
         }
     }
+}
+
+fn shared_token(token: &str) -> Arc<ArcSwap<String>> {
+    Arc::new(ArcSwap::from_pointee(token.to_owned()))
+}
+
+fn bearer_token(request: &Request) -> Option<String> {
+    let header = request.headers().get(AUTHORIZATION)?.to_str().ok()?;
+    header.strip_prefix("Bearer ").map(str::to_owned)
 }
 
 /// Follows redirects for files on other hosts, which may have moved. Does not follow the API's own redirects,

@@ -4,9 +4,10 @@
 mod keys;
 
 use std::path::Path;
+use std::sync::Arc;
 use std::time::Duration;
 
-use hearth_service::rest::{RestClient, RestError, Server, segment};
+use hearth_service::rest::{RestClient, RestError, Server, TokenRenewal, segment};
 use hearth_service::tls::anonymous_client_config;
 use reqwest::Method;
 use serde::{Deserialize, Serialize};
@@ -176,6 +177,13 @@ impl GatewayClient {
         let tls = anonymous_client_config(ca)?;
         let rest = RestClient::new(GATEWAY, url, tls, Some(token), CALL_TIMEOUT)?;
         Ok(Self(rest))
+    }
+
+    /// Returns a client that repeats a request once if `renewal` replaces its rejected token.
+    #[must_use]
+    pub fn with_token_renewal(mut self, renewal: Arc<dyn TokenRenewal>) -> Self {
+        self.0 = self.0.with_token_renewal(renewal);
+        self
     }
 
     /// Returns a client whose mutations carry this idempotency key.

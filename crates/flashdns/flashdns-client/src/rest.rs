@@ -1,9 +1,10 @@
 //! Typed client for the FlashDNS REST API.
 
 use std::path::Path;
+use std::sync::Arc;
 use std::time::Duration;
 
-use hearth_service::rest::{RestClient, RestError, Server, segment};
+use hearth_service::rest::{RestClient, RestError, Server, TokenRenewal, segment};
 use hearth_service::tls::anonymous_client_config;
 use reqwest::{Method, header::CONTENT_TYPE};
 
@@ -38,6 +39,13 @@ impl DnsClient {
         let rest =
             RestClient::new(FLASHDNS, url, tls, Some(token), CALL_TIMEOUT)?.with_tolerance(crate::TOLERANCE);
         Ok(Self { rest })
+    }
+
+    /// Returns a client that repeats a request once if `renewal` replaces its rejected token.
+    #[must_use]
+    pub fn with_token_renewal(mut self, renewal: Arc<dyn TokenRenewal>) -> Self {
+        self.rest = self.rest.with_token_renewal(renewal);
+        self
     }
 
     /// Returns a client that sends this idempotency key with its mutating requests.

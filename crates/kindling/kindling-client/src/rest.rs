@@ -4,9 +4,10 @@
 //! `strict_json`, which rejects them.
 
 use std::path::Path;
+use std::sync::Arc;
 use std::time::Duration;
 
-use hearth_service::rest::{RestClient, RestError, Server};
+use hearth_service::rest::{RestClient, RestError, Server, TokenRenewal};
 use hearth_service::tls::{Identity, anonymous_client_config};
 use hearth_types::Name;
 use reqwest::Method;
@@ -56,6 +57,13 @@ impl KindlingClient {
             rest,
             releases_path: "/v1/releases".to_owned(),
         })
+    }
+
+    /// Returns a client that repeats a request once if `renewal` replaces its rejected token.
+    #[must_use]
+    pub fn with_token_renewal(mut self, renewal: Arc<dyn TokenRenewal>) -> Self {
+        self.rest = self.rest.with_token_renewal(renewal);
+        self
     }
 
     /// Sends `key` as the idempotency key of this client's mutating requests.

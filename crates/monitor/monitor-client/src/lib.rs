@@ -10,9 +10,10 @@ pub mod notifications;
 mod tolerance;
 
 use std::path::Path;
+use std::sync::Arc;
 use std::time::Duration;
 
-use hearth_service::rest::{RestClient, RestError, Server};
+use hearth_service::rest::{RestClient, RestError, Server, TokenRenewal};
 use hearth_service::tls::anonymous_client_config;
 pub use monitor_core::logs::{LogEntry, LogPage, LogQuery};
 pub use monitor_core::{Finding, HealthReport, NodeHealth, NodeState, ProcessHealth, Severity};
@@ -39,6 +40,13 @@ impl MonitorClient {
     pub fn new(urls: &str, ca: &Path, token: &str) -> Result<Self, RestError> {
         let rest = RestClient::new(MONITOR, urls, anonymous_client_config(ca)?, Some(token), TIMEOUT)?;
         Ok(Self(rest.with_tolerance(TOLERANCE)))
+    }
+
+    /// Returns a client that repeats a request once if `renewal` replaces its rejected token.
+    #[must_use]
+    pub fn with_token_renewal(mut self, renewal: Arc<dyn TokenRenewal>) -> Self {
+        self.0 = self.0.with_token_renewal(renewal);
+        self
     }
 
     /// Returns a copy of the client that sends this idempotency key with mutating requests.

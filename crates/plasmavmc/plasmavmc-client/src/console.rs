@@ -68,20 +68,39 @@ impl PlasmaClient {
         .await
     }
 
+    /// Opens a WebSocket, with a second attempt if the token was rejected and has been replaced.
     async fn open_websocket(&self, path: &str) -> Result<Console, ClientError> {
+        let token = self.token.token().await.map_err(ClientError::Token)?;
+        match self.open_websocket_as(path, &token).await {
+            Err(ClientError::Api { status, detail }) if status == http::StatusCode::UNAUTHORIZED => {
+                match self.rest.renew_token(&token).await {
+                    Some(renewed) => self.open_websocket_as(path, &renewed).await,
+                    None => Err(ClientError::Api { status, detail }),
+                }
+            }
+            outcome => outcome,
+        }
+    }
+
+    async fn open_websocket_as(&self, path: &str, token: &str) -> Result<Console, ClientError> {
         let base = self
             .rest
             .reachable_url()
             .await
             .map_err(|error| self.map_rest_error(error))?;
-        let open = self.open_console(format!("{base}{path}"), MAX_REDIRECTS);
+        let open = self.open_console(format!("{base}{path}"), token, MAX_REDIRECTS);
         tokio::time::timeout(OPEN_TIMEOUT, open)
             .await
             .map_err(|_| self.transport_error("the console did not open within 20 seconds"))?
     }
 
     /// Connects to `url`. The server may redirect to another server, to which the VM's node is connected.
-    async fn open_console(&self, url: String, redirects_left: u32) -> Result<Console, ClientError> {
+    async fn open_console(
+        &self,
+        url: String,
+        token: &str,
+        redirects_left: u32,
+    ) -> Result<Console, ClientError> {
         let ws_url = format!("wss{}", url.strip_prefix("https").unwrap_or(&url));
         let mut request = ws_url
             .into_client_request()
@@ -94,7 +113,6 @@ impl PlasmaClient {
             .trim_matches(['[', ']'])
             .to_owned();
         let port = request.uri().port_u16().unwrap_or(HTTPS_PORT);
-        let token = self.token.token().await.map_err(ClientError::Token)?;
         let bearer = format!("Bearer {token}").parse().map_err(|_| {
             ClientError::Token("the token has characters that a header cannot carry".to_owned())
         })?;
@@ -122,7 +140,7 @@ impl PlasmaClient {
                     .get(http::header::LOCATION)
                     .and_then(|value| value.to_str().ok());
                 let redirect_url = location.unwrap_or_default().to_owned();
-                Box::pin(self.open_console(redirect_url, redirects_left - 1)).await
+                Box::pin(self.open_console(redirect_url, token, redirects_left - 1)).await
             }
             Err(WsError::Http(response)) => Err(error_from_response(
                 response.status(),

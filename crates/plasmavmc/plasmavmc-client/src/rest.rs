@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
-use hearth_service::rest::{Payload, RestClient, RestError, Server, refusal};
+use hearth_service::rest::{Payload, RestClient, RestError, Server, TokenRenewal, refusal};
 use hearth_types::ErrorKind;
 use reqwest::{Method, RequestBuilder, Response, StatusCode};
 use rustls::pki_types::CertificateDer;
@@ -204,6 +204,13 @@ impl PlasmaClient {
             token,
             idempotency_key: None,
         })
+    }
+
+    /// Returns a client that repeats a request once if `renewal` replaces its rejected token.
+    #[must_use]
+    pub fn with_token_renewal(mut self, renewal: Arc<dyn TokenRenewal>) -> Self {
+        self.rest = self.rest.with_token_renewal(renewal);
+        self
     }
 
     /// Returns a client that sends `key` as the idempotency key of every mutation, so that even another

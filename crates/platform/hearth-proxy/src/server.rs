@@ -4,6 +4,7 @@
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
+use axum::body::Body;
 use axum::extract::{ConnectInfo, Request, State};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
@@ -389,25 +390,37 @@ impl Proxy {
         backend: &Backend,
         target: Uri,
         client: IpAddr,
-        mut request: Request,
+        request: Request,
     ) -> Result<Response, ApiError> {
         let aegis = self.backends.iter().find(|backend| backend.name == AEGIS);
         let session = Session::from_request(&request, target.path(), self.api.public_url.as_deref())?;
         let (Some(aegis), Some(session)) = (aegis, session) else {
             return self.forwarder.forward(backend, target, client, request).await;
         };
-        let method = request.method().clone();
-        session
-            .authenticate(
-                aegis,
-                &backend.name,
-                &method,
-                target.path(),
-                client,
-                request.headers_mut(),
-            )
-            .await?;
-        let mut response = self.forwarder.forward(backend, target, client, request).await?;
+        let send = |mut request: Request| {
+            let session = session.clone();
+            let target = target.clone();
+            async move {
+                let method = request.method().clone();
+                let headers = request.headers_mut();
+                session
+                    .authenticate(aegis, &backend.name, &method, target.path(), client, headers)
+                    .await?;
+                self.forwarder.forward(backend, target, client, request).await
+            }
+        };
+
+        // The signing key may be replaced between the exchange and the service's check, and the console takes
+        // a 401 for the end of its session. So a read gets a second token. Bodies are not kept for that.
+        let (head, body) = request.into_parts();
+        let is_repeatable = head.method.is_safe() && !head.headers.contains_key(header::CONTENT_LENGTH);
+        let head_copy = is_repeatable.then(|| head.clone());
+        let mut response = send(Request::from_parts(head, body)).await?;
+        if response.status() == StatusCode::UNAUTHORIZED
+            && let Some(head) = head_copy
+        {
+            response = send(Request::from_parts(head, Body::empty())).await?;
+        }
         session::add_security_headers(&mut response);
         Ok(response)
     }

@@ -27,6 +27,7 @@ const API_PREFIX: &str = "/v1/";
 const TOKENS_PATH: &str = "/v1/whoami/tokens";
 
 /// The session cookie of a request that has no other credentials.
+#[derive(Clone)]
 pub(crate) struct Session(HeaderValue);
 
 impl Session {

@@ -1,5 +1,8 @@
 //! Tests that a service receives the client's access token, but not its cookie or its forwarding headers.
 
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
 use axum::Router;
 use axum::routing::{any, post};
 use http::{HeaderMap, StatusCode, Uri};
@@ -107,5 +110,42 @@ async fn a_session_is_exchanged_for_the_least_privileged_token() {
             status,
             "{request_line} from {origin}"
         );
+    }
+}
+
+#[tokio::test]
+async fn a_read_gets_a_second_token_if_the_first_is_rejected() {
+    let fixture = Fixture::new();
+    let aegis = free_address();
+    // The tokens are numbered from 0, and only the second one is accepted.
+    let exchanges = Arc::new(AtomicUsize::new(0));
+    let counter = exchanges.clone();
+    let next_token = async move || counter.fetch_add(1, Ordering::SeqCst).to_string();
+    let check_token = async |headers: HeaderMap| {
+        if headers["authorization"] == "Bearer 1" {
+            StatusCode::OK
+        } else {
+            StatusCode::UNAUTHORIZED
+        }
+    };
+    let router = Router::new()
+        .route("/session/token", post(next_token))
+        .route("/v1/users", any(check_token));
+    fixture
+        .start_service("aegis", aegis, &["/v1/users"], router)
+        .await;
+    fixture.start_proxy(&[("aegis", aegis)], json!({})).await;
+
+    for (status, exchanges_so_far) in [(200, 2), (401, 4)] {
+        let request = fixture
+            .client("ca.crt")
+            .get(fixture.url("/services/aegis/v1/users"));
+        let response = request
+            .header("cookie", "__Host-hearth=live")
+            .send()
+            .await
+            .unwrap();
+        assert_eq!(response.status(), status);
+        assert_eq!(exchanges.load(Ordering::SeqCst), exchanges_so_far);
     }
 }

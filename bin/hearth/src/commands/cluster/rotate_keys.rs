@@ -5,7 +5,6 @@ use std::time::{Duration, Instant};
 
 use anyhow::Result;
 use hearth_service::error::ErrorKind;
-use iam_client::ClientError;
 use iam_client::wire::rotation::{RotationPhase, RotationRequest, RotationStatus};
 
 use crate::commands::env::Env;
@@ -16,11 +15,13 @@ use crate::output::{Progress, note};
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// The command stops waiting when the rotation has made no progress for this long.
 const STALL_TIMEOUT: Duration = Duration::from_secs(300);
-const CONFIRMATION_PROMPT: &str = "All access tokens and database certificates become invalid, clients need the new CA certificate, and \
+const CONFIRMATION_PROMPT: &str = "All access tokens and database certificates become invalid, clients should get the new CA certificate, and \
     earlier releases no longer start. Keep removed machines off the network, and pause cluster backups to targets that they \
     can read.\nRotate the keys?";
-const COMPLETION_MESSAGE: &str = "rotated the CA, the seal keys and the token signing key. Next:
-  - give clients the new CA certificate (`hearth iam authority export`), and issue new database certificates
+pub(crate) const COMPLETION_MESSAGE: &str = "rotated the CA, the seal keys and the token signing key. Next:
+  - issue new database certificates: the old ones have ended
+  - give clients the new CA certificate soon (`hearth iam authority export`): they keep working with the old one, but
+    until then they also trust whoever has a removed machine's disk
   - replace what a removed machine could read and Hearth cannot replace: the first administrator's password, sessions saved
     on that machine, TOTP secrets, TSIG and DNSSEC keys, the public certificate's key, and the credentials of backup targets,
     BMCs, Ceph, LDAP, SMTP and identity providers (docs/guides/key-rotation.md)
@@ -40,19 +41,8 @@ fn describe(status: &RotationStatus) -> String {
     format!("{step}; waiting for {awaited}")
 }
 
-/// Fetches the rotation's status. The new signing key invalidates this command's own access token, so an
-/// authentication failure is retried once with a new token.
 async fn poll(env: &Env) -> Result<RotationStatus> {
-    match env.context.aegis().await?.key_rotation().await {
-        Err(ClientError::Api {
-            kind: ErrorKind::Unauthenticated,
-            ..
-        }) => {
-            env.context.invalidate_access_token()?;
-            Ok(env.context.aegis().await?.key_rotation().await?)
-        }
-        status => Ok(status?),
-    }
+    Ok(env.context.aegis().await?.key_rotation().await?)
 }
 
 /// Starts a rotation unless one is in progress, and waits for it to end. `force` locks out the processes that
@@ -91,7 +81,7 @@ pub(crate) async fn run(env: &Env, force: bool, is_confirmed: bool) -> Result<()
             }
             Err(error) => (
                 format!("{error:#}"),
-                "outside the cluster, this command needs a node's new pki/ca.crt",
+                "run this command again on a control-plane node",
             ),
         };
         if last_progress_at.elapsed() > STALL_TIMEOUT {

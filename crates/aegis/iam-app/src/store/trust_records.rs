@@ -50,6 +50,10 @@ pub struct AuthorityRecord {
     pub cert: String,
     /// The private key (PEM).
     pub key: Sealed,
+    /// The cross-certificates that lead from earlier CAs to this one (PEM, newest first). An older build
+    /// ignores and drops them, so that clients need the new CA certificate at once.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub chain: String,
 }
 
 /// The certificate status that a process last reported.

@@ -49,6 +49,7 @@ pub(crate) fn seal_authority(sealer: &Sealer, authority: &Authority) -> Result<A
         name: authority.name().to_owned(),
         cert: authority.cert_pem().to_owned(),
         key: Sealed::new(sealer, CA_KEY_PURPOSE, authority.key_pem().as_bytes())?,
+        chain: authority.chain_pem().to_owned(),
     })
 }
 
@@ -60,6 +61,12 @@ pub(crate) fn unseal_authority(
     let key =
         String::from_utf8(key.open(sealer, CA_KEY_PURPOSE)?).map_err(|_| SealError::Open(CA_KEY_PURPOSE))?;
     Ok(Authority::load(cert_pem, &key)?)
+}
+
+impl AuthorityRecord {
+    fn unseal(&self, sealer: &Sealer) -> Result<Authority, SetupError> {
+        Ok(unseal_authority(sealer, &self.cert, &self.key)?.with_chain(&self.chain))
+    }
 }
 
 impl AuthoritiesRecord {
@@ -119,7 +126,9 @@ impl Aegis {
     /// Returns the CA that currently signs, and the bundle of all trusted CAs.
     pub async fn signing_authority(&self) -> Result<(Authority, TrustBundle), ApiError> {
         let (record, _) = self.authorities_record().await?;
-        let authority = unseal_authority(&self.inner.sealer, &record.signing.cert, &record.signing.key)
+        let authority = record
+            .signing
+            .unseal(&self.inner.sealer)
             .map_err(|error| ApiError::internal("reading the CA", error))?;
         Ok((authority, record.bundle()))
     }
@@ -200,7 +209,7 @@ impl Aegis {
             // No rotation is in progress. Create the next CA.
             (AuthorityStep::Prepare, None, None) => {
                 let next = self
-                    .new_authority()
+                    .next_authority(&record.signing)
                     .map_err(|error| ApiError::internal("creating the CA", error))?;
                 let ca_name = next.name.clone();
                 record.next = Some(next);
@@ -244,8 +253,10 @@ impl Aegis {
         })
     }
 
-    fn new_authority(&self) -> Result<AuthorityRecord, SetupError> {
-        let authority = Authority::create(&self.settings().domain, SystemTime::now())?;
+    /// Creates a CA that `signing` has cross-certified.
+    fn next_authority(&self, signing: &AuthorityRecord) -> Result<AuthorityRecord, SetupError> {
+        let signing = signing.unseal(&self.inner.sealer)?;
+        let authority = signing.create_successor(&self.settings().domain, SystemTime::now())?;
         Ok(seal_authority(&self.inner.sealer, &authority)?)
     }
 

@@ -33,6 +33,7 @@ const MAX_CSR_BYTES: usize = 8192;
 const MAX_LIFETIME_DAYS: u32 = 365;
 /// The identity of the proxy that serves the public API on every node.
 const API_PROXY: &str = "service/api";
+const CREATE_DATABASE_CERTIFICATE: &str = "db.certificate.create";
 const LOCAL_NAME: &str = "localhost";
 const LOCAL_ADDRESS: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
 
@@ -146,15 +147,19 @@ impl Aegis {
         context: &OpContext,
         request: &NewDatabaseCertificate,
     ) -> Result<WithRevision<CertificateResponse>, ApiError> {
-        const ACTION: &str = "db.certificate.create";
         let project = match &request.project {
             Some(name) => {
-                let (project, _) = self.authorizer().check_project(context.actor(), ACTION, name)?;
+                let (project, _) =
+                    self.authorizer()
+                        .check_project(context.actor(), CREATE_DATABASE_CERTIFICATE, name)?;
                 Some(project.id)
             }
             None => None,
         };
-        context.check(ACTION, &project.map_or(ResourceRef::Root, ResourceRef::Project))?;
+        context.check(
+            CREATE_DATABASE_CERTIFICATE,
+            &project.map_or(ResourceRef::Root, ResourceRef::Project),
+        )?;
         let snapshot = self.authorizer().snapshot();
         let scope = project.map_or(Node::Root, Node::Project);
         require_unconditional_permissions(context, &snapshot, &DATABASE_ACTIONS, scope)?;
@@ -188,8 +193,15 @@ impl Aegis {
         }
         let project = project.map(|id| id.to_string());
         let identity = client_identity(project.as_deref(), request.database.as_str(), request.generation);
-        self.sign_and_audit(context, ACTION, identity, names, lifetime, &request.csr)
-            .await
+        self.sign_and_audit(
+            context,
+            CREATE_DATABASE_CERTIFICATE,
+            identity,
+            names,
+            lifetime,
+            &request.csr,
+        )
+        .await
     }
 
     /// Signs a certificate for the key in `csr`, and records that in the audit log.
@@ -227,7 +239,11 @@ impl Aegis {
             ips: names.ips,
             lifetime,
         };
-        let (authority, bundle) = self.signing_authority().await?;
+        let (mut authority, bundle) = self.signing_authority().await?;
+        // Only the cluster verifies a database client's certificate, so that needs no cross-certificates.
+        if action == CREATE_DATABASE_CERTIFICATE {
+            authority = authority.with_chain("");
+        }
         let certificate = authority
             .sign_csr(csr, &request, SystemTime::now())
             .map_err(invalid_csr)?;

@@ -78,7 +78,7 @@ pub(super) async fn get_key_rotation(
 /// Rotate cluster keys
 ///
 /// Starts to replace the seal keys, the token signing key and the CA, unless that is in progress. All access tokens and
-/// database certificates become invalid, and clients need the new CA certificate.
+/// database certificates become invalid, and clients should get the new CA certificate.
 #[utoipa::path(post, path = "/v1/key-rotation", tag = "certificates",
     request_body = RotationRequest,
     responses((status = 200, description = "The rotation is in progress", body = RotationStatus),

@@ -6,12 +6,13 @@ use std::time::SystemTime;
 use axum::Extension;
 use hearth_service::config::TlsConfig;
 use hearth_service::machines::{self, PeerNames};
-use hearth_service::pki::signing_request;
+use hearth_service::pki::{Authority, signing_request};
 use hearth_service::tls::Identity;
+use iam_server::app::KeyFiles;
 use serde_json::{Value, json};
 
 use super::{expect, set_principal_field};
-use crate::common::{DOMAIN, RequestAuth, Server, bootstrapped};
+use crate::common::{DOMAIN, RequestAuth, Server, bootstrapped, tls};
 
 /// Requests a certificate for the identity `path` on the machine `node02`, and returns the status. `caller`
 /// is the identity in the requester's own certificate.
@@ -54,6 +55,48 @@ async fn only_the_aegis_of_a_member_reads_the_seal_keys() {
             .await;
         assert_eq!(response.status, status, "{caller} on {machine}");
     }
+}
+
+async fn rotate_keys(server: &Server, caller: &'static str, force: bool) -> u16 {
+    let caller = RequestAuth::Certificate(caller);
+    let body = json!({"force": force}).to_string();
+    let response = server.send_json("POST", "/v1/key-rotation", &caller, body).await;
+    response.status.as_u16()
+}
+
+#[tokio::test]
+async fn plasmavmc_rotates_the_keys_only_to_lock_out_a_removed_machine() {
+    const PLASMAVMC: &str = "service/plasmavmc";
+    let (server, _) = bootstrapped().await;
+    let directory = tempfile::tempdir().unwrap();
+    let authority = Authority::load(&server.ca_cert, &server.ca_key).unwrap();
+    let files = tls::issue(directory.path(), &authority, "aegis");
+    server.aegis.set_key_files(KeyFiles {
+        seal_key: directory.path().join("seal.key"),
+        identity: Identity::load(&files).unwrap(),
+        url: None,
+    });
+    let remove = |names: &str| std::fs::write(machines::refused_file(&files.ca), names).unwrap();
+
+    // node02 has the keys but is a member, and node03 has never had them.
+    assert_eq!(issue(&server, "service/kindling", "service/aegis").await, 200);
+    remove("node03\n");
+    assert_eq!(rotate_keys(&server, PLASMAVMC, false).await, 403);
+
+    remove("node02\nnode03\n");
+    assert_eq!(rotate_keys(&server, "service/flashdns", false).await, 403);
+    assert_eq!(rotate_keys(&server, "node/plasmavmc", false).await, 403);
+    assert_eq!(rotate_keys(&server, PLASMAVMC, true).await, 403);
+    assert_eq!(rotate_keys(&server, PLASMAVMC, false).await, 200);
+    let caller = RequestAuth::Certificate(PLASMAVMC);
+    let status = server.send_without_body("GET", "/v1/key-rotation", &caller).await;
+    assert_eq!(status.str("/phase"), "distributing_seal_key");
+    assert_eq!(status.str("/exposed_to/0"), "node02");
+
+    // A rotation in progress is reason enough, but never for `force`.
+    remove("");
+    assert_eq!(rotate_keys(&server, PLASMAVMC, false).await, 200);
+    assert_eq!(rotate_keys(&server, PLASMAVMC, true).await, 403);
 }
 
 #[tokio::test]

@@ -14,6 +14,13 @@ pub const FEATURE_LEVEL: Feature = Feature {
 pub(super) const TABLE: &[Feature] = &[
     FEATURE_LEVEL,
     Feature {
+        id: "cross-certificates",
+        level: FeatureLevel::PREVIOUS,
+        summary: "clients with an earlier CA certificate verify the cluster after a CA rotation",
+        note: "Upgrade every control-plane node before you replace the CA: an older Aegis omits the cross-certificates.",
+        stored: &["iam-app::AuthorityRecord.chain"],
+    },
+    Feature {
         id: "project-deletion",
         level: FeatureLevel::PREVIOUS,
         summary: "deleting a project that has resources",

@@ -107,6 +107,48 @@ async fn a_mutation_is_repeated_only_with_an_idempotency_key() {
     tasks.stop("done");
 }
 
+#[tokio::test]
+async fn a_request_with_a_rejected_token_is_repeated_once() {
+    struct RenewsTo(Option<&'static str>);
+    impl TokenRenewal for RenewsTo {
+        fn renew<'a>(&'a self, rejected: &'a str) -> BoxFuture<'a, Option<String>> {
+            assert_eq!(rejected, "old");
+            Box::pin(std::future::ready(self.0.map(str::to_owned)))
+        }
+    }
+
+    let tasks = Tasks::new();
+    let calls = Arc::new(AtomicUsize::new(0));
+    let counter = calls.clone();
+    let router = axum::Router::new().fallback(async move |headers: http::HeaderMap, body: String| {
+        counter.fetch_add(1, Ordering::SeqCst);
+        if headers[AUTHORIZATION] == "Bearer new" && body == "data" {
+            StatusCode::OK
+        } else {
+            StatusCode::UNAUTHORIZED
+        }
+    });
+    let url = listen(&tasks, router).await;
+    let renewing_to = |token| {
+        let rest = client(&[&url]).with_token("old");
+        rest.with_token_renewal(Arc::new(RenewsTo(token)))
+    };
+    // Returns the status, and the number of requests that the server has seen.
+    let post = async |rest: RestClient| {
+        let request = rest.request(Method::POST, "/v1/x").body("data");
+        let status = rest.send(request).await.unwrap().status();
+        (status.as_u16(), calls.swap(0, Ordering::SeqCst))
+    };
+
+    let rest = renewing_to(Some("new"));
+    assert_eq!(post(rest.clone()).await, (200, 2));
+    assert_eq!(post(rest.clone()).await, (200, 1));
+    assert_eq!(post(rest.with_token("of another caller")).await, (401, 1));
+    assert_eq!(post(renewing_to(Some("rejected too"))).await, (401, 2));
+    assert_eq!(post(renewing_to(None)).await, (401, 1));
+    tasks.stop("done");
+}
+
 #[test]
 fn segment_escapes_path_and_query_separators() {
     assert_eq!(segment("p.h.i."), "p.h.i.");

@@ -174,6 +174,24 @@ impl Aegis {
         Err(ApiError::new(ErrorKind::FailedPrecondition, message).hint("upgrade, start or remove them first"))
     }
 
+    /// Returns whether the request is the last step of a node's removal, which PlasmaVMC takes without the
+    /// permissions. It may only lock out machines that are already removed, so it may not use `force`.
+    async fn completes_node_removal(
+        &self,
+        context: &OpContext,
+        request: &RotationRequest,
+        rotation: &RotationRecord,
+    ) -> Result<bool, ApiError> {
+        if !context.actor().is_service("plasmavmc") || request.force {
+            return Ok(false);
+        }
+        if rotation.phase != RotationPhase::Idle {
+            return Ok(true);
+        }
+        let status = self.rotation_status(rotation).await?;
+        Ok(!status.exposed_to.is_empty())
+    }
+
     /// Starts a key rotation. If one is already in progress, it continues.
     ///
     /// # Errors
@@ -183,12 +201,14 @@ impl Aegis {
         context: &OpContext,
         request: &RotationRequest,
     ) -> Result<RotationStatus, ApiError> {
-        context.check(ROTATE_ACTION, &ResourceRef::Root)?;
-        context.check("iam.signingkey.rotate", &ResourceRef::Root)?;
         let mut retry = Retry::new();
         loop {
             retry.attempt().await?;
             let (mut rotation, revision) = RotationRecord::read(self.store()).await?;
+            if !self.completes_node_removal(context, request, &rotation).await? {
+                context.check(ROTATE_ACTION, &ResourceRef::Root)?;
+                context.check("iam.signingkey.rotate", &ResourceRef::Root)?;
+            }
             if rotation.phase == RotationPhase::Idle {
                 self.refuse_older_servers().await?;
                 rotation.force = false;
