@@ -56,6 +56,9 @@ pub(crate) enum Target {
         /// Clear the lists of --check and --exclude-check first
         #[arg(long)]
         clear_checks: bool,
+        /// Remove the body template
+        #[arg(long, conflicts_with_all = ["template_file", "content_type"])]
+        clear_template: bool,
     },
     /// Send a test notification
     Test { name: Name },
@@ -79,6 +82,18 @@ pub(crate) struct Settings {
         conflicts_with = "smtp_host"
     )]
     pub(crate) token_file: Option<PathBuf>,
+    /// HTTP proxy for the URL (default: none)
+    #[arg(long, value_name = "URL", requires = "endpoint", conflicts_with = "smtp_host")]
+    pub(crate) proxy: Option<String>,
+    /// File with the proxy's URL, which keeps its password out of the shell's history
+    #[arg(long, value_name = "FILE", requires = "endpoint", conflicts_with_all = ["smtp_host", "proxy"])]
+    pub(crate) proxy_file: Option<PathBuf>,
+    /// File with the body of a webhook, with placeholders such as {{title}} and {{text}}
+    #[arg(long, value_name = "FILE")]
+    pub(crate) template_file: Option<PathBuf>,
+    /// Type of that body: application/json (default), application/x-www-form-urlencoded or text/plain
+    #[arg(long, value_name = "TYPE")]
+    pub(crate) content_type: Option<String>,
     /// Recipient of mail; repeatable
     #[arg(long, value_name = "ADDRESS", value_delimiter = ',')]
     pub(crate) to: Option<Vec<String>>,

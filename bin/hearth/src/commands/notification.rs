@@ -1,9 +1,11 @@
 //! `hearth notification`: manages notification targets and silences.
 
+use std::path::Path;
 use std::time::Duration;
 
 use anyhow::Result;
 use hearth_service::clock::rfc3339;
+use hearth_types::ErrorKind;
 use iam_client::wire::settings::SmtpSettings;
 use monitor_client::notifications::{
     NotificationEndpoint, NotificationKind, NotificationSettings, NotificationTarget,
@@ -14,8 +16,9 @@ use monitor_client::{MonitorClient, Severity};
 use super::env::Env;
 use super::input::prompt;
 use super::input::secret_file::load_text;
-use super::input::text_file::read_ca;
+use super::input::text_file::{self, read_ca};
 use crate::cli::notification as cli;
+use crate::failure::fail;
 use crate::output::{Row, note};
 
 fn format_time(ms: u64) -> String {
@@ -95,12 +98,16 @@ async fn run_target(env: &Env, client: &MonitorClient, command: cli::Target) -> 
             name,
             settings,
             clear_checks,
+            clear_template,
         } => {
             let mut settings = read_settings(*settings)?;
             if clear_checks {
                 // `None` would keep the stored list, so send an empty list unless the user gave a new one.
                 settings.checks.get_or_insert_default();
                 settings.exclude_checks.get_or_insert_default();
+            }
+            if clear_template {
+                settings.body_template = Some(String::new());
             }
             client.update_target(&name, &settings).await?
         }
@@ -134,6 +141,8 @@ fn show_target(env: &Env, target: &NotificationTarget) -> Result<()> {
         ]);
     }
     fields.extend([
+        ("proxy", target.proxy.clone().unwrap_or_default()),
+        ("template type", target.content_type.clone().unwrap_or_default()),
         (
             "min severity",
             target.min_severity.map_or("", Severity::as_str).to_owned(),
@@ -144,6 +153,19 @@ fn show_target(env: &Env, target: &NotificationTarget) -> Result<()> {
     ]);
     fields.retain(|(_, value)| !value.is_empty());
     env.out.show(target, &fields)
+}
+
+fn read_template(file: &Path) -> Result<String> {
+    let template = text_file::read("template file", file)?;
+    // The server takes an empty template as a request to remove it.
+    if template.trim().is_empty() {
+        return Err(fail(
+            ErrorKind::InvalidArgument,
+            format!("the template file `{}` is empty", file.display()),
+            "write the body into it, or remove a template with --clear-template",
+        ));
+    }
+    Ok(template.replace("\r\n", "\n"))
 }
 
 fn read_settings(args: cli::Settings) -> Result<NotificationSettings> {
@@ -161,6 +183,10 @@ fn read_settings(args: cli::Settings) -> Result<NotificationSettings> {
         if let Some(file) = args.token_file {
             endpoint.token = Some(load_text("token file", &file)?);
         }
+        endpoint.proxy = match args.proxy_file {
+            Some(file) => Some(load_text("proxy file", &file)?),
+            None => args.proxy,
+        };
         settings.endpoint = Some(endpoint);
     } else if let Some((host, from)) = args.smtp_host.zip(args.from) {
         let mut smtp = SmtpSettings::default();
@@ -176,6 +202,8 @@ fn read_settings(args: cli::Settings) -> Result<NotificationSettings> {
         settings.smtp = Some(smtp);
     }
 
+    settings.body_template = args.template_file.as_deref().map(read_template).transpose()?;
+    settings.content_type = args.content_type;
     settings.to = args.to;
     settings.enabled = args.enabled;
     settings.checks = args.check;

@@ -4,8 +4,11 @@
 //! Unlike [`crate::tls`], it needs no SPIFFE identity. Such a server replaces etcd, so it accepts the
 //! certificates and cipher suite names that Go programs accept. Changed files are picked up without a
 //! restart.
+//!
+//! [`TrustedCas`] verifies any server for which a user gives a CA.
 
 mod chain;
+mod trusted_cas;
 mod verifier;
 
 use std::path::{Path, PathBuf};
@@ -19,6 +22,7 @@ use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls::{ClientConfig, ServerConfig, SupportedProtocolVersion};
 use x509_parser::prelude::{CertificateRevocationList, FromDer, X509Certificate};
 
+pub use self::trusted_cas::{CaError, TrustedCas, client_config_trusting};
 use self::verifier::Verifier;
 use crate::tls::RELOAD_CHECK_INTERVAL;
 

@@ -24,6 +24,7 @@ use x509_parser::extensions::GeneralName;
 use x509_parser::prelude::{FromDer, X509Certificate, X509Name};
 
 use crate::config::TlsConfig;
+use crate::external_tls::TrustedCas;
 use crate::grants::RevokedGrants;
 use crate::incarnation::{Incarnation, IncarnationVerifier};
 use crate::machines::{self, PeerNames};
@@ -304,11 +305,19 @@ pub fn anonymous_client_config(ca: &std::path::Path) -> Result<ClientConfig, Tls
         path: ca.to_owned(),
         source,
     };
-    Ok(ClientConfig::builder_with_provider(provider())
-        .with_safe_default_protocol_versions()
-        .map_err(certificate_error)?
-        .with_root_certificates(roots(ca)?)
-        .with_no_client_auth())
+    let file_error = |source| TlsError::File {
+        path: ca.to_owned(),
+        source,
+    };
+    let certs: Vec<_> = CertificateDer::pem_file_iter(ca)
+        .map_err(file_error)?
+        .collect::<Result<_, _>>()
+        .map_err(file_error)?;
+    if certs.is_empty() {
+        return Err(file_error(rustls::pki_types::pem::Error::NoItemsFound));
+    }
+    let builder = TrustedCas::new(certs).and_then(TrustedCas::into_builder);
+    Ok(builder.map_err(certificate_error)?.with_no_client_auth())
 }
 
 impl LoadedIdentity {

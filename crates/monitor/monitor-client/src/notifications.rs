@@ -45,7 +45,7 @@ impl NotificationKind {
     }
 }
 
-/// The HTTP endpoint of a target. The URL and the token are never returned.
+/// The HTTP endpoint of a target. The URLs and the token are never returned.
 #[derive(Clone, Default, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 #[non_exhaustive]
@@ -58,6 +58,10 @@ pub struct NotificationEndpoint {
     pub token: Option<String>,
     /// CA certificates of the server, in PEM format. Default: the system's.
     pub ca: Option<String>,
+    /// The `http` or `https` URL of a proxy, with a username and password if it needs them. Default: none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(max_length = 2048, format = Password)]
+    pub proxy: Option<String>,
 }
 
 impl fmt::Debug for NotificationEndpoint {
@@ -85,6 +89,15 @@ pub struct NotificationSettings {
     pub exclude_checks: Option<Vec<String>>,
     /// Whether the target receives notifications. Default: true.
     pub enabled: Option<bool>,
+    /// The body that a `webhook` gets instead of Hearth's JSON, with placeholders such as `{{title}}` and
+    /// `{{text}}`. An empty string removes the template.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(max_length = 8192)]
+    pub body_template: Option<String>,
+    /// The type of that body: `application/json` (default), `application/x-www-form-urlencoded` or
+    /// `text/plain`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub content_type: Option<String>,
 }
 
 /// A new target.
@@ -111,6 +124,15 @@ pub struct NotificationTarget {
     pub kind: NotificationKind,
     /// The recipients, or the URL's scheme, host and port.
     pub destination: String,
+    /// The proxy's scheme, host and port.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub proxy: Option<String>,
+    /// The template of a webhook's body.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub body_template: Option<String>,
+    /// The type of that body.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub content_type: Option<String>,
     /// The SMTP server, without its password.
     pub smtp: Option<SmtpSettings>,
     /// The recipients of mail.
@@ -125,7 +147,7 @@ pub struct NotificationTarget {
     pub enabled: bool,
     /// Time of the last successful delivery, in milliseconds since 1970.
     pub delivered_ms: Option<u64>,
-    /// Why the last delivery failed.
+    /// Why the last delivery failed, or which recipients it did not reach.
     pub error: Option<String>,
 }
 

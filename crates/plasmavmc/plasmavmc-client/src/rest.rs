@@ -7,11 +7,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
+use hearth_service::external_tls::{CaError, client_config_trusting};
 use hearth_service::rest::{Payload, RestClient, RestError, Server, TokenRenewal, refusal};
 use hearth_types::ErrorKind;
 use reqwest::{Method, RequestBuilder, Response, StatusCode};
-use rustls::pki_types::CertificateDer;
-use rustls::pki_types::pem::PemObject;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -131,22 +130,11 @@ pub fn tls_from_ca(ca_pem: &[u8]) -> Result<Arc<rustls::ClientConfig>, ClientErr
     let setup_error = |error: &dyn fmt::Display| {
         ClientError::Setup(format!("the cluster's CA certificate cannot be used: {error}"))
     };
-    let mut roots = rustls::RootCertStore::empty();
-    for certificate in CertificateDer::pem_slice_iter(ca_pem) {
-        roots
-            .add(certificate.map_err(|e| setup_error(&e))?)
-            .map_err(|e| setup_error(&e))?;
+    match client_config_trusting(ca_pem) {
+        Ok(config) => Ok(Arc::new(config)),
+        Err(CaError::Empty) => Err(setup_error(&"there is none in the file")),
+        Err(error) => Err(setup_error(&error)),
     }
-    if roots.is_empty() {
-        return Err(setup_error(&"there is none in the file"));
-    }
-    let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
-    let config = rustls::ClientConfig::builder_with_provider(provider)
-        .with_safe_default_protocol_versions()
-        .map_err(|e| setup_error(&e))?
-        .with_root_certificates(roots)
-        .with_no_client_auth();
-    Ok(Arc::new(config))
 }
 
 /// A client of PlasmaVMC at one or more endpoints. Clones share connections and the current endpoint.

@@ -4,32 +4,26 @@
 //!
 //! Entry points: [`SmtpServer`], [`is_address`], [`parse_ca`].
 //!
-//! Invariants: a password is sent only over verified TLS, and is never printed; sending has a time limit.
+//! Invariants: a password is sent only over verified TLS, and is never printed; sending has a time limit;
+//! a refused recipient does not keep a message from the others.
 
-use std::error::Error;
+mod session;
+#[cfg(test)]
+mod tests;
+
 use std::fmt;
-use std::time::Duration;
 
 use hearth_service::error::{ApiError, ErrorKind};
-use hearth_service::http_client::install_tls_provider;
-use hearth_text::format::truncate;
+use hearth_service::external_tls::TrustedCas;
 use iam_client::wire::settings::{SmtpSecurity, SmtpSettings};
 use lettre::message::Mailbox;
-use lettre::message::header::ContentType;
-use lettre::transport::smtp::authentication::Credentials;
-use lettre::transport::smtp::client::{Certificate, CertificateStore, Tls, TlsParameters};
-use lettre::transport::smtp::extension::ClientId;
-use lettre::{AsyncSmtpTransport, AsyncTransport as _, Message, Tokio1Executor};
-use rustls::RootCertStore;
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject as _;
 use serde::{Deserialize, Serialize};
-use uuid::Uuid;
 
-/// Time limit for sending one message.
-const SEND_TIMEOUT: Duration = Duration::from_secs(20);
+pub use self::session::Refusal;
+
 const MAX_SENDER_BYTES: usize = 500;
-const MAX_ERROR_CHARS: usize = 300;
 
 const PLAINTEXT_PORT: u16 = 25;
 const TLS_PORT: u16 = 465;
@@ -83,16 +77,17 @@ pub fn is_address(text: &str) -> bool {
 ///
 /// # Errors
 /// Returns `InvalidArgument` unless `pem` holds only valid certificates.
-pub fn parse_ca(pem: &str) -> Result<RootCertStore, ApiError> {
-    let mut roots = RootCertStore::empty();
-    let (added, rejected) =
-        roots.add_parsable_certificates(CertificateDer::pem_slice_iter(pem.as_bytes()).flatten());
+pub fn parse_ca(pem: &str) -> Result<TrustedCas, ApiError> {
+    let invalid_ca = || {
+        invalid("`ca` must hold only CA certificates in PEM format")
+            .hint("convert a DER file with `openssl x509 -inform der -in FILE`")
+    };
+    let certs: Vec<_> = CertificateDer::pem_slice_iter(pem.as_bytes()).flatten().collect();
     // Reject private keys, because the PEM text is later shown to users who can view the settings.
-    if added == 0 || rejected > 0 || pem.contains("PRIVATE KEY") {
-        return Err(invalid("`ca` must hold only CA certificates in PEM format")
-            .hint("convert a DER file with `openssl x509 -inform der -in FILE`"));
+    if certs.is_empty() || pem.contains("PRIVATE KEY") {
+        return Err(invalid_ca());
     }
-    Ok(roots)
+    TrustedCas::new(certs).map_err(|_| invalid_ca())
 }
 
 impl SmtpServer {
@@ -170,68 +165,24 @@ impl SmtpServer {
         view
     }
 
-    fn transport(
-        &self,
-        client_host: Option<&str>,
-    ) -> Result<AsyncSmtpTransport<Tokio1Executor>, lettre::transport::smtp::Error> {
-        let tls_parameters = || {
-            install_tls_provider();
-            let mut builder = TlsParameters::builder(self.host.clone());
-            if let Some(ca) = &self.ca {
-                builder = builder
-                    .certificate_store(CertificateStore::None)
-                    .add_root_certificate(Certificate::from_pem(ca.as_bytes())?);
-            }
-            builder.build_rustls()
-        };
-        let tls = match self.security {
-            SmtpSecurity::Plaintext => Tls::None,
-            SmtpSecurity::Tls => Tls::Wrapper(tls_parameters()?),
-            // STARTTLS, without a fallback to plain text.
-            _ => Tls::Required(tls_parameters()?),
-        };
-        // The builder is called "dangerous" only because it starts without TLS. `.tls` sets the mode.
-        let mut builder = AsyncSmtpTransport::<Tokio1Executor>::builder_dangerous(&self.host)
-            .port(self.port)
-            .tls(tls);
-        if let Some(host) = client_host {
-            builder = builder.hello_name(ClientId::Domain(host.to_owned()));
-        }
-        if let Some((username, password)) = &self.login {
-            builder = builder.credentials(Credentials::new(username.clone(), password.clone()));
-        }
-        Ok(builder.build())
-    }
-
-    /// Sends a message.
+    /// Sends a message, and returns the recipients that the server has refused. All others have received it.
     ///
     /// # Errors
-    /// Returns a single-line description of the failure, cut to 300 characters.
+    /// Returns a single-line description, cut to 300 characters, of a failure that concerns all recipients.
     #[hearth_service::boxed]
-    pub async fn send(&self, mail: Mail<'_>) -> Result<(), String> {
-        match tokio::time::timeout(SEND_TIMEOUT, self.submit(mail)).await {
-            Ok(Ok(())) => Ok(()),
-            Ok(Err(error)) => {
-                Err(truncate(&error.to_string(), MAX_ERROR_CHARS).replace(char::is_control, ""))
-            }
-            Err(_) => Err("the SMTP server did not respond in time".to_owned()),
-        }
+    pub async fn deliver(&self, mail: Mail<'_>) -> Result<Vec<Refusal>, String> {
+        session::run(self, mail).await
     }
 
-    async fn submit(&self, mail: Mail<'_>) -> Result<(), Box<dyn Error + Send + Sync>> {
-        let mut from: Mailbox = self.from.parse()?;
-        from.name.get_or_insert_with(|| mail.sender_name.to_owned());
-        let mut message = Message::builder()
-            .message_id(Some(format!("<{}@{}>", Uuid::now_v7(), from.email.domain())))
-            .from(from)
-            .subject(mail.subject)
-            .header(ContentType::TEXT_PLAIN);
-        for address in mail.to {
-            message = message.to(Mailbox::new(None, address.parse()?));
+    /// Like [`Self::deliver`], for a caller that does not tell the recipients apart.
+    ///
+    /// # Errors
+    /// Also fails if a recipient is refused.
+    pub async fn send(&self, mail: Mail<'_>) -> Result<(), String> {
+        let refusals = self.deliver(mail).await?;
+        if refusals.is_empty() {
+            return Ok(());
         }
-        self.transport(mail.client_host)?
-            .send(message.body(mail.body)?)
-            .await?;
-        Ok(())
+        Err(Refusal::describe_all(&refusals))
     }
 }

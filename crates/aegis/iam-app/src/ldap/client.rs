@@ -139,11 +139,10 @@ impl Connection {
         let tls = if !server.pinned_certificates.is_empty() {
             Some(PinnedCertVerifier::new(&server.pinned_certificates).config())
         } else if let Some(ca) = &server.ca {
-            Some(
-                rustls::ClientConfig::builder()
-                    .with_root_certificates(parse_ca(ca)?)
-                    .with_no_client_auth(),
-            )
+            let builder = parse_ca(ca)?
+                .into_builder()
+                .map_err(|error| ApiError::internal("setting up TLS", error))?;
+            Some(builder.with_no_client_auth())
         } else {
             // `ldap3` then uses its default TLS configuration.
             None

@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 
 use hearth_service::clock::now_s;
 use hearth_service::error::{ApiError, ErrorKind};
+use hearth_service::external_tls::client_config_trusting;
 use hearth_service::http_client;
 use hearth_service::tasks::chain;
 use hearth_types::Name;
@@ -177,8 +178,7 @@ pub(crate) async fn discover(provider: &ProviderRecord) -> Result<ProviderMetada
     struct Jwks {
         keys: Vec<serde_json::Value>,
     }
-    let http =
-        build_http_client(provider.ca.as_deref()).map_err(|error| provider_unavailable(chain(&error)))?;
+    let http = build_http_client(provider.ca.as_deref())?;
     let discovery_url = format!(
         "{}/.well-known/openid-configuration",
         provider.issuer.trim_end_matches('/')
@@ -214,12 +214,15 @@ pub(crate) async fn discover(provider: &ProviderRecord) -> Result<ProviderMetada
 }
 
 /// Builds a client that trusts only `ca` (PEM), if that is given.
-fn build_http_client(ca: Option<&str>) -> reqwest::Result<reqwest::Client> {
+fn build_http_client(ca: Option<&str>) -> Result<reqwest::Client, ApiError> {
     let mut builder = http_client::direct().https_only(true).timeout(REQUEST_TIMEOUT);
     if let Some(ca) = ca {
-        builder = builder.tls_certs_only(reqwest::Certificate::from_pem_bundle(ca.as_bytes())?);
+        let tls = client_config_trusting(ca.as_bytes()).map_err(provider_unavailable)?;
+        builder = builder.tls_backend_preconfigured(tls);
     }
-    builder.build()
+    builder
+        .build()
+        .map_err(|error| provider_unavailable(chain(&error)))
 }
 
 pub(crate) async fn fetch<T: DeserializeOwned>(request: reqwest::RequestBuilder) -> Result<T, ApiError> {

@@ -2,7 +2,28 @@
 
 use crate::{Feature, FeatureLevel};
 
+/// The previous release would refuse to read a target's proxy, and would drop its template.
+pub const WEBHOOK_OPTIONS: Feature = Feature {
+    id: "webhook-options",
+    level: FeatureLevel(2),
+    summary: "a proxy or a body template for a notification target",
+    note: "",
+    stored: &[
+        "monitor-client::NotificationEndpoint.proxy",
+        "monitor-server::Target.template",
+        "monitor-server::Template",
+    ],
+};
+
 pub(super) const TABLE: &[Feature] = &[
+    WEBHOOK_OPTIONS,
+    Feature {
+        id: "refused-recipients",
+        level: FeatureLevel::PREVIOUS,
+        summary: "mail to the other recipients of a notification target when one is refused",
+        note: "Retries for the refused recipient may wait until every monitor is upgraded.",
+        stored: &["monitor-core::Delivery.is_permanent"],
+    },
     Feature {
         id: "proxy-readiness",
         level: FeatureLevel::PREVIOUS,

@@ -5,6 +5,7 @@ use std::fmt;
 use std::time::Duration;
 
 use bytes::Bytes;
+use hearth_service::external_tls::{CaError, client_config_trusting};
 use hearth_service::http_client;
 use reqwest::header::IF_NONE_MATCH;
 use reqwest::{Client, RequestBuilder, StatusCode};
@@ -112,13 +113,15 @@ impl S3Location {
             .connect_timeout(CONNECT_TIMEOUT)
             .timeout(REQUEST_TIMEOUT);
         if let Some(pem) = &self.ca_certificate {
-            let certificates = reqwest::Certificate::from_pem_bundle(pem.as_bytes()).unwrap_or_default();
-            if certificates.is_empty() {
-                return Err(BackupError::Invalid(
-                    "the S3 server's CA file holds no certificate; give it in PEM form".to_owned(),
-                ));
-            }
-            builder = builder.tls_certs_only(certificates);
+            let tls = client_config_trusting(pem.as_bytes()).map_err(|error| {
+                BackupError::Invalid(match error {
+                    CaError::Empty | CaError::Pem(_) => {
+                        "the S3 server's CA file holds no certificate; give it in PEM form".to_owned()
+                    }
+                    CaError::Certificate(error) => format!("cannot use the S3 server's CA file: {error}"),
+                })
+            })?;
+            builder = builder.tls_backend_preconfigured(tls);
         } else if self.endpoint.starts_with("http:") {
             // Plain HTTP needs no certificates. Skip loading the system's, which fails on a host without any.
             builder = builder.tls_certs_only([]);

@@ -1,7 +1,8 @@
 //! Path validation (RFC 5280 section 6.1) for leaf certificates that Go accepts but webpki rejects by policy.
 //!
 //! Such certificates are common: `openssl x509 -req` creates version 1 certificates, and `openssl req -x509`
-//! marks its output as a CA. All other certificates are verified by webpki alone.
+//! marks its output as a CA. A server's certificate that was itself given as the CA is also checked here. All
+//! other certificates are verified by webpki alone.
 
 use rustls::CertificateError;
 use rustls::pki_types::{CertificateDer, UnixTime};

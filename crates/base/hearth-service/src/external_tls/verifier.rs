@@ -6,18 +6,16 @@
 use std::sync::Arc;
 
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use rustls::client::{verify_server_cert_signed_by_trust_anchor, verify_server_name};
+use rustls::client::verify_server_name;
 use rustls::crypto::{CryptoProvider, WebPkiSupportedAlgorithms, verify_tls13_signature_with_raw_key};
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
 use rustls::server::{ParsedCertificate, WebPkiClientVerifier};
-use rustls::{
-    CertificateError, DigitallySignedStruct, DistinguishedName, Error, RootCertStore, SignatureScheme,
-};
+use rustls::{CertificateError, DigitallySignedStruct, DistinguishedName, Error, SignatureScheme};
 use x509_parser::prelude::X509Certificate;
 
 use super::chain::{self, Usage};
-use super::{ExternalTlsError, TlsSettings, file_error, read_certificates, read_revoked};
+use super::{ExternalTlsError, TlsSettings, TrustedCas, file_error, read_certificates, read_revoked};
 use crate::tls::{common_name_of, server_name};
 
 #[derive(Debug)]
@@ -31,27 +29,18 @@ pub(super) struct Verifier {
 
 #[derive(Debug)]
 struct TrustedRoots {
-    certs: Vec<CertificateDer<'static>>,
-    store: Arc<RootCertStore>,
+    cas: TrustedCas,
     client_verifier: Arc<dyn ClientCertVerifier>,
 }
 
 impl TrustedRoots {
     fn load(path: &std::path::Path, provider: &Arc<CryptoProvider>) -> Result<Self, ExternalTlsError> {
-        let certs = read_certificates(path)?;
-        let mut store = RootCertStore::empty();
-        for cert in &certs {
-            store.add(cert.clone()).map_err(|error| file_error(path, error))?;
-        }
-        let store = Arc::new(store);
-        let client_verifier = WebPkiClientVerifier::builder_with_provider(store.clone(), provider.clone())
-            .build()
-            .map_err(|error| file_error(path, error))?;
-        Ok(Self {
-            certs,
-            store,
-            client_verifier,
-        })
+        let cas = TrustedCas::new(read_certificates(path)?).map_err(|error| file_error(path, error))?;
+        let client_verifier =
+            WebPkiClientVerifier::builder_with_provider(cas.store.clone(), provider.clone())
+                .build()
+                .map_err(|error| file_error(path, error))?;
+        Ok(Self { cas, client_verifier })
     }
 }
 
@@ -178,7 +167,7 @@ impl ClientCertVerifier for Verifier {
         let trust = self.trust.as_ref().ok_or(CertificateError::UnknownIssuer)?;
         let leaf = chain::parse(der)?;
         if chain::is_unsupported_by_webpki(&leaf) {
-            chain::verify(&leaf, intermediates, &trust.certs, Usage::Client, now)?;
+            chain::verify(&leaf, intermediates, &trust.cas.certs, Usage::Client, now)?;
         } else {
             trust
                 .client_verifier
@@ -224,21 +213,8 @@ impl ServerCertVerifier for Verifier {
         let Some(trust) = &self.trust else {
             return Ok(ServerCertVerified::assertion());
         };
-        let leaf = chain::parse(der)?;
-        let parsed = ParsedCertificate::try_from(der)?;
-        if chain::is_unsupported_by_webpki(&leaf) {
-            chain::verify(&leaf, intermediates, &trust.certs, Usage::Server, now)?;
-        } else {
-            verify_server_cert_signed_by_trust_anchor(
-                &parsed,
-                &trust.store,
-                intermediates,
-                now,
-                self.algorithms.all,
-            )?;
-        }
-        verify_server_name(&parsed, name)?;
-        self.check_revocation(&leaf, intermediates)?;
+        trust.cas.verify(der, intermediates, name, now)?;
+        self.check_revocation(&chain::parse(der)?, intermediates)?;
         Ok(ServerCertVerified::assertion())
     }
 

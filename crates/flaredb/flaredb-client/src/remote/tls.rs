@@ -7,11 +7,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use hearth_service::client::{ChannelOptions, channel};
+use hearth_service::external_tls::TrustedCas;
 use http::Uri;
 use hyper_util::rt::TokioIo;
+use rustls::ClientConfig;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
-use rustls::{ClientConfig, RootCertStore};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
@@ -66,15 +67,9 @@ fn read_private_key(path: &Path) -> std::result::Result<PrivateKeyDer<'static>, 
 impl SourceTls {
     /// Reads PEM files: the CA, and if the source requires one, a client certificate and its key.
     pub fn load(ca: &Path, client: Option<(&Path, &Path)>) -> std::result::Result<SourceTls, ImportError> {
-        let mut roots = RootCertStore::empty();
-        for certificate in read_certificates(ca)? {
-            roots.add(certificate).map_err(|error| file_error(ca, error))?;
-        }
-        let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
-        let builder = ClientConfig::builder_with_provider(provider)
-            .with_safe_default_protocol_versions()
-            .map_err(|error| file_error(ca, error))?
-            .with_root_certificates(roots);
+        let builder = TrustedCas::new(read_certificates(ca)?)
+            .and_then(TrustedCas::into_builder)
+            .map_err(|error| file_error(ca, error))?;
         let mut config = match client {
             None => builder.with_no_client_auth(),
             Some((cert_path, key_path)) => {

@@ -25,6 +25,7 @@ const DAY_MS: u64 = 86_400_000;
 /// Minimum interval between firings of a project's alert, because a tenant can trigger such alerts at will.
 const TENANT_INTERVAL_MS: u64 = 3_600_000;
 const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_secs(5), Duration::from_secs(300));
+const PERMANENT_FAILURE_RETRY: Duration = Duration::from_secs(3600);
 /// At this number of entries, new project alerts are dropped. Cluster-level alerts are always accepted,
 /// because the checks and nodes bound their number.
 const MAX_ALERTS: usize = 5000;
@@ -87,6 +88,9 @@ pub struct Delivery {
     pub delivered_ms: Option<u64>,
     /// Why the last attempt failed.
     pub error: Option<String>,
+    /// Whether the next attempt is expected to fail in the same way.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    is_permanent: bool,
 }
 
 impl Entry {
@@ -301,6 +305,9 @@ impl Ledger {
         match self.deliveries.get(target) {
             Some(last) if last.failures > 0 => {
                 let elapsed = Duration::from_millis(now_ms.abs_diff(last.attempted_ms));
+                if last.is_permanent {
+                    return elapsed >= PERMANENT_FAILURE_RETRY;
+                }
                 elapsed >= RETRY_BACKOFF.delay(last.failures - 1)
             }
             _ => true,
@@ -327,6 +334,7 @@ impl Ledger {
         delivery.revision = revision;
         delivery.attempted_ms = now_ms;
         delivery.error = result.err();
+        delivery.is_permanent = false;
         if delivery.error.is_some() {
             delivery.failures = delivery.failures.saturating_add(1);
             self.defer(target, due, now_ms);
@@ -341,6 +349,29 @@ impl Ledger {
             let receipt = entry.update_receipt(target, revision);
             if alert.status == Status::Firing {
                 receipt.fired_ms = Some(now_ms);
+            }
+        }
+    }
+
+    /// Records a failure that is not expected to end soon, so the next attempt waits for an hour.
+    pub fn record_permanent_failure(&mut self, target: &str, due: &[Alert], error: String, now_ms: u64) {
+        self.record(target, due, Err(error), now_ms);
+        if let Some(delivery) = self.deliveries.get_mut(target) {
+            delivery.is_permanent = true;
+        }
+    }
+
+    /// Whether a delivery to `target` has been recorded.
+    #[must_use]
+    pub fn has_attempted(&self, target: &str) -> bool {
+        self.deliveries.contains_key(target)
+    }
+
+    /// Makes `copy` count as having received what `original` has received so far.
+    pub fn copy_receipts(&mut self, original: &str, copy: &str) {
+        for entry in self.alerts.values_mut() {
+            if let Some(receipt) = entry.receipts.get(original).cloned() {
+                entry.receipts.insert(copy.to_owned(), receipt);
             }
         }
     }

@@ -2,13 +2,15 @@
 
 use std::time::Duration;
 
-use hearth_mail::Mail;
+use hearth_mail::{Mail, Refusal};
+use hearth_service::external_tls::client_config_trusting;
 use hearth_service::http_client;
 use hearth_service::tasks::chain;
 use monitor_client::notifications::{NotificationEndpoint, NotificationKind};
 use monitor_core::Severity;
 use monitor_core::alerts::{Message, Status};
-use reqwest::{Certificate, Client, RequestBuilder};
+use reqwest::header::CONTENT_TYPE;
+use reqwest::{Client, Proxy, RequestBuilder};
 use serde_json::json;
 
 use super::target::Target;
@@ -18,23 +20,28 @@ const TIMEOUT: Duration = Duration::from_secs(10);
 /// a message.
 const MAX_CHAT_BYTES: usize = 3500;
 
-/// Sends `message` to `target`. An error includes neither the URL, which is a secret, nor the response body.
-pub(super) async fn send(target: &Target, message: &Message) -> Result<(), String> {
+/// Sends `message` to `target`, and returns those of the mail recipients `to` that were refused. An error
+/// includes neither a URL, which is a secret, nor the response body.
+pub(super) async fn send(target: &Target, to: &[String], message: &Message) -> Result<Vec<Refusal>, String> {
     if let Some(server) = &target.smtp {
         let mail = Mail {
             sender_name: "Hearth",
             client_host: Some(&message.cluster),
-            to: &target.to,
+            to,
             subject: message.title.clone(),
             body: message.text.clone(),
         };
-        return server.send(mail).await;
+        return server.deliver(mail).await;
     }
     let endpoint = target.endpoint.as_ref().ok_or("the target has no URL")?;
-    // The description of an error is cut off after 300 characters.
-    let describe = |error: reqwest::Error| format!("{:.300}", chain(&error.without_url()));
-    let client = build_client(endpoint).map_err(describe)?;
-    let mut request = build_request(&client, &endpoint.url, target.kind, message);
+    let client = build_client(endpoint)?;
+    let mut request = match &target.template {
+        Some(template) => client
+            .post(&endpoint.url)
+            .header(CONTENT_TYPE, template.header())
+            .body(template.render(message)?),
+        None => build_request(&client, &endpoint.url, target.kind, message),
+    };
     if let Some(token) = &endpoint.token {
         request = request.bearer_auth(token);
     }
@@ -43,19 +50,30 @@ pub(super) async fn send(target: &Target, message: &Message) -> Result<(), Strin
     if !status.is_success() {
         return Err(format!("the server responded with {status}"));
     }
-    Ok(())
+    Ok(Vec::new())
 }
 
-fn build_client(endpoint: &NotificationEndpoint) -> reqwest::Result<Client> {
-    let builder = http_client::direct().user_agent("Hearth").timeout(TIMEOUT);
-    let builder = match &endpoint.ca {
-        Some(ca) => builder.tls_certs_only(Certificate::from_pem_bundle(ca.as_bytes())?),
+/// Describes an error in at most 300 characters.
+fn describe(error: reqwest::Error) -> String {
+    format!("{:.300}", chain(&error.without_url()))
+}
+
+fn build_client(endpoint: &NotificationEndpoint) -> Result<Client, String> {
+    let mut builder = http_client::direct().user_agent("Hearth").timeout(TIMEOUT);
+    if let Some(proxy) = &endpoint.proxy {
+        builder = builder.proxy(Proxy::all(proxy.as_str()).map_err(describe)?);
+    }
+    let is_plain = |url: &str| url.starts_with("http:");
+    if let Some(ca) = &endpoint.ca {
+        let tls =
+            client_config_trusting(ca.as_bytes()).map_err(|error| format!("cannot use the CA: {error}"))?;
+        builder = builder.tls_backend_preconfigured(tls);
+    } else if is_plain(&endpoint.url) && endpoint.proxy.as_deref().is_none_or(is_plain) {
         // Trusting no certificates avoids loading the system's, so plain HTTP also works on a host without
         // any.
-        None if endpoint.url.starts_with("http:") => builder.tls_certs_only([]),
-        None => builder,
-    };
-    builder.build()
+        builder = builder.tls_certs_only([]);
+    }
+    builder.build().map_err(describe)
 }
 
 fn build_request(client: &Client, url: &str, kind: NotificationKind, message: &Message) -> RequestBuilder {
@@ -82,7 +100,7 @@ fn build_request(client: &Client, url: &str, kind: NotificationKind, message: &M
     }
 }
 
-fn truncate_for_chat(text: &str) -> String {
+pub(super) fn truncate_for_chat(text: &str) -> String {
     let prefix: String = text
         .char_indices()
         .take_while(|(index, _)| *index < MAX_CHAT_BYTES)
@@ -108,7 +126,44 @@ fn slack_text(message: &Message) -> String {
 
 #[cfg(test)]
 mod tests {
+    use std::io::{BufRead, BufReader, Write};
+    use std::net::TcpListener;
+
     use super::*;
+
+    #[tokio::test]
+    async fn a_templated_webhook_goes_through_its_proxy() {
+        let proxy = TcpListener::bind("127.0.0.1:0").unwrap();
+        let address = proxy.local_addr().unwrap();
+        let received = tokio::task::spawn_blocking(move || {
+            let (mut socket, _) = proxy.accept().unwrap();
+            let mut request = Vec::new();
+            BufReader::new(&socket).read_until(b'}', &mut request).unwrap();
+            socket.write_all(b"HTTP/1.1 204 No Content\r\n\r\n").unwrap();
+            String::from_utf8(request).unwrap()
+        });
+        // Only a request to a proxy has the whole URL in its first line.
+        let url = format!("http://{address}/hook");
+        let settings = json!({
+            "endpoint": {"url": url, "proxy": format!("http://ops:hunter2@{address}")},
+            "body_template": r#"{"content": "{{text}}"}"#,
+        });
+        let target = Target::new(
+            NotificationKind::Webhook,
+            &serde_json::from_value(settings).unwrap(),
+        )
+        .unwrap();
+        assert_eq!(send(&target, &[], &Message::test("c")).await, Ok(Vec::new()));
+        let request = received.await.unwrap();
+        assert!(request.starts_with(&format!("POST {url} ")), "{request}");
+        for part in [
+            "proxy-authorization: Basic b3BzOmh1bnRlcjI=",
+            "content-type: application/json",
+            r#"{"content": "Notifications reach this target.\n"}"#,
+        ] {
+            assert!(request.contains(part), "{part}: {request}");
+        }
+    }
 
     #[test]
     fn chat_messages_are_truncated_and_escaped() {

@@ -4,6 +4,7 @@
 //! an encrypted copy of the settings and its own ledger on disk. Among the monitors that respond to each
 //! other, the first by node name is the sender.
 
+mod channel;
 mod deliver;
 mod local_file;
 mod notifier;
@@ -14,6 +15,7 @@ mod silence_tests;
 mod store;
 mod target;
 pub(crate) mod target_api;
+mod template;
 
 use hearth_service::error::{ApiError, ErrorKind};
 

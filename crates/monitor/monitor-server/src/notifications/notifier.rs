@@ -13,6 +13,7 @@ use axum::routing::get;
 use axum::{Extension, Json, Router};
 use chainfire_client::Client;
 use futures::future::join_all;
+use hearth_mail::Refusal;
 use hearth_service::clock::now_ms;
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_service::tasks::{Tasks, chain};
@@ -22,6 +23,7 @@ use monitor_probe::{Probe, paths};
 use serde::{Deserialize, Serialize};
 use tokio::time::{MissedTickBehavior, timeout};
 
+use super::channel::{self, Channel, DeliveryStatus};
 use super::deliver;
 use super::local_file::LocalFile;
 use super::store::{Settings, Store};
@@ -136,8 +138,12 @@ impl Notifier {
         }
     }
 
-    pub(super) fn delivery(&self, target: &Target) -> Delivery {
-        self.with_ledger(|ledger| ledger.delivery(&target.id))
+    fn delivery(&self, channel: &Channel) -> Delivery {
+        self.with_ledger(|ledger| ledger.delivery(&channel.id))
+    }
+
+    pub(super) fn status(&self, target: &Target) -> DeliveryStatus {
+        self.with_ledger(|ledger| channel::status(ledger, target))
     }
 
     async fn run_rounds(&self, app: &App) {
@@ -180,7 +186,7 @@ impl Notifier {
             let messages = self.assigned_messages(latest_rank, &settings, &probe);
             let deliveries: Vec<_> = messages
                 .iter()
-                .map(|(name, target, message)| self.notify(name, target, message))
+                .map(|(name, target, channel, message)| self.notify(name, target, channel, message))
                 .collect();
             join_all(deliveries).await;
         }
@@ -218,30 +224,44 @@ impl Notifier {
             }
             self.with_ledger(|ledger| ledger.merge(peer.ledger));
         }
-        let target_exists = |id: &str| settings.targets.values().any(|target| target.id == id);
+        let target_exists = |id: &str| {
+            settings
+                .targets
+                .values()
+                .any(|target| channel::belongs_to(id, target))
+        };
         self.with_ledger(|ledger| ledger.prune(now_ms(), target_exists));
         rank
     }
 
-    /// Returns the due messages that this monitor is responsible for, each with its target's name and record.
+    /// Returns the due messages that this monitor is responsible for, each with its target's name and record
+    /// and its channel.
     fn assigned_messages<'a>(
         &self,
         rank: Rank,
         settings: &'a Settings,
         probe: &Probe,
-    ) -> Vec<(&'a str, &'a Target, Message)> {
+    ) -> Vec<(&'a str, &'a Target, Channel, Message)> {
         let mut messages = Vec::new();
         for (name, target) in &settings.targets {
-            let is_sender = rank.is_sender_after(self.delivery(target).failures);
-            if is_sender && let Some(message) = self.due_message(target, settings, probe) {
-                messages.push((name.as_str(), target, message));
+            for channel in self.with_ledger(|ledger| channel::list(ledger, target)) {
+                let is_sender = rank.is_sender_after(self.delivery(&channel).failures);
+                if is_sender && let Some(message) = self.due_message(target, &channel, settings, probe) {
+                    messages.push((name.as_str(), target, channel, message));
+                }
             }
         }
         messages
     }
 
-    /// Returns the message to send to `target` now, if there is one.
-    fn due_message(&self, target: &Target, settings: &Settings, probe: &Probe) -> Option<Message> {
+    /// Returns the message to send on `channel` now, if there is one.
+    fn due_message(
+        &self,
+        target: &Target,
+        channel: &Channel,
+        settings: &Settings,
+        probe: &Probe,
+    ) -> Option<Message> {
         let cluster = cluster_name(probe);
         let now_ms = now_ms();
         if !target.enabled {
@@ -249,7 +269,7 @@ impl Notifier {
         }
         if target.kind == NotificationKind::Heartbeat {
             let is_due = self
-                .delivery(target)
+                .delivery(channel)
                 .delivered_ms
                 .is_none_or(|last| now_ms.abs_diff(last) >= HEARTBEAT_INTERVAL_MS);
             // A heartbeat is a bare GET request, so the message's text is not used.
@@ -259,11 +279,11 @@ impl Notifier {
             target.accepts(alert) && !settings.silences.values().any(|silence| silence.matches(alert))
         };
         self.with_ledger(|ledger| {
-            let alerts = ledger.due(&target.id, target.since_ms, now_ms, passes_filter);
-            if !ledger.may_attempt(&target.id, now_ms) {
+            let alerts = ledger.due(&channel.id, target.since_ms, now_ms, passes_filter);
+            if !ledger.may_attempt(&channel.id, now_ms) {
                 // The target is in its retry backoff. Record the alerts as missed, so that the target hears
                 // of them even if they resolve before the next delivery.
-                ledger.defer(&target.id, &alerts, now_ms);
+                ledger.defer(&channel.id, &alerts, now_ms);
                 return None;
             }
             // This is `None` if no alerts are due.
@@ -275,20 +295,27 @@ impl Notifier {
         matches!(timeout(PEER_TIMEOUT, self.store.read()).await, Ok(Ok(_)))
     }
 
-    async fn notify(&self, name: &str, target: &Target, message: &Message) {
+    async fn notify(&self, name: &str, target: &Target, channel: &Channel, message: &Message) {
         // A heartbeat requires a successful read from Chainfire, so that an isolated or removed node cannot
         // report the cluster as alive.
         if target.kind == NotificationKind::Heartbeat && !self.can_read_chainfire().await {
             return;
         }
-        let result = deliver::send(target, message).await;
+        let result = deliver::send(target, &channel.to, message).await;
         match &result {
+            Ok(refusals) if !refusals.is_empty() => {
+                let error = Refusal::describe_all(refusals);
+                tracing::warn!(to = name, error, "cannot notify every recipient; retrying");
+            }
             // A message without alerts is a heartbeat, which is not logged.
-            Ok(()) if message.alerts.is_empty() => {}
-            Ok(()) => tracing::info!(to = name, title = message.title, "sent a notification"),
+            Ok(_) if message.alerts.is_empty() => {}
+            Ok(_) => tracing::info!(to = name, title = message.title, "sent a notification"),
             Err(error) => tracing::warn!(to = name, error, "cannot send a notification; retrying"),
         }
-        self.with_ledger(|ledger| ledger.record(&target.id, &message.alerts, result, now_ms()));
+        self.with_ledger(|ledger| match result {
+            Ok(refusals) => channel.record(ledger, target, &message.alerts, &refusals, now_ms()),
+            Err(error) => ledger.record(&channel.id, &message.alerts, Err(error), now_ms()),
+        });
         self.save_ledger();
     }
 
@@ -301,14 +328,30 @@ impl Notifier {
                     .hint("use the original cluster"),
             );
         }
-        let result = deliver::send(target, &Message::test(&cluster_name(probe))).await;
-        result.map_err(|reason| {
+        let not_sent = |reason: String| {
             failed_precondition(format!("cannot send the notification: {reason}"))
                 .hint("check the target's server and settings")
-        })?;
-        // Record a successful delivery without alerts.
-        self.with_ledger(|ledger| ledger.record(&target.id, &[], Ok(()), now_ms()));
-        Ok(())
+        };
+        let to = target.recipients();
+        let result = deliver::send(target, &to, &Message::test(&cluster_name(probe))).await;
+        let refusals = result.map_err(not_sent)?;
+        let reasons = Refusal::describe_all(&refusals);
+        if !refusals.is_empty() && refusals.len() == to.len() {
+            return Err(not_sent(reasons));
+        }
+        // Record a delivery without alerts.
+        self.with_ledger(|ledger| {
+            for channel in channel::list(ledger, target) {
+                channel.record(ledger, target, &[], &refusals, now_ms());
+            }
+        });
+        if refusals.is_empty() {
+            return Ok(());
+        }
+        let message = format!("the notification has reached only some recipients: {reasons}");
+        Err(failed_precondition(message).hint(
+            "repair the mailbox, or change the recipients with `hearth notification target update NAME --to`",
+        ))
     }
 }
 
@@ -325,8 +368,8 @@ async fn peer_state(_: MonitorRequest, Extension(notifier): Extension<Arc<Notifi
     })
 }
 
-/// Lists the name and error of each enabled target whose last delivery failed. Unreadable settings are
-/// reported as a single failure that concerns all targets.
+/// Lists the name and error of each enabled target or recipient whose last delivery failed. Unreadable
+/// settings are reported as a single failure that concerns all targets.
 async fn failing_targets(
     _: MonitorRequest,
     Extension(notifier): Extension<Arc<Notifier>>,
@@ -337,10 +380,9 @@ async fn failing_targets(
     };
     let mut failing = Vec::new();
     for (name, target) in settings.targets {
-        if target.enabled
-            && let Some(error) = notifier.delivery(&target).error
-        {
-            failing.push((name, error));
+        if target.enabled {
+            let errors = notifier.status(&target).errors;
+            failing.extend(errors.into_iter().map(|error| (name.clone(), error)));
         }
     }
     Json(failing)

@@ -7,6 +7,7 @@ use std::sync::OnceLock;
 use std::time::Duration;
 
 use chainfire_client::{Client, Compare, ListWatchUpdate, Op, Retry, TableError, Txn, WatchEvent};
+use feature_tables::Feature;
 use hearth_seal::Sealer;
 use hearth_service::clock::now_ms;
 use hearth_service::error::{ApiError, ErrorKind};
@@ -124,6 +125,14 @@ impl Store {
     pub(super) async fn read(&self) -> Result<Settings, ApiError> {
         let (settings, _) = self.read_with_revision().await?;
         Ok(settings)
+    }
+
+    /// Fails unless the cluster's feature level allows `feature`.
+    pub(super) async fn require(&self, feature: &Feature) -> Result<(), ApiError> {
+        let level = iam_client::feature_level::read(&self.client).await?;
+        feature
+            .require(level)
+            .map_err(|error| ApiError::new(ErrorKind::FailedPrecondition, error.to_string()))
     }
 
     /// Applies `change` with compare-and-swap, so that a concurrent update is never lost. `change` runs again

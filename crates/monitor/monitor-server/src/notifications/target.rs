@@ -13,6 +13,7 @@ use monitor_core::alerts::Alert;
 use reqwest::Url;
 use serde::{Deserialize, Serialize};
 
+use super::template::Template;
 use super::{invalid, validate_check_name};
 
 const MAX_RECIPIENTS: usize = 20;
@@ -32,6 +33,9 @@ pub(super) struct Target {
     pub(super) smtp: Option<SmtpServer>,
     /// The recipients of a mail target.
     pub(super) to: Vec<String>,
+    /// Replaces the JSON body of a webhook.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) template: Option<Template>,
     min_severity: Severity,
     /// The health checks whose alerts the target receives. Empty means all checks.
     checks: BTreeSet<String>,
@@ -48,6 +52,7 @@ impl Target {
             endpoint: None,
             smtp: None,
             to: Vec::new(),
+            template: None,
             min_severity: Severity::Warning,
             checks: BTreeSet::new(),
             exclude_checks: BTreeSet::new(),
@@ -78,6 +83,7 @@ impl Target {
                 None => self.smtp,
             },
             to: update.to.unwrap_or(self.to),
+            template: Template::updated(self.template, update.body_template, update.content_type)?,
             min_severity: update.min_severity.unwrap_or(self.min_severity),
             checks: update.checks.map_or(self.checks, BTreeSet::from_iter),
             exclude_checks: update
@@ -107,6 +113,11 @@ impl Target {
                 self.kind.as_str()
             )));
         }
+        if self.template.is_some() && self.kind != NotificationKind::Webhook {
+            return Err(invalid(
+                "only a target of the kind `webhook` takes a body template",
+            ));
+        }
         if self.to.len() > MAX_RECIPIENTS {
             return Err(
                 invalid(format!("a target can have at most {MAX_RECIPIENTS} recipients"))
@@ -134,6 +145,13 @@ impl Target {
         Ok(())
     }
 
+    /// Returns the recipients of mail, each once.
+    pub(super) fn recipients(&self) -> Vec<String> {
+        let mut seen = BTreeSet::new();
+        let distinct = self.to.iter().filter(|address| seen.insert(*address));
+        distinct.cloned().collect()
+    }
+
     /// Whether the alert passes the target's severity and check filters.
     pub(super) fn accepts(&self, alert: &Alert) -> bool {
         // `Critical` orders before `Warning`, so `<=` means "at least as severe".
@@ -145,12 +163,17 @@ impl Target {
     /// Converts the target to its API representation, without secrets or delivery status.
     pub(super) fn into_view(self, name: &str) -> NotificationTarget {
         let mut view = NotificationTarget::default();
-        let url = self.endpoint.and_then(|endpoint| Url::parse(&endpoint.url).ok());
-        view.destination = match url {
-            // Only the origin is shown, because the rest of the URL may be secret.
-            Some(url) => url.origin().ascii_serialization(),
-            None => self.to.join(", "),
-        };
+        // Only origins are shown, because the rest of a URL may be secret.
+        let origin = |url: &str| Url::parse(url).ok().map(|url| url.origin().ascii_serialization());
+        let endpoint = self.endpoint.as_ref();
+        view.destination = endpoint
+            .and_then(|endpoint| origin(&endpoint.url))
+            .unwrap_or_else(|| self.to.join(", "));
+        view.proxy = endpoint.and_then(|endpoint| origin(endpoint.proxy.as_deref()?));
+        if let Some(template) = self.template {
+            view.body_template = Some(template.body);
+            view.content_type = Some(template.content_type);
+        }
         view.name = name.to_owned();
         view.kind = self.kind;
         view.enabled = self.enabled;
@@ -165,19 +188,33 @@ impl Target {
     }
 }
 
-/// Validates an endpoint. The errors do not quote the input, because the URL is a secret.
-fn check_endpoint(endpoint: &NotificationEndpoint) -> Result<(), ApiError> {
+/// Parses a URL that is a secret, so the error does not quote it.
+fn parse_url(what: &str, text: &str) -> Result<Url, ApiError> {
     let invalid_url = || {
         invalid(format!(
-            "the URL must start with https:// or http://, and have no spaces and at most {MAX_SECRET_BYTES} bytes"
+            "{what} must start with https:// or http://, and have no spaces and at most {MAX_SECRET_BYTES} bytes"
         ))
     };
-    if endpoint.url.len() > MAX_SECRET_BYTES || endpoint.url.contains(char::is_whitespace) {
+    if text.len() > MAX_SECRET_BYTES || text.contains(char::is_whitespace) {
         return Err(invalid_url());
     }
-    let url = Url::parse(&endpoint.url).map_err(|_| invalid_url())?;
+    let url = Url::parse(text).map_err(|_| invalid_url())?;
     if !["http", "https"].contains(&url.scheme()) {
         return Err(invalid_url());
+    }
+    Ok(url)
+}
+
+fn check_endpoint(endpoint: &NotificationEndpoint) -> Result<(), ApiError> {
+    let url = parse_url("the URL", &endpoint.url)?;
+    let mut uses_tls = url.scheme() == "https";
+    if let Some(proxy) = &endpoint.proxy {
+        let proxy = parse_url("the proxy's URL", proxy)?;
+        if proxy.path() != "/" || proxy.query().is_some() || proxy.fragment().is_some() {
+            return Err(invalid("the proxy's URL must end after its host and port")
+                .hint("percent-encode `/`, `?` and `#` in a password"));
+        }
+        uses_tls |= proxy.scheme() == "https";
     }
 
     if let Some(token) = &endpoint.token {
@@ -191,7 +228,7 @@ fn check_endpoint(endpoint: &NotificationEndpoint) -> Result<(), ApiError> {
             return Err(invalid("give either a token or credentials in the URL"));
         }
     }
-    if endpoint.ca.is_some() && url.scheme() != "https" {
+    if endpoint.ca.is_some() && !uses_tls {
         return Err(invalid("a CA certificate needs an https:// URL"));
     }
     if let Some(ca) = &endpoint.ca {
@@ -228,6 +265,7 @@ mod tests {
             json!({"url": "https://hooks.example/", "token": "hunter2"}),
             json!({"url": "https://ops:hunter2@hooks.example/"}),
             json!({"url": "https://hooks.example/hunter2?key=hunter2"}),
+            json!({"url": "https://hooks.example/", "proxy": "http://ops:hunter2@proxy.example:3128"}),
         ] {
             assert_secret_is_confined(
                 NotificationKind::Webhook,

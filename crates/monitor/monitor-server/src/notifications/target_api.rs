@@ -2,6 +2,7 @@
 
 use axum::extract::State;
 use axum::http::{HeaderName, HeaderValue, StatusCode, header};
+use feature_tables::tables::monitor::WEBHOOK_OPTIONS;
 use hearth_api::{Json, ListQuery, Pagination, Path, routes};
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::Name;
@@ -37,11 +38,27 @@ fn not_found(name: &str) -> ApiError {
 
 /// Returns the target's API representation, with the time and error of its last delivery.
 fn view_with_delivery(app: &App, name: &str, target: Target) -> NotificationTarget {
-    let delivery = app.notifier.delivery(&target);
+    let delivery = app.notifier.status(&target);
     let mut view = target.into_view(name);
     view.delivered_ms = delivery.delivered_ms;
-    view.error = delivery.error;
+    view.error = (!delivery.errors.is_empty()).then(|| delivery.errors.join("; "));
     view
+}
+
+/// Refuses settings that the previous release cannot keep, while the cluster can still roll back to it.
+async fn check_feature_level(app: &App, settings: &NotificationSettings) -> Result<(), ApiError> {
+    let has_proxy = settings
+        .endpoint
+        .as_ref()
+        .is_some_and(|endpoint| endpoint.proxy.is_some());
+    let has_template = settings
+        .body_template
+        .as_ref()
+        .is_some_and(|body| !body.is_empty());
+    if has_proxy || has_template {
+        app.notifier.store.require(&WEBHOOK_OPTIONS).await?;
+    }
+    Ok(())
 }
 
 async fn read_target(app: &App, name: &str) -> Result<Target, ApiError> {
@@ -86,6 +103,7 @@ async fn create_notification_target(
         .parse()
         .map_err(|error| invalid(format!("invalid name: {error}")))?;
     let target = Target::new(request.kind, &request.settings)?;
+    check_feature_level(&app, &request.settings).await?;
     let created = app.notifier.store.update(|settings| {
         // An error discards this change, so the checks can follow the insertion.
         let replaced = settings.targets.insert(name.to_string(), target.clone());
@@ -133,6 +151,7 @@ async fn update_notification_target(
     Json(update): Json<NotificationSettings>,
 ) -> Result<Json<NotificationTarget>, ApiError> {
     ctx.check(SET_PERMISSION, &ResourceRef::Root)?;
+    check_feature_level(&app, &update).await?;
     let updated = app.notifier.store.update(|settings| {
         let target = settings.targets.get_mut(&name).ok_or_else(|| not_found(&name))?;
         *target = target.clone().with_update(update.clone())?;
@@ -162,7 +181,7 @@ async fn delete_notification_target(
 /// Sends a test message at once, whatever the filters and silences.
 #[utoipa::path(post, path = "/v1/notification-targets/{target}/test", tag = "notifications",
     params(("target" = String, Path, description = "Name of the target")),
-    responses((status = 204), (status = 412, description = "The delivery failed")))]
+    responses((status = 204), (status = 412, description = "The delivery failed, or a recipient was refused")))]
 async fn test_notification_target(
     ctx: OpContext,
     State(app): State<App>,

@@ -2,13 +2,11 @@
 
 use std::sync::{Arc, Mutex, PoisonError};
 
+use hearth_service::external_tls::TrustedCas;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use rustls::client::{verify_server_cert_signed_by_trust_anchor, verify_server_name};
 use rustls::crypto::{CryptoProvider, verify_tls12_signature, verify_tls13_signature};
-use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
-use rustls::server::ParsedCertificate;
-use rustls::{CertificateError, ClientConfig, DigitallySignedStruct, Error, RootCertStore, SignatureScheme};
+use rustls::{CertificateError, ClientConfig, DigitallySignedStruct, Error, SignatureScheme};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
@@ -24,12 +22,8 @@ pub(crate) enum Trust {
 }
 
 /// Parses CA certificates. Returns `None` if there is none, or if any is invalid.
-pub(crate) fn parse_roots(pem: &str) -> Option<RootCertStore> {
-    let mut roots = RootCertStore::empty();
-    for certificate in CertificateDer::pem_slice_iter(pem.as_bytes()) {
-        roots.add(certificate.ok()?).ok()?;
-    }
-    (!roots.is_empty()).then_some(roots)
+pub(crate) fn parse_roots(pem: &str) -> Option<TrustedCas> {
+    TrustedCas::from_pem(pem.as_bytes()).ok()
 }
 
 /// A certificate that failed verification.
@@ -72,21 +66,17 @@ impl Verifier {
             .unwrap_or_else(PoisonError::into_inner)
             .take()
     }
+}
 
-    fn verify_chain(
-        &self,
-        pem: &str,
-        leaf: &CertificateDer<'_>,
-        intermediates: &[CertificateDer<'_>],
-        name: &ServerName<'_>,
-        now: UnixTime,
-    ) -> Result<(), Error> {
-        let roots = parse_roots(pem).ok_or(CertificateError::UnknownIssuer)?;
-        let leaf = ParsedCertificate::try_from(leaf)?;
-        let algorithms = self.provider.signature_verification_algorithms.all;
-        verify_server_cert_signed_by_trust_anchor(&leaf, &roots, intermediates, now, algorithms)?;
-        verify_server_name(&leaf, name)
-    }
+fn verify_chain(
+    pem: &str,
+    leaf: &CertificateDer<'_>,
+    intermediates: &[CertificateDer<'_>],
+    name: &ServerName<'_>,
+    now: UnixTime,
+) -> Result<(), Error> {
+    let roots = parse_roots(pem).ok_or(CertificateError::UnknownIssuer)?;
+    roots.verify(leaf, intermediates, name, now)
 }
 
 impl ServerCertVerifier for Verifier {
@@ -105,7 +95,7 @@ impl ServerCertVerifier for Verifier {
                 return Ok(ServerCertVerified::assertion());
             }
             Some(Trust::Fingerprint(_)) => "it does not match the pinned fingerprint".to_owned(),
-            Some(Trust::Ca(pem)) => match self.verify_chain(pem, leaf, intermediates, name, now) {
+            Some(Trust::Ca(pem)) => match verify_chain(pem, leaf, intermediates, name, now) {
                 Ok(()) => return Ok(ServerCertVerified::assertion()),
                 Err(error) => error.to_string(),
             },
@@ -155,6 +145,7 @@ mod tests {
     use std::time::{Duration, SystemTime};
 
     use hearth_service::pki::{Authority, LeafRequest};
+    use rustls::pki_types::pem::PemObject;
 
     use super::*;
 
