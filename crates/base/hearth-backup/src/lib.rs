@@ -49,6 +49,8 @@ pub use manifest::{BackupFile, Listing, Manifest};
 pub use plain::scratch_file;
 pub use reader::Salvaged;
 pub use repository::Repository;
-pub use store::{Location, S3Location};
+pub use store::{
+    Location, ObjectRequest, ObjectResponse, RemoteDirectory, S3Location, Transport, serve_directory,
+};
 pub use uploader::{Presence, Uploader};
 pub use writer::{BackupWriter, EncodedChunk, FileWriter};

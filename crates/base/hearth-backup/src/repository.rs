@@ -134,6 +134,12 @@ impl Repository {
         &self.0.id
     }
 
+    /// Returns whether the repository was opened in a directory of this machine.
+    #[must_use]
+    pub fn is_local_directory(&self) -> bool {
+        self.store().is_local_directory()
+    }
+
     pub(crate) fn store(&self) -> &Store {
         &self.0.store
     }

@@ -24,6 +24,7 @@ mod deprecated;
 pub mod manifest;
 pub mod metal;
 pub mod os;
+pub mod reachability;
 pub mod release;
 pub mod renewal;
 mod rest;

@@ -141,7 +141,7 @@ impl App {
     }
 
     pub(crate) async fn list_machines(&self, ctx: &OpContext) -> Result<Vec<MachineDetails>, ApiError> {
-        if !ctx.actor().is_service("monitor") {
+        if !ctx.actor().is_service("monitor") && !ctx.actor().is_service("plasmavmc") {
             ctx.check("vmc.node.list", &ResourceRef::Root)?;
         }
         let machines = self.store.machines().await?.into_iter();

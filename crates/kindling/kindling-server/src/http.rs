@@ -38,6 +38,7 @@ fn api() -> Api<App> {
         .routes(routes!(get_authority))
         .routes(routes!(create_token))
         .routes(routes!(get_join_plan))
+        .routes(routes!(crate::reachability::probe_joining_machine))
         .routes(routes!(join))
         .routes(routes!(crate::reissue::reissue_certificate))
         .routes(routes!(get_seal_key))
@@ -56,7 +57,7 @@ fn api() -> Api<App> {
             &["put_release", "put_node_release"],
             crate::release::MAX_BINARY_BYTES as u64,
         )
-        .unaudited(&["get_join_plan"], "changes nothing")
+        .unaudited(&["get_join_plan", "probe_joining_machine"], "changes nothing")
         .unaudited(
             &["hello", "register_installer", "report"],
             "an installer's periodic status report",

@@ -201,11 +201,17 @@ impl App {
         Ok(())
     }
 
-    /// Returns the roles and certificates that a token grants, without consuming the token.
-    pub(crate) async fn join_plan(&self, request: &JoinPlanRequest) -> Result<JoinPlanDetails, ApiError> {
+    /// Returns the record of a valid token, without consuming the token.
+    pub(crate) async fn record_of_token(&self, request: &JoinPlanRequest) -> Result<MachineRecord, ApiError> {
         let stored = self.store.machine(&request.node).await?;
         let record = stored.ok_or_else(|| token_error(TokenRejection::Unknown))?.value;
         self.check_token(&record, &request.secret)?;
+        Ok(record)
+    }
+
+    /// Returns the roles and certificates that a token grants, without consuming the token.
+    pub(crate) async fn join_plan(&self, request: &JoinPlanRequest) -> Result<JoinPlanDetails, ApiError> {
+        let record = self.record_of_token(request).await?;
         let processes = record
             .roles
             .processes(&request.node)

@@ -48,6 +48,7 @@ mod guard_tests;
 mod http;
 mod join;
 mod metal;
+mod reachability;
 mod record;
 mod reissue;
 pub mod relay;

@@ -37,7 +37,10 @@ impl App {
     /// Removes a machine permanently. The record is deleted last, in the same transaction that revokes the
     /// certificates, so an interrupted removal can be repeated.
     pub(crate) async fn remove(&self, ctx: &OpContext, node: &Name) -> Result<(), ApiError> {
-        ctx.check("vmc.node.update", &ResourceRef::Root)?;
+        // PlasmaVMC has checked the permission of the user who asked it to remove the node.
+        if !ctx.actor().is_service("plasmavmc") {
+            ctx.check("vmc.node.update", &ResourceRef::Root)?;
+        }
         if *node == self.config.node {
             return Err(ApiError::new(
                 ErrorKind::FailedPrecondition,

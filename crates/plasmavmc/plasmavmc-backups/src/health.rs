@@ -8,7 +8,7 @@ use std::sync::PoisonError;
 use std::time::Duration;
 
 use futures::future::join_all;
-use hearth_backup::BackupError;
+use hearth_backup::{BackupError, Location};
 use hearth_service::error::ApiError;
 use hearth_service::tasks::Kind;
 use plasmavmc_client::backups::cluster::format::NAMESPACE_PREFIX;
@@ -18,7 +18,7 @@ use serde_json::{Value, json};
 use tokio::sync::watch;
 
 use crate::Backups;
-use crate::repositories::{api_error, repository_location};
+use crate::repositories::api_error;
 
 /// How long a report waits for the check of a target. The monitor waits 8 seconds for the whole report.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(4);
@@ -109,7 +109,12 @@ fn spawn_check(app: &Backups, target: TargetRecord) -> watch::Receiver<Value> {
 
 async fn check(app: &Backups, target: &TargetRecord) -> Result<Value, ApiError> {
     let repositories = &app.repositories;
-    let location = repository_location(&target.location, &repositories.unseal(target).await?);
+    let secrets = repositories.unseal(target).await?;
+    let location = repositories.locate(target, &secrets).await?;
+    if let Location::Remote(_) = location {
+        // The machine that has the directory reports on it.
+        return Ok(json!({ "name": target.name, "volatility": null }));
+    }
     let missing_reason = match location.repository_id().await {
         Ok(Some(id)) if id == target.repository => {
             let volatility = repositories.volatility(&target.location).await?;

@@ -39,6 +39,7 @@ mod name;
 pub mod probe;
 mod projects;
 mod quota;
+pub mod remote;
 pub mod repositories;
 pub mod rescue;
 pub mod restore;
@@ -60,7 +61,11 @@ pub use self::repositories::Repositories;
 /// Returns the background tasks that run on every server. `address` is where the other servers reach this
 /// one.
 pub fn background_tasks(app: &Backups, address: SocketAddr) -> Vec<BackgroundTask> {
-    app.repositories.set_address(address);
+    app.repositories.set_servers(remote::Servers {
+        store: app.store().clone(),
+        identity: app.hub().identity().clone(),
+        own_address: address,
+    });
     let mut tasks = vec![probe::task(app.store(), address), cluster::node::task(app)];
     if !app.repositories.is_drill() {
         tasks.extend([rescue::task(app), integrity::reports::task(app)]);

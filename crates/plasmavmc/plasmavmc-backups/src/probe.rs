@@ -1,4 +1,4 @@
-//! Checks that a directory is the same one on every control-plane machine.
+//! Checks that the control-plane machines which have a target's directory all have the same one.
 //!
 //! The probing server writes a file with a random name and announces it at the Chainfire key `PROBES/NAME`.
 //! Every server responds at `PROBES/NAME/ADDRESS`: with an empty value if it can open the file, and otherwise
@@ -18,16 +18,39 @@ use plasmavmc_vms::error::precondition;
 use tokio::time::{Instant, sleep};
 use uuid::Uuid;
 
+use crate::remote::{Possession, Servers, holds_repository};
+
 /// Lifetime of the lease on a probe's keys, which removes them if the probing server dies.
 const LEASE_TTL_S: i64 = 30;
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(8);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Fails if a server sees a different directory at this path. Returns the servers that did not respond.
-pub(super) async fn check_shared(store: &Store, directory: &Path) -> Result<Vec<SocketAddr>, ApiError> {
+/// Which servers have a directory.
+#[derive(Default)]
+pub(super) struct Sharing {
+    /// The servers that did not respond.
+    pub(super) unchecked: Vec<SocketAddr>,
+    /// The servers that lack the directory, and use it through one that has it.
+    pub(super) lacking: Vec<SocketAddr>,
+}
+
+/// Fails if another server has a copy of the repository at this path, because the two would diverge. A server
+/// that lacks the directory itself checks nothing.
+pub(super) async fn check_shared(
+    peers: &Servers,
+    directory: &Path,
+    repository: &str,
+) -> Result<Sharing, ApiError> {
+    let store = &peers.store;
     let servers = store.servers().await?;
     if servers.len() < 2 {
-        return Ok(Vec::new());
+        return Ok(Sharing::default());
+    }
+    if !holds_repository(directory, repository).await? {
+        return Ok(Sharing {
+            unchecked: Vec::new(),
+            lacking: vec![peers.own_address],
+        });
     }
     let name = Uuid::now_v7();
     let file = directory.join(format!(".probe-{name}"));
@@ -38,19 +61,27 @@ pub(super) async fn check_shared(store: &Store, directory: &Path) -> Result<Vec<
     // Failure is harmless: it only leaves an empty file behind.
     let _ = tokio::fs::remove_file(&file).await;
     let responses = responses?;
-    if let Some((server, error)) = responses.iter().find(|(_, error)| !error.is_empty()) {
+    let mut sharing = Sharing::default();
+    for server in servers {
+        let Some(error) = responses.get(&server) else {
+            sharing.unchecked.push(server);
+            continue;
+        };
+        if error.is_empty() {
+            continue;
+        }
+        if peers.possession(server, repository, directory).await == Possession::Lacks {
+            sharing.lacking.push(server);
+            continue;
+        }
         let message = format!(
             "`{}` is not the same directory on all control-plane machines: the server at {server} cannot see a file that was just written there ({error})",
             directory.display()
         );
-        return Err(
-            precondition(message).hint("mount one shared file system at that path on all of them, or use S3")
-        );
+        return Err(precondition(message)
+            .hint("keep the repository on one machine or on one shared file system, or use S3"));
     }
-    Ok(servers
-        .into_iter()
-        .filter(|server| !responses.contains_key(server))
-        .collect())
+    Ok(sharing)
 }
 
 /// Announces `file` at `key`, and waits until all `servers` have responded or the timeout passes. Each

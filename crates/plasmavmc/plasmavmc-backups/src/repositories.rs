@@ -5,7 +5,6 @@
 //! not write to them.
 
 use std::collections::BTreeMap;
-use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, OnceLock, PoisonError};
 use std::time::Duration;
@@ -26,6 +25,7 @@ use tokio::sync::watch;
 
 use crate::download_limiter::DownloadLimiter;
 use crate::integrity::reports::DamageReports;
+use crate::remote::{self, Servers};
 
 const DRILL_READ_ONLY_MESSAGE: &str =
     "this cluster is a restore drill, which writes to no backup repository; use the original cluster";
@@ -55,8 +55,8 @@ pub struct Repositories {
     pub(super) checks: RunningChecks,
     pub(super) downloads: DownloadLimiter,
     pub(super) damage_reports: DamageReports,
-    /// This server's address, which names it in repository locks.
-    address: OnceLock<SocketAddr>,
+    /// The way to the other servers. This server's own address names it in repository locks.
+    servers: OnceLock<Servers>,
     /// Cache of open repositories, because opening one runs the key derivation. An entry is replaced when its
     /// target's repository id, location or secrets change.
     cache: Mutex<BTreeMap<Name, (TargetRecord, Repository)>>,
@@ -71,7 +71,7 @@ impl Repositories {
             checks: Default::default(),
             downloads: Default::default(),
             damage_reports: Default::default(),
-            address: OnceLock::new(),
+            servers: OnceLock::new(),
             cache: Mutex::new(BTreeMap::new()),
         }
     }
@@ -105,9 +105,36 @@ impl Repositories {
         Ok(volatility.filter(|volatility| *volatility != Volatility::VarTmp))
     }
 
-    /// Records this server's address. Only the first call has an effect.
-    pub(super) fn set_address(&self, address: SocketAddr) {
-        self.address.get_or_init(|| address);
+    /// Only the first call has an effect.
+    pub(super) fn set_servers(&self, servers: Servers) {
+        self.servers.get_or_init(|| servers);
+    }
+
+    pub(super) fn servers(&self) -> Option<&Servers> {
+        self.servers.get()
+    }
+
+    /// Returns where this server finds a target's repository. A directory that this machine lacks is used
+    /// through a machine that has it. If none has it, the local path is returned, whose errors say so.
+    pub(super) async fn locate(
+        &self,
+        target: &TargetRecord,
+        secrets: &Secrets,
+    ) -> Result<Location, ApiError> {
+        let remote_location = self.remote_location(target).await?;
+        Ok(remote_location.unwrap_or_else(|| repository_location(&target.location, secrets)))
+    }
+
+    /// Returns the location of a directory target that this machine lacks and another one has.
+    async fn remote_location(&self, target: &TargetRecord) -> Result<Option<Location>, ApiError> {
+        let (TargetLocation::Directory(directory), Some(servers)) = (&target.location, self.servers()) else {
+            return Ok(None);
+        };
+        let is_local = remote::holds_repository(directory, &target.repository).await;
+        if is_local.unwrap_or(false) || servers.find_owner(&target.repository, directory).await?.is_none() {
+            return Ok(None);
+        }
+        Ok(Some(servers.location(&target.repository, directory)))
     }
 
     pub(super) async fn seal_key(&self) -> Result<Keyring, ApiError> {
@@ -140,7 +167,8 @@ impl Repositories {
             .chain_update(keyring.first())
             .chain_update(incarnation)
             .finalize();
-        let address = self.address.get().map(ToString::to_string).unwrap_or_default();
+        let address = self.servers().map(|servers| servers.own_address.to_string());
+        let address = address.unwrap_or_default();
         Ok(format!("{address} of cluster {:.8}", hex::encode(cluster_hash)))
     }
 
@@ -199,9 +227,14 @@ impl Repositories {
         target: &TargetRecord,
         secrets: &Secrets,
     ) -> Result<Repository, ApiError> {
-        let location = repository_location(&target.location, secrets);
+        let location = self.locate(target, secrets).await?;
         let holder = self.lock_holder().await?;
-        let volatile_message = self.volatility(&target.location).await?.map(|reason| {
+        // The machine that has a remote directory checks it.
+        let volatility = match location {
+            Location::Remote(_) => None,
+            _ => self.volatility(&target.location).await?,
+        };
+        let volatile_message = volatility.map(|reason| {
             format!("no backup is written to {location}, because it is {reason}; see `hearth status`")
         });
         let passphrase = secrets.passphrase.expose();
@@ -237,7 +270,15 @@ impl Repositories {
     /// Returns the target's repository from the cache, opening it if necessary.
     pub(super) async fn open(&self, target: &TargetRecord) -> Result<Repository, ApiError> {
         let lock_cache = || self.cache.lock().unwrap_or_else(PoisonError::into_inner);
-        let cached = lock_cache().get(&target.name).cloned();
+        let mut cached = lock_cache().get(&target.name).cloned();
+        // The directory may have moved to another machine, or lost its mount on this one.
+        let was_local = cached
+            .as_ref()
+            .is_some_and(|(_, repository)| repository.is_local_directory());
+        if was_local && self.remote_location(target).await?.is_some() {
+            lock_cache().remove(&target.name);
+            cached = None;
+        }
         let is_current = |cached_target: &TargetRecord| {
             cached_target.repository == target.repository
                 && cached_target.location == target.location

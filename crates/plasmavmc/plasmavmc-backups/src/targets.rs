@@ -7,7 +7,6 @@
 //! and is then repeated.
 
 use std::collections::BTreeSet;
-use std::net::SocketAddr;
 
 use chainfire_client::{Compare, Op, Txn};
 use hearth_backup::{Repository, Sealer};
@@ -180,13 +179,12 @@ fn requested_location(request: &BackupTargetCreate) -> Result<TargetLocation, Ap
     Ok(location)
 }
 
-/// Checks that the repository is writable and, for a directory, that all servers share it. Returns the
-/// servers that did not respond.
+/// Checks that the repository is writable and, for a directory, that no server has a separate copy.
 async fn test_repository(
-    store: &Store,
+    app: &Backups,
     repository: &Repository,
     location: &TargetLocation,
-) -> Result<Vec<SocketAddr>, ApiError> {
+) -> Result<probe::Sharing, ApiError> {
     // Begin a backup in the namespace `check`, and abort it. That writes, lists and deletes a lock.
     repository
         .begin("check", &Uuid::now_v7().to_string())
@@ -194,10 +192,19 @@ async fn test_repository(
         .map_err(api_error)?
         .abort()
         .await;
-    match location {
-        TargetLocation::Directory(directory) => probe::check_shared(store, directory).await,
-        TargetLocation::S3(_) => Ok(Vec::new()),
+    match (location, app.repositories.servers()) {
+        (TargetLocation::Directory(directory), Some(servers)) => {
+            probe::check_shared(servers, directory, repository.id()).await
+        }
+        _ => Ok(probe::Sharing::default()),
     }
+}
+
+fn unshared_directory_warning(app: &Backups) -> Option<String> {
+    let address = app.repositories.servers()?.own_address.ip();
+    Some(format!(
+        "the directory is on the machine at {address}, and other nodes use it from there; the backups are lost with that machine"
+    ))
 }
 
 /// Fails if the name of a new target is taken, or if the cluster has reached its limit of targets.
@@ -256,10 +263,13 @@ pub async fn create(
 
             // Open and test the repository before anything is stored.
             let (repository, location, warnings) = with_target_timeout(&name, async {
-                let (location, warnings) =
+                let (location, mut warnings) =
                     location::validate_new_location(app, &location, &secrets, &existing_targets).await?;
                 let repository = app.repositories.open_or_create(&location, &secrets).await?;
-                test_repository(store, &repository, &location).await?;
+                let sharing = test_repository(app, &repository, &location).await?;
+                if !sharing.lacking.is_empty() {
+                    warnings.extend(unshared_directory_warning(app));
+                }
                 Ok((repository, location, warnings))
             })
             .await?;
@@ -397,7 +407,7 @@ pub async fn update(
             // `update_secrets` opens the repository, so it also tests a new directory.
             if update.directory.is_some() || update.s3_credentials.is_some() || update.passphrase.is_some() {
                 target.secrets =
-                    with_target_timeout(&target.name, update_secrets(app, store, &target, update)).await?;
+                    with_target_timeout(&target.name, update_secrets(app, &target, update)).await?;
             }
 
             let response = admin_view(app, store, &target).await?;
@@ -454,7 +464,6 @@ async fn change_directory(
 /// not open it.
 async fn update_secrets(
     app: &Backups,
-    store: &Store,
     target: &TargetRecord,
     update: &BackupTargetUpdate,
 ) -> Result<String, ApiError> {
@@ -483,7 +492,7 @@ async fn update_secrets(
         }
         Err(error) => return Err(error),
         Ok(repository) => {
-            test_repository(store, &repository, &target.location).await?;
+            test_repository(app, &repository, &target.location).await?;
         }
     }
     repositories.seal(&target.name, &new_secrets).await
@@ -499,8 +508,8 @@ pub async fn check(app: &Backups, ctx: &OpContext, name: &str) -> Result<BackupT
             .open_with_secrets(&target, &repositories.unseal(&target).await?)
             .await?;
         let mut check = BackupTargetCheck::default();
-        let unchecked_servers = test_repository(store, &repository, &target.location).await?;
-        check.unchecked_servers = unchecked_servers.iter().map(ToString::to_string).collect();
+        let sharing = test_repository(app, &repository, &target.location).await?;
+        check.unchecked_servers = sharing.unchecked.iter().map(ToString::to_string).collect();
         for namespace in repository.namespaces().await.map_err(api_error)? {
             check.backups += repository.ids(&namespace).await.map_err(api_error)?.len() as u64;
         }

@@ -273,7 +273,13 @@ impl PlasmaClient {
     /// Sends a request with a current token, with the retries and failover of [`RestClient::send`].
     pub(crate) async fn send(&self, request: RequestBuilder) -> Result<Response, ClientError> {
         let token = self.token.token().await.map_err(ClientError::Token)?;
-        let response = self.rest.send(request.bearer_auth(token)).await;
+        // A client without a token is known by its certificate.
+        let request = if token.is_empty() {
+            request
+        } else {
+            request.bearer_auth(token)
+        };
+        let response = self.rest.send(request).await;
         let response = response.map_err(|error| self.map_rest_error(error))?;
         let status = response.status();
         if status.is_success() {

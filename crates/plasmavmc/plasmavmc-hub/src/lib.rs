@@ -140,6 +140,10 @@ impl Hub {
         &self.inner.endpoints.identity
     }
 
+    pub fn endpoints(&self) -> &Endpoints {
+        &self.inner.endpoints
+    }
+
     pub fn new(
         store: Store,
         authorizer: Authorizer,

@@ -42,6 +42,7 @@ pub(crate) fn spawn(app: &Backups, images: &ImageReplicator) {
         BackgroundTask::cache("external address cache", client, Box::new(hub.edge().clone())),
         BackgroundTask::cache("host network cache", client, hub.host_networks().updater()),
         hub.firewall().announcer(),
+        crate::removal::task(app),
     ];
     tasks.extend(images.background_tasks(app.tasks(), app.config().scrub_interval()));
     tasks.extend(plasmavmc_backups::background_tasks(app, own_address));

@@ -60,7 +60,11 @@ async fn report(ctx: OpContext, State(app): State<Backups>) -> Result<Json<Value
     let backup_targets = plasmavmc_backups::health::targets(&app).await?;
     let backup_integrity = plasmavmc_backups::health::integrity(&app).await?;
     let damaged_copies = crate::damaged_copies::list(store, &volumes).await?;
+    let abandoned_nodes = crate::removal::health::abandoned_nodes(store, &nodes, &volumes).await?;
+    let removals = crate::removal::health::unfinished(store, &nodes).await?;
     Ok(Json(json!({
+        "abandoned_nodes": abandoned_nodes,
+        "removals": removals,
         "disconnected_nodes": disconnected,
         "missing_images": missing_images,
         "volumes": volume_entries(&volumes, |class| class != StorageClass::Rbd),
@@ -220,6 +224,10 @@ async fn vm_problems(store: &Store) -> Result<VmProblems, ApiError> {
 
     let vms = store.list_all::<VmRecord>(keys::VMS).await?;
     for view in store.with_observations(vms).await? {
+        // These VMs are reported with their node.
+        if view.is_on_removed_node() {
+            continue;
+        }
         let vm = &view.record.value;
         let missing_disks = view.missing_disk_messages();
         if vm.desired != Desired::Deleted {
@@ -246,6 +254,7 @@ async fn waiting_vms(store: &Store, nodes: &[NodeSnapshot]) -> Result<Vec<Value>
         for view in store.movable_on(&node.name).await? {
             let vm = &view.record.value;
             if vm.desired == Desired::Running
+                && !view.is_on_removed_node()
                 && let Some(reason) = vm.failover_blocker(planned_shutdown)
             {
                 entries.push(vm_entry(vm, reason));

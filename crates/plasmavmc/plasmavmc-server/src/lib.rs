@@ -27,6 +27,7 @@ mod background;
 mod damaged_copies;
 mod health;
 mod http;
+mod removal;
 mod run;
 
 pub use http::openapi_json;

@@ -175,11 +175,12 @@ pub async fn serve(parts: ServerParts, listener: Listener, tasks: Tasks) -> Resu
     crate::background::spawn(&app, &image_replicator);
 
     // Besides the REST API, the listener serves the agents, the health probes, the project calls of Aegis,
-    // and the health report for the monitor.
+    // the backup directories for the other servers, and the health report for the monitor.
     let extra_routes = hub
         .routes()
         .merge(hearth_service::health::router(health.clone()))
         .merge(iam_client::projects::service::router(app.clone()))
+        .merge(plasmavmc_backups::remote::router(app.clone()))
         .merge(crate::health::router(app.clone()));
     let router = http::router(app, &chainfire, extra_routes);
     health.set_ready();

@@ -24,13 +24,14 @@ use hearth_service::format::Format;
 use hearth_types::{Name, VmId, VolumeId};
 use plasmavmc_client::guard::{self, GuardRecord};
 use plasmavmc_client::snapshots::VmSnapshotState;
+use plasmavmc_client::trash::ROOT_FILE;
 use plasmavmc_core::fence::{Candidate, ObservedGuardRecord, Restart, Storage};
 
 use crate::db::codec::{VERSION, listings};
 use crate::jobs::incidents;
 use crate::node::{NodeSnapshot, alloc_op};
 use crate::records::{
-    AllocRecord, AssignRecord, DiskState, EvictedRecord, OperationRef, Replication, VmRecord, assignment_of,
+    AllocRecord, AssignRecord, DiskState, EvictedRecord, VmRecord, VmVolume, assignment_of,
 };
 use crate::time::now_ms;
 use crate::trash::TrashRecord;
@@ -66,7 +67,41 @@ pub struct FailoverMove<'a> {
     pub leader: &'a Compare,
 }
 
+/// What a VM has of its local disks after it has left a lost node.
+#[derive(Clone, Copy, Debug)]
+pub enum LocalDisks<'a> {
+    /// The replica, if the new node has it. Otherwise the root disk is created from its image again.
+    Replaced,
+    /// Nothing. The disks count as missing until a backup is restored. The VM keeps these local volumes, and the
+    /// others are detached.
+    Missing { volumes: &'a [VolumeId] },
+}
+
 impl VmRecord {
+    /// Whether the VM's node has data of the VM that shared storage lacks.
+    pub fn has_local_data(&self) -> bool {
+        let has_files = match &self.disks.files {
+            Some(files) => !files.is_empty(),
+            None => self.boot_volume().is_none() || self.has_firmware_state(),
+        };
+        has_files || self.local_volumes().next().is_some()
+    }
+
+    /// Returns the VM's disk state on a node that has none of its files, and must not create them anew.
+    fn disks_when_missing(&self) -> DiskState {
+        let root_file = self.boot_volume().is_none().then(|| ROOT_FILE.to_owned());
+        let files = self
+            .disks
+            .files
+            .clone()
+            .unwrap_or_else(|| root_file.into_iter().collect());
+        DiskState {
+            files: Some(files),
+            replication: self.disks.replication.clone(),
+            ..DiskState::default()
+        }
+    }
+
     /// Whether the VM's directory on its node holds UEFI variables or TPM state.
     pub(crate) fn has_firmware_state(&self) -> bool {
         self.settings.has_uefi() || self.settings.tpm == Some(true)
@@ -283,9 +318,8 @@ impl Store {
     /// Moves a VM that is not migrating from its fenced node to another node, in a higher epoch. Returns
     /// false if the move is not possible yet or any of its inputs has changed.
     pub async fn move_vm(&self, failover: &FailoverMove<'_>) -> Result<bool, StoreError> {
-        let new_operation = None;
         let prepared = self
-            .prepare_failover(failover.vm, failover.to, failover.alloc, new_operation)
+            .prepare_failover(failover.vm, failover.to, failover.alloc, LocalDisks::Replaced)
             .await?;
         let Some((_moved_record, mut change)) = prepared else {
             return Ok(false);
@@ -300,7 +334,7 @@ impl Store {
 
     /// Prepares the move of a VM from its lost node to `target`. Returns the VM's new record and the writes,
     /// which the caller commits as one transaction. `target_alloc` holds the resources that are allocated on
-    /// the target, including this VM's. If `operation` is given, it becomes the VM's current operation.
+    /// the target, including this VM's.
     ///
     /// Returns `None` if the target still has a superseded copy of the VM, or one of the VM's volumes cannot
     /// move.
@@ -310,7 +344,7 @@ impl Store {
         vm: &Stored<VmRecord>,
         target: &NodeSnapshot,
         target_alloc: &AllocRecord,
-        operation: Option<OperationRef>,
+        disks: LocalDisks<'_>,
     ) -> Result<Option<(VmRecord, WriteSet)>, StoreError> {
         let before = &vm.value;
         let lost_node = &before.placement.node;
@@ -322,17 +356,26 @@ impl Store {
         let mut after = before.clone();
         after.placement.node = target_node.clone();
         after.placement.epoch = before.next_epoch();
-        // The VM has no files on the target yet.
-        after.disks = DiskState::new();
-        after.operation = operation.or(before.operation);
+        after.disks = match disks {
+            // The VM has no files on the target yet.
+            LocalDisks::Replaced => DiskState::new(),
+            LocalDisks::Missing { .. } => before.disks_when_missing(),
+        };
 
         // If the target has the VM's replica, the replica is promoted: its disks become the VM's local disks.
         let replica = before
             .bootable_replica()
-            .filter(|replica| replica.node == *target_node);
-        let (replicated_volumes, mut promotion_writes) = match replica {
-            Some(replica) => self.split_local_volumes(before, &mut after, replica).await?,
-            None => (Vec::new(), WriteSet::default()),
+            .filter(|replica| replica.node == *target_node && matches!(disks, LocalDisks::Replaced));
+        let (replicated_volumes, mut promotion_writes) = match (replica, disks) {
+            (Some(replica), _) => {
+                let is_kept = |volume: &VmVolume| replica.contains_volume(volume);
+                self.split_local_volumes(before, &mut after, &is_kept).await?
+            }
+            (None, LocalDisks::Missing { volumes }) => {
+                let is_kept = |volume: &VmVolume| volumes.contains(&volume.id);
+                self.split_local_volumes(before, &mut after, &is_kept).await?
+            }
+            (None, LocalDisks::Replaced) => (Vec::new(), WriteSet::default()),
         };
 
         // The disks on the lost node may have newer data, so they go to the trash.
@@ -351,9 +394,10 @@ impl Store {
         else {
             return Ok(None);
         };
-        if let Some(replica) = replica {
-            promotion_writes.writes.extend(after.promote(replica, lost_node)?);
-        }
+        promotion_writes.writes.extend(match replica {
+            Some(replica) => after.promote(replica, lost_node)?,
+            None => after.redirect_replication(lost_node)?,
+        });
 
         let vm_key = keys::vm(before.project_id, before.id);
         let target_alloc_key = keys::node_alloc(target_node);
@@ -398,19 +442,19 @@ impl Store {
         Ok(Some((after, write_set)))
     }
 
-    /// Splits the VM's local volumes by whether the replica contains them. Returns the IDs of the replicated
-    /// volumes, and the writes that detach the rest. The detached volumes stay on the lost node, and are
+    /// Splits the VM's local volumes by whether they follow it to its new node. Returns the IDs of those that
+    /// do, and the writes that detach the rest. The detached volumes stay on the lost node, and are
     /// removed from `after`.
     async fn split_local_volumes(
         &self,
         before: &VmRecord,
         after: &mut VmRecord,
-        replica: &Replication,
+        is_kept: &(dyn Fn(&VmVolume) -> bool + Sync),
     ) -> Result<(Vec<VolumeId>, WriteSet), StoreError> {
         let mut replicated = Vec::new();
         let mut write_set = WriteSet::default();
         for volume in before.local_volumes() {
-            if replica.contains_volume(volume) {
+            if is_kept(volume) {
                 replicated.push(volume.id);
             } else if let Some(stored) = self.volume(before.project_id, volume.id).await? {
                 let mut detached = stored.value.clone();

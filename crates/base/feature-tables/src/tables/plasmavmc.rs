@@ -15,8 +15,31 @@ pub const BACKUP_COPIES: Feature = Feature {
     ],
 };
 
+/// A restore leaves some of a backup's disks out. The previous release would overwrite a surviving root disk.
+pub const LOST_DISK_RESTORES: Feature = Feature {
+    id: "lost-disk-restores",
+    level: FeatureLevel(2),
+    summary: "`hearth node remove --restore-vms` for a VM that keeps some of its disks",
+    note: "",
+    stored: &["plasmavmc-store::RestoreTask.skipped_files"],
+};
+
 pub(super) const TABLE: &[Feature] = &[
     BACKUP_COPIES,
+    LOST_DISK_RESTORES,
+    Feature {
+        id: "node-removals",
+        level: FeatureLevel::PREVIOUS,
+        summary: "`hearth node remove` as an operation of the server",
+        note: "The new CLI needs an upgraded control-plane node for it.",
+        stored: &[
+            "plasmavmc-store::RecoveryEntry",
+            "plasmavmc-store::RecoveryStage",
+            "plasmavmc-store::RemovalPhase",
+            "plasmavmc-store::RemovalRecord",
+            "plasmavmc-store::RestoreTask.replaces_lost_disks",
+        ],
+    },
     Feature {
         id: "pool-errors",
         level: FeatureLevel::PREVIOUS,

@@ -1,7 +1,8 @@
-//! The object store behind a repository: a directory or an S3 bucket. Writes are atomic, and durable once
-//! they return.
+//! The object store behind a repository: a directory, here or on another machine, or an S3 bucket. Writes are
+//! atomic, and durable once they return.
 
 mod directory;
+mod remote;
 mod s3;
 mod throttle;
 
@@ -9,6 +10,7 @@ use std::fmt;
 use std::path::PathBuf;
 
 use self::directory::Directory;
+pub use self::remote::{ObjectRequest, ObjectResponse, RemoteDirectory, Transport, serve_directory};
 pub use self::s3::S3Location;
 use self::s3::{Depth, IfExists, S3};
 use self::throttle::Throttle;
@@ -29,6 +31,8 @@ pub enum Location {
     Directory(PathBuf),
     /// A bucket of an S3-compatible server.
     S3(S3Location),
+    /// A directory on another machine. A repository cannot be created there.
+    Remote(RemoteDirectory),
 }
 
 impl fmt::Display for Location {
@@ -36,6 +40,7 @@ impl fmt::Display for Location {
         match self {
             Self::Directory(path) => write!(f, "`{}`", path.display()),
             Self::S3(location) => location.fmt(f),
+            Self::Remote(remote) => f.write_str(&remote.description),
         }
     }
 }
@@ -66,6 +71,7 @@ pub(crate) struct Store {
 enum Backend {
     Directory(Directory),
     S3(Box<S3>),
+    Remote(RemoteDirectory),
 }
 
 impl fmt::Display for Store {
@@ -73,6 +79,7 @@ impl fmt::Display for Store {
         match &self.backend {
             Backend::Directory(directory) => directory.fmt(f),
             Backend::S3(s3) => s3.location().fmt(f),
+            Backend::Remote(remote) => f.write_str(&remote.description),
         }
     }
 }
@@ -86,6 +93,7 @@ impl Store {
         let backend = match location {
             Location::Directory(path) => Backend::Directory(Directory::new(path)?),
             Location::S3(location) => Backend::S3(Box::new(S3::new(location)?)),
+            Location::Remote(remote) => Backend::Remote(remote.clone()),
         };
         Ok(Self {
             backend,
@@ -93,6 +101,10 @@ impl Store {
             uploads: Throttle::default(),
             downloads: Throttle::default(),
         })
+    }
+
+    pub(crate) const fn is_local_directory(&self) -> bool {
+        matches!(self.backend, Backend::Directory(_))
     }
 
     pub(crate) fn check_writable(&self) -> Result<()> {
@@ -109,7 +121,7 @@ impl Store {
                 let directory = directory.clone();
                 run_blocking(move || directory.exempt_from_cleaning()).await
             }
-            Backend::S3(_) => Ok(()),
+            Backend::S3(_) | Backend::Remote(_) => Ok(()),
         }
     }
 
@@ -132,6 +144,7 @@ impl Store {
                 run_blocking(move || directory.create(&key_file)).await
             }
             Backend::S3(s3) => s3.put(KEY_FILE, key_file, IfExists::Keep).await,
+            Backend::Remote(_) => Err(BackupError::NoRepository(self.to_string())),
         }
     }
 
@@ -139,6 +152,7 @@ impl Store {
         match &self.backend {
             Backend::Directory(directory) => directory.run(name, Directory::get).await,
             Backend::S3(s3) => s3.get(name).await,
+            Backend::Remote(remote) => remote.call(name, ObjectRequest::Get).await,
         }
     }
 
@@ -155,6 +169,7 @@ impl Store {
                     .await
             }
             Backend::S3(s3) => s3.put(name, contents, IfExists::Replace).await,
+            Backend::Remote(remote) => remote.call(name, ObjectRequest::Put(contents)).await.map(drop),
         }
     }
 
@@ -164,6 +179,7 @@ impl Store {
         match &self.backend {
             Backend::Directory(directory) => directory.run(name, Directory::delete).await,
             Backend::S3(s3) => s3.delete(name).await,
+            Backend::Remote(remote) => remote.call(name, ObjectRequest::Delete).await.map(drop),
         }
     }
 
@@ -172,6 +188,7 @@ impl Store {
         match &self.backend {
             Backend::Directory(directory) => directory.run(prefix, Directory::list).await,
             Backend::S3(s3) => Ok(s3.list(prefix, Depth::Recursive).await?.objects),
+            Backend::Remote(remote) => remote.list(prefix).await,
         }
     }
 
@@ -180,6 +197,7 @@ impl Store {
         match &self.backend {
             Backend::Directory(directory) => directory.run(prefix, Directory::directories).await,
             Backend::S3(s3) => Ok(s3.list(prefix, Depth::Children).await?.directories),
+            Backend::Remote(remote) => remote.directories(prefix).await,
         }
     }
 }

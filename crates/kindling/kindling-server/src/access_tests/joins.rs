@@ -107,14 +107,20 @@ async fn a_join_needs_its_own_free_address_and_its_creators_permission() {
     iam.bind(ada, Role::Admin, Node::Root);
     assert_eq!(join_error(free, free).await, ErrorKind::Unavailable);
 
-    // The monitor may list machines, but a node may not.
-    for (path, may_list) in [("service/monitor", true), ("node/member", false)] {
+    // The monitor may list machines, and PlasmaVMC may also remove them. A node may do neither.
+    for (path, may_list, may_remove) in [
+        ("service/monitor", true, false),
+        ("service/plasmavmc", true, true),
+        ("node/member", false, false),
+    ] {
         let peer = PeerIdentity {
             trust_domain: DOMAIN.to_owned(),
             path: path.to_owned(),
         };
         let caller = context(app.authorizer.authenticate_peer(&peer).unwrap());
         assert_eq!(app.list_machines(&caller).await.is_ok(), may_list, "{path}");
+        let refusal = app.remove(&caller, &"ghost".parse().unwrap()).await.unwrap_err();
+        assert_eq!(refusal.kind == ErrorKind::NotFound, may_remove, "{path}");
     }
 }
 

@@ -8,7 +8,7 @@ use plasmavmc_hub::transfer::Item;
 use plasmavmc_store::records::VmRecord;
 use plasmavmc_vms::error::precondition;
 
-pub(super) fn parse_metadata(backup: &Manifest) -> Result<Metadata, ApiError> {
+pub(crate) fn parse_metadata(backup: &Manifest) -> Result<Metadata, ApiError> {
     Metadata::parse(&backup.id, &backup.metadata).map_err(|error| precondition(error.to_string()))
 }
 

@@ -12,7 +12,7 @@
 pub mod api;
 pub mod disks;
 pub mod job;
-mod manifest;
+pub(crate) mod manifest;
 pub mod node;
 pub(crate) mod permissions;
 pub mod restore;

@@ -56,7 +56,7 @@ impl VmEntry {
 }
 
 /// Returns the `PROJECT/NAME` of each VM in a cluster backup.
-pub(super) fn vm_names(backup: &Manifest) -> Vec<String> {
+pub(crate) fn vm_names(backup: &Manifest) -> Vec<String> {
     backup
         .files
         .iter()

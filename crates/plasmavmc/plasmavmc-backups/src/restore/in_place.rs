@@ -18,6 +18,7 @@ use plasmavmc_vms::change::operation::begin_with_id;
 use plasmavmc_vms::error::{invalid, precondition};
 use plasmavmc_vms::network::draft;
 use plasmavmc_vms::network::saved_addresses::restore_nics;
+use plasmavmc_vms::node::lost;
 use plasmavmc_vms::vm::settings::check_unprotected;
 use plasmavmc_vms::vm::update::reconfigure;
 use plasmavmc_vms::volume::protection;
@@ -105,6 +106,16 @@ impl RestoreRequest<'_> {
         // invalid settings are rejected before any disk is touched.
         let restored_config = with_root_disk_size(self.config.clone(), self.root_bytes);
         reconfigure(self.app, self.scope, view, &restored_config).await?;
+
+        // The VM of a removed node first moves to one that can take its disks. The request is then tried again.
+        if !view.node_alive && store.is_node_gone(&vm.placement.node).await? {
+            let volumes: Vec<_> = vm.local_volumes().map(|volume| volume.id).collect();
+            let relocation = lost::relocate(self.app, &view.record, &volumes).await?;
+            store
+                .commit("moving a VM off a removed node", relocation.writes)
+                .await?;
+            return Ok(None);
+        }
 
         // Apply the identity to a copy of the record. The response warns about addresses that this copy does
         // not get back.

@@ -162,6 +162,13 @@ async fn restored_record(
 ) -> Result<(VmRecord, WriteSet), ApiError> {
     let config = Metadata::from_manifest(backup)?.config()?;
     let before = &view.record.value;
+    if task.replaces_lost_disks {
+        // Only the disks were lost, so the VM keeps its present settings.
+        return Ok((
+            DesiredState::current(before).apply_to(before),
+            WriteSet::default(),
+        ));
+    }
     if matches!(task.purpose, Purpose::InPlace { .. }) {
         let root_bytes = backup.file(ROOT_FILE).map_or(0, |root| root.size_bytes);
         let (mut vm, mut change) = reconfigure(
@@ -227,6 +234,10 @@ async fn stop_if_running(job: &Job) -> Result<(), ApiError> {
 async fn wait_until_stopped(job: &Job) -> Result<(), ApiError> {
     loop {
         let view = job.vm().await?;
+        if view.is_on_removed_node() {
+            let message = format!("node {} was removed", view.record.value.placement.node);
+            return Err(precondition(message).hint("repeat the restore, which then uses another node"));
+        }
         if matches!(view.phase(), Phase::Stopped | Phase::Failed) {
             return Ok(());
         }
@@ -280,11 +291,12 @@ async fn import(
     backup: &Manifest,
 ) -> Result<Option<String>, ApiError> {
     let mut losses = Losses::default();
-    let files = if task.skip_damaged {
+    let mut files = if task.skip_damaged {
         losses.usable_files(repository, backup).await?
     } else {
         backup.files.iter().collect()
     };
+    files.retain(|file| !task.skipped_files.contains(&file.name));
     let mut items = Vec::new();
     for file in &files {
         let Some(item) = destination_of(task, &file.name) else {
@@ -361,7 +373,10 @@ async fn check_before_commit(
         check_replica_not_last_copy(&view)?;
     }
 
-    // Refuse to overwrite a volume that has been given deletion protection.
+    // Refuse to overwrite a volume that has been given deletion protection. A lost one has nothing to protect.
+    if task.replaces_lost_disks {
+        return Ok(());
+    }
     protection::check_volumes_of(job.store(), vm, |attached| {
         attached.boot || task.volumes.iter().any(|restored| restored.id == attached.id)
     })

@@ -9,6 +9,7 @@ pub mod clean_up;
 pub mod identity;
 pub mod in_place;
 pub mod job;
+pub mod lost_disks;
 pub mod new_vm;
 mod salvage;
 pub mod volumes;
@@ -185,6 +186,8 @@ impl<'a> RestoreRequest<'a> {
             from_vm: self.from_vm.clone(),
             skip_damaged: plan.skip_damaged,
             losses: None,
+            skipped_files: Vec::new(),
+            replaces_lost_disks: false,
         };
         let job = jobs::new_job(
             self.scope,

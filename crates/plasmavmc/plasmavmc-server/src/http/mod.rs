@@ -26,6 +26,7 @@ mod nodes;
 mod operations;
 mod orphans;
 mod projects;
+mod removals;
 mod response;
 mod security;
 mod snapshots;
@@ -117,6 +118,8 @@ fn routes() -> OpenApiRouter<Backups> {
         .routes(routes!(nodes::vms))
         .routes(routes!(nodes::host))
         .routes(routes!(nodes::get_maintenance, nodes::set_maintenance))
+        .routes(routes!(removals::plan))
+        .routes(routes!(removals::get, removals::start))
         .routes(routes!(orphans::list))
         .routes(routes!(orphans::adopt))
         .routes(routes!(orphans::delete))

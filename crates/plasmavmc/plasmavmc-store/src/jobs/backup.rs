@@ -51,6 +51,12 @@ pub struct RestoreTask {
     /// Describes the parts that were left out. It is stored before the disks are replaced.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub losses: Option<String>,
+    /// The backup's files that are not restored, because their disks have survived or have left the VM.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub skipped_files: Vec<String>,
+    /// Whether the disks to replace were lost with their node.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub replaces_lost_disks: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]

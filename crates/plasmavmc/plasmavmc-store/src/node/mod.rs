@@ -5,13 +5,16 @@
 
 pub mod devices;
 mod hubs;
+mod lost;
 pub mod maintenance;
+pub mod removal;
 mod shutdown;
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use chainfire_client::{KeyValue, Op, Txn};
 use hearth_types::Name;
+use plasmavmc_client::guard;
 use plasmavmc_core::{Alloc, Hypervisor, NodeView, PoolState, StorageClass};
 
 use crate::db::codec::{VERSION, listings};
@@ -224,6 +227,10 @@ impl Store {
             .when(write_set.guards)
             .then([info, alloc, keys::hub(&node.name)].map(Op::delete))
             .then([Op::delete(edge::status_key(&node.name))])
+            .then([Op::delete(guard::record_key(node.name.as_str()))])
+            .then([Op::delete_prefix(keys::evicted_from(&node.name))])
+            // Another node may have the entries of this node's trash.
+            .then([Op::put(keys::TRASH_SYNC_SIGNAL, "")])
             .then(write_set.writes);
         Ok(self.txn("deleting a node", txn).await?.succeeded)
     }

@@ -95,6 +95,8 @@ pub enum StateCause {
     StartOrder,
     /// The guest crashed, and its restart policy leaves it stopped.
     Crashed,
+    /// The VM's node was removed for good.
+    NodeRemoved,
     #[serde(other)]
     Other,
 }

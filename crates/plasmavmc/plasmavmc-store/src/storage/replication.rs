@@ -11,9 +11,10 @@ use plasmavmc_client::agent::StorageReport;
 use plasmavmc_client::trash::ROOT_FILE;
 use plasmavmc_core::storage::Location;
 
-use super::{MAX_ERROR_CHARS, Task, key, put};
+use super::{MAX_ERROR_CHARS, Task, TaskRecord, key, put, tasks_of};
 use crate::records::{DiskState, Promotion, Replication, VmRecord, VolumeCopy, vm_rewrite};
 use crate::time::now_ms;
+use crate::vm::VmView;
 use crate::{Store, StoreError, Stored, WriteSet, encode, keys, unchanged};
 
 impl Replication {
@@ -135,6 +136,21 @@ impl VmRecord {
 }
 
 impl Store {
+    /// Returns the VMs whose replica is on `node`.
+    pub async fn vms_replicated_to(&self, node: &Name) -> Result<Vec<VmView>, StoreError> {
+        let mut views = Vec::new();
+        for task in self.list_all::<TaskRecord>(&tasks_of(node.as_str())).await? {
+            if let Task::KeepReplica { project, vm, .. } = task.value.task
+                && let Some(view) = self.vm(project, vm).await?
+                && let Some(replication) = &view.record.value.disks.replication
+                && replication.id == task.value.id
+            {
+                views.push(view);
+            }
+        }
+        Ok(views)
+    }
+
     /// Applies a report from the VM's node or the replica's node. Returns false if the VM changed
     /// concurrently.
     pub(super) async fn apply_replication_report(

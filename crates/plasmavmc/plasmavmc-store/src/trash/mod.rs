@@ -14,6 +14,7 @@
 //! record of; see `plasmavmc_vms::adopt::from_trash`.
 
 mod images;
+mod removed_nodes;
 mod shares;
 mod sync;
 

@@ -187,6 +187,9 @@ impl Store {
             .iter()
             .map(|(id, item)| (*id, item.value.clone()))
             .collect();
+        for item in items.values_mut() {
+            self.follow_moved_entries(listing, item).await?;
+        }
         let mut purges = self.add_unknown_entries(listing, &mut items).await?;
 
         let mut all_committed = true;
@@ -204,6 +207,26 @@ impl Store {
             return Ok(None);
         }
         Ok(Some(purges))
+    }
+
+    /// Moves an item to the reporting node if that has its entries, and the item's own node no longer exists. This
+    /// follows the merge of a machine's simulated nodes into one.
+    async fn follow_moved_entries(
+        &self,
+        listing: &Listing<'_>,
+        item: &mut TrashRecord,
+    ) -> Result<(), StoreError> {
+        let is_listed = |part: &TrashPart| part.node.is_some() && listing.entry_of(item, part).is_some();
+        // A VM that was never started has no entry.
+        let is_empty = item.volumes.is_empty() && item.vm.as_ref().is_some_and(|vm| !vm.has_local_data());
+        if listing.class == StorageClass::Local
+            && let Some(recorded_node) = item.node().filter(|node| *node != listing.node)
+            && (is_empty || item.parts.iter().any(is_listed))
+            && self.node(recorded_node).await?.is_none()
+        {
+            item.move_to(listing.node);
+        }
+        Ok(())
     }
 
     /// Returns the entries of `item` that the reporting node must purge now.

@@ -9,6 +9,7 @@
 pub mod device_mappings;
 pub mod drain;
 pub mod host;
+pub mod lost;
 pub mod maintenance;
 pub mod pools;
 

@@ -11,11 +11,12 @@ use plasmavmc_client::replication::ReplicationSettings;
 use plasmavmc_core::admission::Activity;
 use plasmavmc_core::{Desired, Hypervisor, OperationKind, Placement, Resources};
 use plasmavmc_hub::node_cache::NodeCache;
+use plasmavmc_store::failover::LocalDisks;
 use plasmavmc_store::node::NodeSnapshot;
 use plasmavmc_store::records::{AllocRecord, Replication, VmRecord};
 use plasmavmc_store::time::now_ms;
 use plasmavmc_store::vm::VmView;
-use plasmavmc_store::{Store, WriteSet};
+use plasmavmc_store::{Store, Stored, WriteSet};
 
 use crate::App;
 use crate::change::{Context, PlannedChange, ReplicationAction};
@@ -192,18 +193,18 @@ async fn configure(
         );
     }
     check_replica_not_last_copy(before)?;
-    place_replica(cx, vm, requested_node.as_ref(), interval_s).await
+    place_replica(cx.app, vm, requested_node.as_ref(), interval_s).await
 }
 
 /// Chooses the node for a new replica and records it in `vm`. Returns the writes that claim its space and
 /// delete the previous replica.
-async fn place_replica(
-    cx: &Context<'_>,
+pub(crate) async fn place_replica(
+    app: &App,
     vm: &mut VmRecord,
     requested_node: Option<&Name>,
     interval_s: u32,
 ) -> Result<WriteSet, ApiError> {
-    let store = cx.scope.store;
+    let store = app.store();
     // vCPUs and memory are needed only at failover, so the replica requests only disk space.
     let mut requirements = Placement {
         resources: Resources::default(),
@@ -212,9 +213,8 @@ async fn place_replica(
     for (pool, _disk_id, bytes) in vm.replica_claims() {
         pools::require(&mut requirements, pool, bytes);
     }
-    cx.app.nodes().refresh(store).await?;
-    let (_decision, target) = cx
-        .app
+    app.nodes().refresh(store).await?;
+    let (_decision, target) = app
         .nodes()
         .decide_other_node(&requirements, &vm.placement.node, requested_node, rand::random())
         .map_err(|no_node| no_target_error(&no_node, requested_node))?;
@@ -324,10 +324,39 @@ fn check_no_shared_volume_in_use(view: &VmView) -> Result<(), ApiError> {
     Ok(())
 }
 
+/// A planned move of a VM off a lost node.
+pub struct Relocation {
+    /// The VM's record on its new node.
+    pub vm: VmRecord,
+    pub writes: WriteSet,
+}
+
+/// Plans the start of a VM from its replica. Also returns a description of the replica.
+#[hearth_service::boxed]
+pub async fn promote_replica(
+    app: &App,
+    vm: &Stored<VmRecord>,
+    replica: &Replication,
+) -> Result<(Relocation, String), ApiError> {
+    let store = app.store();
+    app.nodes().refresh(store).await?;
+    let (node, claims) = failover_target(app.nodes(), &vm.value, replica)?;
+    let mut record = vm.clone();
+    let inventory = store.device_inventory_for(&vm.value.settings.devices).await?;
+    let device_writes = devices::claim(&inventory, &mut record.value, &node.name)?;
+    let prepared = store.prepare_failover(&record, &node, &claims, LocalDisks::Replaced);
+    let (after, writes) = prepared.await?.ok_or_else(contended)?;
+    let detail = failover_detail(&vm.value, replica, &node.name);
+    let relocation = Relocation {
+        vm: after,
+        writes: writes.and(device_writes),
+    };
+    Ok((relocation, detail))
+}
+
 /// Plans a manual failover, which moves the VM to its replica's node.
 #[hearth_service::boxed]
 async fn fail_over(cx: &Context<'_>, before: &VmView) -> Result<PlannedChange, ApiError> {
-    let store = cx.scope.store;
     let vm = &before.record.value;
     check_node_is_down(cx, before).await?;
     check_no_shared_volume_in_use(before)?;
@@ -336,31 +365,19 @@ async fn fail_over(cx: &Context<'_>, before: &VmView) -> Result<PlannedChange, A
         precondition("the VM's root disk has no complete replica")
             .hint("wait for its node, or restore a backup")
     })?;
-    cx.app.nodes().refresh(store).await?;
-    let (node, claims) = failover_target(cx.app.nodes(), vm, replica)?;
-
-    // `begin_operation` stores a reference to the operation in a VM record. The VM's new record is built only
-    // later, by `prepare_failover`, so the reference is taken from a scratch copy.
-    let mut scratch_vm = vm.clone();
-    let mut operation = cx
-        .begin_operation(OperationKind::Start, &mut scratch_vm)
-        .with_display_kind("failover");
-    operation.detail = Some(failover_detail(vm, replica, &node.name));
-    let operation_ref = scratch_vm.operation;
-
     let mut record = before.record.clone();
-    let inventory = store.device_inventory_for(&vm.settings.devices).await?;
-    let device_writes = devices::claim(&inventory, &mut record.value, &node.name)?;
-    let (after, write_set) = store
-        .prepare_failover(&record, &node, &claims, operation_ref)
-        .await?
-        .ok_or_else(contended)?;
+    let mut operation = cx
+        .begin_operation(OperationKind::Start, &mut record.value)
+        .with_display_kind("failover");
+    let (relocation, detail) = promote_replica(cx.app, &record, replica).await?;
+    operation.detail = Some(detail);
+    let after = relocation.vm;
     let response = cx.vm_response(before, &after);
     Ok(PlannedChange {
         activity: Activity::Start,
         operation: Some(operation),
         vm: Some(after),
-        write_set: write_set.and(device_writes),
+        write_set: relocation.writes,
         ..PlannedChange::no_op(response)
     })
 }

@@ -108,7 +108,8 @@ fn basic_vm(view: &VmView, domain: &str) -> Vm {
     let record = &view.record.value;
     let observation = view.current_observation();
     let phase = observation.map_or(Phase::Scheduled, |observation| observation.phase);
-    let state = display_state(record.desired, phase, view.node_alive);
+    let is_phase_known = view.node_alive || view.is_on_removed_node();
+    let state = display_state(record.desired, phase, is_phase_known);
     Vm {
         id: record.id,
         name: record.name.clone(),

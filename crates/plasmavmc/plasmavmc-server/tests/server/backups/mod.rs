@@ -10,6 +10,7 @@ mod identity;
 mod integrity;
 mod jobs;
 mod loss;
+mod lost_node;
 mod purge_guards;
 mod queue;
 mod restore;

@@ -12,6 +12,7 @@ use plasmavmc_client::guard;
 use plasmavmc_core::{StorageClass, Usage};
 use plasmavmc_store::db::write_set::{create_record_writes, delete_record_writes};
 use plasmavmc_store::failover::FailoverMove;
+use plasmavmc_store::failover::LocalDisks;
 use plasmavmc_store::node::NodeSnapshot;
 use plasmavmc_store::records::{
     ImageRecord, MigrationRecord, QuotaRecord, SecurityGroupRecord, VmRecord, VmVolume, vm_rewrite,
@@ -220,9 +221,8 @@ async fn check_failover(fixture: &StoreFixture) {
     fixture
         .check_write_set("a failover", &races, async || {
             let to = fixture.node(&healthy_node()).await;
-            let operation = None;
             let planned = store
-                .prepare_failover(&fixture.vm().await, &to, &to.alloc.value, operation)
+                .prepare_failover(&fixture.vm().await, &to, &to.alloc.value, LocalDisks::Replaced)
                 .await;
             let (_moved_vm, write_set) = planned.unwrap().unwrap();
             write_set

@@ -11,6 +11,7 @@ use plasmavmc_client::guard;
 use plasmavmc_client::trash::TrashReason;
 use plasmavmc_core::storage::{Location, Move};
 use plasmavmc_core::{MigrationReport, StorageClass};
+use plasmavmc_store::failover::LocalDisks;
 use plasmavmc_store::records::{ObservedRecord, Replication, VmRecord};
 use plasmavmc_store::storage::{Task, TaskRecord, tasks_of};
 use plasmavmc_store::vm::VmView;
@@ -260,10 +261,9 @@ impl StoreFixture {
     async fn fail_over(&self) -> bool {
         let to = self.node(&healthy_node()).await;
         let vm = self.vm().await;
-        let operation = None;
         let planned = self
             .store
-            .prepare_failover(&vm, &to, &to.alloc.value, operation)
+            .prepare_failover(&vm, &to, &to.alloc.value, LocalDisks::Replaced)
             .await;
         let Some((_moved_vm, write_set)) = planned.unwrap() else {
             return false;
