@@ -89,7 +89,7 @@ const SEAL_PURPOSE: &str = "witness";
 const RECORDS_PER_TXN: usize = 20;
 
 /// Marker file that `hearth cluster restore` leaves next to the snapshot if the operator trusts the backup's
-/// credentials.
+/// credentials. A recovery from a surviving member leaves it too.
 const KEEP_CREDENTIALS_FILE: &str = "keep-credentials";
 
 /// Limit on the average write rate. Every sign-in outdates the file, which is always rewritten in full, so
@@ -178,21 +178,27 @@ impl Aegis {
         snapshot_file.end_pause();
         let mut saved_snapshot = self.read_revocation_snapshot(&snapshot_file.file)?;
 
-        // If the operator trusts the backup, the restored records serve as the snapshot.
+        let snapshot_id = saved_snapshot.as_ref().map(|saved| saved.cluster_id);
+
+        // If the operator trusts the restored records, they serve as the snapshot, unless the file is newer.
         let keep_credentials_marker = snapshot_file.file.with_file_name(KEEP_CREDENTIALS_FILE);
-        if saved_snapshot.is_none() && keep_credentials_marker.exists() {
+        if keep_credentials_marker.exists() {
             let generation = self.policy_version().await?.generation;
-            let records = self.read_snapshot_records().await?;
-            saved_snapshot = Some(RevocationSnapshot {
-                cluster_id,
-                generation,
-                records,
-            });
+            if saved_snapshot
+                .as_ref()
+                .is_none_or(|saved| saved.generation <= generation)
+            {
+                let records = self.read_snapshot_records().await?;
+                saved_snapshot = Some(RevocationSnapshot {
+                    cluster_id,
+                    generation,
+                    records,
+                });
+            }
         }
 
         // If neither the store nor the file has an ID, this is the first start. The current ID then counts as
         // the previous ID, so the claim below records it and no repair follows.
-        let snapshot_id = saved_snapshot.as_ref().map(|saved| saved.cluster_id);
         let previous_id = recorded_id.or(snapshot_id).unwrap_or(cluster_id);
 
         // Claim the repair by writing the record, which gives it a new revision. The record still holds the
