@@ -6,7 +6,7 @@
 //! Chainfire is the cluster's etcd-compatible store, FlareDB its database, and Aegis its identity service.
 
 use std::fs;
-use std::net::{Ipv4Addr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::{Component, Path, PathBuf};
 
 use hearth_service::config::TlsConfig;
@@ -141,6 +141,15 @@ impl Layout {
         self.spec.name.to_string()
     }
 
+    /// Returns the processes that only simulate further machines: all but the first of each role.
+    #[must_use]
+    pub fn simulated_processes(&self) -> Vec<Process> {
+        let mut seen_roles = std::collections::BTreeSet::new();
+        let mut processes = self.processes();
+        processes.retain(|process| !seen_roles.insert(process.role.name));
+        processes
+    }
+
     /// Returns the processes of one role.
     #[must_use]
     pub fn processes_of(&self, role: &str) -> Vec<Process> {
@@ -238,6 +247,22 @@ impl Layout {
             .issuer
             .clone()
             .unwrap_or_else(|| self.host_url(roles::AEGIS))
+    }
+
+    /// Returns the machine's address that serves as the issuer's host in a cluster without a public name. Returns
+    /// `None` for a cluster that cannot have several machines.
+    #[must_use]
+    pub fn issuer_address(&self) -> Option<IpAddr> {
+        if self.spec.address.is_none() || self.public_url().is_some() {
+            return None;
+        }
+        let issuer = self.internal_issuer();
+        let address: SocketAddr = issuer
+            .strip_prefix("https://")?
+            .trim_end_matches('/')
+            .parse()
+            .ok()?;
+        (address.port() == roles::AEGIS.standard).then_some(address.ip())
     }
 
     /// Returns the name of the certificate with which local tools act as the operator.

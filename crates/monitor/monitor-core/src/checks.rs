@@ -44,6 +44,10 @@ macro_rules! checks {
 checks! {
     NODE_DOWN "node-down" Critical;
     NODE_UNMONITORED "node-unmonitored" Warning;
+    NODE_REMOVAL "node-removal" Warning;
+    VMS_LOST "vms-lost" Critical;
+    TWO_VOTERS "two-voters" Warning;
+    ISSUER_BOUND "issuer-on-one-machine" Warning;
     SERVICES_STOPPED "services-stopped" Critical;
     PROCESS_DOWN "process-down" Critical;
     PROCESS_NOT_READY "process-not-ready" Critical;

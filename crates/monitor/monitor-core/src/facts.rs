@@ -68,6 +68,8 @@ pub struct NodeFacts {
     pub address_missing: bool,
     /// Whether the cluster is a restore drill.
     pub drill: bool,
+    /// The host of the token issuer, if that is a machine's own IP address.
+    pub issuer_address: Option<String>,
     /// Errors in the node spec and the configuration files.
     pub config_errors: Vec<String>,
     /// Stores and keys that the node once had and that are now missing.
@@ -313,6 +315,10 @@ pub struct FlareDbFacts {
 pub struct ComputeFacts {
     /// The schedulable nodes whose agent has no session.
     pub disconnected_nodes: Vec<String>,
+    /// The cordoned nodes that are down and have VMs or volumes.
+    pub abandoned_nodes: Vec<AbandonedNode>,
+    /// The removals of nodes that are in progress or have failed.
+    pub removals: Vec<RemovalFacts>,
     /// The images whose file this server lacks.
     pub missing_images: Vec<String>,
     /// The volumes that must have a file.
@@ -346,6 +352,29 @@ pub struct ComputeFacts {
     pub backup_integrity: Vec<BackupIntegrityFacts>,
     /// Number of VMs and volumes that are newer than a restored backup.
     pub orphans: u64,
+}
+
+/// A node that is down and cordoned, with what it has.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct AbandonedNode {
+    pub node: String,
+    /// Whether PlasmaVMC knows that the node was removed.
+    pub removed: bool,
+    /// Its VMs, as `PROJECT/NAME`.
+    pub vms: Vec<String>,
+    /// Its detached local volumes, as `PROJECT/NAME`.
+    pub volumes: Vec<String>,
+}
+
+/// The removal of a node.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct RemovalFacts {
+    pub node: String,
+    pub failed: bool,
+    /// The error, or what the removal waits for.
+    pub detail: String,
 }
 
 /// A volume or a VM's disk.

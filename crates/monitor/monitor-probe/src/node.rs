@@ -154,6 +154,7 @@ impl Probe {
             address_missing: host::address_is_missing(&layout),
             // A drill is a trial copy of the cluster, restored only to rehearse a restore.
             drill: hearth_node::pki::is_drill(&layout),
+            issuer_address: layout.issuer_address().map(|address| address.to_string()),
             config_errors: host::config_errors(&layout, &local_processes),
             missing_data: host::missing_data(&layout),
             damaged_stores: host::damaged_stores(&layout),

@@ -25,6 +25,19 @@ pub(super) const TABLE: &[Feature] = &[
         stored: &["monitor-core::Delivery.is_permanent"],
     },
     Feature {
+        id: "survival-findings",
+        level: FeatureLevel::PREVIOUS,
+        summary: "the findings `two-voters`, `issuer-on-one-machine`, `node-removal` and `vms-lost`",
+        note: "`hearth status` fails while a removed node has VMs or volumes.",
+        stored: &[
+            "monitor-core::AbandonedNode",
+            "monitor-core::ComputeFacts.abandoned_nodes",
+            "monitor-core::ComputeFacts.removals",
+            "monitor-core::NodeFacts.issuer_address",
+            "monitor-core::RemovalFacts",
+        ],
+    },
+    Feature {
         id: "proxy-readiness",
         level: FeatureLevel::PREVIOUS,
         summary: "the header `Hearth-Waiting-For` of the API proxy's `/readyz`",

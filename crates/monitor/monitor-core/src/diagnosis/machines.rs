@@ -44,7 +44,7 @@ pub(super) fn check_reachability(facts: &ClusterFacts, findings: &mut Vec<Findin
                 format!("{name} ({address}) is down or unreachable: {reason}"),
                 format!(
                     "check its power and network, then run `hearth up` or `hearth doctor` on it; \
-                     if it is lost for good, run `hearth node remove {name}`"
+                     if it is lost for good, run `hearth node remove {name} --restore-vms --rotate-keys`"
                 ),
             ),
         };

@@ -14,6 +14,7 @@ mod node;
 mod projects;
 mod slow_disks;
 mod stores;
+mod survival;
 #[cfg(test)]
 mod tests;
 mod upgrade;
@@ -43,6 +44,7 @@ pub fn diagnose(facts: &ClusterFacts) -> Vec<Finding> {
         compute::check_all(facts, &mut findings);
         projects::check_stranded_resources(facts, &mut findings);
         api_address::check_all(facts, &mut findings);
+        survival::check_all(facts, &mut findings);
     }
     durability::check_all(facts, &mut findings);
     external::check_all(facts, &mut findings);

@@ -60,7 +60,7 @@ fn quorum_fix(facts: &ClusterFacts) -> String {
     } else {
         (
             "start a majority of the control-plane nodes with `hearth up`",
-            "if they are lost for good, follow docs/runbooks/lost-quorum.md",
+            "if they are lost for good, run `hearth cluster repair --restore-vms --rotate-keys` (docs/runbooks/lost-quorum.md)",
         )
     };
     outage_fix(facts, "chainfire", first_step, last_resort)

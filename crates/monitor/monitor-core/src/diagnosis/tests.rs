@@ -231,6 +231,26 @@ impl Cluster {
             .push(format!("flaredb-1-{}", NODES[index]));
     }
 
+    fn make_compute_only(&mut self, index: usize) {
+        self.facts.machines[index].roles = vec!["compute".to_owned()];
+    }
+
+    fn set_issuer(&mut self, address: &str) {
+        self.each_node(|node| node.issuer_address = Some(address.to_owned()));
+    }
+
+    /// Reports a cordoned node that is down and has a VM.
+    fn abandon_node(&mut self, node: &str) -> &mut AbandonedNode {
+        let abandoned_nodes = &mut self.compute(A).abandoned_nodes;
+        abandoned_nodes.push(AbandonedNode {
+            node: node.to_owned(),
+            removed: false,
+            vms: vec!["shop/web".to_owned()],
+            volumes: Vec::new(),
+        });
+        abandoned_nodes.last_mut().unwrap()
+    }
+
     /// Makes the agent of node b report a problem under the name `check`.
     fn add_network_problem(&mut self, check: &str) {
         let check = check.to_owned();
@@ -258,6 +278,29 @@ const FAULTS: &[(&str, &str, Injection)] = &[
     }),
     ("disk-slow@b", "700 ms for a sync: /data (sdb)", |cluster| {
         cluster.node(B).sync_latencies.push(latency("chainfire", 700))
+    }),
+    ("two-voters@", "two voters (a, b)", |cluster| {
+        cluster.make_compute_only(C)
+    }),
+    ("issuer-on-one-machine@", "the address of a", |cluster| {
+        cluster.set_issuer("10.0.0.1")
+    }),
+    ("issuer-on-one-machine@", "which no machine has", |cluster| {
+        cluster.set_issuer("10.0.0.9")
+    }),
+    ("node-removal@c", "has failed: no quorum", |cluster| {
+        cluster.compute(A).removals.push(RemovalFacts {
+            node: "c".into(),
+            failed: true,
+            detail: "no quorum".into(),
+        })
+    }),
+    ("vms-lost@c", "VM shop/web", |cluster| {
+        cluster.abandon_node("c").removed = true
+    }),
+    // An earlier release has removed this machine, and has kept no record of that.
+    ("vms-lost@d", "VM shop/web", |cluster| {
+        cluster.abandon_node("d");
     }),
     ("no-backup@", "3 days", |cluster| {
         cluster.each_compute(|compute| compute.unprotected_ms = Some(3 * DAY_S * 1000))
@@ -754,6 +797,14 @@ const FAULTS: &[(&str, &str, Injection)] = &[
 
 /// Unusual states that must not raise a finding.
 const HARMLESS: &[Injection] = &[
+    |cluster| {
+        cluster.abandon_node("c");
+    },
+    |cluster| {
+        cluster.make_compute_only(B);
+        cluster.make_compute_only(C);
+        cluster.set_issuer("10.0.0.1");
+    },
     // No change at all.
     |_| {},
     // A clock offset just below the threshold.
