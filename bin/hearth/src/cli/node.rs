@@ -37,6 +37,11 @@ pub(crate) enum Node {
         /// Remove it even if it has VMs or local volumes; they are lost
         #[arg(long)]
         force: bool,
+        #[command(flatten)]
+        options: RemovalOptions,
+        /// Only list what the node has, and from where its VMs could be brought back
+        #[arg(long)]
+        dry_run: bool,
     },
     /// Migrate a node's VMs to other nodes, and report those that cannot move
     Drain {
@@ -122,4 +127,15 @@ pub(crate) enum Group {
     },
     /// Delete an empty placement group
     Delete { name: Name },
+}
+
+/// What follows the removal of a lost machine.
+#[derive(Clone, Copy, Debug, clap::Args)]
+pub(crate) struct RemovalOptions {
+    /// Bring a lost node's VMs back on other nodes, from their replicas or newest backups, and give up the rest of its data. Switch the machine off first
+    #[arg(long)]
+    pub(crate) restore_vms: bool,
+    /// Rotate the cluster's keys afterwards, if a removed machine had them
+    #[arg(long)]
+    pub(crate) rotate_keys: bool,
 }

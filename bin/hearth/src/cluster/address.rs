@@ -1,7 +1,8 @@
 //! Changes the address of an existing node (`hearth up --address NEW`), either because the machine has moved
 //! or so that other machines can join a single-machine cluster.
 //!
-//! Guests keep running. The services stop, get certificates for the new address and start again. Then the
+//! A machine that simulates several nodes is first [merged](super::merge) into one. Guests keep running.
+//! The services stop, get certificates for the new address and start again. Then the
 //! peer URL of the node's member of Chainfire (the cluster's Raft store) is updated. A marker file records
 //! that this update is pending, so the next `hearth up` completes it after an interruption.
 
@@ -20,7 +21,7 @@ use hearth_service::tls::Identity;
 use hearth_types::ErrorKind;
 
 use super::layout::Layout;
-use super::{init, services};
+use super::{init, merge, services, supervisor};
 use crate::failure::fail;
 use crate::output::{Progress, note};
 
@@ -45,23 +46,39 @@ pub(crate) async fn change(data: &Path, address: IpAddr) -> Result<()> {
         return Ok(());
     };
     init::check_own_address(address)?;
-    if layout.spec.runs("chainfire") {
-        if !pki::has_ca_key(&layout) {
-            return Err(fail(
-                ErrorKind::FailedPrecondition,
-                "this node has no CA key, so it cannot issue certificates for another address",
-                "copy pki/ca.key from another control-plane node's data directory",
-            ));
-        }
+    let has_member = layout.spec.runs("chainfire");
+    if has_member && !pki::has_ca_key(&layout) {
+        return Err(fail(
+            ErrorKind::FailedPrecondition,
+            "this node has no CA key, so it cannot issue certificates for another address",
+            "copy pki/ca.key from another control-plane node's data directory",
+        ));
+    }
+    let original = Layout::as_created(data)?;
+    let changes_ports = original.spec.base_port.is_some();
+    if changes_ports {
+        supervisor::check_ports_are_free(&layout)
+            .context("a cluster with an address uses the standard ports, whatever its --base-port")?;
+    }
+    merge::empty_other_nodes(data, address).await?;
+    // The merge has changed the spec on the way.
+    let layout = Layout::with_address(data, address)?.unwrap_or(layout);
+
+    if has_member {
         durable::write(&marker_path(&layout), b"", 0o666).context("cannot write to conf/")?;
         // Try the update now, while the old address may still work. In a two-member cluster, the other member
         // has no quorum once it cannot reach this node, so a later update could not commit. If this attempt
         // fails, `announce` repeats it.
-        let _ = tokio::time::timeout(EARLY_UPDATE_TIMEOUT, update_member(&layout, address)).await;
+        if original.spec.address.is_some() {
+            let _ = tokio::time::timeout(EARLY_UPDATE_TIMEOUT, update_member(&layout, address)).await;
+        }
     }
     services::stop(&layout).await?;
     layout.save_address()?;
     note(format!("this node's address is now {address}"));
+    if changes_ports {
+        note("it uses the standard ports from now on");
+    }
     Ok(())
 }
 

@@ -126,30 +126,35 @@ pub(super) async fn wait_for_exit(process: ProcessHandle, timeout: Duration) -> 
 /// Undoes the agents' routes, rules and kernel settings.
 fn restore_host(layout: &Layout) -> Result<()> {
     for agent in layout.processes_of("agent") {
-        let directory = layout.state_dir(&agent.name);
-        if !directory.exists() {
-            continue;
-        }
-        let output = std::process::Command::new(super::supervisor::hearthd_path()?)
-            .args(["restore-host", "--agent-dir"])
-            .arg(directory)
-            .output()
-            .context("cannot run `hearthd restore-host`")?;
-        if !output.status.success() {
-            let stderr = String::from_utf8_lossy(&output.stderr);
-            return Err(fail(
-                ErrorKind::FailedPrecondition,
-                format!(
-                    "all services have stopped, but: {}",
-                    stderr.trim().trim_start_matches("error: ")
-                ),
-                "run `hearth down` again as root; a reboot also undoes Hearth's network changes",
-            ));
-        }
+        restore_host_of(&layout.state_dir(&agent.name))?;
     }
     // Remove the parent of the guests' cgroups. The kernel refuses while it is in use, so ignore errors.
     let _ = std::fs::remove_dir("/sys/fs/cgroup/hearth");
     Ok(())
+}
+
+/// Undoes the changes of the stopped agent whose data is in `directory`.
+pub(super) fn restore_host_of(directory: &Path) -> Result<()> {
+    if !directory.exists() {
+        return Ok(());
+    }
+    let output = std::process::Command::new(super::supervisor::hearthd_path()?)
+        .args(["restore-host", "--agent-dir"])
+        .arg(directory)
+        .output()
+        .context("cannot run `hearthd restore-host`")?;
+    if output.status.success() {
+        return Ok(());
+    }
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    Err(fail(
+        ErrorKind::FailedPrecondition,
+        format!(
+            "all services have stopped, but: {}",
+            stderr.trim().trim_start_matches("error: ")
+        ),
+        "run the command again as root; a reboot also undoes Hearth's network changes",
+    ))
 }
 
 /// Fails if any process of this node, including a guest, is still running.

@@ -191,7 +191,7 @@ fn sorted_role_list(roles: &[RoleSet]) -> Option<String> {
 
 /// Checks that the options match the existing spec. Options can configure a new node, but cannot change an
 /// existing one.
-fn check_options(layout: &Layout, options: &ClusterOptions) -> Result<()> {
+pub(super) fn check_options(layout: &Layout, options: &ClusterOptions) -> Result<()> {
     for comparison in compare_options(&layout.spec, options) {
         if comparison.requested == comparison.current {
             continue;

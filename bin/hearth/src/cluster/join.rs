@@ -1,7 +1,8 @@
 //! `hearth join`: adds this machine to an existing cluster.
 //!
 //! 1. Fetch the cluster's CA certificate and verify it against the hash in the join token.
-//! 2. Ask Kindling, the service that admits new machines, which roles the token grants.
+//! 2. Ask Kindling, the service that admits new machines, which roles the token grants, and probe the ports in
+//!    both directions.
 //! 3. Generate keys locally and exchange the token for their certificates.
 //! 4. Write the node spec (conf/node.toml), then conf/cluster.toml, which marks the node as created. From
 //!    here on, `hearth up` also resumes the join.
@@ -166,6 +167,11 @@ async fn enroll(data: &Path, options: &Options) -> Result<Layout> {
     layout.spec.public.address = details.public_address;
     let plan = JoinPlan::from(details);
     adopt_and_check_plan(&mut layout, &plan, existing_spec.as_ref())?;
+    let credentials = JoinPlanRequest {
+        node: token.node.clone(),
+        secret: token.secret.clone(),
+    };
+    super::port_probe::run(&layout, address, &kindling, &credentials).await?;
 
     // Exchange the token for certificates.
     let request = JoinRequest {
@@ -318,7 +324,9 @@ async fn store_credentials(layout: &Layout, url: &str, response: &JoinResponse) 
 }
 
 /// Retries `call` while the cluster is unavailable. This is safe because the join requests are idempotent.
-async fn retry_while_unavailable<T>(call: impl AsyncFn() -> Result<T, RestError>) -> Result<T, RestError> {
+pub(super) async fn retry_while_unavailable<T>(
+    call: impl AsyncFn() -> Result<T, RestError>,
+) -> Result<T, RestError> {
     let started = Instant::now();
     loop {
         let error = match call().await {

@@ -27,12 +27,17 @@ pub(crate) mod init;
 pub(crate) mod join;
 pub(crate) mod layout;
 #[cfg(target_os = "linux")]
+mod merge;
+#[cfg(target_os = "linux")]
 pub(crate) mod metal;
 #[cfg(target_os = "linux")]
 mod missing_data;
 #[cfg(target_os = "linux")]
 mod nix_cache;
+pub(crate) mod operator;
 pub(crate) mod orphans;
+#[cfg(target_os = "linux")]
+mod port_probe;
 #[cfg(target_os = "linux")]
 pub(crate) mod public_address;
 #[cfg(target_os = "linux")]

@@ -43,8 +43,12 @@ pub(crate) async fn run(data: &Path, options: &Options, context: &Context) -> Re
     // Create or update the node's files.
     check_restore_finished(data)?;
     missing_data::check_not_unmounted(data, &options.accept_data_loss, context)?;
-    if let Some(address) = options.cluster.address {
-        change_address(data, address, &options.accept_data_loss).await?;
+    // These options contradict an address, which `init::run` reports before anything is changed.
+    let keeps_simulation =
+        options.cluster.nodes.is_some_and(|nodes| nodes > 1) || options.cluster.base_port.is_some();
+    let requested_address = options.cluster.address.filter(|_| !keeps_simulation);
+    if let Some(address) = requested_address.or(super::merge::pending_address(data)?) {
+        change_address(data, address, options).await?;
     }
 
     let (layout, is_new) = init::run(data, &options.cluster)?;
@@ -95,13 +99,20 @@ pub(crate) async fn run(data: &Path, options: &Options, context: &Context) -> Re
 }
 
 /// Gives the node in `data` a new address, if there is a node and its address differs.
-async fn change_address(data: &Path, address: std::net::IpAddr, accepted_losses: &[String]) -> Result<()> {
+async fn change_address(data: &Path, address: std::net::IpAddr, options: &Options) -> Result<()> {
+    if Layout::exists(data)
+        && let Some(new_layout) = Layout::with_address(data, address)?
+    {
+        init::check_options(&new_layout, &options.cluster)?;
+    }
     // A single-machine node has no address. Giving it one renames its Chainfire member and the member's
-    // directory. A missing directory would not be renamed, so check for missing data first.
+    // directory. A missing directory would not be renamed, so check for missing data first. An interrupted
+    // merge has passed this check, and may have renamed the directory.
     if let Ok(old_layout) = Layout::load(data)
         && old_layout.spec.address.is_none()
+        && !super::merge::has_emptied_other_nodes(data)?
     {
-        missing_data::accept_data_loss(&old_layout, accepted_losses)?;
+        missing_data::accept_data_loss(&old_layout, &options.accept_data_loss)?;
         missing_data::abort_if_store_is_missing(&old_layout)?;
     }
     super::address::change(data, address).await
@@ -116,6 +127,7 @@ async fn start_services(layout: &Layout, started: Instant) -> Result<()> {
     // Record which processes have data by now, so that a later start notices if it disappears.
     layout.record_stores()?;
     super::database::wait_ready(layout).await?;
+    super::merge::finish(layout).await?;
     note(format!(
         "all services are ready after {:.1} s",
         started.elapsed().as_secs_f64()

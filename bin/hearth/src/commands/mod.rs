@@ -56,10 +56,14 @@ use crate::output::{Output, note};
 
 /// Returns the context that the command runs in.
 fn context_for(cli: &Cli) -> Context {
-    // `up`, `join` and `node remove` ignore the idempotency key: they make many unrelated changes, and are
+    // `up`, `join`, `node remove` and `cluster repair` ignore the idempotency key: they make many unrelated changes, and are
     // safe to repeat without a key.
     let is_setup = matches!(cli.command, Command::Up(_) | Command::Join(_));
-    let ignores_key = is_setup || matches!(cli.command, Command::Node(Node::Remove { .. }));
+    let ignores_key = is_setup
+        || matches!(
+            cli.command,
+            Command::Node(Node::Remove { .. }) | Command::Cluster(Cluster::Repair { .. })
+        );
     let idempotency_key = if ignores_key {
         None
     } else {
@@ -75,7 +79,7 @@ fn context_for(cli: &Cli) -> Context {
                 | Command::Logout
                 | Command::Context(_)
                 | Command::Reset { .. }
-                | Command::Cluster(Cluster::Restore(_))
+                | Command::Cluster(Cluster::Restore(_) | Cluster::Repair { .. })
         );
     if edits_context && std::env::var_os("HEARTH_API_KEY").is_some() {
         note("this command uses the saved context; the others use HEARTH_API_KEY while it is set");
@@ -118,7 +122,9 @@ pub(crate) async fn run(cli: Cli, out: Output) -> Result<()> {
         | Command::Down(_)
         | Command::Reset { .. }
         | Command::Config(_)
-        | Command::Cluster(Cluster::Init(_) | Cluster::Restore(_)) => crate::failure::needs_linux(),
+        | Command::Cluster(Cluster::Init(_) | Cluster::Restore(_) | Cluster::Repair { .. }) => {
+            crate::failure::needs_linux()
+        }
         Command::Logs(args) => logs::run(&env, &data, args).await,
         Command::SupportBundle { file } => logs::support_bundle(&env, &data, file).await,
         #[cfg(target_os = "linux")]
@@ -140,6 +146,10 @@ pub(crate) async fn run(cli: Cli, out: Output) -> Result<()> {
         #[cfg(target_os = "linux")]
         Command::Cluster(Cluster::Restore(options)) => {
             Box::pin(cluster::restore::run(&data, *options, &env)).await
+        }
+        #[cfg(target_os = "linux")]
+        Command::Cluster(Cluster::Repair { options, yes }) => {
+            Box::pin(cluster::repair::run(&env, options, yes)).await
         }
         Command::Cluster(Cluster::RestoreStatus) => {
             cluster::backup::show_restore(env.out, &env.plasmavmc().await?.cluster_restore().await?)

@@ -15,7 +15,8 @@ use crate::{Layout, NodeError, SpecFile, pki};
 
 impl Layout {
     /// Returns the layout that the node in `data` would have at `address`, or `None` if it already has that
-    /// address. Writes nothing.
+    /// address. Writes nothing. The result has no simulated nodes, so the caller must empty those before it saves
+    /// the address.
     ///
     /// # Errors
     /// Fails if the node cannot have an address, or another tool manages its spec and has not given it that one.
@@ -38,11 +39,13 @@ impl Layout {
             }
             return Self::new(data, spec).map(Some);
         }
-        if spec.local_nodes > 1 || spec.base_port.is_some() {
-            let reason = "a cluster that was created with several local nodes or with --base-port cannot take an address; \
-                          back it up, then run `hearth cluster restore --address ADDRESS` with another data directory";
-            return Err(NodeError::invalid("address", reason));
+        // A machine with an address is one node, and uses the standard ports.
+        for process in original.simulated_processes() {
+            spec.overrides.remove(&process.name);
         }
+        spec.local_nodes = 1;
+        spec.local_members = 1;
+        spec.base_port = None;
         if !spec.joined {
             // The cluster's first node is the issuer of user tokens. Unsetting the issuer derives its URL
             // from the new address. Aegis, the identity service, keeps accepting the old one, which other

@@ -50,13 +50,13 @@ pub struct NodeSpec {
     /// Issuer of user tokens while `[public]` sets none. Default: the URL of this node's Aegis.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub issuer: Option<String>,
-    /// Number of nodes to simulate on this machine, 1 to 16. Their names count up from `name`. Cannot be changed.
+    /// Number of nodes to simulate on this machine, 1 to 16. Their names count up from `name`. Only `hearth up --address` changes it.
     #[serde(default = "default_count")]
     pub local_nodes: u32,
-    /// Number of Chainfire members and FlareDB stores on this machine, 1 to 3. Cannot be changed.
+    /// Number of Chainfire members and FlareDB stores on this machine, 1 to 3. Only `hearth up --address` changes it.
     #[serde(default = "default_count")]
     pub local_members: u32,
-    /// Use consecutive ports from this one instead of the standard ports. Cannot be changed.
+    /// Use consecutive ports from this one instead of the standard ports. Only `hearth up --address` changes it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub base_port: Option<u16>,
     /// Address ranges of guests. Use the same on all nodes.

@@ -27,7 +27,7 @@ pub(crate) struct ClusterOptions {
     /// DNS name at which clients reach the cluster
     #[arg(long, value_name = "NAME")]
     pub(crate) public_name: Option<String>,
-    /// Number of nodes to run on this machine, 1 to 16 (default: 3, or 1 with --only or --address; cannot be changed later)
+    /// Number of nodes to run on this machine, 1 to 16 (default: 3, or 1 with --only or --address; a later --address merges them into one)
     #[arg(long)]
     pub(crate) nodes: Option<u32>,
     /// DNS domain of the cluster (default: `hearth.internal`; cannot be changed later)
@@ -121,6 +121,16 @@ pub(crate) enum Cluster {
     Restore(Box<backup::ClusterRestore>),
     /// Show what a cluster restore still waits for, and what it could not restore
     RestoreStatus,
+    /// Make this node a working cluster again after most control-plane machines are lost
+    ///
+    /// Run it on the remaining node. Its guests keep running, and the lost nodes are removed for good.
+    Repair {
+        #[command(flatten)]
+        options: super::node::RemovalOptions,
+        /// Do not ask for confirmation
+        #[arg(long)]
+        yes: bool,
+    },
     /// Replace the CA, the seal keys and the token signing key, as after the removal of a control-plane node
     ///
     /// Run it on a node. The rotation continues if the command is interrupted or a node restarts.

@@ -431,6 +431,12 @@ pub(super) async fn recover(options: &Recover, configs: &[PathBuf], out: Output)
     show_recovery(&recovered, out)
 }
 
+#[cfg(target_os = "linux")]
+pub(super) async fn recover_without_report(configs: &[PathBuf]) -> Result<()> {
+    let _: RecoveryReport = run_tool(tool_arguments("recover", configs)).await?;
+    Ok(())
+}
+
 fn show_recovery(recovered: &RecoveryReport, out: Output) -> Result<()> {
     let old_dirs: Vec<String> = recovered
         .old_data_dirs

@@ -45,7 +45,11 @@ pub(super) async fn run(env: &Env, chainfire: Chainfire) -> Result<()> {
         Command::Inspect { config } => files::inspect(&member_configs(&data, &config)?, out).await,
         Command::Recover(recover) => {
             let configs = member_configs(&data, &recover.config)?;
-            files::recover(&recover, &configs, out).await
+            files::recover(&recover, &configs, out).await?;
+            if recover.config.is_empty() && !recover.dry_run {
+                keep_credentials(&data)?;
+            }
+            Ok(())
         }
         Command::MoveLeader { member } => members::move_leader(&access()?, &member).await,
         Command::Alarm(Alarm::List) => members::alarms(&access()?, out).await,
@@ -72,4 +76,21 @@ fn member_configs(data: &Path, explicit: &[PathBuf]) -> Result<Vec<PathBuf>> {
     let layout = Layout::load(data)?;
     let members = layout.processes_of("chainfire").into_iter();
     Ok(members.map(|process| layout.conf(&process.name)).collect())
+}
+
+/// Builds a one-member cluster from the stopped member of the node in `data`.
+#[cfg(target_os = "linux")]
+pub(super) async fn recover_from_local_member(data: &Path) -> Result<()> {
+    files::recover_without_report(&member_configs(data, &[])?).await?;
+    keep_credentials(data)
+}
+
+/// Tells Aegis that the recovered data is no old backup. Its revocation snapshot lags by some seconds, and it would
+/// otherwise revoke all API keys if the policy had changed in those.
+fn keep_credentials(data: &Path) -> Result<()> {
+    let directory = Layout::load(data)?.state_dir("aegis");
+    if directory.is_dir() {
+        hearth_service::pki::write_private(&directory.join("keep-credentials"), &[])?;
+    }
+    Ok(())
 }

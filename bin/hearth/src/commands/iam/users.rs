@@ -6,18 +6,14 @@
 use std::time::Duration;
 
 use anyhow::Result;
-use hearth_node::{pki, roles};
 use hearth_service::clock::now_ms;
-use hearth_service::tls::Identity;
 use hearth_types::ErrorKind;
-use iam_client::AegisClient;
 use iam_client::wire::PasswordChange;
 use iam_client::wire::people::{
     self as wire, ImportOptions, NewPasswordLink, NewSshKey, PasswordLink, ProfileUpdate, UserCreate,
     UserUpdate,
 };
 use rand::distr::{Alphanumeric, SampleString as _};
-use tempfile::TempPath;
 
 use super::duration::format_duration;
 use super::idempotency::client_for_step;
@@ -467,35 +463,7 @@ pub(super) async fn recover_administrator(env: &Env, name: &str, password_stdin:
     if password_stdin {
         change.password = Some(secret_from_stdin()?);
     }
-    // The operator certificate, which is named `root`, authenticates the request.
-    let files = layout.tls("root");
-
-    // Only the first node stores an operator certificate, and that node may be lost. On a joined node that
-    // has the CA key, issue a temporary certificate.
-    let _temporary_credentials = if layout.spec.joined && pki::has_ca_key(&layout) {
-        // `issue_operator_certificate` issues the operator certificate and writes it to `files`. The guards delete the
-        // certificate and its key when this function returns.
-        pki::issue_operator_certificate(&layout, &pki::machine_name(&layout))?;
-        Some([
-            TempPath::try_from_path(&files.key)?,
-            TempPath::try_from_path(&files.cert)?,
-        ])
-    } else {
-        None
-    };
-    if !files.key.exists() {
-        let message = format!(
-            "the operator's key `{}` is missing or not accessible",
-            files.key.display()
-        );
-        return Err(fail(
-            ErrorKind::FailedPrecondition,
-            message,
-            "run this as the cluster's owner on a control-plane node",
-        ));
-    }
-
-    let aegis = AegisClient::with_identity(&layout.url(roles::AEGIS), &Identity::load(&files)?)?;
+    let aegis = crate::cluster::operator::aegis(&layout)?;
     let link = aegis.recover_administrator(name).await?;
     note(format!(
         "`{name}` is an administrator; the old password, second factors, sessions and API keys are gone"

@@ -3,7 +3,7 @@
 pub(super) mod drain;
 pub(super) mod maintenance;
 mod pools;
-mod remove;
+pub(super) mod remove;
 
 use std::time::Duration;
 
@@ -162,7 +162,12 @@ pub(super) async fn run(env: &Env, command: Command) -> Result<()> {
         Command::Machines => env
             .out
             .list(&env.context.kindling().await?.machine_details().await?),
-        Command::Remove { name, force } => remove::run(env, &name, force).await,
+        Command::Remove {
+            name,
+            force,
+            options,
+            dry_run,
+        } => Box::pin(remove::run(env, &name, force, dry_run, options)).await,
         Command::List(selector) => {
             let (nodes, machines) = tokio::join!(client.list_nodes(), machines_if_available(env));
             let nodes = nodes?

@@ -1,199 +1,276 @@
-//! `hearth node remove`: cordons a node, removes its machine from the cluster, and deletes the node's record.
+//! `hearth node remove`: shows the plan of a node's removal, has PlasmaVMC carry it out, and follows it.
 //!
-//! Two services know a host. Kindling, which manages the cluster's membership, calls it a machine. PlasmaVMC,
-//! which runs VMs, calls it a node, and has a record of it once the host's agent has registered.
+//! Each request creates its own client, because a key rotation replaces the CA on the way.
 
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
 use hearth_types::{ErrorKind, Name};
-use kindling_client::types::MachineDetails;
 use plasmavmc_client::PlasmaClient;
-use plasmavmc_client::types::{NodeState, NodeUpdate};
+use plasmavmc_client::removal::{
+    NodeRemoval, NodeRemovalItem, NodeRemovalPlan, NodeRemovalRequest, NodeRemovalState, VmRecoveryState,
+};
 use tokio::time::sleep;
 
+use crate::cli::node::RemovalOptions;
+use crate::commands::cluster::rotate_keys;
 use crate::commands::env::Env;
 use crate::failure::{self, fail};
-use crate::output::{Progress, bytes, note};
+use crate::output::{Progress, Row, note};
 
-const POLL_INTERVAL: Duration = Duration::from_millis(250);
-const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// How long a request is retried after its first failure.
 const FAILOVER_TIMEOUT: Duration = Duration::from_secs(60);
-/// How long to wait for the agent session of a removed machine to end.
-const SESSION_END_TIMEOUT: Duration = Duration::from_secs(90);
+/// How long the leases of a machine that was just switched off may last.
+const LEASE_END_TIMEOUT: Duration = Duration::from_secs(60);
+/// The command stops following a removal that shows no progress for this long. A restore takes any time.
+const STALL_TIMEOUT: Duration = Duration::from_secs(1800);
 
-/// What PlasmaVMC knows about the node that was cordoned.
-struct CordonedNode {
-    /// Whether PlasmaVMC has a record of the node.
-    is_registered: bool,
-    /// Whether data remains on the node, which `--force` allows.
-    has_disks: bool,
+impl Row for NodeRemovalItem {
+    const HEADER: &'static [&'static str] = &["kind", "name", "if the node is lost"];
+
+    fn cells(&self) -> Vec<String> {
+        vec![self.kind.clone(), self.name.clone(), self.detail.clone()]
+    }
 }
 
-/// Removes the node. Every request creates its own client, because the access token may expire during the
-/// removal.
-pub(super) async fn run(env: &Env, name: &Name, force: bool) -> Result<()> {
-    let node = retry_during_failover(|| cordon(env, name, force)).await?;
-    let machine = retry_during_failover(|| find_machine(env, name)).await?;
-    let node_existed = node.is_registered || machine.is_some();
-
-    let mut progress = Progress::new();
-    progress.show(format!("removing `{name}`"));
-    while let Err(error) = retry_during_failover(|| remove_machine(env, name)).await {
-        match failure::kind(&error) {
-            // The machine's data is still moving to the other machines.
-            Some(ErrorKind::Conflict) => progress.show(format!("waiting: {error}")),
-            // An earlier request or command has removed the machine.
-            Some(ErrorKind::NotFound) if node_existed => break,
-            _ => return Err(error),
-        }
-        sleep(POLL_INTERVAL).await;
+pub(super) async fn run(
+    env: &Env,
+    name: &Name,
+    force: bool,
+    dry_run: bool,
+    options: RemovalOptions,
+) -> Result<()> {
+    let connect = async || env.plasmavmc().await;
+    let remover = Remover {
+        name,
+        connect: &connect,
+    };
+    if dry_run {
+        let plan = remover.plan().await?;
+        plan.warnings
+            .iter()
+            .for_each(|warning| note(format!("warning: {warning}")));
+        return env.out.list(&plan.items);
     }
-    drop(progress);
-    if node.is_registered {
-        delete_node_record(env, name).await?;
-    }
-
-    note(if node.has_disks {
-        format!(
-            "removed `{name}`; its local disks are the only copies, and `hearth reset` on that machine deletes them"
-        )
-    } else {
-        format!("removed `{name}`; on that machine, run `hearth reset`")
-    });
-    // A machine has an address only once it has used its join token.
-    let had_joined_control_plane =
-        machine.is_some_and(|machine| machine.address.is_some() && !machine.compute_only);
-    if had_joined_control_plane {
-        note(
-            "it still has the CA key and the seal keys; keep it off the network, and replace them with `hearth cluster rotate-keys`",
-        );
-    }
-    Ok(())
+    let started = remover.start(force, options).await?;
+    remover.finish(&started).await
 }
 
-/// Cordons the node. Without `force`, fails if it has the only copy of some data.
-async fn cordon(env: &Env, name: &Name, force: bool) -> Result<CordonedNode> {
-    let client = env.plasmavmc().await?;
-    let cordon = NodeUpdate {
-        schedulable: Some(false),
-        ..NodeUpdate::default()
-    };
-    let node = match client.update_node(name, &cordon).await {
-        Ok(node) if node.vms > 0 && !force => {
+/// The removal of one node. `connect` returns a new client.
+pub(crate) struct Remover<'a, C> {
+    pub(crate) name: &'a Name,
+    pub(crate) connect: &'a C,
+}
+
+/// A removal that the server has accepted.
+pub(crate) struct StartedRemoval {
+    plan: NodeRemovalPlan,
+    options: RemovalOptions,
+}
+
+impl<C: AsyncFn() -> Result<PlasmaClient>> Remover<'_, C> {
+    async fn plan(&self) -> Result<NodeRemovalPlan> {
+        let request = async || Ok((self.connect)().await?.node_removal_plan(self.name).await?);
+        match retry_during_failover(request).await {
+            Err(error) if failure::kind(&error) == Some(ErrorKind::NotFound) => {
+                self.explain_not_found(error).await
+            }
+            result => result,
+        }
+    }
+
+    /// Tells apart a node whose removal is in its last steps, an older server, and an unknown node.
+    async fn explain_not_found(&self, error: anyhow::Error) -> Result<NodeRemovalPlan> {
+        let client = (self.connect)().await?;
+        if client
+            .node_removal(self.name)
+            .await
+            .is_ok_and(|removal| !has_ended(&removal))
+        {
+            return Ok(NodeRemovalPlan::default());
+        }
+        if client.get_node(self.name).await.is_ok() {
             return Err(fail(
                 ErrorKind::FailedPrecondition,
-                format!("{} VMs are placed on `{name}`", node.vms),
-                "move them with `hearth node drain` or delete them; --force abandons the data on that node",
+                "this server is of an earlier release, and cannot carry out a removal",
+                "use an upgraded control-plane node, or that release's `hearth`",
             ));
         }
-        Ok(node) if node.disk_bytes_claimed > 0 && !force => {
-            return Err(fail(
-                ErrorKind::FailedPrecondition,
-                format!(
-                    "`{name}` has the only copy of {} of local volumes or replicas",
-                    bytes(node.disk_bytes_claimed)
-                ),
-                "move them with `hearth volume move --node` and `hearth vm replication set --to`; --force abandons the data on that node",
-            ));
+        Err(error)
+    }
+
+    /// Shows the plan, and starts the removal.
+    pub(crate) async fn start(&self, force: bool, options: RemovalOptions) -> Result<StartedRemoval> {
+        let mut plan = self.plan().await?;
+        let waiting_since = Instant::now();
+        let mut progress = Progress::new();
+        while options.restore_vms && plan.up && waiting_since.elapsed() < LEASE_END_TIMEOUT {
+            progress.show(format!("waiting until `{}` counts as down", self.name));
+            sleep(4 * POLL_INTERVAL).await;
+            plan = self.plan().await?;
         }
-        Ok(node) => Some(node),
-        // The node's agent has never registered.
-        Err(error) if error.is_not_found() => None,
-        Err(error) => return Err(error.into()),
-    };
-    let superseded = superseded_disks(env, &client, name).await?;
-    if !superseded.is_empty() && !force {
-        return Err(fail(
+        drop(progress);
+        self.print_plan(&plan);
+
+        let mut request = NodeRemovalRequest::default();
+        request.force = force;
+        request.restore_vms = options.restore_vms;
+        request.rotate_keys = options.rotate_keys && (plan.control_plane || !plan.up);
+        retry_during_failover(async || Ok((self.connect)().await?.remove_node(self.name, &request).await?))
+            .await?;
+        Ok(StartedRemoval { plan, options })
+    }
+
+    fn print_plan(&self, plan: &NodeRemovalPlan) {
+        if !plan.items.is_empty() {
+            note(format!("`{}` has:", self.name));
+        }
+        for item in &plan.items {
+            note(format!("  {} {}: {}", item.kind, item.name, item.detail));
+        }
+        for warning in &plan.warnings {
+            note(format!("warning: {warning}"));
+        }
+    }
+
+    /// Waits for the end of the removal, and reports it. Fails if a VM was to be brought back and was not.
+    pub(crate) async fn finish(&self, started: &StartedRemoval) -> Result<()> {
+        let removal = self.follow().await?;
+        if let Some(error) = removal.error {
+            return Err(fail(error.kind, error.message, error.hint));
+        }
+        for vm in &removal.vms {
+            let outcome = if vm.state == VmRecoveryState::Recovered {
+                "recovered"
+            } else {
+                "not recovered"
+            };
+            note(format!("{outcome} {}: {}", vm.name, vm.detail));
+        }
+        let new_warnings = removal
+            .warnings
+            .iter()
+            .filter(|warning| !started.plan.warnings.contains(warning));
+        new_warnings.for_each(|warning| note(format!("warning: {warning}")));
+        self.print_next_steps(started, &removal);
+
+        let failed = removal
+            .vms
+            .iter()
+            .filter(|vm| vm.state != VmRecoveryState::Recovered)
+            .count();
+        if failed == 0 {
+            return self.check_keys_rotated(started, &removal);
+        }
+        Err(fail(
             ErrorKind::FailedPrecondition,
             format!(
-                "the trash on `{name}` has the only copy of earlier disks of {}",
-                superseded.join(", ")
+                "`{}` is removed, but {failed} of its {} VMs were not recovered",
+                self.name,
+                removal.vms.len()
             ),
-            "restore or purge them with `hearth trash`; --force abandons the data on that node",
-        ));
+            "remove the cause and run `hearth node remove` again; or use `hearth vm restore BACKUP --overwrite`, or `hearth vm delete`",
+        ))
     }
-    let has_disks_in_use = node
-        .as_ref()
-        .is_some_and(|node| node.vms > 0 || node.disk_bytes_claimed > 0);
-    Ok(CordonedNode {
-        is_registered: node.is_some(),
-        has_disks: has_disks_in_use || !superseded.is_empty(),
-    })
-}
 
-/// Returns the superseded disks in a node's trash, as `PROJECT/NAME`. Such a disk was replaced by another
-/// copy rather than deleted by a user, and is recognized by having no expiry time. Only projects that the
-/// caller can access are searched.
-async fn superseded_disks(env: &Env, client: &PlasmaClient, node: &Name) -> Result<Vec<String>> {
-    let mut names = Vec::new();
-    for project in env.context.aegis().await?.projects().await? {
-        let items = match client.list_trash(&project.name).await {
-            Err(error) if error.is_not_found() || error.kind() == Some(ErrorKind::PermissionDenied) => {
-                continue;
+    fn check_keys_rotated(&self, started: &StartedRemoval, removal: &NodeRemoval) -> Result<()> {
+        if !started.options.rotate_keys || !started.plan.control_plane || removal.keys_rotated {
+            return Ok(());
+        }
+        Err(fail(
+            ErrorKind::FailedPrecondition,
+            format!("`{}` is removed, but the keys were not rotated", self.name),
+            "run `hearth cluster rotate-keys`",
+        ))
+    }
+
+    fn print_next_steps(&self, started: &StartedRemoval, removal: &NodeRemoval) {
+        let StartedRemoval { plan, options } = started;
+        let name = self.name;
+        if plan.items.is_empty() {
+            note(format!("removed `{name}`; on that machine, run `hearth reset`"));
+        } else if options.restore_vms {
+            note(format!(
+                "removed `{name}`; keep that machine off until you have run `hearth reset` on it"
+            ));
+        } else {
+            note(format!(
+                "removed `{name}`; its local disks are the only copies, and `hearth reset` on that machine deletes them"
+            ));
+        }
+        let has_vms = plan.items.iter().any(|item| item.source.is_some());
+        if has_vms && plan.up {
+            note("its guests still run; switch it off before you use their shared volumes elsewhere");
+        }
+        if has_vms && !options.restore_vms {
+            note(format!(
+                "bring its VMs back with `hearth node remove {name} --restore-vms`, or delete them"
+            ));
+        }
+        if removal.keys_rotated {
+            rotate_keys::COMPLETION_MESSAGE.lines().for_each(note);
+        } else if plan.control_plane {
+            note(
+                "it still has the CA key and the seal keys; keep it off the network, and replace them with `hearth cluster rotate-keys`",
+            );
+        }
+    }
+
+    async fn follow(&self) -> Result<NodeRemoval> {
+        let poll = async || Ok((self.connect)().await?.node_removal(self.name).await?);
+        let mut progress = Progress::new();
+        let mut previous = None;
+        let mut last_progress_at = Instant::now();
+        loop {
+            let removal = retry_during_failover(&poll).await?;
+            if has_ended(&removal) {
+                return Ok(removal);
             }
-            items => items?,
+            let description = self.describe(&removal);
+            let is_restoring = removal
+                .vms
+                .iter()
+                .any(|vm| vm.state == VmRecoveryState::Restoring);
+            if is_restoring || previous.as_ref() != Some(&removal) {
+                last_progress_at = Instant::now();
+            } else if last_progress_at.elapsed() > STALL_TIMEOUT {
+                let message = format!("stopped waiting: {description}");
+                return Err(fail(
+                    ErrorKind::Unavailable,
+                    message,
+                    "the removal continues, and `hearth status` shows it",
+                ));
+            }
+            progress.show(description);
+            previous = Some(removal);
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    fn describe(&self, removal: &NodeRemoval) -> String {
+        let step = match removal.state {
+            NodeRemovalState::RecoveringVms if !removal.vms.is_empty() => {
+                let recovered = removal
+                    .vms
+                    .iter()
+                    .filter(|vm| vm.state == VmRecoveryState::Recovered)
+                    .count();
+                format!("recovered {recovered} of {} VMs", removal.vms.len())
+            }
+            NodeRemovalState::RotatingKeys if removal.keys_rotated => "rotating the keys".to_owned(),
+            _ => format!("removing `{}`", self.name),
         };
-        let superseded = items
-            .iter()
-            .filter(|item| item.node.as_ref() == Some(node) && item.expires_at.is_none());
-        names.extend(superseded.map(|item| format!("{}/{}", project.name, item.name)));
-    }
-    Ok(names)
-}
-
-/// Returns the node's machine, or `None` if there is none or the caller may not list machines.
-async fn find_machine(env: &Env, name: &Name) -> Result<Option<MachineDetails>> {
-    let machines = env.context.kindling().await?.machine_details().await;
-    match machines.map_err(anyhow::Error::from) {
-        Ok(machines) => Ok(machines.into_iter().find(|machine| machine.node == *name)),
-        Err(error) if is_outage(&error) => Err(error),
-        Err(_) => Ok(None),
-    }
-}
-
-async fn remove_machine(env: &Env, name: &Name) -> Result<()> {
-    match env.context.kindling().await?.remove_machine(name).await {
-        // A server of the older release 2da93797 also responds with 404 if it cannot find the machine's
-        // member in Chainfire, the metadata store. It has then not revoked the machine's certificates yet. So
-        // a 404 counts as success only if the machine is no longer listed.
-        Err(error)
-            if error.kind() == Some(ErrorKind::NotFound) && find_machine(env, name).await?.is_some() =>
-        {
-            Err(fail(
-                ErrorKind::Unavailable,
-                error.to_string(),
-                "run the command again",
-            ))
+        if removal.detail.is_empty() {
+            step
+        } else {
+            format!("{step}: {}", removal.detail)
         }
-        result => Ok(result?),
     }
 }
 
-/// Deletes the node's record once its agent has disconnected, so that the next machine with that name does
-/// not start out cordoned.
-async fn delete_node_record(env: &Env, name: &Name) -> Result<()> {
-    let started = Instant::now();
-    let is_agent_connected = async || {
-        let node = env.plasmavmc().await?.get_node(name).await?;
-        Ok(node.state == NodeState::Ready)
-    };
-    while retry_during_failover(&is_agent_connected).await? && started.elapsed() < SESSION_END_TIMEOUT {
-        sleep(POLL_INTERVAL).await;
-    }
-
-    let result = retry_during_failover(async || Ok(env.plasmavmc().await?.delete_node(name).await?)).await;
-    let Err(error) = result else { return Ok(()) };
-    match failure::kind(&error) {
-        Some(ErrorKind::FailedPrecondition) => {
-            note(format!("the node stays listed and cordoned: {error}"));
-            Ok(())
-        }
-        // The response to an earlier attempt was lost.
-        Some(ErrorKind::NotFound) => Ok(()),
-        _ => Err(error),
-    }
+const fn has_ended(removal: &NodeRemoval) -> bool {
+    matches!(removal.state, NodeRemovalState::Done | NodeRemovalState::Failed)
 }
 
 fn is_outage(error: &anyhow::Error) -> bool {
@@ -216,6 +293,6 @@ async fn retry_during_failover<T>(request: impl AsyncFn() -> Result<T>) -> Resul
         if outage_start.elapsed() >= FAILOVER_TIMEOUT {
             return result;
         }
-        sleep(RETRY_INTERVAL).await;
+        sleep(2 * POLL_INTERVAL).await;
     }
 }
