@@ -15,7 +15,6 @@ use hearth_tests::machines::{Machine, Machines};
 use hearth_tests::{Cmd, send_signal, wait};
 use nix::sys::signal::Signal;
 
-use super::runbook::Runbook;
 use super::{destroy, join, scenario, sign_in, with_light_image};
 
 /// Starts a single machine without a LAN address, and then gives it one. Before that, the script waits until
@@ -308,12 +307,9 @@ fn rotate_and_check_old_credentials(
     fs::copy(pki.join("ca.crt"), &old_ca)?;
     sign_in_remote_clients(machines, first, &old_ca)?;
 
-    // Start the rotation, and complete it with the commands under a heading of
-    // `docs/runbooks/lost-machine.md`.
+    // Start the rotation, and follow it to its end.
     interrupt_rotation(first, second, &api_key)?;
-    Runbook::open("lost-machine")?
-        .run("Rotate the keys", first, &[])?
-        .expect_text(&["TSIG"])?;
+    first.hearth_ok("cluster rotate-keys")?.expect_text(&["TSIG"])?;
 
     // The old credentials no longer work.
     for request in old_credentials() {

@@ -2,6 +2,7 @@
 
 mod certificates;
 mod drill;
+mod growth;
 pub(super) mod inventory;
 mod key_rotation;
 mod lost_cluster;
@@ -13,13 +14,14 @@ mod runbook;
 
 use std::fs;
 
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
 use hearth_tests::machines::{Machine, Machines};
 use hearth_tests::{Cmd, Requirement, light_image, store, wait};
 
 use super::machines::create_join_token;
 
-const NEEDS: [Requirement; 5] = [
+const NEEDS: [Requirement; 6] = [
+    Requirement::Program("nft", "nftables"),
     Requirement::Program("openssl", "openssl"),
     store::NEEDS_ETCDCTL,
     Requirement::Program("dig", "bind9-dnsutils"),
@@ -49,6 +51,16 @@ fn join(machine: &Machine, first: &Machine, options: &str) -> Result<()> {
         .hearth(&format!("join {} --token {token}", first.address))
         .ok()
         .map(drop)
+}
+
+/// Runs `step`, which is a function of `script` or a plain command, and traces it in the output.
+fn run_script_step(script: &str, machine: &Machine, step: &str) -> Result<()> {
+    let directory = hearth_tests::root().join("tests/functional/disasters");
+    let command = machine.shell(&format!(
+        r#". "$STEPS/steps.sh"; . "$STEPS/{script}"; set -x; {step}"#
+    ));
+    let output = command.env("STEPS", directory).ok();
+    output.map(drop).with_context(|| step.to_owned())
 }
 
 pub(super) fn sign_in(machine: &Machine, password: &str) -> Result<()> {

@@ -8,7 +8,9 @@ use anyhow::{Context, Result};
 use hearth_tests::machines::{Machine, Machines};
 
 use super::runbook::Runbook;
-use super::{destroy, join, reissue, scenario, sign_in, wait_for_replicas, with_light_image};
+use super::{
+    destroy, join, reissue, run_script_step, scenario, sign_in, wait_for_replicas, with_light_image,
+};
 use crate::functional::machines::create_join_token;
 
 #[test]
@@ -46,15 +48,8 @@ fn the_vms_of_the_first_machine_are_recovered() -> Result<()> {
     })
 }
 
-/// Runs `step`, which is a function of `replacement.sh` or a plain command, and traces it in the output.
 fn run_step(machine: &Machine, step: &str) -> Result<()> {
-    let steps = hearth_tests::root().join("tests/functional/disasters/replacement.sh");
-    let command = machine.shell(&format!(r#". "$STEPS"; set -x; {step}"#));
-    command
-        .env("STEPS", steps)
-        .ok()
-        .map(drop)
-        .with_context(|| step.to_owned())
+    run_script_step("replacement.sh", machine, step)
 }
 
 /// Destroys `lost`, joins the third machine under its name, and recovers its VMs.
@@ -73,10 +68,10 @@ fn replace(machines: &Machines, lost: &Machine, survivor: &Machine, roles: &str)
     run_step(lost, "lose_pool")?;
     survivor.wait_for_failover()?;
     run_step(survivor, "fail_over")?;
-    runbook.run("Remove it", survivor, &[("NODE", "lost")])?;
+    survivor.hearth_ok("node remove lost --force")?;
     // Only a control-plane node has held the cluster's keys.
     if roles != "compute" {
-        runbook.run("Rotate the keys", survivor, &[])?;
+        survivor.hearth_ok("cluster rotate-keys")?;
     }
     run_step(survivor, "restore_elsewhere")?;
 

@@ -30,6 +30,7 @@ fn machine_faults_are_reported_to_local_and_remote_clients() -> Result<()> {
         first
             .hearth(&format!("up --no-first-vm --address {}", first.address))
             .ok()?;
+        first.hearth_ok("config set public.address 10.90.0.100 --restart")?;
         for (machine, options) in [
             (second, "--roles control-plane"),
             (third, "--roles control-plane"),

@@ -38,10 +38,14 @@ fn status_warns_until_a_new_machine_has_the_regions_and_images() -> Result<()> {
         second
             .hearth(&format!("join {} --token {token}", first.address))
             .ok()?;
-        wait_for_findings(status, &["flaredb-under-replicated", "image-under-replicated"])?;
+        let expect = |findings: &[&str]| {
+            let of_two_machines = ["two-voters", "issuer-on-one-machine"];
+            wait_for_findings(status, &[findings, &of_two_machines].concat())
+        };
+        expect(&["flaredb-under-replicated", "image-under-replicated"])?;
         fs::rename(&intact, &file)?;
-        wait_for_findings(status, &["flaredb-under-replicated"])?;
+        expect(&["flaredb-under-replicated"])?;
         first.hearth_ok(&format!("db leave-alone {region} --seconds 0"))?;
-        wait_for_findings(status, &[]).map(drop)
+        expect(&[]).map(drop)
     })
 }
