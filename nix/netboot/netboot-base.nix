@@ -18,6 +18,9 @@
   hardware.firmware = [ (pkgs.callPackage ./firmware.nix { }) ];
   boot.supportedFilesystems = lib.genAttrs [ "cifs" "zfs" ] (_: lib.mkForce false);
   documentation.enable = lib.mkForce false;
+  fonts.fontconfig.enable = false;
+  # dhcpcd is enough for a card that has just booted from the network.
+  networking.networkmanager.enable = lib.mkForce false;
 
   # Each of these would add the sources of nixpkgs.
   system.installer.channel.enable = false;

@@ -218,6 +218,18 @@ fn check_cli_uses_units(machine: &SystemdMachine) -> Result<()> {
         .ok()?
         .expect_text(&["restarting agent-packaged"])?;
     wait_until_healthy(machine).context("after a restart of the agent")?;
+
+    // NixOS restarts this unit after a change of the spec.
+    machine.hearth("config set disabled_roles metrics").ok()?;
+    machine.systemctl("restart hearth-units").ok()?;
+    wait::until_true("the disabled role's unit has stopped", 60, || {
+        Ok(machine.systemctl("is-active hearth@metrics").run()?.stdout.trim() == "inactive")
+    })?;
+    machine
+        .systemctl(&format!("is-active {TEMPLATE_UNITS}"))
+        .ok()?
+        .expect_text(&["active\nactive\nactive"])?;
+    wait_until_healthy(machine).context("with a disabled role")?;
     Ok(())
 }
 

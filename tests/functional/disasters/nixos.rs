@@ -51,6 +51,11 @@ fn the_runbooks_work_on_the_read_only_specs_of_nixos() -> Result<()> {
         sign_in(first, &password)?;
         check_database(first, &api_key)?;
 
+        // The collector's certificate is from before the key rotation.
+        NixosMachine::install(third, &cluster, "node03", "")?;
+        third.hearth_ok("up").context("enabling a role")?;
+        third.hearth_ok("status --local")?.expect_text(&["metrics"])?;
+
         let moved = inventory(&[&first.address, &second.address, NEW_ADDRESS]);
         change_address(third, &moved, first).context("an address change")?;
 
@@ -124,7 +129,7 @@ fn change_address(machine: &Machine, moved: &str, admin_machine: &Machine) -> Re
     let change = || runbook.command("Change the address", machine, &[("ADDRESS", NEW_ADDRESS)]);
     change()?.expect_failure()?.expect_text(&["in the inventory"])?;
 
-    let node03 = NixosMachine::install(machine, moved, "node03", WITHOUT_METRICS)?;
+    let node03 = NixosMachine::install(machine, moved, "node03", "")?;
     change()?.ok()?;
     node03.check_spec_is_linked()?;
     wait::until_ok("the cluster knows the address", 120, || {

@@ -131,3 +131,31 @@ async fn no_guest_starts_without_a_feature_whose_probe_timed_out() {
     assert!(machine.platform().unwrap().hyper_v);
     machine.end().await.unwrap();
 }
+
+#[tokio::test]
+async fn no_guest_starts_unconfined_because_the_probe_timed_out() {
+    if !nix::unistd::geteuid().is_root() {
+        return test_env::unsupported("confinement needs root");
+    }
+    let dir = tempfile::tempdir().unwrap();
+    let _cleanup = sweep::ProcessCleanup(dir.path().to_owned());
+    let (_, spec) = limited_host(dir.path()).await;
+    let settings = Settings {
+        program: dir.path().join("qemu").to_str().unwrap().to_owned(),
+        ..Settings::default()
+    };
+    let accelerator = Accelerator {
+        kind: AcceleratorKind::Tcg,
+        reason: "test".to_owned(),
+    };
+    let backend = KvmBackend::with_settings(&dir.path().join("vms"), accelerator, settings).unwrap();
+    let error = backend.start(&spec).await.unwrap_err();
+    assert!(matches!(error, HypervisorError::Timeout { .. }), "{error}");
+    let info = backend.host_info().unwrap();
+    assert!(
+        info.missing_reason("confinement")
+            .unwrap()
+            .starts_with("not known yet"),
+        "{info:?}"
+    );
+}

@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
 # QEMU on a pretended KVM host with 36 address bits. Hyper-V enlightenments fail with the text of $0.refusal, if that exists.
-# With $0.stall, they make it hang.
+# With $0.stall, they make it hang. It also hangs if it is confined, as the user of a guest.
+[ -O "$0" ] || exec sleep 600
 words=()
 for word in "$@"; do
   case $word in
