@@ -3,7 +3,7 @@
 spec:
 let
   inherit (builtins) any elem filter;
-  hasPublicName = spec.public.name or null != null || spec.public.url or null != null;
+  hasPublicName = spec ? public.name || spec ? public.url || spec ? public.address;
   isSelected = role: any (set: elem set spec.roles) (if hasPublicName then role.setsWithPublicName else role.sets);
   isReplaced = role: elem "control-plane" spec.roles && !role.besideControlPlane;
   isDisabled = role: elem role.name (spec.disabled_roles or [ ]);

@@ -85,6 +85,7 @@ fn nix_and_hearthd_select_the_same_roles() -> Result<()> {
         r#"roles = [ "witness" ];"#,
         r#"disabled_roles = [ "metrics" "flashdns" ];"#,
         r#"roles = [ "dns" ]; peers = [ ];"#,
+        r#"roles = [ "dns" ]; peers = [ ]; public.address = "10.90.0.100";"#,
         r#"roles = [ "store" "database" ]; peers = [ ]; public.name = "db.example.com";"#,
     ] {
         let spec = changed_spec(changes);
