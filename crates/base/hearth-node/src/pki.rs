@@ -122,11 +122,16 @@ fn is_valid(layout: &Layout, certificate: &str) -> bool {
 }
 
 /// Returns whether a certificate has *lapsed*, which means that peers would reject it now. It has then
-/// expired, is not yet valid because of a wrong clock, or lacks the node's address or incarnation.
+/// expired, is not yet valid because of a wrong clock, is from a replaced CA, or lacks the node's address or
+/// incarnation.
 #[must_use]
 pub fn is_lapsed(layout: &Layout, identity: &Identity) -> bool {
     let (not_before, not_after) = identity.validity();
     if !(not_before..not_after).contains(&SystemTime::now()) {
+        return true;
+    }
+    // A process that did not run during a key rotation, such as a disabled one, has kept its certificate.
+    if !identity.trusted_ca_names().contains(&identity.issuer()) {
         return true;
     }
     let lacks_incarnation =
