@@ -96,14 +96,16 @@ fn check_disabled_role_is_not_missed(machine: &Machine) -> Result<()> {
 fn replace_first_machine(first: &Machine, survivor: &Machine, cluster: &str) -> Result<()> {
     let runbook = Runbook::open("lost-machine")?;
     runbook.run("Remove it", survivor, &[("NODE", "node01")])?;
-    runbook.run("Rotate the keys", survivor, &[])?;
 
     let node01 = NixosMachine::install(first, cluster, "node01", "")?;
     node01
         .first_boot(None)?
         .expect_failure()?
         .expect_text(&["join it instead"])?;
-    // The page's token is for a new name, but the inventory has fixed the machine's.
+    // A token for a new name does not fit, because the inventory has fixed the machine's.
+    let unnamed_token = runbook.run("Create a token", survivor, &[])?.stdout;
+    let refusal = node01.first_boot(Some(&unnamed_token))?.expect_failure()?;
+    refusal.expect_text(&["token create --name"])?;
     let token = create_join_token(survivor, "--name node01")?;
     node01.first_boot(Some(&token))?.ok()?;
     runbook.run(
@@ -111,6 +113,7 @@ fn replace_first_machine(first: &Machine, survivor: &Machine, cluster: &str) -> 
         first,
         &[("ADDRESS", &survivor.address), ("TOKEN", &token)],
     )?;
+    runbook.finish()?;
     wait_for_replicas(survivor, 3)?;
     wait::until_ok("the cluster is healthy", 120, || {
         survivor.hearth_ok("status").map(drop)
@@ -142,13 +145,11 @@ fn change_address(machine: &Machine, moved: &str, admin_machine: &Machine) -> Re
 
 fn recover_quorum(survivor: &Machine, password: &str) -> Result<()> {
     let runbook = Runbook::open("lost-quorum")?;
-    runbook.run("Recover on the survivor", survivor, &[])?;
+    runbook.run("Repair the cluster", survivor, &[])?;
     sign_in(survivor, password)?;
-    runbook.run(
-        "Remove the lost nodes",
-        survivor,
-        &[("LOST_NODES", "node02 node03")],
-    )?;
+    // The spec still lists the lost machines.
+    let members = survivor.hearth_ok("chainfire status")?;
+    ensure!(!members.stdout.contains("node02"), "{members}");
     runbook.finish()
 }
 
