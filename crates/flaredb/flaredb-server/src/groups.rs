@@ -8,6 +8,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use flaredb_client::recovery::{REBUILT_CONF_VER, rebuild_count};
 use flaredb_client::{Pd, Route};
 use flaredb_core::merge::is_leftover;
 use flaredb_core::region::Region;
@@ -105,6 +106,19 @@ fn next_round_robin(
     let next: Vec<GroupId> = rotated.copied().filter(predicate).take(limit).collect();
     *cursor = next.last().copied().unwrap_or(*cursor);
     next
+}
+
+/// Returns whether a recovery has replaced `local` with a region that is to start from its data on `store`.
+///
+/// The placement driver forgets the old region up to a second before this store learns of the recovery
+/// (`rebuild.rs`). Removing the replica in between would delete the last copy, and the replacement would start
+/// empty. A replacement whose members have changed since has its data already.
+fn awaits_rebuild(local: &Region, store: u64, successor: Option<&Region>) -> bool {
+    successor.is_some_and(|successor| {
+        successor.epoch.conf_ver == REBUILT_CONF_VER
+            && successor.replica(store).is_some()
+            && rebuild_count(successor.epoch.version) > rebuild_count(local.epoch.version)
+    })
 }
 
 /// The task that opens a group for each new region and removes obsolete groups.
@@ -275,6 +289,9 @@ impl GroupManager {
             None => Some(self.pd.region(&local.start).await?),
         };
         let successor = successor.map(|route| route.region);
+        if awaits_rebuild(&local, self.store.id, successor.as_ref()) {
+            return Ok(false);
+        }
         Ok(is_leftover(
             &local,
             self.store.id,
@@ -317,9 +334,39 @@ impl GroupManager {
 
 #[cfg(test)]
 mod tests {
+    use flaredb_client::recovery::rebuilt_version;
     use flaredb_core::merge::PendingMerge;
+    use flaredb_core::region::{Epoch, Replica};
 
     use super::*;
+
+    #[test]
+    fn the_last_replica_is_kept_for_its_replacement_on_this_store() {
+        let store = 1;
+        let local = Region::default();
+        let replacement = Region {
+            epoch: Epoch {
+                conf_ver: REBUILT_CONF_VER,
+                version: rebuilt_version(local.epoch.version),
+            },
+            replicas: vec![Replica {
+                store,
+                learner: false,
+            }],
+            ..Region::default()
+        };
+        assert!(is_leftover(&local, store, None, Some(&replacement)));
+        assert!(awaits_rebuild(&local, store, Some(&replacement)));
+
+        let other_store = 2;
+        assert!(!awaits_rebuild(&local, other_store, Some(&replacement)));
+        // The replica is itself from after the recovery.
+        assert!(!awaits_rebuild(&replacement, store, Some(&replacement)));
+        // The store was added later, and gets the data from the leader.
+        let mut replicated = replacement;
+        replicated.epoch.conf_ver += 1;
+        assert!(!awaits_rebuild(&local, store, Some(&replicated)));
+    }
 
     #[test]
     fn a_frozen_replica_is_kept_for_a_target_on_this_store() {
