@@ -28,7 +28,7 @@ use crate::cluster::{database, operator, services, sign_in, supervisor};
 use crate::commands::chainfire;
 use crate::commands::env::{Env, data_dir};
 use crate::commands::input::prompt::{confirm, has_terminal};
-use crate::commands::node::remove::Remover;
+use crate::commands::node::remove::{Remover, RotationNotice};
 use crate::failure::fail;
 use crate::output::{Progress, note};
 
@@ -265,8 +265,9 @@ async fn remove_nodes(layout: &Layout, lost: &[Peer], options: RemovalOptions) -
         removals.push((remover.start(force, options).await?, remover));
     }
     let mut result = Ok(());
+    let mut notice = RotationNotice::default();
     for (started, remover) in &removals {
-        result = result.and(remover.finish(started).await);
+        result = result.and(remover.finish(started, &mut notice).await);
     }
     result
 }

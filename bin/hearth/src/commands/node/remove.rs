@@ -54,7 +54,7 @@ pub(super) async fn run(
         return env.out.list(&plan.items);
     }
     let started = remover.start(force, options).await?;
-    remover.finish(&started).await
+    remover.finish(&started, &mut RotationNotice::default()).await
 }
 
 /// The removal of one node. `connect` returns a new client.
@@ -67,6 +67,21 @@ pub(crate) struct Remover<'a, C> {
 pub(crate) struct StartedRemoval {
     plan: NodeRemovalPlan,
     options: RemovalOptions,
+}
+
+/// Prints the next steps after a key rotation once, although several removals may have waited for it.
+#[derive(Default)]
+pub(crate) struct RotationNotice {
+    is_printed: bool,
+}
+
+impl RotationNotice {
+    fn print(&mut self) {
+        if !self.is_printed {
+            rotate_keys::COMPLETION_MESSAGE.lines().for_each(note);
+        }
+        self.is_printed = true;
+    }
 }
 
 impl<C: AsyncFn() -> Result<PlasmaClient>> Remover<'_, C> {
@@ -135,7 +150,7 @@ impl<C: AsyncFn() -> Result<PlasmaClient>> Remover<'_, C> {
     }
 
     /// Waits for the end of the removal, and reports it. Fails if a VM was to be brought back and was not.
-    pub(crate) async fn finish(&self, started: &StartedRemoval) -> Result<()> {
+    pub(crate) async fn finish(&self, started: &StartedRemoval, notice: &mut RotationNotice) -> Result<()> {
         let removal = self.follow().await?;
         if let Some(error) = removal.error {
             return Err(fail(error.kind, error.message, error.hint));
@@ -153,7 +168,7 @@ impl<C: AsyncFn() -> Result<PlasmaClient>> Remover<'_, C> {
             .iter()
             .filter(|warning| !started.plan.warnings.contains(warning));
         new_warnings.for_each(|warning| note(format!("warning: {warning}")));
-        self.print_next_steps(started, &removal);
+        self.print_next_steps(started, &removal, notice);
 
         let failed = removal
             .vms
@@ -185,7 +200,7 @@ impl<C: AsyncFn() -> Result<PlasmaClient>> Remover<'_, C> {
         ))
     }
 
-    fn print_next_steps(&self, started: &StartedRemoval, removal: &NodeRemoval) {
+    fn print_next_steps(&self, started: &StartedRemoval, removal: &NodeRemoval, notice: &mut RotationNotice) {
         let StartedRemoval { plan, options } = started;
         let name = self.name;
         if plan.items.is_empty() {
@@ -209,7 +224,7 @@ impl<C: AsyncFn() -> Result<PlasmaClient>> Remover<'_, C> {
             ));
         }
         if removal.keys_rotated {
-            rotate_keys::COMPLETION_MESSAGE.lines().for_each(note);
+            notice.print();
         } else if plan.control_plane {
             note(
                 "it still has the CA key and the seal keys; keep it off the network, and replace them with `hearth cluster rotate-keys`",
