@@ -12,8 +12,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::Router;
-use axum::body::Bytes;
-use axum::extract::{DefaultBodyLimit, Path, Query, State};
+use axum::body::Body;
+use axum::extract::{Path, Query, State};
 use axum::http::{Method, StatusCode};
 use axum::response::{IntoResponse, Response};
 use axum::routing::post;
@@ -34,7 +34,10 @@ use tokio::sync::Mutex;
 use crate::Backups;
 use crate::repositories::api_error;
 
-const ROUTE_PREFIX: &str = "/internal/backup-repositories";
+/// The start of the paths that [`router`] serves.
+pub const ROUTE_PREFIX: &str = "/internal/backup-repositories";
+/// The largest body of a request to those paths.
+pub const MAX_BODY_BYTES: u64 = RemoteDirectory::MAX_REQUEST_BYTES;
 const PLASMAVMC: Server = Server {
     name: "the node that has the backup directory",
     hint: "`hearth status` shows what runs",
@@ -234,13 +237,11 @@ impl Transport for OwnerTransport {
 
 /// Returns the routes on which this server offers its directories to the other servers.
 pub fn router(app: Backups) -> Router {
-    let max_body_bytes = usize::try_from(RemoteDirectory::MAX_REQUEST_BYTES).unwrap_or(usize::MAX);
     Router::new()
         .route(
             &format!("{ROUTE_PREFIX}/{{repository}}/{{operation}}"),
             post(serve),
         )
-        .layer(DefaultBodyLimit::max(max_body_bytes))
         .with_state(app)
 }
 
@@ -252,12 +253,18 @@ struct ObjectQuery {
     name: String,
 }
 
+async fn read_object(body: Body) -> Result<Vec<u8>, ApiError> {
+    let bytes = axum::body::to_bytes(body, usize::try_from(MAX_BODY_BYTES).unwrap_or(usize::MAX)).await;
+    let bytes = bytes.map_err(|error| invalid(format!("cannot read the object: {error}")))?;
+    Ok(bytes.into())
+}
+
 async fn serve(
     ctx: OpContext,
     State(app): State<Backups>,
     Path((repository, operation)): Path<(String, String)>,
     Query(ObjectQuery { directory, name }): Query<ObjectQuery>,
-    body: Bytes,
+    body: Body,
 ) -> Result<Response, ApiError> {
     if !ctx.actor().is_service("plasmavmc") {
         let message = "this route requires the certificate of a PlasmaVMC server";
@@ -274,7 +281,7 @@ async fn serve(
     let request = match operation.as_str() {
         "probe" => return Ok(StatusCode::OK.into_response()),
         "get" => ObjectRequest::Get,
-        "put" => ObjectRequest::Put(body.into()),
+        "put" => ObjectRequest::Put(read_object(body).await?),
         "delete" => ObjectRequest::Delete,
         "list" => ObjectRequest::List,
         "directories" => ObjectRequest::ListDirectories,

@@ -42,7 +42,7 @@ mod volumes;
 use axum::Router;
 use chainfire_client::Client;
 use hearth_api::{Api, RequestStore, routes};
-use plasmavmc_backups::Backups;
+use plasmavmc_backups::{Backups, remote};
 use plasmavmc_core::MAX_DISK_BYTES;
 use utoipa_axum::router::OpenApiRouter;
 
@@ -215,6 +215,7 @@ pub(crate) fn router(app: Backups, chainfire: &Client, extra_routes: Router) -> 
     api()
         // `api` sets the default limit, because it has no configuration. Apply the configured one.
         .body_limit_of(IMAGE_UPLOADS, app.config().max_image_bytes)
+        .body_limit_of(&[remote::ROUTE_PREFIX], remote::MAX_BODY_BYTES)
         .into_router(app, requests, extra_routes)
 }
 

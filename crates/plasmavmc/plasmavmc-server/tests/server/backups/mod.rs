@@ -13,6 +13,7 @@ mod loss;
 mod lost_node;
 mod purge_guards;
 mod queue;
+mod remote;
 mod restore;
 mod schedules;
 mod stale_jobs;
