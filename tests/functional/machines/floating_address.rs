@@ -2,13 +2,15 @@
 
 use anyhow::{Result, ensure};
 use hearth_tests::machines::Machine;
-use hearth_tests::{exit_code, wait};
+use hearth_tests::{Cmd, exit_code, wait};
 
 const ADDRESS: &str = "10.90.0.100";
 
 /// Gives the cluster its address while `first` is its only machine.
 pub(super) fn set(first: &Machine) -> Result<()> {
+    first.run("ip").words("address add 10.90.0.60/32 dev lo").ok()?;
     for (address, reason) in [
+        ("10.90.0.60", "already an address of this machine"),
         ("10.91.0.100", "not a host address in 10.90.0.0/24"),
         ("10.90.0.255", "not a host address"),
         (first.address.as_str(), "a node's own address"),
@@ -26,7 +28,21 @@ pub(super) fn set(first: &Machine) -> Result<()> {
         .hearth("status")
         .expect_failure()?
         .expect_text(&["api-address-down", "hearth config apply"])?;
-    first.hearth_ok("config apply").map(drop)
+
+    // The address is not taken while another host has it.
+    let on_other_host = |verb: &str| {
+        Cmd::new("ip")
+            .words(&format!("address {verb} {ADDRESS}/24 dev lan"))
+            .ok()
+    };
+    on_other_host("add")?;
+    first.hearth_ok("config apply")?;
+    wait::until_ok("the conflict is reported", 60, || {
+        let status = first.hearth("status").expect_failure()?;
+        status.expect_text(&["another host uses"]).map(drop)
+    })?;
+    ensure!(!has_address(first)?);
+    on_other_host("del").map(drop)
 }
 
 fn has_address(machine: &Machine) -> Result<bool> {

@@ -16,7 +16,8 @@ pub(crate) fn check(spec: &NodeSpec) -> Result<()> {
     if !spec.runs("api") {
         return Ok(());
     }
-    if let Err(error) = Link::find(own_address, public_address) {
+    let link = Link::find(own_address, public_address);
+    if let Err(error) = link.and_then(|_| hearth_lan::check_not_local(public_address)) {
         return Err(fail(
             ErrorKind::InvalidArgument,
             format!("invalid `public.address`: {}", chain(&error)),

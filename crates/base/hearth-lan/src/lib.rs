@@ -7,6 +7,7 @@
 //! Invariant: an address that [`Link::add_expiring`] adds disappears by itself, also if its process is killed.
 
 mod arp;
+mod conflict;
 mod link;
 mod mac;
 pub mod ndp;
@@ -14,6 +15,7 @@ pub mod ndp;
 use std::io;
 use std::net::IpAddr;
 
+pub use conflict::check_not_local;
 pub use link::{Link, LinkError};
 pub use mac::mac_of;
 

@@ -1,4 +1,4 @@
-//! The interface that has a machine's own address, and further addresses on it that expire.
+//! The interface that has a machine's own address, and secondary addresses on it that expire.
 
 use std::io;
 use std::net::IpAddr;
@@ -22,6 +22,10 @@ pub enum LinkError {
         subnet: IpNet,
         device: String,
     },
+    #[error("{address} is already an address of this machine's `{device}`")]
+    AlreadyLocal { address: IpAddr, device: String },
+    #[error("another host uses {0}")]
+    InUse(IpAddr),
     #[error("adding an address to an interface needs root, with CAP_NET_ADMIN and CAP_NET_RAW")]
     NotPermitted,
     #[error("cannot read or change the addresses of the interfaces")]
@@ -41,14 +45,14 @@ impl From<io::Error> for LinkError {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Link {
     device: String,
-    index: u32,
+    pub(crate) index: u32,
     subnet: IpNet,
 }
 
 impl Link {
-    /// Finds the interface that has `own_address`, and checks that its neighbors can reach `further_address`
+    /// Finds the interface that has `own_address`, and checks that its neighbors can reach `secondary_address`
     /// there without a router.
-    pub fn find(own_address: IpAddr, further_address: IpAddr) -> Result<Self, LinkError> {
+    pub fn find(own_address: IpAddr, secondary_address: IpAddr) -> Result<Self, LinkError> {
         let mut entries = getifaddrs().map_err(io::Error::from)?;
         let entry = entries.find(|entry| ip_of(entry.address) == Some(own_address));
         let entry = entry.ok_or(LinkError::NoInterface(own_address))?;
@@ -58,9 +62,9 @@ impl Link {
         // An address with a label is listed as `DEVICE:LABEL`.
         let mut device = entry.interface_name;
         device.truncate(device.find(':').unwrap_or(device.len()));
-        if !is_host_in(subnet, further_address) {
+        if !is_host_in(subnet, secondary_address) {
             return Err(LinkError::OutsideSubnet {
-                address: further_address,
+                address: secondary_address,
                 subnet,
                 device,
             });
@@ -117,10 +121,10 @@ impl Link {
 }
 
 /// Drives a netlink connection until its one request has finished.
-async fn complete(
+pub(crate) async fn complete<T>(
     connection: impl Future<Output = ()>,
-    request: impl Future<Output = Result<(), rtnetlink::Error>>,
-) -> io::Result<()> {
+    request: impl Future<Output = Result<T, rtnetlink::Error>>,
+) -> io::Result<T> {
     let result = tokio::select! {
         result = request => result,
         () = connection => return Err(io::ErrorKind::BrokenPipe.into()),
@@ -131,7 +135,7 @@ async fn complete(
     })
 }
 
-fn ip_of(address: Option<SockaddrStorage>) -> Option<IpAddr> {
+pub(crate) fn ip_of(address: Option<SockaddrStorage>) -> Option<IpAddr> {
     let address = address?;
     match address.as_sockaddr_in() {
         Some(v4) => Some(v4.ip().into()),

@@ -181,6 +181,10 @@ impl Candidate {
 
     /// Keeps the address and the lease. Returns only when that fails.
     async fn hold(&mut self, term: &mut Term) -> Result<(), HoldError> {
+        // No other node has the address during this term, so whoever responds is a stranger.
+        let link = Link::find(self.own_address, self.floating.ip())?;
+        link.check_unused(self.own_address, self.floating.ip()).await?;
+
         let mut announcements = 0;
         loop {
             let link = self.extend_address(term).await?;
