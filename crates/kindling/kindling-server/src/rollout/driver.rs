@@ -54,9 +54,13 @@ async fn run_once(app: &App, tasks: &Tasks) -> Result<(), ApiError> {
         record = wait_for_start(&mut cache) => record?,
         () = tasks.stopping() => return Ok(()),
     };
-    // The files may still arrive, so the caller checks again.
-    if record.needs_files() && !has_local_files(app, &record) {
-        return Ok(());
+    // The files may still arrive, so the caller checks again. Ending a rollout needs none, and they may be lost.
+    if record.needs_files() && !has_local_files(app, &record) && !record.is_cancelling {
+        let mut checked = record.clone();
+        checked.end_if_stale(app.store.cluster_id().await?, now_s());
+        if checked.is_running() {
+            return Ok(());
+        }
     }
 
     let lease = app.store.client().lease_grant(LEASE_TTL_S).await;

@@ -10,6 +10,7 @@ use tokio_util::io::ReaderStream;
 
 use super::machines::{self, Machine};
 use super::maintenance::NodeMaintenance;
+use super::plan::check_quorum_survives_reboot;
 use super::record::{MachineProgress, RolloutRecord, failure};
 use super::step::{Observation, Request, VmHost};
 use crate::app::App;
@@ -110,6 +111,15 @@ impl Executor<'_> {
     /// Checks that every process on all other control-plane nodes is ready, including their Raft members, so
     /// that the cluster keeps its quorum while `next` restarts. `next` itself only has to respond.
     async fn check_cluster(&self, next: &Machine, machines: &[Machine]) -> Result<Observation, ApiError> {
+        // A voter may have been removed since the rollout was planned.
+        let voters = machines.iter().filter(|machine| !machine.compute_only).count();
+        if self.record.kind.is_os()
+            && !self.record.restart_vms
+            && !next.compute_only
+            && let Err(error) = check_quorum_survives_reboot(&next.node, voters, machines.len())
+        {
+            return Ok(Observation::Refused(refusal(error)));
+        }
         for machine in machines {
             if machine.compute_only || machine.node == next.node {
                 continue;
@@ -141,11 +151,15 @@ impl Executor<'_> {
     }
 
     async fn try_send(&self, request: Request) -> Result<(), ApiError> {
-        let machines = machines::list(self.app).await?;
+        // A request that cannot be sent now counts as lost, and is repeated.
+        let machines = machines::list(self.app).await.unwrap_or_default();
         let Some(machine) = machines.iter().find(|machine| machine.node == self.progress.node) else {
             return Ok(());
         };
-        let client = machine.connect(self.app).await?;
+        let client = match machine.connect(self.app).await {
+            Err(error) if error.kind == ErrorKind::Unavailable => return Ok(()),
+            client => client?,
+        };
         let target = self.record.target.clone();
         let response = match (request, &self.record.image) {
             (Request::Stage, Some(image)) => client.update_os(&OsUpdate::Stage(image.clone())).await,

@@ -15,7 +15,7 @@ use utoipa_axum::router::OpenApiRouter;
 
 use super::executor::has_local_files;
 use super::machines::{self, Machine};
-use super::plan::{self, Candidate, Circumstances};
+use super::plan::{self, Candidate, PlanContext};
 use super::record::RolloutRecord;
 use super::store;
 use crate::app::{App, unknown_node};
@@ -143,17 +143,17 @@ async fn new_record(
         check_records_are_readable(app, &target).await?;
     }
     // A program that cannot run fails its trial, which says more than an error here could.
-    let removes_drivers = !request.kind.is_os()
+    let target_lacks_rollouts = !request.kind.is_os()
         && compatibility::level_of(app, &target).await.ok() == Some(FeatureLevel::PREVIOUS);
-    let circumstances = Circumstances {
+    let context = PlanContext {
         id: format!("{:016x}", rand::random::<u64>()),
         actor: actor.to_owned(),
         now_s: now_s(),
         cluster_id: app.store.cluster_id().await?,
         source: app.config.node.clone(),
-        removes_drivers,
+        target_lacks_rollouts,
     };
-    let record = plan::new_record(request, target, &candidates, circumstances)?;
+    let record = plan::new_record(request, target, &candidates, context)?;
     if record.is_running() && !has_local_files(app, &record) {
         let message = format!(
             "the files of {} were not uploaded to `{}`",

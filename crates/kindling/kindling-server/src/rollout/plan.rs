@@ -24,14 +24,14 @@ pub(super) struct Candidate {
 }
 
 /// What a plan needs besides the request and the machines.
-pub(super) struct Circumstances {
+pub(super) struct PlanContext {
     pub(super) id: String,
     pub(super) actor: String,
     pub(super) now_s: u64,
     pub(super) cluster_id: u64,
     /// The node that has the uploaded files.
     pub(super) source: Name,
-    pub(super) removes_drivers: bool,
+    pub(super) target_lacks_rollouts: bool,
 }
 
 fn failed_precondition(message: impl Into<String>, hint: &str) -> ApiError {
@@ -121,7 +121,7 @@ pub(super) fn new_record(
     request: &RolloutRequest,
     target: Release,
     machines: &[Candidate],
-    circumstances: Circumstances,
+    context: PlanContext,
 ) -> Result<RolloutRecord, ApiError> {
     let is_bare_metal = |machine: &&Candidate| machine.system.as_ref().is_some_and(|os| os.running.is_some());
     let requested = machines
@@ -133,25 +133,25 @@ pub(super) fn new_record(
         check_reboots(request, &target, &selected, machines)?;
     }
     // No agent may be newer than its servers, and the drivers must outlast the other machines.
-    if request.kind.is_rollback() || circumstances.removes_drivers {
+    if request.kind.is_rollback() || context.target_lacks_rollouts {
         selected.reverse();
     }
-    let progress = |machine| initial_progress(request.kind, &target, machine, &circumstances.source);
+    let progress = |machine| initial_progress(request.kind, &target, machine, &context.source);
     let mut record = RolloutRecord {
         machines: selected.into_iter().map(progress).collect(),
         v: VERSION,
-        id: circumstances.id,
+        id: context.id,
         kind: request.kind,
         target,
         image: request.image.clone(),
         requested_nodes: request.nodes.clone(),
         restart_vms: request.restart_vms,
         health_timeout_s: health_timeout_s(request),
-        removes_drivers: circumstances.removes_drivers,
-        cluster_id: circumstances.cluster_id,
-        actor: circumstances.actor,
-        started_s: circumstances.now_s,
-        updated_s: circumstances.now_s,
+        target_lacks_rollouts: context.target_lacks_rollouts,
+        cluster_id: context.cluster_id,
+        actor: context.actor,
+        started_s: context.now_s,
+        updated_s: context.now_s,
         state: RolloutState::Running,
         is_cancelling: false,
         skipped: skipped.into_iter().map(|machine| machine.node.clone()).collect(),
@@ -211,18 +211,26 @@ fn check_reboots(
         ));
     }
     let voters = machines.iter().filter(|machine| !machine.compute_only).count();
-    if voters >= MIN_VOTERS_FOR_REBOOT || machines.len() == 1 || request.restart_vms {
-        return Ok(());
-    }
     let mut rebooting = selected.iter().filter(|machine| !runs(machine, target));
     match rebooting.find(|machine| !machine.compute_only) {
-        Some(voter) => Err(failed_precondition(
-            format!(
-                "while {} reboots there is no quorum, so the other nodes would kill their HA guests",
-                voter.node
-            ),
-            "stop any HA VMs, then add --restart-vms",
-        )),
-        None => Ok(()),
+        Some(voter) if !request.restart_vms => {
+            check_quorum_survives_reboot(&voter.node, voters, machines.len())
+        }
+        _ => Ok(()),
     }
+}
+
+/// Fails if other machines would be without a quorum while `voter` reboots.
+pub(super) fn check_quorum_survives_reboot(
+    voter: &Name,
+    voters: usize,
+    machines: usize,
+) -> Result<(), ApiError> {
+    if voters >= MIN_VOTERS_FOR_REBOOT || machines == 1 {
+        return Ok(());
+    }
+    Err(failed_precondition(
+        format!("while {voter} reboots there is no quorum, so the other nodes would kill their HA guests"),
+        "stop any HA VMs, then add --restart-vms",
+    ))
 }

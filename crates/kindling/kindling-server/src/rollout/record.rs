@@ -25,7 +25,7 @@ pub(super) struct RolloutRecord {
     pub(super) restart_vms: bool,
     pub(super) health_timeout_s: u32,
     /// Whether the target is a release without rollouts, so that no driver sees the end of the last restart.
-    pub(super) removes_drivers: bool,
+    pub(super) target_lacks_rollouts: bool,
     /// Chainfire's cluster ID at the start. A restore changes that ID.
     pub(super) cluster_id: u64,
     pub(super) actor: String,
@@ -104,7 +104,7 @@ impl RolloutRecord {
     pub(super) fn is_past_last_driver(&self) -> bool {
         let steps = self.machines.iter().map(|machine| machine.step);
         let unfinished = steps.filter(|step| *step != RolloutStep::Done);
-        self.removes_drivers && unfinished.eq([RolloutStep::Restarting])
+        self.target_lacks_rollouts && unfinished.eq([RolloutStep::Restarting])
     }
 
     /// Returns whether other rollouts, and restarts of single machines, must wait.

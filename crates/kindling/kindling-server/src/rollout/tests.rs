@@ -10,7 +10,7 @@ use kindling_client::rollout::RolloutStep::{
 use kindling_client::rollout::{RolloutKind, RolloutRequest, RolloutState, RolloutStep};
 use serde_json::json;
 
-use super::plan::{self, Candidate, Circumstances};
+use super::plan::{self, Candidate, PlanContext};
 use super::record::RolloutRecord;
 use super::step::{Observation, Request, System, VmHost, advance};
 
@@ -61,28 +61,28 @@ fn request(kind: RolloutKind) -> RolloutRequest {
 fn try_plan(
     request: &RolloutRequest,
     nodes: &[&str],
-    removes_drivers: bool,
+    target_lacks_rollouts: bool,
 ) -> Result<RolloutRecord, String> {
     let candidate = |node: &&str| Candidate {
         node: node.parse().unwrap(),
         compute_only: *node == "worker",
         system: (request.kind.is_os() || *node != "worker").then(|| system(OLD)),
     };
-    let circumstances = Circumstances {
+    let context = PlanContext {
         id: "1".to_owned(),
         actor: "ada".to_owned(),
         now_s: NOW_S,
         cluster_id: CLUSTER_ID,
         source: "a".parse().unwrap(),
-        removes_drivers,
+        target_lacks_rollouts,
     };
     let candidates: Vec<_> = nodes.iter().map(candidate).collect();
-    plan::new_record(request, target(), &candidates, circumstances).map_err(|error| error.message)
+    plan::new_record(request, target(), &candidates, context).map_err(|error| error.message)
 }
 
 fn planned(kind: RolloutKind, nodes: &[&str]) -> RolloutRecord {
-    let removes_drivers = false;
-    try_plan(&request(kind), nodes, removes_drivers).unwrap()
+    let target_lacks_rollouts = false;
+    try_plan(&request(kind), nodes, target_lacks_rollouts).unwrap()
 }
 
 fn observe(record: &mut RolloutRecord, observation: Observation) -> Option<Request> {
@@ -189,8 +189,13 @@ fn a_lost_request_is_repeated_after_another_check_but_not_forever() {
 
 #[test]
 fn the_record_that_the_last_driver_leaves_does_not_undo_a_later_upgrade() {
-    let removes_drivers = true;
-    let mut record = try_plan(&request(RolloutKind::Rollback), &["a", "b"], removes_drivers).unwrap();
+    let target_lacks_rollouts = true;
+    let mut record = try_plan(
+        &request(RolloutKind::Rollback),
+        &["a", "b"],
+        target_lacks_rollouts,
+    )
+    .unwrap();
     restart(&mut record);
     assert!(record.blocks_others());
     observe(&mut record, Observation::Idle(system(TARGET)));

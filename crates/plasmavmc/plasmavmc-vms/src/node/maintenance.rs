@@ -52,7 +52,10 @@ pub async fn set(
 
             // If maintenance mode is already off, disabling it changes nothing. In particular, a node that
             // was made unschedulable for another reason stays so.
-            let is_already_off = !enabled && before.is_none();
+            // So does one that is being removed, because an uncordon would abandon the removal.
+            let removal = store.removal(&snapshot.name).await?;
+            let is_being_removed = removal.is_some_and(|removal| !removal.value.has_ended());
+            let is_already_off = !enabled && (before.is_none() || is_being_removed);
             let record = if is_already_off {
                 None
             } else {

@@ -8,6 +8,7 @@ use hearth_types::ErrorKind;
 use kindling_client::release::{Release, UpgradeRequest};
 
 use super::machine::{HEALTH_TIMEOUT, Machine, retry_for};
+use crate::commands::cluster::rollout::Server;
 use crate::commands::env::Env;
 use crate::failure::fail;
 use crate::output::note;
@@ -54,6 +55,21 @@ pub(super) async fn upgrade_first_machine(
         ),
         "see the log of that process; no other machine was changed",
     ))
+}
+
+/// Returns the server that takes over once the first machine runs `release`.
+pub(super) async fn new_server<'a>(
+    env: &Env,
+    machines: &'a [Machine],
+    release: &Release,
+) -> Result<Server<'a>> {
+    Server::find(env, machines).await?.ok_or_else(|| {
+        fail(
+            ErrorKind::FailedPrecondition,
+            format!("the first machine now runs {release}, which has no rollouts and cannot change the other machines"),
+            "repeat the command with the `hearth` of release 42771329; give a rollback its target with --to",
+        )
+    })
 }
 
 /// Waits until `first` responds, and every process on the other control-plane nodes is ready, so that the

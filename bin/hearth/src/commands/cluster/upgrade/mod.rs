@@ -97,7 +97,7 @@ async fn roll_out(env: &Env, path: &Path) -> Result<()> {
         Some(server) => server,
         None => {
             handover::upgrade_first_machine(env, &machines, &release, Some(&binary)).await?;
-            Server::require(env, &machines).await?
+            handover::new_server(env, &machines, &release).await?
         }
     };
     // A driver has the binary, and so has a machine that runs it.
@@ -150,7 +150,7 @@ pub(crate) async fn rollback(env: &Env, to: Option<Release>, dry_run: bool, forc
         None => {
             let binary_to_upload = None;
             handover::upgrade_first_machine(env, &machines, &release, binary_to_upload).await?;
-            Server::require(env, &machines).await?
+            handover::new_server(env, &machines, &release).await?
         }
     };
     let mut request = RolloutRequest::default();
