@@ -339,9 +339,6 @@ impl Chainfire {
         if !names.contains(&self.member) {
             return Err(ChainfireConfigError::MemberNotListed(self.member.clone()));
         }
-        if self.initial_cluster_state == InitialState::Existing && names.len() == 1 {
-            return Err(ChainfireConfigError::NoOtherMembers);
-        }
         let is_digest = |text: &String| text.len() == 64 && text.bytes().all(|b| b.is_ascii_hexdigit());
         if let Some(digest) = &self.join_token_sha256
             && !is_digest(digest)
@@ -410,6 +407,14 @@ impl Chainfire {
             return Some(("auto_compaction_retention", reason.to_owned()));
         }
         None
+    }
+
+    /// Checks that a member without data has a member to join. One with data may be the last of its cluster.
+    pub(crate) fn check_can_join(&self) -> Result<(), ChainfireConfigError> {
+        match self.other_members().next() {
+            Some(_) => Ok(()),
+            None => Err(ChainfireConfigError::NoOtherMembers),
+        }
     }
 
     /// Iterates over the configured members, except this one.
@@ -578,7 +583,11 @@ mod tests {
     fn joining_needs_another_member_and_a_valid_token_digest() {
         let mut single_member = config(&["one"]);
         single_member.initial_cluster_state = InitialState::Existing;
-        assert_eq!(single_member.check(), Err(ChainfireConfigError::NoOtherMembers));
+        assert_eq!(single_member.check(), Ok(()));
+        assert_eq!(
+            single_member.check_can_join(),
+            Err(ChainfireConfigError::NoOtherMembers)
+        );
         let mut token = config(&["one"]);
         token.join_token_sha256 = Some("secret".into());
         assert_eq!(token.check(), Err(ChainfireConfigError::JoinTokenDigest));

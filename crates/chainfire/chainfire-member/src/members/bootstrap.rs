@@ -88,6 +88,7 @@ async fn initial_identity(
 ) -> Result<MemberFile, ServerError> {
     let must_join = config.initial_cluster_state == InitialState::Existing && !has_log;
     let id = if must_join {
+        config.check_can_join()?;
         let unassigned = KnownIds { id: 0, disk: 0 };
         join::join_cluster(config, &known_peers(config, data_dir), dialer, unassigned)
             .await?
