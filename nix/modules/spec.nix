@@ -13,7 +13,10 @@ let
   roleSets = if enabledSets == [ ] then fromInventory.roles else enabledSets;
 
   # The node would not work without these, so they run whatever the options say.
-  requiredRoles = map (role: role.name) (lib.filter (role: role.required) (lib.importJSON ../lib/roles.json));
+  requiredRoles =
+    map (role: role.name) (lib.filter (role: role.required) (lib.importJSON ../lib/roles.json))
+    # The guard fences the agent's HA guests.
+    ++ lib.optional (!lib.elem "agent" cfg.disabledRoles) "guard";
   disabled = lib.partition (role: !lib.elem role requiredRoles) (lib.unique cfg.disabledRoles);
 
   value =

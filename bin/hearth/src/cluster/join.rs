@@ -138,9 +138,8 @@ async fn enroll(data: &Path, options: &Options) -> Result<Layout> {
     let token = &options.token;
     // A node spec may exist already, such as the one that NixOS links into place. The token makes this a
     // joining node, even if the spec is that of the machine which once created the cluster.
-    let joined = true;
     let existing_spec = match SpecFile::read(&SpecFile::path(data))? {
-        Some(file) => Some(file.spec_as(joined)?),
+        Some(file) => Some(file.spec_for_join()?),
         None => None,
     };
     let address_in_spec = existing_spec.as_ref().and_then(|spec| spec.address);

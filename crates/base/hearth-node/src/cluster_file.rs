@@ -138,6 +138,15 @@ impl ClusterFile {
         }
     }
 
+    /// Keeps the peers of `previous` if this file has none, because they record that the node has joined.
+    pub(crate) fn keep_joined(&mut self, previous: Self) {
+        if let (Some(machine), Some(previous)) = (&mut self.machine, previous.machine)
+            && machine.others.is_empty()
+        {
+            machine.others = previous.others;
+        }
+    }
+
     /// Infers a spec from this file, for a node that has no `node.toml`, such as one created by release
     /// 0.1.0.
     pub(crate) fn to_spec(&self) -> Result<NodeSpec, NodeError> {

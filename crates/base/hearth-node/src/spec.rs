@@ -341,7 +341,11 @@ impl NodeSpec {
             let reason = format!("{problem}; use any of {names}");
             return Err(NodeError::invalid("disabled_roles", reason));
         }
-        Ok(())
+        require(
+            self.runs("guard") || !self.runs("agent"),
+            "disabled_roles",
+            "`guard` stops HA guests before another node starts them, so `agent` cannot run without it; disable both or neither",
+        )
     }
 
     fn validate_override_targets(&self) -> Result<(), NodeError> {
@@ -416,8 +420,9 @@ impl NodeSpec {
             "address",
             "a machine with an address is one node and uses the standard ports; omit --nodes and --base-port",
         )?;
+        // A control-plane node may outlive all the others.
         require(
-            !self.joined || !self.peers.is_empty(),
+            !self.joined || !self.peers.is_empty() || self.roles.contains(&RoleSet::ControlPlane),
             "peers",
             "a joined node needs at least one control-plane node to connect to",
         )?;

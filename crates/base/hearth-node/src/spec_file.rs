@@ -110,6 +110,18 @@ impl SpecFile {
         Ok(spec)
     }
 
+    /// Parses and validates the spec of a node that is about to join a cluster, whatever the file says about
+    /// `joined`.
+    pub fn spec_for_join(&self) -> Result<NodeSpec, NodeError> {
+        let joined = true;
+        let spec = self.spec_as(joined)?;
+        if spec.peers.is_empty() {
+            let reason = "a node that joins needs at least one control-plane node to connect to";
+            return Err(NodeError::parse(&self.path, NodeError::invalid("peers", reason)));
+        }
+        Ok(spec)
+    }
+
     /// Parses the spec without validating its values.
     ///
     /// # Errors

@@ -62,7 +62,11 @@ impl Layout {
     pub(crate) fn write_cluster_file(&self) -> Result<(), NodeError> {
         let path = ClusterFile::path(&self.data);
         let header = ClusterFile::header(&self.spec.name);
-        let contents = to_table(&path, &ClusterFile::from_layout(self))?;
+        let mut file = ClusterFile::from_layout(self);
+        if let Some(previous) = ClusterFile::read(&self.data)? {
+            file.keep_joined(previous);
+        }
+        let contents = to_table(&path, &file)?;
         let key_order = [];
         write_table(&path, &header, &contents, &key_order)
     }

@@ -407,7 +407,10 @@ fn errors_for_invalid_specs_name_the_invalid_key() {
         ("base_port = 80", "`base_port`"),
         ("address = '127.0.0.1'", "`address`"),
         ("address = '10.0.0.1'\nlocal_nodes = 2", "`address`"),
-        ("address = '10.0.0.1'\njoined = true", "`peers`"),
+        (
+            "address = '10.0.0.1'\njoined = true\nroles = ['compute']",
+            "`peers`",
+        ),
         ("roles = []", "`roles`"),
         ("roles = ['compute']", "needs a control plane"),
         ("roles = ['dsn']", "unknown variant `dsn`"),
@@ -468,6 +471,37 @@ fn the_data_directory_says_whether_a_node_has_joined() {
             assert!(SpecFile::is_managed(data.path()));
         }
     }
+}
+
+#[test]
+fn the_last_control_plane_node_needs_no_peers_and_stays_joined() {
+    let data = unpack(JOINED_NODE_CONF);
+    let mut layout = load(&data);
+    layout.spec.peers.clear();
+    layout.save_spec().unwrap();
+    layout.sync().unwrap();
+    assert!(load(&data).spec.joined && load(&data).spec.peers.is_empty());
+
+    // An address change rewrites `conf/cluster.toml`.
+    let address = [192, 0, 2, 77].into();
+    let moved = Layout::with_address(data.path(), address).unwrap().unwrap();
+    moved.save_address().unwrap();
+    let spec = load(&data).spec;
+    assert_eq!(spec.address, Some(address));
+    assert!(spec.joined && spec.peers.is_empty());
+
+    // A new node could not reach its cluster with that spec.
+    let file = SpecFile::read(&SpecFile::path(data.path())).unwrap().unwrap();
+    let error = file.spec_for_join().unwrap_err();
+    assert!(error.to_string().contains("`peers`"), "{error}");
+}
+
+#[test]
+fn the_guard_can_be_disabled_only_where_no_agent_runs() {
+    let error = parse_spec("name = 'a'\ndisabled_roles = ['guard']").unwrap_err();
+    assert!(error.to_string().contains("disable both or neither"), "{error}");
+    parse_spec("name = 'a'\ndisabled_roles = ['guard', 'agent']").unwrap();
+    parse_spec("name = 'a'\ndisabled_roles = ['guard']\nroles = ['control-plane']").unwrap();
 }
 
 #[test]
