@@ -1,5 +1,5 @@
 # The node spec (conf/node.toml) of one machine of the inventory. hearthd derives all processes and their settings from it.
-# It holds no history: the data directory records whether the node has created its cluster or joined it. Needs Nix's builtins only.
+# Needs Nix's builtins only.
 #
 #   import ./spec.nix (import ../cluster.nix) "node02"
 cluster: node:
@@ -40,6 +40,8 @@ in
   inherit (cluster) domain;
   inherit (cluster.nodes.${node}) address;
   roles = rolesOf node;
+  # Only keeps an empty machine from creating a second cluster. The data directory, a join token and a restore take precedence.
+  joined = node != cluster.first;
   issuer = cluster.spec.issuer or "https://${cluster.nodes.${cluster.first}.address}:8443";
   peers = map (name: {
     inherit name;

@@ -256,7 +256,8 @@ fn hearthd_accepts_every_kind_of_inventory() -> Result<()> {
                            "plasmavmc-server" "plasmavmc-agent" ];
                }};
                gpu = {{ address = "10.90.0.21"; roles = [ "compute" ]; }};
-               cluster = base // {{ nodes = base.nodes // {{ inherit old gpu; }}; }};
+               spec.issuer = "https://id.example.com";
+               cluster = base // {{ inherit spec; nodes = base.nodes // {{ inherit old gpu; }}; }};
            in {ALL_SPECS}"#
     ))?;
     let roles = |node: &str| -> Result<Vec<String>> {
@@ -282,7 +283,7 @@ fn hearthd_accepts_every_kind_of_inventory() -> Result<()> {
             roles(node)
         );
     }
-    // Only the first machine may create the cluster, although no spec says who has joined.
+    // Only the first machine may create the cluster, even if the issuer does not name it.
     for node in ["node02", "gpu"] {
         let data = directory.path().join(node);
         fs::create_dir_all(data.join("conf"))?;
@@ -292,6 +293,10 @@ fn hearthd_accepts_every_kind_of_inventory() -> Result<()> {
             .arg(data);
         init.expect_failure()?.expect_text(&["it has not joined yet"])?;
     }
+    // The last control-plane node has joined, and has no peers.
+    let mut last = specs["node02"].clone();
+    last["peers"] = json!([]);
+    validate(directory.path(), &last)?.ok()?;
     ensure!(
         roles("gpu")? == ["guard", "agent", "relay", "node-monitor"],
         "{:?}",
@@ -389,7 +394,7 @@ fn the_modules_evaluate() -> Result<()> {
 
     // Options can disable a role, unless the node needs it. A service's `settings` are merged with `spec.overrides`.
     let with_options = modules(
-        r#"{ metrics.enable = false; aegis.enable = false; plasmavmc-agent.settings.agent.labels.rack = "b"; spec.overrides.agent.vcpus = 2; }"#,
+        r#"{ metrics.enable = false; aegis.enable = false; plasmavmc-agent.guard.enable = false; plasmavmc-agent.settings.agent.labels.rack = "b"; spec.overrides.agent.vcpus = 2; }"#,
     )?;
     let machine = &with_options["node02"];
     ensure!(

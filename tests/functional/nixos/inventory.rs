@@ -84,9 +84,9 @@ fn nix_and_hearthd_select_the_same_roles() -> Result<()> {
         r#"roles = [ "compute" ];"#,
         r#"roles = [ "witness" ];"#,
         r#"disabled_roles = [ "metrics" "flashdns" ];"#,
-        r#"roles = [ "dns" ]; peers = [ ];"#,
-        r#"roles = [ "dns" ]; peers = [ ]; public.address = "10.90.0.100";"#,
-        r#"roles = [ "store" "database" ]; peers = [ ]; public.name = "db.example.com";"#,
+        r#"roles = [ "dns" ]; joined = false; peers = [ ];"#,
+        r#"roles = [ "dns" ]; joined = false; peers = [ ]; public.address = "10.90.0.100";"#,
+        r#"roles = [ "store" "database" ]; joined = false; peers = [ ]; public.name = "db.example.com";"#,
     ] {
         let spec = changed_spec(changes);
         let by_nix = eval_nix(&format!("map (role: role.name) (import ./lib/roles.nix {spec})"))?;
