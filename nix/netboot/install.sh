@@ -87,12 +87,12 @@ can_boot() {
   needed=$(cat "$system/firmware") || return 1
   [ ! -d "$efi" ] || actual=uefi
   if [ "$needed" != any ] && [ "$needed" != "$actual" ]; then
-    echo "this machine has booted with ${actual^^}, but the system of $node needs ${needed^^}; nothing was written." \
+    echo "this machine has booted with ${actual^^}, but the system of $node needs ${needed^^}; $outcome." \
       "Change the boot mode in the machine's firmware setup"
     return 1
   fi
   if [ "$needed" = uefi ] && [ -z "$(ls "$efi/efivars" 2>/dev/null)" ]; then
-    echo "the firmware offers no EFI variables, so no boot entry can be added; nothing was written." \
+    echo "the firmware offers no EFI variables, so no boot entry can be added; $outcome." \
       "Remove efi=noruntime from the kernel command line, or update the firmware"
     return 1
   fi
@@ -109,26 +109,26 @@ verify() {
   local advice="Copy the result of \`nix build ./nix#netboot\` again, publish or serve it, and boot this machine from it"
   can_boot || return 1
   if [ -z "$cache" ]; then
-    echo "the URL of the binary cache is unknown; nothing was written. Add hearth.cache=URL to the kernel command line"
+    echo "the URL of the binary cache is unknown; $outcome. Add hearth.cache=URL to the kernel command line"
     return 1
   fi
   if ! has_system "$cache"; then
-    echo "$cache is unreachable, or lacks the system that this installer was built for; nothing was written. $advice"
+    echo "$cache is unreachable, or lacks the system that this installer was built for; $outcome. $advice"
     return 1
   fi
   if ! nix store verify --store "$cache" --recursive --no-trust "$toplevel"; then
-    echo "files of the system in $cache are damaged or missing; nothing was written. $advice"
+    echo "files of the system in $cache are damaged or missing; $outcome. $advice"
     return 1
   fi
 }
 
 is_unique() {
   if [ ! -b "$disk" ]; then
-    echo "there is no disk $serial; nothing was written; available disks: $(cd "$by_serial" && echo *)"
+    echo "there is no disk $serial; $outcome; available disks: $(cd "$by_serial" && echo *)"
     return 1
   fi
   if [ "$(lsblk --nodeps --noheadings --output SERIAL | grep --count --line-regexp --fixed-strings -e "$serial")" -gt 1 ]; then
-    echo "several disks have the serial number $serial; nothing was written. Set \`disk\` in the inventory to a link in /dev/disk/by-id"
+    echo "several disks have the serial number $serial; $outcome. Set \`disk\` in the inventory to a link in /dev/disk/by-id"
     return 1
   fi
 }
@@ -136,12 +136,12 @@ is_unique() {
 is_ours() {
   is_unique || return 1
   if [ -n "$(wipefs --no-act --noheadings "$disk")" ] && ! may_wipe; then
-    echo "disk $serial is not empty; nothing was written. To overwrite it, add hearth.wipe=$node to the kernel command" \
+    echo "disk $serial is not empty; $outcome. To overwrite it, add hearth.wipe=$node to the kernel command" \
       "line; with Kindling, \`hearth metal wipe\` and then \`hearth metal approve --wipe\`"
     return 1
   fi
   if [ "$(blockdev --getro "$disk")" = 1 ]; then
-    echo "disk $serial is read-only; nothing was written"
+    echo "disk $serial is read-only; $outcome"
     return 1
   fi
 }
@@ -153,7 +153,7 @@ has_room() {
   for serial in "${serials[@]:0:$(cat "$system/boot-disks")}"; do
     size=$(blockdev --getsize64 "$(path_of "$serial")") || return 1
     if [ "$size" -lt "$needed" ]; then
-      echo "disk $serial has $((size >> 20)) MiB, but the system needs over $((needed >> 20)) MiB; nothing was written"
+      echo "disk $serial has $((size >> 20)) MiB, but the system needs over $((needed >> 20)) MiB; $outcome"
       return 1
     fi
   done
@@ -248,6 +248,7 @@ while :; do
     exit 0
     ;;
   "erase $serial")
+    outcome="it was not erased"
     step erase each_disk erase
     rm -f "$begun"
     ;;
@@ -257,6 +258,10 @@ while :; do
   esac
   sleep "${HEARTH_PAUSE:-5}"
 done
+
+# What a failed check says about the disks.
+outcome="nothing was written"
+[ ! -e "$begun" ] || outcome="an earlier attempt has already begun to overwrite the disks"
 
 step verify verify
 step disk check_disks
