@@ -9,6 +9,8 @@
 let
   cfg = config.hearth.netboot;
 
+  machines = lib.mapAttrs (_: system: { inherit system; }) cfg.systems // cfg.machines;
+
   closureDigest = pkgs.writeShellApplication {
     name = "hearth-closure-digest";
     runtimeInputs = [
@@ -20,7 +22,7 @@ let
 
   cache = pkgs.mkBinaryCache {
     name = "hearth-systems";
-    rootPaths = lib.mapAttrsToList (_: machine: machine.system.build.toplevel) cfg.machines;
+    rootPaths = lib.mapAttrsToList (_: machine: machine.system.build.toplevel) machines;
   };
 
   # `uefi`, `bios` or `any`.
@@ -51,7 +53,7 @@ let
       directory = pkgs.linkFarm "hearth-${node}" {
         inherit digest;
         boot-disks = pkgs.writeText "boot-disks" (toString (lib.length disks.boot));
-        firmware = pkgs.writeText "firmware" (firmwareFor machine.boot.loader);
+        firmware = pkgs.writeText "firmware" (if machine ? boot then firmwareFor machine.boot.loader else "any");
         partition = machine.system.build.diskoScript;
         toplevel = pkgs.writeText "toplevel" toplevel;
       };
@@ -77,6 +79,11 @@ in
       type = lib.types.attrsOf lib.types.raw;
       default = { };
       description = "`config` of the machines that can be installed, by node.";
+    };
+    systems = lib.mkOption {
+      type = lib.types.attrsOf lib.types.raw;
+      default = { };
+      description = "Like `machines`, but with each machine's `config.system`. The installer cannot check their boot mode.";
     };
   };
 
@@ -106,7 +113,7 @@ in
     boot.swraid.mdadmConf = "AUTO -all";
 
     environment.etc."hearth/machines".text =
-      lib.concatStringsSep "\n" (lib.mapAttrsToList line cfg.machines) + "\n";
+      lib.concatStringsSep "\n" (lib.mapAttrsToList line machines) + "\n";
 
     systemd.services.hearth-install = {
       description = "Hearth: installs this machine";
