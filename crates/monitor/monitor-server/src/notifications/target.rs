@@ -188,6 +188,8 @@ impl Target {
     }
 }
 
+const ENCODING_HINT: &str = "percent-encode `/`, `?` and `#` in a password";
+
 /// Parses a URL that is a secret, so the error does not quote it.
 fn parse_url(what: &str, text: &str) -> Result<Url, ApiError> {
     let invalid_url = || {
@@ -198,7 +200,13 @@ fn parse_url(what: &str, text: &str) -> Result<Url, ApiError> {
     if text.len() > MAX_SECRET_BYTES || text.contains(char::is_whitespace) {
         return Err(invalid_url());
     }
-    let url = Url::parse(text).map_err(|_| invalid_url())?;
+    let url = Url::parse(text).map_err(|_| {
+        if text.contains('@') {
+            invalid_url().hint(ENCODING_HINT)
+        } else {
+            invalid_url()
+        }
+    })?;
     if !["http", "https"].contains(&url.scheme()) {
         return Err(invalid_url());
     }
@@ -211,8 +219,7 @@ fn check_endpoint(endpoint: &NotificationEndpoint) -> Result<(), ApiError> {
     if let Some(proxy) = &endpoint.proxy {
         let proxy = parse_url("the proxy's URL", proxy)?;
         if proxy.path() != "/" || proxy.query().is_some() || proxy.fragment().is_some() {
-            return Err(invalid("the proxy's URL must end after its host and port")
-                .hint("percent-encode `/`, `?` and `#` in a password"));
+            return Err(invalid("the proxy's URL must end after its host and port").hint(ENCODING_HINT));
         }
         uses_tls |= proxy.scheme() == "https";
     }
