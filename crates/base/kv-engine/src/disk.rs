@@ -116,6 +116,12 @@ impl Disk {
             }
         };
 
+        // fjall resumes its sequence numbers without regard to its catalog, and reuses the IDs of deleted
+        // keyspaces. An old removal could then outrank a new keyspace, which the next open would delete.
+        let catalog_number =
+            verify::catalog::highest_sequence_number(path).map_err(|e| file_error(path, e))?;
+        db.supervisor.seqno.fetch_max(catalog_number + 1);
+
         let generations = open_keyspace(&db, path, GENERATIONS_KEYSPACE, KeyspaceCreateOptions::default())?;
         let inner = Inner {
             path: path.to_owned(),
@@ -191,10 +197,26 @@ impl Disk {
             return Ok(());
         }
         let current_number = self.stored_generation(keyspace.name())?;
+        self.require_generation(keyspace, current_number)?;
         self.delete_other_generations(keyspace, current_number)?;
         let generation = self.open_generation(keyspace, current_number)?;
         self.set_current(keyspace, generation);
         Ok(())
+    }
+
+    /// Fails if the current generation once existed and is gone. The check of the files misses that while an
+    /// interrupted import has left another generation.
+    fn require_generation(&self, keyspace: &Keyspace, current_number: u64) -> Result<(), EngineError> {
+        let db = &self.inner.db;
+        let name = keyspace.name();
+        let is_new = current_number == 0 && !db.keyspace_exists(&format!("{name}.1"));
+        if is_new || db.keyspace_exists(&format!("{name}.{current_number}")) {
+            return Ok(());
+        }
+        Err(EngineError::Damaged {
+            path: self.inner.path.clone(),
+            reason: format!("the files of keyspace `{name}` are missing"),
+        })
     }
 
     /// Deletes the generations that an interrupted import or its cleanup left behind. The caller holds the
@@ -360,11 +382,17 @@ pub(crate) fn io_error(path: &Path, error: &std::io::Error) -> EngineError {
 }
 
 fn check_error(path: &Path, error: CheckError) -> EngineError {
-    let path = path.to_owned();
     // The check took the files for closed ones, so its result does not hold for those of a running process.
-    if unfinished::is_locked(&path) {
-        return EngineError::Locked { path };
+    if unfinished::is_locked(path) {
+        return EngineError::Locked {
+            path: path.to_owned(),
+        };
     }
+    file_error(path, error)
+}
+
+fn file_error(path: &Path, error: CheckError) -> EngineError {
+    let path = path.to_owned();
     match error {
         CheckError::Io { source, .. } => io_error(&path, &source),
         CheckError::Damaged { path: file, reason } => {

@@ -9,6 +9,8 @@
 mod checkpoints;
 #[path = "engine/export_guards.rs"]
 mod export_guards;
+#[path = "engine/missing_files.rs"]
+mod missing_files;
 #[path = "engine/model.rs"]
 mod model;
 

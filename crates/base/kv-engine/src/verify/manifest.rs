@@ -1,6 +1,6 @@
 //! Checks a keyspace's manifest, which lists its tables with their checksums, and those tables.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use hearth_scrub::{CheckError, Reader, confirm};
 use xxhash_rust::xxh3::{Xxh3Default, xxh3_128};
@@ -8,7 +8,7 @@ use xxhash_rust::xxh3::{Xxh3Default, xxh3_128};
 use super::Cursor;
 
 /// Holds the number and the checksum of the manifest in effect.
-const CURRENT_FILE: &str = "current";
+pub(super) const CURRENT_FILE: &str = "current";
 const TABLES_DIR: &str = "tables";
 const TABLES_SECTION: &[u8] = b"tables";
 /// The only kind of checksum, a 128-bit XXH3.
@@ -17,10 +17,19 @@ const XXH3: u8 = 0;
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) struct Table {
     id: u64,
-    checksum: u128,
+    pub(super) checksum: u128,
+    /// What is added to the sequence numbers in the table.
+    pub(super) sequence_number: u64,
+}
+
+impl Table {
+    pub(super) fn path(self, keyspace_dir: &Path) -> PathBuf {
+        keyspace_dir.join(TABLES_DIR).join(self.id.to_string())
+    }
 }
 
 /// Returns the tables of the keyspace in `dir`. A keyspace that is being created or deleted has none.
+/// [`super::missing`] tells it from one that has lost its file `current`.
 pub(super) fn read(dir: &Path, reader: &Reader) -> Result<Vec<Table>, CheckError> {
     let current_path = dir.join(CURRENT_FILE);
     let Some(current) = reader.read(&current_path)? else {
@@ -61,8 +70,12 @@ fn parse_tables(manifest: &[u8]) -> Option<Vec<Table>> {
                 let id = cursor.u64()?;
                 let _checksum_kind = cursor.u8()?;
                 let checksum = cursor.u128()?;
-                let _sequence_number = cursor.u64()?;
-                tables.push(Table { id, checksum });
+                let sequence_number = cursor.u64()?;
+                tables.push(Table {
+                    id,
+                    checksum,
+                    sequence_number,
+                });
             }
         }
     }
@@ -79,8 +92,8 @@ pub(super) fn verify_tables(dir: &Path, reader: &Reader) -> Result<(), CheckErro
     Ok(())
 }
 
-fn verify_table(dir: &Path, table: Table, reader: &Reader) -> Result<(), CheckError> {
-    let path = dir.join(TABLES_DIR).join(table.id.to_string());
+pub(super) fn verify_table(dir: &Path, table: Table, reader: &Reader) -> Result<(), CheckError> {
+    let path = table.path(dir);
     let mut hasher = Xxh3Default::new();
     let exists = reader.read_steps(&path, |step| hasher.update(step))?;
     if exists && hasher.digest128() == table.checksum {

@@ -6,11 +6,13 @@
 //! | `keyspaces/N/vID`, a manifest | in `keyspaces/N/current` | may hide or delete tables |
 //! | `N.jnl`, a journal | in each batch | may drop the rest of the file as a torn write |
 //!
-//! The last two could lead to wrong reads, so every [`crate::Engine::open`] checks them first. No keyspace
-//! separates its values, so there are no blob files.
+//! The last two could lead to wrong reads, so every [`crate::Engine::open`] checks them first. So could
+//! missing files. No keyspace separates its values, so there are no blob files.
 
+pub(crate) mod catalog;
 mod journal;
 mod manifest;
+mod missing;
 
 use std::path::Path;
 
@@ -30,13 +32,14 @@ pub fn verify(dir: &Path, reader: &Reader) -> Result<(), CheckError> {
     Ok(())
 }
 
-/// Checks all files except the tables.
+/// Checks all files except the tables of our keyspaces.
 pub(crate) fn verify_structure(dir: &Path, reader: &Reader) -> Result<(), CheckError> {
     confirm(|| verify_marker(dir, reader))?;
     let keyspaces = numbered_entries(&dir.join(KEYSPACES_DIR), "")?;
     for (_, keyspace_dir) in &keyspaces {
         confirm(|| manifest::read(keyspace_dir, reader).map(drop))?;
     }
+    confirm(|| missing::verify(dir, reader))?;
     let keyspace_ids: Vec<u64> = keyspaces.iter().map(|(id, _)| *id).collect();
     confirm(|| journal::verify_all(dir, &keyspace_ids, reader))
 }
