@@ -52,10 +52,12 @@ impl CheckError {
 /// files during a check, and a single read can also go wrong on its way from the disk.
 ///
 /// # Errors
-/// Returns the confirmed damage, or an I/O error of `check`.
+/// Returns the confirmed damage, or an I/O error of `check`. Findings that keep changing prove nothing, so they
+/// are an I/O error too.
 pub fn confirm(mut check: impl FnMut() -> Result<(), CheckError>) -> Result<(), CheckError> {
     let mut last_finding = None;
-    for _ in 0..=MAX_REPETITIONS {
+    let mut repetitions = 0;
+    loop {
         let (path, reason) = match check() {
             Err(CheckError::Damaged { path, reason }) => (path, reason),
             outcome => return outcome,
@@ -64,9 +66,13 @@ pub fn confirm(mut check: impl FnMut() -> Result<(), CheckError>) -> Result<(), 
         if finding == last_finding {
             return Err(CheckError::Damaged { path, reason });
         }
+        if repetitions == MAX_REPETITIONS {
+            let source = io::Error::other(format!("each check had another finding, the last: {reason}"));
+            return Err(CheckError::Io { path, source });
+        }
         last_finding = finding;
+        repetitions += 1;
     }
-    Ok(())
 }
 
 /// Reads the files of one store.
@@ -210,8 +216,10 @@ mod tests {
         };
         outcome(&[None]).unwrap();
         outcome(&[Some("a"), None]).unwrap();
-        outcome(&[Some("a"), Some("b"), Some("c"), Some("d")]).unwrap();
-        outcome(&[Some("a"), Some("a")]).unwrap_err();
-        outcome(&[Some("a"), Some("b"), Some("b")]).unwrap_err();
+        let changing = outcome(&[Some("a"), Some("b"), Some("c"), Some("d")]);
+        assert!(matches!(changing, Err(CheckError::Io { .. })));
+        for findings in [&[Some("a"), Some("a")][..], &[Some("a"), Some("b"), Some("b")]] {
+            assert!(matches!(outcome(findings), Err(CheckError::Damaged { .. })));
+        }
     }
 }

@@ -165,10 +165,7 @@ impl<F: FileSystem> Group<F> {
 
         group_log.start_replay_at(machine_applied_index);
         if group_log.has_sole_voter(config.node) {
-            group_log.commit_as_sole_voter().map_err(|e| OpenError::Damaged {
-                dir: config.log_dir.clone(),
-                reason: format!("group {}: {e}", group.id),
-            })?;
+            group_log.commit_as_sole_voter(&config.log_dir)?;
         }
         if replay_mode == ReplayMode::Everything {
             group_log.commit_everything();

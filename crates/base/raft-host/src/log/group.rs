@@ -16,7 +16,7 @@ use raft::{GetEntriesContext, RaftState, Storage, StorageError};
 use raft_engine::env::FileSystem;
 use raft_engine::{Command, Engine};
 
-use super::{Batch, EntryExt};
+use super::{Batch, EntryExt, open_error};
 use crate::convert::{membership_from_record, membership_to_record};
 use crate::wire::MembershipRecord;
 use crate::{LogSummary, Membership, OpenError};
@@ -252,18 +252,22 @@ impl<F: FileSystem> GroupLog<F> {
 
     /// Raises the commit index over the entries that a sole voter has on disk, which is a majority. The stored
     /// index lags, so a restart would otherwise hide the last acknowledged writes until the next election.
-    pub(crate) fn commit_as_sole_voter(&mut self) -> raft::Result<()> {
+    pub(crate) fn commit_as_sole_voter(&mut self, dir: &Path) -> Result<(), OpenError> {
         // Start after the last known membership, because a change may be committed but not applied yet.
         let last_change_index = self.record.memberships.last().map_or(0, |newest| newest.index);
         let known_index = last_change_index
             .max(self.applied)
             .max(self.record.truncated_index);
         for index in known_index + 1..=self.last_index {
-            let entries = self.entries(index, index + 1, None, GetEntriesContext::empty(false))?;
-            if entries
-                .iter()
-                .any(|entry| entry.get_entry_type() != EntryType::EntryNormal)
-            {
+            let stored = self.engine.get_entry::<EntryExt>(self.group, index);
+            let stored = stored.map_err(|error| open_error(dir, error))?;
+            let Some(entry) = stored.filter(|entry| entry.index == index) else {
+                return Err(OpenError::Damaged {
+                    dir: dir.to_owned(),
+                    reason: format!("entry {index} of group {} is missing", self.group),
+                });
+            };
+            if entry.get_entry_type() != EntryType::EntryNormal {
                 break;
             }
             self.hard_state.commit = self.hard_state.commit.max(index);
