@@ -146,7 +146,8 @@ impl Repair {
             ),
             Some(RepairObstacle::NoMajority) => {
                 "its rebuild needs a majority of intact replicas: start the control-plane nodes that are down, or \
-                 join a third one; if most replicas are damaged or lost, recover from an intact one"
+                 add one if there are only two; if most replicas are damaged, follow the runbook, which keeps \
+                 all machines"
                     .to_owned()
             }
             Some(RepairObstacle::Removed) => format!(
@@ -237,7 +238,7 @@ impl Layout {
             return Some(StoreDamage {
                 process: name.clone(),
                 is_repaired: false,
-                cause: format!("{name} has no intact copy of its data: {}", repair.reason),
+                cause: format!("{name} has a damaged file: {}", repair.reason),
                 fix: repair.fix(kind, &dir),
             });
         }
