@@ -40,6 +40,7 @@ export const INSTEAD = {
   'flashdns GET /v1/zones/{zone}/records/{name}/{type}': 'flashdns GET /v1/zones/{zone}/records',
   'flashdns DELETE /v1/zones/{zone}/records/{name}/{type}': 'flashdns POST /v1/zones/{zone}/changes',
   'kindling GET /v1/authority': 'aegis GET /v1/authorities',
+  'kindling DELETE /v1/machines/{node}': 'plasmavmc PUT /v1/nodes/{node}/removal',
   'kindling GET /v1/os': 'kindling GET /v1/machines/{node}/os',
   'kindling POST /v1/os': 'kindling POST /v1/rollout',
   'kindling POST /v1/machines/{node}/os': 'kindling POST /v1/rollout',
@@ -48,6 +49,7 @@ export const INSTEAD = {
   'kindling POST /v1/machines/{node}/releases': 'kindling POST /v1/rollout',
   'kindling GET /v1/releases/{release}/compatibility': 'kindling POST /v1/rollout',
   'kindling PUT /v1/releases/{release}': 'kindling PUT /v1/machines/{node}/releases/{release}',
+  'plasmavmc DELETE /v1/nodes/{node}': 'plasmavmc PUT /v1/nodes/{node}/removal',
   'plasmavmc GET /v1/images': `plasmavmc GET ${PROJECT}/images`,
   'plasmavmc GET /v1/images/{name}': `plasmavmc GET ${PROJECT}/images`,
   'plasmavmc PUT /v1/images/{name}': `plasmavmc POST ${PROJECT}/images/{name}/publish`,
@@ -100,6 +102,9 @@ export const EXEMPT = {
     'kindling GET /v1/seal-key',
   ],
   'needed once after an upgrade; the health page shows the command': ['aegis * /v1/feature-level*'],
+  'for the removal of a lost machine; the health page shows the command': [
+    'plasmavmc GET /v1/nodes/{node}/removal-plan',
+  ],
   'for when nobody can sign in': ['aegis POST /v1/bootstrap', 'aegis POST /v1/users/{user}/recover'],
   'returns an access token, which scripts of the page must not get': [
     'aegis POST /v1/sessions',
@@ -122,6 +127,7 @@ export const UNCONDITIONAL = {
     'identity/changeMembers',
     'identity/clientActions',
     'identity/userActions',
+    'nodes/removeNode',
     'nodes/setMaintenance',
     'nodes/updateNode',
     'sign-in/UploadLogo',

@@ -1,4 +1,4 @@
-import { kindling, unwrap, vmc, type Vmc } from '../../api/client';
+import { unwrap, vmc, type Vmc } from '../../api/client';
 import { isKind } from '../../api/errors';
 import { toast, type Action, type Actions } from '../../kit';
 import { cli } from '../../lib/command';
@@ -7,8 +7,7 @@ import { editCurrent, openConfirm, openForm, openPrompt } from '../shared';
 import { EditLabels, nodeParams, setMaintenance, updateNode } from './forms';
 
 const permission = 'vmc.node.update';
-/** How long a removed machine's agent may take to lose its session. */
-const SESSION_TIMEOUT_MS = 30_000;
+const POLL_INTERVAL_MS = 1000;
 
 export function nodeActions(node: Vmc['Node'], isStandalone: boolean, onRemoved?: () => void): Actions {
   const { name, schedulable, vms } = node;
@@ -59,33 +58,31 @@ export function nodeActions(node: Vmc['Node'], isStandalone: boolean, onRemoved?
         ),
     },
     !isStandalone && {
-      ...removeAction(name, { runsVms: true, onRemoved }),
+      ...removeAction(name, { onRemoved }),
       separated: true,
       disabled: vms > 0 && 'Drain it first',
     },
   ];
 }
 
-/** The steps of `hearth node remove`: cordon, revoke, and take the node off the list once its agent is gone. */
-async function removeNode(name: string, runsVms: boolean) {
+/** Starts the node's removal, and waits for its end. It continues if the page is closed. */
+async function removeNode(name: string) {
   const params = nodeParams(name);
-  if (runsVms && (await updateNode(name, { schedulable: false })).vms > 0)
-    throw new Error('VMs have been placed on this node; drain it first');
-  await kindling.DELETE('/v1/machines/{node}', { params }).catch((error: unknown) => {
-    // An earlier attempt got this far.
-    if (!runsVms || !isKind(error, 'not_found')) throw error;
-  });
-  if (!runsVms) return;
-  const deadline = Date.now() + SESSION_TIMEOUT_MS;
-  while ((await unwrap(vmc.GET('/v1/nodes/{node}', { params }))).state === 'ready' && Date.now() < deadline) {
-    await new Promise((resolve) => setTimeout(resolve, 1000));
+  let removal = await unwrap(vmc.PUT('/v1/nodes/{node}/removal', { params, body: {} }));
+  while (removal.state !== 'done' && removal.state !== 'failed') {
+    await new Promise((resolve) => setTimeout(resolve, POLL_INTERVAL_MS));
+    removal = await unwrap(vmc.GET('/v1/nodes/{node}/removal', { params })).catch((error: unknown) => {
+      // The removed machine may have been a leader.
+      if (isKind(error, 'unavailable')) return removal;
+      throw error;
+    });
   }
-  await vmc.DELETE('/v1/nodes/{node}', { params });
+  if (removal.error) throw new Error(`${removal.error.message}; ${removal.error.hint}`);
 }
 
 export function removeAction(
   name: string,
-  { runsVms = false, isInvited = false, onRemoved }: { runsVms?: boolean; isInvited?: boolean; onRemoved?: () => void },
+  { isInvited = false, onRemoved }: { isInvited?: boolean; onRemoved?: () => void },
 ): Action {
   const label = isInvited ? 'Revoke token' : 'Remove node';
   const run = () =>
@@ -94,11 +91,11 @@ export function removeAction(
       submitLabel: label,
       loses: isInvited
         ? ['The unused join token']
-        : ['The machine’s certificates and its place in the cluster', 'Access to the local volumes on it'],
+        : ['The machine’s certificates and its place in the cluster', 'The items in its trash'],
       typeToConfirm: isInvited ? undefined : name,
       cli: cli('node', 'remove', name),
       async onSubmit() {
-        await removeNode(name, runsVms);
+        await removeNode(name);
         if (!isInvited) toast.success(`Removed ${name}`, 'Run `hearth reset` on that machine.');
         onRemoved?.();
       },

@@ -1,0 +1,1 @@
+export{r as Nodes}from"./Nodes-B8MMk6py.js";
