@@ -59,10 +59,10 @@ impl Cluster {
 /// A request with a port selects only the process at that port, as one of several stores on a machine.
 fn is_on_machine(role: &str, name: &str, address: &str, request: &RetireRequest) -> bool {
     let name_matches = name == format!("{role}-{}", request.node);
-    let address_matches = address
-        .parse::<SocketAddr>()
-        .is_ok_and(|address| request.address.parse() == Ok(address.ip()));
-    name_matches || address_matches || address == request.address
+    let address_matches = address.parse::<SocketAddr>().is_ok_and(|address| {
+        request.address.parse() == Ok(address.ip()) || request.address.parse() == Ok(address)
+    });
+    name_matches || address_matches
 }
 
 impl PlacementService {
