@@ -217,7 +217,7 @@ fn check_damaged_log(platform: &Platform) -> Result<()> {
         .arg(platform.data().join("conf/chainfire-1.toml"))
         .expect_failure()?;
     output.expect_text(&[
-        "raft log",
+        ".raftlog",
         &dir.display().to_string(),
         "damaged",
         "restore a backup",

@@ -164,6 +164,7 @@ fn the_first_machine_and_a_joined_one_rebuild_their_replicas() -> Result<()> {
         let first = machines.get(1)?;
         let hearth = |args: &str| first.hearth(args);
         start(first)?;
+        first.hearth_ok("config set public.address 10.90.0.100 --restart")?;
         join(machines.get(2)?, "node02", first)?;
         join(machines.get(3)?, "node03", first)?;
         wait_for_full_replication(first, 3)?;

@@ -27,8 +27,14 @@ pub(super) const PLASMAVMC_PORT: u16 = 8444;
 pub(super) const IMAGE: &str = "soak";
 
 /// Warnings of `hearth status` that are no fault of the cluster. After an upgrade, the soak keeps running at
-/// the previous release's feature level, and the disk's speed depends on the test host.
-const IGNORED_WARNINGS: [&str; 2] = ["warning: upgrade-not-finalized", "warning: disk-slow"];
+/// the previous release's feature level, and the disk's speed depends on the test host. The script chooses the
+/// number of voters, and its clients use the machines' own addresses.
+const IGNORED_WARNINGS: [&str; 4] = [
+    "warning: upgrade-not-finalized",
+    "warning: disk-slow",
+    "warning: two-voters",
+    "warning: issuer-on-one-machine",
+];
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Role {
