@@ -24,7 +24,7 @@ from client import (
 EXEMPT = {
     "check", "simulate", "who_can", "what_can", "on_which", "narrow", "create_vm_token", "note_standing", "get_key",
     "put_key", "delete_key", "get_join_plan", "hello", "register_installer", "report", "dry_run_plasmavmc",
-    "dry_run_flashdns",
+    "dry_run_flashdns", "probe_joining_machine",
 }  # fmt: skip
 # They take no token, so only their success is recorded.
 PUBLIC = {"bootstrap", "sign_in", "join", "reissue_certificate", "claim_token"}
