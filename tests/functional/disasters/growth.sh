@@ -10,15 +10,18 @@ on_node() {
   for node in $others; do hearth node uncordon "$node"; done
 }
 
+# Writes `hearth status` to the file `output`. Exit code 10 means a critical finding; any other failure is an error.
+read_status() { hearth status >output 2>&1 || [[ $? == 10 ]]; }
+
 # findings_are CHECK... : `hearth status` reports exactly these checks, apart from those of the host's disk.
 findings_are() {
   local checks
-  hearth status >output 2>&1 || [[ $? == 10 ]] || return
+  read_status || return
   checks=$(sed -nE '/^warning: disk-(low|slow)/d; s/^(critical|warning): ([a-z-]+).*/\2/p' output | sort -u | xargs)
   [[ $checks == "$*" ]]
 }
 
-status_advises() { hearth status >output 2>&1 || true; grep -F "$1" output; }
+status_advises() { read_status && grep -F "$1" output; }
 
 # is_refused TEXT ARGUMENT...
 is_refused() { ! hearth "${@:2}" 2>output && grep -F "$1" output; }
