@@ -55,6 +55,36 @@ impl Labels {
     pub fn matches(&self, selector: &Self) -> bool {
         selector.iter().all(|(key, value)| self.get(key) == Some(value))
     }
+
+    /// Returns these labels with a merge patch applied: `None` removes a key, and other labels are kept.
+    pub fn patch(&self, patch: &BTreeMap<String, Option<String>>) -> Result<Self, LabelError> {
+        let mut pairs = self.0.clone();
+        // Removals come first, so that `Env: null` and `env: x` together set the label.
+        for key in patch.keys() {
+            pairs.remove(&key.to_ascii_lowercase());
+        }
+        for (key, value) in patch {
+            if let Some(value) = value {
+                pairs.insert(key.clone(), value.clone());
+            }
+        }
+        Self::try_from(pairs)
+    }
+}
+
+pub(crate) fn validate_key(key: &str) -> Result<(), LabelError> {
+    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-_./".contains(&byte);
+    if (1..=MAX_KEY_LENGTH).contains(&key.len()) && key.bytes().all(is_allowed) {
+        return Ok(());
+    }
+    Err(LabelError::Key(key.to_owned()))
+}
+
+pub(crate) fn validate_value(key: &str, value: &str) -> Result<(), LabelError> {
+    if value.len() > MAX_VALUE_LENGTH || value.chars().any(char::is_control) {
+        return Err(LabelError::Value(key.to_owned()));
+    }
+    Ok(())
 }
 
 impl TryFrom<BTreeMap<String, String>> for Labels {
@@ -66,16 +96,8 @@ impl TryFrom<BTreeMap<String, String>> for Labels {
         }
         let mut labels = BTreeMap::new();
         for (key, value) in pairs {
-            let is_key_valid = (1..=MAX_KEY_LENGTH).contains(&key.len())
-                && key.bytes().all(
-                    |b| matches!(b, b'a'..=b'z' | b'A'..=b'Z' | b'0'..=b'9' | b'-' | b'_' | b'.' | b'/'),
-                );
-            if !is_key_valid {
-                return Err(LabelError::Key(key));
-            }
-            if value.len() > MAX_VALUE_LENGTH || value.chars().any(char::is_control) {
-                return Err(LabelError::Value(key));
-            }
+            validate_key(&key)?;
+            validate_value(&key, &value)?;
             if labels.insert(key.to_ascii_lowercase(), value).is_some() {
                 return Err(LabelError::Duplicate(key));
             }
@@ -111,6 +133,16 @@ mod tests {
         assert!(!node.matches(&labels(&[("rack", "A")]).unwrap()));
         assert!(node.matches(&Labels::default()));
         assert!(!node.matches(&labels(&[("rack", "a"), ("gpu", "yes")]).unwrap()));
+    }
+
+    #[test]
+    fn patch_sets_and_removes_keys_in_any_case() {
+        let old = labels(&[("env", "dev"), ("tier", "db"), ("team", "a")]).unwrap();
+        let patch = BTreeMap::from([
+            ("Env".to_owned(), Some("prod".to_owned())),
+            ("TIER".to_owned(), None),
+        ]);
+        assert_eq!(old.patch(&patch), labels(&[("env", "prod"), ("team", "a")]));
     }
 
     #[test]

@@ -3,7 +3,8 @@
 //! This crate does not depend on any service, wire format, clock, randomness or I/O. It is meant to stay
 //! small: a type belongs here only if at least three services use it.
 //!
-//! Entry points: [`Name`], the identifiers in [`id`], [`ErrorKind`], [`PageToken`], [`Labels`], [`Backoff`].
+//! Entry points: [`Name`], the identifiers in [`id`], [`ErrorKind`], [`PageToken`], [`Labels`],
+//! [`LabelSelector`], [`Backoff`].
 //!
 //! Invariants: values are validated on construction and are always valid afterwards; `Display` and `FromStr`
 //! are inverses; serde uses the same text as `Display`.
@@ -13,8 +14,10 @@ mod error_kind;
 mod error_reason;
 pub mod id;
 mod labels;
+mod list_options;
 mod name;
 mod page;
+mod selector;
 
 pub use backoff::Backoff;
 pub use error_kind::ErrorKind;
@@ -24,5 +27,7 @@ pub use id::{
     VolumeId,
 };
 pub use labels::{LabelError, Labels, MAX_LABELS};
+pub use list_options::ListOptions;
 pub use name::{MAX_NAME_LENGTH, Name, NameError};
 pub use page::{MAX_PAGE_SIZE, PageToken, PageTokenError};
+pub use selector::{LabelSelector, Requirement, SelectorError};
