@@ -28,8 +28,7 @@ fn check_first_start(platform: &Platform) -> Result<()> {
         address.as_str(),
         "hello.default.hearth.internal",
         "hearth vm console hello",
-        "https://127.0.0.1:8443",
-        "https://127.0.0.1:8444",
+        "https://127.0.0.1:8440",
         "admin-credentials",
         &data,
     ] {
@@ -38,6 +37,10 @@ fn check_first_start(platform: &Platform) -> Result<()> {
             "the summary lacks `{expected}`: {output}"
         );
     }
+    ensure!(
+        output.stdout.find("web console") < output.stdout.find("hello"),
+        "the console's address does not precede the first VM: {output}"
+    );
     // A later start does not show the first VM's boot again.
     let again = platform.up_command("").ok()?;
     ensure!(

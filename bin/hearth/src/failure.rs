@@ -45,6 +45,19 @@ pub(crate) fn invalid_argument(message: impl Into<String>, hint: &str) -> anyhow
     fail(ErrorKind::InvalidArgument, message, hint)
 }
 
+/// A server's error, with advice that only the CLI can give.
+#[derive(Debug, thiserror::Error)]
+#[error("{error:#}")]
+struct Hinted {
+    error: anyhow::Error,
+    hint: String,
+}
+
+/// Adds a hint to `error`, which keeps its kind, message and request ID.
+pub(crate) fn with_hint(error: anyhow::Error, hint: String) -> anyhow::Error {
+    anyhow::Error::new(Hinted { error, hint })
+}
+
 /// The user pressed Ctrl-C. Requests that were already sent continue on the servers.
 #[derive(Debug)]
 struct Interrupted;
@@ -93,6 +106,9 @@ fn kind_of_cause(cause: &(dyn std::error::Error + 'static)) -> Option<ErrorKind>
     if let Some(failure) = cause.downcast_ref::<Failure>() {
         return Some(failure.kind);
     }
+    if let Some(hinted) = cause.downcast_ref::<Hinted>() {
+        return kind(&hinted.error);
+    }
     if cause.is::<hearth_service::format::VersionError>() {
         return Some(ErrorKind::FailedPrecondition);
     }
@@ -129,6 +145,10 @@ fn hint_and_request_id(error: &anyhow::Error) -> (Option<String>, Option<String>
         if let Some(failure) = cause.downcast_ref::<Failure>() {
             return (failure.hint.clone(), None);
         }
+        if let Some(hinted) = cause.downcast_ref::<Hinted>() {
+            let (_, request_id) = hint_and_request_id(&hinted.error);
+            return (Some(hinted.hint.clone()), request_id);
+        }
         // The message of a PlasmaVMC error already includes the hint.
         if let Some(plasmavmc_client::ClientError::Api { detail, .. }) = cause.downcast_ref() {
             return (None, detail.request_id.clone());
@@ -146,6 +166,9 @@ fn hint_and_request_id(error: &anyhow::Error) -> (Option<String>, Option<String>
 /// Returns the `reason` code of a server's error response.
 fn reason(error: &anyhow::Error) -> Option<String> {
     error.chain().find_map(|cause| {
+        if let Some(hinted) = cause.downcast_ref::<Hinted>() {
+            return reason(&hinted.error);
+        }
         if let Some(RestError::Refused(detail)) = cause.downcast_ref() {
             return detail.reason.clone();
         }
@@ -189,11 +212,24 @@ fn arguments_ask_for_json() -> bool {
     as_two_arguments || as_one_argument
 }
 
+/// Prints the help of `hearth` or of the noun that was given without a verb.
+fn print_help_of_incomplete_command() {
+    let arguments = std::env::args_os().chain(["--help".into()]);
+    if let Err(help) = crate::cli::command().try_get_matches_from(arguments) {
+        // Printing fails only if nobody reads the output.
+        let _ = help.print();
+    }
+}
+
 /// Prints the help, the version or a usage error, and returns the exit code.
 pub(crate) fn report_usage(error: &clap::Error) -> ExitCode {
     let wants_json = arguments_ask_for_json();
     // Clap reports `--help` and `--version` as errors too, but prints them to standard output.
     let is_help_or_version = !error.use_stderr();
+    if !wants_json && error.kind() == clap::error::ErrorKind::MissingSubcommand {
+        print_help_of_incomplete_command();
+        return ExitCode::from(USAGE_EXIT_CODE);
+    }
     if !wants_json || is_help_or_version {
         error.exit();
     }

@@ -18,8 +18,6 @@
 
 use std::process::ExitCode;
 
-use clap::FromArgMatches;
-
 /// Like `eprint!`, but does not abort when standard error is a closed pipe.
 macro_rules! to_stderr {
     ($($argument:tt)*) => {
@@ -40,16 +38,19 @@ mod terminal;
 mod tolerance_tests;
 mod vm_wait;
 
-fn parse_arguments() -> Result<(cli::Cli, output::TableOptions), clap::Error> {
-    let matches = cli::command().try_get_matches()?;
-    let cli = cli::Cli::from_arg_matches(&matches)?;
-    Ok((cli, cli::listing::table_options(&matches)))
-}
-
 fn main() -> ExitCode {
     hearth_service::set_version(env!("HEARTH_VERSION"));
     hearth_service::rest::tolerance::observe(output::unknown::record);
-    let (cli, table) = match parse_arguments() {
+    let arguments = Vec::from_iter(std::env::args_os());
+    if let [_, request, words @ ..] = &arguments[..]
+        && request == commands::completion::REQUEST
+    {
+        let words = Vec::from_iter(words.iter().map(|word| word.to_string_lossy().into_owned()));
+        // A failure must not disturb the line that the user is typing.
+        let _ = commands::completion::print_candidates(&words);
+        return ExitCode::SUCCESS;
+    }
+    let cli::Invocation { cli, list } = match cli::parse(&arguments) {
         Ok(parsed) => parsed,
         Err(error) => return failure::report_usage(&error),
     };
@@ -62,7 +63,7 @@ fn main() -> ExitCode {
         }
     };
     let outcome = runtime.block_on(async {
-        let out = output::Output::new(format, table)?;
+        let out = output::Output::new(format, list.table, list.selection)?;
         tokio::select! {
             outcome = commands::run(cli, out) => outcome,
             _ = tokio::signal::ctrl_c() => Err(failure::interrupted()),

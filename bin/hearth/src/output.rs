@@ -6,22 +6,29 @@
 //! A newer server may send fields and enum values that this release does not know. The client types drop or
 //! replace them, and [`as_sent`] puts them back, so that the output shows what the server sent.
 
+mod changes;
 mod columns;
+mod selection;
+mod table;
+pub(crate) mod time;
 pub(crate) mod unknown;
 
 use std::io::{IsTerminal, Write};
+use std::mem::take;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
 use clap::ValueEnum;
-use hearth_types::{ErrorKind, Name};
+use hearth_types::{ErrorKind, Labels, ListOptions, Name};
 use indicatif::{ProgressBar, ProgressStyle};
 use serde::Serialize;
 use serde_json::Value;
 
 pub(crate) use hearth_text::format::size as bytes;
 
+pub(crate) use self::changes::DetailMode;
 pub(crate) use self::columns::TableOptions;
+pub(crate) use self::table::{list_cell, table};
 use self::unknown::{as_sent, has_unknown_values, restore_in_cells};
 use crate::failure::fail;
 
@@ -41,6 +48,9 @@ pub(crate) enum Format {
 pub(crate) struct Output {
     pub(crate) format: Format,
     pub(crate) table: TableOptions,
+    /// The filters and the order of a `list` command.
+    pub(crate) selection: &'static ListOptions,
+    pub(crate) details: DetailMode,
 }
 
 /// A value that can be printed as a table row. JSON and YAML output serialize the value itself instead.
@@ -50,7 +60,7 @@ pub(crate) trait Row {
 }
 
 impl Output {
-    pub(crate) fn new(format: Format, table: TableOptions) -> Result<Self> {
+    pub(crate) fn new(format: Format, table: TableOptions, selection: ListOptions) -> Result<Self> {
         if format != Format::Table && !table.columns.is_empty() {
             return Err(fail(
                 ErrorKind::InvalidArgument,
@@ -58,19 +68,28 @@ impl Output {
                 "leave out --columns or --output",
             ));
         }
-        Ok(Self { format, table })
+        Ok(Self {
+            format,
+            table,
+            // Leaking the options, once per process, lets `Output` be `Copy`.
+            selection: Box::leak(Box::new(selection)),
+            details: DetailMode::Print,
+        })
     }
 
     /// Prints a list of items.
     pub(crate) fn list<T: Serialize + Row>(self, items: &[T]) -> Result<()> {
-        if self.format != Format::Table {
-            return self.print_value(&as_sent(items)?);
+        // A table needs the items' JSON only to select rows or columns, and to show unknown enum values.
+        let needs_json = self.format != Format::Table
+            || *self.selection != ListOptions::default()
+            || !self.table.columns.is_empty()
+            || has_unknown_values();
+        let rows = items.iter().map(Row::cells).collect();
+        if !needs_json {
+            return self.table.print(T::HEADER, rows, &[]);
         }
-        // A table needs the items' JSON only for `--columns` and to show unknown enum values.
-        let needs_json = !self.table.columns.is_empty() || has_unknown_values();
-        let json = if needs_json { as_sent(items)? } else { Value::Null };
-        let values = json.as_array().map(Vec::as_slice).unwrap_or_default();
-        self.print_rows(T::HEADER, items.iter().map(Row::cells).collect(), values)
+        let values = serde_json::from_value(as_sent(items)?)?;
+        self.print_rows(T::HEADER, rows, values)
     }
 
     /// Prints a list of items from several projects, with an added `project` column or field.
@@ -83,19 +102,22 @@ impl Output {
             values.push(value);
             rows.push([vec![project.to_string()], item.cells()].concat());
         }
+        let header = [&["project"], T::HEADER].concat();
+        self.print_rows(&header, rows, values)
+    }
+
+    /// Prints the selected items. Each item has its cells in `rows` and its JSON in `values`.
+    fn print_rows(self, header: &[&str], mut rows: Vec<Vec<String>>, mut values: Vec<Value>) -> Result<()> {
+        let positions = selection::select(self.selection, &values);
+        let mut rows = Vec::from_iter(positions.iter().map(|&position| take(&mut rows[position])));
+        let values = Vec::from_iter(positions.iter().map(|&position| take(&mut values[position])));
         if self.format != Format::Table {
             return self.print_value(&values.into());
         }
-        let header = [&["project"], T::HEADER].concat();
-        self.print_rows(&header, rows, &values)
-    }
-
-    /// Prints a table. `values` has the JSON of each row, or is empty if the table does not need it.
-    fn print_rows(self, header: &[&str], mut rows: Vec<Vec<String>>, values: &[Value]) -> Result<()> {
-        for (row, value) in rows.iter_mut().zip(values) {
+        for (row, value) in rows.iter_mut().zip(&values) {
             restore_in_cells(value, header, row);
         }
-        self.table.print(header, rows, values)
+        self.table.print(header, rows, &values)
     }
 
     /// Prints a single item. The table format prints `fields`, one name and value per line; JSON and YAML
@@ -104,10 +126,40 @@ impl Output {
         if self.format != Format::Table {
             return self.print_value(&as_sent(item)?);
         }
-        if has_unknown_values() {
-            return print(&details_with_unknown_values(&as_sent(item)?, fields));
+        let owned_fields = || {
+            Vec::from_iter(
+                fields
+                    .iter()
+                    .map(|(name, value)| ((*name).to_owned(), value.clone())),
+            )
+        };
+        match self.details {
+            DetailMode::Record(recording) => {
+                recording.get_or_init(owned_fields);
+                Ok(())
+            }
+            DetailMode::Compare(before) => {
+                let after = owned_fields();
+                let changed = changes::between(before, &after);
+                if changed.is_empty() {
+                    note("done; the fields that `show` prints are as before");
+                    return Ok(());
+                }
+                print(&details(&changed))
+            }
+            DetailMode::Print if has_unknown_values() => {
+                print(&details_with_unknown_values(&as_sent(item)?, fields))
+            }
+            DetailMode::Print => print(&details(fields)),
         }
-        print(&details(fields))
+    }
+
+    /// Prints a single item as a table of one row. JSON and YAML serialize `item`.
+    pub(crate) fn row<T: Serialize + Row>(self, item: &T) -> Result<()> {
+        if self.format != Format::Table {
+            return self.print_value(&as_sent(item)?);
+        }
+        self.list(std::slice::from_ref(item))
     }
 
     /// Prints a value as JSON or YAML.
@@ -165,7 +217,7 @@ pub(crate) fn print_exact(text: &str) -> Result<()> {
 }
 
 /// Formats one name and value per line, omitting empty values.
-fn details(fields: &[(&str, String)]) -> String {
+pub(crate) fn details(fields: &[(&str, String)]) -> String {
     let width = fields.iter().map(|(name, _)| name.len()).max().unwrap_or(0);
     let lines = fields
         .iter()
@@ -186,31 +238,10 @@ fn details_with_unknown_values(item: &Value, fields: &[(&str, String)]) -> Strin
     details(&restored_fields)
 }
 
-/// Formats a table with aligned columns and no borders, so that tools such as `awk` can process it.
-pub(crate) fn table(header: &[&str], rows: impl Iterator<Item = Vec<String>>) -> String {
-    let headings: Vec<String> = header
-        .iter()
-        .map(|heading| escape(&heading.to_uppercase()))
-        .collect();
-    let mut all_rows = vec![headings];
-    all_rows.extend(rows.map(|row| row.iter().map(|cell| escape(cell)).collect()));
-    let width = |column: usize| {
-        all_rows
-            .iter()
-            .filter_map(|row| row.get(column))
-            .map(|cell| cell.chars().count())
-            .max()
-            .unwrap_or(0)
-    };
-    let widths: Vec<usize> = (0..header.len()).map(width).collect();
-    let line = |row: &Vec<String>| {
-        let cells = row
-            .iter()
-            .zip(&widths)
-            .map(|(cell, width)| format!("{cell:<width$}"));
-        cells.collect::<Vec<_>>().join("  ").trim_end().to_owned()
-    };
-    all_rows.iter().map(line).collect::<Vec<_>>().join("\n")
+/// Formats labels for a detail view.
+pub(crate) fn labels(labels: &Labels) -> String {
+    let pairs = labels.iter().map(|(key, value)| format!("{key}={value}"));
+    Vec::from_iter(pairs).join(", ")
 }
 
 /// Prints a one-line message to standard error.
@@ -229,7 +260,7 @@ impl Progress {
         let use_spinner = std::io::stderr().is_terminal() && std::env::var_os("NO_COLOR").is_none();
         let bar = use_spinner.then(|| {
             let bar = ProgressBar::new_spinner();
-            if let Ok(style) = ProgressStyle::with_template("{spinner} {msg}") {
+            if let Ok(style) = ProgressStyle::with_template("{spinner} {wide_msg}") {
                 bar.set_style(style);
             }
             bar.enable_steady_tick(Duration::from_millis(100));
@@ -252,6 +283,13 @@ impl Progress {
             None => note(&text),
         }
         self.last_status = text;
+    }
+
+    /// Sets a status that changes too often to get a line each time. Only a terminal shows it.
+    pub(crate) fn tick(&mut self, text: impl Into<String>) {
+        if self.bar.is_some() {
+            self.show(text);
+        }
     }
 
     /// Prints a line that later status updates do not overwrite.
@@ -303,15 +341,5 @@ mod tests {
     fn ordinary_text_is_not_escaped() {
         let text = "Jörg 田中 שלום می\u{200c}خواهم 👩\u{200d}💻 \"a\\032b\" it's";
         assert_eq!(escape(text), text);
-    }
-
-    #[test]
-    fn tables_have_no_trailing_blanks() {
-        let text = table(
-            &["name", "state"],
-            [vec!["a".to_owned(), String::new()]].into_iter(),
-        );
-        assert!(text.lines().all(|l| l.trim_end() == l), "{text:?}");
-        assert!(text.contains("NAME"));
     }
 }

@@ -352,7 +352,7 @@ pub(crate) struct ScheduleOptions {
     #[arg(long, value_name = "TARGET")]
     pub(crate) copy_target: Option<String>,
     /// When to run, in UTC: hourly, daily, weekly, monthly, yearly, "daily 02:30", or cron fields such as "30 2 * * mon-fri"
-    #[arg(long, visible_alias = "cron", value_name = "WHEN")]
+    #[arg(long, alias = "cron", value_name = "WHEN")]
     pub(crate) schedule: Option<String>,
     /// Back up this VM (repeatable)
     #[arg(long)]

@@ -63,7 +63,6 @@ pub(crate) enum Db {
         identity: Vec<String>,
     },
     /// List databases and their sizes
-    #[command(visible_alias = "ls")]
     List,
     /// Show one database
     Show {
@@ -140,11 +139,10 @@ pub(crate) enum Db {
     /// List keys and values in key order
     Scan(DbScan),
     /// Delete a database and its data, or with KEY only that key
-    #[command(visible_alias = "rm")]
     Delete {
         /// The database
         name: String,
-        /// Delete only this key. Scripts should use delete-key, which cannot delete the database
+        /// Delete only this key. Scripts should use `hearth db key delete`, which cannot delete the database
         key: Option<OsString>,
         /// The kind of the key (default: raw)
         #[arg(long, requires = "key")]
@@ -153,7 +151,7 @@ pub(crate) enum Db {
         #[arg(long, requires = "key")]
         hex: bool,
     },
-    /// Delete a key
+    /// Delete a key and its value
     DeleteKey(DbKey),
 }
 

@@ -6,9 +6,10 @@ use std::path::{Path, PathBuf};
 
 use clap::Command;
 
-use super::GLOBAL_OPTIONS_HEADING;
-use super::help::{GROUPS, command};
-use super::listing::TABLE_OPTIONS_HEADING;
+use super::help::GROUPS;
+use super::listing::LIST_OPTIONS_HEADING;
+use super::spellings::{RENAMED, SUPERSEDED};
+use super::{GLOBAL_OPTIONS_HEADING, command};
 
 /// Commands that only the `./hearth` script implements, not this binary.
 const SCRIPT_COMMANDS: [&str; 2] = ["build", "metal image"];
@@ -21,7 +22,11 @@ fn workspace_root() -> PathBuf {
 fn every_command_is_listed_in_one_group() {
     let mut grouped: Vec<&str> = GROUPS.iter().flat_map(|(_, names)| *names).copied().collect();
     let command = command();
-    let mut names: Vec<&str> = command.get_subcommands().map(Command::get_name).collect();
+    let mut names: Vec<&str> = command
+        .get_subcommands()
+        .filter(|child| !child.is_hide_set())
+        .map(Command::get_name)
+        .collect();
     grouped.sort_unstable();
     names.sort_unstable();
     assert_eq!(grouped, names);
@@ -29,7 +34,7 @@ fn every_command_is_listed_in_one_group() {
 }
 
 #[test]
-fn standard_names_are_aliases() {
+fn abbreviations_and_former_aliases_are_accepted() {
     for line in [
         "hearth vm ls",
         "hearth volume rm data",
@@ -127,26 +132,35 @@ fn hints_and_docs_name_only_commands_that_exist() {
     assert_eq!(unknown, Vec::<String>::new());
 }
 
+/// Applies every renaming to the start of `words`.
+fn current_spelling(words: &str) -> String {
+    let mut words = format!("{words} ");
+    for (former, current) in RENAMED {
+        if let Some(rest) = words.strip_prefix(&format!("{former} ")) {
+            words = format!("{current} {rest}");
+        }
+    }
+    words.trim_end().to_owned()
+}
+
 /// Appends the reference section for `command` and its subcommands to `page`.
 fn write_reference(command: &Command, path: &str, page: &mut String) {
     let is_nested_command = path.matches(' ').count() > 1;
     let level = if is_nested_command { "###" } else { "##" };
     let about = command.get_long_about().or(command.get_about()).unwrap();
     writeln!(page, "\n{level} `{path}`\n\n{about}").unwrap();
-    let aliases: Vec<String> = command
-        .get_visible_aliases()
-        .map(|alias| format!("`{alias}`"))
-        .collect();
-    if !aliases.is_empty() {
-        writeln!(page, "\nAlias: {}", aliases.join(", ")).unwrap();
+    if let Some(examples) = command.get_after_help().filter(|_| path != "hearth") {
+        let examples = examples.to_string();
+        let lines: Vec<&str> = examples.lines().skip(1).map(str::trim).collect();
+        writeln!(page, "\n```\n{}\n```", lines.join("\n")).unwrap();
     }
 
-    // Global options are documented once at the root, and table options once at `hearth vm list`.
+    // Global options are documented once at the root, and list options once at `hearth vm list`.
     let needs_row = |arg: &&clap::Arg| {
         let is_global_option = arg.get_help_heading() == Some(GLOBAL_OPTIONS_HEADING);
-        let is_table_option = arg.get_help_heading() == Some(TABLE_OPTIONS_HEADING);
+        let is_list_option = arg.get_help_heading() == Some(LIST_OPTIONS_HEADING);
         let is_documented_elsewhere =
-            (is_global_option && path != "hearth") || (is_table_option && path != "hearth vm list");
+            (is_global_option && path != "hearth") || (is_list_option && path != "hearth vm list");
         !arg.is_hide_set() && !is_documented_elsewhere && arg.get_id() != "help"
     };
     for (row, arg) in command.get_arguments().filter(needs_row).enumerate() {
@@ -162,10 +176,10 @@ fn write_reference(command: &Command, path: &str, page: &mut String) {
         writeln!(page, "| `{arg}` | {} |", help.trim().replace('|', "\\|")).unwrap();
     }
 
-    for subcommand in command
-        .get_subcommands()
-        .filter(|child| child.get_name() != "help")
-    {
+    let mut subcommands: Vec<&Command> = command.get_subcommands().collect();
+    subcommands.retain(|child| !child.is_hide_set() && child.get_name() != "help");
+    subcommands.sort_by_key(|child| (child.get_display_order(), child.get_name()));
+    for subcommand in subcommands {
         write_reference(subcommand, &format!("{path} {}", subcommand.get_name()), page);
     }
 }
@@ -180,5 +194,9 @@ fn the_reference_is_up_to_date() {
          See also [the command line](guides/command-line.md).\n",
     );
     write_reference(&command, "hearth", &mut page);
+    page.push_str("\n## Former spellings\n\nThese keep working, and are left out of the help.\n\n| former | current |\n|---|---|\n");
+    for (former, current) in RENAMED.iter().chain(SUPERSEDED) {
+        writeln!(page, "| `{former}` | `{}` |", current_spelling(current)).unwrap();
+    }
     expect_test::expect_file!["../../../../docs/cli.md"].assert_eq(&page);
 }

@@ -1,4 +1,5 @@
-//! The command tree. The arguments of each resource are defined in a separate module.
+//! The command tree. The arguments of each resource are defined in a separate module. [`spellings`] says under which
+//! names users see the commands that have been renamed.
 //!
 //! Two services appear by name: Chainfire is the etcd-compatible store of the cluster's state, and FlareDB is
 //! the TiKV-compatible database.
@@ -11,12 +12,16 @@ pub(crate) mod context;
 pub(crate) mod db;
 pub(crate) mod device;
 pub(crate) mod dns;
+#[cfg(test)]
+mod grammar_tests;
 mod help;
 #[cfg(test)]
 mod help_tests;
 pub(crate) mod iam;
 pub(crate) mod image;
 pub(crate) mod inventory;
+pub(crate) mod labels;
+mod line;
 pub(crate) mod listing;
 pub(crate) mod metal;
 pub(crate) mod monitoring;
@@ -26,9 +31,12 @@ pub(crate) mod notification;
 pub(crate) mod op;
 pub(crate) mod orphan;
 pub(crate) mod quota;
+mod sections;
 mod selector;
+mod spellings;
 pub(crate) mod storage;
 pub(crate) mod trash;
+mod tree;
 mod values;
 pub(crate) mod vm;
 pub(crate) mod volume;
@@ -43,15 +51,16 @@ use self::chainfire::Chainfire;
 use self::cluster::{Cluster, ClusterOptions, Down, Join, Login, Up};
 use self::db::Db;
 use self::dns::Dns;
-pub(crate) use self::help::command;
 use self::iam::{Audit, Iam, Project};
 use self::image::Image;
+pub(crate) use self::line::Line;
 use self::metal::Metal;
 use self::monitoring::Metrics;
 use self::network::{Network, SecurityGroup};
 use self::node::{Group, Node};
 use self::op::Op;
 use self::quota::Quota;
+pub(crate) use self::tree::{Invocation, command, find, parse};
 use self::vm::Vm;
 use self::volume::Volume;
 use crate::output::Format;
@@ -64,7 +73,7 @@ const GLOBAL_OPTIONS_HEADING: &str = "Global options";
     name = "hearth",
     version = env!("HEARTH_VERSION"),
     about = "A private cloud: virtual machines, DNS, databases and identity",
-    after_help = "Start with `hearth up`. `hearth help COMMAND` describes a command; docs/guides/command-line.md has the exit codes."
+    after_help = "Start with `hearth up`. Commands read `hearth NOUN [SUBNOUN] VERB [NAME]`, and each has --help."
 )]
 pub(crate) struct Cli {
     #[command(flatten)]
@@ -73,7 +82,7 @@ pub(crate) struct Cli {
     pub(crate) command: Command,
 }
 
-#[derive(Args)]
+#[derive(Args, Clone)]
 pub(crate) struct Global {
     /// Output format
     #[arg(short, long, global = true, help_heading = GLOBAL_OPTIONS_HEADING, value_enum, default_value = "table")]
@@ -143,7 +152,7 @@ pub(crate) enum Command {
     /// Show, change or validate this node's configuration
     #[command(subcommand)]
     Config(config::Config),
-    /// Initialise, upgrade or roll back the cluster
+    /// Back up, upgrade, monitor and audit the cluster
     #[command(subcommand)]
     Cluster(Cluster),
     /// Sign in
@@ -162,7 +171,7 @@ pub(crate) enum Command {
     #[command(subcommand)]
     Vm(Vm),
     /// Inspect and cancel operations
-    #[command(subcommand, visible_alias = "operation")]
+    #[command(subcommand)]
     Op(Op),
     /// Stream the project's VM events
     Events {
@@ -172,7 +181,7 @@ pub(crate) enum Command {
     },
     /// Print VMs as an Ansible dynamic inventory
     Inventory(inventory::Inventory),
-    /// Manage nodes
+    /// Manage nodes, with their configuration and devices
     #[command(subcommand)]
     Node(Node),
     /// Install bare-metal machines over PXE
@@ -185,9 +194,9 @@ pub(crate) enum Command {
     #[command(subcommand)]
     Backup(backup::Backup),
     /// Manage placement groups (affinity and anti-affinity)
-    #[command(subcommand, visible_alias = "placement-group")]
+    #[command(subcommand, alias = "placement-group")]
     Group(Group),
-    /// Manage private networks (VPCs)
+    /// Manage private networks (VPCs), bridges and address pools
     #[command(subcommand)]
     Network(Network),
     /// Offer PCI, GPU and USB devices of the nodes to VMs
@@ -209,7 +218,7 @@ pub(crate) enum Command {
     #[command(subcommand)]
     PortForward(network::edge::PortForward),
     /// Manage TCP and UDP load balancers
-    #[command(subcommand, visible_alias = "lb")]
+    #[command(subcommand, alias = "lb")]
     LoadBalancer(network::edge::LoadBalancer),
     /// Manage security groups (ingress and egress rules)
     #[command(subcommand)]
@@ -225,16 +234,16 @@ pub(crate) enum Command {
     Db(Db),
     /// Show stored metrics, or list them
     Metrics(Metrics),
-    /// Manage users, projects and permissions (RBAC)
+    /// Manage users, permissions (RBAC) and single sign-on
     #[command(subcommand)]
     Iam(Iam),
-    /// Manage projects (the same as `hearth iam project`)
+    /// Manage projects, with their quotas and trash
     #[command(subcommand)]
     Project(Project),
     /// Search, verify and export the audit log
     #[command(subcommand)]
     Audit(Audit),
-    /// Manage Chainfire: members, backups and recovery
+    /// Manage Chainfire, the store of the cluster's state
     Chainfire(Chainfire),
     /// Restore or purge deleted VMs and volumes, and replaced disks
     #[command(subcommand)]
@@ -244,7 +253,10 @@ pub(crate) enum Command {
     Orphan(orphan::Orphan),
     /// Print a shell completion script: `source <(hearth completion bash)`
     Completion { shell: clap_complete::Shell },
+    /// Print this program's version
+    Version,
     /// Write man pages for all commands
+    #[command(hide = true)]
     Man {
         /// Output directory, such as /usr/local/share/man/man1
         directory: PathBuf,

@@ -12,7 +12,7 @@ pub(crate) struct Logs {
     #[arg(long)]
     pub(crate) node: Option<String>,
     /// Number of lines to show, newest last, up to 10000
-    #[arg(short = 'n', long, visible_alias = "tail", default_value_t = 100, value_parser = clap::value_parser!(u32).range(1..=10_000))]
+    #[arg(short = 'n', long, alias = "tail", default_value_t = 100, value_parser = clap::value_parser!(u32).range(1..=10_000))]
     pub(crate) lines: u32,
     /// Only lines from this time on: a duration before now (15m) or an RFC 3339 time
     #[arg(long, value_name = "TIME", value_parser = values::point_in_time)]

@@ -3,8 +3,8 @@
 use clap::{Args, Subcommand};
 use hearth_types::Name;
 
+use super::labels::LabelChanges;
 use super::listing::Projects;
-use super::selector::Selector;
 use super::values::{label_change, seconds};
 use super::vm::guest::UsageQuery;
 use super::wait::Wait;
@@ -12,7 +12,7 @@ use super::wait::Wait;
 #[derive(Subcommand)]
 pub(crate) enum Node {
     /// List the nodes
-    List(Selector),
+    List,
     /// Show a node
     Show { name: Name },
     /// Show a node's CPU, memory, disk and network usage
@@ -52,6 +52,12 @@ pub(crate) enum Node {
     /// Drain a node for a reboot or repair, and return its VMs afterwards
     #[command(subcommand)]
     Maintenance(NodeMaintenance),
+    /// Change a node's labels, overriding those of its agent
+    Update {
+        name: Name,
+        #[command(flatten)]
+        labels: LabelChanges,
+    },
     /// Set a node's labels, overriding those of its agent
     Label {
         name: Name,
@@ -97,7 +103,7 @@ pub(crate) enum NodeToken {
 #[derive(Args)]
 pub(crate) struct JoinRoles {
     /// Roles of the new node; a `compute` node runs VMs and holds no cluster secrets, and a `witness` is the third vote beside two machines (default: control-plane,compute)
-    #[arg(long, visible_alias = "role", value_delimiter = ',', value_parser = ["control-plane", "compute", "witness"])]
+    #[arg(long, alias = "role", value_delimiter = ',', value_parser = ["control-plane", "compute", "witness"])]
     pub(crate) roles: Vec<String>,
 }
 
@@ -113,13 +119,13 @@ pub(crate) enum Group {
         /// Anti-affinity: place its VMs on different nodes
         #[arg(
             long,
-            visible_alias = "anti-affinity",
+            alias = "anti-affinity",
             conflicts_with = "together",
             required_unless_present = "together"
         )]
         apart: bool,
         /// Affinity: place its VMs on one node
-        #[arg(long, visible_alias = "affinity")]
+        #[arg(long, alias = "affinity")]
         together: bool,
         /// Refuse a VM rather than break the rule
         #[arg(long)]

@@ -34,7 +34,7 @@ pub(crate) enum Replication {
     /// Show a VM's replication and its last run
     Show { name: Name },
     /// Start replicating a VM, or change its node or interval
-    #[command(visible_alias = "create")]
+    #[command(alias = "create")]
     Set {
         name: Name,
         /// Node that keeps the replica (default: the present one, or chosen by the scheduler)

@@ -122,7 +122,7 @@ pub(crate) struct VolumeUpload {
     #[arg(long)]
     pub(crate) raw: bool,
     /// SHA-256 or SHA-512 of the file: the digest, a line of a checksum file, or that file's path or URL
-    #[arg(long, visible_alias = "sha256", allow_hyphen_values = true)]
+    #[arg(long, alias = "sha256", allow_hyphen_values = true)]
     pub(crate) checksum: Option<String>,
 }
 

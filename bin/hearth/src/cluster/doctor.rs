@@ -25,7 +25,7 @@ use crate::cli::cluster::ClusterOptions;
 use crate::context::Context;
 use crate::failure::fail;
 use crate::host_features;
-use crate::output::{Output, Row, bytes};
+use crate::output::{Format, Output, Row, bytes, print};
 use crate::processes::{ProcessHandle, port_holder};
 
 /// Health checks whose critical findings mean that the API is down.
@@ -36,7 +36,7 @@ const MIN_MEMORY_MIB: u64 = 2048;
 /// 2026-01-01. A clock that reads earlier than this is wrong, and makes certificates invalid.
 const EARLIEST_CLOCK_S: u64 = 1_767_225_600;
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "snake_case")]
 enum Verdict {
     Ok,
@@ -105,15 +105,20 @@ pub(crate) async fn run(
     context: &Context,
     out: Output,
 ) -> Result<()> {
-    let findings = if !local && health::is_remote(data, context) {
+    let mut findings = if !local && health::is_remote(data, context) {
         // Without a local probe, the health report comes from the API.
         let no_probe = None;
         cluster_findings(health::report(no_probe, context).await?)
     } else {
         machine_findings(data, options, context).await?
     };
+    let count = |verdict| findings.iter().filter(|f| f.verdict == verdict).count();
+    let faults = count(Verdict::Fault);
+    if out.format == Format::Table {
+        print(&format!("{}\n", health::verdict(faults, count(Verdict::Warning))))?;
+        findings.sort_by_key(|finding| std::cmp::Reverse(finding.verdict));
+    }
     out.list(&findings)?;
-    let faults = findings.iter().filter(|f| f.verdict == Verdict::Fault).count();
     if faults == 0 {
         return Ok(());
     }

@@ -1,5 +1,4 @@
-//! The last step of the first `hearth up`: creates the example VM `hello` and shows its console while it
-//! boots.
+//! The last step of the first `hearth up`: creates the example VM `hello` and shows its boot as progress.
 
 use std::time::{Duration, Instant};
 
@@ -10,7 +9,7 @@ use plasmavmc_client::types::{Vm, VmCreate};
 use plasmavmc_client::{Console, PlasmaClient};
 
 use super::layout::Layout;
-use crate::output::{Progress, note};
+use crate::output::Progress;
 use crate::vm_wait::{DEFAULT_WAIT_TIMEOUT, wait_settled};
 
 pub(crate) const NAME: &str = "hello";
@@ -34,13 +33,11 @@ pub(crate) async fn run(layout: &Layout, client: &PlasmaClient, project: &Name) 
     }
     let mut progress = Progress::new();
     let vm = wait_settled(client, project, &name, DEFAULT_WAIT_TIMEOUT, &mut progress).await?;
-    drop(progress);
     let mut console = client
         .console(project, &name)
         .await
         .context("cannot open the console of `hello`")?;
-    note(format!("the console of `{NAME}`:"));
-    let result = follow_console(&mut console).await;
+    let result = follow_console(&mut console, &mut progress).await;
     console.close().await;
     result?;
     // Write the marker last, so that the next start repeats an interrupted run.
@@ -67,8 +64,8 @@ fn marker_path(layout: &Layout) -> std::path::PathBuf {
     layout.data.join("first-vm")
 }
 
-/// Prints the console output line by line until the login prompt appears.
-async fn follow_console(console: &mut Console) -> Result<()> {
+/// Shows each line of the console as progress until the login prompt appears.
+async fn follow_console(console: &mut Console, progress: &mut Progress) -> Result<()> {
     let started = Instant::now();
     let mut line = String::new();
     while started.elapsed() < BOOT_TIMEOUT {
@@ -81,14 +78,14 @@ async fn follow_console(console: &mut Console) -> Result<()> {
         };
         for c in String::from_utf8_lossy(&bytes).chars() {
             if c == '\n' {
-                flush_line(&mut line);
+                flush_line(&mut line, progress);
             } else if !c.is_control() {
                 line.push(c);
             }
         }
         // The prompt does not end with a newline, so it is still in the buffer.
         if line.contains("login:") {
-            flush_line(&mut line);
+            flush_line(&mut line, progress);
             return Ok(());
         }
     }
@@ -98,9 +95,9 @@ async fn follow_console(console: &mut Console) -> Result<()> {
     )
 }
 
-fn flush_line(line: &mut String) {
+fn flush_line(line: &mut String, progress: &mut Progress) {
     if !line.trim().is_empty() {
-        note(format!("  | {}", line.trim_end()));
+        progress.show(format!("booting `{NAME}`: {}", line.trim_end()));
     }
     line.clear();
 }

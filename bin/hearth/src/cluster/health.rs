@@ -93,18 +93,44 @@ async fn remote_report(context: &Context) -> Result<HealthReport> {
     Ok(report)
 }
 
-/// Prints the nodes, if there are several, and the findings. With JSON or YAML output, prints only the
-/// findings, to standard error.
-pub(crate) fn show(report: &HealthReport, out: Output) -> Result<()> {
-    let lines = report
+/// Prints the verdict, and then each finding with its fix. With JSON or YAML output, prints only the findings, to
+/// standard error.
+pub(crate) fn show_verdict(report: &HealthReport, out: Output) -> Result<()> {
+    let findings = report
         .findings
         .iter()
         .flat_map(|finding| [headline(finding), format!("  fix: {}", finding.fix)]);
     if out.format != Format::Table {
-        lines.for_each(note);
+        findings.for_each(note);
         return Ok(());
     }
-    if report.nodes.len() > 1 {
+    let critical = report.critical().count();
+    let mut lines = vec![verdict(critical, report.findings.len() - critical)];
+    lines.extend(findings.map(|line| escape(&line)));
+    print(&format!("{}\n", lines.join("\n")))
+}
+
+/// Sums up a check of the cluster or the machine in one line.
+pub(crate) fn verdict(problems: usize, warnings: usize) -> String {
+    let count = |count: usize, noun: &str| match count {
+        1 => format!("1 {noun}"),
+        _ => format!("{count} {noun}s"),
+    };
+    match (problems, warnings) {
+        (0, 0) => "Healthy: no problems found".to_owned(),
+        (0, _) => format!("Healthy, with {}", count(warnings, "warning")),
+        (_, 0) => format!("Not healthy: {}", count(problems, "problem")),
+        _ => format!(
+            "Not healthy: {} and {}",
+            count(problems, "problem"),
+            count(warnings, "warning")
+        ),
+    }
+}
+
+/// Prints a table of the nodes, if there are several.
+pub(crate) fn show_nodes(report: &HealthReport, out: Output) -> Result<()> {
+    if out.format == Format::Table && report.nodes.len() > 1 {
         let rows = report.nodes.iter().map(|node| {
             let ready = node.processes.iter().filter(|process| process.ready).count();
             let (state, services) = match node.state {
@@ -121,15 +147,11 @@ pub(crate) fn show(report: &HealthReport, out: Output) -> Result<()> {
             ]
         });
         print(&format!(
-            "\n{}",
+            "{}\n",
             table(&["node", "address", "roles", "state", "services"], rows)
         ))?;
     }
-    let lines: Vec<String> = lines.map(|line| escape(&line)).collect();
-    if lines.is_empty() {
-        return print("\nno problems found");
-    }
-    print(&format!("\n{}", lines.join("\n")))
+    Ok(())
 }
 
 fn headline(finding: &Finding) -> String {

@@ -19,7 +19,7 @@ use super::layout::Layout;
 use super::{control, health};
 use crate::context::Context;
 use crate::failure::fail;
-use crate::output::{Output, Row, bytes, note};
+use crate::output::{Format, Output, Row, bytes, note, print};
 use crate::processes::ProcessHandle;
 
 /// Timeout for a request to Chainfire or to an agent.
@@ -225,7 +225,7 @@ async fn add_guard_details(layout: &Layout, rows: &mut [ProcessStatus]) {
     }
 }
 
-/// Prints the processes and the findings, and fails if a finding is critical. When run on a node, lists that
+/// Prints the verdict, the findings and the processes, and fails if a finding is critical. When run on a node, lists that
 /// node's processes. Otherwise it asks the API, and lists the processes of all nodes.
 pub(crate) async fn run(data: &Path, local_only: bool, context: &Context, out: Output) -> Result<()> {
     if local_only {
@@ -239,11 +239,12 @@ pub(crate) async fn run(data: &Path, local_only: bool, context: &Context, out: O
         None => rows_of_all_nodes(&report),
     };
 
+    health::show_verdict(&report, out)?;
+    health::show_nodes(&report, out)?;
     out.list(&rows)?;
     if let Some(layout) = local_node {
         print_node_summary(layout);
     }
-    health::show(&report, out)?;
     health::require_healthy(&report)
 }
 
@@ -314,13 +315,17 @@ async fn run_local(layout: &Layout, out: Output) -> Result<()> {
     let mut rows = prober.processes(layout, &layout.processes()).await;
     add_agent_details(layout, &mut rows).await;
     prober.add_member_details(layout, &mut rows).await;
-    out.list(&rows)?;
-    print_node_summary(layout);
     let not_ready: Vec<&str> = rows
         .iter()
         .filter(|p| !p.ready)
         .map(|p| p.name.as_str())
         .collect();
+    if out.format == Format::Table {
+        let ready = rows.len() - not_ready.len();
+        print(&format!("{ready} of {} services are ready\n", rows.len()))?;
+    }
+    out.list(&rows)?;
+    print_node_summary(layout);
     if not_ready.is_empty() {
         return Ok(());
     }

@@ -36,6 +36,9 @@ const SUPERVISOR_EXIT_TIMEOUT: Duration = Duration::from_secs(5);
 const RELOAD_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum number of processes whose logs are shown after a failed start.
 const MAX_LOGS: usize = 3;
+/// After this time, the progress names the services that are not ready.
+const SLOW_START: Duration = Duration::from_secs(10);
+const MAX_WAITING_NAMES: usize = 3;
 /// Number of log lines shown for a process that does not become ready.
 const LOG_LINES: usize = 12;
 
@@ -155,16 +158,9 @@ pub(crate) async fn wait_for(layout: &Layout, processes: &[Process]) -> Result<(
     let started = Instant::now();
     let mut progress = Progress::new();
     let units = Units::for_node(layout);
-    let mut reported_ready = vec![];
     loop {
         let poll_started = Instant::now();
         let statuses = prober.processes(layout, processes).await;
-        for process in statuses.iter().filter(|p| p.ready) {
-            if !reported_ready.contains(&process.name) {
-                progress.done(format!("  {:<15} ready", process.name));
-                reported_ready.push(process.name.clone());
-            }
-        }
         let waiting: Vec<&ProcessStatus> = statuses.iter().filter(|p| !p.ready).collect();
         if waiting.is_empty() {
             return Ok(());
@@ -193,8 +189,14 @@ pub(crate) async fn wait_for(layout: &Layout, processes: &[Process]) -> Result<(
             return Err(report_not_ready(layout, &waiting, is_supervised));
         }
 
-        let names: Vec<&str> = waiting.iter().map(|p| p.name.as_str()).collect();
-        progress.show(format!("waiting for {}", names.join(", ")));
+        let ready = statuses.len() - waiting.len();
+        let count = format!("starting services: {ready} of {} ready", statuses.len());
+        if started.elapsed() < SLOW_START {
+            progress.tick(count);
+        } else {
+            let names = hearth_text::format::list(waiting.iter().map(|p| &p.name), MAX_WAITING_NAMES);
+            progress.show(format!("{count}; waiting for {names}"));
+        }
         // Scale the interval with the time that a poll takes, so that on a slow machine polling does not
         // starve the services.
         let pause = POLL_PAUSE_FACTOR * poll_started.elapsed();

@@ -10,7 +10,7 @@ use anyhow::{Context as _, Result};
 use hearth_node::plan::RESTORING_FILE;
 use hearth_node::roles;
 use hearth_types::{ErrorKind, Name};
-use plasmavmc_client::types::{ImageFormat, NodeState, Vm};
+use plasmavmc_client::types::{ImageFormat, Node, NodeState, Vm};
 use plasmavmc_client::{ImageUpload, PlasmaClient};
 
 use super::first_vm;
@@ -24,7 +24,7 @@ use super::unit_files::{self, InstallUnits};
 use crate::cli::cluster::ClusterOptions;
 use crate::context::Context;
 use crate::failure::fail;
-use crate::output::{Progress, note, print, table};
+use crate::output::{Progress, details, note, print};
 
 pub(crate) struct Options {
     pub(crate) cluster: ClusterOptions,
@@ -75,14 +75,13 @@ pub(crate) async fn run(data: &Path, options: &Options, context: &Context) -> Re
 
     // Sign in and, on a node that runs guests, boot the example VM.
     let is_signed_in = layout.spec.runs("aegis") && sign_in::run(&layout, context).await?;
-    let no_example_vm = None;
     if !is_signed_in || !runs_guests {
         // Orphans are resources that exist but have no record, as after the restore of an older backup.
         super::orphans::report(&layout, context).await;
-        return print_summary(&layout, no_example_vm);
+        return print_summary(&layout, None);
     }
     let client = context.plasmavmc().await?;
-    wait_nodes(&layout, &client).await?;
+    let node = wait_nodes(&layout, &client).await?;
     super::orphans::report(&layout, context).await;
     let has_image = ensure_tiny_image_registered(&client, tiny_image_path).await?;
     if !options.first_vm {
@@ -90,12 +89,14 @@ pub(crate) async fn run(data: &Path, options: &Options, context: &Context) -> Re
         first_vm::mark_done(&layout)?;
     }
 
-    let mut example_vm = None;
+    // The cluster is usable now, and a first guest can take minutes to boot.
+    print_summary(&layout, node.as_ref())?;
     if has_image && !first_vm::is_done(&layout) {
         let project: Name = DEFAULT_PROJECT.parse().context("the project's name")?;
-        example_vm = Some(first_vm::run(&layout, &client, &project).await?);
+        let vm = first_vm::run(&layout, &client, &project).await?;
+        print_example_vm(&layout, &vm)?;
     }
-    print_summary(&layout, example_vm.as_ref())
+    Ok(())
 }
 
 /// Gives the node in `data` a new address, if there is a node and its address differs.
@@ -149,21 +150,15 @@ fn check_restore_finished(data: &Path) -> Result<()> {
 }
 
 /// Waits until all nodes on this machine are ready, so that VMs can be placed. One machine may run several
-/// nodes, to simulate a cluster.
-async fn wait_nodes(layout: &Layout, client: &PlasmaClient) -> Result<()> {
+/// nodes, to simulate a cluster. Returns the first node.
+async fn wait_nodes(layout: &Layout, client: &PlasmaClient) -> Result<Option<Node>> {
     let started = Instant::now();
     let mut progress = Progress::new();
     loop {
         let nodes = client.list_nodes().await.context("cannot list the nodes")?.items;
         let ready_nodes = nodes.iter().filter(|n| n.state == NodeState::Ready).count();
         if u32::try_from(ready_nodes).unwrap_or(u32::MAX) >= layout.spec.local_nodes {
-            if let Some(node) = nodes.first() {
-                progress.done(format!(
-                    "nodes: {ready_nodes}; guests run with {} ({}), network: {}",
-                    node.accelerator, node.accelerator_reason, node.network_mode
-                ));
-            }
-            return Ok(());
+            return Ok(nodes.into_iter().next());
         }
         if started.elapsed() > READY_TIMEOUT {
             return Err(fail(
@@ -175,7 +170,7 @@ async fn wait_nodes(layout: &Layout, client: &PlasmaClient) -> Result<()> {
                 format!("the agents' logs are in {}", layout.data.join("log").display()),
             ));
         }
-        progress.show(format!(
+        progress.tick(format!(
             "waiting for nodes: {ready_nodes} of {}",
             layout.spec.local_nodes
         ));
@@ -203,14 +198,12 @@ async fn ensure_tiny_image_registered(client: &PlasmaClient, image_file: Option<
         path,
         sha256: None,
     };
-    let image = client
+    let mut progress = Progress::new();
+    progress.tick("registering the image `tiny`");
+    client
         .upload_image(&upload, |_sent_bytes, _total_bytes| {})
         .await
         .context("cannot register the image `tiny`")?;
-    note(format!(
-        "registered the image `tiny` ({})",
-        crate::output::bytes(image.size_bytes)
-    ));
     Ok(true)
 }
 
@@ -224,26 +217,33 @@ pub(super) fn reboot_summary(layout: &Layout) -> String {
 /// A label and its value.
 type SummaryRow = (&'static str, String);
 
-fn print_summary(layout: &Layout, example_vm: Option<&Vm>) -> Result<()> {
+/// Prints how to reach the cluster, and what to try next. `node` is given if this machine runs guests.
+fn print_summary(layout: &Layout, node: Option<&Node>) -> Result<()> {
     let host = layout
         .spec
         .address
         .unwrap_or(std::net::Ipv4Addr::LOCALHOST.into());
     let mut rows = service_rows(layout, host);
-    rows.push(("data directory", layout.data.display().to_string()));
-    rows.push(("logs", layout.data.join("log").display().to_string()));
-    rows.push(("reboot", reboot_summary(layout)));
-    if let Some(vm) = example_vm {
-        rows.extend(example_vm_rows(layout, vm));
+    if let Some(node) = node {
+        let guests = format!(
+            "run with {} ({}); network: {}",
+            node.accelerator, node.accelerator_reason, node.network_mode
+        );
+        rows.push(("guests", guests));
     }
+    rows.push(("data and logs", layout.data.display().to_string()));
+    rows.push(("reboot", reboot_summary(layout)));
     if layout.spec.runs("kindling") {
         rows.push(("add a node", add_node_advice(host)));
     }
-    let command = suggested_command(layout);
-    rows.push(("next", format!("{command}; hearth status; hearth down")));
+    print_rows("Hearth is running.", &rows)?;
+    let next = [suggested_command(layout), "hearth status", "hearth down"];
+    print(&format!("\nNext:\n  {}", next.join("\n  ")))
+}
 
-    let rows = rows.into_iter().map(|(name, value)| vec![name.to_owned(), value]);
-    print(&table(&["what", "where"], rows))
+fn print_rows(title: &str, rows: &[SummaryRow]) -> Result<()> {
+    let lines = details(rows).replace('\n', "\n  ");
+    print(&format!("\n{title}\n  {lines}"))
 }
 
 fn add_node_advice(host: std::net::IpAddr) -> String {
@@ -266,11 +266,14 @@ fn service_rows(layout: &Layout, host: std::net::IpAddr) -> Vec<SummaryRow> {
         .unwrap_or_else(|| format!("https://{api_address}"));
 
     // Each entry has the role that must run, a label and a value.
-    let services = [
-        ("api", "web console", api.clone()),
-        ("api", "API", api),
-        ("aegis", "identity", layout.url(roles::AEGIS)),
-        ("plasmavmc", "virtual machines", layout.url(roles::PLASMAVMC)),
+    let credentials = format!("username and password in {}", credentials_file(layout).display());
+    let mut services = vec![("api", "web console", api), ("aegis", "sign in", credentials)];
+    // The console's address serves all REST APIs. Without it, each service is reached on its own port.
+    if !spec.runs("api") {
+        services.push(("aegis", "identity", layout.url(roles::AEGIS)));
+        services.push(("plasmavmc", "virtual machines", layout.url(roles::PLASMAVMC)));
+    }
+    services.extend([
         (
             "chainfire",
             "store (etcd v3)",
@@ -289,21 +292,16 @@ fn service_rows(layout: &Layout, host: std::net::IpAddr) -> Vec<SummaryRow> {
             "DNS",
             format!("127.0.0.1:{dns_port} for {}", spec.domain),
         ),
-        (
-            "aegis",
-            "administrator",
-            format!("username and password in {}", credentials_file(layout).display()),
-        ),
-    ];
+    ]);
     let running = services.into_iter().filter(|(role, ..)| spec.runs(role));
     running.map(|(_, label, value)| (label, value)).collect()
 }
 
-fn example_vm_rows(layout: &Layout, vm: &Vm) -> [SummaryRow; 3] {
+fn print_example_vm(layout: &Layout, vm: &Vm) -> Result<()> {
     let dns_port = layout.port(roles::DNS);
     let address = vm.address.map_or_else(|| "-".to_owned(), |a| a.to_string());
-    [
-        ("first VM", format!("{} at {address}, {}", vm.name, vm.dns_name)),
+    let rows = [
+        ("address", format!("{address}, {}", vm.dns_name)),
         (
             "serial console",
             format!("hearth vm console {} (exit with Ctrl-])", vm.name),
@@ -312,7 +310,8 @@ fn example_vm_rows(layout: &Layout, vm: &Vm) -> [SummaryRow; 3] {
             "DNS lookup",
             format!("dig @127.0.0.1 -p {dns_port} {}", vm.dns_name),
         ),
-    ]
+    ];
+    print_rows(&format!("The first VM, `{}`, has booted.", vm.name), &rows)
 }
 
 /// Returns a command to try next: the first example whose role this node runs.

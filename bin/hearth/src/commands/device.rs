@@ -7,6 +7,7 @@ use plasmavmc_client::devices::{DeviceMapping, DeviceMappingConfig, NodeDevice};
 use super::env::Env;
 use crate::cli::device::{Device as Command, DeviceSettings};
 use crate::failure::fail;
+use crate::output::list_cell;
 use crate::output::{Row, note};
 
 impl Row for NodeDevice {
@@ -43,7 +44,7 @@ impl Row for DeviceMapping {
         let projects = if self.config.all_projects {
             "all".to_owned()
         } else {
-            self.config.projects.join(", ")
+            list_cell(&self.config.projects, ", ", "projects")
         };
         vec![
             self.name.clone(),
@@ -79,7 +80,9 @@ pub(super) async fn run(env: &Env, command: Command) -> Result<()> {
             show(env, &mapping)
         }
         Command::Update { settings, remove } => {
-            let mut config = client.get_device_mapping(&settings.name).await?.config;
+            let before = client.get_device_mapping(&settings.name).await?;
+            let env = &env.comparing(async |env| show(env, &before)).await;
+            let mut config = before.config;
             for removal in remove {
                 // A device may have several addresses. Any subset of them selects the whole device.
                 let index = config.devices.iter().position(|device| {

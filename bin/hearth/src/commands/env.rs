@@ -8,9 +8,10 @@ use plasmavmc_client::PlasmaClient;
 
 use crate::cli::Global;
 use crate::context::Context;
-use crate::output::Output;
+use crate::output::{DetailMode, Format, Output};
 
 /// The output format, context and global options that every command receives.
+#[derive(Clone)]
 pub(crate) struct Env {
     pub(crate) out: Output,
     pub(crate) context: Context,
@@ -21,6 +22,21 @@ impl Env {
     /// Returns a PlasmaVMC client that acts as the signed-in user.
     pub(crate) async fn plasmavmc(&self) -> Result<PlasmaClient> {
         self.context.plasmavmc().await
+    }
+
+    /// Returns an environment whose detail views list only what differs from the one that `show` produces now. Call
+    /// this before an update. If `show` fails, as it does for a user who may not read, all fields are listed.
+    pub(crate) async fn comparing(&self, show: impl AsyncFnOnce(&Env) -> Result<()>) -> Env {
+        let mut env = self.clone();
+        if self.out.format != Format::Table {
+            return env;
+        }
+        // Leaking the fields, once per process, lets `Output` be `Copy`.
+        let recording = &*Box::leak(Box::default());
+        env.out.details = DetailMode::Record(recording);
+        let _ = show(&env).await;
+        env.out.details = recording.get().map_or(DetailMode::Print, DetailMode::Compare);
+        env
     }
 
     /// Returns the project that the user selected, or else the context's default project.

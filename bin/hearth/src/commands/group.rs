@@ -6,6 +6,7 @@ use plasmavmc_client::types::{Group, GroupCreate, GroupRule};
 use super::env::Env;
 use super::listing;
 use crate::cli::node::Group as Command;
+use crate::output::time::date_and_age;
 use crate::output::{Row, note};
 
 impl Row for Group {
@@ -64,7 +65,7 @@ fn show(env: &Env, group: &Group) -> Result<()> {
         ("rule", group.rule.as_str().to_owned()),
         ("strict", if group.strict { "yes" } else { "no" }.to_owned()),
         ("vms", vms.collect::<Vec<_>>().join(", ")),
-        ("created", group.created_at.clone()),
+        ("created", date_and_age(&group.created_at)),
     ];
     env.out.show(group, &fields)
 }

@@ -91,11 +91,9 @@ fn host_variables(vm: &VmDetails) -> Value {
     let labels: Map<_, _> = labels
         .map(|(key, value)| (key.to_owned(), literal(value)))
         .collect();
-    let host = vm
-        .address
-        .map_or_else(|| vm.dns_name.clone(), |address| address.to_string());
     json!({
-        "ansible_host": host,
+        "ansible_host": reachable_address(vm).unwrap_or_else(|| vm.dns_name.clone()),
+        "hearth_address": vm.address,
         "hearth_id": vm.id,
         "hearth_name": vm.name,
         "hearth_project": vm.project,
@@ -108,6 +106,21 @@ fn host_variables(vm: &VmDetails) -> Value {
         "hearth_memory_bytes": vm.memory_bytes,
         "hearth_labels": labels,
     })
+}
+
+/// Returns the address at which a host outside the VM's network can reach it. A private network has no route from
+/// outside, so there a floating IP comes first, and then a NIC in the shared network.
+fn reachable_address(vm: &VmDetails) -> Option<String> {
+    let own = vm.address.map(|address| address.to_string());
+    let is_in_shared_network = vm.network.is_none();
+    if is_in_shared_network && own.is_some() {
+        return own;
+    }
+    let shared_nic = vm.nics.iter().find(|nic| nic.network.is_none());
+    let shared = shared_nic
+        .and_then(|nic| nic.address)
+        .map(|address| address.to_string());
+    floating_ips(vm).into_iter().next().or(shared).or(own)
 }
 
 /// Returns `text` as a value that Ansible takes literally. Ansible evaluates variables as Jinja templates,
@@ -157,6 +170,18 @@ mod tests {
             json!(["192.0.2.7"])
         );
         assert_eq!(inventory(&[]), json!({"_meta": {"hostvars": {}}}));
+    }
+
+    #[test]
+    fn a_vm_in_a_private_network_is_reached_at_its_floating_ip() {
+        let mut private = vm("db", "shop", &json!({}));
+        private.vm.network = Some("back".to_owned());
+        assert_eq!(host_variables(&private)["ansible_host"], "192.0.2.7");
+        assert_eq!(host_variables(&private)["hearth_address"], "10.77.0.2");
+
+        // Without one, a jump host can still reach its own address.
+        private.floating_ips.clear();
+        assert_eq!(host_variables(&private)["ansible_host"], "10.77.0.2");
     }
 
     #[test]

@@ -4,6 +4,7 @@ mod audit;
 mod backup;
 mod chainfire;
 mod cluster;
+pub(crate) mod completion;
 mod context;
 mod db;
 mod device;
@@ -45,7 +46,7 @@ use self::env::{Env, data_dir};
 use crate::cli::cluster::{Cluster, Join, TOKEN_VARIABLE, Up};
 use crate::cli::iam::Iam;
 use crate::cli::node::Node;
-use crate::cli::{self, Cli, Command};
+use crate::cli::{Cli, Command};
 use crate::cluster::status;
 #[cfg(target_os = "linux")]
 use crate::cluster::unit_files::InstallUnits;
@@ -202,11 +203,11 @@ pub(crate) async fn run(cli: Cli, out: Output) -> Result<()> {
         Command::Project(command) => iam::run(&env, Iam::Project(command)).await,
         Command::Audit(command) => audit::run(&env, command).await,
         Command::Man { directory } => man::write(&directory),
-        Command::Completion { shell } => {
-            // Generate into a buffer, because the generator panics on a write error.
-            let mut script = Vec::new();
-            clap_complete::generate(shell, &mut cli::command(), "hearth", &mut script);
-            crate::output::print(String::from_utf8_lossy(&script).trim_end())
+        Command::Completion { shell } => completion::print_script(shell),
+        Command::Version => {
+            let version = env!("HEARTH_VERSION");
+            let document = serde_json::json!({ "version": version });
+            env.out.show(&document, &[("hearth", version.to_owned())])
         }
     }
 }

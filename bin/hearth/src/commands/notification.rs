@@ -1,10 +1,8 @@
 //! `hearth notification`: manages notification targets and silences.
 
 use std::path::Path;
-use std::time::Duration;
 
 use anyhow::Result;
-use hearth_service::clock::rfc3339;
 use hearth_types::ErrorKind;
 use iam_client::wire::settings::SmtpSettings;
 use monitor_client::notifications::{
@@ -19,10 +17,11 @@ use super::input::secret_file::load_text;
 use super::input::text_file::{self, read_ca};
 use crate::cli::notification as cli;
 use crate::failure::fail;
+use crate::output::time::age_of_unix;
 use crate::output::{Row, note};
 
 fn format_time(ms: u64) -> String {
-    rfc3339(Duration::from_secs(ms / 1000)).unwrap_or_default()
+    age_of_unix(ms / 1000)
 }
 
 impl Row for NotificationTarget {
@@ -109,7 +108,10 @@ async fn run_target(env: &Env, client: &MonitorClient, command: cli::Target) -> 
             if clear_template {
                 settings.body_template = Some(String::new());
             }
-            client.update_target(&name, &settings).await?
+            let env = &env
+                .comparing(async |env| show_target(env, &client.target(&name).await?))
+                .await;
+            return show_target(env, &client.update_target(&name, &settings).await?);
         }
         cli::Target::Test { name } => {
             client.test_target(&name).await?;

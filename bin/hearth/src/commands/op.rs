@@ -1,60 +1,116 @@
 //! `hearth op`: lists, shows, cancels and waits for long-running operations.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
 use hearth_types::{ErrorKind, Name};
 use plasmavmc_client::types::{Operation, OperationState};
 use plasmavmc_client::{ClientError, PlasmaClient};
+use serde::Serialize;
 
 use super::env::Env;
 use crate::cli::op::Op as Command;
 use crate::failure::fail;
-use crate::output::{Progress, Row};
+use crate::output::time::{age, date_and_age, elapsed};
+use crate::output::{Format, Progress, Row};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Waiting fails once a running operation has reported an error for this long. The node keeps retrying.
 const ERROR_GRACE_PERIOD: Duration = Duration::from_secs(10);
 /// Maximum number of operations in a listing.
 const LIST_LIMIT: usize = 20_000;
+/// Maximum number of users whose usernames are looked up for one table.
+const MAX_USER_LOOKUPS: usize = 50;
 
-impl Row for Operation {
+#[derive(Serialize)]
+#[serde(transparent)]
+struct OperationRow<'a> {
+    operation: &'a Operation,
+    #[serde(skip)]
+    actor: &'a str,
+}
+
+impl Row for OperationRow<'_> {
     const HEADER: &'static [&'static str] = &[
-        "id", "kind", "vm", "volume", "state", "actor", "started", "finished", "error",
+        "id", "kind", "resource", "state", "actor", "started", "took", "error",
     ];
 
     fn cells(&self) -> Vec<String> {
+        let operation = self.operation;
+        let took = operation
+            .ended_at
+            .as_ref()
+            .and_then(|end| elapsed(&operation.created_at, end));
+        let resource = match target(operation) {
+            (kind, Some(name)) => format!("{}/{name}", kind.to_lowercase()),
+            (kind, None) => kind.to_owned(),
+        };
         vec![
-            self.id.clone(),
-            self.kind.clone(),
-            self.vm.to_string(),
-            self.volume
-                .as_ref()
-                .map_or_else(|| "-".to_owned(), ToString::to_string),
-            self.state.as_str().to_owned(),
-            self.who.clone(),
-            self.created_at.clone(),
-            self.ended_at.clone().unwrap_or_else(|| "-".to_owned()),
-            self.error.clone().unwrap_or_default(),
+            operation.id.clone(),
+            operation.kind.clone(),
+            resource,
+            operation.state.as_str().to_owned(),
+            self.actor.to_owned(),
+            age(&operation.created_at),
+            took.unwrap_or_else(|| "-".to_owned()),
+            operation.error.clone().unwrap_or_default(),
         ]
     }
+}
+
+/// Maps the actors of `operations` to their usernames. Operations record a user's internal name, which for a username
+/// such as `ada@example.com` is a generated one. An actor that cannot be looked up is left out.
+async fn usernames(env: &Env, operations: &[Operation]) -> BTreeMap<String, String> {
+    let mut usernames = BTreeMap::new();
+    let actors = operations.iter().map(|operation| operation.who.as_str());
+    let generated: BTreeSet<&str> = actors.filter(|actor| looks_generated(actor)).collect();
+    if env.out.format != Format::Table || generated.is_empty() {
+        return usernames;
+    }
+    let Ok(aegis) = env.context.aegis().await else {
+        return usernames;
+    };
+    for actor in generated.into_iter().take(MAX_USER_LOOKUPS) {
+        if let Ok(user) = aegis.get_user(actor).await
+            && !user.username.is_empty()
+        {
+            usernames.insert(actor.to_owned(), user.username);
+        }
+    }
+    usernames
+}
+
+/// Returns whether `name` ends like a generated name, with eight hexadecimal digits.
+fn looks_generated(name: &str) -> bool {
+    let suffix = name.rsplit_once('-').map_or("", |(_, suffix)| suffix);
+    suffix.len() == 8 && suffix.chars().all(|c| c.is_ascii_hexdigit())
+}
+
+async fn list(env: &Env, operations: &[Operation]) -> Result<()> {
+    let usernames = usernames(env, operations).await;
+    let rows = operations.iter().map(|operation| OperationRow {
+        operation,
+        actor: usernames.get(&operation.who).unwrap_or(&operation.who),
+    });
+    env.out.list(&rows.collect::<Vec<_>>())
 }
 
 pub(super) async fn run(env: &Env, command: Command) -> Result<()> {
     let client = env.plasmavmc().await?;
     let project = env.project()?;
     match command {
-        Command::List { cluster: true, .. } => env.out.list(&client.cluster_operations(LIST_LIMIT).await?),
+        Command::List { cluster: true, .. } => list(env, &client.cluster_operations(LIST_LIMIT).await?).await,
         Command::List { vm, .. } => {
             let mut operations = client.all_operations(&project, LIST_LIMIT).await?;
             if let Some(vm) = &vm {
                 operations.retain(|operation| operation.vm.as_str() == vm);
             }
-            env.out.list(&operations)
+            list(env, &operations).await
         }
         Command::Show { id } => {
             let found = find(&client, &project, &id).await?;
-            show(env, &found.operation)
+            show(env, &found.operation).await
         }
         Command::Cancel { id, wait: options } => {
             let found = find(&client, &project, &id).await?;
@@ -68,14 +124,14 @@ pub(super) async fn run(env: &Env, command: Command) -> Result<()> {
                 tokio::time::sleep(POLL_INTERVAL).await;
                 operation = find(&client, &project, &id).await?.operation;
             }
-            show(env, &operation)
+            show(env, &operation).await
         }
         Command::Wait { id, timeout } => {
             let mut progress = Progress::new();
             let limit = Duration::from_secs(timeout);
             let result = wait(&client, &project, &id, limit, &mut progress).await;
             drop(progress);
-            show(env, &result?)
+            show(env, &result?).await
         }
     }
 }
@@ -112,33 +168,44 @@ async fn find<'a>(
     }
 }
 
-fn show(env: &Env, operation: &Operation) -> Result<()> {
+async fn show(env: &Env, operation: &Operation) -> Result<()> {
+    let usernames = usernames(env, std::slice::from_ref(operation)).await;
+    let (target_kind, _) = target(operation);
+    let vm_id = if target_kind == "VM" {
+        operation.vm_id.to_string()
+    } else {
+        String::new()
+    };
     let steps: Vec<String> = operation
         .steps
         .iter()
-        .map(|step| format!("{} {}", step.at, step.name))
+        .map(|step| {
+            format!(
+                "{} (+{})",
+                step.name,
+                elapsed(&operation.created_at, &step.at).unwrap_or_default()
+            )
+        })
         .collect();
     let fields = [
         ("id", operation.id.clone()),
         ("kind", operation.kind.clone()),
         ("project", operation.project.to_string()),
-        ("vm", operation.vm.to_string()),
-        ("vm id", operation.vm_id.to_string()),
+        ("resource", describe_target(operation)),
+        ("vm id", vm_id),
         (
-            "volume",
-            operation
-                .volume
-                .as_ref()
-                .map(ToString::to_string)
-                .unwrap_or_default(),
+            "actor",
+            usernames.get(&operation.who).unwrap_or(&operation.who).clone(),
         ),
-        ("actor", operation.who.clone()),
         ("state", operation.state.as_str().to_owned()),
         ("error", operation.error.clone().unwrap_or_default()),
         ("detail", operation.detail.clone().unwrap_or_default()),
         ("steps", steps.join(", ")),
-        ("started", operation.created_at.clone()),
-        ("finished", operation.ended_at.clone().unwrap_or_default()),
+        ("started", date_and_age(&operation.created_at)),
+        (
+            "finished",
+            date_and_age(operation.ended_at.as_deref().unwrap_or_default()),
+        ),
     ];
     env.out.show(operation, &fields)
 }
@@ -178,7 +245,11 @@ pub(super) async fn wait(
                 format!("`hearth op show {id}` shows its steps and its result"),
             ));
         }
-        progress.show(format!("{target}: {kind}: {}", describe_progress(&operation)));
+        progress.show(format!(
+            "{target}: {}: {}",
+            describe_activity(kind),
+            describe_progress(&operation)
+        ));
 
         // A running operation has an error while its node retries a step that failed.
         let is_retrying = !reason.is_empty();
@@ -202,7 +273,7 @@ pub(super) async fn wait(
 /// Formats a running operation's latest step, with its detail and its error if it has them.
 fn describe_progress(operation: &Operation) -> String {
     let step = operation.steps.last().map_or("", |step| step.name.as_str());
-    let mut text = step.to_owned();
+    let mut text = step.replace('_', " ");
     if let Some(detail) = &operation.detail {
         text += &format!(" ({detail})");
     }
@@ -214,17 +285,47 @@ fn describe_progress(operation: &Operation) -> String {
     text
 }
 
-/// Names the resource that an operation acts on. The API's `vm` field also holds the names of other resources.
-fn describe_target(operation: &Operation) -> String {
+/// Turns an operation's kind, such as `create_snapshot`, into `creating snapshot`.
+fn describe_activity(kind: &str) -> String {
+    let (verb, object) = kind.split_once('_').unwrap_or((kind, ""));
+    let activity = match verb {
+        "backup" => "backing up".to_owned(),
+        "rollback" => "rolling back".to_owned(),
+        "stop" => "stopping".to_owned(),
+        "reset" => "resetting".to_owned(),
+        "attach" | "detach" | "download" | "drain" | "reboot" | "rebuild" | "start" | "upload" | "verify" => {
+            format!("{verb}ing")
+        }
+        "clone" | "create" | "delete" | "migrate" | "move" | "pause" | "resize" | "restore" | "resume"
+        | "update" => {
+            format!("{}ing", verb.trim_end_matches('e'))
+        }
+        _ => verb.to_owned(),
+    };
+    format!("{activity} {}", object.replace('_', " "))
+        .trim_end()
+        .to_owned()
+}
+
+/// Returns the kind and name of the resource that an operation acts on. The API's `vm` field also holds the names of
+/// other resources.
+fn target(operation: &Operation) -> (&'static str, Option<&Name>) {
     let kind = &operation.kind;
-    let name = &operation.vm;
+    let name = Some(&operation.vm);
     match &operation.volume {
-        Some(volume) => format!("volume `{volume}`"),
-        None if kind.ends_with("_image") => format!("image `{name}`"),
-        None if kind == "backup_database" => format!("database `{name}`"),
-        None if kind == "drain" => format!("node `{name}`"),
-        None if kind.starts_with("cluster_") => "cluster".to_owned(),
-        None => format!("VM `{name}`"),
+        Some(volume) => ("volume", Some(volume)),
+        None if kind.ends_with("_image") => ("image", name),
+        None if kind == "backup_database" => ("database", name),
+        None if kind == "drain" => ("node", name),
+        None if kind.starts_with("cluster_") => ("cluster", None),
+        None => ("VM", name),
+    }
+}
+
+fn describe_target(operation: &Operation) -> String {
+    match target(operation) {
+        (kind, Some(name)) => format!("{kind} `{name}`"),
+        (kind, None) => kind.to_owned(),
     }
 }
 
@@ -249,4 +350,35 @@ fn timed_out(id: &str, limit: Duration) -> anyhow::Error {
         format!("the operation {id} did not finish within {} s", limit.as_secs()),
         format!("it is still running; resume waiting with `hearth op wait {id}`"),
     )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn progress_names_the_activity_in_words() {
+        assert_eq!(describe_activity("create_snapshot"), "creating snapshot");
+        assert_eq!(describe_activity("stop"), "stopping");
+        assert_eq!(describe_activity("some_later_kind"), "some later kind");
+    }
+
+    #[test]
+    fn a_row_names_a_volume_as_a_volume_and_keeps_the_json() {
+        let json = serde_json::json!({
+            "id": "1", "kind": "create_volume", "project": "shop", "vm": "data", "volume": "data",
+            "vm_id": "01900000-0000-7000-8000-000000000001", "who": "ada-example-com-467600fb", "state": "done",
+            "steps": [], "created_at": "2020-01-01T00:00:00Z", "ended_at": "2020-01-01T00:00:03Z",
+        });
+        let operation: Operation = serde_json::from_value(json.clone()).unwrap();
+        assert!(looks_generated(&operation.who));
+        let row = OperationRow {
+            operation: &operation,
+            actor: "ada@example.com",
+        };
+        let cells = row.cells();
+        assert_eq!(cells[2..5], ["volume/data", "done", "ada@example.com"]);
+        assert_eq!(cells[6], "3s");
+        assert_eq!(serde_json::to_value(&row).unwrap(), json);
+    }
 }

@@ -16,6 +16,7 @@ use crate::cli::orphan::Orphan as Command;
 use crate::cluster::database;
 use crate::cluster::layout::Layout;
 use crate::failure::fail;
+use crate::output::time::age;
 use crate::output::{Row, bytes, note};
 
 /// An orphaned database.
@@ -102,7 +103,10 @@ fn compute_details(orphan: &Orphan) -> String {
             format!("{} CPUs", orphan.vcpus),
             bytes(orphan.memory_bytes),
         ],
-        None => vec![bytes(orphan.disk_bytes), format!("created {}", orphan.created_at)],
+        None => vec![
+            bytes(orphan.disk_bytes),
+            format!("created {}", age(&orphan.created_at)),
+        ],
     };
     if let Some(vm) = orphan.attached_to.as_ref() {
         parts.push(format!("attached to {vm}"));

@@ -11,7 +11,13 @@ use plasmavmc_client::types::OrphanKind;
 use super::env::Env;
 use crate::cli::trash::Trash as Command;
 use crate::failure::fail;
+use crate::output::time::age;
 use crate::output::{Row, bytes, note};
+
+/// Tells how to get back a VM or volume that was deleted without `--purge`.
+pub(super) fn undo_advice(name: &Name) -> String {
+    format!("while it is in the trash, `hearth trash restore {name}` brings it back")
+}
 
 fn kind_label(kind: OrphanKind) -> &'static str {
     if kind == OrphanKind::Vm { "vm" } else { "volume" }
@@ -29,8 +35,8 @@ impl Row for TrashItem {
             self.reason.as_str().to_owned(),
             self.node.as_ref().map_or("-", Name::as_str).to_owned(),
             bytes(self.size_bytes),
-            self.created_at.clone(),
-            self.expires_at.as_deref().unwrap_or("never").to_owned(),
+            age(&self.created_at),
+            age(self.expires_at.as_deref().unwrap_or("never")),
         ]
     }
 }

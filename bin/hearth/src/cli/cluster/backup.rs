@@ -29,7 +29,6 @@ pub(crate) enum ClusterBackup {
         wait: bool,
     },
     /// List this cluster's backups
-    #[command(visible_alias = "ls")]
     List,
     /// Show a cluster backup
     Show {
@@ -60,7 +59,7 @@ pub(crate) enum ClusterSchedule {
     /// Create or replace the schedule
     Set {
         /// When to run, in UTC: hourly, daily, weekly, "daily 02:30", or cron fields such as "30 2 * * mon-fri"
-        #[arg(long, visible_alias = "cron", value_name = "WHEN")]
+        #[arg(long, alias = "cron", value_name = "WHEN")]
         schedule: String,
         /// Backup target (default: the only one)
         #[arg(long)]

@@ -186,7 +186,7 @@ pub(crate) enum DnsKey {
         #[arg(long)]
         project_only: bool,
         /// Limit the key to these zones, separated by commas
-        #[arg(long, visible_alias = "zone", value_delimiter = ',', value_name = "ZONE")]
+        #[arg(long, alias = "zone", value_delimiter = ',', value_name = "ZONE")]
         zones: Vec<String>,
         /// Limit changes to these names, separated by commas, such as '*.lab.example.com' or '_acme-challenge.*.example.com'
         #[arg(long, value_delimiter = ',', value_name = "NAME")]

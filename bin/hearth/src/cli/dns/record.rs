@@ -6,7 +6,6 @@ use hearth_types::Name;
 #[derive(Subcommand)]
 pub(crate) enum DnsRecord {
     /// List a zone's records
-    #[command(visible_alias = "ls")]
     List {
         /// Such as example.com
         zone: String,
@@ -45,7 +44,6 @@ pub(crate) enum DnsRecord {
         ttl: Option<u32>,
     },
     /// Delete records
-    #[command(visible_alias = "rm")]
     Delete {
         #[command(flatten)]
         set: RecordSetName,

@@ -9,7 +9,6 @@ use super::import::{ExportArgs, ImportArgs};
 #[derive(Subcommand)]
 pub(crate) enum DnsZone {
     /// List zones
-    #[command(visible_alias = "ls")]
     List,
     /// Show a zone
     Show {
@@ -69,7 +68,6 @@ pub(crate) enum DnsZone {
         options: ZoneOptions,
     },
     /// Delete a primary or secondary zone
-    #[command(visible_alias = "rm")]
     Delete {
         /// Such as example.com, or example.com@PROJECT for a private zone
         name: String,

@@ -65,7 +65,7 @@ pub(crate) enum Iam {
         at_once: bool,
     },
     /// Manage and rotate the cluster's CA
-    #[command(subcommand, visible_alias = "ca")]
+    #[command(subcommand, alias = "ca")]
     Authority(Authority),
     /// Manage the issuer URLs whose tokens the cluster accepts
     #[command(subcommand)]
@@ -239,7 +239,7 @@ pub(crate) enum Audit {
 #[derive(clap::Args)]
 pub(crate) struct AuditList {
     /// Actor: a name, or user/ID
-    #[arg(long, visible_alias = "user")]
+    #[arg(long, alias = "user")]
     pub(crate) actor: Option<String>,
     /// Project by ID, which also finds a deleted one
     #[arg(long, value_name = "ID")]

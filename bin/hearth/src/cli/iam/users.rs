@@ -54,7 +54,7 @@ pub(crate) enum User {
     /// Delete a user with all credentials, memberships and role bindings
     Delete { name: String },
     /// Create a single-use link with which a user sets a password
-    #[command(visible_alias = "invite")]
+    #[command(alias = "invite")]
     ResetPassword {
         name: String,
         /// Send the link by email instead of printing it

@@ -104,7 +104,7 @@ pub(crate) enum FloatingIp {
     /// Show a floating IP and its port forwards
     Show { name: Name },
     /// Allocate a floating IP
-    #[command(visible_alias = "allocate")]
+    #[command(alias = "allocate")]
     Create {
         name: String,
         #[command(flatten)]
@@ -137,7 +137,7 @@ pub(crate) enum FloatingIp {
     /// Detach a floating IP; the project keeps the address
     Detach { name: Name },
     /// Release a floating IP that is not in use
-    #[command(visible_alias = "release")]
+    #[command(alias = "release")]
     Delete { name: Name },
 }
 

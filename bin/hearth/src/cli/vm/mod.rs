@@ -17,6 +17,7 @@ use plasmavmc_client::types::RestartPolicy;
 use self::settings::SettingsArgs;
 use self::update::VmUpdateArgs;
 use super::backup::Restore;
+use super::labels::NewLabels;
 use super::listing::Projects;
 use super::selector::Selector;
 use super::storage::{Destination, Replication};
@@ -32,12 +33,7 @@ pub(crate) enum Vm {
     /// Write a running or stopped VM with its volumes to an OVA file
     Export(transfer::VmExport),
     /// List the project's VMs
-    List {
-        #[command(flatten)]
-        selector: Selector,
-        #[command(flatten)]
-        projects: Projects,
-    },
+    List(Projects),
     /// Show a VM
     Show { name: String },
     /// Change a VM. What a running guest cannot take at once is pending until its next reboot
@@ -71,7 +67,7 @@ pub(crate) enum Vm {
         wait: Wait,
     },
     /// Shut down a VM and start it again, with its pending changes
-    #[command(visible_alias = "restart")]
+    #[command(alias = "restart")]
     Reboot {
         #[command(flatten)]
         vms: Vms,
@@ -163,6 +159,13 @@ pub(crate) enum Vm {
     Guest(guest::VmGuest),
     /// Open the serial console (exit with Ctrl-])
     Console { name: String },
+    /// Print what a running VM has written to its serial console, up to 64 KiB, and exit
+    Logs {
+        name: String,
+        /// Print only this many lines, from the end
+        #[arg(short = 'n', long, alias = "tail")]
+        lines: Option<usize>,
+    },
     /// Accept one local VNC connection to the VM's screen
     Vnc {
         name: String,
@@ -186,7 +189,6 @@ pub(crate) enum Vm {
     /// Explain, node by node, where the scheduler could place a VM
     Explain { name: String },
     /// Set a VM's security groups (default: the project's default group)
-    #[command(visible_alias = "set-security-groups")]
     Secure {
         name: String,
         /// Names of the security groups
@@ -252,9 +254,8 @@ pub(crate) struct VmCreate {
     /// Notes about the VM
     #[arg(long)]
     pub(crate) description: Option<String>,
-    /// Label (repeatable)
-    #[arg(long, value_name = "KEY=VALUE", value_parser = key_value_pair)]
-    pub(crate) label: Vec<(String, String)>,
+    #[command(flatten)]
+    pub(crate) labels: NewLabels,
     /// Placement group (repeatable)
     #[arg(long)]
     pub(crate) group: Vec<String>,

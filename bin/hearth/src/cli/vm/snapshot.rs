@@ -32,7 +32,7 @@ pub(crate) enum VmSnapshot {
     /// Show a snapshot
     Show(SnapshotName),
     /// Return a VM to a snapshot, discarding its present state; a running VM is restarted
-    #[command(visible_alias = "restore")]
+    #[command(alias = "restore")]
     Rollback {
         #[command(flatten)]
         name: SnapshotName,

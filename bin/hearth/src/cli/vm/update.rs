@@ -6,7 +6,8 @@ use clap::Args;
 use plasmavmc_client::types::RestartPolicy;
 
 use super::settings::SettingsArgs;
-use crate::cli::values::{key_value_pair, restart_policy, size};
+use crate::cli::labels::LabelChanges;
+use crate::cli::values::{restart_policy, size};
 use crate::cli::wait::Wait;
 
 #[derive(Args)]
@@ -28,12 +29,8 @@ pub(crate) struct VmUpdateArgs {
     /// Total size of the root disk, which cannot shrink
     #[arg(long, value_parser = size)]
     pub(crate) disk: Option<u64>,
-    /// Set a label (repeatable)
-    #[arg(long, value_name = "KEY=VALUE", value_parser = key_value_pair)]
-    pub(crate) label: Vec<(String, String)>,
-    /// Remove a label (repeatable)
-    #[arg(long, value_name = "KEY")]
-    pub(crate) remove_label: Vec<String>,
+    #[command(flatten)]
+    pub(crate) labels: LabelChanges,
     /// File with public SSH keys that replace the VM's (repeatable). cloud-init runs again at the next boot
     #[arg(long)]
     pub(crate) ssh_key: Vec<PathBuf>,

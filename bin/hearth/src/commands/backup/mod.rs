@@ -27,6 +27,7 @@ use super::env::Env;
 use super::op;
 use crate::cli::backup::{Backup as Command, Restore};
 use crate::commands::integrity;
+use crate::output::time::{age, date_and_age};
 use crate::output::{Progress, Row, bytes, note};
 
 impl Row for Backup {
@@ -45,7 +46,7 @@ impl Row for Backup {
             project_of(self),
             subject,
             self.target.clone(),
-            self.created_at.clone(),
+            age(&self.created_at),
             bytes(self.disks.iter().map(|disk| disk.size_bytes).sum()),
             self.schedule.clone().unwrap_or_else(|| "-".to_owned()),
             self.verification
@@ -250,7 +251,7 @@ fn show(env: &Env, backup: &Backup) -> Result<()> {
         ("target", backup.target.clone()),
         ("project", project_of(backup)),
         ("vm", format!("{} ({})", backup.vm, backup.vm_id)),
-        ("created", backup.created_at.clone()),
+        ("created", date_and_age(&backup.created_at)),
         ("schedule", backup.schedule.clone().unwrap_or_default()),
         ("description", backup.description.clone()),
         ("consistency", backup.consistency.clone()),

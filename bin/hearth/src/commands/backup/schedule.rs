@@ -17,6 +17,7 @@ use crate::cli::wait::Wait;
 use crate::commands::env::Env;
 use crate::commands::listing;
 use crate::failure::fail;
+use crate::output::time::{age, date_and_age};
 use crate::output::{Row, note};
 
 impl Row for BackupSchedule {
@@ -31,7 +32,7 @@ impl Row for BackupSchedule {
             format_target(self),
             self.schedule.clone(),
             format_selection(&self.selection),
-            last.map_or("-", |run| &run.started_at).to_owned(),
+            age(last.map_or("-", |run| &run.started_at)),
             last.map_or("-", |run| &run.state).to_owned(),
             format_next_run(self),
         ]
@@ -47,10 +48,7 @@ fn format_target(schedule: &BackupSchedule) -> String {
 }
 
 fn format_next_run(schedule: &BackupSchedule) -> String {
-    schedule
-        .next_run_at
-        .clone()
-        .unwrap_or_else(|| "disabled".to_owned())
+    age(schedule.next_run_at.as_deref().unwrap_or("disabled"))
 }
 
 fn format_selection(selection: &BackupSelection) -> String {
@@ -111,7 +109,13 @@ pub(super) async fn run(env: &Env, client: &PlasmaClient, project: &Name, comman
             }
             update.verify = options.verify;
             update.enabled = enabled;
-            client.update_backup_schedule(project, &name, &update).await?
+            let env = &env
+                .comparing(async |env| show(env, &client.get_backup_schedule(project, &name).await?))
+                .await;
+            return show(
+                env,
+                &client.update_backup_schedule(project, &name, &update).await?,
+            );
         }
         Command::Run { name, wait } => run_now(client, project, &name, &wait).await?,
         Command::Delete { name } => {
@@ -232,7 +236,7 @@ fn show(env: &Env, schedule: &BackupSchedule) -> Result<()> {
     ];
     if let Some(run) = &schedule.last_run {
         rows.extend([
-            ("last run", run.started_at.clone()),
+            ("last run", date_and_age(&run.started_at)),
             ("result", format_result(run)),
         ]);
         if run.missed_runs > 0 {
@@ -240,6 +244,6 @@ fn show(env: &Env, schedule: &BackupSchedule) -> Result<()> {
         }
         rows.extend(run.errors.iter().map(|error| ("error", error.clone())));
     }
-    rows.push(("created", schedule.created_at.clone()));
+    rows.push(("created", date_and_age(&schedule.created_at)));
     env.out.show(schedule, &rows)
 }

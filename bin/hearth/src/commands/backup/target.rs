@@ -18,6 +18,7 @@ use crate::commands::env::Env;
 use crate::commands::input::secret_file;
 use crate::commands::input::text_file::{invalid_file_error, read_small_file};
 use crate::failure::fail;
+use crate::output::time::date_and_age;
 use crate::output::{Row, bytes, note};
 
 const PASSPHRASE_FILE: &str = "passphrase file";
@@ -86,6 +87,9 @@ pub(super) async fn run(env: &Env, client: &PlasmaClient, project: &Name, comman
             if let Some(file) = args.passphrase_file {
                 update.passphrase = Some(secret_file::load(PASSPHRASE_FILE, &file)?);
             }
+            let env = &env
+                .comparing(async |env| show(env, &client.get_backup_target(&args.name).await?))
+                .await;
             show(env, &client.update_backup_target(&args.name, &update).await?)
         }
         Command::Check { name } => {
@@ -210,7 +214,7 @@ fn show(env: &Env, target: &BackupTarget) -> Result<()> {
         ("download limit", rate(target.download_limit)),
         ("gc", if target.gc_pending { "pending" } else { "" }.to_owned()),
         ("last gc", last_gc.unwrap_or_default()),
-        ("created", target.created_at.clone()),
+        ("created", date_and_age(&target.created_at)),
     ];
     env.out.show(target, &rows)
 }

@@ -15,6 +15,7 @@ use crate::commands::backup::schedule;
 use crate::commands::env::Env;
 use crate::commands::integrity;
 use crate::failure::{self, fail};
+use crate::output::time::{age, date_and_age};
 use crate::output::{Output, Progress, Row, bytes, note};
 
 /// Maximum number of consecutive failed polls that are tolerated, for example while a server restarts.
@@ -33,7 +34,7 @@ impl Row for ClusterBackup {
         vec![
             self.id.clone(),
             self.target.clone(),
-            self.created_at.clone(),
+            age(&self.created_at),
             bytes(self.stored_bytes),
             yes_or_no(self.disks),
             self.state.clone(),
@@ -151,7 +152,7 @@ fn show(env: &Env, backup: &ClusterBackup) -> Result<()> {
     let mut rows = vec![
         ("id", backup.id.clone()),
         ("target", backup.target.clone()),
-        ("created", backup.created_at.clone()),
+        ("created", date_and_age(&backup.created_at)),
         ("description", backup.description.clone()),
         ("scheduled", yes_or_no(backup.scheduled)),
         ("nodes", backup.nodes.join(", ")),

@@ -23,15 +23,10 @@ pub(super) fn format_age(at_s: u64, now_s: u64) -> String {
     if at_s == 0 {
         return "the beginning".to_owned();
     }
-    // Switch to a larger unit once there are two of it.
-    let age_s = now_s.saturating_sub(at_s);
-    if age_s < 120 {
-        format!("{age_s} s ago")
-    } else if age_s < 7_200 {
-        format!("{} min ago", age_s / 60)
-    } else {
-        format!("{} h ago", age_s / 3_600)
-    }
+    format!(
+        "{} ago",
+        hearth_text::format::compact_duration(now_s.saturating_sub(at_s))
+    )
 }
 
 /// The output of `hearth db status`.

@@ -2,8 +2,8 @@
 
 use flashdns_client::types::ZoneChange;
 
-use super::timestamp::timestamp;
 use crate::output::Row;
+use crate::output::time::age_of_unix;
 
 /// Maximum number of records that a table lists for one change. `--output json` includes all of them.
 const MAX_RECORDS_PER_ROW: usize = 4;
@@ -34,7 +34,7 @@ impl Row for ZoneChange {
         };
         vec![
             self.id.clone(),
-            timestamp(self.when_s),
+            age_of_unix(self.when_s),
             self.actor.clone(),
             description,
             lines.join("; "),

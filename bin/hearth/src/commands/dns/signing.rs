@@ -13,6 +13,7 @@ use serde::Serialize;
 use super::timestamp::timestamp;
 use crate::commands::env::Env;
 use crate::commands::session::credentials_token;
+use crate::output::time::age_of_unix;
 use crate::output::{Row, note, print};
 
 /// Shows the zone's signing algorithm and any rollover in progress. If `requested` is set, first starts the
@@ -191,7 +192,7 @@ impl Row for SigningKey {
             self.tag.to_string(),
             role.to_owned(),
             phase.to_owned(),
-            timestamp(self.since_s),
+            age_of_unix(self.since_s),
             self.dnskey.clone(),
         ]
     }

@@ -258,6 +258,9 @@ pub(super) async fn run(env: &Env, client: &DnsClient, command: DnsZone) -> Resu
                     "`hearth dns zone update --help` lists the options",
                 ));
             }
+            let env = &env
+                .comparing(async |env| show(env, &client.get_zone(&name).await?))
+                .await;
             show(env, &client.update_zone(&name, &update).await?)
         }
         DnsZone::Promote {

@@ -245,6 +245,11 @@ pub(super) async fn run(env: &Env, command: Client) -> Result<()> {
                 let hint = "`hearth iam client update --help` lists the settings";
                 return Err(fail(ErrorKind::InvalidArgument, "nothing to change", hint));
             }
+            let show_current = async |env: &Env| {
+                let client = aegis.oauth_client(&name).await?;
+                env.out.show(&client, &details(&client))
+            };
+            let env = env.comparing(show_current).await;
             let client = aegis.update_oauth_client(&name, &update).await?;
             env.out.show(&client, &details(&client))
         }

@@ -10,6 +10,7 @@ use crate::commands::env::Env;
 use crate::commands::input::prompt;
 use crate::commands::session::aegis_for_credentials;
 use crate::failure::fail;
+use crate::output::list_cell;
 use crate::output::{Row, note};
 
 /// Returns the display name, or the name if the server is too old to send a display name.
@@ -24,7 +25,7 @@ fn display_name(group: &wire::Group) -> String {
 impl Row for wire::Group {
     const HEADER: &'static [&'static str] = &["name", "members"];
     fn cells(&self) -> Vec<String> {
-        vec![display_name(self), self.members.join(" ")]
+        vec![display_name(self), list_cell(&self.members, " ", "members")]
     }
 }
 

@@ -117,6 +117,11 @@ pub(super) async fn run(env: &Env, command: Provider) -> Result<()> {
                 return Err(fail(ErrorKind::InvalidArgument, "nothing to change", hint));
             }
             let aegis = aegis_for_credentials(env).await?;
+            let show_current = async |env: &Env| {
+                let provider = aegis.identity_provider(&name).await?;
+                env.out.show(&provider, &details(&provider))
+            };
+            let env = env.comparing(show_current).await;
             let provider = aegis.update_identity_provider(&name, &settings).await?;
             env.out.show(&provider, &details(&provider))
         }

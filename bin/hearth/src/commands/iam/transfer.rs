@@ -13,6 +13,7 @@ use crate::commands::env::Env;
 use crate::commands::input::text_file;
 use crate::commands::session::aegis_for_credentials;
 use crate::failure::fail;
+use crate::output::list_cell;
 use crate::output::{Row, note};
 
 /// Above this size, the user is warned that the import takes a while.
@@ -47,7 +48,7 @@ impl Row for ImportedUser {
             format!("{outcome}{}", if self.disabled { ", disabled" } else { "" }),
             self.display_name.clone().unwrap_or_default(),
             self.email.clone().unwrap_or_default(),
-            self.groups.join(", "),
+            list_cell(&self.groups, ", ", "groups"),
             invitation.to_owned(),
         ]
     }

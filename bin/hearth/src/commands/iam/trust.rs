@@ -11,6 +11,7 @@ use iam_client::wire::{self, AuthorityChange, AuthorityStep};
 use crate::cli::iam::{Authority, FederatedIdentityArgs, Force, Issuer, Link};
 use crate::commands::env::Env;
 use crate::commands::session::aegis_for_credentials;
+use crate::output::time::age_of_unix;
 use crate::output::{Progress, Row, note, print};
 
 /// How long a CA rotation step waits for processes that it would otherwise lock out.
@@ -21,14 +22,13 @@ impl Row for wire::IssuerView {
     const HEADER: &'static [&'static str] = &["url", "current", "expires"];
     fn cells(&self) -> Vec<String> {
         // An issuer URL has no expiry while it is the current one.
-        let expires = hearth_service::clock::rfc3339(Duration::from_secs(self.expires_s));
         vec![
             self.url.clone(),
             self.current.to_string(),
             if self.current {
                 String::new()
             } else {
-                expires.unwrap_or_default()
+                age_of_unix(self.expires_s)
             },
         ]
     }

@@ -23,6 +23,7 @@ use super::integrity;
 use crate::cli::image::{Image as Command, ImageImportArgs};
 use crate::cli::vm::hardware::{self, format_setting};
 use crate::failure::fail;
+use crate::output::time::{age, date_and_age};
 use crate::output::{Progress, Row, bytes, note};
 
 const SHORT_DIGEST_CHARS: usize = 12;
@@ -54,7 +55,7 @@ impl Row for ProjectImage {
             bytes(self.size_bytes),
             bytes(self.virtual_size_bytes),
             hearth_text::format::truncate(&self.sha256, SHORT_DIGEST_CHARS),
-            self.created_at.clone(),
+            age(&self.created_at),
             visibility(self).to_owned(),
             format_setting(&self.kind),
         ]
@@ -63,6 +64,32 @@ impl Row for ProjectImage {
 
 const fn visibility(image: &ProjectImage) -> &'static str {
     if image.public { "public" } else { "project" }
+}
+
+/// Passes on the result of a request that uses `image`. If it failed, and `image` is in the catalog but has not been
+/// imported, the error says how to import it.
+pub(super) async fn suggest_import<T>(env: &Env, image: &str, result: Result<T, ClientError>) -> Result<T> {
+    let error = match result {
+        Ok(value) => return Ok(value),
+        Err(error) => error,
+    };
+    let mirror = None;
+    if !error.is_not_found() || image_catalog::find(image, mirror).is_none() {
+        return Err(error.into());
+    }
+    let images = ImageCommands {
+        client: env.plasmavmc().await?,
+        project: env.project()?,
+    };
+    let is_missing = images
+        .list()
+        .await
+        .is_ok_and(|images| images.iter().all(|known| known.name.as_str() != image));
+    if !is_missing {
+        return Err(error.into());
+    }
+    let hint = format!("`{image}` is in the catalog; download it with `hearth image import {image}`");
+    Err(crate::failure::with_hint(error.into(), hint))
 }
 
 pub(super) async fn run(env: &Env, command: Command) -> Result<()> {
@@ -146,7 +173,7 @@ fn show(env: &Env, image: impl Into<ImageDetails>) -> Result<()> {
             "source sha256",
             source.map(|source| source.sha256.clone()).unwrap_or_default(),
         ),
-        ("created", image.created_at.clone()),
+        ("created", date_and_age(&image.created_at)),
         ("cpus", format_setting(&defaults.vcpus)),
         ("memory", defaults.memory_bytes.map(bytes).unwrap_or_default()),
         ("data disks", data_disks.join(", ")),

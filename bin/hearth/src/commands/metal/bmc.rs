@@ -107,6 +107,9 @@ async fn manage(env: &Env, command: cli::Bmc) -> Result<()> {
                 system: options.system,
                 auth: options.auth.map(to_bmc_auth),
             };
+            let env = &env
+                .comparing(async |env| show(env, &kindling.bmc(&machine).await?))
+                .await;
             show(env, &kindling.update_bmc(&machine, &update).await?)
         }
         cli::Bmc::List => env.out.list(&kindling.bmcs().await?),

@@ -111,6 +111,7 @@ pub(crate) async fn run(env: &Env, command: Command) -> Result<()> {
             clear,
         } => {
             let network = client.get_bridged_network(&name).await?;
+            let env = &env.comparing(async |env| show(env, &network)).await;
             let mut config = network.config;
             if untagged {
                 config.vlan = None;

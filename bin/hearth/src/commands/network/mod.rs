@@ -13,6 +13,7 @@ use plasmavmc_client::types::Network;
 use super::env::Env;
 use super::listing;
 use crate::cli::network::Network as Command;
+use crate::output::time::date_and_age;
 use crate::output::{Row, note};
 
 impl Row for Network {
@@ -60,6 +61,9 @@ pub(super) async fn run(env: &Env, command: Command) -> Result<()> {
             if clear_secondary_ranges || !secondary_range.is_empty() {
                 update.secondary_ranges = Some(secondary_range);
             }
+            let env = &env
+                .comparing(async |env| show(env, &client.get_network_details(&project, &name).await?))
+                .await;
             show(env, &client.update_network(&project, &name, &update).await?)
         }
         Command::Trace {
@@ -91,7 +95,7 @@ fn show(env: &Env, network: &NetworkDetails) -> Result<()> {
         ("mtu", network.mtu.map(|mtu| mtu.to_string()).unwrap_or_default()),
         ("secondary ranges", network.secondary_ranges.join(", ")),
         ("vms", network.vms.join(", ")),
-        ("created", network.created_at.clone()),
+        ("created", date_and_age(&network.created_at)),
     ];
     env.out.show(network, &fields)
 }

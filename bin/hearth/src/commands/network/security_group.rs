@@ -6,6 +6,7 @@ use plasmavmc_client::types::{SecurityGroup, SecurityGroupCreate, SecurityRule, 
 use crate::cli::network::{Rules, SecurityGroup as Command};
 use crate::commands::env::Env;
 use crate::commands::listing;
+use crate::output::time::date_and_age;
 use crate::output::{Row, note};
 
 impl Row for SecurityGroup {
@@ -110,7 +111,10 @@ fn show(env: &Env, group: &SecurityGroup) -> Result<()> {
         ("ingress", format_rules(group, "ingress", "from")),
         ("egress", format_rules(group, "egress", "to")),
         ("vms", group.vms.join(", ")),
-        ("created", group.created_at.clone().unwrap_or_default()),
+        (
+            "created",
+            date_and_age(group.created_at.as_deref().unwrap_or_default()),
+        ),
     ];
     env.out.show(group, &fields)
 }

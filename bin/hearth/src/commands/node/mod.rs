@@ -18,7 +18,9 @@ use super::env::Env;
 use super::metric_history;
 use crate::cli::node::{Node as Command, NodeToken};
 use crate::host_features;
-use crate::output::{Format, Row, bytes, note, print};
+use crate::output::{Format, Row, bytes, labels, note, print};
+use hearth_types::Name;
+use plasmavmc_client::PlasmaClient;
 
 const MIB: u64 = 1 << 20;
 
@@ -141,6 +143,10 @@ pub(super) async fn run(env: &Env, command: Command) -> Result<()> {
         schedulable: Some(schedulable),
         ..NodeUpdate::default()
     };
+    let set_labels = |labels| NodeUpdate {
+        labels,
+        ..NodeUpdate::default()
+    };
     match command {
         Command::Token(NodeToken::Create { name, ttl, roles }) => {
             if let Some(name) = &name
@@ -168,12 +174,11 @@ pub(super) async fn run(env: &Env, command: Command) -> Result<()> {
             options,
             dry_run,
         } => Box::pin(remove::run(env, &name, force, dry_run, options)).await,
-        Command::List(selector) => {
+        Command::List => {
             let (nodes, machines) = tokio::join!(client.list_nodes(), machines_if_available(env));
             let nodes = nodes?
                 .items
                 .into_iter()
-                .filter(|node| selector.matches(&node.labels))
                 .map(|node| NodeWithRoles::new(node, &machines));
             env.out.list(&nodes.collect::<Vec<_>>())
         }
@@ -183,22 +188,22 @@ pub(super) async fn run(env: &Env, command: Command) -> Result<()> {
             let history = client.node_metrics(&query.name, query.since).await?;
             metric_history::show(env, &history, query.since)
         }
-        Command::Cordon { name } => {
-            show(env, client.update_node(&name, &set_schedulable(false)).await?).await
-        }
-        Command::Uncordon { name } => {
-            show(env, client.update_node(&name, &set_schedulable(true)).await?).await
-        }
+        Command::Cordon { name } => update(env, &client, &name, &set_schedulable(false)).await,
+        Command::Uncordon { name } => update(env, &client, &name, &set_schedulable(true)).await,
         Command::Drain { name, wait } => drain(env, &client, &name, &wait).await,
         Command::Maintenance(command) => maintenance::run(env, &client, command).await,
+        Command::Update { name, labels } => update(env, &client, &name, &set_labels(labels.patch()?)).await,
         Command::Label { name, labels } => {
-            let change = NodeUpdate {
-                labels: labels.into_iter().collect(),
-                ..NodeUpdate::default()
-            };
-            show(env, client.update_node(&name, &change).await?).await
+            update(env, &client, &name, &set_labels(labels.into_iter().collect())).await
         }
     }
+}
+
+async fn update(env: &Env, client: &PlasmaClient, name: &Name, change: &NodeUpdate) -> Result<()> {
+    let env = &env
+        .comparing(async |env| show(env, client.get_node(name).await?).await)
+        .await;
+    show(env, client.update_node(name, change).await?).await
 }
 
 fn state_label(node: &Node) -> String {
@@ -221,11 +226,6 @@ async fn show(env: &Env, node: Node) -> Result<()> {
     view.host = host_features::fetch(&env.context.plasmavmc().await?, &view.node.name).await;
     let node = &view.node;
     let claimed = |amount: String, total: String| format!("{amount} of {total} claimed");
-    let labels: Vec<String> = node
-        .labels
-        .iter()
-        .map(|(key, value)| format!("{key}={value}"))
-        .collect();
     let mut fields = vec![
         ("name", node.name.clone()),
         ("state", state_label(node)),
@@ -244,7 +244,7 @@ async fn show(env: &Env, node: Node) -> Result<()> {
             claimed(bytes(node.disk_bytes_claimed), bytes(node.disk_bytes)),
         ),
         ("numa cells", node.numa_cells.to_string()),
-        ("labels", labels.join(", ")),
+        ("labels", labels(&node.labels)),
         ("network", node.network_mode.clone()),
         ("architecture", node.architecture.clone()),
         ("hypervisors", node.hypervisors.join(", ")),

@@ -12,12 +12,12 @@ use plasmavmc_client::update::VmReboot;
 use sha2::{Digest, Sha256};
 
 use super::name::parse_vm_name;
-use super::show::show;
 use super::wait::{boot_and_show, wait_for_boot, wait_for_deletion, wait_for_operation};
 use crate::cli::vm::Vms;
-use crate::cli::vm::guest::BootWait;
+use crate::cli::vm::guest::{BootWait, WaitFor};
 use crate::cli::wait::Wait;
 use crate::commands::env::Env;
+use crate::commands::trash;
 use crate::failure::{self, fail};
 use crate::output::note;
 
@@ -51,8 +51,11 @@ impl Action {
     /// deletion.
     async fn finish(&self, client: &PlasmaClient, vm: VmDetails, wait: &Wait) -> Result<Option<VmDetails>> {
         match self {
-            Self::Delete { .. } => {
+            Self::Delete { purge } => {
                 wait_for_deletion(client, &vm, wait).await?;
+                if !purge {
+                    note(trash::undo_advice(&vm.name));
+                }
                 Ok(None)
             }
             Self::Start(boot) => Ok(Some(wait_for_boot(client, vm, wait, boot).await?)),
@@ -72,14 +75,16 @@ pub(super) async fn run(
     action: Action,
     wait: Wait,
 ) -> Result<()> {
-    // A single VM is shown in detail, and an error is returned as it is instead of being summarized.
+    // The JSON of a single VM is an object, and an error is returned as it is instead of being summarized.
     if let [name] = &vms.names[..] {
         let vm = action.request(client, project, &parse_vm_name(name)?).await?;
-        if let Action::Start(boot) = &action {
+        if let Action::Start(boot) = &action
+            && boot.wait_for == Some(WaitFor::Guest)
+        {
             return boot_and_show(env, client, vm, &wait, boot).await;
         }
         if let Some(vm) = action.finish(client, vm, &wait).await? {
-            show(env, &vm)?;
+            env.out.row(&vm)?;
         }
         return Ok(());
     }
@@ -154,7 +159,8 @@ async fn select(client: &PlasmaClient, project: &Name, vms: &Vms) -> Result<Vec<
             .collect();
     }
     let mut matching = client.all_vms(project, usize::MAX).await?;
-    matching.retain(|vm| vms.selector.matches(&vm.labels));
+    let selector = vms.selector.combined();
+    matching.retain(|vm| selector.matches(&vm.labels));
     if matching.is_empty() {
         note(format!("no VM of the project `{project}` matches the selector"));
     }

@@ -1,9 +1,7 @@
 //! `hearth vm create`: builds the request from the options, and creates the VM or explains its placement.
 
-use std::collections::BTreeMap;
-
 use anyhow::Result;
-use hearth_types::{ErrorKind, Labels, Name};
+use hearth_types::Name;
 use plasmavmc_client::PlasmaClient;
 use plasmavmc_client::hardware::DataDisk;
 use plasmavmc_client::settings::VmConfig;
@@ -12,11 +10,12 @@ use plasmavmc_client::types::VmCreate;
 use super::explain::show_explanation;
 use super::show::print_warnings;
 use super::wait::{boot_and_show, wait_and_show};
+use crate::cli::labels::parse_labels;
 use crate::cli::vm::VmCreate as CreateArgs;
 use crate::commands::env::Env;
 use crate::commands::iam::users;
+use crate::commands::image::suggest_import;
 use crate::commands::input::guest_data;
-use crate::failure::fail;
 
 pub(super) async fn run(env: &Env, client: &PlasmaClient, project: &Name, args: CreateArgs) -> Result<()> {
     let mut request = VmConfig::from(VmCreate::new(args.name, args.image.unwrap_or_default()));
@@ -49,7 +48,7 @@ pub(super) async fn run(env: &Env, client: &PlasmaClient, project: &Name, args: 
         request.user_data = guest_data::user_data(file)?;
     }
 
-    request.labels = parse_labels(args.label)?;
+    request.labels = args.labels.parse()?;
     request.node_selector = parse_labels(args.node_label)?;
     request.groups = args.group;
     request.security_groups = args.security_group;
@@ -65,21 +64,11 @@ pub(super) async fn run(env: &Env, client: &PlasmaClient, project: &Name, args: 
         return show_explanation(env, &client.explain_config(project, &request).await?);
     }
 
-    let vm = client.create_vm_from(project, &request).await?;
+    let created = client.create_vm_from(project, &request).await;
+    let vm = suggest_import(env, &request.image, created).await?;
     print_warnings(&vm);
     if args.no_start {
         return wait_and_show(env, client, vm, &args.wait).await;
     }
     boot_and_show(env, client, vm, &args.wait, &args.boot).await
-}
-
-fn parse_labels(pairs: Vec<(String, String)>) -> Result<Labels> {
-    let pairs: BTreeMap<String, String> = pairs.into_iter().collect();
-    Labels::try_from(pairs).map_err(|error| {
-        fail(
-            ErrorKind::InvalidArgument,
-            error.to_string(),
-            "labels are KEY=VALUE",
-        )
-    })
 }

@@ -9,6 +9,7 @@ mod export;
 mod guest;
 mod import;
 mod local_backup;
+mod logs;
 mod name;
 pub(super) mod nic;
 mod replication;
@@ -26,7 +27,7 @@ use plasmavmc_client::update::VmReboot;
 use self::batch::Action;
 use self::explain::show_explanation;
 use self::name::parse_vm_name;
-use self::show::{show, show_with_guest};
+use self::show::show_with_guest;
 use self::usage::show_usage;
 use self::wait::wait_and_show;
 use super::env::Env;
@@ -34,6 +35,7 @@ use super::input::local_disk;
 use super::{backup, listing};
 use crate::cli::vm::Vm as Command;
 use crate::output::note;
+use plasmavmc_client::settings::VmDetails;
 
 /// Maximum number of VMs in a listing.
 const LIST_LIMIT: usize = 100_000;
@@ -48,11 +50,9 @@ pub(super) async fn run(env: &Env, command: Command) -> Result<()> {
         Command::Export(args) => {
             local_disk::until_terminated(export::run(env, &client, &project, args)).await
         }
-        Command::List { selector, projects } => {
+        Command::List(projects) => {
             listing::print(env, projects, async |project| {
-                let mut vms = client.all_vm_details(project, LIST_LIMIT).await?;
-                vms.retain(|vm| selector.matches(&vm.labels));
-                Ok(vms)
+                client.all_vm_details(project, LIST_LIMIT).await
             })
             .await
         }
@@ -120,6 +120,7 @@ pub(super) async fn run(env: &Env, command: Command) -> Result<()> {
             .await
         }
         Command::Console { name } => console::run(&client, &project, &parse_vm_name(&name)?).await,
+        Command::Logs { name, lines } => logs::run(&client, &project, &parse_vm_name(&name)?, lines).await,
         Command::Restore(args) => backup::restore(env, &client, &project, *args).await,
         Command::Explain { name } => {
             show_explanation(env, &client.explain_vm(&project, &parse_vm_name(&name)?).await?)
@@ -131,10 +132,11 @@ pub(super) async fn run(env: &Env, command: Command) -> Result<()> {
                 );
             }
             let groups = VmSecurityGroups { groups };
-            let updated = client
-                .set_vm_security_groups(&project, &parse_vm_name(&name)?, &groups)
-                .await?;
-            show(env, &updated.into())
+            let name = parse_vm_name(&name)?;
+            let updated = client.set_vm_security_groups(&project, &name, &groups).await?;
+            let groups = updated.security_groups.join(", ");
+            env.out
+                .show(&VmDetails::from(updated), &[("security groups", groups)])
         }
     }
 }

@@ -17,6 +17,7 @@ use crate::cli::wait::Wait;
 use crate::commands::env::Env;
 use crate::commands::{integrity, op};
 use crate::failure::fail;
+use crate::output::time::age;
 use crate::output::{Progress, Row, bytes, note};
 use crate::vm_wait::VM_POLL_INTERVAL;
 
@@ -59,7 +60,7 @@ impl Row for VmReplication {
         };
         let (last_run_at, transferred, duration) = match &replication.last_run {
             Some(run) => (
-                run.taken_at.clone(),
+                age(&run.taken_at),
                 bytes(run.transferred_bytes),
                 format!("{} ms", run.duration_ms),
             ),

@@ -10,7 +10,10 @@ use super::{guest, nic};
 use crate::cli::vm::settings;
 use crate::commands::env::Env;
 use crate::commands::integrity;
-use crate::output::{Row, bytes, note};
+use crate::output::time::date_and_age;
+use crate::output::{Row, bytes, labels, list_cell, note};
+use hearth_types::Name;
+use plasmavmc_client::PlasmaClient;
 
 /// Formats the inserted CDs for `hearth vm show`.
 fn format_cdroms(cdroms: &[plasmavmc_client::hardware::Cdrom]) -> String {
@@ -54,7 +57,7 @@ impl Row for VmDetails {
 
     fn cells(&self) -> Vec<String> {
         let mut cells = self.vm.cells();
-        cells.push(floating_ips(self).join(","));
+        cells.push(list_cell(&floating_ips(self), ",", "addresses"));
         cells
     }
 }
@@ -89,6 +92,25 @@ pub(super) fn show(env: &Env, vm: &VmDetails) -> Result<()> {
     show_with_guest(env, vm, None)
 }
 
+/// Returns an environment in which [`show`] prints only how the VM differs from its present state.
+pub(super) async fn comparing(env: &Env, client: &PlasmaClient, project: &Name, name: &Name) -> Env {
+    env.comparing(async |env| show(env, &client.get_vm_details(project, name).await?))
+        .await
+}
+
+/// Names the program that runs the VM. The API calls QEMU `kvm`, even on a node that lacks KVM.
+fn describe_hypervisor(vm: &Vm) -> String {
+    if vm.hypervisor != "kvm" {
+        return vm.hypervisor.clone();
+    }
+    match vm.accelerator.as_deref() {
+        None => "QEMU",
+        Some("kvm") => "QEMU with KVM",
+        Some(_) => "QEMU without KVM (emulated, slow)",
+    }
+    .to_owned()
+}
+
 pub(super) fn show_with_guest(env: &Env, vm: &VmDetails, guest: Option<GuestInfo>) -> Result<()> {
     #[derive(serde::Serialize)]
     struct VmWithGuestInfo<'a> {
@@ -97,6 +119,10 @@ pub(super) fn show_with_guest(env: &Env, vm: &VmDetails, guest: Option<GuestInfo
         #[serde(skip_serializing_if = "Option::is_none")]
         guest: Option<GuestInfo>,
     }
+    let node_labels = vm
+        .node_selector
+        .iter()
+        .map(|(key, value)| format!("{key}={value}"));
     let mut fields = vec![
         ("name", vm.name.to_string()),
         ("id", vm.id.to_string()),
@@ -110,6 +136,8 @@ pub(super) fn show_with_guest(env: &Env, vm: &VmDetails, guest: Option<GuestInfo
         ("node", vm.node.clone().unwrap_or_default()),
         ("migrating to", vm.moving_to.clone().unwrap_or_default()),
         ("groups", vm.groups.join(", ")),
+        ("node labels", node_labels.collect::<Vec<_>>().join(", ")),
+        ("security groups", vm.security_groups.join(", ")),
         ("on node failure", describe_node_failure(vm).to_owned()),
         ("restart", vm.restart.as_str().to_owned()),
         ("rescue image", vm.rescue_image.clone().unwrap_or_default()),
@@ -129,10 +157,13 @@ pub(super) fn show_with_guest(env: &Env, vm: &VmDetails, guest: Option<GuestInfo
         ("integrity", integrity::describe(vm.integrity.as_ref())),
         ("image", vm.image.clone()),
         ("cdrom", format_cdroms(&vm.cdroms)),
-        ("hypervisor", vm.hypervisor.clone()),
+        ("hypervisor", describe_hypervisor(vm)),
         ("accelerator", vm.accelerator.clone().unwrap_or_default()),
-        ("created", vm.created_at.clone()),
-        ("started", vm.started_at.clone().unwrap_or_default()),
+        ("created", date_and_age(&vm.created_at)),
+        (
+            "started",
+            date_and_age(vm.started_at.as_deref().unwrap_or_default()),
+        ),
     ];
     fields.extend(nic::view::rows(&vm.nics));
     fields.extend(settings::rows(&vm.settings));
@@ -152,11 +183,6 @@ pub(super) fn print_warnings(vm: &VmDetails) {
 
 /// Returns the `hearth vm show` fields for labels and pending changes. Empty values are not printed.
 fn label_and_pending_rows(vm: &VmDetails) -> [(&'static str, String); 2] {
-    let labels = std::collections::BTreeMap::from(vm.labels.clone());
-    let labels: Vec<String> = labels
-        .iter()
-        .map(|(key, value)| format!("{key}={value}"))
-        .collect();
     let pending: Vec<String> = vm.pending.iter().map(describe_change).collect();
     // Until the node has observed a change, it is not known whether the change needs a reboot.
     let heading = if vm.observed_generation < vm.generation {
@@ -164,7 +190,7 @@ fn label_and_pending_rows(vm: &VmDetails) -> [(&'static str, String); 2] {
     } else {
         "pending reboot"
     };
-    [("labels", labels.join(", ")), (heading, pending.join(", "))]
+    [("labels", labels(&vm.labels)), (heading, pending.join(", "))]
 }
 
 /// Formats a change as `NAME CURRENT -> DESIRED`, such as `memory 1 GiB -> 2 GiB`.

@@ -14,6 +14,7 @@ use crate::cli::wait::Wait;
 use crate::commands::env::Env;
 use crate::commands::op;
 use crate::failure::fail;
+use crate::output::time::{age, date_and_age};
 use crate::output::{Progress, Row, bytes, note};
 
 impl Row for VmSnapshot {
@@ -24,7 +25,7 @@ impl Row for VmSnapshot {
         vec![
             self.name.clone(),
             self.state.to_string(),
-            self.created_at.clone(),
+            age(&self.created_at),
             consistency(self),
             bytes(self.size_bytes),
             self.description.clone(),
@@ -132,7 +133,7 @@ fn show(env: &Env, snapshot: &VmSnapshot) -> Result<()> {
         ("description", snapshot.description.clone()),
         ("state", snapshot.state.to_string()),
         ("reason", snapshot.state_reason.clone().unwrap_or_default()),
-        ("created", snapshot.created_at.clone()),
+        ("created", date_and_age(&snapshot.created_at)),
         ("consistency", consistency(snapshot)),
         ("volumes", snapshot.volumes.join(", ")),
         ("size", bytes(snapshot.size_bytes)),

@@ -1,17 +1,16 @@
 //! `hearth vm update`: changes a VM's name, size, labels and settings.
 
 use anyhow::Result;
-use hearth_types::{ErrorKind, Name};
+use hearth_types::Name;
 use plasmavmc_client::PlasmaClient;
 use plasmavmc_client::update::VmUpdate;
 
 use super::name::parse_vm_name;
-use super::show::print_warnings;
+use super::show::{comparing, print_warnings};
 use super::wait::wait_and_show;
 use crate::cli::vm::update::VmUpdateArgs;
 use crate::commands::env::Env;
 use crate::commands::input::guest_data;
-use crate::failure::fail;
 
 pub(super) async fn run(env: &Env, client: &PlasmaClient, project: &Name, args: VmUpdateArgs) -> Result<()> {
     let name = parse_vm_name(&args.vm)?;
@@ -23,23 +22,7 @@ pub(super) async fn run(env: &Env, client: &PlasmaClient, project: &Name, args: 
     update.disk_bytes = args.disk;
     update.restart = args.restart;
     update.ha = args.ha;
-
-    // In an update, `None` as a label's value removes the label.
-    for key in args.remove_label {
-        update.labels.insert(key, None);
-    }
-    for (key, value) in args.label {
-        let earlier_change = update.labels.insert(key.clone(), Some(value));
-        let is_also_removed = earlier_change == Some(None);
-        if is_also_removed {
-            let message = format!("the label `{key}` is both set and removed");
-            return Err(fail(
-                ErrorKind::InvalidArgument,
-                message,
-                "omit one of the two options",
-            ));
-        }
-    }
+    update.labels = args.labels.patch()?;
     if args.clear_ssh_keys || !args.ssh_key.is_empty() {
         update.ssh_keys = Some(guest_data::ssh_keys(&args.ssh_key)?);
     }
@@ -50,6 +33,7 @@ pub(super) async fn run(env: &Env, client: &PlasmaClient, project: &Name, args: 
         None => None,
     };
     update.settings = args.settings.patch()?;
+    let env = &comparing(env, client, project, &name).await;
     let expected_etag = None;
     let vm = client.update_vm(project, &name, &update, expected_etag).await?;
     print_warnings(&vm);

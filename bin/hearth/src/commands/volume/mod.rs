@@ -11,11 +11,13 @@ use plasmavmc_client::storage::{VolumeConfig, VolumeDetails};
 use plasmavmc_client::types::{Volume, VolumeCreate};
 
 use super::env::Env;
-use super::{listing, op};
+use super::image::suggest_import;
+use super::{listing, op, trash};
 use crate::cli::volume::{Volume as Command, VolumeCreate as CreateArgs};
 use crate::cli::wait::Wait;
 use crate::commands::integrity;
 use crate::failure::fail;
+use crate::output::time::date_and_age;
 use crate::output::{Progress, Row, bytes, note};
 
 /// Maximum number of volumes in a listing.
@@ -69,6 +71,16 @@ pub(super) async fn run(env: &Env, command: Command) -> Result<()> {
         } => {
             let mut update = plasmavmc_client::storage::VolumeUpdate::default();
             update.deletion_protection = deletion_protection;
+            let env = &env
+                .comparing(async |env| {
+                    show(
+                        env,
+                        &client
+                            .get_volume_details(&project, &parse_volume_name(&name)?)
+                            .await?,
+                    )
+                })
+                .await;
             let volume = client
                 .update_volume(&project, &parse_volume_name(&name)?, &update)
                 .await?;
@@ -120,12 +132,15 @@ pub(super) async fn run(env: &Env, command: Command) -> Result<()> {
             } else {
                 client.delete_volume(&project, &name).await?
             };
-            if !wait.wait {
-                note(format!("deleting the volume `{name}`"));
-                return Ok(());
+            if wait.wait {
+                wait_for_operation(&client, &volume, &wait).await?;
+                note(format!("deleted the volume `{}`", volume.name));
+            } else {
+                note(format!("deleting the volume `{}`", volume.name));
             }
-            wait_for_operation(&client, &volume, &wait).await?;
-            note(format!("deleted the volume `{name}`"));
+            if !purge {
+                note(trash::undo_advice(&volume.name));
+            }
             Ok(())
         }
     }
@@ -145,7 +160,8 @@ async fn create(env: &Env, client: &PlasmaClient, project: &Name, args: CreateAr
     let mut request = VolumeConfig::from(request);
     request.pool = args.pool;
     request.deletion_protection = args.deletion_protection == Some(true);
-    let volume = client.create_volume_from(project, &request).await?;
+    let created = client.create_volume_from(project, &request).await;
+    let volume = suggest_import(env, request.image.as_deref().unwrap_or_default(), created).await?;
     wait_and_show(env, client, volume, &args.wait).await
 }
 
@@ -206,7 +222,7 @@ fn show(env: &Env, volume: &VolumeDetails) -> Result<()> {
         ),
         ("integrity", integrity::describe(volume.integrity.as_ref())),
         ("guest serial", volume.serial.clone()),
-        ("created", volume.created_at.clone()),
+        ("created", date_and_age(&volume.created_at)),
     ];
     env.out.show(volume, &fields)
 }

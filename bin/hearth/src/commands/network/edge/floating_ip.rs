@@ -9,6 +9,7 @@ use serde::Serialize;
 use crate::cli::network::edge::{FloatingIp as Command, PortForward as ForwardCommand};
 use crate::commands::env::Env;
 use crate::commands::listing;
+use crate::output::time::date_and_age;
 use crate::output::{Row, note};
 
 /// A port forward with the floating IP that it belongs to.
@@ -116,6 +117,9 @@ pub(crate) async fn run(env: &Env, command: Command) -> Result<()> {
         Command::Update { name, description } => {
             let mut update = FloatingIpUpdate::default();
             update.description = Some(description);
+            let env = &env
+                .comparing(async |env| show(env, &client.get_floating_ip(&project, &name).await?))
+                .await;
             show(env, &client.update_floating_ip(&project, &name, &update).await?)
         }
         Command::Attach { name, vm, nic } => {
@@ -199,7 +203,7 @@ fn show(env: &Env, ip: &FloatingIp) -> Result<()> {
         ("description", ip.description.clone()),
         ("vm", format_attachment(ip)),
         ("node", ip.node.clone().unwrap_or_default()),
-        ("created", ip.created_at.clone()),
+        ("created", date_and_age(&ip.created_at)),
     ];
     if let Some(problem) = ip.problem.clone() {
         fields.push(("problem", problem));

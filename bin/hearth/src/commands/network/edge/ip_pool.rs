@@ -10,6 +10,7 @@ use plasmavmc_client::edge::{IpPool, IpPoolCreate, IpPoolUpdate};
 use crate::cli::network::edge::{IpPool as Command, IpPoolChanges};
 use crate::commands::env::Env;
 use crate::failure::fail;
+use crate::output::time::date_and_age;
 use crate::output::{Row, note};
 
 fn yes_or_no(value: bool) -> String {
@@ -77,7 +78,12 @@ pub(crate) async fn run(env: &Env, command: Command) -> Result<()> {
             pool.default = default;
             show(env, &client.create_ip_pool(&pool).await?)
         }
-        Command::Update { name, changes } => show(env, &update(&client, &name, changes).await?),
+        Command::Update { name, changes } => {
+            let env = &env
+                .comparing(async |env| show(env, &client.get_ip_pool(&name).await?))
+                .await;
+            show(env, &update(&client, &name, changes).await?)
+        }
         Command::Release { name, address } => {
             client.release_ip_pool_address(&name, address).await?;
             note(format!("released {address}"));
@@ -136,7 +142,7 @@ fn show(env: &Env, pool: &IpPool) -> Result<()> {
         ("default", yes_or_no(pool.default)),
         ("interface", pool.interface.clone().unwrap_or_default()),
         ("allocated", format_usage(pool)),
-        ("created", pool.created_at.clone()),
+        ("created", date_and_age(&pool.created_at)),
     ];
     fields.extend(pool.allocations.iter().map(|allocation| {
         let kind = allocation.kind.replace('_', "-");

@@ -9,6 +9,7 @@ use plasmavmc_client::edge::{
 use crate::cli::network::edge::{BalancerSettings, LoadBalancer as Command};
 use crate::commands::env::Env;
 use crate::commands::listing;
+use crate::output::time::date_and_age;
 use crate::output::{Row, note};
 
 fn format_listeners(balancer: &LoadBalancer) -> String {
@@ -103,9 +104,10 @@ pub(crate) async fn run(env: &Env, command: Command) -> Result<()> {
             } else {
                 client.clone()
             };
-            let current = reader.get_load_balancer(&project, &name).await?.health_check;
+            let before = reader.get_load_balancer(&project, &name).await?;
+            let env = &env.comparing(async |env| show(env, &before)).await;
             let mut update = LoadBalancerUpdate::default();
-            update.health_check = Some(merge_health_check(&settings, &current));
+            update.health_check = Some(merge_health_check(&settings, &before.health_check));
             update.selector = non_empty(settings.selector).map(|labels| labels.into_iter().collect());
             update.listeners = non_empty(settings.listen);
             update.allowed_sources = non_empty(settings.allow_from);
@@ -161,7 +163,7 @@ fn show(env: &Env, balancer: &LoadBalancer) -> Result<()> {
         ("selector", selector.join(", ")),
         ("health check", describe_check(&balancer.health_check)),
         ("node", balancer.node.clone().unwrap_or_default()),
-        ("created", balancer.created_at.clone()),
+        ("created", date_and_age(&balancer.created_at)),
     ];
     if let Some(problem) = balancer.problem.clone() {
         fields.push(("problem", problem));

@@ -9,7 +9,8 @@ use plasmavmc_client::nics::{NicCreate, NicUpdate};
 
 use self::view::show;
 use super::name::parse_vm_name;
-use super::wait::wait_and_show;
+use super::show::comparing;
+use super::wait::{wait_and_show, wait_for_operation};
 use crate::cli::vm::nic::Nic as Command;
 use crate::commands::env::Env;
 
@@ -47,6 +48,7 @@ pub(super) async fn run(env: &Env, client: &PlasmaClient, project: &Name, comman
             nic.mtu = options.mtu.filter(|mtu| *mtu > 0);
             nic.ingress_bits_per_second = options.ingress_limit;
             nic.egress_bits_per_second = options.egress_limit;
+            let env = &comparing(env, client, project, &parse_vm_name(&vm)?).await;
             let updated = client.add_nic(project, &parse_vm_name(&vm)?, &nic).await?;
             wait_and_show(env, client, updated, &wait).await
         }
@@ -72,12 +74,20 @@ pub(super) async fn run(env: &Env, client: &PlasmaClient, project: &Name, comman
             update.unfiltered = options.unfiltered;
             update.ingress_bits_per_second = options.ingress_limit;
             update.egress_bits_per_second = options.egress_limit;
-            let updated = client
-                .update_nic(project, &parse_vm_name(&vm)?, index, &update)
-                .await?;
-            wait_and_show(env, client, updated, &wait).await
+            let vm = parse_vm_name(&vm)?;
+            let env = &env
+                .comparing(async |env| show(env, &client.get_nic(project, &vm, index).await?))
+                .await;
+            let mut updated = client.update_nic(project, &vm, index, &update).await?;
+            if wait.wait {
+                updated = wait_for_operation(client, updated, &wait).await?;
+            }
+            // JSON and YAML have the whole VM.
+            let nic = updated.nics.iter().find(|nic| nic.index == index);
+            env.out.show(&updated, &nic.map(view::fields).unwrap_or_default())
         }
         Command::Remove { vm, index, wait } => {
+            let env = &comparing(env, client, project, &parse_vm_name(&vm)?).await;
             let updated = client.remove_nic(project, &parse_vm_name(&vm)?, index).await?;
             wait_and_show(env, client, updated, &wait).await
         }

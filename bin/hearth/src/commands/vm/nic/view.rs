@@ -57,12 +57,16 @@ pub(crate) fn rows(nics: &[Nic]) -> impl Iterator<Item = (&'static str, String)>
 }
 
 pub(super) fn show(env: &Env, nic: &Nic) -> Result<()> {
+    env.out.show(nic, &fields(nic))
+}
+
+pub(super) fn fields(nic: &Nic) -> Vec<(&'static str, String)> {
     let allowed = nic.allowed_addresses.iter().map(|allowed| match &allowed.mac {
         Some(mac) => format!("{}@{mac}", allowed.address),
         None => allowed.address.clone(),
     });
     let limit = |rate: Option<u64>| rate.map(format_rate).unwrap_or_default();
-    let fields = [
+    vec![
         ("index", nic.index.to_string()),
         ("network", network(nic)),
         ("mac", nic.mac.clone()),
@@ -74,6 +78,5 @@ pub(super) fn show(env: &Env, nic: &Nic) -> Result<()> {
         ("unfiltered", if nic.unfiltered { "yes" } else { "" }.to_owned()),
         ("ingress limit", limit(nic.ingress_bits_per_second)),
         ("egress limit", limit(nic.egress_bits_per_second)),
-    ];
-    env.out.show(nic, &fields)
+    ]
 }

@@ -1,0 +1,414 @@
+//! Headings and examples for the help of commands with many options.
+
+use std::fmt::Write;
+
+use clap::Command;
+
+use super::tree::edit;
+
+/// The help of one or more commands that share most of their options.
+pub(super) struct Page {
+    /// Each heading with the long names of its options. A command need not have all of them.
+    pub(super) sections: &'static [(&'static str, &'static str)],
+    /// Each command, with the arguments of its examples.
+    pub(super) commands: &'static [(&'static str, &'static [&'static str])],
+}
+
+const WAITING: (&str, &str) = ("Waiting", "wait timeout");
+const S3: (&str, &str) = (
+    "S3",
+    "s3-endpoint s3-bucket s3-prefix s3-region s3-ca-file s3-access-key s3-secret-key-file",
+);
+
+pub(super) const PAGES: &[Page] = &[
+    Page {
+        sections: &[
+            ("Cluster", "name only nodes domain"),
+            (
+                "Addresses",
+                "address public-name base-port guest-network guest-network6",
+            ),
+            ("Starting", "install-units yes no-first-vm accept-data-loss"),
+            ("Checks", "local"),
+        ],
+        commands: &[
+            ("up", &["", "--address 10.0.0.1 --install-units"]),
+            ("doctor", &["", "--local --address 10.0.0.1"]),
+        ],
+    },
+    Page {
+        sections: &[
+            ("Boot source", "image cdrom boot-volume"),
+            ("Size", "cpus memory disk data-disk max-cpus max-memory"),
+            ("Name and labels", "name description label remove-label"),
+            (
+                "Guest setup",
+                "ssh-key no-ssh-keys clear-ssh-keys user-data clear-user-data cloud-init",
+            ),
+            ("Network", "network security-group address mac nic"),
+            ("Storage", "volume-class pool"),
+            (
+                "Placement",
+                "group node-label architecture feature one-numa-cell explain",
+            ),
+            (
+                "Starting and protection",
+                "no-start restart ha start-order start-delay shutdown-timeout deletion-protection",
+            ),
+            (
+                "Hardware",
+                "os firmware secure-boot tpm boot-order cdrom-drives disk-bus volume-bus nic-model device no-devices \
+                 cpu-model machine-type hypervisor",
+            ),
+            ("Waiting", "wait wait-for timeout"),
+        ],
+        commands: &[
+            (
+                "vm create",
+                &[
+                    "web --image tiny --wait",
+                    "dev --image debian-13 --cpus 2 --memory 2GiB --disk 20GiB --ssh-key id_ed25519.pub",
+                    "win --os windows --cdrom windows-iso --disk 64GiB",
+                ],
+            ),
+            (
+                "vm update",
+                &[
+                    "web --cpus 4 --memory 8GiB --wait",
+                    "web --label env=prod --remove-label draft",
+                ],
+            ),
+        ],
+    },
+    Page {
+        sections: &[
+            ("Source", "search-dir disk skip-disk work-dir dry-run"),
+            ("New VM", "name network cpus memory nic-model new-identity"),
+            ("Storage", "volume-class pool disk-bus"),
+        ],
+        commands: &[(
+            "vm import",
+            &["vzdump-qemu-100.vma.zst --network vmbr0=lan --dry-run"],
+        )],
+    },
+    Page {
+        sections: &[
+            ("Addresses", "network index address ipv6-address mac"),
+            (
+                "Filtering",
+                "security-group allow-address clear-allowed-addresses unfiltered",
+            ),
+            (
+                "Link",
+                "mtu ingress-limit egress-limit trunk-vlan clear-trunk-vlans",
+            ),
+            WAITING,
+        ],
+        commands: &[
+            ("vm nic add", &["app --network back --wait"]),
+            ("vm nic update", &["app 1 --egress-limit 100Mbit"]),
+        ],
+    },
+    Page {
+        sections: &[
+            ("Backup", "target from-vm skip-damaged"),
+            ("Restored VM", "name overwrite start no-start new-identity"),
+            ("Network", "network shared-network security-group"),
+            ("Placement", "volume-class pool any-node"),
+            WAITING,
+        ],
+        commands: &[("backup restore", &["BACKUP-ID --name web2 --start --wait"])],
+    },
+    Page {
+        sections: &[
+            ("Repository", "directory passphrase-file"),
+            S3,
+            (
+                "Access and bandwidth",
+                "allow-project upload-limit download-limit",
+            ),
+            (
+                "New node",
+                "address node single-node shared-volumes revoke-credentials",
+            ),
+            ("Trying it out", "list drill"),
+        ],
+        commands: &[
+            (
+                "backup target create",
+                &["nas --directory /mnt/backups --passphrase-file passphrase"],
+            ),
+            (
+                "cluster restore",
+                &["--directory /mnt/backups --passphrase-file passphrase --address 10.0.1.1"],
+            ),
+        ],
+    },
+    Page {
+        sections: &[
+            ("When", "schedule enabled"),
+            ("What", "vm label all database exclude-volume all-volumes"),
+            ("Where", "target copy-target no-copy-target snapshot verify"),
+            (
+                "Retention",
+                "keep-last keep-hourly keep-daily keep-weekly keep-monthly keep-yearly",
+            ),
+        ],
+        commands: &[
+            (
+                "backup schedule create",
+                &["nightly --schedule daily --all --keep-daily 7 --keep-weekly 4"],
+            ),
+            ("backup schedule update", &["nightly --copy-target offsite"]),
+        ],
+    },
+    Page {
+        sections: &[
+            ("Host side", "bridge uplink node-interface vlan untagged"),
+            (
+                "Addresses",
+                "range subnet gateway dns static-range ipv6-prefix lan-dhcp",
+            ),
+            (
+                "Access",
+                "allow-project all-projects trust-project trunk-vlan custom-macs",
+            ),
+            ("Resetting", "clear"),
+        ],
+        commands: &[
+            ("network bridge create", &["lan --bridge vmbr0"]),
+            (
+                "network bridge update",
+                &["lan --allow-project default --allow-project shop"],
+            ),
+        ],
+    },
+    Page {
+        sections: &[
+            ("Traffic", "listen selector allow-from pool address"),
+            (
+                "Health check",
+                "check check-interval check-timeout healthy-threshold unhealthy-threshold",
+            ),
+        ],
+        commands: &[
+            (
+                "load-balancer create",
+                &["front --selector app=web --listen tcp:80:8080 --check http/healthz"],
+            ),
+            (
+                "load-balancer update",
+                &["front --listen tcp:80:8080 --listen tcp:443:8443"],
+            ),
+        ],
+    },
+    Page {
+        sections: &[
+            ("Compute", "vms cpus memory placement-groups devices"),
+            (
+                "Storage",
+                "disk volumes volume-size images image-size snapshots trash-items trash-size",
+            ),
+            ("Backups", "backups backup-size backup-schedules"),
+            (
+                "Networking",
+                "networks security-groups floating-ips load-balancers port-forwards",
+            ),
+            ("DNS and databases", "dns-zones dns-names dns-size databases"),
+            ("Identity", "service-accounts role-bindings deny-policies"),
+        ],
+        commands: &[
+            (
+                "project quota update",
+                &["--project shop --vms 20 --memory 64GiB"],
+            ),
+            ("cluster default-quota update", &["--vms 10 --dns-size 8MiB"]),
+        ],
+    },
+    Page {
+        sections: &[
+            ("Zone", "nameservers visibility private approved serial"),
+            ("DNSSEC", "key-file unsigned"),
+            ("Secondary zone", "primaries key catalog"),
+            (
+                "Zone transfers",
+                "allow-transfer transfer-keys notify notify-key notify-nameservers producer member-of",
+            ),
+            ("Dynamic updates", "update-keys allow-update"),
+        ],
+        commands: &[
+            (
+                "dns zone create",
+                &[
+                    "example.com --nameservers ns1.example.com,ns2.example.net",
+                    "office.example --primaries 192.0.2.1",
+                ],
+            ),
+            (
+                "dns zone update",
+                &["example.com --transfer-keys ns2.example.com --notify 198.51.100.53"],
+            ),
+            ("dns zone promote", &["office.example --unsigned"]),
+        ],
+    },
+    Page {
+        sections: &[
+            ("Source", "from api keyspace from-ca from-cert from-key"),
+            ("Keys", "mode prefix hex sync"),
+        ],
+        commands: &[("db import", &["files --from pd1:2379,pd2:2379 --mode txn"])],
+    },
+    Page {
+        sections: &[
+            ("Target", "kind enabled"),
+            ("Alerts", "min-severity check exclude-check clear-checks"),
+            (
+                "Webhook",
+                "url url-file token-file proxy proxy-file template-file clear-template content-type",
+            ),
+            ("Mail", "to from smtp-host smtp-port smtp-security smtp-username"),
+            ("TLS", "ca"),
+        ],
+        commands: &[
+            (
+                "cluster notification-target create",
+                &["phone --kind ntfy --url https://ntfy.example.org/hearth --min-severity critical"],
+            ),
+            (
+                "cluster notification-target update",
+                &["phone --min-severity warning"],
+            ),
+        ],
+    },
+    Page {
+        sections: &[
+            ("Node", "as roles fingerprint console"),
+            ("Disks", "disk mirror data-disk data-raid wipe"),
+            ("Network", "bond bond-mode vlan address gateway dns ntp"),
+        ],
+        commands: &[(
+            "metal approve",
+            &["52-54-00-00-00-07 --as node07 --roles compute"],
+        )],
+    },
+    Page {
+        sections: &[
+            (
+                "Connection",
+                "kind fallback-url bind-dn ca pin allow-plaintext sync-interval",
+            ),
+            ("Users", "base-dn user-filter username-attribute"),
+            ("Groups", "group-base-dn group-filter primary-groups"),
+        ],
+        commands: &[(
+            "iam directory set",
+            &["corp ldaps://dc1.example.org --ca corp-ca.pem --bind-dn cn=hearth,dc=example,dc=org"],
+        )],
+    },
+    Page {
+        sections: &[
+            (
+                "Addresses",
+                "redirect-uri logout-uri backchannel-logout-uri allowed-origin allow-http forward-auth",
+            ),
+            (
+                "Flows",
+                "public require-pkce device-flow client-credentials service-group",
+            ),
+            ("Who may sign in", "allowed-group require-mfa first-party"),
+            ("Tokens", "default-scope audience role claim id-token-algorithm"),
+            ("Resetting", "clear revoke-old-secret"),
+        ],
+        commands: &[
+            (
+                "iam client create",
+                &["wiki --redirect-uri https://wiki.example/oauth/callback"],
+            ),
+            ("iam client update", &["wiki --allowed-group staff --require-mfa"]),
+        ],
+    },
+    Page {
+        sections: &[
+            ("Connection", "client-id ca extra-scope"),
+            (
+                "Users",
+                "create-users link-by-email trust-email external-id-claim",
+            ),
+            ("Groups", "map-group groups-claim"),
+            ("Second factor", "trust-mfa mfa-acr"),
+        ],
+        commands: &[(
+            "iam provider set",
+            &["corp https://accounts.example.org --client-id hearth --create-users"],
+        )],
+    },
+    Page {
+        sections: &[
+            ("Scope and subjects", "on subject except"),
+            (
+                "Conditions",
+                "not-before not-after hours network mfa-within name-prefix tag not-tag",
+            ),
+        ],
+        commands: &[
+            ("iam binding create", &["user/ada admin --on project/shop"]),
+            (
+                "iam deny create",
+                &["vmc.vm.delete --on folder/acme/prod --except group/sre"],
+            ),
+        ],
+    },
+    Page {
+        sections: &[
+            ("Records", "actor project-id resource result action about request"),
+            ("Time", "since until limit"),
+        ],
+        commands: &[("cluster audit list", &["--actor ada --result denied --since 7d"])],
+    },
+];
+
+pub(super) fn apply(root: Command) -> Command {
+    // `vm create` shares its hardware options with `vm update`, but a new VM has no devices to remove.
+    let mut root = edit(root, "vm create", |command| {
+        command.mut_arg("no_devices", |arg| arg.hide(true))
+    });
+    for page in PAGES {
+        for (path, examples) in page.commands {
+            // The former spelling of a renamed command gets the same help.
+            let words: Vec<&str> = path.split(' ').collect();
+            let mut paths = vec![words.join(" "), super::spellings::declared_path(&words).join(" ")];
+            paths.dedup();
+            for spelling in paths {
+                root = edit(root, &spelling, |command| {
+                    with_examples(with_headings(command, page), path, examples)
+                });
+            }
+        }
+    }
+    root
+}
+
+fn with_headings(mut command: Command, page: &Page) -> Command {
+    let options = page
+        .sections
+        .iter()
+        .flat_map(|(heading, names)| names.split_whitespace().map(move |name| (*heading, name)));
+    for (position, (heading, name)) in options.enumerate() {
+        let option = command.get_arguments().find(|arg| arg.get_long() == Some(name));
+        if let Some(id) = option.map(|arg| arg.get_id().clone()) {
+            // `mut_arg` moves the option to the end, and clap prints the headings in the order of their options.
+            command = command.mut_arg(id, |arg| arg.help_heading(heading).display_order(position));
+        }
+    }
+    command
+}
+
+fn with_examples(command: Command, path: &str, examples: &[&str]) -> Command {
+    let header = command.get_styles().get_header();
+    let mut text = format!("{header}Examples:{header:#}");
+    for arguments in examples {
+        let example = format!("hearth {path} {arguments}");
+        let _ = write!(text, "\n  {}", example.trim_end());
+    }
+    command.after_help(text)
+}

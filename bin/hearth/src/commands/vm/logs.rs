@@ -1,0 +1,68 @@
+//! `hearth vm logs`: prints what a VM has written to its serial console.
+
+use std::time::Duration;
+
+use anyhow::Result;
+use hearth_types::Name;
+use plasmavmc_client::{Console, PlasmaClient};
+
+use crate::output::print;
+
+/// The node sends the history at once, so the first pause of this length is its end.
+const END_OF_HISTORY: Duration = Duration::from_millis(500);
+/// Limits the reading of a guest that never pauses.
+const MAX_READ_TIME: Duration = Duration::from_secs(3);
+const ESCAPE: char = '\u{1b}';
+
+/// Prints the log, or only its last `lines`.
+pub(super) async fn run(
+    client: &PlasmaClient,
+    project: &Name,
+    name: &Name,
+    lines: Option<usize>,
+) -> Result<()> {
+    let mut console = client.console(project, name).await?;
+    let history = read_history(&mut console).await;
+    console.close().await;
+    let log = plain_lines(&String::from_utf8_lossy(&history?));
+    let skipped = lines.map_or(0, |lines| log.len().saturating_sub(lines));
+    match log.get(skipped..).unwrap_or_default() {
+        [] => Ok(()),
+        tail => print(&tail.join("\n")),
+    }
+}
+
+async fn read_history(console: &mut Console) -> Result<Vec<u8>> {
+    let deadline = tokio::time::Instant::now() + MAX_READ_TIME;
+    let mut history = Vec::new();
+    let mut read_until = deadline;
+    while let Ok(received) = tokio::time::timeout_at(read_until, console.recv()).await {
+        let Some(bytes) = received? else { break };
+        history.extend_from_slice(&bytes);
+        let now = tokio::time::Instant::now();
+        if now >= deadline {
+            break;
+        }
+        read_until = deadline.min(now + END_OF_HISTORY);
+    }
+    Ok(history)
+}
+
+/// Splits console output into lines, without the colors and cursor movements that were meant for a terminal.
+fn plain_lines(output: &str) -> Vec<String> {
+    // The firmware resets the terminal with `ESC c`, which `strip_ansi_codes` does not know.
+    let output = output.replace(&format!("{ESCAPE}c"), "");
+    let text = console::strip_ansi_codes(&output);
+    text.lines().map(|line| line.replace('\r', "")).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn terminal_commands_are_removed() {
+        let output = "\u{1b}c\u{1b}[2J[ \u{1b}[32mOK\u{1b}[0m ] up\r\r\nweb login: ";
+        assert_eq!(plain_lines(output), ["[ OK ] up", "web login: "]);
+    }
+}
