@@ -19,7 +19,7 @@ use serde::de::DeserializeOwned;
 use uuid::Uuid;
 
 use crate::RevocationList;
-use crate::index::{Index, IndexKey};
+use crate::index::{Index, IndexEntry, IndexKey};
 use crate::records::{
     APPLICATION_ACTION_PREFIX, ApiKeyRecord, ApplicationRecord, BindingRecord, DenyRecord, FolderRecord,
     GroupRecord, IssuerRecord, OrganisationRecord, PUBLIC_PREFIX, PrincipalRecord, ProfileRecord,
@@ -126,6 +126,14 @@ impl Snapshot {
         self.index.get_or_init(|| Index::build(self)).find(key)
     }
 
+    /// Returns the first `count` users whose labels follow `label`, in the order of their labels.
+    #[must_use]
+    pub fn users_after(&self, label: &str, count: usize) -> Vec<PrincipalId> {
+        self.index
+            .get_or_init(|| Index::build(self))
+            .users_after(label, count)
+    }
+
     /// A principal's recently ended sessions.
     #[must_use]
     pub fn revocations(&self, id: PrincipalId) -> Option<&RevocationList> {
@@ -211,15 +219,15 @@ impl Snapshot {
             return None;
         }
         let id = parse_id(id).ok()?;
-        let hashes = self.index.get()?.hashes(self, id);
-        Some(IndexedPrincipal { id, hashes })
+        let entry = self.index.get()?.entry(self, id);
+        Some(IndexedPrincipal { id, entry })
     }
 
     /// Replaces `old_entry` in the index with an entry for the current records.
     fn update_index(&mut self, old_entry: &IndexedPrincipal) {
         // The index is taken out during the update, which needs to borrow the whole snapshot.
         if let Some(mut index) = self.index.take() {
-            index.update(self, old_entry.id, &old_entry.hashes);
+            index.update(self, old_entry.id, &old_entry.entry);
             self.index = OnceLock::from(index);
         }
     }
@@ -515,10 +523,10 @@ impl Snapshot {
     }
 }
 
-/// A principal or group, with the hashes under which the index lists it.
+/// A principal or group, with what the index holds for it.
 struct IndexedPrincipal {
     id: PrincipalId,
-    hashes: Vec<u64>,
+    entry: IndexEntry,
 }
 
 /// Each kind of binding is stored under its own key prefix.

@@ -281,6 +281,23 @@ impl Filter {
             _ => None,
         }
     }
+
+    /// Returns an attribute and a text that it must equal for this filter to match. The text of a complex
+    /// attribute is its `value`, as in `emails[type eq "work"].value eq "a"` and `emails[value eq "a"]`.
+    pub(super) fn required_text(&self) -> Option<(&str, &str)> {
+        match self {
+            Self::Any(filters) if filters.len() == 1 => filters.first()?.required_text(),
+            Self::All(filters) => filters.iter().find_map(Self::required_text),
+            Self::Compare(path, "eq", value) if path.sub.as_deref().is_none_or(|sub| sub == "value") => {
+                Some((&path.attribute, value.as_str()?))
+            }
+            Self::Present(path) => match path.filter.as_ref()?.required_text()? {
+                ("value", text) => Some((&path.attribute, text)),
+                _ => None,
+            },
+            _ => None,
+        }
+    }
 }
 
 #[cfg(test)]

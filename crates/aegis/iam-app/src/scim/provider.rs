@@ -1,5 +1,7 @@
 //! The SCIM operations: discovery, search, read, write and delete.
 
+use std::collections::BTreeSet;
+
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::PrincipalId;
 use iam_authn::names::FoldedName;
@@ -59,15 +61,28 @@ fn is_name_attribute(attribute: &str, kinds: &[Kind]) -> bool {
 ///
 /// Clients look up every user and group before creating it, so those searches must not render every resource.
 fn indexed_candidates(snapshot: &Snapshot, kinds: &[Kind], filter: &Filter) -> Option<Vec<PrincipalId>> {
-    let (attribute, value) = filter.equality()?;
-    let value = value.as_str()?;
-    if attribute == "externalId" {
-        Some(snapshot.candidates(IndexKey::ExternalId(value)))
-    } else if is_name_attribute(attribute, kinds) {
-        let name = FoldedName::new(value);
-        Some(snapshot.candidates(IndexKey::Name(name.as_str())))
-    } else {
-        None
+    let candidates_of = |filter: &Filter| indexed_candidates(snapshot, kinds, filter);
+    match filter {
+        Filter::All(terms) => terms.iter().find_map(candidates_of),
+        Filter::Any(alternatives) => {
+            let mut ids = BTreeSet::new();
+            for alternative in alternatives {
+                ids.extend(candidates_of(alternative)?);
+            }
+            Some(ids.into_iter().collect())
+        }
+        _ => {
+            let (attribute, value) = filter.required_text()?;
+            let folded = FoldedName::new(value);
+            let key = match attribute {
+                "id" => return Some(value.parse::<PrincipalId>().into_iter().collect()),
+                "externalId" => IndexKey::ExternalId(value),
+                "emails" => IndexKey::AnyEmail(folded.as_str()),
+                _ if is_name_attribute(attribute, kinds) => IndexKey::Name(folded.as_str()),
+                _ => return None,
+            };
+            Some(snapshot.candidates(key))
+        }
     }
 }
 
@@ -307,6 +322,28 @@ impl<'a> ScimProvider<'a> {
             }
             Err(other) => Err(other),
             Ok(_) => Ok(()),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_filters_of_provisioning_clients_use_an_index() {
+        for (filter, is_indexed) in [
+            (r#"emails[type eq "work"].value eq "a@example.org""#, true),
+            (r#"emails[type eq "work" and value eq "a@example.org"]"#, true),
+            (r#"active eq true and emails.value eq "a@example.org""#, true),
+            (r#"userName eq "a" or externalId eq "1""#, true),
+            (r#"emails.type eq "work""#, false),
+            (r#"userName eq "a" or active eq true"#, false),
+            (r#"not (userName eq "a")"#, false),
+        ] {
+            let candidates =
+                indexed_candidates(&Snapshot::empty(), &[Kind::User], &Filter::parse(filter).unwrap());
+            assert_eq!(candidates.is_some(), is_indexed, "{filter}");
         }
     }
 }

@@ -9,7 +9,7 @@
 
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::PrincipalId;
-use iam_authz::{Change, PrincipalKind, ResourceRef, Subject};
+use iam_authz::{Change, ResourceRef, Subject};
 use iam_client::records::profile_key;
 use iam_client::wire::people::{User, UserCreate, UserUpdate};
 use iam_client::{OpContext, Snapshot};
@@ -251,20 +251,8 @@ impl Aegis {
     pub fn users(&self, context: &OpContext, after: &str, count: usize) -> Result<Vec<User>, ApiError> {
         context.check("iam.user.list", &ResourceRef::Root)?;
         let snapshot = self.authorizer().snapshot();
-        let users = snapshot
-            .world()
-            .principals()
-            .filter(|(_, principal)| principal.kind == PrincipalKind::User);
-        let mut labels: Vec<_> = users
-            .map(|(id, user)| (user.name.as_str(), id))
-            .filter(|(label, _)| *label > after)
-            .collect();
-        labels.sort_unstable();
-        labels
-            .iter()
-            .take(count)
-            .map(|(_, id)| user_view(&snapshot, *id))
-            .collect()
+        let users = snapshot.users_after(after, count);
+        users.into_iter().map(|id| user_view(&snapshot, id)).collect()
     }
 
     /// Gets a user.

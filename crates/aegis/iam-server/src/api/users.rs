@@ -59,8 +59,8 @@ async fn list_users(
     context: OpContext,
     query: ListQuery<Unfiltered>,
 ) -> Result<Json<Page<User>>, ApiError> {
-    // Fetch one user more than the largest page holds, to detect whether there is a next page.
-    let count = hearth_types::MAX_PAGE_SIZE as usize + 1;
+    // Fetch one user more than the page holds, to detect whether there is a next page.
+    let count = query.page.limit.unwrap_or(hearth_types::MAX_PAGE_SIZE) as usize + 1;
     let after_name = query.page.after().unwrap_or_default();
     let users = aegis.users(&context, after_name, count)?;
     Ok(page_of(query.page, users, |user| user.name.to_string()))
