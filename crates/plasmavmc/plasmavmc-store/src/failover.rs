@@ -300,18 +300,16 @@ impl Store {
         let prefix = keys::assigned_to(node);
         let listing = self.client().list(&prefix).await;
         let listing = listing.map_err(while_doing("listing assignments"))?;
-        let mut vms = Vec::new();
+        let mut assigned = Vec::new();
         for kv in &listing.kvs {
             let assign: Stored<AssignRecord> = decode(kv)?;
             let Some(vm) = keys::parse_last_segment(&kv.key) else {
                 continue;
             };
-            if let Some(view) = self.vm(assign.value.project_id, vm).await?
-                && view.record.value.placement.node == *node
-            {
-                vms.push(view);
-            }
+            assigned.push((assign.value.project_id, vm));
         }
+        let mut vms = self.vms_by_id(&assigned).await?;
+        vms.retain(|view| view.record.value.placement.node == *node);
         Ok(vms)
     }
 

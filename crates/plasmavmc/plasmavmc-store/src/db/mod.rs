@@ -4,6 +4,7 @@ pub mod changes;
 pub mod codec;
 pub mod deferred;
 pub(crate) mod error;
+pub(crate) mod label_indexes;
 pub mod project_locks;
 pub(crate) mod reads;
 pub mod retention;

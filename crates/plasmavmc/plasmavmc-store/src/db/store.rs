@@ -13,6 +13,7 @@ use iam_client::projects::{closed_key, is_open};
 use super::changes::with_change_records;
 use super::codec::{FORMAT, Record, Stored, decode};
 use super::error::{StoreError, table_error, while_doing};
+use super::label_indexes::LabelIndexes;
 use super::project_locks::ProjectLocks;
 use super::reads::ReadBatcher;
 use super::write_set::WriteSet;
@@ -33,6 +34,7 @@ pub struct Store {
     pub(crate) freeing_locks: Arc<ProjectLocks>,
     /// Held from counting a project's resources for a quota check until the new resource is written.
     pub(crate) counting_locks: Arc<ProjectLocks>,
+    pub(crate) label_indexes: Arc<LabelIndexes>,
     pub(crate) fail_points: FailPoints,
     /// Whether a stopped VM gives its vCPUs and memory back to its node.
     pub(crate) release_stopped_vms: bool,
@@ -45,6 +47,7 @@ impl Store {
             client,
             freeing_locks: Arc::new(ProjectLocks::default()),
             counting_locks: Arc::default(),
+            label_indexes: Arc::default(),
             release_stopped_vms: false,
             fail_points,
         }

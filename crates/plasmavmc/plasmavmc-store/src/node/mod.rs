@@ -168,7 +168,7 @@ impl Store {
         let mut kvs = Vec::with_capacity(keys.len());
         for batch in keys.chunks(READ_BATCH) {
             let txn = Txn::new().then(batch.iter().map(Op::get));
-            let outcome = self.txn("reading nodes", txn).await?;
+            let outcome = self.txn("reading records", txn).await?;
             kvs.extend((0..batch.len()).filter_map(|index| outcome.get(index).cloned()));
         }
         Ok(kvs)

@@ -10,6 +10,7 @@ pub mod create_batch;
 mod disks;
 pub mod identity;
 mod idle;
+mod label_index;
 pub mod migration;
 pub mod observe;
 pub mod power;

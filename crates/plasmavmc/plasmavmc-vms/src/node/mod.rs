@@ -26,7 +26,7 @@ use plasmavmc_store::{Store, keys, unchanged};
 use crate::app::idempotency::{IdempotencyKey, IdempotentRequest};
 use crate::error::invalid;
 use crate::lookup::find_node;
-use crate::vm::migrate::Migrator;
+use crate::vm::migrate::{Migrator, SharedInputs};
 use crate::{App, wire};
 
 /// A node, together with the capacity that the scheduler may allocate on it.
@@ -164,12 +164,17 @@ pub async fn vms(app: &App, ctx: &OpContext, node: &str) -> Result<NodeVmList, A
         actor: ctx.actor().name(),
     };
     app.nodes().refresh(store).await?;
+    let mut shared_inputs = SharedInputs::default();
     let mut items = Vec::new();
     for view in store.vms_on(&source.name).await? {
         let vm = wire::vm(&view, &app.config().domain).vm;
         let blocking_reason = match &vm.moving_to {
             Some(_) => None,
-            None => migrator.blocking_reason(&view, &source).await?,
+            None => {
+                migrator
+                    .blocking_reason_with(&view, &source, &mut shared_inputs)
+                    .await?
+            }
         };
         items.push(NodeVm {
             project: vm.project,

@@ -8,11 +8,12 @@
 //! An *activity* is work in progress on a VM. The admission rules decide from the current activities whether
 //! a new one runs, waits or is refused.
 
-use std::collections::BTreeSet;
+use std::collections::btree_map::Entry;
+use std::collections::{BTreeMap, BTreeSet};
 
 use chainfire_client::Compare;
 use hearth_service::error::{ApiError, ErrorKind};
-use hearth_types::Name;
+use hearth_types::{Name, ProjectId};
 use plasmavmc_client::types::VmMigrate;
 use plasmavmc_core::admission::{Activity, Verdict, admit};
 use plasmavmc_core::storage::Location;
@@ -377,6 +378,17 @@ impl Migrator<'_> {
         view: &VmView,
         source: &NodeSnapshot,
     ) -> Result<Option<String>, ApiError> {
+        self.blocking_reason_with(view, source, &mut SharedInputs::default())
+            .await
+    }
+
+    /// Like [`Self::blocking_reason`], for one of many VMs. It reads only what `shared` does not have yet.
+    pub(crate) async fn blocking_reason_with(
+        &self,
+        view: &VmView,
+        source: &NodeSnapshot,
+        shared: &mut SharedInputs,
+    ) -> Result<Option<String>, ApiError> {
         let record = &view.record.value;
         if let Some((reason, hint)) = pinning_reason(view) {
             return Ok(Some(format!("{reason}; {hint}")));
@@ -399,12 +411,32 @@ impl Migrator<'_> {
         if !view.node_alive {
             return Ok(Some("its node is unreachable".to_owned()));
         }
-        let inputs = self
-            .store
-            .placement_inputs(record.project_id, &record.groups)
-            .await?;
-        let inventory = self.store.device_inventory_for(&record.settings.devices).await?;
-        let result = self.choose_target(view, source, &inputs, &inventory, None);
+        let groups = record.groups.iter().cloned().collect();
+        let inputs = match shared.placement.entry((record.project_id, groups)) {
+            Entry::Occupied(known) => known.into_mut(),
+            Entry::Vacant(slot) => slot.insert(
+                self.store
+                    .placement_inputs(record.project_id, &record.groups)
+                    .await?,
+            ),
+        };
+        let needs_devices = !record.settings.devices.is_empty();
+        let inventory = match shared.inventories.entry(needs_devices) {
+            Entry::Occupied(known) => known.into_mut(),
+            Entry::Vacant(slot) => {
+                slot.insert(self.store.device_inventory_for(&record.settings.devices).await?)
+            }
+        };
+        let result = self.choose_target(view, source, inputs, inventory, None);
         Ok(result.err().map(|error| error.message))
     }
+}
+
+/// The records that the migration checks of many VMs have in common.
+#[derive(Default)]
+pub(crate) struct SharedInputs {
+    /// By project and placement groups.
+    placement: BTreeMap<(ProjectId, BTreeSet<Name>), PlacementInputs>,
+    /// By whether the VM has passthrough devices.
+    inventories: BTreeMap<bool, Inventory>,
 }
