@@ -24,7 +24,7 @@
 //!
 //! | layer | modules |
 //! |---|---|
-//! | entry | `http`, `lifecycle` |
+//! | entry | `http`, `lifecycle`, `references` |
 //! | protocols and self-service | `openid`, `federation`, `scim`, `import`, `account` |
 //! | authentication | `sign_in`, `ldap`, `sessions` |
 //! | resources | `users`, `credentials`, `access`, `projects`, `trust`, `settings`, `audit` |
@@ -67,6 +67,7 @@ pub mod openid;
 mod password_hash;
 mod policy;
 mod projects;
+pub mod references;
 pub mod scim;
 pub mod seal;
 mod sessions;

@@ -256,10 +256,12 @@ impl RequestAccess {
         is_cluster_process || decide(caller.authorizer.snapshot().world(), &request).allowed
     }
 
-    /// Looks up a project by name. Returns `None` until the caller is authenticated.
+    /// Looks up a project by name, or else by ID. Returns `None` until the caller is authenticated.
     #[must_use]
     pub fn project_named(&self, name: &str) -> Option<ProjectRef> {
-        self.caller()?.authorizer.project(&name.parse().ok()?)
+        let authorizer = self.caller()?.authorizer;
+        let by_name = name.parse().ok().and_then(|name| authorizer.project(&name));
+        by_name.or_else(|| authorizer.project_by_id(name.parse().ok()?))
     }
 
     /// Whether the caller has any access to a project.

@@ -1,7 +1,5 @@
 //! [`AegisClient`] methods for the audit log.
 
-use reqwest::Method;
-
 use crate::AegisClient;
 use crate::http_client::Result;
 use crate::wire::{AuditEntry, AuditFilter, AuditQuery, AuditRecords, AuditState, AuditView, Page};
@@ -12,8 +10,7 @@ const MAX_PAGES: usize = 10_000;
 impl AegisClient {
     /// Gets one page of audit records, newest first.
     pub async fn audit_page(&self, query: &AuditQuery) -> Result<Page<AuditView>> {
-        self.json(self.request(Method::GET, "/v1/audit").query(query))
-            .await
+        self.json(self.list_request("/v1/audit").query(query)).await
     }
 
     /// Lists up to `max_records` matching audit records, newest first.
@@ -51,9 +48,7 @@ impl AegisClient {
     ) -> Result<Vec<AuditEntry>> {
         let mut items = Vec::new();
         for _ in 0..MAX_PAGES {
-            let page: Page<AuditEntry> = self
-                .json(self.request(Method::GET, "/v1/audit").query(&filter))
-                .await?;
+            let page: Page<AuditEntry> = self.json(self.list_request("/v1/audit").query(&filter)).await?;
             items.extend(page.items);
             filter.page = page.next_page;
             if items.len() >= max_records || filter.page.is_none() {

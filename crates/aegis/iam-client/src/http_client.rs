@@ -252,6 +252,16 @@ impl AegisClient {
         }
     }
 
+    /// Returns a client whose list methods ask for these filters and this order. They fail with
+    /// `Unimplemented` if the server is too old to apply them.
+    #[must_use]
+    pub fn with_list_options(&self, options: hearth_types::ListOptions) -> Self {
+        Self {
+            rest: self.rest.with_list_options(options),
+            ..self.clone()
+        }
+    }
+
     /// The base URL that responded last, or the first one.
     #[must_use]
     pub fn url(&self) -> &str {
@@ -268,6 +278,10 @@ impl AegisClient {
             Some(key) if takes_idempotency_key => request.header(IDEMPOTENCY_KEY, key),
             _ => request,
         }
+    }
+
+    pub(crate) fn list_request(&self, path: &str) -> RequestBuilder {
+        self.rest.list_request(path)
     }
 
     /// Sends `request` and decodes its JSON response. `T` must also be `Serialize`, because the decoder finds
@@ -294,7 +308,7 @@ impl AegisClient {
         let mut items = Vec::new();
         let mut next_page: Option<String> = None;
         for _ in 0..MAX_PAGES {
-            let request = self.request(Method::GET, path);
+            let request = self.list_request(path);
             let request = match &next_page {
                 Some(page) => request.query(&[("page", page)]),
                 None => request,

@@ -1,7 +1,5 @@
 //! [`AegisClient`] methods for API keys and the token signing key.
 
-use reqwest::Method;
-
 use crate::AegisClient;
 use crate::http_client::Result;
 use crate::wire::{ApiKeyQuery, ApiKeyView, KeyRotation, NewApiKey, NewApiKeySecret, Page};
@@ -14,9 +12,7 @@ impl AegisClient {
             subject: subject.map(str::to_owned),
             ..ApiKeyQuery::default()
         };
-        let page: Page<ApiKeyView> = self
-            .json(self.request(Method::GET, "/v1/keys").query(&query))
-            .await?;
+        let page: Page<ApiKeyView> = self.json(self.list_request("/v1/keys").query(&query)).await?;
         Ok(page.items)
     }
 

@@ -79,11 +79,8 @@ impl AegisClient {
 
     /// Lists the external identities that are linked to a user or a service account.
     pub async fn links(&self, subject: &str) -> Result<Vec<Link>> {
-        self.json(
-            self.request(Method::GET, "/v1/links")
-                .query(&[("subject", subject)]),
-        )
-        .await
+        self.json(self.list_request("/v1/links").query(&[("subject", subject)]))
+            .await
     }
 
     /// Links an external identity to a user or a service account.

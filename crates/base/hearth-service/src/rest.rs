@@ -4,6 +4,7 @@
 //! *files* from URLs outside the API, without the bearer token or failover.
 
 mod endpoints;
+mod labeled;
 pub mod refusal;
 pub mod tolerance;
 
@@ -13,7 +14,7 @@ use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use futures::future::BoxFuture;
-use hearth_types::Backoff;
+use hearth_types::{Backoff, ListOptions};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC};
 use reqwest::header::{AUTHORIZATION, HeaderValue};
 use reqwest::redirect::Policy;
@@ -22,6 +23,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use self::endpoints::Endpoints;
+pub use self::labeled::Labeled;
 use self::tolerance::{Decoder, Tolerance};
 use crate::error::{ErrorDetail, ErrorKind};
 use crate::http_client;
@@ -124,6 +126,7 @@ pub struct RestClient {
     token: Option<Arc<ArcSwap<String>>>,
     token_renewal: Option<Arc<dyn TokenRenewal>>,
     idempotency_key: Option<String>,
+    list_options: Arc<ListOptions>,
 }
 
 impl fmt::Debug for RestClient {
@@ -172,6 +175,7 @@ impl RestClient {
             token: token.map(shared_token),
             token_renewal: None,
             idempotency_key: None,
+            list_options: Arc::default(),
         })
     }
 
@@ -222,6 +226,15 @@ impl RestClient {
         }
     }
 
+    /// Returns a clone whose [`Self::list_request`]s ask for these filters and this order.
+    #[must_use]
+    pub fn with_list_options(&self, options: ListOptions) -> Self {
+        Self {
+            list_options: Arc::new(options),
+            ..self.clone()
+        }
+    }
+
     /// Returns a clone that tries each endpoint up to `rounds` times, with backoff between rounds. The
     /// default is one round.
     #[must_use]
@@ -257,6 +270,12 @@ impl RestClient {
     /// Builds a request for an API path.
     pub fn request(&self, method: Method, path: &str) -> RequestBuilder {
         self.streaming_request(method, path).timeout(self.timeout)
+    }
+
+    /// Builds the request for a list, with the options of [`Self::with_list_options`].
+    pub fn list_request(&self, path: &str) -> RequestBuilder {
+        self.request(Method::GET, path)
+            .query(&self.list_options.query_pairs())
     }
 
     /// Like [`Self::request`], but without a timeout, for uploads and event streams.
@@ -298,10 +317,35 @@ impl RestClient {
 
         let is_read = request.method() == Method::GET;
         let mut response = self.send_with_renewal(request).await?;
+        self.check_list_options(&response)?;
         if is_read {
             response.extensions_mut().insert(ReadPath(path.to_owned()));
         }
         Ok(response)
+    }
+
+    /// Fails if the server has ignored a list option of the request. The caller would otherwise take all items
+    /// for the selected ones.
+    fn check_list_options(&self, response: &Response) -> Result<(), RestError> {
+        let applied = response.headers().get(ListOptions::APPLIED_HEADER);
+        let applied = applied.and_then(|names| names.to_str().ok()).unwrap_or_default();
+        for (option, _) in self.list_options.query_pairs() {
+            let was_sent = response.url().query_pairs().any(|(name, _)| name == option);
+            let was_applied = applied.split(',').any(|name| name.trim() == option);
+            if response.status().is_success() && was_sent && !was_applied {
+                return Err(RestError::Refused(ErrorDetail {
+                    kind: ErrorKind::Unimplemented,
+                    reason: None,
+                    message: format!(
+                        "{} is of an earlier release, whose lists have no `{option}`",
+                        self.server.name
+                    ),
+                    hint: Some("upgrade the cluster, or list all items".to_owned()),
+                    request_id: None,
+                }));
+            }
+        }
+        Ok(())
     }
 
     /// Sends the request, and once more if its token was rejected and has been replaced. That is safe for a

@@ -192,9 +192,16 @@ impl GatewayClient {
         Self(self.0.with_idempotency_key(key))
     }
 
+    /// Returns a client whose list methods ask for these filters and this order. They fail with
+    /// `Unimplemented` if the server is too old to apply them.
+    #[must_use]
+    pub fn with_list_options(&self, options: hearth_types::ListOptions) -> Self {
+        Self(self.0.with_list_options(options))
+    }
+
     /// Lists the databases that the caller may see.
     pub async fn databases(&self) -> Result<DatabaseList, RestError> {
-        self.0.json(self.0.request(Method::GET, "/v1/databases")).await
+        self.0.json(self.0.list_request("/v1/databases")).await
     }
 
     /// Returns one database.

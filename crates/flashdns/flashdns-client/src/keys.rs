@@ -115,7 +115,7 @@ struct KeyListResponse {
 impl DnsClient {
     /// Lists the TSIG keys that the caller may see, with their limits.
     pub async fn list_key_details(&self) -> Result<Vec<KeyDetails>, RestError> {
-        let list: KeyListResponse = self.rest.json(self.rest.request(Method::GET, "/v1/keys")).await?;
+        let list: KeyListResponse = self.rest.json(self.rest.list_request("/v1/keys")).await?;
         Ok(list.keys)
     }
 

@@ -155,10 +155,7 @@ impl DnsClient {
         loop {
             let filters = [("name", name), ("type", rtype), ("page_token", token.as_deref())];
             let filters: Vec<_> = filters.into_iter().filter(|(_, value)| value.is_some()).collect();
-            let request = self
-                .rest
-                .request(Method::GET, &path)
-                .query(&[("limit", PAGE_SIZE)]);
+            let request = self.rest.list_request(&path).query(&[("limit", PAGE_SIZE)]);
             let page: RecordPage = self.rest.json(request.query(&filters)).await?;
             records.extend(page.records);
             token = page.next_page;

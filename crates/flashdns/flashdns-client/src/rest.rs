@@ -56,9 +56,18 @@ impl DnsClient {
         }
     }
 
+    /// Returns a client whose list methods ask for these filters and this order. They fail with
+    /// `Unimplemented` if the server is too old to apply them.
+    #[must_use]
+    pub fn with_list_options(&self, options: hearth_types::ListOptions) -> Self {
+        Self {
+            rest: self.rest.with_list_options(options),
+        }
+    }
+
     /// Lists the zones that the caller may see.
     pub async fn list_zones(&self) -> Result<ZoneList, RestError> {
-        self.rest.json(self.rest.request(Method::GET, "/v1/zones")).await
+        self.rest.json(self.rest.list_request("/v1/zones")).await
     }
 
     /// Creates a secondary zone, which is transferred from external primaries.
@@ -82,7 +91,7 @@ impl DnsClient {
 
     /// Lists the caller's TSIG keys.
     pub async fn list_keys(&self) -> Result<KeyList, RestError> {
-        self.rest.json(self.rest.request(Method::GET, "/v1/keys")).await
+        self.rest.json(self.rest.list_request("/v1/keys")).await
     }
 
     /// Creates a TSIG key. The response contains its secret.
@@ -107,7 +116,7 @@ impl DnsClient {
         before: Option<&str>,
     ) -> Result<ChangeList, RestError> {
         let path = format!("/v1/zones/{}/history", crate::zone_segment(zone));
-        let mut request = self.rest.request(Method::GET, &path).query(&[("limit", limit)]);
+        let mut request = self.rest.list_request(&path).query(&[("limit", limit)]);
         if let Some(before) = before {
             request = request.query(&[("before", before)]);
         }

@@ -293,10 +293,7 @@ pub(crate) fn zone_path(zone: &str) -> String {
 impl DnsClient {
     /// Lists the zones that the caller may see, with their options.
     pub async fn list_zone_details(&self) -> Result<Vec<ZoneDetails>, RestError> {
-        let list: ZoneDetailsList = self
-            .rest
-            .json(self.rest.request(Method::GET, "/v1/zones"))
-            .await?;
+        let list: ZoneDetailsList = self.rest.json(self.rest.list_request("/v1/zones")).await?;
         Ok(list.zones)
     }
 

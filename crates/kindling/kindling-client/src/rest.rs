@@ -73,6 +73,16 @@ impl KindlingClient {
         self
     }
 
+    /// Returns a client whose list methods ask for these filters and this order. They fail with
+    /// `Unimplemented` if the server is too old to apply them.
+    #[must_use]
+    pub fn with_list_options(&self, options: hearth_types::ListOptions) -> Self {
+        Self {
+            rest: self.rest.with_list_options(options),
+            ..self.clone()
+        }
+    }
+
     /// Returns the CA certificate in PEM format. A caller that does not trust the server yet must use
     /// [`crate::fetch_ca_certificate()`], which checks the hash.
     pub(crate) async fn authority(&self) -> Result<String, RestError> {
@@ -131,17 +141,12 @@ impl KindlingClient {
 
     /// Lists the cluster's machines.
     pub async fn machines(&self) -> Result<MachineList, RestError> {
-        self.rest
-            .json(self.rest.request(Method::GET, "/v1/machines"))
-            .await
+        self.rest.json(self.rest.list_request("/v1/machines")).await
     }
 
     /// Lists the cluster's machines with their roles.
     pub async fn machine_details(&self) -> Result<Vec<MachineDetails>, RestError> {
-        let page: MachinePage = self
-            .rest
-            .json(self.rest.request(Method::GET, "/v1/machines"))
-            .await?;
+        let page: MachinePage = self.rest.json(self.rest.list_request("/v1/machines")).await?;
         Ok(page.machines)
     }
 

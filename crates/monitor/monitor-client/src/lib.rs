@@ -55,6 +55,13 @@ impl MonitorClient {
         Self(self.0.with_idempotency_key(key))
     }
 
+    /// Returns a client whose list methods ask for these filters and this order. They fail with
+    /// `Unimplemented` if the server is too old to apply them.
+    #[must_use]
+    pub fn with_list_options(&self, options: hearth_types::ListOptions) -> Self {
+        Self(self.0.with_list_options(options))
+    }
+
     /// Runs the health checks on the whole cluster.
     pub async fn health(&self) -> Result<HealthReport, RestError> {
         self.0

@@ -228,7 +228,7 @@ pub struct SilencePage {
 impl MonitorClient {
     /// Lists all targets.
     pub async fn targets(&self) -> Result<NotificationTargetPage, RestError> {
-        self.0.json(self.0.request(Method::GET, TARGETS)).await
+        self.0.json(self.0.list_request(TARGETS)).await
     }
 
     /// Gets a target.
@@ -272,7 +272,7 @@ impl MonitorClient {
 
     /// Lists all silences that have not ended.
     pub async fn silences(&self) -> Result<SilencePage, RestError> {
-        self.0.json(self.0.request(Method::GET, SILENCES)).await
+        self.0.json(self.0.list_request(SILENCES)).await
     }
 
     /// Gets a silence.

@@ -156,9 +156,7 @@ impl PlasmaClient {
         project: Option<&Name>,
     ) -> Result<BridgedNetworkList, ClientError> {
         let scope = project.map_or_else(String::new, |project| format!("/projects/{project}"));
-        let request = self
-            .rest
-            .request(Method::GET, &format!("/v1{scope}/bridged-networks"));
+        let request = self.rest.list_request(&format!("/v1{scope}/bridged-networks"));
         self.call("listing bridged networks", request).await
     }
 

@@ -106,9 +106,7 @@ impl PlasmaClient {
         let scope = project
             .map(|project| format!("/projects/{project}"))
             .unwrap_or_default();
-        let request = self
-            .rest
-            .request(Method::GET, &format!("/v1{scope}/device-mappings"));
+        let request = self.rest.list_request(&format!("/v1{scope}/device-mappings"));
         self.call("listing device mappings", request).await
     }
 

@@ -207,8 +207,7 @@ impl PlasmaClient {
     /// Lists the project's own images and the public ones.
     pub async fn list_project_images(&self, project: &Name) -> Result<ProjectImageList, ClientError> {
         let path = format!("/v1/projects/{project}/images");
-        self.call("listing images", self.rest.request(Method::GET, &path))
-            .await
+        self.call("listing images", self.rest.list_request(&path)).await
     }
 
     /// Gets the project's own image of that name, or else the public one.

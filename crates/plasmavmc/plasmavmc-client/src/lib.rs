@@ -49,6 +49,7 @@ pub mod networks;
 pub mod nics;
 mod orphan_types;
 pub mod overlay;
+mod references;
 pub mod removal;
 pub mod replication;
 mod rest;

@@ -168,8 +168,7 @@ impl PlasmaClient {
     /// Lists the NICs of a VM.
     pub async fn list_nics(&self, project: &Name, vm: &Name) -> Result<NicList, ClientError> {
         let path = format!("/v1/projects/{project}/vms/{vm}/nics");
-        self.call("listing NICs", self.rest.request(Method::GET, &path))
-            .await
+        self.call("listing NICs", self.rest.list_request(&path)).await
     }
 
     /// Gets a NIC of a VM by index.

@@ -212,6 +212,16 @@ impl PlasmaClient {
         }
     }
 
+    /// Returns a client whose list methods ask for these filters and this order. They fail with
+    /// `Unimplemented` if the server is too old to apply them.
+    #[must_use]
+    pub fn with_list_options(&self, options: hearth_types::ListOptions) -> Self {
+        Self {
+            rest: self.rest.with_list_options(options),
+            ..self.clone()
+        }
+    }
+
     /// Returns the idempotency key for a mutation: the fixed key if one is set, otherwise a new UUID.
     pub(crate) fn mutation_key(&self) -> Arc<str> {
         self.idempotency_key
@@ -294,6 +304,16 @@ impl PlasmaClient {
             RestError::Unreachable { url, source, .. } => ClientError::Transport {
                 url,
                 source: source.into(),
+            },
+            // The client itself refuses a list whose options the server has ignored.
+            RestError::Refused(detail) => ClientError::Api {
+                status: StatusCode::NOT_IMPLEMENTED,
+                detail: crate::types::ErrorDetail {
+                    kind: detail.kind,
+                    message: detail.message,
+                    hint: detail.hint,
+                    request_id: None,
+                },
             },
             other => self.transport_error(other),
         }

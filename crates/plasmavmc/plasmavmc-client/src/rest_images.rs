@@ -32,7 +32,7 @@ pub struct ImageUpload {
 impl PlasmaClient {
     /// Lists the public images.
     pub async fn list_images(&self) -> Result<ImageList, ClientError> {
-        self.call("listing images", self.rest.request(Method::GET, "/v1/images"))
+        self.call("listing images", self.rest.list_request("/v1/images"))
             .await
     }
 

@@ -24,8 +24,7 @@ impl PlasmaClient {
     /// Lists the networks of a project. The `vms` field of each is left empty.
     pub async fn list_networks(&self, project: &Name) -> Result<NetworkList, ClientError> {
         let path = format!("/v1/projects/{project}/networks");
-        self.call("listing networks", self.rest.request(Method::GET, &path))
-            .await
+        self.call("listing networks", self.rest.list_request(&path)).await
     }
 
     /// Gets a network, including the names of its VMs.

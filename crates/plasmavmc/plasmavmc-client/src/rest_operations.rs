@@ -54,11 +54,8 @@ impl PlasmaClient {
         page: &PageQuery,
     ) -> Result<OperationList, ClientError> {
         let path = format!("/v1/projects/{project}/operations");
-        self.call(
-            "listing operations",
-            self.rest.request(Method::GET, &path).query(page),
-        )
-        .await
+        self.call("listing operations", self.rest.list_request(&path).query(page))
+            .await
     }
 
     /// Lists up to `limit` of the operations that the server retains for a project.
@@ -75,7 +72,7 @@ impl PlasmaClient {
                 page_size: Some(PAGE_SIZE),
                 page_token,
             };
-            let request = self.rest.request(Method::GET, path).query(&query);
+            let request = self.rest.list_request(path).query(&query);
             let page: OperationList = self.call("listing operations", request).await?;
             operations.extend(page.items);
             page_token = page.next_page_token;

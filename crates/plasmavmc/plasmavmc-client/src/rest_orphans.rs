@@ -9,7 +9,7 @@ use crate::types::{Adoption, OrphanAdopt, OrphanList};
 impl PlasmaClient {
     /// Lists the VMs and volumes that belong to no project.
     pub async fn list_orphans(&self) -> Result<OrphanList, ClientError> {
-        self.call("listing orphans", self.rest.request(Method::GET, "/v1/orphans"))
+        self.call("listing orphans", self.rest.list_request("/v1/orphans"))
             .await
     }
 

@@ -12,7 +12,7 @@ use crate::types::{
 impl PlasmaClient {
     /// Lists all nodes.
     pub async fn list_nodes(&self) -> Result<NodeList, ClientError> {
-        self.call("listing nodes", self.rest.request(Method::GET, "/v1/nodes"))
+        self.call("listing nodes", self.rest.list_request("/v1/nodes"))
             .await
     }
 
@@ -26,7 +26,7 @@ impl PlasmaClient {
     /// Lists the VMs on a node.
     pub async fn node_vms(&self, node: &Name) -> Result<NodeVmList, ClientError> {
         let path = format!("/v1/nodes/{node}/vms");
-        self.call("listing a node's VMs", self.rest.request(Method::GET, &path))
+        self.call("listing a node's VMs", self.rest.list_request(&path))
             .await
     }
 
@@ -75,8 +75,7 @@ impl PlasmaClient {
     /// Lists the placement groups of a project, without their members.
     pub async fn list_groups(&self, project: &Name) -> Result<GroupList, ClientError> {
         let path = format!("/v1/projects/{project}/groups");
-        self.call("listing groups", self.rest.request(Method::GET, &path))
-            .await
+        self.call("listing groups", self.rest.list_request(&path)).await
     }
 
     /// Gets a placement group, including its members.

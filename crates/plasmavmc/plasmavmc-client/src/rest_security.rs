@@ -26,7 +26,7 @@ impl PlasmaClient {
     /// Lists the security groups of a project. The `vms` field of each is left empty.
     pub async fn list_security_groups(&self, project: &Name) -> Result<SecurityGroupList, ClientError> {
         let path = format!("/v1/projects/{project}/security-groups");
-        self.call("listing security groups", self.rest.request(Method::GET, &path))
+        self.call("listing security groups", self.rest.list_request(&path))
             .await
     }
 

@@ -36,7 +36,7 @@ impl PlasmaClient {
     /// Lists one page of a project's VMs.
     pub async fn list_vms(&self, project: &Name, page: &PageQuery) -> Result<VmList, ClientError> {
         let path = format!("/v1/projects/{project}/vms");
-        self.call("listing VMs", self.rest.request(Method::GET, &path).query(page))
+        self.call("listing VMs", self.rest.list_request(&path).query(page))
             .await
     }
 
@@ -72,7 +72,7 @@ impl PlasmaClient {
             page_token: None,
         };
         loop {
-            let request = self.rest.request(Method::GET, &path).query(&page);
+            let request = self.rest.list_request(&path).query(&page);
             let response: VmUsageList = self.call("listing usage", request).await?;
             usage.extend(response.items);
             page.page_token = response.next_page_token;

@@ -24,11 +24,8 @@ impl PlasmaClient {
     /// Lists one page of a project's volumes.
     pub async fn list_volumes(&self, project: &Name, page: &PageQuery) -> Result<VolumeList, ClientError> {
         let path = format!("/v1/projects/{project}/volumes");
-        self.call(
-            "listing volumes",
-            self.rest.request(Method::GET, &path).query(page),
-        )
-        .await
+        self.call("listing volumes", self.rest.list_request(&path).query(page))
+            .await
     }
 
     /// Lists up to `limit` of a project's volumes, following pagination.

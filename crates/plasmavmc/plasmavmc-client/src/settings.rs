@@ -449,7 +449,7 @@ impl PlasmaClient {
             page_token: None,
         };
         loop {
-            let request = self.rest.request(Method::GET, &path).query(&query);
+            let request = self.rest.list_request(&path).query(&query);
             let page: VmDetailsPage = self.call("listing VMs", request).await?;
             vms.extend(page.items);
             query.page_token = page.next_page_token;

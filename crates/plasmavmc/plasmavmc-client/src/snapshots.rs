@@ -162,7 +162,7 @@ impl PlasmaClient {
 
     /// Lists the snapshots of a VM, oldest first.
     pub async fn list_vm_snapshots(&self, project: &Name, vm: &Name) -> Result<Vec<VmSnapshot>, ClientError> {
-        let request = self.rest.request(Method::GET, &snapshots_path(project, vm));
+        let request = self.rest.list_request(&snapshots_path(project, vm));
         let list: VmSnapshotList = self.call("listing snapshots", request).await?;
         Ok(list.items)
     }

@@ -251,7 +251,7 @@ impl PlasmaClient {
     /// Lists the storage pools of a node.
     pub async fn storage_pools(&self, node: &Name) -> Result<StoragePoolList, ClientError> {
         let path = format!("/v1/nodes/{node}/pools");
-        self.call("listing storage pools", self.rest.request(Method::GET, &path))
+        self.call("listing storage pools", self.rest.list_request(&path))
             .await
     }
 
@@ -269,10 +269,7 @@ impl PlasmaClient {
         };
         loop {
             let page: VolumePage = self
-                .call(
-                    "listing volumes",
-                    self.rest.request(Method::GET, &path).query(&query),
-                )
+                .call("listing volumes", self.rest.list_request(&path).query(&query))
                 .await?;
             volumes.extend(page.items);
             query.page_token = page.next_page_token;

@@ -17,7 +17,7 @@
 //! | the path of a request that changes a VM or volume | [`dispatch`] |
 //! | resources: their requests and planners | [`adopt`], [`node`], [`vm`], [`volume`], [`image`], [`network`] |
 //! | long-running work; planned changes and their admission | [`jobs`], [`change`] |
-//! | API responses, node requirements, lookups by name | [`wire`], [`placement`], [`lookup`] |
+//! | API responses, node requirements, lookups by name and ID | [`wire`], [`placement`], [`lookup`], [`references`] |
 //! | shared state and errors | [`app`], [`error`] |
 
 #![allow(missing_debug_implementations, reason = "internal to plasmavmc-server")]
@@ -38,6 +38,7 @@ pub mod orphan;
 pub mod placement;
 pub mod project;
 pub mod reconcile;
+pub mod references;
 pub mod trash;
 pub mod vm;
 pub mod volume;

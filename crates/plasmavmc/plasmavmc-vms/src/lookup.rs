@@ -1,5 +1,6 @@
 //! Looks up the VM, volume or node that a request names.
 
+use hearth_api::references::is_meant;
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::Name;
 use plasmavmc_core::Phase;
@@ -9,6 +10,7 @@ use plasmavmc_store::vm::VmView;
 use plasmavmc_store::{Store, Stored};
 
 use crate::Scope;
+use crate::references::{VM, VOLUME};
 
 pub(crate) const DEFAULT_PAGE_SIZE: u32 = 100;
 
@@ -28,6 +30,7 @@ pub async fn find_vm(scope: &Scope<'_>, vm: &str) -> Result<VmView, ApiError> {
         .store
         .vm_by_name(scope.project.id, &name)
         .await?
+        .filter(|view| is_meant(VM, vm, view.record.value.id.as_uuid()))
         .ok_or_else(not_found)
 }
 
@@ -69,6 +72,7 @@ pub async fn find_volume(scope: &Scope<'_>, volume: &str) -> Result<Stored<Volum
     let not_found = || volume_not_found(volume, &scope.project.name);
     let name: Name = volume.parse().map_err(|_| not_found())?;
     let stored = scope.store.volume_by_name(scope.project.id, &name).await?;
+    let stored = stored.filter(|stored| is_meant(VOLUME, volume, stored.value.id.as_uuid()));
     stored.ok_or_else(not_found)
 }
 

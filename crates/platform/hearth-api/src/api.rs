@@ -9,10 +9,12 @@ use serde_json::Value;
 use utoipa_axum::router::OpenApiRouter;
 
 use crate::derived::{Conversion, DerivedField, TimeUnit};
+use crate::dispatch::Handlers;
 use crate::document::{self, Conventions};
 use crate::dry_run::{self, DryRunState, DryRunner};
 use crate::extract::DOCUMENT_HINT;
 use crate::middleware::ApiMiddleware;
+use crate::references::{Kind, MakeResolver};
 use crate::request_store::RequestStore;
 use crate::routes::Routes;
 use crate::rules::{DRY_RUN_AUDIT_EXEMPTION, RuleOverrides};
@@ -27,6 +29,7 @@ pub struct Api<S> {
     router: Router<S>,
     document: Value,
     conventions: Conventions,
+    make_resolver: Option<MakeResolver<S>>,
 }
 
 impl<S: Clone + Send + Sync + 'static> Api<S> {
@@ -37,6 +40,7 @@ impl<S: Clone + Send + Sync + 'static> Api<S> {
             router,
             document: document::initial_document(title, description, &openapi),
             conventions: Conventions::default(),
+            make_resolver: None,
         }
     }
 
@@ -94,6 +98,20 @@ impl<S: Clone + Send + Sync + 'static> Api<S> {
         self.unaudited(operations, "data plane")
     }
 
+    /// Lets requests name the resources of these kinds by their IDs; see [`crate::references`]. A kind must
+    /// follow the kinds that contain it.
+    pub fn references(mut self, kinds: &'static [Kind], make_resolver: MakeResolver<S>) -> Self {
+        self.conventions.kinds = kinds;
+        self.make_resolver = Some(make_resolver);
+        self
+    }
+
+    /// Leaves the IDs in requests for `operations`, given by ID, to their handlers.
+    pub const fn unresolved(mut self, operations: &'static [&'static str]) -> Self {
+        self.conventions.unresolved = operations;
+        self
+    }
+
     /// Enables dry runs of `operations`, given by ID. Their handlers must have no side effects except through
     /// the [`DryRunState`]. `endpoint` selects the operation that accepts the dry runs.
     pub fn dry_runs(
@@ -113,7 +131,8 @@ impl<S: Clone + Send + Sync + 'static> Api<S> {
     {
         let routes = document::finish(&mut self.document, &self.conventions);
         // The runner checks each operation's body limit itself.
-        DryRunner::new(self.router.layer(DefaultBodyLimit::disable()), routes)
+        let router = self.router.layer(DefaultBodyLimit::disable());
+        DryRunner::new(router, routes, self.make_resolver)
     }
 
     /// Marks the paths with this prefix as needing no bearer token. They do not support idempotency keys,
@@ -180,7 +199,10 @@ impl<S: Clone + Send + Sync + 'static> Api<S> {
     /// static files).
     pub fn into_router(mut self, state: S, requests: RequestStore, others: Router) -> Router {
         let routes = document::finish(&mut self.document, &self.conventions);
-        let api = self.router.with_state(state);
+        let api = Handlers {
+            resolver: self.make_resolver.map(|make| make(&state)),
+            router: self.router.with_state(state),
+        };
         assemble(
             api,
             others,
@@ -194,7 +216,7 @@ impl<S: Clone + Send + Sync + 'static> Api<S> {
 
 /// The non-generic part of [`Api::into_router`], split out so that it is compiled only once for all services.
 fn assemble(
-    api: Router,
+    api: Handlers,
     others: Router,
     document: &Value,
     routes: Routes,
@@ -205,7 +227,8 @@ fn assemble(
     debug_assert_eq!(overrides.unused_selector(document), None);
     let text = axum::body::Bytes::from(document.to_string());
     let serve_document = async move || ([("content-type", "application/json")], text);
-    let handlers = api
+    let router = api
+        .router
         .route("/openapi.json", axum::routing::get(serve_document))
         .method_not_allowed_fallback(method_not_allowed)
         // The middleware enforces each operation's own limit, so axum only needs the largest.
@@ -216,7 +239,10 @@ fn assemble(
         // Set the fallback last, because the gRPC routes in `others` have a fallback of their own.
         .fallback(not_found);
     ApiMiddleware {
-        handlers,
+        handlers: Handlers {
+            router,
+            resolver: api.resolver,
+        },
         routes,
         requests,
         body_limit: overrides.default_limit(),

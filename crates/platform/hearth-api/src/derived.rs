@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 
-/// The JSON Schema keywords that list several schemas for one value.
-const COMBINATIONS: [&str; 3] = ["allOf", "anyOf", "oneOf"];
+use crate::schema::{COMBINATIONS, escape};
+
 /// The JSON Schema keywords for the elements of an array and the values of a map.
 const CONTAINERS: [&str; 2] = ["items", "additionalProperties"];
 
@@ -160,11 +160,6 @@ fn has_subschemas(schema: &Value) -> bool {
         .chain(&COMBINATIONS)
         .chain(&CONTAINERS);
     keywords.any(|keyword| schema.get(keyword).is_some())
-}
-
-/// Escapes one segment of a JSON pointer (RFC 6901).
-pub(crate) fn escape(segment: &str) -> String {
-    segment.replace('~', "~0").replace('/', "~1")
 }
 
 /// Adds derived fields to `value`, following the steps that [`plan`] has returned for its schema.

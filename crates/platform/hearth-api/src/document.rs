@@ -5,10 +5,13 @@ use axum::http::{Method, StatusCode};
 use hearth_types::{ErrorKind, ErrorReason};
 use serde_json::{Value, json};
 
-use crate::derived::{self, DerivedField, escape};
+use crate::derived::{self, DerivedField};
 use crate::idempotency::{KEY_PATTERN, MAX_KEY_LENGTH};
+use crate::lists;
+use crate::references::{self, Kind, PROJECT, ReferencePlan};
 use crate::routes::{Precondition, Route, Routes, is_parameter};
 use crate::rules::RuleOverrides;
+use crate::schema::escape;
 
 const JSON: &str = "application/json";
 const METHODS: [Method; 6] = [
@@ -30,6 +33,10 @@ pub(crate) struct Conventions {
     /// Path prefixes whose responses get no derived fields.
     pub(crate) verbatim: Vec<&'static str>,
     pub(crate) derived: Vec<DerivedField>,
+    /// The service's kinds of resources that have IDs, apart from projects.
+    pub(crate) kinds: &'static [Kind],
+    /// The IDs of the operations whose handlers resolve IDs themselves.
+    pub(crate) unresolved: &'static [&'static str],
     pub(crate) overrides: RuleOverrides,
 }
 
@@ -126,6 +133,17 @@ fn finish_operation(document: &mut Value, path: String, method: Method, conventi
             }
         }
     }
+
+    // A list can also be filtered and sorted by its derived fields, so it is planned after them.
+    let mut list = None;
+    if method == Method::GET && !is_foreign_protocol {
+        list = lists::plan(document, &path);
+    }
+    let mut references = ReferencePlan::default();
+    if !is_foreign_protocol && !is_public && !conventions.unresolved.contains(&rules.operation_id.as_str()) {
+        let kinds = [&[PROJECT], conventions.kinds].concat();
+        references = references::plan(document, &path, &method, &kinds);
+    }
     Route {
         method,
         template: path,
@@ -137,6 +155,8 @@ fn finish_operation(document: &mut Value, path: String, method: Method, conventi
         is_upload,
         precondition,
         derived,
+        list,
+        references,
     }
 }
 
@@ -218,7 +238,7 @@ fn declares_parameter(operation: &Value, header: &str) -> bool {
     })
 }
 
-fn add_parameter(operation: &mut Value, parameter: Value) {
+pub(crate) fn add_parameter(operation: &mut Value, parameter: Value) {
     match &mut operation["parameters"] {
         Value::Array(parameters) => parameters.push(parameter),
         absent => *absent = json!([parameter]),

@@ -24,13 +24,14 @@ use iam_client::access::RequestAccess;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use tokio::sync::{Mutex, Semaphore};
-use tower::ServiceExt;
 use tracing::Instrument;
 use utoipa::ToSchema;
 
 use crate::audit::{AuditedCall, target};
+use crate::dispatch::Handlers;
 use crate::enforcement::{body_too_large_response, request_metadata};
 use crate::extract::invalid_input;
+use crate::references::MakeResolver;
 use crate::request_store::RequestStore;
 use crate::routes::Routes;
 
@@ -100,15 +101,17 @@ pub trait DryRunState: Clone + Send + Sync + 'static {
 pub struct DryRunner<S> {
     handlers: Router<S>,
     routes: Routes,
+    make_resolver: Option<MakeResolver<S>>,
     slots: Semaphore,
     caller_locks: Mutex<HashMap<String, Arc<Mutex<()>>>>,
 }
 
 impl<S: DryRunState> DryRunner<S> {
-    pub(crate) fn new(handlers: Router<S>, routes: Routes) -> Self {
+    pub(crate) fn new(handlers: Router<S>, routes: Routes, make_resolver: Option<MakeResolver<S>>) -> Self {
         Self {
             handlers,
             routes,
+            make_resolver,
             slots: Semaphore::new(MAX_CONCURRENT),
             caller_locks: Mutex::default(),
         }
@@ -150,7 +153,10 @@ impl<S: DryRunState> DryRunner<S> {
             let _caller_guard = self.caller_lock(ctx).await?.lock_owned().await;
             let _slot = self.slots.acquire().await;
             let state = state.for_dry_run().await?;
-            let handlers = self.handlers.clone().with_state(state.clone());
+            let handlers = Handlers {
+                router: self.handlers.clone().with_state(state.clone()),
+                resolver: self.make_resolver.map(|make| make(&state)),
+            };
             self.run_in_order(&state, &handlers, caller, run.requests).await
         };
         // The span marks everything that the handlers log as part of a dry run. It has the level `error` only
@@ -163,7 +169,7 @@ impl<S: DryRunState> DryRunner<S> {
     async fn run_in_order(
         &self,
         state: &S,
-        handlers: &Router,
+        handlers: &Handlers,
         caller: &Parts,
         requests: Vec<DryRunRequest>,
     ) -> Result<DryRunResult, ApiError> {
@@ -197,7 +203,12 @@ fn limit_error(kind: ErrorKind, problem: &str) -> ApiError {
 }
 
 /// Sends one request of a dry run to its handler, and writes an audit record if the request is denied.
-async fn dispatch(handlers: &Router, routes: &Routes, caller: &Parts, request: Request<String>) -> Response {
+async fn dispatch(
+    handlers: &Handlers,
+    routes: &Routes,
+    caller: &Parts,
+    request: Request<String>,
+) -> Response {
     let method = request.method();
     let path = request.uri().path();
     let Some(route) = routes
@@ -220,19 +231,25 @@ async fn dispatch(handlers: &Router, routes: &Routes, caller: &Parts, request: R
     } else {
         None
     };
-    let request = request.map(Body::from);
     let store = caller.extensions.get::<RequestStore>();
-    let outbox = store.and_then(|store| store.outbox_for(route));
-    let (Some(store), Some(outbox)) = (store, outbox) else {
+    let access = RequestAccess::default();
+    if let Some(store) = store {
+        // The lookup of IDs and the audit record need the caller. Ignore a failure here, because the handler
+        // reports it.
+        let _ = access.observe(async { (store.authenticate)(caller) }).await;
+    }
+    let request = match handlers
+        .resolve_uri(route, &access, request.map(Body::from))
+        .await
+    {
+        Ok(request) => request,
+        Err(error) => return error.into_response(),
+    };
+    let Some(outbox) = store.and_then(|store| store.outbox_for(route)) else {
         // This route is not audited.
-        let Ok(response) = handlers.clone().oneshot(request).await;
-        return response;
+        return handlers.call(route, request).await;
     };
 
-    let access = RequestAccess::default();
-    // Authenticate first, so that the audit record can name the caller. Ignore a failure here, because the
-    // handler reports it.
-    let _ = access.observe(async { (store.authenticate)(caller) }).await;
     let project =
         target::project(&route.template, request.uri().path()).and_then(|name| access.project_named(&name));
     let record = AuditedCall::new(outbox, access.clone(), request_metadata(route, &request, project));
@@ -241,7 +258,7 @@ async fn dispatch(handlers: &Router, routes: &Routes, caller: &Parts, request: R
     }
     // The handler runs under `access.observe`, not `record.observe`. It therefore cannot see `record`, and
     // cannot commit it as a success.
-    let Ok(response) = access.observe(handlers.clone().oneshot(request)).await;
+    let response = access.observe(handlers.call(route, request)).await;
     record.finish_dry_run(response.status()).await;
     response
 }

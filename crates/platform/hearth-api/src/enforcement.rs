@@ -134,6 +134,10 @@ impl ApiMiddleware {
     #[hearth_service::boxed]
     pub(crate) async fn serve_with_rules(&self, route: &Route, request: Request) -> Response {
         let (access, request) = self.authenticate(route, request).await;
+        let request = match self.handlers.resolve_uri(route, &access, request).await {
+            Ok(request) => request,
+            Err(error) => return error.into_response(),
+        };
         let project = target::project(&route.template, request.uri().path())
             .and_then(|name| access.project_named(&name));
         // The outbox queues audit records for the audit log. Only an audited route has an outbox.

@@ -32,6 +32,7 @@ use tokio::time::Instant;
 
 use crate::extract::invalid_input;
 use crate::record_budget::{RETENTION_S, RecordBudget};
+use crate::references::original_uri;
 use crate::request_store::RequestStore;
 use crate::response_body::buffer_response;
 
@@ -224,7 +225,8 @@ pub(crate) async fn begin(
     };
 
     let secret = RecordSecret::new(&store.seal_key, &caller, &key);
-    let target = parts.uri.path_and_query().map_or("", |target| target.as_str());
+    let target = original_uri(&parts).path_and_query();
+    let target = target.map_or("", |target| target.as_str());
     let request_digest = secret.derive(&[
         parts.method.as_str().as_bytes(),
         target.as_bytes(),

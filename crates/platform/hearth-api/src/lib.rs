@@ -1,5 +1,6 @@
-//! Conventions shared by every REST API: extractors, paging, errors, timestamps, idempotency keys, ETags,
-//! size limits, audit records, closing streams when access is revoked, and the OpenAPI document.
+//! Conventions shared by every REST API: extractors, paging, filters and order of lists, IDs in place of names,
+//! errors, timestamps, idempotency keys, ETags, size limits, audit records, closing streams when access is
+//! revoked, and the OpenAPI document.
 //!
 //! This crate does not know any service's resources or permissions. Its behaviour for a route is derived from
 //! the route's OpenAPI operation, so the document and the behaviour cannot disagree.
@@ -22,6 +23,7 @@
 //! Invariants:
 //! - A mutation with an idempotency key runs at most once per caller, whichever server receives it.
 //! - If several concurrent updates carry the same `If-Match`, at most one changes the resource.
+//! - A list applies or refuses every parameter that looks like a filter.
 //! - Nothing is written to Chainfire for a request that fails authentication.
 //! - A change is acknowledged only once its audit record is in Chainfire, unless Chainfire is full.
 //! - If an operation declares `Idempotency-Key` or `If-Match` itself, or belongs to a foreign protocol, its
@@ -30,6 +32,7 @@
 mod api;
 pub mod audit;
 mod derived;
+mod dispatch;
 mod document;
 pub mod dry_run;
 mod enforcement;
@@ -38,14 +41,17 @@ mod extract;
 mod handler;
 mod idempotency;
 mod lint;
+mod lists;
 mod middleware;
 mod paging;
 mod record_budget;
+pub mod references;
 mod request_body;
 mod request_store;
 mod response_body;
 mod routes;
 mod rules;
+mod schema;
 mod streams;
 
 pub use api::Api;

@@ -1,6 +1,7 @@
-//! The middleware that every REST request passes through. In order, it applies the body size limit, the audit
-//! record, the stream limits, the idempotency key and the `If-Match` precondition. It then calls the handler,
-//! and adds the ETag and derived fields, such as RFC 3339 timestamps, to the response.
+//! The middleware that every REST request passes through. In order, it applies the body size limit, the
+//! lookup of IDs, the audit record, the stream limits, the idempotency key and the `If-Match` precondition. It
+//! then calls the handler, and adds the ETag and derived fields, such as RFC 3339 timestamps, to the
+//! response.
 //!
 //! A *stream* is a long-lived request, such as a WebSocket or a download. A *route* is an operation of the
 //! service's OpenAPI document.
@@ -17,9 +18,9 @@ use hearth_service::rest::IDEMPOTENCY_KEY;
 use hearth_service::tasks::Kind;
 use iam_client::access::RequestAccess;
 use serde_json::Value;
-use tower::ServiceExt;
 use tracing::Instrument;
 
+use crate::dispatch::Handlers;
 use crate::enforcement::body_too_large_response;
 use crate::extract::DOCUMENT_HINT;
 use crate::request_body::{MAX_SMALL_BODY_BYTES, declared_length, discard, too_large};
@@ -36,7 +37,7 @@ const MAX_UNDOCUMENTED_BYTES: u64 = 1 << 20;
 /// Wraps a service's handlers and applies the API conventions to each request.
 #[derive(Debug)]
 pub(crate) struct ApiMiddleware {
-    pub(crate) handlers: Router,
+    pub(crate) handlers: Handlers,
     pub(crate) routes: Routes,
     pub(crate) requests: RequestStore,
     /// The body limit of routes that have no override.
@@ -66,7 +67,7 @@ impl ApiMiddleware {
                 discard(request.into_body(), &self.requests.tasks);
                 return too_large(limit, DOCUMENT_HINT);
             }
-            return self.call_handlers(request).await;
+            return self.handlers.call_directly(request).await;
         };
         if length.is_some_and(|bytes| bytes > route.rules.body_limit) {
             discard(request.into_body(), &self.requests.tasks);
@@ -89,7 +90,10 @@ impl ApiMiddleware {
         if is_small && !route.rules.is_audited && !route.rules.is_stream {
             // Fast path for a request that needs no body guard, audit record or stream permit.
             let (access, request) = self.authenticate(route, request).await;
-            return access.observe(self.handle(route, request)).await;
+            return match self.handlers.resolve_uri(route, &access, request).await {
+                Ok(request) => access.observe(self.handle(route, request)).await,
+                Err(error) => error.into_response(),
+            };
         }
         self.serve_with_rules(route, request).await
     }
@@ -158,7 +162,7 @@ impl ApiMiddleware {
         let (parts, body) = request.into_parts();
         let read_resource = async |request: Request| match self.find_route(&request) {
             Some(route) => self.handle(route, request).await,
-            None => self.call_handlers(request).await,
+            None => self.handlers.call_directly(request).await,
         };
 
         // Under the lock, GET the resource to learn its current ETag, and run the handler if that matches.
@@ -187,7 +191,8 @@ impl ApiMiddleware {
             request.extensions().get::<OpenStream>().cloned()
         };
         // An essential operation may write to the space that Chainfire reserves when it is nearly full.
-        let call = chainfire_client::with_reserve(route.rules.is_essential, self.call_handlers(request));
+        let call =
+            chainfire_client::with_reserve(route.rules.is_essential, self.handlers.call(route, request));
         let response = match cancelling_stream {
             None => call.await,
             Some(stream) => tokio::select! {
@@ -202,11 +207,6 @@ impl ApiMiddleware {
         }
 
         add_etag_and_derived_fields(route, response).await
-    }
-
-    async fn call_handlers(&self, request: Request) -> Response {
-        let Ok(response) = self.handlers.clone().oneshot(request).await;
-        response
     }
 }
 

@@ -80,7 +80,7 @@ impl Pagination {
         for (name, value) in form_urlencoded::parse(query.as_bytes()) {
             let is_duplicate = match &*name {
                 "limit" | "page_size" => {
-                    let earlier_limit = page.limit.replace(parse_limit(&name, &value)?);
+                    let earlier_limit = page.limit.replace(parse_limit(&name, &value, MAX_PAGE_SIZE)?);
                     earlier_limit.is_some()
                 }
                 "page_token" | "page" => {
@@ -110,17 +110,14 @@ impl Pagination {
     }
 }
 
-fn parse_limit(name: &str, value: &str) -> Result<u32, ApiError> {
-    let limit = value
-        .parse()
-        .ok()
-        .filter(|limit| (1..=MAX_PAGE_SIZE).contains(limit));
+pub(crate) fn parse_limit(name: &str, value: &str, maximum: u32) -> Result<u32, ApiError> {
+    let limit = value.parse().ok().filter(|limit| (1..=maximum).contains(limit));
     limit.ok_or_else(|| {
         ApiError::new(
             ErrorKind::InvalidArgument,
             format!("invalid `{name}`: `{value:.40}`"),
         )
-        .hint(format!("ask for 1 to {MAX_PAGE_SIZE} items"))
+        .hint(format!("ask for 1 to {maximum} items"))
     })
 }
 

@@ -3,6 +3,8 @@
 use axum::http::Method;
 
 use crate::derived::Step;
+use crate::lists::ListPlan;
+use crate::references::ReferencePlan;
 use crate::rules::Rules;
 
 /// How a route treats `If-Match`.
@@ -34,6 +36,8 @@ pub(crate) struct Route {
     pub(crate) precondition: Precondition,
     /// The steps that add derived fields to a successful response.
     pub(crate) derived: Vec<Step>,
+    pub(crate) list: Option<ListPlan>,
+    pub(crate) references: ReferencePlan,
 }
 
 /// All routes, the most specific first.

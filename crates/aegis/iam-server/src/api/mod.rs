@@ -205,6 +205,9 @@ fn api() -> Api<Aegis> {
         .timestamp("end_ms", TimeUnit::Milliseconds, "expires_at")
         .timestamp("time_ms", TimeUnit::Milliseconds, "time")
         .timestamp("adopted_ms", TimeUnit::Milliseconds, "adopted_at")
+        .references(iam_app::references::KINDS, |aegis| Box::new(aegis.clone()))
+        // The ID of a live project must not become its name, which would select a deleted project.
+        .unresolved(&["undelete_project"])
         .edit_document(audit::keep_schema_names)
         .edit_document(document::complete);
 

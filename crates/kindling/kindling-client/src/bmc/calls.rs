@@ -19,7 +19,7 @@ impl KindlingClient {
 
     /// Lists all registered BMCs.
     pub async fn bmcs(&self) -> Result<Vec<Bmc>, RestError> {
-        let page: BmcPage = self.rest.json(self.rest.request(Method::GET, "/v1/bmcs")).await?;
+        let page: BmcPage = self.rest.json(self.rest.list_request("/v1/bmcs")).await?;
         Ok(page.bmcs)
     }
 

@@ -97,7 +97,7 @@ impl KindlingClient {
 
     /// Lists the bare-metal machines that have registered.
     pub async fn metal(&self) -> Result<MetalList, RestError> {
-        self.rest.json(self.rest.request(Method::GET, "/v1/metal")).await
+        self.rest.json(self.rest.list_request("/v1/metal")).await
     }
 
     /// Returns a bare-metal machine.

@@ -41,7 +41,7 @@ impl PlasmaClient {
 
     /// Lists all backup targets of the cluster.
     pub async fn list_backup_targets(&self) -> Result<BackupTargetList, ClientError> {
-        let request = self.rest.request(Method::GET, "/v1/backup-targets");
+        let request = self.rest.list_request("/v1/backup-targets");
         self.call("listing backup targets", request).await
     }
 
@@ -49,7 +49,7 @@ impl PlasmaClient {
     pub async fn list_project_backup_targets(&self, project: &Name) -> Result<BackupTargetList, ClientError> {
         let request = self
             .rest
-            .request(Method::GET, &format!("/v1/projects/{project}/backup-targets"));
+            .list_request(&format!("/v1/projects/{project}/backup-targets"));
         self.call("listing backup targets", request).await
     }
 
@@ -113,9 +113,7 @@ impl PlasmaClient {
         project: &Name,
         filter: &BackupFilter,
     ) -> Result<BackupList, ClientError> {
-        let request = self
-            .rest
-            .request(Method::GET, &format!("/v1/projects/{project}/backups"));
+        let request = self.rest.list_request(&format!("/v1/projects/{project}/backups"));
         self.call("listing backups", request.query(filter)).await
     }
 
@@ -274,7 +272,7 @@ impl PlasmaClient {
     pub async fn list_backup_schedules(&self, project: &Name) -> Result<BackupScheduleList, ClientError> {
         let request = self
             .rest
-            .request(Method::GET, &format!("/v1/projects/{project}/backup-schedules"));
+            .list_request(&format!("/v1/projects/{project}/backup-schedules"));
         self.call("listing backup schedules", request).await
     }
 

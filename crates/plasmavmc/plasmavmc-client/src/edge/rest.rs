@@ -22,14 +22,14 @@ impl PlasmaClient {
 
     /// Lists all IP pools.
     pub async fn list_ip_pools(&self) -> Result<IpPoolList, ClientError> {
-        let request = self.rest.request(Method::GET, "/v1/ip-pools");
+        let request = self.rest.list_request("/v1/ip-pools");
         self.call("listing IP pools", request).await
     }
 
     /// Lists the IP pools that a project may allocate from.
     pub async fn list_project_ip_pools(&self, project: &Name) -> Result<IpPoolList, ClientError> {
         let path = format!("/v1/projects/{project}/ip-pools");
-        let request = self.rest.request(Method::GET, &path);
+        let request = self.rest.list_request(&path);
         self.call("listing IP pools", request).await
     }
 
@@ -72,7 +72,7 @@ impl PlasmaClient {
     /// Lists a project's floating IPs.
     pub async fn list_floating_ips(&self, project: &Name) -> Result<FloatingIpList, ClientError> {
         let path = format!("/v1/projects/{project}/floating-ips");
-        let request = self.rest.request(Method::GET, &path);
+        let request = self.rest.list_request(&path);
         self.call("listing floating IPs", request).await
     }
 
@@ -139,7 +139,7 @@ impl PlasmaClient {
         name: &Name,
     ) -> Result<PortForwardList, ClientError> {
         let path = format!("/v1/projects/{project}/floating-ips/{name}/forwards");
-        let request = self.rest.request(Method::GET, &path);
+        let request = self.rest.list_request(&path);
         self.call("listing port forwards", request).await
     }
 
@@ -171,7 +171,7 @@ impl PlasmaClient {
     /// Lists a project's load balancers.
     pub async fn list_load_balancers(&self, project: &Name) -> Result<LoadBalancerList, ClientError> {
         let path = format!("/v1/projects/{project}/load-balancers");
-        let request = self.rest.request(Method::GET, &path);
+        let request = self.rest.list_request(&path);
         self.call("listing load balancers", request).await
     }
 

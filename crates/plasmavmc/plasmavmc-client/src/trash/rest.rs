@@ -24,10 +24,7 @@ impl PlasmaClient {
                 page_token,
             };
             let page: TrashList = self
-                .call(
-                    "listing the trash",
-                    self.rest.request(Method::GET, &path).query(&query),
-                )
+                .call("listing the trash", self.rest.list_request(&path).query(&query))
                 .await?;
             items.extend(page.items);
             page_token = page.next_page_token;

@@ -44,6 +44,7 @@ use chainfire_client::Client;
 use hearth_api::{Api, RequestStore, routes};
 use plasmavmc_backups::{Backups, remote};
 use plasmavmc_core::MAX_DISK_BYTES;
+use plasmavmc_vms::references::{self, StoreResolver};
 use utoipa_axum::router::OpenApiRouter;
 
 /// Maximum size of a JSON body. It allows for 32 SSH keys of 16 KiB, 256 KiB of user data, and a margin.
@@ -203,6 +204,9 @@ fn api() -> Api<Backups> {
         .body_limit_of(&["upload_volume", "write_guest_file"], MAX_UPLOAD_BYTES)
         .body_limit_of(&["import_vm"], MAX_UPLOAD_BYTES * max_disks_per_vm)
         .streams(&["start_exec", "get_exec"])
+        .references(references::KINDS, |app| {
+            Box::new(StoreResolver(app.store().clone()))
+        })
         .edit_document(document::complete)
 }
 

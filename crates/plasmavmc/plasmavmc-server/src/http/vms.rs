@@ -4,10 +4,12 @@
 //! A handler that changes an existing VM describes the change as a [`Change`]. `dispatch::request` then
 //! checks the caller's permission, and applies the change or queues it.
 
+use axum::Extension;
 use axum::extract::State;
 use axum::http::StatusCode;
 use hearth_api::{Json, ListQuery, OptionalJson, PageSizeAlias, Pagination, Path, Query};
 use hearth_service::error::ApiError;
+use hearth_types::ListOptions;
 use iam_client::OpContext;
 use plasmavmc_client::settings::VmDetails;
 use plasmavmc_client::trash::DeleteQuery;
@@ -60,8 +62,12 @@ pub(super) async fn list(
     State(app): State<App>,
     Path(project): Path<String>,
     ListQuery { page, .. }: ListQuery,
+    options: Option<Extension<ListOptions>>,
 ) -> Result<Json<Page<VmDetails>>, ApiError> {
-    let (items, next_page_token) = vm::list(&app, &ctx, &project, &page).await?;
+    let selector = options
+        .map(|options| options.0.label_selector)
+        .unwrap_or_default();
+    let (items, next_page_token) = vm::list(&app, &ctx, &project, &page, &selector).await?;
     Ok(Json(Page {
         items,
         next_page_token,

@@ -35,6 +35,9 @@ pub struct KeyedRequest {
     call: &'static str,
     /// Digest of the call and its arguments, which detects reuse of the key for a different request.
     sha256: String,
+    /// Differs from `sha256` if the request names a resource by ID. A job that stores the response knows only
+    /// the arguments, with names in place of the IDs.
+    arguments_sha256: String,
 }
 
 impl KeyedRequest {
@@ -74,10 +77,16 @@ impl<'a> IdempotentRequest<'a> {
         let Some(key) = key.0.as_deref() else {
             return Ok(Self { store, keyed: None });
         };
+        let arguments_sha256 = sha256_of(&(call, arguments))?;
+        let sha256 = match hearth_api::references::request_digest() {
+            Some(request) => sha256_of(&(call, request))?,
+            None => arguments_sha256.clone(),
+        };
         let keyed = KeyedRequest {
             record_key: keys::request(project, key),
             call,
-            sha256: sha256_of(&(call, arguments))?,
+            sha256,
+            arguments_sha256,
         };
         Ok(Self {
             store,
@@ -123,7 +132,7 @@ impl<'a> IdempotentRequest<'a> {
         let Some(record) = self.store.request(&keyed.record_key).await? else {
             return Ok(None);
         };
-        if record.value.sha256 != keyed.sha256 {
+        if ![&keyed.sha256, &keyed.arguments_sha256].contains(&&record.value.sha256) {
             return Err(key_reused_error(&record.value.call));
         }
         let response = serde_json::from_value(record.value.response);

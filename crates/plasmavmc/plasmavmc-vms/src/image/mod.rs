@@ -17,6 +17,7 @@ pub mod import;
 pub(crate) mod job;
 pub(crate) mod usable;
 
+use hearth_api::references::is_meant;
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::{Name, ProjectId};
 use iam_client::projects::ResourceKind;
@@ -88,10 +89,12 @@ async fn find(
     project: Option<ProjectId>,
     name: &str,
 ) -> Result<Option<Stored<ImageRecord>>, ApiError> {
-    match name.parse::<ImageName>() {
-        Ok(name) => Ok(store.image_by_name(project, name.label()).await?),
-        Err(_) => Ok(None),
-    }
+    let Ok(parsed) = name.parse::<ImageName>() else {
+        return Ok(None);
+    };
+    let image = store.image_by_name(project, parsed.label()).await?;
+    // A request can name a public image by its ID, although the project has its own image of that name.
+    Ok(image.filter(|image| is_meant(crate::references::IMAGE, name, image.value.id.as_uuid())))
 }
 
 /// Resolves an image name in a project, falling back to the public images. All uses of an image by name go

@@ -23,7 +23,7 @@ pub(crate) mod validate;
 
 use hearth_api::Pagination;
 use hearth_service::error::ApiError;
-use hearth_types::PageToken;
+use hearth_types::{LabelSelector, PageToken};
 use iam_client::OpContext;
 use plasmavmc_client::settings::{VmDetails, VmFloatingIp};
 use plasmavmc_hub::edge::VmSummary;
@@ -77,11 +77,15 @@ pub async fn list(
     ctx: &OpContext,
     project: &str,
     page: &Pagination,
+    selector: &LabelSelector,
 ) -> Result<(Vec<VmDetails>, Option<PageToken>), ApiError> {
     let scope = app.authorize_in_project(ctx, "vmc.vm.list", project)?;
     let after = page.after();
     let size = page.limit.unwrap_or(DEFAULT_PAGE_SIZE);
-    let (views, next) = scope.store.vms_page(scope.project.id, after, size).await?;
+    let (views, next) = scope
+        .store
+        .vms_page_by_label(scope.project.id, selector, after, size)
+        .await?;
     let next_page_token = next.and_then(|last| PageToken::after(&last.to_string()).ok());
     let edge = external_addresses(&scope).await?;
     let items = views

@@ -27,7 +27,7 @@ impl PlasmaClient {
 
     /// Lists this cluster's backups on all targets.
     pub async fn list_cluster_backups(&self) -> Result<ClusterBackupList, ClientError> {
-        self.call("the backups", self.rest.request(Method::GET, BACKUPS_PATH))
+        self.call("the backups", self.rest.list_request(BACKUPS_PATH))
             .await
     }
 
