@@ -43,6 +43,15 @@ impl Name {
         &self.0
     }
 
+    /// Parses the name or the ID of an existing resource, for a client to put into a request. The APIs accept both.
+    /// An ID need not be a valid name, so the result must not be used to name a resource.
+    pub fn or_id(text: &str) -> Result<Self, NameError> {
+        text.parse().or_else(|error| match uuid::Uuid::try_parse(text) {
+            Ok(id) => Ok(Self(id.to_string())),
+            Err(_) => Err(error),
+        })
+    }
+
     fn check(text: &str) -> Result<(), NameError> {
         if text.is_empty() {
             return Err(NameError::Empty);
@@ -116,6 +125,15 @@ mod tests {
         for good in ["a", "web", "web-1", "a--b", &long[..63]] {
             assert_eq!(good.parse::<Name>().unwrap().as_str(), good);
         }
+    }
+
+    #[test]
+    fn a_reference_may_be_an_id() {
+        let id = "01900000-0000-7000-8000-00000000000a";
+        assert!(id.parse::<Name>().is_err());
+        assert_eq!(Name::or_id(&id.to_uppercase()).unwrap().as_str(), id);
+        assert_eq!(Name::or_id("web").unwrap().as_str(), "web");
+        assert!(Name::or_id("../x").is_err());
     }
 
     #[test]
