@@ -28,7 +28,7 @@
 //! | protocols and self-service | `openid`, `federation`, `scim`, `import`, `account` |
 //! | authentication | `sign_in`, `ldap`, `sessions` |
 //! | resources | `users`, `credentials`, `access`, `projects`, `trust`, `settings`, `audit` |
-//! | the handle | `aegis`, and `mutate`, the write path of the policy |
+//! | the handle | `aegis`; `mutate`, the write path of the policy; `labels` |
 //! | parts of the handle | `state`, `audit_log`, `policy` |
 //! | base | `store`, `seal`, `errors`, `caller`, `limiter`, `metrics`, `password_hash`, `crypto`, `time` |
 //!
@@ -58,6 +58,7 @@ mod errors;
 mod federation;
 pub mod http;
 pub mod import;
+mod labels;
 pub mod ldap;
 mod lifecycle;
 mod limiter;

@@ -50,6 +50,7 @@ mod http_oauth_clients;
 mod http_trust;
 mod http_users;
 mod index;
+pub mod labels;
 mod profiles;
 pub mod projects;
 pub mod records;

@@ -510,6 +510,31 @@ pub struct ChangeRequest {
     #[prost(uint64, optional, tag = "7")]
     pub gc_life_time_s: ::core::option::Option<u64>,
 }
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct DatabaseLabels {
+    #[prost(map = "string, string", tag = "1")]
+    pub labels: ::std::collections::HashMap<
+        ::prost::alloc::string::String,
+        ::prost::alloc::string::String,
+    >,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ListLabelsReply {
+    #[prost(map = "uint32, message", tag = "1")]
+    pub by_keyspace: ::std::collections::HashMap<u32, DatabaseLabels>,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ChangeLabelsRequest {
+    #[prost(uint32, tag = "1")]
+    pub keyspace: u32,
+    #[prost(map = "string, string", tag = "2")]
+    pub set: ::std::collections::HashMap<
+        ::prost::alloc::string::String,
+        ::prost::alloc::string::String,
+    >,
+    #[prost(string, repeated, tag = "3")]
+    pub remove: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct HoldRequest {
     #[prost(uint32, tag = "1")]
@@ -1621,6 +1646,53 @@ pub mod databases_client {
                 .insert(GrpcMethod::new("hearth.flaredb.v1.Databases", "Hold"));
             self.inner.unary(req, path, codec).await
         }
+        /// Lists the labels of the databases that have any.
+        pub async fn list_labels(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ListRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ListLabelsReply>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/hearth.flaredb.v1.Databases/ListLabels",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("hearth.flaredb.v1.Databases", "ListLabels"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Sets and removes labels of a database, and returns the result.
+        pub async fn change_labels(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ChangeLabelsRequest>,
+        ) -> std::result::Result<tonic::Response<super::DatabaseLabels>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/hearth.flaredb.v1.Databases/ChangeLabels",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("hearth.flaredb.v1.Databases", "ChangeLabels"));
+            self.inner.unary(req, path, codec).await
+        }
     }
 }
 /// Generated server implementations.
@@ -1660,6 +1732,16 @@ pub mod databases_server {
             &self,
             request: tonic::Request<super::HoldRequest>,
         ) -> std::result::Result<tonic::Response<super::HoldReply>, tonic::Status>;
+        /// Lists the labels of the databases that have any.
+        async fn list_labels(
+            &self,
+            request: tonic::Request<super::ListRequest>,
+        ) -> std::result::Result<tonic::Response<super::ListLabelsReply>, tonic::Status>;
+        /// Sets and removes labels of a database, and returns the result.
+        async fn change_labels(
+            &self,
+            request: tonic::Request<super::ChangeLabelsRequest>,
+        ) -> std::result::Result<tonic::Response<super::DatabaseLabels>, tonic::Status>;
     }
     /// Databases of tenants: each is a keyspace of its own. Served by the placement driver that leads.
     #[derive(Debug)]
@@ -1938,6 +2020,94 @@ pub mod databases_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = HoldSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/hearth.flaredb.v1.Databases/ListLabels" => {
+                    #[allow(non_camel_case_types)]
+                    struct ListLabelsSvc<T: Databases>(pub Arc<T>);
+                    impl<T: Databases> tonic::server::UnaryService<super::ListRequest>
+                    for ListLabelsSvc<T> {
+                        type Response = super::ListLabelsReply;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ListRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Databases>::list_labels(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ListLabelsSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/hearth.flaredb.v1.Databases/ChangeLabels" => {
+                    #[allow(non_camel_case_types)]
+                    struct ChangeLabelsSvc<T: Databases>(pub Arc<T>);
+                    impl<
+                        T: Databases,
+                    > tonic::server::UnaryService<super::ChangeLabelsRequest>
+                    for ChangeLabelsSvc<T> {
+                        type Response = super::DatabaseLabels;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ChangeLabelsRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Databases>::change_labels(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ChangeLabelsSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

@@ -3,12 +3,14 @@
 
 mod keys;
 
+use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use hearth_service::rest::{RestClient, RestError, Server, TokenRenewal, segment};
+use hearth_service::rest::{Labeled, RestClient, RestError, Server, TokenRenewal, segment};
 use hearth_service::tls::anonymous_client_config;
+use hearth_types::Labels;
 use reqwest::Method;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
@@ -126,6 +128,10 @@ pub struct DatabaseDescription {
     pub pd_v1_raw: Vec<String>,
     /// Seconds for which overwritten versions stay readable. Null: the cluster's setting.
     pub gc_life_time_s: Option<u64>,
+    /// Key-value pairs by which lists can select it.
+    #[serde(default, skip_serializing_if = "Labels::is_empty")]
+    #[schema(value_type = std::collections::BTreeMap<String, String>)]
+    pub labels: Labels,
 }
 
 impl DatabaseDescription {
@@ -146,6 +152,7 @@ impl DatabaseDescription {
         };
         DatabaseDescription {
             gc_life_time_s: none_if_zero(database.gc_life_time_s),
+            labels: Labels::default(),
             database: database.into(),
             pd_v1_txn: endpoints_on_port(v1_txn_port),
             pd_v1_raw: endpoints_on_port(v1_raw_port),
@@ -202,6 +209,30 @@ impl GatewayClient {
     /// Lists the databases that the caller may see.
     pub async fn databases(&self) -> Result<DatabaseList, RestError> {
         self.0.json(self.0.list_request("/v1/databases")).await
+    }
+
+    /// Like [`Self::databases`], with their labels.
+    pub async fn labeled_databases(&self) -> Result<Vec<Labeled<DatabaseView>>, RestError> {
+        #[derive(Serialize, Deserialize)]
+        struct List {
+            items: Vec<Labeled<DatabaseView>>,
+        }
+        let list: List = self.0.json(self.0.list_request("/v1/databases")).await?;
+        Ok(list.items)
+    }
+
+    /// Sets labels of a database, and removes those whose value is `None`.
+    pub async fn update_labels(
+        &self,
+        name: &str,
+        labels: &BTreeMap<String, Option<String>>,
+    ) -> Result<DatabaseDescription, RestError> {
+        let request = self
+            .0
+            .request(Method::PATCH, &format!("/v1/databases/{}", segment(name)));
+        self.0
+            .json(request.json(&BTreeMap::from([("labels", labels)])))
+            .await
     }
 
     /// Returns one database.

@@ -3,6 +3,7 @@
 //! The placement driver keeps the map of regions, issues timestamps and IDs, and manages databases. Only its
 //! leader serves calls; the other members respond with `Unavailable`.
 
+use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -12,6 +13,7 @@ use flaredb_core::keys::{KeyspaceId, encode};
 use flaredb_core::region::Region;
 use hearth_service::client::{ChannelOptions, channel};
 use hearth_service::tls::Identity;
+use hearth_types::Labels;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tonic::transport::Channel;
 use tonic::{Code, Status};
@@ -20,9 +22,10 @@ use crate::wire::keyspacepb::{self, keyspace_client::KeyspaceClient};
 use crate::wire::own::databases_client::DatabasesClient;
 use crate::wire::own::placement_client::PlacementClient;
 use crate::wire::own::{
-    CancelRequest, ChangeRequest, ChangeStoreRequest, CreateRequest, Database, DeleteRequest, HeartbeatReply,
-    HeartbeatRequest, HoldRequest, JoinReply, JoinRequest, ListReply, ListRequest, RetireRequest,
-    SettleReply, SettleRequest, StatusReply, StatusRequest, StoreChange, WaitReply, WaitRequest,
+    CancelRequest, ChangeLabelsRequest, ChangeRequest, ChangeStoreRequest, CreateRequest, Database,
+    DatabaseLabels, DeleteRequest, HeartbeatReply, HeartbeatRequest, HoldRequest, JoinReply, JoinRequest,
+    ListReply, ListRequest, RetireRequest, SettleReply, SettleRequest, StatusReply, StatusRequest,
+    StoreChange, WaitReply, WaitRequest,
 };
 use crate::wire::pdpb::{self, pd_client::PdClient};
 use crate::{Error, NamingError, Result, from_wire};
@@ -248,6 +251,42 @@ impl Pd {
             .call_once(|channel| async move { DatabasesClient::new(channel).change(request.clone()).await })
             .await?;
         Ok(reply.into_inner())
+    }
+
+    /// Returns the labels of the databases that have any, by keyspace. The previous release has no such call.
+    #[hearth_service::boxed]
+    pub async fn database_labels(&self) -> Result<BTreeMap<u32, Labels>> {
+        let reply = self
+            .call(|channel| async move { DatabasesClient::new(channel).list_labels(ListRequest {}).await })
+            .await?;
+        let labeled = reply.into_inner().by_keyspace.into_iter();
+        Ok(labeled
+            .map(|(keyspace, labels)| (keyspace, validated(labels)))
+            .collect())
+    }
+
+    /// Sets labels of a database, and removes those whose value is `None`. Returns the result.
+    #[hearth_service::boxed]
+    pub async fn change_database_labels(
+        &self,
+        keyspace: u32,
+        patch: &BTreeMap<String, Option<String>>,
+    ) -> Result<Labels> {
+        let mut request = ChangeLabelsRequest {
+            keyspace,
+            ..ChangeLabelsRequest::default()
+        };
+        for (key, value) in patch.clone() {
+            match value {
+                Some(value) => request.set.extend([(key, value)]),
+                None => request.remove.push(key),
+            }
+        }
+        let request = &request;
+        let reply = self
+            .call(|channel| async move { DatabasesClient::new(channel).change_labels(request.clone()).await })
+            .await?;
+        Ok(validated(reply.into_inner()))
     }
 
     /// Protects a keyspace's old versions from garbage collection. Returns the earliest timestamp that is
@@ -539,4 +578,9 @@ pub(crate) fn next_start(route: &Route) -> Option<Bytes> {
         return None;
     }
     Some(route.region.end.clone())
+}
+
+/// Converts labels that the placement driver has validated.
+fn validated(labels: DatabaseLabels) -> Labels {
+    Labels::try_from(BTreeMap::from_iter(labels.labels)).unwrap_or_default()
 }

@@ -8,6 +8,7 @@ use flaredb_client::gateway::{DatabaseDescription, DatabaseView};
 use hearth_api::routes;
 use hearth_api::{Api, Json, ListQuery, Pagination, Path, RequestStore};
 use hearth_service::error::ApiError;
+use hearth_service::rest::Labeled;
 use hearth_service::tasks::Tasks;
 use hearth_types::PageToken;
 use iam_client::OpContext;
@@ -32,6 +33,11 @@ fn api() -> Api<App> {
         .routes(routes!(keys::list_keys))
         .routes(routes!(keys::get_key, keys::put_key, keys::delete_key));
     Api::new("FlareDB", "Tenant databases and their keys.", routes)
+        .edit_document(|document| {
+            hearth_api::labels::add_to_schemas(document, &["DatabaseView"]);
+            document["components"]["schemas"]["DatabaseView"]["properties"]["labels"]["description"] =
+                "Only in lists. Other responses have `labels` beside `database`.".into();
+        })
         .body_limit(keys::MAX_VALUE_BYTES)
         .data_plane(&["/v1/databases/{name}/keys"])
         // The value is optional in the OpenAPI document, because a PUT without a body stores the empty value.
@@ -55,7 +61,8 @@ pub(crate) fn router(app: App, chainfire: &Client, tasks: &Tasks, extra_routes: 
 #[schema(as = DatabaseList)]
 struct DatabasePage {
     /// The databases that the caller may see, sorted by name.
-    items: Vec<DatabaseView>,
+    #[schema(value_type = Vec<DatabaseView>)]
+    items: Vec<Labeled<DatabaseView>>,
     /// The `page_token` of the next page. Absent on the last page.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<String>)]
@@ -74,8 +81,13 @@ async fn list_databases(
 ) -> Result<Json<DatabasePage>, ApiError> {
     let databases = app.catalog.list(&ctx).await?;
     let (page, next_page_token) = query.page.select(databases, |database| database.name.clone());
+    let mut all_labels = app.labels().await?;
+    let items = page.into_iter().map(|database| {
+        let labels = all_labels.remove(&database.keyspace).unwrap_or_default();
+        Labeled::new(database.into(), labels)
+    });
     Ok(Json(DatabasePage {
-        items: page.into_iter().map(Into::into).collect(),
+        items: items.collect(),
         next_page_token,
     }))
 }
@@ -92,7 +104,12 @@ async fn get_database(
     State(app): State<App>,
     Path(name): Path<String>,
 ) -> Result<([(HeaderName, HeaderValue); 1], Json<DatabaseDescription>), ApiError> {
-    let detail = app.catalog.describe(&ctx, &name, &app.public_pd).await?;
+    let mut detail = app.catalog.describe(&ctx, &name, &app.public_pd).await?;
+    detail.labels = app
+        .labels()
+        .await?
+        .remove(&detail.database.keyspace)
+        .unwrap_or_default();
     let view = &detail.database;
     // The ETag excludes the database's size, so that writing keys does not make an `If-Match` fail.
     let etag = hearth_api::etag_of(&(
@@ -102,6 +119,7 @@ async fn get_database(
         view.quota_rps,
         view.generation,
         detail.gc_life_time_s,
+        &detail.labels,
     ));
     Ok(([(header::ETAG, etag)], Json(detail)))
 }

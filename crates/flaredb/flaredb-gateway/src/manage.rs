@@ -3,15 +3,18 @@
 //! These requests also set a database's quotas, so their permissions are checked on the root, which is the
 //! scope of the whole cluster, and not on the project that owns the database.
 
+use std::collections::BTreeMap;
+
 use axum::extract::State;
 use axum::http::StatusCode;
 use flaredb_client::NamingError;
 use flaredb_client::gateway::DatabaseDescription;
 use flaredb_client::wire::own::{ChangeRequest, CreateRequest, Project};
 use flaredb_client::{Error, Pd};
+use hearth_api::labels;
 use hearth_api::{Json, Path};
 use hearth_service::error::{ApiError, ErrorKind};
-use hearth_types::Name;
+use hearth_types::{Labels, Name};
 use iam_client::{Denied, OpContext, ResourceRef};
 use serde::Deserialize;
 use utoipa::ToSchema;
@@ -32,6 +35,10 @@ pub(crate) struct DatabaseCreate {
     quota_rps: Option<u64>,
     /// Seconds for which overwritten versions stay readable, at most 365 days. Default or 0: the cluster's setting.
     gc_life_time_s: Option<u64>,
+    /// Key-value pairs by which lists can select it.
+    #[serde(default)]
+    #[schema(value_type = std::collections::BTreeMap<String, String>)]
+    labels: Labels,
 }
 
 /// Changes to a database. What is omitted stays as it is.
@@ -46,6 +53,9 @@ pub(crate) struct DatabaseUpdate {
     quota_rps: Option<u64>,
     /// Seconds for which overwritten versions stay readable, at most 365 days. 0 restores the cluster's setting.
     gc_life_time_s: Option<u64>,
+    /// Labels to set; `null` removes one. Others are kept.
+    #[serde(default)]
+    labels: BTreeMap<String, Option<String>>,
 }
 
 /// Checks that the caller has `action` on the root, and returns the placement driver client.
@@ -114,6 +124,7 @@ pub(crate) async fn create_database(
     Json(body): Json<DatabaseCreate>,
 ) -> Result<(StatusCode, Json<DatabaseDescription>), ApiError> {
     let pd = authorize(&app, &ctx, "db.database.create")?;
+    labels::require_support(&app.chainfire, !body.labels.is_empty()).await?;
     let request = CreateRequest {
         name: parse_name(&body.name)?.into(),
         identities: Vec::new(),
@@ -143,13 +154,23 @@ pub(crate) async fn create_database(
         pd.delete_database(&request.name).await.map_err(api_error)?;
         return Err(iam_client::projects::closed_error());
     }
-    let description = DatabaseDescription::new(created, app.public_pd.to_vec(), v1_txn_port, v1_raw_port);
+    // The labels are a second write. Without them, a selector could miss the database or wrongly select it.
+    if !body.labels.is_empty()
+        && let Err(error) = pd
+            .change_database_labels(created.keyspace, &labels::patch_setting(&body.labels))
+            .await
+    {
+        pd.delete_database(&request.name).await.map_err(api_error)?;
+        return Err(api_error(error));
+    }
+    let mut description = DatabaseDescription::new(created, app.public_pd.to_vec(), v1_txn_port, v1_raw_port);
+    description.labels = body.labels;
     Ok((StatusCode::CREATED, Json(description)))
 }
 
 /// Update database
 ///
-/// Changes its quotas, its GC life time or its project. Requires `db.database.update` on the root.
+/// Changes its quotas, its GC life time, its labels or its project. Requires `db.database.update` on the root.
 #[utoipa::path(patch, path = "/v1/databases/{name}", tag = "databases", request_body = DatabaseUpdate,
     params(("name" = String, Path, description = "Name of the database.")),
     responses((status = 200, body = DatabaseDescription)))]
@@ -167,6 +188,14 @@ pub(crate) async fn update_database(
         &name,
         current.database.project.as_deref(),
     );
+    // The labels are a second write, so check them before the first.
+    labels::require_support(&app.chainfire, !body.labels.is_empty()).await?;
+    let mut new_labels = app
+        .labels()
+        .await?
+        .remove(&current.database.keyspace)
+        .unwrap_or_default();
+    labels::patched(&new_labels, &body.labels)?;
     let request = ChangeRequest {
         name,
         quota_bytes: body.quota_bytes,
@@ -179,8 +208,13 @@ pub(crate) async fn update_database(
     // A database that moves to another project must fit into that project's database quota.
     let _admission_guard = app.admit(request.project.as_ref(), &request.name).await?;
     let changed = pd.change_database(&request).await.map_err(api_error)?;
+    if !body.labels.is_empty() {
+        let labeled = pd.change_database_labels(changed.keyspace, &body.labels).await;
+        new_labels = labeled.map_err(api_error)?;
+    }
     let changed = crate::projects::with_current_name(&app.authorizer, changed);
-    let description = DatabaseDescription::new(changed, app.public_pd.to_vec(), v1_txn_port, v1_raw_port);
+    let mut description = DatabaseDescription::new(changed, app.public_pd.to_vec(), v1_txn_port, v1_raw_port);
+    description.labels = new_labels;
     Ok(Json(description))
 }
 

@@ -89,6 +89,8 @@ pub(crate) struct DatabaseRecord {
     /// needs version 2 of the storage format.
     #[prost(uint64, tag = "10")]
     pub(crate) gc_life_time_s: u64,
+    #[prost(btree_map = "string, string", tag = "11")]
+    pub(crate) labels: BTreeMap<String, String>,
     /// The keyspace was found on the stores without a record. Its stage is `Gone` until it is adopted or
     /// deleted.
     #[prost(bool, tag = "20")]

@@ -20,8 +20,9 @@ use bytes::Bytes;
 use flaredb_client::wire::own::databases_server::Databases;
 use flaredb_client::wire::own::operator::Act;
 use flaredb_client::wire::own::{
-    ChangeRequest, CreateRequest, Database, DatabaseState, DeleteRequest, HoldReply, HoldRequest, ListReply,
-    ListRequest, Operator, Project, Rule, Rules,
+    ChangeLabelsRequest, ChangeRequest, CreateRequest, Database, DatabaseLabels, DatabaseState,
+    DeleteRequest, HoldReply, HoldRequest, ListLabelsReply, ListReply, ListRequest, Operator, Project, Rule,
+    Rules,
 };
 use flaredb_client::{Eraser, Pd, gateway};
 use flaredb_core::access::{Access, Grants};
@@ -29,7 +30,7 @@ use flaredb_core::keys::{BUILT_IN, KeyspaceId, MAX_KEYSPACE_ID, Mode, bounds};
 use flaredb_core::region::Region;
 use hearth_service::clock::{next_tick, now_ms};
 use hearth_service::tls::{Identity, PeerIdentity};
-use hearth_types::{Name, ProjectId};
+use hearth_types::{Labels, Name, ProjectId};
 use tokio::time::{Instant, sleep};
 use tonic::{Request, Response, Status};
 
@@ -182,6 +183,30 @@ impl Databases for DatabaseService {
             ..Database::default()
         };
         Ok(Response::new(view.unwrap_or(placeholder)))
+    }
+
+    async fn list_labels(&self, request: Request<ListRequest>) -> Result<Response<ListLabelsReply>, Status> {
+        self.check_operator_or_gateway(&request, &[])?;
+        let term = self.shared.term()?;
+        let cluster = term.cluster();
+        let records = cluster.databases.values();
+        let labeled = records.filter(|record| record.stage() == Stage::Enabled && !record.labels.is_empty());
+        Ok(Response::new(ListLabelsReply {
+            by_keyspace: labeled.map(|record| (record.id, labels_of(record))).collect(),
+        }))
+    }
+
+    async fn change_labels(
+        &self,
+        request: Request<ChangeLabelsRequest>,
+    ) -> Result<Response<DatabaseLabels>, Status> {
+        self.check_operator_or_gateway(&request, &[])?;
+        let request = request.into_inner();
+        let labels = self
+            .shared
+            .submit(|reply| Event::ChangeLabels(request, reply))
+            .await?;
+        Ok(Response::new(labels))
     }
 
     /// Sets or removes a barrier, which keeps a keyspace's old versions from garbage collection.
@@ -424,6 +449,12 @@ fn validate_change_request(request: &ChangeRequest) -> Result<(), Status> {
     validate_access(&request.identities, request.project.as_ref())
 }
 
+fn labels_of(record: &DatabaseRecord) -> DatabaseLabels {
+    DatabaseLabels {
+        labels: record.labels.clone().into_iter().collect(),
+    }
+}
+
 fn check_gc_life_time(seconds: u64) -> Result<(), Status> {
     if seconds > MAX_GC_LIFE_TIME_S {
         return Err(Status::invalid_argument(
@@ -581,6 +612,32 @@ impl StateOwner {
         self.write_operator_change(record).await?;
         self.term.cluster().update_full_databases();
         Ok(Ok(id))
+    }
+
+    pub(crate) async fn change_labels(
+        &mut self,
+        request: ChangeLabelsRequest,
+    ) -> Result<Result<DatabaseLabels, Status>, TermError> {
+        let record = self
+            .term
+            .cluster()
+            .databases
+            .get(&KeyspaceId(request.keyspace))
+            .cloned();
+        let Some(mut record) = record.filter(|record| record.stage() == Stage::Enabled) else {
+            return Ok(Err(Status::failed_precondition("the database is being deleted")));
+        };
+        let removed = request.remove.into_iter().map(|key| (key, None));
+        let set = request.set.into_iter().map(|(key, value)| (key, Some(value)));
+        let patch = removed.chain(set).collect();
+        record.labels = match Labels::try_from(record.labels).and_then(|current| current.patch(&patch)) {
+            Ok(labels) => labels.into(),
+            Err(error) => return Ok(Err(Status::invalid_argument(error.to_string()))),
+        };
+        let labels = labels_of(&record);
+        // The stores know no labels, so this is not a change that must outrank their rules after a restore.
+        self.write_database(record).await?;
+        Ok(Ok(labels))
     }
 
     pub(crate) async fn delete_database(

@@ -5,9 +5,10 @@
 
 use bytes::Bytes;
 use flaredb_client::wire::own::{
-    AdoptOrphanRequest, ChangeRequest, ChangeStoreReply, ChangeStoreRequest, CreateRequest, HeartbeatReply,
-    HeartbeatRequest, JoinReply, JoinRequest, ReconcileRequest, RecoverRegionsReply, RecoverRegionsRequest,
-    RetireReply, RetireRequest, Rules, SettleReply, SettleRequest,
+    AdoptOrphanRequest, ChangeLabelsRequest, ChangeRequest, ChangeStoreReply, ChangeStoreRequest,
+    CreateRequest, DatabaseLabels, HeartbeatReply, HeartbeatRequest, JoinReply, JoinRequest,
+    ReconcileRequest, RecoverRegionsReply, RecoverRegionsRequest, RetireReply, RetireRequest, Rules,
+    SettleReply, SettleRequest,
 };
 use flaredb_core::keys::KeyspaceId;
 use tokio::sync::oneshot;
@@ -31,6 +32,7 @@ pub(crate) enum Event {
     Settle(SettleRequest, u64, Reply<SettleReply>),
     CreateDatabase(CreateRequest, Reply<KeyspaceId>),
     ChangeDatabase(ChangeRequest, Reply<KeyspaceId>),
+    ChangeLabels(ChangeLabelsRequest, Reply<DatabaseLabels>),
     DeleteDatabase(String, Reply<KeyspaceId>),
     /// The keys of a deleted database have been erased.
     Erased(KeyspaceId, Reply<()>),

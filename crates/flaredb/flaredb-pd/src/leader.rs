@@ -172,6 +172,7 @@ impl StateOwner {
                 Event::CreateDatabase(request, reply) => {
                     send_reply(reply, self.create_database(request).await)?
                 }
+                Event::ChangeLabels(request, reply) => send_reply(reply, self.change_labels(request).await)?,
                 Event::ChangeDatabase(request, reply) => {
                     send_reply(reply, self.change_database(request).await)?
                 }

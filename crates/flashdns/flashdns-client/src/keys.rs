@@ -1,8 +1,10 @@
 //! Wire types and client calls for TSIG keys, which can be limited to projects, zones, names and record
 //! types.
 
+use std::collections::BTreeMap;
+
 use hearth_service::rest::{RestError, segment};
-use hearth_types::Name;
+use hearth_types::{Labels, Name};
 use reqwest::Method;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
@@ -41,6 +43,10 @@ pub struct KeyDetails {
     /// The key grants nothing, because its owner or the credential that created it is revoked.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub revoked: bool,
+    /// Key-value pairs by which lists can select it.
+    #[serde(default, skip_serializing_if = "Labels::is_empty")]
+    #[schema(value_type = std::collections::BTreeMap<String, String>)]
+    pub labels: Labels,
 }
 
 /// Parameters for creating a TSIG key. The key has the permissions of its creator, within the limits given here.
@@ -81,6 +87,10 @@ pub struct CreateKey {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schema(max_items = 64)]
     pub types: Vec<String>,
+    /// Key-value pairs by which lists can select it.
+    #[serde(default, skip_serializing_if = "Labels::is_empty")]
+    #[schema(value_type = std::collections::BTreeMap<String, String>)]
+    pub labels: Labels,
 }
 
 impl Default for CreateKey {
@@ -95,6 +105,7 @@ impl Default for CreateKey {
             zones: Vec::new(),
             names: Vec::new(),
             types: Vec::new(),
+            labels: Labels::default(),
         }
     }
 }
@@ -107,12 +118,30 @@ impl std::fmt::Debug for CreateKey {
     }
 }
 
+/// Changes to a TSIG key. Its secret and its limits cannot change.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+#[non_exhaustive]
+pub struct KeyUpdate {
+    /// Labels to set; `null` removes one. Others are kept.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub labels: BTreeMap<String, Option<String>>,
+}
+
 #[derive(Serialize, Deserialize)]
 struct KeyListResponse {
     keys: Vec<KeyDetails>,
 }
 
 impl DnsClient {
+    /// Changes the labels of a TSIG key.
+    pub async fn update_key(&self, name: &str, update: &KeyUpdate) -> Result<KeyDetails, RestError> {
+        let request = self
+            .rest
+            .request(Method::PATCH, &format!("/v1/keys/{}", segment(name)));
+        self.rest.json(request.json(update)).await
+    }
+
     /// Lists the TSIG keys that the caller may see, with their limits.
     pub async fn list_key_details(&self) -> Result<Vec<KeyDetails>, RestError> {
         let list: KeyListResponse = self.rest.json(self.rest.list_request("/v1/keys")).await?;

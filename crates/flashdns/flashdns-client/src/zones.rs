@@ -3,8 +3,10 @@
 //! A guest is a project's VM. The permission `dns.zone.approve` "at the root" is held for the whole cluster,
 //! not for one project. A TSIG key that is `listed_only` grants nothing until a zone lists it.
 
+use std::collections::BTreeMap;
+
 use hearth_service::rest::RestError;
-use hearth_types::Name;
+use hearth_types::{Labels, Name};
 use reqwest::Method;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
@@ -78,6 +80,10 @@ pub struct ZoneDetails {
     /// Records and catalog members that are not served, with the reason. Omitted when listing zones.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub warnings: Vec<String>,
+    /// Key-value pairs by which lists can select it.
+    #[serde(default, skip_serializing_if = "Labels::is_empty")]
+    #[schema(value_type = std::collections::BTreeMap<String, String>)]
+    pub labels: Labels,
 }
 
 impl ZoneDetails {
@@ -95,6 +101,7 @@ impl ZoneDetails {
             primary: None,
             secondary: None,
             warnings: Vec::new(),
+            labels: Labels::default(),
         }
     }
 }
@@ -214,6 +221,9 @@ pub struct ZoneUpdate {
     /// For a secondary zone: the TSIG key for transfers. An empty string removes it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub key: Option<String>,
+    /// Labels to set; `null` removes one. Others are kept.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub labels: BTreeMap<String, Option<String>>,
 }
 
 /// Parameters for creating a zone: a secondary zone if `primaries` is present, otherwise a primary zone.
@@ -245,6 +255,10 @@ pub struct CreateZone {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(nullable = false)]
     pub options: Option<ZoneUpdate>,
+    /// Key-value pairs by which lists can select it.
+    #[serde(default, skip_serializing_if = "Labels::is_empty")]
+    #[schema(value_type = std::collections::BTreeMap<String, String>)]
+    pub labels: Labels,
 }
 
 impl CreateZone {

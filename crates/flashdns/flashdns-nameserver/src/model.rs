@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, net::SocketAddr};
 
 use flashdns_client::zones::{CatalogScope, Visibility};
 use flashdns_core::{DnsName, RrSet, Rtype};
-use hearth_types::Name;
+use hearth_types::{Labels, Name};
 use serde::{Deserialize, Serialize};
 
 use crate::network::Network;
@@ -191,6 +191,7 @@ pub struct ZoneOptions {
 // Keys of the options in `ZoneOptions::metadata`. API clients cannot write lower-case keys, so these cannot
 // collide with theirs.
 const PRODUCER: &str = "producer";
+const LABELS: &str = "labels";
 const MEMBER_OF: &str = "member-of";
 const NOTIFY_NAMESERVERS: &str = "notify-nameservers";
 
@@ -204,6 +205,24 @@ impl ZoneOptions {
             Some(value) => self.metadata.insert(key.to_owned(), vec![value]),
             None => self.metadata.remove(key),
         };
+    }
+
+    /// Returns the zone's labels, which are stored as `KEY=VALUE`.
+    pub fn labels(&self) -> Labels {
+        let stored = self.metadata.get(LABELS).into_iter().flatten();
+        let pairs = stored.filter_map(|label| label.split_once('='));
+        let pairs: BTreeMap<_, _> = pairs
+            .map(|(key, value)| (key.to_owned(), value.to_owned()))
+            .collect();
+        Labels::try_from(pairs).unwrap_or_default()
+    }
+
+    pub fn set_labels(&mut self, labels: &Labels) {
+        self.metadata.remove(LABELS);
+        if !labels.is_empty() {
+            let pairs = labels.iter().map(|(key, value)| format!("{key}={value}"));
+            self.metadata.insert(LABELS.to_owned(), pairs.collect());
+        }
     }
 
     /// Returns the options that decide which catalogs list the zone and which servers are notified. The value

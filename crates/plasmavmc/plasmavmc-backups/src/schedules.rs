@@ -10,6 +10,7 @@ use std::collections::BTreeSet;
 
 use chainfire_client::{Compare, Op};
 use feature_tables::tables::plasmavmc::BACKUP_COPIES;
+use hearth_api::labels;
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::Name;
 use iam_client::projects::{ResourceKind, is_open};
@@ -197,6 +198,7 @@ fn schedule_view(schedule: &ScheduleRecord, vms: &[VmRecord], restored_at_ms: Op
     view.snapshot = schedule.target.is_none();
     view.exclude_volumes = schedule.excluded_volumes.iter().map(Name::to_string).collect();
     view.schedule = schedule.cron.clone();
+    view.labels = schedule.labels.clone();
     view.verify = schedule.verify;
     view.enabled = schedule.enabled;
     match &schedule.selection {
@@ -298,6 +300,7 @@ pub async fn create(
     let idempotent = scope.idempotent_request(key, "create_backup_schedule", request)?;
     let name = parse_name(&request.name)?;
     let cron = normalize_cron(&request.schedule)?;
+    labels::require_support(scope.store.client(), !request.labels.is_empty()).await?;
     idempotent
         .run(|| async {
             // Hold the lock until the schedule is written, so that concurrent requests count each other.
@@ -344,6 +347,7 @@ pub async fn create(
                 handled_at_ms: now_ms(),
                 run: None,
                 created_at_ms: now_ms(),
+                labels: request.labels.clone(),
             };
             write(ctx, &scope, &idempotent, &schedule, ABSENT_REVISION).await
         })
@@ -384,6 +388,7 @@ pub async fn update(
 ) -> Result<BackupSchedule, ApiError> {
     let scope = app.authorize_in_project(ctx, WRITE_PERMISSION, project)?;
     let idempotent = scope.idempotent_request(key, "update_backup_schedule", &(name, update))?;
+    labels::require_support(scope.store.client(), !update.labels.is_empty()).await?;
     idempotent
         .run(|| async {
             let Stored {
@@ -426,6 +431,7 @@ pub async fn update(
                 // Setting the retention allows backups from before a cluster restore to be pruned again.
                 schedule.confirmed_restore_ms = scope.store.restored_at_ms().await?;
             }
+            schedule.labels = labels::patched(&schedule.labels, &update.labels)?;
             schedule.verify = update.verify.unwrap_or(schedule.verify);
             schedule.enabled = update.enabled.unwrap_or(schedule.enabled);
             if schedule.cron != old_cron || schedule.enabled != was_enabled {

@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use hearth_service::os::FileExt;
-use hearth_types::Name;
+use hearth_types::{Labels, Name};
 use reqwest::Method;
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
@@ -63,6 +63,10 @@ pub struct ImageCreate {
     pub name: String,
     /// Name of the VM, running or stopped.
     pub vm: String,
+    /// Key-value pairs by which lists can select it.
+    #[serde(default, skip_serializing_if = "Labels::is_empty")]
+    #[schema(value_type = std::collections::BTreeMap<String, String>)]
+    pub labels: Labels,
 }
 
 fn contents_path(project: &Name, volume: &Name) -> String {
@@ -244,6 +248,7 @@ impl PlasmaClient {
         let body = ImageCreate {
             name: name.to_string(),
             vm: vm.to_owned(),
+            labels: Labels::default(),
         };
         self.mutate("creating an image", request.json(&body)).await
     }

@@ -6,7 +6,7 @@ use std::fmt;
 use std::path::PathBuf;
 use std::str::FromStr;
 
-use hearth_types::{ImageId, Name};
+use hearth_types::{ImageId, Labels, Name};
 use reqwest::Method;
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
@@ -151,6 +151,10 @@ pub struct ImageDetails {
     /// The copies of the file on servers and nodes. Only get responses include them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub copies: Vec<ImageCopy>,
+    /// Key-value pairs by which lists can select it.
+    #[serde(default, skip_serializing_if = "Labels::is_empty")]
+    #[schema(value_type = std::collections::BTreeMap<String, String>)]
+    pub labels: Labels,
 }
 
 impl From<ProjectImage> for ImageDetails {
@@ -158,6 +162,7 @@ impl From<ProjectImage> for ImageDetails {
         Self {
             image,
             copies: Vec::new(),
+            labels: Labels::default(),
         }
     }
 }

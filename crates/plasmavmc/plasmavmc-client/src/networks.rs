@@ -3,9 +3,10 @@
 //! [`NetworkCreate`] and [`Network`] cannot gain fields without breaking callers, so further fields are
 //! defined here.
 
+use std::collections::BTreeMap;
 use std::ops::Deref;
 
-use hearth_types::Name;
+use hearth_types::{Labels, Name};
 use reqwest::Method;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
@@ -36,6 +37,10 @@ pub struct NetworkConfig {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schema(max_items = 8)]
     pub secondary_ranges: Vec<String>,
+    /// Key-value pairs by which lists can select it.
+    #[serde(default, skip_serializing_if = "Labels::is_empty")]
+    #[schema(value_type = std::collections::BTreeMap<String, String>)]
+    pub labels: Labels,
 }
 
 impl From<NetworkCreate> for NetworkConfig {
@@ -61,6 +66,9 @@ pub struct NetworkUpdate {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(max_items = 8)]
     pub secondary_ranges: Option<Vec<String>>,
+    /// Labels to set; `null` removes one. Others are kept.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub labels: BTreeMap<String, Option<String>>,
 }
 
 /// A private network with all the fields that the API returns.
@@ -82,6 +90,10 @@ pub struct NetworkDetails {
     /// Additional IPv4 ranges for the allowed addresses of NICs.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub secondary_ranges: Vec<String>,
+    /// Key-value pairs by which lists can select it.
+    #[serde(default, skip_serializing_if = "Labels::is_empty")]
+    #[schema(value_type = std::collections::BTreeMap<String, String>)]
+    pub labels: Labels,
 }
 
 impl From<Network> for NetworkDetails {
@@ -92,6 +104,7 @@ impl From<Network> for NetworkDetails {
             ipv6_gateway: None,
             mtu: None,
             secondary_ranges: Vec::new(),
+            labels: Labels::default(),
         }
     }
 }

@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use hearth_types::Name;
+use hearth_types::{Labels, Name};
 use reqwest::Method;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
@@ -74,6 +74,10 @@ pub struct VmSnapshot {
     /// Identifier of the operation that is creating or deleting the snapshot.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub operation: Option<String>,
+    /// Key-value pairs by which lists can select it.
+    #[serde(default, skip_serializing_if = "Labels::is_empty")]
+    #[schema(value_type = std::collections::BTreeMap<String, String>)]
+    pub labels: Labels,
 }
 
 /// The snapshots of a VM.
@@ -99,6 +103,10 @@ pub struct VmSnapshotCreate {
     #[serde(default, skip_serializing_if = "String::is_empty")]
     #[schema(max_length = 1024)]
     pub description: String,
+    /// Key-value pairs by which lists can select it.
+    #[serde(default, skip_serializing_if = "Labels::is_empty")]
+    #[schema(value_type = std::collections::BTreeMap<String, String>)]
+    pub labels: Labels,
 }
 
 impl VmSnapshotCreate {

@@ -1,9 +1,10 @@
 //! REST types and client calls for storage pools and for moving disks between pools, classes and nodes.
 
+use std::collections::BTreeMap;
 use std::ops::Deref;
 
-use hearth_types::Name;
 use hearth_types::PageToken;
+use hearth_types::{Labels, Name};
 use reqwest::Method;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
@@ -34,6 +35,9 @@ pub struct VolumeConfig {
     /// Whether the volume is protected from being deleted or overwritten.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub deletion_protection: bool,
+    /// Key-value pairs by which lists can select it.
+    #[serde(default, skip_serializing_if = "Labels::is_empty")]
+    pub labels: Labels,
 }
 
 impl From<VolumeCreate> for VolumeConfig {
@@ -42,6 +46,7 @@ impl From<VolumeCreate> for VolumeConfig {
             volume,
             pool: None,
             deletion_protection: false,
+            labels: Labels::default(),
         }
     }
 }
@@ -55,7 +60,9 @@ impl TryFrom<Map<String, Value>> for VolumeConfig {
         // unknown fields.
         let pool = fields.remove("pool").unwrap_or(Value::Null);
         let deletion_protection = fields.remove("deletion_protection").unwrap_or(Value::Bool(false));
+        let labels = fields.remove("labels").map(serde_json::from_value).transpose()?;
         Ok(Self {
+            labels: labels.unwrap_or_default(),
             pool: serde_json::from_value(pool)?,
             deletion_protection: serde_json::from_value(deletion_protection)?,
             volume: serde_json::from_value(Value::Object(fields))?,
@@ -87,6 +94,9 @@ pub struct VolumeDetails {
     /// The last check of the volume. Only get responses include it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub integrity: Option<crate::integrity::Integrity>,
+    /// Key-value pairs by which lists can select it.
+    #[serde(default, skip_serializing_if = "Labels::is_empty")]
+    pub labels: Labels,
 }
 
 impl From<Volume> for VolumeDetails {
@@ -95,6 +105,7 @@ impl From<Volume> for VolumeDetails {
             volume,
             pool: None,
             deletion_protection: false,
+            labels: Labels::default(),
             integrity: None,
         }
     }
@@ -116,6 +127,9 @@ pub struct VolumeUpdate {
     /// Whether the volume is protected from being deleted or overwritten.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub deletion_protection: Option<bool>,
+    /// Labels to set; `null` removes one. Others are kept.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub labels: BTreeMap<String, Option<String>>,
 }
 
 /// A page of volumes, in order of creation.

@@ -3,6 +3,7 @@
 //! All networks of a project are stored in one record. A change runs in `IdempotentRequest::run`, whose
 //! closure returns `None` after a conflicting write. `run` then calls the closure again on fresh state.
 
+use hearth_api::labels;
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::Name;
 use iam_client::OpContext;
@@ -43,7 +44,7 @@ fn parse_subnet(app: &App, text: &str) -> Result<Network, ApiError> {
 fn name_taken_error(name: &Name, existing: &NetworkRecord, subnet: Network) -> ApiError {
     let mut message = format!("network `{name}` already exists with subnet {}", existing.subnet);
     if existing.subnet == subnet {
-        message.push_str(" and other options");
+        message.push_str(" and other options or labels");
     }
     ApiError::new(ErrorKind::AlreadyExists, message).hint("choose another name")
 }
@@ -88,6 +89,7 @@ pub async fn create(
         mtu: draft::validate_mtu(request.mtu.unwrap_or(0))?,
         secondary_ranges: network_update::parse_secondary_ranges(app, subnet, &request.secondary_ranges)?,
     };
+    labels::require_support(scope.store.client(), !request.labels.is_empty()).await?;
     let idempotent_request = scope.idempotent_request(key, "create_network", request)?;
     idempotent_request
         .run(|| async {
@@ -99,7 +101,10 @@ pub async fn create(
             options.ipv6 = network_ipv6::reuse_existing_if_auto(options.ipv6, requested_ipv6, existing);
             if let Some(existing) = existing {
                 // Creating a network that already exists with the same settings succeeds.
-                if existing.subnet == subnet && existing.options == options {
+                if existing.subnet == subnet
+                    && existing.options == options
+                    && existing.labels == request.labels
+                {
                     let response = wire::network(&name, existing, Vec::new());
                     let guard = unchanged(&keys::networks(scope.project.id), networks.revision);
                     let committed = idempotent_request.store_response(&response, vec![guard]).await?;
@@ -138,6 +143,7 @@ pub async fn create(
                 subnet,
                 created_at_ms: now_ms(),
                 options: options.clone(),
+                labels: request.labels.clone(),
             };
             let response = wire::network(&name, &record, Vec::new());
             let mut write_set = idempotent_request.write_set(&response)?;

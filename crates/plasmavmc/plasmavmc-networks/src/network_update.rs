@@ -7,6 +7,7 @@
 //! The closures of `IdempotentRequest::run` and `retry` return `None` after a conflicting write, and are then
 //! called again on fresh state.
 
+use hearth_api::labels;
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::{Name, VmId};
 use iam_client::OpContext;
@@ -65,12 +66,14 @@ pub async fn update(
 ) -> Result<NetworkDetails, ApiError> {
     let scope = app.authorize_in_project(ctx, "vmc.network.update", project)?;
     let idempotent_request = scope.idempotent_request(key, "update_network", &(network, request))?;
+    labels::require_support(scope.store.client(), !request.labels.is_empty()).await?;
     let not_found = || network_not_found(network, &scope.project.name);
     let name: Name = network.parse().map_err(|_| not_found())?;
     idempotent_request
         .run(|| async {
             let mut networks = scope.store.networks(scope.project.id).await?;
             let record = networks.value.networks.get_mut(&name).ok_or_else(not_found)?;
+            record.labels = labels::patched(&record.labels, &request.labels)?;
             if let Some(mtu) = request.mtu {
                 record.options.mtu = draft::validate_mtu(mtu)?;
             }

@@ -10,14 +10,16 @@
 
 use std::collections::BTreeSet;
 
+use hearth_api::labels;
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::Name;
 use iam_client::OpContext;
 use iam_client::projects::ResourceKind;
+use plasmavmc_client::labels::{Labeled, LabelsUpdate};
 use plasmavmc_client::settings::VmDetails;
 use plasmavmc_client::types::{
-    SecurityGroup, SecurityGroupCreate, SecurityGroupList, SecurityRule as ApiSecurityRule,
-    SecurityRulesChange, VmSecurityGroups,
+    SecurityGroup, SecurityGroupCreate, SecurityRule as ApiSecurityRule, SecurityRulesChange,
+    VmSecurityGroups,
 };
 use plasmavmc_core::{
     DEFAULT_GROUP, Desired, Direction, InvalidRule, MAX_RULES, NetworkMode, Peer, SecurityRule, Traffic,
@@ -47,7 +49,7 @@ const NO_MEMBER_NAMES: Vec<String> = Vec::new();
 #[derive(serde::Serialize)]
 pub struct SecurityGroupDetails {
     #[serde(flatten)]
-    pub group: SecurityGroup,
+    pub group: Labeled<SecurityGroup>,
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     delete_when_unused: bool,
 }
@@ -171,9 +173,9 @@ pub async fn create(
     app: &App,
     ctx: &OpContext,
     project: &str,
-    request: &SecurityGroupCreate,
+    request: &Labeled<SecurityGroupCreate>,
     key: &IdempotencyKey,
-) -> Result<SecurityGroup, ApiError> {
+) -> Result<Labeled<SecurityGroup>, ApiError> {
     let scope = app.authorize_in_project(ctx, "vmc.securitygroup.create", project)?;
     let name: Name = request
         .name
@@ -190,6 +192,7 @@ pub async fn create(
         return Ok(stored_response);
     }
 
+    labels::require_support(scope.store.client(), !request.labels.is_empty()).await?;
     let rules = initial_rules(&scope, &name, request).await?;
 
     // The lock is held until the group is written, so that concurrent requests count each other's groups.
@@ -202,6 +205,7 @@ pub async fn create(
             name: name.clone(),
             rules,
             created_at_ms: now_ms(),
+            labels: request.labels.clone(),
         },
         revision: ABSENT_REVISION,
     };
@@ -242,15 +246,15 @@ pub async fn create(
     accept_identical_group(&scope, &idempotent_request, &group.value).await
 }
 
-/// Handles a request to create a group whose name is taken. It succeeds if the rules are the same.
+/// Handles a request to create a group whose name is taken. It succeeds if the rules and labels are the same.
 async fn accept_identical_group(
     scope: &Scope<'_>,
     idempotent_request: &IdempotentRequest<'_>,
     requested: &SecurityGroupRecord,
-) -> Result<SecurityGroup, ApiError> {
+) -> Result<Labeled<SecurityGroup>, ApiError> {
     let name = &requested.name;
     let existing = find(scope, name.as_str()).await?;
-    if existing.value.rules == requested.rules {
+    if existing.value.rules == requested.rules && existing.value.labels == requested.labels {
         let response = wire::security_group(&existing.value, NO_MEMBER_NAMES);
         let committed = idempotent_request.store_response(&response, Vec::new()).await?;
         if committed {
@@ -260,7 +264,7 @@ async fn accept_identical_group(
         return Ok(idempotent_request.stored_response().await?.unwrap_or(response));
     }
     let message = format!(
-        "project `{}` already has a security group `{name}` with different rules",
+        "project `{}` already has a security group `{name}` with different rules or labels",
         scope.project.name
     );
     Err(ApiError::new(ErrorKind::AlreadyExists, message).hint(format!(
@@ -269,14 +273,18 @@ async fn accept_identical_group(
 }
 
 #[hearth_service::boxed]
-pub async fn list(app: &App, ctx: &OpContext, project: &str) -> Result<SecurityGroupList, ApiError> {
+pub async fn list(
+    app: &App,
+    ctx: &OpContext,
+    project: &str,
+) -> Result<Vec<Labeled<SecurityGroup>>, ApiError> {
     let scope = app.authorize_in_project(ctx, "vmc.securitygroup.list", project)?;
     let groups = scope.store.security_groups(scope.project.id).await?;
     let items = groups
         .iter()
         .map(|group| wire::security_group(group, NO_MEMBER_NAMES))
         .collect();
-    Ok(SecurityGroupList { items })
+    Ok(items)
 }
 
 /// Returns whether any NIC of the VM is in the group. A NIC without explicit groups is in the default group.
@@ -312,6 +320,33 @@ pub async fn get(
     })
 }
 
+#[hearth_service::boxed]
+pub async fn update(
+    app: &App,
+    ctx: &OpContext,
+    project: &str,
+    group: &str,
+    update: &LabelsUpdate,
+    key: &IdempotencyKey,
+) -> Result<Labeled<SecurityGroup>, ApiError> {
+    let scope = app.authorize_in_project(ctx, "vmc.securitygroup.update", project)?;
+    let idempotent_request = scope.idempotent_request(key, "update_security_group", &(group, update))?;
+    labels::require_support(scope.store.client(), !update.labels.is_empty()).await?;
+    idempotent_request
+        .run(|| async {
+            let mut stored = find(&scope, group).await?;
+            stored.value.labels = labels::patched(&stored.value.labels, &update.labels)?;
+            let response = wire::security_group(&stored.value, NO_MEMBER_NAMES);
+            let write_set = idempotent_request.write_set(&response)?;
+            let committed = scope
+                .store
+                .write_security_group(scope.project.id, &stored, write_set)
+                .await?;
+            Ok(committed.then_some(response))
+        })
+        .await
+}
+
 /// Adds and removes rules. Nodes apply the change immediately: they drop connections that are no longer
 /// allowed and keep the others.
 #[hearth_service::boxed]
@@ -322,7 +357,7 @@ pub async fn change_rules(
     group: &str,
     change: &SecurityRulesChange,
     key: &IdempotencyKey,
-) -> Result<SecurityGroup, ApiError> {
+) -> Result<Labeled<SecurityGroup>, ApiError> {
     let scope = app.authorize_in_project(ctx, "vmc.securitygroup.update", project)?;
     let idempotent_request = scope.idempotent_request(key, "change_security_rules", &(group, change))?;
     let add = parse_rules(&change.add)?;

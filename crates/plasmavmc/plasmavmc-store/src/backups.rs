@@ -112,6 +112,8 @@ pub struct ScheduleRecord {
     /// cluster has been restored since, backups from before that restore are not pruned.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub confirmed_restore_ms: Option<i64>,
+    #[serde(default, skip_serializing_if = "Labels::is_empty")]
+    pub labels: Labels,
 }
 
 /// What a schedule backs up.

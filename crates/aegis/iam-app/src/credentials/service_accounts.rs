@@ -5,14 +5,16 @@ use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::PrincipalId;
 use iam_authn::{Secret, SecretKind};
 use iam_authz::{Change, Node, Principal, PrincipalKind, Subject};
+use iam_client::labels::{Labeled, LabelsUpdate};
 use iam_client::projects::ResourceKind;
 use iam_client::wire::{NewSecret, NewServiceAccount, ServiceAccountView};
-use iam_client::{OpContext, Snapshot};
+use iam_client::{OpContext, ProjectRef, Snapshot};
 use uuid::Uuid;
 
 use crate::aegis::Aegis;
 use crate::crypto::random_bytes;
 use crate::errors::{already_exists, no_such};
+use crate::labels::{account_labels_key, account_labels_prefix};
 use crate::mutate::{Plan, WithRevision};
 use crate::policy::checks::refuse_acting_as;
 use crate::policy::paths::find_account;
@@ -34,26 +36,68 @@ pub(super) fn find_account_id(
     Ok(id)
 }
 
+fn account_view(project: &ProjectRef, id: PrincipalId, account: &Principal) -> ServiceAccountView {
+    ServiceAccountView {
+        id,
+        name: account.name.clone(),
+        project: project.name.to_string(),
+        disabled: account.disabled,
+    }
+}
+
+fn find_view(snapshot: &Snapshot, project: &ProjectRef, name: &str) -> Result<ServiceAccountView, ApiError> {
+    let found = find_account(snapshot, project.name.as_str(), name);
+    let (id, account) = found.ok_or_else(|| no_such("service account", name))?;
+    Ok(account_view(project, id, account))
+}
+
 impl Aegis {
     /// Lists the service accounts of a project.
-    pub fn service_accounts(
+    pub async fn service_accounts(
         &self,
         context: &OpContext,
         project: &str,
-    ) -> Result<Vec<ServiceAccountView>, ApiError> {
+    ) -> Result<Vec<Labeled<ServiceAccountView>>, ApiError> {
         let (project, _) = self.authorize_project(context, "iam.serviceaccount.list", project)?;
+        let mut labels = self.labels_under(&account_labels_prefix(project.id)).await?;
         let snapshot = self.authorizer().snapshot();
         let accounts = snapshot
             .world()
             .principals()
             .filter(|(_, principal)| principal.project == Some(project.id));
-        let view = |(id, account): (PrincipalId, &Principal)| ServiceAccountView {
-            id,
-            name: account.name.clone(),
-            project: project.name.to_string(),
-            disabled: account.disabled,
+        let view = |(id, account)| {
+            let labels = labels.remove(&account_labels_key(project.id, id));
+            Labeled::new(account_view(&project, id, account), labels.unwrap_or_default())
         };
         Ok(accounts.map(view).collect())
+    }
+
+    pub async fn service_account(
+        &self,
+        context: &OpContext,
+        project: &str,
+        name: &str,
+    ) -> Result<Labeled<ServiceAccountView>, ApiError> {
+        let (project, _) = self.authorize_project(context, "iam.serviceaccount.get", project)?;
+        let view = find_view(&self.authorizer().snapshot(), &project, name)?;
+        let (labels, _) = self.labels_at(&account_labels_key(project.id, view.id)).await?;
+        Ok(Labeled::new(view, labels))
+    }
+
+    pub async fn update_service_account(
+        &self,
+        context: &OpContext,
+        project: &str,
+        name: &str,
+        update: &LabelsUpdate,
+    ) -> Result<Labeled<ServiceAccountView>, ApiError> {
+        self.catch_up().await?;
+        let (project, _) = self.authorize_project(context, "iam.serviceaccount.update", project)?;
+        let view = find_view(&self.authorizer().snapshot(), &project, name)?;
+        let labels = self
+            .patch_labels(&account_labels_key(project.id, view.id), &update.labels)
+            .await?;
+        Ok(Labeled::new(view, labels))
     }
 
     /// Creates a service account.
@@ -61,8 +105,8 @@ impl Aegis {
         &self,
         context: &OpContext,
         project: &str,
-        new: &NewServiceAccount,
-    ) -> Result<WithRevision<ServiceAccountView>, ApiError> {
+        new: &Labeled<NewServiceAccount>,
+    ) -> Result<WithRevision<Labeled<ServiceAccountView>>, ApiError> {
         let id = PrincipalId::from_uuid(Uuid::now_v7());
         let limits = self.limits_for_scope(&format!("project/{project}")).await?;
         self.mutate(context, |snapshot| {
@@ -84,15 +128,13 @@ impl Aegis {
                 project: Some(project.id),
                 boundary: None,
             };
+            let view = account_view(&project, id, &account);
             let change = Change::PutPrincipal(id, account);
             Ok(Plan {
-                value: ServiceAccountView {
-                    id,
-                    name: new.name.clone(),
-                    project: project.name.to_string(),
-                    disabled: false,
-                },
-                commit: Commit::default().change(snapshot.world(), &change),
+                value: Labeled::new(view, new.labels.clone()),
+                commit: Commit::default()
+                    .change(snapshot.world(), &change)
+                    .put_labels(account_labels_key(project.id, id), &new.labels),
                 action: "iam.serviceaccount.create",
                 target: format!("service-account/{id}"),
                 detail: format!("{} in project {}", new.name, project.name),
@@ -125,6 +167,7 @@ impl Aegis {
             let mut commit = Commit::default()
                 .change(snapshot.world(), &removal)
                 .delete_api_keys(snapshot, id, |_| true)
+                .delete(account_labels_key(project_ref.id, id))
                 .delete(account_keys_key(id));
             // Concurrent creations can exceed `MAX_SECRETS`. Deleting no more keeps the transaction bounded.
             for secret in secrets.iter().take(MAX_SECRETS) {

@@ -1,6 +1,8 @@
 //! Lists and creates organisations and projects, and checks permissions on a project that a request names.
 
+use hearth_api::labels::LabelPatch;
 use hearth_service::error::ApiError;
+use hearth_service::rest::Labeled;
 use hearth_types::{Name, OrganisationId, PrincipalId, ProjectId};
 use iam_authz::{Change, Organisation, Project, ResourceRef, Subject, is_scope_visible};
 use iam_client::wire::{NewOrganisation, NewProject, OrganisationView, ProjectView};
@@ -10,6 +12,7 @@ use uuid::Uuid;
 use super::deleted::check_not_reserved;
 use crate::aegis::Aegis;
 use crate::errors::{already_exists, invalid, no_such};
+use crate::labels::{PROJECT_LABELS, project_labels_key};
 use crate::mutate::{Plan, WithRevision};
 use crate::policy::checks::authorize_change;
 use crate::policy::paths::{find_account, find_folder, find_organisation, find_user};
@@ -90,21 +93,44 @@ impl Aegis {
     }
 
     /// Lists the projects that the caller may see.
-    #[must_use]
-    pub fn projects(&self, context: &OpContext) -> Vec<ProjectView> {
+    pub async fn projects(&self, context: &OpContext) -> Result<Vec<Labeled<ProjectView>>, ApiError> {
+        let mut labels = self.labels_under(PROJECT_LABELS).await?;
         let snapshot = self.authorizer().snapshot();
         let visible = self.authorizer().projects_visible_to(context.actor());
-        visible
-            .iter()
-            .filter_map(|project| Self::project_ref_view(&snapshot, project))
-            .collect()
+        let views = visible.iter().filter_map(|project| {
+            let labels = labels.remove(&project_labels_key(project.id)).unwrap_or_default();
+            Some(Labeled::new(Self::project_ref_view(&snapshot, project)?, labels))
+        });
+        Ok(views.collect())
     }
 
     /// Gets a project by name.
-    pub fn project(&self, context: &OpContext, name: &str) -> Result<ProjectView, ApiError> {
+    pub async fn project(&self, context: &OpContext, name: &str) -> Result<Labeled<ProjectView>, ApiError> {
         let (project, _) = self.authorize_project(context, "iam.project.get", name)?;
-        Self::project_ref_view(&self.authorizer().snapshot(), &project)
-            .ok_or_else(|| no_such("project", name))
+        let view = Self::project_ref_view(&self.authorizer().snapshot(), &project);
+        self.with_project_labels(view.ok_or_else(|| no_such("project", name))?)
+            .await
+    }
+
+    pub async fn with_project_labels(&self, view: ProjectView) -> Result<Labeled<ProjectView>, ApiError> {
+        let (labels, _) = self.labels_at(&project_labels_key(view.id)).await?;
+        Ok(Labeled::new(view, labels))
+    }
+
+    pub async fn update_project_labels(
+        &self,
+        context: &OpContext,
+        name: &str,
+        patch: &LabelPatch,
+    ) -> Result<WithRevision<Labeled<ProjectView>>, ApiError> {
+        let (project, _) = self.authorize_project(context, "iam.project.update", name)?;
+        let snapshot = self.authorizer().snapshot();
+        let view = Self::project_ref_view(&snapshot, &project).ok_or_else(|| no_such("project", name))?;
+        let labels = self.patch_labels(&project_labels_key(project.id), patch).await?;
+        Ok(WithRevision {
+            value: Labeled::new(view, labels),
+            revision: snapshot.revision(),
+        })
     }
 
     /// Resolves a project name and checks that the caller may perform `action` on the project.
@@ -154,8 +180,8 @@ impl Aegis {
     pub async fn create_project(
         &self,
         context: &OpContext,
-        new: &NewProject,
-    ) -> Result<WithRevision<ProjectView>, ApiError> {
+        new: &Labeled<NewProject>,
+    ) -> Result<WithRevision<Labeled<ProjectView>>, ApiError> {
         check_not_reserved(&new.name)?;
         let id = ProjectId::from_uuid(Uuid::now_v7());
         let plan = |snapshot: &Snapshot| {
@@ -188,8 +214,10 @@ impl Aegis {
                 return Err(already_exists("project", &new.name));
             }
             Ok(Plan {
-                value: project_view(snapshot, id, &project),
-                commit: Commit::default().change(snapshot.world(), &change),
+                value: Labeled::new(project_view(snapshot, id, &project), new.labels.clone()),
+                commit: Commit::default()
+                    .change(snapshot.world(), &change)
+                    .put_labels(project_labels_key(id), &new.labels),
                 action: "iam.project.create",
                 target: format!("project/{id}"),
                 detail: new.name.to_string(),

@@ -22,6 +22,7 @@ use super::admin::project_view;
 use crate::aegis::Aegis;
 use crate::audit_log::actor::AuditActor;
 use crate::errors::{already_exists, invalid, no_such};
+use crate::labels::project_labels_key;
 use crate::mutate::{Plan, WithRevision};
 use crate::policy::checks::{authorize_change, refuse_escalation};
 use crate::policy::paths::find_organisation;
@@ -486,6 +487,7 @@ impl Aegis {
             let commit = Commit::default()
                 .delete(tombstone.key())
                 .delete(closed_key(id))
+                .delete(project_labels_key(id))
                 .delete(quota_key(id));
             Ok(Plan {
                 value: (),

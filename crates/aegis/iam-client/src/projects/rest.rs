@@ -17,16 +17,6 @@ fn quotas_path(project: Option<&Name>) -> String {
 }
 
 impl AegisClient {
-    /// Returns the name of a project, given its name or its ID. A valid name is returned without a request.
-    pub async fn resolve_project(&self, name_or_id: &str) -> Result<Name> {
-        if let Ok(name) = name_or_id.parse() {
-            return Ok(name);
-        }
-        let path = format!("/v1/projects/{}", segment(name_or_id));
-        let project: ProjectView = self.get(&path).await?;
-        Ok(project.name)
-    }
-
     /// Gets a project's limits and usage, or the default quota if `project` is `None`.
     pub async fn quotas(&self, project: Option<&Name>) -> Result<ResourceQuotas> {
         self.json(self.request(Method::GET, &quotas_path(project))).await

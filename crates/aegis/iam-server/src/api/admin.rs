@@ -4,11 +4,12 @@
 //! Kindling is the service that joins new nodes to the cluster.
 
 use axum::Extension;
-use hearth_api::{Json, ListQuery, PageAlias, Pagination, Path};
+use hearth_api::{Json, LabeledJson, ListQuery, PageAlias, Pagination, Path};
 use hearth_service::error::ApiError;
 use hearth_service::machines::PeerNames;
 use iam_app::{Aegis, WithRevision};
 use iam_client::OpContext;
+use iam_client::labels::Labeled;
 use iam_client::wire::{
     BindingView, CertificateResponse, IssueRequest, KeyRotation, NewBinding, NewDatabaseCertificate,
     NewOrganisation, NewProject, OrganisationView, Page, ProjectView, RenewRequest, RoleView,
@@ -73,8 +74,8 @@ pub(super) async fn list_projects(
     aegis: Aegis,
     context: OpContext,
     query: ListQuery<Unfiltered>,
-) -> Result<Json<Page<ProjectView>>, ApiError> {
-    let projects = aegis.projects(&context);
+) -> Result<Json<Page<Labeled<ProjectView>>>, ApiError> {
+    let projects = aegis.projects(&context).await?;
     Ok(page_of(query.page, projects, |project| project.name.to_string()))
 }
 
@@ -87,8 +88,8 @@ pub(super) async fn list_projects(
 pub(super) async fn create_project(
     aegis: Aegis,
     context: OpContext,
-    Json(body): Json<NewProject>,
-) -> Result<Created<ProjectView>, ApiError> {
+    LabeledJson(body): LabeledJson<NewProject>,
+) -> Result<Created<Labeled<ProjectView>>, ApiError> {
     Ok(Created(aegis.create_project(&context, &body).await?))
 }
 
@@ -104,8 +105,8 @@ pub(super) async fn get_project(
     aegis: Aegis,
     context: OpContext,
     Path(project): Path<String>,
-) -> Result<Json<ProjectView>, ApiError> {
-    Ok(Json(aegis.project(&context, &project)?))
+) -> Result<Json<Labeled<ProjectView>>, ApiError> {
+    Ok(Json(aegis.project(&context, &project).await?))
 }
 
 /// Delete organisation

@@ -5,17 +5,20 @@
 
 use axum::http::{HeaderMap, header};
 use axum::response::{IntoResponse as _, Response};
+use hearth_api::labels::{self, LabelPatch};
 use hearth_api::{Json, ListQuery, PageAlias, Pagination, Path, Query, etag_of};
-use hearth_service::error::ApiError;
+use hearth_service::error::{ApiError, ErrorKind};
 use iam_app::http::oauth::no_store;
 use iam_app::{Aegis, WithRevision};
 use iam_client::OpContext;
+use iam_client::labels::Labeled;
 use iam_client::wire::{
     AccessLimit, Boundary, DenyView, FolderMove, FolderView, NewDeny, NewFolder, NewRole, Page,
     PermissionSearch, ProjectMove, ProjectView, RoleChange, RoleView, ScopeSearch, SearchResults, Simulation,
     SimulationRequest, SubjectSearch, TokenResponse,
 };
 use serde::Deserialize;
+use serde_json::{Map, Value};
 
 use super::listing::{ScopeFilter, Unfiltered, page_of};
 use super::responses::{Created, NoContent};
@@ -102,7 +105,7 @@ pub(super) async fn delete_folder(
 
 /// Move project
 ///
-/// Moves a project to another folder or organisation.
+/// Moves a project to another folder or organisation, or changes its labels. A body with only `labels` moves nothing.
 #[utoipa::path(patch, path = "/v1/projects/{project}", tag = "places",
     params(
         ("project" = String, Path, description = "Name of the project", pattern = "^[a-z]([a-z0-9-]{0,61}[a-z0-9])?$"),
@@ -113,9 +116,24 @@ pub(super) async fn move_project(
     aegis: Aegis,
     context: OpContext,
     Path(project): Path<String>,
-    Json(body): Json<ProjectMove>,
-) -> Result<WithRevision<ProjectView>, ApiError> {
-    aegis.move_project(&context, &project, &body).await
+    Json(mut fields): Json<Map<String, Value>>,
+) -> Result<WithRevision<Labeled<ProjectView>>, ApiError> {
+    let invalid = |message: String| ApiError::new(ErrorKind::InvalidArgument, message);
+    if let Some(patch) = labels::take::<Option<LabelPatch>>(&mut fields)? {
+        // A move and a change of labels are separate transactions, so one request could be left half done.
+        if let Some(other) = fields.keys().next() {
+            let error = invalid(format!("`labels` cannot be combined with `{other:.64}`"));
+            return Err(error.hint("move a project and change its labels in separate requests"));
+        }
+        return aegis.update_project_labels(&context, &project, &patch).await;
+    }
+    let destination: ProjectMove = serde_json::from_value(Value::Object(fields))
+        .map_err(|error| invalid(format!("invalid request body: {:.500}", error.to_string())))?;
+    let moved = aegis.move_project(&context, &project, &destination).await?;
+    Ok(WithRevision {
+        value: aegis.with_project_labels(moved.value).await?,
+        revision: moved.revision,
+    })
 }
 
 /// Create custom role

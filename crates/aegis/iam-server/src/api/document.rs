@@ -4,6 +4,7 @@
 //! common error body. The routes in [`PROTOCOLS`] follow an external protocol instead, such as OAuth or HTML
 //! forms, so their errors are documented here.
 
+use hearth_api::labels;
 use iam_app::http::{authzen, oauth};
 use serde_json::{Map, Value, json};
 
@@ -52,6 +53,14 @@ pub(super) fn complete(document: &mut Value) {
     condition["type"] = "object".into();
     document["components"]["schemas"]["Condition"] = condition;
 
+    let labeled = [
+        "NewProject",
+        "NewServiceAccount",
+        "ProjectView",
+        "ServiceAccountView",
+    ];
+    labels::add_to_schemas(document, &labeled);
+    labels::add_patch_to_schema(document, "ProjectMove");
     add_discovery_schemas(document);
     add_protocol_errors(document);
 }

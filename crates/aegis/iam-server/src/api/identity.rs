@@ -1,11 +1,12 @@
 //! Endpoints for bootstrap, password sign-in, the caller's own identity and service accounts.
 
 use axum::response::{IntoResponse as _, Response};
-use hearth_api::{Json, ListQuery, PageAlias, Pagination, Path};
+use hearth_api::{Json, LabeledJson, ListQuery, PageAlias, Pagination, Path};
 use hearth_service::error::ApiError;
 use iam_app::http::oauth::no_store;
 use iam_app::{Aegis, Caller, WithRevision};
 use iam_client::OpContext;
+use iam_client::labels::{Labeled, LabelsUpdate};
 use iam_client::wire::people::User;
 use iam_client::wire::{
     BootstrapRequest, NewSecret, NewServiceAccount, Page, PasswordChange, ServiceAccountView, SessionRequest,
@@ -94,8 +95,8 @@ pub(super) async fn list_service_accounts(
     context: OpContext,
     Path(project): Path<String>,
     query: ListQuery<Unfiltered>,
-) -> Result<Json<Page<ServiceAccountView>>, ApiError> {
-    let accounts = aegis.service_accounts(&context, &project)?;
+) -> Result<Json<Page<Labeled<ServiceAccountView>>>, ApiError> {
+    let accounts = aegis.service_accounts(&context, &project).await?;
     Ok(page_of(query.page, accounts, |account| account.name.to_string()))
 }
 
@@ -112,11 +113,53 @@ pub(super) async fn create_service_account(
     aegis: Aegis,
     context: OpContext,
     Path(project): Path<String>,
-    Json(body): Json<NewServiceAccount>,
-) -> Result<Created<ServiceAccountView>, ApiError> {
+    LabeledJson(body): LabeledJson<NewServiceAccount>,
+) -> Result<Created<Labeled<ServiceAccountView>>, ApiError> {
     Ok(Created(
         aegis.create_service_account(&context, &project, &body).await?,
     ))
+}
+
+/// Get service account
+///
+/// Returns the account without its credentials.
+#[utoipa::path(get, path = "/v1/projects/{project}/service-accounts/{account}", tag = "users",
+    params(
+        ("project" = String, Path, description = "Name of the project", pattern = "^[a-z]([a-z0-9-]{0,61}[a-z0-9])?$"),
+        ("account" = String, Path, description = "Name of the service account", pattern = "^[a-z]([a-z0-9-]{0,61}[a-z0-9])?$"),
+    ),
+    responses((status = 200, description = "The service account", body = ServiceAccountView)))]
+pub(super) async fn get_service_account(
+    aegis: Aegis,
+    context: OpContext,
+    Path((project, account)): Path<(String, String)>,
+) -> Result<Json<Labeled<ServiceAccountView>>, ApiError> {
+    aegis
+        .service_account(&context, &project, &account)
+        .await
+        .map(Json)
+}
+
+/// Update service account
+///
+/// Changes its labels.
+#[utoipa::path(patch, path = "/v1/projects/{project}/service-accounts/{account}", tag = "users",
+    params(
+        ("project" = String, Path, description = "Name of the project", pattern = "^[a-z]([a-z0-9-]{0,61}[a-z0-9])?$"),
+        ("account" = String, Path, description = "Name of the service account", pattern = "^[a-z]([a-z0-9-]{0,61}[a-z0-9])?$"),
+    ),
+    request_body = LabelsUpdate,
+    responses((status = 200, description = "The service account", body = ServiceAccountView)))]
+pub(super) async fn update_service_account(
+    aegis: Aegis,
+    context: OpContext,
+    Path((project, account)): Path<(String, String)>,
+    Json(body): Json<LabelsUpdate>,
+) -> Result<Json<Labeled<ServiceAccountView>>, ApiError> {
+    aegis
+        .update_service_account(&context, &project, &account, &body)
+        .await
+        .map(Json)
 }
 
 /// Delete service account

@@ -75,7 +75,11 @@ fn endpoints() -> OpenApiRouter<Aegis> {
             identity::list_service_accounts,
             identity::create_service_account
         ))
-        .routes(routes!(identity::delete_service_account))
+        .routes(routes!(
+            identity::get_service_account,
+            identity::update_service_account,
+            identity::delete_service_account
+        ))
         .routes(routes!(identity::create_secret))
         .routes(routes!(clients::list_clients, clients::create_client))
         .routes(routes!(

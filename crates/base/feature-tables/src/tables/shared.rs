@@ -2,7 +2,48 @@
 
 use crate::{Feature, FeatureLevel};
 
+/// Labels in the records of resources. The previous release would drop them when it rewrites a record.
+pub const LABELS: Feature = Feature {
+    id: "labels",
+    level: FeatureLevel(2),
+    summary: "labels on volumes, networks, security groups, floating IPs, load balancers, images, snapshots, backup schedules and databases",
+    note: "",
+    stored: &[
+        "flaredb-pd::DatabaseRecord.tag_11",
+        "hearth-service::Labeled",
+        "plasmavmc-client::FloatingIp.labels",
+        "plasmavmc-client::ImageCreate.labels",
+        "plasmavmc-client::LoadBalancer.labels",
+        "plasmavmc-client::VmSnapshotCreate.labels",
+        "plasmavmc-client::VolumeConfig.labels",
+        "plasmavmc-client::VolumeDetails.labels",
+        "plasmavmc-store::FloatingIp.labels",
+        "plasmavmc-store::ImageRecord.labels",
+        "plasmavmc-store::LoadBalancer.labels",
+        "plasmavmc-store::NetworkRecord.labels",
+        "plasmavmc-store::ScheduleRecord.labels",
+        "plasmavmc-store::SecurityGroupRecord.labels",
+        "plasmavmc-store::SnapshotRecord.labels",
+        "plasmavmc-store::VolumeRecord.labels",
+    ],
+};
+
 pub(super) const TABLE: &[Feature] = &[
+    LABELS,
+    Feature {
+        id: "separate-labels",
+        level: FeatureLevel::PREVIOUS,
+        summary: "labels on projects, service accounts, DNS zones and TSIG keys",
+        note: "The previous release keeps them, but does not show them.",
+        stored: &["flashdns-server::KeyLabelsRecord", "iam-app::LabelsRecord"],
+    },
+    Feature {
+        id: "list-options",
+        level: FeatureLevel::PREVIOUS,
+        summary: "selectors and `sort` on every list, and IDs in place of names",
+        note: "A list now refuses [a parameter that looks like a filter](api.md#unknown-parameters), which it used to ignore.",
+        stored: &["plasmavmc-store::IndexedVm"],
+    },
     Feature {
         id: "disabled-roles",
         level: FeatureLevel::PREVIOUS,

@@ -11,7 +11,7 @@ use aws_lc_rs::rand;
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use chainfire_client::{Compare, Op, Txn};
 use flashdns_client::{
-    keys::{CreateKey, KeyDetails},
+    keys::{CreateKey, KeyDetails, KeyUpdate},
     types::CreatedTsigKey,
 };
 use flashdns_core::{DnsName, Rtype, text, tsig::Algorithm};
@@ -26,6 +26,7 @@ use iam_client::{AuthnError, DNS_KEYS_AUDIENCE, OpContext, ResourceRef, access};
 use super::{
     CREATE, DELETE, LIST,
     app::{App, invalid, store_error},
+    key_labels,
 };
 
 /// Maximum number of keys per principal.
@@ -306,12 +307,17 @@ impl App {
 
         let subject = ctx.actor().subject();
         let keyring = self.keys.load();
-        // Creating a `listed_only` key again with the same secret and settings succeeds without a change.
+        // Creating a `listed_only` key again with the same secret and settings succeeds, and only adds its labels.
         if request.listed_only
             && let Some(existing) = keyring.get(&name)
             && let Some(secret) = &request.secret
         {
-            return self.confirm_existing_key(ctx, &name, existing, &scope, algorithm, secret);
+            let confirmed = self.confirm_existing_key(ctx, &name, existing, &scope, algorithm, secret)?;
+            if !request.labels.is_empty() {
+                let patch = hearth_api::labels::patch_setting(&request.labels);
+                self.patch_key_labels(&name, &existing.id, &patch).await?;
+            }
+            return Ok(confirmed);
         }
         Self::check_key_count(ctx, &keyring, &scope)?;
 
@@ -329,9 +335,12 @@ impl App {
             parent: parent_key.map(|key| key.id.clone()),
         };
         let store_key = keys::key(&name);
-        let txn = Txn::new()
-            .when([Compare::absent(&store_key)])
-            .then([Op::put(&store_key, value), put_source(&name, &source)?]);
+        let put_labels = self.put_key_labels(&name, &source.key, &request.labels)?;
+        let txn = Txn::new().when([Compare::absent(&store_key)]).then([
+            Op::put(&store_key, value),
+            put_source(&name, &source)?,
+            put_labels,
+        ]);
         let response = self.store.txn(txn).await.map_err(store_error)?;
         if !response.succeeded {
             return Err(ApiError::new(
@@ -441,11 +450,32 @@ impl App {
         if is_restricted && !created_the_key && !has_delete_permission {
             return Err(ApiError::new(
                 ErrorKind::PermissionDenied,
-                "a restricted token or API key can delete only the TSIG keys that it has created",
+                "a restricted token or API key can change or delete only the TSIG keys that it has created",
             )
             .hint("sign in with `hearth login`"));
         }
         Ok(())
+    }
+
+    pub(super) async fn update_key(
+        &self,
+        ctx: &OpContext,
+        name: &str,
+        update: &KeyUpdate,
+    ) -> Result<KeyDetails, ApiError> {
+        let name = parse_key_name(name)?;
+        let tsig_key = self.find_managed_key(ctx, &name)?;
+        let detail = "labels".to_owned();
+        access::describe(
+            "dns.key.update",
+            format!("tsig-key/{name}"),
+            tsig_key.scope.project,
+            detail,
+        );
+        self.check_restricted_deletion(ctx, &tsig_key)?;
+        let mut details = key_details(ctx, &name, &tsig_key);
+        details.labels = self.patch_key_labels(&name, &tsig_key.id, &update.labels).await?;
+        Ok(details)
     }
 
     pub(super) async fn delete_key(&self, ctx: &OpContext, name: &str) -> Result<(), ApiError> {
@@ -460,7 +490,8 @@ impl App {
 
         self.check_restricted_deletion(ctx, &tsig_key)?;
 
-        let txn = Txn::new().then([Op::delete(keys::key(&name)), Op::delete(key_source::key(&name))]);
+        let records = [keys::key(&name), key_source::key(&name), key_labels::key(&name)];
+        let txn = Txn::new().then(records.map(Op::delete));
         let response = self.store.txn(txn).await.map_err(store_error)?;
         tracing::info!(actor = ctx.actor().name(), request = ctx.request_id(), %name, "key deleted");
         self.wait_until_served(response.revision).await;

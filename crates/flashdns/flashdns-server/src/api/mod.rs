@@ -11,6 +11,7 @@ mod files;
 pub(crate) mod health;
 mod history;
 mod import;
+mod key_labels;
 mod keys;
 mod ledger;
 pub(crate) mod maintenance;
@@ -42,7 +43,7 @@ use axum::{
 };
 use flashdns_client::{
     dnssec::DnssecStatus,
-    keys::{CreateKey, KeyDetails},
+    keys::{CreateKey, KeyDetails, KeyUpdate},
     types::{CreatedTsigKey, DsSeen, KeyRolloverRequest, UndoResult},
     zones::{CreateZone, ZoneDetails},
 };
@@ -81,7 +82,7 @@ fn api() -> Api<App> {
         .routes(routes!(list_records, create_record))
         .routes(routes!(get_record_set, delete_record))
         .routes(routes!(list_keys, create_key))
-        .routes(routes!(get_key, delete_key))
+        .routes(routes!(get_key, update_key, delete_key))
         .routes(routes!(list_changes))
         .routes(routes!(undo_change))
         .routes(routes!(get_signing, sign_zone, unsign_zone))
@@ -184,7 +185,13 @@ async fn get_zone(
     if let Some(primary) = &mut primary_settings {
         primary.names = 0;
     }
-    let etag = etag_of(&(&zone.name, inbound_transfer, &zone.secondary, primary_settings));
+    let etag = etag_of(&(
+        &zone.name,
+        inbound_transfer,
+        &zone.secondary,
+        primary_settings,
+        &zone.labels,
+    ));
     Ok(([(ETAG, etag)], Json(zone)))
 }
 
@@ -330,12 +337,17 @@ async fn export_zone(
     get, path = "/v1/keys", operation_id = "list_keys", tag = "keys", params(Pagination),
     responses((status = 200, body = KeyPage))
 )]
-async fn list_keys(ctx: OpContext, State(app): State<App>, query: ListQuery) -> Json<KeyPage> {
-    let (keys, next_page_token) = query.page.select(app.list_keys(&ctx), |key| key.name.clone());
-    Json(KeyPage {
+async fn list_keys(
+    ctx: OpContext,
+    State(app): State<App>,
+    query: ListQuery,
+) -> Result<Json<KeyPage>, ApiError> {
+    let (mut keys, next_page_token) = query.page.select(app.list_keys(&ctx), |key| key.name.clone());
+    app.add_key_labels(&mut keys).await?;
+    Ok(Json(KeyPage {
         keys,
         next_page_token,
-    })
+    }))
 }
 
 /// Get TSIG key
@@ -350,7 +362,25 @@ async fn get_key(
     State(app): State<App>,
     PathParams(name): PathParams<String>,
 ) -> Result<Json<KeyDetails>, ApiError> {
-    app.get_key(&ctx, &name).map(Json)
+    let mut key = app.get_key(&ctx, &name)?;
+    app.add_key_labels(std::slice::from_mut(&mut key)).await?;
+    Ok(Json(key))
+}
+
+/// Update TSIG key
+///
+/// Changes its labels. Whoever may delete the key may do so.
+#[utoipa::path(
+    patch, path = "/v1/keys/{name}", operation_id = "update_tsig_key", tag = "keys", params(KeyPath), request_body = KeyUpdate,
+    responses((status = 200, body = KeyDetails))
+)]
+async fn update_key(
+    ctx: OpContext,
+    State(app): State<App>,
+    PathParams(name): PathParams<String>,
+    Json(update): Json<KeyUpdate>,
+) -> Result<Json<KeyDetails>, ApiError> {
+    app.update_key(&ctx, &name, &update).await.map(Json)
 }
 
 /// Create TSIG key

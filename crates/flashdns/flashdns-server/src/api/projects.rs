@@ -125,7 +125,12 @@ impl ProjectResources for App {
         self.load_registry().await?;
         // Delete the project's TSIG keys, each with the record of the credential that created it.
         for name in self.project_key_names(project) {
-            let deletes = [keys::key(&name), key_source::key(&name)].map(Op::delete);
+            let deletes = [
+                keys::key(&name),
+                key_source::key(&name),
+                super::key_labels::key(&name),
+            ]
+            .map(Op::delete);
             self.store
                 .txn(Txn::new().then(deletes))
                 .await

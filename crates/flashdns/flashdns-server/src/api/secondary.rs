@@ -44,6 +44,7 @@ pub(super) enum ReadableZone {
 fn describe(zone: &DnsName, config: &SecondaryConfig, options: &ZoneOptions) -> ZoneDetails {
     let unknown_serial = 0;
     let mut details = ZoneDetails::new(zone.to_string(), ZoneKind::Secondary, unknown_serial);
+    details.labels = options.labels();
     details.copy = Some(SecondaryZoneStatus {
         primaries: to_strings(&config.primaries),
         key: config.key.as_ref().map(ToString::to_string),

@@ -25,6 +25,7 @@ use flashdns_nameserver::{
     },
     transfer::notify::ZoneId,
 };
+use hearth_api::labels;
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::Name;
 use iam_client::{Denied, OpContext, ProjectRef, ResourceRef};
@@ -82,6 +83,7 @@ pub(super) fn apply_update(update: &ZoneUpdate, options: &mut ZoneOptions) -> Re
             .parse()
             .map_err(|error| invalid(format!("invalid key name `{value}`: {error}")))
     };
+    options.set_labels(&labels::patched(&options.labels(), &update.labels)?);
     options.visibility = update.visibility.unwrap_or(options.visibility);
     options.approved = update.approved.unwrap_or(options.approved);
     if let Some(networks) = &update.allow_transfer {
@@ -150,6 +152,7 @@ impl App {
         if let Some(primary) = zone.primary() {
             details.primary = Some(self.primary_details(primary));
             details.id = zone.id();
+            details.labels = primary.options().labels();
             details.project = Some(primary.head.project_name.clone());
             // A primary zone has its own serial, which replaces that of the built-in zones.
             details.serial = primary.serial();
@@ -257,6 +260,9 @@ impl App {
         ctx: &OpContext,
         request: CreateZone,
     ) -> Result<ZoneDetails, ApiError> {
+        let mut update = request.options.unwrap_or_default();
+        update.labels.extend(labels::patch_setting(&request.labels));
+
         // A request that names primary servers creates a secondary zone.
         if let Some(primaries) = request.primaries {
             if request.project.is_some() || !request.nameservers.is_empty() {
@@ -268,9 +274,7 @@ impl App {
                 key: request.key,
                 catalog: request.catalog,
             };
-            return self
-                .create_secondary(ctx, new_zone, &request.options.unwrap_or_default())
-                .await;
+            return self.create_secondary(ctx, new_zone, &update).await;
         }
 
         if request.key.is_some() || request.catalog {
@@ -279,7 +283,6 @@ impl App {
             ));
         }
         let name = parse_zone(&request.name)?;
-        let update = request.options.unwrap_or_default();
         let mut options = ZoneOptions::default();
         apply_update(&update, &mut options)?;
         let parse_host = |host_text: &String| {

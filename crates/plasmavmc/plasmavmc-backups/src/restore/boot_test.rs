@@ -150,6 +150,7 @@ async fn isolate(job: &Job) -> Result<(), ApiError> {
         name,
         rules: BTreeSet::new(),
         created_at_ms: now_ms(),
+        labels: Labels::default(),
     };
     let job_guards = WriteSet {
         guards: job.guards().await?,

@@ -7,7 +7,7 @@
 use std::collections::BTreeSet;
 
 use hearth_service::error::ApiError;
-use hearth_types::Name;
+use hearth_types::{Labels, Name};
 use plasmavmc_client::backups::BackupRestore;
 use plasmavmc_client::settings::VmConfig;
 use plasmavmc_core::{Desired, MAX_VOLUMES_OF_VM, StorageClass, Volume, VolumeRequestError};
@@ -429,6 +429,7 @@ async fn try_create(
         source: None,
         created_at_ms: now_ms(),
         operation: None,
+        labels: Labels::default(),
     };
 
     // Ignore the hold that locks the VM during the restore, because it belongs to this job.

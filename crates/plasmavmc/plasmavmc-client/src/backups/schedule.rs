@@ -1,5 +1,7 @@
 //! REST types of backup schedules.
 
+use std::collections::BTreeMap;
+
 use hearth_types::Labels;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
@@ -92,6 +94,10 @@ pub struct BackupScheduleCreate {
     /// Take VM snapshots instead of backups. Such a schedule has no target and requires a retention policy.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub snapshot: bool,
+    /// Key-value pairs by which lists can select it.
+    #[serde(default, skip_serializing_if = "Labels::is_empty")]
+    #[schema(value_type = std::collections::BTreeMap<String, String>)]
+    pub labels: Labels,
 }
 
 /// Changes to a backup schedule. Omitted fields keep their values.
@@ -127,6 +133,9 @@ pub struct BackupScheduleUpdate {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(max_items = 500)]
     pub exclude_volumes: Option<Vec<String>>,
+    /// Labels to set; `null` removes one. Others are kept.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub labels: BTreeMap<String, Option<String>>,
 }
 
 /// A backup schedule.
@@ -171,6 +180,10 @@ pub struct BackupSchedule {
     /// a retention policy.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub snapshot: bool,
+    /// Key-value pairs by which lists can select it.
+    #[serde(default, skip_serializing_if = "Labels::is_empty")]
+    #[schema(value_type = std::collections::BTreeMap<String, String>)]
+    pub labels: Labels,
 }
 
 /// One run of a schedule.

@@ -1,7 +1,9 @@
 //! REST types for floating IPs, their port forwards, and the quota of external addresses.
 
+use std::collections::BTreeMap;
 use std::fmt;
 
+use hearth_types::Labels;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
@@ -50,6 +52,10 @@ pub struct FloatingIpCreate {
     #[serde(default)]
     #[schema(maximum = 255)]
     pub nic: u8,
+    /// Key-value pairs by which lists can select it.
+    #[serde(default, skip_serializing_if = "Labels::is_empty")]
+    #[schema(value_type = std::collections::BTreeMap<String, String>)]
+    pub labels: Labels,
 }
 
 /// Changes to a floating IP. Omitted fields are unchanged.
@@ -61,6 +67,9 @@ pub struct FloatingIpUpdate {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(max_length = 256)]
     pub description: Option<String>,
+    /// Labels to set; `null` removes one. Others are kept.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub labels: BTreeMap<String, Option<String>>,
 }
 
 /// Parameters for attaching a floating IP.
@@ -106,6 +115,10 @@ pub struct FloatingIp {
     pub problem: Option<String>,
     /// Creation time (RFC 3339).
     pub created_at: String,
+    /// Key-value pairs by which lists can select it.
+    #[serde(default, skip_serializing_if = "Labels::is_empty")]
+    #[schema(value_type = std::collections::BTreeMap<String, String>)]
+    pub labels: Labels,
 }
 
 /// A list of floating IPs.

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use hearth_types::Labels;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
@@ -96,6 +97,10 @@ pub struct LoadBalancerCreate {
     #[serde(default)]
     #[schema(max_items = 64)]
     pub allowed_sources: Vec<String>,
+    /// Key-value pairs by which lists can select it.
+    #[serde(default, skip_serializing_if = "Labels::is_empty")]
+    #[schema(value_type = std::collections::BTreeMap<String, String>)]
+    pub labels: Labels,
 }
 
 /// Changes to a load balancer. A field that is set replaces the whole previous value; omitted fields are
@@ -116,6 +121,9 @@ pub struct LoadBalancerUpdate {
     /// IPv4 networks that may connect; empty for all.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub allowed_sources: Option<Vec<String>>,
+    /// Labels to set; `null` removes one. Others are kept.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub labels: BTreeMap<String, Option<String>>,
 }
 
 /// Whether a backend gets new connections.
@@ -177,6 +185,10 @@ pub struct LoadBalancer {
     pub problem: Option<String>,
     /// Creation time (RFC 3339).
     pub created_at: String,
+    /// Key-value pairs by which lists can select it.
+    #[serde(default, skip_serializing_if = "Labels::is_empty")]
+    #[schema(value_type = std::collections::BTreeMap<String, String>)]
+    pub labels: Labels,
 }
 
 /// A list of load balancers.

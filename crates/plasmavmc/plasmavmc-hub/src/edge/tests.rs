@@ -103,6 +103,7 @@ fn with_floating_ip(attached: Option<Target>, forwards: Vec<Forward>) -> EdgeSta
         description: String::new(),
         attached,
         forwards,
+        labels: Labels::default(),
     };
     three_nodes(|record| {
         record.floating_ips.insert(name("ip"), ip);

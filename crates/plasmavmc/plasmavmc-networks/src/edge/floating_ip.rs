@@ -3,6 +3,7 @@
 //! Each change is an `edit` closure on a working copy of the project's addresses. `AddressChange::commit`
 //! stores the result, and runs the closure again after a conflict.
 
+use hearth_api::labels;
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::Name;
 use iam_client::OpContext;
@@ -109,6 +110,7 @@ impl ProjectAddresses {
             .collect();
         view.node = announcer.map(|(node, _)| node.to_string());
         view.problem = statuses.iter().find_map(|(_, status)| status.problem.clone());
+        view.labels = ip.labels.clone();
         view.created_at = rfc3339(ip.allocation.created_at_ms);
         view
     }
@@ -168,6 +170,7 @@ pub async fn create(
     } else if request.nic != 0 {
         return Err(invalid("`nic` needs `vm`").hint("name the VM to attach the floating IP to"));
     }
+    labels::require_support(scope.store.client(), !request.labels.is_empty()).await?;
     let change = AddressChange::new(&scope, key, "create_floating_ip", request)?.allocating();
     let edit = |addresses: &mut ProjectAddresses| {
         // Creating the same floating IP again succeeds without a change.
@@ -175,7 +178,8 @@ pub async fn create(
             let view = addresses.floating_ip_view(app, &name, existing);
             let same_settings = view.vm == request.vm
                 && view.nic.unwrap_or(0) == request.nic
-                && view.description == request.description;
+                && view.description == request.description
+                && view.labels == request.labels;
             if same_settings && address_request.is_satisfied_by(&existing.allocation) {
                 return Ok(view);
             }
@@ -187,6 +191,7 @@ pub async fn create(
             description: request.description.clone(),
             attached: None,
             forwards: Vec::new(),
+            labels: request.labels.clone(),
         };
         if let Some(vm) = &request.vm {
             addresses.attach(&name, &mut ip, vm, request.nic)?;
@@ -226,12 +231,14 @@ pub async fn update(
     if let Some(description) = &request.description {
         check_description(description)?;
     }
+    labels::require_support(scope.store.client(), !request.labels.is_empty()).await?;
     let change = AddressChange::new(&scope, key, "update_floating_ip", &(name, request))?;
     let edit = |addresses: &mut ProjectAddresses| {
         let (name, mut ip) = addresses.floating_ip(name)?;
         if let Some(description) = &request.description {
             ip.description.clone_from(description);
         }
+        ip.labels = labels::patched(&ip.labels, &request.labels)?;
         Ok(addresses.put_floating_ip(app, name, ip))
     };
     change.commit(edit).await

@@ -3,6 +3,7 @@
 //! Each change is an `edit` closure on a working copy of the project's addresses. `AddressChange::commit`
 //! stores the result, and runs the closure again after a conflict.
 
+use hearth_api::labels;
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::{Name, VmId};
 use iam_client::OpContext;
@@ -96,6 +97,7 @@ impl ProjectAddresses {
             Some(status) => status.problem.clone(),
             None => Some("waiting for a node with routed networking to serve it".to_owned()),
         };
+        view.labels = balancer.labels.clone();
         view.created_at = rfc3339(allocation.created_at_ms);
         view
     }
@@ -120,11 +122,13 @@ pub async fn create(
         listeners,
     };
     check_agent_support(scope.store).await?;
+    labels::require_support(scope.store.client(), !request.labels.is_empty()).await?;
     let change = AddressChange::new(&scope, key, "create_load_balancer", request)?.allocating();
     let edit = |addresses: &mut ProjectAddresses| {
         // Creating the same load balancer again succeeds without a change.
         if let Some(existing) = addresses.record.load_balancers.get(&name) {
-            if existing.settings == settings && address_request.is_satisfied_by(&existing.allocation) {
+            let is_same = existing.settings == settings && existing.labels == request.labels;
+            if is_same && address_request.is_satisfied_by(&existing.allocation) {
                 return Ok(addresses.load_balancer_view(app, &name, existing));
             }
             let message = format!("load balancer `{name}` already exists with other settings");
@@ -145,6 +149,7 @@ pub async fn create(
             // The reconciler assigns the node and the relay ports later.
             node: None,
             relays: Vec::new(),
+            labels: request.labels.clone(),
         };
         Ok(addresses.put_load_balancer(app, name.clone(), balancer))
     };
@@ -183,9 +188,11 @@ pub async fn update(
     key: &IdempotencyKey,
 ) -> Result<LoadBalancerView, ApiError> {
     let scope = app.authorize_in_project(ctx, "vmc.loadbalancer.update", project)?;
+    labels::require_support(scope.store.client(), !request.labels.is_empty()).await?;
     let change = AddressChange::new(&scope, key, "update_load_balancer", &(name, request))?;
     let edit = |addresses: &mut ProjectAddresses| {
         let (name, mut balancer) = addresses.load_balancer(name)?;
+        balancer.labels = labels::patched(&balancer.labels, &request.labels)?;
         let current = &mut balancer.settings;
         if let Some(selector) = &request.selector {
             current.selector = validate::selector(selector)?;

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use hearth_service::error::{ApiError, ErrorKind};
-use hearth_types::{Name, NameError, ProjectId, VmId};
+use hearth_types::{Labels, Name, NameError, ProjectId, VmId};
 use iam_client::projects::{Limits, ResourceKind, is_open};
 use plasmavmc_client::edge::FEATURE as EDGE_FEATURE;
 use plasmavmc_core::NetworkMode;
@@ -21,6 +21,10 @@ use plasmavmc_vms::app::idempotency::{IdempotencyKey, IdempotentRequest};
 use plasmavmc_vms::error::invalid;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+
+/// Maximum size of the labels of all of a project's addresses. They share one record, which every change
+/// rewrites.
+const MAX_LABEL_BYTES: usize = 256 << 10;
 
 /// A working copy of a project's external addresses, with references to deleted VMs and NICs removed.
 pub(super) struct ProjectAddresses {
@@ -68,6 +72,20 @@ pub(super) async fn check_agent_support(store: &Store) -> Result<(), ApiError> {
         node.name
     ))
     .hint("run its agent as root, or remove that node"))
+}
+
+fn check_label_bytes(record: &EdgeRecord) -> Result<(), ApiError> {
+    let of_ips = record.floating_ips.values().map(|ip| &ip.labels);
+    let of_balancers = record.load_balancers.values().map(|balancer| &balancer.labels);
+    let labels = of_ips.chain(of_balancers).flat_map(Labels::iter);
+    if labels.map(|(key, value)| key.len() + value.len()).sum::<usize>() <= MAX_LABEL_BYTES {
+        return Ok(());
+    }
+    let message = format!(
+        "the labels of a project's floating IPs and load balancers may have {} KiB in all",
+        MAX_LABEL_BYTES >> 10
+    );
+    Err(ApiError::new(ErrorKind::ResourceExhausted, message).hint("use fewer or shorter labels"))
 }
 
 /// Removes the attachments and port forwards whose NIC is not among those of `vms`.
@@ -205,6 +223,7 @@ impl<'a> AddressChange<'a> {
                 super::node_ports::drop_dangling_forwards(store, &mut snapshot).await?;
                 let mut project = ProjectAddresses::from_snapshot(self.scope, snapshot).await?;
                 let response = edit(&mut project)?;
+                check_label_bytes(&project.record)?;
 
                 let mut write = self.idempotent_request.write_set(&response)?;
                 // `from_snapshot` has inserted this entry if it was missing.

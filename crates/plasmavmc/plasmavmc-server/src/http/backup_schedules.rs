@@ -79,6 +79,7 @@ async fn get(
         &view.enabled,
         &view.exclude_volumes,
         &view.copy_target,
+        &view.labels,
     ));
     Ok((etag_header, Json(view)))
 }

@@ -12,6 +12,7 @@ use hearth_service::error::ApiError;
 use iam_client::OpContext;
 use plasmavmc_client::contents::{ImageCreate, VolumeDownloadQuery, VolumeUploadQuery};
 use plasmavmc_client::images::ProjectImage;
+use plasmavmc_client::labels::Labeled;
 use plasmavmc_client::types::Volume;
 use plasmavmc_vms::App;
 use plasmavmc_vms::app::idempotency::IdempotencyKey;
@@ -116,7 +117,7 @@ pub(super) async fn create_image(
     Path(project): Path<String>,
     key: IdempotencyKey,
     Json(request): Json<ImageCreate>,
-) -> Result<(StatusCode, Json<ProjectImage>), ApiError> {
+) -> Result<(StatusCode, Json<Labeled<ProjectImage>>), ApiError> {
     let image = Box::pin(create::create(&app, &ctx, &project, &request, &key)).await?;
     Ok((StatusCode::CREATED, Json(image)))
 }

@@ -59,8 +59,19 @@ const ADDED_FIELDS: [(&str, &str, &str, &str); 6] = [
     ),
 ];
 
+/// The schemas of the client's structs that the server sends or reads with `labels` beside their own fields.
+const LABELED_SCHEMAS: &[&str] = &[
+    "Image",
+    "ImageDownload",
+    "SecurityGroup",
+    "SecurityGroupCreate",
+    "Volume",
+    "VolumeCreate",
+];
+
 /// Edits the document that utoipa has generated. Assigning to a missing JSON member creates that member.
 pub(super) fn complete(document: &mut Value) {
+    hearth_api::labels::add_to_schemas(document, LABELED_SCHEMAS);
     let schemas = &mut document["components"]["schemas"];
     add_vm_details(schemas);
     add_network_details(schemas);

@@ -48,6 +48,7 @@ pub(super) const OPERATIONS: &[&str] = &[
     "delete_network",
     "create_security_group",
     "get_security_group",
+    "update_security_group",
     "change_security_rules",
     "delete_security_group",
     "create_group",

@@ -3,16 +3,17 @@
 use axum::body::Body;
 use axum::extract::State;
 use axum::http::StatusCode;
-use hearth_api::{Json, ListQuery, Pagination, Path, Query};
+use hearth_api::{Json, LabeledJson, ListQuery, Pagination, Path, Query};
 use hearth_service::error::ApiError;
 use iam_client::OpContext;
 use plasmavmc_client::image_catalog::{CatalogImage, CatalogImageList, ImageDownload};
 use plasmavmc_client::images::{ImageDetails, ProjectImage, ProjectImageList};
+use plasmavmc_client::labels::{Labeled, LabelsUpdate};
 use plasmavmc_client::types::{Image, ImageList};
 use plasmavmc_vms::App;
 use plasmavmc_vms::app::idempotency::IdempotencyKey;
 use plasmavmc_vms::image::import::{Upload, UploadQuery, import_private, import_public};
-use plasmavmc_vms::image::{self, download};
+use plasmavmc_vms::image::{self, download, update};
 
 use super::idempotency::KeyHeader;
 use super::response::{Page, page_of};
@@ -37,9 +38,9 @@ pub(super) async fn list(
     ctx: OpContext,
     State(app): State<App>,
     ListQuery { page, .. }: ListQuery,
-) -> Result<Json<Page<Image>>, ApiError> {
+) -> Result<Json<Page<Labeled<Image>>>, ApiError> {
     let images = image::list(&app, &ctx).await?;
-    Ok(page_of(&page, images.items, |image| image.name.to_string()))
+    Ok(page_of(&page, images, |image| image.name.to_string()))
 }
 
 /// Get public image
@@ -54,7 +55,7 @@ pub(super) async fn get(
     ctx: OpContext,
     State(app): State<App>,
     Path(name): Path<String>,
-) -> Result<Json<Image>, ApiError> {
+) -> Result<Json<Labeled<Image>>, ApiError> {
     image::get(&app, &ctx, &name).await.map(Json)
 }
 
@@ -75,8 +76,29 @@ pub(super) async fn import(
     Query(query): Query<UploadQuery>,
     key: IdempotencyKey,
     body: Body,
-) -> Result<Json<Image>, ApiError> {
+) -> Result<Json<Labeled<Image>>, ApiError> {
     import_public(&app, &ctx, Upload::new(name, query, key, body))
+        .await
+        .map(Json)
+}
+
+/// Update public image
+///
+/// Changes its labels.
+#[utoipa::path(
+    patch, path = "/v1/images/{name}", operation_id = "update_image", tag = "images",
+    params(("name" = String, Path, description = "Name of the image"), KeyHeader),
+    request_body = LabelsUpdate,
+    responses((status = 200, body = Image))
+)]
+pub(super) async fn update_public(
+    ctx: OpContext,
+    State(app): State<App>,
+    Path(name): Path<String>,
+    key: IdempotencyKey,
+    Json(update): Json<LabelsUpdate>,
+) -> Result<Json<Labeled<Image>>, ApiError> {
+    update::update_public(&app, &ctx, &name, &update, &key)
         .await
         .map(Json)
 }
@@ -114,9 +136,9 @@ pub(super) async fn list_in_project(
     State(app): State<App>,
     Path(project): Path<String>,
     ListQuery { page, .. }: ListQuery,
-) -> Result<Json<Page<ProjectImage>>, ApiError> {
+) -> Result<Json<Page<Labeled<ProjectImage>>>, ApiError> {
     let images = image::list_in_project(&app, &ctx, &project).await?;
-    Ok(page_of(&page, images.items, |image| {
+    Ok(page_of(&page, images, |image| {
         // A private and a public image can share a name. The private one sorts first.
         format!("{} {}", image.name.label(), image.public)
     }))
@@ -155,7 +177,7 @@ pub(super) async fn import_in_project(
     Query(query): Query<UploadQuery>,
     key: IdempotencyKey,
     body: Body,
-) -> Result<Json<ProjectImage>, ApiError> {
+) -> Result<Json<Labeled<ProjectImage>>, ApiError> {
     let upload = Upload::new(name, query, key, body);
     import_private(&app, &ctx, &project, upload).await.map(Json)
 }
@@ -192,10 +214,31 @@ pub(super) async fn download(
     State(app): State<App>,
     Path(project): Path<String>,
     key: IdempotencyKey,
-    Json(request): Json<ImageDownload>,
-) -> Result<(StatusCode, Json<ProjectImage>), ApiError> {
+    LabeledJson(request): LabeledJson<ImageDownload>,
+) -> Result<(StatusCode, Json<Labeled<ProjectImage>>), ApiError> {
     let image = Box::pin(download::download(&app, &ctx, &project, &request, &key)).await?;
     Ok((StatusCode::CREATED, Json(image)))
+}
+
+/// Update image
+///
+/// Changes the labels of one of the project's own images.
+#[utoipa::path(
+    patch, path = "/v1/projects/{project}/images/{name}", operation_id = "update_project_image", tag = "images",
+    params(("project" = String, Path, description = "Name of the project"), ("name" = String, Path, description = "Name of the image"), KeyHeader),
+    request_body = LabelsUpdate,
+    responses((status = 200, body = ProjectImage))
+)]
+pub(super) async fn update_in_project(
+    ctx: OpContext,
+    State(app): State<App>,
+    Path((project, name)): Path<(String, String)>,
+    key: IdempotencyKey,
+    Json(update): Json<LabelsUpdate>,
+) -> Result<Json<Labeled<ProjectImage>>, ApiError> {
+    update::update_in_project(&app, &ctx, &project, &name, &update, &key)
+        .await
+        .map(Json)
 }
 
 /// Delete image
@@ -231,7 +274,7 @@ pub(super) async fn publish(
     State(app): State<App>,
     Path((project, name)): Path<(String, String)>,
     key: IdempotencyKey,
-) -> Result<Json<ProjectImage>, ApiError> {
+) -> Result<Json<Labeled<ProjectImage>>, ApiError> {
     let public = true;
     image::set_public(&app, &ctx, &project, &name, public, &key)
         .await
@@ -251,7 +294,7 @@ pub(super) async fn unpublish(
     State(app): State<App>,
     Path((project, name)): Path<(String, String)>,
     key: IdempotencyKey,
-) -> Result<Json<ProjectImage>, ApiError> {
+) -> Result<Json<Labeled<ProjectImage>>, ApiError> {
     let public = false;
     image::set_public(&app, &ctx, &project, &name, public, &key)
         .await

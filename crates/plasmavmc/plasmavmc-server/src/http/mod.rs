@@ -77,7 +77,11 @@ fn routes() -> OpenApiRouter<Backups> {
         .routes(routes!(vms::unrescue))
         .routes(routes!(cdroms::insert, cdroms::eject))
         .routes(routes!(snapshots::create, snapshots::list))
-        .routes(routes!(snapshots::get, snapshots::delete))
+        .routes(routes!(
+            snapshots::get,
+            snapshots::update_labels,
+            snapshots::delete
+        ))
         .routes(routes!(snapshots::roll_back))
         .routes(routes!(snapshots::clone))
         .routes(routes!(console::open))
@@ -103,11 +107,17 @@ fn routes() -> OpenApiRouter<Backups> {
         .routes(routes!(operations::cancel_in_cluster))
         .routes(routes!(events::follow))
         .routes(routes!(images::list))
-        .routes(routes!(images::get, images::import, images::delete))
+        .routes(routes!(
+            images::get,
+            images::import,
+            images::update_public,
+            images::delete
+        ))
         .routes(routes!(images::list_in_project, contents::create_image))
         .routes(routes!(
             images::get_in_project,
             images::import_in_project,
+            images::update_in_project,
             images::delete_in_project
         ))
         .routes(routes!(images::catalog))
@@ -139,7 +149,7 @@ fn routes() -> OpenApiRouter<Backups> {
         .routes(routes!(nics::get, nics::update, nics::remove))
         .routes(routes!(trace::get))
         .routes(routes!(security::create, security::list))
-        .routes(routes!(security::get, security::delete))
+        .routes(routes!(security::get, security::update, security::delete))
         .routes(routes!(security::change_rules))
         .routes(routes!(security::set_groups))
         .routes(routes!(projects::explain_creation))

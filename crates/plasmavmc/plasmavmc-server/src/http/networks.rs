@@ -71,6 +71,7 @@ pub(super) async fn get(
         &details.network.created_at,
         &details.mtu,
         &details.secondary_ranges,
+        &details.labels,
     ));
     Ok((etag_header, Json(details)))
 }

@@ -2,9 +2,10 @@
 
 use axum::extract::State;
 use axum::http::StatusCode;
-use hearth_api::{Json, ListQuery, Pagination, Path, Query};
+use hearth_api::{Json, LabeledJson, ListQuery, Pagination, Path, Query};
 use hearth_service::error::ApiError;
 use iam_client::OpContext;
+use plasmavmc_client::labels::{Labeled, LabelsUpdate};
 use plasmavmc_client::settings::VmDetails;
 use plasmavmc_client::types::{
     SecurityGroup, SecurityGroupCreate, SecurityGroupList, SecurityRulesChange, Vm, VmSecurityGroups,
@@ -30,8 +31,8 @@ pub(super) async fn create(
     State(app): State<App>,
     Path(project): Path<String>,
     key: IdempotencyKey,
-    Json(request): Json<SecurityGroupCreate>,
-) -> Result<Json<SecurityGroup>, ApiError> {
+    LabeledJson(request): LabeledJson<SecurityGroupCreate>,
+) -> Result<Json<Labeled<SecurityGroup>>, ApiError> {
     security::create(&app, &ctx, &project, &request, &key)
         .await
         .map(Json)
@@ -50,9 +51,9 @@ pub(super) async fn list(
     State(app): State<App>,
     Path(project): Path<String>,
     ListQuery { page, .. }: ListQuery,
-) -> Result<Json<Page<SecurityGroup>>, ApiError> {
+) -> Result<Json<Page<Labeled<SecurityGroup>>>, ApiError> {
     let groups = security::list(&app, &ctx, &project).await?;
-    Ok(page_of(&page, groups.items, |group| group.name.to_string()))
+    Ok(page_of(&page, groups, |group| group.name.to_string()))
 }
 
 /// Get security group
@@ -70,7 +71,31 @@ pub(super) async fn get(
 ) -> Result<WithEtag<security::SecurityGroupDetails>, ApiError> {
     let details = security::get(&app, &ctx, &project, &group).await?;
     let group = &details.group;
-    Ok((etag(&(&group.created_at, &group.rules)), Json(details)))
+    Ok((
+        etag(&(&group.created_at, &group.rules, &group.labels)),
+        Json(details),
+    ))
+}
+
+/// Update security group
+///
+/// Changes its labels.
+#[utoipa::path(
+    patch, path = "/v1/projects/{project}/security-groups/{group}", operation_id = "update_security_group", tag = "security groups",
+    params(("project" = String, Path, description = "Name of the project"), ("group" = String, Path, description = "Name of the security group"), KeyHeader),
+    request_body = LabelsUpdate,
+    responses((status = 200, body = SecurityGroup))
+)]
+pub(super) async fn update(
+    ctx: OpContext,
+    State(app): State<App>,
+    Path((project, group)): Path<(String, String)>,
+    key: IdempotencyKey,
+    Json(update): Json<LabelsUpdate>,
+) -> Result<Json<Labeled<SecurityGroup>>, ApiError> {
+    security::update(&app, &ctx, &project, &group, &update, &key)
+        .await
+        .map(Json)
 }
 
 #[derive(serde::Deserialize, utoipa::IntoParams)]
@@ -116,7 +141,7 @@ pub(super) async fn change_rules(
     Path((project, group)): Path<(String, String)>,
     key: IdempotencyKey,
     Json(change): Json<SecurityRulesChange>,
-) -> Result<Json<SecurityGroup>, ApiError> {
+) -> Result<Json<Labeled<SecurityGroup>>, ApiError> {
     security::change_rules(&app, &ctx, &project, &group, &change, &key)
         .await
         .map(Json)

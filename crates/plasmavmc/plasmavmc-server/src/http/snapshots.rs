@@ -5,6 +5,7 @@ use axum::http::StatusCode;
 use hearth_api::{Json, ListQuery, Pagination, Path};
 use hearth_service::error::ApiError;
 use iam_client::OpContext;
+use plasmavmc_client::labels::LabelsUpdate;
 use plasmavmc_client::settings::VmDetails;
 use plasmavmc_client::snapshots::{VmClone, VmSnapshot, VmSnapshotCreate, VmSnapshotList};
 use plasmavmc_client::types::Vm;
@@ -70,7 +71,28 @@ pub(super) async fn get(
     Path((project, vm, name)): Path<(String, String, String)>,
 ) -> Result<WithEtag<VmSnapshot>, ApiError> {
     let snapshot = snapshot::get(&app, &ctx, &project, &vm, &name).await?;
-    Ok((etag(&snapshot.id), Json(snapshot)))
+    Ok((etag(&(&snapshot.id, &snapshot.labels)), Json(snapshot)))
+}
+
+/// Update VM snapshot
+///
+/// Changes its labels.
+#[utoipa::path(
+    patch, path = "/v1/projects/{project}/vms/{vm}/snapshots/{snapshot}", operation_id = "update_vm_snapshot", tag = "vms",
+    params(("project" = String, Path, description = "Name of the project"), ("vm" = String, Path, description = "Name of the VM"), ("snapshot" = String, Path, description = "Name of the snapshot"), KeyHeader),
+    request_body = LabelsUpdate,
+    responses((status = 200, body = VmSnapshot))
+)]
+pub(super) async fn update_labels(
+    ctx: OpContext,
+    State(app): State<App>,
+    Path((project, vm, name)): Path<(String, String, String)>,
+    key: IdempotencyKey,
+    Json(update): Json<LabelsUpdate>,
+) -> Result<Json<VmSnapshot>, ApiError> {
+    snapshot::update_labels(&app, &ctx, &project, &vm, &name, &update, &key)
+        .await
+        .map(Json)
 }
 
 /// Delete VM snapshot

@@ -37,16 +37,18 @@ pub(super) async fn create(
     key: IdempotencyKey,
     Json(mut fields): Json<Map<String, Value>>,
 ) -> Result<(StatusCode, Json<VolumeDetails>), ApiError> {
-    // `VolumeCreate` has neither `pool` nor `deletion_protection`, so they are taken out before the rest of
-    // the body is parsed. An omitted field is parsed as `null`, which yields `None`. The first argument of
+    // `VolumeCreate` lacks `pool`, `deletion_protection` and `labels`, so they are taken out before the rest
+    // of the body is parsed. An omitted field is parsed as `null`, which yields `None`. The first argument of
     // `parse` names the value in an error message.
     let pool = parse("`pool`", &fields.remove("pool").unwrap_or_default())?;
     let protected: Option<bool> = parse(
         "`deletion_protection`",
         &fields.remove("deletion_protection").unwrap_or_default(),
     )?;
+    let labels = hearth_api::labels::take(&mut fields)?;
     let mut request = VolumeConfig::from(parse::<VolumeCreate>("request body", &Value::Object(fields))?);
     request.pool = pool;
+    request.labels = labels;
     request.deletion_protection = protected.unwrap_or(false);
 
     let change = Change::CreateVolume(request.clone());
@@ -90,6 +92,7 @@ pub(super) async fn get(
         volume.size_bytes,
         &volume.vm,
         volume.deletion_protection,
+        &volume.labels,
     ));
     Ok((etag_header, Json(volume)))
 }

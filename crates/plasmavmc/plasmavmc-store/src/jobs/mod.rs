@@ -12,6 +12,7 @@ use std::collections::BTreeSet;
 
 use chainfire_client::{Compare, Op, Txn};
 use hearth_service::error::ErrorKind;
+use hearth_service::rest::Labeled;
 use hearth_types::{Name, OrganisationId, ProjectId, VmId, VolumeId};
 use plasmavmc_client::contents::ImageCreate;
 use plasmavmc_client::image_catalog::ImageDownload;
@@ -92,7 +93,7 @@ pub enum Task {
         key: String,
     },
     DownloadImage {
-        request: ImageDownload,
+        request: Labeled<ImageDownload>,
         key: String,
     },
     /// An upload or download, which its HTTP request carries out instead of the job runner.

@@ -9,7 +9,7 @@
 use std::collections::BTreeSet;
 
 use chainfire_client::{Compare, Op, Txn};
-use hearth_types::{Name, ProjectId};
+use hearth_types::{Labels, Name, ProjectId};
 use plasmavmc_core::{DEFAULT_GROUP, default_rules};
 
 use super::port_claims;
@@ -29,6 +29,7 @@ pub fn initial_default_group() -> Option<SecurityGroupRecord> {
         rules: default_rules(&name).into_iter().collect(),
         name,
         created_at_ms: 0,
+        labels: Labels::default(),
     })
 }
 

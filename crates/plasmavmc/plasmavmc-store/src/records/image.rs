@@ -1,6 +1,6 @@
 //! The record of an image, and the references that VMs and volumes keep to it.
 
-use hearth_types::{ImageId, Name, ProjectId};
+use hearth_types::{ImageId, Labels, Name, ProjectId};
 use plasmavmc_client::hardware::{ImageDefaults, ImageKind};
 use plasmavmc_client::images::ImageName;
 use plasmavmc_client::types::ImageFormat;
@@ -77,6 +77,8 @@ pub struct ImageRecord {
     pub kind: ImageKind,
     #[serde(default, skip_serializing_if = "ImageDefaults::is_empty")]
     pub defaults: ImageDefaults,
+    #[serde(default, skip_serializing_if = "Labels::is_empty")]
+    pub labels: Labels,
 }
 
 /// The upload that an image was created from.

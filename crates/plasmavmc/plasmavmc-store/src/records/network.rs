@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use hearth_types::{Name, ProjectId};
+use hearth_types::{Labels, Name, ProjectId};
 use plasmavmc_core::bridge::LanAddresses;
 use plasmavmc_core::{Network, SecurityRule};
 use serde::{Deserialize, Serialize};
@@ -64,6 +64,8 @@ pub struct NetworkRecord {
     pub created_at_ms: i64,
     #[serde(default, skip_serializing_if = "NetworkOptions::is_default")]
     pub options: NetworkOptions,
+    #[serde(default, skip_serializing_if = "Labels::is_empty")]
+    pub labels: Labels,
 }
 
 impl NetworkRecord {
@@ -101,6 +103,8 @@ pub struct SecurityGroupRecord {
     pub name: Name,
     pub rules: BTreeSet<SecurityRule>,
     pub created_at_ms: i64,
+    #[serde(default, skip_serializing_if = "Labels::is_empty")]
+    pub labels: Labels,
 }
 
 impl Record for SecurityGroupRecord {}

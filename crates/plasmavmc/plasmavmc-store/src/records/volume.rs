@@ -1,6 +1,6 @@
 //! The record of a volume, and its entry in the record of the VM that it is attached to.
 
-use hearth_types::{Name, ProjectId, VolumeId};
+use hearth_types::{Labels, Name, ProjectId, VolumeId};
 use plasmavmc_core::storage::Location;
 use plasmavmc_core::{StorageClass, Volume};
 use serde::{Deserialize, Serialize};
@@ -76,6 +76,8 @@ pub struct VolumeRecord {
     /// The volume's latest operation.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub operation: Option<OperationRef>,
+    #[serde(default, skip_serializing_if = "Labels::is_empty")]
+    pub labels: Labels,
 }
 
 /// A reference to the source of a volume copy, with the source's metadata at the time of the copy.

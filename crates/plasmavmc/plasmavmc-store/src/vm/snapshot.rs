@@ -13,7 +13,7 @@
 use chainfire_client::Op;
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_text::format::truncate;
-use hearth_types::{Name, ProjectId, VmId, VolumeId};
+use hearth_types::{Labels, Name, ProjectId, VmId, VolumeId};
 use plasmavmc_client::agent::{SnapshotReport, SnapshotStatus};
 use plasmavmc_client::settings::VmConfig;
 use plasmavmc_client::snapshots::VmSnapshotState as State;
@@ -53,6 +53,8 @@ pub struct SnapshotRecord {
     /// The requester. A schedule deletes only the snapshots that it created.
     #[serde(default)]
     pub created_by: String,
+    #[serde(default, skip_serializing_if = "Labels::is_empty")]
+    pub labels: Labels,
 }
 
 impl Record for SnapshotRecord {}

@@ -22,7 +22,7 @@ use std::net::Ipv4Addr;
 
 use chainfire_client::Op;
 use hearth_service::error::{ApiError, ErrorKind};
-use hearth_types::{Name, ProjectId};
+use hearth_types::{Labels, Name, ProjectId};
 use plasmavmc_core::{Desired, Holder, Network, NetworkMode, OverQuota, Volume};
 use plasmavmc_hub::config::PlasmaConfig;
 use plasmavmc_hub::images::ImageFiles;
@@ -147,6 +147,7 @@ impl<'a> AdoptionPlan<'a> {
             source: None,
             created_at_ms: created_at_ms(orphan.id.as_uuid()),
             operation: None,
+            labels: Labels::default(),
         }
     }
 
@@ -321,6 +322,7 @@ impl<'a> AdoptionPlan<'a> {
             warnings: Vec::new(),
             kind: Default::default(),
             defaults: Default::default(),
+            labels: Labels::default(),
         };
         self.add(WriteSet {
             guards: vec![unchanged(
@@ -398,6 +400,7 @@ impl<'a> AdoptionPlan<'a> {
             subnet: former.subnet,
             created_at_ms: now_ms(),
             options: former.options.clone(),
+            labels: Labels::default(),
         };
         let namesake = project_networks.insert(former.name.clone(), record);
         if namesake.is_some() {
@@ -505,6 +508,7 @@ impl<'a> AdoptionPlan<'a> {
                 name: name.clone(),
                 rules: BTreeSet::new(),
                 created_at_ms: now_ms(),
+                labels: Labels::default(),
             };
             self.add(create_record_writes(&key, &group)?);
             self.notes.push(format!(

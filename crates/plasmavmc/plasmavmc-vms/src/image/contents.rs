@@ -4,7 +4,7 @@
 //! An appliance is an image that was imported with several disks, such as an OVA.
 
 use hearth_service::error::{ApiError, ErrorKind};
-use hearth_types::ImageId;
+use hearth_types::{ImageId, Labels};
 use plasmavmc_client::hardware::{DataDisk, Firmware, GuestOs, ImageDefaults, ImageKind};
 use plasmavmc_client::images::ImageName;
 use plasmavmc_client::settings::VmSettings;
@@ -101,6 +101,7 @@ pub fn complete_record(
             dotted_name: name.as_str().contains('.').then_some(name),
             warnings: Vec::new(),
             kind: ImageKind::Disk,
+            labels: Labels::default(),
             ..record.clone()
         });
     }

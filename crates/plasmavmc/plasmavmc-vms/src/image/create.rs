@@ -3,7 +3,9 @@
 //! The request queues a job and waits. The job stores its response under the request's idempotency key, where
 //! the waiting request and its retries read it.
 
+use hearth_api::labels;
 use hearth_service::error::{ApiError, ErrorKind};
+use hearth_service::rest::Labeled;
 use iam_client::OpContext;
 use plasmavmc_client::contents::ImageCreate;
 use plasmavmc_client::images::ProjectImage;
@@ -29,7 +31,7 @@ pub async fn create(
     project: &str,
     request: &ImageCreate,
     key: &IdempotencyKey,
-) -> Result<ProjectImage, ApiError> {
+) -> Result<Labeled<ProjectImage>, ApiError> {
     let scope = app.authorize_in_project(ctx, "vmc.projectimage.import", project)?;
     // The image exposes the disk's contents, so the caller also needs the permission to back up the VM.
     app.authorize_in_project(ctx, "vmc.vm.backup", project)?;
@@ -37,6 +39,7 @@ pub async fn create(
     let store = scope.store;
     let project = Some(scope.project.id);
     let name = parse_name(&request.name)?;
+    labels::require_support(store.client(), !request.labels.is_empty()).await?;
     let key = key_or_generate(key);
     let idempotent = idempotent_request(&scope, request, &key)?;
     if let Some(response) = idempotent.stored_response().await? {
@@ -105,6 +108,7 @@ pub async fn run(job: &Job, request: &ImageCreate, key: &str) -> Result<String, 
     }
 
     let mut record = new_record(&name, project, &sha256, &inspected);
+    record.labels = request.labels.clone();
     record.defaults = defaults_of_vm(&vm.settings);
     let image = register(job, &idempotent, &name, record, inspected, project_image).await?;
     Ok(result_message(&image))

@@ -7,7 +7,9 @@
 use std::time::Duration;
 
 use futures::StreamExt;
+use hearth_api::labels;
 use hearth_service::error::{ApiError, ErrorKind};
+use hearth_service::rest::Labeled;
 use iam_client::OpContext;
 use plasmavmc_client::checksum::{self, Algorithm, Checksum};
 use plasmavmc_client::image_catalog::{self, CatalogImageList, ImageDownload};
@@ -38,9 +40,9 @@ pub async fn download(
     app: &App,
     ctx: &OpContext,
     project: &str,
-    request: &ImageDownload,
+    request: &Labeled<ImageDownload>,
     key: &IdempotencyKey,
-) -> Result<ProjectImage, ApiError> {
+) -> Result<Labeled<ProjectImage>, ApiError> {
     let scope = project_scope(app, ctx, project, "vmc.projectimage.import", "vmc.image.import")?;
     let checksum_is_url = request.checksum.as_deref().is_some_and(is_url);
     let has_custom_url = request.url.is_some() || request.mirror.is_some() || checksum_is_url;
@@ -49,6 +51,7 @@ pub async fn download(
     }
 
     let name = parse_name(&request.name)?;
+    labels::require_support(scope.store.client(), !request.labels.is_empty()).await?;
     let key = key_or_generate(key);
     // Reject an invalid source before a job is queued.
     download_source(request)?;
@@ -80,7 +83,7 @@ pub fn redact_urls(request: &ImageDownload, error: &mut String) {
 
 fn idempotent_request<'a>(
     scope: &Scope<'a>,
-    request: &ImageDownload,
+    request: &Labeled<ImageDownload>,
     key: &str,
 ) -> Result<IdempotentRequest<'a>, ApiError> {
     scope.idempotent_request(&IdempotencyKey(Some(key.to_owned())), "download_image", request)
@@ -88,7 +91,7 @@ fn idempotent_request<'a>(
 
 /// Runs the job: downloads, verifies and converts the file, and registers it as an image.
 #[hearth_service::boxed]
-pub async fn run(job: &Job, request: &ImageDownload, key: &str) -> Result<String, ApiError> {
+pub async fn run(job: &Job, request: &Labeled<ImageDownload>, key: &str) -> Result<String, ApiError> {
     let app = &job.app;
     let project = Some(job.record.project_id);
     let name = parse_name(&request.name)?;
@@ -116,7 +119,8 @@ pub async fn run(job: &Job, request: &ImageDownload, key: &str) -> Result<String
         .inspect(received, expected_format)
         .await
         .map_err(import_error)?;
-    let record = new_record(&name, project, &sha256, &inspected);
+    let mut record = new_record(&name, project, &sha256, &inspected);
+    record.labels = request.labels.clone();
     let image = register(job, &idempotent, &name, record, inspected, project_image).await?;
     Ok(result_message(&image))
 }

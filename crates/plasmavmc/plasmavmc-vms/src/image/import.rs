@@ -3,12 +3,15 @@
 //! The upload is received into a temporary file. *Inspecting* that file detects its format and converts it if
 //! necessary. An *appliance*, such as an OVA, also has data disks, and each of them becomes an image.
 
+use std::collections::BTreeMap;
+
 use axum::body::{Body, BodyDataStream};
 use bytes::Bytes;
 use futures::stream::BoxStream;
 use futures::{FutureExt, Stream, StreamExt};
 use hearth_service::error::{ApiError, ErrorKind};
-use hearth_types::{ImageId, Name, ProjectId};
+use hearth_service::rest::Labeled;
+use hearth_types::{ImageId, LabelSelector, Labels, Name, ProjectId};
 use iam_client::projects::ResourceKind;
 use iam_client::{OpContext, ProjectRef};
 use plasmavmc_client::images::{ImageName, ProjectImage};
@@ -23,15 +26,16 @@ use plasmavmc_store::time::now_ms;
 use plasmavmc_store::{ABSENT_REVISION, keys, unchanged};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
+use serde_json::json;
 use utoipa::IntoParams;
 
 use super::contents::{complete_record, name_conflict};
 use super::job::parse_name;
-use super::{project_image, project_scope};
+use super::{project_image, project_scope, public_image};
+use crate::App;
 use crate::app::idempotency::{IdempotencyKey, IdempotentRequest};
 use crate::error::invalid;
 use crate::jobs::{Job, Transfer, cluster_project, new_job};
-use crate::{App, wire};
 
 /// Maximum number of bytes that are read and discarded from a rejected upload, so that a client that is still
 /// sending receives the response.
@@ -48,6 +52,31 @@ pub struct UploadQuery {
     format: Option<ImageFormat>,
     /// SHA-256 of the uploaded bytes, 64 hexadecimal digits; an upload that does not match is refused.
     sha256: Option<String>,
+    /// Labels of the image, as `KEY=VALUE,KEY=VALUE`.
+    labels: Option<String>,
+}
+
+impl UploadQuery {
+    /// Parses the labels, which are written and quoted like the conditions of a selector.
+    fn labels(&self) -> Result<Labels, ApiError> {
+        let Some(text) = &self.labels else {
+            return Ok(Labels::default());
+        };
+        let invalid_labels = |reason: String| invalid(format!("invalid `labels`: {reason}"));
+        let selector = text
+            .parse::<LabelSelector>()
+            .map_err(|error| invalid_labels(error.to_string()))?;
+        let mut pairs = BTreeMap::new();
+        for condition in selector.requirements() {
+            let (Some([value]), false) = (condition.values.as_deref(), condition.is_negated) else {
+                return Err(invalid_labels(format!("`{condition}` is not KEY=VALUE")));
+            };
+            if pairs.insert(condition.key.clone(), value.clone()).is_some() {
+                return Err(invalid_labels(format!("`{}` is given twice", condition.key)));
+            }
+        }
+        Labels::try_from(pairs).map_err(|error| invalid_labels(error.to_string()))
+    }
 }
 
 /// A request to import the request body as an image. Uploading the same content under the same name again
@@ -92,9 +121,13 @@ pub fn import_error(error: ImageError) -> ApiError {
     ApiError::new(kind, error.to_string()).hint(hint).source(error)
 }
 
-pub async fn import_public(app: &App, ctx: &OpContext, mut upload: Upload) -> Result<Image, ApiError> {
+pub async fn import_public(
+    app: &App,
+    ctx: &OpContext,
+    mut upload: Upload,
+) -> Result<Labeled<Image>, ApiError> {
     let outcome = match app.authorize_in_cluster(ctx, "vmc.image.import") {
-        Ok(_) => upload.import(app, ctx, &cluster_project(), wire::image).await,
+        Ok(_) => upload.import(app, ctx, &cluster_project(), public_image).await,
         Err(denied) => Err(denied),
     };
     drain(upload.body).await;
@@ -106,7 +139,7 @@ pub async fn import_private(
     ctx: &OpContext,
     project: &str,
     mut upload: Upload,
-) -> Result<ProjectImage, ApiError> {
+) -> Result<Labeled<ProjectImage>, ApiError> {
     let outcome = match project_scope(app, ctx, project, "vmc.projectimage.import", "vmc.image.import") {
         Ok(scope) => upload.import(app, ctx, &scope.project, project_image).await,
         Err(denied) => Err(denied),
@@ -140,14 +173,13 @@ impl Upload {
         let format = self.query.format;
         let is_public = owner.id == CLUSTER;
         let project = if is_public { None } else { Some(owner.id) };
+        let labels = self.query.labels()?;
+        hearth_api::labels::require_support(app.store().client(), !labels.is_empty()).await?;
         let idempotent_request = |sha256: &str| {
-            IdempotentRequest::new(
-                app.store(),
-                project,
-                &self.key,
-                "import_image",
-                &(&name, format, sha256),
-            )
+            // Without labels, the arguments are those that the previous release compares.
+            let mut arguments = vec![json!(name), json!(format), json!(sha256)];
+            arguments.extend(labels.iter().map(|label| json!(label)));
+            IdempotentRequest::new(app.store(), project, &self.key, "import_image", &arguments)
         };
 
         // The digest is part of the request's identity. If the client sent no digest, a retry can be
@@ -187,7 +219,8 @@ impl Upload {
 
             transfer.job.step("converting", None).await?;
             let inspected = files.inspect(received, format).await.map_err(import_error)?;
-            let record = new_record(&name, project, &sha256, &inspected);
+            let mut record = new_record(&name, project, &sha256, &inspected);
+            record.labels = labels.clone();
             register(&transfer.job, &idempotent, &name, record, inspected, to_response).await
         };
         let image = transfer.run(Box::pin(work)).await?;
@@ -358,6 +391,7 @@ pub(crate) fn new_record(
         warnings: inspected.warnings.clone(),
         kind: Default::default(),
         defaults: Default::default(),
+        labels: Labels::default(),
     }
 }
 
@@ -366,7 +400,9 @@ pub(crate) fn new_record(
 fn is_same_import(existing: &ImageRecord, new: &ImageRecord) -> bool {
     let same_file = existing.sha256 == new.sha256 && existing.format == new.format;
     let same_upload = new.source.is_some() && existing.source == new.source;
-    !existing.deleting && (same_file || same_upload)
+    // An import without labels leaves those that the image has.
+    let same_labels = new.labels.is_empty() || existing.labels == new.labels;
+    !existing.deleting && (same_file || same_upload) && same_labels
 }
 
 /// Checks that the project's quota allows new images of these sizes. Public images have no quota.

@@ -2,6 +2,7 @@
 //! the HTTP request waits for the job and then reads that response.
 
 use hearth_service::error::{ApiError, ErrorKind};
+use hearth_service::rest::Labeled;
 use hearth_text::format::rounded_size;
 use plasmavmc_client::images::{ImageName, ProjectImage};
 use plasmavmc_store::jobs::{JobRecord, Task};
@@ -38,7 +39,7 @@ pub(crate) async fn submit(
     idempotent: &IdempotentRequest<'_>,
     job: &JobRecord,
     name: &ImageName,
-) -> Result<ProjectImage, ApiError> {
+) -> Result<Labeled<ProjectImage>, ApiError> {
     let is_image_job =
         |job: &&JobRecord| matches!(job.task, Task::CreateImage { .. } | Task::DownloadImage { .. });
     retry("queueing an image job", || async {
@@ -66,7 +67,7 @@ pub(crate) async fn submit(
         // No state of the job ends the wait early, so it lasts until the job's record is deleted.
         let awaited_job = existing.unwrap_or(job);
         wait(store, awaited_job, jobs.revision, |_| false).await?;
-        let image: ProjectImage = idempotent.stored_response().await?.ok_or_else(contended)?;
+        let image: Labeled<ProjectImage> = idempotent.stored_response().await?.ok_or_else(contended)?;
         Ok(Some(image))
     })
     .await

@@ -15,15 +15,17 @@ pub mod create;
 pub mod download;
 pub mod import;
 pub(crate) mod job;
+pub mod update;
 pub(crate) mod usable;
 
 use hearth_api::references::is_meant;
 use hearth_service::error::{ApiError, ErrorKind};
+use hearth_service::rest::Labeled;
 use hearth_types::{Name, ProjectId};
 use iam_client::projects::ResourceKind;
 use iam_client::{OpContext, ResourceRef};
-use plasmavmc_client::images::{ImageDetails, ImageName, ImageSource, ProjectImage, ProjectImageList};
-use plasmavmc_client::types::{Image, ImageList};
+use plasmavmc_client::images::{ImageDetails, ImageName, ImageSource, ProjectImage};
+use plasmavmc_client::types::Image;
 use plasmavmc_hub::image_replication::delete_unreferenced_image_file;
 use plasmavmc_store::db::deferred::{self, DeferredDeletion};
 use plasmavmc_store::records::ImageRecord;
@@ -42,8 +44,8 @@ fn image_not_found(name: &str) -> ApiError {
         .hint("list images with `hearth image list`")
 }
 
-pub(crate) fn project_image(record: &ImageRecord) -> ProjectImage {
-    ProjectImage {
+pub(crate) fn project_image(record: &ImageRecord) -> Labeled<ProjectImage> {
+    let image = ProjectImage {
         name: record
             .dotted_name
             .clone()
@@ -57,7 +59,12 @@ pub(crate) fn project_image(record: &ImageRecord) -> ProjectImage {
         kind: record.kind,
         defaults: record.defaults.clone(),
         ..wire::image(record).into()
-    }
+    };
+    Labeled::new(image, record.labels.clone())
+}
+
+fn public_image(record: &ImageRecord) -> Labeled<Image> {
+    Labeled::new(wire::image(record), record.labels.clone())
 }
 
 /// Returns the project's scope if the caller may perform `action` in the project, or `cluster_action` in the
@@ -126,28 +133,26 @@ async fn visible_images<T>(
     Ok(visible.iter().map(to_response).collect())
 }
 
-pub async fn list(app: &App, ctx: &OpContext) -> Result<ImageList, ApiError> {
+pub async fn list(app: &App, ctx: &OpContext) -> Result<Vec<Labeled<Image>>, ApiError> {
     let store = app.authorize_in_cluster(ctx, "vmc.image.list")?;
-    let items = visible_images(store, PUBLIC, wire::image).await?;
-    Ok(ImageList { items })
+    visible_images(store, PUBLIC, public_image).await
 }
 
 pub async fn list_in_project(
     app: &App,
     ctx: &OpContext,
     project: &str,
-) -> Result<ProjectImageList, ApiError> {
+) -> Result<Vec<Labeled<ProjectImage>>, ApiError> {
     let scope = project_scope(app, ctx, project, "vmc.projectimage.list", "vmc.image.import")?;
-    let items = visible_images(scope.store, Some(scope.project.id), project_image).await?;
-    Ok(ProjectImageList { items })
+    visible_images(scope.store, Some(scope.project.id), project_image).await
 }
 
-pub async fn get(app: &App, ctx: &OpContext, name: &str) -> Result<Image, ApiError> {
+pub async fn get(app: &App, ctx: &OpContext, name: &str) -> Result<Labeled<Image>, ApiError> {
     let store = app.authorize_in_cluster(ctx, "vmc.image.list")?;
     let image = find(store, PUBLIC, name)
         .await?
         .ok_or_else(|| image_not_found(name))?;
-    Ok(wire::image(&image.value))
+    Ok(public_image(&image.value))
 }
 
 pub async fn get_in_project(
@@ -160,7 +165,8 @@ pub async fn get_in_project(
     let image = resolve(&scope, name)
         .await?
         .ok_or_else(|| image_not_found(name))?;
-    let mut details = ImageDetails::from(project_image(&image.value));
+    let mut details = ImageDetails::from(project_image(&image.value).value);
+    details.labels = image.value.labels.clone();
     details.copies = wire::integrity::image_copies(scope.store, &image.value.sha256).await?;
     // The nodes that cache a public image show where other projects' VMs run.
     let may_see_nodes = app
@@ -182,7 +188,7 @@ pub async fn set_public(
     name: &str,
     public: bool,
     key: &IdempotencyKey,
-) -> Result<ProjectImage, ApiError> {
+) -> Result<Labeled<ProjectImage>, ApiError> {
     let scope = app.authorize_in_project(ctx, "vmc.projectimage.list", project)?;
     let project_id = Some(scope.project.id);
     let store = app.authorize_in_cluster(ctx, "vmc.image.publish")?;

@@ -155,6 +155,7 @@ async fn cloned_volume(
         return Err(ApiError::new(ErrorKind::AlreadyExists, message)
             .hint("choose another name, or delete that volume first"));
     }
+    let original_record = scope.store.volume(clone.project_id, original.id).await?;
     let node = clone.placement.node.as_str();
     Ok(VolumeRecord {
         version: VERSION,
@@ -172,6 +173,9 @@ async fn cloned_volume(
         source: None,
         created_at_ms: now_ms(),
         operation: None,
+        labels: original_record
+            .map(|stored| stored.value.labels)
+            .unwrap_or_default(),
     })
 }
 

@@ -2,6 +2,7 @@
 //! volume. The first two are created either from an image or empty.
 
 use hearth_service::error::{ApiError, ErrorKind};
+use hearth_types::Labels;
 use plasmavmc_client::settings::VmConfig;
 use plasmavmc_client::types::VmCreate;
 use plasmavmc_core::{
@@ -238,6 +239,7 @@ impl RootDisk {
             source: None,
             created_at_ms: now_ms(),
             operation: None,
+            labels: Labels::default(),
         }
     }
 

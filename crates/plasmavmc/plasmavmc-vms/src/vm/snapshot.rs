@@ -4,10 +4,12 @@
 //! A snapshot is stored in two parts. Its *entry* in the VM's record holds its state. Its own *record* holds
 //! its description and the VM's configuration at the time.
 
+use hearth_api::labels;
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::Name;
 use iam_client::OpContext;
 use iam_client::projects::ResourceKind;
+use plasmavmc_client::labels::LabelsUpdate;
 use plasmavmc_client::snapshots::{VmSnapshot, VmSnapshotCreate, VmSnapshotState as State};
 use plasmavmc_core::admission::Activity;
 use plasmavmc_core::{Desired, Hypervisor, OperationKind};
@@ -23,6 +25,7 @@ use serde_json::json;
 
 use super::{identity, update};
 use crate::App;
+use crate::app::idempotency::IdempotencyKey;
 use crate::change::{Context, PlannedChange};
 use crate::error::invalid;
 use crate::lookup::find_vm;
@@ -98,6 +101,7 @@ fn snapshot_response(vm: &VmRecord, entry: &SnapshotEntry, record: Option<&Snaps
     response.description = record
         .map(|record| record.description.clone())
         .unwrap_or_default();
+    response.labels = record.map(|record| record.labels.clone()).unwrap_or_default();
     response.state = entry.state;
     response.state_reason.clone_from(&entry.reason);
     response.consistent = entry.consistent;
@@ -127,10 +131,12 @@ fn side_operation(cx: &Context<'_>, vm: &VmRecord, kind: &'static str) -> Operat
 pub async fn list(app: &App, ctx: &OpContext, project: &str, vm: &str) -> Result<Vec<VmSnapshot>, ApiError> {
     let scope = app.authorize_in_project(ctx, "vmc.snapshot.list", project)?;
     let vm = find_vm(&scope, vm).await?.record.value;
+    let prefix = snapshot::keys_of(vm.project_id, vm.id);
+    let records = scope.store.list_all::<SnapshotRecord>(&prefix).await?;
     let mut snapshots = Vec::new();
     for entry in &vm.snapshots.entries {
-        let record = scope.store.snapshot(&vm, entry.id).await?;
-        snapshots.push(snapshot_response(&vm, entry, record.as_ref()));
+        let record = records.iter().find(|record| record.value.id == entry.id);
+        snapshots.push(snapshot_response(&vm, entry, record.map(|record| &record.value)));
     }
     Ok(snapshots)
 }
@@ -147,6 +153,41 @@ pub async fn get(
     let entry = find_entry(&vm, name)?;
     let record = scope.store.snapshot(&vm, entry.id).await?;
     Ok(snapshot_response(&vm, entry, record.as_ref()))
+}
+
+/// Changes a snapshot's labels. They are not in the VM's record, so the change waits for nothing.
+#[hearth_service::boxed]
+pub async fn update_labels(
+    app: &App,
+    ctx: &OpContext,
+    project: &str,
+    vm: &str,
+    name: &str,
+    update: &LabelsUpdate,
+    key: &IdempotencyKey,
+) -> Result<VmSnapshot, ApiError> {
+    let scope = app.authorize_in_project(ctx, "vmc.snapshot.create", project)?;
+    let idempotent = scope.idempotent_request(key, "update_vm_snapshot", &(vm, name, update))?;
+    labels::require_support(scope.store.client(), !update.labels.is_empty()).await?;
+    idempotent
+        .run(|| async {
+            let vm = find_vm(&scope, vm).await?.record.value;
+            let entry = find_entry(&vm, name)?;
+            let record_key = snapshot::key(&vm, entry.id);
+            let Some(mut record) = scope.store.get::<SnapshotRecord>(&record_key).await? else {
+                let message =
+                    format!("snapshot `{name}` was recovered without its settings, and cannot have labels");
+                return Err(precondition_error(message, "take a new snapshot"));
+            };
+            record.value.labels = labels::patched(&record.value.labels, &update.labels)?;
+            let response = snapshot_response(&vm, entry, Some(&record.value));
+            let mut write_set = idempotent.write_set(&response)?;
+            write_set.guards.push(unchanged(&record_key, record.revision));
+            write_set.writes.push(encode(&record_key, &record.value)?);
+            let committed = scope.store.commit("changing a snapshot", write_set).await?;
+            Ok(committed.then_some(response))
+        })
+        .await
 }
 
 /// Checks the request and the VM's limit on snapshots. Returns the new snapshot's name.
@@ -185,6 +226,7 @@ pub(crate) async fn plan_create(
     let scope = cx.scope;
     let old = &before.record.value;
     let name = validate_create(old, request)?;
+    labels::require_support(scope.store.client(), !request.labels.is_empty()).await?;
     check_can_snapshot(before)?;
     before.check_disks_present()?;
 
@@ -233,6 +275,7 @@ pub(crate) async fn plan_create(
         created_by: cx.actor.to_owned(),
         config: old.config(),
         identity: Some(old.identity()),
+        labels: request.labels.clone(),
     };
     let write_set = WriteSet {
         guards: vec![unchanged(&keys::quota(old.project_id), quota.revision)],

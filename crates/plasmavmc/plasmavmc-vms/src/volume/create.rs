@@ -1,6 +1,7 @@
 //! Plans the creation of a volume: validates the request, chooses a node and builds one transaction.
 
 use chainfire_client::Compare;
+use hearth_api::labels;
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::{Name, VolumeId};
 use plasmavmc_client::storage::VolumeConfig;
@@ -64,6 +65,7 @@ pub async fn plan(
     let app = cx.app;
     let scope = cx.scope;
     let validated = validate(scope, subject, request).await?;
+    labels::require_support(scope.store.client(), !request.labels.is_empty()).await?;
     if let Some(existing) = scope
         .store
         .volume_by_name(scope.project.id, &validated.name)
@@ -94,6 +96,7 @@ pub async fn plan(
         source: validated.source(),
         created_at_ms: now_ms(),
         operation: None,
+        labels: request.labels.clone(),
     };
     let kind = OperationKind::CreateVolume;
     let no_vm = None;

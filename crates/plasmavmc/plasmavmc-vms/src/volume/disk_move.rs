@@ -8,7 +8,7 @@
 use std::time::Duration;
 
 use hearth_service::error::{ApiError, ErrorKind};
-use hearth_types::{Name, VolumeId};
+use hearth_types::{Labels, Name, VolumeId};
 use plasmavmc_client::storage::{DEFAULT_POOL, DiskMove};
 use plasmavmc_core::admission::{Activity, Verdict};
 use plasmavmc_core::storage::{Location, Move};
@@ -192,6 +192,7 @@ async fn root_as_volume(cx: &Context<'_>, vm: &VmRecord) -> Result<VolumeRecord,
         source: None,
         created_at_ms: now_ms(),
         operation: None,
+        labels: Labels::default(),
     })
 }
 

@@ -1,5 +1,6 @@
 //! Deletion protection of volumes.
 
+use hearth_api::labels;
 use hearth_service::error::ApiError;
 use iam_client::OpContext;
 use plasmavmc_client::storage::{VolumeDetails, VolumeUpdate};
@@ -25,6 +26,7 @@ pub async fn update(
 ) -> Result<VolumeDetails, ApiError> {
     let scope = app.authorize_in_project(ctx, "vmc.volume.delete", project)?;
     let idempotent = scope.idempotent_request(key, "update_volume", &(name, request))?;
+    labels::require_support(scope.store.client(), !request.labels.is_empty()).await?;
     idempotent
         .run(|| async {
             let before = find_volume(&scope, name).await?;
@@ -32,6 +34,7 @@ pub async fn update(
             if after.volume.deleting {
                 return Err(volume_error(&VolumeRequestError::Deleting));
             }
+            after.labels = labels::patched(&after.labels, &request.labels)?;
             after.volume.protected = request.deletion_protection.unwrap_or(after.volume.protected);
             let response = volume::volume_response(&scope, &after).await?;
             let volume_write = VolumeWrite {

@@ -5,6 +5,7 @@ pub mod pending;
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use hearth_service::rest::Labeled;
 use hearth_types::{ImageId, Name, VmId};
 use plasmavmc_client::hardware::Cdrom;
 use plasmavmc_client::host::VmPlatform;
@@ -284,6 +285,7 @@ pub fn volume(record: &VolumeRecord, vm_names: &BTreeMap<VmId, Name>) -> VolumeD
     let volume = &record.volume;
     let mut details = VolumeDetails::from(basic_volume(record, vm_names));
     details.deletion_protection = volume.protected;
+    details.labels = record.labels.clone();
     details.pool =
         (!volume.class.is_shared()).then(|| volume.pool.as_deref().unwrap_or(DEFAULT_POOL).to_owned());
     details
@@ -366,6 +368,7 @@ pub fn network(name: &Name, network: &NetworkRecord, vms: Vec<String>) -> Networ
         vms,
         created_at: rfc3339(network.created_at_ms),
     });
+    details.labels = network.labels.clone();
     details.mtu = network.options.mtu;
     details.ipv6_subnet = network.options.ipv6.map(String::from);
     details.ipv6_gateway = network.options.ipv6.map(|subnet| subnet.gateway().to_string());
@@ -378,19 +381,20 @@ pub fn network(name: &Name, network: &NetworkRecord, vms: Vec<String>) -> Networ
     details
 }
 
-pub fn security_group(group: &SecurityGroupRecord, vms: Vec<String>) -> SecurityGroup {
+pub fn security_group(group: &SecurityGroupRecord, vms: Vec<String>) -> Labeled<SecurityGroup> {
     let rules = group.rules.iter().map(|rule| SecurityRule {
         direction: rule.direction.as_str().to_owned(),
         traffic: rule.traffic.to_string(),
         peer: rule.peer.to_string(),
     });
-    SecurityGroup {
+    let view = SecurityGroup {
         name: group.name.clone(),
         rules: rules.collect(),
         vms,
         // The built-in default group has no creation time.
         created_at: (group.created_at_ms > 0).then(|| rfc3339(group.created_at_ms)),
-    }
+    };
+    Labeled::new(view, group.labels.clone())
 }
 
 pub fn node(node: &NodeSnapshot) -> Node {

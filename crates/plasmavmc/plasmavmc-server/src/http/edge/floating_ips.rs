@@ -78,7 +78,10 @@ pub(super) async fn get(
     Path((project, floating_ip)): Path<(String, String)>,
 ) -> Result<WithEtag<FloatingIp>, ApiError> {
     let ip = floating_ip::get(&app, &ctx, &project, &floating_ip).await?;
-    Ok((etag(&(&ip.address, &ip.description, &ip.vm, ip.nic)), Json(ip)))
+    Ok((
+        etag(&(&ip.address, &ip.description, &ip.vm, ip.nic, &ip.labels)),
+        Json(ip),
+    ))
 }
 
 /// Update floating IP

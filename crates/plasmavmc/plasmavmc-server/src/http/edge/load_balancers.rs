@@ -80,6 +80,7 @@ pub(super) async fn get(
         &balancer.listeners,
         &balancer.health_check,
         &balancer.allowed_sources,
+        &balancer.labels,
     ));
     Ok((etag_header, Json(balancer)))
 }

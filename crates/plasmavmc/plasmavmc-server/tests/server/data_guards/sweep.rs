@@ -6,7 +6,7 @@
 //! default record, whose fields their JSON argument replaces.
 
 use chainfire_client::Op;
-use hearth_types::Name;
+use hearth_types::{Labels, Name};
 use plasmavmc_client::agent::StorageReport;
 use plasmavmc_client::{guard, names};
 use plasmavmc_core::storage::{Location, Move};
@@ -367,6 +367,7 @@ async fn a_deferred_deletion_spares_a_security_group_that_is_used_or_newer() {
         name: name(group_name),
         rules: default_rules(&web).into_iter().collect(),
         created_at_ms,
+        labels: Labels::default(),
     };
 
     // The marker asks for the group with this name and creation time to be deleted once it is unused.

@@ -132,6 +132,8 @@ pub struct FloatingIp {
     pub attached: Option<Target>,
     /// Port forwards, sorted by protocol and port. Empty while the address is attached to a NIC.
     pub forwards: Vec<Forward>,
+    #[serde(default, skip_serializing_if = "Labels::is_empty")]
+    pub labels: Labels,
 }
 
 /// A port forward for the inclusive range `port..=last_port`.
@@ -157,6 +159,8 @@ pub struct LoadBalancer {
     /// The node that runs the load balancer. A background task, not the user, sets this field and `relays`.
     pub node: Option<Name>,
     pub relays: Vec<Relay>,
+    #[serde(default, skip_serializing_if = "Labels::is_empty")]
+    pub labels: Labels,
 }
 
 /// The user's settings for a load balancer, with defaults filled in.

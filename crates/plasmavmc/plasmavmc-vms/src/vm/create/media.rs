@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 
 use hearth_service::error::{ApiError, ErrorKind};
-use hearth_types::Name;
+use hearth_types::{Labels, Name};
 use plasmavmc_client::hardware::{DataDisk, MAX_DATA_DISKS};
 use plasmavmc_client::settings::VmConfig;
 use plasmavmc_core::{
@@ -206,6 +206,7 @@ impl Media {
                 source: None,
                 created_at_ms: now_ms(),
                 operation: None,
+                labels: Labels::default(),
             };
             let is_in_default_pool = self.class == StorageClass::Local && self.pool.is_none();
             if is_in_default_pool && !alloc.claim_volume(record.id, disk.size_bytes, capacity) {
