@@ -35,11 +35,8 @@ use crate::failure::fail;
 /// How data is printed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Format {
-    /// For people
     Table,
-    /// For programs
     Json,
-    /// For programs
     Yaml,
 }
 
@@ -239,7 +236,7 @@ fn details_with_unknown_values(item: &Value, fields: &[(&str, String)]) -> Strin
 }
 
 /// Formats labels for a detail view.
-pub(crate) fn labels(labels: &Labels) -> String {
+pub(crate) fn format_labels(labels: &Labels) -> String {
     let pairs = labels.iter().map(|(key, value)| format!("{key}={value}"));
     Vec::from_iter(pairs).join(", ")
 }

@@ -31,6 +31,7 @@ pub(crate) mod notification;
 pub(crate) mod op;
 pub(crate) mod orphan;
 pub(crate) mod quota;
+mod references;
 mod sections;
 mod selector;
 mod spellings;
@@ -84,13 +85,13 @@ pub(crate) struct Cli {
 
 #[derive(Args, Clone)]
 pub(crate) struct Global {
-    /// Output format
+    /// Output format; JSON and YAML are for programs
     #[arg(short, long, global = true, help_heading = GLOBAL_OPTIONS_HEADING, value_enum, default_value = "table")]
     pub(crate) output: Format,
     /// Context (cluster) to use
     #[arg(long, global = true, help_heading = GLOBAL_OPTIONS_HEADING, env = "HEARTH_CONTEXT")]
     pub(crate) context: Option<String>,
-    /// Project to use (default: the context's)
+    /// Project to use, by name or ID (default: the context's)
     #[arg(long, global = true, help_heading = GLOBAL_OPTIONS_HEADING, env = "HEARTH_PROJECT")]
     pub(crate) project: Option<Name>,
     /// Idempotency key: a REST request that is repeated with the same key runs once

@@ -67,7 +67,7 @@ pub(super) const PAGES: &[Page] = &[
                 "vm create",
                 &[
                     "web --image tiny --wait",
-                    "dev --image debian-13 --cpus 2 --memory 2GiB --disk 20GiB --ssh-key id_ed25519.pub",
+                    "dev --image debian-13 --cpus 2 --memory 2GiB --disk 20GiB",
                     "win --os windows --cdrom windows-iso --disk 64GiB",
                 ],
             ),

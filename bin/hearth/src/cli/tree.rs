@@ -5,12 +5,12 @@ use std::ffi::OsString;
 use clap::{Command, CommandFactory, FromArgMatches};
 
 use super::line::Line;
-use super::{Cli, help, listing, sections, spellings};
+use super::{Cli, help, listing, references, sections, spellings};
 
 /// Hidden abbreviations of verbs.
 const ABBREVIATIONS: [(&str, &str); 2] = [("list", "ls"), ("delete", "rm")];
 /// Display order of subnouns: after the verbs, and among themselves by name.
-const NOUN_ORDER: usize = 999;
+const NOUN_ORDER: usize = 900;
 
 pub(crate) fn command() -> Command {
     let root = spellings::apply(listing::with_list_options(Cli::command()));
@@ -19,7 +19,8 @@ pub(crate) fn command() -> Command {
 }
 
 /// Adds what all nouns and verbs of one name have in common.
-fn with_conventions(mut command: Command) -> Command {
+fn with_conventions(command: Command) -> Command {
+    let mut command = references::accept_ids(command);
     if command.has_subcommands() {
         // A missing verb is always the same error, whether or not there are global options.
         return command

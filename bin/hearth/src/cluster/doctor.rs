@@ -25,7 +25,7 @@ use crate::cli::cluster::ClusterOptions;
 use crate::context::Context;
 use crate::failure::fail;
 use crate::host_features;
-use crate::output::{Format, Output, Row, bytes, print};
+use crate::output::{Format, Output, Row, bytes, print, table};
 use crate::processes::{ProcessHandle, port_holder};
 
 /// Health checks whose critical findings mean that the API is down.
@@ -58,7 +58,7 @@ struct Finding {
 }
 
 impl Row for Finding {
-    const HEADER: &'static [&'static str] = &["check", "result", "details", "fix"];
+    const HEADER: &'static [&'static str] = &["check", "result", "details"];
 
     fn cells(&self) -> Vec<String> {
         let verdict = match self.verdict {
@@ -71,7 +71,7 @@ impl Row for Finding {
         } else {
             format!("{}: {}", self.node, self.details)
         };
-        vec![self.check.clone(), verdict.to_owned(), details, self.fix.clone()]
+        vec![self.check.clone(), verdict.to_owned(), details]
     }
 }
 
@@ -115,18 +115,36 @@ pub(crate) async fn run(
     let count = |verdict| findings.iter().filter(|f| f.verdict == verdict).count();
     let faults = count(Verdict::Fault);
     if out.format == Format::Table {
-        print(&format!("{}\n", health::verdict(faults, count(Verdict::Warning))))?;
-        findings.sort_by_key(|finding| std::cmp::Reverse(finding.verdict));
+        let verdict = health::verdict(faults, count(Verdict::Warning));
+        print(&format!("{verdict}\n\n{}", format_findings(&mut findings)))?;
+    } else {
+        out.list(&findings)?;
     }
-    out.list(&findings)?;
     if faults == 0 {
         return Ok(());
     }
     Err(fail(
         ErrorKind::FailedPrecondition,
         format!("{faults} checks failed"),
-        "the column FIX says what to do",
+        "each failed check above has its fix",
     ))
+}
+
+/// Formats the findings as a table, the worst first. A fix is too long for a column, and gets a row of its own.
+fn format_findings(findings: &mut [Finding]) -> String {
+    findings.sort_by_key(|finding| std::cmp::Reverse(finding.verdict));
+    let mut rows = vec![];
+    for finding in findings {
+        rows.push(finding.cells());
+        if !finding.fix.is_empty() {
+            rows.push(vec![
+                String::new(),
+                String::new(),
+                format!("fix: {}", finding.fix),
+            ]);
+        }
+    }
+    table(Finding::HEADER, rows.into_iter())
 }
 
 fn cluster_findings(report: HealthReport) -> Vec<Finding> {

@@ -32,6 +32,7 @@ pub(crate) async fn run(layout: &Layout, client: &PlasmaClient, project: &Name) 
         Err(error) => return Err(error).context("cannot create the VM `hello`"),
     }
     let mut progress = Progress::new();
+    progress.tick(format!("starting the first VM, `{NAME}`"));
     let vm = wait_settled(client, project, &name, DEFAULT_WAIT_TIMEOUT, &mut progress).await?;
     let mut console = client
         .console(project, &name)

@@ -138,6 +138,7 @@ pub(crate) async fn wait_ready(layout: &Layout) -> Result<()> {
 pub(crate) async fn wait_registered(layout: &Layout) {
     let started = Instant::now();
     let mut progress = Progress::new();
+    progress.tick("waiting for this node to register");
     for agent in layout.processes_of("agent") {
         let socket = layout.control_socket(&agent.name);
         // `None` means that the agent does not say, so there is nothing to wait for.

@@ -225,11 +225,12 @@ fn print_summary(layout: &Layout, node: Option<&Node>) -> Result<()> {
         .unwrap_or(std::net::Ipv4Addr::LOCALHOST.into());
     let mut rows = service_rows(layout, host);
     if let Some(node) = node {
-        let guests = format!(
-            "run with {} ({}); network: {}",
-            node.accelerator, node.accelerator_reason, node.network_mode
-        );
-        rows.push(("guests", guests));
+        let speed = if node.accelerator == "kvm" {
+            "run with KVM"
+        } else {
+            "are emulated (`hearth doctor` says why)"
+        };
+        rows.push(("guests", format!("{speed}; network: {}", node.network_mode)));
     }
     rows.push(("data and logs", layout.data.display().to_string()));
     rows.push(("reboot", reboot_summary(layout)));

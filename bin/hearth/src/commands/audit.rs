@@ -18,7 +18,6 @@ use hearth_disk::durable;
 use hearth_service::format::Format;
 use hearth_service::os::OpenOptionsExt;
 use hearth_types::ErrorKind;
-use iam_client::ClientError;
 use iam_client::trail::{
     AuditLogError, Checkpoint, ExportHeader, LogKey, Tree, VerifiedLog, Verifier, verify_export,
 };
@@ -28,6 +27,7 @@ use time::format_description::well_known::Rfc3339;
 
 use super::env::Env;
 use super::input::text_file;
+use super::listing;
 use crate::cli::iam::{Audit, AuditList};
 use crate::failure::fail;
 use crate::output::{Row, note, print};
@@ -148,22 +148,24 @@ pub(super) async fn list(env: &Env, args: AuditList) -> Result<()> {
         .map(|id| id.to_string())
         .or_else(|| project_flag.map(ToString::to_string));
     let aegis = env.context.aegis().await?;
-    let mut entries = aegis.audit_entries(filter.clone(), args.limit).await;
+    let fetch = async |filter: &AuditFilter| {
+        listing::fetch(&aegis, env.out.selection, async |aegis| {
+            aegis.audit_entries(filter.clone(), args.limit).await
+        })
+        .await
+    };
+    let mut entries = fetch(&filter).await;
 
     // A user who may not read the whole log may still be allowed to read the current project's records.
-    let is_denied = matches!(
-        entries,
-        Err(ClientError::Api {
-            kind: ErrorKind::PermissionDenied,
-            ..
-        })
-    );
+    let is_denied = entries
+        .as_ref()
+        .is_err_and(|error| crate::failure::kind(error) == Some(ErrorKind::PermissionDenied));
     if is_denied
         && filter.project.is_none()
         && let Ok(project) = env.project()
     {
         filter.project = Some(project.to_string());
-        if let Ok(project_entries) = aegis.audit_entries(filter, args.limit).await {
+        if let Ok(project_entries) = fetch(&filter).await {
             note(format!("showing the records of project `{project}`"));
             entries = Ok(project_entries);
         }

@@ -3,11 +3,13 @@
 use std::path::PathBuf;
 
 use anyhow::Result;
-use hearth_types::Name;
+use hearth_types::{ErrorKind, Name};
+use iam_client::wire::ProjectView;
 use plasmavmc_client::PlasmaClient;
 
 use crate::cli::Global;
 use crate::context::Context;
+use crate::failure::fail;
 use crate::output::{DetailMode, Format, Output};
 
 /// The output format, context and global options that every command receives.
@@ -37,6 +39,31 @@ impl Env {
         let _ = show(&env).await;
         env.out.details = recording.get().map_or(DetailMode::Print, DetailMode::Compare);
         env
+    }
+
+    /// Replaces an ID in `--project` with the project's name, which scopes and contexts need.
+    pub(crate) async fn resolve_project_id(&mut self) -> Result<()> {
+        let is_id = |project: &&Name| project.as_str().parse::<Name>().is_err();
+        if let Some(id) = self.global.project.as_ref().filter(is_id) {
+            self.global.project = Some(self.find_project(id).await?.name);
+        }
+        Ok(())
+    }
+
+    /// Looks up a project by its name or ID.
+    pub(crate) async fn find_project(&self, reference: &Name) -> Result<ProjectView> {
+        let projects = self.context.aegis().await?.projects().await?;
+        let by_name = projects.iter().find(|project| project.name == *reference);
+        let by_id = projects
+            .iter()
+            .find(|project| project.id.to_string() == reference.as_str());
+        by_name.or(by_id).cloned().ok_or_else(|| {
+            fail(
+                ErrorKind::NotFound,
+                format!("the project `{reference}` does not exist, or you do not have access to it"),
+                "`hearth project list` shows your projects",
+            )
+        })
     }
 
     /// Returns the project that the user selected, or else the context's default project.

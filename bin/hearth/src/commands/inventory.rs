@@ -17,7 +17,7 @@ use crate::output::{Format, Output};
 
 pub(super) async fn run(env: &Env, args: Inventory) -> Result<()> {
     let client = env.plasmavmc().await?;
-    let project_vms = listing::collect(env, args.projects, async |project| {
+    let project_vms = listing::collect(env, &client, args.projects, async |client, project| {
         let no_limit = usize::MAX;
         client.all_vm_details(project, no_limit).await
     })

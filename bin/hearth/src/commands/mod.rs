@@ -93,11 +93,12 @@ fn context_for(cli: &Cli) -> Context {
 }
 
 pub(crate) async fn run(cli: Cli, out: Output) -> Result<()> {
-    let env = Env {
+    let mut env = Env {
         out,
         context: context_for(&cli),
         global: cli.global,
     };
+    env.resolve_project_id().await?;
     let data = data_dir(&env.global);
     match cli.command {
         #[cfg(target_os = "linux")]

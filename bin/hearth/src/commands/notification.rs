@@ -16,6 +16,7 @@ use super::input::prompt;
 use super::input::secret_file::load_text;
 use super::input::text_file::{self, read_ca};
 use crate::cli::notification as cli;
+use crate::commands::listing;
 use crate::failure::fail;
 use crate::output::time::age_of_unix;
 use crate::output::{Row, note};
@@ -76,7 +77,12 @@ pub(super) async fn run(env: &Env, command: cli::Notification) -> Result<()> {
 
 async fn run_target(env: &Env, client: &MonitorClient, command: cli::Target) -> Result<()> {
     let target = match command {
-        cli::Target::List => return env.out.list(&client.targets().await?.targets),
+        cli::Target::List => {
+            return listing::print(env, client, async |client| {
+                client.targets().await.map(|list| list.targets)
+            })
+            .await;
+        }
         cli::Target::Show { name } => client.target(&name).await?,
         cli::Target::Create { name, kind, settings } => {
             let mut request = NotificationTargetCreate::default();
@@ -219,7 +225,12 @@ fn read_settings(args: cli::Settings) -> Result<NotificationSettings> {
 
 async fn run_silence(env: &Env, client: &MonitorClient, command: cli::Silence) -> Result<()> {
     let silence = match command {
-        cli::Silence::List => return env.out.list(&client.silences().await?.silences),
+        cli::Silence::List => {
+            return listing::print(env, client, async |client| {
+                client.silences().await.map(|list| list.silences)
+            })
+            .await;
+        }
         cli::Silence::Show { id } => client.silence(&id).await?,
         cli::Silence::Create {
             duration,

@@ -11,6 +11,7 @@ use serde::Serialize;
 
 use super::env::Env;
 use crate::cli::op::Op as Command;
+use crate::commands::listing;
 use crate::failure::fail;
 use crate::output::time::{age, date_and_age, elapsed};
 use crate::output::{Format, Progress, Row};
@@ -100,11 +101,18 @@ pub(super) async fn run(env: &Env, command: Command) -> Result<()> {
     let client = env.plasmavmc().await?;
     let project = env.project()?;
     match command {
-        Command::List { cluster: true, .. } => list(env, &client.cluster_operations(LIST_LIMIT).await?).await,
-        Command::List { vm, .. } => {
-            let mut operations = client.all_operations(&project, LIST_LIMIT).await?;
+        Command::List { vm, cluster } => {
+            let mut operations = listing::fetch(&client, env.out.selection, async |client| {
+                if cluster {
+                    client.cluster_operations(LIST_LIMIT).await
+                } else {
+                    client.all_operations(&project, LIST_LIMIT).await
+                }
+            })
+            .await?;
             if let Some(vm) = &vm {
-                operations.retain(|operation| operation.vm.as_str() == vm);
+                operations
+                    .retain(|operation| operation.vm.as_str() == vm || operation.vm_id.to_string() == *vm);
             }
             list(env, &operations).await
         }

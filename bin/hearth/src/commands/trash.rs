@@ -113,7 +113,9 @@ pub(super) async fn run(env: &Env, command: Command) -> Result<()> {
 fn find<'a>(trash: &'a [TrashItem], id_or_name: &str) -> Result<&'a TrashItem> {
     let matches: Vec<_> = trash
         .iter()
-        .filter(|item| item.id == id_or_name || item.name.as_str() == id_or_name)
+        .filter(|item| {
+            [item.id.as_str(), item.resource_id.as_str(), item.name.as_str()].contains(&id_or_name)
+        })
         .collect();
     match matches.as_slice() {
         [only_match] => Ok(only_match),

@@ -49,7 +49,7 @@ pub(crate) enum ClusterBackup {
     Status,
     /// Cancel the running backup or verification
     Cancel,
-    /// Set or delete the schedule
+    /// Set or delete the schedule of cluster backups
     #[command(subcommand)]
     Schedule(ClusterSchedule),
 }

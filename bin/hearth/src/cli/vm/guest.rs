@@ -59,17 +59,15 @@ pub(crate) struct UsageQuery {
 
 #[derive(Args)]
 pub(crate) struct BootWait {
-    /// What to wait for; implies --wait
+    /// Wait until the hypervisor has started the VM (running), the firmware has started a boot loader (boot), or the guest
+    /// agent responds (guest); implies --wait
     #[arg(long, value_enum, value_name = "WHAT")]
     pub(crate) wait_for: Option<WaitFor>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub(crate) enum WaitFor {
-    /// The hypervisor has started the VM
     Running,
-    /// The firmware has started a boot loader
     Boot,
-    /// The guest agent responds
     Guest,
 }

@@ -27,6 +27,7 @@ use super::env::Env;
 use super::op;
 use crate::cli::backup::{Backup as Command, Restore};
 use crate::commands::integrity;
+use crate::commands::listing;
 use crate::output::time::{age, date_and_age};
 use crate::output::{Progress, Row, bytes, note};
 
@@ -112,7 +113,10 @@ pub(super) async fn run(env: &Env, command: Command) -> Result<()> {
             filter.target = target;
             filter.vm = vm;
             filter.all_projects = all_projects;
-            let list = client.list_backups(project, &filter).await?;
+            let list = listing::fetch(client, env.out.selection, async |client| {
+                client.list_backups(project, &filter).await
+            })
+            .await?;
             print_warnings(&list.warnings);
             env.out.list(&list.items)
         }

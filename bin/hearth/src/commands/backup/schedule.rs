@@ -83,7 +83,7 @@ pub(super) async fn run(env: &Env, client: &PlasmaClient, project: &Name, comman
             client.create_backup_schedule(project, &request).await?
         }
         Command::List(projects) => {
-            return listing::print(env, projects, async |project| {
+            return listing::print_in_projects(env, client, projects, async |client, project| {
                 Ok(client.list_backup_schedules(project).await?.items)
             })
             .await;

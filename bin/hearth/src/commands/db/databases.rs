@@ -75,20 +75,10 @@ pub(crate) fn flaredb_failure(error: Error) -> anyhow::Error {
 /// Looks up the project `name` in Aegis, if a name was given.
 pub(crate) async fn resolve_project(env: &Env, name: Option<Name>) -> Result<Option<Project>> {
     let Some(name) = name else { return Ok(None) };
-    let projects = env.context.aegis().await?.projects().await?;
-    let found_project = projects
-        .iter()
-        .find(|project| project.name == name)
-        .ok_or_else(|| {
-            fail(
-                ErrorKind::NotFound,
-                format!("the project `{name}` does not exist, or you do not have access to it"),
-                "`hearth project list` shows your projects",
-            )
-        })?;
+    let project = env.find_project(&name).await?;
     Ok(Some(Project {
-        id: found_project.id.to_string(),
-        name: name.to_string(),
+        id: project.id.to_string(),
+        name: project.name.to_string(),
     }))
 }
 

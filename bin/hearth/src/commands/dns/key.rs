@@ -8,6 +8,7 @@ use hearth_types::ErrorKind;
 use crate::cli::dns::DnsKey;
 use crate::commands::env::Env;
 use crate::commands::input::text_file::secret_from_stdin;
+use crate::commands::listing;
 use crate::commands::session::credentials_token;
 use crate::output::{Row, note};
 
@@ -57,7 +58,7 @@ pub(super) async fn create(
 
 pub(super) async fn run(env: &Env, client: &DnsClient, command: DnsKey) -> Result<()> {
     match command {
-        DnsKey::List => env.out.list(&client.list_key_details().await?),
+        DnsKey::List => listing::print(env, client, async |client| client.list_key_details().await).await,
         DnsKey::Show { name } => {
             let key = client.get_key(&name).await?;
             let fields = Vec::from_iter(KeyDetails::HEADER.iter().copied().zip(key.cells()));

@@ -13,6 +13,7 @@ use hearth_types::Name;
 
 use crate::cli::dns::record::{DnsRecord, RecordSetName};
 use crate::commands::env::Env;
+use crate::commands::listing;
 use crate::output::{Row, note};
 
 /// Maximum length of one character string in a TXT record.
@@ -122,10 +123,12 @@ pub(super) async fn run(env: &Env, client: &DnsClient, command: DnsRecord) -> Re
     match command {
         DnsRecord::List { zone, name, rtype } => {
             let name = name.map(|name| qualify(&name, &zone));
-            let records = client
-                .list_records(&zone, name.as_deref(), rtype.as_deref())
-                .await?;
-            env.out.list(&records)
+            listing::print(env, client, async |client| {
+                client
+                    .list_records(&zone, name.as_deref(), rtype.as_deref())
+                    .await
+            })
+            .await
         }
         DnsRecord::Add { set, data, ttl } => {
             let followed = FollowedResource::default();

@@ -13,6 +13,7 @@ use hearth_types::ErrorKind;
 use super::{import, key_files};
 use crate::cli::dns::zone::{DnsZone, ZoneOptions, ZoneVisibility};
 use crate::commands::env::Env;
+use crate::commands::listing;
 use crate::failure::fail;
 use crate::output::{Row, note};
 
@@ -220,7 +221,7 @@ async fn delete(client: &DnsClient, name: &str, force: bool) -> Result<()> {
 
 pub(super) async fn run(env: &Env, client: &DnsClient, command: DnsZone) -> Result<()> {
     match command {
-        DnsZone::List => env.out.list(&client.list_zone_details().await?),
+        DnsZone::List => listing::print(env, client, async |client| client.list_zone_details().await).await,
         DnsZone::Show { name } => show(env, &client.get_zone(&name).await?),
         DnsZone::Import(args) => import::import(env, args, import::MissingZone::Create).await,
         DnsZone::Export(args) => import::export(env, args).await,

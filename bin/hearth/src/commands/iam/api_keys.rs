@@ -8,6 +8,7 @@ use super::authorization::scope_or_current_project;
 use super::duration::format_duration;
 use crate::cli::iam::{Key, ScopeArgs};
 use crate::commands::env::Env;
+use crate::commands::listing;
 use crate::commands::session::aegis_for_credentials;
 use crate::output::{Row, note};
 
@@ -30,7 +31,12 @@ impl Row for ApiKeyView {
 pub(super) async fn run(env: &Env, command: Key) -> Result<()> {
     let aegis = env.context.aegis().await?;
     match command {
-        Key::List { subject } => env.out.list(&aegis.api_keys(subject.as_deref()).await?),
+        Key::List { subject } => {
+            listing::print(env, &aegis, async |aegis| {
+                aegis.api_keys(subject.as_deref()).await
+            })
+            .await
+        }
         Key::Create {
             name,
             subject,

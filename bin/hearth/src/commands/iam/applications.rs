@@ -6,6 +6,7 @@ use iam_client::wire::{self, ApplicationSpec};
 use super::clients::list_change;
 use crate::cli::iam::sso::Application;
 use crate::commands::env::Env;
+use crate::commands::listing;
 use crate::output::{Row, note};
 
 impl Row for wire::Application {
@@ -43,7 +44,7 @@ fn show(env: &Env, application: &wire::Application) -> Result<()> {
 pub(super) async fn run(env: &Env, command: Application) -> Result<()> {
     let aegis = env.context.aegis().await?;
     match command {
-        Application::List => env.out.list(&aegis.applications().await?),
+        Application::List => listing::print(env, &aegis, async |aegis| aegis.applications().await).await,
         Application::Show { name } => show(env, &aegis.application(&name).await?),
         Application::Set {
             name,

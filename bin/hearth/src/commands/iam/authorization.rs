@@ -21,6 +21,7 @@ use crate::cli::iam::{
 };
 use crate::commands::env::Env;
 use crate::commands::input::text_file;
+use crate::commands::listing;
 use crate::failure::invalid_argument;
 use crate::output::{Row, note};
 
@@ -310,7 +311,7 @@ async fn simulate(env: &Env, file: &Path) -> Result<()> {
 async fn organisation(env: &Env, command: Organisation) -> Result<()> {
     let aegis = env.context.aegis().await?;
     match command {
-        Organisation::List => env.out.list(&aegis.organisations().await?),
+        Organisation::List => listing::print(env, &aegis, async |aegis| aegis.organisations().await).await,
         Organisation::Create { name } => {
             let created = aegis.create_organisation(&NewOrganisation { name }).await?;
             env.out.list(&[created])
@@ -326,7 +327,12 @@ async fn organisation(env: &Env, command: Organisation) -> Result<()> {
 async fn folder(env: &Env, command: Folder) -> Result<()> {
     let aegis = env.context.aegis().await?;
     match command {
-        Folder::List { organisation } => env.out.list(&aegis.folders(organisation.as_ref()).await?),
+        Folder::List { organisation } => {
+            listing::print(env, &aegis, async |aegis| {
+                aegis.folders(organisation.as_ref()).await
+            })
+            .await
+        }
         Folder::Create {
             name,
             organisation,
@@ -360,7 +366,7 @@ async fn deny(env: &Env, command: Deny) -> Result<()> {
     match command {
         Deny::List { scope } => {
             let on = scope_or_current_project(env, scope)?;
-            env.out.list(&aegis.denies(&on).await?)
+            listing::print(env, &aegis, async |aegis| aegis.denies(&on).await).await
         }
         Deny::Create {
             actions,

@@ -13,6 +13,7 @@ use iam_client::wire::{
 use super::service_accounts::public_keys;
 use crate::cli::iam::sso::{Client, ClientArgs, ClientList, parse_client_name};
 use crate::commands::env::Env;
+use crate::commands::listing;
 use crate::commands::session::aegis_for_credentials;
 use crate::failure::fail;
 use crate::output::{Row, note};
@@ -200,7 +201,7 @@ pub(super) async fn run(env: &Env, command: Client) -> Result<()> {
     }
 
     match command {
-        Client::List => env.out.list(&aegis.oauth_clients().await?),
+        Client::List => listing::print(env, &aegis, async |aegis| aegis.oauth_clients().await).await,
         Client::Show { name } => {
             let client = aegis.oauth_client(&name).await?;
             // JSON output is a one-element list, for compatibility with the first release.

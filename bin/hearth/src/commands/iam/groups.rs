@@ -8,6 +8,7 @@ use iam_client::wire::people::{self as wire, GroupUpdate};
 use crate::cli::iam::users::Group;
 use crate::commands::env::Env;
 use crate::commands::input::prompt;
+use crate::commands::listing;
 use crate::commands::session::aegis_for_credentials;
 use crate::failure::fail;
 use crate::output::list_cell;
@@ -73,7 +74,7 @@ pub(super) async fn run(env: &Env, command: Group) -> Result<()> {
     let mut update = GroupUpdate::default();
     // `add`, `remove` and `update` fill in `update`, which is sent at the end. Other commands return early.
     let group_name = match command {
-        Group::List => return env.out.list(&aegis.list_groups().await?),
+        Group::List => return listing::print(env, &aegis, async |aegis| aegis.list_groups().await).await,
         Group::Show { name: group_name } => {
             let group = aegis.get_group(&group_name).await?;
             let fields = [

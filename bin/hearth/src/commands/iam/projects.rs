@@ -6,6 +6,7 @@ use iam_client::wire::{NewProject, ProjectMove, ProjectView};
 use super::project_deletion;
 use crate::cli::iam::Project;
 use crate::commands::env::Env;
+use crate::commands::listing;
 use crate::output::Row;
 
 impl Row for ProjectView {
@@ -23,8 +24,12 @@ impl Row for ProjectView {
 pub(super) async fn run(env: &Env, command: Project) -> Result<()> {
     let aegis = env.context.aegis().await?;
     match command {
-        Project::List { deleted: true } => env.out.list(&aegis.deleted_projects().await?),
-        Project::List { deleted: false } => env.out.list(&aegis.projects().await?),
+        Project::List { deleted: true } => {
+            listing::print(env, &aegis, async |aegis| aegis.deleted_projects().await).await
+        }
+        Project::List { deleted: false } => {
+            listing::print(env, &aegis, async |aegis| aegis.projects().await).await
+        }
         Project::Create {
             name,
             organisation,

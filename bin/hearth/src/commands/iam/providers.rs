@@ -10,6 +10,7 @@ use super::clients::{display_or_empty, list_change, text_change};
 use crate::cli::iam::sso::{Provider, ProviderArgs, ProviderList};
 use crate::commands::env::Env;
 use crate::commands::input::text_file::{self, secret_from_stdin};
+use crate::commands::listing;
 use crate::commands::session::aegis_for_credentials;
 use crate::failure::fail;
 use crate::output::Row;
@@ -73,7 +74,12 @@ fn details(provider: &IdentityProvider) -> Vec<(&'static str, String)> {
 
 pub(super) async fn run(env: &Env, command: Provider) -> Result<()> {
     match command {
-        Provider::List => env.out.list(&env.context.aegis().await?.providers().await?),
+        Provider::List => {
+            listing::print(env, &env.context.aegis().await?, async |aegis| {
+                aegis.providers().await
+            })
+            .await
+        }
         Provider::Show { name } => {
             let provider = env.context.aegis().await?.identity_provider(&name).await?;
             env.out.show(&provider, &details(&provider))

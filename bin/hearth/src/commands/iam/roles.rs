@@ -6,6 +6,7 @@ use iam_client::wire::{BindingView, NewBinding, NewRole, RoleChange, RoleView};
 use super::authorization::{condition_text, parse_condition, scope_or_current_project};
 use crate::cli::iam::{Binding, Role};
 use crate::commands::env::Env;
+use crate::commands::listing;
 use crate::output::{Row, note};
 
 impl Row for BindingView {
@@ -35,7 +36,7 @@ impl Row for RoleView {
 pub(super) async fn role(env: &Env, command: Role) -> Result<()> {
     let aegis = env.context.aegis().await?;
     match command {
-        Role::List => env.out.list(&aegis.roles().await?),
+        Role::List => listing::print(env, &aegis, async |aegis| aegis.roles().await).await,
         Role::Create { name, actions, on } => {
             let on = Some(on);
             let role = aegis.create_role(&NewRole { name, on, actions }).await?;
@@ -56,9 +57,10 @@ pub(super) async fn role(env: &Env, command: Role) -> Result<()> {
 pub(super) async fn binding(env: &Env, command: Binding) -> Result<()> {
     let aegis = env.context.aegis().await?;
     match command {
-        Binding::List { scope } => env
-            .out
-            .list(&aegis.bindings(&scope_or_current_project(env, scope)?).await?),
+        Binding::List { scope } => {
+            let scope = scope_or_current_project(env, scope)?;
+            listing::print(env, &aegis, async |aegis| aegis.bindings(&scope).await).await
+        }
         Binding::Create {
             subject,
             role,

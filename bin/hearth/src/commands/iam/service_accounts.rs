@@ -8,6 +8,7 @@ use iam_client::wire::{NewServiceAccount, PublicKeys, ServiceAccountView};
 use crate::cli::iam::ServiceAccount;
 use crate::commands::env::Env;
 use crate::commands::input::text_file;
+use crate::commands::listing;
 use crate::commands::session::aegis_for_credentials;
 use crate::output::{Row, note};
 
@@ -33,7 +34,9 @@ pub(super) async fn run(env: &Env, command: ServiceAccount) -> Result<()> {
     let aegis = env.context.aegis().await?;
     let project = env.project()?.to_string();
     match command {
-        ServiceAccount::List => env.out.list(&aegis.service_accounts(&project).await?),
+        ServiceAccount::List => {
+            listing::print(env, &aegis, async |aegis| aegis.service_accounts(&project).await).await
+        }
         ServiceAccount::Create { name } => {
             let account = aegis
                 .create_service_account(&project, &NewServiceAccount { name })

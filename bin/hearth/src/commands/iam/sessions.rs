@@ -7,6 +7,7 @@ use iam_client::wire::{SignInKind, SignInView};
 use super::duration::format_duration;
 use crate::cli::iam::Session;
 use crate::commands::env::Env;
+use crate::commands::listing;
 use crate::output::{Row, note};
 
 impl Row for SignInView {
@@ -30,7 +31,9 @@ impl Row for SignInView {
 pub(super) async fn run(env: &Env, command: Session) -> Result<()> {
     let aegis = env.context.aegis().await?;
     match command {
-        Session::List { user } => env.out.list(&aegis.sessions(user.as_deref()).await?),
+        Session::List { user } => {
+            listing::print(env, &aegis, async |aegis| aegis.sessions(user.as_deref()).await).await
+        }
         Session::End { id, user } => {
             aegis.end_session(user.as_deref(), &id).await?;
             note(format!("revoked the session {id}"));

@@ -16,6 +16,7 @@ use crate::cli::iam::users::{Directory, DirectoryKind, DirectorySet, Settings, S
 use crate::commands::env::Env;
 use crate::commands::input::prompt;
 use crate::commands::input::text_file::{read_ca, read_small_file};
+use crate::commands::listing;
 use crate::commands::session::aegis_for_credentials;
 use crate::output::{Row, note};
 
@@ -228,7 +229,7 @@ async fn set_directory(env: &Env, args: DirectorySet) -> Result<()> {
 pub(super) async fn directory(env: &Env, command: Directory) -> Result<()> {
     let aegis = env.context.aegis().await?;
     match command {
-        Directory::List => env.out.list(&aegis.directories().await?),
+        Directory::List => listing::print(env, &aegis, async |aegis| aegis.directories().await).await,
         Directory::Show { name } => show_directory(env, &aegis.directory(name.as_str()).await?),
         Directory::Set(args) => set_directory(env, *args).await,
         Directory::Sync { name } => {

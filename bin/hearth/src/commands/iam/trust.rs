@@ -10,6 +10,7 @@ use iam_client::wire::{self, AuthorityChange, AuthorityStep};
 
 use crate::cli::iam::{Authority, FederatedIdentityArgs, Force, Issuer, Link};
 use crate::commands::env::Env;
+use crate::commands::listing;
 use crate::commands::session::aegis_for_credentials;
 use crate::output::time::age_of_unix;
 use crate::output::{Progress, Row, note, print};
@@ -144,7 +145,12 @@ async fn wait_for_processes(env: &Env) -> Result<()> {
 
 pub(super) async fn issuer(env: &Env, command: Issuer) -> Result<()> {
     match command {
-        Issuer::List => env.out.list(&env.context.aegis().await?.issuers().await?),
+        Issuer::List => {
+            listing::print(env, &env.context.aegis().await?, async |aegis| {
+                aegis.issuers().await
+            })
+            .await
+        }
         Issuer::Add { url } => {
             let added = aegis_for_credentials(env).await?.add_issuer(&url).await?;
             env.out.list(&[added])

@@ -23,6 +23,7 @@ use crate::cluster::layout::Layout;
 use crate::commands::env::{Env, data_dir};
 use crate::commands::input::text_file::secret_from_stdin;
 use crate::commands::input::{guest_data, prompt};
+use crate::commands::listing;
 use crate::commands::session::aegis_for_credentials;
 use crate::failure::{fail, kind};
 use crate::output::{Row, note};
@@ -208,7 +209,12 @@ async fn attributes(env: &Env, name: &str, set: Vec<(String, String)>, unset: &[
 
 pub(super) async fn run(env: &Env, command: User) -> Result<()> {
     match command {
-        User::List => env.out.list(&env.context.aegis().await?.list_users().await?),
+        User::List => {
+            listing::print(env, &env.context.aegis().await?, async |aegis| {
+                aegis.list_users().await
+            })
+            .await
+        }
         User::Show { name } => show(env, &env.context.aegis().await?.get_user(&name).await?),
         User::Create {
             name,

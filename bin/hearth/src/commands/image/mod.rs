@@ -22,6 +22,7 @@ use super::input::local_disk;
 use super::integrity;
 use crate::cli::image::{Image as Command, ImageImportArgs};
 use crate::cli::vm::hardware::{self, format_setting};
+use crate::commands::listing;
 use crate::failure::fail;
 use crate::output::time::{age, date_and_age};
 use crate::output::{Progress, Row, bytes, note};
@@ -74,17 +75,15 @@ pub(super) async fn suggest_import<T>(env: &Env, image: &str, result: Result<T, 
         Err(error) => error,
     };
     let mirror = None;
-    if !error.is_not_found() || image_catalog::find(image, mirror).is_none() {
+    let was_refused = matches!(
+        error.kind(),
+        Some(ErrorKind::NotFound | ErrorKind::InvalidArgument | ErrorKind::FailedPrecondition)
+    );
+    if !was_refused || image_catalog::find(image, mirror).is_none() {
         return Err(error.into());
     }
-    let images = ImageCommands {
-        client: env.plasmavmc().await?,
-        project: env.project()?,
-    };
-    let is_missing = images
-        .list()
-        .await
-        .is_ok_and(|images| images.iter().all(|known| known.name.as_str() != image));
+    let images = list(&env.plasmavmc().await?, &env.project()?).await;
+    let is_missing = images.is_ok_and(|images| images.iter().all(|known| known.name.as_str() != image));
     if !is_missing {
         return Err(error.into());
     }
@@ -104,7 +103,10 @@ pub(super) async fn run(env: &Env, command: Command) -> Result<()> {
             let mirror = None;
             env.out.list(&image_catalog::images(mirror))
         }
-        Command::List => env.out.list(&connect().await?.list().await?),
+        Command::List => {
+            let ImageCommands { client, project } = connect().await?;
+            listing::print(env, &client, async |client| list(client, &project).await).await
+        }
         Command::Show { name, public } => show(env, connect().await?.get(&name, public).await?),
         Command::Import(args) => show(env, connect().await?.import(args).await?),
         Command::Create { name, from_vm } => {
@@ -203,6 +205,20 @@ fn is_missing_or_forbidden(error: &ClientError) -> bool {
     )
 }
 
+/// Lists the images that `project` can use.
+async fn list(client: &PlasmaClient, project: &Name) -> Result<Vec<ProjectImage>> {
+    match client.list_project_images(project).await {
+        Err(error) if is_missing_or_forbidden(&error) => {
+            let public = client.list_images().await?.items;
+            note(format!(
+                "only public images are listed; those of project `{project}` are not available to you"
+            ));
+            Ok(public.into_iter().map(Into::into).collect())
+        }
+        result => Ok(result?.items),
+    }
+}
+
 /// Operations on the images that one project can use: its own and the public ones.
 struct ImageCommands {
     client: PlasmaClient,
@@ -210,20 +226,6 @@ struct ImageCommands {
 }
 
 impl ImageCommands {
-    async fn list(&self) -> Result<Vec<ProjectImage>> {
-        match self.client.list_project_images(&self.project).await {
-            Err(error) if is_missing_or_forbidden(&error) => {
-                let public = self.client.list_images().await?.items;
-                note(format!(
-                    "only public images are listed; those of project `{}` are not available to you",
-                    self.project
-                ));
-                Ok(public.into_iter().map(Into::into).collect())
-            }
-            result => Ok(result?.items),
-        }
-    }
-
     /// Returns the project's image of that name, or else the public one. With `public_only`, the project's
     /// own image is ignored.
     async fn get(&self, name: &ImageName, public_only: bool) -> Result<ImageDetails> {

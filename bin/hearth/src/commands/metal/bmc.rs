@@ -16,6 +16,7 @@ use crate::cli::metal::bmc::{self as cli, AuthMethod, BmcCommand, BootDevice, Po
 use crate::commands::env::Env;
 use crate::commands::input::prompt;
 use crate::commands::input::text_file::{self, secret_from_stdin};
+use crate::commands::listing;
 use crate::failure::fail;
 use crate::output::{Progress, Row, note};
 
@@ -112,7 +113,7 @@ async fn manage(env: &Env, command: cli::Bmc) -> Result<()> {
                 .await;
             show(env, &kindling.update_bmc(&machine, &update).await?)
         }
-        cli::Bmc::List => env.out.list(&kindling.bmcs().await?),
+        cli::Bmc::List => listing::print(env, &kindling, async |kindling| kindling.bmcs().await).await,
         cli::Bmc::Show { machine } => show(env, &kindling.bmc(&machine).await?),
         cli::Bmc::Delete { machine } => Ok(kindling.delete_bmc(&machine).await?),
     }

@@ -29,7 +29,7 @@ pub(super) async fn run(env: &Env, command: Command) -> Result<()> {
     let project = env.project()?;
     match command {
         Command::List(projects) => {
-            listing::print(env, projects, async |project| {
+            listing::print_in_projects(env, &client, projects, async |client, project| {
                 Ok(client.list_networks(project).await?.items)
             })
             .await

@@ -63,7 +63,7 @@ pub(crate) async fn run(env: &Env, command: Command) -> Result<()> {
 
     match command {
         Command::List(projects) => {
-            listing::print(env, projects, async |project| {
+            listing::print_in_projects(env, &client, projects, async |client, project| {
                 Ok(client.list_security_groups(project).await?.items)
             })
             .await

@@ -17,8 +17,9 @@ use self::drain::drain;
 use super::env::Env;
 use super::metric_history;
 use crate::cli::node::{Node as Command, NodeToken};
+use crate::commands::listing;
 use crate::host_features;
-use crate::output::{Format, Row, bytes, labels, note, print};
+use crate::output::{Format, Row, bytes, format_labels, note, print};
 use hearth_types::Name;
 use plasmavmc_client::PlasmaClient;
 
@@ -165,9 +166,12 @@ pub(super) async fn run(env: &Env, command: Command) -> Result<()> {
             };
             create_token(env, &request).await
         }
-        Command::Machines => env
-            .out
-            .list(&env.context.kindling().await?.machine_details().await?),
+        Command::Machines => {
+            listing::print(env, &env.context.kindling().await?, async |kindling| {
+                kindling.machine_details().await
+            })
+            .await
+        }
         Command::Remove {
             name,
             force,
@@ -244,7 +248,7 @@ async fn show(env: &Env, node: Node) -> Result<()> {
             claimed(bytes(node.disk_bytes_claimed), bytes(node.disk_bytes)),
         ),
         ("numa cells", node.numa_cells.to_string()),
-        ("labels", labels(&node.labels)),
+        ("labels", format_labels(&node.labels)),
         ("network", node.network_mode.clone()),
         ("architecture", node.architecture.clone()),
         ("hypervisors", node.hypervisors.join(", ")),

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Instant;
 
 use anyhow::Result;
-use hearth_types::{ErrorKind, Name};
+use hearth_types::{ErrorKind, ListOptions, Name};
 use plasmavmc_client::PlasmaClient;
 use plasmavmc_client::settings::VmDetails;
 use plasmavmc_client::types::{VmMigrate, VmStop};
@@ -17,6 +17,7 @@ use crate::cli::vm::Vms;
 use crate::cli::vm::guest::{BootWait, WaitFor};
 use crate::cli::wait::Wait;
 use crate::commands::env::Env;
+use crate::commands::listing;
 use crate::commands::trash;
 use crate::failure::{self, fail};
 use crate::output::note;
@@ -158,9 +159,16 @@ async fn select(client: &PlasmaClient, project: &Name, vms: &Vms) -> Result<Vec<
             .map(|name| parse_vm_name(name))
             .collect();
     }
-    let mut matching = client.all_vms(project, usize::MAX).await?;
-    let selector = vms.selector.combined();
-    matching.retain(|vm| selector.matches(&vm.labels));
+    let options = ListOptions {
+        label_selector: vms.selector.combined(),
+        ..ListOptions::default()
+    };
+    let mut matching = listing::fetch(client, &options, async |client| {
+        client.all_vms(project, usize::MAX).await
+    })
+    .await?;
+    // A server of an earlier release returns all VMs.
+    matching.retain(|vm| options.label_selector.matches(&vm.labels));
     if matching.is_empty() {
         note(format!("no VM of the project `{project}` matches the selector"));
     }

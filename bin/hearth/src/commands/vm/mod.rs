@@ -51,7 +51,7 @@ pub(super) async fn run(env: &Env, command: Command) -> Result<()> {
             local_disk::until_terminated(export::run(env, &client, &project, args)).await
         }
         Command::List(projects) => {
-            listing::print(env, projects, async |project| {
+            listing::print_in_projects(env, &client, projects, async |client, project| {
                 client.all_vm_details(project, LIST_LIMIT).await
             })
             .await

@@ -5,10 +5,10 @@ use hearth_types::{ErrorKind, Name};
 
 use crate::failure::fail;
 
-/// Parses the name of an existing VM. An invalid name gets an error that explains it, which is more helpful
+/// Parses the name or ID of an existing VM. An invalid name gets an error that explains it, which is more helpful
 /// than "not found".
 pub(super) fn parse_vm_name(name: &str) -> Result<Name> {
-    name.parse().map_err(|error| {
+    Name::or_id(name).map_err(|error| {
         fail(
             ErrorKind::InvalidArgument,
             format!("`{name}` is not a valid VM name: {error}"),

@@ -11,7 +11,7 @@ use crate::cli::vm::settings;
 use crate::commands::env::Env;
 use crate::commands::integrity;
 use crate::output::time::date_and_age;
-use crate::output::{Row, bytes, labels, list_cell, note};
+use crate::output::{Row, bytes, format_labels, list_cell, note};
 use hearth_types::Name;
 use plasmavmc_client::PlasmaClient;
 
@@ -190,7 +190,10 @@ fn label_and_pending_rows(vm: &VmDetails) -> [(&'static str, String); 2] {
     } else {
         "pending reboot"
     };
-    [("labels", labels(&vm.labels)), (heading, pending.join(", "))]
+    [
+        ("labels", format_labels(&vm.labels)),
+        (heading, pending.join(", ")),
+    ]
 }
 
 /// Formats a change as `NAME CURRENT -> DESIRED`, such as `memory 1 GiB -> 2 GiB`.

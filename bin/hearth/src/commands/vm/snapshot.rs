@@ -12,6 +12,7 @@ use super::wait::wait_and_show;
 use crate::cli::vm::snapshot::{SnapshotName, VmClone as CloneArgs, VmSnapshot as Command};
 use crate::cli::wait::Wait;
 use crate::commands::env::Env;
+use crate::commands::listing;
 use crate::commands::op;
 use crate::failure::fail;
 use crate::output::time::{age, date_and_age};
@@ -47,7 +48,7 @@ fn consistency(snapshot: &VmSnapshot) -> String {
 
 /// Returns the VM's name and the snapshot's name.
 fn parse_names(name: &SnapshotName) -> Result<(Name, Name)> {
-    let snapshot = name.snapshot.parse().map_err(|error| {
+    let snapshot = Name::or_id(&name.snapshot).map_err(|error| {
         fail(
             ErrorKind::InvalidArgument,
             format!("`{}` is not a valid snapshot name: {error}", name.snapshot),
@@ -74,9 +75,13 @@ pub(super) async fn run(env: &Env, client: &PlasmaClient, project: &Name, comman
             }
             show(env, &snapshot)
         }
-        Command::List { vm } => env
-            .out
-            .list(&client.list_vm_snapshots(project, &parse_vm_name(&vm)?).await?),
+        Command::List { vm } => {
+            let vm = parse_vm_name(&vm)?;
+            listing::print(env, client, async |client| {
+                client.list_vm_snapshots(project, &vm).await
+            })
+            .await
+        }
         Command::Show(name) => {
             let (vm, name) = parse_names(&name)?;
             show(env, &client.get_vm_snapshot(project, &vm, &name).await?)

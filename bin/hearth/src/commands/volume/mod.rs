@@ -53,7 +53,7 @@ pub(super) async fn run(env: &Env, command: Command) -> Result<()> {
     let project = env.project()?;
     match command {
         Command::List(projects) => {
-            listing::print(env, projects, async |project| {
+            listing::print_in_projects(env, &client, projects, async |client, project| {
                 client.all_volume_details(project, LIST_LIMIT).await
             })
             .await
@@ -165,10 +165,10 @@ async fn create(env: &Env, client: &PlasmaClient, project: &Name, args: CreateAr
     wait_and_show(env, client, volume, &args.wait).await
 }
 
-/// Parses the name of an existing volume. An invalid name gets an error that explains it, which is more
+/// Parses the name or ID of an existing volume. An invalid name gets an error that explains it, which is more
 /// helpful than "not found".
 fn parse_volume_name(name: &str) -> Result<Name> {
-    name.parse().map_err(|error| {
+    Name::or_id(name).map_err(|error| {
         fail(
             ErrorKind::InvalidArgument,
             format!("`{name}` is not a valid volume name: {error}"),

@@ -92,7 +92,7 @@ pub(crate) async fn run(env: &Env, command: Command) -> Result<()> {
     let project = env.project()?;
     match command {
         Command::List(projects) => {
-            listing::print(env, projects, async |project| {
+            listing::print_in_projects(env, &client, projects, async |client, project| {
                 Ok(client.list_floating_ips(project).await?.items)
             })
             .await

@@ -9,6 +9,7 @@ use plasmavmc_client::edge::{IpPool, IpPoolCreate, IpPoolUpdate};
 
 use crate::cli::network::edge::{IpPool as Command, IpPoolChanges};
 use crate::commands::env::Env;
+use crate::commands::listing;
 use crate::failure::fail;
 use crate::output::time::date_and_age;
 use crate::output::{Row, note};
@@ -49,7 +50,12 @@ pub(crate) async fn run(env: &Env, command: Command) -> Result<()> {
     let client = env.plasmavmc().await?;
     let project = || env.project();
     match command {
-        Command::List { all: true } => env.out.list(&client.list_ip_pools().await?.items),
+        Command::List { all: true } => {
+            listing::print(env, &client, async |client| {
+                client.list_ip_pools().await.map(|list| list.items)
+            })
+            .await
+        }
         Command::List { all: false } => env
             .out
             .list(&client.list_project_ip_pools(&project()?).await?.items),

@@ -74,7 +74,7 @@ pub(crate) async fn run(env: &Env, command: Command) -> Result<()> {
     let project = env.project()?;
     match command {
         Command::List(projects) => {
-            listing::print(env, projects, async |project| {
+            listing::print_in_projects(env, &client, projects, async |client, project| {
                 Ok(client.list_load_balancers(project).await?.items)
             })
             .await

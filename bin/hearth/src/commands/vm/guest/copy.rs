@@ -19,7 +19,7 @@ const PRIVATE_FILE_MODE: u32 = 0o600;
 /// Splits `VM:PATH`. A local file with a colon in its name is written as `./NAME`.
 fn parse_guest_path(argument: &str) -> Option<(Name, &str)> {
     let (vm, path) = argument.split_once(':')?;
-    Some((vm.parse().ok()?, path))
+    Some((Name::or_id(vm).ok()?, path))
 }
 
 /// Returns the last component of a Unix or Windows path. `-` stands for standard input, which has no name.
