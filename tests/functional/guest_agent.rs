@@ -255,6 +255,7 @@ fn check_prometheus_metrics(platform: &Platform) -> Result<()> {
     let vm_samples = [
         "hearth_vm_cpu_seconds_total web",
         "hearth_vm_memory_used_bytes web",
+        "hearth_vm_host_memory_bytes web",
         "hearth_vm_disk_written_bytes_total web",
         "hearth_vm_network_transmit_bytes_total web",
     ];
@@ -265,6 +266,18 @@ fn check_prometheus_metrics(platform: &Platform) -> Result<()> {
     scrape("/v1/metrics")?
         .expect_text(&vm_samples)?
         .expect_text(&["hearth_node_cpu_seconds_total", "hearth_node_up"])?;
+
+    // The guest's own figure leaves out its caches and the hypervisor, which take most of what it costs the host.
+    wait::until_ok("the guest reports its memory", 60, || {
+        let usage = platform.vm("web")?["usage"].take();
+        let used_bytes = usage["memory_used_bytes"].as_u64().unwrap_or(u64::MAX);
+        let host_bytes = usage["host_memory_bytes"].as_u64().unwrap_or(0);
+        ensure!(
+            used_bytes < host_bytes / 2 && usage["cpu_percent"].is_f64(),
+            "{usage}"
+        );
+        Ok(())
+    })?;
 
     for command in ["node metrics node01", "vm metrics web"] {
         let output = platform.hearth(command).ok()?;

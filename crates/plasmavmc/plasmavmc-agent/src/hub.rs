@@ -42,6 +42,7 @@ const FEATURES: &[&str] = &[
     plasmavmc_client::devices::FEATURE,
     plasmavmc_client::hardware::EXTENDED_FEATURE,
     plasmavmc_client::guest::FEATURE,
+    plasmavmc_client::current_usage::FEATURE,
     plasmavmc_client::trash::FEATURE,
     plasmavmc_client::storage::FEATURE,
     plasmavmc_client::storage::PROTECTION_FEATURE,

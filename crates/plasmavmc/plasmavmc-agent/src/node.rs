@@ -52,6 +52,7 @@ pub(crate) struct Node {
     pub(crate) guests: crate::guest::Guests,
     /// The recorded resource usage of the node and its VMs.
     pub(crate) history: crate::usage::History,
+    pub(crate) latest_usage: crate::usage::LatestSamples,
     /// The node's certificate.
     pub(crate) identity: Option<Identity>,
 }
@@ -103,6 +104,7 @@ impl Node {
             start_queue: StartQueue::new(assigned, tokio::time::Instant::now()),
             session: Arc::default(),
             history: crate::usage::History::new(&data_dir),
+            latest_usage: crate::usage::LatestSamples::default(),
             integrity: crate::integrity::ledger::Ledger::open(&data_dir),
             fail_points,
             volumes,

@@ -1037,6 +1037,12 @@ pub struct GuestReply {
     pub counters: ::prost::alloc::vec::Vec<UsageCounters>,
     #[prost(message, optional, tag = "7")]
     pub history: ::core::option::Option<UsageHistory>,
+    /// by VM id; the empty id is the node
+    #[prost(map = "string, message", tag = "8")]
+    pub latest_samples: ::std::collections::HashMap<
+        ::prost::alloc::string::String,
+        UsagePoint,
+    >,
     #[prost(message, repeated, tag = "100")]
     pub pools: ::prost::alloc::vec::Vec<PoolUsage>,
 }
@@ -1325,8 +1331,12 @@ pub struct FileWrite {
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct CountersRequest {
+    /// none: the node and all of its VMs
     #[prost(string, repeated, tag = "1")]
     pub vm_ids: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// -> latest_samples instead of counters (feature "current_usage")
+    #[prost(bool, tag = "2")]
+    pub latest_samples: bool,
 }
 /// The usage of a running VM or of a node. What is not measured is absent.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1362,6 +1372,12 @@ pub struct UsageCounters {
     pub storage_used_bytes: ::core::option::Option<u64>,
     #[prost(uint64, optional, tag = "15")]
     pub storage_total_bytes: ::core::option::Option<u64>,
+    /// of a VM
+    #[prost(uint64, optional, tag = "16")]
+    pub host_memory_bytes: ::core::option::Option<u64>,
+    /// of a VM
+    #[prost(uint64, optional, tag = "17")]
+    pub cpu_wait_ms: ::core::option::Option<u64>,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct HistoryRequest {

@@ -31,6 +31,7 @@ pub mod bridges;
 pub mod checksum;
 mod console;
 pub mod contents;
+pub mod current_usage;
 mod deprecated;
 pub mod devices;
 pub mod edge;

@@ -10,7 +10,8 @@ use reqwest::Method;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use crate::agent::{UsageCounters, UsageHistory};
+use crate::agent::{UsageCounters, UsageHistory, UsagePoint};
+pub use crate::current_usage::CurrentUsage;
 use crate::rest::{ClientError, PlasmaClient};
 
 /// How far back the recorded history reaches: 30 days.
@@ -44,11 +45,11 @@ const fn gauge(name: &'static str, help: &'static str) -> Metric {
     }
 }
 
-/// The metrics, in the order of the agent protocol and of the agents' history files.
+/// The metrics of nodes and VMs, in the order of the agent protocol.
 pub const METRICS: [Metric; 12] = [
     counter("cpu_seconds", "Host CPU time used"),
     gauge("cpus", "Number of CPUs"),
-    gauge("memory_used_bytes", "Host memory in use"),
+    gauge("memory_used_bytes", "Memory in use"),
     gauge("memory_size_bytes", "Memory size"),
     counter("disk_read_bytes", "Bytes read from disks"),
     counter("disk_written_bytes", "Bytes written to disks"),
@@ -62,6 +63,31 @@ pub const METRICS: [Metric; 12] = [
     ),
     gauge("storage_size_bytes", "Size of the data directory's file system"),
 ];
+
+/// The metrics that only VMs have. They follow [`METRICS`] in the agent protocol.
+pub const VM_METRICS: [Metric; 2] = [
+    gauge("host_memory_bytes", "Host memory that the VM occupies"),
+    counter("cpu_wait_seconds", "Time that the VM has waited for a host CPU"),
+];
+
+/// The number of [`METRICS`] and [`VM_METRICS`] together.
+pub const METRIC_COUNT: usize = METRICS.len() + VM_METRICS.len();
+
+/// Returns [`METRICS`], then [`VM_METRICS`].
+pub fn all_metrics() -> impl Iterator<Item = Metric> {
+    METRICS.into_iter().chain(VM_METRICS)
+}
+
+/// Returns the values of `counters` in the order of [`all_metrics`].
+#[must_use]
+pub fn all_values(counters: &UsageCounters) -> [Option<f64>; METRIC_COUNT] {
+    let vm_values = [
+        counters.host_memory_bytes.map(|bytes| bytes as f64),
+        counters.cpu_wait_ms.map(|wait_ms| wait_ms as f64 / 1000.0),
+    ];
+    let mut values = values(counters).into_iter().chain(vm_values);
+    std::array::from_fn(|_| values.next().flatten())
+}
 
 /// Returns the values of `counters` in the order of [`METRICS`]. A value that was not measured is `None`.
 #[must_use]
@@ -118,12 +144,12 @@ impl Subject {
 impl Collector for Exposition {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> std::fmt::Result {
         for (prefix, subject) in [("hearth_node", Subject::Node), ("hearth_vm", Subject::Vm)] {
-            for (index, metric) in METRICS.iter().enumerate() {
+            for (index, metric) in all_metrics().enumerate() {
                 // A metric has one sample for each node or VM that has measured it.
                 let mut samples = Vec::new();
                 for (node, usage) in &self.0 {
                     if Subject::of(usage) == subject
-                        && let Some(value) = values(usage)[index]
+                        && let Some(value) = all_values(usage)[index]
                     {
                         samples.push((node, usage, value));
                     }
@@ -190,7 +216,7 @@ pub struct MetricPoint {
     pub cpus_used: Option<f64>,
     /// Number of CPUs.
     pub cpus: Option<f64>,
-    /// Host memory in use.
+    /// Memory in use, without caches. A VM's guest reports it; for a guest without a balloon driver, it is what the VM costs the host.
     pub memory_used_bytes: Option<f64>,
     /// Memory size.
     pub memory_size_bytes: Option<f64>,
@@ -210,36 +236,46 @@ pub struct MetricPoint {
     pub storage_used_bytes: Option<f64>,
     /// Size of the file system of a node's data directory.
     pub storage_size_bytes: Option<f64>,
+    /// The host memory that a VM occupies, with its hypervisor.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub host_memory_bytes: Option<f64>,
+    /// A VM's threads that wait for a host CPU, on average.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cpus_waiting: Option<f64>,
+}
+
+impl From<UsagePoint> for MetricPoint {
+    fn from(point: UsagePoint) -> Self {
+        // Rounds to three decimals. The fields below are in the order of `all_metrics`.
+        let value = |index: usize| {
+            let value = point.values.get(index).filter(|value| value.is_finite())?;
+            Some((f64::from(*value) * 1000.0).round() / 1000.0)
+        };
+        Self {
+            time_s: point.time_s,
+            cpus_used: value(0),
+            cpus: value(1),
+            memory_used_bytes: value(2),
+            memory_size_bytes: value(3),
+            disk_read_bytes_per_s: value(4),
+            disk_written_bytes_per_s: value(5),
+            disk_reads_per_s: value(6),
+            disk_writes_per_s: value(7),
+            network_receive_bytes_per_s: value(8),
+            network_transmit_bytes_per_s: value(9),
+            storage_used_bytes: value(10),
+            storage_size_bytes: value(11),
+            host_memory_bytes: value(12),
+            cpus_waiting: value(13),
+        }
+    }
 }
 
 impl From<UsageHistory> for MetricHistory {
     fn from(history: UsageHistory) -> Self {
-        let points = history.points.into_iter().map(|point| {
-            // Returns the value of `METRICS[index]`, rounded to three decimals, or `None` if the value is
-            // missing or not finite. The fields below are in the order of `METRICS`.
-            let value = |index: usize| {
-                let value = point.values.get(index).filter(|value| value.is_finite())?;
-                Some((f64::from(*value) * 1000.0).round() / 1000.0)
-            };
-            MetricPoint {
-                time_s: point.time_s,
-                cpus_used: value(0),
-                cpus: value(1),
-                memory_used_bytes: value(2),
-                memory_size_bytes: value(3),
-                disk_read_bytes_per_s: value(4),
-                disk_written_bytes_per_s: value(5),
-                disk_reads_per_s: value(6),
-                disk_writes_per_s: value(7),
-                network_receive_bytes_per_s: value(8),
-                network_transmit_bytes_per_s: value(9),
-                storage_used_bytes: value(10),
-                storage_size_bytes: value(11),
-            }
-        });
         Self {
             step_s: history.step_s,
-            points: points.collect(),
+            points: history.points.into_iter().map(MetricPoint::from).collect(),
         }
     }
 }

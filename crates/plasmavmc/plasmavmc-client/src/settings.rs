@@ -328,6 +328,10 @@ pub struct VmDetails {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(nullable = false)]
     pub integrity: Option<crate::integrity::Integrity>,
+    /// Its current usage, while it runs. Only get and list responses include it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(nullable = false)]
+    pub usage: Option<crate::current_usage::CurrentUsage>,
 }
 
 /// A floating IP that is attached to a VM.
@@ -359,6 +363,7 @@ impl From<Vm> for VmDetails {
             pool: None,
             replication: None,
             integrity: None,
+            usage: None,
             warnings: Vec::new(),
             description: String::new(),
             floating_ips: Vec::new(),

@@ -366,6 +366,14 @@ impl NodeCache {
         nodes
     }
 
+    /// Returns whether a node is up, and its agent has `feature`.
+    pub fn is_up_with_feature(&self, node: &Name, feature: &str) -> bool {
+        let inner = self.lock();
+        let entry = inner.entries.get(node).filter(|entry| entry.alive);
+        let info = entry.and_then(|entry| entry.info.as_ref());
+        info.is_some_and(|info| info.value.features.iter().any(|each| each == feature))
+    }
+
     /// Returns the nodes that are being drained.
     pub fn draining(&self) -> Vec<NodeSnapshot> {
         let inner = self.lock();

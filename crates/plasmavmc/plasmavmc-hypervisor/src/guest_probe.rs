@@ -50,4 +50,6 @@ pub struct GuestProbe {
     pub boot: BootProgress,
     /// Disk I/O, if the hypervisor counts it.
     pub disks: Option<DiskCounters>,
+    /// The memory that the guest says it uses, without its caches.
+    pub memory_used_bytes: Option<u64>,
 }

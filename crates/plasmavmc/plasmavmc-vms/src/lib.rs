@@ -25,6 +25,7 @@
 pub mod adopt;
 pub mod app;
 pub mod change;
+pub mod discovery;
 pub mod dispatch;
 pub mod error;
 pub mod image;
@@ -40,6 +41,7 @@ pub mod project;
 pub mod reconcile;
 pub mod references;
 pub mod trash;
+mod usage_cache;
 pub mod vm;
 pub mod volume;
 pub mod wire;

@@ -106,7 +106,10 @@ async fn scrape(app: &App, vm_ids_by_node: BTreeMap<Name, Vec<String>>) -> Resul
     let requests = vm_ids_by_node.into_iter().map(|(node, vm_ids)| {
         let hub = app.hub().clone();
         async move {
-            let request = Request::Counters(CountersRequest { vm_ids });
+            let request = Request::Counters(CountersRequest {
+                vm_ids,
+                latest_samples: false,
+            });
             let ask_node = async {
                 let calls = hub.node_calls(&node).await?;
                 // The call is addressed to the node, not to one of its VMs.

@@ -76,6 +76,7 @@ async fn respond(node: &Arc<Node>, call: GuestCall) -> Result<GuestReply, GuestE
     let vm_id = || MachineId::try_from(call.vm_id.clone()).map_err(|_| GuestError::NotRunning);
     let mut reply = GuestReply::default();
     match call.request.as_ref().ok_or(GuestError::Unsupported)? {
+        Request::Counters(query) if query.latest_samples => reply.latest_samples = node.latest_usage.get(),
         Request::Counters(query) => reply.counters = usage::counters(node, &query.vm_ids),
         Request::Pools(_) => reply.pools = node.volumes.pool_usage(),
         Request::History(query) => {

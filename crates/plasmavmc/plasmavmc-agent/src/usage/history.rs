@@ -15,15 +15,20 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
 use plasmavmc_client::agent::{UsageHistory, UsagePoint};
-use plasmavmc_client::metrics::METRICS;
+use plasmavmc_client::metrics::METRIC_COUNT;
 use plasmavmc_hypervisor::MachineId;
 
-/// One value for each entry of `METRICS`.
-pub(super) type MetricValues = [Option<f64>; METRICS.len()];
+/// One value for each of `all_metrics`.
+pub(super) type MetricValues = [Option<f64>; METRIC_COUNT];
+/// The metric of each series in a file, as an index into [`MetricValues`].
+type Series = [usize; SERIES_COUNT];
 
 const MAGIC: &[u8; 12] = b"hearth-usage";
 const VERSION: u32 = 1;
-const SERIES_COUNT: usize = METRICS.len();
+const SERIES_COUNT: usize = 12;
+const NODE_SERIES: Series = [0, 1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11];
+/// A VM has no storage metrics. Its last two series hold the metrics that only VMs have.
+const VM_SERIES: Series = [0, 1, 2, 3, 4, 5, 6, 7, 8, 9, 12, 13];
 const SLOT_BYTES: usize = 80;
 /// Offsets within a slot, as in the diagram above.
 const COUNTS_OFFSET: usize = size_of::<u32>();
@@ -115,25 +120,35 @@ impl Slot {
     }
 
     /// Folds a sample into the running averages.
-    fn add(&mut self, sample: &MetricValues) {
-        for ((count, average), value) in self.counts.iter_mut().zip(&mut self.averages).zip(sample) {
-            if let Some(value) = value {
+    fn add(&mut self, series: Series, sample: &MetricValues) {
+        for ((count, average), metric) in self.counts.iter_mut().zip(&mut self.averages).zip(series) {
+            if let Some(value) = sample[metric] {
                 *count = count.saturating_add(1);
-                *average += (*value as f32 - *average) / f32::from(*count);
+                *average += (value as f32 - *average) / f32::from(*count);
             }
         }
     }
 
-    /// Converts the slot into a point, in which a metric without samples is NaN.
-    fn point(&self) -> UsagePoint {
-        let series = self.counts.iter().zip(self.averages);
-        UsagePoint {
-            time_s: self.time_s.into(),
-            values: Vec::from_iter(
-                series.map(|(count, average)| if *count > 0 { average } else { f32::NAN }),
-            ),
+    fn point(&self, series: Series) -> UsagePoint {
+        let mut values = MetricValues::default();
+        for ((count, average), metric) in self.counts.into_iter().zip(self.averages).zip(series) {
+            values[metric] = (count > 0).then_some(average.into());
         }
+        wire_point(self.time_s.into(), &values)
     }
+}
+
+/// Builds a point of the agent protocol, in which a metric without a value is NaN.
+pub(super) fn wire_point(time_s: u64, values: &MetricValues) -> UsagePoint {
+    let values = values.map(|value| value.map_or(f32::NAN, |value| value as f32));
+    UsagePoint {
+        time_s,
+        values: values.to_vec(),
+    }
+}
+
+const fn series_of(vm: Option<&MachineId>) -> Series {
+    if vm.is_some() { VM_SERIES } else { NODE_SERIES }
 }
 
 /// The history files of this node. `vm: None` means the node itself.
@@ -183,7 +198,7 @@ impl History {
             // ring.
             let mut slot = stored.unwrap_or_default();
             slot.time_s = time_s;
-            slot.add(sample);
+            slot.add(series_of(vm), sample);
             file.write_all_at(&slot.encode(), offset)?;
         }
         Ok(())
@@ -208,7 +223,7 @@ impl History {
             if let Some(time_s) = tier.step_start_s(now_s).checked_sub(age_steps * tier.step_s)
                 && let Some(slot) = tier.slot(&bytes, time_s)
             {
-                points.push(slot.point());
+                points.push(slot.point(series_of(vm)));
             }
         }
         Ok(UsageHistory {
@@ -262,6 +277,8 @@ fn check_header(bytes: &[u8]) -> io::Result<bool> {
 
 #[cfg(test)]
 mod tests {
+    use plasmavmc_client::metrics::MetricHistory;
+
     use super::*;
 
     /// A time at which a step begins in every tier.
@@ -323,6 +340,27 @@ mod tests {
         assert!(history.add(None, START + 20, &sample(3.0)).is_err());
         assert!(history.read(None, START + 20, 60).is_err());
         assert_eq!(fs::read(history.path(None)).unwrap(), before);
+    }
+
+    #[test]
+    fn a_node_and_a_vm_each_keep_their_own_metrics() {
+        let directory = tempfile::tempdir().unwrap();
+        let history = History::new(directory.path());
+        let vm = MachineId::try_from("web".to_owned()).unwrap();
+        let indexes = std::array::from_fn(|index| Some(index as f64));
+        let last_four = |subject| {
+            history.add(subject, START, &indexes).unwrap();
+            let history = MetricHistory::from(history.read(subject, START, 60).unwrap());
+            let point = &history.points[0];
+            [
+                point.storage_used_bytes,
+                point.storage_size_bytes,
+                point.host_memory_bytes,
+                point.cpus_waiting,
+            ]
+        };
+        assert_eq!(last_four(None), [Some(10.0), Some(11.0), None, None]);
+        assert_eq!(last_four(Some(&vm)), [None, None, Some(12.0), Some(13.0)]);
     }
 
     #[test]

@@ -4,11 +4,11 @@ mod history;
 mod host;
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use plasmavmc_client::agent::UsageCounters;
-use plasmavmc_client::metrics::{METRICS, values};
+use plasmavmc_client::agent::{UsageCounters, UsagePoint};
+use plasmavmc_client::metrics::{all_metrics, all_values};
 use plasmavmc_hypervisor::{MachineId, cpu_time_ms};
 use tokio::time::MissedTickBehavior;
 
@@ -17,6 +17,21 @@ use crate::node::Node;
 pub(crate) use history::History;
 
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(10);
+
+/// The latest sample by VM id. The node's own sample has the empty id.
+#[derive(Debug, Default)]
+pub(crate) struct LatestSamples(Mutex<BTreeMap<String, UsagePoint>>);
+
+impl LatestSamples {
+    pub(crate) fn get<Map: FromIterator<(String, UsagePoint)>>(&self) -> Map {
+        let samples = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        samples.clone().into_iter().collect()
+    }
+
+    fn set(&self, samples: BTreeMap<String, UsagePoint>) {
+        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = samples;
+    }
+}
 
 /// Returns the counters of those VMs in `vm_ids` that run on this node. If `vm_ids` is empty, returns the
 /// counters of the node and of all its running VMs.
@@ -36,19 +51,22 @@ pub(crate) fn counters(node: &Node, vm_ids: &[String]) -> Vec<UsageCounters> {
 fn vm_counters(node: &Node, id: &MachineId) -> Option<UsageCounters> {
     let guest = node.guests.get(id).ok()?;
     let spec = node.vms.spec(id)?;
-    let disks = guest.probe().disks;
+    let probe = guest.probe();
+    let disks = probe.disks;
+    let host_memory_bytes = host::resident_bytes(guest.pid);
     let (vcpus, memory_bytes) = guest.size().unwrap_or((spec.vcpus, spec.memory_bytes));
     // Traffic is counted only on tap devices. A node has them, like the firewall, unless it uses QEMU's
     // user-mode networking.
     let has_tap = node.network.has_firewall();
     let traffic = has_tap.then(|| node.network.traffic(&node.vms.port(id)));
+    let memory_used_bytes = probe.memory_used_bytes.or(host_memory_bytes);
     Some(UsageCounters {
         vm_id: id.to_string(),
         name: spec.name,
         project: spec.project,
         cpu_ms: Some(cpu_time_ms(guest.pid)?),
         cpus: Some(vcpus.into()),
-        memory_used_bytes: host::resident_bytes(guest.pid),
+        memory_used_bytes: memory_used_bytes.map(|bytes| bytes.min(memory_bytes)),
         memory_total_bytes: Some(memory_bytes),
         disk_read_bytes: disks.map(|disks| disks.read_bytes),
         disk_written_bytes: disks.map(|disks| disks.written_bytes),
@@ -58,6 +76,8 @@ fn vm_counters(node: &Node, id: &MachineId) -> Option<UsageCounters> {
         network_sent_bytes: traffic.map(|traffic| traffic.sent_bytes),
         storage_used_bytes: None,
         storage_total_bytes: None,
+        host_memory_bytes,
+        cpu_wait_ms: host::cpu_wait_ms(guest.pid),
     })
 }
 
@@ -91,9 +111,10 @@ impl Sampler {
         let now = Instant::now();
         let now_s = hearth_service::clock::now_s();
         let mut next = Self::default();
+        let mut latest = BTreeMap::new();
         let node_and_all_vms = &[];
         for usage in counters(node, node_and_all_vms) {
-            let current = values(&usage);
+            let current = all_values(&usage);
             let last = self.last.get(&usage.vm_id);
             let point = history_point(
                 &current,
@@ -113,8 +134,10 @@ impl Sampler {
             {
                 node.history.remove(id);
             }
+            latest.insert(usage.vm_id.clone(), history::wire_point(now_s, &point));
             next.last.insert(usage.vm_id, (now, current));
         }
+        node.latest_usage.set(latest);
         next
     }
 }
@@ -124,7 +147,7 @@ impl Sampler {
 fn history_point(current: &MetricValues, last: Option<(Duration, &MetricValues)>) -> MetricValues {
     std::array::from_fn(|index| {
         let value = current[index]?;
-        if !METRICS[index].is_counter {
+        if !all_metrics().nth(index)?.is_counter {
             return Some(value);
         }
         let (elapsed, last_values) = last?;
@@ -140,7 +163,7 @@ mod tests {
     #[test]
     fn counters_become_rates_and_a_restart_is_a_gap() {
         let sample = |cpu_ms| {
-            values(&UsageCounters {
+            all_values(&UsageCounters {
                 cpu_ms: Some(cpu_ms),
                 cpus: Some(2),
                 ..UsageCounters::default()

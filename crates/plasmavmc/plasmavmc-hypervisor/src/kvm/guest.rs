@@ -55,6 +55,7 @@ fn find_marked_failure(log: &str) -> Option<BootProgress> {
 pub(super) struct ProbeState {
     /// How often the guest was resumed through this machine handle.
     pub(super) resumes: u64,
+    pub(super) balloon: super::balloon::BalloonStatistics,
     boot: BootProgress,
     /// When the boot progress became `Firmware`.
     booting_since: Option<Instant>,
@@ -164,7 +165,9 @@ impl KvmMachine {
         if matches!(channel, AgentChannel::Open(_)) {
             self.probe_state.boot = BootProgress::Started;
         }
+        let memory_used_bytes = self.guest_memory_used_bytes().await?;
         Ok(GuestProbe {
+            memory_used_bytes,
             running: status["running"] == true,
             resumes: self.probe_state.resumes,
             channel,

@@ -10,6 +10,7 @@
 
 mod activation;
 mod address_space;
+mod balloon;
 mod boot_log;
 mod buses;
 mod cdrom;

@@ -76,6 +76,10 @@ pub(super) fn complete(document: &mut Value) {
     add_vm_details(schemas);
     add_network_details(schemas);
     add_integrity(schemas);
+    schemas["Node"]["properties"]["usage"] = json!({
+        "$ref": "#/components/schemas/CurrentUsage",
+        "description": "Its current usage, while it is up.",
+    });
     for (schema, field, kind, description) in ADDED_FIELDS {
         schemas[schema]["properties"][field] = json!({"type": kind, "description": description});
     }

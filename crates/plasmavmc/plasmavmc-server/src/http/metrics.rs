@@ -1,5 +1,7 @@
 //! Handlers for the resource usage of VMs and nodes: history as JSON, and current values for Prometheus.
 
+use std::num::NonZeroU16;
+
 use axum::extract::State;
 use axum::http::{HeaderMap, header};
 use axum::response::{IntoResponse, Response};
@@ -7,10 +9,12 @@ use hearth_api::{Json, Path, Query};
 use hearth_service::error::ApiError;
 use iam_client::OpContext;
 use plasmavmc_client::metrics::MetricHistory;
+use plasmavmc_vms::discovery::{self, GuestTarget};
 use plasmavmc_vms::{App, metrics};
 use serde::Deserialize;
 
 const DEFAULT_SINCE_S: u64 = 3600;
+const NODE_EXPORTER_PORT: u16 = 9100;
 
 #[derive(Deserialize, utoipa::IntoParams)]
 #[into_params(parameter_in = Query)]
@@ -99,6 +103,38 @@ pub(super) async fn scrape_cluster(
 ) -> Result<Response, ApiError> {
     let text = metrics::scrape_cluster(&app, &ctx, query.node.as_deref()).await?;
     Ok(scrape_response(&headers, text))
+}
+
+#[derive(Deserialize, utoipa::IntoParams)]
+#[into_params(parameter_in = Query)]
+#[serde(deny_unknown_fields)]
+pub(super) struct DiscoveryQuery {
+    /// The guests' port. Default: 9100, that of the node exporter.
+    #[param(value_type = Option<u16>, minimum = 1, maximum = 65535)]
+    port: Option<NonZeroU16>,
+    /// Only the VMs whose labels match, such as `env=prod`.
+    label_selector: Option<String>,
+}
+
+/// Discover guests
+///
+/// Returns the project's VMs that should be running, for Prometheus's HTTP service discovery.
+#[utoipa::path(
+    get, path = "/v1/projects/{project}/scrape-targets", operation_id = "discover_guests", tag = "metrics",
+    params(DiscoveryQuery, ("project" = String, Path, description = "Name of the project")),
+    responses((status = 200, description = "One target for each VM", body = Vec<GuestTarget>))
+)]
+pub(super) async fn discover_guests(
+    ctx: OpContext,
+    State(app): State<App>,
+    Path(project): Path<String>,
+    Query(query): Query<DiscoveryQuery>,
+) -> Result<Json<Vec<GuestTarget>>, ApiError> {
+    let port = query.port.map_or(NODE_EXPORTER_PORT, NonZeroU16::get);
+    let selector = query.label_selector.as_deref();
+    discovery::targets(&app, &ctx, &project, selector, port)
+        .await
+        .map(Json)
 }
 
 /// Builds the scrape response. The OpenMetrics content type is used only if the client accepts it explicitly,

@@ -99,6 +99,7 @@ fn routes() -> OpenApiRouter<Backups> {
         .routes(routes!(metrics::node_history))
         .routes(routes!(metrics::scrape_project))
         .routes(routes!(metrics::scrape_cluster))
+        .routes(routes!(metrics::discover_guests))
         .routes(routes!(operations::list))
         .routes(routes!(operations::get))
         .routes(routes!(operations::cancel))

@@ -5,13 +5,14 @@ use axum::http::StatusCode;
 use hearth_api::{Json, ListQuery, Pagination, Path};
 use hearth_service::error::ApiError;
 use iam_client::OpContext;
+use plasmavmc_client::current_usage::NodeDetails;
 use plasmavmc_client::host::NodeHost;
 use plasmavmc_client::maintenance::{Maintenance, MaintenanceUpdate};
 use plasmavmc_client::types::{Node, NodeList, NodeUpdate, NodeVm, NodeVmList};
 use plasmavmc_vms::App;
 use plasmavmc_vms::app::idempotency::IdempotencyKey;
 use plasmavmc_vms::node::host::node_host;
-use plasmavmc_vms::node::{self, NodeDetails, maintenance};
+use plasmavmc_vms::node::{self, maintenance};
 
 use super::idempotency::KeyHeader;
 use super::response::{Page, WithEtag, etag, page_of};

@@ -69,6 +69,18 @@ pub(crate) fn respond(agent_state: &mut SimAgentState, call: GuestCall) -> Guest
             file.resize(write.offset as usize, 0);
             file.extend(write.data);
         }
+        // The node uses half a CPU, and each guest as many as its name has letters. All have eight.
+        Request::Counters(query) if query.latest_samples => {
+            let sample = |cpus_used: f32| UsagePoint {
+                time_s: 0,
+                values: vec![cpus_used, 8.0, 1024.0, 4096.0, f32::NAN],
+            };
+            reply.latest_samples.insert(String::new(), sample(0.5));
+            for (id, guest) in &agent_state.guests {
+                let name = &guest.assignment.spec.as_ref().unwrap().name;
+                reply.latest_samples.insert(id.clone(), sample(name.len() as f32));
+            }
+        }
         Request::Counters(query) => {
             // A query without ids asks for all VMs.
             let wants_all = query.vm_ids.is_empty();

@@ -13,6 +13,7 @@ use plasmavmc_client::agent::ForwardedGuestCall;
 use plasmavmc_client::agent::guest_calls_client::GuestCallsClient;
 use plasmavmc_client::guest::{ExecCreate, FEATURE, FILE_CHUNK_BYTES, GuestAgentState, MAX_OUTPUT_BYTES};
 use plasmavmc_client::types::VmCreate;
+use serde_json::json;
 
 use crate::agent::{NodeProfile, SMALL, SimAgent};
 use crate::harness::{Cluster, name, wait_until};
@@ -158,4 +159,51 @@ async fn a_projects_metrics_exclude_other_projects() {
     assert_eq!(up, "hearth_node_up{node=\"node01\"} 1");
     let labels = "hearth_vm_cpu_seconds_total{node=\"node01\",project=\"other\",name=\"shop\",vm=\"";
     assert!(cpu.starts_with(labels) && cpu.ends_with(" 1.5"), "{text}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn running_vms_and_nodes_show_their_usage_and_are_discovered() {
+    let cluster = Cluster::start().await;
+    let (server, client, project) = cluster.start_default_server().await;
+    let profile = NodeProfile {
+        features: &[FEATURE, plasmavmc_client::current_usage::FEATURE],
+        ..SMALL
+    };
+    let _agent = SimAgent::start(&cluster, "node01", vec![server.endpoint()], profile).await;
+    let token = cluster.user_token("ada", Role::Admin, Node::Root);
+    let get = async |path: &str| {
+        let url = format!("https://{}/v1/{path}", server.endpoint());
+        let response = cluster
+            .http_client()
+            .get(url)
+            .bearer_auth(&token)
+            .send()
+            .await
+            .unwrap();
+        response.json::<serde_json::Value>().await.unwrap()
+    };
+    let mut stopped = VmCreate::new("off", "tiny");
+    stopped.start = false;
+    client.create_vm(&project, &stopped, None).await.unwrap();
+    create_running_vm(&client, &project, "db").await;
+
+    let expected =
+        json!({"cpus_used": 2.0, "cpu_percent": 25.0, "memory_used_bytes": 1024, "memory_percent": 25.0});
+    assert_eq!(get("projects/default/vms/db").await["usage"], expected);
+    let vms = get("projects/default/vms").await;
+    assert_eq!(vms["items"][0].get("usage"), None);
+    assert_eq!(vms["items"][1]["usage"], expected);
+    assert_eq!(get("nodes").await["items"][0]["usage"]["cpus_used"], 0.5);
+
+    let targets = get("projects/default/scrape-targets?port=8080").await;
+    let address = vms["items"][1]["address"].as_str().unwrap();
+    assert_eq!(targets[0]["targets"], json!([format!("{address}:8080")]));
+    assert_eq!(targets[0]["labels"]["vm"], "db");
+    assert_eq!(targets.get(1), None);
+    assert_eq!(
+        get("projects/default/scrape-targets?label_selector=env").await,
+        json!([])
+    );
+    let misspelt = get("projects/default/scrape-targets?selector=env").await;
+    assert_eq!(misspelt["error"]["kind"], "invalid_argument");
 }

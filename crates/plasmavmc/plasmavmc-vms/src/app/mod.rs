@@ -25,6 +25,7 @@ use tokio::sync::Semaphore;
 
 use self::creation_queue::CreationQueues;
 use self::idempotency::IdempotentRequest;
+use crate::usage_cache::UsageCache;
 
 /// Maximum number of concurrent event streams per server.
 pub(crate) const MAX_EVENT_STREAMS: usize = 1000;
@@ -45,6 +46,8 @@ struct Inner {
     project_locks: ProjectLocks,
     creation_queues: CreationQueues,
     event_stream_permits: Arc<Semaphore>,
+    /// A dry run has none, because it calls no node.
+    usage_cache: Option<UsageCache>,
 }
 
 /// A project in which the caller is authorized for the requested action, with access to the store.
@@ -82,6 +85,7 @@ impl App {
             project_locks: ProjectLocks::default(),
             creation_queues: CreationQueues::default(),
             event_stream_permits: Arc::new(Semaphore::new(MAX_EVENT_STREAMS)),
+            usage_cache: Some(UsageCache::default()),
         }))
     }
 
@@ -113,6 +117,7 @@ impl App {
             project_locks: ProjectLocks::default(),
             creation_queues: CreationQueues::default(),
             event_stream_permits: self.event_stream_permits().clone(),
+            usage_cache: None,
         })))
     }
 
@@ -164,6 +169,10 @@ impl App {
 
     pub fn hub(&self) -> &Hub {
         &self.0.hub
+    }
+
+    pub(crate) fn usage_cache(&self) -> Option<&UsageCache> {
+        self.0.usage_cache.as_ref()
     }
 
     pub fn config(&self) -> &PlasmaConfig {

@@ -18,6 +18,7 @@ use std::collections::BTreeMap;
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::Labels;
 use iam_client::OpContext;
+use plasmavmc_client::current_usage::NodeDetails;
 use plasmavmc_client::types::{Node, NodeUpdate, NodeVm, NodeVmList};
 use plasmavmc_store::node::NodeSnapshot;
 use plasmavmc_store::records::NodeRecord;
@@ -27,39 +28,29 @@ use crate::app::idempotency::{IdempotencyKey, IdempotentRequest};
 use crate::error::invalid;
 use crate::lookup::find_node;
 use crate::vm::migrate::{Migrator, SharedInputs};
-use crate::{App, wire};
-
-/// A node, together with the capacity that the scheduler may allocate on it.
-#[derive(serde::Serialize)]
-pub struct NodeDetails {
-    #[serde(flatten)]
-    pub node: Node,
-    vcpus_allocatable: u32,
-    memory_bytes_allocatable: u64,
-}
+use crate::{App, usage_cache, wire};
 
 fn details(app: &App, node: &NodeSnapshot) -> NodeDetails {
     let allocatable = app.config().policy().allocatable(node.info.value.capacity);
-    NodeDetails {
-        node: wire::node(node),
-        vcpus_allocatable: allocatable.vcpus,
-        memory_bytes_allocatable: allocatable.memory_bytes,
-    }
+    let mut details = NodeDetails::from(wire::node(node));
+    details.vcpus_allocatable = Some(allocatable.vcpus);
+    details.memory_bytes_allocatable = Some(allocatable.memory_bytes);
+    details
 }
 
 pub async fn list(app: &App, ctx: &OpContext) -> Result<Vec<NodeDetails>, ApiError> {
     let store = app.authorize_in_cluster(ctx, "vmc.node.list")?;
-    Ok(store
-        .nodes()
-        .await?
-        .iter()
-        .map(|node| details(app, node))
-        .collect())
+    let snapshots = store.nodes().await?;
+    let mut nodes = Vec::from_iter(snapshots.iter().map(|node| details(app, node)));
+    usage_cache::add_to_nodes(app, &mut nodes).await;
+    Ok(nodes)
 }
 
 pub async fn get(app: &App, ctx: &OpContext, node: &str) -> Result<NodeDetails, ApiError> {
     let store = app.authorize_maintenance(ctx, "vmc.node.list")?;
-    Ok(details(app, &find_node(store, node).await?))
+    let mut details = details(app, &find_node(store, node).await?);
+    usage_cache::add_to_nodes(app, std::slice::from_mut(&mut details)).await;
+    Ok(details)
 }
 
 /// Cordons, uncordons or drains a node, and sets labels that override those reported by its agent.

@@ -31,7 +31,7 @@ use plasmavmc_store::network::edge::{self, EdgeRecord};
 use plasmavmc_store::vm::VmView;
 
 use crate::lookup::{DEFAULT_PAGE_SIZE, find_vm};
-use crate::{App, Scope, wire};
+use crate::{App, Scope, usage_cache, wire};
 
 pub async fn get(app: &App, ctx: &OpContext, project: &str, vm: &str) -> Result<VmDetails, ApiError> {
     let scope = app.authorize_in_project(ctx, "vmc.vm.get", project)?;
@@ -40,6 +40,7 @@ pub async fn get(app: &App, ctx: &OpContext, project: &str, vm: &str) -> Result<
     let mut details = with_floating_ips(app, &view, edge.as_ref());
     details.integrity = Some(wire::integrity::of_root_disk(scope.store, record).await?);
     details.replication = replication::status_with_integrity(scope.store, record).await?;
+    usage_cache::add_to_vms(app, std::slice::from_mut(&mut details)).await;
     Ok(details)
 }
 
@@ -88,9 +89,10 @@ pub async fn list(
         .await?;
     let next_page_token = next.and_then(|last| PageToken::after(&last.to_string()).ok());
     let edge = external_addresses(&scope).await?;
-    let items = views
+    let mut items: Vec<VmDetails> = views
         .iter()
         .map(|view| with_floating_ips(app, view, edge.as_ref()))
         .collect();
+    usage_cache::add_to_vms(app, &mut items).await;
     Ok((items, next_page_token))
 }
