@@ -36,6 +36,7 @@ mod machine_spec;
 mod migration;
 mod migration_receiver;
 mod nics;
+mod poll;
 mod power;
 mod presence;
 #[cfg(test)]
@@ -156,6 +157,8 @@ pub(crate) struct VmTask {
     /// The number of consecutive failed steps, which sets the back-off.
     failures: u32,
     retry_at: Option<Instant>,
+    /// When anything but the poll last woke this task.
+    last_event_at: Instant,
 }
 
 impl VmTask {
@@ -197,6 +200,7 @@ impl VmTask {
             meter: None,
             failures: 0,
             retry_at: None,
+            last_event_at: Instant::now(),
         }
     }
 

@@ -257,6 +257,11 @@ impl VmTable {
         Some(state.handles.get(id)?.commands.clone())
     }
 
+    /// The number of VMs, with those whose removal has yet to be acknowledged.
+    pub(crate) fn count(&self) -> usize {
+        self.lock().entries.len()
+    }
+
     /// The ids of all VMs that have not been removed.
     pub(crate) fn ids(&self) -> Vec<MachineId> {
         self.lock()

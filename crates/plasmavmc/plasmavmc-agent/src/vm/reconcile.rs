@@ -60,9 +60,10 @@ impl VmTask {
                 Some(command) = self.commands.recv() => self.handle_command(command).await,
                 () = self.disk_lease.wait_for_release() => {}
                 () = machine_changed(&mut self.machine) => {}
-                () = tokio::time::sleep_until(wake_at) => {}
+                () = tokio::time::sleep_until(wake_at) => continue,
                 () = tasks.stopping() => return,
             }
+            self.last_event_at = Instant::now();
         }
     }
 
@@ -197,8 +198,9 @@ impl VmTask {
         let has_volume_results = Box::pin(self.grow_stopped_volumes(assignment)).await;
         if has_volume_results {
             self.report_cause(assignment, VmState::Stopped, cause, reason);
+            return self.idle();
         }
-        self.idle()
+        self.idle_stopped()
     }
 
     /// Reports a failed step, and returns the time of the next attempt, with exponential back-off.
