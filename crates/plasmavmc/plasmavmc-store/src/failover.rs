@@ -30,9 +30,7 @@ use plasmavmc_core::fence::{Candidate, ObservedGuardRecord, Restart, Storage};
 use crate::db::codec::{VERSION, listings};
 use crate::jobs::incidents;
 use crate::node::{NodeSnapshot, alloc_op};
-use crate::records::{
-    AllocRecord, AssignRecord, DiskState, EvictedRecord, VmRecord, VmVolume, assignment_of,
-};
+use crate::records::{AllocRecord, DiskState, EvictedRecord, VmRecord, VmVolume, assignment_of};
 use crate::time::now_ms;
 use crate::trash::TrashRecord;
 use crate::vm::VmView;
@@ -292,24 +290,6 @@ impl Store {
     pub async fn movable_on(&self, node: &Name) -> Result<Vec<VmView>, StoreError> {
         let mut vms = self.vms_on(node).await?;
         vms.retain(|view| view.record.value.is_movable());
-        Ok(vms)
-    }
-
-    /// Returns the VMs that are placed on `node`, excluding those that are migrating to it.
-    pub async fn vms_on(&self, node: &Name) -> Result<Vec<VmView>, StoreError> {
-        let prefix = keys::assigned_to(node);
-        let listing = self.client().list(&prefix).await;
-        let listing = listing.map_err(while_doing("listing assignments"))?;
-        let mut assigned = Vec::new();
-        for kv in &listing.kvs {
-            let assign: Stored<AssignRecord> = decode(kv)?;
-            let Some(vm) = keys::parse_last_segment(&kv.key) else {
-                continue;
-            };
-            assigned.push((assign.value.project_id, vm));
-        }
-        let mut vms = self.vms_by_id(&assigned).await?;
-        vms.retain(|view| view.record.value.placement.node == *node);
         Ok(vms)
     }
 

@@ -36,6 +36,7 @@ pub mod network;
 pub mod node;
 pub mod operation;
 pub mod orphan;
+pub mod overview;
 pub mod placement;
 pub mod project;
 pub mod reconcile;

@@ -81,7 +81,7 @@ async fn fetch(app: &App, node: &Name) -> Result<Samples, ApiError> {
 }
 
 /// Returns the samples of those of the named nodes that have any.
-async fn samples_by_node(app: &App, names: BTreeSet<&str>) -> HashMap<String, Samples> {
+pub(crate) async fn samples_by_node(app: &App, names: BTreeSet<&str>) -> HashMap<String, Samples> {
     let Some(cache) = app.usage_cache() else {
         return HashMap::new();
     };

@@ -128,6 +128,7 @@ fn routes() -> OpenApiRouter<Backups> {
         .routes(routes!(nodes::list))
         .routes(routes!(nodes::get, nodes::update, nodes::delete))
         .routes(routes!(nodes::vms))
+        .routes(routes!(nodes::overview))
         .routes(routes!(nodes::host))
         .routes(routes!(nodes::get_maintenance, nodes::set_maintenance))
         .routes(routes!(removals::plan))

@@ -13,6 +13,7 @@ use plasmavmc_vms::App;
 use plasmavmc_vms::app::idempotency::IdempotencyKey;
 use plasmavmc_vms::node::host::node_host;
 use plasmavmc_vms::node::{self, maintenance};
+use plasmavmc_vms::overview::{self, ClusterOverview};
 
 use super::idempotency::KeyHeader;
 use super::response::{Page, WithEtag, etag, page_of};
@@ -84,8 +85,25 @@ pub(super) async fn vms(
     Path(node): Path<String>,
     ListQuery { page, .. }: ListQuery,
 ) -> Result<Json<Page<NodeVm>>, ApiError> {
-    let node_vms = node::vms(&app, &ctx, &node).await?;
-    Ok(page_of(&page, node_vms.items, |vm| vm.id.to_string()))
+    let (items, next_page_token) = node::vms(&app, &ctx, &node, &page).await?;
+    Ok(Json(Page {
+        items,
+        next_page_token,
+    }))
+}
+
+/// Get cluster overview
+///
+/// Returns the VMs of all projects that need attention or use the most CPU time.
+#[utoipa::path(
+    get, path = "/v1/overview", operation_id = "get_cluster_overview", tag = "nodes",
+    responses((status = 200, body = ClusterOverview))
+)]
+pub(super) async fn overview(
+    ctx: OpContext,
+    State(app): State<App>,
+) -> Result<Json<ClusterOverview>, ApiError> {
+    overview::get(&app, &ctx).await.map(Json)
 }
 
 /// Update node

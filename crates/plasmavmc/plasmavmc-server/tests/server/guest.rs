@@ -195,6 +195,16 @@ async fn running_vms_and_nodes_show_their_usage_and_are_discovered() {
     assert_eq!(vms["items"][1]["usage"], expected);
     assert_eq!(get("nodes").await["items"][0]["usage"]["cpus_used"], 0.5);
 
+    let overview = get("overview").await;
+    assert_eq!(overview["vms"][1]["name"], "db");
+    assert_eq!(overview["vms"][1]["usage"], expected);
+    let first_page = get("nodes/node01/vms?limit=1").await;
+    let token = first_page["next_page_token"].as_str().unwrap();
+    let second_page = get(&format!("nodes/node01/vms?limit=1&page_token={token}")).await;
+    assert_eq!(first_page["items"][0]["name"], "off");
+    assert_eq!(second_page["items"][0]["name"], "db");
+    assert_eq!(second_page.get("next_page_token"), None);
+
     let targets = get("projects/default/scrape-targets?port=8080").await;
     let address = vms["items"][1]["address"].as_str().unwrap();
     assert_eq!(targets[0]["targets"], json!([format!("{address}:8080")]));

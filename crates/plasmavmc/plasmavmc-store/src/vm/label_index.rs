@@ -152,7 +152,7 @@ impl Store {
     }
 
     /// Reads many VMs in few transactions, and leaves out those that do not exist.
-    pub(crate) async fn vms_by_id(&self, vms: &[(ProjectId, VmId)]) -> Result<Vec<VmView>, StoreError> {
+    pub async fn vms_by_id(&self, vms: &[(ProjectId, VmId)]) -> Result<Vec<VmView>, StoreError> {
         let vm_keys = vms
             .iter()
             .map(|(project, vm)| keys::vm(*project, *vm).into_bytes());

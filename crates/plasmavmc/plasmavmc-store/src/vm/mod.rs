@@ -4,6 +4,7 @@
 //! its *generation* rises with each change that the node must apply. An observation names both.
 
 pub mod activity;
+pub mod by_node;
 pub mod config;
 pub mod create;
 pub mod create_batch;

@@ -15,11 +15,12 @@ pub mod pools;
 
 use std::collections::BTreeMap;
 
+use hearth_api::Pagination;
 use hearth_service::error::{ApiError, ErrorKind};
-use hearth_types::Labels;
+use hearth_types::{Labels, PageToken};
 use iam_client::OpContext;
 use plasmavmc_client::current_usage::NodeDetails;
-use plasmavmc_client::types::{Node, NodeUpdate, NodeVm, NodeVmList};
+use plasmavmc_client::types::{Node, NodeUpdate, NodeVm};
 use plasmavmc_store::node::NodeSnapshot;
 use plasmavmc_store::records::NodeRecord;
 use plasmavmc_store::{Store, keys, unchanged};
@@ -146,7 +147,12 @@ pub async fn delete(app: &App, ctx: &OpContext, node: &str, key: &IdempotencyKey
 }
 
 /// Lists the VMs on a node. For each VM that cannot be migrated away, the response gives the reason.
-pub async fn vms(app: &App, ctx: &OpContext, node: &str) -> Result<NodeVmList, ApiError> {
+pub async fn vms(
+    app: &App,
+    ctx: &OpContext,
+    node: &str,
+    page: &Pagination,
+) -> Result<(Vec<NodeVm>, Option<PageToken>), ApiError> {
     let store = app.authorize_maintenance(ctx, "vmc.node.list")?;
     let source = find_node(store, node).await?;
     let migrator = Migrator {
@@ -157,7 +163,9 @@ pub async fn vms(app: &App, ctx: &OpContext, node: &str) -> Result<NodeVmList, A
     app.nodes().refresh(store).await?;
     let mut shared_inputs = SharedInputs::default();
     let mut items = Vec::new();
-    for view in store.vms_on(&source.name).await? {
+    let limit = page.limit.map_or(usize::MAX, |limit| limit as usize);
+    let (views, last) = store.vms_page_on(&source.name, page.after(), limit).await?;
+    for view in views {
         let vm = wire::vm(&view, &app.config().domain).vm;
         let blocking_reason = match &vm.moving_to {
             Some(_) => None,
@@ -176,7 +184,8 @@ pub async fn vms(app: &App, ctx: &OpContext, node: &str) -> Result<NodeVmList, A
             stays: blocking_reason,
         });
     }
-    Ok(NodeVmList { items })
+    let next_page_token = last.and_then(|last| PageToken::after(&last.to_string()).ok());
+    Ok((items, next_page_token))
 }
 
 /// Looks up a node after correcting its volume claims.
