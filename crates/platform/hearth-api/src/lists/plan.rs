@@ -54,6 +54,10 @@ pub(crate) fn plan(document: &mut Value, path: &str) -> Option<ListPlan> {
         let parameters = operation["parameters"].as_array().into_iter().flatten();
         parameters.filter(|parameter| parameter["in"] == "query")
     };
+    // The items of such an operation are derived from the resources that its handler selects.
+    if query_parameters().any(|parameter| parameter["name"] == "label_selector") {
+        return None;
+    }
     let limit = query_parameters().find(|parameter| parameter["name"] == "limit");
     let mut token_fields = TOKEN_FIELDS.to_vec();
     token_fields.retain(|field| limit.is_some() && has_property(field));
