@@ -42,7 +42,7 @@ fn resources_newer_than_the_backup_are_reported_and_adopted() -> Result<()> {
         )?;
         platform.hearth("chainfire restore").arg(&backup).ok()?;
         let up = platform.up_command("--no-first-vm --nodes 1").ok()?;
-        let orphan_report = ["1 VM, 2 volumes, 1 database", "hearth orphan list"];
+        let orphan_report = ["1 VM, 2 volumes, 1 database", "orphan list"];
         up.expect_text(&orphan_report)?;
 
         // The orphaned database is not served, and a new database does not inherit its entries.

@@ -31,7 +31,7 @@ fn a_dns_only_node_serves_a_zone_and_is_reconfigured_live() -> Result<()> {
         |platform| {
             // The node has only the services for DNS, and its output says nothing about VMs.
             let summary = platform.up_command("--only dns --name ns1").ok()?;
-            summary.expect_text(&["127.0.0.1:5300", "hearth dns zones"])?;
+            summary.expect_text(&["127.0.0.1:5300", "hearth dns zone list"])?;
             ensure!(!summary.stdout.contains("virtual machines"), "{summary}");
             ensure!(services(platform)? == ["chainfire-1", "aegis", "flashdns"]);
             let doctor = platform.hearth("doctor").run()?;
@@ -200,7 +200,7 @@ fn check_invalid_changes(platform: &Platform) -> Result<()> {
         ("config set domain other.internal", "cannot be changed"),
         ("config set roles compute", "needs a control plane"),
         ("config unset flashdns.udp_threads", "is not set"),
-        ("up --only store", "hearth config set roles store"),
+        ("up --only store", "config set roles store"),
     ] {
         platform
             .hearth(command)

@@ -1,4 +1,4 @@
-//! Arguments of `hearth backup` and `hearth vm restore`.
+//! Arguments of `hearth backup` and `hearth backup restore`.
 
 use std::path::PathBuf;
 
@@ -84,7 +84,7 @@ pub(crate) enum Backup {
     },
     /// Cancel a backup, verification or restore that has not finished
     Cancel {
-        /// Its operation, from `hearth op list`
+        /// Its operation, from `hearth operation list`
         operation: String,
     },
     /// Manage backup targets (directories and S3 buckets)
@@ -123,7 +123,7 @@ pub(crate) struct Download {
     /// The path is a directory; write a tar archive with owners, ACLs and extended attributes
     #[arg(long, requires = "path")]
     pub(crate) tar: bool,
-    /// Read this file system from `hearth backup files` (default: the guest's operating system, mounted as in its fstab)
+    /// Read this file system from `hearth backup list-files` (default: the guest's operating system, mounted as in its fstab)
     #[arg(long, value_name = "DEVICE", requires = "path", value_parser = parse_device)]
     pub(crate) filesystem: Option<String>,
     /// Replace the file if it exists
@@ -140,7 +140,7 @@ fn parse_guest_path(text: &str) -> Result<String, &'static str> {
 
 fn parse_device(text: &str) -> Result<String, &'static str> {
     if !text.starts_with("/dev/") && !text.starts_with("btrfsvol:/dev/") {
-        return Err("give a device that `hearth backup files BACKUP-ID` lists");
+        return Err("give a device that `hearth backup list-files BACKUP-ID` lists");
     }
     Ok(text.to_owned())
 }
@@ -331,6 +331,9 @@ pub(crate) enum Schedule {
         /// Whether the schedule runs
         #[arg(long, value_name = "BOOL")]
         enabled: Option<bool>,
+        /// Remove a label from the schedule itself (repeatable)
+        #[arg(long, value_name = "KEY")]
+        remove_schedule_label: Vec<String>,
     },
     /// Run a schedule now
     Run {
@@ -369,6 +372,9 @@ pub(crate) struct ScheduleOptions {
     /// Leave out this data volume (repeatable; replaces the list)
     #[arg(long, value_name = "VOLUME")]
     pub(crate) exclude_volume: Vec<String>,
+    /// Set a label on the schedule itself (repeatable)
+    #[arg(long, value_name = "KEY=VALUE", value_parser = key_value_pair)]
+    pub(crate) schedule_label: Vec<(String, String)>,
     /// Verify each backup before older ones are deleted
     #[arg(long, value_name = "BOOL", num_args = 0..=1, default_missing_value = "true")]
     pub(crate) verify: Option<bool>,

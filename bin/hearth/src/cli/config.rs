@@ -1,4 +1,4 @@
-//! Arguments of `hearth config`.
+//! Arguments of `hearth node config`.
 
 use clap::Subcommand;
 
@@ -18,7 +18,7 @@ pub(crate) enum Config {
         /// One or more pairs, as KEY VALUE or KEY=VALUE
         #[arg(required = true, value_name = "KEY VALUE", allow_negative_numbers = true)]
         settings: Vec<String>,
-        /// Also run `hearth config apply`
+        /// Also run `hearth node config apply`
         #[arg(long)]
         restart: bool,
     },
@@ -27,7 +27,7 @@ pub(crate) enum Config {
         /// One or more keys
         #[arg(required = true, value_name = "KEY")]
         keys: Vec<String>,
-        /// Also run `hearth config apply`
+        /// Also run `hearth node config apply`
         #[arg(long)]
         restart: bool,
     },

@@ -11,6 +11,7 @@ use hearth_types::Name;
 
 use super::quota::{Limit, count_limit, size_limit};
 use super::values::{self, seconds, size};
+use crate::cli::labels::{LabelChanges, NewLabels};
 
 #[derive(Subcommand)]
 pub(crate) enum Db {
@@ -61,6 +62,8 @@ pub(crate) enum Db {
         /// Also allow this certificate identity, such as `node/node01` (repeatable)
         #[arg(long, value_name = "PATH")]
         identity: Vec<String>,
+        #[command(flatten)]
+        labels: NewLabels,
     },
     /// List databases and their sizes
     List,
@@ -80,7 +83,7 @@ pub(crate) enum Db {
         #[arg(long, value_name = "FOLDER", default_value = ".")]
         out: PathBuf,
     },
-    /// Change a database's quotas, GC life time, project or access
+    /// Change a database's quotas, GC life time, project, access or labels
     Set {
         /// Its name
         name: Name,
@@ -102,6 +105,8 @@ pub(crate) enum Db {
         /// Replace the certificate identities that have access (repeatable)
         #[arg(long, value_name = "PATH")]
         identity: Vec<String>,
+        #[command(flatten)]
+        labels: LabelChanges,
     },
     /// Write a consistent online backup of a database to a file
     Backup {

@@ -1,4 +1,4 @@
-//! Arguments of `hearth device`.
+//! Arguments of `hearth node device`.
 
 use clap::{Args, Subcommand};
 use hearth_types::Name;

@@ -1,5 +1,6 @@
 //! Arguments of `hearth image`.
 
+use crate::cli::labels::{LabelChanges, NewLabels};
 use clap::{Args, Subcommand};
 use plasmavmc_client::images::ImageName;
 
@@ -27,6 +28,17 @@ pub(crate) enum Image {
         /// The VM whose root disk is copied
         #[arg(long, value_name = "VM")]
         from_vm: String,
+        #[command(flatten)]
+        labels: NewLabels,
+    },
+    /// Change an image's labels
+    Update {
+        name: ImageName,
+        /// The public image, even if the project has one of the same name
+        #[arg(long)]
+        public: bool,
+        #[command(flatten)]
+        labels: LabelChanges,
     },
     /// List the well-known names that `image import` downloads from their publishers
     Catalog,
@@ -69,4 +81,6 @@ pub(crate) struct ImageImportArgs {
     /// `qcow2` rejects any other disk format; `raw` also admits data of no known kind [default: detected]
     #[arg(long)]
     pub(crate) format: Option<String>,
+    #[command(flatten)]
+    pub(crate) labels: NewLabels,
 }

@@ -1,4 +1,4 @@
-//! Arguments of `hearth inventory`.
+//! Arguments of `hearth vm inventory`.
 
 use clap::Args;
 

@@ -9,6 +9,15 @@ use hearth_types::Labels;
 use super::values::key_value_pair;
 use crate::failure::invalid_argument;
 
+/// A merge patch of labels, in which `None` removes a label.
+pub(crate) type LabelPatch = BTreeMap<String, Option<String>>;
+
+/// Returns the patch that sets `labels`.
+pub(crate) fn as_patch(labels: Labels) -> LabelPatch {
+    let pairs = BTreeMap::from(labels).into_iter();
+    pairs.map(|(key, value)| (key, Some(value))).collect()
+}
+
 /// The labels of a new resource.
 #[derive(Args)]
 pub(crate) struct NewLabels {
@@ -40,19 +49,19 @@ pub(crate) struct LabelChanges {
 }
 
 impl LabelChanges {
-    /// Returns the changes as a merge patch, in which `None` removes a label.
-    pub(crate) fn patch(&self) -> Result<BTreeMap<String, Option<String>>> {
-        let mut patch = BTreeMap::new();
-        for key in &self.remove_label {
-            patch.insert(key.clone(), None);
-        }
-        for (key, value) in &self.label {
-            if self.remove_label.contains(key) {
-                let message = format!("the label `{key}` is both set and removed");
-                return Err(invalid_argument(message, "omit one of the two options"));
-            }
-            patch.insert(key.clone(), Some(value.clone()));
-        }
-        Ok(patch)
+    pub(crate) fn patch(&self) -> Result<LabelPatch> {
+        label_patch(&self.label, &self.remove_label)
     }
+}
+
+pub(crate) fn label_patch(set: &[(String, String)], remove: &[String]) -> Result<LabelPatch> {
+    let mut patch: LabelPatch = remove.iter().map(|key| (key.clone(), None)).collect();
+    for (key, value) in set {
+        if remove.contains(key) {
+            let message = format!("the label `{key}` is both set and removed");
+            return Err(invalid_argument(message, "omit one of the two options"));
+        }
+        patch.insert(key.clone(), Some(value.clone()));
+    }
+    Ok(patch)
 }

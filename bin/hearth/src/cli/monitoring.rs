@@ -1,4 +1,4 @@
-//! Arguments of `hearth logs` and `hearth metrics`.
+//! Arguments of `hearth cluster logs` and `hearth cluster metrics`.
 
 use clap::Args;
 

@@ -1,4 +1,4 @@
-//! Arguments of `hearth node` and `hearth group`.
+//! Arguments of `hearth node` and `hearth vm placement-group`.
 
 use clap::{Args, Subcommand};
 use hearth_types::Name;

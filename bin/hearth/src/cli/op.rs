@@ -1,4 +1,4 @@
-//! Arguments of `hearth op`.
+//! Arguments of `hearth operation`.
 
 use clap::Subcommand;
 

@@ -1,4 +1,4 @@
-//! Arguments of `hearth orphan`.
+//! Arguments of `hearth cluster orphan`.
 
 use clap::Subcommand;
 use hearth_types::Name;

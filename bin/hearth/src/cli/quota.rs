@@ -1,4 +1,4 @@
-//! Arguments of `hearth quota`.
+//! Arguments of `hearth project quota`.
 
 use clap::{Args, Subcommand};
 use iam_client::projects::ResourceKind;

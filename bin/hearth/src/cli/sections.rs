@@ -15,6 +15,7 @@ pub(super) struct Page {
 }
 
 const WAITING: (&str, &str) = ("Waiting", "wait timeout");
+const LABELS: (&str, &str) = ("Labels", "label remove-label");
 const S3: (&str, &str) = (
     "S3",
     "s3-endpoint s3-bucket s3-prefix s3-region s3-ca-file s3-access-key s3-secret-key-file",
@@ -111,6 +112,18 @@ pub(super) const PAGES: &[Page] = &[
     },
     Page {
         sections: &[
+            ("Contents", "size image from"),
+            ("Storage", "class node pool"),
+            ("Labels and protection", "label deletion-protection"),
+            WAITING,
+        ],
+        commands: &[(
+            "volume create",
+            &["data --size 10GiB --wait", "copy --from data --label env=test"],
+        )],
+    },
+    Page {
+        sections: &[
             ("Backup", "target from-vm skip-damaged"),
             ("Restored VM", "name overwrite start no-start new-identity"),
             ("Network", "network shared-network security-group"),
@@ -153,6 +166,7 @@ pub(super) const PAGES: &[Page] = &[
                 "Retention",
                 "keep-last keep-hourly keep-daily keep-weekly keep-monthly keep-yearly",
             ),
+            ("Labels", "schedule-label remove-schedule-label"),
         ],
         commands: &[
             (
@@ -190,6 +204,7 @@ pub(super) const PAGES: &[Page] = &[
                 "Health check",
                 "check check-interval check-timeout healthy-threshold unhealthy-threshold",
             ),
+            LABELS,
         ],
         commands: &[
             (
@@ -235,6 +250,7 @@ pub(super) const PAGES: &[Page] = &[
                 "allow-transfer transfer-keys notify notify-key notify-nameservers producer member-of",
             ),
             ("Dynamic updates", "update-keys allow-update"),
+            LABELS,
         ],
         commands: &[
             (

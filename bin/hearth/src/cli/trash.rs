@@ -1,4 +1,4 @@
-//! Arguments of `hearth trash`.
+//! Arguments of `hearth project trash`.
 
 use clap::Subcommand;
 use hearth_types::Name;

@@ -2,12 +2,13 @@
 
 use std::path::PathBuf;
 
-use clap::{Args, Subcommand};
+use clap::{ArgGroup, Args, Subcommand};
 
 use super::listing::Projects;
 use super::storage::Destination;
 use super::values::size;
 use super::wait::Wait;
+use crate::cli::labels::{LabelChanges, NewLabels};
 
 #[derive(Subcommand)]
 pub(crate) enum Volume {
@@ -17,12 +18,15 @@ pub(crate) enum Volume {
     Show { name: String },
     /// Create a volume: empty, or from an image, a volume or a snapshot
     Create(VolumeCreate),
-    /// Change a volume's settings
+    /// Change a volume's labels or protection
+    #[command(group(ArgGroup::new("change").args(["deletion_protection", "label", "remove_label"]).required(true).multiple(true)))]
     Update {
         name: String,
         /// Refuse to delete or overwrite the volume until this is turned off
-        #[arg(long, value_name = "BOOL", required = true, num_args = 0..=1, default_missing_value = "true")]
+        #[arg(long, value_name = "BOOL", num_args = 0..=1, default_missing_value = "true")]
         deletion_protection: Option<bool>,
+        #[command(flatten)]
+        labels: LabelChanges,
     },
     /// Snapshot a volume, attached or not
     Snapshot {
@@ -32,6 +36,8 @@ pub(crate) enum Volume {
         snapshot: String,
         #[command(flatten)]
         wait: Wait,
+        #[command(flatten)]
+        labels: NewLabels,
     },
     /// Attach a volume to a VM (hot-plug if it is running); a local volume moves to the VM's node
     Attach {
@@ -109,6 +115,8 @@ pub(crate) struct VolumeCreate {
     /// Image to copy
     #[arg(long)]
     pub(crate) image: Option<String>,
+    #[command(flatten)]
+    pub(crate) labels: NewLabels,
     #[command(flatten)]
     pub(crate) wait: Wait,
 }

@@ -1,4 +1,4 @@
-//! `hearth config`: shows, changes and validates the node spec (conf/node.toml), from which the
+//! `hearth node config`: shows, changes and validates the node spec (conf/node.toml), from which the
 //! configuration of each of the node's processes is derived.
 //!
 //! An *override* is a process's setting that is stored in the spec. An *edit* is a manual change to a
@@ -151,7 +151,7 @@ fn parse_pairs(words: &[String]) -> Result<Vec<(&str, &str)>> {
         } else if let Some(value) = words.next() {
             pairs.push((word.as_str(), value.as_str()));
         } else {
-            let hint = "write KEY VALUE or KEY=VALUE; `hearth config unset` removes a setting";
+            let hint = "write KEY VALUE or KEY=VALUE; `hearth node config unset` removes a setting";
             return Err(fail(
                 ErrorKind::InvalidArgument,
                 format!("`{word}` has no value"),
@@ -300,7 +300,7 @@ fn unset_key(old: &Layout, file: &mut SpecFile, key: &str) -> Result<()> {
     if was_in_spec || old.has_edits(key)? {
         return Ok(());
     }
-    let hint = "`hearth config show` lists what is set";
+    let hint = "`hearth node config show` lists what is set";
     Err(fail(ErrorKind::NotFound, format!("`{key}` is not set"), hint))
 }
 
@@ -404,7 +404,7 @@ fn warn_about_hidden_changes(old: &Layout, new: &Layout) {
             .unwrap_or_default();
         for key in hidden_keys {
             note(format!(
-                "warning: an edit in conf/ hides the new value of `{key}`; `hearth config unset {key}` reverts it"
+                "warning: an edit in conf/ hides the new value of `{key}`; `hearth node config unset {key}` reverts it"
             ));
         }
     }
@@ -414,13 +414,13 @@ fn print_restart_advice(old: &Layout, new: &Layout) {
     let outdated = outdated_processes(new);
     if !outdated.is_empty() {
         note(format!(
-            "these processes must be restarted: {}; run `hearth config apply`",
+            "these processes must be restarted: {}; run `hearth node config apply`",
             join_names(&outdated)
         ));
     }
     if join_names(&old.processes()) != join_names(&new.processes()) {
         note(
-            "the node's set of processes has changed; `hearth config apply` or `hearth up` starts and stops them",
+            "the node's set of processes has changed; `hearth node config apply` or `hearth up` starts and stops them",
         );
     }
 }

@@ -180,7 +180,7 @@ async fn machine_findings(data: &Path, options: &ClusterOptions, context: &Conte
     let layout = match init::resolve(data, options) {
         Ok(layout) => layout,
         Err(error) => {
-            let fix = "correct it; `hearth config validate` checks the node spec";
+            let fix = "correct it; `hearth node config validate` checks the node spec";
             findings.push(finding(
                 "configuration",
                 Verdict::Fault,

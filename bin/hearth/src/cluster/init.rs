@@ -113,7 +113,7 @@ pub(crate) fn check_own_address(address: IpAddr) -> Result<()> {
 /// A command-line option beside its counterpart in the existing spec.
 struct Comparison {
     flag: &'static str,
-    /// The key with which `hearth config set` can change the setting, if there is one.
+    /// The key with which `hearth node config set` can change the setting, if there is one.
     config_key: Option<&'static str>,
     /// `None` if the option was not given.
     requested: Option<String>,
@@ -205,7 +205,7 @@ pub(super) fn check_options(layout: &Layout, options: &ClusterOptions) -> Result
             None => format!("without {flag}"),
         };
         let alternative = match comparison.config_key {
-            Some(key) => format!("change it with `hearth config set {key} {requested}`"),
+            Some(key) => format!("change it with `hearth node config set {key} {requested}`"),
             None => "stop it with `hearth down` and create another with --data-dir".to_owned(),
         };
         return Err(fail(

@@ -447,7 +447,7 @@ async fn resolve_server(host: &str) -> Result<SocketAddr> {
         fail(
             ErrorKind::InvalidArgument,
             format!("cannot resolve `{host}`"),
-            "use the address of a control-plane node, as shown by `hearth node machines`",
+            "use the address of a control-plane node, as shown by `hearth node machine list`",
         )
     })
 }

@@ -65,7 +65,7 @@ fn check_not_unmounted_with(
         ));
     }
     note(format!(
-        "warning: {cause}; creating a new one. If you did not delete it, run `hearth reset` and put it back"
+        "warning: {cause}; creating a new one. If you did not delete it, run `hearth cluster reset` and put it back"
     ));
     Ok(())
 }
@@ -148,7 +148,7 @@ fn rebuild_member(layout: &Layout, process: &Process) -> Result<()> {
         return Err(fail(
             ErrorKind::FailedPrecondition,
             format!("`{}` has no other member to get its data from", process.name),
-            "restore a backup (docs/runbooks/missing-data.md); `hearth reset` deletes the node",
+            "restore a backup (docs/runbooks/missing-data.md); `hearth cluster reset` deletes the node",
         ));
     }
     Ok(layout.request_rebuild(process, &peers)?)

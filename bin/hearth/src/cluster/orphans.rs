@@ -16,7 +16,7 @@ use crate::output::note;
 const REPORT_TIMEOUT: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_millis(300);
 
-pub(crate) const ORPHAN_HINT: &str = "`hearth orphan list` shows them; `hearth orphan adopt` gives one to a project, `hearth orphan delete` removes it";
+pub(crate) const ORPHAN_HINT: &str = "`hearth cluster orphan list` shows them; `hearth cluster orphan adopt` gives one to a project, `hearth cluster orphan delete` removes it";
 
 /// Returns a message that names the nodes that have not reported, and the consequences.
 pub(crate) fn awaited_nodes_message(nodes: &[Name]) -> String {

@@ -1,4 +1,4 @@
-//! `hearth reset`: stops the node and deletes its data from this machine.
+//! `hearth cluster reset`: stops the node and deletes its data from this machine.
 //!
 //! Only entries that Hearth is known to have created are deleted. Backup repositories, and shared volumes
 //! that other machines may use, are kept.

@@ -325,9 +325,9 @@ fn suggested_command(layout: &Layout) -> &'static str {
     };
     let examples = [
         ("agent", vm_example),
-        ("flashdns", "hearth dns zones"),
+        ("flashdns", "hearth dns zone list"),
         ("flaredb-pd", "hearth db status"),
-        ("aegis", "hearth whoami"),
+        ("aegis", "hearth iam whoami"),
     ];
     for (role, command) in examples {
         if layout.spec.runs(role) {

@@ -1,4 +1,4 @@
-//! `hearth audit`: lists, exports and verifies the audit log. Verification runs in the client, so that it
+//! `hearth cluster audit`: lists, exports and verifies the audit log. Verification runs in the client, so that it
 //! does not have to trust the server.
 //!
 //! The log is a Merkle tree of records. A checkpoint is its size and root hash, signed with the log's key.
@@ -200,7 +200,7 @@ fn verification_failure(error: AuditLogError) -> anyhow::Error {
         let hint = "verify it with the newer build that wrote it";
         return fail(ErrorKind::FailedPrecondition, error.to_string(), hint);
     }
-    let hint = "export it (`hearth audit export FILE`) and leave Chainfire's data unchanged; see docs/guides/audit.md";
+    let hint = "export it (`hearth cluster audit export FILE`) and leave Chainfire's data unchanged; see docs/guides/audit.md";
     fail(
         ErrorKind::DataLoss,
         format!("the audit log failed verification: {error}"),
@@ -239,7 +239,7 @@ fn saved_key(env: &Env) -> Result<LogKey> {
         return Err(fail(
             ErrorKind::InvalidArgument,
             "the audit log's key is not known on this computer",
-            "add `--key KEY`; `hearth audit key` prints it",
+            "add `--key KEY`; `hearth cluster audit show-key` prints it",
         ));
     };
     Ok(saved.key)
@@ -392,7 +392,7 @@ async fn export(env: &Env, path: &Path) -> Result<()> {
     let file = out.into_inner().context("cannot finish writing the export")?;
     durable::sync_new_file(&file, path)?;
     note(format!(
-        "exported {} records; verify them with `hearth audit verify {} --key {key}`",
+        "exported {} records; verify them with `hearth cluster audit verify {} --key {key}`",
         checkpoint.size - state.start.size(),
         path.display()
     ));

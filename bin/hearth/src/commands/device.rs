@@ -1,4 +1,4 @@
-//! `hearth device`: PCI and USB passthrough. A mapping offers interchangeable devices under one name.
+//! `hearth node device`: PCI and USB passthrough. A mapping offers interchangeable devices under one name.
 
 use anyhow::Result;
 use hearth_types::ErrorKind;
@@ -101,7 +101,7 @@ pub(super) async fn run(env: &Env, command: Command) -> Result<()> {
                     return Err(fail(
                         ErrorKind::NotFound,
                         message,
-                        "`hearth device show` lists its devices",
+                        "`hearth node device show` lists its devices",
                     ));
                 };
                 config.devices.remove(index);

@@ -1,4 +1,4 @@
-//! `hearth events`: streams a project's VM and operation events, one per line.
+//! `hearth vm watch`: streams a project's VM and operation events, one per line.
 
 use std::collections::BTreeMap;
 use std::io::Write;

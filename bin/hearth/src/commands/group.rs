@@ -1,4 +1,4 @@
-//! `hearth group`: placement groups, whose VMs are scheduled on different nodes or on the same node.
+//! `hearth vm placement-group`: placement groups, whose VMs are scheduled on different nodes or on the same node.
 
 use anyhow::Result;
 use plasmavmc_client::types::{Group, GroupCreate, GroupRule};

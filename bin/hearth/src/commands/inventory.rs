@@ -1,4 +1,4 @@
-//! `hearth inventory`: lists VMs in the JSON format that Ansible expects from an inventory script.
+//! `hearth vm inventory`: lists VMs in the JSON format that Ansible expects from an inventory script.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -30,7 +30,7 @@ pub(super) async fn run(env: &Env, args: Inventory) -> Result<()> {
                 fail(
                     ErrorKind::NotFound,
                     format!("the inventory has no host `{host}`"),
-                    "hosts are named VM.PROJECT.DOMAIN; `hearth inventory --list` shows them",
+                    "hosts are named VM.PROJECT.DOMAIN; `hearth vm inventory --list` shows them",
                 )
             })?;
             host_variables(vm)

@@ -15,26 +15,58 @@ use crate::failure;
 use crate::output::{Row, note};
 
 /// A client of a service whose lists can be filtered and sorted.
-pub(super) trait ListClient {
+pub(super) trait ListClient: Sized {
+    /// A field of the items of [`Self::list_something`].
+    const KNOWN_FIELD: &str;
+
     fn selecting(&self, options: ListOptions) -> Self;
+
+    /// Requests one of the service's short lists.
+    async fn list_something(&self) -> Result<()>;
 }
 
 macro_rules! list_clients {
-    ($($client:ty),*) => {$(
+    ($($client:ty => $list:ident by $field:literal),*) => {$(
         impl ListClient for $client {
+            const KNOWN_FIELD: &str = $field;
+
             fn selecting(&self, options: ListOptions) -> Self {
                 self.with_list_options(options)
+            }
+
+            async fn list_something(&self) -> Result<()> {
+                self.$list().await?;
+                Ok(())
             }
         }
     )*};
 }
 list_clients!(
-    AegisClient,
-    DnsClient,
-    KindlingClient,
-    MonitorClient,
-    PlasmaClient
+    AegisClient => projects by "name",
+    DnsClient => list_key_details by "name",
+    KindlingClient => machine_details by "node",
+    MonitorClient => targets by "name",
+    PlasmaClient => list_images by "name"
 );
+
+/// Returns whether `error` means that the server's release has no list options.
+async fn predates_list_options<C: ListClient>(client: &C, error: &anyhow::Error) -> bool {
+    match failure::kind(error) {
+        Some(ErrorKind::Unimplemented) => true,
+        // Some lists of earlier releases refuse the options as unknown, which looks like a current server's refusal of
+        // a misspelled field. An order that every current server accepts tells the two apart.
+        Some(ErrorKind::InvalidArgument) => {
+            let options = ListOptions {
+                sort: Some(C::KNOWN_FIELD.to_owned()),
+                ..ListOptions::default()
+            };
+            let refusal = client.selecting(options).list_something().await.err();
+            let kind = refusal.as_ref().and_then(failure::kind);
+            matches!(kind, Some(ErrorKind::Unimplemented | ErrorKind::InvalidArgument))
+        }
+        _ => false,
+    }
+}
 
 /// Calls `list` with a client that sends `options`. A server of an earlier release cannot apply them, and is then
 /// asked for all items. **The caller must therefore apply the options too**, as printing a list does.
@@ -45,7 +77,7 @@ pub(super) async fn fetch<C: ListClient, T, E: Into<anyhow::Error>>(
 ) -> Result<T> {
     let result = list(&client.selecting(options.clone())).await.map_err(Into::into);
     match result {
-        Err(error) if failure::kind(&error) == Some(ErrorKind::Unimplemented) => {
+        Err(error) if *options != ListOptions::default() && predates_list_options(client, &error).await => {
             list(client).await.map_err(Into::into)
         }
         result => result,

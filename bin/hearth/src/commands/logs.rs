@@ -1,4 +1,4 @@
-//! `hearth logs` and `hearth support-bundle`.
+//! `hearth cluster logs` and `hearth cluster support-bundle create`.
 //!
 //! On a cluster node, both use a [`Probe`], which collects the data itself with the node's certificates.
 //! Elsewhere there is no probe, and they ask the API of the monitor service.

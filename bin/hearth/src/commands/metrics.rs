@@ -1,4 +1,4 @@
-//! `hearth metrics`: shows the platform's metrics, which each node's recorder stores in FlareDB.
+//! `hearth cluster metrics`: shows the platform's metrics, which each node's recorder stores in FlareDB.
 
 use anyhow::Result;
 use flaredb_client::{Raw, metrics};
@@ -35,7 +35,7 @@ pub(super) async fn run(env: &Env, command: Metrics) -> Result<()> {
         return Err(fail(
             ErrorKind::NotFound,
             format!("there are no samples of the metric `{metric}`"),
-            "`hearth metrics` lists the available metrics",
+            "`hearth cluster metrics` lists the available metrics",
         ));
     };
     let now_ms = hearth_service::clock::now_ms();

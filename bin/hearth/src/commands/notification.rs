@@ -96,7 +96,9 @@ async fn run_target(env: &Env, client: &MonitorClient, command: cli::Target) -> 
                 cli::Kind::Heartbeat => NotificationKind::Heartbeat,
             };
             let created = client.create_target(&request).await?;
-            note(format!("try it with `hearth notification target test {name}`"));
+            note(format!(
+                "try it with `hearth cluster notification-target test {name}`"
+            ));
             created
         }
         cli::Target::Update {

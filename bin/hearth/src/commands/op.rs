@@ -1,4 +1,4 @@
-//! `hearth op`: lists, shows, cancels and waits for long-running operations.
+//! `hearth operation`: lists, shows, cancels and waits for long-running operations.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -250,7 +250,7 @@ pub(super) async fn wait(
             return Err(fail(
                 ErrorKind::FailedPrecondition,
                 format!("`{kind}` of the {target} failed: {reason}"),
-                format!("`hearth op show {id}` shows its steps and its result"),
+                format!("`hearth operation show {id}` shows its steps and its result"),
             ));
         }
         progress.show(format!(
@@ -356,7 +356,7 @@ fn timed_out(id: &str, limit: Duration) -> anyhow::Error {
     fail(
         ErrorKind::DeadlineExceeded,
         format!("the operation {id} did not finish within {} s", limit.as_secs()),
-        format!("it is still running; resume waiting with `hearth op wait {id}`"),
+        format!("it is still running; resume waiting with `hearth operation wait {id}`"),
     )
 }
 

@@ -1,4 +1,4 @@
-//! `hearth orphan`: lists, adopts and deletes orphans. An orphan is a VM, volume or database that has no
+//! `hearth cluster orphan`: lists, adopts and deletes orphans. An orphan is a VM, volume or database that has no
 //! record because it is newer than the backup that Chainfire, the cluster's metadata store, was restored
 //! from. PlasmaVMC reports the orphaned VMs and volumes, and FlareDB's placement driver the orphaned
 //! databases.
@@ -18,6 +18,8 @@ use crate::cluster::layout::Layout;
 use crate::failure::fail;
 use crate::output::time::age;
 use crate::output::{Row, bytes, note};
+use hearth_service::rest::Labeled;
+use hearth_types::Labels;
 
 /// An orphaned database.
 #[derive(Serialize)]
@@ -229,12 +231,12 @@ fn find<'a>(items: &'a [AnyOrphan], id_or_name: &str) -> Result<&'a AnyOrphan> {
         [] => Err(fail(
             ErrorKind::NotFound,
             format!("there is no orphan `{id_or_name}`"),
-            "`hearth orphan list` shows the orphans",
+            "`hearth cluster orphan list` shows the orphans",
         )),
         several => Err(fail(
             ErrorKind::InvalidArgument,
             format!("{} orphans are named `{id_or_name}`", several.len()),
-            "use the ID from `hearth orphan list`",
+            "use the ID from `hearth cluster orphan list`",
         )),
     }
 }
@@ -284,9 +286,9 @@ async fn adopt_database(env: &Env, orphan: &DatabaseOrphan, name: Option<Name>) 
         Err(error) => return Err(databases::flaredb_failure(error.into())),
         Ok(adopted) => adopted,
     };
-    databases::show(env, adopted)?;
+    databases::show(env, Labeled::new(adopted, Labels::default()))?;
     note(format!(
-        "earlier certificates are no longer valid for it; `hearth db credentials {}` issues a new one",
+        "earlier certificates are no longer valid for it; `hearth db credential create {}` issues a new one",
         request.name
     ));
     Ok(())

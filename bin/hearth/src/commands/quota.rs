@@ -1,4 +1,4 @@
-//! `hearth quota`: shows and sets project quotas and the default quota.
+//! `hearth project quota`: shows and sets project quotas and the default quota.
 //!
 //! Two services store the limits. PlasmaVMC, the VM service, stores a project's own numeric limits on VMs,
 //! volumes and addresses. Aegis, the identity service, stores all other limits and the default quota. Aegis

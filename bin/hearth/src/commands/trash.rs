@@ -1,4 +1,4 @@
-//! `hearth trash`: lists, restores and purges deleted VMs and volumes, and superseded disks.
+//! `hearth project trash`: lists, restores and purges deleted VMs and volumes, and superseded disks.
 //!
 //! A superseded disk was replaced by another copy rather than deleted by a user. It may hold the only copy of
 //! some data, so `purge --all` keeps it.
@@ -16,7 +16,7 @@ use crate::output::{Row, bytes, note};
 
 /// Tells how to get back a VM or volume that was deleted without `--purge`.
 pub(super) fn undo_advice(name: &Name) -> String {
-    format!("while it is in the trash, `hearth trash restore {name}` brings it back")
+    format!("while it is in the trash, `hearth project trash restore {name}` brings it back")
 }
 
 fn kind_label(kind: OrphanKind) -> &'static str {
@@ -93,7 +93,7 @@ pub(super) async fn run(env: &Env, command: Command) -> Result<()> {
             for item in &trash {
                 if all && item.reason == TrashReason::Superseded {
                     note(format!(
-                        "kept the superseded disk of `{}`; `hearth trash purge {}` destroys it",
+                        "kept the superseded disk of `{}`; `hearth project trash purge {}` destroys it",
                         item.name, item.id
                     ));
                 } else if all || selected.contains(&item) {
@@ -122,12 +122,12 @@ fn find<'a>(trash: &'a [TrashItem], id_or_name: &str) -> Result<&'a TrashItem> {
         [] => Err(fail(
             ErrorKind::NotFound,
             format!("`{id_or_name}` is not in the trash"),
-            "list the trash with `hearth trash list`",
+            "list the trash with `hearth project trash list`",
         )),
         several => Err(fail(
             ErrorKind::InvalidArgument,
             format!("{} trash items are named `{id_or_name}`", several.len()),
-            "use the ID from `hearth trash list`",
+            "use the ID from `hearth project trash list`",
         )),
     }
 }

@@ -51,7 +51,7 @@ impl Environment {
     pub(super) fn apply(&self, saved: impl FnOnce() -> Result<Settings>) -> Result<Settings> {
         let credentials_error = |message, variable| {
             let hint = format!(
-                "set it to a key from `hearth iam key create`, or unset {variable} to use the saved context"
+                "set it to a key from `hearth iam api-key create`, or unset {variable} to use the saved context"
             );
             Err(fail(ErrorKind::Unauthenticated, message, hint))
         };

@@ -7,8 +7,9 @@ pub(crate) type Fields = Vec<(String, String)>;
 
 /// Fields that a resource reports and that no update sets. Some are missing from the response to an update, and ages
 /// change by themselves, so comparing them would report changes that did not happen.
-const REPORTED_FIELDS: [&str; 14] = [
+const REPORTED_FIELDS: [&str; 15] = [
     "backend",
+    "copy",
     "cpu use",
     "created",
     "disk use",

@@ -12,6 +12,7 @@ use flashdns_client::dnssec::Algorithm;
 use self::import::{ExportArgs, ImportArgs, ImportServerArgs};
 use self::record::DnsRecord;
 use self::zone::DnsZone;
+use crate::cli::labels::{LabelChanges, NewLabels};
 
 #[derive(Subcommand)]
 pub(crate) enum Dns {
@@ -50,12 +51,12 @@ pub(crate) enum Dns {
     /// Revert a change, unless its records have changed again
     Undo {
         zone: String,
-        /// From `hearth dns history`
+        /// From `hearth dns zone history`
         id: String,
     },
     /// Sign a zone (DNSSEC), with new keys or with imported ones
     ///
-    /// Resolvers validate it once the parent zone has the DS record; see `hearth dns ds`.
+    /// Resolvers validate it once the parent zone has the DS record; see `hearth dns dnssec show-ds`.
     Sign {
         /// Such as example.com
         zone: String,
@@ -88,7 +89,7 @@ pub(crate) enum Dns {
     },
     /// Show a signed zone's algorithm, or start an algorithm rollover
     ///
-    /// The rollover takes about eleven days, and waits for `hearth dns ds --seen` after the eighth. Upgrade all nodes first:
+    /// The rollover takes about eleven days, and waits for `hearth dns dnssec show-ds --seen` after the eighth. Upgrade all nodes first:
     /// earlier releases cannot serve the zone meanwhile.
     Algorithm {
         /// Such as example.com
@@ -118,7 +119,7 @@ pub(crate) enum Dns {
     },
     /// Start a key rollover
     ///
-    /// A ZSK rollover completes by itself. A KSK rollover waits for `hearth dns ds --seen`.
+    /// A ZSK rollover completes by itself. A KSK rollover waits for `hearth dns dnssec show-ds --seen`.
     Roll {
         zone: String,
         /// Which key
@@ -194,11 +195,19 @@ pub(crate) enum DnsKey {
         /// Limit changes to these record types, separated by commas, such as TXT
         #[arg(long, value_delimiter = ',', value_name = "TYPE")]
         types: Vec<String>,
+        #[command(flatten)]
+        labels: NewLabels,
     },
     /// Show a key, without its secret
     Show {
         /// The key's name
         name: String,
+    },
+    /// Change a key's labels
+    Update {
+        name: String,
+        #[command(flatten)]
+        labels: LabelChanges,
     },
     /// Delete a key
     Delete { name: String },

@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use clap::{Args, Subcommand, ValueEnum};
 
 use super::import::{ExportArgs, ImportArgs};
+use crate::cli::labels::{LabelChanges, NewLabels};
 
 #[derive(Subcommand)]
 pub(crate) enum DnsZone {
@@ -40,6 +41,8 @@ pub(crate) enum DnsZone {
         /// Treat it as a catalog zone (RFC 9432) and also transfer its member zones
         #[arg(long, requires = "primaries")]
         catalog: bool,
+        #[command(flatten)]
+        labels: NewLabels,
     },
     /// Change a zone's options
     ///
@@ -51,6 +54,8 @@ pub(crate) enum DnsZone {
         options: ZoneOptions,
         #[command(flatten)]
         secondary: SecondaryOptions,
+        #[command(flatten)]
+        labels: LabelChanges,
     },
     /// Turn a secondary zone into a primary zone of the project
     ///
@@ -127,7 +132,7 @@ pub(crate) struct SecondaryOptions {
     /// Primary servers of a secondary zone, separated by commas, such as 192.0.2.1 or 192.0.2.1:5300
     #[arg(long, value_delimiter = ',', value_name = "ADDRESS")]
     pub(crate) primaries: Option<Vec<String>>,
-    /// TSIG key for transfers from the primaries; see `hearth dns key create --secret-stdin`
+    /// TSIG key for transfers from the primaries; see `hearth dns tsig-key create --secret-stdin`
     #[arg(long, value_name = "NAME")]
     pub(crate) key: Option<String>,
 }

@@ -1,4 +1,4 @@
-//! Arguments of `hearth iam`, `hearth project` and `hearth audit`.
+//! Arguments of `hearth iam`, `hearth project` and `hearth cluster audit`.
 
 pub(crate) mod sso;
 pub(crate) mod users;
@@ -10,6 +10,7 @@ use hearth_types::Name;
 use iam_client::trail::LogKey;
 
 use super::values;
+use crate::cli::labels::{LabelChanges, NewLabels};
 
 #[derive(Subcommand)]
 pub(crate) enum Iam {
@@ -211,7 +212,7 @@ pub(crate) struct FederatedIdentityArgs {
     pub(crate) sub: String,
 }
 
-/// The subcommands of `hearth audit`.
+/// The subcommands of `hearth cluster audit`.
 #[derive(Subcommand)]
 pub(crate) enum Audit {
     /// List the records of all services, newest first; --project selects one project's
@@ -220,7 +221,7 @@ pub(crate) enum Audit {
     Verify {
         /// An exported audit log (default: the cluster's)
         file: Option<PathBuf>,
-        /// The public key from `hearth audit key` (default: the first one seen)
+        /// The public key from `hearth cluster audit show-key` (default: the first one seen)
         #[arg(long)]
         key: Option<LogKey>,
         /// A checkpoint that the log must extend (repeatable)
@@ -422,6 +423,16 @@ pub(crate) enum Project {
         /// Parent folder
         #[arg(long)]
         folder: Option<Name>,
+        #[command(flatten)]
+        labels: NewLabels,
+    },
+    /// Show a project
+    Show { name: Name },
+    /// Change a project's labels
+    Update {
+        name: Name,
+        #[command(flatten)]
+        labels: LabelChanges,
     },
     /// Delete an empty project with its role bindings
     Delete {
@@ -463,7 +474,17 @@ pub(crate) enum ServiceAccount {
     /// List the project's service accounts
     List,
     /// Create a service account
-    Create { name: Name },
+    Create {
+        name: Name,
+        #[command(flatten)]
+        labels: NewLabels,
+    },
+    /// Change a service account's labels
+    Update {
+        name: Name,
+        #[command(flatten)]
+        labels: LabelChanges,
+    },
     /// Create a secret, which is shown once
     Secret { name: Name },
     /// Replace the service account's public keys. Omit the files to remove all

@@ -1,4 +1,4 @@
-//! Arguments of `hearth bridge` and `hearth overlay`.
+//! Arguments of `hearth network bridge` and `hearth network overlay`.
 
 use clap::{ArgGroup, Args, Subcommand};
 use hearth_types::Name;

@@ -1,4 +1,4 @@
-//! Arguments of `hearth ip-pool`, `floating-ip`, `port-forward` and `load-balancer`.
+//! Arguments of `hearth network ip-pool`, `floating-ip`, `port-forward` and `load-balancer`.
 //!
 //! These resources form the network's edge: they make VMs reachable at external addresses.
 
@@ -10,6 +10,7 @@ use plasmavmc_client::edge::{
     HealthCheckProtocol, LoadBalancerHealthCheck, LoadBalancerListener, TransportProtocol,
 };
 
+use crate::cli::labels::{LabelChanges, NewLabels};
 use crate::cli::listing::Projects;
 use crate::cli::values::{self, key_value_pair};
 
@@ -118,13 +119,18 @@ pub(crate) enum FloatingIp {
         /// Free text
         #[arg(long, value_name = "TEXT")]
         description: Option<String>,
+        #[command(flatten)]
+        labels: NewLabels,
     },
-    /// Change the description of a floating IP
+    /// Change the description or labels of a floating IP
+    #[command(group(clap::ArgGroup::new("change").args(["description", "label", "remove_label"]).required(true).multiple(true)))]
     Update {
         name: Name,
         /// Free text
         #[arg(long, value_name = "TEXT")]
-        description: String,
+        description: Option<String>,
+        #[command(flatten)]
+        labels: LabelChanges,
     },
     /// Attach a floating IP to a VM, or move it there
     Attach {
@@ -184,12 +190,16 @@ pub(crate) enum LoadBalancer {
         source: AddressSource,
         #[command(flatten)]
         settings: BalancerSettings,
+        #[command(flatten)]
+        labels: NewLabels,
     },
     /// Change a load balancer; a repeatable option replaces all its earlier values
     Update {
         name: Name,
         #[command(flatten)]
         settings: BalancerSettings,
+        #[command(flatten)]
+        labels: LabelChanges,
     },
     /// Delete a load balancer and release its address
     Delete { name: Name },

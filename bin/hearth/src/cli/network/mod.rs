@@ -7,6 +7,7 @@ use clap::{Args, Subcommand};
 use hearth_types::Name;
 
 use super::listing::Projects;
+use crate::cli::labels::{LabelChanges, NewLabels};
 
 #[derive(Subcommand)]
 pub(crate) enum Network {
@@ -29,6 +30,8 @@ pub(crate) enum Network {
         /// A further range that NICs take allowed addresses from, such as a pod range (repeatable)
         #[arg(long, value_name = "CIDR")]
         secondary_range: Vec<String>,
+        #[command(flatten)]
+        labels: NewLabels,
     },
     /// Change a private network, also for its running VMs
     Update {
@@ -42,6 +45,8 @@ pub(crate) enum Network {
         /// Remove all secondary ranges
         #[arg(long, conflicts_with = "secondary_range")]
         clear_secondary_ranges: bool,
+        #[command(flatten)]
+        labels: LabelChanges,
     },
     /// Delete an unused network
     Delete { name: Name },
@@ -65,7 +70,7 @@ pub(crate) enum SecurityGroup {
     List(Projects),
     /// Show a security group, its rules and its VMs
     Show { name: Name },
-    /// Create a security group, for `hearth vm create --security-group NAME` and `hearth vm secure`
+    /// Create a security group, for `hearth vm create --security-group NAME` and `hearth vm set-security-groups`
     Create {
         name: String,
         #[command(flatten)]
@@ -73,6 +78,14 @@ pub(crate) enum SecurityGroup {
         /// Deny outgoing connections that no rule allows (default without `--egress`: allow all)
         #[arg(long)]
         closed_egress: bool,
+        #[command(flatten)]
+        labels: NewLabels,
+    },
+    /// Change a security group's labels
+    Update {
+        name: Name,
+        #[command(flatten)]
+        labels: LabelChanges,
     },
     /// Add rules to a security group
     Allow {

@@ -36,7 +36,7 @@ pub(crate) struct HardwareArgs {
     /// Give the guest a cloud-init drive (default: true, but false for an imported VM)
     #[arg(long, value_name = "BOOL", num_args = 0..=1, default_missing_value = "true")]
     cloud_init: Option<bool>,
-    /// Pass through a device from `hearth device list` (repeatable; in an update, they replace the VM's devices)
+    /// Pass through a device from `hearth node device list` (repeatable; in an update, they replace the VM's devices)
     #[arg(long, value_name = "NAME")]
     device: Vec<String>,
     /// Remove all passthrough devices

@@ -2,6 +2,7 @@
 
 use clap::{Args, Subcommand};
 
+use crate::cli::labels::{LabelChanges, NewLabels};
 use crate::cli::wait::Wait;
 
 #[derive(Args)]
@@ -23,6 +24,8 @@ pub(crate) enum VmSnapshot {
         description: Option<String>,
         #[command(flatten)]
         wait: Wait,
+        #[command(flatten)]
+        labels: NewLabels,
     },
     /// List a VM's snapshots
     List {
@@ -31,6 +34,13 @@ pub(crate) enum VmSnapshot {
     },
     /// Show a snapshot
     Show(SnapshotName),
+    /// Change a snapshot's labels
+    Update {
+        #[command(flatten)]
+        name: SnapshotName,
+        #[command(flatten)]
+        labels: LabelChanges,
+    },
     /// Return a VM to a snapshot, discarding its present state; a running VM is restarted
     #[command(alias = "restore")]
     Rollback {

@@ -71,7 +71,7 @@ impl Mover<'_> {
                         "the VM `{}` belongs to the deleted project `{}`",
                         vm.name, vm.project
                     ),
-                    "run `hearth project undelete` first",
+                    "run `hearth project restore` first",
                 ));
             }
         }

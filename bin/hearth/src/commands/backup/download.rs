@@ -1,4 +1,4 @@
-//! `hearth backup download` and `hearth backup files`. A whole disk comes straight from the API. Single files
+//! `hearth backup download` and `hearth backup list-files`. A whole disk comes straight from the API. Single files
 //! and directories are read with guestfish, whose commands are separated by `:`.
 
 use std::fs::File;

@@ -31,14 +31,14 @@ impl Drop for SocketDir {
 /// Chooses advice for an error message of guestfish.
 fn hint_for(error: &str) -> &'static str {
     if error.contains("operating system") {
-        "list the file systems with `hearth backup files BACKUP-ID`, and choose one with --filesystem"
+        "list the file systems with `hearth backup list-files BACKUP-ID`, and choose one with --filesystem"
     } else if error.contains("s a directory") {
         // This matches both "Is a directory" and "is a directory".
         "download a directory with --tar"
     } else if error.contains("supermin") || error.contains("launch failed") {
         "libguestfs cannot start its VM, for which it needs a readable kernel in /boot; see `libguestfs-test-tool`"
     } else {
-        "list a directory with `hearth backup files BACKUP-ID PATH`"
+        "list a directory with `hearth backup list-files BACKUP-ID PATH`"
     }
 }
 

@@ -1,4 +1,4 @@
-//! `hearth backup` and `hearth vm restore`: backups that the cluster takes and stores.
+//! `hearth backup` and `hearth backup restore`: backups that the cluster takes and stores.
 
 mod download;
 #[cfg(target_os = "linux")]
@@ -212,7 +212,7 @@ pub(super) async fn restore(env: &Env, client: &PlasmaClient, project: &Name, ar
 
 fn show_started_job(env: &Env, job: &BackupJob) -> Result<()> {
     note(format!(
-        "started; wait for it with `hearth op wait {}`",
+        "started; wait for it with `hearth operation wait {}`",
         job.operation
     ));
     show_job(env, job)

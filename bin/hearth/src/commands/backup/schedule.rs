@@ -13,10 +13,12 @@ use plasmavmc_client::backups::{
 
 use super::progress::sleep_or_time_out;
 use crate::cli::backup::{RetentionOptions, Schedule as Command, ScheduleOptions};
+use crate::cli::labels::{label_patch, parse_labels};
 use crate::cli::wait::Wait;
 use crate::commands::env::Env;
 use crate::commands::listing;
 use crate::failure::fail;
+use crate::output::format_labels;
 use crate::output::time::{age, date_and_age};
 use crate::output::{Row, note};
 
@@ -78,6 +80,7 @@ pub(super) async fn run(env: &Env, client: &PlasmaClient, project: &Name, comman
             request.copy_target = options.copy_target;
             request.schedule = options.schedule.unwrap_or_default();
             request.snapshot = snapshot;
+            request.labels = parse_labels(options.schedule_label)?;
             request.exclude_volumes = options.exclude_volume;
             request.verify = options.verify.unwrap_or(false);
             client.create_backup_schedule(project, &request).await?
@@ -95,6 +98,7 @@ pub(super) async fn run(env: &Env, client: &PlasmaClient, project: &Name, comman
             all_volumes,
             no_copy_target,
             enabled,
+            remove_schedule_label,
         } => {
             let mut update = BackupScheduleUpdate::default();
             update.selection = parse_selection(&options)?;
@@ -109,6 +113,7 @@ pub(super) async fn run(env: &Env, client: &PlasmaClient, project: &Name, comman
             }
             update.verify = options.verify;
             update.enabled = enabled;
+            update.labels = label_patch(&options.schedule_label, &remove_schedule_label)?;
             let env = &env
                 .comparing(async |env| show(env, &client.get_backup_schedule(project, &name).await?))
                 .await;
@@ -244,6 +249,7 @@ fn show(env: &Env, schedule: &BackupSchedule) -> Result<()> {
         }
         rows.extend(run.errors.iter().map(|error| ("error", error.clone())));
     }
+    rows.push(("labels", format_labels(&schedule.labels)));
     rows.push(("created", date_and_age(&schedule.created_at)));
     env.out.show(schedule, &rows)
 }

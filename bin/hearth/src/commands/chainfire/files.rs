@@ -348,7 +348,7 @@ pub(super) async fn restore(options: &Restore, configs: &[PathBuf], out: Output)
         ));
     }
     note(
-        "VMs, volumes and databases newer than the backup are kept; once the cluster runs, `hearth orphan list` shows them",
+        "VMs, volumes and databases newer than the backup are kept; once the cluster runs, `hearth cluster orphan list` shows them",
     );
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! `hearth cluster backup` and `hearth cluster restore-status`. The server takes or verifies a backup in a
+//! `hearth cluster backup` and `hearth cluster show-restore`. The server takes or verifies a backup in a
 //! *run*, which these commands start and poll.
 
 use anyhow::{Context, Result};

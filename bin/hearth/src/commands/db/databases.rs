@@ -14,15 +14,18 @@ use flaredb_client::wire::own::{ChangeRequest, CreateRequest, Database, Project}
 use flaredb_client::{Error, Pd};
 use hearth_disk::durable;
 use hearth_service::pki::{signing_request, write_private};
-use hearth_types::{ErrorKind, Name};
+use hearth_types::{ErrorKind, Labels, Name};
 use iam_client::projects::ResourceKind;
 use iam_client::wire::NewDatabaseCertificate;
 use serde::Serialize;
 
+use crate::cli::labels::{LabelPatch, as_patch};
 use crate::commands::env::Env;
 use crate::commands::session::aegis_for_credentials;
 use crate::failure::fail;
+use crate::output::format_labels;
 use crate::output::{Row, bytes, note};
+use hearth_service::rest::Labeled;
 
 /// Formats a database's project, storage quota and request rate limit.
 fn format_project_and_limits(database: &DatabaseView) -> [String; 3] {
@@ -34,7 +37,7 @@ fn format_project_and_limits(database: &DatabaseView) -> [String; 3] {
     ]
 }
 
-impl Row for DatabaseView {
+impl Row for Labeled<DatabaseView> {
     const HEADER: &'static [&'static str] = &["name", "project", "state", "used", "limit", "requests"];
 
     fn cells(&self) -> Vec<String> {
@@ -102,51 +105,97 @@ async fn check_quota(env: &Env, project: &Project) -> Result<()> {
         return Err(fail(
             ErrorKind::ResourceExhausted,
             format!("the project has {used} databases, and its quota is {limit}"),
-            "raise it with `hearth quota set --databases`",
+            "raise it with `hearth project quota update --databases`",
         ));
     }
     Ok(())
 }
 
-pub(super) async fn create(env: &Env, pd: &Pd, request: CreateRequest) -> Result<()> {
+pub(super) async fn create(env: &Env, pd: &Pd, request: CreateRequest, labels: Labels) -> Result<()> {
     if let Some(project) = &request.project {
         check_quota(env, project).await?;
     }
     let database = pd.create_database(&request).await.map_err(flaredb_failure)?;
-    show_changed(env, database, Some(request.gc_life_time_s))?;
+    let labels = change_labels(pd, &database, &as_patch(labels)).await?;
+    show_changed(env, Labeled::new(database, labels), Some(request.gc_life_time_s))?;
     note(format!(
-        "`hearth db credentials {}` issues a client certificate",
+        "`hearth db credential create {}` issues a client certificate",
         request.name
     ));
     Ok(())
 }
 
-pub(super) async fn change(env: &Env, pd: &Pd, request: ChangeRequest) -> Result<()> {
+pub(super) async fn change(env: &Env, pd: &Pd, request: ChangeRequest, patch: LabelPatch) -> Result<()> {
+    let env = &env
+        .comparing(async |env| show(env, find(pd, &request.name).await?))
+        .await;
     let database = pd.change_database(&request).await.map_err(flaredb_failure)?;
-    show_changed(env, database, request.gc_life_time_s)
+    let labels = change_labels(pd, &database, &patch).await?;
+    show_changed(env, Labeled::new(database, labels), request.gc_life_time_s)
+}
+
+/// Applies `patch`, and returns the database's labels.
+async fn change_labels(pd: &Pd, database: &Database, patch: &LabelPatch) -> Result<Labels> {
+    if patch.is_empty() {
+        return Ok(labels_by_keyspace(pd)
+            .await?
+            .remove(&database.keyspace)
+            .unwrap_or_default());
+    }
+    let labels = pd.change_database_labels(database.keyspace, patch).await;
+    labels.context("the labels were not changed, but the other settings were applied")
+}
+
+async fn labels_by_keyspace(pd: &Pd) -> Result<BTreeMap<u32, Labels>> {
+    match pd.database_labels().await {
+        // An earlier release has no labels.
+        Err(error) if error.kind() == ErrorKind::Unimplemented => Ok(BTreeMap::new()),
+        result => result.map_err(flaredb_failure),
+    }
+}
+
+async fn labeled_databases(pd: &Pd) -> Result<Vec<Labeled<Database>>> {
+    let databases = pd.databases().await.map_err(flaredb_failure)?;
+    let mut labels = labels_by_keyspace(pd).await?;
+    let with_labels = |database: Database| {
+        let labels = labels.remove(&database.keyspace).unwrap_or_default();
+        Labeled::new(database, labels)
+    };
+    Ok(databases.into_iter().map(with_labels).collect())
+}
+
+async fn find(pd: &Pd, name: &str) -> Result<Labeled<Database>> {
+    // Use the last database with this name: any earlier ones are still being deleted.
+    let newest = labeled_databases(pd)
+        .await?
+        .into_iter()
+        .rfind(|database| database.name == name);
+    newest.ok_or_else(|| flaredb_failure(Error::NoKeyspace(name.to_owned())))
 }
 
 /// Prints the database after a change. Fails if the requested GC life time was not applied, because older
 /// placement drivers silently ignore it.
-fn show_changed(env: &Env, database: Database, requested_gc_life_time_s: Option<u64>) -> Result<()> {
+fn show_changed(env: &Env, database: Labeled<Database>, requested_gc_life_time_s: Option<u64>) -> Result<()> {
     if requested_gc_life_time_s.is_some_and(|requested| requested != database.gc_life_time_s) {
         return Err(fail(
             ErrorKind::FailedPrecondition,
             "the placement driver's release has no GC life time per database; the other settings were applied",
-            "upgrade the cluster, then use `hearth db set --gc-life-time`",
+            "upgrade the cluster, then use `hearth db update --gc-life-time`",
         ));
     }
     show(env, database)
 }
 
 /// Lists the databases through the placement driver if `pd` is given, and otherwise through the gateway.
-async fn fetch_databases(env: &Env, pd: Option<Pd>) -> Result<Vec<DatabaseView>> {
+async fn fetch_databases(env: &Env, pd: Option<Pd>) -> Result<Vec<Labeled<DatabaseView>>> {
     let Some(pd) = pd else {
         let gateway = env.context.flaredb().await?;
-        return Ok(gateway.databases().await?.items);
+        return Ok(gateway.labeled_databases().await?);
     };
-    let databases = pd.databases().await.map_err(flaredb_failure)?;
-    Ok(databases.into_iter().map(Into::into).collect())
+    let databases = labeled_databases(&pd).await?.into_iter();
+    Ok(databases
+        .map(|database| Labeled::new(database.value.into(), database.labels))
+        .collect())
 }
 
 pub(super) async fn list(env: &Env, pd: Option<Pd>) -> Result<()> {
@@ -157,24 +206,23 @@ pub(super) async fn list(env: &Env, pd: Option<Pd>) -> Result<()> {
 pub(super) async fn show_one(env: &Env, pd: Option<Pd>, name: &Name) -> Result<()> {
     let Some(pd) = pd else {
         let description = env.context.flaredb().await?.describe(name.as_str()).await?;
-        return show_view(env, &description.database, description.gc_life_time_s);
+        return show_view(
+            env,
+            &description.database,
+            &description.labels,
+            description.gc_life_time_s,
+        );
     };
-    let databases = pd.databases().await.map_err(flaredb_failure)?;
-    // Use the last database with this name: any earlier ones are still being deleted.
-    let newest = databases
-        .into_iter()
-        .rfind(|database| database.name == name.as_str());
-    let database = newest.ok_or_else(|| flaredb_failure(Error::NoKeyspace(name.to_string())))?;
-    show(env, database)
+    show(env, find(&pd, name.as_str()).await?)
 }
 
-pub(crate) fn show(env: &Env, database: Database) -> Result<()> {
+pub(crate) fn show(env: &Env, database: Labeled<Database>) -> Result<()> {
     let gc_life_time_s = match database.gc_life_time_s {
         // The database uses the cluster's setting.
         0 => None,
         seconds => Some(seconds),
     };
-    show_view(env, &database.into(), gc_life_time_s)
+    show_view(env, &database.value.into(), &database.labels, gc_life_time_s)
 }
 
 #[derive(Serialize)]
@@ -183,9 +231,11 @@ struct DatabaseWithSettings<'a> {
     database: &'a DatabaseView,
     /// `None` if the database uses the cluster's setting.
     gc_life_time_s: Option<u64>,
+    #[serde(skip_serializing_if = "Labels::is_empty")]
+    labels: &'a Labels,
 }
 
-fn show_view(env: &Env, database: &DatabaseView, gc_life_time_s: Option<u64>) -> Result<()> {
+fn show_view(env: &Env, database: &DatabaseView, labels: &Labels, gc_life_time_s: Option<u64>) -> Result<()> {
     let [project, storage_limit, rate_limit] = format_project_and_limits(database);
     let mut fields = vec![
         ("name", database.name.clone()),
@@ -196,6 +246,7 @@ fn show_view(env: &Env, database: &DatabaseView, gc_life_time_s: Option<u64>) ->
             format!("{} of {storage_limit}", bytes(database.used_bytes)),
         ),
         ("requests", rate_limit),
+        ("labels", format_labels(labels)),
         ("regions", database.regions.to_string()),
     ];
     if !database.identities.is_empty() {
@@ -209,6 +260,7 @@ fn show_view(env: &Env, database: &DatabaseView, gc_life_time_s: Option<u64>) ->
         &DatabaseWithSettings {
             database,
             gc_life_time_s,
+            labels,
         },
         &fields,
     )

@@ -105,7 +105,7 @@ pub(super) async fn run(env: &Env, args: DbImport) -> Result<()> {
             };
             pd.create_database(&request).await.map_err(flaredb_failure)?;
             note(format!(
-                "created the database `{name}`; `hearth db set` gives it a project and quotas"
+                "created the database `{name}`; `hearth db update` gives it a project and quotas"
             ));
             pd.keyspace(name).await.map_err(flaredb_failure)?
         }

@@ -1,4 +1,4 @@
-//! `hearth db get`, `put`, `delete-key` and `scan`. The operator connects directly to FlareDB's stores.
+//! `hearth db key get`, `put`, `delete-key` and `scan`. The operator connects directly to FlareDB's stores.
 //! Other users go through the REST gateway, with their own permissions. As in TiKV, a database has separate
 //! raw and transactional keys, and `--mode` selects between them.
 

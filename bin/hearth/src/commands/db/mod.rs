@@ -54,6 +54,7 @@ pub(super) async fn run(env: &Env, command: Db) -> Result<()> {
             gc_life_time,
             project,
             identity,
+            labels,
         } => {
             let request = CreateRequest {
                 name: name.to_string(),
@@ -63,7 +64,7 @@ pub(super) async fn run(env: &Env, command: Db) -> Result<()> {
                 gc_life_time_s: gc_life_time.unwrap_or(CLUSTER_GC_LIFE_TIME),
                 project: databases::resolve_project(env, project).await?,
             };
-            databases::create(env, &pd()?, request).await
+            databases::create(env, &pd()?, request, labels.parse()?).await
         }
         Db::List => databases::list(env, pd_if_operator()?).await,
         Db::Show { name } => databases::show_one(env, pd_if_operator()?, &name).await,
@@ -76,6 +77,7 @@ pub(super) async fn run(env: &Env, command: Db) -> Result<()> {
             project,
             revoke_credentials,
             identity,
+            labels,
         } => {
             // An absent option leaves the quota unchanged, whereas `Limit(None)` removes the quota.
             let limit = |Limit(requested)| requested.unwrap_or(UNLIMITED);
@@ -88,7 +90,7 @@ pub(super) async fn run(env: &Env, command: Db) -> Result<()> {
                 project: databases::resolve_project(env, project).await?,
                 revoke_credentials,
             };
-            databases::change(env, &pd()?, request).await
+            databases::change(env, &pd()?, request, labels.patch()?).await
         }
         Db::Import(import) => import::run(env, import).await,
         Db::Get(key) => keys::get(env, key).await,

@@ -1,4 +1,4 @@
-//! Formats a zone's changes for `hearth dns history`.
+//! Formats a zone's changes for `hearth dns zone history`.
 
 use flashdns_client::types::ZoneChange;
 

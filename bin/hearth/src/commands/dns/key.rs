@@ -1,4 +1,4 @@
-//! `hearth dns key`: manages TSIG keys.
+//! `hearth dns tsig-key`: manages TSIG keys.
 
 use anyhow::Result;
 use flashdns_client::DnsClient;
@@ -10,7 +10,9 @@ use crate::commands::env::Env;
 use crate::commands::input::text_file::secret_from_stdin;
 use crate::commands::listing;
 use crate::commands::session::credentials_token;
+use crate::output::format_labels;
 use crate::output::{Row, note};
+use flashdns_client::keys::KeyUpdate;
 
 impl Row for KeyDetails {
     const HEADER: &'static [&'static str] = &["name", "algorithm", "owner", "transfer", "limits", "state"];
@@ -56,13 +58,23 @@ pub(super) async fn create(
     }
 }
 
+fn show(env: &Env, key: &KeyDetails) -> Result<()> {
+    let mut fields = Vec::from_iter(KeyDetails::HEADER.iter().copied().zip(key.cells()));
+    fields.push(("labels", format_labels(&key.labels)));
+    env.out.show(key, &fields)
+}
+
 pub(super) async fn run(env: &Env, client: &DnsClient, command: DnsKey) -> Result<()> {
     match command {
         DnsKey::List => listing::print(env, client, async |client| client.list_key_details().await).await,
-        DnsKey::Show { name } => {
-            let key = client.get_key(&name).await?;
-            let fields = Vec::from_iter(KeyDetails::HEADER.iter().copied().zip(key.cells()));
-            env.out.show(&key, &fields)
+        DnsKey::Show { name } => show(env, &client.get_key(&name).await?),
+        DnsKey::Update { name, labels } => {
+            let mut update = KeyUpdate::default();
+            update.labels = labels.patch()?;
+            let env = &env
+                .comparing(async |env| show(env, &client.get_key(&name).await?))
+                .await;
+            show(env, &client.update_key(&name, &update).await?)
         }
         DnsKey::Create {
             name,
@@ -74,6 +86,7 @@ pub(super) async fn run(env: &Env, client: &DnsClient, command: DnsKey) -> Resul
             zones,
             names,
             types,
+            labels,
         } => {
             let mut key = CreateKey::default();
             key.name = name;
@@ -82,6 +95,7 @@ pub(super) async fn run(env: &Env, client: &DnsClient, command: DnsKey) -> Resul
             key.zones = zones;
             key.names = names;
             key.types = types;
+            key.labels = labels.parse()?;
             if secret_stdin {
                 key.secret = Some(secret_from_stdin()?);
             }

@@ -74,7 +74,7 @@ pub(super) async fn run(env: &Env, command: Command) -> Result<()> {
             if !keys.is_empty() {
                 let status = client.import_keys(&zone, &ImportKeys::new(keys)).await?;
                 note(format!(
-                    "`{zone}` is signed with the imported keys; compare `hearth dns ds {zone}` with the parent zone"
+                    "`{zone}` is signed with the imported keys; compare `hearth dns dnssec show-ds {zone}` with the parent zone"
                 ));
                 return env.out.list(&status.keys);
             }
@@ -82,7 +82,7 @@ pub(super) async fn run(env: &Env, command: Command) -> Result<()> {
             // No key files were given, so the server generates the keys.
             let signed_zone = client.sign_zone(&zone).await?;
             note(format!(
-                "signed `{zone}`; once its KSK is ready, `hearth dns ds {zone}` prints the DS record for the parent zone"
+                "signed `{zone}`; once its KSK is ready, `hearth dns dnssec show-ds {zone}` prints the DS record for the parent zone"
             ));
             env.out.list(&signed_zone.keys)
         }
@@ -115,7 +115,7 @@ pub(super) async fn run(env: &Env, command: Command) -> Result<()> {
                 format!("disabled DNSSEC for `{zone}`")
             } else {
                 format!(
-                    "remove the DS record of `{zone}` from the parent zone, then run `hearth dns ds {zone} --gone`"
+                    "remove the DS record of `{zone}` from the parent zone, then run `hearth dns dnssec show-ds {zone} --gone`"
                 )
             });
             Ok(())

@@ -48,7 +48,7 @@ pub(super) async fn algorithm(
         let next_step = match rollover.ready_s {
             Some(ready_s) => timestamp(ready_s),
             // The rollover has no due time while it waits for the user to confirm the new DS record.
-            None => format!("replace the DS in the parent zone; see `hearth dns ds {zone}`"),
+            None => format!("replace the DS in the parent zone; see `hearth dns dnssec show-ds {zone}`"),
         };
         fields.extend([
             ("changing to", rollover.algorithm.name()),
@@ -166,7 +166,7 @@ pub(super) fn show_ds(signed_zone: &SignedZone) -> Result<()> {
         print(&signed_zone.ds.join("\n"))?;
         if let Some(key) = ready_key {
             note(format!(
-                "once this is the only DS record in the parent zone, run `hearth dns ds {} --seen {}`",
+                "once this is the only DS record in the parent zone, run `hearth dns dnssec show-ds {} --seen {}`",
                 signed_zone.zone, key.tag
             ));
         }

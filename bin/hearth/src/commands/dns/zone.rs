@@ -15,6 +15,7 @@ use crate::cli::dns::zone::{DnsZone, ZoneOptions, ZoneVisibility};
 use crate::commands::env::Env;
 use crate::commands::listing;
 use crate::failure::fail;
+use crate::output::format_labels;
 use crate::output::{Row, note};
 
 fn kind_label(zone: &ZoneDetails) -> &'static str {
@@ -70,6 +71,7 @@ impl Row for ZoneDetails {
 fn show(env: &Env, zone: &ZoneDetails) -> Result<()> {
     let yes_or_empty = |is_set: bool| if is_set { "yes" } else { "" }.to_owned();
     let mut fields: Vec<(&str, String)> = ZoneDetails::HEADER.iter().copied().zip(zone.cells()).collect();
+    fields.push(("labels", format_labels(&zone.labels)));
     fields.push(("signed", if zone.signed { "yes" } else { "no" }.to_owned()));
     if let Some(copy) = &zone.copy {
         fields.push(("key", copy.key.clone().unwrap_or_default()));
@@ -161,7 +163,7 @@ async fn create(env: &Env, client: &DnsClient, mut zone: CreateZone) -> Result<(
     let id = &created.id;
     note(match &created.primary {
         None => format!(
-            "created the secondary zone `{}`; `hearth dns zones` shows its transfer status",
+            "created the secondary zone `{}`; `hearth dns zone list` shows its transfer status",
             created.name
         ),
         Some(primary) if primary.producer.is_some() => {
@@ -171,7 +173,7 @@ async fn create(env: &Env, client: &DnsClient, mut zone: CreateZone) -> Result<(
             "created the zone `{id}`; on a cluster node, query it with `dig +norecurse` until an administrator runs `hearth dns zone update {id} --approved`"
         ),
         Some(_) => format!(
-            "created the zone `{id}`; add records with `hearth dns record add` or `hearth dns import`"
+            "created the zone `{id}`; add records with `hearth dns record create` or `hearth dns zone import`"
         ),
     });
     env.out.list(&[created])
@@ -204,7 +206,7 @@ async fn delete(client: &DnsClient, name: &str, force: bool) -> Result<()> {
                     zone.id
                 ),
                 format!(
-                    "save it with `hearth dns export {}`, then delete it with --force",
+                    "save it with `hearth dns zone export {}`, then delete it with --force",
                     zone.id
                 ),
             ));
@@ -231,6 +233,7 @@ pub(super) async fn run(env: &Env, client: &DnsClient, command: DnsZone) -> Resu
             options,
             secondary,
             catalog,
+            labels,
         } => {
             // `CreateZone::primary` only supplies the defaults. With `primaries`, the zone is a secondary.
             let mut zone = CreateZone::primary(name, None);
@@ -240,6 +243,7 @@ pub(super) async fn run(env: &Env, client: &DnsClient, command: DnsZone) -> Resu
             }
             zone.nameservers = nameservers;
             zone.catalog = catalog;
+            zone.labels = labels.parse()?;
             zone.primaries = secondary.primaries;
             zone.key = secondary.key;
             create(env, client, zone).await
@@ -248,10 +252,12 @@ pub(super) async fn run(env: &Env, client: &DnsClient, command: DnsZone) -> Resu
             name,
             options,
             secondary,
+            labels,
         } => {
             let mut update = to_zone_update(options);
             update.primaries = secondary.primaries;
             update.key = secondary.key;
+            update.labels = labels.patch()?;
             if update == ZoneUpdate::default() {
                 return Err(fail(
                     ErrorKind::InvalidArgument,

@@ -1,4 +1,4 @@
-//! `hearth iam key`: lists, creates and revokes API keys.
+//! `hearth iam api-key`: lists, creates and revokes API keys.
 
 use anyhow::Result;
 use hearth_service::clock::now_ms;

@@ -25,7 +25,7 @@ use crate::commands::listing;
 use crate::failure::invalid_argument;
 use crate::output::{Row, note};
 
-/// Maximum size of the file of changes for `hearth iam simulate`.
+/// Maximum size of the file of changes for `hearth iam access simulate`.
 const MAX_CHANGES_FILE_BYTES: u64 = 64 * 1024;
 
 impl Row for OrganisationView {

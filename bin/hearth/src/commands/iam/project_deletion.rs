@@ -61,7 +61,7 @@ pub(super) async fn delete(env: &Env, project: &Name, force: bool) -> Result<()>
         aegis.delete_empty_project(project).await?;
     }
     note(format!(
-        "deleted the project `{project}`; `hearth project undelete {project}` restores it"
+        "deleted the project `{project}`; `hearth project restore {project}` restores it"
     ));
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! `hearth iam serviceaccount`: manages service accounts and their credentials.
+//! `hearth iam service-account`: manages service accounts and their credentials.
 
 use std::path::PathBuf;
 
@@ -10,16 +10,19 @@ use crate::commands::env::Env;
 use crate::commands::input::text_file;
 use crate::commands::listing;
 use crate::commands::session::aegis_for_credentials;
+use crate::output::format_labels;
 use crate::output::{Row, note};
+use iam_client::labels::{Labeled, LabelsUpdate};
 
-impl Row for ServiceAccountView {
-    const HEADER: &'static [&'static str] = &["name", "project", "client id", "disabled"];
+impl Row for Labeled<ServiceAccountView> {
+    const HEADER: &'static [&'static str] = &["name", "project", "client id", "disabled", "labels"];
     fn cells(&self) -> Vec<String> {
         vec![
             self.name.to_string(),
             self.project.clone(),
             self.id.to_string(),
             self.disabled.to_string(),
+            format_labels(&self.labels),
         ]
     }
 }
@@ -35,13 +38,24 @@ pub(super) async fn run(env: &Env, command: ServiceAccount) -> Result<()> {
     let project = env.project()?.to_string();
     match command {
         ServiceAccount::List => {
-            listing::print(env, &aegis, async |aegis| aegis.service_accounts(&project).await).await
+            listing::print(env, &aegis, async |aegis| {
+                aegis.labeled_service_accounts(&project).await
+            })
+            .await
         }
-        ServiceAccount::Create { name } => {
-            let account = aegis
-                .create_service_account(&project, &NewServiceAccount { name })
-                .await?;
-            env.out.list(&[account])
+        ServiceAccount::Create { name, labels } => {
+            let request = Labeled::new(NewServiceAccount { name }, labels.parse()?);
+            env.out
+                .list(&[aegis.create_labeled_service_account(&project, &request).await?])
+        }
+        ServiceAccount::Update { name, labels } => {
+            let mut update = LabelsUpdate::default();
+            update.labels = labels.patch()?;
+            env.out.row(
+                &aegis
+                    .update_service_account(&project, name.as_str(), &update)
+                    .await?,
+            )
         }
         ServiceAccount::Secret { name } => {
             let aegis = aegis_for_credentials(env).await?;

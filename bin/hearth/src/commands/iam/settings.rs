@@ -1,4 +1,4 @@
-//! `hearth iam settings`, `smtp` and `directory`: the sign-in settings, the mail server and LDAP directories.
+//! `hearth iam sign-in`, `smtp` and `directory`: the sign-in settings, the mail server and LDAP directories.
 //!
 //! Changes that affect how users sign in use [`aegis_for_credentials`], which needs a recent sign-in. A
 //! command that sends a second change uses [`client_for_step`], so that it has its own idempotency key.

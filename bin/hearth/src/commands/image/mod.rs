@@ -10,8 +10,8 @@ mod source;
 
 use std::sync::Mutex;
 
-use anyhow::Result;
-use hearth_types::{ErrorKind, Name};
+use anyhow::{Context as _, Result};
+use hearth_types::{ErrorKind, Labels, Name};
 use plasmavmc_client::hardware::DataDisk;
 use plasmavmc_client::image_catalog::{self, CatalogImage};
 use plasmavmc_client::images::{ImageDetails, ImageName, ProjectImage};
@@ -21,11 +21,14 @@ use super::env::Env;
 use super::input::local_disk;
 use super::integrity;
 use crate::cli::image::{Image as Command, ImageImportArgs};
+use crate::cli::labels::{LabelPatch, as_patch};
 use crate::cli::vm::hardware::{self, format_setting};
 use crate::commands::listing;
 use crate::failure::fail;
+use crate::output::format_labels;
 use crate::output::time::{age, date_and_age};
 use crate::output::{Progress, Row, bytes, note};
+use plasmavmc_client::labels::LabelsUpdate;
 
 const SHORT_DIGEST_CHARS: usize = 12;
 
@@ -108,14 +111,34 @@ pub(super) async fn run(env: &Env, command: Command) -> Result<()> {
             listing::print(env, &client, async |client| list(client, &project).await).await
         }
         Command::Show { name, public } => show(env, connect().await?.get(&name, public).await?),
-        Command::Import(args) => show(env, connect().await?.import(args).await?),
-        Command::Create { name, from_vm } => {
-            let ImageCommands { client, project } = connect().await?;
+        Command::Import(args) => {
+            let labels = args.labels.parse()?;
+            let images = connect().await?;
+            let image = images.import(args).await?;
+            show(env, images.label_new(image, labels).await?)
+        }
+        Command::Update { name, public, labels } => {
+            let patch = labels.patch()?;
+            let images = connect().await?;
+            let before = images.get(&name, public).await?;
+            let env = &env.comparing(async |env| show(env, before.clone())).await;
+            show(env, images.change_labels(before.image, patch).await?)
+        }
+        Command::Create {
+            name,
+            from_vm,
+            labels,
+        } => {
+            let labels = labels.parse()?;
+            let images = connect().await?;
             let mut progress = Progress::new();
             progress.show(format!("copying the root disk of VM `{from_vm}`"));
-            let image = client.create_image(&project, &name, &from_vm).await?;
+            let image = images
+                .client
+                .create_image(&images.project, &name, &from_vm)
+                .await?;
             drop(progress);
-            show(env, image)
+            show(env, images.label_new(image, labels).await?)
         }
         Command::Publish { name } => {
             let ImageCommands { client, project } = connect().await?;
@@ -175,6 +198,7 @@ fn show(env: &Env, image: impl Into<ImageDetails>) -> Result<()> {
             "source sha256",
             source.map(|source| source.sha256.clone()).unwrap_or_default(),
         ),
+        ("labels", format_labels(&details.labels)),
         ("created", date_and_age(&image.created_at)),
         ("cpus", format_setting(&defaults.vcpus)),
         ("memory", defaults.memory_bytes.map(bytes).unwrap_or_default()),
@@ -251,6 +275,30 @@ impl ImageCommands {
             .into_iter()
             .find(|listed| listed.id == image.id)
             .unwrap_or(image)
+    }
+
+    /// Gives a new image its labels, which an upload cannot carry.
+    async fn label_new(&self, image: ProjectImage, labels: Labels) -> Result<ImageDetails> {
+        if labels.is_empty() {
+            return Ok(image.into());
+        }
+        let failure = format!("the image `{}` was created, but without its labels", image.name);
+        self.change_labels(image, as_patch(labels)).await.context(failure)
+    }
+
+    async fn change_labels(&self, image: ProjectImage, patch: LabelPatch) -> Result<ImageDetails> {
+        let mut update = LabelsUpdate::default();
+        update.labels = patch;
+        if !image.public {
+            return Ok(self
+                .client
+                .update_project_image(&self.project, &image.name, &update)
+                .await?);
+        }
+        let updated = self.client.update_public_image(&image.name, &update).await?;
+        let mut details = ImageDetails::from(image);
+        details.labels = updated.labels;
+        Ok(details)
     }
 
     async fn import(&self, args: ImageImportArgs) -> Result<ProjectImage> {

@@ -1,4 +1,4 @@
-//! `hearth bridge`: bridged networks, which attach VMs directly to a LAN that the hosts are on.
+//! `hearth network bridge`: bridged networks, which attach VMs directly to a LAN that the hosts are on.
 //!
 //! A network's grants are the extra addresses, VLANs and privileges that it allows its projects. The server
 //! reports the grants in effect in `network.grants`. A request sets `config.grants` only to replace them.
@@ -240,7 +240,7 @@ async fn wait_for_setup(env: &Env, client: &PlasmaClient, name: &Name) -> Result
             ErrorKind::FailedPrecondition,
             format!("bridged network `{name}` is not ready on any node"),
             format!(
-                "fix the cause and run `hearth bridge update {name}`, or remove it with `hearth bridge delete {name}`"
+                "fix the cause and run `hearth network bridge update {name}`, or remove it with `hearth network bridge delete {name}`"
             ),
         ));
     }

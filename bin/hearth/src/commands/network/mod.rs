@@ -8,15 +8,15 @@ mod trace;
 
 use anyhow::Result;
 use plasmavmc_client::networks::{NetworkConfig, NetworkDetails, NetworkUpdate};
-use plasmavmc_client::types::Network;
 
 use super::env::Env;
 use super::listing;
 use crate::cli::network::Network as Command;
+use crate::output::format_labels;
 use crate::output::time::date_and_age;
 use crate::output::{Row, note};
 
-impl Row for Network {
+impl Row for NetworkDetails {
     const HEADER: &'static [&'static str] = &["name", "subnet", "gateway"];
 
     fn cells(&self) -> Vec<String> {
@@ -30,7 +30,7 @@ pub(super) async fn run(env: &Env, command: Command) -> Result<()> {
     match command {
         Command::List(projects) => {
             listing::print_in_projects(env, &client, projects, async |client, project| {
-                Ok(client.list_networks(project).await?.items)
+                client.list_network_details(project).await
             })
             .await
         }
@@ -41,12 +41,14 @@ pub(super) async fn run(env: &Env, command: Command) -> Result<()> {
             ipv6_subnet,
             mtu,
             secondary_range,
+            labels,
         } => {
             let mut network = NetworkConfig::default();
             network.name = name;
             network.subnet = subnet;
             network.ipv6_subnet = ipv6_subnet;
             network.mtu = mtu;
+            network.labels = labels.parse()?;
             network.secondary_ranges = secondary_range;
             show(env, &client.create_network_from(&project, &network).await?)
         }
@@ -55,9 +57,11 @@ pub(super) async fn run(env: &Env, command: Command) -> Result<()> {
             mtu,
             secondary_range,
             clear_secondary_ranges,
+            labels,
         } => {
             let mut update = NetworkUpdate::default();
             update.mtu = mtu;
+            update.labels = labels.patch()?;
             if clear_secondary_ranges || !secondary_range.is_empty() {
                 update.secondary_ranges = Some(secondary_range);
             }
@@ -95,6 +99,7 @@ fn show(env: &Env, network: &NetworkDetails) -> Result<()> {
         ("mtu", network.mtu.map(|mtu| mtu.to_string()).unwrap_or_default()),
         ("secondary ranges", network.secondary_ranges.join(", ")),
         ("vms", network.vms.join(", ")),
+        ("labels", format_labels(&network.labels)),
         ("created", date_and_age(&network.created_at)),
     ];
     env.out.show(network, &fields)

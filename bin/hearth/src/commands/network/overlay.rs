@@ -1,4 +1,4 @@
-//! `hearth overlay`: the tunnels between nodes.
+//! `hearth network overlay`: the tunnels between nodes.
 
 use std::time::{Duration, Instant};
 
@@ -41,7 +41,7 @@ pub(crate) async fn run(env: &Env, command: Command) -> Result<()> {
         return Err(fail(
             ErrorKind::Unavailable,
             "encryption is on, but some nodes do not encrypt yet, and the others drop their guests' traffic",
-            "check those nodes with `hearth overlay show` and `hearth status`",
+            "check those nodes with `hearth network overlay show` and `hearth status`",
         ));
     }
     Ok(())

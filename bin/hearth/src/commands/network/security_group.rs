@@ -6,10 +6,12 @@ use plasmavmc_client::types::{SecurityGroup, SecurityGroupCreate, SecurityRule, 
 use crate::cli::network::{Rules, SecurityGroup as Command};
 use crate::commands::env::Env;
 use crate::commands::listing;
+use crate::output::format_labels;
 use crate::output::time::date_and_age;
 use crate::output::{Row, note};
+use plasmavmc_client::labels::{Labeled, LabelsUpdate};
 
-impl Row for SecurityGroup {
+impl Row for Labeled<SecurityGroup> {
     const HEADER: &'static [&'static str] = &["name", "ingress", "egress"];
 
     fn cells(&self) -> Vec<String> {
@@ -64,22 +66,38 @@ pub(crate) async fn run(env: &Env, command: Command) -> Result<()> {
     match command {
         Command::List(projects) => {
             listing::print_in_projects(env, &client, projects, async |client, project| {
-                Ok(client.list_security_groups(project).await?.items)
+                client.list_labeled_security_groups(project).await
             })
             .await
         }
-        Command::Show { name } => show(env, &client.get_security_group(&project, &name).await?),
+        Command::Show { name } => show(env, &client.get_labeled_security_group(&project, &name).await?),
         Command::Create {
             name,
             rules: args,
             closed_egress,
+            labels,
         } => {
             let group = SecurityGroupCreate {
                 name,
                 rules: build_rules(&args),
                 closed_egress,
             };
-            show(env, &client.create_security_group(&project, &group).await?)
+            let group = Labeled::new(group, labels.parse()?);
+            show(
+                env,
+                &client.create_labeled_security_group(&project, &group).await?,
+            )
+        }
+        Command::Update { name, labels } => {
+            let mut update = LabelsUpdate::default();
+            update.labels = labels.patch()?;
+            let env = &env
+                .comparing(async |env| show(env, &client.get_labeled_security_group(&project, &name).await?))
+                .await;
+            show(
+                env,
+                &client.update_security_group(&project, &name, &update).await?,
+            )
         }
         Command::Allow { name, rules: args } => {
             let change = SecurityRulesChange {
@@ -87,7 +105,7 @@ pub(crate) async fn run(env: &Env, command: Command) -> Result<()> {
                 remove: Vec::new(),
             };
             let group = client.change_security_rules(&project, &name, &change).await?;
-            show(env, &group)
+            show_rules(env, &group)
         }
         Command::Revoke { name, rules: args } => {
             let change = SecurityRulesChange {
@@ -95,7 +113,7 @@ pub(crate) async fn run(env: &Env, command: Command) -> Result<()> {
                 remove: build_rules(&args),
             };
             let group = client.change_security_rules(&project, &name, &change).await?;
-            show(env, &group)
+            show_rules(env, &group)
         }
         Command::Delete { name } => {
             client.delete_security_group(&project, &name).await?;
@@ -105,11 +123,20 @@ pub(crate) async fn run(env: &Env, command: Command) -> Result<()> {
     }
 }
 
-fn show(env: &Env, group: &SecurityGroup) -> Result<()> {
+fn show_rules(env: &Env, group: &SecurityGroup) -> Result<()> {
+    let fields = [
+        ("ingress", format_rules(group, "ingress", "from")),
+        ("egress", format_rules(group, "egress", "to")),
+    ];
+    env.out.show(group, &fields)
+}
+
+fn show(env: &Env, group: &Labeled<SecurityGroup>) -> Result<()> {
     let fields = [
         ("name", group.name.to_string()),
         ("ingress", format_rules(group, "ingress", "from")),
         ("egress", format_rules(group, "egress", "to")),
+        ("labels", format_labels(&group.labels)),
         ("vms", group.vms.join(", ")),
         (
             "created",

@@ -1,4 +1,4 @@
-//! `hearth node pools`: lists the storage pools of one node or of all nodes.
+//! `hearth node pool list`: lists the storage pools of one node or of all nodes.
 
 use anyhow::Result;
 use hearth_types::Name;

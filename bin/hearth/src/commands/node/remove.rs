@@ -185,7 +185,7 @@ impl<C: AsyncFn() -> Result<PlasmaClient>> Remover<'_, C> {
                 self.name,
                 removal.vms.len()
             ),
-            "remove the cause and run `hearth node remove` again; or use `hearth vm restore BACKUP --overwrite`, or `hearth vm delete`",
+            "remove the cause and run `hearth node remove` again; or use `hearth backup restore BACKUP --overwrite`, or `hearth vm delete`",
         ))
     }
 
@@ -204,14 +204,16 @@ impl<C: AsyncFn() -> Result<PlasmaClient>> Remover<'_, C> {
         let StartedRemoval { plan, options } = started;
         let name = self.name;
         if plan.items.is_empty() {
-            note(format!("removed `{name}`; on that machine, run `hearth reset`"));
+            note(format!(
+                "removed `{name}`; on that machine, run `hearth cluster reset`"
+            ));
         } else if options.restore_vms {
             note(format!(
-                "removed `{name}`; keep that machine off until you have run `hearth reset` on it"
+                "removed `{name}`; keep that machine off until you have run `hearth cluster reset` on it"
             ));
         } else {
             note(format!(
-                "removed `{name}`; its local disks are the only copies, and `hearth reset` on that machine deletes them"
+                "removed `{name}`; its local disks are the only copies, and `hearth cluster reset` on that machine deletes them"
             ));
         }
         let has_vms = plan.items.iter().any(|item| item.source.is_some());

@@ -143,7 +143,7 @@ pub(super) async fn run(
     Err(fail(
         first_error_kind.unwrap_or(ErrorKind::Internal),
         message,
-        "see the errors above; `hearth op list` shows what is still running",
+        "see the errors above; `hearth operation list` shows what is still running",
     ))
 }
 

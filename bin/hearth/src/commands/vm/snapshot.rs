@@ -15,8 +15,10 @@ use crate::commands::env::Env;
 use crate::commands::listing;
 use crate::commands::op;
 use crate::failure::fail;
+use crate::output::format_labels;
 use crate::output::time::{age, date_and_age};
 use crate::output::{Progress, Row, bytes, note};
+use plasmavmc_client::labels::LabelsUpdate;
 
 impl Row for VmSnapshot {
     const HEADER: &'static [&'static str] =
@@ -64,9 +66,11 @@ pub(super) async fn run(env: &Env, client: &PlasmaClient, project: &Name, comman
             name,
             description,
             wait,
+            labels,
         } => {
             let (vm, name) = parse_names(&name)?;
             let mut request = VmSnapshotCreate::new(name.as_str());
+            request.labels = labels.parse()?;
             request.description = description.unwrap_or_default();
             let mut snapshot = client.create_vm_snapshot(project, &vm, &request).await?;
             let has_finished = wait_if_requested(client, project, &snapshot, &wait).await?;
@@ -85,6 +89,18 @@ pub(super) async fn run(env: &Env, client: &PlasmaClient, project: &Name, comman
         Command::Show(name) => {
             let (vm, name) = parse_names(&name)?;
             show(env, &client.get_vm_snapshot(project, &vm, &name).await?)
+        }
+        Command::Update { name, labels } => {
+            let (vm, name) = parse_names(&name)?;
+            let mut update = LabelsUpdate::default();
+            update.labels = labels.patch()?;
+            let env = &env
+                .comparing(async |env| show(env, &client.get_vm_snapshot(project, &vm, &name).await?))
+                .await;
+            show(
+                env,
+                &client.update_vm_snapshot(project, &vm, &name, &update).await?,
+            )
         }
         Command::Rollback { name, wait } => {
             let (vm, name) = parse_names(&name)?;
@@ -138,6 +154,7 @@ fn show(env: &Env, snapshot: &VmSnapshot) -> Result<()> {
         ("description", snapshot.description.clone()),
         ("state", snapshot.state.to_string()),
         ("reason", snapshot.state_reason.clone().unwrap_or_default()),
+        ("labels", format_labels(&snapshot.labels)),
         ("created", date_and_age(&snapshot.created_at)),
         ("consistency", consistency(snapshot)),
         ("volumes", snapshot.volumes.join(", ")),

@@ -17,6 +17,7 @@ use crate::cli::volume::{Volume as Command, VolumeCreate as CreateArgs};
 use crate::cli::wait::Wait;
 use crate::commands::integrity;
 use crate::failure::fail;
+use crate::output::format_labels;
 use crate::output::time::date_and_age;
 use crate::output::{Progress, Row, bytes, note};
 
@@ -68,8 +69,10 @@ pub(super) async fn run(env: &Env, command: Command) -> Result<()> {
         Command::Update {
             name,
             deletion_protection,
+            labels,
         } => {
             let mut update = plasmavmc_client::storage::VolumeUpdate::default();
+            update.labels = labels.patch()?;
             update.deletion_protection = deletion_protection;
             let env = &env
                 .comparing(async |env| {
@@ -86,14 +89,21 @@ pub(super) async fn run(env: &Env, command: Command) -> Result<()> {
                 .await?;
             show(env, &volume)
         }
-        Command::Snapshot { name, snapshot, wait } => {
+        Command::Snapshot {
+            name,
+            snapshot,
+            wait,
+            labels,
+        } => {
             let request = VolumeCreate {
                 name: snapshot,
                 source: Some(parse_volume_name(&name)?.to_string()),
                 snapshot: true,
                 ..VolumeCreate::default()
             };
-            let volume = client.create_volume(&project, &request).await?;
+            let mut request = VolumeConfig::from(request);
+            request.labels = labels.parse()?;
+            let volume = client.create_volume_from(&project, &request).await?;
             wait_and_show(env, &client, volume, &wait).await
         }
         Command::Attach { name, vm, wait } => {
@@ -158,6 +168,7 @@ async fn create(env: &Env, client: &PlasmaClient, project: &Name, args: CreateAr
         snapshot: false,
     };
     let mut request = VolumeConfig::from(request);
+    request.labels = args.labels.parse()?;
     request.pool = args.pool;
     request.deletion_protection = args.deletion_protection == Some(true);
     let created = client.create_volume_from(project, &request).await;
@@ -222,6 +233,7 @@ fn show(env: &Env, volume: &VolumeDetails) -> Result<()> {
         ),
         ("integrity", integrity::describe(volume.integrity.as_ref())),
         ("guest serial", volume.serial.clone()),
+        ("labels", format_labels(&volume.labels)),
         ("created", date_and_age(&volume.created_at)),
     ];
     env.out.show(volume, &fields)

@@ -80,7 +80,7 @@ fn check_data_directory(data: &Path, options: &Options, resumed: Option<&Restore
                 "the restore into `{}` was started {original_mode} --drill",
                 data.display()
             ),
-            format!("continue it {original_mode} --drill, or start again after `hearth reset`"),
+            format!("continue it {original_mode} --drill, or start again after `hearth cluster reset`"),
         ));
     }
     Ok(())
@@ -142,7 +142,7 @@ pub(crate) async fn run(data: &Path, options: Options, env: &Env) -> Result<()> 
     show_restore(env.out, &restore)?;
     print_next_steps(&layout, &source, &choices);
     if is_stuck {
-        let hint = "the cluster keeps trying; remove the cause above and see `hearth cluster restore-status`";
+        let hint = "the cluster keeps trying; remove the cause above and see `hearth cluster show-restore`";
         return Err(fail(
             ErrorKind::FailedPrecondition,
             "the cluster runs, but some data is not restored yet",
@@ -298,7 +298,7 @@ async fn wait_for_data(layout: &Layout) -> Result<WaitOutcome> {
 fn print_next_steps(layout: &Layout, source: &RestoreSource, choices: &RestoreChoices) {
     if choices.drill {
         note(
-            "this is a drill: VMs are stopped, and `hearth vm start` boots one without a network; end the drill with `hearth reset`",
+            "this is a drill: VMs are stopped, and `hearth vm start` boots one without a network; end the drill with `hearth cluster reset`",
         );
     } else if !choices.revoke_credentials {
         note(

@@ -22,7 +22,7 @@ use crate::commands::env::Env;
 use crate::failure::fail;
 use crate::output::{Row, note};
 
-/// One row of `hearth cluster releases`.
+/// One row of `hearth cluster release list`.
 #[derive(Serialize)]
 struct ReleaseStatus {
     node: Name,
@@ -169,7 +169,7 @@ async fn previous_release(env: &Env, machines: &[Machine]) -> Result<Release> {
         fail(
             ErrorKind::FailedPrecondition,
             "the first machine has no previous release",
-            "`hearth cluster releases` shows all machines; select a release with --to",
+            "`hearth cluster release list` shows all machines; select a release with --to",
         )
     })
 }

@@ -1,4 +1,4 @@
-//! `hearth floating-ip` and `hearth port-forward`.
+//! `hearth floating-ip` and `hearth floating-ip port-forward`.
 
 use anyhow::Result;
 use plasmavmc_client::edge::{
@@ -9,6 +9,7 @@ use serde::Serialize;
 use crate::cli::network::edge::{FloatingIp as Command, PortForward as ForwardCommand};
 use crate::commands::env::Env;
 use crate::commands::listing;
+use crate::output::format_labels;
 use crate::output::time::date_and_age;
 use crate::output::{Row, note};
 
@@ -104,19 +105,26 @@ pub(crate) async fn run(env: &Env, command: Command) -> Result<()> {
             vm,
             nic,
             description,
+            labels,
         } => {
             let mut ip = FloatingIpCreate::default();
             ip.name = name;
             ip.pool = source.pool;
             ip.address = source.address;
             ip.vm = vm;
+            ip.labels = labels.parse()?;
             ip.nic = nic.unwrap_or(0);
             ip.description = description.unwrap_or_default();
             show(env, &client.create_floating_ip(&project, &ip).await?)
         }
-        Command::Update { name, description } => {
+        Command::Update {
+            name,
+            description,
+            labels,
+        } => {
             let mut update = FloatingIpUpdate::default();
-            update.description = Some(description);
+            update.description = description;
+            update.labels = labels.patch()?;
             let env = &env
                 .comparing(async |env| show(env, &client.get_floating_ip(&project, &name).await?))
                 .await;
@@ -203,6 +211,7 @@ fn show(env: &Env, ip: &FloatingIp) -> Result<()> {
         ("description", ip.description.clone()),
         ("vm", format_attachment(ip)),
         ("node", ip.node.clone().unwrap_or_default()),
+        ("labels", format_labels(&ip.labels)),
         ("created", date_and_age(&ip.created_at)),
     ];
     if let Some(problem) = ip.problem.clone() {

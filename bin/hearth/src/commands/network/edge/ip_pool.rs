@@ -1,4 +1,4 @@
-//! `hearth ip-pool`: manages the pools from which external addresses are allocated.
+//! `hearth network ip-pool`: manages the pools from which external addresses are allocated.
 //!
 //! A pool with a `node` holds that node's own address, which projects share by port.
 
@@ -116,7 +116,7 @@ async fn update(client: &PlasmaClient, name: &Name, changes: IpPoolChanges) -> R
             return Err(fail(
                 ErrorKind::NotFound,
                 format!("IP pool `{name}` does not name project `{unknown}`"),
-                format!("`hearth ip-pool show {name}` lists its projects"),
+                format!("`hearth network ip-pool show {name}` lists its projects"),
             ));
         }
         projects.retain(|project| !changes.remove_project.contains(project));

@@ -9,6 +9,7 @@ use plasmavmc_client::edge::{
 use crate::cli::network::edge::{BalancerSettings, LoadBalancer as Command};
 use crate::commands::env::Env;
 use crate::commands::listing;
+use crate::output::format_labels;
 use crate::output::time::date_and_age;
 use crate::output::{Row, note};
 
@@ -84,9 +85,11 @@ pub(crate) async fn run(env: &Env, command: Command) -> Result<()> {
             name,
             source,
             settings,
+            labels,
         } => {
             let mut balancer = LoadBalancerCreate::default();
             balancer.name = name;
+            balancer.labels = labels.parse()?;
             balancer.pool = source.pool;
             balancer.address = source.address;
             balancer.health_check = merge_health_check(&settings, &LoadBalancerHealthCheck::default());
@@ -95,7 +98,11 @@ pub(crate) async fn run(env: &Env, command: Command) -> Result<()> {
             balancer.allowed_sources = settings.allow_from;
             show(env, &client.create_load_balancer(&project, &balancer).await?)
         }
-        Command::Update { name, settings } => {
+        Command::Update {
+            name,
+            settings,
+            labels,
+        } => {
             // A client remembers the fields of a response that this release does not know, and writes them
             // back in an update. `--check` replaces the whole health check, so the unknown fields of the old
             // check must not come back. In that case a separate client reads the old check.
@@ -109,6 +116,7 @@ pub(crate) async fn run(env: &Env, command: Command) -> Result<()> {
             let mut update = LoadBalancerUpdate::default();
             update.health_check = Some(merge_health_check(&settings, &before.health_check));
             update.selector = non_empty(settings.selector).map(|labels| labels.into_iter().collect());
+            update.labels = labels.patch()?;
             update.listeners = non_empty(settings.listen);
             update.allowed_sources = non_empty(settings.allow_from);
             show(env, &client.update_load_balancer(&project, &name, &update).await?)
@@ -163,6 +171,7 @@ fn show(env: &Env, balancer: &LoadBalancer) -> Result<()> {
         ("selector", selector.join(", ")),
         ("health check", describe_check(&balancer.health_check)),
         ("node", balancer.node.clone().unwrap_or_default()),
+        ("labels", format_labels(&balancer.labels)),
         ("created", date_and_age(&balancer.created_at)),
     ];
     if let Some(problem) = balancer.problem.clone() {

@@ -1,4 +1,4 @@
-//! `hearth vm backup`: downloads a backup of one disk into a local directory. The backup is incremental only
+//! `hearth vm download-disk`: downloads a backup of one disk into a local directory. The backup is incremental only
 //! if the existing chain passes verification.
 //!
 //! The data is written to a `.part` file, which gets its final name only after it has been synced and its

@@ -400,7 +400,7 @@ impl Bind {
                 keys.push(normalize_key_name(key_name)?);
             } else {
                 notes.push(format!(
-                    "not imported: `{text}`; `hearth dns key create` limits a key to names and types"
+                    "not imported: `{text}`; `hearth dns tsig-key create` limits a key to names and types"
                 ));
             }
         }

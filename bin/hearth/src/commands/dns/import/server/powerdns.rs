@@ -348,7 +348,7 @@ impl PowerDns {
         }
         ensure!(
             keys.iter().any(|key| key.private_key.is_some()),
-            "the zone is signed, but PowerDNS has no private key for it; use `hearth dns zone import --axfr` and `hearth dns sign --key-file`"
+            "the zone is signed, but PowerDNS has no private key for it; use `hearth dns zone import --axfr` and `hearth dns dnssec enable --key-file`"
         );
         Ok(keys)
     }
