@@ -34,6 +34,7 @@ pub(super) fn check_remote_and_scripted_use(platform: &Platform) -> Result<()> {
     }
     check_contexts(platform).context("contexts")?;
     check_lists(platform).context("lists")?;
+    check_ids_updates_and_completion(platform).context("IDs, updates and completion")?;
     check_bulk_commands(platform).context("several VMs")?;
     check_errors(platform).context("errors")?;
     platform.hearth("vm delete d --wait").ok()?;
@@ -124,6 +125,12 @@ fn check_lists(platform: &Platform) -> Result<()> {
             vec!["a stopped - 67108864", "b stopped db 67108864"],
         ),
         ("vm list -l env,tier!=db -c name", vec!["a"]),
+        (
+            "vm list --state stopped --filter name!=b --sort name:desc -c name",
+            vec!["d", "a"],
+        ),
+        ("vm list -A --sort name:desc -c name", vec!["d", "c", "b", "a"]),
+        ("vm list --state running", vec![]),
         ("node list -l rack=none", vec![]),
         ("volume list -A -c project,vm,size", vec!["team c 8 MiB"]),
     ] {
@@ -138,6 +145,32 @@ fn check_lists(platform: &Platform) -> Result<()> {
         .hearth("vm list -c nmae")
         .ok()?
         .expect_text(&["nmae", "dns_name"])
+        .map(drop)
+}
+
+fn check_ids_updates_and_completion(platform: &Platform) -> Result<()> {
+    let vm = platform.json("vm show d")?;
+    let id = vm["id"].as_str().context("no ID")?;
+    let project_id = vm["project_id"].as_str().context("no project ID")?;
+    let update = format!("vm update {id} --project {project_id} --description notes");
+    let changes = platform.hearth(&update).ok()?.stdout;
+    ensure!(changes == "description  (none) -> notes\n", "{changes}");
+
+    // The misspelled field is refused, although the condition would match every VM.
+    platform
+        .hearth("vm list --filter stat!=running")
+        .expect_failure()?
+        .expect_text(&["no field `stat`"])?;
+
+    let names = platform
+        .hearth("__complete bash --project team vm show")
+        .arg("")
+        .ok()?;
+    ensure!(names.stdout == "c\n", "{names}");
+    platform
+        .hearth("top node")
+        .ok()?
+        .expect_text(&["CPU USE", "node01"])
         .map(drop)
 }
 

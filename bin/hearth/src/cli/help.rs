@@ -8,7 +8,10 @@ use super::GLOBAL_OPTIONS_HEADING;
 
 /// The headings of `hearth help`, each with its commands.
 pub(super) const GROUPS: &[(&str, &[&str])] = &[
-    ("Run a cluster", &["up", "join", "down", "status", "doctor"]),
+    (
+        "Run a cluster",
+        &["up", "join", "down", "status", "doctor", "top"],
+    ),
     ("Sign in", &["login", "logout", "context"]),
     ("Compute", &["vm", "image", "volume", "backup", "operation"]),
     (

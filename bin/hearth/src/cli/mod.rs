@@ -36,6 +36,7 @@ mod sections;
 mod selector;
 mod spellings;
 pub(crate) mod storage;
+pub(crate) mod top;
 pub(crate) mod trash;
 mod tree;
 mod values;
@@ -140,6 +141,8 @@ pub(crate) enum Command {
         #[arg(long)]
         local: bool,
     },
+    /// Show the busiest VMs or nodes, live
+    Top(top::Top),
     /// Show the logs of the cluster's services
     Logs(monitoring::Logs),
     /// Manage notifications by mail and webhook

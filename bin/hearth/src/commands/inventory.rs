@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::Result;
-use hearth_types::ErrorKind;
+use hearth_types::{ErrorKind, ListOptions};
 use plasmavmc_client::settings::VmDetails;
 use plasmavmc_client::types::VmState;
 use serde_json::{Map, Value, json};
@@ -17,10 +17,16 @@ use crate::output::{Format, Output};
 
 pub(super) async fn run(env: &Env, args: Inventory) -> Result<()> {
     let client = env.plasmavmc().await?;
-    let project_vms = listing::collect(env, &client, args.projects, async |client, project| {
-        let no_limit = usize::MAX;
-        client.all_vm_details(project, no_limit).await
-    })
+    let project_vms = listing::collect(
+        env,
+        &client,
+        &ListOptions::default(),
+        args.projects,
+        async |client, project| {
+            let no_limit = usize::MAX;
+            client.all_vm_details(project, no_limit).await
+        },
+    )
     .await?;
     let mut vms = Vec::from_iter(project_vms.into_iter().map(|(_, vm)| vm));
     vms.retain(|vm| vm.state != VmState::Deleting);

@@ -98,6 +98,7 @@ pub(super) async fn print<C: ListClient, T: Serialize + Row, E: Into<anyhow::Err
 pub(super) async fn collect<T>(
     env: &Env,
     client: &PlasmaClient,
+    options: &ListOptions,
     projects: Projects,
     list: impl AsyncFn(&PlasmaClient, &Name) -> Result<Vec<T>, ClientError>,
 ) -> Result<Vec<(Name, T)>> {
@@ -115,11 +116,7 @@ pub(super) async fn collect<T>(
     };
     let mut items = Vec::new();
     for project in names {
-        match fetch(client, env.out.selection, async |client| {
-            list(client, &project).await
-        })
-        .await
-        {
+        match fetch(client, options, async |client| list(client, &project).await).await {
             Err(error) if projects.all_projects && is_inaccessible(&error) => {
                 note(format!("skipping project `{project}`: {error}"));
             }
@@ -136,7 +133,7 @@ pub(super) async fn print_in_projects<T: Serialize + Row>(
     projects: Projects,
     list: impl AsyncFn(&PlasmaClient, &Name) -> Result<Vec<T>, ClientError>,
 ) -> Result<()> {
-    let items = collect(env, client, projects, list).await?;
+    let items = collect(env, client, env.out.selection, projects, list).await?;
     if projects.all_projects {
         return env.out.list_with_projects(&items);
     }

@@ -31,7 +31,9 @@ mod op;
 mod orphan;
 mod quota;
 mod session;
+mod top;
 mod trash;
+mod usage;
 mod vm;
 mod volume;
 
@@ -127,6 +129,7 @@ pub(crate) async fn run(cli: Cli, out: Output) -> Result<()> {
         | Command::Cluster(Cluster::Init(_) | Cluster::Restore(_) | Cluster::Repair { .. }) => {
             crate::failure::needs_linux()
         }
+        Command::Top(args) => top::run(&env, args).await,
         Command::Logs(args) => logs::run(&env, &data, args).await,
         Command::SupportBundle { file } => logs::support_bundle(&env, &data, file).await,
         #[cfg(target_os = "linux")]

@@ -62,6 +62,8 @@ fn column(name: &str, header: &[&str], rows: &[Vec<String>], values: &[Value]) -
     let pointer = match label_key {
         // A JSON pointer writes a slash in a key as `~1`.
         Some(key) => format!("/labels/{}", key.replace('/', "~1")),
+        // `vm list` had a column of this name.
+        None if name == "dns" => "/dns_name".to_owned(),
         None => format!("/{}", normalize(&name).replace('.', "/")),
     };
     let field_values = Vec::from_iter(values.iter().map(|value| value.pointer(&pointer)));

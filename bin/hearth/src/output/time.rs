@@ -17,6 +17,14 @@ pub(crate) fn age(time: &str) -> String {
     parse(time).map_or_else(|| time.to_owned(), age_of_unix)
 }
 
+/// Formats the time since an RFC 3339 time as one word, such as `5m`.
+pub(crate) fn since(time: &str) -> String {
+    parse(time).map_or_else(
+        || "-".to_owned(),
+        |time_s| compact_duration(now_s().saturating_sub(time_s)),
+    )
+}
+
 /// Formats an RFC 3339 time as `2030-01-31T08:00:00Z (5m ago)`. Other text is returned as it is.
 pub(crate) fn date_and_age(time: &str) -> String {
     let Some(time_s) = parse(time) else {

@@ -15,13 +15,14 @@ use serde::Serialize;
 
 use self::drain::drain;
 use super::env::Env;
-use super::metric_history;
+use super::{metric_history, usage};
 use crate::cli::node::{Node as Command, NodeToken};
 use crate::commands::listing;
 use crate::host_features;
 use crate::output::{Format, Row, bytes, format_labels, note, print};
 use hearth_types::Name;
 use plasmavmc_client::PlasmaClient;
+use plasmavmc_client::current_usage::{CurrentUsage, NodeDetails};
 
 const MIB: u64 = 1 << 20;
 
@@ -32,7 +33,7 @@ const ROLES_TIMEOUT: Duration = Duration::from_secs(3);
 #[derive(Serialize)]
 struct NodeWithRoles {
     #[serde(flatten, serialize_with = "crate::output::unknown::flattened")]
-    node: Node,
+    details: NodeDetails,
     /// Empty if Kindling does not respond, as in a single-node cluster.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     roles: Vec<String>,
@@ -42,11 +43,13 @@ struct NodeWithRoles {
 }
 
 impl NodeWithRoles {
-    fn new(node: Node, machines: &[MachineDetails]) -> Self {
-        let machine = machines.iter().find(|machine| machine.node.as_str() == node.name);
+    fn new(details: NodeDetails, machines: &[MachineDetails]) -> Self {
+        let machine = machines
+            .iter()
+            .find(|machine| machine.node.as_str() == details.node.name);
         let roles = machine.map(|machine| machine.roles.clone()).unwrap_or_default();
         Self {
-            node,
+            details,
             roles,
             host: None,
         }
@@ -80,6 +83,8 @@ impl Row for NodeWithRoles {
         "vms",
         "cpus",
         "memory",
+        "cpu use",
+        "memory use",
         "network",
         "accelerator",
         "agent",
@@ -87,7 +92,7 @@ impl Row for NodeWithRoles {
     ];
 
     fn cells(&self) -> Vec<String> {
-        let node = &self.node;
+        let node = &self.details.node;
         let memory_in_whole_mib = node.memory_bytes - node.memory_bytes % MIB;
         vec![
             node.name.clone(),
@@ -99,6 +104,8 @@ impl Row for NodeWithRoles {
                 bytes(node.memory_bytes_claimed),
                 bytes(memory_in_whole_mib)
             ),
+            usage::cpu_cell(self.details.usage.as_ref()),
+            usage::memory_cell(self.details.usage.as_ref()),
             node.network_mode.clone(),
             node.accelerator.clone(),
             node.agent_version.clone(),
@@ -179,14 +186,18 @@ pub(super) async fn run(env: &Env, command: Command) -> Result<()> {
             dry_run,
         } => Box::pin(remove::run(env, &name, force, dry_run, options)).await,
         Command::List => {
-            let (nodes, machines) = tokio::join!(client.list_nodes(), machines_if_available(env));
-            let nodes = nodes?
-                .items
-                .into_iter()
-                .map(|node| NodeWithRoles::new(node, &machines));
+            let nodes = listing::fetch(&client, env.out.selection, async |client| {
+                client.all_node_details().await
+            });
+            let (nodes, machines) = tokio::join!(nodes, machines_if_available(env));
+            let nodes = nodes?.into_iter().map(|node| NodeWithRoles::new(node, &machines));
             env.out.list(&nodes.collect::<Vec<_>>())
         }
-        Command::Show { name } => show(env, client.get_node(&name).await?).await,
+        Command::Show { name } => {
+            let mut details = NodeDetails::from(client.get_node(&name).await?);
+            details.usage = current_usage(&client, &name).await;
+            show(env, details).await
+        }
         Command::Pools { name } => pools::list(env, &client, name).await,
         Command::Metrics(query) => {
             let history = client.node_metrics(&query.name, query.since).await?;
@@ -201,6 +212,14 @@ pub(super) async fn run(env: &Env, command: Command) -> Result<()> {
             update(env, &client, &name, &set_labels(labels.into_iter().collect())).await
         }
     }
+}
+
+async fn current_usage(client: &PlasmaClient, name: &Name) -> Option<CurrentUsage> {
+    let nodes = client.all_node_details().await.ok()?;
+    nodes
+        .into_iter()
+        .find(|details| details.node.name == name.as_str())?
+        .usage
 }
 
 async fn update(env: &Env, client: &PlasmaClient, name: &Name, change: &NodeUpdate) -> Result<()> {
@@ -225,10 +244,10 @@ fn state_label(node: &Node) -> String {
     format!("{state}{suffix}")
 }
 
-async fn show(env: &Env, node: Node) -> Result<()> {
-    let mut view = NodeWithRoles::new(node, &machines_if_available(env).await);
-    view.host = host_features::fetch(&env.context.plasmavmc().await?, &view.node.name).await;
-    let node = &view.node;
+async fn show(env: &Env, node: impl Into<NodeDetails>) -> Result<()> {
+    let mut view = NodeWithRoles::new(node.into(), &machines_if_available(env).await);
+    view.host = host_features::fetch(&env.context.plasmavmc().await?, &view.details.node.name).await;
+    let node = &view.details.node;
     let claimed = |amount: String, total: String| format!("{amount} of {total} claimed");
     let mut fields = vec![
         ("name", node.name.clone()),
@@ -258,6 +277,7 @@ async fn show(env: &Env, node: Node) -> Result<()> {
         ),
         ("agent", node.agent_version.clone()),
     ];
+    fields.extend(usage::rows(view.details.usage.as_ref()));
     if let Some(host) = &view.host {
         fields.extend(host_features::rows(host));
     }

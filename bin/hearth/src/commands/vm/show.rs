@@ -9,8 +9,8 @@ use serde_json::Value;
 use super::{guest, nic};
 use crate::cli::vm::settings;
 use crate::commands::env::Env;
-use crate::commands::integrity;
-use crate::output::time::date_and_age;
+use crate::commands::{integrity, usage};
+use crate::output::time::{date_and_age, since};
 use crate::output::{Row, bytes, format_labels, list_cell, note};
 use hearth_types::Name;
 use plasmavmc_client::PlasmaClient;
@@ -23,9 +23,19 @@ fn format_cdroms(cdroms: &[plasmavmc_client::hardware::Cdrom]) -> String {
     drives.collect::<Vec<_>>().join(", ")
 }
 
-impl Row for Vm {
+impl Row for VmDetails {
     const HEADER: &'static [&'static str] = &[
-        "name", "state", "address", "node", "cpus", "memory", "image", "dns",
+        "name",
+        "state",
+        "address",
+        "node",
+        "cpus",
+        "memory",
+        "cpu use",
+        "memory use",
+        "image",
+        "age",
+        "floating ip",
     ];
 
     fn cells(&self) -> Vec<String> {
@@ -36,29 +46,12 @@ impl Row for Vm {
             self.node.clone().unwrap_or_else(|| "-".to_owned()),
             self.vcpus.to_string(),
             bytes(self.memory_bytes),
+            usage::cpu_cell(self.usage.as_ref()),
+            usage::memory_cell(self.usage.as_ref()),
             self.image.clone(),
-            self.dns_name.clone(),
+            since(&self.created_at),
+            list_cell(&floating_ips(self), ",", "addresses"),
         ]
-    }
-}
-
-impl Row for VmDetails {
-    const HEADER: &'static [&'static str] = &[
-        "name",
-        "state",
-        "address",
-        "node",
-        "cpus",
-        "memory",
-        "image",
-        "dns",
-        "floating ip",
-    ];
-
-    fn cells(&self) -> Vec<String> {
-        let mut cells = self.vm.cells();
-        cells.push(list_cell(&floating_ips(self), ",", "addresses"));
-        cells
     }
 }
 
@@ -165,6 +158,7 @@ pub(super) fn show_with_guest(env: &Env, vm: &VmDetails, guest: Option<GuestInfo
             date_and_age(vm.started_at.as_deref().unwrap_or_default()),
         ),
     ];
+    fields.extend(usage::rows(vm.usage.as_ref()));
     fields.extend(nic::view::rows(&vm.nics));
     fields.extend(settings::rows(&vm.settings));
     fields.extend(crate::host_features::vm_rows(&vm.platform));
