@@ -47,6 +47,7 @@ const FEATURES: &[&str] = &[
     plasmavmc_client::storage::FEATURE,
     plasmavmc_client::storage::PROTECTION_FEATURE,
     plasmavmc_client::startup::FEATURE,
+    plasmavmc_client::update::REBUILD_FEATURE,
     "pause",
     "resets",
     "volumes",

@@ -43,6 +43,7 @@ mod presence;
 mod presence_tests;
 mod process;
 mod rbd;
+mod rebuild;
 mod reconcile;
 mod replication;
 mod report;

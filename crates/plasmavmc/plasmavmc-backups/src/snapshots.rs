@@ -16,7 +16,7 @@ use plasmavmc_store::records::{OperationRecord, VmRecord};
 use plasmavmc_store::time::{created_at_ms, now_ms, rfc3339};
 use plasmavmc_vms::Scope;
 use plasmavmc_vms::change::Change;
-use plasmavmc_vms::dispatch::queue::system_job;
+use plasmavmc_vms::change::queued::system_job;
 use plasmavmc_vms::error::invalid;
 use plasmavmc_vms::vm::snapshot::MAX_SNAPSHOTS;
 use uuid::Uuid;

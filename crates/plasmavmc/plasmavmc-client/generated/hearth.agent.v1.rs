@@ -330,6 +330,8 @@ pub struct DiskPlan {
     /// with `delete`: a migration has ended, and the other node has the disks
     #[prost(bool, tag = "4")]
     pub migrated: bool,
+    #[prost(message, optional, tag = "5")]
+    pub rebuild: ::core::option::Option<Rebuild>,
     #[prost(message, optional, tag = "100")]
     pub moving: ::core::option::Option<MoveDisk>,
     /// id of the last MoveDisk that was committed
@@ -342,6 +344,16 @@ pub struct DiskPlan {
     pub promote: ::prost::alloc::string::String,
     #[prost(message, repeated, tag = "104")]
     pub promoted_volumes: ::prost::alloc::vec::Vec<VolumeCopy>,
+}
+/// The VM gets a new root disk (agent feature "rebuild"). The agent stops the guest, moves the VM's directory to the trash, and only then
+/// reports the VM as stopped. It creates no disk while the assignment has this message, so it can repeat these steps at any time.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Rebuild {
+    #[prost(string, tag = "1")]
+    pub trash_item: ::prost::alloc::string::String,
+    /// the contents of the boot volume go to the trash too
+    #[prost(bool, tag = "2")]
+    pub boot_volume: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct DiskReport {
@@ -4134,7 +4146,10 @@ pub mod node_holdings_server {
 /// A frame without a kind is a heartbeat.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct TransferFrame {
-    #[prost(oneof = "transfer_frame::Kind", tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11")]
+    #[prost(
+        oneof = "transfer_frame::Kind",
+        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12"
+    )]
     pub kind: ::core::option::Option<transfer_frame::Kind>,
 }
 /// Nested message and enum types in `TransferFrame`.
@@ -4165,6 +4180,9 @@ pub mod transfer_frame {
         Query(super::ChunkQuery),
         #[prost(message, tag = "11")]
         Answer(super::ChunkAnswer),
+        /// downloads the image into the node's cache (agent feature "rebuild")
+        #[prost(message, tag = "12")]
+        FetchImage(super::ImageRef),
     }
 }
 #[derive(Clone, PartialEq, ::prost::Message)]

@@ -142,6 +142,24 @@ impl DataDisk {
     }
 }
 
+/// One of a VM's data disks.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct VmDataDisk {
+    /// Name of the volume.
+    pub volume: String,
+    /// Size in bytes.
+    pub size_bytes: u64,
+}
+
+impl VmDataDisk {
+    /// Describes the data disk that is the volume `volume`.
+    #[must_use]
+    pub const fn new(volume: String, size_bytes: u64) -> Self {
+        Self { volume, size_bytes }
+    }
+}
+
 /// A CD-ROM drive that holds an image.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[non_exhaustive]

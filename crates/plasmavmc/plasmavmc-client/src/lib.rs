@@ -36,6 +36,7 @@ mod deprecated;
 pub mod devices;
 pub mod edge;
 pub mod events;
+pub mod groups;
 pub mod guard;
 pub mod guest;
 pub mod hardware;

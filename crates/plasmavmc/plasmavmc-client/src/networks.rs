@@ -24,7 +24,7 @@ pub struct NetworkConfig {
     /// IPv4 subnet from /16 to /29. It may overlap the networks of other projects.
     #[schema(example = "10.0.0.0/24")]
     pub subnet: String,
-    /// Makes the network dual-stack: a /64 within `fd00::/8`, or `auto` for a random one. Cannot be changed later.
+    /// Makes the network dual-stack: a /64 within `fd00::/8`, or `auto` for a random one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(example = "auto")]
     pub ipv6_subnet: Option<String>,
@@ -58,6 +58,16 @@ impl From<NetworkCreate> for NetworkConfig {
 #[serde(deny_unknown_fields)]
 #[non_exhaustive]
 pub struct NetworkUpdate {
+    /// A wider IPv4 subnet that contains the current one; the gateway keeps its address. A network without
+    /// NICs can take any subnet.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(example = "10.0.0.0/23")]
+    pub subnet: Option<String>,
+    /// Makes the network dual-stack: a /64 within `fd00::/8`, or `auto` for a random one. A network that has
+    /// NICs cannot exchange its IPv6 subnet for another.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(example = "auto")]
+    pub ipv6_subnet: Option<String>,
     /// The MTU that DHCP announces; 0 restores the default.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(maximum = 9000)]

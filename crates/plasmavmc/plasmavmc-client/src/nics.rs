@@ -90,6 +90,20 @@ pub struct NicCreate {
 #[serde(deny_unknown_fields)]
 #[non_exhaustive]
 pub struct NicUpdate {
+    /// Moves the NIC to this network; an empty name is the shared network. Without `address`, it gets a free one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub network: Option<String>,
+    /// New IPv4 address. The MAC address stays.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<String>, format = "ipv4")]
+    pub address: Option<Ipv4Addr>,
+    /// New IPv6 address, from a static range of the bridged network.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<String>, format = "ipv6")]
+    pub ipv6_address: Option<Ipv6Addr>,
+    /// New MAC address; an empty string selects a generated one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub mac: Option<String>,
     /// Replaces the security groups; an empty list means `default`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub security_groups: Option<Vec<String>>,

@@ -294,6 +294,9 @@ pub struct VmDetails {
     /// The NICs, ordered by index. `network`, `address` and `security_groups` describe NIC 0.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub nics: Vec<Nic>,
+    /// The volumes that are deleted with the VM, other than its root disk, in the order of their creation.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub data_disks: Vec<crate::hardware::VmDataDisk>,
     /// The named storage pool of the root disk.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pool: Option<String>,
@@ -368,6 +371,7 @@ impl From<Vm> for VmDetails {
             description: String::new(),
             floating_ips: Vec::new(),
             owns_boot_volume: None,
+            data_disks: Vec::new(),
             crashed: None,
             volume_class: None,
             node_selector: Default::default(),

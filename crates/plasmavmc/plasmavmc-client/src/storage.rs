@@ -124,6 +124,9 @@ impl Deref for VolumeDetails {
 #[non_exhaustive]
 #[serde(deny_unknown_fields)]
 pub struct VolumeUpdate {
+    /// New name. An attached volume keeps its serial number, so its guest notices nothing.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub name: Option<String>,
     /// Whether the volume is protected from being deleted or overwritten.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub deletion_protection: Option<bool>,

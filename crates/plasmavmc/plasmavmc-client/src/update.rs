@@ -1,4 +1,4 @@
-//! REST types and client calls for updating and rebooting a VM.
+//! REST types and client calls for updating, rebooting and rebuilding a VM.
 
 use std::collections::BTreeMap;
 
@@ -9,9 +9,13 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 use utoipa::ToSchema;
 
+use crate::hardware::DataDisk;
 use crate::settings::{VmDetails, VmSettings};
 use crate::types::RestartPolicy;
 use crate::{ClientError, PlasmaClient};
+
+/// Agent feature flag for replacing a VM's root disk.
+pub const REBUILD_FEATURE: &str = "rebuild";
 
 /// Changes to a VM. Omitted fields are unchanged.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
@@ -55,6 +59,47 @@ pub struct VmUpdate {
     #[serde(default, skip_serializing_if = "Map::is_empty")]
     #[schema(value_type = Object)]
     pub settings: Map<String, Value>,
+    /// Replaces the placement groups. If the VM's node breaks the rule of a new group, the VM migrates.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub groups: Option<Vec<String>>,
+    /// Replaces the labels that a node must have to run the VM. If the VM's node lacks one, the VM migrates.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub node_selector: Option<BTreeMap<String, String>>,
+    /// All data disks, in the order of the VM's `data_disks`. An entry grows its disk, and a further entry adds
+    /// a disk. A disk without an entry is detached, and stays as an ordinary volume.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(max_items = 8)]
+    pub data_disks: Option<Vec<DataDisk>>,
+}
+
+/// Parameters for replacing a VM's root disk. Give one of `image`, `boot_volume` and `clone`, or only
+/// `disk_bytes` for an empty disk.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+#[non_exhaustive]
+pub struct VmRebuild {
+    /// Name of the image from which the new root disk is created.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub image: Option<String>,
+    /// Name of a detached volume to boot from. It outlives the VM.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub boot_volume: Option<String>,
+    /// Name of a VM whose root disk is cloned. It must be on the same node and the same kind of storage.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub clone: Option<String>,
+    /// With `clone`: the snapshot to clone. Default: the current contents.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub clone_snapshot: Option<String>,
+    /// Size of the new root disk in bytes: a multiple of 1 MiB. Default: the old disk's size, or that of the
+    /// source if it is larger.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub disk_bytes: Option<u64>,
+    /// Further changes. They are applied together with the new disk, or not at all.
+    #[serde(default)]
+    pub update: VmUpdate,
+    /// Whether the VM runs afterwards. Default: it keeps its power state.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub start: Option<bool>,
 }
 
 /// Parameters for rebooting a VM.
@@ -125,6 +170,21 @@ impl PlasmaClient {
             request = request.header(IF_MATCH, etag);
         }
         self.mutate("changing a VM", request).await
+    }
+
+    /// Replaces a VM's root disk, and moves the old one to the trash. The VM keeps its ID, NICs and volumes.
+    pub async fn rebuild_vm(
+        &self,
+        project: &Name,
+        vm: &Name,
+        rebuild: &VmRebuild,
+    ) -> Result<VmDetails, ClientError> {
+        let path = format!("/v1/projects/{project}/vms/{vm}/rebuild");
+        self.mutate(
+            "rebuilding a VM",
+            self.rest.request(Method::POST, &path).json(rebuild),
+        )
+        .await
     }
 
     /// Gets a VM and its ETag.

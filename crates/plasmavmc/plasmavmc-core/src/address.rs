@@ -106,6 +106,12 @@ impl Network {
         self.contains(address) && offset >= FIRST_GUEST_OFFSET && offset < broadcast_offset
     }
 
+    /// Returns whether every address of `other` is in this network.
+    #[must_use]
+    pub const fn includes(self, other: Self) -> bool {
+        self.prefix <= other.prefix && self.overlaps(other)
+    }
+
     /// Returns whether the two networks share an address.
     #[must_use]
     pub const fn overlaps(self, other: Self) -> bool {

@@ -37,7 +37,7 @@ pub enum Activity {
     Export,
     /// Replaces a volume's contents with an upload.
     Import,
-    /// Replaces the disks with those of a backup or a trash item.
+    /// Replaces the disks with those of a backup or a trash item, or the root disk with a new one.
     Restore,
     /// Attaches a volume.
     Attach,

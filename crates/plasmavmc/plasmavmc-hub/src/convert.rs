@@ -165,6 +165,8 @@ pub(crate) fn assignment(vm: &VmRecord, node: &Name, config: &PlasmaConfig) -> A
     // The target of a migration already works in the epoch that the VM will have afterwards.
     let epoch = incoming.map_or(vm.placement.epoch, |migration| migration.state.epoch);
     let power = match vm.desired {
+        // A rebuilt VM starts again once its old root disk is in the trash.
+        Desired::Running if vm.disks.rebuild.is_some() => agent::Power::Off,
         Desired::Running => agent::Power::On,
         Desired::Stopped if vm.forced => agent::Power::OffForced,
         Desired::Stopped => agent::Power::Off,
@@ -368,7 +370,7 @@ fn to_string_or_empty(value: Option<impl ToString>) -> String {
     value.map(|value| value.to_string()).unwrap_or_default()
 }
 
-fn image_ref(image: &ImageReference) -> ImageRef {
+pub(crate) fn image_ref(image: &ImageReference) -> ImageRef {
     ImageRef {
         id: image.id.to_string(),
         sha256: image.sha256.clone(),

@@ -2,7 +2,7 @@
 
 use plasmavmc_client::agent::{self, Nic};
 use plasmavmc_core::NetworkMode;
-use plasmavmc_store::records::{Port, VmRecord};
+use plasmavmc_store::records::{Port, VmNetwork, VmRecord};
 
 use crate::config::PlasmaConfig;
 use crate::firewall::group_ids;
@@ -23,7 +23,9 @@ pub(super) fn nic(vm: &VmRecord, port: &Port, config: &PlasmaConfig) -> Nic {
         None if is_routed => config.routed_network,
         None => config.user_network,
     };
-    let gateway = subnet.gateway().to_string();
+    let gateway = named_network
+        .map_or(subnet.gateway(), VmNetwork::gateway)
+        .to_string();
     let options = &port.options;
     let allowed = options.allowed.iter().map(|allowed| agent::AllowedAddress {
         range: allowed.range.to_string(),

@@ -53,8 +53,12 @@ pub(crate) fn disk_plan(vm: &VmRecord) -> agent::DiskPlan {
     let replication = disks
         .replication
         .as_ref()
-        .filter(|replication| has_data && !replication.address.is_empty());
+        .filter(|replication| has_data && disks.rebuild.is_none() && !replication.address.is_empty());
     agent::DiskPlan {
+        rebuild: disks.rebuild.as_ref().map(|rebuild| agent::Rebuild {
+            trash_item: rebuild.trash_item.to_string(),
+            boot_volume: vm.root_volume().is_some(),
+        }),
         moving: disks.current_move.as_ref().map(|moving| agent::MoveDisk {
             id: moving.id.clone(),
             to: Some(volume_copy(&moving.to)),

@@ -3,6 +3,8 @@
 //! All networks of a project are stored in one record. A change runs in `IdempotentRequest::run`, whose
 //! closure returns `None` after a conflicting write. `run` then calls the closure again on fresh state.
 
+use std::collections::BTreeMap;
+
 use hearth_api::labels;
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::Name;
@@ -27,7 +29,7 @@ use crate::{network_ipv6, network_update};
 /// above multicast.
 const RESERVED_RANGES: [&str; 4] = ["127.0.0.0/8", "169.254.0.0/16", "224.0.0.0/8", "240.0.0.0/8"];
 
-fn parse_subnet(app: &App, text: &str) -> Result<Network, ApiError> {
+pub(super) fn parse_subnet(app: &App, text: &str) -> Result<Network, ApiError> {
     let invalid_subnet = || {
         invalid(format!("`{text}` is not a valid subnet"))
             .hint("use an IPv4 subnet from /16 to /29, such as 10.0.0.0/24")
@@ -38,6 +40,15 @@ fn parse_subnet(app: &App, text: &str) -> Result<Network, ApiError> {
     }
     check_unreserved(app, subnet)?;
     Ok(subnet)
+}
+
+/// Fails if the subnet overlaps one of the project's other networks.
+pub(super) fn check_free(subnet: Network, others: &BTreeMap<Name, NetworkRecord>) -> Result<(), ApiError> {
+    if let Some((name, other)) = others.iter().find(|(_, other)| other.subnet.overlaps(subnet)) {
+        let message = format!("{subnet} overlaps network `{name}` ({})", other.subnet);
+        return Err(ApiError::new(ErrorKind::AlreadyExists, message).hint("choose another subnet"));
+    }
+    Ok(())
 }
 
 /// The error for a request that names an existing network, but asks for another subnet or other options.
@@ -85,6 +96,7 @@ pub async fn create(
     let options = NetworkOptions {
         ipv6: network_ipv6::parse_subnet(app, requested_ipv6)?,
         bridge: None,
+        gateway: None,
         // An MTU of 0 means that none is set.
         mtu: draft::validate_mtu(request.mtu.unwrap_or(0))?,
         secondary_ranges: network_update::parse_secondary_ranges(app, subnet, &request.secondary_ranges)?,
@@ -115,13 +127,7 @@ pub async fn create(
             }
 
             // The network is new. Check its subnets and the quota.
-            if let Some((other, existing)) = project_networks
-                .iter()
-                .find(|(_, existing)| existing.subnet.overlaps(subnet))
-            {
-                let message = format!("{subnet} overlaps network `{other}` ({})", existing.subnet);
-                return Err(ApiError::new(ErrorKind::AlreadyExists, message).hint("choose another subnet"));
-            }
+            check_free(subnet, project_networks)?;
             network_ipv6::check_free(options.ipv6, project_networks)?;
             let limits = scope.store.limits(scope.project.id).await?;
             limits.admit_one(ResourceKind::Networks, project_networks.len())?;

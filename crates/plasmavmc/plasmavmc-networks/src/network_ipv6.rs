@@ -1,4 +1,4 @@
-//! Chooses and validates the IPv6 subnet of a new private network.
+//! Chooses and validates the IPv6 subnet of a private network.
 
 use std::collections::BTreeMap;
 

@@ -1,30 +1,33 @@
-//! Validates and updates the options of a private network.
+//! Validates and updates the subnets and options of a private network.
 //!
-//! Each VM record holds a copy of its network's options, which is how the VM's node receives them. An update
-//! writes the network first and then the VMs one at a time. If it is interrupted, some VMs keep the old
-//! options until the request is repeated.
+//! Each VM record holds a copy of its network's settings, which is how the VM's node receives them. An update
+//! writes the network first and then the VMs one at a time. If it is interrupted, the sweep updates the rest.
 //!
-//! The closures of `IdempotentRequest::run` and `retry` return `None` after a conflicting write, and are then
-//! called again on fresh state.
+//! The closure of `IdempotentRequest::run` returns `None` after a conflicting write, and is then called again
+//! on fresh state.
 
+use std::collections::BTreeMap;
+
+use feature_tables::tables::plasmavmc::KEPT_GATEWAYS;
 use hearth_api::labels;
 use hearth_service::error::{ApiError, ErrorKind};
-use hearth_types::{Name, VmId};
+use hearth_types::Name;
 use iam_client::OpContext;
 use plasmavmc_client::networks::{NetworkDetails, NetworkUpdate};
 use plasmavmc_core::nic::MAX_SECONDARY_RANGES;
 use plasmavmc_core::{Desired, Network};
-use plasmavmc_store::records::{NetworkRecord, Port, VmRecord};
-use plasmavmc_store::vm::power::DesiredState;
-use plasmavmc_store::{WriteSet, keys, retry, unchanged};
+use plasmavmc_store::records::{NetworkRecord, NetworksRecord, VmRecord};
+use plasmavmc_store::{keys, unchanged};
 use plasmavmc_vms::app::idempotency::IdempotencyKey;
-use plasmavmc_vms::error::invalid;
+use plasmavmc_vms::error::{invalid, precondition};
 use plasmavmc_vms::network::draft;
 use plasmavmc_vms::network::lookup::network_not_found;
 use plasmavmc_vms::vm::nic;
 use plasmavmc_vms::{App, Scope, wire};
 
-use crate::network::check_unreserved;
+use crate::edge::overlap;
+use crate::network::{self, check_unreserved};
+use crate::network_ipv6;
 
 /// Parses and validates the secondary ranges of a network whose primary subnet is `subnet`.
 pub(super) fn parse_secondary_ranges(
@@ -72,43 +75,41 @@ pub async fn update(
     idempotent_request
         .run(|| async {
             let mut networks = scope.store.networks(scope.project.id).await?;
-            let record = networks.value.networks.get_mut(&name).ok_or_else(not_found)?;
-            record.labels = labels::patched(&record.labels, &request.labels)?;
-            if let Some(mtu) = request.mtu {
-                record.options.mtu = draft::validate_mtu(mtu)?;
+            let old = networks.value.networks.remove(&name).ok_or_else(not_found)?;
+            let (quota_revision, mut members) = scope.store.vms_of(scope.project.id).await?;
+            members.retain(|vm| vm.is_in_network(old.number));
+            let record = changed_network(app, &old, request, &networks.value.networks)?;
+            if !members.is_empty() {
+                check_keeps_addresses(&name, &old, &record)?;
             }
-            if let Some(ranges) = &request.secondary_ranges {
-                record.options.secondary_ranges = parse_secondary_ranges(app, record.subnet, ranges)?;
+            if record.options.gateway.is_some() {
+                scope.require(&KEPT_GATEWAYS).await?;
             }
-            let record = record.clone();
-
-            // Find the VMs in the network, and check that each can take the new options.
-            let (quota_revision, project_vms) = scope.store.vms_of(scope.project.id).await?;
-            let mut members = Vec::new();
-            for vm in &project_vms {
-                if vm.desired != Desired::Deleted
-                    && let Some(port) = updated_port(vm, &name, &record)
-                {
-                    check_vm(app, &scope, vm, &port).await?;
-                    members.push(vm);
-                }
+            networks.value.networks.insert(name.clone(), record.clone());
+            members.retain(|vm| vm.desired != Desired::Deleted);
+            for vm in &members {
+                check_vm(app, &scope, vm, record.number, &networks.value).await?;
             }
 
-            // Write the network. Every VM creation writes the quota record, so the guard fails if `members`
-            // misses a new VM.
-            let guard = unchanged(&keys::quota(scope.project.id), quota_revision);
+            // Write the network. Every VM creation and NIC change writes the quota record, so the guard fails
+            // if `members` misses a VM.
+            let mut guards = vec![unchanged(&keys::quota(scope.project.id), quota_revision)];
+            if record.subnet != old.subnet || record.options.ipv6 != old.options.ipv6 {
+                guards.push(overlap::check_network(scope.store, &record).await?);
+            }
             let committed = scope
                 .store
-                .update_networks(scope.project.id, &networks, guard)
+                .update_networks(scope.project.id, &networks, guards)
                 .await?;
             if !committed {
                 return Ok(None);
             }
+            scope.store.fail_points().reach("network.updated").await;
 
-            // Copy the options to the VMs. The response is stored last, so that an interrupted request runs
+            // Copy the settings to the VMs. The response is stored last, so that an interrupted request runs
             // again when it is repeated.
             for vm in &members {
-                refresh_vm_options(&scope, vm.id, &name).await?;
+                scope.store.refresh_network_copies(vm).await?;
             }
             let member_names = members.iter().map(|vm| vm.name.to_string()).collect();
             let response = wire::network(&name, &record, member_names);
@@ -118,55 +119,86 @@ pub async fn update(
         .await
 }
 
-/// Returns the VM's port (its NIC) in `network` with the network's current options, or `None` if the VM is
-/// not in that network.
-fn updated_port(vm: &VmRecord, name: &Name, network: &NetworkRecord) -> Option<Port> {
-    let mut ports = vm.ports().into_iter();
-    let mut port = ports.find(|port| port.network_number() == Some(network.number))?;
-    port.network = Some(network.to_vm_network(name));
-    Some(port)
+/// Returns the network with the request applied. `others` are the project's other networks.
+fn changed_network(
+    app: &App,
+    old: &NetworkRecord,
+    request: &NetworkUpdate,
+    others: &BTreeMap<Name, NetworkRecord>,
+) -> Result<NetworkRecord, ApiError> {
+    let mut record = old.clone();
+    record.labels = labels::patched(&old.labels, &request.labels)?;
+    if let Some(mtu) = request.mtu {
+        record.options.mtu = draft::validate_mtu(mtu)?;
+    }
+    if let Some(text) = &request.subnet {
+        let subnet = network::parse_subnet(app, text)?;
+        network::check_free(subnet, others)?;
+        let keeps_gateway = subnet.includes(old.subnet) && subnet.gateway() != old.gateway();
+        record.subnet = subnet;
+        record.options.gateway = keeps_gateway.then(|| old.gateway());
+    }
+    if request.subnet.is_some() || request.secondary_ranges.is_some() {
+        let old_ranges: Vec<String> = old
+            .options
+            .secondary_ranges
+            .iter()
+            .map(Network::to_string)
+            .collect();
+        let ranges = request.secondary_ranges.as_ref().unwrap_or(&old_ranges);
+        record.options.secondary_ranges = parse_secondary_ranges(app, record.subnet, ranges)?;
+    }
+    if let requested @ Some(_) = request.ipv6_subnet.as_deref() {
+        let subnet = network_ipv6::parse_subnet(app, requested)?;
+        record.options.ipv6 = network_ipv6::reuse_existing_if_auto(subnet, requested, Some(old));
+        network_ipv6::check_free(record.options.ipv6, others)?;
+    }
+    Ok(record)
 }
 
-/// Checks that the VM's allowed addresses and its node are compatible with the updated port.
-async fn check_vm(app: &App, scope: &Scope<'_>, vm: &VmRecord, port: &Port) -> Result<(), ApiError> {
-    draft::check_addresses(app, port).map_err(|_| {
+/// Fails if the change takes addresses away from the NICs that the network has.
+fn check_keeps_addresses(name: &Name, old: &NetworkRecord, new: &NetworkRecord) -> Result<(), ApiError> {
+    let move_hint = "first move the NICs to another network with `hearth vm nic update`";
+    if !new.subnet.includes(old.subnet) {
         let message = format!(
-            "VM `{}` has allowed addresses in a range that would be removed",
-            vm.name
+            "network `{name}` has NICs, and {} does not contain its subnet {}",
+            new.subnet, old.subnet
         );
-        ApiError::new(ErrorKind::FailedPrecondition, message).hint("remove them with `hearth vm nic update`")
-    })?;
-    nic::check_node(scope, vm, port).await
+        return Err(precondition(message).hint(format!("choose a wider subnet, or {move_hint}")));
+    }
+    if let Some(subnet) = old
+        .options
+        .ipv6
+        .filter(|subnet| new.options.ipv6 != Some(*subnet))
+    {
+        return Err(
+            precondition(format!("network `{name}` has NICs in its IPv6 subnet {subnet}")).hint(move_hint),
+        );
+    }
+    Ok(())
 }
 
-/// Copies the network's options into one VM's record.
-async fn refresh_vm_options(scope: &Scope<'_>, vm: VmId, name: &Name) -> Result<(), ApiError> {
-    let project = scope.project.id;
-    retry("updating a NIC", || async {
-        let networks = scope.store.networks(project).await?;
-        let stored = scope.store.get::<VmRecord>(&keys::vm(project, vm)).await?;
-        let (Some(network), Some(stored)) = (networks.value.networks.get(name), stored) else {
-            // The network or the VM has been deleted.
-            return Ok(Some(()));
-        };
-        let Some(port) = updated_port(&stored.value, name, network) else {
-            // The VM has left the network.
-            return Ok(Some(()));
-        };
-        let is_up_to_date = stored.value.ports().contains(&port);
-        if is_up_to_date {
-            return Ok(Some(()));
-        }
-
-        // Reapplying the VM's desired state increments its generation, so that its node acts on the change.
-        let mut updated = DesiredState::current(&stored.value).apply_to(&stored.value);
-        updated.set_port(port);
-        let write_set = WriteSet {
-            guards: vec![unchanged(&keys::networks(project), networks.revision)],
-            writes: Vec::new(),
-        };
-        let committed = scope.store.change_desired(&stored, &updated, write_set).await?;
-        Ok(committed.then_some(()))
-    })
-    .await
+/// Checks that the VM's allowed addresses and its node suit the updated network with this `number`.
+async fn check_vm(
+    app: &App,
+    scope: &Scope<'_>,
+    vm: &VmRecord,
+    number: u16,
+    networks: &NetworksRecord,
+) -> Result<(), ApiError> {
+    let mut ports = vm.ports();
+    ports.extend(vm.nics.pending.iter().cloned());
+    for port in ports.iter().filter(|port| port.network_number() == Some(number)) {
+        let port = port.in_current_network(networks);
+        draft::check_addresses(app, &port).map_err(|_| {
+            let message = format!(
+                "VM `{}` has allowed addresses in a range that would be removed",
+                vm.name
+            );
+            ApiError::new(ErrorKind::FailedPrecondition, message)
+                .hint("remove them with `hearth vm nic update`")
+        })?;
+        nic::check_node(scope, vm, &port).await?;
+    }
+    Ok(())
 }

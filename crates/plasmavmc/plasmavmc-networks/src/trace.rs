@@ -19,6 +19,7 @@ use plasmavmc_hub::config::PlasmaConfig;
 use plasmavmc_store::Stored;
 use plasmavmc_store::network::edge::{EdgeRecord, Target};
 use plasmavmc_store::records::Port;
+use plasmavmc_store::records::VmNetwork;
 use plasmavmc_store::vm::VmView;
 use plasmavmc_vms::error::{invalid, validation_error};
 use plasmavmc_vms::{App, Scope};
@@ -70,6 +71,7 @@ fn to_trace_port(view: &VmView, port: &Port, config: &PlasmaConfig) -> trace::Po
         name: port_name(view, port.index),
         segment,
         subnet,
+        gateway: port.network.as_ref().map_or(subnet.gateway(), VmNetwork::gateway),
         secondary_ranges,
         address: port.address,
         ipv6: port.options.ipv6,

@@ -73,7 +73,8 @@ impl Store {
     async fn simulate_vm(&self, vm: &VmRecord) -> Result<(), StoreError> {
         let node = &vm.placement.node;
         // This report changes the VM's record, so the next round simulates the VM again.
-        let is_being_cloned = vm.snapshots.clone_source.is_some();
+        let is_being_rebuilt = vm.disks.rebuild.is_some();
+        let is_being_cloned = vm.snapshots.clone_source.is_some() && !is_being_rebuilt;
         if is_being_cloned {
             let report = SnapshotReport {
                 cloned: true,
@@ -89,6 +90,7 @@ impl Store {
             .await?
             .map(|previous| previous.value);
         let phase = match vm.desired {
+            Desired::Running if is_being_rebuilt => Phase::Stopped,
             Desired::Running => Phase::Running,
             Desired::Stopped => Phase::Stopped,
             Desired::Deleted => Phase::Gone,

@@ -339,6 +339,8 @@ impl Store {
             LocalDisks::Replaced => DiskState::new(),
             LocalDisks::Missing { .. } => before.disks_when_missing(),
         };
+        // The target finishes a rebuild, whose old root disk may be a shared volume.
+        after.disks.rebuild.clone_from(&before.disks.rebuild);
 
         // If the target has the VM's replica, the replica is promoted: its disks become the VM's local disks.
         let replica = before

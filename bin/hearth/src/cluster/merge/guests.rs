@@ -86,7 +86,11 @@ impl Mover<'_> {
                         "the group `{}` of the project `{project}` forbids its VMs to share a node",
                         group.name
                     ),
-                    "back up and delete all but one of them, and restore them once other machines have joined",
+                    format!(
+                        "run `hearth placement-group update {} --strict=false --project {project}`, \
+                         and make it strict again once other machines have joined",
+                        group.name
+                    ),
                 ));
             }
         }

@@ -24,9 +24,61 @@ pub const LOST_DISK_RESTORES: Feature = Feature {
     stored: &["plasmavmc-store::RestoreTask.skipped_files"],
 };
 
+/// A VM gets a new root disk. The previous release would start the old disk on top of the new image.
+pub const REBUILDS: Feature = Feature {
+    id: "rebuilds",
+    level: FeatureLevel(2),
+    summary: "`hearth vm rebuild`",
+    note: "",
+    stored: &[
+        "plasmavmc-client::VmRebuild",
+        "plasmavmc-store::DiskState.rebuild",
+        "plasmavmc-store::Rebuild",
+        "plasmavmc-vms::Change.rebuild",
+        "plasmavmc-vms::Change.rebuild.0",
+    ],
+};
+
+/// A running VM's NIC gets another address at the next boot. The previous release would drop that change, and
+/// never release the address.
+pub const PENDING_NICS: Feature = Feature {
+    id: "pending-nics",
+    level: FeatureLevel(2),
+    summary: "changing the address or network of a running VM's NIC",
+    note: "",
+    stored: &["plasmavmc-store::Nics.pending"],
+};
+
+/// A widened network keeps a gateway that is not its first host. The previous release would move the gateway.
+pub const KEPT_GATEWAYS: Feature = Feature {
+    id: "kept-gateways",
+    level: FeatureLevel(2),
+    summary: "widening a subnet towards lower addresses",
+    note: "",
+    stored: &["plasmavmc-store::NetworkOptions.gateway"],
+};
+
 pub(super) const TABLE: &[Feature] = &[
     BACKUP_COPIES,
     LOST_DISK_RESTORES,
+    REBUILDS,
+    PENDING_NICS,
+    KEPT_GATEWAYS,
+    Feature {
+        id: "vm-edits",
+        level: FeatureLevel::PREVIOUS,
+        summary: "changing a VM's placement groups, node selector and data disks, and a stopped VM's addresses",
+        note: "Such a request fails if it is queued while a server of the previous release leads.",
+        stored: &[
+            "plasmavmc-client::NicUpdate.address",
+            "plasmavmc-client::NicUpdate.ipv6_address",
+            "plasmavmc-client::NicUpdate.mac",
+            "plasmavmc-client::NicUpdate.network",
+            "plasmavmc-client::VmUpdate.data_disks",
+            "plasmavmc-client::VmUpdate.groups",
+            "plasmavmc-client::VmUpdate.node_selector",
+        ],
+    },
     Feature {
         id: "node-removals",
         level: FeatureLevel::PREVIOUS,

@@ -6,7 +6,7 @@ use crate::{Feature, FeatureLevel};
 pub const LABELS: Feature = Feature {
     id: "labels",
     level: FeatureLevel(2),
-    summary: "labels on volumes, networks, security groups, floating IPs, load balancers, images, snapshots, backup schedules and databases",
+    summary: "labels on volumes, networks, security groups, placement groups, floating IPs, load balancers, images, snapshots, backup schedules and databases",
     note: "",
     stored: &[
         "flaredb-pd::DatabaseRecord.tag_11",
@@ -18,6 +18,7 @@ pub const LABELS: Feature = Feature {
         "plasmavmc-client::VolumeConfig.labels",
         "plasmavmc-client::VolumeDetails.labels",
         "plasmavmc-store::FloatingIp.labels",
+        "plasmavmc-store::GroupRecord.labels",
         "plasmavmc-store::ImageRecord.labels",
         "plasmavmc-store::LoadBalancer.labels",
         "plasmavmc-store::NetworkRecord.labels",

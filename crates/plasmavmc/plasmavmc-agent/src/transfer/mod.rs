@@ -145,6 +145,13 @@ pub(crate) async fn serve(node: &Node, channel: Channel, id: String) -> Result<(
                 Box::pin(report_replaced_disks(node, channel, &request)).await;
                 Ok(())
             }
+            Frame::FetchImage(image) => {
+                sender.send(Frame::Ready(Default::default())).await?;
+                tokio::select! {
+                    cached = Box::pin(crate::disks::cached_image(node, &image)) => Ok(cached.map(drop)?),
+                    error = wait_until_closed(&mut inbound) => Err(error),
+                }
+            }
             _ => Err(TransferError::Protocol),
         }
     };

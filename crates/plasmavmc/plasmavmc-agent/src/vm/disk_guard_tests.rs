@@ -8,8 +8,8 @@ use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
 
 use plasmavmc_client::agent::{
-    Assignment, DiskPlan, MigrateIn, Observed, Power, Rollback, SnapshotGoal, SnapshotPlan, SnapshotSpec,
-    SnapshotStatus, TransferRequest, VmState,
+    Assignment, DiskPlan, MigrateIn, Observed, Power, Rebuild, Rollback, SnapshotGoal, SnapshotPlan,
+    SnapshotSpec, SnapshotStatus, TransferRequest, VmState,
 };
 use plasmavmc_hypervisor::fake::FakeHost;
 use plasmavmc_hypervisor::kvm::volume_file;
@@ -184,6 +184,34 @@ async fn a_moved_root_disk_is_removed_only_after_that_move_is_committed() {
         assert_eq!(root.exists(), is_kept, "`{committed}` was committed");
         fixture.stop_agent().await;
     }
+}
+
+#[tokio::test]
+async fn a_rebuild_retires_the_old_root_disk_once_and_forgets_it() {
+    let (fixture, root) = with_root_disk().await;
+    apply(&fixture, stopped(1)).await;
+    let item = uuid::Uuid::now_v7().to_string();
+    for generation in [2, 3] {
+        let mut assignment = stopped(generation);
+        assignment.disks.as_mut().unwrap().rebuild = Some(Rebuild {
+            trash_item: item.clone(),
+            boot_volume: false,
+        });
+        apply(&fixture, assignment).await;
+        assert!(!root.exists());
+    }
+    let trash = fixture.dir.path().join("vms/.trash");
+    assert_eq!(fs::read_dir(&trash).unwrap().count(), 1);
+    assert!(trash.join(format!("{item}.vm-1.replaced/disk.qcow2")).exists());
+
+    // The new disk has yet to be created, which is no loss.
+    let rebuilt = Assignment {
+        disks: Some(DiskPlan::default()),
+        ..stopped(4)
+    };
+    let report = apply(&fixture, rebuilt).await.disks.unwrap();
+    assert!(report.files.is_empty() && report.missing.is_empty(), "{report:?}");
+    fixture.stop_agent().await;
 }
 
 async fn begin_incoming_migration(fixture: &AgentFixture) {

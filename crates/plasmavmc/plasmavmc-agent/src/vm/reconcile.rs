@@ -95,6 +95,9 @@ impl VmTask {
             replication_result => replication_result?,
         }
         Box::pin(self.reconcile_trash(assignment, &*hypervisor)).await?;
+        if let Some(next) = Box::pin(self.advance_rebuild(assignment, &*hypervisor)).await? {
+            return Ok(next);
+        }
 
         if assignment.delete {
             return self.remove(assignment, &*hypervisor).await;

@@ -10,11 +10,13 @@ fn port(name: &str, segment: Segment, address: &str, group: &str) -> Port {
         Segment::Shared => ("10.77.0.0/16", "fd77::/64"),
         Segment::Private(_) => ("10.0.0.0/24", "fd10::/64"),
     };
+    let subnet: crate::Network = subnet.parse().unwrap();
     let address = address.parse().unwrap();
     Port {
         name: name.to_owned(),
         segment,
-        subnet: subnet.parse().unwrap(),
+        subnet,
+        gateway: subnet.gateway(),
         address,
         ipv6: Some(subnet6.parse::<Subnet6>().unwrap().address_for(address)),
         secondary_ranges: Vec::new(),

@@ -26,6 +26,8 @@ pub struct Port {
     pub segment: Segment,
     /// The IPv4 subnet of the NIC's network.
     pub subnet: Network,
+    /// The IPv4 gateway of the NIC's network.
+    pub gateway: Ipv4Addr,
     /// Additional IPv4 ranges of the NIC's network.
     pub secondary_ranges: Vec<Network>,
     pub address: Ipv4Addr,
@@ -84,7 +86,7 @@ impl Port {
 
     pub(super) fn is_gateway(&self, address: IpAddr) -> bool {
         match address {
-            IpAddr::V4(address) => address == self.subnet.gateway(),
+            IpAddr::V4(address) => address == self.gateway,
             IpAddr::V6(address) => self
                 .ipv6
                 .is_some_and(|nic_address| Subnet6::of(nic_address).gateway() == address),

@@ -16,9 +16,10 @@ use hearth_types::{Name, VolumeId};
 use plasmavmc_client::agent::transfer_frame::Kind as Frame;
 use plasmavmc_client::agent::{TransferFrame, TransferItem, TransferReady, TransferRequest, transfer_item};
 use plasmavmc_core::admission::{Activity, Verdict, admit};
-use plasmavmc_store::records::{VmRecord, VolumeRecord};
+use plasmavmc_store::records::{ImageReference, VmRecord, VolumeRecord};
 use tokio::time::timeout;
 
+use crate::convert::image_ref;
 use crate::{Hub, TransferPipe, volume_task};
 
 pub use export::{Checkpoint, Export, ExportOptions, Extent};
@@ -103,6 +104,18 @@ fn volume_request(volume: &VolumeRecord) -> TransferRequest {
     TransferRequest {
         volume: volume_task(volume).volume,
         ..TransferRequest::default()
+    }
+}
+
+impl Hub {
+    /// Makes a node download an image into its cache, and waits until it has.
+    pub async fn cache_image(&self, node: &Name, image: &ImageReference) -> Result<(), ApiError> {
+        let request = Frame::FetchImage(image_ref(image));
+        let (mut connection, _) = Connection::open(self, node, request).await?;
+        match connection.receive().await? {
+            Frame::Done(_) => Ok(()),
+            _ => Err(connection.protocol_error("it sent a frame out of turn")),
+        }
     }
 }
 

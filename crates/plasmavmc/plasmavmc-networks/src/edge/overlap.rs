@@ -31,7 +31,7 @@ fn find_overlap(network: &NetworkRecord, ranges: &[PoolRange]) -> Option<(String
     None
 }
 
-/// Fails if a new network overlaps a pool. Returns a transaction guard that fails if the pools change before
+/// Fails if a new or widened network overlaps a pool. Returns a transaction guard that fails if the pools change before
 /// the commit.
 pub(crate) async fn check_network(store: &Store, network: &NetworkRecord) -> Result<Compare, ApiError> {
     let stored = store.get::<PoolsRecord>(POOLS).await?;

@@ -2,6 +2,7 @@
 //! patterns, and fields that the client's structs do not have.
 
 use hearth_api::NAME_PATTERN;
+use plasmavmc_client::groups::{GroupConfig, GroupDetails};
 use plasmavmc_client::hardware::{MAX_CDROM_DRIVES, MAX_DATA_DISKS};
 use plasmavmc_client::images::ImageDetails;
 use plasmavmc_client::integrity::ImageCopy;
@@ -75,6 +76,7 @@ pub(super) fn complete(document: &mut Value) {
     let schemas = &mut document["components"]["schemas"];
     add_vm_details(schemas);
     add_network_details(schemas);
+    add_group_details(schemas);
     add_integrity(schemas);
     schemas["Node"]["properties"]["usage"] = json!({
         "$ref": "#/components/schemas/CurrentUsage",
@@ -133,6 +135,13 @@ fn add_network_details(schemas: &mut Value) {
     schemas["NetworkCreate"]["properties"] = json!(NetworkConfig::schema())["properties"].take();
     let extra_fields = own_properties(json!(NetworkDetails::schema()));
     merge(&mut schemas["Network"]["properties"], extra_fields);
+}
+
+/// Gives the `GroupCreate` schema the fields of [`GroupConfig`], and adds those of [`GroupDetails`] to `Group`.
+fn add_group_details(schemas: &mut Value) {
+    schemas["GroupCreate"]["properties"] = json!(GroupConfig::schema())["properties"].take();
+    let extra_fields = own_properties(json!(GroupDetails::schema()));
+    merge(&mut schemas["Group"]["properties"], extra_fields);
 }
 
 /// Adds the fields by which get responses show the integrity of a volume, and of an image's copies.

@@ -66,6 +66,7 @@ fn routes() -> OpenApiRouter<Backups> {
         .routes(routes!(vms::create, vms::list))
         .routes(routes!(vms::get, vm_update::update, vms::delete))
         .routes(routes!(vm_update::reboot))
+        .routes(routes!(vm_update::rebuild))
         .routes(routes!(vms::usage))
         .routes(routes!(vms::start))
         .routes(routes!(vms::stop))
@@ -144,7 +145,11 @@ fn routes() -> OpenApiRouter<Backups> {
         .routes(routes!(contents::download, contents::upload))
         .routes(routes!(projects::get_quota, projects::set_quota))
         .routes(routes!(projects::create_group, projects::list_groups))
-        .routes(routes!(projects::get_group, projects::delete_group))
+        .routes(routes!(
+            projects::get_group,
+            projects::update_group,
+            projects::delete_group
+        ))
         .routes(routes!(networks::create, networks::list))
         .routes(routes!(networks::get, networks::update, networks::delete))
         .routes(routes!(nics::list, nics::add))

@@ -69,6 +69,8 @@ pub(super) async fn get(
     let details = network::get(&app, &ctx, &project, &network).await?;
     let etag_header = etag(&(
         &details.network.created_at,
+        &details.network.subnet,
+        &details.ipv6_subnet,
         &details.mtu,
         &details.secondary_ranges,
         &details.labels,
@@ -78,7 +80,7 @@ pub(super) async fn get(
 
 /// Update private network
 ///
-/// Also applies to its running VMs, which learn a new MTU with their next DHCP lease.
+/// Also applies to its running VMs, which learn a new mask or MTU with their next DHCP lease.
 #[utoipa::path(
     patch, path = "/v1/projects/{project}/networks/{network}", operation_id = "update_network", tag = "networks",
     params(("project" = String, Path, description = "Name of the project"), ("network" = String, Path, description = "Name of the network"), KeyHeader),

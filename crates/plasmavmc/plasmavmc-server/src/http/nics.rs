@@ -83,7 +83,8 @@ pub(super) async fn get(
 
 /// Update NIC
 ///
-/// Takes effect at once, except that the guest learns a new MTU with its next DHCP lease.
+/// A running guest gets another network, IP address or MAC address at its next reboot or start; until then the VM's `pending` lists
+/// the change. Everything else takes effect at once, except that the guest learns a new MTU with its next DHCP lease.
 #[utoipa::path(
     patch, path = "/v1/projects/{project}/vms/{vm}/nics/{index}", operation_id = "update_nic", tag = "vms",
     params(

@@ -5,6 +5,7 @@ use axum::http::StatusCode;
 use hearth_api::{Json, ListQuery, Pagination, Path};
 use hearth_service::error::ApiError;
 use iam_client::OpContext;
+use plasmavmc_client::groups::{GroupConfig, GroupDetails, GroupUpdate};
 use plasmavmc_client::types::{Explanation, Group, GroupCreate, GroupList, Quota, QuotaLimits, VmCreate};
 use plasmavmc_vms::App;
 use plasmavmc_vms::app::idempotency::IdempotencyKey;
@@ -66,8 +67,8 @@ pub(super) async fn create_group(
     State(app): State<App>,
     Path(project): Path<String>,
     key: IdempotencyKey,
-    Json(request): Json<GroupCreate>,
-) -> Result<Json<Group>, ApiError> {
+    Json(request): Json<GroupConfig>,
+) -> Result<Json<GroupDetails>, ApiError> {
     group::create(&app, &ctx, &project, &request, &key)
         .await
         .map(Json)
@@ -86,9 +87,9 @@ pub(super) async fn list_groups(
     State(app): State<App>,
     Path(project): Path<String>,
     ListQuery { page, .. }: ListQuery,
-) -> Result<Json<Page<Group>>, ApiError> {
+) -> Result<Json<Page<GroupDetails>>, ApiError> {
     let groups = group::list(&app, &ctx, &project).await?;
-    Ok(page_of(&page, groups.items, |group| group.name.to_string()))
+    Ok(page_of(&page, groups, |group| group.name.to_string()))
 }
 
 /// Get placement group
@@ -103,8 +104,29 @@ pub(super) async fn get_group(
     ctx: OpContext,
     State(app): State<App>,
     Path((project, group)): Path<(String, String)>,
-) -> Result<Json<Group>, ApiError> {
+) -> Result<Json<GroupDetails>, ApiError> {
     group::get(&app, &ctx, &project, &group).await.map(Json)
+}
+
+/// Update placement group
+///
+/// No VM moves, so the members must already satisfy a new strict rule. Requires the permission to create groups.
+#[utoipa::path(
+    patch, path = "/v1/projects/{project}/groups/{group}", operation_id = "update_group", tag = "groups",
+    params(("project" = String, Path, description = "Name of the project"), ("group" = String, Path, description = "Name of the group"), KeyHeader),
+    request_body = GroupUpdate,
+    responses((status = 200, body = Group))
+)]
+pub(super) async fn update_group(
+    ctx: OpContext,
+    State(app): State<App>,
+    Path((project, group)): Path<(String, String)>,
+    key: IdempotencyKey,
+    Json(request): Json<GroupUpdate>,
+) -> Result<Json<GroupDetails>, ApiError> {
+    group::update(&app, &ctx, &project, &group, &request, &key)
+        .await
+        .map(Json)
 }
 
 /// Delete placement group

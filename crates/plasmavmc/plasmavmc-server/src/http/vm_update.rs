@@ -1,4 +1,4 @@
-//! HTTP handlers that update and reboot a VM.
+//! HTTP handlers that update, rebuild and reboot a VM.
 
 use axum::extract::State;
 use axum::http::StatusCode;
@@ -7,7 +7,7 @@ use hearth_service::error::ApiError;
 use iam_client::OpContext;
 use plasmavmc_client::settings::VmDetails;
 use plasmavmc_client::types::Vm;
-use plasmavmc_client::update::{VmReboot, VmUpdate};
+use plasmavmc_client::update::{VmReboot, VmRebuild, VmUpdate};
 use plasmavmc_vms::app::idempotency::IdempotencyKey;
 use plasmavmc_vms::change::{Change, PowerAction};
 use plasmavmc_vms::{App, dispatch};
@@ -32,11 +32,7 @@ pub(super) async fn update(
     key: IdempotencyKey,
     Json(mut request): Json<VmUpdate>,
 ) -> Result<(StatusCode, Json<VmDetails>), ApiError> {
-    if let Some(encoded) = request.user_data_base64.take() {
-        let has_plain_user_data = request.user_data.is_some();
-        request.user_data = Some(decode_user_data(&app, Some(&encoded), has_plain_user_data)?);
-    }
-
+    decode_update(&app, &mut request)?;
     // Chainfire, the cluster's key-value store, reserves some space so that essential writes still work when
     // it is full. An update may use that reserve only if it has none of the fields that can be large.
     let may_use_reserve =
@@ -48,6 +44,38 @@ pub(super) async fn update(
     )
     .await?;
     Ok((StatusCode::ACCEPTED, Json(vm)))
+}
+
+/// Rebuild VM
+///
+/// Replaces the root disk, and moves the old one to the trash. The VM keeps its ID, name, NICs and other volumes. The VM is not touched
+/// until every check has passed and its node has the image; until then the operation can be cancelled.
+#[utoipa::path(
+    post, path = "/v1/projects/{project}/vms/{vm}/rebuild", operation_id = "rebuild_vm", tag = "vms",
+    params(("project" = String, Path, description = "Name of the project"), ("vm" = String, Path, description = "Name of the VM"), KeyHeader),
+    request_body = VmRebuild,
+    responses((status = 202, description = "Accepted", body = Vm))
+)]
+pub(super) async fn rebuild(
+    ctx: OpContext,
+    State(app): State<App>,
+    Path((project, vm)): Path<(String, String)>,
+    key: IdempotencyKey,
+    Json(mut request): Json<VmRebuild>,
+) -> Result<(StatusCode, Json<VmDetails>), ApiError> {
+    decode_update(&app, &mut request.update)?;
+    let change = Change::Rebuild(Box::new(request));
+    let vm = dispatch::request(&app, &ctx, &project, &vm, change, &key).await?;
+    Ok((StatusCode::ACCEPTED, Json(vm)))
+}
+
+/// Turns `user_data_base64` into `user_data`.
+fn decode_update(app: &App, update: &mut VmUpdate) -> Result<(), ApiError> {
+    if let Some(encoded) = update.user_data_base64.take() {
+        let has_plain_user_data = update.user_data.is_some();
+        update.user_data = Some(decode_user_data(app, Some(&encoded), has_plain_user_data)?);
+    }
+    Ok(())
 }
 
 /// Reboot VM

@@ -89,6 +89,7 @@ pub(super) async fn get(
     let volume = volume::get(&app, &ctx, &project, &volume).await?;
     let etag_header = etag(&(
         volume.id,
+        &volume.name,
         volume.size_bytes,
         &volume.vm,
         volume.deletion_protection,
@@ -99,7 +100,7 @@ pub(super) async fn get(
 
 /// Update volume
 ///
-/// Turns deletion protection on or off. Requires the permission to delete the volume.
+/// Renames it, or turns deletion protection on or off. Requires the permission to delete the volume.
 #[utoipa::path(
     patch, path = "/v1/projects/{project}/volumes/{volume}", operation_id = "update_volume", tag = "volumes",
     params(("project" = String, Path, description = "Name of the project"), ("volume" = String, Path, description = "Name of the volume"), KeyHeader),

@@ -11,7 +11,7 @@ use plasmavmc_client::agent::transfer_extent::Content;
 use plasmavmc_client::agent::transfer_frame::Kind as Frame;
 use plasmavmc_client::agent::transfer_item::Kind as ItemKind;
 use plasmavmc_client::agent::{
-    TransferExtent, TransferFrame, TransferItem, TransferReady, TransferRequest, VmState,
+    TransferExtent, TransferFailure, TransferFrame, TransferItem, TransferReady, TransferRequest, VmState,
 };
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
@@ -157,6 +157,17 @@ pub(crate) async fn serve(hub: Channel, agent_state: Arc<Mutex<SimAgentState>>, 
                 .map(|item| disk_key(&request, item.kind.as_ref().unwrap()));
             agent_state.lock().unwrap().disks.extend(keys.zip(staged));
             send(Frame::Done(true)).await.ok()?;
+        }
+        Frame::FetchImage(_) => {
+            send(Frame::Ready(TransferReady::default())).await.ok()?;
+            let outcome = match agent_state.lock().unwrap().image_fetch_error.clone() {
+                Some(message) => Frame::Failed(TransferFailure {
+                    message,
+                    temporary: false,
+                }),
+                None => Frame::Done(true),
+            };
+            send(outcome).await.ok()?;
         }
         other => panic!("unexpected as a request: {other:?}"),
     }

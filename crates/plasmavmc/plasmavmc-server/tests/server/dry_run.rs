@@ -29,7 +29,7 @@ const STEPS: &str = r#"200 POST networks {"name": "back", "subnet": "10.60.0.0/2
     429 POST vms {"name": "b", "image": "tiny"}"#;
 
 /// Sends `lines` as one dry run, checks the status of each, and returns the body of the first response.
-async fn assert_dry_run(rest: &RestFixture, lines: &[&str]) -> Value {
+pub(crate) async fn assert_dry_run(rest: &RestFixture, lines: &[&str]) -> Value {
     let (expected, requests): (Vec<_>, Vec<_>) = lines.iter().map(|line| parse_request_line(line)).unzip();
     let result = rest
         .run(&format!(

@@ -194,7 +194,7 @@ async fn rejected_creations_explain_the_reason_and_leave_no_keys() {
     };
     assert_eq!(
         creation_error(|_| {}).await,
-        "resource_exhausted: no node can take the VM: node01: the VM needs 256 MiB, and 128 MiB of 128 MiB memory is free; change the VM or add a node, because no deletion would help; `hearth node list` shows free capacity and `hearth vm create --explain` the reasons for each node"
+        "resource_exhausted: no node can take the VM: node01: the VM needs 256 MiB, and 128 MiB of 128 MiB memory is free; change the VM, or add a node that can run it; `hearth node list` shows free capacity and `hearth vm create --explain` the reasons for each node"
     );
     assert_eq!(
         creation_error(|request| request.memory_bytes = 0).await,

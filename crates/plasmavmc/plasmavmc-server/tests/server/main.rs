@@ -21,6 +21,7 @@ mod devices;
 mod dns_relay;
 mod dry_run;
 mod edge;
+mod edits;
 mod events;
 mod fill;
 mod guest;

@@ -7,9 +7,25 @@ use serde_json::{Value, json};
 use crate::agent::{NodeProfile, SMALL, SimAgent};
 use crate::harness::{Cluster, Server, wait_until};
 
+pub(crate) const FULL_NODE: NodeProfile = NodeProfile {
+    features: &[
+        "volumes",
+        "boot_volumes",
+        "security_groups",
+        "networks",
+        "vm_update",
+        "snapshots",
+        "ipv6",
+        plasmavmc_client::nics::FEATURE,
+        plasmavmc_client::storage::PROTECTION_FEATURE,
+        plasmavmc_client::update::REBUILD_FEATURE,
+    ],
+    ..SMALL
+};
+
 pub(crate) struct RestFixture {
-    nodes: Vec<SimAgent>,
-    server: Server,
+    pub(crate) nodes: Vec<SimAgent>,
+    pub(crate) server: Server,
     pub(crate) cluster: Cluster,
     pub(crate) token: String,
     http: reqwest::Client,
@@ -41,16 +57,6 @@ impl RestFixture {
     pub(crate) async fn start() -> Self {
         let cluster = Cluster::start().await;
         let (server, client, _) = cluster.start_default_server().await;
-        let features = &[
-            "volumes",
-            "boot_volumes",
-            "security_groups",
-            "networks",
-            "vm_update",
-            "snapshots",
-            plasmavmc_client::nics::FEATURE,
-            plasmavmc_client::storage::PROTECTION_FEATURE,
-        ];
         let mut rest = Self {
             nodes: Vec::new(),
             token: cluster.user_token("rita", Role::Admin, Node::Root),
@@ -59,8 +65,13 @@ impl RestFixture {
             server,
             cluster,
         };
-        rest.add_node(NodeProfile { features, ..SMALL }).await;
+        rest.add_node(FULL_NODE).await;
         rest
+    }
+
+    /// Drops the connections to a server that was killed.
+    pub(crate) fn reconnect(&mut self) {
+        self.http = self.cluster.http_client();
     }
 
     /// Starts a simulated agent and waits until the API lists its node.

@@ -252,7 +252,7 @@ async fn invalid_security_group_requests_are_refused_with_a_reason() {
         security group `ghost` not found in project `default`; list security groups with `hearth security-group list`, or create one with `hearth security-group create`
         the name `a b` has the character ` `; use a-z, 0-9 and -
         the name `a b` has the character ` `; use a-z, 0-9 and -
-        no node can take the VM: node01: it lacks the feature security_groups; change the VM or add a node, because no deletion would help; `hearth node list` shows free capacity and `hearth vm create --explain` the reasons for each node
+        no node can take the VM: node01: it lacks the feature security_groups; change the VM, or add a node that can run it; `hearth node list` shows free capacity and `hearth vm create --explain` the reasons for each node
         node node01 of VM `bob` does not support security groups; they need a routed network and an agent at least as new as this server; `hearth node list` shows both
         the default security group cannot be deleted; remove its rules with `hearth security-group revoke default`
         a rule of security group `db` refers to `web`; remove that rule first with `hearth security-group revoke db`

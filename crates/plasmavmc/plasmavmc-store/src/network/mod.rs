@@ -7,6 +7,7 @@
 //! therefore guard on the quota's revision to be sure that no VM has joined since.
 
 pub mod bridge;
+mod copies;
 pub(crate) mod dns;
 pub mod edge;
 pub mod overlay;
@@ -70,16 +71,17 @@ impl Store {
             .collect())
     }
 
-    /// Writes a project's networks. Returns false if the record changed since it was read or `guard` fails.
+    /// Writes a project's networks. Returns false if the record changed since it was read or a guard fails.
     pub async fn update_networks(
         &self,
         project: ProjectId,
         networks: &Stored<NetworksRecord>,
-        guard: Compare,
+        guards: Vec<Compare>,
     ) -> Result<bool, StoreError> {
         let key = keys::networks(project);
         let txn = Txn::new()
-            .when([unchanged(&key, networks.revision), guard])
+            .when([unchanged(&key, networks.revision)])
+            .when(guards)
             .then([encode(&key, &networks.value)?]);
         Ok(self.txn("changing a network", txn).await?.succeeded)
     }

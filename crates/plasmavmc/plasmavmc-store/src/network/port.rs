@@ -64,10 +64,50 @@ impl VmRecord {
         self.ports().into_iter().find(|port| port.index == index)
     }
 
+    /// Returns the ports that the guest gets at its next boot.
+    pub fn desired_ports(&self) -> Vec<Port> {
+        let desired = |port: Port| match self
+            .nics
+            .pending
+            .iter()
+            .find(|pending| pending.index == port.index)
+        {
+            // A request for the VM's security groups changes only the port that is in use.
+            Some(pending) => Port {
+                security_groups: port.security_groups,
+                ..pending.clone()
+            },
+            None => port,
+        };
+        self.ports().into_iter().map(desired).collect()
+    }
+
+    /// Replaces a port of a guest that is off, or is about to boot again.
+    pub fn replace_port(&mut self, port: Port) {
+        // cloud-init writes the guest's network configuration only once for each instance ID.
+        let old = self.port(port.index);
+        if old.is_some_and(|old| !old.has_same_guest_config(&port)) {
+            self.updates.guest_data_revision += 1;
+        }
+        self.set_port(port);
+    }
+
+    /// Puts the pending ports into use, and retires those that they replace.
+    pub fn apply_pending_ports(&mut self) {
+        for (old, new) in self.ports().into_iter().zip(self.desired_ports()) {
+            if old != new {
+                self.nics.retired.push(old);
+                self.replace_port(new);
+            }
+        }
+        self.nics.pending.clear();
+    }
+
     /// Whether the VM has an address in the given private network. This includes *retired* ports, which were
     /// changed or removed but keep their address until the node has applied the change.
     pub fn is_in_network(&self, number: u16) -> bool {
-        let mut others = self.nics.secondary.iter().chain(&self.nics.retired);
+        let nics = &self.nics;
+        let mut others = nics.secondary.iter().chain(&nics.retired).chain(&nics.pending);
         self.network_number() == Some(number) || others.any(|port| port.network_number() == Some(number))
     }
 

@@ -13,10 +13,10 @@ use std::net::Ipv4Addr;
 use chainfire_client::wire::etcdserverpb::RangeRequest;
 use chainfire_client::{Op, Txn, prefix_end};
 use hearth_types::{Name, ProjectId, VmId};
-use plasmavmc_core::{DEFAULT_GROUP, Phase};
+use plasmavmc_core::{DEFAULT_GROUP, Desired, Phase};
 
 use crate::db::codec::VERSION;
-use crate::records::{ClaimRecord, ObservedRecord, Port, VmRecord};
+use crate::records::{ClaimRecord, ObservedRecord, Port, VmRecord, vm_rewrite};
 use crate::{Store, StoreError, Stored, WriteSet, encode, keys, revision_of, unchanged, while_doing};
 
 /// Claims by key.
@@ -92,9 +92,9 @@ pub fn claims_of(project: ProjectId, vm: VmId, ports: &[Port]) -> Claims {
 }
 
 impl VmRecord {
-    /// Returns the claims of all the VM's ports, including retired ones.
+    /// Returns the claims of all the VM's ports, including retired and pending ones.
     pub fn port_claims(&self) -> Claims {
-        let ports = [self.nics.retired.clone(), self.ports()].concat();
+        let ports = [self.nics.retired.clone(), self.desired_ports(), self.ports()].concat();
         claims_of(self.project_id, self.id, &ports)
     }
 
@@ -199,6 +199,33 @@ impl Store {
             key: address,
             reason: format!("VM {vm} has this address, but another VM has its claim"),
         })
+    }
+
+    /// Puts the pending ports of a VM into use once a report shows that it has stopped. Returns true if the
+    /// caller must read the VM record again.
+    pub(crate) async fn settle_pending_ports(
+        &self,
+        vm: &Stored<VmRecord>,
+        observation: &ObservedRecord,
+    ) -> Result<bool, StoreError> {
+        let before = &vm.value;
+        let stays_off = before.desired == Desired::Stopped && observation.phase == Phase::Stopped;
+        let is_current = observation.generation >= before.generation && before.migration.is_none();
+        if before.nics.pending.is_empty() || !stays_off || !is_current {
+            return Ok(false);
+        }
+        let mut after = before.next_generation();
+        after.apply_pending_ports();
+        after.nics.retired.clear();
+        let claims = self
+            .claim_updates(before.id, &before.port_claims(), &after.port_claims())
+            .await?;
+        self.commit(
+            "changing the addresses of a NIC",
+            vm_rewrite(vm, &after)?.and(claims),
+        )
+        .await?;
+        Ok(true)
     }
 
     /// Releases the claims of retired ports once a report shows that the node has removed those ports.

@@ -26,7 +26,7 @@ impl OperationRecord {
         // Older servers know neither updates nor reboots. An update is therefore stored as a `Start` and a
         // reboot as a `Reset`, each with its real name in `display_kind`.
         match (self.kind, self.display_kind.as_deref()) {
-            (OperationKind::Start, Some("update")) => Some(Activity::Update),
+            (OperationKind::Start, Some("update" | "rebuild")) => Some(Activity::Update),
             (OperationKind::Start | OperationKind::Rescue | OperationKind::Unrescue, None) => {
                 Some(Activity::Start)
             }

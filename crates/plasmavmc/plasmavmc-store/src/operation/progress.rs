@@ -53,6 +53,9 @@ impl OperationRecord {
             // A rollback to a snapshot is not ended by the VM's phase, but by the node's separate report on
             // the disks.
             Progress::Done | Progress::Failed(_) if vm.is_rolling_back(self.id) => {}
+            // A rebuild stops the guest on the way to its goal.
+            Progress::Done | Progress::Failed(_)
+                if vm.disks.rebuild.is_some() && observation.phase == Phase::Stopped => {}
             Progress::Running(phase, error) => {
                 next.state = OperationState::Running;
                 next.record_step(step_name(phase), now_ms);

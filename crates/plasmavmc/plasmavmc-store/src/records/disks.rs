@@ -29,6 +29,9 @@ pub struct DiskState {
     /// The VM's last restore from the trash.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub restore: Option<Box<TrashSource>>,
+    /// Set until the node has moved the old root disk of a rebuilt VM to the trash.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub rebuild: Option<Box<Rebuild>>,
     /// The disk move that is in progress.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[serde(rename = "moving")]
@@ -126,6 +129,18 @@ impl From<&DiskReport> for DisksSeen {
                 .unwrap_or_default(),
         }
     }
+}
+
+/// The unfinished replacement of a VM's root disk.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Rebuild {
+    /// The VM's generation in which the rebuild began.
+    pub generation: u64,
+    /// The trash item that receives the old disk.
+    pub trash_item: Uuid,
+    /// The volume that the VM will boot from. Until then it is attached like a data volume.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub boot_volume: Option<VolumeId>,
 }
 
 /// A disk move as stored in the VM's record.

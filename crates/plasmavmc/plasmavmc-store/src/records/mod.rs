@@ -23,7 +23,7 @@ mod volume;
 pub use self::assignment::{AssignRecord, EvictedRecord, assignment_of, vm_rewrite};
 pub use self::claim::ClaimRecord;
 pub use self::device::{Device, DeviceClaim};
-pub use self::disks::{Disk, DiskMove, DiskState, DisksSeen};
+pub use self::disks::{Disk, DiskMove, DiskState, DisksSeen, Rebuild};
 pub use self::image::{ImageRecord, ImageReference, ImageSourceRecord};
 pub use self::network::{
     NetworkNumberRecord, NetworkOptions, NetworkRecord, NetworksRecord, SecurityGroupRecord, VmBridge,

@@ -1,6 +1,7 @@
 //! The records of private networks and security groups.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::Ipv4Addr;
 
 use hearth_types::{Labels, Name, ProjectId};
 use plasmavmc_core::bridge::LanAddresses;
@@ -21,6 +22,12 @@ pub struct VmNetwork {
     pub options: NetworkOptions,
 }
 
+impl VmNetwork {
+    pub fn gateway(&self) -> Ipv4Addr {
+        self.options.gateway.unwrap_or(self.subnet.gateway())
+    }
+}
+
 /// A network's settings other than its subnet.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
@@ -32,6 +39,9 @@ pub struct NetworkOptions {
     pub secondary_ranges: Vec<Network>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub ipv6: Option<plasmavmc_core::Subnet6>,
+    /// `None`: the subnet's first host. A widened subnet keeps the gateway that its guests know.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub gateway: Option<Ipv4Addr>,
     /// Set if the network is a bridged one, not a private one.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub bridge: Option<VmBridge>,
@@ -69,6 +79,10 @@ pub struct NetworkRecord {
 }
 
 impl NetworkRecord {
+    pub fn gateway(&self) -> Ipv4Addr {
+        self.options.gateway.unwrap_or(self.subnet.gateway())
+    }
+
     /// Returns the copy of this network that is stored in a VM's record.
     pub fn to_vm_network(&self, name: &Name) -> VmNetwork {
         VmNetwork {

@@ -68,6 +68,10 @@ pub struct Nics {
     /// that change.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub retired: Vec<Port>,
+    /// Ports with another network or address, which replace those of the same index at the guest's next boot.
+    /// A running guest would not notice such a change, and lose its network. Their addresses are claimed.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub pending: Vec<Port>,
 }
 
 impl Nics {
@@ -80,6 +84,22 @@ impl Port {
     pub fn mac(&self) -> MacAddress {
         let derived = MacAddress::derived(self.address);
         self.options.mac.unwrap_or(derived)
+    }
+
+    /// Whether the guest sees the same network and addresses on both ports.
+    pub fn has_same_addresses(&self, other: &Self) -> bool {
+        self.network_number() == other.network_number()
+            && self.address == other.address
+            && self.has_same_guest_config(other)
+    }
+
+    /// Whether cloud-init's network configuration, which names a NIC's MAC address and its static addresses,
+    /// is the same for both ports.
+    pub(crate) fn has_same_guest_config(&self, other: &Self) -> bool {
+        let static_ipv4 = |port: &Self| port.options.bridged.static_ipv4.then_some(port.address);
+        self.mac() == other.mac()
+            && static_ipv4(self) == static_ipv4(other)
+            && self.options.bridged.static_ipv6 == other.options.bridged.static_ipv6
     }
 
     /// Returns the number of the port's network, or `None` for the shared network.
@@ -163,7 +183,8 @@ impl Port {
         let options = &self.options;
         let mut request = NicCreate::default();
         request.address = options.fixed_address.then_some(self.address);
-        request.mac = options.mac.map(String::from);
+        // A request cannot name a generated MAC address. A restore takes it from the saved identity.
+        request.mac = options.mac.filter(|mac| !mac.is_reserved()).map(String::from);
         request.allowed_addresses = options
             .allowed
             .iter()

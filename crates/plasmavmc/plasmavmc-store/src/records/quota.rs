@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use hearth_types::{Name, VmId};
+use hearth_types::{Labels, Name, VmId};
 use plasmavmc_core::{Group, GroupRule, Quota, Usage};
 use serde::{Deserialize, Serialize};
 
@@ -26,12 +26,23 @@ pub struct GroupRecord {
     pub name: Name,
     pub rule: GroupRule,
     pub strict: bool,
+    #[serde(default, skip_serializing_if = "Labels::is_empty")]
+    pub labels: Labels,
     /// Where each member is placed.
     pub members: BTreeMap<VmId, Name>,
     pub created_at_ms: i64,
 }
 
 impl GroupRecord {
+    /// Whether `vm` follows the rule if it is on `node`, whether or not the group is strict.
+    pub fn is_satisfied_by(&self, vm: VmId, node: &Name) -> bool {
+        let mut others = self.members.iter().filter(|(member, _)| **member != vm);
+        match self.rule {
+            GroupRule::Together => others.all(|(_, other)| other == node),
+            GroupRule::Apart => others.all(|(_, other)| other != node),
+        }
+    }
+
     /// Returns the scheduler's view of the group.
     pub fn scheduler_view(&self) -> Group {
         let mut members: BTreeMap<String, u32> = BTreeMap::new();

@@ -190,6 +190,18 @@ impl VmRecord {
     pub fn boot_volume(&self) -> Option<&VmVolume> {
         self.volumes.iter().find(|volume| volume.boot)
     }
+
+    /// Returns the boot volume if it is deleted with the VM.
+    pub fn root_volume(&self) -> Option<&VmVolume> {
+        self.boot_volume().filter(|volume| volume.is_root_disk)
+    }
+
+    /// Returns the volumes that are deleted with the VM, other than its root volume.
+    pub fn data_disks(&self) -> impl Iterator<Item = &VmVolume> {
+        self.volumes
+            .iter()
+            .filter(|volume| volume.is_root_disk && !volume.boot)
+    }
 }
 
 /// A VM's requirements on its node, other than capacity.

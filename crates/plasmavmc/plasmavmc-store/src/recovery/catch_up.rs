@@ -20,8 +20,8 @@ use plasmavmc_client::trash::ROOT_FILE;
 use plasmavmc_core::storage::Location;
 use plasmavmc_core::{Desired, Holder, Resources, StorageClass, Volume};
 
-use super::spec::{aborted_epoch, power_generation};
-use crate::records::{EvictedRecord, InheritedIdentity, OperationRef, VmRecord, VolumeRecord};
+use super::spec::{aborted_epoch, image_reference, power_generation};
+use crate::records::{EvictedRecord, InheritedIdentity, OperationRef, Rebuild, VmRecord, VolumeRecord};
 use crate::time::now_ms;
 use crate::vm::migration::{group_membership_writes, migration_eviction_record};
 use crate::volume::VolumeChange;
@@ -87,6 +87,12 @@ fn updated_vm_record(record: &VmRecord, node: &Name, reported: &Assignment) -> O
 
 /// Takes over the size and identity of the guest that the node runs.
 fn catch_up_guest(after: &mut VmRecord, record: &VmRecord, spec: &VmSpec) {
+    // A rebuild has replaced the root disk, which can be read only together with its own image.
+    let recorded_sha256 = record.image.as_ref().map(|image| &image.sha256);
+    if spec.image.as_ref().map(|image| &image.sha256) != recorded_sha256 {
+        after.image = spec.image.as_ref().and_then(image_reference);
+    }
+
     // A disk cannot shrink.
     after.resources.disk_bytes = record.resources.disk_bytes.max(spec.disk_bytes);
 
@@ -141,6 +147,18 @@ fn catch_up_disks(after: &mut VmRecord, record: &VmRecord, reported: &Assignment
         after.disks.files = Some(plan.files.iter().cloned().collect());
         let has_moved_a_disk = !plan.moved.is_empty();
         after.disks.last_move_id = has_moved_a_disk.then(|| plan.moved.clone());
+        // A rebuild that the node has finished must not retire the new disk.
+        after.disks.rebuild = plan.rebuild.as_ref().map(|unfinished| {
+            let recorded = record.disks.rebuild.as_deref();
+            Box::new(Rebuild {
+                generation: after.generation,
+                trash_item: unfinished
+                    .trash_item
+                    .parse()
+                    .unwrap_or_else(|_| uuid::Uuid::now_v7()),
+                boot_volume: recorded.and_then(|rebuild| rebuild.boot_volume),
+            })
+        });
     }
 
     // The root disk has been moved into a volume since the backup. Listing its file as already created keeps

@@ -9,9 +9,9 @@ use std::net::Ipv4Addr;
 
 use hearth_types::Name;
 use plasmavmc_client::agent::Nic;
-use plasmavmc_core::DEFAULT_GROUP;
 use plasmavmc_core::bridged_port::BridgedOptions;
 use plasmavmc_core::nic::{AllowedAddress, MacAddress};
+use plasmavmc_core::{DEFAULT_GROUP, Network};
 
 use crate::network::port_claims::{Claims, claims_of};
 use crate::network::security::groups_exist_guards;
@@ -55,8 +55,9 @@ fn group_names(ids: &[String]) -> Option<BTreeSet<Name>> {
 
 fn options_from_nic(nic: &Nic) -> Option<PortOptions> {
     let mac: MacAddress = nic.mac.parse().ok()?;
-    // A MAC address in the reserved range is derived from the IP address, and is not stored.
-    let chosen_mac = if mac.is_reserved() { None } else { Some(mac) };
+    // The MAC address that is derived from the IP address is not stored.
+    let is_derived = mac == MacAddress::derived(nic.address.parse().ok()?);
+    let chosen_mac = (!is_derived).then_some(mac);
 
     let mut allowed = Vec::new();
     for entry in &nic.allowed_addresses {
@@ -109,11 +110,14 @@ fn network_from_nic(nic: &Nic, address: Ipv4Addr) -> Option<VmNetwork> {
     let mask = u32::MAX.checked_shl(host_bits)?;
     let base = Ipv4Addr::from_bits(address.to_bits() & mask);
     let ranges = nic.secondary_ranges.iter().map(|range| range.parse().ok());
+    let subnet: Network = format!("{base}/{}", nic.prefix_length).parse().ok()?;
+    let gateway = nic.gateway.parse().ok();
     Some(VmNetwork {
         name,
         number: nic.network.try_into().ok()?,
-        subnet: format!("{base}/{}", nic.prefix_length).parse().ok()?,
+        subnet,
         options: NetworkOptions {
+            gateway: gateway.filter(|gateway| *gateway != subnet.gateway()),
             ipv6: nic.ipv6_address.parse().ok().map(plasmavmc_core::Subnet6::of),
             mtu: optional_mtu(nic.network_mtu),
             bridge: is_bridged.then(VmBridge::default),
@@ -169,7 +173,9 @@ impl Store {
                 .await?
                 .filter(|project_network| Some(project_network.number) == port.network_number());
             let has_same_network = match (&project_network, &port.network) {
-                (Some(current), Some(former)) => current.subnet == former.subnet || port.bridge().is_some(),
+                (Some(current), Some(former)) => {
+                    current.subnet.includes(former.subnet) || port.bridge().is_some()
+                }
                 // The shared network always exists.
                 (None, None) => true,
                 _ => false,
@@ -249,9 +255,9 @@ impl Store {
                 .map(|bridge| bridge.to_vm_network(&reported.name)));
         }
         let networks = self.networks(project).await?.value.networks;
-        let same_network = networks
-            .iter()
-            .find(|(_, network)| network.number == reported.number && network.subnet == reported.subnet);
+        let same_network = networks.iter().find(|(_, network)| {
+            network.number == reported.number && network.subnet.includes(reported.subnet)
+        });
         Ok(same_network
             .or_else(|| networks.get_key_value(&reported.name))
             .map(|(name, network)| network.to_vm_network(name)))

@@ -101,7 +101,7 @@ pub fn vm_record(assignment: &Assignment, node: &Name) -> Option<VmRecord> {
         nics: Nics {
             primary: primary.options,
             secondary,
-            retired: Vec::new(),
+            ..Nics::default()
         },
         ha: spec.movable,
         restart: match spec.restart() {
@@ -184,7 +184,7 @@ fn attached_volumes(spec: &VmSpec) -> Option<Vec<VmVolume>> {
     Some(volumes)
 }
 
-fn image_reference(image: &ImageRef) -> Option<ImageReference> {
+pub(super) fn image_reference(image: &ImageRef) -> Option<ImageReference> {
     let id: hearth_types::ImageId = image.id.parse().ok()?;
     let formats = [ImageFormat::Qcow2, ImageFormat::Raw];
     Some(ImageReference {

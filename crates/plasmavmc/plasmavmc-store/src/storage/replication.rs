@@ -90,6 +90,18 @@ impl VmRecord {
         Ok(writes)
     }
 
+    /// Replaces the replica with an empty one. A replica of another root disk would be read together with the
+    /// wrong image after a failover.
+    pub fn restart_replication(&mut self) -> Result<Vec<Op>, StoreError> {
+        let Some(old) = self.disks.replication.take() else {
+            return Ok(Vec::new());
+        };
+        let new = Replication::new(old.node.clone(), old.interval_s);
+        let writes = vec![old.delete_replica_op()?, new.keep_replica_op(self)?];
+        self.disks.replication = Some(Box::new(new));
+        Ok(writes)
+    }
+
     /// Promotes the replica of `old` to be the VM's disks, and reverses the direction of replication: `from`,
     /// the node that the VM leaves, gets the new replica.
     pub(crate) fn promote(&mut self, old: &Replication, from: &Name) -> Result<Vec<Op>, StoreError> {

@@ -264,6 +264,8 @@ impl Store {
                 .await?;
         }
 
+        stats.assigned += self.sweep_network_copies(&snapshot.vms).await?;
+
         // Repair disk moves, storage tasks and volumes.
         stats.aborted += self.abort_moves_on_lost_nodes(&snapshot).await?;
         self.sweep_storage_tasks(leader).await?;

@@ -32,7 +32,7 @@ use crate::db::codec::{Record, VERSION, listings, response_kvs};
 use crate::keys::{self, TRASH_SYNC_SIGNAL};
 use crate::records::{VmRecord, VolumeRecord};
 use crate::time::{now_ms, rfc3339};
-use crate::vm::snapshot;
+use crate::vm::{VmView, snapshot};
 use crate::{Store, StoreError, Stored, WriteSet, encode, unchanged};
 
 pub use self::images::OwnedImages;
@@ -129,6 +129,28 @@ impl TrashRecord {
             return None;
         }
         Some(item)
+    }
+
+    /// Returns the item `id` for the root disk that a rebuild replaces, or `None` if that has never been
+    /// created. `root_volume` is the boot volume, if the VM owns it.
+    pub fn for_rebuilt_vm(id: Uuid, view: &VmView, root_volume: Option<&VolumeRecord>) -> Option<Self> {
+        let vm = &view.record.value;
+        let mut item = Self::new(id, vm.project_id, TrashReason::Replaced);
+        item.add_vm(vm, &vm.placement.node);
+        // The records lag behind a guest that is starting.
+        let may_run = !view.stays_off();
+        let can_have_files = vm.boot_volume().is_none() || vm.has_firmware_state();
+        let has_files = match &vm.disks.files {
+            Some(files) => !files.is_empty() || (may_run && can_have_files),
+            None => can_have_files,
+        };
+        if !has_files {
+            item.parts.clear();
+        }
+        if let Some(record) = root_volume.filter(|record| record.volume.provisioned || may_run) {
+            item.add_volume(record);
+        }
+        (!item.parts.is_empty()).then_some(item)
     }
 
     fn add_vm(&mut self, vm: &VmRecord, node: &Name) {
@@ -338,6 +360,15 @@ impl Store {
         {
             return Ok(false);
         }
+        // A rebuilt VM names the item until its old root disk has been moved.
+        if let Some(old) = &item.vm
+            && let Some(current) = self.get::<VmRecord>(&keys::vm(old.project_id, old.id)).await?
+            && let Some(rebuild) = &current.value.disks.rebuild
+            && rebuild.trash_item == item.id
+        {
+            return Ok(false);
+        }
+
         // Likewise, the record of a volume names this item until the volume's data has been moved.
         for volume in &item.volumes {
             if let Some(current) = self.volume(item.project_id, volume.id).await?

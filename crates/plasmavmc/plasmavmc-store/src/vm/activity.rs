@@ -62,6 +62,12 @@ impl VmRecord {
                 ..ongoing(Activity::Hold, None)
             });
         }
+        if self.disks.rebuild.is_some() {
+            activities.push(OngoingActivity {
+                message: format!("{subject} is being rebuilt"),
+                ..ongoing(Activity::Restore, self.operation.map(|last| last.id))
+            });
+        }
         if let Some(migration) = &self.migration {
             activities.push(OngoingActivity {
                 message: format!("{subject} is migrating to node {}", migration.to),

@@ -88,7 +88,8 @@ impl Store {
         let Some(reported) = &observed.disks else {
             return Ok(false);
         };
-        if vm.value.desired == Desired::Deleted {
+        // During a rebuild, the report is about files that are on their way to the trash.
+        if vm.value.desired == Desired::Deleted || vm.value.disks.rebuild.is_some() {
             return Ok(false);
         }
 

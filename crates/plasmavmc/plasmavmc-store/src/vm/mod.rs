@@ -15,6 +15,7 @@ mod label_index;
 pub mod migration;
 pub mod observe;
 pub mod power;
+mod rebuild;
 mod release;
 pub mod snapshot;
 mod snapshot_plan;

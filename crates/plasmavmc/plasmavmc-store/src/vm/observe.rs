@@ -75,6 +75,8 @@ impl Store {
         // Commit the changes that the observation confirms. Each step returns true if it tried to write the
         // VM's record. `record` is then outdated, so the attempt starts over.
         if self.settle_update(&record, observation).await?
+            || self.settle_rebuild(&record, observation).await?
+            || self.settle_pending_ports(&record, observation).await?
             || self.settle_ports(&record, observation).await?
             || self.pin_machine_type(&record, observation).await?
             || self.record_reported_disks(&record, observation).await?

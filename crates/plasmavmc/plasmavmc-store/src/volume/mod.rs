@@ -131,6 +131,18 @@ impl VolumeChange<'_> {
     }
 }
 
+/// Returns the writes that move a volume's name claim from `old_name` to the name in `after`.
+pub fn rename_volume_writes(old_name: &Name, after: &VolumeRecord) -> Result<WriteSet, StoreError> {
+    let new_key = keys::volume_name(after.project_id, &after.name);
+    Ok(WriteSet {
+        guards: vec![Compare::absent(&new_key)],
+        writes: vec![
+            Op::delete(keys::volume_name(after.project_id, old_name)),
+            encode(&new_key, &volume_name_claim(after))?,
+        ],
+    })
+}
+
 /// Returns the claim for a volume's name. Its `vm` field holds the volume's ID.
 fn volume_name_claim(record: &VolumeRecord) -> ClaimRecord {
     ClaimRecord {

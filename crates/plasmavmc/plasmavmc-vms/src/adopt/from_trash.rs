@@ -16,11 +16,9 @@ use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::{Name, VmId, VolumeId};
 use plasmavmc_client::snapshots::VmSnapshotState;
 use plasmavmc_core::nic::MacAddress;
-use plasmavmc_core::{
-    Desired, GroupRule, Holder, NetworkMode, Resources, StorageClass, Subnet6, TrashSource,
-};
+use plasmavmc_core::{Desired, Holder, NetworkMode, Resources, StorageClass, Subnet6, TrashSource};
 use plasmavmc_hub::config::PlasmaConfig;
-use plasmavmc_store::records::{GroupRecord, ImageReference, Snapshots, VmRecord, VmVolume, VolumeRecord};
+use plasmavmc_store::records::{ImageReference, Snapshots, VmRecord, VmVolume, VolumeRecord};
 use plasmavmc_store::recovery::spec::default_name;
 use plasmavmc_store::time::now_ms;
 use plasmavmc_store::trash::TrashRecord;
@@ -52,17 +50,6 @@ pub(crate) fn empty_item_error() -> ApiError {
         ErrorKind::DataLoss,
         "the trash item has neither a VM nor a volume",
     )
-}
-
-/// Whether a placement group may have another member on `node`.
-fn allows_node(group: &GroupRecord, node: &Name) -> bool {
-    if !group.strict {
-        return true;
-    }
-    match group.rule {
-        GroupRule::Together => group.members.values().all(|other| other == node),
-        GroupRule::Apart => group.members.values().all(|other| other != node),
-    }
 }
 
 impl AdoptionPlan<'_> {
@@ -213,6 +200,8 @@ impl AdoptionPlan<'_> {
         vm.disks.current_move = None;
         vm.disks.promotion = None;
         vm.nics.retired.clear();
+        vm.nics.pending.clear();
+        vm.disks.rebuild = None;
 
         if vm.disks.replication.take().is_some() {
             // Without a replica, HA would restart the VM from its image, without its data.
@@ -420,9 +409,9 @@ impl AdoptionPlan<'_> {
                 .network
                 .as_ref()
                 .map_or(config.routed_network, |network| network.subnet);
-            // The network may have been recreated. Use its current record if the subnet is still the same.
+            // The network may have been recreated. Use its current record if it still has the subnet.
             if let Some(network) = self.store.network_of(self.project_id, &port).await?
-                && network.subnet == subnet
+                && network.subnet.includes(subnet)
             {
                 port.network = Some(network);
             }
@@ -466,9 +455,9 @@ impl AdoptionPlan<'_> {
     async fn rejoin_groups(&mut self, vm: &mut VmRecord) -> Result<(), ApiError> {
         let mut inputs = self.store.placement_inputs(self.project_id, &vm.groups).await?;
         for (name, group) in &inputs.groups {
-            let fits = group
-                .as_ref()
-                .is_some_and(|group| allows_node(&group.value, &vm.placement.node));
+            let fits = group.as_ref().is_some_and(|group| {
+                !group.value.strict || group.value.is_satisfied_by(vm.id, &vm.placement.node)
+            });
             if !fits {
                 vm.groups.remove(name);
                 self.notes.push(format!(

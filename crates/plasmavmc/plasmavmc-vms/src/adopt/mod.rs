@@ -382,7 +382,7 @@ impl<'a> AdoptionPlan<'a> {
             .iter()
             .find(|(_, network)| network.subnet.overlaps(former.subnet));
         if let Some((name, network)) = overlapping {
-            if network.subnet != former.subnet {
+            if !network.subnet.includes(former.subnet) {
                 return Err(clash_error(format!(
                     "its network {} overlaps network `{name}` of project `{}`",
                     former.subnet, self.project
@@ -641,7 +641,9 @@ fn attached_record(mut record: VolumeRecord, vm: &VmRecord, reported: &VmVolume)
 /// Chooses another address for a port, or returns `None` if no address is free.
 fn replacement_address(port: &Port, subnet: Network, taken: &BTreeSet<Ipv4Addr>) -> Option<Ipv4Addr> {
     let Some(bridge) = port.bridge() else {
-        return subnet.choose(taken, rand::random());
+        let mut taken = taken.clone();
+        taken.extend(port.network.as_ref().map(VmNetwork::gateway));
+        return subnet.choose(&taken, rand::random());
     };
     match &bridge.addresses {
         Some(range) => range.choose(taken, rand::random()),

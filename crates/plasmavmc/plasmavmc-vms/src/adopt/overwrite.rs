@@ -149,6 +149,11 @@ impl AdoptionPlan<'_> {
             let name = vm.name.clone();
             check_same_storage(old, &vm)?;
             vm.disks.restore = Some(trash_source(item, old.id.as_uuid(), replaced_item_id));
+            // The disk from before a rebuild can be read only together with its own image.
+            if vm.image != old.image {
+                vm.image.clone_from(&old.image);
+                self.change.writes.extend(vm.restart_replication()?);
+            }
             // Restore cloud-init's instance id with the disks, because a different id would make cloud-init
             // run again. The id is built from the guest's UUID and the guest data revision.
             vm.inherited = old.inherited.clone();
@@ -177,6 +182,12 @@ impl AdoptionPlan<'_> {
                     ),
                     "bring it back with `hearth volume move` or `hearth vm migrate`, \
                      or restore a copy with `--name`",
+                ));
+            }
+            if record.volume.size_bytes < old.volume.size_bytes {
+                return Err(precondition_error(
+                    format!("the volume `{}` is smaller than the data", record.name),
+                    "grow it with `hearth volume resize`, or restore a copy with `--name`",
                 ));
             }
             record.volume.restore = Some(trash_source(item, old.id.as_uuid(), replaced_item_id));
@@ -261,6 +272,12 @@ fn check_same_storage(old: &VmRecord, vm: &VmRecord) -> Result<(), ApiError> {
         return Err(precondition_error(
             format!("the root disk of VM `{name}` has moved to other storage since"),
             "restore a copy with `--name`",
+        ));
+    }
+    if vm.resources.disk_bytes < old.resources.disk_bytes {
+        return Err(precondition_error(
+            format!("the root disk of VM `{name}` is smaller than the data"),
+            "grow it with `hearth vm update --disk`, or restore a copy with `--name`",
         ));
     }
     Ok(())

@@ -56,6 +56,16 @@ pub struct Scope<'a> {
     pub project: ProjectRef,
 }
 
+impl Scope<'_> {
+    /// Fails while the cluster can still roll back to a release that lacks `feature`.
+    pub async fn require(&self, feature: &feature_tables::Feature) -> Result<(), ApiError> {
+        let level = iam_client::feature_level::read(self.store.client()).await?;
+        feature
+            .require(level)
+            .map_err(|error| ApiError::new(ErrorKind::FailedPrecondition, error.to_string()))
+    }
+}
+
 impl FromRef<App> for Authorizer {
     fn from_ref(app: &App) -> Self {
         app.0.authorizer.clone()

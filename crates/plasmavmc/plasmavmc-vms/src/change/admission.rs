@@ -145,6 +145,10 @@ impl Admission {
                     ongoing.activity = Activity::Stalled;
                 }
             }
+            // So does a rebuild, which is the only restore that a VM's record shows.
+            if ongoing.activity == Activity::Restore && (!view.node_alive || view.phase() == Phase::Failed) {
+                ongoing.activity = Activity::Stalled;
+            }
             self.current.push(ongoing);
         }
         // The operations of an unreachable node cannot finish, so they block nothing.
@@ -279,6 +283,17 @@ impl Admission {
                 message: format!("the volume must first move to node {node}"),
             });
         }
+    }
+
+    /// Makes a rebuild wait in the queue in any case, because its job first brings the new disk's contents to
+    /// the VM's node.
+    pub(crate) fn wait_for_preparation(&mut self) {
+        self.current.push(OngoingActivity {
+            activity: Activity::Move,
+            is_queued: false,
+            operation: None,
+            message: "the new root disk must first be prepared".to_owned(),
+        });
     }
 
     /// Returns the first current activity that results in `verdict`.

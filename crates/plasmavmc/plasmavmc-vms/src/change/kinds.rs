@@ -8,7 +8,7 @@ use plasmavmc_client::snapshots::{VmClone, VmSnapshotCreate};
 use plasmavmc_client::storage::{DiskMove, VolumeConfig};
 use plasmavmc_client::trash::TrashRestore;
 use plasmavmc_client::types::{VmMigrate, VmRescue, VmStop};
-use plasmavmc_client::update::{VmReboot, VmUpdate};
+use plasmavmc_client::update::{VmReboot, VmRebuild, VmUpdate};
 use serde::{Deserialize, Serialize};
 
 use super::{Subject, SubjectIds};
@@ -22,6 +22,7 @@ use crate::lookup::{find_vm, find_volume};
 pub enum Change {
     Power(PowerAction),
     Update(Box<VmUpdate>),
+    Rebuild(Box<VmRebuild>),
     /// Inserts a CD, or ejects it if `image` is `None`.
     Cdrom {
         drive: u8,
@@ -57,7 +58,7 @@ impl Change {
             Self::Power(PowerAction::Delete { .. }) => "vmc.vm.delete",
             // A caller who chooses what boots from a disk can read that disk, so these need the permission to
             // create VMs.
-            Self::Power(PowerAction::Rescue(_)) | Self::Clone(_) => "vmc.vm.create",
+            Self::Power(PowerAction::Rescue(_)) | Self::Clone(_) | Self::Rebuild(_) => "vmc.vm.create",
             // An overwrite without a VM replaces only the content of a volume.
             Self::Overwrite { ids, .. } if ids.vm.is_none() => "vmc.volume.upload",
             Self::Update(_)
@@ -74,6 +75,18 @@ impl Change {
             Self::Volume(VolumeAction::Resize(_)) | Self::MoveVolume(_) => "vmc.volume.resize",
             Self::Volume(VolumeAction::Delete { .. }) => "vmc.volume.delete",
             Self::CreateVolume(_) => "vmc.volume.create",
+        }
+    }
+
+    /// Returns the permissions that are needed besides [`Self::permission`], whatever the subject's state.
+    pub(crate) fn further_permissions(&self) -> &'static [&'static str] {
+        match self {
+            // A rebuild does what deleting the VM and creating another would do.
+            Self::Rebuild(request) if request.start == Some(true) => {
+                &["vmc.vm.delete", "vmc.vm.update", "vmc.vm.start"]
+            }
+            Self::Rebuild(_) => &["vmc.vm.delete", "vmc.vm.update"],
+            _ => &[],
         }
     }
 
@@ -98,6 +111,7 @@ impl Change {
                 PowerAction::Delete { purge: false } => scope.idempotent_request(key, "delete_vm", &name),
             },
             Self::Update(request) => scope.idempotent_request(key, "update_vm", &(name, request)),
+            Self::Rebuild(request) => scope.idempotent_request(key, "rebuild_vm", &(name, request)),
             Self::Cdrom { drive, image } => {
                 scope.idempotent_request(key, "change_cdrom", &(name, drive, image))
             }
@@ -139,6 +153,7 @@ impl Change {
     ) -> Result<(SubjectIds, Subject), ApiError> {
         let (vm_name, volume_name) = match self {
             Self::Volume(VolumeAction::Attach(vm)) => (Some(vm.as_str()), Some(name)),
+            Self::Rebuild(request) => (Some(name), request.boot_volume.as_deref()),
             Self::Volume(_) | Self::MoveVolume(_) => (None, Some(name)),
             // The new volume does not exist yet. The subject is the volume that it is copied from, if any.
             Self::CreateVolume(request) => (None, request.source.as_deref()),

@@ -10,7 +10,7 @@ pub(crate) mod blockers;
 mod kinds;
 pub mod operation;
 mod plan;
-pub(crate) mod queued;
+pub mod queued;
 pub(crate) mod subject;
 
 pub use self::kinds::{Change, NicChange, PowerAction, ReplicationAction, VolumeAction};

@@ -29,6 +29,15 @@ pub struct Context<'a> {
 }
 
 impl Context<'_> {
+    /// Checks a permission that only some requests of a kind need.
+    pub(crate) fn authorize(&self, action: &'static str) -> Result<(), ApiError> {
+        if let Some(caller) = self.caller {
+            self.app
+                .authorize_in_project(caller, action, self.scope.project.name.as_str())?;
+        }
+        Ok(())
+    }
+
     /// Creates the request's operation and records it as the latest operation of `vm`.
     pub fn begin_operation(&self, kind: OperationKind, vm: &mut VmRecord) -> OperationRecord {
         operation::begin_with_id(self.id, self.actor, kind, vm, now_ms())

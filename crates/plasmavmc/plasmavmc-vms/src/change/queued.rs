@@ -1,11 +1,15 @@
 //! The stored form of a request that waits in the queue of its VM or volume.
 
+use hearth_service::error::ApiError;
 use plasmavmc_core::admission::Activity;
 use plasmavmc_store::jobs::{JobRecord, Task};
 use serde::{Deserialize, Serialize};
+use serde_json::json;
 use uuid::Uuid;
 
 use super::{Change, SubjectIds};
+use crate::Scope;
+use crate::jobs::new_job;
 
 #[derive(Serialize, Deserialize)]
 pub(crate) struct QueuedRequest {
@@ -28,4 +32,37 @@ impl QueuedRequest {
             _ => None,
         }
     }
+}
+
+/// Builds the job for a VM change that the cluster itself requests. The change is planned and validated only
+/// when the job runs.
+pub async fn system_job(
+    scope: &Scope<'_>,
+    actor: &str,
+    vm: hearth_types::VmId,
+    kind: &str,
+    activity: Activity,
+    change: Change,
+) -> Result<JobRecord, ApiError> {
+    let chainfire_cluster_id = scope.store.cluster_record().await?.chainfire_cluster_id;
+    let permission = change.permission().to_owned();
+    let request = QueuedRequest {
+        activity,
+        change,
+        chainfire_cluster_id,
+        ids: SubjectIds {
+            vm: Some(vm),
+            volume: None,
+        },
+        exports: Vec::new(),
+    };
+    let task = Task::Request {
+        kind: kind.to_owned(),
+        permission,
+        request: json!(request),
+    };
+    Ok(JobRecord {
+        vm: Some(vm),
+        ..new_job(&scope.project, actor, task)
+    })
 }

@@ -44,6 +44,9 @@ pub async fn request<T: DeserializeOwned>(
     key: &IdempotencyKey,
 ) -> Result<T, ApiError> {
     let scope = app.authorize_in_project(ctx, change.permission(), project)?;
+    for permission in change.further_permissions() {
+        app.authorize_in_project(ctx, permission, project)?;
+    }
     let idempotent = change.idempotent_request(&scope, key, name)?;
     let response = submit(app, ctx, &scope, name, &change, &idempotent).await?;
     serde_json::from_value(response).map_err(|error| ApiError::internal("reading a response", error))
@@ -111,6 +114,9 @@ async fn try_submit(
     refuse_unsupported_agent(scope, &current).await?;
     let mut admission = Admission::decide(store, &current, &earlier_jobs, planned.activity).await?;
     admission.wait_for_move(&current);
+    if matches!(change, Change::Rebuild(_)) {
+        admission.wait_for_preparation();
+    }
     admission.check(Verdict::Refuse, ErrorKind::FailedPrecondition)?;
 
     // Either transaction below stores the response for retries. It also has the guards of `jobs`, which fail

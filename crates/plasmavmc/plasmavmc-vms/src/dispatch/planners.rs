@@ -4,7 +4,7 @@ use hearth_service::error::ApiError;
 
 use crate::adopt::overwrite::plan_overwrite;
 use crate::change::{Change, Context, PlannedChange, Subject};
-use crate::vm::{cdrom, clone, migrate, nic, power, replication, snapshot, update};
+use crate::vm::{cdrom, clone, migrate, nic, power, rebuild, replication, snapshot, update};
 use crate::volume::{actions, create, disk_move};
 
 impl Change {
@@ -13,6 +13,7 @@ impl Change {
         match self {
             Self::Power(action) => power::plan(cx, subject.vm()?, action).await,
             Self::Update(request) => update::plan(cx, subject.vm()?, request).await,
+            Self::Rebuild(request) => rebuild::plan(cx, subject, request).await,
             Self::Cdrom { drive, image } => cdrom::plan(cx, subject.vm()?, *drive, image.as_deref()).await,
             Self::Nic(change) => nic::plan(cx, subject.vm()?, change).await,
             Self::Migrate(request) => migrate::plan(cx, subject.vm()?, request).await,

@@ -12,7 +12,6 @@ use plasmavmc_store::vm::activity::OngoingActivity;
 use plasmavmc_store::{WriteSet, retry};
 use serde_json::json;
 
-use crate::Scope;
 use crate::change::admission::{Admission, activity_of};
 use crate::change::apply::apply;
 use crate::change::blockers::describe_blocker;
@@ -20,6 +19,7 @@ use crate::change::queued::QueuedRequest;
 use crate::change::{Change, Context, PlannedChange, Subject, SubjectIds};
 use crate::error::precondition;
 use crate::jobs::{Job, Success, new_job};
+use crate::vm::rebuild;
 use crate::volume::disk_move;
 
 /// Maximum number of queued requests per VM or volume.
@@ -135,8 +135,18 @@ pub(crate) async fn enqueue(
     let mut operation = job.operation(&planned_operation.vm_name);
     operation.volume.clone_from(&planned_operation.volume);
     operation.detail = Some(format!("waiting for {}", describe_blocker(blocker)));
-    let warning = format!("queued as operation {}, because {}", cx.id, blocker.message);
-    add_warning(&mut planned.response, change, warning);
+    // The plan may refer to a migration that follows the change, but that plan is not committed.
+    if let (Change::Update(_) | Change::Rebuild(_), Some(shown)) =
+        (change, planned.response.get_mut("operation"))
+    {
+        *shown = json!(cx.id);
+    }
+    // Every rebuild is queued, so that alone deserves no warning.
+    let waits_only_for_itself = matches!(change, Change::Rebuild(_)) && blocker.operation.is_none();
+    if !waits_only_for_itself {
+        let warning = format!("queued as operation {}, because {}", cx.id, blocker.message);
+        add_warning(&mut planned.response, change, warning);
+    }
     Ok(job.queue_as(&operation)?)
 }
 
@@ -151,39 +161,6 @@ fn add_warning(response: &mut serde_json::Value, change: &Change, warning: Strin
     {
         list.push(warning.into());
     }
-}
-
-/// Builds the job for a VM change that the cluster itself requests. The change is planned and validated only
-/// when the job runs.
-pub async fn system_job(
-    scope: &Scope<'_>,
-    actor: &str,
-    vm: hearth_types::VmId,
-    kind: &str,
-    activity: Activity,
-    change: Change,
-) -> Result<JobRecord, ApiError> {
-    let chainfire_cluster_id = scope.store.cluster_record().await?.chainfire_cluster_id;
-    let permission = change.permission().to_owned();
-    let request = QueuedRequest {
-        activity,
-        change,
-        chainfire_cluster_id,
-        ids: SubjectIds {
-            vm: Some(vm),
-            volume: None,
-        },
-        exports: Vec::new(),
-    };
-    let task = Task::Request {
-        kind: kind.to_owned(),
-        permission,
-        request: json!(request),
-    };
-    Ok(JobRecord {
-        vm: Some(vm),
-        ..new_job(&scope.project, actor, task)
-    })
 }
 
 enum RunOutcome {
@@ -217,6 +194,9 @@ pub async fn run(job: &Job) -> Result<Option<Success>, ApiError> {
     // A local volume must be on the VM's node before it can be attached.
     if request.activity == Activity::Attach {
         disk_move::move_to_vm_node(job, &cx, request.ids).await?;
+    }
+    if let Change::Rebuild(rebuild) = &request.change {
+        rebuild::prepare(job, &cx, request.ids, rebuild).await?;
     }
 
     // An attempt returns `None` after a conflict, which makes `retry` start over.

@@ -20,7 +20,7 @@ use plasmavmc_core::nic::{
 use plasmavmc_core::{Hypervisor, Network, NetworkMode};
 use plasmavmc_store::network::port_claims::{AddressInUse, Claims};
 use plasmavmc_store::network::security::groups_exist_guards;
-use plasmavmc_store::records::{ClaimRecord, Port, PortOptions, VmRecord};
+use plasmavmc_store::records::{ClaimRecord, Port, PortOptions, VmNetwork, VmRecord};
 use plasmavmc_store::vm::identity::SavedNic;
 use plasmavmc_store::{WriteSet, keys};
 
@@ -96,18 +96,20 @@ pub(crate) fn parse_allowed_addresses(
     Ok(addresses.into_iter().collect())
 }
 
-fn parse_options(request: &NicCreate) -> Result<PortOptions, ApiError> {
-    let mac: Option<MacAddress> = request.mac.as_deref().map(parse_value).transpose()?;
-    if let Some(mac) = mac
-        && mac.is_reserved()
-    {
+pub(super) fn parse_chosen_mac(text: &str) -> Result<MacAddress, ApiError> {
+    let mac: MacAddress = parse_value(text)?;
+    if mac.is_reserved() {
         return Err(
             invalid(format!("{mac} is in the range of generated MAC addresses"))
                 .hint("use another prefix than 52:54, or 52:54:00"),
         );
     }
+    Ok(mac)
+}
+
+fn parse_options(request: &NicCreate) -> Result<PortOptions, ApiError> {
     Ok(PortOptions {
-        mac,
+        mac: request.mac.as_deref().map(parse_chosen_mac).transpose()?,
         fixed_address: request.address.is_some(),
         bridged: BridgedOptions {
             static_ipv4: false,
@@ -242,16 +244,7 @@ impl PortsDraft {
         vm: &mut VmRecord,
     ) -> Result<WriteSet, ApiError> {
         for mut port in self.ports {
-            if let Some(bridge) = port.bridge().cloned() {
-                bridged::assign(scope, &mut port, &bridge).await?;
-            } else if port.address.is_unspecified() {
-                port.address = free_address(app, scope, &port, vm.placement.network_mode).await?;
-            }
-            let shared_ipv6 = match vm.placement.network_mode {
-                NetworkMode::Routed => app.config().routed_network6,
-                NetworkMode::User => None,
-            };
-            port.derive_ipv6(shared_ipv6);
+            assign_addresses(app, scope, &mut port, vm.placement.network_mode).await?;
             vm.set_port(port);
         }
         restore_nics(app, scope, vm, &self.saved).await?;
@@ -292,6 +285,26 @@ impl PortsDraft {
     }
 }
 
+/// Gives a port the addresses that the user has not chosen.
+pub(super) async fn assign_addresses(
+    app: &App,
+    scope: &Scope<'_>,
+    port: &mut Port,
+    mode: NetworkMode,
+) -> Result<(), ApiError> {
+    if let Some(bridge) = port.bridge().cloned() {
+        bridged::assign(scope, port, &bridge).await?;
+    } else if port.address.is_unspecified() {
+        port.address = free_address(app, scope, port, mode).await?;
+    }
+    let shared_ipv6 = match mode {
+        NetworkMode::Routed => app.config().routed_network6,
+        NetworkMode::User => None,
+    };
+    port.derive_ipv6(shared_ipv6);
+    Ok(())
+}
+
 /// Chooses an unclaimed address in the port's network. The address is not reserved until its claim is
 /// committed.
 async fn free_address(
@@ -303,6 +316,7 @@ async fn free_address(
     let network_number = port.network_number();
     let subnet = port.network.as_ref().map(|network| network.subnet);
     let mut taken: BTreeSet<Ipv4Addr> = port.virtual_ips().collect();
+    taken.extend(port.network.as_ref().map(VmNetwork::gateway));
     for _ in 0..RANDOM_ADDRESS_ATTEMPTS {
         let address = choose_address(app, subnet, mode, &taken)?;
         let key = keys::address(network_number, address);
@@ -350,6 +364,15 @@ pub fn check_addresses(app: &App, port: &Port) -> Result<(), ApiError> {
         .hint("choose one in that subnet, other than its first two and its last"));
     }
 
+    // The gateway of a widened subnet is in the midst of the guests' addresses.
+    if let Some(gateway) = private_network.and_then(|network| network.options.gateway)
+        && port
+            .virtual_ips()
+            .chain([port.address])
+            .any(|address| address == gateway)
+    {
+        return Err(invalid(format!("{gateway} is the network's gateway")).hint("choose another address"));
+    }
     // An allowed address is either a single address of the subnet, or lies in a secondary range. Only a
     // private network has secondary ranges.
     let secondary_ranges = private_network.map_or(&[][..], |network| &network.options.secondary_ranges);
@@ -400,7 +423,8 @@ pub(crate) fn check_compatible(ports: &[Port]) -> Result<(), ApiError> {
                 return Err(invalid(format!("{pair} would be in the same network"))
                     .hint("give each NIC another network; for more addresses, use allowed addresses"));
             }
-            if port.options.mac.is_some() && other.options.mac == port.options.mac {
+            let has_stored_mac = port.options.mac.is_some() || other.options.mac.is_some();
+            if has_stored_mac && other.mac() == port.mac() {
                 return Err(
                     invalid(format!("{pair} would have the same MAC address")).hint("change one of them")
                 );
@@ -447,7 +471,12 @@ pub(crate) async fn check_ranges_free(scope: &Scope<'_>, vm: VmId, ports: &[Port
     let (_, vms) = scope.store.vms_of(scope.project.id).await?;
     for other in vms.iter().filter(|other| other.id != vm) {
         // A retired port was changed or removed, but keeps its addresses until the node has applied that.
-        for other_port in other.ports().iter().chain(&other.nics.retired) {
+        for other_port in other
+            .ports()
+            .iter()
+            .chain(&other.nics.retired)
+            .chain(&other.nics.pending)
+        {
             let same_network = ports_to_check
                 .iter()
                 .filter(|port| port.network_number() == other_port.network_number());

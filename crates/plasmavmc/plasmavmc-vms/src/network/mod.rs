@@ -5,4 +5,5 @@ pub mod bridged;
 pub mod copy;
 pub mod draft;
 pub mod lookup;
+pub(crate) mod readdress;
 pub mod saved_addresses;

@@ -27,7 +27,13 @@ pub(crate) fn placement_of(record: &VmRecord) -> Placement {
             .volumes
             .iter()
             .map(|volume| volume_feature(volume.class))
-            .chain(record.ports().iter().flat_map(Port::features))
+            .chain(
+                record
+                    .ports()
+                    .iter()
+                    .chain(&record.nics.pending)
+                    .flat_map(Port::features),
+            )
             .chain(required_features(&record.settings))
             .chain(requirements.features.iter().cloned())
             .collect(),

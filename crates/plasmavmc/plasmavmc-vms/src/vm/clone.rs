@@ -36,10 +36,8 @@ pub async fn plan(cx: &Context<'_>, source: &VmView, request: &VmClone) -> Resul
     // attached when the request runs, so it needs the permission too.
     let has_volumes =
         !volumes.is_empty() || source.record.value.volumes.iter().any(|volume| volume.detaching);
-    // A queued request has no caller. Its permissions were checked when it was accepted.
-    if has_volumes && let Some(caller) = cx.caller {
-        cx.app
-            .authorize_in_project(caller, "vmc.volume.create", cx.scope.project.name.as_str())?;
+    if has_volumes {
+        cx.authorize("vmc.volume.create")?;
     }
     Box::pin(claim_resources(cx, &source.record, clone, volumes)).await
 }

@@ -1,18 +1,20 @@
 //! Placement groups: sets of VMs that the scheduler keeps together on one node or apart on different nodes.
 
+use hearth_api::labels;
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::Name;
 use iam_client::OpContext;
 use iam_client::projects::ResourceKind;
-use plasmavmc_client::types::{Group, GroupCreate, GroupList, GroupMember, GroupRule as WireGroupRule};
+use plasmavmc_client::groups::{GroupConfig, GroupDetails, GroupUpdate};
+use plasmavmc_client::types::{GroupMember, GroupRule as WireGroupRule};
 use plasmavmc_core::GroupRule;
-use plasmavmc_store::Stored;
 use plasmavmc_store::db::codec::VERSION;
 use plasmavmc_store::records::GroupRecord;
 use plasmavmc_store::time::now_ms;
+use plasmavmc_store::{Stored, encode, keys, unchanged};
 
 use crate::app::idempotency::IdempotencyKey;
-use crate::error::invalid;
+use crate::error::{invalid, precondition};
 use crate::{App, Scope, wire};
 
 /// Creates a placement group. Succeeds without a change if an identical group already exists.
@@ -20,9 +22,9 @@ pub async fn create(
     app: &App,
     ctx: &OpContext,
     project: &str,
-    request: &GroupCreate,
+    request: &GroupConfig,
     key: &IdempotencyKey,
-) -> Result<Group, ApiError> {
+) -> Result<GroupDetails, ApiError> {
     let scope = app.authorize_in_project(ctx, "vmc.group.create", project)?;
     let name: Name = request
         .name
@@ -33,6 +35,7 @@ pub async fn create(
         return Ok(stored_response);
     }
 
+    labels::require_support(scope.store.client(), !request.labels.is_empty()).await?;
     // The lock is held from counting the groups until the new one is written. If the name is taken, no group
     // is added and no quota is needed.
     let _quota_lock = scope.store.lock_counts(scope.project.id).await?;
@@ -46,10 +49,8 @@ pub async fn create(
     let record = GroupRecord {
         version: VERSION,
         name: name.clone(),
-        rule: match request.rule {
-            WireGroupRule::Apart => GroupRule::Apart,
-            WireGroupRule::Together => GroupRule::Together,
-        },
+        rule: rule_of(request.rule),
+        labels: request.labels.clone(),
         strict: request.strict,
         members: Default::default(),
         created_at_ms: now_ms(),
@@ -71,7 +72,10 @@ pub async fn create(
 
     // The name is taken. An existing group with the same settings satisfies the request.
     let existing = find(&scope, name.as_str()).await?;
-    if existing.value.rule == record.rule && existing.value.strict == record.strict {
+    if existing.value.rule == record.rule
+        && existing.value.strict == record.strict
+        && existing.value.labels.matches(&record.labels)
+    {
         let response = group_response(&scope, existing.value).await?;
         let guards = Vec::new();
         if idempotent.store_response(&response, guards).await? {
@@ -89,20 +93,81 @@ pub async fn create(
 }
 
 /// Lists the project's placement groups, without the details of their members.
-pub async fn list(app: &App, ctx: &OpContext, project: &str) -> Result<GroupList, ApiError> {
+pub async fn list(app: &App, ctx: &OpContext, project: &str) -> Result<Vec<GroupDetails>, ApiError> {
     let scope = app.authorize_in_project(ctx, "vmc.group.list", project)?;
     let groups = scope.store.groups(scope.project.id).await?;
-    let items = groups
+    Ok(groups
         .iter()
         .map(|group| wire::group(group, Vec::new()))
-        .collect();
-    Ok(GroupList { items })
+        .collect())
 }
 
-pub async fn get(app: &App, ctx: &OpContext, project: &str, group: &str) -> Result<Group, ApiError> {
+pub async fn get(app: &App, ctx: &OpContext, project: &str, group: &str) -> Result<GroupDetails, ApiError> {
     let scope = app.authorize_in_project(ctx, "vmc.group.list", project)?;
     let group = find(&scope, group).await?;
     group_response(&scope, group.value).await
+}
+
+/// Changes a group's rule, strictness or labels. No VM moves, so the members must already satisfy a new strict
+/// rule.
+pub async fn update(
+    app: &App,
+    ctx: &OpContext,
+    project: &str,
+    group: &str,
+    request: &GroupUpdate,
+    key: &IdempotencyKey,
+) -> Result<GroupDetails, ApiError> {
+    let scope = app.authorize_in_project(ctx, "vmc.group.create", project)?;
+    let idempotent = scope.idempotent_request(key, "update_group", &(group, request))?;
+    labels::require_support(scope.store.client(), !request.labels.is_empty()).await?;
+    idempotent
+        .run(|| async {
+            let stored = find(&scope, group).await?;
+            let old = &stored.value;
+            let new = GroupRecord {
+                rule: request.rule.map_or(old.rule, rule_of),
+                strict: request.strict.unwrap_or(old.strict),
+                labels: labels::patched(&old.labels, &request.labels)?,
+                ..old.clone()
+            };
+            if new.strict && (!old.strict || new.rule != old.rule) {
+                check_members(&scope, &new).await?;
+            }
+            // Every placement and migration of a member writes the record, so the guard covers the check.
+            let key = keys::group(scope.project.id, &new.name);
+            let write = encode(&key, &new)?;
+            let response = group_response(&scope, new).await?;
+            let mut write_set = idempotent.write_set(&response)?;
+            write_set.guards.push(unchanged(&key, stored.revision));
+            write_set.writes.push(write);
+            let committed = scope.store.commit("changing a group", write_set).await?;
+            Ok(committed.then_some(response))
+        })
+        .await
+}
+
+/// Fails if a member's node breaks the group's rule.
+async fn check_members(scope: &Scope<'_>, group: &GroupRecord) -> Result<(), ApiError> {
+    let mut members = group.members.iter();
+    let Some((vm, node)) = members.find(|(vm, node)| !group.is_satisfied_by(**vm, node)) else {
+        return Ok(());
+    };
+    let names = scope.store.vm_names(scope.project.id, &[*vm]).await?;
+    let name = names.get(vm).map_or_else(|| vm.to_string(), Name::to_string);
+    let message = format!(
+        "VM `{name}` on node {node} would break the strict rule of placement group `{}`",
+        group.name
+    );
+    Err(precondition(message)
+        .hint("first move the members with `hearth vm migrate`, or leave the group soft"))
+}
+
+const fn rule_of(rule: WireGroupRule) -> GroupRule {
+    match rule {
+        WireGroupRule::Apart => GroupRule::Apart,
+        WireGroupRule::Together => GroupRule::Together,
+    }
 }
 
 /// Deletes a placement group. Fails if the group still has members.
@@ -157,7 +222,7 @@ pub fn group_not_found(group: &str, project: &Name) -> ApiError {
 }
 
 /// Builds the API response for a group, including the names of its members.
-async fn group_response(scope: &Scope<'_>, group: GroupRecord) -> Result<Group, ApiError> {
+async fn group_response(scope: &Scope<'_>, group: GroupRecord) -> Result<GroupDetails, ApiError> {
     let mut members = Vec::new();
     for (vm, node) in &group.members {
         // Skip a VM that was deleted after the group was read.

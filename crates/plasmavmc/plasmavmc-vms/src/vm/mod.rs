@@ -2,7 +2,9 @@
 
 pub mod cdrom;
 pub mod clone;
+mod constraints;
 pub mod create;
+mod data_disks;
 pub mod explain;
 pub mod export;
 pub mod failover;
@@ -13,6 +15,7 @@ pub mod import;
 pub mod migrate;
 pub mod nic;
 pub mod power;
+pub mod rebuild;
 pub mod replication;
 pub(crate) mod resize;
 pub mod root_disk;

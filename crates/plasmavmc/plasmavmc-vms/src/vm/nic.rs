@@ -3,9 +3,12 @@
 //!
 //! The stored form of a NIC is called a *port*. A *claim* is a record that reserves an IP or MAC address for
 //! one VM. A *retired* port is the old form of a removed or changed port, which is kept for its claims.
+//!
+//! A running guest would not notice another address, so a port with one is *pending* until the next boot.
 
 use std::collections::BTreeSet;
 
+use feature_tables::tables::plasmavmc::PENDING_NICS;
 use hearth_service::error::{ApiError, ErrorKind};
 use iam_client::OpContext;
 use plasmavmc_client::nics::{FEATURE, Nic, NicList, NicUpdate};
@@ -20,7 +23,7 @@ use crate::change::{Context, NicChange, PlannedChange};
 use crate::error::{invalid, precondition};
 use crate::lookup::find_vm;
 use crate::network::draft::{self, PortsDraft};
-use crate::network::{bridged, lookup};
+use crate::network::{bridged, lookup, readdress};
 use crate::{App, Scope, wire};
 
 // One transaction must be able to release all claims of a VM, including those of its retired ports. These two
@@ -28,11 +31,16 @@ use crate::{App, Scope, wire};
 const MAX_RETIRED_PORTS: usize = 16;
 const MAX_CLAIMS: usize = 48;
 
+fn desired_port(vm: &VmRecord, index: u8) -> Option<Port> {
+    vm.desired_ports().into_iter().find(|port| port.index == index)
+}
+
+/// Returns a NIC as it is configured, which includes a pending change.
 fn find_port(vm: &VmRecord, index: &str) -> Result<Port, ApiError> {
     index
         .parse()
         .ok()
-        .and_then(|index| vm.port(index))
+        .and_then(|index| desired_port(vm, index))
         .ok_or_else(|| {
             let name = &vm.name;
             let index = index.escape_debug().to_string();
@@ -47,7 +55,11 @@ fn find_port(vm: &VmRecord, index: &str) -> Result<Port, ApiError> {
 pub async fn list(app: &App, ctx: &OpContext, project: &str, vm: &str) -> Result<NicList, ApiError> {
     let scope = app.authorize_in_project(ctx, "vmc.vm.get", project)?;
     let vm = find_vm(&scope, vm).await?.record.value;
-    let items = vm.ports().iter().map(|port| wire::nic(&vm, port)).collect();
+    let items = vm
+        .desired_ports()
+        .iter()
+        .map(|port| wire::nic(&vm, port))
+        .collect();
     Ok(NicList { items })
 }
 
@@ -88,10 +100,10 @@ pub async fn plan(cx: &Context<'_>, before: &VmView, change: &NicChange) -> Resu
         }
         NicChange::Update(index, request) => {
             let port = find_port(old, index)?;
-            let next = apply_update(app, scope, port.clone(), request).await?;
-            write_set = write_set.and(bridged::check_grants(scope, &next, Some(&port)).await?);
-            after.set_port(next);
-            (port.index, Some(port))
+            let (next, guards) = changed_port(app, scope, old, &port, request).await?;
+            write_set = write_set.and(guards);
+            store_port(scope, before, &mut after, next).await?;
+            (port.index, old.port(port.index))
         }
         NicChange::Remove(index) => {
             let port = find_port(old, index)?;
@@ -100,14 +112,16 @@ pub async fn plan(cx: &Context<'_>, before: &VmView, change: &NicChange) -> Resu
                     .hint("to cut it off, give it a security group without rules"));
             }
             after.nics.secondary.retain(|other| other.index != port.index);
-            (port.index, Some(port))
+            after.nics.pending.retain(|other| other.index != port.index);
+            (port.index, old.port(port.index))
         }
     };
 
     draft::check_compatible(&after.ports())?;
+    draft::check_compatible(&after.desired_ports())?;
     let new_volumes = 0;
     draft::check_devices(&after, new_volumes)?;
-    if let Some(port) = after.port(index) {
+    if let Some(port) = desired_port(&after, index) {
         check_node(scope, &after, &port).await?;
         write_set
             .guards
@@ -123,6 +137,64 @@ pub async fn plan(cx: &Context<'_>, before: &VmView, change: &NicChange) -> Resu
     }
     let claims = draft::claim(scope, old.id, &old.port_claims(), &after.port_claims()).await?;
     update::plan_record_change(cx, before, after, write_set.and(claims))
+}
+
+/// Puts the VM's pending ports into use, because its guest is about to boot. Returns the writes for their claims.
+pub(super) async fn apply_pending(scope: &Scope<'_>, vm: &mut VmRecord) -> Result<WriteSet, ApiError> {
+    let old_claims = vm.port_claims();
+    vm.apply_pending_ports();
+    Ok(scope
+        .store
+        .claim_updates(vm.id, &old_claims, &vm.port_claims())
+        .await?)
+}
+
+/// Returns the checked port that `request` makes of `old`, and the guards on its network.
+async fn changed_port(
+    app: &App,
+    scope: &Scope<'_>,
+    vm: &VmRecord,
+    old: &Port,
+    request: &NicUpdate,
+) -> Result<(Port, WriteSet), ApiError> {
+    let (port, network_guard) = readdress::apply(app, scope, vm, old, request).await?;
+    let port = apply_update(app, scope, port, request).await?;
+    if !port.has_same_addresses(old) {
+        draft::check_addresses(app, &port)?;
+    }
+    let in_same_network = Some(old).filter(|old| old.network_number() == port.network_number());
+    let grants_guard = bridged::check_grants(scope, &port, in_same_network).await?;
+    Ok((port, network_guard.and(grants_guard)))
+}
+
+/// Stores a changed port in `vm`. If the guest may be running with other addresses, it keeps them for now.
+async fn store_port(scope: &Scope<'_>, view: &VmView, vm: &mut VmRecord, port: Port) -> Result<(), ApiError> {
+    vm.nics.pending.retain(|pending| pending.index != port.index);
+    let in_use = vm.port(port.index).filter(|_| !view.stays_off());
+    let Some(mut in_use) = in_use.filter(|in_use| !in_use.has_same_addresses(&port)) else {
+        vm.replace_port(port);
+        return Ok(());
+    };
+    scope.require(&PENDING_NICS).await?;
+
+    // The other options apply at once, as far as they fit the network that the guest is in.
+    in_use.security_groups.clone_from(&port.security_groups);
+    let options = &mut in_use.options;
+    options.mtu = port.options.mtu;
+    options.ingress_bits_per_second = port.options.ingress_bits_per_second;
+    options.egress_bits_per_second = port.options.egress_bits_per_second;
+    if in_use.network_number() == port.network_number() {
+        let options = &mut in_use.options;
+        options.allowed.clone_from(&port.options.allowed);
+        options
+            .bridged
+            .trunk_vlans
+            .clone_from(&port.options.bridged.trunk_vlans);
+        options.bridged.unfiltered = port.options.bridged.unfiltered;
+    }
+    vm.set_port(in_use);
+    vm.nics.pending.push(port);
+    Ok(())
 }
 
 async fn apply_update(

@@ -17,6 +17,7 @@ use plasmavmc_store::vm::VmView;
 use plasmavmc_store::vm::power::{BootFrom, DesiredState};
 use plasmavmc_store::{Stored, WriteSet, encode, keys, revision_of, unchanged};
 
+use super::nic;
 use super::settings::{self, MAX_STOP_TIMEOUT_S};
 use crate::App;
 use crate::change::{Context, PlannedChange, PowerAction};
@@ -74,6 +75,10 @@ pub async fn plan(
         (Desired::Stopped, Desired::Running) => claim_for_start(cx.app, &after).await?,
         _ => WriteSet::default(),
     };
+    let boots = desired.boot.is_some() || (after.desired == Desired::Running && before.is_off());
+    if boots {
+        write_set = write_set.and(nic::apply_pending(cx.scope, &mut after).await?);
+    }
     if let Some(image) = &rescue_image {
         write_set
             .guards

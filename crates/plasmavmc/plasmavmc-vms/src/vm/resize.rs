@@ -1,9 +1,8 @@
-//! Charges a resized VM to its project's quota and its node.
+//! Charges a resized VM and its own volumes to its project's quota and its node.
 
 use hearth_service::error::{ApiError, ErrorKind};
-use plasmavmc_core::Quota;
-use plasmavmc_store::records::{VmRecord, VolumeRecord};
-use plasmavmc_store::vm::update::Charges;
+use plasmavmc_core::{Desired, Quota, StorageClass, Usage, Volume};
+use plasmavmc_store::records::{VmRecord, VmVolume, VolumeRecord};
 use plasmavmc_store::{WriteSet, encode, keys, unchanged};
 
 use crate::error::{over_quota, volume_error};
@@ -18,7 +17,9 @@ pub(crate) async fn charge(
     before: &VmRecord,
     after: &VmRecord,
 ) -> Result<WriteSet, ApiError> {
-    if before.claim() == after.claim() && before.boot_volume() == after.boot_volume() {
+    let volumes = resized_volumes(before, after);
+    let starts = before.desired == Desired::Stopped && after.desired == Desired::Running;
+    if before.claim() == after.claim() && volumes.is_empty() && !starts {
         return Ok(WriteSet::default());
     }
     let mut charges = scope.store.charges(before).await?;
@@ -33,6 +34,11 @@ pub(crate) async fn charge(
         let alloc = &mut node.alloc.value.alloc;
         let previous = alloc.clone();
         alloc.resize(before.id, after.claim());
+        if starts {
+            // A stopped VM may have released its vCPUs and memory.
+            let is_idle = false;
+            alloc.set_idle(before.id, is_idle);
+        }
         let shortage = app
             .config()
             .policy()
@@ -46,50 +52,82 @@ pub(crate) async fn charge(
         }
     }
 
-    // A local root volume is not part of the VM's claim. It has its own claim on a pool of the VM's node.
-    if let Some(root) = after.local_volumes().find(|volume| volume.boot)
-        && let Some(node) = charges.nodes.first_mut()
-    {
-        pools::claim(
-            app,
-            &node.clone(),
-            &mut node.alloc.value.alloc,
-            root.pool.as_deref(),
-            root.id,
-            root.size_bytes,
-        )?;
+    let mut write_set = WriteSet::default();
+    for resized in &volumes {
+        let volume = resized.volume;
+        charges.quota.value.used = resized.admit(&limits, charges.quota.value.used)?;
+        // A local volume is not part of the VM's claim. It has its own claim on a pool of the VM's node.
+        if volume.class == StorageClass::Local
+            && let Some(node) = charges.nodes.first_mut()
+        {
+            let pool = volume.pool.as_deref();
+            pools::claim(
+                app,
+                &node.clone(),
+                &mut node.alloc.value.alloc,
+                pool,
+                volume.id,
+                volume.size_bytes,
+            )?;
+        }
+        write_set = write_set.and(resize_record(scope, volume).await?);
     }
-    let volume = grow_root_volume(scope, after, &mut charges, limits).await?;
-    Ok(charges.write_set(before)?.and(volume))
+    Ok(charges.write_set(before)?.and(write_set))
 }
 
-/// Grows the root volume's record to the size in the VM's record, and charges the difference to the quota.
-async fn grow_root_volume(
-    scope: &Scope<'_>,
-    vm: &VmRecord,
-    charges: &mut Charges,
-    limits: Quota,
-) -> Result<WriteSet, ApiError> {
-    let Some(root) = vm.boot_volume() else {
-        return Ok(WriteSet::default());
-    };
-    let stored = scope.store.volume(vm.project_id, root.id).await?;
-    let Some(stored) = stored.filter(|stored| stored.value.volume.size_bytes < root.size_bytes) else {
+/// A volume that a change of its VM creates or resizes.
+struct ResizedVolume<'a> {
+    volume: &'a VmVolume,
+    /// `None` for a new volume.
+    old_bytes: Option<u64>,
+}
+
+impl ResizedVolume<'_> {
+    /// Returns the project's usage after the change. Only a rebuild shrinks a volume.
+    fn admit(&self, limits: &Quota, used: Usage) -> Result<Usage, ApiError> {
+        let old_bytes = self.old_bytes.unwrap_or(0);
+        let new_bytes = self.volume.size_bytes;
+        if new_bytes < old_bytes {
+            return Ok(used.without_volume(old_bytes).with_volume(new_bytes));
+        }
+        let added_volumes = u32::from(self.old_bytes.is_none());
+        let used = limits.admit_volume(used, added_volumes, new_bytes - old_bytes);
+        used.map_err(|over| over_quota(&over))
+    }
+}
+
+fn resized_volumes<'a>(before: &VmRecord, after: &'a VmRecord) -> Vec<ResizedVolume<'a>> {
+    let mut resized = Vec::new();
+    for volume in after.volumes.iter().filter(|volume| volume.is_root_disk) {
+        let old = before.volumes.iter().find(|old| old.id == volume.id);
+        let old_bytes = old.map(|old| old.size_bytes);
+        if old_bytes != Some(volume.size_bytes) {
+            resized.push(ResizedVolume { volume, old_bytes });
+        }
+    }
+    resized
+}
+
+/// Gives the record of an existing volume the size that the VM's record has.
+async fn resize_record(scope: &Scope<'_>, attached: &VmVolume) -> Result<WriteSet, ApiError> {
+    let Some(stored) = scope.store.volume(scope.project.id, attached.id).await? else {
         return Ok(WriteSet::default());
     };
     let before = &stored.value.volume;
+    let size_bytes = attached.size_bytes;
+    let volume = if size_bytes < before.size_bytes {
+        Volume {
+            size_bytes,
+            ..before.clone()
+        }
+    } else {
+        before.resize(size_bytes).map_err(|error| volume_error(&error))?
+    };
     let after = VolumeRecord {
-        volume: before
-            .resize(root.size_bytes)
-            .map_err(|error| volume_error(&error))?,
+        volume,
         ..stored.value.clone()
     };
-    let quota = &mut charges.quota.value;
-    let added_volumes = 0;
-    let added_bytes = root.size_bytes - before.size_bytes;
-    let used = limits.admit_volume(quota.used, added_volumes, added_bytes);
-    quota.used = used.map_err(|over| over_quota(&over))?;
-    let key = keys::volume(vm.project_id, root.id);
+    let key = keys::volume(scope.project.id, attached.id);
     Ok(WriteSet {
         guards: vec![unchanged(&key, stored.revision)],
         writes: vec![encode(&key, &after)?],

@@ -21,7 +21,7 @@ use plasmavmc_store::vm::VmView;
 use plasmavmc_store::vm::config::required_features;
 use plasmavmc_store::vm::update::rename_vm_writes;
 
-use super::{resize, settings, validate};
+use super::{constraints, data_disks, resize, settings, validate};
 use crate::change::{Context, PlannedChange};
 use crate::error::{invalid, precondition, vm_name_taken, volume_error};
 use crate::placement::{devices, platform};
@@ -32,6 +32,30 @@ const GIB: u64 = 1 << 30;
 
 /// Validates an update request and plans its transaction.
 pub async fn plan(cx: &Context<'_>, view: &VmView, request: &VmUpdate) -> Result<PlannedChange, ApiError> {
+    let (new, related_writes) = apply(cx, view, request).await?;
+    if changes_disks(&view.record.value, &new) {
+        view.check_disks_present()?;
+    }
+    let (new, charges) = check_and_charge(cx.app, cx.scope, view, new).await?;
+    let placement = constraints::plan(cx, view, &new).await?;
+    let write_set = charges.and(related_writes).and(placement.write_set);
+    let mut planned = plan_record_change(cx, view, new, write_set)?;
+    // The change is complete only when the VM is on a node that satisfies it.
+    if let Some(migration) = placement.migration
+        && let Some(shown) = planned.response.get_mut("operation")
+    {
+        *shown = migration.to_string().into();
+    }
+    Ok(planned)
+}
+
+/// Returns the VM's record with the request applied, and the writes for its devices and data disks. The
+/// caller must pass the record to [`check_and_charge`] and [`constraints::plan`].
+pub(super) async fn apply(
+    cx: &Context<'_>,
+    view: &VmView,
+    request: &VmUpdate,
+) -> Result<(VmRecord, WriteSet), ApiError> {
     let app = cx.app;
     let scope = cx.scope;
     let old = &view.record.value;
@@ -50,6 +74,8 @@ pub async fn plan(cx: &Context<'_>, view: &VmView, request: &VmUpdate) -> Result
         new.description.clone_from(description);
     }
     new.name = validated.name;
+    new.groups = validated.groups;
+    new.node_requirements.node_selector = validated.node_selector;
     new.resources.vcpus = validated.resources.vcpus;
     new.resources.memory_bytes = validated.resources.memory_bytes;
     if request.ssh_keys.is_some() {
@@ -60,18 +86,18 @@ pub async fn plan(cx: &Context<'_>, view: &VmView, request: &VmUpdate) -> Result
     }
     if let Some(disk_bytes) = request.disk_bytes {
         grow_root_disk(&mut new, disk_bytes)?;
-        if changes_disks(old, &new) {
-            view.check_disks_present()?;
-        }
     }
+    let disk_writes = match &request.data_disks {
+        Some(disks) => data_disks::apply(cx, view, &mut new, disks).await?,
+        None => WriteSet::default(),
+    };
 
     let device_writes = if request.settings.contains_key("devices") {
         devices::update(scope, old, &mut new).await?
     } else {
         WriteSet::default()
     };
-    let (new, write_set) = check_and_charge(app, scope, view, new).await?;
-    plan_record_change(cx, view, new, write_set.and(device_writes))
+    Ok((new, disk_writes.and(device_writes)))
 }
 
 /// Applies an earlier `config` to a VM whose disks are being replaced with earlier ones.
@@ -231,6 +257,7 @@ fn affects_node(old: &VmRecord, new: &VmRecord) -> bool {
         || old.restart != new.restart
         || old.cdroms != new.cdroms
         || old.ports() != new.ports()
+        || old.nics.pending != new.nics.pending
 }
 
 fn changes_disks(old: &VmRecord, new: &VmRecord) -> bool {
@@ -279,16 +306,27 @@ async fn check_node(scope: &Scope<'_>, old: &VmRecord, new: &VmRecord) -> Result
 
 /// Classifies the change as an activity, which decides whether other work on the VM delays or refuses it.
 fn activity_of_change(old: &VmRecord, new: &VmRecord) -> Activity {
-    if !affects_node(old, new) {
+    if !affects_node(old, new) && !constraints::differ(old, new) {
         return Activity::Metadata;
     }
-    // A VM that is being deleted accepts a `Resize` but refuses an `Update`. Its root disk must not grow any
+    // A VM that is being deleted accepts a `Resize` but refuses an `Update`. Its disks must not change any
     // more, so every change of such a VM counts as an `Update`.
     let is_being_deleted = old.desired == Desired::Deleted;
-    if changes_disks(old, new) && !is_being_deleted {
-        Activity::Resize
+    if !changes_disks(old, new) || is_being_deleted {
+        return Activity::Update;
+    }
+    let keeps_sizes = old.resources.disk_bytes == new.resources.disk_bytes
+        && old
+            .volumes
+            .iter()
+            .zip(&new.volumes)
+            .all(|(old, new)| old.size_bytes == new.size_bytes);
+    if new.data_disks().count() < old.data_disks().count() {
+        Activity::Detach
+    } else if keeps_sizes {
+        Activity::Attach
     } else {
-        Activity::Update
+        Activity::Resize
     }
 }
 
@@ -312,7 +350,7 @@ pub fn plan_record_change(
     }
 
     let activity = activity_of_change(&view.record.value, &new);
-    if activity == Activity::Metadata {
+    if !affects_node(&view.record.value, &new) {
         let failure = None;
         operation = operation.end(failure, now_ms());
     }

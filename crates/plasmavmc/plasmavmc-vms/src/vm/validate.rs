@@ -16,6 +16,7 @@
 use std::ops::RangeInclusive;
 
 use hearth_service::error::ApiError;
+use hearth_types::Labels;
 use plasmavmc_client::hardware::{BootDevice, Firmware, MAX_CDROM_DRIVES};
 use plasmavmc_client::settings::{VmConfig, VmSettings};
 use plasmavmc_client::types::RestartPolicy;
@@ -79,13 +80,18 @@ pub(super) fn clone(app: &App, config: &VmConfig) -> Result<VmRequest, ApiError>
     parse(app, &raw_request(config))
 }
 
-/// Validates `vm` with the name, size, guest data and description of `request`. The caller has already
+/// Validates `vm` with the name, size, placement, guest data and description of `request`. The caller has already
 /// applied the request's settings, restart policy and HA flag to `vm`.
 pub(super) fn update(app: &App, vm: &VmRecord, request: &VmUpdate) -> Result<VmRequest, ApiError> {
     let mut raw = raw_request(&vm.config());
     raw.name = request.name.clone().unwrap_or(raw.name);
     raw.vcpus = request.vcpus.unwrap_or(raw.vcpus);
     raw.memory_bytes = request.memory_bytes.unwrap_or(raw.memory_bytes);
+    raw.groups = request.groups.clone().unwrap_or(raw.groups);
+    if let Some(selector) = &request.node_selector {
+        raw.node_selector = Labels::try_from(selector.clone())
+            .map_err(|error| invalid(format!("invalid `node_selector`: {error}")))?;
+    }
     // If the request has no SSH keys or user data, validate empty ones instead of those of the record.
     raw.ssh_keys = request.ssh_keys.clone().unwrap_or_default();
     raw.user_data = request.user_data.clone().unwrap_or_default();

@@ -61,7 +61,8 @@ pub async fn plan(
                 }
                 return Err(volume_error(&VolumeRequestError::NotAttached));
             };
-            detach(&mut after, vm)?;
+            let generation = vm.generation;
+            detach(&mut after, vm, generation)?;
             check_volume_replica_not_last_copy(subject.vm()?, after.id)?;
             (
                 OperationKind::DetachVolume,
@@ -154,7 +155,11 @@ fn resize(
     Ok(())
 }
 
-async fn attach(scope: &Scope<'_>, record: &mut VolumeRecord, vm: &mut VmRecord) -> Result<(), ApiError> {
+pub(crate) async fn attach(
+    scope: &Scope<'_>,
+    record: &mut VolumeRecord,
+    vm: &mut VmRecord,
+) -> Result<(), ApiError> {
     record.volume = record
         .volume
         .attach(vm.id, vm.placement.node.as_str())
@@ -191,8 +196,9 @@ async fn mark_deleted(cx: &Context<'_>, record: &mut VolumeRecord, purge: bool) 
     Ok(())
 }
 
-/// Begins to detach the volume. Its attachment stays in the VM's record for now, marked as detaching.
-fn detach(record: &mut VolumeRecord, vm: &mut VmRecord) -> Result<(), ApiError> {
+/// Begins to detach the volume in the VM's `generation`. Its attachment stays in the VM's record for now,
+/// marked as detaching.
+pub(crate) fn detach(record: &mut VolumeRecord, vm: &mut VmRecord, generation: u64) -> Result<(), ApiError> {
     record.volume = record.volume.detach().map_err(|error| volume_error(&error))?;
     for attachment in vm
         .volumes
@@ -203,7 +209,7 @@ fn detach(record: &mut VolumeRecord, vm: &mut VmRecord) -> Result<(), ApiError> 
             return Err(volume_error(&VolumeRequestError::Boot));
         }
         let detaching = true;
-        *attachment = record.to_vm_volume(vm.generation, detaching);
+        *attachment = record.to_vm_volume(generation, detaching);
     }
     vm.check_detachable(record.id)
 }

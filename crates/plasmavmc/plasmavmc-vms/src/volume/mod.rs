@@ -6,6 +6,7 @@ pub mod contents;
 pub mod create;
 pub mod disk_move;
 pub mod protection;
+mod rename;
 pub mod replica;
 
 use std::collections::BTreeMap;
@@ -24,7 +25,23 @@ use crate::{App, Scope, wire};
 pub async fn volume_response(scope: &Scope<'_>, record: &VolumeRecord) -> Result<VolumeDetails, ApiError> {
     let vms: Vec<VmId> = record.volume.vm().into_iter().collect();
     let names = scope.store.vm_names(scope.project.id, &vms).await?;
-    Ok(wire::volume(record, &names))
+    let mut details = wire::volume(record, &names);
+    show_current_source(scope, record, &mut details).await?;
+    Ok(details)
+}
+
+/// Shows the name that a copy's source has now. The record has its name at the time of the copy.
+async fn show_current_source(
+    scope: &Scope<'_>,
+    record: &VolumeRecord,
+    details: &mut VolumeDetails,
+) -> Result<(), ApiError> {
+    if let Some(source) = &record.source
+        && let Some(current) = scope.store.volume(record.project_id, source.id).await?
+    {
+        details.volume.source = Some(current.value.name.to_string());
+    }
+    Ok(())
 }
 
 pub async fn get(app: &App, ctx: &OpContext, project: &str, volume: &str) -> Result<VolumeDetails, ApiError> {
@@ -50,11 +67,14 @@ pub async fn list(
         .filter_map(|record| record.value.volume.vm())
         .collect();
     let names: BTreeMap<VmId, Name> = scope.store.vm_names(scope.project.id, &vms).await?;
+    let mut items = Vec::with_capacity(records.len());
+    for record in &records {
+        let mut details = wire::volume(&record.value, &names);
+        show_current_source(&scope, &record.value, &mut details).await?;
+        items.push(details);
+    }
     Ok(VolumePage {
-        items: records
-            .iter()
-            .map(|record| wire::volume(&record.value, &names))
-            .collect(),
+        items,
         next_page_token: next.and_then(|last| PageToken::after(&last.to_string()).ok()),
     })
 }

@@ -14,7 +14,7 @@ use crate::error::{precondition, volume_error};
 use crate::lookup::find_volume;
 use crate::{App, volume};
 
-/// Turns a volume's deletion protection on or off. Unlike other changes, this is never queued, so it also
+/// Renames a volume, or turns its deletion protection on or off. Unlike other changes, this is never queued, so it also
 /// blocks a deletion that is still in the queue.
 pub async fn update(
     app: &App,
@@ -36,12 +36,19 @@ pub async fn update(
             }
             after.labels = labels::patched(&after.labels, &request.labels)?;
             after.volume.protected = request.deletion_protection.unwrap_or(after.volume.protected);
+            let rename_writes = match &request.name {
+                Some(name) => volume::rename::apply(&scope, &mut after, name).await?,
+                None => WriteSet::default(),
+            };
             let response = volume::volume_response(&scope, &after).await?;
             let volume_write = VolumeWrite {
                 before: Some(&before),
                 after: &after,
             };
-            let change = volume_write.write_set()?.and(idempotent.write_set(&response)?);
+            let change = volume_write
+                .write_set()?
+                .and(rename_writes)
+                .and(idempotent.write_set(&response)?);
             let committed = scope.store.commit("changing a volume", change).await?;
             // After a conflict, `None` makes `run` repeat this attempt.
             Ok(committed.then_some(response))

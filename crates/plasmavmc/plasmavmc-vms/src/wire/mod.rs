@@ -7,7 +7,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use hearth_service::rest::Labeled;
 use hearth_types::{ImageId, Name, VmId};
-use plasmavmc_client::hardware::Cdrom;
+use plasmavmc_client::groups::GroupDetails;
+use plasmavmc_client::hardware::{Cdrom, VmDataDisk};
 use plasmavmc_client::host::VmPlatform;
 use plasmavmc_client::networks::NetworkDetails;
 use plasmavmc_client::nics::{AllowedAddress, Nic};
@@ -46,7 +47,20 @@ pub fn vm(view: &VmView, domain: &str) -> VmDetails {
         .iter()
         .map(|(drive, image)| Cdrom::new(*drive, image.display_name()))
         .collect();
-    details.nics = record.ports().iter().map(|port| nic(record, port)).collect();
+    details.nics = record
+        .desired_ports()
+        .iter()
+        .map(|port| nic(record, port))
+        .collect();
+    // Like every other field, these show a change at once. `pending` has what the guest still uses.
+    if let Some(primary) = details.nics.first() {
+        details.vm.network.clone_from(&primary.network);
+        details.vm.address = primary.address.map(Into::into);
+    }
+    details.data_disks = record
+        .data_disks()
+        .map(|disk| VmDataDisk::new(disk.name.to_string(), disk.size_bytes))
+        .collect();
     details.platform = vm_platform(view);
     details.pool = record.boot_volume().and_then(|volume| volume.pool.clone());
     details.description.clone_from(&record.description);
@@ -346,8 +360,8 @@ pub fn image(record: &ImageRecord) -> Image {
     }
 }
 
-pub fn group(group: &GroupRecord, members: Vec<GroupMember>) -> Group {
-    Group {
+pub fn group(group: &GroupRecord, members: Vec<GroupMember>) -> GroupDetails {
+    let mut details = GroupDetails::from(Group {
         name: group.name.clone(),
         rule: match group.rule {
             plasmavmc_core::GroupRule::Apart => GroupRule::Apart,
@@ -357,14 +371,16 @@ pub fn group(group: &GroupRecord, members: Vec<GroupMember>) -> Group {
         vms: u32::try_from(group.members.len()).unwrap_or(u32::MAX),
         members,
         created_at: rfc3339(group.created_at_ms),
-    }
+    });
+    details.labels.clone_from(&group.labels);
+    details
 }
 
 pub fn network(name: &Name, network: &NetworkRecord, vms: Vec<String>) -> NetworkDetails {
     let mut details = NetworkDetails::from(Network {
         name: name.clone(),
         subnet: network.subnet.to_string(),
-        gateway: network.subnet.gateway().to_string(),
+        gateway: network.gateway().to_string(),
         vms,
         created_at: rfc3339(network.created_at_ms),
     });

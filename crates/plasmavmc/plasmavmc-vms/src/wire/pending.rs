@@ -4,17 +4,18 @@
 use std::collections::BTreeSet;
 
 use plasmavmc_client::settings::{LIVE_SETTINGS, PendingChange};
+use plasmavmc_store::records::{Port, VmRecord};
 use plasmavmc_store::vm::VmView;
-use serde_json::{Map, Value};
+use serde_json::{Map, Value, json};
 
 pub fn changes(view: &VmView) -> Vec<PendingChange> {
-    let Some(running) = view.running() else {
-        return Vec::new();
-    };
     let vm = &view.record.value;
+    let mut pending = nic_changes(vm);
+    let Some(running) = view.running() else {
+        return pending;
+    };
     let current = running.resources;
     let desired = vm.resources;
-    let mut pending = Vec::new();
     let mut compare = |field: &str, current: Value, desired: Value| {
         if current != desired {
             pending.push(PendingChange::new(field.to_owned(), current, desired));
@@ -44,6 +45,37 @@ pub fn changes(view: &VmView) -> Vec<PendingChange> {
         desired.remove(*name);
     }
     compare_objects("settings", &current, &desired, &mut compare);
+    pending
+}
+
+fn nic_changes(vm: &VmRecord) -> Vec<PendingChange> {
+    let fields = |port: &Port| {
+        let address = Some(port.address).filter(|address| !address.is_unspecified());
+        [
+            (
+                "network",
+                json!(port.network.as_ref().map(|network| &network.name)),
+            ),
+            ("address", json!(address)),
+            ("ipv6_address", json!(port.ipv6())),
+            ("mac", json!(port.mac().to_string())),
+        ]
+    };
+    let mut pending = Vec::new();
+    for next in &vm.nics.pending {
+        let Some(in_use) = vm.port(next.index) else {
+            continue;
+        };
+        for ((name, current), (_, desired)) in fields(&in_use).into_iter().zip(fields(next)) {
+            if current != desired {
+                pending.push(PendingChange::new(
+                    format!("nics.{}.{name}", next.index),
+                    current,
+                    desired,
+                ));
+            }
+        }
+    }
     pending
 }
 

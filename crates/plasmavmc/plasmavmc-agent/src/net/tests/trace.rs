@@ -127,6 +127,7 @@ fn port(guest: &Guest, groups: &[&str]) -> Port {
             number => Segment::Private(name(&format!("net{number}"))),
         },
         subnet: format!("{network}/{prefix}").parse().unwrap(),
+        gateway: guest.gateway,
         secondary_ranges: Vec::new(),
         address: guest.address,
         ipv6: guest.ipv6,

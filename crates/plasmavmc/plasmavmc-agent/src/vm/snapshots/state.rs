@@ -71,6 +71,11 @@ impl Snapshots {
         is_clone_pending || is_rollback_pending
     }
 
+    /// Call this when the disks have been removed, so that they can be cloned again.
+    pub(in crate::vm) const fn forget_clone(&mut self) {
+        self.cloned = false;
+    }
+
     /// Forgets the ready and lost snapshots, so that they are looked up again. Call this when the disks have
     /// changed.
     pub(in crate::vm) fn recheck(&mut self) {

@@ -9,6 +9,7 @@ use serde_json::{Value, json};
 use super::Fixture;
 use crate::harness::{assert_refused, body, name, wait_until};
 use crate::restore::mark_as_restored;
+use crate::volumes::volume_request;
 
 // The bytes that disks are filled with, to tell their contents apart.
 const WEB_FILL: u8 = 1;
@@ -279,4 +280,41 @@ async fn a_restored_schedule_keeps_older_backups_until_its_retention_is_set() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_restored_schedule_keeps_older_snapshots_until_its_retention_is_set() {
     check_restored_schedule(ScheduleKind::Snapshots).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_schedule_excludes_the_same_volumes_after_they_are_renamed() {
+    let fixture = Fixture::start().await;
+    let Fixture { client, project, .. } = &fixture;
+    for volume in ["cache", "deleted", "data"] {
+        client
+            .create_volume(project, &volume_request(volume, "local", 1))
+            .await
+            .unwrap();
+    }
+    let schedule = json!({
+        "name": "nightly", "schedule": "yearly", "selection": {"labels": {"backup": "yes"}}, "retention": {"keep_last": 1},
+        "exclude_volumes": ["cache", "deleted"],
+    });
+    client
+        .create_backup_schedule(project, &body(schedule))
+        .await
+        .unwrap();
+    client.delete_volume(project, &name("deleted")).await.unwrap();
+    wait_until("the volume is deleted", async || {
+        client.get_volume(project, &name("deleted")).await.err()
+    })
+    .await;
+
+    for (old, new) in [("cache", "scratch"), ("data", "deleted")] {
+        client
+            .update_volume(project, &name(old), &body(json!({"name": new})))
+            .await
+            .unwrap();
+    }
+    let schedule = client
+        .get_backup_schedule(project, &name("nightly"))
+        .await
+        .unwrap();
+    assert_eq!(schedule.exclude_volumes, ["scratch"]);
 }

@@ -45,11 +45,79 @@ pub struct Media {
     image_guards: WriteSet,
 }
 
+/// A validated data disk.
 #[derive(Debug)]
-struct Disk {
+pub(crate) struct Disk {
     name: Name,
     image: Option<ImageReference>,
     size_bytes: u64,
+}
+
+impl Disk {
+    /// Validates a data disk. Also returns a guard that fails if its image changes.
+    pub(crate) async fn from_request(
+        scope: &Scope<'_>,
+        name: Name,
+        request: &DataDisk,
+    ) -> Result<(Self, WriteSet), ApiError> {
+        let mut image = None;
+        let mut image_guard = WriteSet::default();
+        let mut size_bytes = request.size_bytes;
+        if let Some(source) = &request.image {
+            let source = usable_image(scope, source)
+                .await
+                .map_err(|error| match error.kind {
+                    // This error means that the project sees no image of that name.
+                    ErrorKind::InvalidArgument => error.hint(
+                        "it is a data disk of this VM; an appliance's images must all be published together",
+                    ),
+                    _ => error,
+                })?;
+            size_bytes = size_bytes.max(source.value.virtual_size_bytes);
+            image_guard
+                .guards
+                .push(unchanged(&source.value.key(), source.revision));
+            image = Some(ImageReference::from(&source.value));
+        }
+        let size_bytes = volume_size(size_bytes)?;
+        Ok((
+            Self {
+                name,
+                image,
+                size_bytes,
+            },
+            image_guard,
+        ))
+    }
+
+    /// Returns the record of the disk's volume, which is attached to `vm` from the start.
+    pub(crate) fn record(&self, vm: &VmRecord, class: StorageClass, pool: Option<String>) -> VolumeRecord {
+        let node = vm.placement.node.as_str();
+        VolumeRecord {
+            version: VERSION,
+            id: new_volume_id(),
+            project_id: vm.project_id,
+            project: vm.project.clone(),
+            name: self.name.clone(),
+            volume: Volume {
+                holder: Volume::new_attached(vm.id, node, self.size_bytes).holder,
+                pool,
+                ..Volume::new(class, node, self.size_bytes)
+            },
+            image: self.image.clone(),
+            source: None,
+            created_at_ms: now_ms(),
+            operation: None,
+            labels: Labels::default(),
+        }
+    }
+}
+
+/// Rounds a data disk's size up to whole MiB, and checks it.
+pub(crate) fn volume_size(bytes: u64) -> Result<u64, ApiError> {
+    let size_bytes = bytes.checked_next_multiple_of(MIB).unwrap_or(bytes);
+    check_volume_size(size_bytes).map_err(|error| volume_error(&error))?;
+    Ok(size_bytes)
 }
 
 impl Media {
@@ -130,28 +198,9 @@ impl Media {
                 .hint("choose another name for the VM, or delete that volume first"));
         }
 
-        let mut image = None;
-        let mut size_bytes = disk.size_bytes;
-        if let Some(source) = &disk.image {
-            let source = usable_image(scope, source)
-                .await
-                .map_err(|error| match error.kind {
-                    // This error means that the project sees no image of that name.
-                    ErrorKind::InvalidArgument => error.hint(
-                        "it is a data disk of this VM; an appliance's images must all be published together",
-                    ),
-                    _ => error,
-                })?;
-            size_bytes = size_bytes.max(source.value.virtual_size_bytes);
-            image = Some(self.use_image(&source));
-        }
-        let size_bytes = size_bytes.checked_next_multiple_of(MIB).unwrap_or(size_bytes);
-        check_volume_size(size_bytes).map_err(|size_error| volume_error(&size_error))?;
-        self.disks.push(Disk {
-            name,
-            image,
-            size_bytes,
-        });
+        let (disk, image_guard) = Disk::from_request(scope, name, disk).await?;
+        self.image_guards.guards.extend(image_guard.guards);
+        self.disks.push(disk);
         Ok(())
     }
 
@@ -189,25 +238,7 @@ impl Media {
         vm.cdroms.clone_from(&self.cdroms);
         let mut write_set = self.image_guards.clone();
         for disk in &self.disks {
-            let node = vm.placement.node.as_str();
-            let record = VolumeRecord {
-                version: VERSION,
-                id: new_volume_id(),
-                project_id: vm.project_id,
-                project: vm.project.clone(),
-                name: disk.name.clone(),
-                volume: Volume {
-                    // The volume is attached to the VM from the start.
-                    holder: Volume::new_attached(vm.id, node, disk.size_bytes).holder,
-                    pool: self.pool.clone(),
-                    ..Volume::new(self.class, node, disk.size_bytes)
-                },
-                image: disk.image.clone(),
-                source: None,
-                created_at_ms: now_ms(),
-                operation: None,
-                labels: Labels::default(),
-            };
+            let record = disk.record(vm, self.class, self.pool.clone());
             let is_in_default_pool = self.class == StorageClass::Local && self.pool.is_none();
             if is_in_default_pool && !alloc.claim_volume(record.id, disk.size_bytes, capacity) {
                 return Ok(None);

@@ -446,8 +446,7 @@ impl PendingCreation<'_> {
             let mut error = ApiError::new(ErrorKind::ResourceExhausted, failure.to_string());
             let remedy = if has_nodes && exceeds_every_node {
                 error.reason = Some(hearth_types::ErrorReason::ExceedsEveryNode);
-                // An older release of the Terraform provider matches on the end of this text.
-                "change the VM or add a node, because no deletion would help"
+                "change the VM, or add a node that can run it"
             } else {
                 "request less, delete unused resources or add a node"
             };

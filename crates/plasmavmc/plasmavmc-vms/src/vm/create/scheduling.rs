@@ -4,7 +4,7 @@ use hearth_service::error::{ApiError, ErrorKind};
 use plasmavmc_client::settings::VmConfig;
 use plasmavmc_core::{Placement, RejectionReason, VmRequest};
 use plasmavmc_store::quota::PlacementInputs;
-use plasmavmc_store::records::ImageReference;
+use plasmavmc_store::records::{GroupRecord, ImageReference};
 use plasmavmc_store::vm::config::required_features;
 
 use crate::Scope;
@@ -22,12 +22,22 @@ pub(crate) fn placement_request(
     image: Option<&ImageReference>,
     inputs: &PlacementInputs,
 ) -> Result<Placement, ApiError> {
+    let groups = joinable_groups(scope, inputs)?;
+    Ok(Placement {
+        groups: groups.into_iter().map(GroupRecord::scheduler_view).collect(),
+        ..placement_without_groups(request, valid, image)
+    })
+}
+
+/// Returns the groups of `inputs`. Fails if one does not exist, or has no room for another VM.
+pub(crate) fn joinable_groups<'a>(
+    scope: &Scope<'_>,
+    inputs: &'a PlacementInputs,
+) -> Result<Vec<&'a GroupRecord>, ApiError> {
     let mut groups = Vec::with_capacity(inputs.groups.len());
     for (name, group) in &inputs.groups {
         match group {
-            Some(group) if group.value.members.len() < MAX_GROUP_MEMBERS => {
-                groups.push(group.value.scheduler_view())
-            }
+            Some(group) if group.value.members.len() < MAX_GROUP_MEMBERS => groups.push(&group.value),
             Some(_) => {
                 let message =
                     format!("placement group `{name}` has reached its limit of {MAX_GROUP_MEMBERS} VMs");
@@ -37,10 +47,7 @@ pub(crate) fn placement_request(
             None => return Err(missing_group(name.as_str(), &scope.project.name)),
         }
     }
-    Ok(Placement {
-        groups,
-        ..placement_without_groups(request, valid, image)
-    })
+    Ok(groups)
 }
 
 pub(crate) fn placement_without_groups(

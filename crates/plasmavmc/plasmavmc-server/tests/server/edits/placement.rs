@@ -1,0 +1,83 @@
+//! Placement groups and node selectors of existing VMs. Each node has the label `rack=NODE`.
+
+use serde_json::{Value, json};
+
+use super::{crash_at, finalize, get, play, start, wait_for};
+use crate::rest::{FULL_NODE, RestFixture};
+
+async fn member_nodes(rest: &RestFixture, group: &str) -> Vec<Value> {
+    let group = get(rest, &format!("groups/{group}")).await;
+    let members = group["members"].as_array().cloned().unwrap_or_default();
+    members.iter().map(|member| member["node"].clone()).collect()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_vm_moves_only_if_its_node_breaks_a_new_constraint() {
+    let mut rest = start().await;
+    let script = r#"
+        200 POST groups {"name": "strict", "rule": "apart", "strict": true}
+        200 POST groups {"name": "soft", "rule": "apart"}
+        202 POST vms {"name": "a", "image": "tiny"}
+        202 POST vms {"name": "b", "image": "tiny"}
+        202 POST vms {"name": "c", "image": "tiny", "start": false}
+        404 PATCH vms/a {"groups": ["ghost"]} => placement group `ghost` not found
+        400 PATCH vms/a {"node_selector": {"no spaces": "x"}} => invalid `node_selector`
+        202 PATCH vms/a {"groups": ["strict", "soft"], "node_selector": {"rack": "node0"}}
+        412 PATCH vms/b {"groups": ["strict"], "vcpus": 2} => breaks the rule of placement group `strict`, but there is no other node
+        412 PATCH vms/b {"node_selector": {"rack": "node1"}} => lacks the label rack=node1
+        202 PATCH vms/b {"groups": ["soft"]}
+        412 PATCH groups/soft {"strict": true} => would break the strict rule
+        200 PATCH groups/soft {"rule": "together", "strict": true}
+        200 PATCH groups/soft {"rule": "apart", "strict": false}
+        200 GET vms/b"#;
+    let unchanged = play(&rest, script).await;
+    assert_eq!(unchanged["groups"], json!(["soft"]));
+    assert_eq!(unchanged["vcpus"], 1);
+    assert_eq!(member_nodes(&rest, "soft").await, ["node0", "node0"]);
+
+    // The operation in the response ends when the running VM has moved.
+    rest.add_node(FULL_NODE).await;
+    play(&rest, r#"202 PATCH vms/b {"groups": ["strict"], "vcpus": 2}"#).await;
+    let moved = get(&rest, "vms/b").await;
+    assert_eq!(moved["node"], "node1");
+    assert_eq!(moved["vcpus"], 2);
+    assert_eq!(member_nodes(&rest, "strict").await, ["node0", "node1"]);
+    assert_eq!(member_nodes(&rest, "soft").await, ["node0"]);
+
+    // A soft group moves a VM if that helps. The node selector moves it back.
+    play(&rest, r#"202 PATCH vms/c {"groups": ["soft"]}"#).await;
+    assert_eq!(get(&rest, "vms/c").await["node"], "node1");
+    play(
+        &rest,
+        r#"412 PATCH vms/c {"groups": ["strict"]} => anti-affinity group strict"#,
+    )
+    .await;
+    let line = r#"202 PATCH vms/c {"node_selector": {"rack": "node0"}}"#;
+    let (rest, _) = crash_at(rest, "change.written", line).await;
+    wait_for(&rest, "vms/c", "/node", json!("node0")).await;
+
+    let script = r#"
+        202 PATCH vms/a {"groups": [], "node_selector": {}}
+        202 PATCH vms/b {"groups": []}
+        204 DELETE groups/strict"#;
+    play(&rest, script).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_group_has_labels_once_the_cluster_is_finalized() {
+    let rest = RestFixture::start().await;
+    let script = r#"
+        412 POST groups {"name": "db", "rule": "apart", "labels": {"env": "prod"}} => labels on
+        200 POST groups {"name": "db", "rule": "apart", "strict": true}
+        200 PATCH groups/db {"strict": false}
+        412 PATCH groups/db {"labels": {"env": "prod"}} => labels on"#;
+    play(&rest, script).await;
+    finalize(&rest).await;
+    let script = r#"
+        200 PATCH groups/db {"labels": {"env": "prod", "tier": "db"}}
+        202 POST vms {"name": "a", "image": "tiny", "groups": ["db"]}
+        200 PATCH groups/db {"labels": {"env": null}}"#;
+    let group = play(&rest, script).await;
+    assert_eq!(group["labels"], json!({"tier": "db"}));
+    assert_eq!(group["strict"], false);
+}
