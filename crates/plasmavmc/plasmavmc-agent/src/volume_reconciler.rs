@@ -17,6 +17,7 @@ use tokio::sync::{Semaphore, watch};
 
 use crate::error::VmError;
 use crate::node::Node;
+use crate::storage::copies;
 use crate::{ceph, disks};
 
 /// Maximum number of volume tasks.
@@ -172,7 +173,7 @@ async fn delete_or_prepare(
     volume: &Volume,
 ) -> Result<VolumeOutcome, VmError> {
     if request.delete {
-        Box::pin(node.volumes.remove(volume)).await?;
+        copies::delete(node, volume).await?;
         return Ok(VolumeOutcome {
             gone: true,
             size_bytes: 0,

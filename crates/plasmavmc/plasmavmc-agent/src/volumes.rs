@@ -76,6 +76,8 @@ pub(crate) enum VolumeError {
     DamagedLayer(LayerDamage),
     #[error("`{0}` {1}")]
     Marked(PathBuf, Mark),
+    #[error("the move was aborted")]
+    Withdrawn,
     #[error(transparent)]
     Refused(#[from] OpenRefused),
     #[error(transparent)]

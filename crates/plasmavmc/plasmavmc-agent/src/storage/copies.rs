@@ -55,7 +55,15 @@ pub(crate) fn layered(disk: &VolumeDisk) -> LayeredDisk {
 pub(super) async fn discard(node: &Node, order: &DiscardCopy) -> Result<(), VolumeError> {
     let Some(copy) = &order.copy else { return Ok(()) };
     let _lock = node.storage.lock(&copy.volume_id).await;
+    node.storage.note_removal(&volume(copy));
     discard_locked(node, copy, &order.trash_item).await
+}
+
+/// Retires a deleted volume under its lock. The volume may be the copy of an aborted move of a root disk.
+pub(crate) async fn delete(node: &Node, volume: &Volume) -> Result<(), VolumeError> {
+    let _lock = node.storage.lock(&volume.volume_id).await;
+    node.storage.note_removal(volume);
+    Box::pin(node.volumes.remove(volume)).await
 }
 
 async fn discard_locked(node: &Node, copy: &VolumeCopy, trash_item: &str) -> Result<(), VolumeError> {
@@ -107,6 +115,11 @@ pub(super) async fn clear(node: &Node, new: &Volume) -> Result<(), VolumeError> 
 pub(crate) async fn begin(node: &Node, copy: &VolumeCopy) -> Result<ReadyVolume, VolumeError> {
     let _lock = node.storage.lock(&copy.volume_id).await;
     let volume = volume(copy);
+    // The order to remove the copy of an aborted move may overtake the task that creates the copy. Nothing
+    // would remove it later.
+    if node.storage.was_removed(&volume) {
+        return Err(VolumeError::Withdrawn);
+    }
     clear(node, &volume).await?;
     let target = node.volumes.claim_for_import(&volume).await?;
     write_marker(&target.disk, UNFINISHED_MARKER)?;

@@ -108,6 +108,36 @@ async fn a_discard_order_spares_a_later_copy_and_keeps_a_superseded_one() {
 }
 
 #[tokio::test]
+async fn a_copy_whose_removal_came_first_is_never_created() {
+    // An aborted move of a root disk deletes the new volume. Any other move discards its copy.
+    for is_root_disk in [true, false] {
+        let dir = tempfile::tempdir().unwrap();
+        let node = node_with_disks(dir.path()).await;
+        let copy = copy_in_epoch(5);
+        if is_root_disk {
+            copies::delete(&node, &copies::volume(&copy)).await.unwrap();
+        } else {
+            let order = DiscardCopy {
+                copy: Some(copy.clone()),
+                trash_item: DESTROY.to_owned(),
+            };
+            copies::discard(&node, &order).await.unwrap();
+        }
+
+        // The VM's task has not seen yet that its move was aborted.
+        let late_copy = copies::begin(&node, &copy).await;
+        assert!(
+            !dir.path().join("volumes").join(VOLUME).exists(),
+            "root disk: {is_root_disk}"
+        );
+        assert!(late_copy.is_err());
+
+        // The next move has another epoch.
+        copies::begin(&node, &copy_in_epoch(6)).await.unwrap();
+    }
+}
+
+#[tokio::test]
 async fn a_new_copy_destroys_only_an_unfinished_one() {
     let dir = tempfile::tempdir().unwrap();
     let node = node_with_disks(dir.path()).await;

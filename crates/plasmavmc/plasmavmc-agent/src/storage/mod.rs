@@ -15,15 +15,18 @@ pub(crate) mod replica_stream;
 mod replica_target;
 mod runner;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::{Mutex, PoisonError};
 
 use plasmavmc_client::agent::storage_task::Kind;
-use plasmavmc_client::agent::{DiscardCopy, StorageReport};
+use plasmavmc_client::agent::{DiscardCopy, StorageReport, Volume};
 use tokio::sync::watch;
 use tokio_util::sync::DropGuard;
 
 pub(crate) use runner::apply;
+
+/// Maximum number of removed copies that are remembered. A late task is only moments behind the removal.
+const MAX_REMOVED_COPIES: usize = 256;
 
 /// The latest report of each task, by task ID.
 type Reports = BTreeMap<String, StorageReport>;
@@ -35,6 +38,8 @@ pub(crate) struct Storage {
     reports: watch::Sender<Reports>,
     /// The volume, task and VM IDs that are currently locked.
     locked: watch::Sender<BTreeSet<String>>,
+    /// The volume ID and epoch of the copies that were last ordered to be removed, newest first.
+    removed_copies: Mutex<VecDeque<(String, u64)>>,
     pub(crate) replica_scrubs: replica_scrub::ReplicaScrubs,
 }
 
@@ -82,6 +87,17 @@ impl Storage {
             .filter(|report| previous.get(&report.id) != Some(report))
             .cloned()
             .collect()
+    }
+
+    fn note_removal(&self, copy: &Volume) {
+        let mut removed = self.removed_copies.lock().unwrap_or_else(PoisonError::into_inner);
+        removed.push_front((copy.volume_id.clone(), copy.epoch));
+        removed.truncate(MAX_REMOVED_COPIES);
+    }
+
+    fn was_removed(&self, copy: &Volume) -> bool {
+        let removed = self.removed_copies.lock().unwrap_or_else(PoisonError::into_inner);
+        removed.iter().any(|(id, epoch)| *id == copy.volume_id && *epoch == copy.epoch)
     }
 
     /// Returns the tasks that ask this node to discard a copy of a volume.
