@@ -112,9 +112,7 @@ impl PlasmaClient {
     /// Lists placement groups like [`Self::list_groups`], but returns all fields.
     pub async fn list_group_details(&self, project: &Name) -> Result<Vec<GroupDetails>, ClientError> {
         let path = format!("/v1/projects/{project}/groups");
-        let list: GroupDetailsList = self
-            .call("listing groups", self.rest.request(Method::GET, &path))
-            .await?;
+        let list: GroupDetailsList = self.call("listing groups", self.rest.list_request(&path)).await?;
         Ok(list.items)
     }
 

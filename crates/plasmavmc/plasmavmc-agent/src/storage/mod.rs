@@ -97,7 +97,9 @@ impl Storage {
 
     fn was_removed(&self, copy: &Volume) -> bool {
         let removed = self.removed_copies.lock().unwrap_or_else(PoisonError::into_inner);
-        removed.iter().any(|(id, epoch)| *id == copy.volume_id && *epoch == copy.epoch)
+        removed
+            .iter()
+            .any(|(id, epoch)| *id == copy.volume_id && *epoch == copy.epoch)
     }
 
     /// Returns the tasks that ask this node to discard a copy of a volume.
