@@ -29,7 +29,7 @@ pub(super) fn check_input_is_converted_or_refused(platform: &Platform) -> Result
             "\n5.0/26.2.0.192",
         ),
         // Times are shown in UTC.
-        ("history bücher.test", "Z "),
+        ("history bücher.test", " ago "),
     ] {
         platform
             .hearth("dns")

@@ -148,8 +148,8 @@ async fn change_labels(pd: &Pd, database: &Database, patch: &LabelPatch) -> Resu
 
 async fn labels_by_keyspace(pd: &Pd) -> Result<BTreeMap<u32, Labels>> {
     match pd.database_labels().await {
-        // An earlier release has no labels.
-        Err(error) if error.kind() == ErrorKind::Unimplemented => Ok(BTreeMap::new()),
+        // The request has no arguments, so it is invalid only for an earlier release, which has no labels.
+        Err(Error::Invalid(_)) => Ok(BTreeMap::new()),
         result => result.map_err(flaredb_failure),
     }
 }
