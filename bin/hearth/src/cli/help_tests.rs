@@ -42,6 +42,7 @@ fn abbreviations_and_former_aliases_are_accepted() {
         "hearth db ls",
         "hearth placement-group create web --anti-affinity",
         "hearth placement-group create web --affinity",
+        "hearth placement-group update web --strict=false",
         "hearth vm set-security-groups web a b",
         "hearth iam ca show",
         "hearth operation list",

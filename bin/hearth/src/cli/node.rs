@@ -3,7 +3,7 @@
 use clap::{Args, Subcommand};
 use hearth_types::Name;
 
-use super::labels::LabelChanges;
+use super::labels::{LabelChanges, NewLabels};
 use super::listing::Projects;
 use super::values::{label_change, seconds};
 use super::vm::guest::UsageQuery;
@@ -130,6 +130,23 @@ pub(crate) enum Group {
         /// Refuse a VM rather than break the rule
         #[arg(long)]
         strict: bool,
+        #[command(flatten)]
+        labels: NewLabels,
+    },
+    /// Change a placement group's rule or labels
+    Update {
+        name: Name,
+        /// Anti-affinity: place its VMs on different nodes
+        #[arg(long, alias = "anti-affinity", conflicts_with = "together")]
+        apart: bool,
+        /// Affinity: place its VMs on one node
+        #[arg(long, alias = "affinity")]
+        together: bool,
+        /// Refuse a VM rather than break the rule
+        #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+        strict: Option<bool>,
+        #[command(flatten)]
+        labels: LabelChanges,
     },
     /// Delete an empty placement group
     Delete { name: Name },

@@ -40,7 +40,10 @@ pub(super) const PAGES: &[Page] = &[
     Page {
         sections: &[
             ("Boot source", "image cdrom boot-volume"),
-            ("Size", "cpus memory disk data-disk max-cpus max-memory"),
+            (
+                "Size",
+                "cpus memory disk data-disk clear-data-disks max-cpus max-memory",
+            ),
             ("Name and labels", "name description label remove-label"),
             (
                 "Guest setup",
@@ -50,7 +53,7 @@ pub(super) const PAGES: &[Page] = &[
             ("Storage", "volume-class pool"),
             (
                 "Placement",
-                "group node-label architecture feature one-numa-cell explain",
+                "group clear-groups node-label clear-node-labels architecture feature one-numa-cell explain",
             ),
             (
                 "Starting and protection",

@@ -18,10 +18,13 @@ pub(crate) enum Volume {
     Show { name: String },
     /// Create a volume: empty, or from an image, a volume or a snapshot
     Create(VolumeCreate),
-    /// Change a volume's labels or protection
-    #[command(group(ArgGroup::new("change").args(["deletion_protection", "label", "remove_label"]).required(true).multiple(true)))]
+    /// Rename a volume, or change its labels or protection
+    #[command(group(ArgGroup::new("change").args(["new_name", "deletion_protection", "label", "remove_label"]).required(true).multiple(true)))]
     Update {
         name: String,
+        /// New name
+        #[arg(long = "name", value_name = "NEW")]
+        new_name: Option<String>,
         /// Refuse to delete or overwrite the volume until this is turned off
         #[arg(long, value_name = "BOOL", num_args = 0..=1, default_missing_value = "true")]
         deletion_protection: Option<bool>,

@@ -1,15 +1,16 @@
 //! `hearth vm placement-group`: placement groups, whose VMs are scheduled on different nodes or on the same node.
 
 use anyhow::Result;
-use plasmavmc_client::types::{Group, GroupCreate, GroupRule};
+use plasmavmc_client::groups::{GroupConfig, GroupDetails, GroupUpdate};
+use plasmavmc_client::types::{GroupCreate, GroupRule};
 
 use super::env::Env;
 use super::listing;
 use crate::cli::node::Group as Command;
 use crate::output::time::date_and_age;
-use crate::output::{Row, note};
+use crate::output::{Row, format_labels, note};
 
-impl Row for Group {
+impl Row for GroupDetails {
     const HEADER: &'static [&'static str] = &["name", "rule", "strict", "vms"];
 
     fn cells(&self) -> Vec<String> {
@@ -28,24 +29,47 @@ pub(super) async fn run(env: &Env, command: Command) -> Result<()> {
     match command {
         Command::List(projects) => {
             listing::print_in_projects(env, &client, projects, async |client, project| {
-                Ok(client.list_groups(project).await?.items)
+                client.list_group_details(project).await
             })
             .await
         }
-        Command::Show { name } => show(env, &client.get_group(&project, &name).await?),
+        Command::Show { name } => show(env, &client.get_group_details(&project, &name).await?),
         Command::Create {
             name,
             apart,
             together: _,
             strict,
+            labels,
         } => {
             let rule = if apart {
                 GroupRule::Apart
             } else {
                 GroupRule::Together
             };
-            let group = GroupCreate { name, rule, strict };
-            show(env, &client.create_group(&project, &group).await?)
+            let mut group = GroupConfig::from(GroupCreate { name, rule, strict });
+            group.labels = labels.parse()?;
+            show(env, &client.create_group_from(&project, &group).await?)
+        }
+        Command::Update {
+            name,
+            apart,
+            together,
+            strict,
+            labels,
+        } => {
+            let mut update = GroupUpdate::default();
+            update.rule = apart
+                .then_some(GroupRule::Apart)
+                .or(together.then_some(GroupRule::Together));
+            update.strict = strict;
+            update.labels = labels.patch()?;
+            let env = &env
+                .comparing(async |env| show(env, &client.get_group_details(&project, &name).await?))
+                .await;
+            show(
+                env,
+                &client.update_placement_group(&project, &name, &update).await?,
+            )
         }
         Command::Delete { name } => {
             client.delete_group(&project, &name).await?;
@@ -55,7 +79,7 @@ pub(super) async fn run(env: &Env, command: Command) -> Result<()> {
     }
 }
 
-fn show(env: &Env, group: &Group) -> Result<()> {
+fn show(env: &Env, group: &GroupDetails) -> Result<()> {
     let vms = group
         .members
         .iter()
@@ -65,6 +89,7 @@ fn show(env: &Env, group: &Group) -> Result<()> {
         ("rule", group.rule.as_str().to_owned()),
         ("strict", if group.strict { "yes" } else { "no" }.to_owned()),
         ("vms", vms.collect::<Vec<_>>().join(", ")),
+        ("labels", format_labels(&group.labels)),
         ("created", date_and_age(&group.created_at)),
     ];
     env.out.show(group, &fields)

@@ -1,6 +1,5 @@
 //! The latest usage sample of a VM or node, as lists and get responses include it.
 
-use reqwest::Method;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
@@ -106,7 +105,7 @@ impl PlasmaClient {
         struct NodeDetailsList {
             items: Vec<NodeDetails>,
         }
-        let request = self.rest.request(Method::GET, "/v1/nodes");
+        let request = self.rest.list_request("/v1/nodes");
         let list: NodeDetailsList = self.call("listing nodes", request).await?;
         Ok(list.items)
     }

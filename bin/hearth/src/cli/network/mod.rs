@@ -36,6 +36,12 @@ pub(crate) enum Network {
     /// Change a private network, also for its running VMs
     Update {
         name: Name,
+        /// A wider IPv4 subnet that contains the present one; a network without VMs can take any
+        #[arg(long, value_name = "CIDR")]
+        subnet: Option<String>,
+        /// Add IPv6: a /64 within fd00::/8, or `auto` for a random one
+        #[arg(long, value_name = "CIDR|auto")]
+        ipv6_subnet: Option<String>,
         /// MTU that DHCP announces, 1280 to 9000; 0 restores the default
         #[arg(long)]
         mtu: Option<u16>,

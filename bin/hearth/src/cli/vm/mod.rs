@@ -15,7 +15,7 @@ use hearth_types::Name;
 use plasmavmc_client::types::RestartPolicy;
 
 use self::settings::SettingsArgs;
-use self::update::VmUpdateArgs;
+use self::update::{VmRebuildArgs, VmUpdateArgs};
 use super::backup::Restore;
 use super::labels::NewLabels;
 use super::listing::Projects;
@@ -38,6 +38,8 @@ pub(crate) enum Vm {
     Show { name: String },
     /// Change a VM. What a running guest cannot take at once is pending until its next reboot
     Update(Box<VmUpdateArgs>),
+    /// Replace a VM's root disk, which goes to the trash. The VM keeps its ID, addresses and volumes
+    Rebuild(Box<VmRebuildArgs>),
     /// Show the project's resource usage by month
     Usage {
         /// Only this month, such as 2026-12
@@ -268,7 +270,7 @@ pub(crate) struct VmCreate {
     #[command(flatten)]
     pub(crate) nics: nic::CreateNics,
     /// Require a node label (repeatable)
-    #[arg(long, value_name = "KEY=VALUE", value_parser = key_value_pair)]
+    #[arg(long, alias = "node-selector", value_name = "KEY=VALUE", value_parser = key_value_pair)]
     pub(crate) node_label: Vec<(String, String)>,
     /// Require a CPU architecture, such as x86_64
     #[arg(long)]

@@ -50,6 +50,8 @@ pub(crate) enum Nic {
         vm: String,
         index: u8,
         #[command(flatten)]
+        addressing: NicAddressing,
+        #[command(flatten)]
         options: NicOptions,
         /// Remove all allowed addresses
         #[arg(long, conflicts_with = "allow_address")]
@@ -67,6 +69,22 @@ pub(crate) enum Nic {
         #[command(flatten)]
         wait: Wait,
     },
+}
+
+#[derive(Args)]
+pub(crate) struct NicAddressing {
+    /// Move the NIC to this network; '' is the one that all projects share. Without --address, it gets a free address
+    #[arg(long)]
+    pub(crate) network: Option<String>,
+    /// New IPv4 address
+    #[arg(long, value_name = "IP")]
+    pub(crate) address: Option<Ipv4Addr>,
+    /// New IPv6 address from a static range of a bridged network
+    #[arg(long, value_name = "IP")]
+    pub(crate) ipv6_address: Option<Ipv6Addr>,
+    /// New MAC address; '' selects a generated one
+    #[arg(long)]
+    pub(crate) mac: Option<String>,
 }
 
 #[derive(Args)]

@@ -1,13 +1,13 @@
-//! Arguments of `hearth vm update`.
+//! Arguments of `hearth vm update` and `hearth vm rebuild`.
 
 use std::path::PathBuf;
 
-use clap::Args;
+use clap::{ArgGroup, Args};
 use plasmavmc_client::types::RestartPolicy;
 
 use super::settings::SettingsArgs;
 use crate::cli::labels::LabelChanges;
-use crate::cli::values::{restart_policy, size};
+use crate::cli::values::{key_value_pair, restart_policy, size};
 use crate::cli::wait::Wait;
 
 #[derive(Args)]
@@ -29,6 +29,25 @@ pub(crate) struct VmUpdateArgs {
     /// Total size of the root disk, which cannot shrink
     #[arg(long, value_parser = size)]
     pub(crate) disk: Option<u64>,
+    /// Sizes of all data disks, in order (repeatable). A size grows its disk, and a further one adds a disk. A disk that gets
+    /// no size is detached, and stays as a volume
+    #[arg(long, value_name = "SIZE", value_parser = size)]
+    pub(crate) data_disk: Vec<u64>,
+    /// Detach all data disks; they stay as volumes
+    #[arg(long, conflicts_with = "data_disk")]
+    pub(crate) clear_data_disks: bool,
+    /// Replace the placement groups (repeatable); the VM migrates if its node breaks a rule
+    #[arg(long)]
+    pub(crate) group: Vec<String>,
+    /// Leave all placement groups
+    #[arg(long, conflicts_with = "group")]
+    pub(crate) clear_groups: bool,
+    /// Replace the labels that its node must have (repeatable); the VM migrates if its node lacks one
+    #[arg(long, alias = "node-selector", value_name = "KEY=VALUE", value_parser = key_value_pair)]
+    pub(crate) node_label: Vec<(String, String)>,
+    /// Require no node label
+    #[arg(long, conflicts_with = "node_label")]
+    pub(crate) clear_node_labels: bool,
     #[command(flatten)]
     pub(crate) labels: LabelChanges,
     /// File with public SSH keys that replace the VM's (repeatable). cloud-init runs again at the next boot
@@ -52,6 +71,35 @@ pub(crate) struct VmUpdateArgs {
     pub(crate) ha: Option<bool>,
     #[command(flatten)]
     pub(crate) settings: SettingsArgs,
+    #[command(flatten)]
+    pub(crate) wait: Wait,
+}
+
+#[derive(Args)]
+#[command(group(ArgGroup::new("source").args(["image", "boot_volume", "clone"]).required(true)))]
+pub(crate) struct VmRebuildArgs {
+    pub(crate) name: String,
+    /// Image for the new root disk
+    #[arg(long)]
+    pub(crate) image: Option<String>,
+    /// Boot from this detached volume instead of a root disk
+    #[arg(long, value_name = "VOLUME", conflicts_with = "disk")]
+    pub(crate) boot_volume: Option<String>,
+    /// Clone the root disk of this VM, which must be on the same node
+    #[arg(long, value_name = "VM")]
+    pub(crate) clone: Option<String>,
+    /// Clone this snapshot of that VM instead of its present state
+    #[arg(long, requires = "clone")]
+    pub(crate) snapshot: Option<String>,
+    /// Size of the new root disk (default: that of the old one, or of the source if it is larger)
+    #[arg(long, value_parser = size)]
+    pub(crate) disk: Option<u64>,
+    /// File with cloud-init user data that replaces the VM's
+    #[arg(long, value_name = "FILE")]
+    pub(crate) user_data: Option<PathBuf>,
+    /// Whether the VM runs afterwards (default: as before)
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    pub(crate) start: Option<bool>,
     #[command(flatten)]
     pub(crate) wait: Wait,
 }

@@ -38,6 +38,7 @@ const LOCAL_REFERENCES: &[(&str, &str, &str)] = &[
     ("cluster", "target", "backup target"),
     ("iam", "role", "iam role"),
     ("iam", "user", "iam user"),
+    ("vm", "clone", "vm"),
     ("vm", "device", "node device"),
     ("vm", "group", "vm placement-group"),
     ("vm", "groups", "security-group"),

@@ -54,12 +54,16 @@ pub(super) async fn run(env: &Env, command: Command) -> Result<()> {
         }
         Command::Update {
             name,
+            subnet,
+            ipv6_subnet,
             mtu,
             secondary_range,
             clear_secondary_ranges,
             labels,
         } => {
             let mut update = NetworkUpdate::default();
+            update.subnet = subnet;
+            update.ipv6_subnet = ipv6_subnet;
             update.mtu = mtu;
             update.labels = labels.patch()?;
             if clear_secondary_ranges || !secondary_range.is_empty() {

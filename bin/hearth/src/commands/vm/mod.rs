@@ -70,6 +70,7 @@ pub(super) async fn run(env: &Env, command: Command) -> Result<()> {
             wait,
         } => batch(vms, Action::Stop(VmStop { force, timeout_s }), wait).await,
         Command::Update(args) => update::run(env, &client, &project, *args).await,
+        Command::Rebuild(args) => update::rebuild(env, &client, &project, *args).await,
         Command::Reboot { vms, grace, wait } => {
             let mut request = VmReboot::default();
             request.timeout_s = grace;

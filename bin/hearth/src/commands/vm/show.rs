@@ -116,6 +116,10 @@ pub(super) fn show_with_guest(env: &Env, vm: &VmDetails, guest: Option<GuestInfo
         .node_selector
         .iter()
         .map(|(key, value)| format!("{key}={value}"));
+    let data_disks = vm
+        .data_disks
+        .iter()
+        .map(|disk| format!("{} ({})", disk.volume, bytes(disk.size_bytes)));
     let mut fields = vec![
         ("name", vm.name.to_string()),
         ("id", vm.id.to_string()),
@@ -147,6 +151,7 @@ pub(super) fn show_with_guest(env: &Env, vm: &VmDetails, guest: Option<GuestInfo
         ("cpus", vm.vcpus.to_string()),
         ("memory", bytes(vm.memory_bytes)),
         ("disk", bytes(vm.disk_bytes)),
+        ("data disks", data_disks.collect::<Vec<_>>().join(", ")),
         ("integrity", integrity::describe(vm.integrity.as_ref())),
         ("image", vm.image.clone()),
         ("cdrom", format_cdroms(&vm.cdroms)),

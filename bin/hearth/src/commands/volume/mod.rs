@@ -68,11 +68,13 @@ pub(super) async fn run(env: &Env, command: Command) -> Result<()> {
         Command::Create(args) => create(env, &client, &project, args).await,
         Command::Update {
             name,
+            new_name,
             deletion_protection,
             labels,
         } => {
             let mut update = plasmavmc_client::storage::VolumeUpdate::default();
             update.labels = labels.patch()?;
+            update.name = new_name;
             update.deletion_protection = deletion_protection;
             let env = &env
                 .comparing(async |env| {

@@ -55,12 +55,17 @@ pub(super) async fn run(env: &Env, client: &PlasmaClient, project: &Name, comman
         Command::Update {
             vm,
             index,
+            addressing,
             options,
             clear_trunk_vlans,
             clear_allowed_addresses,
             wait,
         } => {
             let mut update = NicUpdate::default();
+            update.network = addressing.network;
+            update.address = addressing.address;
+            update.ipv6_address = addressing.ipv6_address;
+            update.mac = addressing.mac;
             if !options.security_group.is_empty() {
                 update.security_groups = Some(options.security_group);
             }
