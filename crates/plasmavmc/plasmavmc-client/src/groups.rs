@@ -70,6 +70,9 @@ pub struct GroupDetails {
     #[serde(default, skip_serializing_if = "Labels::is_empty")]
     #[schema(value_type = BTreeMap<String, String>)]
     pub labels: Labels,
+    /// It is deleted once no VM is in it. Lists do not report this.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub delete_when_unused: bool,
 }
 
 impl From<Group> for GroupDetails {
@@ -77,6 +80,7 @@ impl From<Group> for GroupDetails {
         Self {
             group,
             labels: Labels::default(),
+            delete_when_unused: false,
         }
     }
 }

@@ -104,6 +104,9 @@ pub struct NetworkDetails {
     #[serde(default, skip_serializing_if = "Labels::is_empty")]
     #[schema(value_type = std::collections::BTreeMap<String, String>)]
     pub labels: Labels,
+    /// It is deleted once no VM is in it. Lists do not report this.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub delete_when_unused: bool,
 }
 
 impl From<Network> for NetworkDetails {
@@ -115,6 +118,7 @@ impl From<Network> for NetworkDetails {
             mtu: None,
             secondary_ranges: Vec::new(),
             labels: Labels::default(),
+            delete_when_unused: false,
         }
     }
 }

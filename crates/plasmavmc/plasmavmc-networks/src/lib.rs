@@ -12,6 +12,7 @@ pub mod bridge;
 mod bridge_grants;
 pub mod edge;
 pub mod network;
+pub mod network_deferred;
 pub mod network_ipv6;
 pub mod network_update;
 pub mod overlay;

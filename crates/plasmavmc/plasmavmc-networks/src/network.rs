@@ -12,6 +12,7 @@ use iam_client::OpContext;
 use iam_client::projects::{ResourceKind, is_open};
 use plasmavmc_client::networks::{NetworkConfig, NetworkDetails};
 use plasmavmc_core::Network;
+use plasmavmc_store::db::deferred::NETWORKS;
 use plasmavmc_store::network::NetworkNumberChange;
 use plasmavmc_store::records::{NetworkOptions, NetworkRecord};
 use plasmavmc_store::time::now_ms;
@@ -23,6 +24,7 @@ use plasmavmc_vms::network::lookup::network_not_found;
 use plasmavmc_vms::{App, wire};
 
 use crate::edge::overlap;
+use crate::network_deferred::{self, deletion_marker};
 use crate::{network_ipv6, network_update};
 
 /// Ranges that a private network may not overlap: loopback, link-local, multicast, and the reserved range
@@ -103,11 +105,15 @@ pub async fn create(
     };
     labels::require_support(scope.store.client(), !request.labels.is_empty()).await?;
     let idempotent_request = scope.idempotent_request(key, "create_network", request)?;
+    network_deferred::delete_unused(scope.store, Some(scope.project.id)).await?;
     idempotent_request
         .run(|| async {
             let mut networks = scope.store.networks(scope.project.id).await?;
             let project_networks = &networks.value.networks;
             let existing = project_networks.get(&name);
+            let mut others =
+                network_deferred::unmarked(scope.store, scope.project.id, project_networks).await?;
+            others.remove(&name);
             let mut options = options.clone();
             // A repeated request for an `auto` subnet has drawn a new random one, but must match the network.
             options.ipv6 = network_ipv6::reuse_existing_if_auto(options.ipv6, requested_ipv6, existing);
@@ -118,8 +124,15 @@ pub async fn create(
                     && existing.labels == request.labels
                 {
                     let response = wire::network(&name, existing, Vec::new());
-                    let guard = unchanged(&keys::networks(scope.project.id), networks.revision);
-                    let committed = idempotent_request.store_response(&response, vec![guard]).await?;
+                    // It also cancels a deferred deletion, unless another network has taken the subnet.
+                    check_free(subnet, &others)?;
+                    let marker = deletion_marker(scope.project.id, &name, existing);
+                    let mut write_set = idempotent_request.write_set(&response)?;
+                    write_set
+                        .guards
+                        .push(unchanged(&keys::networks(scope.project.id), networks.revision));
+                    write_set.writes.push(marker.cancel(NETWORKS));
+                    let committed = scope.store.commit("keeping a network", write_set).await?;
                     return Ok(committed.then_some(response));
                 }
 
@@ -127,8 +140,8 @@ pub async fn create(
             }
 
             // The network is new. Check its subnets and the quota.
-            check_free(subnet, project_networks)?;
-            network_ipv6::check_free(options.ipv6, project_networks)?;
+            check_free(subnet, &others)?;
+            network_ipv6::check_free(options.ipv6, &others)?;
             let limits = scope.store.limits(scope.project.id).await?;
             limits.admit_one(ResourceKind::Networks, project_networks.len())?;
 
@@ -193,16 +206,20 @@ pub async fn get(
     let (_, vms) = scope.store.vms_of(scope.project.id).await?;
     let members = vms.iter().filter(|vm| vm.is_in_network(record.number));
     let member_names = members.map(|vm| vm.name.to_string()).collect();
-    Ok(wire::network(name, record, member_names))
+    let mut details = wire::network(name, record, member_names);
+    let marker = deletion_marker(scope.project.id, name, record);
+    details.delete_when_unused = scope.store.is_deferred(NETWORKS, &marker).await?;
+    Ok(details)
 }
 
-/// Deletes a network. Fails if any VM has a NIC in it.
+/// Deletes a network. If a VM has a NIC in it, this fails, or with `when_unused` defers the deletion.
 #[hearth_service::boxed]
 pub async fn delete(
     app: &App,
     ctx: &OpContext,
     project: &str,
     network: &str,
+    when_unused: bool,
     key: &IdempotencyKey,
 ) -> Result<(), ApiError> {
     let scope = app.authorize_in_project(ctx, "vmc.network.delete", project)?;
@@ -215,11 +232,17 @@ pub async fn delete(
             let record = networks.value.networks.remove(&name).ok_or_else(missing)?;
             let (quota_revision, vms) = scope.store.vms_of(scope.project.id).await?;
             let vm_count = vms.iter().filter(|vm| vm.is_in_network(record.number)).count();
+            if vm_count > 0 && when_unused {
+                let mut write_set = idempotent_request.write_set(&())?;
+                write_set.writes.push(deletion_marker(scope.project.id, &name, &record).write(NETWORKS)?);
+                let committed = scope.store.commit("marking a network for deletion", write_set).await?;
+                return Ok(committed.then_some(()));
+            }
             if vm_count > 0 {
                 let message = format!("network `{network}` still has {vm_count} VMs");
                 return Err(
                     ApiError::new(ErrorKind::FailedPrecondition, message).hint(format!(
-                        "delete them or their NICs first; `hearth network show {network}` lists them"
+                        "move them to another network or delete them first; `hearth network show {network}` lists them"
                     )),
                 );
             }

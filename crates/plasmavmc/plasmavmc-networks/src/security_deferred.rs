@@ -7,7 +7,7 @@ use chainfire_client::Op;
 use hearth_service::error::ApiError;
 use hearth_types::ProjectId;
 use plasmavmc_core::Peer;
-use plasmavmc_store::db::deferred::{self, DeferredDeletion, SECURITY_GROUPS};
+use plasmavmc_store::db::deferred::{DeferredDeletion, SECURITY_GROUPS};
 use plasmavmc_store::records::SecurityGroupRecord;
 use plasmavmc_store::{Store, Stored, WriteSet, keys, unchanged};
 
@@ -22,11 +22,7 @@ pub(crate) fn deletion_marker(project: ProjectId, group: &SecurityGroupRecord) -
 /// Deletes the marked groups that are no longer used, in one project or, with `None`, in all projects.
 #[hearth_service::boxed]
 pub async fn delete_unused(store: &Store, project: Option<ProjectId>) -> Result<(), ApiError> {
-    let prefix = match project {
-        Some(_) => deferred::prefix(SECURITY_GROUPS, project),
-        None => SECURITY_GROUPS.to_owned(),
-    };
-    let markers = store.list_all::<DeferredDeletion>(&prefix).await?;
+    let markers = store.deferred_deletions(SECURITY_GROUPS, project).await?;
 
     // The markers are ordered by key, so those of one project are adjacent. A failure in one project does not
     // stop the others. The first error is returned.

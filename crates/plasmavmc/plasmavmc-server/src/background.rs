@@ -65,17 +65,20 @@ fn leader_tasks(app: &Backups, term: &Term) -> Vec<BackgroundTask> {
     tasks
 }
 
-/// Returns the task that deletes security groups and images that are marked for deletion and no longer used.
+/// Returns the task that deletes the resources that are marked for deletion and no longer used.
 fn deferred_deletions(app: &Backups) -> BackgroundTask {
     let period = std::time::Duration::from_secs(app.config().sweep_s.max(1));
     BackgroundTask::new("deferred deletions", app.clone(), |app| {
         Box::pin(async {
-            // A failure with the groups must not keep the images from being deleted.
+            // A failure with one kind must not keep the others from being deleted.
             let all_projects = None;
             let groups_result =
                 plasmavmc_networks::security_deferred::delete_unused(app.store(), all_projects).await;
+            let networks_result =
+                plasmavmc_networks::network_deferred::delete_unused(app.store(), all_projects).await;
+            let placement_result = plasmavmc_vms::vm::group::delete_unused(app.store(), all_projects).await;
             plasmavmc_vms::image::delete_retired(app, deferred::IMAGES).await?;
-            groups_result?;
+            groups_result.and(networks_result).and(placement_result)?;
             Ok(Next::Idle)
         })
     })

@@ -10,6 +10,7 @@ mod cdroms;
 mod commands;
 mod console;
 mod contents;
+mod deletion;
 mod devices;
 mod document;
 mod dry_run;

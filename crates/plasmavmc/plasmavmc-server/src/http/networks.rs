@@ -2,7 +2,7 @@
 
 use axum::extract::State;
 use axum::http::StatusCode;
-use hearth_api::{Json, ListQuery, Pagination, Path};
+use hearth_api::{Json, ListQuery, Pagination, Path, Query};
 use hearth_service::error::ApiError;
 use iam_client::OpContext;
 use plasmavmc_client::networks::{NetworkConfig, NetworkDetails, NetworkUpdate};
@@ -11,6 +11,7 @@ use plasmavmc_networks::{network, network_update};
 use plasmavmc_vms::App;
 use plasmavmc_vms::app::idempotency::IdempotencyKey;
 
+use super::deletion::WhenUnusedQuery;
 use super::idempotency::KeyHeader;
 use super::response::{Page, WithEtag, etag, page_of};
 
@@ -101,19 +102,20 @@ pub(super) async fn update(
 
 /// Delete private network
 ///
-/// The network must have no VMs.
+/// The network must have no VMs, unless `when_unused` is set.
 #[utoipa::path(
     delete, path = "/v1/projects/{project}/networks/{network}", operation_id = "delete_network", tag = "networks",
-    params(("project" = String, Path, description = "Name of the project"), ("network" = String, Path, description = "Name of the network"), KeyHeader),
+    params(("project" = String, Path, description = "Name of the project"), ("network" = String, Path, description = "Name of the network"), WhenUnusedQuery, KeyHeader),
     responses((status = 204, description = "Deleted"))
 )]
 pub(super) async fn delete(
     ctx: OpContext,
     State(app): State<App>,
     Path((project, network)): Path<(String, String)>,
+    Query(query): Query<WhenUnusedQuery>,
     key: IdempotencyKey,
 ) -> Result<StatusCode, ApiError> {
-    network::delete(&app, &ctx, &project, &network, &key)
+    network::delete(&app, &ctx, &project, &network, query.when_unused, &key)
         .await
         .map(|()| StatusCode::NO_CONTENT)
 }

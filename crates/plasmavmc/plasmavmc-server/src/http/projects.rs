@@ -2,7 +2,7 @@
 
 use axum::extract::State;
 use axum::http::StatusCode;
-use hearth_api::{Json, ListQuery, Pagination, Path};
+use hearth_api::{Json, ListQuery, Pagination, Path, Query};
 use hearth_service::error::ApiError;
 use iam_client::OpContext;
 use plasmavmc_client::groups::{GroupConfig, GroupDetails, GroupUpdate};
@@ -13,6 +13,7 @@ use plasmavmc_vms::project::quota;
 use plasmavmc_vms::vm::create::defaults::with_defaults;
 use plasmavmc_vms::vm::{explain, group};
 
+use super::deletion::WhenUnusedQuery;
 use super::idempotency::KeyHeader;
 use super::response::{Page, WithEtag, etag, page_of};
 use super::vm_create::VmCreateBody;
@@ -131,19 +132,20 @@ pub(super) async fn update_group(
 
 /// Delete placement group
 ///
-/// The group must have no members.
+/// The group must have no members, unless `when_unused` is set.
 #[utoipa::path(
     delete, path = "/v1/projects/{project}/groups/{group}", operation_id = "delete_group", tag = "groups",
-    params(("project" = String, Path, description = "Name of the project"), ("group" = String, Path, description = "Name of the group"), KeyHeader),
+    params(("project" = String, Path, description = "Name of the project"), ("group" = String, Path, description = "Name of the group"), WhenUnusedQuery, KeyHeader),
     responses((status = 204, description = "Deleted"))
 )]
 pub(super) async fn delete_group(
     ctx: OpContext,
     State(app): State<App>,
     Path((project, group)): Path<(String, String)>,
+    Query(query): Query<WhenUnusedQuery>,
     key: IdempotencyKey,
 ) -> Result<StatusCode, ApiError> {
-    group::delete(&app, &ctx, &project, &group, &key)
+    group::delete(&app, &ctx, &project, &group, query.when_unused, &key)
         .await
         .map(|()| StatusCode::NO_CONTENT)
 }

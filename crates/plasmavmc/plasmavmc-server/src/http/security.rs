@@ -14,6 +14,7 @@ use plasmavmc_networks::security;
 use plasmavmc_vms::App;
 use plasmavmc_vms::app::idempotency::IdempotencyKey;
 
+use super::deletion::WhenUnusedQuery;
 use super::idempotency::KeyHeader;
 use super::response::{Page, WithEtag, etag, page_of};
 
@@ -98,27 +99,19 @@ pub(super) async fn update(
         .map(Json)
 }
 
-#[derive(serde::Deserialize, utoipa::IntoParams)]
-#[into_params(parameter_in = Query)]
-pub(super) struct GroupDeletion {
-    /// If it is in use, keep it in effect and delete it once it is not. A new group of its name takes over its VMs.
-    #[serde(default)]
-    when_unused: bool,
-}
-
 /// Delete security group
 ///
 /// No VM and no rule may use it.
 #[utoipa::path(
     delete, path = "/v1/projects/{project}/security-groups/{group}", operation_id = "delete_security_group", tag = "security groups",
-    params(("project" = String, Path, description = "Name of the project"), ("group" = String, Path, description = "Name of the security group"), GroupDeletion, KeyHeader),
+    params(("project" = String, Path, description = "Name of the project"), ("group" = String, Path, description = "Name of the security group"), WhenUnusedQuery, KeyHeader),
     responses((status = 204, description = "Deleted"))
 )]
 pub(super) async fn delete(
     ctx: OpContext,
     State(app): State<App>,
     Path((project, group)): Path<(String, String)>,
-    Query(query): Query<GroupDeletion>,
+    Query(query): Query<WhenUnusedQuery>,
     key: IdempotencyKey,
 ) -> Result<StatusCode, ApiError> {
     security::delete(&app, &ctx, &project, &group, query.when_unused, &key)

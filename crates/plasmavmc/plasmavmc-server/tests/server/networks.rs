@@ -106,7 +106,7 @@ async fn check_invalid_requests(client: &PlasmaClient, project: &Name) {
         10.77.3.0/24 overlaps the reserved range 10.77.0.0/16; choose another subnet; it may overlap the networks of other projects
         10.0.0.0/24 overlaps network `back` (10.0.0.0/29); choose another subnet
         network `back` already exists with subnet 10.0.0.0/29; choose another name
-        network `back` still has 5 VMs; delete them or their NICs first; `hearth network show back` lists them
+        network `back` still has 5 VMs; move them to another network or delete them first; `hearth network show back` lists them
     "#]].assert_eq(&(errors.join("\n") + "\n"));
 }
 

@@ -88,3 +88,38 @@ async fn a_deferred_deletion_waits_for_the_last_user() {
         .await;
     assert_eq!(rest.run("200 GET /v1/images").await["items"], json!([]));
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_network_and_a_placement_group_are_deleted_after_their_last_vm() {
+    let rest = RestFixture::start().await;
+    let network = rest.run(
+        r#"200 POST networks {"name": "old", "subnet": "10.1.0.0/24"}
+        200 POST networks {"name": "kept", "subnet": "10.2.0.0/24"}
+        200 POST groups {"name": "old", "rule": "apart"}
+        200 POST groups {"name": "kept", "rule": "apart"}
+        202 POST vms {"name": "a", "image": "tiny", "network": "old", "groups": ["old", "kept"], "nics": [{"network": "kept"}]}
+        409 POST networks {"name": "new", "subnet": "10.1.0.0/24"}
+        412 DELETE networks/old
+        412 DELETE groups/old
+        204 DELETE networks/old?when_unused=true
+        204 DELETE networks/kept?when_unused=true
+        204 DELETE groups/old?when_unused=true
+        204 DELETE groups/kept?when_unused=true
+        200 POST networks {"name": "kept", "subnet": "10.2.0.0/24"}
+        200 POST groups {"name": "kept", "rule": "apart"}
+        200 POST networks {"name": "new", "subnet": "10.1.0.0/24"}
+        409 POST networks {"name": "old", "subnet": "10.1.0.0/24"}
+        200 GET networks/old"#,
+    ).await;
+    assert_eq!(network["delete_when_unused"], true);
+    assert_eq!(rest.run("200 GET groups/old").await["delete_when_unused"], true);
+
+    rest.run("202 DELETE vms/a?purge=true").await;
+    wait_until("the deletions are complete", async || {
+        let markers = rest.cluster.store.list("/plasmavmc/v1/deferred/").await.unwrap();
+        markers.kvs.is_empty().then_some(())
+    })
+    .await;
+    rest.run("404 GET networks/old\n404 GET groups/old\n200 GET networks/kept\n200 GET groups/kept")
+        .await;
+}

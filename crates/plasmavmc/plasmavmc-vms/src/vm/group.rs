@@ -2,16 +2,17 @@
 
 use hearth_api::labels;
 use hearth_service::error::{ApiError, ErrorKind};
-use hearth_types::Name;
+use hearth_types::{Name, ProjectId};
 use iam_client::OpContext;
 use iam_client::projects::ResourceKind;
 use plasmavmc_client::groups::{GroupConfig, GroupDetails, GroupUpdate};
 use plasmavmc_client::types::{GroupMember, GroupRule as WireGroupRule};
 use plasmavmc_core::GroupRule;
 use plasmavmc_store::db::codec::VERSION;
+use plasmavmc_store::db::deferred::{self, DeferredDeletion, PLACEMENT_GROUPS};
 use plasmavmc_store::records::GroupRecord;
 use plasmavmc_store::time::now_ms;
-use plasmavmc_store::{Stored, encode, keys, unchanged};
+use plasmavmc_store::{Store, Stored, encode, keys, unchanged};
 
 use crate::app::idempotency::IdempotencyKey;
 use crate::error::{invalid, precondition};
@@ -36,6 +37,7 @@ pub async fn create(
     }
 
     labels::require_support(scope.store.client(), !request.labels.is_empty()).await?;
+    delete_unused(scope.store, Some(scope.project.id)).await?;
     // The lock is held from counting the groups until the new one is written. If the name is taken, no group
     // is added and no quota is needed.
     let _quota_lock = scope.store.lock_counts(scope.project.id).await?;
@@ -70,15 +72,18 @@ pub async fn create(
         return Ok(stored_response);
     }
 
-    // The name is taken. An existing group with the same settings satisfies the request.
+    // The name is taken. An existing group with the same settings satisfies the request, which also cancels its
+    // deferred deletion.
     let existing = find(&scope, name.as_str()).await?;
     if existing.value.rule == record.rule
         && existing.value.strict == record.strict
         && existing.value.labels.matches(&record.labels)
     {
+        let marker = deletion_marker(scope.project.id, &existing.value);
         let response = group_response(&scope, existing.value).await?;
-        let guards = Vec::new();
-        if idempotent.store_response(&response, guards).await? {
+        let mut write_set = idempotent.write_set(&response)?;
+        write_set.writes.push(marker.cancel(PLACEMENT_GROUPS));
+        if scope.store.commit("keeping a group", write_set).await? {
             return Ok(response);
         }
         // A concurrent duplicate stored its response first. Both requests must return the same one.
@@ -105,7 +110,10 @@ pub async fn list(app: &App, ctx: &OpContext, project: &str) -> Result<Vec<Group
 pub async fn get(app: &App, ctx: &OpContext, project: &str, group: &str) -> Result<GroupDetails, ApiError> {
     let scope = app.authorize_in_project(ctx, "vmc.group.list", project)?;
     let group = find(&scope, group).await?;
-    group_response(&scope, group.value).await
+    let marker = deletion_marker(scope.project.id, &group.value);
+    let mut details = group_response(&scope, group.value).await?;
+    details.delete_when_unused = scope.store.is_deferred(PLACEMENT_GROUPS, &marker).await?;
+    Ok(details)
 }
 
 /// Changes a group's rule, strictness or labels. No VM moves, so the members must already satisfy a new strict
@@ -170,12 +178,13 @@ const fn rule_of(rule: WireGroupRule) -> GroupRule {
     }
 }
 
-/// Deletes a placement group. Fails if the group still has members.
+/// Deletes a placement group. If it still has members, this fails, or with `when_unused` defers the deletion.
 pub async fn delete(
     app: &App,
     ctx: &OpContext,
     project: &str,
     group: &str,
+    when_unused: bool,
     key: &IdempotencyKey,
 ) -> Result<(), ApiError> {
     let scope = app.authorize_in_project(ctx, "vmc.group.delete", project)?;
@@ -183,6 +192,17 @@ pub async fn delete(
     idempotent
         .run(|| async {
             let stored = find(&scope, group).await?;
+            if !stored.value.members.is_empty() && when_unused {
+                let mut write_set = idempotent.write_set(&())?;
+                write_set
+                    .writes
+                    .push(deletion_marker(scope.project.id, &stored.value).write(PLACEMENT_GROUPS)?);
+                let committed = scope
+                    .store
+                    .commit("marking a group for deletion", write_set)
+                    .await?;
+                return Ok(committed.then_some(()));
+            }
             if !stored.value.members.is_empty() {
                 let message = format!(
                     "placement group `{group}` still has {} VMs",
@@ -190,7 +210,7 @@ pub async fn delete(
                 );
                 return Err(
                     ApiError::new(ErrorKind::FailedPrecondition, message).hint(format!(
-                        "delete them first; `hearth group show {group}` lists them"
+                        "take them out of the group first; `hearth placement-group show {group}` lists them"
                     )),
                 );
             }
@@ -203,6 +223,30 @@ pub async fn delete(
             Ok(committed.then_some(()))
         })
         .await
+}
+
+fn deletion_marker(project: ProjectId, group: &GroupRecord) -> DeferredDeletion {
+    DeferredDeletion::new(Some(project), &group.name, group.created_at_ms)
+}
+
+/// Deletes the groups that are marked for deletion and have no members, in one project or, with `None`, in all.
+pub async fn delete_unused(store: &Store, project: Option<ProjectId>) -> Result<(), ApiError> {
+    for marker in store.deferred_deletions(PLACEMENT_GROUPS, project).await? {
+        let Some(project) = marker.value.project else {
+            continue;
+        };
+        let group = store.group(project, &marker.value.name).await?;
+        match group.filter(|group| deletion_marker(project, &group.value) == marker.value) {
+            // The group was already deleted or has been replaced.
+            None => store.remove_deferred(PLACEMENT_GROUPS, &marker).await?,
+            Some(group) if group.value.members.is_empty() => {
+                let completion = deferred::completion(PLACEMENT_GROUPS, &marker);
+                store.delete_group(project, &group, completion).await?;
+            }
+            Some(_) => {}
+        }
+    }
+    Ok(())
 }
 
 async fn find(scope: &Scope<'_>, group: &str) -> Result<Stored<GroupRecord>, ApiError> {
