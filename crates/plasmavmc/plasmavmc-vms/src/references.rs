@@ -13,12 +13,14 @@ use uuid::Uuid;
 pub(crate) const VM: Kind = Kind {
     name: "vm",
     collection: Some("vms"),
-    fields: &["vm", "vms", "from_vm", "clone"],
+    fields: &["vm", "vms", "clone"],
 };
 pub(crate) const VOLUME: Kind = Kind {
     name: "volume",
     collection: Some("volumes"),
-    fields: &["volume", "boot_volume", "exclude_volumes", "source"],
+    // The parameter `volume` of a backup is not among these. Its handler takes the ID, and the volume may have
+    // had another name when the backup was made.
+    fields: &["boot_volume", "exclude_volumes", "source"],
 };
 pub(crate) const IMAGE: Kind = Kind {
     name: "image",

@@ -60,6 +60,12 @@ pub(super) fn complete(document: &mut Value) {
         "ServiceAccountView",
     ];
     labels::add_to_schemas(document, &labeled);
+    // The schema of a page has its own copy of its items' schema.
+    let schemas = &mut document["components"]["schemas"];
+    for item in ["ProjectView", "ServiceAccountView"] {
+        let labels = schemas[item]["properties"]["labels"].clone();
+        schemas[format!("Page_{item}")]["properties"]["items"]["items"]["properties"]["labels"] = labels;
+    }
     labels::add_patch_to_schema(document, "ProjectMove");
     add_discovery_schemas(document);
     add_protocol_errors(document);

@@ -54,10 +54,6 @@ pub(crate) fn plan(document: &mut Value, path: &str) -> Option<ListPlan> {
         let parameters = operation["parameters"].as_array().into_iter().flatten();
         parameters.filter(|parameter| parameter["in"] == "query")
     };
-    // The items of such an operation are derived from the resources that its handler selects.
-    if query_parameters().any(|parameter| parameter["name"] == "label_selector") {
-        return None;
-    }
     let limit = query_parameters().find(|parameter| parameter["name"] == "limit");
     let mut token_fields = TOKEN_FIELDS.to_vec();
     token_fields.retain(|field| limit.is_some() && has_property(field));
@@ -67,6 +63,10 @@ pub(crate) fn plan(document: &mut Value, path: &str) -> Option<ListPlan> {
     if items.is_none() && !is_named_list {
         return None;
     }
+    // A handler that declares a selector derives its items from the resources that it selects. Such a list
+    // gets no options, but is still protected from a misspelt filter.
+    let has_own_selector = query_parameters().any(|parameter| parameter["name"] == "label_selector");
+    let items = items.filter(|_| !has_own_selector);
 
     let max_page_size = limit.and_then(|limit| limit["schema"]["maximum"].as_u64());
     let mut plan = ListPlan {

@@ -31,7 +31,9 @@ impl ListRequest {
             let is_known = plan.parameters.contains(&name);
             let options = &mut request.options;
             match name.as_str() {
-                "label_selector" if is_known => add_conditions(&mut options.label_selector, &name, &value)?,
+                "label_selector" if plan.has_labels => {
+                    add_conditions(&mut options.label_selector, &name, &value)?
+                }
                 "field_selector" if is_known => add_conditions(&mut options.field_selector, &name, &value)?,
                 "sort" if is_known => set_once(&mut options.sort, &name, value)?,
                 "limit" | "page_size" if is_paged => set_once(&mut request.limit, &name, value)?,
