@@ -137,7 +137,7 @@ async fn lists_accept_both_page_token_names_and_return_rfc_3339_times() {
             let second = server.get(&format!("{path}?limit=1&{name}={token}"), &root).await;
             assert_eq!(second.json()["items"], json!([all["items"][1]]), "{path} {name}");
         }
-        for bad in ["limit=0", "limit=1001", "page=zz", "sort=name"] {
+        for bad in ["limit=0", "limit=1001", "page=zz", "sort=nothing", "stray=1"] {
             assert_eq!(
                 server.get(&format!("{path}?{bad}"), &root).await.status,
                 400,

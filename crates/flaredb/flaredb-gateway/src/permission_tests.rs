@@ -5,6 +5,7 @@ use std::sync::Arc;
 use access_test::{Caller, Chainfire, PermissionTest, Transport};
 use flaredb_client::gateway::IDENTITY;
 use flaredb_client::{DEFAULT, Pd, Raw};
+use iam_client::feature_level::{self, FeatureLevelRecord};
 use iam_client::testing::TestWorld;
 
 use crate::app::App;
@@ -38,6 +39,12 @@ async fn start_flaredb(chainfire: &Chainfire) -> String {
 async fn every_request_needs_exactly_its_permissions() {
     let chainfire = Chainfire::start().await;
     let addresses = [start_flaredb(&chainfire).await];
+    let level = serde_json::to_vec(&FeatureLevelRecord::NEWEST).unwrap();
+    chainfire
+        .client("operator/root")
+        .put(feature_level::KEY, level)
+        .await
+        .unwrap();
     let world = TestWorld::new().unwrap();
     let identity = chainfire.identity(IDENTITY);
     let pd = Pd::connect(&addresses, Some(identity.clone())).unwrap();

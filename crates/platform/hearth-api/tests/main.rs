@@ -3,8 +3,10 @@
 
 #![expect(clippy::unwrap_used, reason = "test helpers")]
 
+mod documents;
 mod fixture;
 mod guards;
+mod lists;
 mod middleware;
 mod policy_lag;
 mod tables;

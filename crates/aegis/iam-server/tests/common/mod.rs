@@ -14,7 +14,6 @@ use std::time::{Duration, SystemTime};
 use axum::Router;
 use axum::body::{Body, to_bytes};
 use axum::http::{HeaderMap, Request, StatusCode};
-use hearth_service::error::{ApiError, ErrorKind};
 use hearth_service::pki::Authority;
 use hearth_service::tasks::Tasks;
 use hearth_service::tls::PeerIdentity;
@@ -100,13 +99,9 @@ pub(crate) fn router(aegis: &Aegis) -> Router {
     let config =
         chainfire_client::ClientConfig::new([format!("127.0.0.1:{}", test_env::reserve_port().unwrap())]);
     let client = chainfire_client::Client::connect(&config, None).unwrap();
-    let no_caller_scope = |_: &_| {
-        Err(ApiError::new(
-            ErrorKind::Unimplemented,
-            "this test has no Chainfire",
-        ))
-    };
-    let requests = hearth_api::RequestStore::new(&client, "/unused/", &Tasks::new(), no_caller_scope);
+    let authorizer = aegis.authorizer().clone();
+    let caller_scope = move |parts: &_| authorizer.caller_scope(parts);
+    let requests = hearth_api::RequestStore::new(&client, "/unused/", &Tasks::new(), caller_scope);
     api::router(aegis.clone(), requests.without_audit(), Router::new())
 }
 

@@ -186,3 +186,27 @@ async fn client_and_its_clones_write_back_unknown_fields() {
     assert_eq!(put(rest, "/v1/b/limits").await, serde_json::json!({"vms": 5}));
     tasks.stop("done");
 }
+
+#[tokio::test]
+async fn a_list_fails_unless_the_server_has_applied_its_options() {
+    let tasks = Tasks::new();
+    let applies_only_sort =
+        axum::Router::new().fallback(async || ([(ListOptions::APPLIED_HEADER, "sort")], "[]"));
+    let rest = client(&[&listen(&tasks, applies_only_sort).await]);
+    let mut options = ListOptions {
+        sort: Some("name".to_owned()),
+        ..ListOptions::default()
+    };
+    let sorting = rest.with_list_options(options.clone());
+    sorting.body(sorting.list_request("/v1/x")).await.unwrap();
+
+    options.label_selector = "env=prod".parse().unwrap();
+    let selecting = rest.with_list_options(options);
+    let error = selecting.body(selecting.list_request("/v1/x")).await.unwrap_err();
+    assert_eq!(error.kind(), Some(ErrorKind::Unimplemented));
+    selecting
+        .body(selecting.request(Method::GET, "/v1/x/y"))
+        .await
+        .unwrap();
+    tasks.stop("done");
+}

@@ -8,6 +8,7 @@ mod dry_run;
 mod hosting;
 mod key_sources;
 mod keys;
+mod labels;
 mod migration;
 mod notify_keys;
 mod permissions;

@@ -55,6 +55,10 @@ pub(crate) fn parse_request_line(line: &str) -> (u16, Value) {
 
 impl RestFixture {
     pub(crate) async fn start() -> Self {
+        Self::start_with(FULL_NODE).await
+    }
+
+    pub(crate) async fn start_with(node: NodeProfile) -> Self {
         let cluster = Cluster::start().await;
         let (server, client, _) = cluster.start_default_server().await;
         let mut rest = Self {
@@ -65,7 +69,7 @@ impl RestFixture {
             server,
             cluster,
         };
-        rest.add_node(FULL_NODE).await;
+        rest.add_node(node).await;
         rest
     }
 

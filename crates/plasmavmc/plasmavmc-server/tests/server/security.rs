@@ -247,7 +247,7 @@ async fn invalid_security_group_requests_are_refused_with_a_reason() {
         invalid traffic `quic`; use `tcp:22`, `udp:8000-8100`, `tcp`, `udp`, `icmp`, `icmpv6`, `any`, or an IP protocol such as `gre` or `proto:47`
         invalid peer `10.0.0.1/8`; use a network such as `192.0.2.0/24` or `2001:db8::/32`, a security group, `outside` or `anyone`
         security group `ghost` not found in project `default`; list security groups with `hearth security-group list`, or create one with `hearth security-group create`
-        project `default` already has a security group `default` with different rules; choose another name, or add rules with `hearth security-group allow default`
+        project `default` already has a security group `default` with different rules or labels; choose another name, or add rules with `hearth security-group allow default`
         security group `ghost` not found in project `default`; list security groups with `hearth security-group list`, or create one with `hearth security-group create`
         security group `ghost` not found in project `default`; list security groups with `hearth security-group list`, or create one with `hearth security-group create`
         the name `a b` has the character ` `; use a-z, 0-9 and -
