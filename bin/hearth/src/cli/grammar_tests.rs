@@ -225,3 +225,26 @@ fn examples_parse_and_headings_name_real_options() {
         }
     }
 }
+
+#[test]
+fn a_kind_whose_labels_can_be_set_can_also_change_them() {
+    let root = command();
+    let has_option = |command: &Command, name| own_options(command).any(|arg| arg.get_long() == Some(name));
+    let mut labeled_kinds = 0;
+    for (path, noun) in visible_commands(&root) {
+        // The `--label` of a backup schedule selects its VMs.
+        let is_labeled = noun
+            .find_subcommand("create")
+            .is_some_and(|create| has_option(create, "label"));
+        if is_labeled && path != ["backup", "schedule"] {
+            let update = noun.find_subcommand("update");
+            assert!(
+                update
+                    .is_some_and(|update| has_option(update, "label") && has_option(update, "remove-label")),
+                "{path:?}"
+            );
+            labeled_kinds += 1;
+        }
+    }
+    assert!(labeled_kinds >= 14, "{labeled_kinds}");
+}

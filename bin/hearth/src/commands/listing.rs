@@ -140,3 +140,60 @@ pub(super) async fn print_in_projects<T: Serialize + Row>(
     env.out
         .list(&Vec::from_iter(items.into_iter().map(|(_, item)| item)))
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::failure::fail;
+
+    /// A client of a server that has the field `name`, or that answers any list option with `refusal`.
+    struct Client {
+        refusal: Option<ErrorKind>,
+        options: ListOptions,
+    }
+
+    impl Client {
+        fn list(&self) -> Result<&'static str> {
+            match (self.options.sort.as_deref(), self.refusal) {
+                (None, _) => Ok("all items"),
+                (Some(_), Some(kind)) => Err(fail(kind, "refused", "")),
+                (Some("name"), None) => Ok("sorted items"),
+                (Some(_), None) => Err(fail(ErrorKind::InvalidArgument, "no such field", "")),
+            }
+        }
+    }
+
+    impl ListClient for Client {
+        const KNOWN_FIELD: &str = "name";
+
+        fn selecting(&self, options: ListOptions) -> Self {
+            Self { options, ..*self }
+        }
+
+        async fn list_something(&self) -> Result<()> {
+            self.list().map(drop)
+        }
+    }
+
+    #[tokio::test]
+    async fn only_an_earlier_release_is_asked_for_all_items() {
+        for (refusal, sort, expected) in [
+            (None, "name", Some("sorted items")),
+            (None, "nmae", None),
+            (Some(ErrorKind::Unimplemented), "name", Some("all items")),
+            (Some(ErrorKind::InvalidArgument), "name", Some("all items")),
+            (Some(ErrorKind::Unavailable), "name", None),
+        ] {
+            let client = Client {
+                refusal,
+                options: ListOptions::default(),
+            };
+            let options = ListOptions {
+                sort: Some(sort.to_owned()),
+                ..ListOptions::default()
+            };
+            let result = fetch(&client, &options, async |client| client.list()).await;
+            assert_eq!(result.ok(), expected, "{refusal:?} {sort}");
+        }
+    }
+}

@@ -63,23 +63,24 @@ impl Row for OperationRow<'_> {
 /// Maps the actors of `operations` to their usernames. Operations record a user's internal name, which for a username
 /// such as `ada@example.com` is a generated one. An actor that cannot be looked up is left out.
 async fn usernames(env: &Env, operations: &[Operation]) -> BTreeMap<String, String> {
-    let mut usernames = BTreeMap::new();
     let actors = operations.iter().map(|operation| operation.who.as_str());
     let generated: BTreeSet<&str> = actors.filter(|actor| looks_generated(actor)).collect();
     if env.out.format != Format::Table || generated.is_empty() {
-        return usernames;
+        return BTreeMap::new();
     }
     let Ok(aegis) = env.context.aegis().await else {
-        return usernames;
+        return BTreeMap::new();
     };
+    // Only administrators may look up other users, but everybody may read their own profile.
+    let mut users = Vec::from_iter(aegis.profile().await);
     for actor in generated.into_iter().take(MAX_USER_LOOKUPS) {
-        if let Ok(user) = aegis.get_user(actor).await
-            && !user.username.is_empty()
-        {
-            usernames.insert(actor.to_owned(), user.username);
-        }
+        users.extend(aegis.get_user(actor).await);
     }
-    usernames
+    users.retain(|user| !user.username.is_empty());
+    users
+        .into_iter()
+        .map(|user| (user.name.to_string(), user.username))
+        .collect()
 }
 
 /// Returns whether `name` ends like a generated name, with eight hexadecimal digits.

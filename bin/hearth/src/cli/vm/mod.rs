@@ -186,7 +186,7 @@ pub(crate) enum Vm {
         #[arg(long)]
         full: bool,
     },
-    /// Restore a VM from a backup of `hearth backup`, as a new VM or in place
+    /// Restore a VM from a backup, as a new VM or in place
     Restore(Box<Restore>),
     /// Explain, node by node, where the scheduler could place a VM
     Explain { name: String },
