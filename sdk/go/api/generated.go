@@ -104,6 +104,11 @@ func (c *Client) DeleteServiceAccount(ctx context.Context, project string, accou
 	return c.do(ctx, request{service: "aegis", method: "DELETE", path: []string{"v1", "projects", project, "service-accounts", account}}, nil)
 }
 
+// UpdateServiceAccount calls PATCH /v1/projects/{project}/service-accounts/{account}.
+func (c *Client) UpdateServiceAccount(ctx context.Context, project string, account string, body ServiceAccountUpdate) (*ServiceAccountView, error) {
+	return call[ServiceAccountView](ctx, c, request{service: "aegis", method: "PATCH", path: []string{"v1", "projects", project, "service-accounts", account}, body: body})
+}
+
 type BindingView struct {
 	ID        string     `json:"id"`
 	Subject   string     `json:"subject"`
@@ -152,13 +157,15 @@ type NewBinding struct {
 }
 
 type NewProject struct {
-	Name         string  `json:"name"`
-	Organisation *string `json:"organisation,omitzero"`
-	Folder       *string `json:"folder,omitzero"`
+	Name         string            `json:"name"`
+	Organisation *string           `json:"organisation,omitzero"`
+	Folder       *string           `json:"folder,omitzero"`
+	Labels       map[string]string `json:"labels,omitzero"`
 }
 
 type NewServiceAccount struct {
-	Name string `json:"name"`
+	Name   string            `json:"name"`
+	Labels map[string]string `json:"labels,omitzero"`
 }
 
 type NewUser struct {
@@ -201,29 +208,37 @@ type PageServiceAccountView struct {
 }
 
 type PageServiceAccountViewItems struct {
-	ID   string `json:"id"`
-	Name string `json:"name"`
+	ID     string            `json:"id"`
+	Name   string            `json:"name"`
+	Labels map[string]string `json:"labels,omitzero"`
 }
 
 type ProjectMove struct {
-	Organisation *string `json:"organisation,omitzero"`
-	Folder       *string `json:"folder,omitzero"`
+	Organisation *string            `json:"organisation,omitzero"`
+	Folder       *string            `json:"folder,omitzero"`
+	Labels       map[string]*string `json:"labels,omitzero"`
 }
 
 type ProjectView struct {
-	ID           string  `json:"id"`
-	Name         string  `json:"name"`
-	Organisation string  `json:"organisation"`
-	Folder       *string `json:"folder,omitzero"`
+	ID           string            `json:"id"`
+	Name         string            `json:"name"`
+	Organisation string            `json:"organisation"`
+	Folder       *string           `json:"folder,omitzero"`
+	Labels       map[string]string `json:"labels,omitzero"`
 }
 
 type ResourceQuotas struct {
 	Warnings []string `json:"warnings"`
 }
 
+type ServiceAccountUpdate struct {
+	Labels map[string]*string `json:"labels,omitzero"`
+}
+
 type ServiceAccountView struct {
-	ID   string `json:"id"`
-	Name string `json:"name"`
+	ID     string            `json:"id"`
+	Name   string            `json:"name"`
+	Labels map[string]string `json:"labels,omitzero"`
 }
 
 type UserChange struct {
@@ -303,6 +318,16 @@ func (c *Client) DeleteImage(ctx context.Context, name string, query ...Param) e
 	return c.do(ctx, request{service: "plasmavmc", method: "DELETE", path: []string{"v1", "images", name}, query: query}, nil)
 }
 
+// UpdateProjectImage calls PATCH /v1/projects/{project}/images/{name}.
+func (c *Client) UpdateProjectImage(ctx context.Context, project string, name string, body LabelsUpdate) (*ProjectImage, error) {
+	return call[ProjectImage](ctx, c, request{service: "plasmavmc", method: "PATCH", path: []string{"v1", "projects", project, "images", name}, body: body})
+}
+
+// UpdateImage calls PATCH /v1/images/{name}.
+func (c *Client) UpdateImage(ctx context.Context, name string, body LabelsUpdate) (*Image, error) {
+	return call[Image](ctx, c, request{service: "plasmavmc", method: "PATCH", path: []string{"v1", "images", name}, body: body})
+}
+
 // PublishImage calls POST /v1/projects/{project}/images/{name}/publish.
 func (c *Client) PublishImage(ctx context.Context, project string, name string) (*ProjectImage, error) {
 	return call[ProjectImage](ctx, c, request{service: "plasmavmc", method: "POST", path: []string{"v1", "projects", project, "images", name, "publish"}})
@@ -323,7 +348,7 @@ func (c *Client) GetVM(ctx context.Context, project string, vm string) (*Vm, err
 	return call[Vm](ctx, c, request{service: "plasmavmc", method: "GET", path: []string{"v1", "projects", project, "vms", vm}, hasDryRun: true})
 }
 
-// ListVms calls GET /v1/projects/{project}/vms. It takes [WithPageToken].
+// ListVms calls GET /v1/projects/{project}/vms. It takes [WithPageToken] and [WithLabelSelector].
 func (c *Client) ListVms(ctx context.Context, project string, query ...Param) (*VmList, error) {
 	return call[VmList](ctx, c, request{service: "plasmavmc", method: "GET", path: []string{"v1", "projects", project, "vms"}, hasDryRun: true, query: query})
 }
@@ -361,6 +386,11 @@ func (c *Client) ResumeVM(ctx context.Context, project string, vm string) (*Vm, 
 // CloneVM calls POST /v1/projects/{project}/vms/{vm}/clone.
 func (c *Client) CloneVM(ctx context.Context, project string, vm string, body VmClone) (*Vm, error) {
 	return call[Vm](ctx, c, request{service: "plasmavmc", method: "POST", path: []string{"v1", "projects", project, "vms", vm, "clone"}, hasDryRun: true, body: body})
+}
+
+// RebuildVM calls POST /v1/projects/{project}/vms/{vm}/rebuild.
+func (c *Client) RebuildVM(ctx context.Context, project string, vm string, body VmRebuild) (*Vm, error) {
+	return call[Vm](ctx, c, request{service: "plasmavmc", method: "POST", path: []string{"v1", "projects", project, "vms", vm, "rebuild"}, hasDryRun: true, body: body})
 }
 
 // GetGuest calls GET /v1/projects/{project}/vms/{vm}/guest.
@@ -477,6 +507,11 @@ func (c *Client) UpdateNetwork(ctx context.Context, project string, network stri
 // DeleteNetwork calls DELETE /v1/projects/{project}/networks/{network}.
 func (c *Client) DeleteNetwork(ctx context.Context, project string, network string) error {
 	return c.do(ctx, request{service: "plasmavmc", method: "DELETE", path: []string{"v1", "projects", project, "networks", network}, hasDryRun: true}, nil)
+}
+
+// DeleteNetworkWith calls DELETE /v1/projects/{project}/networks/{network}. It takes [WithWhenUnused].
+func (c *Client) DeleteNetworkWith(ctx context.Context, project string, network string, query ...Param) error {
+	return c.do(ctx, request{service: "plasmavmc", method: "DELETE", path: []string{"v1", "projects", project, "networks", network}, hasDryRun: true, query: query}, nil)
 }
 
 // CreateBridgedNetwork calls POST /v1/bridged-networks.
@@ -618,6 +653,11 @@ func (c *Client) ChangeSecurityRules(ctx context.Context, project string, group 
 		writeBack: &writeBack{[]string{"v1", "projects", project, "security-groups", group}, []part{{"add", "rules", known[[]SecurityRule]}, {"remove", "rules", known[[]SecurityRule]}}}})
 }
 
+// UpdateSecurityGroup calls PATCH /v1/projects/{project}/security-groups/{group}.
+func (c *Client) UpdateSecurityGroup(ctx context.Context, project string, group string, body LabelsUpdate) (*SecurityGroup, error) {
+	return call[SecurityGroup](ctx, c, request{service: "plasmavmc", method: "PATCH", path: []string{"v1", "projects", project, "security-groups", group}, hasDryRun: true, body: body})
+}
+
 // DeleteSecurityGroup calls DELETE /v1/projects/{project}/security-groups/{group}. It takes [WithWhenUnused].
 func (c *Client) DeleteSecurityGroup(ctx context.Context, project string, group string, query ...Param) error {
 	return c.do(ctx, request{service: "plasmavmc", method: "DELETE", path: []string{"v1", "projects", project, "security-groups", group}, hasDryRun: true, query: query}, nil)
@@ -633,9 +673,19 @@ func (c *Client) GetPlacementGroup(ctx context.Context, project string, group st
 	return call[Group](ctx, c, request{service: "plasmavmc", method: "GET", path: []string{"v1", "projects", project, "groups", group}, hasDryRun: true})
 }
 
+// UpdatePlacementGroup calls PATCH /v1/projects/{project}/groups/{group}.
+func (c *Client) UpdatePlacementGroup(ctx context.Context, project string, group string, body PlacementGroupUpdate) (*Group, error) {
+	return call[Group](ctx, c, request{service: "plasmavmc", method: "PATCH", path: []string{"v1", "projects", project, "groups", group}, hasDryRun: true, body: body})
+}
+
 // DeletePlacementGroup calls DELETE /v1/projects/{project}/groups/{group}.
 func (c *Client) DeletePlacementGroup(ctx context.Context, project string, group string) error {
 	return c.do(ctx, request{service: "plasmavmc", method: "DELETE", path: []string{"v1", "projects", project, "groups", group}, hasDryRun: true}, nil)
+}
+
+// DeletePlacementGroupWith calls DELETE /v1/projects/{project}/groups/{group}. It takes [WithWhenUnused].
+func (c *Client) DeletePlacementGroupWith(ctx context.Context, project string, group string, query ...Param) error {
+	return c.do(ctx, request{service: "plasmavmc", method: "DELETE", path: []string{"v1", "projects", project, "groups", group}, hasDryRun: true, query: query}, nil)
 }
 
 // GetQuota calls GET /v1/projects/{project}/quota.
@@ -807,13 +857,14 @@ type DiskMove struct {
 }
 
 type FloatingIp struct {
-	Pool        string        `json:"pool"`
-	Address     string        `json:"address"`
-	Description string        `json:"description"`
-	VM          *string       `json:"vm,omitzero"`
-	NIC         *int64        `json:"nic,omitzero"`
-	DNSName     string        `json:"dns_name"`
-	Forwards    []PortForward `json:"forwards"`
+	Pool        string            `json:"pool"`
+	Address     string            `json:"address"`
+	Description string            `json:"description"`
+	VM          *string           `json:"vm,omitzero"`
+	NIC         *int64            `json:"nic,omitzero"`
+	DNSName     string            `json:"dns_name"`
+	Forwards    []PortForward     `json:"forwards"`
+	Labels      map[string]string `json:"labels,omitzero"`
 }
 
 type FloatingIpAttach struct {
@@ -822,28 +873,39 @@ type FloatingIpAttach struct {
 }
 
 type FloatingIpCreate struct {
-	Name        string  `json:"name"`
-	Pool        *string `json:"pool,omitzero"`
-	Address     *string `json:"address,omitzero"`
-	Description *string `json:"description,omitzero"`
-	VM          *string `json:"vm,omitzero"`
-	NIC         *int64  `json:"nic,omitzero"`
+	Name        string            `json:"name"`
+	Pool        *string           `json:"pool,omitzero"`
+	Address     *string           `json:"address,omitzero"`
+	Description *string           `json:"description,omitzero"`
+	VM          *string           `json:"vm,omitzero"`
+	NIC         *int64            `json:"nic,omitzero"`
+	Labels      map[string]string `json:"labels,omitzero"`
 }
 
 type FloatingIpUpdate struct {
-	Description *string `json:"description,omitzero"`
+	Description *string            `json:"description,omitzero"`
+	Labels      map[string]*string `json:"labels,omitzero"`
 }
 
 type Group struct {
-	Name   string `json:"name"`
-	Rule   string `json:"rule"`
-	Strict bool   `json:"strict"`
+	Name             string            `json:"name"`
+	Rule             string            `json:"rule"`
+	Strict           bool              `json:"strict"`
+	Labels           map[string]string `json:"labels,omitzero"`
+	DeleteWhenUnused *bool             `json:"delete_when_unused,omitzero"`
 }
 
 type GroupCreate struct {
-	Name   string `json:"name"`
-	Rule   string `json:"rule"`
-	Strict *bool  `json:"strict,omitzero"`
+	Name   string            `json:"name"`
+	Rule   string            `json:"rule"`
+	Strict *bool             `json:"strict,omitzero"`
+	Labels map[string]string `json:"labels,omitzero"`
+}
+
+type PlacementGroupUpdate struct {
+	Rule   *string            `json:"rule,omitzero"`
+	Strict *bool              `json:"strict,omitzero"`
+	Labels map[string]*string `json:"labels,omitzero"`
 }
 
 type GuestInfo struct {
@@ -851,6 +913,10 @@ type GuestInfo struct {
 	Boot        string  `json:"boot"`
 	BootFailure *string `json:"boot_failure,omitzero"`
 	Hostname    *string `json:"hostname,omitzero"`
+}
+
+type Image struct {
+	Name string `json:"name"`
 }
 
 type ImageDownload struct {
@@ -896,6 +962,10 @@ type IpPoolUpdate struct {
 	Ports       []string `json:"ports,omitzero"`
 }
 
+type LabelsUpdate struct {
+	Labels map[string]*string `json:"labels,omitzero"`
+}
+
 type LoadBalancer struct {
 	Pool           string                  `json:"pool"`
 	Address        string                  `json:"address"`
@@ -904,6 +974,7 @@ type LoadBalancer struct {
 	Listeners      []LoadBalancerListener  `json:"listeners"`
 	HealthCheck    LoadBalancerHealthCheck `json:"health_check"`
 	AllowedSources []string                `json:"allowed_sources"`
+	Labels         map[string]string       `json:"labels,omitzero"`
 }
 
 type LoadBalancerCreate struct {
@@ -914,6 +985,7 @@ type LoadBalancerCreate struct {
 	Listeners      []LoadBalancerListener   `json:"listeners"`
 	HealthCheck    *LoadBalancerHealthCheck `json:"health_check,omitzero"`
 	AllowedSources []string                 `json:"allowed_sources,omitzero"`
+	Labels         map[string]string        `json:"labels,omitzero"`
 }
 
 type LoadBalancerHealthCheck struct {
@@ -937,6 +1009,7 @@ type LoadBalancerUpdate struct {
 	Listeners      []LoadBalancerListener   `json:"listeners,omitzero"`
 	HealthCheck    *LoadBalancerHealthCheck `json:"health_check,omitzero"`
 	AllowedSources []string                 `json:"allowed_sources,omitzero"`
+	Labels         map[string]*string       `json:"labels,omitzero"`
 }
 
 type MappedDevice struct {
@@ -945,21 +1018,24 @@ type MappedDevice struct {
 }
 
 type Network struct {
-	Name            string   `json:"name"`
-	Subnet          string   `json:"subnet"`
-	Gateway         string   `json:"gateway"`
-	Ipv6Subnet      *string  `json:"ipv6_subnet,omitzero"`
-	Ipv6Gateway     *string  `json:"ipv6_gateway,omitzero"`
-	MTU             *int64   `json:"mtu,omitzero"`
-	SecondaryRanges []string `json:"secondary_ranges,omitzero"`
+	Name             string            `json:"name"`
+	Subnet           string            `json:"subnet"`
+	Gateway          string            `json:"gateway"`
+	Ipv6Subnet       *string           `json:"ipv6_subnet,omitzero"`
+	Ipv6Gateway      *string           `json:"ipv6_gateway,omitzero"`
+	MTU              *int64            `json:"mtu,omitzero"`
+	SecondaryRanges  []string          `json:"secondary_ranges,omitzero"`
+	Labels           map[string]string `json:"labels,omitzero"`
+	DeleteWhenUnused *bool             `json:"delete_when_unused,omitzero"`
 }
 
 type NetworkCreate struct {
-	Name            string   `json:"name"`
-	Subnet          string   `json:"subnet"`
-	Ipv6Subnet      *string  `json:"ipv6_subnet,omitzero"`
-	MTU             *int64   `json:"mtu,omitzero"`
-	SecondaryRanges []string `json:"secondary_ranges,omitzero"`
+	Name            string            `json:"name"`
+	Subnet          string            `json:"subnet"`
+	Ipv6Subnet      *string           `json:"ipv6_subnet,omitzero"`
+	MTU             *int64            `json:"mtu,omitzero"`
+	SecondaryRanges []string          `json:"secondary_ranges,omitzero"`
+	Labels          map[string]string `json:"labels,omitzero"`
 }
 
 type NetworkQuota struct {
@@ -972,8 +1048,11 @@ type NetworkQuotaLimits struct {
 }
 
 type NetworkUpdate struct {
-	MTU             *int64   `json:"mtu,omitzero"`
-	SecondaryRanges []string `json:"secondary_ranges,omitzero"`
+	MTU             *int64             `json:"mtu,omitzero"`
+	SecondaryRanges []string           `json:"secondary_ranges,omitzero"`
+	Subnet          *string            `json:"subnet,omitzero"`
+	Ipv6Subnet      *string            `json:"ipv6_subnet,omitzero"`
+	Labels          map[string]*string `json:"labels,omitzero"`
 }
 
 type Nic struct {
@@ -1012,6 +1091,10 @@ type NicUpdate struct {
 	MTU                  *int64           `json:"mtu,omitzero"`
 	IngressBitsPerSecond *int64           `json:"ingress_bits_per_second,omitzero"`
 	EgressBitsPerSecond  *int64           `json:"egress_bits_per_second,omitzero"`
+	Network              *string          `json:"network,omitzero"`
+	Address              *string          `json:"address,omitzero"`
+	Ipv6Address          *string          `json:"ipv6_address,omitzero"`
+	MAC                  *string          `json:"mac,omitzero"`
 	TrunkVlans           []int64          `json:"trunk_vlans,omitzero"`
 	Unfiltered           *bool            `json:"unfiltered,omitzero"`
 }
@@ -1045,16 +1128,17 @@ type PortForwardCreate struct {
 }
 
 type ProjectImage struct {
-	ID               string       `json:"id"`
-	Name             string       `json:"name"`
-	Public           bool         `json:"public"`
-	Format           string       `json:"format"`
-	Kind             *string      `json:"kind,omitzero"`
-	SHA256           string       `json:"sha256"`
-	Source           *ImageSource `json:"source,omitzero"`
-	SizeBytes        int64        `json:"size_bytes"`
-	VirtualSizeBytes int64        `json:"virtual_size_bytes"`
-	Warnings         []string     `json:"warnings,omitzero"`
+	ID               string            `json:"id"`
+	Name             string            `json:"name"`
+	Public           bool              `json:"public"`
+	Format           string            `json:"format"`
+	Kind             *string           `json:"kind,omitzero"`
+	SHA256           string            `json:"sha256"`
+	Source           *ImageSource      `json:"source,omitzero"`
+	SizeBytes        int64             `json:"size_bytes"`
+	VirtualSizeBytes int64             `json:"virtual_size_bytes"`
+	Warnings         []string          `json:"warnings,omitzero"`
+	Labels           map[string]string `json:"labels,omitzero"`
 }
 
 type ProjectImageList struct {
@@ -1086,15 +1170,17 @@ type ReplicationSettings struct {
 }
 
 type SecurityGroup struct {
-	Name             string         `json:"name"`
-	Rules            []SecurityRule `json:"rules"`
-	DeleteWhenUnused *bool          `json:"delete_when_unused,omitzero"`
+	Name             string            `json:"name"`
+	Rules            []SecurityRule    `json:"rules"`
+	DeleteWhenUnused *bool             `json:"delete_when_unused,omitzero"`
+	Labels           map[string]string `json:"labels,omitzero"`
 }
 
 type SecurityGroupCreate struct {
-	Name         string         `json:"name"`
-	Rules        []SecurityRule `json:"rules,omitzero"`
-	ClosedEgress *bool          `json:"closed_egress,omitzero"`
+	Name         string            `json:"name"`
+	Rules        []SecurityRule    `json:"rules,omitzero"`
+	ClosedEgress *bool             `json:"closed_egress,omitzero"`
+	Labels       map[string]string `json:"labels,omitzero"`
 }
 
 type SecurityRule struct {
@@ -1124,6 +1210,7 @@ type Vm struct {
 	HA             *bool             `json:"ha,omitzero"`
 	Restart        *string           `json:"restart,omitzero"`
 	Hypervisor     *string           `json:"hypervisor,omitzero"`
+	DataDisks      []VmDataDisk      `json:"data_disks,omitzero"`
 	Cdroms         []Cdrom           `json:"cdroms,omitzero"`
 	Settings       *VmSettings       `json:"settings,omitzero"`
 	DesiredPower   string            `json:"desired_power"`
@@ -1179,6 +1266,11 @@ type VmCreate struct {
 	Description    *string           `json:"description,omitzero"`
 }
 
+type VmDataDisk struct {
+	Volume    string `json:"volume"`
+	SizeBytes int64  `json:"size_bytes"`
+}
+
 type VmFloatingIp struct {
 	Name    string `json:"name"`
 	Address string `json:"address"`
@@ -1191,6 +1283,16 @@ type VmList struct {
 }
 
 type VmReboot struct {
+}
+
+type VmRebuild struct {
+	Image         *string   `json:"image,omitzero"`
+	BootVolume    *string   `json:"boot_volume,omitzero"`
+	Clone         *string   `json:"clone,omitzero"`
+	CloneSnapshot *string   `json:"clone_snapshot,omitzero"`
+	DiskBytes     *int64    `json:"disk_bytes,omitzero"`
+	Update        *VmUpdate `json:"update,omitzero"`
+	Start         *bool     `json:"start,omitzero"`
 }
 
 type VmSecurityGroups struct {
@@ -1237,23 +1339,27 @@ type VmUpdate struct {
 	Restart        *string            `json:"restart,omitzero"`
 	Settings       map[string]any     `json:"settings,omitzero"`
 	Description    *string            `json:"description,omitzero"`
+	Groups         []string           `json:"groups,omitzero"`
+	NodeSelector   map[string]string  `json:"node_selector,omitzero"`
+	DataDisks      []DataDisk         `json:"data_disks,omitzero"`
 }
 
 type Volume struct {
-	ID                 string  `json:"id"`
-	Name               string  `json:"name"`
-	SizeBytes          int64   `json:"size_bytes"`
-	Class              string  `json:"class"`
-	Node               *string `json:"node,omitzero"`
-	Image              *string `json:"image,omitzero"`
-	Source             *string `json:"source,omitzero"`
-	Snapshot           *bool   `json:"snapshot,omitzero"`
-	Serial             string  `json:"serial"`
-	State              string  `json:"state"`
-	VM                 *string `json:"vm,omitzero"`
-	Operation          *string `json:"operation,omitzero"`
-	Pool               *string `json:"pool,omitzero"`
-	DeletionProtection *bool   `json:"deletion_protection,omitzero"`
+	ID                 string            `json:"id"`
+	Name               string            `json:"name"`
+	SizeBytes          int64             `json:"size_bytes"`
+	Class              string            `json:"class"`
+	Node               *string           `json:"node,omitzero"`
+	Image              *string           `json:"image,omitzero"`
+	Source             *string           `json:"source,omitzero"`
+	Snapshot           *bool             `json:"snapshot,omitzero"`
+	Serial             string            `json:"serial"`
+	State              string            `json:"state"`
+	VM                 *string           `json:"vm,omitzero"`
+	Operation          *string           `json:"operation,omitzero"`
+	Pool               *string           `json:"pool,omitzero"`
+	DeletionProtection *bool             `json:"deletion_protection,omitzero"`
+	Labels             map[string]string `json:"labels,omitzero"`
 }
 
 type VolumeAttach struct {
@@ -1261,15 +1367,16 @@ type VolumeAttach struct {
 }
 
 type VolumeCreate struct {
-	Name               string  `json:"name"`
-	SizeBytes          *int64  `json:"size_bytes,omitzero"`
-	Class              *string `json:"class,omitzero"`
-	Node               *string `json:"node,omitzero"`
-	Image              *string `json:"image,omitzero"`
-	Source             *string `json:"source,omitzero"`
-	Snapshot           *bool   `json:"snapshot,omitzero"`
-	Pool               *string `json:"pool,omitzero"`
-	DeletionProtection *bool   `json:"deletion_protection,omitzero"`
+	Name               string            `json:"name"`
+	SizeBytes          *int64            `json:"size_bytes,omitzero"`
+	Class              *string           `json:"class,omitzero"`
+	Node               *string           `json:"node,omitzero"`
+	Image              *string           `json:"image,omitzero"`
+	Source             *string           `json:"source,omitzero"`
+	Snapshot           *bool             `json:"snapshot,omitzero"`
+	Pool               *string           `json:"pool,omitzero"`
+	DeletionProtection *bool             `json:"deletion_protection,omitzero"`
+	Labels             map[string]string `json:"labels,omitzero"`
 }
 
 type VolumeList struct {
@@ -1282,7 +1389,9 @@ type VolumeResize struct {
 }
 
 type VolumeUpdate struct {
-	DeletionProtection *bool `json:"deletion_protection,omitzero"`
+	DeletionProtection *bool              `json:"deletion_protection,omitzero"`
+	Name               *string            `json:"name,omitzero"`
+	Labels             map[string]*string `json:"labels,omitzero"`
 }
 
 // CreateZone calls POST /v1/zones.
@@ -1343,10 +1452,11 @@ type ChangeResult struct {
 }
 
 type NewZone struct {
-	Name        string      `json:"name"`
-	Project     *string     `json:"project,omitzero"`
-	Nameservers []string    `json:"nameservers,omitzero"`
-	Options     *ZoneUpdate `json:"options,omitzero"`
+	Name        string            `json:"name"`
+	Project     *string           `json:"project,omitzero"`
+	Nameservers []string          `json:"nameservers,omitzero"`
+	Options     *ZoneUpdate       `json:"options,omitzero"`
+	Labels      map[string]string `json:"labels,omitzero"`
 }
 
 type PrimaryDetails struct {
@@ -1406,24 +1516,26 @@ type SigningKey struct {
 }
 
 type Zone struct {
-	ID      *string         `json:"id,omitzero"`
-	Name    string          `json:"name"`
-	Project *string         `json:"project,omitzero"`
-	Primary *PrimaryDetails `json:"primary,omitzero"`
-	Signed  *bool           `json:"signed,omitzero"`
+	ID      *string           `json:"id,omitzero"`
+	Name    string            `json:"name"`
+	Project *string           `json:"project,omitzero"`
+	Primary *PrimaryDetails   `json:"primary,omitzero"`
+	Signed  *bool             `json:"signed,omitzero"`
+	Labels  map[string]string `json:"labels,omitzero"`
 }
 
 type ZoneUpdate struct {
-	Visibility        *string  `json:"visibility,omitzero"`
-	AllowTransfer     []string `json:"allow_transfer,omitzero"`
-	TransferKeys      []string `json:"transfer_keys,omitzero"`
-	Notify            []string `json:"notify,omitzero"`
-	NotifyKey         *string  `json:"notify_key,omitzero"`
-	NotifyNameservers *bool    `json:"notify_nameservers,omitzero"`
-	UpdateKeys        []string `json:"update_keys,omitzero"`
-	AllowUpdate       []string `json:"allow_update,omitzero"`
-	Producer          *string  `json:"producer,omitzero"`
-	MemberOf          *string  `json:"member_of,omitzero"`
+	Visibility        *string            `json:"visibility,omitzero"`
+	AllowTransfer     []string           `json:"allow_transfer,omitzero"`
+	TransferKeys      []string           `json:"transfer_keys,omitzero"`
+	Notify            []string           `json:"notify,omitzero"`
+	NotifyKey         *string            `json:"notify_key,omitzero"`
+	NotifyNameservers *bool              `json:"notify_nameservers,omitzero"`
+	UpdateKeys        []string           `json:"update_keys,omitzero"`
+	AllowUpdate       []string           `json:"allow_update,omitzero"`
+	Producer          *string            `json:"producer,omitzero"`
+	MemberOf          *string            `json:"member_of,omitzero"`
+	Labels            map[string]*string `json:"labels,omitzero"`
 }
 
 // CreateDatabase calls POST /v1/databases.
@@ -1452,17 +1564,19 @@ func (c *Client) DeleteDatabase(ctx context.Context, name string) error {
 }
 
 type DatabaseCreate struct {
-	Name        string  `json:"name"`
-	Project     *string `json:"project,omitzero"`
-	QuotaBytes  *int64  `json:"quota_bytes,omitzero"`
-	QuotaRPS    *int64  `json:"quota_rps,omitzero"`
-	GCLifeTimeS *int64  `json:"gc_life_time_s,omitzero"`
+	Name        string            `json:"name"`
+	Project     *string           `json:"project,omitzero"`
+	QuotaBytes  *int64            `json:"quota_bytes,omitzero"`
+	QuotaRPS    *int64            `json:"quota_rps,omitzero"`
+	GCLifeTimeS *int64            `json:"gc_life_time_s,omitzero"`
+	Labels      map[string]string `json:"labels,omitzero"`
 }
 
 type DatabaseDetail struct {
-	Database    DatabaseView `json:"database"`
-	GCLifeTimeS *int64       `json:"gc_life_time_s,omitzero"`
-	PD          []string     `json:"pd"`
+	Database    DatabaseView      `json:"database"`
+	GCLifeTimeS *int64            `json:"gc_life_time_s,omitzero"`
+	PD          []string          `json:"pd"`
+	Labels      map[string]string `json:"labels,omitzero"`
 }
 
 type DatabaseList struct {
@@ -1471,10 +1585,11 @@ type DatabaseList struct {
 }
 
 type DatabaseUpdate struct {
-	Project     *string `json:"project,omitzero"`
-	QuotaBytes  *int64  `json:"quota_bytes,omitzero"`
-	QuotaRPS    *int64  `json:"quota_rps,omitzero"`
-	GCLifeTimeS *int64  `json:"gc_life_time_s,omitzero"`
+	Project     *string            `json:"project,omitzero"`
+	QuotaBytes  *int64             `json:"quota_bytes,omitzero"`
+	QuotaRPS    *int64             `json:"quota_rps,omitzero"`
+	GCLifeTimeS *int64             `json:"gc_life_time_s,omitzero"`
+	Labels      map[string]*string `json:"labels,omitzero"`
 }
 
 type DatabaseView struct {
@@ -1488,6 +1603,9 @@ type DatabaseView struct {
 
 // WithForce sets the query parameter force.
 func WithForce(value bool) Param { return Param{"force", value} }
+
+// WithLabelSelector sets the query parameter label_selector.
+func WithLabelSelector(value string) Param { return Param{"label_selector", value} }
 
 // WithOn sets the query parameter on.
 func WithOn(value string) Param { return Param{"on", value} }

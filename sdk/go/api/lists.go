@@ -57,6 +57,13 @@ func (c *Client) AllVms(ctx context.Context, project string) ([]Vm, error) {
 		func(page *VmList) ([]Vm, *string) { return page.Items, page.NextPageToken })
 }
 
+// SelectVms returns a project's VMs whose labels match a selector, such as `env=prod`. A server up to release 42771329
+// returns all of them.
+func (c *Client) SelectVms(ctx context.Context, project, selector string) ([]Vm, error) {
+	return all(func(token Param) (*VmList, error) { return c.ListVms(ctx, project, WithLabelSelector(selector), token) },
+		func(page *VmList) ([]Vm, *string) { return page.Items, page.NextPageToken })
+}
+
 // AllVolumes returns a project's volumes.
 func (c *Client) AllVolumes(ctx context.Context, project string) ([]Volume, error) {
 	return all(func(token Param) (*VolumeList, error) { return c.ListVolumes(ctx, project, token) },

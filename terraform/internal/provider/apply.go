@@ -6,7 +6,6 @@ import (
 	"context"
 	"errors"
 	"slices"
-	"sync"
 	"sync/atomic"
 	"time"
 
@@ -18,13 +17,14 @@ import (
 // How long a refused change waits for Terraform to start another one.
 const maxIdle = 10 * time.Second
 
-// An apply is what the changes of one provider block know of each other.
+// An apply is what the concurrent changes of one provider block know of each other.
 type apply struct {
+	// Terraform plans each change again just before it applies it. Those plans need no check.
+	hasStarted atomic.Bool
 	// A change that waits for others is not active.
-	active, ended atomic.Int64
-	checked       sync.Once
-	// Why nothing may be deleted.
-	refusal atomic.Pointer[error]
+	active, waiting, ended atomic.Int64
+	// The changes that have waited in vain.
+	stalled atomic.Int64
 }
 
 // isContention tells whether a change of another resource may resolve a refusal.
@@ -57,13 +57,19 @@ func (a *apply) repeatWhile(ctx context.Context, isBlocked func() bool) {
 func (a *apply) awaitChange(ctx context.Context, ended int64) bool {
 	a.active.Add(-1)
 	defer a.active.Add(1)
+	a.waiting.Add(1)
+	defer a.waiting.Add(-1)
 	for lastActive := time.Now(); a.ended.Load() == ended; time.Sleep(maxIdle / 100) {
 		if a.active.Load() > 0 {
 			lastActive = time.Now()
 		}
-		if ctx.Err() != nil || a.refusal.Load() != nil || time.Since(lastActive) > maxIdle {
+		if ctx.Err() != nil || time.Since(lastActive) > maxIdle {
+			a.stalled.Add(1)
 			return false
 		}
 	}
 	return true
 }
+
+// isDeadlocked tells a change that has waited in vain whether another may be waiting for it.
+func (a *apply) isDeadlocked() bool { return a.waiting.Load()+a.stalled.Load() > 1 }

@@ -26,7 +26,7 @@ func (d *lookup[M, P]) Metadata(_ context.Context, _ datasource.MetadataRequest,
 func (d *lookup[M, P]) Schema(_ context.Context, _ datasource.SchemaRequest, response *datasource.SchemaResponse) {
 	all := map[string]schema.Attribute{}
 	for name, attribute := range d.schema().Attributes {
-		description, required := attribute.GetDescription(), attribute.IsRequired()
+		description, required := attribute.GetDescription(), name == "name"
 		if slices.Contains(d.lookup, name) {
 			all[name] = schema.StringAttribute{Description: description, Required: required, Optional: !required, Computed: !required}
 		} else if name != "timeouts" && !slices.Contains(d.writeOnly, name) {

@@ -15,6 +15,7 @@ var databases = &kind[database, *database]{
 		"quota_size":     byteSize(optional, "Size quota."),
 		"quota_rps":      number(optional, "Quota in requests per second."),
 		"gc_life_time_s": number(optional, "Seconds for which overwritten versions stay readable."),
+		"labels":         labelsAttribute,
 		"endpoints":      textList(readOnly, "`host:port` of the placement drivers, for TiKV clients with API V2.", stable),
 	},
 }
@@ -22,6 +23,7 @@ var databases = &kind[database, *database]{
 // Its ID is that of its keyspace, which is never reused.
 type database struct {
 	common
+	labelled
 	Name        string   `tfsdk:"name"`
 	Project     *string  `tfsdk:"project"`
 	QuotaSize   *string  `tfsdk:"quota_size"`
@@ -38,6 +40,7 @@ func (d *database) locate(id string) error {
 func (d *database) create(ctx context.Context, s *session) error {
 	created, err := s.CreateDatabase(ctx, api.DatabaseCreate{
 		Name: d.Name, Project: ptr(s.project(&d.Project)), QuotaBytes: toBytes(d.QuotaSize), QuotaRPS: d.QuotaRPS, GCLifeTimeS: d.GCLifeTimeS,
+		Labels: d.Labels,
 	})
 	if err != nil {
 		return err
@@ -63,13 +66,14 @@ func (d *database) read(ctx context.Context, s *session) error {
 	}
 	d.ID, d.Project, d.QuotaSize, d.QuotaRPS = &id, view.Project, fromBytes(view.QuotaBytes), view.QuotaRPS
 	d.GCLifeTimeS, d.Endpoints = found.GCLifeTimeS, found.PD
+	d.readLabels(found.Labels)
 	return nil
 }
 
 func (d *database) update(ctx context.Context, s *session, old *database) error {
 	_, err := s.UpdateDatabase(ctx, d.Name, api.DatabaseUpdate{
 		Project: changed(d.Project, old.Project), QuotaBytes: ptr(value(toBytes(d.QuotaSize))),
-		QuotaRPS: ptr(value(d.QuotaRPS)), GCLifeTimeS: ptr(value(d.GCLifeTimeS)),
+		QuotaRPS: ptr(value(d.QuotaRPS)), GCLifeTimeS: ptr(value(d.GCLifeTimeS)), Labels: d.labelPatch(old.labelled),
 	})
 	return err
 }

@@ -21,6 +21,7 @@ var dnsZones = &kind[dnsZone, *dnsZone]{
 	name: "dns_zone", description: "A primary DNS zone.", lookup: []string{"project", "name"}, writeOnly: []string{"dnssec_algorithm"},
 	attributes: attributes{
 		"id":             computed("What selects the zone: its name, or `NAME@PROJECT` for a private zone.", stableUnlessPrivacyChanges),
+		"labels":         labelsAttribute,
 		"project":        projectAttribute,
 		"name":           text(required, "Domain name.", equivalent(plainDomain), replaces),
 		"visibility":     visibilityAttribute(),
@@ -61,6 +62,7 @@ func stableUnlessPrivacyChanges(c *change) {
 
 type dnsZone struct {
 	inProject
+	labelled
 	Visibility    string   `tfsdk:"visibility"`
 	Nameservers   []string `tfsdk:"nameservers"`
 	AllowTransfer []string `tfsdk:"allow_transfer"`
@@ -112,7 +114,7 @@ func (z *dnsZone) options(old *dnsZone) api.ZoneUpdate {
 		NotifyKey: ptr(value(z.NotifyKey)), Visibility: changed(&z.Visibility, &old.Visibility),
 		UpdateKeys: changedList(z.UpdateKeys, old.UpdateKeys), AllowUpdate: changedList(z.AllowUpdate, old.AllowUpdate),
 		Producer: changed(z.Producer, old.Producer), MemberOf: changedFromZero(z.MemberOf, old.MemberOf),
-		NotifyNameservers: changedFromZero(z.NotifyNameservers, old.NotifyNameservers),
+		NotifyNameservers: changedFromZero(z.NotifyNameservers, old.NotifyNameservers), Labels: z.labelPatch(old.labelled),
 	}
 }
 
@@ -122,8 +124,9 @@ func (z *dnsZone) create(ctx context.Context, s *session) error {
 		return fmt.Errorf("write %q as DNS spells it, such as 2.0.192.in-addr.arpa or xn--bcher-kva.example", z.Name)
 	}
 	options := z.options(&dnsZone{})
+	options.Labels = nil
 	created, err := s.CreateZone(ctx, api.NewZone{
-		Name: z.Name, Project: ptr(s.project(&z.Project)), Nameservers: z.Nameservers, Options: &options,
+		Name: z.Name, Project: ptr(s.project(&z.Project)), Nameservers: z.Nameservers, Options: &options, Labels: z.Labels,
 	})
 	if err != nil {
 		return err
@@ -161,6 +164,7 @@ func (z *dnsZone) read(ctx context.Context, s *session) error {
 		return api.NotFound("the zone %q now belongs to another project", id)
 	}
 	z.ID, z.Name, z.Project, z.Visibility = &id, plainDomain(found.Name), found.Project, primary.Visibility
+	z.readLabels(found.Labels)
 	z.AllowTransfer, z.TransferKeys = nonEmpty(primary.AllowTransfer), nonEmpty(primary.TransferKeys)
 	z.Notify, z.NotifyKey = nonEmpty(primary.Notify), primary.NotifyKey
 	z.UpdateKeys, z.AllowUpdate, z.NotifyNameservers = orEmpty(primary.UpdateKeys), orEmpty(primary.AllowUpdate), ptr(value(primary.NotifyNameservers))

@@ -9,6 +9,7 @@ import (
 
 var floatingIPs = &kind[floatingIP, *floatingIP]{
 	name: "floating_ip", description: "An external address of a project.", lookup: []string{"project", "name"},
+	dependsOnOthers: []string{"pool", "address", "vm", "nic"},
 	attributes: attributes{
 		"project":     projectAttribute,
 		"name":        nameAttribute,
@@ -18,6 +19,7 @@ var floatingIPs = &kind[floatingIP, *floatingIP]{
 		"vm":          text(optional, "Name or ID of the VM that it is attached to.", orID("vm_id")),
 		"nic":         number(optional, "Index of that VM's NIC. Default: 0."),
 		"vm_id":       computed("ID of that VM."),
+		"labels":      labelsAttribute,
 		"dns_name":    computed("The DNS name that resolves to it.", stable),
 	},
 }
@@ -36,6 +38,7 @@ func plainAddress(text string) string {
 
 type floatingIP struct {
 	namedInProject
+	labelled
 	Pool        *string `tfsdk:"pool"`
 	Address     *string `tfsdk:"address"`
 	Description *string `tfsdk:"description"`
@@ -46,7 +49,7 @@ type floatingIP struct {
 }
 
 func (f *floatingIP) create(ctx context.Context, s *session) error {
-	request := api.FloatingIpCreate{Name: f.Name, Pool: f.Pool, Address: f.Address, Description: f.Description, NIC: f.NIC}
+	request := api.FloatingIpCreate{Name: f.Name, Pool: f.Pool, Address: f.Address, Description: f.Description, NIC: f.NIC, Labels: f.Labels}
 	project := s.project(&f.Project)
 	if f.VM != nil {
 		vm, err := s.referencedVm(ctx, project, *f.VM)
@@ -68,6 +71,7 @@ func (f *floatingIP) read(ctx context.Context, s *session) error {
 		return err
 	}
 	f.found()
+	f.readLabels(found.Labels)
 	f.Pool, f.Address, f.Description, f.DNSName = &found.Pool, &found.Address, nonZero(found.Description), &found.DNSName
 	f.VM, f.NIC, f.VMID = found.VM, nonZero(value(found.NIC)), nil
 	if found.VM == nil {
@@ -84,14 +88,13 @@ func (f *floatingIP) read(ctx context.Context, s *session) error {
 }
 
 func (f *floatingIP) update(ctx context.Context, s *session, old *floatingIP) error {
-	if differs(f.Description, old.Description) {
-		request := api.FloatingIpUpdate{Description: ptr(value(f.Description))}
+	if labels := f.labelPatch(old.labelled); labels != nil || differs(f.Description, old.Description) {
+		request := api.FloatingIpUpdate{Description: ptr(value(f.Description)), Labels: labels}
 		if _, err := s.UpdateFloatingIP(ctx, *f.Project, f.Name, request); err != nil {
 			return err
 		}
 	}
-	_, isVmNew := s.plan.created.Load(keyOf("vm", *f.Project, value(f.VM)))
-	if !differs(f.VM, old.VM) && !differs(f.NIC, old.NIC) && !isVmNew {
+	if !differs(f.VM, old.VM) && !differs(f.NIC, old.NIC) {
 		return nil
 	}
 	if f.VM == nil {
@@ -118,5 +121,5 @@ func (f *floatingIP) substitute(attribute string) bool {
 	if attribute == "vm" {
 		f.VM, f.NIC = nil, nil
 	}
-	return attribute == "vm" || attribute == "description"
+	return attribute == "description"
 }

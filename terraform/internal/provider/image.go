@@ -25,6 +25,7 @@ var images = &kind[image, *image]{
 		"mirror":      requiring(text(optional, "Replaces the scheme and host of that image's publisher."), "catalog"),
 		"sha256": checked(text(chosen, "SHA-256 of the source. It is verified if given.", equivalent(strings.ToLower), replaces),
 			stringvalidator.RegexMatches(regexp.MustCompile(`^[[:xdigit:]]{64}$`), "must be 64 hexadecimal digits")),
+		"labels":    labelsAttribute,
 		"public":    flag(false, "Let every project use it."),
 		"format":    computed("Format of the stored file.", stable),
 		"kind":      computed("`disk`, `iso` or `hybrid_iso`.", stable),
@@ -34,6 +35,7 @@ var images = &kind[image, *image]{
 
 type image struct {
 	inProject
+	labelled
 	SourceFile *string `tfsdk:"source_file"`
 	SourceURL  *string `tfsdk:"source_url"`
 	Catalog    *string `tfsdk:"catalog"`
@@ -109,6 +111,7 @@ func (i *image) read(ctx context.Context, s *session) error {
 		return api.NotFound("the project %q has no image %q of its own", *i.Project, i.Name)
 	}
 	i.ID, i.Name, i.Public, i.SHA256 = &found.ID, found.Name, found.Public, &found.SHA256
+	i.readLabels(found.Labels)
 	if found.Source != nil {
 		i.SHA256 = &found.Source.SHA256
 	}
@@ -117,6 +120,14 @@ func (i *image) read(ctx context.Context, s *session) error {
 }
 
 func (i *image) update(ctx context.Context, s *session, old *image) (err error) {
+	if patch := (api.LabelsUpdate{Labels: i.labelPatch(old.labelled)}); patch.Labels != nil && old.Public {
+		_, err = s.UpdateImage(ctx, imageLabel(i.Name), patch)
+	} else if patch.Labels != nil {
+		_, err = s.UpdateProjectImage(ctx, *i.Project, i.Name, patch)
+	}
+	if err != nil {
+		return err
+	}
 	if i.Public && !old.Public {
 		_, err = s.PublishImage(ctx, *i.Project, i.Name)
 	} else if old.Public && !i.Public {

@@ -15,7 +15,7 @@ import (
 	"hearth.internal/sdk/api"
 )
 
-// checkSource reads the source of a replacement, whose apply first destroys the old image's VMs. That of a new image may not
+// checkSource reads the source of a replacement, whose apply first deletes the old image. That of a new image may not
 // exist before the apply.
 func (i *image) checkSource(ctx context.Context, s *session) error {
 	if i.Catalog == nil && s.isReplacement && (i.SourceFile != nil || i.SourceURL != nil) {

@@ -12,6 +12,7 @@ import (
 
 var loadBalancers = &kind[loadBalancer, *loadBalancer]{
 	name: "load_balancer", description: "A TCP and UDP load balancer.",
+	dependsOnOthers: []string{"pool", "address"},
 	attributes: attributes{
 		"project":         projectAttribute,
 		"name":            nameAttribute,
@@ -19,6 +20,7 @@ var loadBalancers = &kind[loadBalancer, *loadBalancer]{
 		"address":         externalAddressAttribute,
 		"selector":        textMap(required, "The project's VMs that have all of these labels are the backends."),
 		"allowed_sources": allowList("IPv4 networks that may connect.", "all"),
+		"labels":          labelsAttribute,
 		"dns_name":        computed("The DNS name that resolves to it.", stable),
 		"listeners": schema.SetNestedAttribute{Required: true, Description: "Its ports.", NestedObject: schema.NestedAttributeObject{
 			Attributes: attributes{
@@ -41,6 +43,7 @@ var loadBalancers = &kind[loadBalancer, *loadBalancer]{
 
 type loadBalancer struct {
 	namedInProject
+	labelled
 	Pool           *string           `tfsdk:"pool"`
 	Address        *string           `tfsdk:"address"`
 	Selector       map[string]string `tfsdk:"selector"`
@@ -78,7 +81,7 @@ func (b *loadBalancer) listeners() []api.LoadBalancerListener {
 func (b *loadBalancer) create(ctx context.Context, s *session) error {
 	_, err := s.CreateLoadBalancer(ctx, s.project(&b.Project), api.LoadBalancerCreate{
 		Name: b.Name, Pool: b.Pool, Address: b.Address, Selector: b.Selector, AllowedSources: b.AllowedSources,
-		Listeners: b.listeners(), HealthCheck: (*api.LoadBalancerHealthCheck)(b.HealthCheck),
+		Labels: b.Labels, Listeners: b.listeners(), HealthCheck: (*api.LoadBalancerHealthCheck)(b.HealthCheck),
 	})
 	if err == nil {
 		b.found()
@@ -92,6 +95,7 @@ func (b *loadBalancer) read(ctx context.Context, s *session) error {
 		return err
 	}
 	b.found()
+	b.readLabels(found.Labels)
 	b.Pool, b.Address, b.DNSName, b.Selector = &found.Pool, &found.Address, &found.DNSName, found.Selector
 	b.AllowedSources, b.HealthCheck = nonEmpty(found.AllowedSources), ptr(healthCheck(found.HealthCheck))
 	b.Listeners = convert(found.Listeners, func(l api.LoadBalancerListener) listener {
@@ -100,10 +104,10 @@ func (b *loadBalancer) read(ctx context.Context, s *session) error {
 	return nil
 }
 
-func (b *loadBalancer) update(ctx context.Context, s *session, _ *loadBalancer) error {
+func (b *loadBalancer) update(ctx context.Context, s *session, old *loadBalancer) error {
 	_, err := s.UpdateLoadBalancer(ctx, *b.Project, b.Name, api.LoadBalancerUpdate{
 		Selector: b.Selector, AllowedSources: orEmpty(b.AllowedSources), Listeners: b.listeners(),
-		HealthCheck: ptr(api.LoadBalancerHealthCheck(value(b.HealthCheck))),
+		HealthCheck: ptr(api.LoadBalancerHealthCheck(value(b.HealthCheck))), Labels: b.labelPatch(old.labelled),
 	})
 	return err
 }

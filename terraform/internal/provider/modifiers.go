@@ -52,10 +52,10 @@ func replacesUnlessImported(c *change) {
 	}
 }
 
-// replacesUnlessOriginIsLost is for what a disk was copied from. A restore loses that, and an import need not repeat it.
+// replacesUnlessOriginIsLost is for what a volume was copied from. A restore loses that, and an import need not repeat it.
 func replacesUnlessOriginIsLost(c *change) {
 	hasOrigin := func(all map[string]tftypes.Value) bool {
-		return !all["image"].IsNull() || !all["boot_volume"].IsNull() || !all["source"].IsNull()
+		return !all["image"].IsNull() || !all["source"].IsNull()
 	}
 	if !c.imported || (hasOrigin(c.state) && hasOrigin(c.config)) {
 		replaces(c)

@@ -2,22 +2,23 @@ package provider
 
 import (
 	"context"
-	"fmt"
 
 	"hearth.internal/sdk/api"
 )
 
 var networks = &kind[network, *network]{
 	name: "network", description: "A private network (VPC).", lookup: []string{"project", "name"},
+	derived: map[string][]string{"gateway": {"subnet"}, "ipv6_prefix": {"ipv6_subnet"}, "ipv6_gateway": {"ipv6_subnet"}},
 	attributes: attributes{
 		"project":          projectAttribute,
 		"name":             nameAttribute,
-		"subnet":           text(required, "IPv4 subnet from /16 to /29.", replaces),
-		"ipv6_subnet":      text(optional, "A /64 within `fd00::/8`, or `auto` for a random one.", autoMatchesAny, replaces),
+		"subnet":           text(required, "IPv4 subnet from /16 to /29. While it has VMs, it can only be widened."),
+		"ipv6_subnet":      text(optional, "A /64 within `fd00::/8`, or `auto` for a random one.", autoMatchesAny),
 		"mtu":              number(optional, "The MTU that DHCP announces."),
 		"secondary_ranges": textSet(optional, "Further IPv4 ranges that NICs take allowed addresses from."),
 		"ipv6_prefix":      computed("The IPv6 subnet in use, also if it is `auto`.", stable),
 		"ipv6_gateway":     computed("IPv6 address of the gateway.", stable),
+		"labels":           labelsAttribute,
 		"gateway":          computed("Address of the gateway and DNS resolver.", stable),
 	},
 }
@@ -32,6 +33,7 @@ func autoMatchesAny(c *change) {
 
 type network struct {
 	namedInProject
+	labelled
 	Subnet          string   `tfsdk:"subnet"`
 	IPv6Subnet      *string  `tfsdk:"ipv6_subnet"`
 	MTU             *int64   `tfsdk:"mtu"`
@@ -43,7 +45,7 @@ type network struct {
 
 func (n *network) create(ctx context.Context, s *session) error {
 	_, err := s.CreateNetwork(ctx, s.project(&n.Project), api.NetworkCreate{
-		Name: n.Name, Subnet: n.Subnet, Ipv6Subnet: n.IPv6Subnet, MTU: n.MTU, SecondaryRanges: n.SecondaryRanges,
+		Name: n.Name, Subnet: n.Subnet, Ipv6Subnet: n.IPv6Subnet, MTU: n.MTU, SecondaryRanges: n.SecondaryRanges, Labels: n.Labels,
 	})
 	if err == nil {
 		n.found()
@@ -53,34 +55,28 @@ func (n *network) create(ctx context.Context, s *session) error {
 
 func (n *network) read(ctx context.Context, s *session) error {
 	found, err := s.GetNetwork(ctx, s.project(&n.Project), n.Name)
+	if err == nil && value(found.DeleteWhenUnused) {
+		return api.NotFound("the network %q is being deleted", n.Name)
+	}
 	if err == nil {
 		n.found()
+		n.readLabels(found.Labels)
 		n.Subnet, n.Gateway, n.MTU, n.SecondaryRanges = found.Subnet, &found.Gateway, found.MTU, nonEmpty(found.SecondaryRanges)
 		n.IPv6Subnet, n.IPv6Prefix, n.IPv6Gateway = found.Ipv6Subnet, found.Ipv6Subnet, found.Ipv6Gateway
 	}
 	return err
 }
 
-func (n *network) update(ctx context.Context, s *session, _ *network) error {
-	_, err := s.UpdateNetwork(ctx, *n.Project, n.Name, api.NetworkUpdate{MTU: ptr(value(n.MTU)), SecondaryRanges: orEmpty(n.SecondaryRanges)})
+func (n *network) update(ctx context.Context, s *session, old *network) error {
+	_, err := s.UpdateNetwork(ctx, *n.Project, n.Name, api.NetworkUpdate{
+		MTU: ptr(value(n.MTU)), SecondaryRanges: orEmpty(n.SecondaryRanges), Labels: n.labelPatch(old.labelled),
+		Subnet: changed(&n.Subnet, &old.Subnet), Ipv6Subnet: changed(ptr(value(n.IPv6Subnet)), ptr(value(old.IPv6Subnet))),
+	})
 	return err
 }
 
 func (n *network) delete(ctx context.Context, s *session) error {
-	return s.DeleteNetwork(ctx, *n.Project, n.Name)
-}
-
-func (n *network) release(ctx context.Context, s *session) error {
-	return s.eachVm(ctx, *n.Project, func(vm *api.Vm) (err error) {
-		if value(vm.Network) == n.Name {
-			err = s.releaseVm(ctx, *n.Project, vm.Name)
-			return err
-		}
-		for _, nic := range vm.Nics {
-			if err == nil && value(nic.Network) == n.Name {
-				_, err = s.RemoveNIC(ctx, *n.Project, vm.Name, fmt.Sprint(nic.Index))
-			}
-		}
-		return err
+	return s.deleteWhenUnused("Network "+n.Name, "It stays until no VM is in it, and is deleted then.", func(query ...api.Param) error {
+		return s.DeleteNetworkWith(ctx, *n.Project, n.Name, query...)
 	})
 }

@@ -2,7 +2,6 @@ package provider
 
 import (
 	"context"
-	"slices"
 
 	"hearth.internal/sdk/api"
 )
@@ -12,20 +11,25 @@ var placementGroups = &kind[placementGroup, *placementGroup]{
 	attributes: attributes{
 		"project": projectAttribute,
 		"name":    nameAttribute,
-		"policy":  oneOf(text(required, "`anti-affinity` or `affinity`.", replaces), "anti-affinity", "affinity"),
-		"strict":  flag(false, "Reject a VM that cannot satisfy the policy.", replaces),
+		"policy":  oneOf(text(required, "`anti-affinity` or `affinity`."), "anti-affinity", "affinity"),
+		"strict":  flag(false, "Reject a VM that cannot satisfy the policy."),
+		"labels":  labelsAttribute,
 	},
 }
 
 type placementGroup struct {
 	namedInProject
+	labelled
 	Policy string `tfsdk:"policy"`
 	Strict bool   `tfsdk:"strict"`
 }
 
+func (g *placementGroup) rule() string {
+	return map[string]string{"anti-affinity": "apart", "affinity": "together"}[g.Policy]
+}
+
 func (g *placementGroup) create(ctx context.Context, s *session) error {
-	rule := map[string]string{"anti-affinity": "apart", "affinity": "together"}[g.Policy]
-	_, err := s.CreatePlacementGroup(ctx, s.project(&g.Project), api.GroupCreate{Name: g.Name, Rule: rule, Strict: &g.Strict})
+	_, err := s.CreatePlacementGroup(ctx, s.project(&g.Project), api.GroupCreate{Name: g.Name, Rule: g.rule(), Strict: &g.Strict, Labels: g.Labels})
 	if err == nil {
 		g.found()
 	}
@@ -34,25 +38,31 @@ func (g *placementGroup) create(ctx context.Context, s *session) error {
 
 func (g *placementGroup) read(ctx context.Context, s *session) error {
 	found, err := s.GetPlacementGroup(ctx, s.project(&g.Project), g.Name)
+	if err == nil && value(found.DeleteWhenUnused) {
+		return api.NotFound("the placement group %q is being deleted", g.Name)
+	}
 	if err == nil {
 		g.found()
+		g.readLabels(found.Labels)
 		g.Policy, g.Strict = map[string]string{"apart": "anti-affinity", "together": "affinity"}[found.Rule], found.Strict
 	}
 	return err
 }
 
-// Only `timeouts` changes in place.
-func (*placementGroup) update(context.Context, *session, *placementGroup) error { return nil }
-
-func (g *placementGroup) delete(ctx context.Context, s *session) error {
-	return s.DeletePlacementGroup(ctx, *g.Project, g.Name)
+func (g *placementGroup) update(ctx context.Context, s *session, old *placementGroup) error {
+	patch := api.PlacementGroupUpdate{
+		Rule: changed(ptr(g.rule()), ptr(old.rule())), Strict: changed(&g.Strict, &old.Strict), Labels: g.labelPatch(old.labelled),
+	}
+	if !differs(patch, api.PlacementGroupUpdate{}) {
+		return nil
+	}
+	_, err := s.UpdatePlacementGroup(ctx, *g.Project, g.Name, patch)
+	return err
 }
 
-func (g *placementGroup) release(ctx context.Context, s *session) error {
-	return s.eachVm(ctx, *g.Project, func(vm *api.Vm) (err error) {
-		if slices.Contains(vm.Groups, g.Name) {
-			err = s.releaseVm(ctx, *g.Project, vm.Name)
-		}
-		return err
+func (g *placementGroup) delete(ctx context.Context, s *session) error {
+	const consequence = "It stays in effect until no VM is in it, and is deleted then."
+	return s.deleteWhenUnused("Placement group "+g.Name, consequence, func(query ...api.Param) error {
+		return s.DeletePlacementGroupWith(ctx, *g.Project, g.Name, query...)
 	})
 }

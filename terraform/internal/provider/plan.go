@@ -1,296 +1,171 @@
 package provider
 
+// The plan of a resource. It depends only on the resource's configuration, its state and the cluster's responses: Terraform
+// plans resources in any order, and may apply the plan in another directory.
+
 import (
-	"cmp"
 	"context"
-	"errors"
-	"fmt"
 	"slices"
-	"strings"
-	"sync"
-	"sync/atomic"
 
+	"github.com/hashicorp/terraform-plugin-framework/diag"
+	"github.com/hashicorp/terraform-plugin-framework/path"
+	"github.com/hashicorp/terraform-plugin-framework/resource"
 	"github.com/hashicorp/terraform-plugin-go/tftypes"
-
-	"hearth.internal/sdk/api"
 )
 
-// How many of the latest unrelated changes a dry run includes, for the quota, capacity, names and addresses that they take.
-const maxUnrelated = 32
+// A predictable model has an ID that follows from its name. A plan shows that ID.
+type predictable interface{ predictID(*session) string }
 
-// A plan collects what Terraform plans for one resource after the other, each after those that it depends on.
-type plan struct {
-	sync.Mutex
-	id      string
-	intents []*intent
-	saved   record
-	// The pending changes that the review has accepted, in that order.
-	resolved []*intent
-	// The calls that wait for the lock. Only the last of them reviews the plan.
-	queued atomic.Int64
-	// It is made with `-refresh=false`.
-	isUnrefreshed bool
-	// After a failure of the server, the rest of the plan is not checked.
-	isUnchecked bool
-	// A *stateEntry for each resource that has been refreshed, by the key of its ID.
-	refreshed sync.Map
-	// The VMs that this apply has created, by key.
-	created sync.Map
-	// Terraform plans each change again just before it applies it. The checks are over by then.
-	isApplying atomic.Bool
+// A plannedChange is what Terraform plans for one resource.
+type plannedChange struct {
+	// A creation has a null prior state, and a deletion a null plan.
+	prior, planned, config tftypes.Value
+	// The prior resource is destroyed before the planned one is created.
+	isReplacement bool
 }
 
-type stateEntry struct {
-	kind         string
-	planDeletion func(context.Context, *session) *intent
-	// The result of planDeletion, once it was needed.
-	deletion *intent
+func (c plannedChange) isUpdate() bool {
+	return !c.prior.IsNull() && !c.planned.IsNull() && !c.isReplacement
 }
 
-// A key is one way to refer to a resource. IDs, and names that are unique in the cluster, have no project.
-type key struct{ kind, project, name string }
+func (c plannedChange) alters(attribute string) bool {
+	return !fields(c.planned)[attribute].Equal(fields(c.prior)[attribute])
+}
 
-func keyOf(kind, project, name string) key {
-	switch kind {
-	case "bridged_network":
-		return key{"network", "", name}
-	case "dns_zone":
-		return key{kind, "", plainDomain(name)}
-	case "image":
-		name = imageLabel(name)
+func (r *managed[M, P]) ModifyPlan(ctx context.Context, request resource.ModifyPlanRequest, response *resource.ModifyPlanResponse) {
+	ctx, cancel := context.WithTimeout(ctx, defaultTimeouts["read"])
+	defer cancel()
+	s := r.cluster.session(&response.Diagnostics)
+	s.adopts = isImported(ctx, response.Private)
+	change := plannedChange{prior: request.State.Raw, planned: response.Plan.Raw, config: request.Config.Raw}
+	switch {
+	case change.planned.IsNull():
+		setPrivate(ctx, response.Private, successorKey, nil)
+		r.check(ctx, s, change)
+	case change.prior.IsNull():
+		response.Plan.Raw = r.planCreation(ctx, s, change, response.Private)
+	default:
+		r.planUpdate(ctx, s, change, response)
 	}
-	return key{kind, project, name}
 }
 
-// A use is one value of a reference.
-type use struct {
-	reference
-	attribute, project, text string
-}
+func (r *managed[M, P]) planUpdate(ctx context.Context, s *session, change plannedChange, response *resource.ModifyPlanResponse) {
+	change.planned = r.withoutRespelling(ctx, s, change)
+	change.planned = r.withDerivedUnknown(change)
+	response.Plan.Raw = change.planned
+	// An attribute, `-replace` or `replace_triggered_by` can turn this into a replacement. Terraform then asks for the plan
+	// of a creation, and passes on this private state.
+	r.savePrivateValue(ctx, response.Private, predecessorKey, change.prior, s.diagnostics)
 
-func (u use) names(keys []key) bool {
-	return slices.Contains(keys, keyOf(u.kind, "", u.text)) || slices.Contains(keys, keyOf(u.kind, u.project, u.text))
-}
-
-// A version is a resource before or after its change.
-type version struct {
-	raw  tftypes.Value
-	keys []key
-	uses []use
-}
-
-type action int
-
-const (
-	keeping action = iota
-	updating
-	creating
-	replacing
-	deleting
-)
-
-// An intent is the plan of one resource.
-type intent struct {
-	kind          string
-	action        action
-	before, after version
-	// Identifies it in the private state, which Terraform passes on when it plans the second half of a replacement.
-	token string
-	// The ID of another resource that has its name.
-	holder string
-	// It is planned as new, and checked as the replacement of the holder: that may be tainted, or in a block that was renamed.
-	takesOver bool
-	// Its requests, and the changes that they rely on.
-	steps []api.Step
-	needs []*intent
-	// The steps are exactly what the apply will send.
-	isExact   bool
-	metOutage bool
-	// For the review: a refusal that the rest of the plan may resolve, and the dry runs of the change and of its deletion.
-	refusal    error
-	pending    *pending
-	removal    *removal
-	retry      func(ctx context.Context, earlier []api.Step) ([]api.Step, error)
-	tryRemoval func(context.Context) *removal
-}
-
-// isNew tells whether Terraform has planned it without a state.
-func (i *intent) isNew() bool { return i.action == creating || i.takesOver }
-
-func (i *intent) postpone(refusal error) { i.refusal, i.pending = refusal, &pending{refusal: refusal} }
-
-// giveUpTakeover makes it a plain creation again.
-func (i *intent) giveUpTakeover() {
-	i.action, i.takesOver, i.before, i.steps, i.isExact = creating, false, version{}, nil, false
-}
-
-// intentOf returns the plan of a resource in the state, if it has one yet.
-func (p *plan) intentOf(kind, id string) *intent {
-	return value(first(p.intents, func(i *intent) bool { return i.kind == kind && !i.isNew() && i.id() == id }))
-}
-
-// seemsTainted tells whether an intent takes over a resource that is in the state and has no plan of its own.
-func (p *plan) seemsTainted(i *intent) bool {
-	return i.takesOver && p.isInState(i.kind, i.holder) && p.intentOf(i.kind, i.holder) == nil
-}
-
-// keepBlock notes that a resource still has its own block, so that no other takes it over.
-func (p *plan) keepBlock(kept *intent) {
-	for _, i := range p.intents {
-		if i.takesOver && i.kind == kept.kind && i.holder == kept.id() {
-			i.giveUpTakeover()
-			i.postpone(errExists)
+	replacingAttributes := takePrivate[[]string](ctx, response.Private, replacedByKey)
+	if r.replacedBy != nil {
+		if name := r.replacedBy(ctx, s, change); name != "" {
+			response.RequiresReplace.Append(path.Root(name))
+			replacingAttributes = append(replacingAttributes, name)
 		}
 	}
+	switch {
+	case slices.ContainsFunc(replacingAttributes, change.alters):
+		// Terraform shows only the warnings of this call, and only the errors of the next.
+		quiet := s.cluster.session(new(diag.Diagnostics))
+		r.check(ctx, quiet, r.asReplacement(change))
+		s.diagnostics.Append(quiet.diagnostics.Warnings()...)
+	case !change.planned.Equal(change.prior):
+		r.check(ctx, s, change)
+	}
 }
 
-func (i *intent) destroys() bool {
-	if i.action != replacing && i.action != deleting {
-		return false
+// withDerivedUnknown makes the computed attributes unknown that the change gives a new value.
+func (r *managed[M, P]) withDerivedUnknown(change plannedChange) tftypes.Value {
+	planned := fields(change.planned)
+	for name, sources := range r.derived {
+		if fields(change.config)[name].IsNull() && slices.ContainsFunc(sources, change.alters) {
+			planned[name] = tftypes.NewValue(planned[name].Type(), tftypes.UnknownValue)
+		}
 	}
-	return i.kind != "security_group" || textIn(fields(i.before.raw), "name") != defaultSecurityGroup
+	return tftypes.NewValue(change.planned.Type(), planned)
 }
 
-func (i *intent) id() string { return textIn(fields(i.before.raw), "id") }
-
-func (i *intent) String() string {
-	name := cmp.Or(textIn(fields(i.before.raw), "name"), textIn(fields(i.after.raw), "name"), i.id())
-	if planned := textIn(fields(i.after.raw), "name"); planned != "" && planned != name {
-		name += " (renamed to " + planned + ")"
+// asReplacement returns the change as Terraform's second call will plan it: without the values that the server once chose.
+func (r *managed[M, P]) asReplacement(update plannedChange) plannedChange {
+	planned := fields(update.config)
+	for name, attribute := range r.attributes {
+		if hasDefault(attribute) {
+			planned[name] = fields(update.planned)[name]
+		}
 	}
-	return strings.TrimSpace("hearth_" + i.kind + " " + name)
+	update.planned = tftypes.NewValue(update.config.Type(), planned)
+	update.isReplacement = true
+	return update
 }
 
-// affects tells whether it changes the resource that is used.
-func (i *intent) affects(u use) bool {
-	if i.action == keeping || i.action == deleting || (i.kind == "project" && i.action == updating) {
-		return false
+func (r *managed[M, P]) planCreation(ctx context.Context, s *session, change plannedChange, private privateState) tftypes.Value {
+	if predecessor, exists := r.takePrivateValue(ctx, private, predecessorKey, s.diagnostics); exists {
+		change.prior = predecessor
+		change.isReplacement = true
 	}
-	if u.project == "" {
-		// The project of a new DNS record is not known.
-		u.project = value(first(i.after.keys, func(k key) bool { return k.project != "" })).project
+	// A tainted resource is planned like a new one, so every creation may follow a deletion.
+	if r.holdsData {
+		r.saveSuccessor(ctx, private, change, s.diagnostics)
 	}
-	isPartOfVm := i.kind == "vm_nic" || i.kind == "vm_replication"
-	isSameVm := func(own use) bool { return own.kind == "vm" && u.kind == "vm" && own.text == u.text }
-	return u.names(i.before.keys) || u.names(i.after.keys) || (isPartOfVm && slices.ContainsFunc(i.after.uses, isSameVm))
+	r.check(ctx, s, change)
+
+	// The ID of a replacement stays unknown, so that Terraform plans a change of the resources that refer to it.
+	if change.isReplacement {
+		return change.planned
+	}
+	if id := r.predictedID(ctx, s, change); id != "" {
+		return withText(change.planned, "id", id)
+	}
+	return change.planned
 }
 
-// take removes the first half of a replacement.
-func (p *plan) take(token string) *intent {
-	found := value(first(p.intents, func(i *intent) bool { return token != "" && i.token == token }))
-	p.intents = slices.DeleteFunc(p.intents, func(i *intent) bool { return i == found })
-	return found
+// predictedID returns the ID of a new resource, if it is known and no existing resource has it.
+func (r *managed[M, P]) predictedID(ctx context.Context, s *session, change plannedChange) string {
+	if _, isPredictable := any(new(M)).(predictable); !isPredictable || s.diagnostics.HasError() {
+		return ""
+	}
+	identity := fields(r.encode(ctx, new(M), s.diagnostics))
+	for _, name := range []string{"project", "name", "visibility"} {
+		if configured, exists := fields(change.config)[name]; exists && !configured.IsKnown() {
+			return ""
+		} else if exists {
+			identity[name] = fields(change.planned)[name]
+		}
+	}
+	model := r.load(ctx, s, tftypes.NewValue(change.planned.Type(), identity), forLookups)
+	if existing, err := r.existing(ctx, s, model); existing != nil && err == nil {
+		return ""
+	}
+	return any(model).(predictable).predictID(s)
 }
 
-// replacementOf returns the replacement of the used resource by one that the reference names as well.
-func (p *plan) replacementOf(u use) *intent {
-	return value(first(p.intents, func(i *intent) bool { return i.action == replacing && u.names(i.before.keys) && u.names(i.after.keys) }))
-}
-
-// link finds the changes that an intent relies on. It returns the attributes that name what its dry run would not see.
-func (p *plan) link(i *intent) (unknown []string) {
-	for _, other := range p.intents {
-		if slices.ContainsFunc(i.before.uses, other.affects) || slices.ContainsFunc(i.after.uses, other.affects) {
-			i.needs = append(i.needs, other)
-		}
-		isOtherService := strings.HasPrefix(i.kind, "dns_") != strings.HasPrefix(other.kind, "dns_")
-		for _, u := range i.after.uses {
-			if (!other.isExact || isOtherService) && other.affects(u) {
-				unknown = append(unknown, u.attribute)
-			}
+// withoutRespelling ignores a change between a name and an ID, and drops an update of only computed attributes.
+func (r *managed[M, P]) withoutRespelling(ctx context.Context, s *session, change plannedChange) tftypes.Value {
+	if change.planned.Equal(change.prior) {
+		return change.prior
+	}
+	before := fields(change.prior)
+	after := fields(change.planned)
+	// The apply plans each change again, and must get the same result. By then, a name may have passed to another resource.
+	isComparable := func(name string, to reference) bool {
+		return !to.canBeRenamed() && after[name].IsFullyKnown() && !after[name].Equal(before[name])
+	}
+	// An ID that cannot be looked up counts as a change.
+	quiet := s.cluster.session(new(diag.Diagnostics))
+	oldNames := fields(quiet.resolve(ctx, r.name, change.prior, isComparable))
+	newNames := fields(quiet.resolve(ctx, r.name, change.planned, isComparable))
+	configured := fields(change.config)
+	isUpdate := false
+	for name, planned := range after {
+		if newNames[name].Equal(oldNames[name]) {
+			after[name] = before[name]
+		} else if !planned.Equal(before[name]) && (planned.IsKnown() || !configured[name].IsNull()) {
+			isUpdate = true
 		}
 	}
-	return unknown
-}
-
-// mayLackChange tells whether a change that could not be tried may be what an intent needs, though it does not name it.
-func (p *plan) mayLackChange(i *intent) bool {
-	kinds := map[string][]string{
-		"floating_ip": {"vm_nic", "ip_pool", "quota"}, "load_balancer": {"ip_pool", "quota"}, "port_forward": {"vm_nic"},
-		"volume_attachment": {"vm_replication"}, "vm": {"quota"}, "volume": {"quota"},
-	}[i.kind]
-	return slices.ContainsFunc(p.intents, func(other *intent) bool {
-		return slices.Contains(kinds, other.kind) && other.action != keeping && other.action != deleting && !other.isExact
-	})
-}
-
-// stepsBefore returns the requests that precede an intent's own in its dry run.
-func (p *plan) stepsBefore(i *intent) (steps []api.Step) {
-	included, unrelated := map[*intent]bool{}, 0
-	include := func(i *intent) {
-		included[i] = true
-		for _, needed := range i.needs {
-			included[needed] = true
-		}
+	if !isUpdate {
+		return change.prior
 	}
-	include(i)
-	for _, other := range slices.Backward(p.intents) {
-		// Quotas and the default pool apply without a reference.
-		if included[other] || other.kind == "quota" || other.kind == "ip_pool" {
-			include(other)
-		} else if len(other.steps) > 0 && unrelated < maxUnrelated {
-			include(other)
-			unrelated++
-		}
-	}
-	for _, other := range p.intents {
-		if included[other] {
-			steps = append(steps, other.steps...)
-		}
-	}
-	return steps
-}
-
-// conflict compares an intent with the others in both directions, because unrelated resources are planned in any order.
-func (p *plan) conflict(i *intent) (warning error) {
-	for _, other := range p.intents {
-		for _, err := range []error{p.conflictWith(i, other), p.conflictWith(other, i)} {
-			if err != nil && !errors.As(err, new(doubt)) {
-				return err
-			}
-			warning = cmp.Or(warning, err)
-		}
-	}
-	return warning
-}
-
-// hasNameOf tells whether both would have the same name after the apply.
-func (i *intent) hasNameOf(other *intent) bool {
-	if i.kind != other.kind || (i.holder == "" && i.pending == nil) {
-		return false
-	}
-	if other.action == keeping || other.action == updating {
-		if other.id() == i.holder && slices.Equal(other.before.keys, other.after.keys) {
-			return true
-		}
-	}
-	// Records of different zones or types share names.
-	return i.kind != "dns_record" && slices.ContainsFunc(i.after.keys, func(k key) bool { return slices.Contains(other.after.keys, k) })
-}
-
-func (p *plan) conflictWith(i, other *intent) error {
-	if i.hasNameOf(other) {
-		return fmt.Errorf("%s already exists in another block of the configuration; choose another name", i)
-	}
-	if i.takesOver && other.action == deleting && i.kind == other.kind && i.holder == other.id() {
-		return doubt{fmt.Errorf("%s is destroyed and created again, because its block was renamed; to keep it, add a `moved` block", i)}
-	}
-	for _, u := range i.after.uses {
-		if u.attribute == "security_group" && u.names(other.after.keys) && hasExclusiveRules(other.after.raw) {
-			return fmt.Errorf("%s would remove the rule of a hearth_security_group_rule; set its `exclusive_rules` to false", other)
-		}
-		if u.attribute == "security_group" && i.action != keeping && u.names(other.after.keys) && isIneffective(i.after.raw, other.after.raw) {
-			return doubt{fmt.Errorf("%s allows all egress despite this rule; set its `closed_egress`", other)}
-		}
-		if !other.destroys() || other.takesOver || !u.names(other.before.keys) {
-			continue
-		}
-		isNew := i.action == replacing || !slices.Contains(i.before.uses, u)
-		isReplaced := u.names(other.after.keys) || slices.ContainsFunc(p.intents, func(next *intent) bool { return u.names(next.after.keys) })
-		if (u.bond == dependent && !isNew) || (isNew && !isReplaced) {
-			return fmt.Errorf("%s is destroyed, but the `%s` of %s still names it; remove the reference, refer to the `id` to replace both, "+
-				"or add a `moved` block if its block was renamed", other, u.attribute, i)
-		}
-	}
-	return nil
+	return tftypes.NewValue(change.planned.Type(), after)
 }

@@ -1,6 +1,9 @@
 package provider
 
-// The check of one resource's change, by a dry run on the server.
+// The check of one resource's planned change, by a dry run on the server.
+//
+// The dry run does not see the rest of the plan. A refusal that another change could resolve is therefore only a warning,
+// unless the apply would first destroy data.
 
 import (
 	"cmp"
@@ -9,212 +12,259 @@ import (
 	"fmt"
 	"slices"
 	"strings"
-	"sync"
 
 	"github.com/hashicorp/terraform-plugin-framework/diag"
 	"github.com/hashicorp/terraform-plugin-go/tftypes"
 
 	"hearth.internal/sdk/api"
-	"hearth/terraform/internal/invocation"
 )
 
-// A model that can be tried without an attribute that is only known during the apply.
+// A substituting model can be tried without an attribute that is only known during the apply.
 type substituting interface {
 	// substitute makes up for the attribute. It tells whether a refusal then holds for the real value too.
 	substitute(attribute string) bool
 }
 
-// A model that cannot be deleted while others use it.
-type releasing interface {
-	// release removes its users in a dry run, as the apply of a replacement does first.
-	release(context.Context, *session) error
-}
+// An uncertainError is a reason why the apply may fail. A plan only warns about it.
+type uncertainError struct{ error }
 
-// A doubt is a reason why the apply may fail. A plan only warns about it.
-type doubt struct{ error }
-
-// A certainty is a refusal that no other change resolves, whatever its kind.
-type certainty struct{ error }
+func (e uncertainError) Unwrap() error { return e.error }
 
 const (
-	checkHint   = "\n\nNothing has been changed. To go on regardless, set HEARTH_PLAN_CHECKS=warn."
-	pendingHint = "\n\nThe rest of this plan may resolve that. If it does not, the apply fails, and this provider block destroys nothing. " +
-		"That check needs this plan's `.terraform` directory."
+	checkHint       = "\n\nNothing has been changed. To go on regardless, set HEARTH_PLAN_CHECKS=warn."
+	otherChangeHint = "\n\nThe apply fails unless another change of this plan resolves that."
+	missingNameHint = " If the plan creates it, refer to its `id`, which gives no warning."
 )
 
-var (
-	command            = sync.OnceValue(invocation.Current)
-	hasReplaceTriggers = sync.OnceValue(invocation.HasReplaceTriggers)
-)
+// check reports what the apply of a change would run into.
+func (r *managed[M, P]) check(ctx context.Context, s *session, change plannedChange) {
+	if s.apply.hasStarted.Load() {
+		return
+	}
+	subject := r.describe(change)
+	isRebuild := r.rebuilds != nil && change.isUpdate() && r.rebuilds(s, change)
+	destroysData := change.planned.IsNull() || change.isReplacement || isRebuild
+	if destroysData && isTrue(fields(change.prior)["deletion_protection"]) {
+		s.diagnostics.AddError(subject+" has deletion protection",
+			"The plan would destroy its data. To allow that, first apply `deletion_protection = false` alone, or turn it off with the CLI.")
+		return
+	}
+	if isRebuild {
+		s.diagnostics.AddWarning(subject+" gets a new root disk",
+			"It keeps its ID, addresses and volumes. A root disk of its own goes to the trash.")
+	}
+	if s.planChecks == "off" {
+		return
+	}
 
-// checkReplacement checks a replacement from its first half, with the plan that the second half will have.
-func (r *managed[M, P]) checkReplacement(ctx context.Context, s *session, firstHalf *intent, config tftypes.Value) diag.Diagnostics {
-	i := intent{kind: r.name, before: firstHalf.before, after: firstHalf.after}
-	fresh := fields(config)
-	for name, attribute := range r.attributes {
-		if hasDefault(attribute) {
-			fresh[name] = fields(i.after.raw)[name]
-		}
-	}
-	quiet := s.cluster.session(new(diag.Diagnostics))
-	i.action, i.after = replacing, r.version(ctx, quiet, tftypes.NewValue(config.Type(), fresh), config)
-	r.check(ctx, quiet, &i, config)
-	s.plan.isUnchecked = s.plan.isUnchecked || i.metOutage
-	return *quiet.diagnostics
-}
-
-// mayBeReplaced tells whether Terraform may still turn an update into a replacement, and that would succeed.
-func (r *managed[M, P]) mayBeReplaced(ctx context.Context, s *session, i *intent, config tftypes.Value) bool {
-	return i.action == updating && (command().Replaces("hearth_"+r.name) || hasReplaceTriggers()) && !r.checkReplacement(ctx, s, i, config).HasError()
-}
-
-// tryInPlan tries a change after those planned so far, and leaves a refusal to the review if later ones may resolve it.
-func (r *managed[M, P]) tryInPlan(ctx context.Context, s *session, i *intent, config tftypes.Value) error {
-	unknown := s.plan.link(i)
-	i.retry = func(ctx context.Context, earlier []api.Step) ([]api.Step, error) {
-		again := *i
-		err := r.try(ctx, s.trial(), &again, config, unknown, earlier)
-		return again.steps, err
-	}
-	err := r.try(ctx, s, i, config, unknown, s.plan.stepsBefore(i))
-	isAccepted := err == nil || errors.Is(err, api.ErrNoDryRun)
-	switch {
-	case isAccepted && i.takesOver && !s.plan.isInState(i.kind, i.holder):
-		err = errExists
-	case isAccepted || isOutage(err) || errors.As(err, new(doubt)):
-		return err
-	case isContention(err) || r.mayBeReplaced(ctx, s, i, config):
-		i.postpone(err)
-	default:
-		return err
-	}
-	if s.planChecks == "error" {
-		err = fmt.Errorf("%w%s", err, pendingHint)
-	}
-	return doubt{err}
-}
-
-func (r *managed[M, P]) check(ctx context.Context, s *session, i *intent, config tftypes.Value) {
-	p := &s.cluster.plan
-	var err error
-	if s.planChecks != "off" {
-		if i.action != keeping && !p.isUnchecked {
-			err = r.tryInPlan(ctx, s, i, config)
-		}
-		if conflict := p.conflict(i); conflict != nil && (err == nil || errors.Is(err, api.ErrNoDryRun) || !errors.As(conflict, new(doubt))) {
-			err = conflict
-		}
-	}
-	switch {
-	case p.isApplying.Load():
-	case i.destroys() && isTrue(fields(i.before.raw)["deletion_protection"]):
-		s.diagnostics.AddError(fmt.Sprintf("%s has deletion protection", i),
-			"The plan would destroy it. To allow that, first apply `deletion_protection = false` alone, or turn it off with the CLI.")
+	s.dryRuns.Lock()
+	defer s.dryRuns.Unlock()
+	switch err := r.try(ctx, s, change); {
 	case err == nil || errors.Is(err, api.ErrNoDryRun):
 	case isOutage(err):
-		i.metOutage = true
 		s.diagnostics.AddWarning("The plan is not checked", "The cluster is unavailable, or too old for dry runs.\n\n"+err.Error())
-	case s.planChecks == "warn" || errors.As(err, new(doubt)):
-		s.diagnostics.AddWarning(fmt.Sprintf("The change of %s may fail", i), err.Error())
+	case api.IsNotFound(err) && errors.As(err, new(uncertainError)):
+		// Terraform shows warnings of one summary together.
+		s.diagnostics.AddWarning("A name refers to something that does not exist yet", subject+": "+err.Error()+missingNameHint)
+	case s.planChecks == "warn" || errors.As(err, new(uncertainError)):
+		s.diagnostics.AddWarning("The change of "+subject+" may fail", err.Error())
 	default:
-		s.diagnostics.AddError(fmt.Sprintf("The change of %s would fail", i), err.Error()+checkHint)
+		s.diagnostics.AddError("The change of "+subject+" would fail", err.Error()+checkHint)
 	}
+}
+
+// describe returns the resource's type and name, for messages.
+func (r *managed[M, P]) describe(change plannedChange) string {
+	prior := fields(change.prior)
+	plannedName := textIn(fields(change.planned), "name")
+	name := cmp.Or(textIn(prior, "name"), plannedName, textIn(prior, "id"))
+	if plannedName != "" && plannedName != name {
+		name += " (renamed to " + plannedName + ")"
+	}
+	return strings.TrimSpace("hearth_" + r.name + " " + name)
 }
 
 func isOutage(err error) bool {
 	return errors.Is(err, api.ErrDryRunFailed) || (api.IsTransient(err) && api.Kind(err) == "")
 }
 
-// try runs the code of the apply with a client that makes dry runs.
-func (r *managed[M, P]) try(ctx context.Context, s *session, i *intent, config tftypes.Value, unknown []string, earlier []api.Step) error {
-	trial := s.trial(earlier...)
-	if i.action == deleting || (i.action == replacing && r.name == "volume_attachment") {
-		// An apply starts with these, so they see no other change. Their steps are not kept: deletions are planned in any order.
-		alone := s.trial()
-		if err := r.tryDelete(ctx, alone, i); err != nil || i.action == deleting {
-			return weigh(asCertainty(err), alone)
-		}
+// try runs the code of the apply with a client that makes dry runs, and classifies its refusal.
+func (r *managed[M, P]) try(ctx context.Context, s *session, change plannedChange) error {
+	if change.planned.IsNull() {
+		trial := s.trial()
+		return asUncertainIfInconclusive(r.tryDeletion(ctx, trial, change.prior), trial)
 	}
-	for name, configured := range fields(config) {
-		if !configured.IsFullyKnown() && !fields(i.after.raw)[name].IsFullyKnown() {
+	unknown := unknownAttributes(change)
+	err := r.tryWithout(ctx, s, change, unknown)
+	if predicted := r.predictedReferences(change); api.IsNotFound(err) && len(predicted) > 0 {
+		unknown = append(unknown, predicted...)
+		err = r.tryWithout(ctx, s, change, unknown)
+	}
+	if !isRefusal(err) {
+		return err
+	}
+	if api.IsNotFound(err) || isContention(err) {
+		// An apply that has destroyed a resource cannot wait for what its replacement needs.
+		if change.isReplacement && (r.holdsData && !api.IsNotFound(err) || errors.As(err, new(deletionError))) {
+			return err
+		}
+		err = uncertainError{fmt.Errorf("%w%s", err, otherChangeHint)}
+	}
+
+	// The refusal may be due to a resource that this plan changes, and may hide one that is certain.
+	isSet := func(name string) bool { return !fields(change.config)[name].IsNull() }
+	if !slices.ContainsFunc(r.dependsOnOthers, isSet) {
+		return err
+	}
+	remaining := r.tryWithout(ctx, s, change, slices.Concat(unknown, r.dependsOnOthers))
+	if isRefusal(remaining) && !api.IsNotFound(remaining) && !isContention(remaining) {
+		return remaining
+	}
+	if errors.As(err, new(uncertainError)) {
+		return err
+	}
+	return uncertainError{fmt.Errorf("%w%s", err, otherChangeHint)}
+}
+
+// isRefusal tells whether the dry run has found that the change fails in the cluster as it is now.
+func isRefusal(err error) bool {
+	return err != nil && !isOutage(err) && !errors.Is(err, api.ErrNoDryRun) && !errors.As(err, new(uncertainError))
+}
+
+// unknownAttributes returns the configured attributes whose value only the apply knows.
+func unknownAttributes(change plannedChange) (unknown []string) {
+	planned := fields(change.planned)
+	for name, configured := range fields(change.config) {
+		if !configured.IsFullyKnown() && !planned[name].IsFullyKnown() {
 			unknown = append(unknown, name)
 		}
 	}
-	model, isFaithful := r.approximate(ctx, trial, i, unknown)
+	slices.Sort(unknown)
+	return unknown
+}
+
+// predictedReferences returns the attributes with an ID that a plan shows before its resource exists.
+func (r *managed[M, P]) predictedReferences(change plannedChange) (attributes []string) {
+	mapReferences(r.name, change.planned, func(attribute string, to reference, text string) string {
+		if to.kind == "dns_zone" || strings.Contains(text, "/") {
+			attributes = append(attributes, attribute)
+		}
+		return text
+	})
+	return attributes
+}
+
+// tryWithout tries a creation, replacement or update, and leaves out the attributes in `omitted`.
+func (r *managed[M, P]) tryWithout(ctx context.Context, s *session, change plannedChange, omitted []string) error {
+	trial := s.trial()
+	trial.isReplacement = change.isReplacement
+	var deletion error
+	if change.isReplacement {
+		deletion = r.tryDeletion(ctx, trial, change.prior)
+		if deletion != nil && !errors.Is(deletion, api.ErrNoDryRun) {
+			return asUncertainIfInconclusive(deletionError{deletion}, trial)
+		}
+	}
+	model, isFaithful := r.approximate(ctx, trial, change, omitted)
 	if model == nil {
 		return nil
 	}
+
 	var err error
-	if i.action == updating {
-		err = model.update(ctx, trial, r.load(ctx, trial, i.before.raw, forChanges))
-	} else {
-		err = r.tryCreate(ctx, trial, i, model)
-	}
-	if err == nil && len(trial.releasedVms) > 0 {
-		s.diagnostics.AddWarning(fmt.Sprintf("%s has VMs", i), "It can only be replaced after these are deleted: "+strings.Join(trial.releasedVms, ", ")+
-			". If this plan does not destroy all of them, the apply fails. Unless `plan_checks` is relaxed, it then destroys nothing.")
-	}
 	switch {
-	case err == nil && isFaithful:
-		i.steps, i.isExact = trial.Steps(), len(unknown) == 0
-	case !isFaithful && api.Kind(err) != "" && !api.IsNotFound(err):
-		if i.action != replacing {
-			return nil
-		}
-		return doubt{fmt.Errorf("tried without %s, which only the apply knows: %w", strings.Join(unknown, ", "), err)}
-	case api.Kind(err) != "" && i.action != replacing && s.plan.mayLackChange(i):
-		return doubt{err}
-	case api.Kind(err) == "failed_precondition" && i.action == updating && isTrue(fields(i.after.raw)["ha"]) && !isTrue(fields(i.before.raw)["ha"]):
-		// The apply may detach its local volumes first.
-		return doubt{err}
-	case api.IsNotFound(err) && i.action == creating && r.attributes["project"] != nil:
-		// Another provider block may create the project.
-		if _, missing := s.GetProject(ctx, cmp.Or(r.projectOf(ctx, s, model), s.defaultProject)); api.IsNotFound(missing) {
-			return doubt{err}
+	case change.prior.IsNull():
+		err = r.tryCreation(ctx, trial, model)
+	case !change.isReplacement:
+		err = model.update(ctx, trial, r.load(ctx, trial, change.prior, forChanges))
+	case deletion == nil:
+		err = r.create(ctx, trial, model)
+	default:
+		// The old resource is still there, so only the refusals count that it cannot cause.
+		if err = model.create(ctx, trial); isContention(err) {
+			return deletion
 		}
 	}
-	return weigh(err, trial)
+	if isFaithful || api.Kind(err) == "" || api.IsNotFound(err) {
+		return asUncertainIfInconclusive(err, trial)
+	}
+	if change.isReplacement {
+		return uncertainError{fmt.Errorf("tried without %s: %w", strings.Join(omitted, ", "), err)}
+	}
+	return nil
 }
 
-// asCertainty is for the refusal of a deletion, which an apply does before its other changes.
-func asCertainty(err error) error {
-	if isContention(err) {
-		return certainty{err}
+// tryCreation tries a resource that Terraform plans without a state.
+func (r *managed[M, P]) tryCreation(ctx context.Context, trial *session, model P) error {
+	existing, err := r.existing(ctx, trial, model)
+	if err != nil {
+		return err
+	}
+	if existing == nil {
+		return r.create(ctx, trial, model)
+	}
+	// The existing resource may be this one, if it is tainted. Its successor must then be valid.
+	trial.isReplacement = true
+	if r.tryDeletion(ctx, trial, r.encode(ctx, existing, trial.diagnostics)) == nil {
+		if err := model.create(ctx, trial); isRefusal(err) && api.Kind(err) != "permission_denied" {
+			return err
+		}
+	}
+	return fmt.Errorf("unless this plan destroys or renames the one of that name, %w", errExists)
+}
+
+// A deletionError is the refusal of the deletion with which a replacement starts.
+type deletionError struct{ error }
+
+func (e deletionError) Unwrap() error { return e.error }
+
+func (r *managed[M, P]) tryDeletion(ctx context.Context, trial *session, prior tftypes.Value) error {
+	err := r.delete(ctx, trial, r.load(ctx, trial, prior, forLookups))
+	canBeInUse := r.name != "vm" && r.name != "volume_attachment"
+	if (canBeInUse && api.Kind(err) == "failed_precondition") || api.Kind(err) == "conflict" {
+		// The apply may first delete what uses it.
+		return api.ErrNoDryRun
 	}
 	return err
 }
 
-// weigh turns the refusals that say little about the apply into doubts.
-func weigh(err error, trial *session) error {
+// asUncertainIfInconclusive marks the refusals that say little about the apply.
+func asUncertainIfInconclusive(err error, trial *session) error {
 	// A plan may be made with read-only credentials.
 	isReadOnly := api.Kind(err) == "permission_denied" && len(trial.Steps()) == 0
 	if isReadOnly || slices.Contains([]string{"unavailable", "deadline_exceeded", "internal"}, api.Kind(err)) {
-		return doubt{err}
+		return uncertainError{err}
 	}
 	return err
 }
 
-// approximate returns the planned model without its unknown attributes, or nil if it cannot do without them.
-func (r *managed[M, P]) approximate(ctx context.Context, s *session, i *intent, unknown []string) (model P, isFaithful bool) {
-	all := fields(i.after.raw)
-	for _, name := range unknown {
-		if i.action == updating && references[r.name][name].bond != dependent {
-			all[name] = fields(i.before.raw)[name]
-		} else if name == "project" || r.schema().Attributes[name].IsRequired() {
+// approximate returns the planned model without the omitted attributes, or nil if it cannot do without them. In an update,
+// they keep their values. A model is faithful if its refusal also holds with those attributes.
+func (r *managed[M, P]) approximate(ctx context.Context, s *session, change plannedChange, omitted []string) (model P, isFaithful bool) {
+	prior := fields(change.prior)
+	planned := fields(change.planned)
+	for _, name := range omitted {
+		switch {
+		case change.isUpdate():
+			planned[name] = prior[name]
+		case slices.Contains([]string{"project", "name", "name_prefix"}, name) || r.schema().Attributes[name].IsRequired():
 			return nil, false
-		} else if name == "image" && i.action == replacing {
-			all[name] = tftypes.NewValue(tftypes.String, s.formerImage(ctx, fields(i.before.raw)))
-		} else {
-			all[name] = tftypes.NewValue(all[name].Type(), nil)
+		case name == "image" && change.isReplacement:
+			planned[name] = tftypes.NewValue(tftypes.String, s.formerImage(ctx, prior))
+		default:
+			planned[name] = tftypes.NewValue(planned[name].Type(), nil)
 		}
 	}
-	model, isFaithful = r.load(ctx, s, tftypes.NewValue(i.after.raw.Type(), all), forChanges), true
+	s.diagnostics = new(diag.Diagnostics)
+	model = r.load(ctx, s, tftypes.NewValue(change.planned.Type(), planned), forChanges)
 	if s.diagnostics.HasError() {
 		return nil, false
 	}
 	partial, canSubstitute := any(model).(substituting)
-	for _, name := range unknown {
-		isFaithful = canSubstitute && partial.substitute(name) && isFaithful
+	isFaithful = true
+	for _, name := range omitted {
+		isHarmless := name == "labels" || slices.Contains(r.dependsOnOthers, name)
+		isSubstituted := canSubstitute && partial.substitute(name)
+		isFaithful = isFaithful && (isHarmless || isSubstituted)
 	}
 	return model, isFaithful
 }
@@ -223,73 +273,4 @@ func (r *managed[M, P]) approximate(ctx context.Context, s *session, i *intent, 
 func (s *session) formerImage(ctx context.Context, state map[string]tftypes.Value) *string {
 	found, _ := s.findImage(ctx, textIn(state, "project"), cmp.Or(textIn(state, "image_id"), textIn(state, "image")))
 	return nonZero(value(found).Name)
-}
-
-func (r *managed[M, P]) tryDelete(ctx context.Context, s *session, i *intent) error {
-	old := r.decode(ctx, i.before.raw, s.diagnostics)
-	var err error
-	if used, hasUsers := any(old).(releasing); hasUsers && i.action == replacing {
-		err = used.release(ctx, s)
-	}
-	if err == nil {
-		err = r.delete(ctx, s, old)
-	}
-	canBeInUse := r.name != "vm" && r.name != "volume_attachment"
-	if (canBeInUse && api.Kind(err) == "failed_precondition") || api.Kind(err) == "conflict" {
-		// What uses it may be deleted first.
-		return api.ErrNoDryRun
-	}
-	return err
-}
-
-func (r *managed[M, P]) tryCreate(ctx context.Context, s *session, i *intent, model P) error {
-	live := s.cluster.session(s.diagnostics)
-	existing, err := r.existing(ctx, live, model)
-	if err != nil {
-		return err
-	}
-	if existing != nil && *existing.base().ID != i.id() {
-		i.holder = *existing.base().ID
-		if own := s.plan.intentOf(r.name, i.holder); i.action == creating && (own == nil || own.action == deleting) {
-			raw := r.encode(ctx, existing, s.diagnostics)
-			i.action, i.takesOver, i.before = replacing, true, r.version(ctx, live, raw, raw)
-		}
-	}
-	if s.isReplacement = i.action == replacing; s.isReplacement {
-		err = r.tryDelete(ctx, s, i)
-	}
-	isKept := api.Kind(err) != "" || isTrue(fields(i.before.raw)["deletion_protection"])
-	if i.takesOver && isKept && !s.plan.isInState(r.name, i.holder) {
-		i.giveUpTakeover()
-		return errExists
-	}
-	if err == nil {
-		return r.create(ctx, s, model)
-	}
-	if !errors.Is(err, api.ErrNoDryRun) {
-		return asCertainty(err)
-	}
-	// The old resource is still there, so only the refusals count that it cannot cause.
-	if existing != nil && *existing.base().ID != i.id() {
-		return errExists
-	}
-	if refusal := model.create(ctx, s); slices.Contains([]string{"", "not_found", "invalid_argument"}, api.Kind(refusal)) {
-		return cmp.Or(refusal, err)
-	}
-	return err
-}
-
-// eachVm stops at the first error.
-func (s *session) eachVm(ctx context.Context, project string, visit func(*api.Vm) error) error {
-	all, err := s.AllVms(ctx, project)
-	for index := 0; err == nil && index < len(all); index++ {
-		err = visit(&all[index])
-	}
-	return err
-}
-
-func (s *session) releaseVm(ctx context.Context, project, name string) error {
-	s.releasedVms = append(s.releasedVms, name)
-	_, err := s.DeleteVM(ctx, project, name)
-	return err
 }

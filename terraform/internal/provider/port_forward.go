@@ -1,6 +1,7 @@
 package provider
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -19,13 +20,14 @@ import (
 
 var portForwards = &kind[portForward, *portForward]{
 	name: "port_forward", description: "A port, or a range of ports, of a floating IP that leads to a VM.",
+	derived: map[string][]string{"vm_id": {"vm"}},
 	attributes: attributes{
 		"project":     projectAttribute,
 		"floating_ip": text(required, "Name or ID of a detached IPv4 floating IP.", equivalent(path.Base), replaces),
 		"protocol":    oneOf(text(required, "`tcp` or `udp`.", replaces), "tcp", "udp"),
 		"port":        portNumber(required, "The port of the floating IP, or the first of a range.", replaces),
 		"last_port":   portNumber(optional, "The last port of a range, which keeps its ports.", replacesOrDefaultsTo("port")),
-		"vm":          text(required, "Name or ID of the VM.", orID("vm_id"), replaces),
+		"vm":          text(required, "Name or ID of the VM.", orID("vm_id"), replacesUnlessNamed),
 		"nic":         number(optional, "Index of that VM's NIC. Default: 0.", replacesOrDefaultsTo("")),
 		"target_port": portNumber(optional, "The port of the VM. Default: `port`.", replacesOrDefaultsTo("port")),
 		"vm_id":       computed("ID of the VM.", stable),
@@ -127,8 +129,13 @@ func (f *portForward) read(ctx context.Context, s *session) error {
 	return api.NotFound("the floating IP %q does not forward %s:%d", name, f.Protocol, f.Port)
 }
 
-// update has nothing to do: every real change replaces the forward.
-func (*portForward) update(context.Context, *session, *portForward) error { return nil }
+func (f *portForward) update(ctx context.Context, s *session, old *portForward) error {
+	isOther, err := s.isOtherVm(ctx, *f.Project, cmp.Or(value(f.VMID), f.VM), old.VMID)
+	if !isOther {
+		return err
+	}
+	return rebind(ctx, s, f, old)
+}
 
 func (f *portForward) delete(ctx context.Context, s *session) error {
 	return s.DeletePortForward(ctx, *f.Project, path.Base(f.FloatingIP), f.Protocol, fmt.Sprint(f.Port))

@@ -13,6 +13,7 @@ var projects = &kind[project, *project]{
 	attributes: attributes{
 		"name":             label("Name, unique in the cluster."),
 		"organisation":     text(chosen, "The organisation that owns it. Default: `default`."),
+		"labels":           labelsAttribute,
 		"folder":           text(optional, "The parent folder in that organisation."),
 		"skip_empty_check": boolean(optional, "Delete the project even if it has resources. They keep running, and are inaccessible until the project is restored."),
 	},
@@ -20,6 +21,7 @@ var projects = &kind[project, *project]{
 
 type project struct {
 	common
+	labelled
 	Name           string  `tfsdk:"name"`
 	Organisation   *string `tfsdk:"organisation"`
 	Folder         *string `tfsdk:"folder"`
@@ -32,7 +34,7 @@ func (p *project) locate(id string) error {
 }
 
 func (p *project) create(ctx context.Context, s *session) error {
-	created, err := s.CreateProject(ctx, api.NewProject{Name: p.Name, Organisation: p.Organisation, Folder: p.Folder})
+	created, err := s.CreateProject(ctx, api.NewProject{Name: p.Name, Organisation: p.Organisation, Folder: p.Folder, Labels: p.Labels})
 	if err == nil {
 		p.ID = &created.ID
 		s.projectCreated.Store(ptr(time.Now()))
@@ -49,12 +51,16 @@ func (p *project) read(ctx context.Context, s *session) error {
 		return api.NotFound("the project %q has been deleted and created again", p.Name)
 	}
 	p.ID, p.Organisation, p.Folder = &found.ID, &found.Organisation, found.Folder
+	p.readLabels(found.Labels)
 	return nil
 }
 
 func (p *project) update(ctx context.Context, s *session, old *project) (err error) {
 	if differs(p.Organisation, old.Organisation) || differs(p.Folder, old.Folder) {
 		_, err = s.MoveProject(ctx, p.Name, api.ProjectMove{Organisation: p.Organisation, Folder: p.Folder})
+	}
+	if labels := p.labelPatch(old.labelled); err == nil && labels != nil {
+		_, err = s.MoveProject(ctx, p.Name, api.ProjectMove{Labels: labels})
 	}
 	return err
 }

@@ -6,7 +6,6 @@ package provider
 import (
 	"cmp"
 	"context"
-	"crypto/rand"
 	"errors"
 	"fmt"
 	"os"
@@ -96,7 +95,6 @@ func connect(given settings) (*cluster, error) {
 	c := &cluster{
 		defaultProject: cmp.Or(value(given.Project), os.Getenv("HEARTH_PROJECT")),
 		planChecks:     cmp.Or(value(given.PlanChecks), os.Getenv("HEARTH_PLAN_CHECKS"), "error"),
-		plan:           plan{id: rand.Text()},
 	}
 	var err error
 	switch {

@@ -14,26 +14,18 @@ import (
 // A reference is an attribute that names other resources. It also takes their IDs.
 type reference struct {
 	kind string
-	bond bond
 	// The model looks an ID up itself.
 	keepsID bool
 }
 
-// A bond says what becomes of a resource when the one that it names is replaced.
-type bond int
-
-const (
-	// It stays as it is.
-	loose bond = iota
-	// It cannot outlive the other.
-	dependent
-	// It stays, and its `vm_id` changes.
-	reattached
-)
+func (r reference) canBeRenamed() bool { return r.kind == "vm" || r.kind == "volume" }
 
 var (
-	toOwningVm      = reference{"vm", dependent, true}
-	toNetwork       = reference{kind: "network", bond: dependent}
+	toVm            = reference{kind: "vm", keepsID: true}
+	toVolume        = reference{kind: "volume", keepsID: true}
+	toFloatingIP    = reference{kind: "floating_ip", keepsID: true}
+	toZone          = reference{kind: "dns_zone", keepsID: true}
+	toNetwork       = reference{kind: "network"}
 	toSecurityGroup = reference{kind: "security_group"}
 	toProject       = reference{kind: "project"}
 )
@@ -41,25 +33,25 @@ var (
 // By kind and attribute, which may be a nested one. Every `project` is a reference too.
 var references = map[string]map[string]reference{
 	"vm": {
-		"image": {"image", loose, true}, "cdroms": {kind: "image"}, "clone": {kind: "vm"}, "devices": {kind: "device_mapping"},
-		"boot_volume": {kind: "volume", bond: dependent}, "placement_groups": {kind: "placement_group", bond: dependent},
+		"image": {kind: "image", keepsID: true}, "cdroms": {kind: "image"}, "clone": toVm, "boot_volume": toVolume,
+		"devices": {kind: "device_mapping"}, "placement_groups": {kind: "placement_group"},
 		"network": toNetwork, "security_groups": toSecurityGroup,
 	},
-	"vm_nic":              {"vm": toOwningVm, "network": toNetwork, "security_groups": toSecurityGroup},
-	"vm_replication":      {"vm": toOwningVm},
-	"volume":              {"image": {kind: "image"}, "source": {kind: "volume"}},
-	"volume_attachment":   {"vm": toOwningVm, "volume": {"volume", dependent, true}},
+	"vm_nic":              {"vm": toVm, "network": toNetwork, "security_groups": toSecurityGroup},
+	"vm_replication":      {"vm": toVm},
+	"volume":              {"image": {kind: "image"}, "source": toVolume},
+	"volume_attachment":   {"vm": toVm, "volume": toVolume},
 	"backup_schedule":     {"vms": {kind: "vm"}, "exclude_volumes": {kind: "volume"}, "databases": {kind: "database"}},
 	"security_group":      {"peer": toSecurityGroup},
-	"security_group_rule": {"security_group": {kind: "security_group", bond: dependent}, "peer": toSecurityGroup},
-	"floating_ip":         {"vm": {"vm", reattached, true}, "pool": {kind: "ip_pool"}},
-	"port_forward":        {"vm": toOwningVm, "floating_ip": {"floating_ip", dependent, true}},
+	"security_group_rule": {"security_group": toSecurityGroup, "peer": toSecurityGroup},
+	"floating_ip":         {"vm": toVm, "pool": {kind: "ip_pool"}},
+	"port_forward":        {"vm": toVm, "floating_ip": toFloatingIP},
 	"load_balancer":       {"pool": {kind: "ip_pool"}},
 	"ip_pool":             {"projects": toProject},
 	"bridged_network":     {"projects": toProject, "trusted_projects": toProject},
 	"device_mapping":      {"projects": toProject},
-	"dns_zone":            {"member_of": {"dns_zone", loose, true}},
-	"dns_record":          {"zone": {"dns_zone", dependent, true}, "vm": {"vm", loose, true}, "floating_ip": {"floating_ip", loose, true}},
+	"dns_zone":            {"member_of": toZone},
+	"dns_record":          {"zone": toZone, "vm": toVm, "floating_ip": toFloatingIP},
 }
 
 // mapReferences rewrites each known reference in a resource. The attribute is the top-level one that contains it.
@@ -108,6 +100,14 @@ func (s *session) resolve(ctx context.Context, kind string, raw tftypes.Value, w
 	return resolved
 }
 
+func (s *session) nameOfOptional(ctx context.Context, kind, project string, text *string) (*string, error) {
+	if text == nil {
+		return nil, nil
+	}
+	name, err := s.nameOf(ctx, kind, project, *text)
+	return &name, err
+}
+
 func (s *session) nameOf(ctx context.Context, kind, project, text string) (string, error) {
 	var name string
 	var err error
@@ -136,4 +136,34 @@ func (s *session) nameOf(ctx context.Context, kind, project, text string) (strin
 		err = nil
 	}
 	return cmp.Or(name, text), err
+}
+
+// lookups has the ways to read the resources of one kind.
+type lookups[T any] struct {
+	get  func(nameOrID string) (*T, error)
+	list func() ([]T, error)
+	idOf func(T) string
+}
+
+// find returns the resource with the ID, or without one that of the name.
+func find[T any](name, id string, by lookups[T]) (*T, error) {
+	if id == "" {
+		return by.get(name)
+	}
+	found, err := by.get(id)
+	if err == nil && by.idOf(*found) == id {
+		return found, nil
+	}
+	if err != nil && !api.IsNotFound(err) {
+		return nil, err
+	}
+	// Servers up to release 42771329 find no ID. Their "not found" must not drop a resource from the state.
+	all, listError := by.list()
+	if listError != nil {
+		return nil, listError
+	}
+	if found = first(all, func(each T) bool { return by.idOf(each) == id }); found != nil {
+		return found, nil
+	}
+	return nil, cmp.Or(err, api.NotFound("nothing has the ID %s", id))
 }

@@ -21,7 +21,8 @@ import (
 // How long after a project's creation a service may not know it yet.
 const projectPropagation = 10 * time.Second
 
-var errExists = errors.New("it already exists; import it, or choose another name")
+var errExists = errors.New("it already exists; import it, or choose another name. " +
+	"With `create_before_destroy`, the old resource still has the name: give a VM a `name_prefix` instead")
 
 // An object is the model M of a resource. Attributes that are null or unknown are nil in it.
 type object[M any] interface {
@@ -83,6 +84,18 @@ type kind[M any, P object[M]] struct {
 	writeOnly []string
 	// preexists tells whether creation takes over something that is always there.
 	preexists func(*M) bool
+	// holdsData makes a replacement keep the resource unless its successor can be created.
+	holdsData bool
+	// rebuilds tells whether an update replaces the resource's data.
+	rebuilds func(*session, plannedChange) bool
+	// replacedBy returns an attribute whose change replaces the resource, if it takes a lookup to know that.
+	replacedBy func(context.Context, *session, plannedChange) string
+	// derived has, for a computed attribute, the attributes whose change gives it a new value.
+	derived map[string][]string
+	// complete fills in the planned values that the provider itself chooses.
+	complete func(tftypes.Value) tftypes.Value
+	// dependsOnOthers names the optional attributes that can become valid by a change of another resource.
+	dependsOnOthers []string
 }
 
 func (k *kind[M, P]) schema() schema.Schema {
@@ -104,6 +117,9 @@ func (k *kind[M, P]) decode(ctx context.Context, raw tftypes.Value, diagnostics 
 func (k *kind[M, P]) load(ctx context.Context, s *session, raw tftypes.Value, which func(string, reference) bool) P {
 	ctx, cancel := context.WithTimeout(ctx, defaultTimeouts["read"])
 	defer cancel()
+	if k.complete != nil {
+		raw = k.complete(raw)
+	}
 	return k.decode(ctx, s.resolve(ctx, k.name, raw, which), s.diagnostics)
 }
 
@@ -149,7 +165,7 @@ func (r *managed[M, P]) Configure(_ context.Context, request resource.ConfigureR
 
 // applying starts a call that changes the cluster. The caller must end it.
 func (r *managed[M, P]) applying(diagnostics *diag.Diagnostics) *session {
-	r.cluster.plan.isApplying.Store(true)
+	r.cluster.apply.hasStarted.Store(true)
 	r.cluster.apply.active.Add(1)
 	return r.cluster.session(diagnostics)
 }
@@ -217,11 +233,7 @@ func (r *managed[M, P]) Read(ctx context.Context, request resource.ReadRequest, 
 	switch exists, err := r.refresh(ctx, s, model); {
 	case r.failed(ctx, "read", err, diagnostics):
 	case exists:
-		state := r.refreshed(ctx, request.State.Raw, model, response.Private, diagnostics)
-		response.State.Raw = state
-		s.plan.refreshed.Store(keyOf(r.name, "", *model.base().ID), &stateEntry{
-			kind: r.name, planDeletion: func(ctx context.Context, s *session) *intent { return r.newIntent(ctx, s, deleting, state) },
-		})
+		response.State.Raw = r.refreshed(ctx, request.State.Raw, model, response.Private, diagnostics)
 	default:
 		response.State.RemoveResource(ctx)
 	}
@@ -238,20 +250,25 @@ func (r *managed[M, P]) Update(ctx context.Context, request resource.UpdateReque
 	diagnostics, s := &response.Diagnostics, r.applying(&response.Diagnostics)
 	defer s.apply.end(diagnostics)
 	model, old := r.load(ctx, s, request.Plan.Raw, forChanges), r.load(ctx, s, request.State.Raw, forChanges)
-	diagnostics.Append(response.Private.SetKey(ctx, intentKey, nil)...)
+	setPrivate(ctx, response.Private, predecessorKey, nil)
 	if diagnostics.HasError() {
 		return
 	}
 	ctx, cancel := context.WithTimeout(ctx, model.base().Timeouts.of("update"))
 	defer cancel()
 	s.adopts = isImported(ctx, response.Private)
-	// An update has several steps and cannot be repeated, so it waits until its dry run passes.
-	s.apply.repeatWhile(ctx, func() bool {
-		trial := s.trial()
-		load := func(raw tftypes.Value) P { return r.load(ctx, trial, raw, forChanges) }
-		return s.planChecks != "off" && isContention(load(request.Plan.Raw).update(ctx, trial, load(request.State.Raw)))
-	})
-	err := model.update(ctx, s, old)
+	err := r.awaitUpdate(ctx, s, request)
+	if holder, canYield := any(old).(yielding[M]); canYield && isContention(err) && s.apply.isDeadlocked() {
+		if restore := holder.yield(ctx, s, model); restore != nil {
+			s.apply.ended.Add(1)
+			if err = r.awaitUpdate(ctx, s, request); err != nil {
+				err = errors.Join(err, restore())
+			}
+		}
+	}
+	if err == nil {
+		err = model.update(ctx, s, old)
+	}
 	if err == nil {
 		err = model.read(ctx, s)
 	}
@@ -264,6 +281,26 @@ func (r *managed[M, P]) Update(ctx context.Context, request resource.UpdateReque
 	}
 }
 
+// awaitUpdate waits until no other change is in the way, because an update has several steps and cannot be repeated.
+func (r *managed[M, P]) awaitUpdate(ctx context.Context, s *session, request resource.UpdateRequest) (refusal error) {
+	if s.planChecks == "off" {
+		return nil
+	}
+	s.apply.repeatWhile(ctx, func() bool {
+		s.dryRuns.Lock()
+		defer s.dryRuns.Unlock()
+		trial := s.trial()
+		model := r.load(ctx, trial, request.Plan.Raw, forChanges)
+		refusal = model.update(ctx, trial, r.load(ctx, trial, request.State.Raw, forChanges))
+		return isContention(refusal)
+	})
+	// A later step's refusal would leave the earlier steps applied.
+	if s.planChecks == "error" && isRefusal(refusal) && api.Kind(refusal) != "" {
+		return refusal
+	}
+	return nil
+}
+
 func (r *managed[M, P]) Delete(ctx context.Context, request resource.DeleteRequest, response *resource.DeleteResponse) {
 	diagnostics, s := &response.Diagnostics, r.applying(&response.Diagnostics)
 	defer s.apply.end(diagnostics)
@@ -273,12 +310,11 @@ func (r *managed[M, P]) Delete(ctx context.Context, request resource.DeleteReque
 	}
 	ctx, cancel := context.WithTimeout(ctx, model.base().Timeouts.of("delete"))
 	defer cancel()
-	if err := s.checkRecord(ctx, takePrivate[string](ctx, response.Private, planKey)); err != nil {
-		diagnostics.AddError("Nothing is destroyed, because the apply would fail", err.Error()+
-			"\n\nCorrect that and plan again. If a resource of another provider block resolves it, set HEARTH_PLAN_CHECKS=warn.")
-		return
+	err := r.checkSuccessor(ctx, s, request.State.Raw, response.Private)
+	if err == nil {
+		err = r.delete(ctx, s, model)
 	}
-	r.failed(ctx, "delete", r.delete(ctx, s, model), diagnostics)
+	r.failed(ctx, "delete", err, diagnostics)
 }
 
 func (r *managed[M, P]) delete(ctx context.Context, s *session, model P) error {

@@ -5,7 +5,6 @@ import (
 	"slices"
 
 	"github.com/hashicorp/terraform-plugin-framework/resource/schema"
-	"github.com/hashicorp/terraform-plugin-go/tftypes"
 
 	"hearth.internal/sdk/api"
 )
@@ -26,6 +25,7 @@ var securityGroups = &kind[securityGroup, *securityGroup]{
 	attributes: attributes{
 		"project":         projectAttribute,
 		"name":            nameAttribute,
+		"labels":          labelsAttribute,
 		"closed_egress":   flag(false, "Deny all egress if there is no egress rule. Otherwise such a group allows all egress."),
 		"exclusive_rules": boolean(optional, "Remove every rule that is not in `rules`. Default: true."),
 		"rules": schema.SetNestedAttribute{Optional: true, Description: "Allow rules.", NestedObject: schema.NestedAttributeObject{
@@ -40,25 +40,13 @@ var securityGroups = &kind[securityGroup, *securityGroup]{
 
 type securityGroup struct {
 	namedInProject
+	labelled
 	ClosedEgress   bool   `tfsdk:"closed_egress"`
 	Rules          []rule `tfsdk:"rules"`
 	ExclusiveRules *bool  `tfsdk:"exclusive_rules"`
 }
 
 func (g *securityGroup) isExclusive() bool { return g.ExclusiveRules == nil || *g.ExclusiveRules }
-
-// isIneffective tells whether a single rule is for egress, which its group leaves free.
-func isIneffective(rule, group tftypes.Value) bool {
-	isForEgress := func(rule tftypes.Value) bool { return textIn(fields(rule), "direction") == "egress" }
-	var inline []tftypes.Value
-	isKnown := fields(group)["rules"].As(&inline) == nil
-	return isKnown && isForEgress(rule) && !isTrue(fields(group)["closed_egress"]) && !slices.ContainsFunc(inline, isForEgress)
-}
-
-func hasExclusiveRules(group tftypes.Value) bool {
-	exclusive := fields(group)["exclusive_rules"]
-	return exclusive.IsNull() || isTrue(exclusive)
-}
 
 type rule struct {
 	Direction string `tfsdk:"direction"`
@@ -85,7 +73,7 @@ func (g *securityGroup) create(ctx context.Context, s *session) (err error) {
 	if g.Name == defaultSecurityGroup {
 		err = g.update(ctx, s, &securityGroup{})
 	} else {
-		_, err = s.CreateSecurityGroup(ctx, project, api.SecurityGroupCreate{Name: g.Name, Rules: g.effective(), ClosedEgress: ptr(true)})
+		_, err = s.CreateSecurityGroup(ctx, project, api.SecurityGroupCreate{Name: g.Name, Rules: g.effective(), ClosedEgress: ptr(true), Labels: g.Labels})
 	}
 	if err == nil {
 		g.found()
@@ -102,6 +90,7 @@ func (g *securityGroup) read(ctx context.Context, s *session) error {
 		return api.NotFound("the security group %q is being deleted", g.Name)
 	}
 	g.found()
+	g.readLabels(found.Labels)
 	if !g.isExclusive() {
 		return nil
 	}
@@ -117,6 +106,11 @@ func (g *securityGroup) read(ctx context.Context, s *session) error {
 
 // update replaces its rules in one atomic request, in which removals come first.
 func (g *securityGroup) update(ctx context.Context, s *session, old *securityGroup) error {
+	if labels := g.labelPatch(old.labelled); labels != nil {
+		if _, err := s.UpdateSecurityGroup(ctx, *g.Project, g.Name, api.LabelsUpdate{Labels: labels}); err != nil {
+			return err
+		}
+	}
 	s.rules.Lock()
 	defer s.rules.Unlock()
 	if s.adopts {

@@ -13,12 +13,14 @@ var serviceAccounts = &kind[serviceAccount, *serviceAccount]{
 		"project": projectAttribute,
 		"name":    label("Name, unique in the project."),
 		"subject": subjectAttribute,
+		"labels":  labelsAttribute,
 		"uuid":    uuidAttribute,
 	},
 }
 
 type serviceAccount struct {
 	principal
+	labelled
 	Project *string `tfsdk:"project"`
 }
 
@@ -32,7 +34,7 @@ func (a *serviceAccount) locate(id string) error {
 func (a *serviceAccount) subject() string { return "service-account/" + *a.Project + "/" + a.Name }
 
 func (a *serviceAccount) create(ctx context.Context, s *session) error {
-	created, err := s.CreateServiceAccount(ctx, s.project(&a.Project), api.NewServiceAccount{Name: a.Name})
+	created, err := s.CreateServiceAccount(ctx, s.project(&a.Project), api.NewServiceAccount{Name: a.Name, Labels: a.Labels})
 	if err != nil {
 		return err
 	}
@@ -46,14 +48,19 @@ func (a *serviceAccount) read(ctx context.Context, s *session) error {
 	}
 	for _, found := range all {
 		if found.Name == a.Name {
+			a.readLabels(found.Labels)
 			return a.found(a.subject(), found.ID)
 		}
 	}
 	return api.NotFound("the project %q has no service account %q", *a.Project, a.Name)
 }
 
-// Only `timeouts` changes in place.
-func (*serviceAccount) update(context.Context, *session, *serviceAccount) error { return nil }
+func (a *serviceAccount) update(ctx context.Context, s *session, old *serviceAccount) (err error) {
+	if labels := a.labelPatch(old.labelled); labels != nil {
+		_, err = s.UpdateServiceAccount(ctx, *a.Project, a.Name, api.ServiceAccountUpdate{Labels: labels})
+	}
+	return err
+}
 
 func (a *serviceAccount) delete(ctx context.Context, s *session) error {
 	return s.DeleteServiceAccount(ctx, *a.Project, a.Name)

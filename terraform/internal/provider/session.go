@@ -21,9 +21,10 @@ type cluster struct {
 	defaultProject, planChecks string
 	// When this provider last created a project. The other services learn of it a moment after Aegis.
 	projectCreated atomic.Pointer[time.Time]
-	plan           plan
 	apply          apply
 	shutdowns      shutdowns
+	// Held during a check. The server runs one dry run of a caller at a time, and queues only a few.
+	dryRuns sync.Mutex
 	// Held while the rules of a security group are read and then changed.
 	rules sync.Mutex
 }
@@ -37,8 +38,6 @@ type session struct {
 	adopts bool
 	// A creation that is being planned follows a deletion.
 	isReplacement bool
-	// The VMs that the dry run of that deletion had to delete first.
-	releasedVms []string
 }
 
 func (c *cluster) session(diagnostics *diag.Diagnostics) *session {
@@ -46,8 +45,8 @@ func (c *cluster) session(diagnostics *diag.Diagnostics) *session {
 }
 
 // trial returns a session that makes dry runs. It drops warnings, which describe what an apply has done.
-func (s *session) trial(earlier ...api.Step) *session {
-	return &session{Client: s.client.DryRun(earlier...), cluster: s.cluster, diagnostics: new(diag.Diagnostics), adopts: s.adopts}
+func (s *session) trial() *session {
+	return &session{Client: s.client.DryRun(), cluster: s.cluster, diagnostics: new(diag.Diagnostics), adopts: s.adopts}
 }
 
 // project returns an object's project, which it sets to the default if there is none.

@@ -15,41 +15,6 @@ import (
 	"github.com/hashicorp/terraform-plugin-go/tftypes"
 )
 
-// Keys of a resource's private state.
-const (
-	reportedKey = "reported_v1"
-	// Set from an import until the first update.
-	importedKey = "imported"
-	// Within one plan: the attributes that force a replacement, and the token of the intent.
-	replacedByKey = "replaced_by"
-	intentKey     = "intent"
-	// From a plan to its deletions: the ID of the plan.
-	planKey = "plan"
-)
-
-type privateState interface {
-	GetKey(context.Context, string) ([]byte, diag.Diagnostics)
-	SetKey(context.Context, string, []byte) diag.Diagnostics
-}
-
-// These cannot fail for the keys above.
-func setPrivate(ctx context.Context, private privateState, key string, content any) {
-	encoded, _ := json.Marshal(content)
-	private.SetKey(ctx, key, encoded)
-}
-
-func takePrivate[T any](ctx context.Context, private privateState, key string) (content T) {
-	encoded, _ := private.GetKey(ctx, key)
-	_ = json.Unmarshal(encoded, &content)
-	private.SetKey(ctx, key, nil)
-	return content
-}
-
-func isImported(ctx context.Context, private privateState) bool {
-	imported, _ := private.GetKey(ctx, importedKey)
-	return len(imported) > 0
-}
-
 // applied returns the state after a create or update: the plan, completed by what the API reports.
 func (k *kind[M, P]) applied(
 	ctx context.Context, config, plan tftypes.Value, model P, private privateState, diagnostics *diag.Diagnostics,

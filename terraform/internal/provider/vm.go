@@ -3,7 +3,6 @@ package provider
 import (
 	"cmp"
 	"context"
-	"slices"
 	"strings"
 
 	"github.com/hashicorp/terraform-plugin-framework-validators/stringvalidator"
@@ -15,18 +14,25 @@ import (
 
 var vms = &kind[vm, *vm]{
 	name: "vm", description: "A virtual machine.", lookup: []string{"project", "name"},
-	writeOnly: []string{"ssh_keys", "user_data", "user_data_base64", "reboot_after_update", "wait_for", "clone", "clone_snapshot", "data_disks"},
+	writeOnly: []string{"ssh_keys", "user_data", "user_data_base64", "reboot_after_update", "wait_for", "clone", "clone_snapshot", "data_disks", "name_prefix", "source_id"},
+	holdsData: true, rebuilds: plansRebuild, complete: withGeneratedName,
+	dependsOnOthers: []string{"network", "address", "mac", "security_groups", "placement_groups", "devices", "cdroms"},
+	derived: map[string][]string{
+		"image_id": bootSources, "source_id": bootSources, "disk_size": bootSources,
+		"address": {"network"}, "ipv6_address": {"network", "address", "mac"}, "dns_name": {"name"},
+	},
 	attributes: attributes{
 		"project":          projectAttribute,
-		"name":             text(required, "Name, unique in the project."),
-		"image":            conflicting(text(optional, "Name or ID of the image.", equivalent(imageLabel), orID("image_id"), replacesUnlessOriginIsLost), "boot_volume"),
-		"boot_volume":      text(optional, "Name or ID of a volume to boot from instead. It outlives the VM.", replacesUnlessOriginIsLost),
+		"name":             checked(text(chosen, "Name, unique in the project.", followsNamePrefix), stringvalidator.ExactlyOneOf(path.MatchRoot("name_prefix"))),
+		"name_prefix":      text(optional, "Instead of `name`: the start of a generated name."),
+		"image":            conflicting(text(optional, "Name or ID of the image.", equivalent(imageLabel), orID("image_id")), "boot_volume"),
+		"boot_volume":      text(optional, "Name or ID of a volume to boot from instead. It outlives the VM.", replacesIfBootVolumeIs),
 		"clone":            cloneAttribute,
-		"clone_snapshot":   requiring(text(optional, "The snapshot to clone. Default: the present state.", replacesUnlessImported), "clone"),
-		"data_disks":       sizeList("Sizes of volumes that are created with it.", replacesUnlessImported),
+		"clone_snapshot":   requiring(text(optional, "The snapshot to clone. Default: the present state."), "clone"),
+		"data_disks":       sizeList("Sizes of volumes that are created with it. They can only grow."),
 		"description":      text(chosen, "Notes."),
 		"wait_for":         oneOf(text(optional, "What an apply that starts it waits for. Default: its address."), "running", "boot", "guest"),
-		"mac":              text(chosen, "MAC address of its primary NIC. Default: a generated one.", equivalent(strings.ToLower), replaces),
+		"mac":              text(chosen, "MAC address of its primary NIC. Default: a generated one.", equivalent(strings.ToLower)),
 		"cdrom_drives":     number(chosen, "Number of CD-ROM drives."),
 		"vcpus":            number(chosen, "Virtual CPUs."),
 		"memory":           byteSize(chosen, "Memory."),
@@ -34,10 +40,10 @@ var vms = &kind[vm, *vm]{
 		"volume_class":     oneOf(text(optional, "`shared` or `rbd` puts the root disk on a volume. A change moves it."), "shared", "rbd"),
 		"pool":             conflicting(text(optional, "Storage pool of a local root disk. A change moves it."), "volume_class"),
 		"cdroms":           textList(optional, "Names of the ISO images in the CD-ROM drives."),
-		"network":          text(optional, "Its network. Default: the one shared by all projects.", replaces),
+		"network":          text(optional, "Its network. Default: the one shared by all projects."),
 		"security_groups":  allowList("Security groups.", "the project's `default` group"),
-		"placement_groups": textSet(optional, "Placement groups.", replaces),
-		"node_selector":    textMap(optional, "Labels that its node must have.", replacesUnlessImported),
+		"placement_groups": textSet(optional, "Placement groups."),
+		"node_selector":    textMap(optional, "Labels that its node must have."),
 		"hypervisor":       text(chosen, "Hypervisor. Default: `kvm`.", replaces),
 		"labels":           textMap(optional, "Labels."),
 		"ssh_keys":         textList(optional, "SSH public keys."),
@@ -67,9 +73,10 @@ var vms = &kind[vm, *vm]{
 		"start_delay":         number(optional, "Seconds between its start and that of the next VM in the start order."),
 		"shutdown_timeout":    number(optional, "Seconds that the guest gets to shut down. Default: 60."),
 		"image_id":            computed("ID of the image that it was created from.", stable),
-		"address":             text(chosen, "IPv4 address of its primary NIC. Default: a free one.", replaces, leasedAtStart),
+		"source_id":           computed("ID of the VM that it was cloned from.", stable),
+		"address":             text(chosen, "IPv4 address of its primary NIC. Default: a free one.", leasedAtStart),
 		"ipv6_address":        computed("IPv6 address of that NIC, in a dual-stack network.", stable),
-		"dns_name":            computed("DNS name, which resolves while it runs.", stableUnless("name")),
+		"dns_name":            computed("DNS name, which resolves while it runs.", stable),
 		"node":                computed("The node that it is placed on."),
 		"state":               computed("Current state."),
 		"pending_changes":     textList(readOnly, "Fields whose change takes effect at the next reboot."),
@@ -85,6 +92,9 @@ func secret(description string) schema.StringAttribute {
 type vm struct {
 	inProject
 	hardware
+	labelled
+	NamePrefix        *string           `tfsdk:"name_prefix"`
+	SourceID          *string           `tfsdk:"source_id"`
 	Image             *string           `tfsdk:"image"`
 	BootVolume        *string           `tfsdk:"boot_volume"`
 	Clone             *string           `tfsdk:"clone"`
@@ -104,7 +114,6 @@ type vm struct {
 	PlacementGroups   []string          `tfsdk:"placement_groups"`
 	NodeSelector      map[string]string `tfsdk:"node_selector"`
 	Hypervisor        *string           `tfsdk:"hypervisor"`
-	Labels            map[string]string `tfsdk:"labels"`
 	SSHKeys           []string          `tfsdk:"ssh_keys"`
 	UserData          *string           `tfsdk:"user_data"`
 	UserDataBase64    *string           `tfsdk:"user_data_base64"`
@@ -164,22 +173,13 @@ func hardwareOf(s api.VmSettings) hardware {
 	}
 }
 
-// findVm returns the VM with the ID, or without one that of the name. With an ID the name only saves a search.
+// findVm returns the VM with the ID, or without one that of the name.
 func (s *session) findVm(ctx context.Context, project, name, id string) (*api.Vm, error) {
-	if name != "" || id == "" {
-		found, err := s.GetVM(ctx, project, name)
-		if id == "" || (err == nil && found.ID == id) || (err != nil && !api.IsNotFound(err)) {
-			return found, err
-		}
-	}
-	all, err := s.AllVms(ctx, project)
-	if err != nil {
-		return nil, err
-	}
-	if at := slices.IndexFunc(all, func(vm api.Vm) bool { return vm.ID == id }); at >= 0 {
-		return &all[at], nil
-	}
-	return nil, api.NotFound("the project %q has no VM with the ID %s", project, id)
+	return find(name, id, lookups[api.Vm]{
+		get:  func(reference string) (*api.Vm, error) { return s.GetVM(ctx, project, reference) },
+		list: func() ([]api.Vm, error) { return s.AllVms(ctx, project) },
+		idOf: func(vm api.Vm) string { return vm.ID },
+	})
 }
 
 // referencedVm accepts a name or an ID.
@@ -196,8 +196,14 @@ func (v *vm) read(ctx context.Context, s *session) error {
 		return err
 	}
 	v.readRootDisk(found)
-	if v.ID == nil {
+	// A clone has its source's selector, which its configuration cannot state.
+	if v.Clone == nil {
 		v.NodeSelector = found.NodeSelector
+	}
+	if v.SourceID == nil && v.Clone != nil {
+		// The source may be gone.
+		source, _ := s.referencedVm(ctx, *v.Project, *v.Clone)
+		v.SourceID = nonZero(value(source).ID)
 	}
 	v.ID, v.Name, v.hardware = &found.ID, found.Name, hardwareOf(value(found.Settings))
 	v.Description, v.MAC = ptr(value(found.Description)), nonZero(value(nicOf(found, 0)).MAC)
@@ -207,10 +213,8 @@ func (v *vm) read(ctx context.Context, s *session) error {
 	if v.Pool != nil {
 		v.Pool = ptr(cmp.Or(value(found.Pool), "default"))
 	}
-	v.Labels, v.Cdroms = nil, nil
-	if len(found.Labels) > 0 {
-		v.Labels = found.Labels
-	}
+	v.readLabels(found.Labels)
+	v.Cdroms = nil
 	for _, cdrom := range found.Cdroms {
 		for int64(len(v.Cdroms)) < cdrom.Drive-1 {
 			v.Cdroms = append(v.Cdroms, "")
@@ -227,7 +231,7 @@ func (v *vm) readRootDisk(found *api.Vm) {
 	v.ImageID = &found.ImageID
 	// The API also reports a root disk with a `volume_class` as a boot volume. With an older server, only its name tells them apart.
 	isOwn := *cmp.Or(found.OwnsBootVolume, ptr(value(found.BootVolume) == found.Name))
-	// The state has the last word, because a difference would replace the VM.
+	// The state has the last word, because a difference would rebuild the VM.
 	if found.BootVolume != nil && (v.BootVolume != nil || (v.ID == nil && !isOwn)) {
 		v.Image, v.BootVolume = nil, found.BootVolume
 		return

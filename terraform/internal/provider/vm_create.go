@@ -9,18 +9,19 @@ import (
 	"hearth.internal/sdk/api"
 )
 
-var cloneAttribute = conflicting(text(optional, "Name or ID of a VM to clone.", replacesUnlessImported),
+var cloneAttribute = conflicting(text(optional, "Name or ID of a VM to clone.", orID("source_id")),
 	"image", "boot_volume", "data_disks", "address", "mac", "placement_groups", "node_selector", "hypervisor")
 
 func (v *vm) create(ctx context.Context, s *session) error {
 	project := s.project(&v.Project)
-	if !s.IsDryRun() {
-		s.plan.created.Store(keyOf("vm", project, v.Name), true)
-	}
 	if v.Clone != nil {
 		return v.clone(ctx, s)
 	}
 	image, err := s.imageName(ctx, project, v.Image)
+	if err != nil {
+		return err
+	}
+	bootVolume, err := s.nameOfOptional(ctx, "volume", project, v.BootVolume)
 	if err != nil {
 		return err
 	}
@@ -29,13 +30,13 @@ func (v *vm) create(ctx context.Context, s *session) error {
 		nics = []api.NicCreate{{Index: ptr[int64](0), Address: v.Address, MAC: v.MAC}}
 	}
 	created, err := s.CreateVM(ctx, project, api.VmCreate{
-		Name: v.Name, Image: image, BootVolume: v.BootVolume, VolumeClass: v.VolumeClass, Pool: v.Pool, Cdroms: v.Cdroms,
+		Name: v.Name, Image: image, BootVolume: bootVolume, VolumeClass: v.VolumeClass, Pool: v.Pool, Cdroms: v.Cdroms,
 		Vcpus: v.Vcpus, MemoryBytes: toBytes(v.Memory), DiskBytes: toBytes(v.DiskSize), Settings: v.settings(),
 		Network: v.Network, SecurityGroups: v.SecurityGroups, Groups: v.PlacementGroups, NodeSelector: v.NodeSelector,
 		Labels: v.Labels, SSHKeys: v.SSHKeys, UserData: v.UserData, UserDataBase64: v.UserDataBase64,
 		Hypervisor: v.Hypervisor, HA: &v.HA, Restart: v.RestartPolicy, Start: &v.Running, Nics: nics,
 		Description: changedFromZero(v.Description, nil),
-		DataDisks:   convert(v.DataDisks, func(size string) api.DataDisk { return api.DataDisk{SizeBytes: toBytes(&size)} }),
+		DataDisks:   convert(v.DataDisks, dataDiskOfSize),
 	})
 	if err != nil {
 		return err
@@ -47,9 +48,11 @@ func (v *vm) create(ctx context.Context, s *session) error {
 	return v.awaitGuest(ctx, s)
 }
 
+func dataDiskOfSize(size string) api.DataDisk { return api.DataDisk{SizeBytes: toBytes(&size)} }
+
 // clone copies the source, and makes the configured changes before the first start.
 func (v *vm) clone(ctx context.Context, s *session) error {
-	source, err := s.GetVM(ctx, *v.Project, *v.Clone)
+	source, err := s.referencedVm(ctx, *v.Project, *v.Clone)
 	if err != nil {
 		return err
 	}
@@ -72,6 +75,9 @@ func (v *vm) clone(ctx context.Context, s *session) error {
 		// The default group may admit more.
 		v.SecurityGroups = copied.SecurityGroups
 	}
+	v.SourceID = &source.ID
+	// A clone keeps these, and its configuration cannot state them.
+	copied.PlacementGroups, copied.NodeSelector, copied.Network = nil, nil, v.Network
 	// It is found by name, because a dry run has no lasting IDs.
 	v.CloudInit, copied.ID, s.adopts = cmp.Or(v.CloudInit, copied.CloudInit), nil, true
 	return v.update(ctx, s, copied)
@@ -89,7 +95,5 @@ func (v *vm) substitute(attribute string) bool {
 		v.Address, v.MAC = nil, nil
 		return true
 	}
-	return slices.Contains([]string{
-		"address", "mac", "security_groups", "placement_groups", "node_selector", "labels", "description", "ssh_keys", "user_data", "user_data_base64",
-	}, attribute)
+	return slices.Contains([]string{"node_selector", "description", "ssh_keys", "user_data", "user_data_base64"}, attribute)
 }

@@ -60,14 +60,17 @@ func (d *vmList) Read(ctx context.Context, request datasource.ReadRequest, respo
 	s := d.cluster.session(&response.Diagnostics)
 	var all []api.Vm
 	project, err := s.nameOf(ctx, "project", "", s.project(&model.Project))
-	if err == nil {
+	if err == nil && len(model.Labels) == 0 {
 		all, err = s.AllVms(ctx, project)
+	} else if err == nil {
+		all, err = s.SelectVms(ctx, project, selectorOf(model.Labels))
 	}
 	if err != nil {
 		response.Diagnostics.AddError("Cannot read hearth_vms", err.Error())
 		return
 	}
 	model.Vms = []listedVm{}
+	// Servers up to release 42771329 ignore the selector.
 	for _, vm := range all {
 		matches := vm.State != "deleting"
 		for key, wanted := range model.Labels {

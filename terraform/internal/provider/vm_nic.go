@@ -16,13 +16,15 @@ import (
 
 var vmNics = &kind[vmNic, *vmNic]{
 	name: "vm_nic", description: "A secondary network interface of a VM.",
+	dependsOnOthers: []string{"network", "address", "ipv6_address", "mac", "security_groups", "allowed_addresses", "trunk_vlans"},
+	derived:         map[string][]string{"id": {"vm"}, "vm_id": {"vm"}, "address": {"network"}, "ipv6_address": {"network", "address", "mac"}},
 	attributes: attributes{
 		"project":                 projectAttribute,
-		"vm":                      text(required, "Name or ID of the VM.", orID("vm_id"), replaces),
+		"vm":                      text(required, "Name or ID of the VM.", orID("vm_id"), replacesUnlessNamed),
 		"index":                   nicIndexAttribute(),
-		"network":                 text(optional, "Its network. Default: the one shared by all projects.", replaces),
-		"address":                 text(chosen, "IPv4 address. Default: a free one.", replaces),
-		"mac":                     text(chosen, "MAC address. Default: a generated one.", equivalent(strings.ToLower), replaces),
+		"network":                 text(optional, "Its network. Default: the one shared by all projects."),
+		"address":                 text(chosen, "IPv4 address. Default: a free one."),
+		"mac":                     text(chosen, "MAC address. Default: a generated one.", equivalent(strings.ToLower)),
 		"security_groups":         allowList("Security groups.", "the project's `default` group"),
 		"mtu":                     number(optional, "The MTU that DHCP announces. Default: that of its network."),
 		"ingress_bits_per_second": number(optional, "Limit of the traffic to the guest."),
@@ -35,7 +37,7 @@ var vmNics = &kind[vmNic, *vmNic]{
 			}},
 		},
 		"vm_id":        computed("ID of the VM.", stable),
-		"ipv6_address": text(chosen, "IPv6 address. It can be chosen from a static range of a bridged network.", replaces),
+		"ipv6_address": text(chosen, "IPv6 address. It can be chosen from a static range of a bridged network."),
 		"trunk_vlans":  numberSet(optional, "On a bridged network, the VLANs whose tagged frames pass, unfiltered."),
 		"unfiltered":   flag(false, "On a bridged network, turn anti-spoofing and security groups off."),
 	},
@@ -151,6 +153,13 @@ func (n *vmNic) read(ctx context.Context, s *session) error {
 }
 
 func (n *vmNic) update(ctx context.Context, s *session, old *vmNic) error {
+	if n.VM != old.VM {
+		if isOther, err := s.isOtherVm(ctx, *n.Project, n.VM, old.VMID); err != nil {
+			return err
+		} else if isOther {
+			return rebind(ctx, s, n, old)
+		}
+	}
 	var vlans []int64
 	if !slices.Equal(n.TrunkVLANs, old.TrunkVLANs) {
 		vlans = orEmpty(n.TrunkVLANs)
@@ -159,6 +168,8 @@ func (n *vmNic) update(ctx context.Context, s *session, old *vmNic) error {
 		return s.UpdateNIC(ctx, *n.Project, vm, fmt.Sprint(n.Index), api.NicUpdate{
 			SecurityGroups: orEmpty(n.SecurityGroups), AllowedAddresses: n.allowed(), MTU: ptr(value(n.MTU)),
 			IngressBitsPerSecond: ptr(value(n.Ingress)), EgressBitsPerSecond: ptr(value(n.Egress)),
+			Network: changed(ptr(value(n.Network)), ptr(value(old.Network))), Address: changed(n.Address, old.Address),
+			Ipv6Address: changed(n.IPv6Address, old.IPv6Address), MAC: changed(n.MAC, old.MAC),
 			TrunkVlans: vlans, Unfiltered: n.unfilteredUnless(value(old.Unfiltered)),
 		})
 	})

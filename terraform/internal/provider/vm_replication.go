@@ -8,9 +8,10 @@ import (
 
 var vmReplications = &kind[vmReplication, *vmReplication]{
 	name: "vm_replication", description: "Replicates a VM's local disks to another node.",
+	derived: map[string][]string{"id": {"vm"}},
 	attributes: attributes{
 		"project":    projectAttribute,
-		"vm":         text(required, "Name or ID of the VM.", orID("id"), replaces),
+		"vm":         text(required, "Name or ID of the VM.", orID("id"), replacesUnlessNamed),
 		"node":       text(chosen, "Node that keeps the replica, unless the VM itself is there. Default: the scheduler's choice."),
 		"interval_s": number(chosen, "Seconds between runs, from 60 to 604800. Default: 900."),
 	},
@@ -63,6 +64,9 @@ func (r *vmReplication) update(ctx context.Context, s *session, old *vmReplicati
 	vm, err := r.find(ctx, s)
 	if err != nil {
 		return err
+	}
+	if old.ID != nil && *old.ID != vm.ID {
+		return rebind(ctx, s, r, old)
 	}
 	settings := api.ReplicationSettings{IntervalS: r.IntervalS}
 	if value(r.Node) != value(vm.Node) {

@@ -9,7 +9,7 @@ import (
 	"hearth.internal/sdk/api"
 )
 
-// shutdowns lets concurrent changes share one shutdown of their VM. It holds a *shutdown for each VM's key.
+// shutdowns lets concurrent changes share one shutdown of their VM. It holds a *shutdown for each PROJECT/VM.
 type shutdowns struct{ sync.Map }
 
 type shutdown struct {
@@ -22,7 +22,7 @@ type shutdown struct {
 func (s *session) whileStopped(ctx context.Context, project, name string, change func() error) error {
 	shared := new(shutdown)
 	if !s.IsDryRun() {
-		stored, _ := s.shutdowns.LoadOrStore(keyOf("vm", project, name), shared)
+		stored, _ := s.shutdowns.LoadOrStore(project+"/"+name, shared)
 		shared = stored.(*shutdown)
 	}
 	shared.users.Add(1)

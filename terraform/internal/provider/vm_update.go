@@ -19,6 +19,12 @@ func (v *vm) update(ctx context.Context, s *session, old *vm) error {
 		old.VolumeClass = nil
 	}
 	now, err := s.findVm(ctx, project, old.Name, value(old.ID))
+	if err != nil {
+		return err
+	}
+	isRebuild, err := v.needsRebuild(ctx, s, old, now)
+	patch := v.patch(old)
+	patch.DataDisks = v.dataDiskChange(s, old, now)
 	// step makes a change and waits for it, unless an earlier one has failed.
 	step := func(isNeeded bool, change func() (*api.Vm, error)) {
 		if isNeeded && err == nil {
@@ -27,7 +33,10 @@ func (v *vm) update(ctx context.Context, s *session, old *vm) error {
 			}
 		}
 	}
-	step(old.Running && !v.Running, func() (*api.Vm, error) { return s.StopVM(ctx, project, now.Name, api.VmStop{}) })
+	// A rebuild comes first, so that its failure leaves the VM as it was.
+	step(isRebuild, func() (*api.Vm, error) { return v.rebuild(ctx, s, now.Name, patch) })
+	isRunning := old.Running && !isRebuild
+	step(isRunning && !v.Running, func() (*api.Vm, error) { return s.StopVM(ctx, project, now.Name, api.VmStop{}) })
 	if err == nil && differs(v.SecurityGroups, old.SecurityGroups) {
 		// This starts no operation.
 		_, err = s.SetVMSecurityGroups(ctx, project, now.Name, api.VmSecurityGroups{Groups: orEmpty(v.SecurityGroups)})
@@ -43,8 +52,9 @@ func (v *vm) update(ctx context.Context, s *session, old *vm) error {
 		}
 		return s.MoveRootDisk(ctx, project, now.Name, to)
 	})
-	patch := v.patch(old)
-	step(differs(patch, api.VmUpdate{}), func() (*api.Vm, error) { return s.UpdateVM(ctx, project, now.Name, patch) })
+	nicPatch := v.nicPatch(old)
+	step(differs(nicPatch, api.NicUpdate{}), func() (*api.Vm, error) { return s.UpdateNIC(ctx, project, now.Name, "0", nicPatch) })
+	step(!isRebuild && differs(patch, api.VmUpdate{}), func() (*api.Vm, error) { return s.UpdateVM(ctx, project, now.Name, patch) })
 	for index := range max(len(v.Cdroms), len(old.Cdroms)) {
 		drive, image := fmt.Sprint(index+1), itemAt(v.Cdroms, index)
 		step(image != itemAt(old.Cdroms, index), func() (*api.Vm, error) {
@@ -54,8 +64,8 @@ func (v *vm) update(ctx context.Context, s *session, old *vm) error {
 			return s.InsertCdrom(ctx, project, now.Name, drive, api.CdromInsert{Image: image})
 		})
 	}
-	step(v.Running && !old.Running, func() (*api.Vm, error) { return s.StartVM(ctx, project, now.Name) })
-	if err == nil && !old.Running {
+	step(v.Running && !isRunning, func() (*api.Vm, error) { return s.StartVM(ctx, project, now.Name) })
+	if err == nil && !isRunning {
 		err = v.awaitGuest(ctx, s)
 	}
 	if err == nil {
@@ -75,6 +85,33 @@ func (v *vm) update(ctx context.Context, s *session, old *vm) error {
 		return err
 	}
 	return v.awaitGuest(ctx, s)
+}
+
+func (v *vm) nicPatch(old *vm) api.NicUpdate {
+	return api.NicUpdate{
+		Network: changed(ptr(value(v.Network)), ptr(value(old.Network))),
+		Address: changed(v.Address, old.Address),
+		MAC:     changed(v.MAC, old.MAC),
+	}
+}
+
+// dataDiskChange returns nil if the data disks stay as they are.
+func (v *vm) dataDiskChange(s *session, old *vm, current *api.Vm) []api.DataDisk {
+	disks := orEmpty(convert(v.DataDisks, dataDiskOfSize))
+	oldDisks := orEmpty(convert(old.DataDisks, dataDiskOfSize))
+	if !differs(disks, oldDisks) {
+		return nil
+	}
+	for index, disk := range current.DataDisks {
+		if index >= len(disks) {
+			s.diagnostics.AddWarning("Volume "+disk.Volume+" is kept", "It is no longer a data disk of VM "+v.Name+
+				". Delete it with `hearth volume delete "+disk.Volume+"`.")
+		} else if index < len(oldDisks) && !differs(disks[index], oldDisks[index]) {
+			// It may have been grown outside.
+			disks[index].SizeBytes = &disk.SizeBytes
+		}
+	}
+	return disks
 }
 
 func itemAt(list []string, index int) string {
@@ -99,14 +136,13 @@ func (v *vm) patch(old *vm) api.VmUpdate {
 			patch.UserData = ptr(value(v.UserData))
 		}
 	}
-	if !maps.Equal(v.Labels, old.Labels) {
-		patch.Labels = map[string]*string{}
-		for key := range old.Labels {
-			patch.Labels[strings.ToLower(key)] = nil
-		}
-		for key, label := range v.Labels {
-			patch.Labels[strings.ToLower(key)] = &label
-		}
+	patch.Labels = v.labelPatch(old.labelled)
+	if differs(nonEmpty(v.PlacementGroups), nonEmpty(old.PlacementGroups)) {
+		patch.Groups = orEmpty(v.PlacementGroups)
+	}
+	if !maps.Equal(v.NodeSelector, old.NodeSelector) {
+		patch.NodeSelector = map[string]string{}
+		maps.Copy(patch.NodeSelector, v.NodeSelector)
 	}
 	settings, before := asMap(v.settings()), asMap(old.settings())
 	// Removing one of these from the configuration unsets it. The others keep their value.

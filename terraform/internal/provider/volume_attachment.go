@@ -1,6 +1,7 @@
 package provider
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 
@@ -9,10 +10,11 @@ import (
 
 var volumeAttachments = &kind[volumeAttachment, *volumeAttachment]{
 	name: "volume_attachment", description: "Attaches a volume to a VM.",
+	derived: map[string][]string{"id": {"volume"}, "vm_id": {"vm"}},
 	attributes: attributes{
 		"project": projectAttribute,
-		"volume":  text(required, "Name or ID of the volume.", orID("id"), replaces),
-		"vm":      text(required, "Name or ID of the VM.", orID("vm_id"), replaces),
+		"volume":  text(required, "Name or ID of the volume.", orID("id"), replacesUnlessNamed),
+		"vm":      text(required, "Name or ID of the VM.", orID("vm_id"), replacesUnlessNamed),
 		"vm_id":   computed("ID of the VM.", stable),
 
 		"stop_before_detach": boolean(optional, "Shut the VM down for the detach, and start it again afterwards."),
@@ -56,11 +58,11 @@ func (a *volumeAttachment) create(ctx context.Context, s *session) error {
 
 func (a *volumeAttachment) read(ctx context.Context, s *session) error {
 	project := s.project(&a.Project)
-	volume, err := s.referencedVolume(ctx, project, a.Volume)
+	volume, err := s.referencedVolume(ctx, project, cmp.Or(value(a.ID), a.Volume))
 	if err != nil {
 		return err
 	}
-	if volume.VM == nil || (a.ID != nil && *a.ID != volume.ID) {
+	if volume.VM == nil {
 		return api.NotFound("the volume %q is not attached", volume.Name)
 	}
 	vm, err := s.GetVM(ctx, project, *volume.VM)
@@ -75,11 +77,24 @@ func (a *volumeAttachment) read(ctx context.Context, s *session) error {
 	if a.VM != vm.ID {
 		a.VM = vm.Name
 	}
+	if a.Volume != volume.ID {
+		a.Volume = volume.Name
+	}
 	return nil
 }
 
-// What changes in place is only in the state.
-func (*volumeAttachment) update(context.Context, *session, *volumeAttachment) error { return nil }
+func (a *volumeAttachment) update(ctx context.Context, s *session, old *volumeAttachment) error {
+	volume, err := s.referencedVolume(ctx, *a.Project, cmp.Or(value(a.ID), a.Volume))
+	if err != nil {
+		return err
+	}
+	isOtherVm, err := s.isOtherVm(ctx, *a.Project, cmp.Or(value(a.VMID), a.VM), old.VMID)
+	if err != nil || (!isOtherVm && volume.ID == value(old.ID)) {
+		return err
+	}
+	a.Volume = volume.Name
+	return rebind(ctx, s, a, old)
+}
 
 func (a *volumeAttachment) delete(ctx context.Context, s *session) error {
 	detach := func() error {
@@ -99,7 +114,7 @@ func (a *volumeAttachment) delete(ctx context.Context, s *session) error {
 	case value(a.StopBeforeDetach):
 		return s.whileStopped(ctx, *a.Project, vm.Name, detach)
 	case s.IsDryRun() && value(vm.Paused):
-		return doubt{fmt.Errorf("the VM %q is paused and cannot release the disk; resume it, or first apply `stop_before_detach`", vm.Name)}
+		return uncertainError{fmt.Errorf("the VM %q is paused and cannot release the disk; resume it, or first apply `stop_before_detach`", vm.Name)}
 	}
 	return detach()
 }

@@ -57,7 +57,6 @@ pub(super) const VALID_EDITS: &[Edit] = &[
     ("detach a volume", |editor| {
         editor.remove_random("volume_attachment")
     }),
-    ("rename a VM", |editor| editor.set_random("vm", "name", "vm#")),
     ("rename a network", |editor| {
         editor.set_random("network", "name", "net#")
     }),
@@ -67,39 +66,126 @@ pub(super) const VALID_EDITS: &[Edit] = &[
     ("rename a record", |editor| {
         editor.set_random("dns_record", "name", "record#")
     }),
-    ("grow a root disk", |editor| {
-        editor.set_random("vm", "disk_size", "${512 + #}MiB")
-    }),
     ("grow a volume", |editor| {
         editor.set_random("volume", "size", "#MiB")
     }),
     ("share a volume", |editor| {
         editor.set_random("volume", "class", "shared")
     }),
-    ("change a subnet", |editor| editor.change_subnet(Reference::ById)),
+    ("widen a subnet", Editor::widen_subnet),
+    ("rename a volume", |editor| {
+        editor.set_random("volume", "name", "volume#")
+    }),
+    ("label a volume", |editor| {
+        editor.random_resource("volume")["labels"] = json!({"tier": editor.with_next_number("t#")})
+    }),
+    ("swap a placement group for a new one", |editor| {
+        editor.remove_random("placement_group");
+        editor.add_placement_group();
+    }),
     ("change a TTL", |editor| {
         editor.set_random("dns_record", "ttl", "#")
     }),
     ("change the rules", |editor| {
         editor.random_resource("security_group")["rules"] = editor.ingress_rules("tcp:#")
     }),
-    ("change a VM's groups", |editor| {
-        editor.random_resource("vm")["security_groups"] = json!([editor.random_reference("security_group")])
-    }),
-    ("move a VM to a network", |editor| {
-        editor.random_resource("vm")["network"] = editor.random_reference("network").into()
-    }),
-    // The test gives its three nodes the labels `rack=1` to `rack=3`.
-    ("pin a VM to a node", |editor| {
-        editor.random_resource("vm")["node_selector"] = json!({"rack": editor.rng.random_range(1..=3)})
-    }),
     ("swap names and IDs", Editor::swap_names_and_ids),
-    ("change a subnet that VMs refer to by name", |editor| {
-        editor.change_subnet(Reference::ByName)
-    }),
 ];
 
-/// Edits that the cluster would reject, some only after a resource had already been deleted.
+/// Gives a VM's configuration another value for one attribute.
+pub(super) type AttributeEdit = (&'static str, fn(&mut Editor, &Value) -> Value);
+
+/// An edit for each attribute of `hearth_vm`, but those in [`OTHER_VM_ATTRIBUTES`]. Each gets the VM's
+/// configuration, and must be an update in place.
+pub(super) const VM_EDITS: &[AttributeEdit] = &[
+    ("address", |editor, vm| editor.address_for(vm)),
+    ("boot_order", |_, _| json!(["disk"])),
+    ("cdrom_drives", |_, _| json!(2)),
+    ("cloud_init", |_, vm| toggled(&vm["cloud_init"])),
+    ("cpu_model", |_, _| json!("qemu64")),
+    ("data_disks", |editor, _| json!([editor.with_next_number("#MiB")])),
+    ("description", |editor, _| {
+        editor.with_next_number("note #").into()
+    }),
+    ("disk_bus", |_, _| json!("scsi")),
+    ("disk_size", |editor, _| {
+        editor.with_next_number("${512 + #}MiB").into()
+    }),
+    ("firmware", |_, _| json!("bios")),
+    ("ha", |_, _| json!(false)),
+    ("image", |_, vm| {
+        json!(if vm["image"] == "tiny" {
+            SECOND_IMAGE
+        } else {
+            "tiny"
+        })
+    }),
+    (
+        "labels",
+        |editor, _| json!({"env": editor.with_next_number("e#")}),
+    ),
+    ("mac", |editor, _| {
+        format!("02:00:00:bb:00:{:02x}", editor.next_number() % 256).into()
+    }),
+    ("machine_type", |_, _| json!("q35")),
+    ("max_memory", |_, _| json!("1GiB")),
+    ("max_vcpus", |_, _| json!(2)),
+    ("memory", |_, _| json!("192MiB")),
+    ("name", |editor, _| editor.with_next_number("vm#").into()),
+    ("network", |editor, _| editor.random_reference("network").into()),
+    ("nic_model", |_, _| json!("e1000")),
+    // The test gives its three nodes the labels `rack=1` to `rack=3`.
+    (
+        "node_selector",
+        |editor, _| json!({"rack": editor.rng.random_range(1..=3)}),
+    ),
+    ("os", |_, _| json!("other")),
+    ("placement_groups", |editor, _| {
+        json!([editor.random_reference("placement_group")])
+    }),
+    ("reboot_after_update", |_, vm| toggled(&vm["reboot_after_update"])),
+    ("restart_policy", |_, _| json!("always")),
+    ("running", |_, vm| toggled(&vm["running"])),
+    ("security_groups", |editor, _| {
+        json!([editor.random_reference("security_group")])
+    }),
+    ("shutdown_timeout", |_, _| json!(90)),
+    ("ssh_keys", |editor, _| json!([editor.with_next_number(SSH_KEY)])),
+    ("start_delay", |_, _| json!(1)),
+    ("start_order", |editor, _| editor.next_number().into()),
+    ("user_data", |editor, _| {
+        editor.with_next_number("hostname: h#").into()
+    }),
+    ("vcpus", |_, _| json!(2)),
+    ("volume_buses", |_, _| json!(["virtio"])),
+    ("volume_class", |_, _| json!("shared")),
+    ("wait_for", |_, _| json!("guest")),
+];
+
+/// The attributes of `hearth_vm` that have no random edit, with the reason.
+pub(super) const OTHER_VM_ATTRIBUTES: &[(&str, &str)] = &[
+    ("id project hypervisor", "a change replaces the VM"),
+    (
+        "boot_volume clone clone_snapshot name_prefix user_data_base64",
+        "it excludes an attribute that the VMs have",
+    ),
+    (
+        "cdroms devices pool secure_boot tpm",
+        "it needs something that the test's nodes lack",
+    ),
+    ("deletion_protection", "it would refuse later edits"),
+    ("timeouts", "it is not sent"),
+];
+
+/// The name of a copy of the image `tiny`.
+pub(super) const SECOND_IMAGE: &str = "second";
+const SSH_KEY: &str = "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIOMqqnkVzrm0SdG6UOoqKLsabgH5C9okWi0dh2l9GKJl key#";
+
+fn toggled(flag: &Value) -> Value {
+    json!(*flag != true)
+}
+
+/// Edits that the cluster rejects.
 pub(super) const INVALID_EDITS: &[Edit] = &[
     ("mistype an image", |editor| {
         editor.set_random("vm", "image", "tinyy")
@@ -129,7 +215,7 @@ pub(super) const INVALID_EDITS: &[Edit] = &[
         editor.set_random("volume", "source", "nothing")
     }),
     ("make a subnet too small", |editor| {
-        editor.set_random("network", "subnet", "10.60.#.0/31")
+        editor.set_random("network", "subnet", "10.60.0.0/31")
     }),
     ("mistype a port", |editor| {
         editor.random_resource("security_group")["rules"] = editor.ingress_rules("tcp:70000")
@@ -143,15 +229,8 @@ pub(super) const INVALID_EDITS: &[Edit] = &[
     }),
 ];
 
-/// How a VM's configuration refers to its network.
-#[derive(Clone, Copy)]
-enum Reference {
-    ById,
-    ByName,
-}
-
 impl Editor {
-    /// Starts with one DNS zone, and two each of networks, security groups, VMs, volumes and DNS records.
+    /// Starts with one DNS zone, and two each of networks, security and placement groups, VMs, volumes and DNS records.
     pub(super) fn new(seed: u64) -> Self {
         let resources = [("dns_zone.shop".to_owned(), json!({"name": "shop.example"}))].into();
         let mut editor = Self {
@@ -164,6 +243,7 @@ impl Editor {
             for add in [
                 Self::add_network,
                 Self::add_security_group,
+                Self::add_placement_group,
                 Self::add_vm,
                 Self::add_volume,
                 Self::add_record,
@@ -186,8 +266,12 @@ impl Editor {
 
     /// Replaces `#` in `text` with the next counter value.
     fn with_next_number(&mut self, text: &str) -> String {
+        text.replace('#', &self.next_number().to_string())
+    }
+
+    fn next_number(&mut self) -> u32 {
         self.counter += 1;
-        text.replace('#', &self.counter.to_string())
+        self.counter
     }
 
     /// Returns the Terraform address of a random resource of this kind. If there is none, returns an address
@@ -238,8 +322,12 @@ impl Editor {
     }
 
     fn add_network(&mut self) {
-        let subnet = self.with_next_number("10.60.#.0/24");
+        let subnet = self.with_next_number("10.${100 + # % 100}.0.0/24");
         self.add("network", json!({"subnet": subnet}));
+    }
+
+    fn add_placement_group(&mut self) {
+        self.add("placement_group", json!({"policy": "anti-affinity"}));
     }
 
     fn add_security_group(&mut self) {
@@ -247,10 +335,10 @@ impl Editor {
         self.add("security_group", json!({"rules": rules}));
     }
 
-    /// Adds a VM. It is stopped, except that with `--full` one VM of the configuration is running.
+    /// Adds a VM. It is running, except that without `--full` only one VM of the configuration is.
     fn add_vm(&mut self) {
         let has_running_vm = self.resources.values().any(|other| other["running"] == true);
-        let running = test_env::is_full() && !has_running_vm;
+        let running = test_env::is_full() || !has_running_vm;
         let network = self.random_reference("network");
         let security_group = self.random_reference("security_group");
         let vm = json!({
@@ -318,30 +406,35 @@ impl Editor {
         }
     }
 
-    /// Changes the subnet of a network that is in use, and makes its VMs refer to it as `reference` says.
-    fn change_subnet(&mut self, reference: Reference) {
-        let used_networks = self.resources.values().filter_map(referenced_network);
-        let Some(network) = used_networks.choose(&mut self.rng).map(str::to_owned) else {
-            // No VM uses a network, so change any of them.
-            let subnet = match reference {
-                Reference::ById => "10.60.#.0/24",
-                Reference::ByName => "none",
-            };
-            self.set_random("network", "subnet", subnet);
-            return;
-        };
-        let subnet = self.with_next_number("10.60.#.0/24");
-        self.resources.entry(network.clone()).or_default()["subnet"] = subnet.into();
+    /// Doubles a subnet, up to the largest that a network may have.
+    fn widen_subnet(&mut self) {
+        let network = self.random_resource("network");
+        let subnet = network["subnet"]
+            .as_str()
+            .and_then(|subnet| subnet.split_once('/'));
+        let (address, length) = subnet.unwrap_or_default();
+        let length = length.parse::<u8>().unwrap_or_default().saturating_sub(1).max(16);
+        network["subnet"] = format!("{address}/{length}").into();
+    }
 
-        let attribute = match reference {
-            Reference::ById => "id",
-            Reference::ByName => "name",
+    /// Returns an unused address in the VM's network, or `null` for a VM in the shared network.
+    fn address_for(&mut self, vm: &Value) -> Value {
+        let Some(network) = referenced_network(vm) else {
+            return Value::Null;
         };
-        for resource in self.resources.values_mut() {
-            if referenced_network(resource) == Some(network.as_str()) {
-                resource["network"] = format!("${{hearth_{network}.{attribute}}}").into();
-            }
+        let host = 20 + self.next_number() % 200;
+        format!("${{cidrhost(hearth_{network}.subnet, {host})}}").into()
+    }
+
+    /// Applies one of [`VM_EDITS`] to a random VM.
+    pub(super) fn edit_vm(&mut self, (attribute, new_value): &AttributeEdit) {
+        let address = self.random_address("vm");
+        let mut vm = self.resources[&address].clone();
+        vm[attribute] = new_value(self, &vm);
+        if *attribute == "network" {
+            vm["address"] = Value::Null;
         }
+        self.resources.insert(address, vm);
     }
 
     /// Turns every reference by ID into a reference by name, and vice versa.

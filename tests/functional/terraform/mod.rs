@@ -78,10 +78,7 @@ const EXPIRED_LINE: &str = "expires_at = 0";
 #[test]
 fn the_providers_unit_tests_pass() -> Result<()> {
     if tofu::has_go() {
-        for (directory, packages) in [
-            ("../sdk/go", "./..."),
-            (".", "./internal/clicontext ./internal/invocation ./internal/size"),
-        ] {
+        for (directory, packages) in [("../sdk/go", "./..."), (".", "./internal/...")] {
             tofu::go(&format!(
                 "test -C {directory} {packages} -buildvcs=false -vet=off -count=1"
             ))
@@ -195,7 +192,7 @@ fn check_documented(schemas: &Value, configurations: &str) -> Result<()> {
             .as_object()
             .context("no attributes")?;
         for attribute in attributes.keys() {
-            let is_common = ["id", "project", "timeouts"].contains(&attribute.as_str());
+            let is_common = ["id", "labels", "project", "timeouts"].contains(&attribute.as_str());
             ensure!(
                 is_common || section.contains(&format!("`{attribute}`")),
                 "no {name}.{attribute}"

@@ -1,6 +1,5 @@
-//! Tests changes whose validity depends on the rest of the plan. Valid plans must apply, and invalid ones
-//! must destroy nothing. The provider's plan check decides this by running the plan as a dry run on the
-//! cluster.
+//! Tests changes whose validity depends on the rest of the plan, which a provider does not see. Valid plans
+//! must apply, and no refused change may cost a VM.
 //!
 //! Covers: sdk/, terraform/, plasmavmc-store::dry_run, hearth-api::dry_run, chainfire-client::overlay
 
@@ -8,26 +7,25 @@ use anyhow::{Context, Result, ensure};
 use hearth_tests::Platform;
 use serde_json::{Value, json};
 
+use super::check_actions;
 use super::tofu::{self, Tofu, expect_failure};
-
-/// The third octet of the subnet of the network `back`.
-const INITIAL_THIRD_OCTET: u8 = 0;
-const CHANGED_THIRD_OCTET: u8 = 1;
 
 /// The name of a case's project, and its test.
 type Case = (&'static str, fn(&Project<'_>) -> Result<()>);
 
-/// Only the first three cases run without `--full`.
+/// Only the first four cases run without `--full`.
 const CASES: &[Case] = &[
-    ("destroy", an_invalid_configuration_is_destroyed),
-    ("unmanaged", unmanaged_vm_blocks_network_replacement),
+    ("saved", a_saved_replacement_keeps_the_vm_if_it_would_fail),
+    ("order", a_new_subnet_replaces_no_vm),
     ("quota", a_deletion_frees_quota),
+    ("prefix", a_name_prefix_allows_creating_first),
     ("address", addresses_are_swapped_and_reused),
     ("name", a_rename_frees_a_name),
-    ("replace", a_forced_replacement_shrinks_a_disk),
+    ("shrink", only_a_tainted_vm_gets_a_smaller_disk),
     ("taint", a_tainted_vm_is_renamed),
     ("block", blocks_are_renamed),
     ("taken", name_and_address_conflicts_destroy_nothing),
+    ("destroy", an_invalid_configuration_is_destroyed_on_request),
 ];
 
 #[test]
@@ -38,7 +36,7 @@ fn valid_plans_apply_and_others_destroy_nothing() -> Result<()> {
     Platform::light_scenario(&[], |platform| {
         platform.up("--nodes 1 --no-first-vm")?;
         let mut failures = Vec::new();
-        let case_count = test_env::size(3, CASES.len());
+        let case_count = test_env::size(4, CASES.len());
         for (number, &(name, case)) in CASES.iter().enumerate().take(case_count) {
             platform.hearth("project create").arg(name).ok()?;
             let main = json!({
@@ -86,8 +84,9 @@ impl Project<'_> {
         )
     }
 
-    fn write_network(&self, third_octet: u8) -> Result<()> {
-        let subnet = format!("${{local.net}}.{third_octet}.0/24");
+    /// Configures the network `back`. `rest` is its subnet without the case's first two octets.
+    fn write_network(&self, rest: &str) -> Result<()> {
+        let subnet = format!("${{local.net}}.{rest}");
         self.write(
             "network",
             &json!({"hearth_network": {"back": {"name": "back", "subnet": subnet}}}),
@@ -132,12 +131,12 @@ impl Project<'_> {
         vms.as_array().context("no list")?.iter().map(text).collect()
     }
 
-    /// Checks that `command` fails its plan check with `reason` and leaves all VMs in place.
+    /// Checks that `command` fails with `reason` and leaves all VMs in place.
     fn check_rejected_safely(&self, command: &str, reason: &str) -> Result<()> {
         let before = self.vm_fields("id")?;
         let output = expect_failure(self.tofu.command(command))?;
         ensure!(self.vm_fields("id")? == before, "VMs were destroyed: {output}");
-        output.expect_text(&["would fail", reason]).map(drop)
+        output.expect_text(&[reason]).map(drop)
     }
 }
 
@@ -146,16 +145,70 @@ fn vm_with_address(name: &str, host: u8) -> Value {
     json!({"name": name, "network": "${hearth_network.back.name}", "address": format!("${{local.net}}.0.{host}")})
 }
 
+fn a_saved_replacement_keeps_the_vm_if_it_would_fail(project: &Project<'_>) -> Result<()> {
+    project.write_vms(json!({"a": {}}))?.check_applies()?;
+    project.write_vms(json!({"a": {"memory": "256MiB"}}))?;
+    project
+        .tofu
+        .command("plan -replace=hearth_vm.a -out=saved")
+        .ok()?;
+
+    // The quota shrinks between the plan and the apply, which has nothing but the plan's file.
+    project.hearth("quota set --memory 128MiB")?;
+    project.tofu.start_afresh()?;
+    project.check_rejected_safely("apply saved", "its replacement would fail")?;
+    project.check_rejected_safely("plan -replace=hearth_vm.a", "quota")
+}
+
+/// The VMs name their network by a literal, so Terraform plans them before or after it.
+fn a_new_subnet_replaces_no_vm(project: &Project<'_>) -> Result<()> {
+    project.write_network("0.0/24")?;
+    project.check_applies()?;
+    project
+        .write_vms(json!({"a": {"network": "back"}, "b": {"network": "back"}}))?
+        .check_applies()?;
+    project.write_network("0.0/23")?;
+    check_actions(&project.tofu.converge()?, &[("update", "network.back")])?;
+
+    project.write_network("2.0/24")?;
+    for _ in 0..test_env::size(1, 10) {
+        let plan = project.tofu.command("plan -parallelism=1").ok()?;
+        plan.expect_text(&[
+            "0 to add, 1 to change, 0 to destroy",
+            "hearth_network back may fail",
+        ])?;
+    }
+    Ok(())
+}
+
+fn a_name_prefix_allows_creating_first(project: &Project<'_>) -> Result<()> {
+    let lifecycle = json!({"create_before_destroy": true});
+    let vm = json!({"name": null, "name_prefix": "web-", "lifecycle": lifecycle});
+    project.write_vms(json!({"a": vm}))?.check_applies()?;
+    let old_names = project.vm_fields("name")?;
+    project.check_applies_with("-replace=hearth_vm.a")?;
+    let names = project.vm_fields("name")?;
+    ensure!(
+        names.len() == 1 && names != old_names && names[0].starts_with("web-"),
+        "{names:?}"
+    );
+    if !test_env::is_full() {
+        return Ok(());
+    }
+
+    // With a fixed name, the error says what to do.
+    project
+        .write_vms(json!({"a": {"lifecycle": lifecycle}}))?
+        .check_applies()?;
+    project.check_rejected_safely("apply -auto-approve -replace=hearth_vm.a", "`name_prefix`")
+}
+
 fn a_deletion_frees_quota(project: &Project<'_>) -> Result<()> {
     // Room for three VMs of 64 MiB.
     project.hearth("quota set --memory 192MiB")?;
     project
         .write_vms(json!({"a": {}, "b": {}, "c": {}}))?
         .check_applies()?;
-    // The quota allows either `d` or `e`, but not both.
-    project
-        .write_vms(json!({"a": {}, "b": {}, "d": {}, "e": {}}))?
-        .check_rejected_safely("apply -auto-approve", "quota")?;
     // Deleting `b` and `c` makes room both for `d` and for a larger `a`.
     project
         .write_vms(json!({"a": {"memory": "128MiB"}, "d": {}}))?
@@ -163,7 +216,7 @@ fn a_deletion_frees_quota(project: &Project<'_>) -> Result<()> {
 }
 
 fn addresses_are_swapped_and_reused(project: &Project<'_>) -> Result<()> {
-    project.write_network(INITIAL_THIRD_OCTET)?;
+    project.write_network("0.0/24")?;
     project
         .write_vms(json!({
             "a": vm_with_address("a", 10),
@@ -192,28 +245,23 @@ fn a_rename_frees_a_name(project: &Project<'_>) -> Result<()> {
         .check_applies()
 }
 
-fn a_forced_replacement_shrinks_a_disk(project: &Project<'_>) -> Result<()> {
+fn only_a_tainted_vm_gets_a_smaller_disk(project: &Project<'_>) -> Result<()> {
     project
         .write_vms(json!({"a": {"disk_size": "900MiB"}, "b": {}}))?
         .check_applies()?;
 
-    // A smaller disk is refused, also when another VM is replaced. It is valid when `a` itself is replaced.
+    // Neither a comment nor the command line changes that.
+    project.tofu.write("comment.tf", "# replace_triggered_by\n")?;
     project
         .write_vms(json!({"a": {"disk_size": "800MiB"}, "b": {}}))?
         .check_rejected_safely("plan", "cannot shrink")?;
     project.check_rejected_safely("apply -auto-approve -replace=hearth_vm.b", "cannot shrink")?;
-    project.check_applies_with("-replace=hearth_vm.a")?;
-
-    // A replacement that a change to `b` triggers is valid too.
-    let vm_with_trigger =
-        json!({"disk_size": "700MiB", "lifecycle": {"replace_triggered_by": ["hearth_vm.b"]}});
-    project
-        .write_vms(json!({"a": vm_with_trigger, "b": {"description": "changed"}}))?
-        .check_applies()
+    project.tofu.command("taint hearth_vm.a").ok()?;
+    project.check_applies()
 }
 
 fn a_tainted_vm_is_renamed(project: &Project<'_>) -> Result<()> {
-    project.write_network(INITIAL_THIRD_OCTET)?;
+    project.write_network("0.0/24")?;
     project
         .write_vms(json!({"a": vm_with_address("a", 10)}))?
         .check_applies()?;
@@ -240,11 +288,11 @@ fn a_tainted_vm_is_renamed(project: &Project<'_>) -> Result<()> {
 fn blocks_are_renamed(project: &Project<'_>) -> Result<()> {
     for label in ["old", "new"] {
         let zone_id = format!("${{hearth_dns_zone.{label}.id}}");
-        let vm_name = format!("${{hearth_vm.{label}.name}}");
+        let vm_id = format!("${{hearth_vm.{label}.id}}");
         // `label` is a variable here, also where it is a key.
         let resources = json!({
             "hearth_volume": {"data": {"name": "data", "size": "1MiB"}},
-            "hearth_volume_attachment": {"data": {"volume": "${hearth_volume.data.id}", "vm": vm_name}},
+            "hearth_volume_attachment": {"data": {"volume": "${hearth_volume.data.id}", "vm": vm_id}},
             "hearth_dns_zone": {label: {"name": "shop.example"}},
             "hearth_dns_record": {"www": {"zone": zone_id, "name": "www", "type": "A", "values": ["192.0.2.1"]}},
             "hearth_group": {label: {"name": "staff"}},
@@ -256,65 +304,42 @@ fn blocks_are_renamed(project: &Project<'_>) -> Result<()> {
     }
     project
         .write_vms(json!({"new": {"name": "web"}, "copy": {"name": "web"}}))?
-        .check_rejected_safely("plan", "another block")
+        .check_rejected_safely("apply -auto-approve", "already exists")
 }
 
-/// A configuration that fails the plan check must not prevent destroying what exists.
-fn an_invalid_configuration_is_destroyed(project: &Project<'_>) -> Result<()> {
+/// `destroy` first plans the configuration, so an error in it needs the override that its message names.
+fn an_invalid_configuration_is_destroyed_on_request(project: &Project<'_>) -> Result<()> {
     project.write_vms(json!({"a": {}}))?.check_applies()?;
     project
         .write_vms(json!({"a": {"node_selector": {"rack": "9"}}, "b": {"image": "tinyy"}}))?
         .check_rejected_safely("plan", "lacks the label")?;
-    project.tofu.command("plan -destroy").ok()?;
+    project.check_rejected_safely("plan -destroy", "HEARTH_PLAN_CHECKS=warn")?;
     project
         .tofu
         .command("destroy -auto-approve")
+        .env("HEARTH_PLAN_CHECKS", "warn")
         .ok()?
         .expect_text(&["1 destroyed"])
         .map(drop)
 }
 
 fn name_and_address_conflicts_destroy_nothing(project: &Project<'_>) -> Result<()> {
-    project.write_network(INITIAL_THIRD_OCTET)?;
+    project.write_network("0.0/24")?;
     project
         .write_vms(json!({"a": vm_with_address("a", 10), "b": vm_with_address("b", 11)}))?
         .check_applies()?;
     project
         .write_vms(json!({"a": vm_with_address("a", 11), "b": vm_with_address("b", 11)}))?
         .check_rejected_safely("apply -auto-approve", "already in use")?;
-    // The plan frees the name `b`, so the check goes on to the next error, the mistyped image.
+    let mut mistyped = vm_with_address("a", 10);
+    mistyped["image"] = json!("tinyy");
     project
-        .write_vms(json!({"a": {"name": "b", "image": "tinyy"}}))?
+        .write_vms(json!({"a": mistyped, "b": vm_with_address("b", 11)}))?
         .check_rejected_safely("apply -auto-approve", "tinyy")?;
 
     // A block may not take the name of a VM that Terraform does not manage.
     project.hearth("vm create pet --image tiny --memory 64MiB --no-start --wait")?;
     project
-        .write_vms(json!({"a": vm_with_address("a", 10), "pet": {}}))?
+        .write_vms(json!({"a": vm_with_address("a", 10), "b": vm_with_address("b", 11), "pet": {}}))?
         .check_rejected_safely("apply -auto-approve", "already exists")
-}
-
-fn unmanaged_vm_blocks_network_replacement(project: &Project<'_>) -> Result<()> {
-    // `a` and `b` are in the network, and `c` is connected to it by a second NIC.
-    let network = "${hearth_network.back.id}";
-    project.write_network(INITIAL_THIRD_OCTET)?;
-    project.write(
-        "nic",
-        &json!({"hearth_vm_nic": {"c": {"vm": "${hearth_vm.c.id}", "index": 1, "network": network}}}),
-    )?;
-    project.write_vms(
-        json!({"a": {"network": network}, "b": {"network": network, "depends_on": ["hearth_vm.a"]}, "c": {}}),
-    )?
-    .check_applies()?;
-
-    // A new subnet replaces the network. The VM `pet`, which Terraform does not manage, must prevent that,
-    // even though it joins after the plan was saved. The error names it as `PROJECT/VM`.
-    project.write_network(CHANGED_THIRD_OCTET)?;
-    project.tofu.command("plan -out=saved").ok()?;
-    project.hearth("vm create pet --image tiny --memory 64MiB --network back --no-start --wait")?;
-    for command in ["apply saved", "apply -auto-approve"] {
-        project.check_rejected_safely(command, "does not destroy: unmanaged/pet")?;
-    }
-    project.hearth("vm delete pet --wait")?;
-    project.check_applies_with("-parallelism=1")
 }

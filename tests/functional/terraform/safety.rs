@@ -14,8 +14,8 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
-use hearth_tests::{Cmd, Platform};
-use serde_json::json;
+use hearth_tests::{Cmd, Platform, wait};
+use serde_json::{Value, json};
 
 use super::tofu::{self, Tofu, expect_failure};
 use super::{check_actions, check_cli_values_in, import_blocks, read_configuration};
@@ -54,7 +54,8 @@ fn no_mistake_loses_data_or_state() -> Result<()> {
         // At first, the VM `shop` has deletion protection.
         expect_failure(tofu.command("destroy -auto-approve"))?
             .expect_text(&["hearth_vm shop has deletion protection"])?;
-        check_vm_is_replaced_with_its_network(&tofu).context("a reference by name")?;
+        check_vm_outlives_its_network(platform, &tofu).context("networks")?;
+        check_rebuild(platform, &tofu).context("a new image")?;
         change_references_and_replace_image(platform, &tofu).context("references")?;
         check_snapshot_blocks_vm_replacement(platform, &tofu).context("references")?;
         check_mistakes_change_nothing(&tofu).context("mistakes")?;
@@ -97,44 +98,59 @@ fn check_foreign_key_keeps_state(tofu: &Tofu<'_>, key: &str) -> Result<()> {
     Ok(())
 }
 
-/// A VM that refers to its network by name must be replaced with the network, although the name stays the
-/// same.
-fn check_vm_is_replaced_with_its_network(tofu: &Tofu<'_>) -> Result<()> {
-    // Replacing `back` would replace the protected VM `shop`.
-    expect_failure(tofu.command("plan -replace=hearth_network.back"))?
-        .expect_text(&["hearth_vm shop has deletion protection"])?;
+fn check_vm_outlives_its_network(platform: &Platform, tofu: &Tofu<'_>) -> Result<()> {
+    converge_front(
+        tofu,
+        json!({"name": "front", "subnet": "10.61.0.0/24"}),
+        json!({}),
+    )?;
 
-    let no_triggers = &[];
-    converge_front(tofu, "10.61.0.0/24", no_triggers)?;
+    // A new name replaces the network, and the VM moves to the new one.
+    let renamed = json!({"name": "outer", "subnet": "10.62.0.0/24"});
+    let actions = converge_front(tofu, renamed, json!({}))?;
+    check_actions(&actions, &[("replace", "network.front"), ("update", "vm.front")])?;
+    wait::until_ok("the old network is deleted", 30, || {
+        platform.hearth("network show front").expect_failure().map(drop)
+    })?;
 
-    // A new subnet replaces the network, and with it the VM.
-    let both_replaced = [("replace", "network.front vm.front")];
-    let actions = converge_front(tofu, "10.62.0.0/24", no_triggers)?;
-    check_actions(&actions, &both_replaced)?;
-
-    // An earlier release's guide recommends this explicit trigger, so it must keep working.
-    let actions = converge_front(tofu, "10.63.0.0/24", &["hearth_network.front"])?;
-    check_actions(&actions, &both_replaced)?;
-
-    // Remove the trigger again, which plans no action. While the configuration has any trigger, a shrinking
-    // disk is only a warning, and `check_mistakes_change_nothing` expects an error.
-    let actions = converge_front(tofu, "10.63.0.0/24", no_triggers)?;
-    check_actions(&actions, &[])
+    // An earlier release's guide recommends this trigger for a new subnet, so it must keep working.
+    let moved = json!({"name": "outer", "subnet": "10.63.0.0/24"});
+    let trigger = json!({"lifecycle": {"replace_triggered_by": ["hearth_network.front"]}});
+    let actions = converge_front(tofu, moved, trigger)?;
+    check_actions(&actions, &[("update", "network.front"), ("replace", "vm.front")])
 }
 
-/// Applies a network `front` with a VM `front` that refers to it by name, and returns the plan's actions.
-/// Any `triggers` become the VM's `replace_triggered_by`.
-fn converge_front(tofu: &Tofu<'_>, subnet: &str, triggers: &[&str]) -> Result<BTreeMap<String, String>> {
-    let mut vm = json!({
-        "name": "front", "image": "tiny", "running": false, "network": "${hearth_network.front.name}",
-    });
-    if !triggers.is_empty() {
-        vm["lifecycle"] = json!({"replace_triggered_by": triggers});
+/// A new image is an update, which keeps the VM's identity and data disks. A larger data disk is the same volume.
+fn check_rebuild(platform: &Platform, tofu: &Tofu<'_>) -> Result<()> {
+    let network = json!({"name": "outer", "subnet": "10.63.0.0/24"});
+    converge_front(tofu, network.clone(), json!({"data_disks": ["4MiB"]}))?;
+    let before = platform.vm("front")?;
+    let disk_before = platform.json("volume show front-disk2")?;
+
+    let actions = converge_front(tofu, network, json!({"image": "golden", "data_disks": ["8MiB"]}))?;
+    check_actions(&actions, &[("update", "vm.front")])?;
+    let checks = [
+        ("vm show front", "/image", json!("golden")),
+        ("vm show front", "/id", before["id"].clone()),
+        ("vm show front", "/address", before["address"].clone()),
+        ("volume show front-disk2", "/id", disk_before["id"].clone()),
+        ("volume show front-disk2", "/size_bytes", json!(8 << 20)),
+    ];
+    check_cli_values_in(platform, "default", &checks)?;
+    tofu.write("front.tf.json", "{}")?;
+    tofu.command("apply -auto-approve").ok().map(drop)
+}
+
+/// Applies a network and a VM `front` that refers to it by name, and returns the plan's actions. `vm` has the
+/// VM's further attributes.
+fn converge_front(tofu: &Tofu<'_>, network: Value, mut vm: Value) -> Result<BTreeMap<String, String>> {
+    vm["name"] = json!("front");
+    vm["running"] = json!(false);
+    vm["network"] = json!("${hearth_network.front.name}");
+    if vm["image"].is_null() {
+        vm["image"] = json!("tiny");
     }
-    let resources = json!({
-        "hearth_network": {"front": {"name": "front", "subnet": subnet}},
-        "hearth_vm": {"front": vm},
-    });
+    let resources = json!({"hearth_network": {"front": network}, "hearth_vm": {"front": vm}});
     tofu.write("front.tf.json", &json!({"resource": resources}).to_string())?;
     tofu.converge()
 }
@@ -188,16 +204,13 @@ fn check_snapshot_blocks_vm_replacement(platform: &Platform, tofu: &Tofu<'_>) ->
 fn check_mistakes_change_nothing(tofu: &Tofu<'_>) -> Result<()> {
     for (options, reason) in [
         // The image does not exist.
-        ("-var image=tinyy", "hearth_vm shop would fail"),
+        ("-var image=tinyy", "Cannot update hearth_vm"),
         // The disk would shrink from 2 GiB.
         ("-var disk=1GiB", "hearth_vm shop would fail"),
         // The subnet is too small.
         ("-var subnet=10.60.0.0/31", "hearth_network back would fail"),
-        // The VM would be replaced by one with an oversized disk.
-        (
-            "-var build=1 -var image=golden -var disk=60TiB",
-            "hearth_vm shop would fail",
-        ),
+        // The VM would be rebuilt with an oversized disk.
+        ("-var image=golden -var disk=60TiB", "hearth_vm shop would fail"),
         // The image's source file does not exist.
         ("-var build=3", "hearth_image golden would fail"),
         (
@@ -207,10 +220,13 @@ fn check_mistakes_change_nothing(tofu: &Tofu<'_>) -> Result<()> {
     ] {
         expect_failure(tofu.command("apply -auto-approve").words(options))?.expect_text(&[reason])?;
     }
+    tofu.command("plan -detailed-exitcode")
+        .ok()
+        .context("a mistake has changed something")?;
 
     // On request, a failed plan check is only a warning.
     let warn_only_plan = tofu
-        .command("plan -var image=tinyy")
+        .command("plan -var disk=1GiB")
         .env("HEARTH_PLAN_CHECKS", "warn");
     warn_only_plan.ok()?.expect_text(&["hearth_vm shop may fail"])?;
     Ok(())

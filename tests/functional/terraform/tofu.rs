@@ -133,6 +133,17 @@ impl<'a> Tofu<'a> {
         Ok(tofu)
     }
 
+    /// Removes what OpenTofu and the provider keep beside the configuration, as a pipeline's next job lacks it.
+    pub(super) fn start_afresh(&self) -> Result<()> {
+        let data_directory = self.directory.join(".terraform");
+        // A development override needs no `init`, which makes that directory.
+        if data_directory.exists() {
+            fs::remove_dir_all(data_directory)?;
+            self.command("init").ok()?;
+        }
+        Ok(())
+    }
+
     pub(super) fn write(&self, name: &str, text: &str) -> Result<()> {
         Ok(fs::write(self.directory.join(name), text)?)
     }

@@ -187,7 +187,7 @@ func (g *generator) object(s *schema, name string, inRequest bool) string {
 			g.fail("requests need the field `%s` of `%s`", field, name)
 		}
 	}
-	code := fmt.Sprintf("\ntype %s struct {\n", exported(name))
+	code := fmt.Sprintf("\ntype %s struct {\n", g.typeNames[name])
 	for _, field := range used {
 		property := s.Properties[field]
 		if property == nil {
@@ -200,7 +200,7 @@ func (g *generator) object(s *schema, name string, inRequest bool) string {
 		code += fmt.Sprintf("%s %s `json:%q`\n", exported(field), g.fieldType(property, name+exported(field), inRequest, required), tag)
 	}
 	g.structs[name] = code + "}\n"
-	return exported(name)
+	return g.typeNames[name]
 }
 
 var initialisms = strings.Fields("cpu dns ds gc ha id ip mac mfa mtu nic os pd rps sha256 ssh tpm ttl url vm")

@@ -57,6 +57,8 @@ type section struct {
 	document   string
 	operations []usedOperation
 	fields     map[string][]string
+	// The Go names of schemas whose own name another document has too.
+	typeNames map[string]string
 }
 
 type usedOperation struct {
@@ -72,7 +74,7 @@ func parseSelection(text string) ([]*section, error) {
 			continue
 		}
 		if strings.HasPrefix(line, "[") {
-			sections = append(sections, &section{document: strings.Trim(words[0], "[]"), fields: map[string][]string{}})
+			sections = append(sections, &section{document: strings.Trim(words[0], "[]"), fields: map[string][]string{}, typeNames: map[string]string{}})
 			continue
 		}
 		if sections == nil {
@@ -80,7 +82,9 @@ func parseSelection(text string) ([]*section, error) {
 		}
 		current := sections[len(sections)-1]
 		if name, isSchema := strings.CutSuffix(words[0], ":"); isSchema {
+			name, typeName, _ := strings.Cut(name, "=")
 			current.fields[name] = words[1:]
+			current.typeNames[name] = exported(cmp.Or(typeName, name))
 		} else {
 			id, name, _ := strings.Cut(words[0], "=")
 			current.operations = append(current.operations, usedOperation{id, cmp.Or(name, id), words[1:]})

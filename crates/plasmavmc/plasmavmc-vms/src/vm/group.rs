@@ -210,7 +210,7 @@ pub async fn delete(
                 );
                 return Err(
                     ApiError::new(ErrorKind::FailedPrecondition, message).hint(format!(
-                        "take them out of the group first; `hearth placement-group show {group}` lists them"
+                        "take them out of the group first; `hearth vm placement-group show {group}` lists them"
                     )),
                 );
             }
