@@ -56,11 +56,11 @@ const BINARY = { user_data_base64: 'another encoding of `user_data`' };
 /** For each request: the declarations that fill it in, and the fields that they leave out, with the reason. */
 const VM_REQUESTS = [
   ['VmCreate', ['createRequest', 'NODE_REQUIREMENTS'], BINARY],
-  ['VmUpdate', ['EditDialog'], BINARY],
+  ['VmUpdate', ['EditDialog'], { ...BINARY, data_disks: 'the Disks tab adds, grows and detaches each volume' }],
   ['VmSettings', ['HARDWARE', 'STARTUP', 'createRequest']],
   ['VmSettings', ['HARDWARE', 'STARTUP', 'EditDialog']],
   ['NicCreate', ['AddNic', 'changes', 'FILTERING']],
-  ['NicUpdate', ['changes', 'FILTERING']],
+  ['NicUpdate', ['EditNic', 'changes', 'FILTERING']],
 ];
 
 test('each setting of a VM is in its forms', () => {

@@ -21,6 +21,7 @@ export const BY_URL = {
 
 /** Reads of what the response of the parent path already contains. */
 const IN_PARENT = [
+  'aegis GET /v1/projects/{project}/service-accounts/{account}',
   'flashdns GET /v1/keys/{name}',
   'kindling GET /v1/machines/{node}',
   'plasmavmc GET /v1/cluster/backups/{backup}',
@@ -88,6 +89,7 @@ export const EXEMPT = {
     'monitor GET /v1/monitoring/targets',
     'plasmavmc GET /v1/metrics',
     `plasmavmc GET ${PROJECT}/metrics`,
+    `plasmavmc GET ${PROJECT}/scrape-targets`,
   ],
   'for Terraform’s plan; a form shows the real request’s error': ['* POST /v1/dry-run/*'],
   'called by nodes and installers, not by users': [
@@ -132,8 +134,10 @@ export const UNCONDITIONAL = {
     'nodes/updateNode',
     'sign-in/UploadLogo',
     'vms/InsertDialog',
+    'volumes/RenameVolume',
     'volumes/volumeActions',
   ],
+  'a merge patch of the labels that the user has changed': ['shared/labelActions'],
   'creates the resource': ['identity/CreateGroup'],
   'the fingerprint in the request is its precondition': ['metal/Approve'],
   'the API has no ETag for it, so the form reads it again and compares': ['cluster/SetSchedule'],

@@ -201,6 +201,10 @@ export async function failures(t) {
   await t.step('the overview shows a failure without a reload', async () => {
     await t.open('/');
     await page.getByRole('link', { name: 'web, running' }).waitFor();
+    await page
+      .getByRole('table', { name: 'busiest VMs' })
+      .getByRole('row', { name: /web.*%.*MiB/ })
+      .waitFor();
     const { node } = await t.json('vm', 'show', 'web');
     const idle = node === 'node01' ? 'node02' : 'node01';
     const card = page.getByRole('group', { name: idle });
@@ -240,9 +244,30 @@ export async function failures(t) {
 
 export async function remove(t) {
   const { page } = t;
-  await t.step('delete the VM', async () => {
+  await t.step('the error of a missing VM stays through a poll', async () => {
+    await t.open(`${LIST}/missing`);
+    await page.getByText('Not found').waitFor();
+    // A second request shows that a poll has begun. It stays unanswered.
+    await new Promise((polled) => page.route('**/vms/missing', polled));
+    await page.evaluate(() => new Promise((painted) => window.requestAnimationFrame(() => setTimeout(painted))));
+    assert.equal(await page.locator('.skeleton').count(), 0);
+    await page.unrouteAll();
+  });
+
+  await t.step('a selector matches whole values, and survives Back', async () => {
     await t.open(LIST);
+    await page.getByRole('searchbox').fill('tier=fro');
+    await page.getByText('No VMs match').waitFor();
     await page.getByRole('searchbox').fill('tier=front');
+    await button(page, 'CPU use').click();
+    await page.waitForURL(/vms\.q=tier%3Dfront&vms\.sort=-cpu-use/);
+    await page.getByRole('link', { name: 'web', exact: true }).click();
+    await page.getByRole('heading', { name: 'Details' }).waitFor();
+    await page.goBack();
+    assert.equal(await page.getByRole('searchbox').inputValue(), 'tier=front');
+  });
+
+  await t.step('delete the VM', async () => {
     await choose(page, 'Actions for web', 'Delete');
     const dialog = page.getByRole('dialog');
     await dialog.getByText('1 snapshot: first').waitFor();

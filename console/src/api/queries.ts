@@ -2,9 +2,13 @@ import { QueryCache, QueryClient, queryOptions } from '@tanstack/react-query';
 import { aegis, listAll, signInUrl, unwrap, vmc } from './client';
 import { isDenied, isKind } from './errors';
 
+/** The last error of each query that has never had data. */
+const lastErrors = new WeakMap<object, Error>();
+
 export const queryClient = new QueryClient({
   queryCache: new QueryCache({
-    onError(error) {
+    onError(error, query) {
+      lastErrors.set(query, error);
       if (isKind(error, 'unauthenticated')) location.assign(signInUrl());
     },
   }),
@@ -17,6 +21,13 @@ export const queryClient = new QueryClient({
       retry: (failures, error) => failures < 1 && isKind(error, 'unavailable'),
     },
   },
+});
+
+// Each poll of a query without data clears its error, so that pages would alternate between the error and the loading state.
+queryClient.getQueryCache().subscribe((event) => {
+  if (event.type !== 'updated' || event.action.type !== 'fetch') return;
+  const error = lastErrors.get(event.query);
+  if (error && event.query.state.data === undefined) event.query.setState({ status: 'error', error });
 });
 
 /** Refetches everything on screen. Forms, confirmations and actions call it after a change. */

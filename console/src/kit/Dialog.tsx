@@ -1,11 +1,13 @@
 import * as Radix from '@radix-ui/react-dialog';
 import { X } from 'lucide-react';
-import { Fragment, useEffect, useState, useSyncExternalStore, type ReactNode } from 'react';
+import { createContext, useEffect, useState, useSyncExternalStore, type ReactNode } from 'react';
 import { Button } from './Button';
 import { createStore } from './store';
 
 const current = createStore<{ id: number; element: ReactNode } | undefined>(undefined);
 let lastId = 0;
+
+export const InDialog = createContext(false);
 
 /** Shows a dialog, replacing any other: `openDialog((close) => <ConfirmDialog onClose={close} ... />)`. */
 export function openDialog(render: (close: () => void) => ReactNode): void {
@@ -16,7 +18,13 @@ export function openDialog(render: (close: () => void) => ReactNode): void {
 export function DialogHost() {
   const dialog = useSyncExternalStore(current.subscribe, current.get);
   useEffect(() => () => current.set(undefined), []);
-  return dialog && <Fragment key={dialog.id}>{dialog.element}</Fragment>;
+  return (
+    dialog && (
+      <InDialog key={dialog.id} value>
+        {dialog.element}
+      </InDialog>
+    )
+  );
 }
 
 /** Returns a handler that moves the focus back to what opened a dialog; for a menu item, to the menu's button. */

@@ -1,9 +1,11 @@
 import { ArrowDown, ArrowUp, Search, SearchX } from 'lucide-react';
-import { useDeferredValue, useMemo, useState, type ReactNode } from 'react';
+import { useMemo, useState, type ReactNode } from 'react';
+import { matchesSelector, parseSearch } from '../lib/selector';
 import { ActionButton, Menu, type Actions } from './actions';
 import { Button } from './Button';
-import { None } from './content';
+import { Labels, None } from './content';
 import { EmptyState, Loaded, type EmptyStateProps, type QueryState } from './states';
+import { slugOf, useTableView } from './useTableView';
 import { useVisibleRows } from './useVisibleRows';
 
 export interface Column<T> {
@@ -13,12 +15,27 @@ export interface Column<T> {
   cell?: (row: T) => ReactNode;
   /** Adds a filter with the column's distinct values. */
   filter?: boolean;
+  /** The row's labels. In a table with such a column, a search for `KEY=VALUE` is a label selector. */
+  labels?: (row: T) => Record<string, string>;
+  /** The value is not searched, and sorts the largest first. */
+  isMeasurement?: boolean;
   /** Hidden on a phone. */
   secondary?: boolean;
   align?: 'right';
   /** A CSS width. It keeps the columns of a long table from shifting while it scrolls. */
   width?: string;
 }
+
+export const LABELS_COLUMN: Column<{ labels?: Record<string, string> | null }> = {
+  header: 'Labels',
+  secondary: true,
+  labels: ({ labels }) => labels ?? {},
+  value: ({ labels }) =>
+    Object.entries(labels ?? {})
+      .map((pair) => pair.join('='))
+      .join(' '),
+  cell: ({ labels }) => <Labels labels={labels} />,
+};
 
 export interface TableProps<T> {
   /** What the rows are, in the plural: "VMs". */
@@ -52,42 +69,50 @@ export function Table<T>({ query, rows, ...props }: TableProps<T>) {
 
 function LoadedTable<T>({ rows, searchable = true, toolbar, empty, ...props }: TableProps<T> & { rows: T[] }) {
   const { label, columns, rowKey, bulkActions } = props;
-  const [search, setSearch] = useState('');
-  const [filters, setFilters] = useState<Record<string, string>>({});
-  const [sort, setSort] = useState<Sort>();
+  const [view, setView] = useTableView(label);
+  const { q: search = '', sort: order = '' } = view;
   const [selection, setSelection] = useState<ReadonlySet<string>>(new Set());
-  const deferredSearch = useDeferredValue(search);
+  // The URL changes after the keystroke, so the field has its own text while it has the focus.
+  const [typed, setTyped] = useState<string>();
+  const labelsOf = columns.find(({ labels }) => labels)?.labels;
+  const filterOf = ({ header }: Column<T>) => view[slugOf(header)] ?? '';
 
   const index = useMemo(() => {
-    const by = columns.find(({ header }) => header === sort?.header)?.value;
-    const sorted = by && sort ? rows.toSorted((a, b) => compare(by(a), by(b)) * sort.direction) : rows;
+    const direction = order.startsWith('-') ? -1 : 1;
+    const by = columns.find(({ header }) => slugOf(header) === order.replace(/^-/, ''))?.value;
+    const sorted = by ? rows.toSorted((a, b) => compare(by(a), by(b)) * direction) : rows;
+    const searched = columns.filter(({ isMeasurement }) => !isMeasurement);
     return sorted.map((row) => ({
       row,
-      text: columns
+      text: searched
         .map(({ value }) => value?.(row) ?? '')
         .join('\n')
         .toLowerCase(),
     }));
-  }, [rows, columns, sort]);
-  const shown = useMemo(() => {
-    const words = deferredSearch.toLowerCase().split(/\s+/);
-    const active = columns.filter(({ header }) => filters[header]);
-    return index
-      .filter(({ text }) => words.every((word) => text.includes(word)))
+  }, [rows, columns, order]);
+  const { shown, invalid } = useMemo(() => {
+    const { words, selector, invalid } = labelsOf ? parseSearch(search) : { words: search.split(/\s+/), selector: [] };
+    const lowerCaseWords = words.map((word) => word.toLowerCase());
+    const filtered = columns.filter(({ header, filter }) => filter && view[slugOf(header)]);
+    const shown = index
+      .filter(({ text }) => !invalid && lowerCaseWords.every((word) => text.includes(word)))
       .map(({ row }) => row)
-      .filter((row) => active.every(({ header, value }) => String(value?.(row) ?? '') === filters[header]));
-  }, [index, columns, deferredSearch, filters]);
+      .filter((row) => matchesSelector(selector, labelsOf?.(row) ?? {}))
+      .filter((row) => filtered.every(({ header, value }) => String(value?.(row) ?? '') === view[slugOf(header)]));
+    return { shown, invalid };
+  }, [index, columns, labelsOf, search, view]);
   // Bulk actions never reach rows that a search or filter hides.
   const selected = shown.filter((row) => selection.has(rowKey(row)));
 
-  const choices = ({ header, value }: Column<T>) =>
-    [...new Set([filters[header] ?? '', ...rows.map((row) => String(value?.(row) ?? ''))])]
+  const choices = (column: Column<T>) =>
+    [...new Set([filterOf(column), ...rows.map((row) => String(column.value?.(row) ?? ''))])]
       .filter(Boolean)
       .sort(collator.compare);
-  const reset = () => {
-    setSearch('');
-    setFilters({});
-  };
+  const reset = () => setView({ ...Object.fromEntries(Object.keys(view).map((name) => [name, ''])), sort: order });
+  function type(text: string) {
+    setTyped(text);
+    setView({ q: text });
+  }
   const hasControls = searchable && rows.length > 0;
   return (
     <div className="table">
@@ -100,9 +125,10 @@ function LoadedTable<T>({ rows, searchable = true, toolbar, empty, ...props }: T
                 <input
                   type="search"
                   aria-label={`Search ${label}`}
-                  placeholder={`Search ${label}`}
-                  value={search}
-                  onChange={(event) => setSearch(event.target.value)}
+                  placeholder={labelsOf ? `Search ${label}, or key=value` : `Search ${label}`}
+                  value={typed ?? search}
+                  onChange={(event) => type(event.target.value)}
+                  onBlur={() => setTyped(undefined)}
                 />
               </div>
               {columns
@@ -111,8 +137,8 @@ function LoadedTable<T>({ rows, searchable = true, toolbar, empty, ...props }: T
                   <select
                     key={column.header}
                     aria-label={`Filter by ${column.header.toLowerCase()}`}
-                    value={filters[column.header] ?? ''}
-                    onChange={(event) => setFilters({ ...filters, [column.header]: event.target.value })}
+                    value={filterOf(column)}
+                    onChange={(event) => setView({ [slugOf(column.header)]: event.target.value })}
                   >
                     <option value="">{column.header}: all</option>
                     {choices(column).map((choice) => (
@@ -138,13 +164,17 @@ function LoadedTable<T>({ rows, searchable = true, toolbar, empty, ...props }: T
           <EmptyState
             icon={SearchX}
             title={`No ${label} match`}
+            description={
+              invalid && `“${invalid}” is not a label selector. Use key=value, key!=value, !key or key in (a,b).`
+            }
             action={<Button onClick={reset}>Clear search and filters</Button>}
           />
         ) : (
           <Grid
             {...props}
             rows={shown}
-            {...{ sort, setSort, selection, setSelection }}
+            {...{ order, selection, setSelection }}
+            setOrder={(sort) => setView({ sort })}
             allSelected={selected.length === shown.length}
           />
         )}
@@ -164,15 +194,11 @@ function LoadedTable<T>({ rows, searchable = true, toolbar, empty, ...props }: T
   );
 }
 
-interface Sort {
-  header: string;
-  direction: 1 | -1;
-}
-
 interface GridProps<T> extends Pick<TableProps<T>, 'label' | 'columns' | 'rowKey' | 'rowActions' | 'bulkActions'> {
   rows: T[];
-  sort?: Sort;
-  setSort: (sort: Sort) => void;
+  /** The slug of the column to sort by, after `-` for a descending order. */
+  order: string;
+  setOrder: (order: string) => void;
   selection: ReadonlySet<string>;
   setSelection: (keys: ReadonlySet<string>) => void;
   allSelected: boolean;
@@ -187,8 +213,8 @@ function Grid<T>({
   rowKey,
   rowActions,
   bulkActions,
-  sort,
-  setSort,
+  order,
+  setOrder,
   selection,
   setSelection,
   allSelected,
@@ -215,17 +241,15 @@ function Grid<T>({
           )}
           {columns.map((column) => {
             const { header, value, width } = column;
-            const direction = sort?.header === header ? sort.direction : undefined;
-            const Arrow = direction === 1 ? ArrowUp : ArrowDown;
+            const ascending = slugOf(header);
+            const descending = `-${ascending}`;
+            const [initial, reversed] = column.isMeasurement ? [descending, ascending] : [ascending, descending];
+            const direction = order === ascending ? 'ascending' : order === descending ? 'descending' : undefined;
+            const Arrow = direction === 'ascending' ? ArrowUp : ArrowDown;
             return (
-              <th
-                key={header}
-                className={cellClass(column)}
-                style={{ width }}
-                aria-sort={direction && (direction === 1 ? 'ascending' : 'descending')}
-              >
+              <th key={header} className={cellClass(column)} style={{ width }} aria-sort={direction}>
                 {value ? (
-                  <button type="button" onClick={() => setSort({ header, direction: direction === 1 ? -1 : 1 })}>
+                  <button type="button" onClick={() => setOrder(order === initial ? reversed : initial)}>
                     {header}
                     {direction && <Arrow size={12} aria-hidden />}
                   </button>

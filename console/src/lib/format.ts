@@ -9,6 +9,10 @@ export function formatBytes(bytes: number): string {
   return `${Number(value.toFixed(value >= 100 ? 0 : 1))} ${UNITS[power]}`;
 }
 
+export const formatRate = (bytesPerSecond: number) => `${formatBytes(Math.round(bytesPerSecond))}/s`;
+
+export const formatPercent = (percent: number) => `${Number(percent.toFixed(1))}%`;
+
 /** An exact size as the CLI takes it, such as `512MiB`. */
 export function sizeArgument(bytes: number): string {
   const power = UNITS.findLastIndex((_, index) => index < 5 && bytes >= 1024 ** index && bytes % 1024 ** index === 0);

@@ -63,7 +63,9 @@ export const ProjectAuditLog = () => <Records project={useProject()} />;
 function Records({ project }: { project?: string }) {
   const { withNames, annotate } = useNames(!project);
   const titleOf = useTitles();
-  const filters = useSearch({ strict: false }) as Filters;
+  // A parameter with a dot belongs to the table.
+  const parameters = Object.entries(useSearch({ strict: false }) as Filters);
+  const filters: Filters = Object.fromEntries(parameters.filter(([name]) => !name.includes('.')));
   const { query, more } = usePaged(['audit', project, filters], async (page_token) => {
     const { hours, until } = filters;
     const until_s = until ? Math.floor(Date.parse(until) / 1000) : undefined;

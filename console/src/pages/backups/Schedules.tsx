@@ -1,9 +1,19 @@
 import { useQuery } from '@tanstack/react-query';
 import { CalendarClock } from 'lucide-react';
 import { vmc, type Vmc } from '../../api/client';
-import { Badge, Labels, Table, Time, toast, type Actions } from '../../kit';
+import { Badge, Labels, LABELS_COLUMN, Table, Time, toast, type Actions } from '../../kit';
 import { cli, flag } from '../../lib/command';
-import { Chips, editCurrent, Mono, openForm, openPrompt, schedulesQuery, StateBadge, Warnings } from '../shared';
+import {
+  Chips,
+  editCurrent,
+  labelActions,
+  Mono,
+  openForm,
+  openPrompt,
+  schedulesQuery,
+  StateBadge,
+  Warnings,
+} from '../shared';
 import { describeRetention } from './retention';
 import { ScheduleForm } from './ScheduleForm';
 
@@ -66,8 +76,9 @@ export function Schedules({ project }: { project: string }) {
             header: 'Next run',
             cell: (schedule) => (schedule.enabled ? <Time value={schedule.next_run_at} /> : <Badge>disabled</Badge>),
           },
+          LABELS_COLUMN,
         ]}
-        rowActions={(schedule) => scheduleActions(project, schedule)}
+        rowActions={(schedule) => [labelActions.schedule(project, schedule), ...scheduleActions(project, schedule)]}
       />
     </>
   );

@@ -7,6 +7,7 @@ import {
   Card,
   CodeBlock,
   FormDialog,
+  LABELS_COLUMN,
   Link,
   NameField,
   NumberField,
@@ -28,6 +29,7 @@ import {
   databasesQuery,
   DetailPage,
   editCurrent,
+  labelActions,
   openConfirm,
   openForm,
   projectPath,
@@ -92,8 +94,9 @@ export function Databases() {
             secondary: true,
             cell: ({ quota_rps }) => (quota_rps ? `${quota_rps}/s` : null),
           },
+          LABELS_COLUMN,
         ]}
-        rowActions={(database) => databaseActions(project, database)}
+        rowActions={(database) => [labelActions.database(database), ...databaseActions(project, database)]}
       />
     </Page>
   );

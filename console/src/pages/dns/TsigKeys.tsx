@@ -1,9 +1,9 @@
 import { useQuery } from '@tanstack/react-query';
 import { KeyRound, Plus } from 'lucide-react';
 import { dns, unwrap, type Dns } from '../../api/client';
-import { Badge, Button, Table } from '../../kit';
+import { Badge, Button, LABELS_COLUMN, Table } from '../../kit';
 import { cli, flag } from '../../lib/command';
-import { Chips, listAllOf, openConfirm, openSecret, openSettings, yesNo } from '../shared';
+import { Chips, labelActions, listAllOf, openConfirm, openSecret, openSettings, yesNo } from '../shared';
 
 const createTsigKey = (project: string) =>
   openSettings<Dns['NewKey']>({
@@ -99,8 +99,12 @@ export function TsigKeys({ project }: { project: string }) {
         },
         { header: 'Transfers', secondary: true, value: (key) => yesNo(key.transfer) },
         { header: 'Algorithm', secondary: true, value: (key) => key.algorithm },
+        LABELS_COLUMN,
       ]}
-      rowActions={({ name }) => [{ label: 'Delete', danger: true, run: () => deleteKey(name) }]}
+      rowActions={(key) => [
+        labelActions.tsigKey(key),
+        { label: 'Delete', danger: true, run: () => deleteKey(key.name) },
+      ]}
     />
   );
 }

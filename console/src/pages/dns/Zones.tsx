@@ -1,10 +1,10 @@
 import { useQuery } from '@tanstack/react-query';
 import { Globe, Plus } from 'lucide-react';
-import { Badge, Button, Link, Page, Table, Tabs, useProject } from '../../kit';
-import { openForm, projectPath, zonesQuery } from '../shared';
+import { Badge, Button, LABELS_COLUMN, Link, Page, Table, Tabs, useProject } from '../../kit';
+import { labelActions, openForm, projectPath, zonesQuery } from '../shared';
 import { zoneActions } from './actions';
 import { TsigKeys } from './TsigKeys';
-import { apexOf, idOf, typeOf } from './zone';
+import { apexOf, idOf, scopeOf, typeOf } from './zone';
 import { CreateZone } from './zoneForms';
 
 export function Zones() {
@@ -58,8 +58,12 @@ export function Zones() {
                     cell: (zone) => zone.signed && <Badge tone="success">signed</Badge>,
                   },
                   { header: 'Serial', secondary: true, align: 'right', value: (zone) => zone.serial },
+                  LABELS_COLUMN,
                 ]}
-                rowActions={(zone) => zoneActions(zone)}
+                rowActions={(zone) => [
+                  typeOf(zone) !== 'built-in' && { ...labelActions.zone(idOf(zone), zone), scope: scopeOf(zone) },
+                  ...zoneActions(zone),
+                ]}
               />
             ),
           },

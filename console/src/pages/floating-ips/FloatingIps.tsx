@@ -6,6 +6,7 @@ import {
   Button,
   Card,
   Copyable,
+  LABELS_COLUMN,
   Link,
   Page,
   Properties,
@@ -25,6 +26,7 @@ import {
   DetailPage,
   editCurrent,
   floatingIpsQuery,
+  labelActions,
   openConfirm,
   openForm,
   openPrompt,
@@ -87,8 +89,13 @@ export function FloatingIps() {
               forwards?.length ? plural(forwards.length, 'port forward') : <VmLink project={project} vm={vm} />,
           },
           { header: 'Description', secondary: true, value: (ip) => ip.description },
+          LABELS_COLUMN,
         ]}
-        rowActions={(ip) => [forwardAction(project, ip), ...ipActions(project, ip)]}
+        rowActions={(ip) => [
+          forwardAction(project, ip),
+          labelActions.floatingIp(project, ip),
+          ...ipActions(project, ip),
+        ]}
       />
     </Page>
   );

@@ -7,6 +7,7 @@ import {
   Button,
   FieldRow,
   FormDialog,
+  LABELS_COLUMN,
   Link,
   NameField,
   Page,
@@ -19,7 +20,16 @@ import {
 } from '../../kit';
 import { cli, flag, terraform } from '../../lib/command';
 import { DefaultQuota } from '../quota/limits';
-import { editCurrent, inPath, NameSelect, openForm, projectPath, projectsQuery, type Closable } from '../shared';
+import {
+  editCurrent,
+  inPath,
+  labelActions,
+  NameSelect,
+  openForm,
+  projectPath,
+  projectsQuery,
+  type Closable,
+} from '../shared';
 import { DeletedProjects } from './DeletedProjects';
 import { DeleteProject } from './DeleteProject';
 import { Hierarchy } from './Hierarchy';
@@ -83,11 +93,13 @@ function ProjectTable() {
         },
         { header: 'Organisation', filter: true, value: (project) => project.organisation },
         { header: 'Folder', secondary: true, value: (project) => project.folder },
+        LABELS_COLUMN,
       ]}
       rowActions={(project) => {
         const scope = `project/${project.name}`;
         return [
           { label: 'Access', run: () => go(projectPath(project.name, 'access')) },
+          labelActions.project(project),
           { label: 'Quota and usage', run: () => go(projectPath(project.name, 'quota')) },
           {
             label: 'Move',

@@ -3,11 +3,12 @@ import { Bot, Plus } from 'lucide-react';
 import { useState } from 'react';
 import { aegis, unwrap, type Aegis } from '../../api/client';
 import { ifMatch } from '../../api/versions';
-import { Button, Copyable, FormDialog, NameField, Table, useGo, type Actions } from '../../kit';
+import { Button, Copyable, FormDialog, LABELS_COLUMN, NameField, Table, useGo, type Actions } from '../../kit';
 import { cli, flag, terraform } from '../../lib/command';
 import {
   editCurrent,
   inPath,
+  labelActions,
   openConfirm,
   openDetails,
   openForm,
@@ -45,8 +46,10 @@ export function ServiceAccounts({ project }: { project: string }) {
         { header: 'Name', value: (account) => account.name },
         { header: 'Status', cell: (account) => <StateBadge state={account.disabled ? 'disabled' : 'active'} /> },
         { header: 'Client ID', secondary: true, cell: (account) => <Copyable text={account.id} /> },
+        LABELS_COLUMN,
       ]}
       rowActions={(account) => [
+        labelActions.serviceAccount(project, account),
         { label: 'API keys', run: () => go(`/api-keys?for=service-account/${project}/${account.name}`) },
         ...accountActions(account),
       ]}

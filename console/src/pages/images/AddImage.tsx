@@ -35,12 +35,19 @@ function nameOf(path: string): string {
   return name.slice(0, 63).replace(/[.-]+$/, '');
 }
 
-export function AddImage({ project, onClose }: { project: string } & Closable) {
+interface AddImageProps extends Closable {
+  project: string;
+  /** The image of the catalog to start with. */
+  catalogImage?: string;
+  onImported?: (image: Vmc['ProjectImage']) => void;
+}
+
+export function AddImage({ project, catalogImage, onImported, onClose }: AddImageProps) {
   const { values, bind } = useForm({
-    source: 'upload' as (typeof SOURCES)[number]['value'],
+    source: (catalogImage ? 'catalog' : 'upload') as (typeof SOURCES)[number]['value'],
     file: undefined as File | undefined,
     name: undefined as string | undefined,
-    catalog: '',
+    catalog: catalogImage ?? '',
     mirror: '',
     url: '',
     vm: '',
@@ -106,7 +113,11 @@ export function AddImage({ project, onClose }: { project: string } & Closable) {
       onClose={onClose}
       cli={command}
       terraform={hasBlock ? block : undefined}
-      onSubmit={async () => toast.success(`Imported image ${name}`, (await importImage()).warnings?.join('; '))}
+      onSubmit={async () => {
+        const image = await importImage();
+        toast.success(`Imported image ${name}`, image.warnings?.join('; '));
+        onImported?.(image);
+      }}
     >
       <RadioGroup label="Source" options={SOURCES} {...bind('source')} />
       {source === 'upload' && (

@@ -1,10 +1,23 @@
 import { useQuery } from '@tanstack/react-query';
 import { Disc3, Plus } from 'lucide-react';
 import { vmc, type Vmc } from '../../api/client';
-import { Badge, Button, Page, Properties, Table, Time, toast, useGo, useProject, type Actions } from '../../kit';
+import {
+  Badge,
+  Button,
+  LABELS_COLUMN,
+  Page,
+  Properties,
+  Table,
+  Time,
+  toast,
+  useGo,
+  useProject,
+  type Actions,
+} from '../../kit';
 import { cli, flag } from '../../lib/command';
 import { formatBytes } from '../../lib/format';
 import {
+  labelActions,
   Mono,
   TextButton,
   Warnings,
@@ -80,8 +93,10 @@ export function Images() {
             value: (image) => image.created_at,
             cell: (image) => <Time value={image.created_at} />,
           },
+          LABELS_COLUMN,
         ]}
         rowActions={(image) => [
+          labelActions.image(project, image),
           {
             label: 'Create VM',
             permission: 'vmc.vm.create',

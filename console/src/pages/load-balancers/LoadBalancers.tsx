@@ -7,6 +7,7 @@ import {
   Card,
   Copyable,
   Labels,
+  LABELS_COLUMN,
   Link,
   Message,
   Page,
@@ -24,6 +25,7 @@ import {
   Chips,
   DetailPage,
   editCurrent,
+  labelActions,
   loadBalancersQuery,
   openConfirm,
   openForm,
@@ -91,8 +93,9 @@ export function LoadBalancers() {
           },
           { header: 'Listeners', secondary: true, cell: (balancer) => <Chips items={listenersOf(balancer)} /> },
           { header: 'Selector', secondary: true, cell: (balancer) => <Labels labels={balancer.selector} /> },
+          LABELS_COLUMN,
         ]}
-        rowActions={(balancer) => balancerActions(project, balancer)}
+        rowActions={(balancer) => [labelActions.loadBalancer(project, balancer), ...balancerActions(project, balancer)]}
       />
     </Page>
   );

@@ -3,7 +3,7 @@ import { ChartLine } from 'lucide-react';
 import { useMemo } from 'react';
 import type { Vmc } from '../../api/client';
 import { Card, EmptyState, Loaded, RadioGroup, useSearchParam } from '../../kit';
-import { formatBytes, MIB } from '../../lib/format';
+import { formatBytes, formatPercent, formatRate, MIB } from '../../lib/format';
 import { Graph, type GraphProps } from './Graph';
 import './metrics.css';
 
@@ -15,37 +15,44 @@ interface Chart extends Pick<GraphProps, 'labels' | 'format' | 'binary'> {
   values: (point: Point) => (number | null | undefined)[];
 }
 
-const rate = (bytes: number) => `${formatBytes(bytes)}/s`;
+const share = (used: Point['cpus'], cpus: Point['cpus']) => (cpus && used != null ? (100 * used) / cpus : null);
 
 const CHARTS: Chart[] = [
   {
     title: 'CPU',
     top: () => 100,
-    labels: ['Used'],
-    format: (percent) => `${Number(percent.toFixed(1))}%`,
-    values: ({ cpus, cpus_used }) => [cpus && cpus_used != null ? (100 * cpus_used) / cpus : null],
+    labels: ['Used', 'Waiting for a host CPU'],
+    format: formatPercent,
+    values: ({ cpus, cpus_used, cpus_waiting }) => [share(cpus_used, cpus), share(cpus_waiting, cpus)],
   },
   {
     title: 'Memory',
     top: (point) => point.memory_size_bytes ?? MIB,
-    labels: ['Used on the host'],
+    labels: ['Used', 'Host memory'],
     format: formatBytes,
     binary: true,
-    values: (point) => [point.memory_used_bytes],
+    values: (point) => [point.memory_used_bytes, point.host_memory_bytes],
   },
   {
     title: 'Disk',
     top: () => MIB,
     labels: ['Read', 'Written'],
-    format: rate,
+    format: formatRate,
     binary: true,
     values: (point) => [point.disk_read_bytes_per_s, point.disk_written_bytes_per_s],
+  },
+  {
+    title: 'Disk requests',
+    top: () => 10,
+    labels: ['Reads', 'Writes'],
+    format: (perSecond) => `${Number(perSecond.toFixed(1))}/s`,
+    values: (point) => [point.disk_reads_per_s, point.disk_writes_per_s],
   },
   {
     title: 'Network',
     top: () => MIB / 16,
     labels: ['Received', 'Sent'],
-    format: rate,
+    format: formatRate,
     binary: true,
     values: (point) => [point.network_receive_bytes_per_s, point.network_transmit_bytes_per_s],
   },
@@ -56,6 +63,7 @@ const RANGES = [
   { value: '3600', label: '1 hour' },
   { value: '86400', label: '1 day' },
   { value: '604800', label: '1 week' },
+  { value: '2592000', label: '30 days' },
 ];
 
 /** The period ends now. It is widened to include every point, because the browser's clock may be wrong. */
@@ -112,6 +120,9 @@ function ChartCard({
   chart: Chart;
   history: ReturnType<typeof withPeriod>;
 }) {
+  // Only VMs have the second series of some charts.
+  const seriesCount = points.some((point) => chart.values(point)[1] != null) ? chart.labels.length : 1;
+  const labels = useMemo(() => chart.labels.slice(0, seriesCount), [chart, seriesCount]);
   const data = useMemo((): GraphProps['data'] => {
     // An empty point after each gap breaks the line there.
     const all = points.flatMap((point, index): Point[] =>
@@ -121,9 +132,9 @@ function ChartCard({
     );
     return [
       all.map((point) => point.time_s),
-      ...chart.labels.map((_, index) => all.map((point) => chart.values(point)[index] ?? null)),
+      ...labels.map((_, index) => all.map((point) => chart.values(point)[index] ?? null)),
     ];
-  }, [chart, points, step_s]);
+  }, [chart, labels, points, step_s]);
   return (
     <Card title={chart.title}>
       <Graph
@@ -131,7 +142,7 @@ function ChartCard({
         from={from}
         to={to}
         top={Math.max(...points.map(chart.top))}
-        labels={chart.labels}
+        labels={labels}
         format={chart.format}
         binary={chart.binary}
       />

@@ -20,10 +20,18 @@ export function NetworkForm({ project, existing, onClose }: { project: string; e
   const ipv6_subnet = dualStack ? values.ipv6 || 'auto' : undefined;
   const secondary_ranges = words(values.ranges);
   const body = { name, subnet, ipv6_subnet, mtu, secondary_ranges };
-  const options = existing
-    ? [flag('mtu', mtu ?? '0'), flag('clear-secondary-ranges', secondary_ranges.length === 0)]
-    : [flag('subnet', subnet), flag('ipv6-subnet', ipv6_subnet), flag('mtu', mtu)];
-  const changeable = (
+  const changedSubnets = {
+    subnet: subnet === existing?.subnet ? undefined : subnet,
+    ipv6_subnet: existing?.ipv6_subnet ? undefined : ipv6_subnet,
+  };
+  const options = [
+    flag('subnet', changedSubnets.subnet),
+    flag('ipv6-subnet', changedSubnets.ipv6_subnet),
+    existing
+      ? [flag('mtu', mtu ?? '0'), flag('clear-secondary-ranges', secondary_ranges.length === 0)]
+      : flag('mtu', mtu),
+  ];
+  const advanced = (
     <>
       <NumberField label="MTU" min={1280} max={9000} placeholder="Automatic" {...bind('mtu')} />
       <TextField
@@ -53,29 +61,27 @@ export function NetworkForm({ project, existing, onClose }: { project: string; e
           ? vmc.PATCH('/v1/projects/{project}/networks/{network}', {
               params: { path: { project, network: name } },
               headers: ifMatch(existing),
-              body: { mtu: mtu ?? 0, secondary_ranges },
+              body: { ...changedSubnets, mtu: mtu ?? 0, secondary_ranges },
             })
           : vmc.POST('/v1/projects/{project}/networks', { params: inPath(project), body })
       }
     >
-      {existing ? (
-        changeable
-      ) : (
-        <>
-          <NameField {...bind('name')} />
-          <TextField
-            label="IPv4 subnet"
-            required
-            hint="From /16 to /29. It may overlap the networks of other projects."
-            {...bind('subnet')}
-          />
-          <Checkbox label="Also use IPv6" hint="This cannot be changed later." {...bind('dualStack')} />
-          {dualStack && (
-            <TextField label="IPv6 subnet" placeholder="Random" hint="A /64 within fd00::/8." {...bind('ipv6')} />
-          )}
-          <Advanced>{changeable}</Advanced>
-        </>
+      {!existing && <NameField {...bind('name')} />}
+      <TextField
+        label="IPv4 subnet"
+        required
+        hint={
+          existing
+            ? 'While it has VMs, it can only be widened.'
+            : 'From /16 to /29. It may overlap the networks of other projects.'
+        }
+        {...bind('subnet')}
+      />
+      {!existing?.ipv6_subnet && <Checkbox label="Also use IPv6" {...bind('dualStack')} />}
+      {!existing?.ipv6_subnet && dualStack && (
+        <TextField label="IPv6 subnet" placeholder="Random" hint="A /64 within fd00::/8." {...bind('ipv6')} />
       )}
+      {existing ? advanced : <Advanced>{advanced}</Advanced>}
     </FormDialog>
   );
 }

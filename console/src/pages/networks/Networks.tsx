@@ -4,6 +4,7 @@ import { unwrap, vmc } from '../../api/client';
 import {
   Button,
   Card,
+  LABELS_COLUMN,
   Link,
   Page,
   Properties,
@@ -20,6 +21,7 @@ import {
   Chips,
   DetailPage,
   editCurrent,
+  labelActions,
   Mono,
   networksQuery,
   offeredBridgesQuery,
@@ -79,8 +81,9 @@ export function Networks() {
             value: (network) => network.created_at,
             cell: (network) => <Time value={network.created_at} />,
           },
+          LABELS_COLUMN,
         ]}
-        rowActions={(network) => networkActions(project, network)}
+        rowActions={(network) => [labelActions.network(project, network), ...networkActions(project, network)]}
       />
       <OfferedBridges project={project} />
     </Page>

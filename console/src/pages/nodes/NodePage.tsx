@@ -4,7 +4,7 @@ import { listAll, unwrap, vmc, type Vmc } from '../../api/client';
 import { Card, Labels, Message, Notice, Properties, Section, Table, Tabs, useGo, useParam } from '../../kit';
 import { plural } from '../../lib/format';
 import { Metrics } from '../metrics/Metrics';
-import { Chips, DetailPage, StateBadge, VmLink, machinesQuery } from '../shared';
+import { Chips, DetailPage, StateBadge, VmLink, machinesQuery, UsageCard } from '../shared';
 import { PoolTable } from '../storage/PoolTable';
 import { nodeActions } from './actions';
 import { nodeParams } from './forms';
@@ -82,6 +82,7 @@ function Overview({ node }: { node: Vmc['Node'] }) {
   return (
     <>
       <div className="grid">
+        {node.state === 'ready' && <UsageCard usage={node.usage} />}
         <Card title="Allocated">
           <CpuMeter node={node} />
           <BytesMeter label="Memory" used={node.memory_bytes_claimed} total={memoryCapacity(node)} />

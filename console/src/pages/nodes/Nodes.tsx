@@ -1,9 +1,19 @@
 import { useQuery } from '@tanstack/react-query';
 import { Plus, Server } from 'lucide-react';
 import type { Vmc } from '../../api/client';
-import { Button, Link, Meter, Page, Section, Table } from '../../kit';
+import { Button, LABELS_COLUMN, Link, Meter, Page, Section, Table } from '../../kit';
 import { formatBytes } from '../../lib/format';
-import { Chips, Mono, StateBadge, machinesQuery, nodesQuery, openDetails, openForm, pagePath } from '../shared';
+import {
+  Chips,
+  Mono,
+  StateBadge,
+  machinesQuery,
+  nodesQuery,
+  openDetails,
+  openForm,
+  pagePath,
+  USAGE_COLUMNS,
+} from '../shared';
 import { nodeActions, removeAction } from './actions';
 import { AddNode } from './forms';
 import { memoryCapacity, storageTotals, usePools, vcpuCapacity } from './queries';
@@ -58,7 +68,7 @@ export function Nodes() {
   return (
     <Page
       title="Nodes"
-      description="The machines that run VMs, and how much of each is allocated."
+      description="The machines that run VMs, and how much of each is used and allocated."
       actions={
         <Button variant="primary" icon={Plus} permission="vmc.node.update" onClick={add}>
           Add node
@@ -78,9 +88,10 @@ export function Nodes() {
           },
           { header: 'Status', filter: true, value: statusOf, cell: (node) => <StateBadge state={statusOf(node)} /> },
           { header: 'VMs', align: 'right', value: (node) => node.vms },
-          { header: 'CPU', secondary: true, cell: (node) => <CpuMeter node={node} /> },
+          ...Object.values(USAGE_COLUMNS),
+          { header: 'CPU allocated', secondary: true, cell: (node) => <CpuMeter node={node} /> },
           {
-            header: 'Memory',
+            header: 'Memory allocated',
             secondary: true,
             cell: (node) => <BytesMeter label="Memory" used={node.memory_bytes_claimed} total={memoryCapacity(node)} />,
           },
@@ -89,6 +100,7 @@ export function Nodes() {
             secondary: true,
             cell: (node) => <StorageMeter node={node} />,
           },
+          LABELS_COLUMN,
         ]}
         rowActions={(node) => nodeActions(node, isStandalone)}
       />

@@ -4,9 +4,10 @@ import { monitor, unwrap } from '../../api/client';
 import { isDenied } from '../../api/errors';
 import { Badge, ErrorNotice, Link, Message, Notice } from '../../kit';
 import { plural, sentence } from '../../lib/format';
-import { vmPage, type Vm } from '../vms/vm';
+import { vmPage } from '../vms/vm';
 import { stateName, stateTone } from '../vms/VmState';
 import { pollUnlessDenied } from './polling';
+import type { OverviewVm } from './useOverviewVms';
 
 /** A liveness check takes less, so a late one is itself a sign of trouble, such as an election in Chainfire. */
 const LATE_MS = 3000;
@@ -69,7 +70,7 @@ export function HealthBadge({ health: { report, error, unresponsive, isLate } }:
 }
 
 /** What does not respond, failed VMs and critical findings; warnings are folded away. */
-export function Alerts({ health: { report, error, unresponsive }, vms }: { health: Health; vms: Vm[] }) {
+export function Alerts({ health: { report, error, unresponsive }, vms }: { health: Health; vms: OverviewVm[] }) {
   const failed = vms.filter((vm) => stateTone(vm) === 'danger' || vm.state === 'unknown');
   const findings = (severity: string) =>
     (report?.findings ?? [])

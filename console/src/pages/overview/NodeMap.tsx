@@ -1,15 +1,13 @@
-import { useQuery } from '@tanstack/react-query';
 import { Server } from 'lucide-react';
-import { listAll, vmc, type Vmc } from '../../api/client';
-import { Badge, Card, EmptyState, ErrorText, Link, Meter, Section, type Tone } from '../../kit';
+import type { Vmc } from '../../api/client';
+import { Badge, Card, EmptyState, Link, Meter, Section, type Tone } from '../../kit';
 import { formatBytes, plural } from '../../lib/format';
 import { memoryCapacity, vcpuCapacity } from '../nodes/queries';
-import { vmPage, type Vm } from '../vms/vm';
+import { UsageMeters } from '../shared';
+import { vmPage } from '../vms/vm';
+import type { OverviewVm } from './useOverviewVms';
 import { stateName, stateTone } from '../vms/VmState';
 import type { Health } from './Health';
-import { POLL_MS } from './polling';
-
-type MapVm = Pick<Vm, 'id' | 'name' | 'project' | 'state' | 'moving_to' | 'paused'>;
 
 const MAX_TILES = 24;
 const TONE_ORDER: Tone[] = ['danger', 'warning', 'info', 'success', 'neutral'];
@@ -17,21 +15,17 @@ const TONE_ORDER: Tone[] = ['danger', 'warning', 'info', 'success', 'neutral'];
 interface NodeMapProps {
   nodes: Vmc['Node'][];
   health: Health;
-  /** The current project's VMs, which are newer than what was polled. */
-  liveVms: Vm[];
+  /** Some VMs of each node, once they are loaded. */
+  vms?: OverviewVm[];
 }
 
-export function NodeMap({ nodes, health, liveVms }: NodeMapProps) {
-  const live = new Map(liveVms.map((vm) => [vm.id, vm]));
-  // Larger clusters are polled less often, so that an open overview costs them about the same.
-  const load = nodes.length / 8 + nodes.reduce((total, node) => total + node.vms, 0) / 500;
-  const interval = 2 * POLL_MS * Math.ceil(load || 1);
+export function NodeMap({ nodes, health, vms }: NodeMapProps) {
   const withoutVms = health.report?.nodes.filter(({ name }) => !nodes.some((node) => node.name === name)) ?? [];
   return (
     <Section title="Nodes" actions={<Legend />}>
       <div className="node-map">
         {nodes.map((node) => (
-          <NodeCard key={node.name} {...{ node, health, live, interval }} />
+          <NodeCard key={node.name} node={node} health={health} vms={vms?.filter((vm) => vm.node === node.name)} />
         ))}
         {withoutVms.map(({ name, state, roles }) => (
           <div key={name} className="card node" role="group" aria-label={name}>
@@ -71,23 +65,7 @@ function nodeStatus(node: Vmc['Node'], health: Health): [string, Tone] {
 export const isUp = (node: Vmc['Node'], health: Health) =>
   node.state === 'ready' && !['down', 'agent down', 'not responding'].includes(nodeStatus(node, health)[0]);
 
-function NodeCard({
-  node,
-  health,
-  live,
-  interval,
-}: {
-  node: Vmc['Node'];
-  health: Health;
-  live: Map<string, Vm>;
-  interval: number;
-}) {
-  const { data, error } = useQuery({
-    queryKey: ['overview', 'node-vms', node.name],
-    queryFn: () =>
-      listAll((query) => vmc.GET('/v1/nodes/{node}/vms', { params: { path: { node: node.name }, query } })),
-    refetchInterval: interval,
-  });
+function NodeCard({ node, health, vms }: { node: Vmc['Node']; health: Health; vms?: OverviewVm[] }) {
   const [status, tone] = nodeStatus(node, health);
   return (
     <div className="card node" data-tone={tone} role="group" aria-label={node.name}>
@@ -100,25 +78,26 @@ function NodeCard({
           {status}
         </Badge>
       </div>
+      {node.usage && <UsageMeters usage={node.usage} />}
       <Meter
-        label="vCPUs"
+        label="vCPUs allocated"
         value={node.vcpus_claimed}
         max={vcpuCapacity(node)}
         text={`${node.vcpus_claimed} of ${vcpuCapacity(node)}, on ${plural(node.vcpus, 'CPU')}`}
       />
       <Meter
-        label="Memory"
+        label="Memory allocated"
         value={node.memory_bytes_claimed}
         max={memoryCapacity(node)}
         text={`${formatBytes(node.memory_bytes_claimed)} of ${formatBytes(memoryCapacity(node))}`}
       />
-      {error ? <ErrorText error={error} /> : data && <Tiles vms={data.map((vm) => live.get(vm.id) ?? vm)} />}
+      {vms && <Tiles vms={vms} total={node.vms} />}
     </div>
   );
 }
 
 /** A project's VMs by node. */
-export function ProjectMap({ vms }: { vms: Vm[] }) {
+export function ProjectMap({ vms }: { vms: OverviewVm[] }) {
   const nodes = [...new Set(vms.map((vm) => vm.node))].sort();
   if (nodes.length === 0)
     return (
@@ -139,7 +118,7 @@ export function ProjectMap({ vms }: { vms: Vm[] }) {
 }
 
 /** VMs in trouble come first, so that they are never among those left out. */
-function Tiles({ vms }: { vms: MapVm[] }) {
+function Tiles({ vms, total = vms.length }: { vms: OverviewVm[]; total?: number }) {
   const sorted = vms.toSorted((a, b) => TONE_ORDER.indexOf(stateTone(a)) - TONE_ORDER.indexOf(stateTone(b)));
   return (
     <div className="vm-tiles">
@@ -155,7 +134,7 @@ function Tiles({ vms }: { vms: MapVm[] }) {
           <span>{vm.name}</span>
         </Link>
       ))}
-      {vms.length > MAX_TILES && <small>and {plural(vms.length - MAX_TILES, 'more VM')}</small>}
+      {total > MAX_TILES && <small>and {plural(total - MAX_TILES, 'more VM')}</small>}
       {vms.length === 0 && <small>No VMs</small>}
     </div>
   );

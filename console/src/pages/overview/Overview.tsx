@@ -2,20 +2,31 @@ import { useQuery } from '@tanstack/react-query';
 import { Folder, Plus } from 'lucide-react';
 import { aegis, listAll, unwrap, vmc } from '../../api/client';
 import { isDenied } from '../../api/errors';
-import { Card, EmptyState, Link, LinkButton, Loaded, Meter, None, Page, Section, useProject } from '../../kit';
+import {
+  Card,
+  EmptyState,
+  ErrorNotice,
+  Link,
+  LinkButton,
+  Loaded,
+  Meter,
+  None,
+  Page,
+  Section,
+  useProject,
+} from '../../kit';
 import { formatBytes, plural, sum } from '../../lib/format';
 import { memoryCapacity, storageTotals, usePools, vcpuCapacity } from '../nodes/queries';
-import { useLiveVms } from '../vms/useLiveVms';
-import type { Vm } from '../vms/vm';
+import { Busiest } from './Busiest';
 import { Alerts, HealthBadge, useHealth } from './Health';
 import { isUp, NodeMap, ProjectMap } from './NodeMap';
 import { pollUnlessDenied } from './polling';
 import { Stat, Usage } from './Stat';
+import { useOverviewVms, type OverviewVm } from './useOverviewVms';
 import './overview.css';
 
 export function Overview() {
   const project = useProject();
-  const vms = useLiveVms(project);
   const health = useHealth();
   const nodes = useQuery({
     queryKey: ['overview', 'nodes'],
@@ -23,6 +34,7 @@ export function Overview() {
     ...pollUnlessDenied,
   });
   const seesNodes = !isDenied(nodes.error);
+  const vms = useOverviewVms(nodes.data, seesNodes ? '' : project);
   return (
     <Page
       title="Overview"
@@ -65,7 +77,9 @@ export function Overview() {
                   />
                   <StorageUse />
                 </div>
-                <NodeMap nodes={all} health={health} liveVms={vms.data ?? []} />
+                <ErrorNotice error={vms.error} title="Cannot list the VMs" />
+                <NodeMap nodes={all} health={health} vms={vms.data} />
+                <Busiest vms={vms.data ?? []} listPage="/vms" />
               </>
             );
           }}
@@ -107,7 +121,7 @@ const QUOTAS = [
 ] as const;
 
 /** For users who may not see the cluster's nodes. */
-function ProjectOverview({ project, vms }: { project: string; vms: Vm[] }) {
+function ProjectOverview({ project, vms }: { project: string; vms: OverviewVm[] }) {
   const quota = useQuery({
     queryKey: ['quota', project],
     queryFn: () => unwrap(aegis.GET('/v1/projects/{project}/quotas', { params: { path: { project } } })),
@@ -133,6 +147,7 @@ function ProjectOverview({ project, vms }: { project: string; vms: Vm[] }) {
       <Section title={`VMs of ${project}`}>
         <ProjectMap vms={vms} />
       </Section>
+      <Busiest vms={vms} listPage={`/projects/${project}/vms`} />
     </>
   );
 }

@@ -1,9 +1,33 @@
 import { useQuery } from '@tanstack/react-query';
 import { Group, Plus } from 'lucide-react';
 import { listAll, unwrap, vmc, type Vmc } from '../../api/client';
-import { Button, Checkbox, FormDialog, NameField, Page, RadioGroup, Table, Time, useForm, useProject } from '../../kit';
+import { ifMatch } from '../../api/versions';
+import {
+  Button,
+  Checkbox,
+  FormDialog,
+  LABELS_COLUMN,
+  NameField,
+  Page,
+  RadioGroup,
+  Table,
+  Time,
+  useForm,
+  useProject,
+} from '../../kit';
 import { cli, flag, terraform } from '../../lib/command';
-import { TextButton, VmLink, inPath, openConfirm, openDetails, openForm, type Closable } from '../shared';
+import {
+  boolFlag,
+  editCurrent,
+  labelActions,
+  TextButton,
+  VmLink,
+  inPath,
+  openConfirm,
+  openDetails,
+  openForm,
+  type Closable,
+} from '../shared';
 
 const POLICIES = { apart: 'anti-affinity', together: 'affinity' };
 
@@ -19,7 +43,7 @@ export function PlacementGroups() {
       title: `Delete placement group ${group}`,
       submitLabel: 'Delete group',
       loses: [`The placement group ${group}`],
-      cli: cli('group', 'delete', group, flag('project', project)),
+      cli: cli('vm', 'placement-group', 'delete', group, flag('project', project)),
       onSubmit: () => vmc.DELETE('/v1/projects/{project}/groups/{group}', { params: { path: { project, group } } }),
     });
   return (
@@ -31,7 +55,7 @@ export function PlacementGroups() {
           variant="primary"
           icon={Plus}
           permission="vmc.group.create"
-          onClick={() => openForm(CreateGroup, { project })}
+          onClick={() => openForm(GroupForm, { project })}
         >
           Create group
         </Button>
@@ -65,14 +89,25 @@ export function PlacementGroups() {
             value: (group) => group.created_at,
             cell: (group) => <Time value={group.created_at} />,
           },
+          LABELS_COLUMN,
         ]}
-        rowActions={({ name, vms }) => [
+        rowActions={(group) => [
+          {
+            label: 'Edit',
+            permission: 'vmc.group.create',
+            run: () =>
+              editCurrent(
+                vmc.GET('/v1/projects/{project}/groups/{group}', { params: { path: { project, group: group.name } } }),
+                (existing) => openForm(GroupForm, { project, existing }),
+              ),
+          },
+          labelActions.placementGroup(project, group),
           {
             label: 'Delete',
             danger: true,
             permission: 'vmc.group.delete',
-            disabled: vms > 0 && 'It has VMs',
-            run: () => remove(name),
+            disabled: group.vms > 0 && 'It has VMs',
+            run: () => remove(group.name),
           },
         ]}
       />
@@ -102,19 +137,33 @@ function Members({ project, group }: { project: string; group: string }) {
   );
 }
 
-function CreateGroup({ project, onClose }: { project: string } & Closable) {
-  const { values, bind } = useForm({ name: '', rule: 'apart' as Vmc['GroupRule'], strict: false });
+/** Creates a placement group, or edits `existing`. */
+function GroupForm({ project, existing, onClose }: { project: string; existing?: Vmc['Group'] } & Closable) {
+  const { values, bind } = useForm({
+    name: existing?.name ?? '',
+    rule: existing?.rule ?? 'apart',
+    strict: !!existing?.strict,
+  });
   const { name, rule, strict } = values;
+  const words = existing ? ['update', name, boolFlag('strict', strict)] : ['create', name, flag('strict', strict)];
   return (
     <FormDialog
-      title="Create placement group"
-      submitLabel="Create group"
+      title={existing ? `Edit placement group ${name}` : 'Create placement group'}
+      submitLabel={existing ? 'Save' : 'Create group'}
       onClose={onClose}
-      cli={cli('group', 'create', name, flag(rule, true), flag('strict', strict), flag('project', project))}
+      cli={cli('vm', 'placement-group', words, flag(rule, true), flag('project', project))}
       terraform={terraform('hearth_placement_group', name, { project, name, policy: POLICIES[rule], strict })}
-      onSubmit={() => vmc.POST('/v1/projects/{project}/groups', { params: inPath(project), body: values })}
+      onSubmit={() =>
+        existing
+          ? vmc.PATCH('/v1/projects/{project}/groups/{group}', {
+              params: { path: { project, group: name } },
+              headers: ifMatch(existing),
+              body: { rule, strict },
+            })
+          : vmc.POST('/v1/projects/{project}/groups', { params: inPath(project), body: values })
+      }
     >
-      <NameField {...bind('name')} />
+      {!existing && <NameField {...bind('name')} />}
       <RadioGroup
         label="Policy"
         options={[

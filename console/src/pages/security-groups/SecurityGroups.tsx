@@ -4,6 +4,7 @@ import { unwrap, vmc, type Vmc } from '../../api/client';
 import {
   Button,
   Card,
+  LABELS_COLUMN,
   Link,
   Page,
   Properties,
@@ -17,7 +18,17 @@ import {
 } from '../../kit';
 import { cli, flag } from '../../lib/command';
 import { plural } from '../../lib/format';
-import { Chips, DetailPage, Mono, VmLinks, openConfirm, openForm, projectPath, securityGroupsQuery } from '../shared';
+import {
+  Chips,
+  DetailPage,
+  labelActions,
+  Mono,
+  VmLinks,
+  openConfirm,
+  openForm,
+  projectPath,
+  securityGroupsQuery,
+} from '../shared';
 import { AddRule, CreateSecurityGroup, changeRules, ruleFlags, type Direction } from './forms';
 
 type Group = Vmc['SecurityGroup'];
@@ -71,8 +82,10 @@ export function SecurityGroups() {
             value: (group) => group.created_at,
             cell: (group) => <Time value={group.created_at} />,
           },
+          LABELS_COLUMN,
         ]}
         rowActions={(group) => [
+          labelActions.securityGroup(project, group),
           {
             label: 'Add rule',
             permission: 'vmc.securitygroup.update',

@@ -33,7 +33,7 @@ export const machinesQuery = queryOptions({
       (query) => kindling.GET('/v1/machines', { params: { query } }),
       (body) => body.machines,
     ),
-  // A refetch would turn the error of a cluster without Kindling into a loading state again.
+  // A cluster without Kindling is not asked again.
   refetchInterval: ({ state }) => (state.data ? 10_000 : false),
   retryOnMount: false,
 });

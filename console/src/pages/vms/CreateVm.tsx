@@ -1,5 +1,4 @@
 import { keepPreviousData, useQuery } from '@tanstack/react-query';
-import { Disc3 } from 'lucide-react';
 import { useEffect, useState } from 'react';
 import { aegis, listAll, unwrap, vmc, type Vmc } from '../../api/client';
 import {
@@ -10,13 +9,11 @@ import {
   Checkbox,
   CheckboxGroup,
   CodeBlock,
-  EmptyState,
   Equivalent,
   ErrorNotice,
   ErrorText,
   FieldRow,
   LabelsField,
-  LinkButton,
   Loaded,
   Loading,
   NameField,
@@ -34,7 +31,8 @@ import {
 } from '../../kit';
 import { flag, Reference, terraform } from '../../lib/command';
 import { formatBytes, MIB } from '../../lib/format';
-import { inPath, useSettings } from '../shared';
+import { AddImage } from '../images/AddImage';
+import { catalogQuery, inPath, openForm, useSettings } from '../shared';
 import { DisksCard, NetworkCard } from './createFields';
 import { Placement } from './Placement';
 import { imagesQuery, isIso, names, placementGroupsQuery, volumesQuery } from './queries';
@@ -64,11 +62,11 @@ const SIZES = [
 }));
 
 const EXPLAIN_DELAY_MS = 400;
+const CATALOG_PREFIX = 'catalog:';
 
 export function CreateVm() {
   const project = useProject();
   const images = useQuery(imagesQuery(project));
-  const volumes = useQuery(volumesQuery(project));
   const keys = useQuery({
     queryKey: ['vm-choices', 'ssh-keys'],
     queryFn: () => listAll((query) => aegis.GET('/v1/whoami/ssh-keys', { params: { query } })),
@@ -78,20 +76,7 @@ export function CreateVm() {
     <Page title="Create VM" breadcrumbs={[{ label: 'Virtual machines', to: `/projects/${project}/vms` }]}>
       <Loaded query={images}>
         {(all) =>
-          all.length === 0 && !volumes.data?.length ? (
-            <Card>
-              <EmptyState
-                icon={Disc3}
-                title="No images yet"
-                description="A VM boots from an image or an installer ISO."
-                action={<LinkButton to={`/projects/${project}/images`}>Go to images</LinkButton>}
-              />
-            </Card>
-          ) : keys.isFetched ? (
-            <CreateForm project={project} images={all} profileKeys={profileKeys} />
-          ) : (
-            <Loading />
-          )
+          keys.isFetched ? <CreateForm project={project} images={all} profileKeys={profileKeys} /> : <Loading />
         }
       </Loaded>
     </Page>
@@ -170,12 +155,18 @@ function CreateForm({
     go(vmPage({ project, name: body.name }));
   });
   /** Changes the image or OS. A size that the user has not changed follows the new suggestion. */
-  function choose(changes: Partial<VmForm>) {
+  function choose(changes: Partial<VmForm>, imported?: Vmc['ProjectImage']) {
     const [old, next] = [suggestedSize(image, values.os), { ...values, ...changes }];
-    const suggested = suggestedSize(named(next.image), next.os);
+    const suggested = suggestedSize(imported ?? named(next.image), next.os);
     const untouched = (['vcpus', 'memory', 'disk'] as const).filter((key) => values[key] === old[key]);
     set({ ...changes, ...Object.fromEntries(untouched.map((key) => [key, suggested[key]])) });
   }
+  function chooseImage(value: string) {
+    if (!value.startsWith(CATALOG_PREFIX)) return choose({ image: value });
+    const catalogImage = value.slice(CATALOG_PREFIX.length);
+    openForm(AddImage, { project, catalogImage, onImported: (imported) => choose({ image: imported.name }, imported) });
+  }
+  const catalog = names(useQuery(catalogQuery).data).filter((name) => !named(name));
   const volumes = useQuery(volumesQuery(project)).data?.filter(
     ({ state, snapshot }) => state === 'available' && !snapshot,
   );
@@ -196,9 +187,13 @@ function CreateForm({
                   label: isIso(named(name)) ? `${name} (installer ISO)` : name,
                 })),
                 ...names(volumes).map((name) => ({ value: VOLUME_PREFIX + name, label: `${name} (existing volume)` })),
+                ...catalog.map((name) => ({
+                  value: CATALOG_PREFIX + name,
+                  label: `${name} (download from the catalog)`,
+                })),
               ]}
               value={values.image}
-              onChange={(name) => choose({ image: name })}
+              onChange={chooseImage}
             />
             <SelectField
               label="Operating system"

@@ -16,7 +16,7 @@ import {
 } from '../../kit';
 import { flag } from '../../lib/command';
 import { GIB, MIB } from '../../lib/format';
-import { useSettings } from '../shared';
+import { labelChanges, useSettings } from '../shared';
 import type { VmDialogProps } from './dialogs';
 import { STARTUP } from './settings';
 import { about, command, track, vmPage } from './vm';
@@ -43,9 +43,20 @@ export function EditDialog({ vm, onClose }: VmDialogProps) {
   const { values, bind } = useForm(initial);
   const startup = useSettings(STARTUP, vm.settings ?? {});
 
-  const labels = Object.fromEntries(values.labels.map(([key, value]) => [key.toLowerCase(), value]));
-  const setLabels = Object.entries(labels).filter(([key, value]) => vm.labels?.[key] !== value);
-  const removedLabels = initial.labels.map(([key]) => key).filter((key) => !Object.hasOwn(labels, key));
+  const placement = useSettings<Vmc['VmUpdate']>(
+    {
+      groups: { label: 'Placement groups', kind: 'list', narrow: true, flag: 'group', clear: '--clear-groups' },
+      node_selector: {
+        label: 'Node labels',
+        kind: 'pairs',
+        narrow: true,
+        flag: 'node-label',
+        clear: '--clear-node-labels',
+      },
+    },
+    { groups: vm.groups, node_selector: vm.node_selector },
+  );
+  const { labels, patch: labelPatch, flags: labelFlags } = labelChanges(vm.labels ?? {}, values.labels);
   const protect = ifChanged(values.protect, initial.protect);
 
   const memory = ifChanged(values.memory, initial.memory);
@@ -60,10 +71,8 @@ export function EditDialog({ vm, onClose }: VmDialogProps) {
     disk_bytes: disk && wholeMib(disk * GIB),
     restart: ifChanged(values.restart, initial.restart),
     ha: ifChanged(values.ha, initial.ha),
-    labels:
-      setLabels.length + removedLabels.length > 0
-        ? Object.fromEntries([...setLabels, ...removedLabels.map((key) => [key, null])])
-        : undefined,
+    labels: labelPatch,
+    ...placement.changes,
     settings: Object.values(settings).some((value) => value !== undefined) ? settings : undefined,
     ssh_keys: keys.length > 0 ? keys : undefined,
     user_data: values.userData || undefined,
@@ -94,11 +103,8 @@ export function EditDialog({ vm, onClose }: VmDialogProps) {
         flag('cpus', body.vcpus),
         flag('memory', optionalSize(body.memory_bytes)),
         flag('disk', optionalSize(body.disk_bytes)),
-        flag(
-          'label',
-          setLabels.map((pair) => pair.join('=')),
-        ),
-        flag('remove-label', removedLabels),
+        labelFlags,
+        placement.changeFlags,
         flag('restart', body.restart),
         body.ha !== undefined && `--ha=${body.ha}`,
         protect !== undefined && `--deletion-protection=${protect}`,
@@ -107,7 +113,7 @@ export function EditDialog({ vm, onClose }: VmDialogProps) {
         flag('ssh-key', body.ssh_keys && 'ssh-keys.pub'),
         flag('user-data', body.user_data && 'user-data.yaml'),
       )}
-      terraform={changedVmBlock(vm, { ...body, labels })}
+      terraform={changedVmBlock(vm, { ...body, labels } as Partial<Vmc['VmCreate']>)}
       onSubmit={submit}
       onClose={onClose}
     >
@@ -124,6 +130,7 @@ export function EditDialog({ vm, onClose }: VmDialogProps) {
       <Advanced>
         <SelectField label="Restart policy" options={RESTART_POLICIES} {...bind('restart')} />
         {startup.fields}
+        {placement.fields}
         <TextArea
           label="New SSH keys"
           hint="One per line. They replace the VM's keys; leave it empty to keep them."

@@ -268,9 +268,19 @@ function EditNic({ vm, nic, onClose }: VmDialogProps & { nic: Nic }) {
   const options = useForm(optionsOf(nic));
   const { body, flags } = changes(options.values, optionsOf(nic));
   const more = useSettings(FILTERING, nic);
+  const [network, setNetwork] = useState(nic.network ?? '');
+  const isMoved = network !== (nic.network ?? '');
+  const kept = { placeholder: isMoved ? 'Automatic' : 'Unchanged', narrow: true };
+  const addresses = useSettings<Pick<Vmc['NicUpdate'], 'address' | 'mac' | 'ipv6_address'>>({
+    address: { label: 'New IPv4 address', ...kept },
+    mac: { label: 'New MAC address', ...kept, placeholder: 'Unchanged' },
+    ipv6_address: { label: 'New IPv6 address', ...kept },
+  });
+  const move = { network: isMoved ? network : undefined, ...addresses.values };
   const after = {
     index: nic.index,
-    network: nic.network,
+    network,
+    ...addresses.values,
     ...changes(options.values, optionsOf()).body,
     ...more.values,
   };
@@ -278,9 +288,20 @@ function EditNic({ vm, nic, onClose }: VmDialogProps & { nic: Nic }) {
     <FormDialog
       title={`Edit NIC ${nic.index} of ${vm.name}`}
       submitLabel="Save"
-      disabled={!more.isChanged && Object.values(body).every((value) => value === undefined)}
+      disabled={!more.isChanged && Object.values({ ...body, ...move }).every((value) => value === undefined)}
       {...(options.values.groups.length > 0 && {
-        cli: command(vm, 'vm', 'nic', 'update', vm.name, nic.index, flags, more.changeFlags),
+        cli: command(
+          vm,
+          'vm',
+          'nic',
+          'update',
+          vm.name,
+          nic.index,
+          isMoved && `--network=${network}`,
+          addresses.flags,
+          flags,
+          more.changeFlags,
+        ),
         terraform: nicBlock(vm, after),
       })}
       onSubmit={() =>
@@ -290,12 +311,14 @@ function EditNic({ vm, nic, onClose }: VmDialogProps & { nic: Nic }) {
           vmc.PATCH('/v1/projects/{project}/vms/{vm}/nics/{index}', {
             ...aboutNic(vm, nic),
             headers: ifMatch(nic),
-            body: { ...body, ...more.changes },
+            body: { ...body, ...move, ...more.changes },
           }),
         )
       }
       onClose={onClose}
     >
+      <NetworkField project={vm.project} placeholder="Shared network" value={network} onChange={setNetwork} />
+      {addresses.fields}
       <OptionFields project={vm.project} form={options} />
       {more.fields}
     </FormDialog>

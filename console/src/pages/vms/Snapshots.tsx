@@ -5,6 +5,7 @@ import {
   Button,
   ConfirmDialog,
   FormDialog,
+  LABELS_COLUMN,
   NameField,
   openDialog,
   Section,
@@ -17,6 +18,7 @@ import { flag } from '../../lib/command';
 import { formatBytes } from '../../lib/format';
 import { CloneDialog, useSnapshots, type VmDialogProps } from './dialogs';
 import { about, command, track, type Vm } from './vm';
+import { labelActions } from '../shared';
 
 type Snapshot = Vmc['VmSnapshot'];
 
@@ -73,10 +75,12 @@ export function Snapshots({ vm }: { vm: Vm }) {
             value: ({ created_at }) => created_at,
             cell: ({ created_at }) => <Time value={created_at} />,
           },
+          LABELS_COLUMN,
         ]}
         rowActions={(snapshot) => {
           const disabled = snapshot.state !== 'ready' && 'It is not ready';
           return [
+            labelActions.snapshot(vm, snapshot),
             {
               label: 'Roll back',
               icon: History,

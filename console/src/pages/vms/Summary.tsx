@@ -1,6 +1,7 @@
 import { ChevronDown } from 'lucide-react';
 import { Button, Card, Copyable, Labels, Link, Loaded, Menu, Message, Properties, Time, useCan } from '../../kit';
 import { formatBytes, sentence } from '../../lib/format';
+import { UsageCard } from '../shared';
 import { Connect } from './Connect';
 import { editVm } from './dialogs';
 import { guestActions, useGuest } from './guest';
@@ -22,6 +23,7 @@ export function Summary({ vm }: { vm: Vm }) {
   return (
     <div className="vm-summary">
       <Connect vm={vm} />
+      {vm.state === 'running' && <UsageCard usage={vm.usage} />}
       <Card title="Details">
         <Properties
           items={[

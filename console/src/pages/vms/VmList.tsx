@@ -1,9 +1,9 @@
 import { useQuery } from '@tanstack/react-query';
 import { Plus, Server, Upload } from 'lucide-react';
 import { allVmsQuery, whoamiQuery } from '../../api/queries';
-import { Button, Labels, Link, LinkButton, None, Page, Table, Time, useProject, type Column } from '../../kit';
+import { Button, LABELS_COLUMN, Link, LinkButton, None, Page, Table, Time, useProject, type Column } from '../../kit';
 import { formatBytes } from '../../lib/format';
-import { openForm } from '../shared';
+import { openForm, USAGE_COLUMNS } from '../shared';
 import { bulkActions } from './bulkActions';
 import { ImportDialog } from './ImportDialog';
 import { useLiveVms } from './useLiveVms';
@@ -32,25 +32,18 @@ const COLUMNS: Column<Vm>[] = [
     value: (vm) => addressesOf(vm).join(' '),
     cell: (vm) => <Addresses vm={vm} />,
   },
-  { header: 'vCPUs', secondary: true, align: 'right', value: (vm) => vm.vcpus },
   {
-    header: 'Memory',
+    header: 'Size',
     secondary: true,
     align: 'right',
+    isMeasurement: true,
     value: (vm) => vm.memory_bytes,
-    cell: (vm) => formatBytes(vm.memory_bytes),
+    cell: (vm) => <span className="nowrap">{`${vm.vcpus} vCPU, ${formatBytes(vm.memory_bytes)}`}</span>,
   },
+  ...Object.values(USAGE_COLUMNS),
   { header: 'Image', secondary: true, filter: true, value: (vm) => vm.image },
   { header: 'Node', secondary: true, filter: true, value: (vm) => vm.node },
-  {
-    header: 'Labels',
-    secondary: true,
-    value: (vm) =>
-      Object.entries(vm.labels ?? {})
-        .map((pair) => pair.join('='))
-        .join(' '),
-    cell: (vm) => <Labels labels={vm.labels} />,
-  },
+  LABELS_COLUMN,
   { header: 'Created', secondary: true, value: (vm) => vm.created_at, cell: (vm) => <Time value={vm.created_at} /> },
 ];
 

@@ -5,8 +5,8 @@ import { queryClient, vmsQuery } from '../../api/queries';
 import type { Vm } from './vm';
 
 const BATCH_MS = 250;
-/** Longer lists rely on events, and are reloaded rarely. */
-const LONG_LIST = 300;
+/** Events keep a list current, except for the usage. A longer list is reloaded less often. */
+const reloadMs = (length: number) => Math.min(4000 + 10 * length, 60_000);
 
 /** A project's VMs, kept current by its event stream. */
 export function useLiveVms(project: string) {
@@ -14,8 +14,19 @@ export function useLiveVms(project: string) {
   return useQuery({
     ...vmsQuery(project),
     enabled: !!project,
-    refetchInterval: ({ state }) => ((state.data?.length ?? 0) > LONG_LIST ? 60_000 : 4000),
+    refetchInterval: ({ state }) => reloadMs(state.data?.length ?? 0),
   });
+}
+
+function withChanges(vms: Vm[], changes: Map<string, Vm | null>): Vm[] {
+  const byId = new Map(vms.map((vm) => [vm.id, vm]));
+  for (const [id, vm] of changes) {
+    // An event has neither the usage nor the floating IPs.
+    const { usage, floating_ips } = byId.get(id) ?? {};
+    if (vm) byId.set(id, { ...vm, floating_ips, usage: vm.state === 'running' ? usage : undefined });
+    else byId.delete(id);
+  }
+  return [...byId.values()];
 }
 
 function follow(project: string) {
@@ -35,11 +46,7 @@ function follow(project: string) {
   const timer = setInterval(() => {
     // A list that is being loaded would overwrite newer events.
     if (changes.size === 0 || queryClient.isFetching({ queryKey })) return;
-    queryClient.setQueryData(
-      queryKey,
-      (vms) =>
-        vms && [...new Map([...vms.map((vm) => [vm.id, vm] as const), ...changes]).values()].filter((vm) => !!vm),
-    );
+    queryClient.setQueryData(queryKey, (vms) => vms && withChanges(vms, changes));
     changes.clear();
   }, BATCH_MS);
   return () => {

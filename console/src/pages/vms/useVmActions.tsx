@@ -8,6 +8,7 @@ import {
   Pencil,
   Play,
   Power,
+  RefreshCcw,
   RotateCw,
   Square,
   SquareTerminal,
@@ -23,6 +24,7 @@ import { EditDialog } from './EditDialog';
 import { HardwareDialog } from './HardwareDialog';
 import { MigrateDialog } from './MigrateDialog';
 import { PowerDialog, type PowerChange } from './PowerDialog';
+import { RebuildDialog } from './RebuildDialog';
 import { about, isOff, track, vmPage, type Vm } from './vm';
 
 /** Returns a function that lists what can be done to a VM: the usual actions, and the rest. */
@@ -76,10 +78,18 @@ export function useVmActions() {
         ? { label: 'Leave rescue mode', icon: LifeBuoy, ...power('unrescue'), permission: 'vmc.vm.create' }
         : { label: 'Rescue', icon: LifeBuoy, permission: 'vmc.vm.create', run: open(RescueDialog) },
       {
+        label: 'Rebuild',
+        icon: RefreshCcw,
+        danger: true,
+        separated: true,
+        permission: 'vmc.vm.delete',
+        disabled: !!vm.settings?.deletion_protection && 'Deletion protection is on',
+        run: open(RebuildDialog),
+      },
+      {
         label: 'Delete',
         icon: Trash2,
         danger: true,
-        separated: true,
         permission: 'vmc.vm.delete',
         disabled: !!vm.settings?.deletion_protection && 'Deletion protection is on',
         run: open(DeleteDialog),

@@ -1,9 +1,32 @@
 import { useQuery } from '@tanstack/react-query';
 import { HardDrive, Plus } from 'lucide-react';
 import { unwrap, vmc } from '../../api/client';
-import { Button, Card, Copyable, Link, Page, Properties, Table, Time, useGo, useParam, useProject } from '../../kit';
+import {
+  Button,
+  Card,
+  Copyable,
+  LABELS_COLUMN,
+  Link,
+  Page,
+  Properties,
+  Table,
+  Time,
+  useGo,
+  useParam,
+  useProject,
+} from '../../kit';
 import { formatBytes } from '../../lib/format';
-import { DetailPage, Mono, StateBadge, VmLink, Warnings, openForm, projectPath, volumesQuery } from '../shared';
+import {
+  DetailPage,
+  labelActions,
+  Mono,
+  StateBadge,
+  VmLink,
+  Warnings,
+  openForm,
+  projectPath,
+  volumesQuery,
+} from '../shared';
 import { volumeActions } from './actions';
 import { CreateVolume } from './forms';
 
@@ -70,8 +93,9 @@ export function Volumes() {
             value: (volume) => volume.created_at,
             cell: (volume) => <Time value={volume.created_at} />,
           },
+          LABELS_COLUMN,
         ]}
-        rowActions={(volume) => volumeActions(volume)}
+        rowActions={(volume) => [labelActions.volume(project, volume), ...volumeActions(volume)]}
       />
     </Page>
   );

@@ -6,6 +6,7 @@ import { formatBytes } from '../../lib/format';
 import { boolFlag, downloadFile, openConfirm, openForm, openPrompt } from '../shared';
 import { AttachVolume, CreateVolume, ResizeVolume, SnapshotVolume, UploadVolume } from './forms';
 import { MoveDisk } from './MoveDisk';
+import { RenameVolume } from './RenameVolume';
 
 export function volumeActions(volume: Vmc['Volume'], onDeleted?: () => void): Actions {
   const { project, name, vm, snapshot } = volume;
@@ -58,6 +59,7 @@ export function volumeActions(volume: Vmc['Volume'], onDeleted?: () => void): Ac
       run: () => openForm(SnapshotVolume, { volume }),
     },
     { label: 'Move', permission: 'vmc.volume.resize', run: () => openForm(MoveDisk, { project, volume }) },
+    { label: 'Rename', permission: 'vmc.volume.delete', run: () => openForm(RenameVolume, { volume }) },
     { label: protection, permission: 'vmc.volume.delete', run: protect },
     { label: 'Clone', permission: 'vmc.volume.create', run: () => openForm(CreateVolume, { project, source: name }) },
     {

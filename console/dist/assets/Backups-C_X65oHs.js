@@ -1,0 +1,1 @@
+export{t as Backups}from"./Backups-D7BSA0YJ.js";

@@ -1,1 +1,0 @@
-export{t as BridgePage}from"./Bridges-Dijva0ZU.js";

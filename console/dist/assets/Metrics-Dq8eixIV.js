@@ -1,1 +1,0 @@
-export{t as Metrics}from"./Metrics-DYJf48E7.js";

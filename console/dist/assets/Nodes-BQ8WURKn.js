@@ -1,1 +1,0 @@
-export{r as Nodes}from"./Nodes-B8MMk6py.js";

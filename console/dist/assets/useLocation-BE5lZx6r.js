@@ -1,1 +1,0 @@
-import{dn as e,ln as t,un as n}from"./kit-ACgoyr4p.js";function r(r){let i=e();return n(i.stores.location,t(r,i))}export{r as t};

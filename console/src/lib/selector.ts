@@ -1,0 +1,62 @@
+// Label selectors, with the grammar of the API's `label_selector`.
+
+export interface Requirement {
+  key: string;
+  /** Without values, any value matches. */
+  values?: string[];
+  isNegated: boolean;
+}
+
+const KEY = String.raw`[\w./-]{1,63}`;
+const QUOTED = String.raw`"(?:[^"\\]|\\.)*"`;
+const SET_VALUE = String.raw`${QUOTED}|[^\s,)"][^,)]*`;
+const REQUIREMENT = new RegExp(
+  String.raw`\s*(?:!\s*(?<absent>${KEY})|(?<key>${KEY})` +
+    String.raw`(?:\s*(?<operator>!=|==|=(?!=))\s*(?<value>${QUOTED}|[^\s,"][^,]*)?` +
+    String.raw`|\s+(?<setOperator>in|notin)\s*\((?<set>\s*(?:${SET_VALUE})\s*(?:,\s*(?:${SET_VALUE})\s*)*)\))?)` +
+    String.raw`\s*(?<end>,|$)`,
+  'y',
+);
+
+const unquote = (value: string) => (value.startsWith('"') ? value.slice(1, -1).replace(/\\(.)/g, '$1') : value.trim());
+
+/** Returns undefined for an invalid selector. */
+export function parseSelector(text: string): Requirement[] | undefined {
+  const requirements: Requirement[] = [];
+  const pattern = new RegExp(REQUIREMENT);
+  for (;;) {
+    const groups = pattern.exec(text)?.groups;
+    if (!groups) return undefined;
+    const { absent, key, operator, value, setOperator, set, end } = groups;
+    if (operator === '!=' && value === undefined) return undefined;
+    const values = operator ? [value ?? ''] : set?.match(new RegExp(SET_VALUE, 'g'));
+    requirements.push({
+      key: (absent ?? key ?? '').toLowerCase(),
+      values: values?.map(unquote),
+      isNegated: !!absent || operator === '!=' || setOperator === 'notin',
+    });
+    if (!end) return requirements;
+  }
+}
+
+export function matchesSelector(selector: Requirement[], labels: Record<string, string>): boolean {
+  return selector.every(({ key, values, isNegated }) => {
+    const hasValue = Object.hasOwn(labels, key) && (values?.includes(labels[key] ?? '') ?? true);
+    return hasValue !== isNegated;
+  });
+}
+
+/** A term ends at a space, unless that is quoted or beside an operator or a comma. */
+const TERM = new RegExp(String.raw`(?:${QUOTED}|\s+(?:not)?in\s*\([^)]*\)?|\s*(?:!=|==?|,)\s*|\S)+`, 'g');
+const IS_SELECTOR = /^!|=|\s(?:not)?in\s*\(/;
+
+/** Splits a search into words to find in the text, and a selector. `invalid` is a term that is no valid selector. */
+export function parseSearch(search: string): { words: string[]; selector: Requirement[]; invalid?: string } {
+  const terms = search.match(TERM) ?? [];
+  const selectors = terms.filter((term) => IS_SELECTOR.test(term));
+  return {
+    words: terms.filter((term) => !IS_SELECTOR.test(term)),
+    selector: selectors.flatMap((term) => parseSelector(term) ?? []),
+    invalid: selectors.find((term) => !parseSelector(term)),
+  };
+}
