@@ -59,6 +59,9 @@ pub(crate) struct BenchArgs {
     /// For `vm`: amounts of disk data in GiB at which to measure snapshots and backups, in ascending order.
     #[arg(long, value_delimiter = ',', default_value = "1,10", value_parser = clap::value_parser!(u32).range(1..=10))]
     pub(super) gib: Vec<u32>,
+    /// For `fleet`: numbers of VMs at which to measure, in ascending order.
+    #[arg(long, value_delimiter = ',', default_value = "1000,10000", value_parser = clap::value_parser!(u32).range(20..=12_000))]
+    pub(super) vms: Vec<u32>,
     /// The etcd binary to compare with, such as Debian's or one built from source.
     #[arg(long, default_value = "etcd")]
     pub(super) etcd: PathBuf,
@@ -98,6 +101,8 @@ pub(super) enum Benchmark {
     Firewall,
     /// Compare FlareDB with etcd, PostgreSQL, and FlareDB's storage engine used without a server.
     Flaredb,
+    /// Measure requests and an idle agent with thousands of stopped VMs. Needs root. Uses only --hearth and --vms.
+    Fleet,
     /// Measure the import of Keycloak realms with 5000 and 50000 users. Needs root. Uses only --hearth.
     Realm,
     /// Measure the placement decisions per second of PlasmaVMC's scheduler. Uses only --seconds.

@@ -5,6 +5,7 @@ mod chainfire;
 mod cluster;
 mod dns;
 mod flaredb;
+mod fleet;
 mod measurement;
 mod procfs;
 mod programs;
@@ -30,6 +31,7 @@ pub(crate) fn run(args: &BenchArgs) -> Result<()> {
         Benchmark::Dns => dns::run(args),
         Benchmark::Firewall => bench_firewall(),
         Benchmark::Flaredb => flaredb::run(args, &programs_with_etcd(args)?),
+        Benchmark::Fleet => fleet::run(args),
         Benchmark::Realm => realm::run(args),
         Benchmark::Scheduler => scheduler::run(args.seconds()),
         Benchmark::Vm => vm::run(args),
