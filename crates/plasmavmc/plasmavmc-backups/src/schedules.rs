@@ -231,8 +231,20 @@ async fn load_schedule_view(
     scope: &Scope<'_>,
     schedule: &ScheduleRecord,
 ) -> Result<BackupSchedule, ApiError> {
-    let (_quota_revision, vms) = scope.store.vms_of(scope.project.id).await?;
+    let vms = vms_for_views(scope, &[schedule]).await?;
     Ok(schedule_view(schedule, &vms, scope.store.restored_at_ms().await?))
+}
+
+/// Reads the project's VMs, unless none of the schedules names any.
+async fn vms_for_views(scope: &Scope<'_>, schedules: &[&ScheduleRecord]) -> Result<Vec<VmRecord>, ApiError> {
+    let names_vms = schedules
+        .iter()
+        .any(|schedule| matches!(schedule.selection, Selection::Vms(_)));
+    if !names_vms {
+        return Ok(Vec::new());
+    }
+    let (_quota_revision, vms) = scope.store.vms_of(scope.project.id).await?;
+    Ok(vms)
 }
 
 fn run_view(run: &ScheduleRun) -> BackupScheduleRun {
@@ -358,7 +370,8 @@ pub async fn create(
 pub async fn list(app: &Backups, ctx: &OpContext, project: &str) -> Result<Vec<BackupSchedule>, ApiError> {
     let scope = app.authorize_in_project(ctx, "vmc.backupschedule.list", project)?;
     let schedules = scope.store.backup_schedules(Some(scope.project.id)).await?;
-    let (_quota_revision, vms) = scope.store.vms_of(scope.project.id).await?;
+    let records: Vec<&ScheduleRecord> = schedules.iter().map(|schedule| &schedule.value).collect();
+    let vms = vms_for_views(&scope, &records).await?;
     let restored_at_ms = scope.store.restored_at_ms().await?;
     Ok(schedules
         .iter()

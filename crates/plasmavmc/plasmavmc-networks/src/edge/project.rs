@@ -3,11 +3,11 @@
 //! The *edge* is where external traffic enters the cluster. Each project has one [`EdgeRecord`] with all its
 //! addresses. An [`EdgeSnapshot`] holds such records together with the IP pools and the nodes' reports.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use hearth_service::error::{ApiError, ErrorKind};
-use hearth_types::{Labels, Name, NameError, ProjectId, VmId};
+use hearth_types::{LabelSelector, Labels, Name, NameError, ProjectId, Requirement, VmId};
 use iam_client::projects::{Limits, ResourceKind, is_open};
 use plasmavmc_client::edge::FEATURE as EDGE_FEATURE;
 use plasmavmc_core::NetworkMode;
@@ -15,6 +15,7 @@ use plasmavmc_hub::edge::VmSummary;
 use plasmavmc_store::network::edge::{
     AddressStatus, EdgeRecord, EdgeSnapshot, Target, pools_write, project_write,
 };
+use plasmavmc_store::records::VmRecord;
 use plasmavmc_store::{Store, Stored};
 use plasmavmc_vms::Scope;
 use plasmavmc_vms::app::idempotency::{IdempotencyKey, IdempotentRequest};
@@ -97,13 +98,50 @@ fn drop_deleted_targets(record: &mut EdgeRecord, vms: &BTreeMap<VmId, VmSummary>
     }
 }
 
+/// Reads the targets of a project's floating IPs and the backends of its load balancers.
+async fn served_vms(scope: &Scope<'_>, record: &EdgeRecord) -> Result<Vec<VmRecord>, ApiError> {
+    let project = scope.project.id;
+    let mut targets = BTreeSet::new();
+    for ip in record.floating_ips.values() {
+        let forwarded = ip.forwards.iter().map(|forward| forward.target);
+        targets.extend(forwarded.chain(ip.attached).map(|target| (project, target.vm)));
+    }
+    let mut views = scope.store.vms_by_id(&Vec::from_iter(targets)).await?;
+
+    for balancer in record.load_balancers.values() {
+        let conditions = balancer.settings.selector.iter().map(|(key, value)| Requirement {
+            key: key.to_owned(),
+            values: Some(vec![value.to_owned()]),
+            is_negated: false,
+        });
+        let selector: LabelSelector = conditions.collect();
+        let (backends, _) = scope
+            .store
+            .vms_page_by_label(project, &selector, None, u32::MAX)
+            .await?;
+        views.extend(backends);
+    }
+    Ok(views.into_iter().map(|view| view.record.value).collect())
+}
+
 impl ProjectAddresses {
+    /// Reads the addresses to show them, with only the VMs that they lead to.
     pub(super) async fn read(scope: &Scope<'_>) -> Result<Self, ApiError> {
         let snapshot = scope.store.edge(Some(scope.project.id)).await?;
-        Self::from_snapshot(scope, snapshot).await
+        let vms = match snapshot.projects.get(&scope.project.id) {
+            Some(record) => served_vms(scope, &record.value).await?,
+            None => Vec::new(),
+        };
+        Self::from_snapshot(scope, snapshot, &vms).await
     }
 
-    async fn from_snapshot(scope: &Scope<'_>, mut snapshot: EdgeSnapshot) -> Result<Self, ApiError> {
+    /// `vm_records` must be read after `snapshot`. A VM that the snapshot refers to but that is missing there
+    /// has then been deleted, and is not merely too new.
+    async fn from_snapshot(
+        scope: &Scope<'_>,
+        mut snapshot: EdgeSnapshot,
+        vm_records: &[VmRecord],
+    ) -> Result<Self, ApiError> {
         let id = scope.project.id;
         // A project without addresses has no record. Revision 0 stands for an absent key.
         let stored = snapshot.projects.entry(id).or_insert_with(|| Stored {
@@ -112,11 +150,8 @@ impl ProjectAddresses {
         });
         let mut record = stored.value.clone();
 
-        // The VMs are read after the record. A VM that the record refers to but that is missing here has
-        // therefore been deleted, and is not merely too new.
-        let (_, vm_records) = scope.store.vms_of(id).await?;
         let mut vms: BTreeMap<VmId, VmSummary> = BTreeMap::new();
-        for vm in &vm_records {
+        for vm in vm_records {
             // A VM that is being deleted has no summary.
             if let Some(summary) = VmSummary::from_record(vm) {
                 vms.insert(vm.id, summary);
@@ -221,7 +256,8 @@ impl<'a> AddressChange<'a> {
                 let project_filter = if self.allocates { None } else { Some(id) };
                 let mut snapshot = store.edge(project_filter).await?;
                 super::node_ports::drop_dangling_forwards(store, &mut snapshot).await?;
-                let mut project = ProjectAddresses::from_snapshot(self.scope, snapshot).await?;
+                let (_, vms) = store.vms_of(id).await?;
+                let mut project = ProjectAddresses::from_snapshot(self.scope, snapshot, &vms).await?;
                 let response = edit(&mut project)?;
                 check_label_bytes(&project.record)?;
 

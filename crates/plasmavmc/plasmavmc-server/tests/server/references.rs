@@ -179,6 +179,12 @@ async fn a_list_by_label_sees_the_latest_write_of_another_server_and_reads_only_
     assert_eq!(selected().await, "a");
     create("c", "test").await;
     assert_eq!(selected().await, "ac");
+    for (env, expected) in [("test", "abc"), ("testing", "ac")] {
+        let update = body(json!({"labels": {"env": env}}));
+        let relabel = async || writer.update_vm(&project, &name("b"), &update, None).await.ok();
+        wait_until("the VM is relabeled", relabel).await;
+        assert_eq!(selected().await, expected);
+    }
 
     // A compaction removes the history from which the index would catch up.
     create("d", "test").await;

@@ -4,7 +4,7 @@
 //! reads the project's [change record](crate::db::changes), and then the VMs that the changes since the last
 //! query name. A query thus sees every write that was committed before it began, by any server.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::ops::Bound;
 use std::time::Duration;
 
@@ -36,7 +36,7 @@ impl ProjectIndex {
     fn insert_all(&mut self, records: &[KeyValue]) -> Result<(), StoreError> {
         for record in records {
             let vm = decode::<IndexedVm>(record)?.value;
-            self.labels.insert(vm.id, vm.labels);
+            self.insert(vm.id, vm.labels);
         }
         Ok(())
     }
@@ -63,16 +63,8 @@ impl Store {
         let mut slot = self.label_indexes.of(project).lock_owned().await;
         // The index is taken out while it changes, so that a failure or a cancellation leaves none.
         let index = self.updated_index(project, slot.take()).await?;
-        let candidates = index.labels.range((start, Bound::Unbounded));
-        let mut ids = Vec::new();
-        for (id, labels) in candidates {
-            if ids.len() > limit as usize {
-                break;
-            }
-            if selector.matches(labels) {
-                ids.push(*id);
-            }
-        }
+        // One more than the page holds shows whether there is a next page.
+        let mut ids = index.select(selector, start, (limit as usize).saturating_add(1));
         *slot = Some(index);
         drop(slot);
 
@@ -109,7 +101,7 @@ impl Store {
             };
             let mut vm_keys = Vec::new();
             for vm in changed {
-                index.labels.remove(&vm);
+                index.remove(vm);
                 vm_keys.push(keys::vm(project, vm).into_bytes());
             }
             index.insert_all(&self.read_keys(&vm_keys).await?)?;
@@ -121,10 +113,8 @@ impl Store {
     async fn load_index(&self, project: ProjectId) -> Result<ProjectIndex, StoreError> {
         let listing = self.client().list(keys::vms_of(project)).await;
         let listing = listing.map_err(while_doing("listing VMs"))?;
-        let mut index = ProjectIndex {
-            revision: listing.revision,
-            labels: BTreeMap::new(),
-        };
+        let mut index = ProjectIndex::default();
+        index.revision = listing.revision;
         index.insert_all(&listing.kvs)?;
         Ok(index)
     }
