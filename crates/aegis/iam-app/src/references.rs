@@ -160,7 +160,7 @@ impl Names<'_> {
     fn group(&self, text: &str) -> Option<String> {
         let id = PrincipalId::from_uuid(parse_id(text)?);
         let group = self.snapshot.world().group(id).filter(|_| !is_shard(id))?;
-        let may_read = self.may("iam.group.get", &ResourceRef::Root);
+        let may_read = self.may("iam.group.list", &ResourceRef::Root);
         (may_read && find_group(self.snapshot, text).is_none()).then(|| group.name.to_string())
     }
 

@@ -282,19 +282,24 @@ impl Filter {
         }
     }
 
-    /// Returns an attribute and a text that it must equal for this filter to match. The text of a complex
+    /// Returns an attribute and a text that it must equal for this single term to match. The text of a complex
     /// attribute is its `value`, as in `emails[type eq "work"].value eq "a"` and `emails[value eq "a"]`.
     pub(super) fn required_text(&self) -> Option<(&str, &str)> {
         match self {
-            Self::Any(filters) if filters.len() == 1 => filters.first()?.required_text(),
-            Self::All(filters) => filters.iter().find_map(Self::required_text),
             Self::Compare(path, "eq", value) if path.sub.as_deref().is_none_or(|sub| sub == "value") => {
                 Some((&path.attribute, value.as_str()?))
             }
-            Self::Present(path) => match path.filter.as_ref()?.required_text()? {
-                ("value", text) => Some((&path.attribute, text)),
-                _ => None,
-            },
+            Self::Present(path) => Some((&path.attribute, path.filter.as_ref()?.required_value()?)),
+            _ => None,
+        }
+    }
+
+    /// Returns the text that `value` must equal for this filter of a complex attribute to match.
+    fn required_value(&self) -> Option<&str> {
+        match self {
+            Self::Any(filters) if filters.len() == 1 => filters.first()?.required_value(),
+            Self::All(filters) => filters.iter().find_map(Self::required_value),
+            Self::Compare(path, "eq", value) if path.attribute == "value" => value.as_str(),
             _ => None,
         }
     }
