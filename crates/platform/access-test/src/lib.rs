@@ -11,6 +11,7 @@
 //! - A caller with exactly a row's permissions gets the row's response.
 //! - A caller who holds one of those permissions only at the wrong scope is refused. Removing any single
 //!   permission check from a server therefore fails a row.
+//! - A list that returns items to a row's caller also filters and sorts them.
 //! - `tests/completeness.rs` fails if an operation or a permission has no row.
 
 #![allow(

@@ -16,6 +16,7 @@ pub(crate) struct Route {
     /// The path template, with `{parameter}` placeholders.
     pub(crate) path: String,
     pub(crate) media_type: String,
+    pub(crate) parameters: Vec<String>,
 }
 
 const JSON: &str = "application/json";
@@ -31,7 +32,11 @@ impl Operations {
             for (method, operation) in methods.as_object().unwrap() {
                 let content = operation["requestBody"]["content"].as_object();
                 let media_type = content.and_then(|content| content.keys().next());
+                let parameters = operation["parameters"].as_array().into_iter().flatten();
                 let route = Route {
+                    parameters: parameters
+                        .filter_map(|parameter| parameter["name"].as_str().map(str::to_owned))
+                        .collect(),
                     method: method.to_uppercase(),
                     path: path.clone(),
                     media_type: media_type.map_or(JSON, String::as_str).to_owned(),
@@ -53,6 +58,7 @@ impl Operations {
                 method: method.to_owned(),
                 path: path.to_owned(),
                 media_type: JSON.to_owned(),
+                parameters: Vec::new(),
             };
         }
         let route = self.0.get(operation);

@@ -73,6 +73,27 @@ fn bearer(token: &str) -> (String, String) {
     ("authorization".to_owned(), format!("Bearer {token}"))
 }
 
+/// Returns the items in the response of a list.
+fn items_of(response: &Response) -> Vec<Value> {
+    let body: Value = serde_json::from_str(&response.body).unwrap_or_default();
+    let fields = body.as_object().into_iter().flat_map(|fields| fields.values());
+    let arrays = fields.chain([&body]).filter_map(Value::as_array);
+    arrays
+        .flatten()
+        .filter(|item| item.is_object())
+        .cloned()
+        .collect()
+}
+
+/// Returns a text that needs no quoting in a selector or a URL.
+fn plain_text(value: &Value) -> Option<String> {
+    let is_plain = |character: char| character.is_ascii_alphanumeric() || "-_./:".contains(character);
+    let text = value
+        .as_str()
+        .filter(|text| !text.is_empty() && text.chars().all(is_plain))?;
+    Some(text.to_owned())
+}
+
 /// Returns one grant for each permission, in the same order, followed by [`MEMBERSHIP`].
 fn exact_grants(permissions: &[Permission]) -> Vec<Grant<'_>> {
     let grants = permissions.iter().map(|permission| Grant {
@@ -201,7 +222,42 @@ impl<'a> PermissionTest<'a> {
                 }
                 self.expect_success(&case, case.with_header(self.credential.clone()))
                     .await;
+                self.check_list_options(row, &case).await;
             }
+        }
+    }
+
+    /// Checks that the row's permissions also suffice to filter and sort a list, and that its handler's pages
+    /// are as the API frame expects. The list is asked for the value that its first item has in one field.
+    async fn check_list_options(&mut self, row: &Row, case: &Case) {
+        let parameters = self.operations.route(&row.operation).parameters;
+        let takes = |name: &str| parameters.iter().any(|parameter| parameter == name);
+        if !takes("sort") || case.expected.status != 200 {
+            return;
+        }
+        let mut request = case.with_header(self.credential.clone());
+        let all = items_of(&self.transport.send(request.clone()).await);
+        let condition = all.first().and_then(|item| {
+            let mut fields = item.as_object()?.iter();
+            fields.find_map(|(field, value)| Some((field.clone(), plain_text(value)?)))
+        });
+        let Some((field, value)) = condition else {
+            return;
+        };
+
+        let separator = if request.path.contains('?') { '&' } else { '?' };
+        request.path = format!(
+            "{}{separator}field_selector={field}={value}&sort={field}:desc",
+            request.path
+        );
+        let response = self.transport.send(request).await;
+        let selected = items_of(&response);
+        if selected.is_empty() || selected.iter().any(|item| item[&field] != value) {
+            self.record_failure(
+                case,
+                &format!("the list does not select `{field}={value}`"),
+                &response,
+            );
         }
     }
 
