@@ -32,11 +32,12 @@ impl Handlers {
     /// Serves a request for `route` that has passed through [`Self::resolve_uri`].
     #[hearth_service::boxed]
     pub(crate) async fn call(&self, route: &Route, request: Request) -> Response {
-        let (request, resolution) =
-            match Resolution::resolve_body(route, self.resolver.as_deref(), request).await {
-                Ok(resolved) => resolved,
-                Err(error) => return error.into_response(),
-            };
+        let resolver = self.resolver.as_deref();
+        let resolved = Resolution::resolve_body(&route.references, route.rules.body_limit, resolver, request);
+        let (request, resolution) = match resolved.await {
+            Ok(resolved) => resolved,
+            Err(error) => return error.into_response(),
+        };
         let response = async {
             match &route.list {
                 Some(list) => lists::serve(list, &route.derived, &self.router, request).await,

@@ -8,8 +8,9 @@ use serde_json::{Value, json};
 use crate::derived::{self, DerivedField};
 use crate::idempotency::{KEY_PATTERN, MAX_KEY_LENGTH};
 use crate::lists;
+use crate::operation::{add_parameter, is_parameter, method_key};
 use crate::references::{self, Kind, PROJECT, ReferencePlan};
-use crate::routes::{Precondition, Route, Routes, is_parameter};
+use crate::routes::{Precondition, Route, Routes};
 use crate::rules::RuleOverrides;
 use crate::schema::escape;
 
@@ -63,10 +64,6 @@ pub(crate) fn operations(document: &Value) -> Vec<(String, Method)> {
         }
     }
     operations
-}
-
-pub(crate) fn method_key(method: &Method) -> String {
-    method.as_str().to_lowercase()
 }
 
 /// Adds the shared components, parameters and responses to `document`, and returns the route table.
@@ -236,13 +233,6 @@ fn declares_parameter(operation: &Value, header: &str) -> bool {
             .as_str()
             .is_some_and(|name| name.eq_ignore_ascii_case(header))
     })
-}
-
-pub(crate) fn add_parameter(operation: &mut Value, parameter: Value) {
-    match &mut operation["parameters"] {
-        Value::Array(parameters) => parameters.push(parameter),
-        absent => *absent = json!([parameter]),
-    }
 }
 
 fn idempotency_key_parameter() -> Value {

@@ -44,6 +44,7 @@ pub mod labels;
 mod lint;
 mod lists;
 mod middleware;
+mod operation;
 mod paging;
 mod record_budget;
 pub mod references;

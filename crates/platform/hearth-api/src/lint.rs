@@ -5,7 +5,8 @@ use std::collections::BTreeSet;
 
 use serde_json::Value;
 
-use crate::document::{method_key, operations};
+use crate::document::operations;
+use crate::operation::method_key;
 
 const MAX_SUMMARY_LENGTH: usize = 80;
 

@@ -4,6 +4,7 @@ use axum::http::Method;
 
 use crate::derived::Step;
 use crate::lists::ListPlan;
+use crate::operation::is_parameter;
 use crate::references::ReferencePlan;
 use crate::rules::Rules;
 
@@ -55,10 +56,6 @@ impl Routes {
         let mut routes = self.0.iter();
         routes.find(|route| route.method == method && matches_template(&route.template, path))
     }
-}
-
-pub(crate) fn is_parameter(segment: &str) -> bool {
-    segment.starts_with('{')
 }
 
 fn matches_template(template: &str, path: &str) -> bool {

@@ -187,6 +187,7 @@ fn a_load_balancer_moves_only_when_it_must_and_backends_keep_their_ports() {
     // This is also the first relay port, so the relays must start at 61001.
     listener.port = 61_000;
     let balancer = LoadBalancer {
+        labels: Labels::default(),
         allocation: allocation(),
         settings: BalancerSettings {
             selector: web_labels(),

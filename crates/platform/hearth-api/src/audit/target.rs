@@ -4,7 +4,7 @@
 use percent_encoding::percent_decode_str;
 use serde::Deserialize;
 
-use crate::routes::is_parameter;
+use crate::operation::is_parameter;
 
 const MAX_NAME_BYTES: usize = 253;
 const MIN_SECRET_BYTES: usize = 32;

@@ -3,7 +3,7 @@
 use serde_json::{Value, json};
 
 use super::fields::Fields;
-use crate::document::add_parameter;
+use crate::operation::add_parameter;
 use crate::schema::{self, escape};
 
 /// The response fields that may hold the token of the next page.

@@ -4,8 +4,7 @@ use axum::http::Method;
 use serde_json::Value;
 
 use super::Kind;
-use crate::document::method_key;
-use crate::routes::is_parameter;
+use crate::operation::{is_parameter, method_key};
 use crate::schema::{self, escape, has_type};
 
 const ID_PATTERN: &str = "^[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}$";

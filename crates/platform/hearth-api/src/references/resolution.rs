@@ -20,7 +20,6 @@ use uuid::fmt::Hyphenated;
 use super::plan::{BodyType, ReferencePlan};
 use super::{Kind, PROJECT, Reference, Resolver, parse_id};
 use crate::extract::invalid_input;
-use crate::routes::Route;
 
 /// Maximum number of IDs in one request. Each costs a read before any permission is checked.
 const MAX_IDS: usize = 1000;
@@ -147,11 +146,11 @@ impl Resolution {
     /// Replaces the IDs in the body of a request that [`Self::resolve_uri`] has seen.
     #[hearth_service::boxed]
     pub(crate) async fn resolve_body(
-        route: &Route,
+        plan: &ReferencePlan,
+        body_limit: u64,
         resolver: Option<&dyn Resolver>,
         request: Request,
     ) -> Result<(Request, Option<Resolution>), ApiError> {
-        let plan = &route.references;
         let (mut head, body) = request.into_parts();
         let resolution = head.extensions.remove::<Self>();
         let (mut resolution, body) = match resolution {
@@ -159,7 +158,7 @@ impl Resolution {
             resolution => return Ok((Request::from_parts(head, body), resolution)),
         };
 
-        let limit = usize::try_from(route.rules.body_limit).unwrap_or(usize::MAX);
+        let limit = usize::try_from(body_limit).unwrap_or(usize::MAX);
         let sent = axum::body::to_bytes(body, limit).await;
         let sent = sent.map_err(|error| invalid_input("request body", &error.to_string()))?;
         let mut body = sent.clone();
