@@ -1,12 +1,14 @@
-//! Tests networking, volumes and VM rescue on one node. All steps share two real guests.
+//! Tests networking, volumes, VM rescue and rebuilds on one node. All steps share two real guests.
 //!
 //! Covers: plasmavmc-networks, plasmavmc-dns, plasmavmc-agent::net, plasmavmc-vms::nic,
 //! plasmavmc-vms::network, plasmavmc-store::edge, plasmavmc-store::network, plasmavmc-store::port,
 //! plasmavmc-store::security, plasmavmc-agent::volumes, plasmavmc-agent::volume_reconciler,
 //! plasmavmc-vms::volume, plasmavmc-store::volume, hearth::network, hearth::edge, hearth::nic,
-//! hearth::security_group, hearth::volume
+//! hearth::security_group, hearth::volume, plasmavmc-vms::rebuild, plasmavmc-store::rebuild,
+//! plasmavmc-agent::rebuild
 
 pub(crate) mod edge;
+mod edits;
 pub(crate) mod ipv6;
 pub(crate) mod nics;
 
@@ -89,9 +91,15 @@ fn two_guests_use_networking_and_a_volume_despite_crashes() -> Result<()> {
         volumes::move_between_guests_with_crashes(platform).context("a volume")?;
         rescue::check_rescue_repairs_guest(platform).context("a rescue")?;
         volumes::delete_with_crashes(platform).context("deleting the volume")?;
+        edits::readdress_and_rebuild(platform).context("changes in place")?;
 
         // Deleting everything must leave nothing behind.
-        for command in ["vm delete a --wait", "vm delete b --wait", "network delete back"] {
+        for command in [
+            "vm delete a --wait",
+            "vm delete b --wait",
+            "network delete back",
+            "network delete wide",
+        ] {
             platform.hearth(command).ok()?;
         }
         baseline.wait_until_restored(platform, 60)?;

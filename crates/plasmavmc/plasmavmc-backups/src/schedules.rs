@@ -139,10 +139,7 @@ async fn resolve_copy_target(scope: &Scope<'_>, name: &str) -> Result<Option<Nam
     if name.is_empty() {
         return Ok(None);
     }
-    let level = iam_client::feature_level::read(scope.store.client()).await?;
-    BACKUP_COPIES
-        .require(level)
-        .map_err(|error| precondition(error.to_string()))?;
+    scope.require(&BACKUP_COPIES).await?;
     let chosen = target_lookup::choose(scope, Some(name)).await?;
     Ok(Some(chosen.value.name))
 }

@@ -87,10 +87,9 @@ pub(crate) async fn check_withdrawn(
         else {
             continue;
         };
-        let ports = vm
-            .value
-            .ports()
+        let ports = [vm.value.ports(), vm.value.desired_ports()]
             .into_iter()
+            .flatten()
             .filter(|port| port.network_number() == Some(bridge.number));
         if let Some(address) = ports
             .flat_map(|port| port.static_addresses())

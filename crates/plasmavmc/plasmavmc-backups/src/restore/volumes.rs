@@ -181,23 +181,18 @@ impl RestoreRequest<'_> {
         let saved_serial = identity.and_then(|identity| identity.serials.get(&saved.name));
         let is_large_enough = |volume: &VmVolume| volume.size_bytes >= size_bytes;
 
-        // An earlier restore may have given the same disk another name, so the serial is tried first. A
-        // volume whose name occurs in the backup is left to be matched by that name.
-        let renamed = attached.iter().position(|volume| {
-            let is_named_in_backup = self
-                .metadata
-                .volumes
-                .iter()
-                .any(|other| other.name == volume.name);
-            let has_saved_serial = Some(&volume.guest_serial()) == saved_serial;
-            has_saved_serial && !is_named_in_backup && is_large_enough(volume)
-        });
-        if renamed.is_some() {
-            return renamed;
-        }
-        attached
+        // The volume may have been renamed, or restored under another name, so the serial is tried first.
+        let same_serial = attached
             .iter()
-            .position(|volume| volume.name == saved.name && is_large_enough(volume))
+            .position(|volume| Some(&volume.guest_serial()) == saved_serial && is_large_enough(volume));
+        same_serial.or_else(|| {
+            attached.iter().position(|volume| {
+                let serial = volume.guest_serial();
+                let is_another_saved_volume =
+                    identity.is_some_and(|identity| identity.serials.values().any(|saved| *saved == serial));
+                volume.name == saved.name && !is_another_saved_volume && is_large_enough(volume)
+            })
+        })
     }
 
     /// Chooses storage pools for the new local disks: the `requested_pool`, or else their original pools if
